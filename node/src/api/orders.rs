@@ -120,7 +120,6 @@ impl Reader {
         let after = self.after;
         if !std::mem::replace(&mut self.first, false) {
             self.place.as_ref()?;
-            // The log has many entries for one event, and every one of them is glimpsed.
             let comes = self.glimpses.wait_for(|glimpse| glimpse.events > after);
             comes.await.ok()?;
         }

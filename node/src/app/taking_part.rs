@@ -450,13 +450,9 @@ async fn start_raft(
 
 /// Returns when consensus has failed for good, as after a write that failed.
 async fn consensus_end(raft: &Raft) -> String {
-    let mut metrics = raft.metrics();
-    loop {
-        if let Err(fatal) = &metrics.borrow_watched().running_state {
-            return fatal.to_string();
-        }
-        if metrics.changed().await.is_err() {
-            return "its task is gone".into();
-        }
-    }
+    // These seldom change, and end with the task of consensus.
+    let mut role = raft.server_metrics();
+    while role.changed().await.is_ok() {}
+    let ended = raft.metrics().borrow_watched().running_state.clone();
+    ended.map_or_else(|fatal| fatal.to_string(), |()| "its task is gone".into())
 }

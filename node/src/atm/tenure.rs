@@ -27,7 +27,7 @@ use crate::cluster_file::ClusterFile;
 use crate::lease::LeaseKeeper;
 use crate::peer::myself::Myself;
 use crate::peer::others::Others;
-use crate::raft::{LogStore, Machine, Metrics, Raft, WhyElected, voters};
+use crate::raft::{LogStore, Machine, Raft, RoleMetrics, WhyElected, voters};
 use crate::timing::{Timing, unix_ms};
 
 /// A proposal that is not committed by then is tried again while this ATM still leads.
@@ -92,7 +92,7 @@ struct Run {
     /// When this ATM last tried to pass on a leadership that it must not use.
     passed_on: Option<Instant>,
     rules: Rules,
-    metrics: Metrics,
+    metrics: RoleMetrics,
     tick: Interval,
     /// Who asked for the hand-over that is under way; `None`: nobody did, or there is none.
     asker: Option<Answer>,
@@ -110,7 +110,7 @@ impl Tenures {
         let mut run = Run {
             passed_on: None,
             rules: Rules::new(self.me, self.name.clone(), self.timing.lease),
-            metrics: self.raft.metrics(),
+            metrics: self.raft.server_metrics(),
             tick: tokio::time::interval(self.timing.heartbeat / 2),
             asker: None,
             why: String::new(),
@@ -118,6 +118,7 @@ impl Tenures {
             is_stuck: false,
         };
         run.tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut glimpses = self.machine.watch();
         while !stop.is_cancelled() {
             self.tell_silence(&mut run);
             let is_active = run.rules.active().is_some();
@@ -130,6 +131,7 @@ impl Tenures {
                 tokio::select! {
                     () = stop.cancelled() => return,
                     changed = run.metrics.changed() => if changed.is_err() { return },
+                    changed = glimpses.changed() => if changed.is_err() { return },
                     _ = run.tick.tick() => self.lease.refresh(),
                     Some(request) = self.requests.recv() => self.hand_over(&mut run, request).await,
                 }
@@ -151,7 +153,7 @@ impl Tenures {
     }
 
     /// Tells the lease who votes, and finds what the rules want to know.
-    fn observe(&self, metrics: &Metrics, is_active: bool) -> Seen {
+    fn observe(&self, metrics: &RoleMetrics, is_active: bool) -> Seen {
         let metrics = metrics.borrow_watched();
         let membership = &metrics.membership_config;
         let at = membership.log_id().map_or(0, |id| id.index());
@@ -164,7 +166,7 @@ impl Tenures {
         // One that is active hands over in order; one that is not never begins.
         let may_lead = is_active || self.bar().is_none();
         Seen {
-            leading: (leads && may_lead).then_some(metrics.current_term),
+            leading: (leads && may_lead).then_some(metrics.vote.leader_id().term),
             disk_stalled: self.store.busy_for() > self.timing.disk_patience(),
             configured,
             latest,
@@ -342,7 +344,7 @@ impl Tenures {
         let term = {
             let metrics = run.metrics.borrow_watched();
             let leads = metrics.state == ServerState::Leader && metrics.vote.is_committed();
-            leads.then_some(metrics.current_term)
+            leads.then_some(metrics.vote.leader_id().term)
         };
         let (Some(term), Some(why)) = (term, self.bar()) else {
             return;

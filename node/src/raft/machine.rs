@@ -68,11 +68,9 @@ impl Applied for Unheard {
     }
 }
 
-/// What changed last, for tasks that wait for it.
+/// What changed last, for tasks that wait for it. Records of connections wake none of them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Glimpse {
-    /// Index of the last applied entry.
-    pub(crate) applied: u64,
     /// The version in force.
     pub(crate) config: ConfigNumber,
     /// The latest tenure.
@@ -266,7 +264,6 @@ impl Machine {
         let glimpse = {
             let core = self.core();
             Glimpse {
-                applied: index(core.applied),
                 config: core.state.config_number(),
                 tenure: core.state.tenure().cloned(),
                 events: core.state.events().last(),
@@ -347,7 +344,9 @@ impl RaftStateMachine<TypeConfig> for Machine {
     {
         while let Some((entry, responder)) = entries.try_next().await? {
             let response = self.apply_one(entry.log_id(), entry.payload).await?;
-            self.announce();
+            if !matches!(response, Response::Connections { .. }) {
+                self.announce();
+            }
             if let Some(responder) = responder {
                 responder.send(response);
             }
