@@ -7,12 +7,20 @@ use std::time::Duration;
 use model::command::{Command, Control};
 use model::level::Level;
 use model::state::State;
+use openraft::async_runtime::WatchReceiver;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use crate::host::{self, Host};
+use crate::host::{self, Host, LogRoom};
 use crate::peer::identity::{self, DataDir};
 use crate::raft::{LogStore, Machine, Raft};
+
+/// A larger table takes longer to write, so it is written less often.
+const LOG_BYTES_PER_CONNECTION: u64 = 8;
+
+/// While an ATM needs a snapshot, the log may be so much longer. Else a busy leader would have
+/// dropped what follows that snapshot by the time it is installed.
+const CATCH_UP_FACTOR: u64 = 8;
 
 /// Snapshots when the log has grown, and the copy of the version in force.
 pub(crate) async fn keep_house(
@@ -31,11 +39,7 @@ pub(crate) async fn keep_house(
         tokio::select! {
             () = stop.cancelled() => return,
             changed = glimpses.changed() => if changed.is_err() { return },
-            _ = tick.tick() => {
-                if store.snapshot_due(log_room.bytes) && let Err(error) = raft.trigger().snapshot().await {
-                    warn!(%error, "no snapshot");
-                }
-            }
+            _ = tick.tick() => trim_log(&raft, &store, &machine, log_room).await,
         }
         let glimpse = glimpses.borrow_and_update().clone();
         let number = glimpse.config;
@@ -53,6 +57,32 @@ pub(crate) async fn keep_house(
         if saved != Some(number) && keep_version(&machine, &*host, directory).await {
             saved = Some(number);
         }
+    }
+}
+
+/// Bounds the log by its bytes. Only entries that a snapshot holds can go.
+async fn trim_log(raft: &Raft, store: &LogStore, machine: &Machine, room: LogRoom) {
+    let connections = machine.read(|state| state.connections().len() as u64);
+    let limit = room.bytes.max(connections * LOG_BYTES_PER_CONNECTION);
+    let metrics = raft.metrics().borrow_watched().clone();
+    let mut matched = metrics
+        .replication
+        .iter()
+        .flatten()
+        .map(|(_, matched)| matched);
+    let waits = matched.any(|matched| *matched < metrics.purged);
+    let limit = if waits {
+        limit * CATCH_UP_FACTOR
+    } else {
+        limit
+    };
+    if store.snapshot_due(limit)
+        && let Err(error) = raft.trigger().snapshot().await
+    {
+        warn!(%error, "no snapshot");
+    }
+    if let Some(last) = store.last_beyond(limit) {
+        let _consensus_has_ended = raft.trigger().purge_log(last).await;
     }
 }
 

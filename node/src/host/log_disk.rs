@@ -8,6 +8,9 @@ use std::path::Path;
 use fjall::{Database, Keyspace, KeyspaceCreateOptions, PersistMode};
 use futures_util::future::BoxFuture;
 
+/// The log has its own copy in memory, so the database needs only small buffers.
+const BUFFER_BYTES: u64 = 2 << 20;
+
 /// What the log is stored in.
 pub trait LogDisk: Send + Sync {
     /// A value of the keyspace `Meta`.
@@ -53,9 +56,10 @@ impl Fjall {
     pub(super) fn open(path: &Path) -> io::Result<Self> {
         remove_half_made(path)?;
         let open = || {
-            let database = Database::builder(path).open()?;
-            let log = database.keyspace("log", KeyspaceCreateOptions::default)?;
-            let meta = database.keyspace("meta", KeyspaceCreateOptions::default)?;
+            let database = Database::builder(path).cache_size(BUFFER_BYTES).open()?;
+            let options = || KeyspaceCreateOptions::default().max_memtable_size(BUFFER_BYTES);
+            let log = database.keyspace("log", options)?;
+            let meta = database.keyspace("meta", options)?;
             Ok(Self {
                 database,
                 log,

@@ -162,7 +162,7 @@ pub trait Guard: Send + Sync {
 pub struct LogRoom {
     /// Bytes after which a snapshot takes their place.
     pub bytes: u64,
-    /// Entries that stay all the same, for ATMs that are a little behind.
+    /// Entries that stay all the same, within those bytes, for ATMs that are a little behind.
     pub entries: u64,
 }
 
@@ -170,7 +170,7 @@ impl Default for LogRoom {
     /// A second's worth of a very busy cluster, and a small file to send.
     fn default() -> Self {
         Self {
-            bytes: 16 * 1024 * 1024,
+            bytes: 4 * 1024 * 1024,
             entries: 1000,
         }
     }

@@ -38,6 +38,9 @@ const GROUP_MAX: usize = 256;
 /// much, and a slow line carries it, well within the time that an answer may take.
 const BATCH_BYTES_MAX: usize = 1 << 20;
 
+/// What an entry takes in memory beside its command.
+const ENTRY_BYTES: u64 = 256;
+
 const KEY_VOTE: &str = "vote";
 const KEY_PURGED: &str = "purged";
 
@@ -217,6 +220,16 @@ impl LogStore {
         due
     }
 
+    /// Returns the last entry that has to go if the log is to take at most `limit` bytes of memory.
+    pub(crate) fn last_beyond(&self, limit: u64) -> Option<u64> {
+        let (memory, mut bytes) = (self.memory(), 0);
+        let beyond = memory.entries.iter().rfind(|(_, entry)| {
+            bytes += ENTRY_BYTES + command_len(entry) as u64;
+            bytes > limit
+        });
+        beyond.map(|(index, _)| *index)
+    }
+
     fn memory(&self) -> MutexGuard<'_, Memory> {
         self.shared
             .memory
@@ -283,10 +296,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         let memory = self.memory();
         let entries = memory.entries.range(start..end).map(|(_, entry)| entry);
         let fitting = entries.enumerate().take_while(|(place, entry)| {
-            let size = match &entry.payload {
-                EntryPayload::Normal(command) => command.0.len(),
-                EntryPayload::Blank | EntryPayload::Membership(_) => 0,
-            };
+            let size = command_len(entry);
             let fits = *place == 0 || size <= room;
             room = room.saturating_sub(size);
             fits
@@ -349,10 +359,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 memory.entries.insert(index, entry);
             }
         }
-        let bytes: usize = records.iter().map(|(_, record)| record.len()).sum();
+        let bytes = records
+            .iter()
+            .map(|(_, record)| ENTRY_BYTES + record.len() as u64);
         self.shared
             .appended
-            .fetch_add(bytes as u64, Ordering::Relaxed);
+            .fetch_add(bytes.sum(), Ordering::Relaxed);
         self.submit(Job::Append(records, callback)).await
     }
 
@@ -465,6 +477,13 @@ impl Disk {
     async fn commit(&self, changes: Vec<Change>) -> io::Result<()> {
         let sync = !planted::is(Bug::LogNotSynced);
         self.0.commit(changes, sync).await
+    }
+}
+
+fn command_len(entry: &Entry) -> usize {
+    match &entry.payload {
+        EntryPayload::Normal(command) => command.0.len(),
+        EntryPayload::Blank | EntryPayload::Membership(_) => 0,
     }
 }
 
