@@ -11,6 +11,8 @@ use model::conf::Protocol;
 use model::ids::Epoch;
 use rustc_hash::FxHashMap;
 
+use crate::connections::Flow;
+use crate::packed::{Packed, Packer};
 use crate::rewrite::nat::Translation;
 use crate::rewrite::{Route, Tunnel};
 use crate::wire::ipv4;
@@ -27,8 +29,9 @@ pub type Rule = [u8; 96];
 pub struct FastPath {
     enabled: bool,
     generation: u32,
-    /// By connection.
-    given: Vec<Option<Box<Given>>>,
+    /// By direction and connection, in pages that exist from their first rule on.
+    given: [Vec<Vec<Option<Given>>>; 2],
+    packer: Packer,
     /// What the kernel has yet to be told, in order.
     changes: Vec<(RuleKey, Option<Rule>)>,
     /// What each counter of the kernel counts, and its value when it was last read.
@@ -36,8 +39,14 @@ pub struct FastPath {
     counter_of: FxHashMap<Counted, u32>,
 }
 
-/// The key and the generation of a connection's rule in each direction, and whether it is barred.
-type Given = [Option<(RuleKey, u32, bool)>; 2];
+/// Connections in one page of `given`.
+const PAGE: usize = 1024;
+
+/// The ends of a rule, and its generation.
+type Given = (Packed, u32);
+
+/// Generations are even. With this bit, the packets between these ends get no rule in theirs.
+const BARRED: u32 = 1;
 
 /// Frames about this that come by one leg and leave by the other.
 type Counted = (About, Leg, Leg);
@@ -96,50 +105,55 @@ impl FastPath {
 
     /// Voids all rules. The next packet of each connection makes its rule anew.
     pub(crate) const fn void_all(&mut self) {
-        self.generation = self.generation.wrapping_add(1);
+        self.generation = self.generation.wrapping_add(2);
     }
 
     /// Gives a connection its rule for one direction, unless it has one.
-    pub(crate) fn add(&mut self, id: u32, direction: Direction, precedent: &Precedent) {
+    pub(crate) fn add(&mut self, id: u32, flow: Flow, direction: Direction, precedent: &Precedent) {
         let Some(counter) = self.counter(precedent) else {
             return;
         };
-        let (at, key) = (id as usize, precedent.key());
-        if self.given.len() <= at {
-            self.given.resize(at + 1, None);
-        }
-        let given = &mut self.given[at].get_or_insert_default()[direction as usize];
-        match *given {
-            Some((old, ..)) if old != key => self.changes.push((old, None)),
-            Some((_, generation, barred))
-                if generation == self.generation && (barred || !precedent.bars) =>
-            {
+        let (pages, page) = (&mut self.given[direction as usize], id as usize / PAGE);
+        pages.resize_with(pages.len().max(page + 1), Vec::new);
+        pages[page].resize(PAGE, None);
+        let given = &mut pages[page][id as usize % PAGE];
+        let generation = self.generation | if precedent.bars { BARRED } else { 0 };
+        if let Some((packed, before)) = *given {
+            let old = self.packer.unpack(packed, flow.client());
+            if old != precedent.ends {
+                self.changes.push((key(&old), None));
+            } else if before == generation || before == generation | BARRED {
                 return;
             }
-            Some(_) | None => {}
+            self.packer.release(packed);
         }
-        *given = Some((key, self.generation, precedent.bars));
+        *given = Some((self.packer.pack(&precedent.ends, flow.client()), generation));
         let rule = (!precedent.bars).then(|| precedent.rule(self.generation, counter));
-        self.changes.push((key, rule));
+        self.changes.push((key(&precedent.ends), rule));
     }
 
     /// Sends the next packets of a connection to user space. Void rules stay where they are: a new
     /// tenure must not wait for a million system calls.
     #[cold]
-    pub(crate) fn withdraw(&mut self, id: u32) {
+    pub(crate) fn withdraw(&mut self, id: u32, flow: Flow) {
         if self
             .rules(id)
-            .any(|(_, generation, _)| *generation == self.generation)
+            .any(|(_, generation)| generation & !BARRED == self.generation)
         {
-            self.remove(id);
+            self.remove(id, flow);
         }
     }
 
     /// Removes the rules of a connection.
-    pub(crate) fn remove(&mut self, id: u32) {
-        if let Some(given) = self.given.get_mut(id as usize).and_then(Option::take) {
+    pub(crate) fn remove(&mut self, id: u32, flow: Flow) {
+        let pages = self
+            .given
+            .iter_mut()
+            .filter_map(|pages| pages.get_mut(id as usize / PAGE));
+        for (packed, _) in pages.filter_map(|page| page.get_mut(id as usize % PAGE)?.take()) {
             self.changes
-                .extend(given.iter().flatten().map(|(key, ..)| (*key, None)));
+                .push((key(&self.packer.unpack(packed, flow.client())), None));
+            self.packer.release(packed);
         }
     }
 
@@ -147,9 +161,13 @@ impl FastPath {
     pub(crate) fn last_use(
         &self,
         id: u32,
+        flow: Flow,
         read: impl Fn(&RuleKey) -> Option<Instant>,
     ) -> Option<Instant> {
-        self.rules(id).filter_map(|(key, ..)| read(key)).max()
+        let ends = self
+            .rules(id)
+            .map(|(packed, _)| self.packer.unpack(packed, flow.client()));
+        ends.filter_map(|ends| read(&key(&ends))).max()
     }
 
     /// Adds what the kernel has forwarded since the last call to the forwarder's counters.
@@ -163,9 +181,11 @@ impl FastPath {
         }
     }
 
-    fn rules(&self, id: u32) -> impl Iterator<Item = &(RuleKey, u32, bool)> {
-        let given = self.given.get(id as usize).and_then(Option::as_deref);
-        given.into_iter().flatten().flatten()
+    fn rules(&self, id: u32) -> impl Iterator<Item = Given> {
+        let at = id as usize;
+        self.given
+            .iter()
+            .filter_map(move |pages| *pages.get(at / PAGE)?.get(at % PAGE)?)
     }
 
     /// Returns the counter for a rule. The last 256 count frames of any service and server.
@@ -186,24 +206,24 @@ impl FastPath {
     }
 }
 
+fn split(ends: &Ends) -> [(IpAddr, u16); 2] {
+    [ends.source, ends.destination].map(|end| (end.ip(), end.port()))
+}
+
+fn key(ends: &Ends) -> RuleKey {
+    let protocol = match ends.protocol {
+        Protocol::Tcp => ipv4::TCP,
+        Protocol::Udp => ipv4::UDP,
+    };
+    join(&[
+        &encode(split(ends)),
+        &[protocol, ends.source.is_ipv6().into()],
+    ])
+}
+
 impl Precedent {
-    fn ends(&self) -> [(IpAddr, u16); 2] {
-        [self.ends.source, self.ends.destination].map(|end| (end.ip(), end.port()))
-    }
-
-    fn key(&self) -> RuleKey {
-        let protocol = match self.ends.protocol {
-            Protocol::Tcp => ipv4::TCP,
-            Protocol::Udp => ipv4::UDP,
-        };
-        join(&[
-            &encode(self.ends()),
-            &[protocol, self.ends.source.is_ipv6().into()],
-        ])
-    }
-
     fn rule(&self, generation: u32, counter: u32) -> Rule {
-        let (route, [from, to]) = (&self.route, self.ends());
+        let (route, [from, to]) = (&self.route, split(&self.ends));
         let (action, ends) = match (route.tunnel, self.translation) {
             (None, None) => (0, [from, to]),
             (None, Some(new)) => (
@@ -243,7 +263,7 @@ impl Precedent {
             &[action, self.sender.is_some().into()],
         ]);
         // `is_sealed` of the BPF program says why.
-        let sealed: [u8; 120] = join(&[&self.key(), &contents]);
+        let sealed: [u8; 120] = join(&[&key(&self.ends), &contents]);
         let seal = sealed.as_chunks().0.iter().fold(0_u64, |seal, word| {
             (seal.rotate_left(23) ^ u64::from_le_bytes(*word)).wrapping_mul(0x2545_f491)
         });

@@ -20,6 +20,7 @@ mod group;
 mod legs;
 mod limiter;
 mod neighbours;
+mod packed;
 mod path_mtus;
 mod resets;
 mod rewrite;

@@ -3,7 +3,7 @@
 //! Invariant: a connection has one server, and one source port there, from `Open` to `Close`.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::num::NonZeroU16;
 
 use crate::ids::{ServerId, VirtualServiceId};
@@ -179,7 +179,9 @@ pub(crate) const fn wide(address: IpAddr) -> [u8; 16] {
 /// The replicated connection table. Cloning is cheap: shards are shared until one of the clones changes them.
 #[derive(Clone, Debug, Default)]
 pub struct ConnectionTable {
-    pins: Sharded<ConnectionKey, Pin>,
+    /// Those of IPv4 clients take half the room.
+    pins4: Sharded<Key4, Pin>,
+    pins6: Sharded<ConnectionKey, Pin>,
     /// Live connections by service and server; no zero entries.
     counts: BTreeMap<(VirtualServiceId, ServerId), u64>,
     /// Those of them that have a source port; no zero entries.
@@ -190,15 +192,15 @@ impl ConnectionTable {
     /// How many there are by service and server, without the connections themselves.
     pub(crate) fn counted(&self) -> Self {
         Self {
-            pins: Sharded::default(),
             counts: self.counts.clone(),
             with_source_port: self.with_source_port.clone(),
+            ..Self::default()
         }
     }
 
     /// Number of connections.
     pub fn len(&self) -> usize {
-        self.pins.len()
+        self.pins4.len() + self.pins6.len()
     }
 
     /// Whether there is none.
@@ -208,12 +210,16 @@ impl ConnectionTable {
 
     /// What a connection is tied to.
     pub fn get(&self, key: &ConnectionKey) -> Option<Pin> {
-        self.pins.get(key)
+        match Key4::new(key) {
+            Some(key) => self.pins4.get(&key),
+            None => self.pins6.get(key),
+        }
     }
 
     /// All connections, in an order that depends on their keys alone.
     pub fn iter(&self) -> impl Iterator<Item = (ConnectionKey, Pin)> + '_ {
-        self.pins.iter()
+        let shards = self.pins4.shards().zip(self.pins6.shards());
+        shards.flat_map(|(four, six)| four.map(|(key, pin)| (key.widen(), pin)).chain(six))
     }
 
     /// Live connections by service and server.
@@ -228,7 +234,10 @@ impl ConnectionTable {
 
     /// Adds a connection that is not in the table.
     pub(crate) fn insert(&mut self, key: ConnectionKey, pin: Pin) {
-        let old = self.pins.insert(key, pin);
+        let old = match Key4::new(&key) {
+            Some(key) => self.pins4.insert(key, pin),
+            None => self.pins6.insert(key, pin),
+        };
         debug_assert_eq!(old, None, "a connection keeps its server");
         let pair = (key.service, pin.server);
         *self.counts.entry(pair).or_default() += 1;
@@ -239,7 +248,10 @@ impl ConnectionTable {
 
     /// Removes a connection; `None` when it was not there.
     pub(crate) fn remove(&mut self, key: &ConnectionKey) -> Option<Pin> {
-        let pin = self.pins.remove(key)?;
+        let pin = match Key4::new(key) {
+            Some(key) => self.pins4.remove(&key)?,
+            None => self.pins6.remove(key)?,
+        };
         let pair = (key.service, pin.server);
         count_down(&mut self.counts, pair);
         if pin.source_port.is_some() {
@@ -251,7 +263,7 @@ impl ConnectionTable {
 
 impl PartialEq for ConnectionTable {
     fn eq(&self, other: &Self) -> bool {
-        self.pins == other.pins
+        self.pins4 == other.pins4 && self.pins6 == other.pins6
     }
 }
 
@@ -265,6 +277,35 @@ pub(crate) fn count_down(
         if *count == 0 {
             counts.remove(&pair);
         }
+    }
+}
+
+/// The [`ConnectionKey`] of an IPv4 client, with the same order and the same shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Key4(Ipv4Addr, u16, VirtualServiceId, u16);
+
+impl Key4 {
+    const fn new(key: &ConnectionKey) -> Option<Self> {
+        match key.client {
+            IpAddr::V4(client) => Some(Self(client, key.port, key.service, key.vip_port)),
+            IpAddr::V6(_) => None,
+        }
+    }
+
+    const fn widen(self) -> ConnectionKey {
+        let Self(client, port, service, vip_port) = self;
+        ConnectionKey {
+            client: IpAddr::V4(client),
+            port,
+            service,
+            vip_port,
+        }
+    }
+}
+
+impl ShardKey for Key4 {
+    fn feed(&self, hash: Fnv) -> Fnv {
+        self.widen().feed(hash)
     }
 }
 

@@ -53,9 +53,12 @@ impl<K: ShardKey, V: Copy> Sharded<K, V> {
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (K, V)> + '_ {
-        self.shards
-            .iter()
-            .flat_map(|shard| shard.iter().map(|(key, value)| (*key, *value)))
+        self.shards().flatten()
+    }
+
+    pub(crate) fn shards(&self) -> impl Iterator<Item = impl Iterator<Item = (K, V)>> {
+        let shards = self.shards.iter();
+        shards.map(|shard| shard.iter().map(|(key, value)| (*key, *value)))
     }
 
     /// Returns what the key had before.

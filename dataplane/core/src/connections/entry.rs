@@ -9,9 +9,9 @@ use model::connections::{ConnectionKey, Pin};
 use model::ids::{ServerId, VirtualServiceId};
 
 use super::held::Place;
-use super::peers::Peer;
 use super::wheel::Queue;
 use crate::legs::Station;
+use crate::packed::Packed;
 
 /// How long first packets wait for their record. A client sends its SYN again after 1 s (RFC 6298
 /// §2.1), and that one starts over.
@@ -206,9 +206,8 @@ pub(crate) enum Sign {
 pub(crate) struct Entry {
     pub(crate) flow: Flow,
     pub(crate) pin: Pin,
-    /// How its server knows it, where the server's answers pass here. Boxed: most connections have
-    /// none, and a packet of the client never needs it.
-    pub(super) peer: Option<Box<Peer>>,
+    /// How its server knows it, where the server's answers pass here.
+    pub(super) peer: Option<Packed>,
     /// Where the client's last packet of this tenure came from, where the server's answers pass
     /// here.
     pub(super) way_back: Option<Station>,

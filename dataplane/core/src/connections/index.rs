@@ -16,7 +16,7 @@ pub(super) struct Index(HashTable<u32>);
 
 impl Index {
     pub(super) fn with_capacity(capacity: usize) -> Self {
-        Self(HashTable::with_capacity(capacity))
+        Self(table_for(capacity))
     }
 
     pub(super) fn len(&self) -> usize {
@@ -50,6 +50,12 @@ impl Index {
             Err(_absent) => false,
         }
     }
+}
+
+/// Returns a table with room to spare. In a fuller one, removed entries leave marks behind until it
+/// has to be rebuilt, and all packets would wait for that.
+pub(super) fn table_for(connections: usize) -> HashTable<u32> {
+    HashTable::with_capacity(connections + connections / 2)
 }
 
 fn flow_of(id: u32, entries: &[Entry]) -> Option<Flow> {

@@ -104,7 +104,7 @@ impl Connections {
             pending: 0,
             loads: Loads::default(),
             clients: Clients::default(),
-            peers: Peers::default(),
+            peers: Peers::with_capacity(max),
             sticky: Sticky::new(max.saturating_mul(COMMITTED_FACTOR)),
             fast_path: FastPath::default(),
             latest: Instant::BOOT,
@@ -182,7 +182,10 @@ impl Connections {
     ) -> Option<Progress> {
         let id = self.find(flow)?;
         let entry = self.get(id)?;
-        let used = self.fast_path.last_use(id, last_use).unwrap_or(entry.seen);
+        let used = self
+            .fast_path
+            .last_use(id, entry.flow, last_use)
+            .unwrap_or(entry.seen);
         Some(Progress {
             state: entry.state.as_str(),
             idle: now.saturating_since(entry.seen.max(used)),
@@ -342,7 +345,7 @@ impl Connections {
 
     /// The connection whose server sends between these ends.
     pub(crate) fn find_peer(&self, peer: &Peer) -> Option<u32> {
-        self.peers.find(peer)
+        self.peers.find(peer, &self.entries)
     }
 
     /// Says how the server of this connection knows it. `false`: it knows another one so, and of
@@ -351,19 +354,16 @@ impl Connections {
         let Some(entry) = self.entries.get_mut(id as usize) else {
             return false;
         };
-        if entry.peer.as_deref() == peer.as_ref() {
+        if self.peers.get(entry) == peer {
             return true;
         }
         if entry.is_established() {
-            self.fast_path.withdraw(id);
+            self.fast_path.withdraw(id, entry.flow);
         }
-        if let Some(old) = entry.peer.take() {
-            self.peers.remove(&old, id);
-        }
-        let added = peer.is_none_or(|peer| self.peers.add(peer, id));
-        entry.peer = peer.filter(|_| added).map(Box::new);
-        if entry.peer.is_none() {
-            entry.way_back = None;
+        self.peers.remove(id, entry);
+        let added = peer.is_none_or(|peer| self.peers.add(peer, id, &mut self.entries));
+        if peer.is_none() || !added {
+            self.entries[id as usize].way_back = None;
         }
         added
     }
@@ -385,7 +385,7 @@ impl Connections {
         {
             entry.way_back = Some(from);
             if entry.is_established() {
-                self.fast_path.withdraw(id);
+                self.fast_path.withdraw(id, entry.flow);
             }
         }
     }
@@ -507,10 +507,8 @@ impl Connections {
         debug_assert!(!entry.has_held(), "a held packet without an end");
         let (flow, server, before) = (entry.flow, entry.pin.server, entry.state);
         entry.state = State::Gone;
-        if let Some(peer) = entry.peer.take() {
-            self.peers.remove(&peer, id);
-        }
-        self.fast_path.remove(id);
+        self.peers.remove(id, entry);
+        self.fast_path.remove(id, flow);
         self.by_flow.remove(flow, id);
         self.count(flow, server, before, State::Gone);
         self.wheel.cancel(id);
@@ -614,7 +612,7 @@ impl Connections {
         let (flow, server, offer) = (entry.flow, entry.pin.server, entry.offer());
         let queue = state.queue(entry.protocol);
         if before == State::Established && state != before {
-            self.fast_path.withdraw(id);
+            self.fast_path.withdraw(id, entry.flow);
         }
         self.count(flow, server, before, state);
         if !self.has_timers() {
@@ -654,7 +652,7 @@ impl Connections {
             let before = std::mem::replace(&mut entry.pin, pin);
             let state = entry.state;
             if before != pin {
-                self.fast_path.withdraw(id);
+                self.fast_path.withdraw(id, entry.flow);
             }
             self.loads
                 .change((service, before.server), state, State::Gone);

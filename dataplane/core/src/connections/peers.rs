@@ -2,13 +2,19 @@
 //!
 //! Invariant: what a server sends from one end to another belongs to one connection at most.
 
+use std::hash::BuildHasher;
 use std::net::IpAddr;
 
+use foldhash::fast::FixedState;
+use hashbrown::HashTable;
 use model::conf::Protocol;
-use rustc_hash::FxHashMap;
+
+use super::{Entry, index};
+use crate::Ends;
+use crate::packed::Packer;
 
 /// The ends of a connection on its server's side.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Peer {
     pub(crate) protocol: Protocol,
     pub(crate) server: IpAddr,
@@ -18,23 +24,83 @@ pub(crate) struct Peer {
     pub(crate) peer_port: u16,
 }
 
-/// Which connection it is.
-#[derive(Debug, Default)]
-pub(super) struct Peers(FxHashMap<Peer, u32>);
+/// Which connection it is. Holds the numbers of the entries that have a `peer`.
+#[derive(Debug)]
+pub(super) struct Peers {
+    ids: HashTable<u32>,
+    packer: Packer,
+}
 
 impl Peers {
-    pub(super) fn find(&self, peer: &Peer) -> Option<u32> {
-        self.0.get(peer).copied()
-    }
-
-    /// `false`: another connection has these ends.
-    pub(super) fn add(&mut self, peer: Peer, id: u32) -> bool {
-        *self.0.entry(peer).or_insert(id) == id
-    }
-
-    pub(super) fn remove(&mut self, peer: &Peer, id: u32) {
-        if self.find(peer) == Some(id) {
-            self.0.remove(peer);
+    pub(super) fn with_capacity(capacity: usize) -> Self {
+        Self {
+            ids: index::table_for(capacity),
+            packer: Packer::default(),
         }
     }
+
+    #[inline]
+    pub(super) fn get(&self, entry: &Entry) -> Option<Peer> {
+        unpack(&self.packer, entry)
+    }
+
+    pub(super) fn find(&self, peer: &Peer, entries: &[Entry]) -> Option<u32> {
+        let has_it = |id: &u32| self.get(&entries[*id as usize]).as_ref() == Some(peer);
+        self.ids.find(hash(peer), has_it).copied()
+    }
+
+    /// Gives an entry that has none these ends. `false`: another connection has them.
+    pub(super) fn add(&mut self, peer: Peer, id: u32, entries: &mut [Entry]) -> bool {
+        if self.find(&peer, entries).is_some() {
+            return false;
+        }
+        let ends = Ends {
+            protocol: peer.protocol,
+            source: (peer.server, peer.server_port).into(),
+            destination: (peer.peer, peer.peer_port).into(),
+        };
+        let entry = &mut entries[id as usize];
+        entry.peer = Some(self.packer.pack(&ends, entry.flow.client()));
+        let rehash = |id: &u32| {
+            unpack(&self.packer, &entries[*id as usize])
+                .as_ref()
+                .map_or(0, hash)
+        };
+        self.ids.insert_unique(hash(&peer), id, rehash);
+        true
+    }
+
+    pub(super) fn remove(&mut self, id: u32, entry: &mut Entry) {
+        if let (Some(peer), Some(packed)) = (self.get(entry), entry.peer.take())
+            && let Ok(known) = self.ids.find_entry(hash(&peer), |known| *known == id)
+        {
+            known.remove();
+            self.packer.release(packed);
+        }
+    }
+}
+
+#[inline]
+fn unpack(packer: &Packer, entry: &Entry) -> Option<Peer> {
+    let ends = packer.unpack(entry.peer?, entry.flow.client());
+    Some(Peer {
+        protocol: ends.protocol,
+        server: ends.source.ip(),
+        server_port: ends.source.port(),
+        peer: ends.destination.ip(),
+        peer_port: ends.destination.port(),
+    })
+}
+
+fn hash(peer: &Peer) -> u64 {
+    let bits = |address| match address {
+        IpAddr::V4(v4) => v4.to_bits().into(),
+        IpAddr::V6(v6) => v6.to_bits(),
+    };
+    FixedState::with_seed(0).hash_one((
+        bits(peer.server),
+        bits(peer.peer),
+        peer.server_port,
+        peer.peer_port,
+    ))
 }

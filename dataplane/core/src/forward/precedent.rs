@@ -70,7 +70,7 @@ impl Forwarder {
             route: way.route,
             translation: way.translation,
         };
-        self.fast_path().add(id, direction, &precedent);
+        self.fast_path().add(id, flow, direction, &precedent);
         Some(())
     }
 }
