@@ -2,8 +2,9 @@
 //!
 //! Invariant: equal to a count over the live entries of the connection table.
 
+use std::collections::BTreeMap;
+
 use model::ids::VirtualServiceId;
-use rustc_hash::FxHashMap;
 
 use super::Flow;
 
@@ -12,7 +13,8 @@ use super::Flow;
 pub(super) struct Clients {
     /// Sorted.
     services: Vec<VirtualServiceId>,
-    counts: FxHashMap<Flow, u32>,
+    /// A hash table would stop all packets whenever it grows.
+    counts: BTreeMap<Flow, u32>,
 }
 
 impl Clients {
@@ -20,7 +22,7 @@ impl Clients {
     pub(super) fn new(services: Vec<VirtualServiceId>, flows: impl Iterator<Item = Flow>) -> Self {
         let mut clients = Self {
             services,
-            counts: FxHashMap::default(),
+            counts: BTreeMap::new(),
         };
         flows.for_each(|flow| clients.add(flow));
         clients

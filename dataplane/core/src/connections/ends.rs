@@ -43,6 +43,9 @@ impl Connections {
     /// Room is needed when the table is full, and when more than half of it may go: a successor
     /// gives every connection its full guarantee, and begins with what is free.
     pub(crate) fn next_to_go(&self, now: Instant) -> Option<u32> {
+        if self.review.is_inheriting() {
+            return None;
+        }
         let max = self.max.min(self.configured_max);
         for queue in [Queue::HalfOpen, Queue::Exchange] {
             if self.wheel.len(queue) >= (max / PART).max(1) {
@@ -88,7 +91,7 @@ impl Connections {
 
     /// How long a connection has been silent, if it may give way to a new one without need.
     pub(crate) fn may_go(&self, id: u32, now: Instant) -> Option<Duration> {
-        let entry = self.get(id)?;
+        let entry = self.get(id).filter(|_| !self.review.is_stale(id))?;
         let grace = match entry.state.queue(entry.protocol)? {
             Queue::HalfOpen => HANDSHAKE,
             Queue::Over | Queue::Exchange => GRACE,
@@ -101,6 +104,9 @@ impl Connections {
 
     /// When `next_due` may have something.
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
+        if self.review.is_under_way() {
+            return Some(self.latest);
+        }
         let sticky = self.sticky.poll_timeout();
         if !self.has_timers() {
             return sticky;
@@ -133,7 +139,7 @@ impl Connections {
         last_use: impl Fn(&RuleKey) -> Option<Instant>,
     ) -> Option<(u32, Due)> {
         self.latest = now;
-        if !self.has_timers() {
+        if !self.has_timers() || self.review.is_inheriting() {
             return None;
         }
         while *budget > 0 {

@@ -32,7 +32,7 @@ pub(super) const GRACE: Duration = Duration::from_secs(1);
 /// A connection's key in three words, quick to hash: client address (IPv4 mapped, RFC 4291
 /// §2.5.5.2), client port, port of the VIP and virtual service. Mapped and true IPv6 addresses
 /// cannot meet in one service: it has one VIP, of one family.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Flow {
     high: u64,
     low: u64,

@@ -151,81 +151,82 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn is_what_a_recount_says(steps in proptest::collection::vec(step(), 1..200)) {
-            let mut connections = Connections::new(&Limits { pending_max: 3, connections_max: 10 });
-            connections.configure(10, Duration::from_secs(30));
-            connections.count_clients((0..3).map(VirtualServiceId).collect());
-            let mut now = Instant::BOOT;
-            for step in steps {
-                let flow = |port| Flow::new(Ipv4Addr::LOCALHOST.into(), port, VirtualServiceId(port % 3), 80);
-                match step {
-                    Step::Open(port, server) if connections.find(flow(port)).is_none() => {
-                        connections.open(flow(port), Protocol::Tcp, ServerId(server).into(), Record::Local, now);
-                    }
-                    Step::OpenHeld(port, server) if connections.find(flow(port)).is_none() => {
-                        connections.open_held(flow(port), Protocol::Tcp, ServerId(server).into(), (b"SYN", Offload::default()), now).ok();
-                    }
-                    Step::Adopt(port, server) if connections.find(flow(port)).is_none() => {
-                        connections.adopt(flow(port), Protocol::Tcp, ServerId(server).into(), true, now);
-                    }
-                    Step::Open(..) | Step::OpenHeld(..) | Step::Adopt(..) => {}
-                    Step::Confirm(port, server) => {
-                        if let Some(id) = connections.find(flow(port)) {
-                            connections.confirm(id, ServerId(server).into(), now);
-                            drain(&mut connections, id);
-                        }
-                    }
-                    Step::Assign(port, server) => {
-                        if let Some(id) = connections.find(flow(port)) {
-                            drain(&mut connections, id);
-                            connections.assign(id, ServerId(server).into(), now);
-                        }
-                    }
-                    Step::Touch(port, sign) => {
-                        if let Some(id) = connections.find(flow(port)) {
-                            connections.touch(id, sign, now);
-                        }
-                    }
-                    Step::Leave(port) => {
-                        if let Some(id) = connections.find(flow(port))
-                            && !connections.get(id).unwrap().waits()
-                        {
-                            connections.leave(id, now);
-                        }
-                    }
-                    Step::Pass(seconds) => {
-                        now = now + Duration::from_secs(seconds);
-                        let mut budget = 100;
-                        while let Some((id, _due)) = connections.next_due(now, &mut budget, |_| None) {
-                            remove(&mut connections, id);
-                        }
-                    }
-                    Step::Remove(port) => {
-                        if let Some(id) = connections.find(flow(port)) {
-                            remove(&mut connections, id);
-                            // A second time it is nobody's.
-                            connections.remove(id);
-                        }
-                    }
-                    Step::Sweep => {
-                        connections.unmark_all();
-                        connections.retain_marked();
-                    }
-                    Step::Tenure => {
-                        while let Some((id, _)) = connections.pending_from(0) {
-                            remove(&mut connections, id);
-                        }
-                        connections.begin_tenure(now);
-                    }
-                }
-                let (loads, clients) = recount(&connections);
-                prop_assert_eq!(connections.loads(), loads);
-                for service in 0..3 {
-                    let live = clients.get(&service).copied().unwrap_or(0);
-                    prop_assert_eq!(connections.of_client(flow(service)), live);
-                }
-            }
-        }
-    }
+           #[test]
+           fn is_what_a_recount_says(steps in proptest::collection::vec(step(), 1..200)) {
+               let mut connections = Connections::new(&Limits { pending_max: 3, connections_max: 10 });
+               connections.configure(10, Duration::from_secs(30));
+               connections.count_clients((0..3).map(VirtualServiceId).collect());
+               let mut now = Instant::BOOT;
+               for step in steps {
+                   let flow = |port| Flow::new(Ipv4Addr::LOCALHOST.into(), port, VirtualServiceId(port % 3), 80);
+                   match step {
+                       Step::Open(port, server) if connections.find(flow(port)).is_none() => {
+                           connections.open(flow(port), Protocol::Tcp, ServerId(server).into(), Record::Local, now);
+                       }
+                       Step::OpenHeld(port, server) if connections.find(flow(port)).is_none() => {
+                           connections.open_held(flow(port), Protocol::Tcp, ServerId(server).into(), (b"SYN", Offload::default()), now).ok();
+                       }
+                       Step::Adopt(port, server) if connections.find(flow(port)).is_none() => {
+                           connections.adopt(flow(port), Protocol::Tcp, ServerId(server).into(), true, now);
+                       }
+                       Step::Open(..) | Step::OpenHeld(..) | Step::Adopt(..) => {}
+                       Step::Confirm(port, server) => {
+                           if let Some(id) = connections.find(flow(port)) {
+                               connections.confirm(id, ServerId(server).into(), now);
+                               drain(&mut connections, id);
+                           }
+                       }
+                       Step::Assign(port, server) => {
+                           if let Some(id) = connections.find(flow(port)) {
+                               drain(&mut connections, id);
+                               connections.assign(id, ServerId(server).into(), now);
+                           }
+                       }
+                       Step::Touch(port, sign) => {
+                           if let Some(id) = connections.find(flow(port)) {
+                               connections.touch(id, sign, now);
+                           }
+                       }
+                       Step::Leave(port) => {
+                           if let Some(id) = connections.find(flow(port))
+                               && !connections.get(id).unwrap().waits()
+                           {
+                               connections.leave(id, now);
+                           }
+                       }
+                       Step::Pass(seconds) => {
+                           now = now + Duration::from_secs(seconds);
+                           let mut budget = 100;
+                           while let Some((id, _due)) = connections.next_due(now, &mut budget, |_| None) {
+                               remove(&mut connections, id);
+                           }
+                       }
+                       Step::Remove(port) => {
+                           if let Some(id) = connections.find(flow(port)) {
+                               remove(&mut connections, id);
+                               // A second time it is nobody's.
+                               connections.remove(id);
+                           }
+                       }
+                       Step::Sweep => {
+                           connections.unmark_all();
+                           connections.retain_marked();
+                       }
+                       Step::Tenure => {
+                           while let Some((id, _)) = connections.pending_from(0) {
+                               remove(&mut connections, id);
+                           }
+                           connections.begin_tenure(now);
+    connections.review_some();
+                       }
+                   }
+                   let (loads, clients) = recount(&connections);
+                   prop_assert_eq!(connections.loads(), loads);
+                   for service in 0..3 {
+                       let live = clients.get(&service).copied().unwrap_or(0);
+                       prop_assert_eq!(connections.of_client(flow(service)), live);
+                   }
+               }
+           }
+       }
 }

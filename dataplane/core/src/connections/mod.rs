@@ -12,6 +12,7 @@ mod held;
 mod index;
 mod loads;
 mod peers;
+mod review;
 mod sticky;
 mod wheel;
 
@@ -38,6 +39,7 @@ pub use loads::Load;
 use loads::Loads;
 pub(crate) use peers::Peer;
 use peers::Peers;
+use review::Review;
 pub(crate) use sticky::Sticky;
 use wheel::{Queue, Wheel};
 
@@ -86,6 +88,7 @@ pub(crate) struct Connections {
     active: bool,
     next_sweep: Instant,
     offers: Offers,
+    review: Review,
 }
 
 impl Connections {
@@ -114,6 +117,7 @@ impl Connections {
             active: false,
             next_sweep: Instant::BOOT,
             offers: Offers::default(),
+            review: Review::OVER,
         }
     }
 
@@ -155,22 +159,6 @@ impl Connections {
 
     pub(crate) fn get(&self, id: u32) -> Option<&Entry> {
         self.entries.get(id as usize)
-    }
-
-    /// A new epoch: every connection has its full guarantee again, whatever was known of it, and
-    /// counts when it speaks. The caller took out those that waited.
-    pub(crate) fn begin_tenure(&mut self, now: Instant) {
-        self.sticky.begin_tenure(now);
-        self.active = true;
-        self.latest = now;
-        self.next_sweep = now;
-        self.wheel.clear(now);
-        for id in self.ids() {
-            if let Some(entry) = self.entries.get_mut(id as usize) {
-                entry.way_back = None;
-            }
-            self.put(id, State::Inherited, now);
-        }
     }
 
     /// How far a connection is.
@@ -392,7 +380,7 @@ impl Connections {
 
     /// Where the client's packets of this tenure came from.
     pub(crate) fn way_back(&self, id: u32) -> Option<Station> {
-        self.get(id).and_then(|entry| entry.way_back)
+        self.get(id)?.way_back.filter(|_| !self.review.is_stale(id))
     }
 
     /// A packet of the server passed. It keeps a connection alive, and its RST ends one; a
@@ -584,24 +572,6 @@ impl Connections {
         id
     }
 
-    /// Takes which servers offer which services.
-    pub(crate) fn set_offers(&mut self, offers: Offers) {
-        if self.offers == offers {
-            return;
-        }
-        let before = std::mem::replace(&mut self.offers, offers);
-        if !self.active {
-            return;
-        }
-        for id in self.ids() {
-            let Some(entry) = self.get(id) else { continue };
-            let (offer, state, seen) = (entry.offer(), entry.state, entry.seen);
-            if before.contains(&offer) != self.offers.contains(&offer) {
-                self.put(id, state, seen);
-            }
-        }
-    }
-
     /// The one place where a connection changes its state, and with it when it ends.
     fn put(&mut self, id: u32, state: State, seen: Instant) {
         let Some(entry) = self.entries.get_mut(id as usize) else {
@@ -614,6 +584,7 @@ impl Connections {
         if before == State::Established && state != before {
             self.fast_path.withdraw(id, entry.flow);
         }
+        self.review.refresh(id);
         self.count(flow, server, before, state);
         if !self.has_timers() {
             return;

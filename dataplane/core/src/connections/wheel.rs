@@ -144,12 +144,15 @@ impl Wheel {
         self.queues[queue as usize].len
     }
 
-    /// Takes everything out.
-    pub(crate) fn clear(&mut self, now: Instant) {
-        self.heads.fill(NIL);
-        self.queues = [EMPTY; Queue::ALL.len()];
-        self.occupied = [0; SLOTS / 64];
-        self.links.fill(UNLINKED);
+    /// Whether `id` is in any queue.
+    pub(crate) fn is_queued(&self, id: u32) -> bool {
+        self.links
+            .get(id as usize)
+            .is_some_and(|link| matches!(link.place, Place::Queue(_)))
+    }
+
+    /// Turns the wheel without taking anything out. The caller schedules every entry anew.
+    pub(crate) fn skip_to(&mut self, now: Instant) {
         self.current = self.current.max(now.as_nanos() / TICK_NANOS);
     }
 
@@ -324,7 +327,7 @@ mod tests {
                 }
             }
             wheel.append(7, Queue::Over);
-            wheel.clear(Instant::BOOT);
+            wheel.cancel(7);
             prop_assert_eq!((wheel.first(Queue::Over), wheel.next()), (None, None));
         }
 

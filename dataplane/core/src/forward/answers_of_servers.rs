@@ -74,6 +74,7 @@ impl Forwarder {
                 (id, Some(segment))
             }
         };
+        self.connections.inherit(id);
         let entry = self.connections.get(id)?;
         let flow = entry.flow;
         if !self.is_from(entry.pin.server, frame) {

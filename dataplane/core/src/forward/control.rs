@@ -47,12 +47,18 @@ impl Forwarder {
         self.path_mtus
             .keep(|server| self.routes.is_tunnel_end(server));
         if peers_changed {
-            for id in self.connections.ids() {
-                self.link(id);
-            }
+            self.connections.begin_review();
         }
+        self.review_some();
         if vips_changed {
             self.speaker.vips_changed(now);
+        }
+    }
+
+    /// Brings some more connections in line with the tenure and the table.
+    fn review_some(&mut self) {
+        for id in self.connections.review_some() {
+            self.link(id);
         }
     }
 
@@ -98,6 +104,7 @@ impl Forwarder {
                 self.fast_path().void_all();
                 self.drop_held(DropReason::LeaseExpired);
                 self.connections.begin_tenure(now);
+                self.review_some();
                 self.begin_ports(lease.map_or(0, |lease| lease.epoch.0));
                 self.speaker.begin(now);
             }
@@ -129,6 +136,9 @@ impl Forwarder {
             };
             let flow = Flow::from_key(key);
             let known = self.connections.find(flow);
+            if let Some(id) = known {
+                self.connections.inherit(id);
+            }
             match (*change, known) {
                 (ConnectionChange::Open(_, pin), Some(id)) => {
                     self.drop_stranger(id, flow, pin);
@@ -265,6 +275,7 @@ impl Forwarder {
         self.conflicts.expire(now);
         self.fragments.expire(now);
         self.count_parts();
+        self.review_some();
         self.expire(now, out);
     }
 

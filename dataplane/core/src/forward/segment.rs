@@ -99,6 +99,7 @@ impl Forwarder {
         let Some(id) = self.connections.find(flow) else {
             return self.stranger(frame, packet, segment, flow, now, voice);
         };
+        self.connections.inherit(id);
         let Ok(pin) = self.connections.pin(id) else {
             // Nobody outside answers what has not left.
             return if self.is_outbound(flow) {

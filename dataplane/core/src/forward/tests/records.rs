@@ -167,3 +167,43 @@ fn committed_records_are_bounded_too_and_what_finds_no_room_is_counted() {
     rig.commit(&[ConnectionChange::Open(v6, ServerId(0).into())]);
     assert_eq!(rig.counters().event(Event::RecordIgnored), 51);
 }
+
+#[test]
+fn a_table_that_is_inherited_in_slices_loses_nothing_meanwhile() {
+    const MANY: u16 = 5000;
+    let table = ForwardingTable {
+        connections_max: 6000,
+        ..table()
+    };
+    let mut rig = Rig::with(table, 10, 6000);
+    rig.tick();
+    rig.neighbours_answer();
+    rig.lease(1, rig.now + TIMEOUT);
+    // These are half-open, too many, and overdue when the second tenure begins.
+    rig.commit(&(1..=MANY).rev().map(open).collect::<Vec<_>>());
+    assert_eq!(
+        rig.packet(&tcp(1, QUORUM, crate::testing::FIN | ACK, b"")),
+        Verdict::Transmit
+    );
+    rig.now = rig.now + Duration::from_secs(20);
+    rig.lease(2, rig.now + TIMEOUT);
+    let state = |rig: &Rig, port| {
+        rig.forwarder
+            .progress(&key(port, 1), rig.now, |_| None)
+            .unwrap()
+            .state
+    };
+    assert_eq!(
+        [state(&rig, MANY), state(&rig, 1)],
+        ["inherited", "closing"]
+    );
+
+    assert_eq!(rig.packet(&tcp(1, QUORUM, ACK, b"")), Verdict::Transmit);
+    assert_eq!(rig.packet(&tcp(MANY + 1, QUORUM, SYN, b"")), Verdict::Held);
+    rig.sleep(Duration::from_millis(1));
+    assert_eq!(
+        [state(&rig, 1), state(&rig, MANY + 1)],
+        ["established", "pending"]
+    );
+    assert!((2..=MANY).all(|port| state(&rig, port) == "inherited"));
+}

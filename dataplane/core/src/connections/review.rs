@@ -1,0 +1,124 @@
+//! A new tenure or a new table concerns every connection. A million of them take some 30 ms, so
+//! they are reviewed in slices, with packets in between.
+//!
+//! Invariant: what an earlier tenure knew of a connection decides nothing. A packet or a record has
+//! its connection inherited at once, and one that is not inherited yet neither ends nor gives way.
+
+use std::ops::Range;
+
+use model::Instant;
+
+use super::entry::State;
+use super::wheel::Queue;
+use super::{Connections, Offers};
+
+/// Entries in one slice: about 100 µs.
+const SLICE: u32 = 1024;
+
+/// How far the review is.
+#[derive(Debug)]
+pub(super) struct Review {
+    left: Range<u32>,
+    /// One bit for each entry that this tenure has yet to inherit. Empty when the review is over.
+    stale: Vec<u64>,
+    tenure_began: Instant,
+}
+
+impl Review {
+    pub(super) const OVER: Self = Self {
+        left: 0..0,
+        stale: Vec::new(),
+        tenure_began: Instant::BOOT,
+    };
+
+    pub(super) fn is_under_way(&self) -> bool {
+        !self.left.is_empty()
+    }
+
+    pub(super) const fn is_inheriting(&self) -> bool {
+        !self.stale.is_empty()
+    }
+
+    pub(super) fn is_stale(&self, id: u32) -> bool {
+        self.stale
+            .get(id as usize / 64)
+            .is_some_and(|bits| bits >> (id % 64) & 1 == 1)
+    }
+
+    /// Notes that the state of an entry is of this tenure.
+    pub(super) fn refresh(&mut self, id: u32) {
+        if let Some(bits) = self.stale.get_mut(id as usize / 64) {
+            *bits &= !(1 << (id % 64));
+        }
+    }
+}
+
+impl Connections {
+    /// A new epoch: every connection has its full guarantee again, whatever was known of it, and
+    /// counts when it speaks. The caller took out those that waited.
+    pub(crate) fn begin_tenure(&mut self, now: Instant) {
+        self.sticky.begin_tenure(now);
+        self.active = true;
+        self.latest = now;
+        self.next_sweep = now;
+        self.wheel.skip_to(now);
+        self.review.stale = vec![u64::MAX; self.entries.len().div_ceil(64)];
+        self.review.tenure_began = now;
+        self.begin_review();
+    }
+
+    /// Takes which servers offer which services.
+    pub(crate) fn set_offers(&mut self, offers: Offers) {
+        if self.offers != offers {
+            self.offers = offers;
+            self.begin_review();
+        }
+    }
+
+    /// Begins with the first entry, also if a review is under way.
+    pub(crate) fn begin_review(&mut self) {
+        self.review.left = 0..u32::try_from(self.entries.len()).unwrap_or(u32::MAX);
+    }
+
+    /// Reviews the next slice, and returns its connections.
+    pub(crate) fn review_some(&mut self) -> Vec<u32> {
+        let slice = self.review.left.by_ref().take(SLICE as usize);
+        let ids: Vec<_> = slice
+            .filter(|id| self.entries[*id as usize].state != State::Gone)
+            .collect();
+        for &id in &ids {
+            self.inherit(id);
+            let entry = &self.entries[id as usize];
+            let queue = entry
+                .state
+                .queue(entry.protocol)
+                .filter(|queue| *queue != Queue::Leaving);
+            if self.active
+                && queue.is_some()
+                && self.wheel.is_queued(id) != self.offers.contains(&entry.offer())
+            {
+                self.put(id, entry.state, entry.seen);
+            }
+        }
+        if !self.review.is_under_way() {
+            self.review = Review::OVER;
+        }
+        ids
+    }
+
+    /// Takes a connection over into this tenure, unless that has happened.
+    #[inline(always)]
+    pub(crate) fn inherit(&mut self, id: u32) {
+        if self.review.is_inheriting() {
+            self.inherit_if_stale(id);
+        }
+    }
+
+    #[cold]
+    fn inherit_if_stale(&mut self, id: u32) {
+        if self.review.is_stale(id) {
+            self.entries[id as usize].way_back = None;
+            self.put(id, State::Inherited, self.review.tenure_began);
+        }
+    }
+}
