@@ -214,9 +214,14 @@ impl Engine {
         let lease = self.outlet.begin(now);
         self.forwarder.set_lease(lease, now, &mut self.outlet);
         self.take_control(now, answers);
+        if self.outlet.fan_out.is_some() {
+            // No other lane may overtake an announcement, or a packet that was held.
+            self.outlet.flush();
+        }
         self.traces.drop_ended();
         self.watch_legs(now);
         let mut decide = |leg, frame: Frame<'_>, waited| {
+            self.outlet.choose_lane(frame.bytes);
             // The core may change the bytes.
             let glimpse = self.traces.glimpse(frame.bytes);
             let verdict = self

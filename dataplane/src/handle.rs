@@ -17,6 +17,7 @@ use tracing::info;
 use crate::cable::Cable;
 use crate::clock::{Clock, SystemClock};
 use crate::engine::{Answers, Arrived, Control, Ended, Engine, OpenPort, Opener, Snapshot};
+use crate::fan_out::FanOut;
 use crate::lease_cell::LeaseCell;
 use crate::network::LinkState;
 use crate::offload::{Offload, OffloadMode};
@@ -41,6 +42,8 @@ pub struct EngineConfig {
     pub port: PortKind,
     /// Who forwards established connections.
     pub offload: OffloadMode,
+    /// How many threads send, with the engine's own. Only the ring uses more than one.
+    pub threads: u8,
     /// Bounds of the forwarder.
     pub limits: Limits,
 }
@@ -285,6 +288,9 @@ fn assemble(
     );
     if let Some(gate) = &offload.kernel {
         lease.guard_with(Arc::clone(gate));
+    }
+    if config.threads > 1 {
+        outlet.fan_out = Some(FanOut::start(usize::from(config.threads) - 1)?);
     }
     outlet.gate = offload.kernel.clone();
     if offload.fast_path().is_some() {

@@ -9,6 +9,7 @@
 mod cable;
 mod clock;
 mod engine;
+mod fan_out;
 mod guard;
 mod handle;
 mod lease_cell;

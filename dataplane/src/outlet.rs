@@ -4,7 +4,8 @@
 //! no longer covers at that moment is thrown away and counted, never kept for later.
 
 use std::io;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use dataplane_bpf::{Kernel, VOICE_MARK};
 use dataplane_core::{Lease, Leg, MacAddr, RuleKey, Sink, Uncut};
@@ -18,10 +19,14 @@ use tokio::sync::mpsc;
 use tracing::warn;
 
 use crate::clock::Clock;
+use crate::fan_out::FanOut;
 use crate::lease_cell::LeaseCell;
 use crate::own_stack::OwnStack;
 use crate::port::{Outbox, Push, Sender};
 use crate::stats::{Count, Stats};
+
+/// The engine sends fewer frames than this sooner than another thread wakes up.
+const FAN_OUT_FRAMES_MIN: usize = 16;
 
 /// What the engine tells the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,6 +43,10 @@ pub enum Event {
 pub(crate) struct Outlet {
     /// By leg.
     wires: Vec<Wire>,
+    /// Further threads that send. It is set before the first leg is added.
+    pub(crate) fan_out: Option<FanOut>,
+    /// Where frames are staged now.
+    lane: usize,
     /// The kernel's look at the lease, where there is one.
     pub(crate) gate: Option<Arc<Kernel>>,
     /// The way to the host's own stack, once the table has a server there or the host uses the VIPs.
@@ -64,7 +73,8 @@ struct Wire {
     marked: bool,
     /// The error that closed the port, for the engine to see after a flush.
     fault: Option<io::Error>,
-    outbox: Outbox,
+    /// By lane.
+    outboxes: Vec<Outbox>,
     /// Frames that the kernel took.
     sent: u64,
     /// Our own Ethernet address.
@@ -93,6 +103,8 @@ impl Outlet {
     ) -> Self {
         Self {
             wires: Vec::new(),
+            fan_out: None,
+            lane: 0,
             gate: None,
             own_stack: None,
             keeps_own: false,
@@ -112,7 +124,10 @@ impl Outlet {
         self.wires.push(Wire {
             sender: Some(sender),
             own,
-            ..Wire::closed(frame_len_max)
+            ..Wire::closed(
+                frame_len_max,
+                self.fan_out.as_ref().map_or(1, FanOut::lanes),
+            )
         });
     }
 
@@ -193,61 +208,45 @@ impl Outlet {
         self.staged = Staged::default();
     }
 
+    /// Stages what follows in the lane of this received frame.
+    pub(crate) fn choose_lane(&mut self, frame: &[u8]) {
+        if let Some(fan_out) = &self.fan_out {
+            self.lane = fan_out.lane(frame);
+        }
+    }
+
     fn flush_wire(&mut self, wire: &mut Wire) {
-        let mut next = 0;
         self.mark(wire);
-        while next < wire.outbox.len() {
-            let left = wire.outbox.len() - next;
-            let now = self.clock.now();
-            if !self.covered(now) {
-                self.stats.add(Count::WithheldAtSend, left);
-                self.announcement_withheld |= self.staged.gratuitous;
-                break;
+        let (departure, outboxes) = (self.departure(), &wire.outboxes);
+        let frames = || outboxes.iter().map(Outbox::len);
+        let (all, most) = (frames().sum::<usize>(), frames().max().unwrap_or(0));
+        match (&self.fan_out, &mut wire.sender) {
+            (Some(fan_out), Some(Sender::Ring(ring))) if all - most >= FAN_OUT_FRAMES_MIN => {
+                fan_out.run(&|lane| {
+                    departure.send(&outboxes[lane], |outbox, from| {
+                        Some(ring.send(outbox, from))
+                    })
+                });
+                self.stats.add(Count::FannedOut, all - outboxes[0].len());
             }
-            let Some(sender) = &mut wire.sender else {
-                self.stats.add(Count::NoPort, left);
-                break;
-            };
-            match sender.send(&wire.outbox, next) {
-                Ok(sent) => {
-                    // A port never reports zero frames sent; a loop that cannot end must not hang on that.
-                    next += sent.max(1);
-                    wire.sent += sent as u64;
-                    self.stats.add(Count::Sent, sent);
-                    if let Some(epoch) = self.authorised {
-                        self.stats.note_send(
-                            epoch,
-                            now,
-                            self.staged.forwarded,
-                            self.staged.gratuitous,
-                        );
-                    }
+            (_, sender) => {
+                for outbox in outboxes {
+                    departure.send(outbox, |outbox, from| {
+                        Some(sender.as_mut()?.send(outbox, from))
+                    });
                 }
-                Err(error) => match Errno::from_io_error(&error) {
-                    // The kernel reports an error only for the first frame of a send: that one is lost, the next may pass.
-                    Some(Errno::NOBUFS) => {
-                        self.stats.add(Count::NoBuffers, 1);
-                        next += 1;
-                    }
-                    Some(Errno::MSGSIZE) => {
-                        self.stats.add(Count::FrameTooLong, 1);
-                        next += 1;
-                    }
-                    Some(Errno::INTR) => {}
-                    _ if error.kind() == io::ErrorKind::WouldBlock => {
-                        // Waiting would make the frames older than the lease that covers them.
-                        self.stats.add(Count::SendBufferFull, left);
-                        break;
-                    }
-                    _ => {
-                        self.stats.add(Count::SendFailed, left);
-                        wire.fault = Some(error);
-                        break;
-                    }
-                },
             }
         }
-        wire.outbox.clear();
+        let Departure {
+            sent,
+            withheld,
+            fault,
+            ..
+        } = departure;
+        self.announcement_withheld |= withheld.into_inner() && self.staged.gratuitous;
+        wire.sent += sent.into_inner();
+        wire.fault = fault.into_inner().or(wire.fault.take());
+        wire.outboxes.iter_mut().for_each(Outbox::clear);
     }
 
     /// The same for what goes to the host's own stack. Each packet is a system call, so each has a look at the lease of its own.
@@ -258,7 +257,7 @@ impl Outlet {
         let staged = own_stack.outbox.len();
         for index in 0..staged {
             let now = self.clock.now();
-            if !self.covered(now) {
+            if !self.departure().covered(now) {
                 self.stats.add(Count::WithheldAtSend, staged - index);
                 break;
             }
@@ -290,12 +289,102 @@ impl Outlet {
         let Some(sender) = wire.sender.as_ref() else {
             return;
         };
-        if self.gate.is_none() || wire.marked == voice || wire.outbox.len() == 0 {
+        if self.gate.is_none()
+            || wire.marked == voice
+            || wire.outboxes.iter().all(|outbox| outbox.len() == 0)
+        {
             return;
         }
         match sender.set_mark(if voice { VOICE_MARK } else { 0 }) {
             Ok(()) => wire.marked = voice,
             Err(error) => wire.fault = Some(error),
+        }
+    }
+
+    fn departure(&self) -> Departure<'_> {
+        Departure {
+            lease: &self.lease,
+            authorised: self.authorised,
+            staged: self.staged,
+            stats: &self.stats,
+            clock: &*self.clock,
+            sent: AtomicU64::new(0),
+            withheld: AtomicBool::new(false),
+            fault: OnceLock::new(),
+        }
+    }
+}
+
+/// What the threads share while they send the frames of one leg.
+struct Departure<'a> {
+    lease: &'a LeaseCell,
+    authorised: Option<Epoch>,
+    staged: Staged,
+    stats: &'a Stats,
+    clock: &'a dyn Clock,
+    sent: AtomicU64,
+    withheld: AtomicBool,
+    fault: OnceLock<io::Error>,
+}
+
+impl Departure<'_> {
+    /// Sends or throws away the frames of one lane. `port` returns `None` if it is closed.
+    fn send(
+        &self,
+        outbox: &Outbox,
+        mut port: impl FnMut(&Outbox, usize) -> Option<io::Result<usize>>,
+    ) {
+        let mut next = 0;
+        while next < outbox.len() {
+            let left = outbox.len() - next;
+            let now = self.clock.now();
+            if !self.covered(now) {
+                self.stats.add(Count::WithheldAtSend, left);
+                self.withheld.store(true, Ordering::Relaxed);
+                break;
+            }
+            let Some(result) = port(outbox, next) else {
+                self.stats.add(Count::NoPort, left);
+                break;
+            };
+            match result {
+                Ok(sent) => {
+                    // A port never reports zero frames sent; a loop that cannot end must not hang on that.
+                    next += sent.max(1);
+                    self.sent.fetch_add(sent as u64, Ordering::Relaxed);
+                    self.stats.add(Count::Sent, sent);
+                    if let Some(epoch) = self.authorised {
+                        self.stats.note_send(
+                            epoch,
+                            now,
+                            self.staged.forwarded,
+                            self.staged.gratuitous,
+                        );
+                    }
+                }
+                Err(error) => match Errno::from_io_error(&error) {
+                    // The kernel reports an error only for the first frame of a send: that one is lost, the next may pass.
+                    Some(Errno::NOBUFS) => {
+                        self.stats.add(Count::NoBuffers, 1);
+                        next += 1;
+                    }
+                    Some(Errno::MSGSIZE) => {
+                        self.stats.add(Count::FrameTooLong, 1);
+                        next += 1;
+                    }
+                    Some(Errno::INTR) => {}
+                    _ if error.kind() == io::ErrorKind::WouldBlock => {
+                        // Waiting would make the frames older than the lease that covers them.
+                        self.stats.add(Count::SendBufferFull, left);
+                        break;
+                    }
+                    _ => {
+                        self.stats.add(Count::SendFailed, left);
+                        self.fault.get_or_init(|| error);
+                        break;
+                    }
+                },
+            }
         }
     }
 
@@ -337,10 +426,10 @@ impl Sink for Outlet {
         if !self.wires.get(at).is_some_and(has_device) {
             return false;
         }
-        let mut push = self.wires[at].outbox.push_uncut(head, body, uncut);
+        let mut push = self.wires[at].outboxes[self.lane].push_uncut(head, body, uncut);
         if push == Push::Full {
             self.flush();
-            push = self.wires[at].outbox.push_uncut(head, body, uncut);
+            push = self.wires[at].outboxes[self.lane].push_uncut(head, body, uncut);
         }
         self.staged.note(head, body);
         push == Push::Stored
@@ -403,7 +492,9 @@ impl Outlet {
     fn push(&mut self, leg: Leg, head: &[u8], body: &[u8]) -> Push {
         let wire = self.wires.get_mut(usize::from(leg.0));
         // The core names no leg that there is not.
-        wire.map_or(Push::TooLong, |wire| wire.outbox.push(head, body))
+        wire.map_or(Push::TooLong, |wire| {
+            wire.outboxes[self.lane].push(head, body)
+        })
     }
 
     fn tell(&self, event: Event) -> bool {
@@ -415,12 +506,12 @@ impl Outlet {
 
 impl Wire {
     /// Without a port.
-    fn closed(frame_len_max: usize) -> Self {
+    fn closed(frame_len_max: usize, lanes: usize) -> Self {
         Self {
             sender: None,
             marked: false,
             fault: None,
-            outbox: Outbox::new(frame_len_max),
+            outboxes: (0..lanes).map(|_| Outbox::new(frame_len_max)).collect(),
             sent: 0,
             own: MacAddr::ZERO,
             frame_len_max,
@@ -484,7 +575,7 @@ mod tests {
         let (events, receiver) = mpsc::channel(1);
         let clock = Arc::new(SystemClock);
         let mut outlet = Outlet::new(Arc::clone(&lease), events, Arc::clone(&stats), clock);
-        outlet.wires.push(Wire::closed(1518));
+        outlet.wires.push(Wire::closed(1518, 1));
         (outlet, lease, stats, receiver)
     }
 

@@ -221,6 +221,7 @@ fn without_the_capability_it_says_so() {
 
 fn config(interface: &str) -> EngineConfig {
     EngineConfig {
+        threads: 1,
         offload: dataplane::OffloadMode::Auto,
         legs: vec![interface.into()],
         port: PortKind::Ring,

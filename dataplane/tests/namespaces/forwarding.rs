@@ -87,6 +87,7 @@ fn the_last_handle_ends_the_engine() {
     lab.on("atm", move || {
         let lease = std::sync::Arc::new(dataplane::LeaseCell::new());
         let config = dataplane::EngineConfig {
+            threads: 1,
             offload: dataplane::OffloadMode::Auto,
             legs: vec!["e0".into()],
             port: PortKind::Ring,

@@ -5,6 +5,8 @@ mod decapsulate;
 #[cfg(test)]
 mod failures;
 #[cfg(test)]
+mod fan_out;
+#[cfg(test)]
 mod forwarding;
 #[cfg(test)]
 mod guard;

@@ -101,6 +101,7 @@ impl Prepared {
         let address = own_address(&file, name, &host.addresses());
         let interfaces = settings.interfaces.iter();
         let config = EngineConfig {
+            threads: settings.threads.map_or(1, Into::into),
             legs: interfaces
                 .map(|interface| LegConfig {
                     interface: interface.clone(),

@@ -574,6 +574,7 @@ mod tests {
             let cable = cable();
             block_on(async {
                 let engine = EngineConfig {
+                    threads: 1,
                     offload: dataplane::OffloadMode::Auto,
                     legs: vec!["e0".into()],
                     port: PortKind::Ring,
