@@ -9,7 +9,7 @@ use model::lease::Term;
 use model::tenure::Done;
 
 use crate::clock::True;
-use crate::raft::{Append, Set, VoteRequest};
+use crate::raft::{Append, Set, VoteRequest, What};
 
 /// Between two processes.
 #[derive(Clone, Debug)]
@@ -31,6 +31,8 @@ pub(crate) enum Message {
     },
     /// Leadership transfer: stand for election at once.
     Stand,
+    /// Asks the leader to append an entry.
+    Propose(What),
 }
 
 /// Something a process comes to only after a while, whatever else happens in between.
@@ -61,6 +63,8 @@ pub(crate) enum Later {
     Wake,
     /// Heartbeat or election timer.
     Tick,
+    /// The engine takes what was applied for this virtual host.
+    Engine(usize),
 }
 
 #[derive(Clone, Debug)]

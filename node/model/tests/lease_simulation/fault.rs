@@ -33,4 +33,23 @@ pub(crate) enum Planted {
     NoClaimGate,
     /// A tenure that ended in order is over for the log alone: the packet path keeps its lease.
     EndsWithoutSilence,
+    /// Virtual hosts are spread over the ATMs without this rule.
+    Without(Rule),
+}
+
+/// The safety rules of ADR-0023, which explains each under this name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Rule {
+    CountFromSending,
+    Wait,
+    ClockFactor,
+    FenceRenewals,
+    FenceReleases,
+    OneProcess,
+    SilenceBeforeRelease,
+    WaitBeforeRelease,
+    HoldFirstPacket,
+    FenceRecords,
+    RecordOrder,
+    ClaimGate,
 }

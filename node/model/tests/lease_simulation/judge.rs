@@ -1,10 +1,13 @@
 //! What must hold at every true instant, whatever happens.
 
+use std::collections::BTreeMap;
+
 use model::command::Response;
 use model::ids::Epoch;
 use model::lease::{Lease, Term};
 
-use crate::raft::Entry;
+use crate::raft::{Entry, Set};
+use crate::spread::{HOSTS, Table};
 
 /// A broken promise.
 #[derive(Debug, thiserror::Error)]
@@ -51,6 +54,12 @@ pub(crate) enum Violation {
     },
     #[error("nobody speaks {0} ms after the last fault")]
     Silence(u64),
+    #[error("P1: the processes {0:#b} speak for one virtual host")]
+    TwoHolders(Set),
+    #[error("P2: process {process} has lost the server of client {client}")]
+    LostConnection { process: usize, client: u64 },
+    #[error("P3: process {process} speaks without the record of client {client}")]
+    MissingRecord { process: usize, client: u64 },
 }
 
 /// Sees everything, with true time. A process begins to speak only when it publishes a lease, and goes on without a gap
@@ -63,6 +72,7 @@ pub(crate) struct Judge {
     responses: Vec<Response>,
     /// The youngest epoch that ever spoke.
     pub(crate) spoken: Epoch,
+    pub(crate) hosts: [HostJudge; HOSTS],
 }
 
 impl Judge {
@@ -144,6 +154,47 @@ impl Judge {
                 applied,
                 before,
             });
+        }
+        Ok(())
+    }
+}
+
+/// Judges one virtual host by what packet paths do and what clients see.
+#[derive(Default)]
+pub(crate) struct HostJudge {
+    /// The client of each committed record, by its position in the log.
+    pub(crate) recorded: BTreeMap<usize, u64>,
+    /// The clients whose SYN has reached a server.
+    pub(crate) connected: Table,
+    pub(crate) speaker: Option<usize>,
+}
+
+impl HostJudge {
+    /// Checks P1, P3 and P2 for a process that speaks in `epoch`.
+    pub(crate) fn check_speaker(
+        &self,
+        process: usize,
+        speakers: Set,
+        epoch: usize,
+        table: &Table,
+    ) -> Result<(), Violation> {
+        if speakers.count_ones() > 1 {
+            return Err(Violation::TwoHolders(speakers));
+        }
+        for (_, &client) in self.recorded.range(..epoch) {
+            if !table.contains_key(&client) {
+                return Err(Violation::MissingRecord { process, client });
+            }
+        }
+        self.check_connections(process, table)
+    }
+
+    /// Checks that `table` sends every connected client to its server (P2).
+    pub(crate) fn check_connections(&self, process: usize, table: &Table) -> Result<(), Violation> {
+        for (&client, server) in &self.connected {
+            if table.get(&client) != Some(server) {
+                return Err(Violation::LostConnection { process, client });
+            }
         }
         Ok(())
     }

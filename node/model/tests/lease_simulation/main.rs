@@ -12,12 +12,13 @@ mod judge;
 mod keeper;
 mod process;
 mod raft;
+mod spread;
 mod tenure;
 mod transport;
 mod world;
 
 use clock::MS;
-use fault::Planted;
+use fault::{Planted, Rule};
 use judge::Violation;
 use world::{Group, Tally, World};
 
@@ -36,6 +37,59 @@ fn one_voice_in_fixed_groups() {
 fn one_voice_in_changing_groups_and_alone() {
     let tally = hold("one_voice_in_changing_groups_and_alone", CHANGING, 7_500);
     assert!(tally.changes > 0);
+}
+
+#[test]
+fn several_active_atms_keep_the_promises() {
+    let replayed = number("LEASE_SEED");
+    let runs = number("LEASE_RUNS").unwrap_or(500);
+    let (mut sum, mut several) = (Tally::default(), 0);
+    for seed in replayed.map_or(1..=runs, |seed| seed..=seed) {
+        let world = World::new(
+            seed,
+            group_of(seed, ALL),
+            Planted::Nothing,
+            replayed.is_some(),
+        );
+        let outcome = world.spread_hosts().run();
+        let tally = outcome.unwrap_or_else(|violation| panic!("LEASE_SEED={seed}: {violation}"));
+        several += u64::from(tally.most_active > 1);
+        sum.add(tally);
+    }
+    println!("several ATMs were active at once in {several} runs: {sum:?}");
+    if replayed.is_none() {
+        assert!(several > runs / 2 && sum.most_active == 3);
+        assert!(sum.moves > runs && sum.inherited as u64 > runs);
+        assert!(sum.claims > runs && sum.restarts > runs && sum.changes > 0);
+    }
+}
+
+#[test]
+fn several_active_atms_need_every_rule() {
+    for (rule, promise) in [
+        (Rule::CountFromSending, "P1:"),
+        (Rule::Wait, "P1:"),
+        (Rule::ClockFactor, "P1:"),
+        (Rule::FenceRenewals, "P1:"),
+        (Rule::FenceReleases, "P1:"),
+        (Rule::OneProcess, "P1:"),
+        (Rule::SilenceBeforeRelease, "P1:"),
+        (Rule::WaitBeforeRelease, "P1:"),
+        (Rule::HoldFirstPacket, "P2:"),
+        (Rule::FenceRecords, "P2:"),
+        (Rule::RecordOrder, "P2:"),
+        (Rule::ClaimGate, "P3:"),
+    ] {
+        let found = (1..=2_000).any(|seed| {
+            let world = World::new(seed, group_of(seed, ALL), Planted::Without(rule), false);
+            let Err(violation) = world.spread_hosts().run() else {
+                return false;
+            };
+            println!("without {rule:?}: seed {seed}: {violation}");
+            violation.to_string().starts_with(promise)
+        });
+        assert!(found, "{promise} holds without {rule:?}");
+    }
 }
 
 /// Runs that must all hold; says what they came to.
@@ -90,6 +144,9 @@ fn must_find(planted: Planted, groups: &[Group], runs: u64) {
             Violation::ClaimGate { .. } => planted == Planted::NoClaimGate,
             Violation::OtherResponse { .. }
             | Violation::OtherEntry { .. }
+            | Violation::TwoHolders(_)
+            | Violation::LostConnection { .. }
+            | Violation::MissingRecord { .. }
             | Violation::Silence(_) => false,
         };
         assert!(expected, "{planted:?}, seed {seed}: {violation}");
@@ -132,6 +189,9 @@ impl Tally {
         self.handovers += other.handovers;
         self.restarts += other.restarts;
         self.changes += other.changes;
+        self.moves += other.moves;
+        self.inherited += other.inherited;
+        self.most_active = self.most_active.max(other.most_active);
     }
 }
 

@@ -14,6 +14,7 @@ use crate::clock::{Clock, True};
 use crate::fault::Planted;
 use crate::keeper::Keeper;
 use crate::raft::{Members, Raft, node_id};
+use crate::spread::{HOSTS, VirtualHost};
 use crate::tenure::Awaited;
 
 pub(crate) struct Process {
@@ -25,6 +26,7 @@ pub(crate) struct Process {
     pub(crate) keeper: Keeper,
     pub(crate) tenures: Tenures,
     pub(crate) awaited: Awaited,
+    pub(crate) hosts: [VirtualHost; HOSTS],
     /// The term that this process leads as far as its tasks have been told.
     pub(crate) told: Option<Term>,
     /// The membership the lease rules have been told.
@@ -57,6 +59,7 @@ impl Process {
             keeper: Keeper::new(node_id(me), members.voters(), started, planted),
             tenures: tenures(me, lease),
             awaited: Awaited::Nothing,
+            hosts: Default::default(),
             told: None,
             voters: members,
             lease,
@@ -95,6 +98,7 @@ impl Process {
         );
         self.tenures = tenures(self.me, self.lease);
         self.awaited = Awaited::Nothing;
+        self.hosts = Default::default();
         self.told = None;
         self.heard = started;
         self.won = None;

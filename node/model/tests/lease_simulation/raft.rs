@@ -12,6 +12,8 @@ use model::ids::{Epoch, NodeId};
 use model::lease::{Term, Voters};
 use model::state::MemberEntry;
 
+use crate::spread::Proposal;
+
 pub(crate) const PROCESSES_MAX: usize = 5;
 
 /// Processes as bits.
@@ -80,6 +82,7 @@ pub(crate) enum What {
         epoch: Epoch,
     },
     Members(Members),
+    Spread(Proposal),
     /// Any other command.
     Noise {
         by: usize,
@@ -87,7 +90,7 @@ pub(crate) enum What {
 }
 
 impl Entry {
-    /// The command that the state applies; `None` for a membership.
+    /// The command that the state applies; `None` for a membership or a virtual host.
     pub(crate) fn command(&self) -> Option<Command> {
         let control = match self.what {
             What::Begin { by, lease } => Control::BeginEpoch {
@@ -101,7 +104,7 @@ impl Entry {
                 node: node_id(by),
                 member: MemberEntry::default(),
             },
-            What::Members(_) => return None,
+            What::Members(_) | What::Spread(_) => return None,
         };
         Some(Command::Control(control))
     }
@@ -317,7 +320,9 @@ impl Raft {
             .rev()
             .find_map(|(at, entry)| match entry.what {
                 What::Members(members) => Some((at, members)),
-                What::Begin { .. } | What::End { .. } | What::Noise { .. } => None,
+                What::Begin { .. } | What::End { .. } | What::Noise { .. } | What::Spread(_) => {
+                    None
+                }
             });
         self.members = found.map_or(self.first_members, |(_, members)| members);
         self.members_at = found.map(|(at, _)| at);

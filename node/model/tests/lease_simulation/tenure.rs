@@ -210,7 +210,7 @@ impl World {
             let won = self.processes[me].won.map_or(now, |(_, at)| at);
             self.tally.waited += now - won;
         }
-        if now >= self.heal_at + HEALED_AFTER {
+        if now >= self.heal_at + HEALED_AFTER && (!self.spreads || self.serves_all_hosts()) {
             self.spoke_after_healing = Some(now);
         }
         Ok(())
@@ -225,6 +225,9 @@ impl World {
         let mut response = process.apply_next();
         self.judge.committed(index, entry)?;
         self.judge.applied(index, response.clone())?;
+        if let What::Spread(proposal) = entry.what {
+            self.apply_proposal(me, proposal)?;
+        }
         if let (
             Planted::ForgetsOlderLease,
             Response::EpochBegun {

@@ -7,6 +7,7 @@ use crate::fault::Planted;
 use crate::judge::{Judge, Violation};
 use crate::process::Process;
 use crate::raft::{Members, node_id};
+use crate::spread::HOSTS;
 use crate::tenure::Awaited;
 
 /// The group a run begins with.
@@ -31,6 +32,12 @@ pub(crate) struct Tally {
     pub(crate) changes: u64,
     /// From the end of all faults to the first lease after it.
     pub(crate) healed_in: True,
+    /// How often another ATM began to speak for a virtual host.
+    pub(crate) moves: u64,
+    /// The connections that those ATMs took over.
+    pub(crate) inherited: usize,
+    /// The most ATMs that spoke for virtual hosts at one instant, before the faults ended.
+    pub(crate) most_active: u32,
 }
 
 /// Faults come to an end so that somebody must speak: within this time, in which a hand-over may have to be given up.
@@ -49,6 +56,7 @@ pub(crate) struct World {
     pub(crate) tally: Tally,
     pub(crate) planted: Planted,
     pub(crate) tells: bool,
+    pub(crate) spreads: bool,
     pub(crate) judge: Judge,
     /// When the faults end.
     pub(crate) heal_at: True,
@@ -78,6 +86,7 @@ impl World {
             tally: Tally::default(),
             planted,
             tells,
+            spreads: false,
             judge: Judge::default(),
             heal_at,
             spoke_after_healing: None,
@@ -87,6 +96,13 @@ impl World {
         }
         world.queue.put(0, Event::Chaos);
         world
+    }
+
+    /// Adds virtual hosts with their own leases, and more time with faults for them to move in.
+    pub(crate) fn spread_hosts(mut self) -> Self {
+        self.spreads = true;
+        self.heal_at *= 3;
+        self
     }
 
     /// Runs to the end: some time with faults, then without.
@@ -217,11 +233,21 @@ impl World {
                 sent,
                 matched,
             } => {
+                let commit = process.raft.commit;
                 process.raft.acknowledged(term, from, matched);
+                if self.spreads && process.raft.commit > commit {
+                    // The holders are waiting for this commit.
+                    self.send_round(to);
+                }
                 self.soon(to, Later::Acknowledged { from, term, sent })?;
                 self.after_raft(to)
             }
             Message::Stand => self.stand(to),
+            Message::Propose(what) => {
+                process.raft.propose(what);
+                self.send_round(to);
+                self.after_raft(to)
+            }
         }
     }
 
@@ -265,8 +291,18 @@ impl World {
             Later::Notice => self.notice(me),
             Later::Done(done) => self.done(me, done),
             Later::Wake => self.wake(me),
+            Later::Engine(host) => {
+                self.run_engine(me, host);
+                Ok(())
+            }
             Later::Tick => {
                 self.tick(me);
+                if self.spreads {
+                    for host in 0..HOSTS {
+                        self.tend_host(me, host);
+                        self.serve_clients(me, host)?;
+                    }
+                }
                 self.go_on(me)?;
                 if self.processes[me].raft.leads().is_some() {
                     self.lead(me)
