@@ -15,6 +15,8 @@ DENY_DIR = $(abspath $(or $(CARGO_TARGET_DIR),target))/deny-$(DENY_VERSION)
 DENY = $(DENY_DIR)/bin/cargo-deny
 # What the core's tests emit.
 CAPTURES = $(abspath $(or $(CARGO_TARGET_DIR),target))/captures
+# What .ci/debian-kernel needs.
+QEMU = qemu-system-x86_64:qemu-system-x86 busybox:busybox-static depmod:kmod
 SEED ?= 1
 SEEDS ?= 100
 
@@ -110,7 +112,7 @@ fresh:
 
 # A real cluster beside routing, nftables and HAProxy. BENCH='bulk --rounds 3' measures less, and only prints it.
 bench: tools
-	$(call install,haproxy:haproxy)
+	$(call install,haproxy:haproxy ipvsadm:ipvsadm $(QEMU))
 	cargo build --release --workspace --bin atmd --bin atmctl --example bench
 	$(or $(CARGO_TARGET_DIR),target)/release/examples/bench $(or $(BENCH),--write docs/PERFORMANCE.md)
 
@@ -131,7 +133,7 @@ interop: tools kernel
 
 # What depends on the kernel, under Debian's own in qemu: filters without tcx, VLANs, bonds and IPIP.
 debian-kernel: tools build
-	$(call install,qemu-system-x86_64:qemu-system-x86 busybox:busybox-static depmod:kmod)
+	$(call install,$(QEMU))
 	.ci/debian-kernel "$$(cargo test --workspace --no-run --test namespaces --test kinds_of_legs --test takeover_restart 2>&1 | \
 	  sed -n 's/.*Executable.*(\(.*\))/\1/p' | grep . || echo false)"
 

@@ -5,9 +5,12 @@
 )]
 
 mod flows;
+mod ipvs;
+mod load;
 mod page;
 mod rig;
 mod sockets;
+mod table;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -19,11 +22,11 @@ use chaos_tests::flood::Flood;
 use chaos_tests::lab::{Privileges, available, tool_path};
 use clap::{Parser, ValueEnum};
 
-use flows::{FLOWS, Flows};
+use flows::Flows;
 use page::Samples;
 use rig::{BRIDGE, DIRECT, HAPROXY, NAT, NFTABLES, ROUTING, Rig, TUNNEL, Way};
 
-/// Measure forwarding, connections and takeovers. A round takes about two minutes.
+/// Measure forwarding, connections and takeovers. Everything together takes 40 minutes.
 #[derive(Parser)]
 struct Arguments {
     /// What to measure; everything if none is named
@@ -38,6 +41,8 @@ struct Arguments {
     /// Print every sample as JSON instead of the page
     #[arg(long)]
     json: bool,
+    #[arg(long, hide = true)]
+    in_guest: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -52,6 +57,20 @@ enum Part {
     Takeover,
     /// What TLS and a flood of the Peer port cost
     Trust,
+    /// The outage with the fast profile
+    FastProfile,
+    /// What the record of a connection costs, and how long a first packet waits for it
+    Replication,
+    /// Memory, packets and a new ATM with a million connections
+    Million,
+    /// How long the core keeps packets waiting with a million connections
+    Calls,
+    /// User space with one thread and with two
+    Threads,
+    /// Processor time of a small packet beside IPVS
+    Ipvs,
+    /// Elections during ten minutes of overload, measured once
+    Saturation,
 }
 
 fn main() -> ExitCode {
@@ -63,22 +82,42 @@ fn main() -> ExitCode {
         eprintln!("the bench needs root, haproxy and ethtool: run `make bench` as root");
         return ExitCode::from(69);
     }
+    if arguments.in_guest {
+        ipvs::measure_in_guest(arguments.rounds);
+        return ExitCode::SUCCESS;
+    }
     let wants = |part| arguments.parts.is_empty() || arguments.parts.contains(&part);
     let mut samples = Samples::default();
     for round in 1..=arguments.rounds {
         eprintln!("round {round} of {}", arguments.rounds);
-        for offload in ["auto", "off"]
-            .iter()
-            .filter(|_| arguments.parts != [Part::Trust])
-        {
+        for offload in ["auto", "off"].iter().filter(|_| {
+            [Part::Packets, Part::Bulk, Part::Connections, Part::Takeover]
+                .into_iter()
+                .any(wants)
+        }) {
             measure(offload, &wants, &mut samples);
         }
         if wants(Part::Packets) {
             measure("xdp", &|part| part == Part::Packets, &mut samples);
         }
-        if wants(Part::Trust) {
-            measure_trust(&mut samples);
+        for (part, measure) in [
+            (Part::FastProfile, measure_fast_profile as fn(&mut Samples)),
+            (Part::Replication, table::replication),
+            (Part::Million, table::million),
+            (Part::Calls, table::calls),
+            (Part::Threads, load::threads),
+            (Part::Trust, measure_trust),
+        ] {
+            if wants(part) {
+                measure(&mut samples);
+            }
         }
+    }
+    if wants(Part::Ipvs) {
+        ipvs::compare(arguments.rounds, &mut samples);
+    }
+    if wants(Part::Saturation) {
+        load::saturation(&mut samples);
     }
     let page = samples.page();
     if let Some(path) = &arguments.write {
@@ -113,7 +152,16 @@ fn measure(offload: &str, wants: &dyn Fn(Part) -> bool, samples: &mut Samples) {
     }
     if wants(Part::Connections) {
         for (name, way) in named(&[HAPROXY, BRIDGE], &[TUNNEL, DIRECT, NAT]) {
-            samples.add("New connections a second", &name, sockets::rate(&rig, way));
+            samples.add(
+                "New connections a second, 32 clients",
+                &name,
+                sockets::rate::<32>(&rig, way),
+            );
+            samples.add(
+                "New connections a second, 120 clients",
+                &name,
+                sockets::rate::<120>(&rig, way),
+            );
         }
     }
     if wants(Part::Packets) {
@@ -138,23 +186,28 @@ fn measure(offload: &str, wants: &dyn Fn(Part) -> bool, samples: &mut Samples) {
 
 fn measure_takeover(rig: &Rig, name: &str, samples: &mut Samples) {
     const OUTAGE: &str = "Outage after kill -9, ms";
-    samples.add(OUTAGE, &format!("idle, {name}"), outage(rig));
-    let resident = || rig.cluster.memory(&rig.active(), "VmRSS").unwrap() as f64;
-    let before = resident();
+    samples.add(OUTAGE, &format!("idle, {name}"), outage(rig, Trouble::Kill));
     let flows = Flows::open(rig, TUNNEL);
-    let each = (resident() - before) / f64::from(FLOWS);
-    samples.add(
-        "Resident bytes of a connection in the active atmd",
-        name,
-        each,
-    );
-    let loaded = flows.while_more_come(|| outage(rig));
+    let loaded = flows.while_more_come(|| outage(rig, Trouble::Kill));
     samples.add(OUTAGE, &format!("under load, {name}"), loaded);
     samples.add(
         "Open connections that this takeover lost",
         name,
-        flows.forgotten() as f64,
+        flows.forgotten(),
     );
+}
+
+fn measure_fast_profile(samples: &mut Samples) {
+    let rig = Rig::start_with("realtime = 20\nlock_memory = true\n", true);
+    for _ in 0..3 {
+        for (name, trouble) in [("kill -9", Trouble::Kill), ("silent cut", Trouble::Cut)] {
+            samples.add(
+                "Outage with the fast profile, ms",
+                name,
+                outage(&rig, trouble),
+            );
+        }
+    }
 }
 
 fn measure_trust(samples: &mut Samples) {
@@ -168,7 +221,7 @@ fn measure_trust(samples: &mut Samples) {
         samples.add(
             "Keys: new connections a second",
             name,
-            sockets::rate(&rig, DIRECT),
+            sockets::rate::<32>(&rig, DIRECT),
         );
         samples.add(
             "Keys: round trip, µs",
@@ -176,16 +229,20 @@ fn measure_trust(samples: &mut Samples) {
             sockets::round_trip(&rig, DIRECT),
         );
         for _ in 0..3 {
-            samples.add("Keys: outage after kill -9, ms", name, outage(&rig));
+            samples.add(
+                "Keys: outage after kill -9, ms",
+                name,
+                outage(&rig, Trouble::Kill),
+            );
         }
     }
 }
 
-/// Kills the active ATM and brings it back. Returns how long a client got no answer, in ms.
-fn outage(rig: &Rig) -> f64 {
+/// Strikes the active ATM and brings it back. Returns how long a client got no answer, in ms.
+fn outage(rig: &Rig, trouble: Trouble) -> f64 {
     let (blow, silence) = sockets::longest_silence(rig, || {
         sleep(Duration::from_millis(200));
-        rig.cluster.strike(Trouble::Kill).unwrap()
+        rig.cluster.strike(trouble).unwrap()
     });
     rig.cluster.mend(&blow).unwrap();
     silence.as_secs_f64() * 1e3

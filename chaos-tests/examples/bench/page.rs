@@ -21,6 +21,8 @@ ratios mean anything. Each ratio compares a median with the first one of its tab
 - Where the kernel has no IPIP, the server's `atmd` unpacks the tunnel, and that counts, too.
 - XDP on a veth copies each frame. Its row says nothing about a network card.
 - Under load, 100,000 connections are open and 20,000 new ones come each second.
+- Each rate of records runs for a second on an empty table, as packets from client to server.
+- The kernel's rule exists on the active ATM only. With NAT, answers make a second one.
 - The attacker that floods the Peer port takes its processor time from everybody else.
 ";
 

@@ -41,6 +41,7 @@ pub(crate) const BRIDGE: Way = way("no router", 12, Some("serv2"), "serv2");
 pub(crate) const NFTABLES: Way = way("nftables", 111, Some("peer"), "serv2");
 pub(crate) const HAPROXY: Way = way("HAProxy", 112, Some("peer"), "serv2");
 pub(crate) const ROUTING: Way = way("routing", 113, Some("router2"), "serv2");
+pub(crate) const IPVS: Way = way("IPVS", 114, Some("director"), "serv1");
 
 const CONF: &str = "
 NAT
@@ -63,7 +64,8 @@ AtmPool ATMs
   AddAtm 10.1.0.3
   HeartBeatDelay 100ms
   MaxLostHeartbeats 3
-  NumConnections 1000000
+  NumConnections 1200000
+  ConnectionTimeout 15m
 EndAtmPool
 ";
 
@@ -106,7 +108,7 @@ listen bench
 
 /// The small packets end at the server's interface, inside a tunnel or not.
 const DISCARD: &str = "nft 'table netdev bench { chain in {
-  type filter hook ingress device eth0 priority -600; ip length { 47, 67 } drop
+  type filter hook ingress device eth0 priority -600; ip length { 47, 67, 112 } drop
 }; }'";
 
 pub(crate) struct Rig {
@@ -116,14 +118,25 @@ pub(crate) struct Rig {
 
 impl Rig {
     pub(crate) fn start(offload: &str, has_keys: bool) -> Self {
+        Self::start_with(&format!("offload = \"{offload}\"\n"), has_keys)
+    }
+
+    /// Starts ATMs that have these settings. With `realtime`, they have the fast profile.
+    pub(crate) fn start_with(settings: &str, has_keys: bool) -> Self {
         let conf = CONF.to_owned() + &["1", "2", "3"].map(|n| POOL.replace('N', n)).concat();
+        let conf = match settings.contains("realtime") {
+            true => conf
+                .replace("100ms", "10ms")
+                .replace("Heartbeats 3", "Heartbeats 6"),
+            false => conf,
+        };
         let lab = Lab::builder()
             .conf(conf)
             .further_host("peer")
             .further_host("router2");
-        let lab = lab.settings(format!("offload = \"{offload}\"\n"));
+        let lab = lab.further_host("director").settings(settings);
         let cluster = Cluster::start_prepared(lab, |lab| {
-            furnish(lab, offload == "xdp");
+            furnish(lab, settings.contains("xdp"));
             match has_keys {
                 true => lab.give_keys(&Authority::create().unwrap()),
                 false => Ok(()),
@@ -141,6 +154,20 @@ impl Rig {
             .unwrap();
         }
         Self { _services, cluster }
+    }
+
+    /// Runs a shell script on a host.
+    pub(crate) fn run(&self, host: &str, script: &str) {
+        self.cluster
+            .lab()
+            .host(host)
+            .unwrap()
+            .said(["sh", "-ec", script])
+            .unwrap();
+    }
+
+    pub(crate) fn counter(&self, name: &str) -> f64 {
+        self.cluster.counter(&self.active(), name).unwrap() as f64
     }
 
     pub(crate) fn active(&self) -> String {
@@ -179,6 +206,7 @@ fn furnish(lab: &Lab, has_xdp: bool) {
         &format!("{FORWARD}; ip route add {routed} via 10.1.0.12"),
     );
     run("serv1", DISCARD);
+    run("serv3", DISCARD);
     run(
         "serv2",
         &format!("{DISCARD}; ip address add {routed} dev lo"),

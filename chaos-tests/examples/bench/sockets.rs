@@ -19,8 +19,6 @@ pub(crate) const GREET: u16 = 5004;
 /// How long one figure is measured.
 const TIME: Duration = Duration::from_secs(1);
 const BLOCK_BYTES: usize = 128 * 1024;
-/// Clients that open connections at the same time.
-const CLIENTS: usize = 32;
 
 /// Answers on all servers until it is dropped.
 pub(crate) struct Services(Vec<TcpListener>);
@@ -89,8 +87,8 @@ pub(crate) fn round_trip(rig: &Rig, way: Way) -> f64 {
     })
 }
 
-/// Returns how many connections a second are opened, get one byte, and are closed.
-pub(crate) fn rate(rig: &Rig, way: Way) -> f64 {
+/// Returns how many connections a second so many clients open, read one byte from, and close.
+pub(crate) fn rate<const CLIENTS: usize>(rig: &Rig, way: Way) -> f64 {
     let client = rig.cluster.lab().host("client").unwrap();
     let connect = connector(client.namespace(), (way.address, GREET).into(), OPEN_MAX);
     let visit = || {

@@ -15,6 +15,8 @@
     reason = "a bench measures time, and one that cannot has nothing else to do than to say so and end"
 )]
 
+#[path = "decide/calls.rs"]
+mod calls;
 #[path = "decide/instructions.rs"]
 mod instructions;
 
@@ -117,6 +119,10 @@ fn main() -> ExitCode {
     }
     if has("--decide") {
         instructions::decide();
+        return ExitCode::SUCCESS;
+    }
+    if has("--calls") {
+        calls::print();
         return ExitCode::SUCCESS;
     }
     if has("--instructions") {

@@ -1,0 +1,89 @@
+//! More packets than the machine can forward.
+
+use std::net::UdpSocket;
+use std::thread::{self, sleep};
+use std::time::{Duration, Instant};
+
+use nix::sys::socket::{setsockopt, sockopt::UdpGsoSegment};
+
+use crate::flows::{FLOWS, Flows, pace};
+use crate::page::Samples;
+use crate::rig::{Rig, TUNNEL};
+
+/// Returns a function that overloads user space for 2 s. It sends 64 datagrams in each frame, which
+/// costs the client little, and which the kernel never forwards.
+fn merged_sender(rig: &Rig) -> impl Fn() {
+    let bind = |()| {
+        let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
+        setsockopt(&socket, UdpGsoSegment, &64).unwrap();
+        socket
+    };
+    let clients = rig
+        .cluster
+        .lab()
+        .in_netns("client", || [(); 200].map(bind))
+        .unwrap();
+    move || {
+        for client in pace(clients.iter().cycle().take(60_000), 30_000) {
+            client.send_to(&[0; 64 * 64], (TUNNEL.address, 9)).unwrap();
+        }
+    }
+}
+
+pub(crate) fn threads(samples: &mut Samples) {
+    for threads in [1, 2] {
+        let rig = Rig::start_with(&format!("offload = \"off\"\nthreads = {threads}\n"), true);
+        let send = merged_sender(&rig);
+        let flows = Flows::none(&rig, TUNNEL);
+        let (before, begun) = (flows.arrived(), Instant::now());
+        send();
+        let rate = (flows.arrived() - before) / begun.elapsed().as_secs_f64();
+        samples.add(
+            "Packets a second from user space",
+            &format!("threads = {threads}"),
+            rate,
+        );
+    }
+}
+
+/// Floods the kernel's path and user space together.
+pub(crate) fn saturation(samples: &mut Samples) {
+    const MINUTES: u64 = 10;
+    let rig = Rig::start("auto", true);
+    let flows = Flows::open(&rig, TUNNEL);
+    let elections = || {
+        let logs = rig
+            .cluster
+            .atms()
+            .into_iter()
+            .map(|atm| rig.cluster.log(&atm).unwrap());
+        logs.collect::<String>().matches("elected term=").count() as f64
+    };
+    let (before, time) = (elections(), Duration::from_mins(MINUTES));
+    let (small, merged) = (flows.sender(0..FLOWS), merged_sender(&rig));
+    let end = Instant::now() + time;
+    let repeat = |send: &dyn Fn()| {
+        while Instant::now() < end {
+            send();
+        }
+    };
+    thread::scope(|scope| {
+        scope.spawn(|| repeat(&|| small(u32::MAX)));
+        scope.spawn(|| repeat(&merged));
+        for minute in 1..=MINUTES {
+            eprintln!("  saturation: minute {minute} of {MINUTES}");
+            sleep(Duration::from_mins(1));
+        }
+    });
+    let name = "kernel and user space";
+    samples.add(
+        "Elections in ten minutes of saturation",
+        name,
+        elections() - before,
+    );
+    samples.add(
+        "Packets a second meanwhile",
+        name,
+        flows.arrived() / time.as_secs_f64(),
+    );
+}
