@@ -38,21 +38,25 @@ pub enum BadSnapshot {
 impl State {
     /// The canonical bytes.
     pub fn encode(&self) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        self.encode_to(&mut |part| bytes.extend_from_slice(part));
+        bytes
+    }
+
+    /// Gives the canonical bytes to `write` part by part, without a copy of them all.
+    pub fn encode_to(&self, write: &mut dyn FnMut(&[u8])) {
         let head = self.to_bytes();
-        let records = self.connections.len() + self.sticky.len();
-        let mut bytes = Vec::with_capacity(9 + head.len() + records * CHANGE_LEN);
-        bytes.push(self.level.0);
-        bytes.extend_from_slice(&(head.len() as u64).to_be_bytes());
-        bytes.extend_from_slice(&head);
+        write(&[self.level.0]);
+        write(&(head.len() as u64).to_be_bytes());
+        write(&head);
         let left_out = usize::from(planted::is(Bug::SnapshotMissingAnEntry));
         let carried = self.connections.len().saturating_sub(left_out);
         for (key, pin) in self.connections.iter().take(carried) {
-            bytes.extend_from_slice(&Entry::Connection(key, pin).encode());
+            write(&Entry::Connection(key, pin).encode());
         }
         for (key, server) in self.sticky.iter() {
-            bytes.extend_from_slice(&Entry::Sticky(key, server).encode());
+            write(&Entry::Sticky(key, server).encode());
         }
-        bytes
     }
 
     /// The inverse of [`encode`](Self::encode).
@@ -105,6 +109,8 @@ impl State {
 
     /// SHA-256 of the canonical bytes: equal digests, equal states.
     pub fn digest(&self) -> [u8; 32] {
-        Sha256::digest(self.encode()).into()
+        let mut digest = Sha256::new();
+        self.encode_to(&mut |part| digest.update(part));
+        digest.finalize().into()
     }
 }

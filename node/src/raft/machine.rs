@@ -391,18 +391,19 @@ impl RaftSnapshotBuilder<TypeConfig> for Machine {
     type SnapshotData = Image;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
-        let core = self.core().clone();
-        let path = self.shared.snapshot_path.clone();
+        let (machine, path) = (self.clone(), self.shared.snapshot_path.clone());
         blocking(&*self.shared.host, move || {
+            // Every shard that changes while this lives is copied, so it goes before the sync.
+            let core = machine.core().clone();
             let meta = SnapshotMeta {
                 last_log_id: core.applied,
                 last_membership: core.membership.clone(),
             };
-            let bytes = Bytes::from(core.state.encode());
-            snapshot_file::write(&path, &meta, &bytes)?;
+            snapshot_file::write_parts(&path, &meta, move |write| core.state.encode_to(write))?;
             Ok(Snapshot {
                 meta,
-                snapshot: Image::own(bytes),
+                // openraft takes the bytes from `get_current_snapshot`.
+                snapshot: Image::own(Bytes::new()),
             })
         })
         .await

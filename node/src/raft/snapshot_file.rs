@@ -62,6 +62,15 @@ impl SnapshotError {
 
 /// Writes a snapshot; durable on return.
 pub(crate) fn write(path: &Path, meta: &SnapshotMeta, state: &[u8]) -> Result<(), SnapshotError> {
+    write_parts(path, meta, |write| write(state))
+}
+
+/// As [`write()`], with a state that comes part by part.
+pub(crate) fn write_parts(
+    path: &Path,
+    meta: &SnapshotMeta,
+    state: impl FnOnce(&mut dyn FnMut(&[u8])),
+) -> Result<(), SnapshotError> {
     let file_error = |source| SnapshotError::File {
         path: path.to_owned(),
         source,
@@ -76,13 +85,21 @@ pub(crate) fn write(path: &Path, meta: &SnapshotMeta, state: &[u8]) -> Result<()
     );
     head.extend_from_slice(&description);
     let mut digest = Sha256::new();
-    digest.update(&head);
-    digest.update(state);
     let beside = path.with_extension("new");
-    let mut file = File::create(&beside).map_err(file_error)?;
-    for part in [&head[..], state, &digest.finalize()[..]] {
-        file.write_all(part).map_err(file_error)?;
-    }
+    let file = File::create(&beside).map_err(file_error)?;
+    let (mut buffer, mut written) = (io::BufWriter::with_capacity(64 << 10, &file), Ok(()));
+    let mut write = |part: &[u8]| {
+        digest.update(part);
+        if written.is_ok() {
+            written = buffer.write_all(part);
+        }
+    };
+    write(&head);
+    state(&mut write);
+    written
+        .and_then(|()| buffer.write_all(&digest.finalize()))
+        .and_then(|()| buffer.flush())
+        .map_err(file_error)?;
     file.sync_all().map_err(file_error)?;
     fs::rename(&beside, path).map_err(file_error)?;
     let directory = path.parent().unwrap_or(Path::new("."));

@@ -59,6 +59,14 @@ pub struct Progress {
     pub age: Duration,
 }
 
+/// The unit of a connection's age, which may be 13 years.
+const TICK: Duration = Duration::from_millis(100);
+
+#[expect(clippy::cast_possible_truncation, reason = "only differences count")]
+const fn ticks(now: Instant) -> u32 {
+    (now.as_nanos() / TICK.as_nanos() as u64) as u32
+}
+
 /// Which servers offer which services.
 type Offers = FxHashSet<(VirtualServiceId, ServerId)>;
 
@@ -66,8 +74,9 @@ type Offers = FxHashSet<(VirtualServiceId, ServerId)>;
 #[derive(Debug)]
 pub(crate) struct Connections {
     entries: Vec<Entry>,
-    /// When each of them came. No packet needs it, so it is not in their lines of the cache.
-    begun: Vec<Instant>,
+    /// When each of them came, in [`ticks`]. No packet needs it, so it is not in their lines of the
+    /// cache.
+    begun: Vec<u32>,
     free: Vec<u32>,
     by_flow: Index,
     /// In use on the active ATM: who sees no packets knows nothing of their silence.
@@ -177,7 +186,7 @@ impl Connections {
         Some(Progress {
             state: entry.state.as_str(),
             idle: now.saturating_since(entry.seen.max(used)),
-            age: now.saturating_since(*self.begun.get(id as usize)?),
+            age: TICK * ticks(now).wrapping_sub(*self.begun.get(id as usize)?),
         })
     }
 
@@ -556,12 +565,12 @@ impl Connections {
         let id = match self.free.pop() {
             Some(id) => {
                 self.entries[id as usize] = entry;
-                self.begun[id as usize] = now;
+                self.begun[id as usize] = ticks(now);
                 id
             }
             None => {
                 self.entries.push(entry);
-                self.begun.push(now);
+                self.begun.push(ticks(now));
                 u32::try_from(self.entries.len() - 1)
                     .expect("`new` and `adopt` bound the table below 2^32 entries")
             }
