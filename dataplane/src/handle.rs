@@ -29,9 +29,9 @@ use crate::wake;
 
 /// Messages that wait for the engine. It takes up to 64 per batch, so this is a few milliseconds; past it the node waits.
 const CONTROL_MAX: usize = 256;
-/// Events that wait for the node: what arrives in 100 ms at 40,000 new connections a second. Past it new connections are
+/// Events that wait for the node: what arrives in 100 ms at 160,000 new connections a second. Past it new connections are
 /// refused by name, and the client's TCP tries again.
-const EVENTS_MAX: usize = 4096;
+const EVENTS_MAX: usize = 16_384;
 
 /// What an engine is made of.
 #[derive(Clone, Debug)]

@@ -1,15 +1,13 @@
-//! New and ended connections into the log: whatever came while the last entries were under way goes into the next one.
+//! Writes new and ended connections into the log, one entry at a time.
 //!
-//! No linger, and a window of few entries: a held packet waits for one round trip and one sync, not for a timer.
+//! Whatever comes while an entry is under way goes into the next one, so no packet waits for a
+//! timer. Several entries at once were slower: an entry costs as much as a hundred records.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use dataplane::{Event, Handle};
-use futures_util::StreamExt;
-use futures_util::future::BoxFuture;
-use futures_util::stream::FuturesUnordered;
 use model::command::{BATCH_CHANGES_MAX, Command, Response};
 use model::connections::ConnectionChange;
 use tokio::sync::mpsc;
@@ -18,9 +16,6 @@ use tracing::debug;
 
 use crate::lease::LeaseKeeper;
 use crate::raft::{Machine, Raft};
-
-/// Entries under way at once; at 200,000 connections/s a window of four holds 0.7 ms of them (measured).
-const WINDOW: usize = 4;
 
 /// An entry that is not committed by then never mattered: the held packet was given up before.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -54,64 +49,34 @@ pub(crate) struct Replicator {
     pub(crate) counters: Arc<ReplicatorCounters>,
 }
 
-/// One entry under way: its changes, and what became of it.
-type Proposal = BoxFuture<'static, (Vec<ConnectionChange>, Result<Response, String>)>;
-
 impl Replicator {
     /// Runs until the engine ends or `stop`.
     pub(crate) async fn run(mut self, stop: CancellationToken) {
-        let mut under_way: FuturesUnordered<Proposal> = FuturesUnordered::new();
-        loop {
-            tokio::select! {
-                // Finished entries first: they free the window, and new proposals keep their order by being polled below.
-                biased;
-                () = stop.cancelled() => return,
-                Some((changes, outcome)) = under_way.next(), if !under_way.is_empty() => self.finish(changes, outcome).await,
-                event = self.events.recv(), if under_way.len() < WINDOW => {
-                    let Some(event) = event else { return };
-                    if let Some(proposal) = self.propose(event).await {
-                        under_way.push(proposal);
-                    }
-                }
+        let mut events = Vec::new();
+        let replicate = async {
+            while self.events.recv_many(&mut events, BATCH_CHANGES_MAX).await > 0 {
+                self.propose(events.drain(..).map(change).collect()).await;
             }
-        }
+        };
+        stop.run_until_cancelled(replicate).await;
     }
 
-    /// Starts one entry with everything that waits. It is in Raft's queue when this returns, so entries keep their order.
-    async fn propose(&mut self, first: Event) -> Option<Proposal> {
-        let mut changes = vec![change(first)];
-        while changes.len() < BATCH_CHANGES_MAX {
-            let Ok(event) = self.events.try_recv() else {
-                break;
-            };
-            changes.push(change(event));
-        }
+    async fn propose(&self, changes: Vec<ConnectionChange>) {
         let Some(lease) = self.lease.current() else {
-            self.refuse(&changes).await;
-            return None;
+            return self.refuse(&changes).await;
         };
-        let command = Command::Connections {
+        let stored = self.machine.stored(&Command::Connections {
             epoch: lease.epoch,
             changes: changes.clone(),
-        };
+        });
         self.counters.entries.fetch_add(1, Ordering::Relaxed);
-        let raft = self.raft.clone();
-        let stored = self.machine.stored(&command);
-        let mut write: BoxFuture<'static, _> = Box::pin(async move {
-            match tokio::time::timeout(COMMIT_TIMEOUT, raft.client_write(stored)).await {
+        let outcome =
+            match tokio::time::timeout(COMMIT_TIMEOUT, self.raft.client_write(stored)).await {
                 Ok(Ok(written)) => Ok(written.data),
                 Ok(Err(error)) => Err(error.to_string()),
                 Err(_) => Err(format!("not committed within {COMMIT_TIMEOUT:?}")),
-            }
-        });
-        // The first poll puts the command into Raft's queue.
-        match futures_util::poll!(&mut write) {
-            std::task::Poll::Ready(outcome) => {
-                self.finish(changes, outcome).await;
-                None
-            }
-            std::task::Poll::Pending => Some(Box::pin(async move { (changes, write.await) })),
-        }
+            };
+        self.finish(changes, outcome).await;
     }
 
     async fn finish(&self, changes: Vec<ConnectionChange>, outcome: Result<Response, String>) {
