@@ -218,8 +218,15 @@ impl ConnectionTable {
 
     /// All connections, in an order that depends on their keys alone.
     pub fn iter(&self) -> impl Iterator<Item = (ConnectionKey, Pin)> + '_ {
-        let shards = self.pins4.shards().zip(self.pins6.shards());
-        shards.flat_map(|(four, six)| four.map(|(key, pin)| (key.widen(), pin)).chain(six))
+        self.pins4.shards().zip(self.pins6.shards()).flat_map(merge)
+    }
+
+    /// As [`iter`](Self::iter), and frees the table on the way.
+    pub(crate) fn into_pins(self) -> impl Iterator<Item = (ConnectionKey, Pin)> {
+        self.pins4
+            .into_shards()
+            .zip(self.pins6.into_shards())
+            .flat_map(merge)
     }
 
     /// Live connections by service and server.
@@ -301,6 +308,18 @@ impl Key4 {
             vip_port,
         }
     }
+}
+
+/// Returns the connections of one shard in the order of their keys.
+fn merge(
+    (four, six): (
+        impl IntoIterator<Item = (Key4, Pin)>,
+        impl IntoIterator<Item = (ConnectionKey, Pin)>,
+    ),
+) -> impl Iterator<Item = (ConnectionKey, Pin)> {
+    four.into_iter()
+        .map(|(key, pin)| (key.widen(), pin))
+        .chain(six)
 }
 
 impl ShardKey for Key4 {

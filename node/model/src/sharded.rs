@@ -61,6 +61,12 @@ impl<K: ShardKey, V: Copy> Sharded<K, V> {
         shards.map(|shard| shard.iter().map(|(key, value)| (*key, *value)))
     }
 
+    /// Lets go of each shard once it is read, so that a clone changes it without a copy.
+    pub(crate) fn into_shards(self) -> impl Iterator<Item = Vec<(K, V)>> {
+        let shards = Arc::unwrap_or_clone(self.shards).into_iter();
+        shards.map(|shard| shard.iter().map(|(key, value)| (*key, *value)).collect())
+    }
+
     /// Returns what the key had before.
     pub(crate) fn insert(&mut self, key: K, value: V) -> Option<V> {
         let shards = Arc::make_mut(&mut self.shards);

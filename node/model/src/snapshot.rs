@@ -39,19 +39,20 @@ impl State {
     /// The canonical bytes.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
-        self.encode_to(&mut |part| bytes.extend_from_slice(part));
+        self.clone()
+            .encode_to(&mut |part| bytes.extend_from_slice(part));
         bytes
     }
 
     /// Gives the canonical bytes to `write` part by part, without a copy of them all.
-    pub fn encode_to(&self, write: &mut dyn FnMut(&[u8])) {
+    pub fn encode_to(self, write: &mut dyn FnMut(&[u8])) {
         let head = self.to_bytes();
         write(&[self.level.0]);
         write(&(head.len() as u64).to_be_bytes());
         write(&head);
         let left_out = usize::from(planted::is(Bug::SnapshotMissingAnEntry));
         let carried = self.connections.len().saturating_sub(left_out);
-        for (key, pin) in self.connections.iter().take(carried) {
+        for (key, pin) in self.connections.into_pins().take(carried) {
             write(&Entry::Connection(key, pin).encode());
         }
         for (key, server) in self.sticky.iter() {
@@ -110,7 +111,7 @@ impl State {
     /// SHA-256 of the canonical bytes: equal digests, equal states.
     pub fn digest(&self) -> [u8; 32] {
         let mut digest = Sha256::new();
-        self.encode_to(&mut |part| digest.update(part));
+        self.clone().encode_to(&mut |part| digest.update(part));
         digest.finalize().into()
     }
 }
