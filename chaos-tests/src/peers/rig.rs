@@ -27,7 +27,7 @@ impl Rig {
         // advertisement, which came up to one before.
         let (lost, settings) = match contender.name {
             "ours-100ms" => (2, ""),
-            // The fast profile of docs/OPERATIONS.md.
+            // The more forgiving fast profile of docs/OPERATIONS.md.
             "ours-fast" => (4, "realtime = 20\nlock_memory = true\n"),
             _ => (3, ""),
         };
