@@ -106,6 +106,8 @@ struct Shared {
     host: Arc<dyn Host>,
     clock: Arc<dyn Clock>,
     snapshot_path: PathBuf,
+    /// openraft may install a snapshot while one is built. The older one must not be written last.
+    writing: tokio::sync::Mutex<()>,
     glimpse: watch::Sender<Glimpse>,
 }
 
@@ -140,6 +142,7 @@ impl Machine {
                 clock: host.clock(),
                 host,
                 snapshot_path,
+                writing: Default::default(),
                 glimpse: watch::Sender::default(),
             }),
         };
@@ -367,6 +370,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
             Some(state) => Core::new(state, meta.clone()),
             None => Core::from_snapshot(meta.clone(), &bytes).map_err(io::Error::other)?,
         };
+        let _writing = self.shared.writing.lock().await;
         let (path, meta) = (self.shared.snapshot_path.clone(), meta.clone());
         blocking(&*self.shared.host, move || {
             snapshot_file::write(&path, &meta, &bytes)
@@ -391,6 +395,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Machine {
     type SnapshotData = Image;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
+        let _writing = self.shared.writing.lock().await;
         let (machine, path) = (self.clone(), self.shared.snapshot_path.clone());
         blocking(&*self.shared.host, move || {
             // Every shard that changes while this lives is copied, so it goes before the sync.
