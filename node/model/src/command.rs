@@ -46,6 +46,28 @@ pub enum Control {
         /// Refuse unless this is the current version.
         expected: Option<ConfigNumber>,
     },
+    /// As `ApplyConfig`, and the version is reverted unless it is confirmed in time.
+    TryConfig {
+        /// As people read it.
+        version: ConfigVersion,
+        /// What it means.
+        config: Arc<Config>,
+        /// Refuse unless this is the current version.
+        expected: Option<ConfigNumber>,
+        /// Milliseconds from the time of the version on.
+        within_ms: u64,
+    },
+    /// Confirms or reverts a version on trial.
+    EndTrial {
+        /// Refuse unless this is the current version.
+        version: ConfigNumber,
+        /// Who confirms it; `None`: its time is over.
+        confirmed_by: Option<String>,
+        /// Milliseconds since 1970 by the proposer's wall clock.
+        at_ms: u64,
+    },
+    /// A change that is refused if an operator has changed anything since this event.
+    AtRevision(u64, Box<Self>),
     /// The leader of `term` starts a tenure.
     BeginEpoch {
         /// The new active ATM.
@@ -219,6 +241,14 @@ pub enum Refusal {
         expected: ConfigNumber,
         /// What is.
         current: ConfigNumber,
+    },
+    /// An operator has changed something meanwhile.
+    #[error("revision {current} is current, not {expected}: read the status again")]
+    OtherRevision {
+        /// What the command expected.
+        expected: u64,
+        /// What is.
+        current: u64,
     },
     /// The configuration has no such ATM.
     #[error("the configuration has no ATM {0}")]

@@ -23,6 +23,13 @@ pub struct ConnectionKey {
     pub vip_port: u16,
 }
 
+impl ConnectionKey {
+    /// Returns what the table is ordered by, on every ATM.
+    pub fn rank(self) -> impl Ord {
+        (crate::sharded::shard(&self), self)
+    }
+}
+
 /// What a connection is tied to while it lives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Pin {

@@ -30,6 +30,7 @@ pub mod stored;
 pub mod suspicion;
 pub mod tenure;
 mod time;
+pub mod trial;
 mod version;
 
 pub use prefix::{BadPrefix, Prefix};

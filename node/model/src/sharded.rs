@@ -101,7 +101,7 @@ impl<K: ShardKey, V: Copy> Sharded<K, V> {
     }
 }
 
-fn shard<K: ShardKey>(key: &K) -> usize {
+pub(crate) fn shard<K: ShardKey>(key: &K) -> usize {
     let Fnv(hash) = key.feed(Fnv(0x811c_9dc5));
     // The upper half is mixed in: FNV's low bits alone spread addresses poorly.
     (hash ^ (hash >> 16)) as usize & (SHARDS - 1)

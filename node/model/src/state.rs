@@ -20,6 +20,7 @@ use crate::numbering::{Numbered, keeps_number, renumber};
 use crate::revoked::Revoked;
 use crate::source_ports::SourcePorts;
 use crate::sticky::{StickyKey, StickyRule, StickyRules, StickyTable};
+use crate::trial::Trial;
 use crate::version::{offers, wanted_servers, wanted_services};
 
 /// Versions kept for `config show --version`; with files of a few KiB they cost next to nothing in a snapshot.
@@ -33,6 +34,7 @@ pub struct State {
     pub(crate) versions: BTreeMap<ConfigNumber, ConfigVersion>,
     /// What the latest version means. `None` before the first.
     pub(crate) current: Option<Current>,
+    pub(crate) trial: Option<Trial>,
     pub(crate) tenure: Option<Tenure>,
     /// The greatest number that a member ever had.
     pub(crate) last_node: NodeId,
@@ -234,6 +236,20 @@ impl State {
                 config,
                 expected,
             }) => self.apply_config(version, config, expected),
+            Command::Control(Control::TryConfig {
+                version,
+                config,
+                expected,
+                within_ms,
+            }) => self.try_config(version, config, expected, within_ms),
+            Command::Control(Control::EndTrial {
+                version,
+                confirmed_by,
+                at_ms,
+            }) => self.end_trial(version, confirmed_by, at_ms),
+            Command::Control(Control::AtRevision(expected, change)) => self
+                .check_revision(expected)
+                .map(|()| self.apply(Command::Control(*change))),
             Command::Control(Control::BeginEpoch {
                 node,
                 name,
@@ -290,6 +306,15 @@ impl State {
         response.unwrap_or_else(Response::Refused)
     }
 
+    /// Refuses a revision, the number of an event, if an operator has changed anything since.
+    pub fn check_revision(&self, expected: u64) -> Result<(), Refusal> {
+        let current = self.events().last();
+        (self.events().last_order()..=current)
+            .contains(&expected)
+            .then_some(())
+            .ok_or(Refusal::OtherRevision { expected, current })
+    }
+
     /// The version in force.
     pub fn current(&self) -> Option<&Current> {
         self.current.as_ref()
@@ -309,6 +334,7 @@ impl State {
         Self {
             level: self.level,
             versions: BTreeMap::new(),
+            trial: None,
             connections: self.connections.counted(),
             current: self.current.clone(),
             tenure: self.tenure.clone(),
@@ -450,7 +476,7 @@ impl State {
         share
     }
 
-    fn apply_config(
+    pub(crate) fn apply_config(
         &mut self,
         version: ConfigVersion,
         config: Arc<Config>,
@@ -498,6 +524,7 @@ impl State {
         }
         let number = current.number;
         self.current = Some(current);
+        self.trial = None;
         self.drop_stale_atm_orders();
         self.keep_down(failing);
         self.drop_stale_verdicts();

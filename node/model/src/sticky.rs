@@ -24,6 +24,13 @@ pub struct StickyKey {
     pub client: IpAddr,
 }
 
+impl StickyKey {
+    /// Returns what the table is ordered by, on every ATM.
+    pub fn rank(self) -> impl Ord {
+        (crate::sharded::shard(&self), self)
+    }
+}
+
 impl ShardKey for StickyKey {
     fn feed(&self, hash: Fnv) -> Fnv {
         hash.bytes(&self.service.0.to_be_bytes())

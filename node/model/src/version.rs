@@ -11,6 +11,35 @@ use crate::ids::ConfigNumber;
 use crate::state::{ConfigVersion, Current, ServerEntry, ServiceEntry};
 
 impl Control {
+    /// Has a new version reverted unless it is confirmed within so many milliseconds. With 0, it stays.
+    #[must_use]
+    pub fn on_trial(self, within_ms: u64) -> Self {
+        if within_ms > 0
+            && let Self::ApplyConfig {
+                version,
+                config,
+                expected,
+            } = self
+        {
+            return Self::TryConfig {
+                version,
+                config,
+                expected,
+                within_ms,
+            };
+        }
+        self
+    }
+
+    /// Has a change refused if this revision is out of date. With 0, any will do.
+    #[must_use]
+    pub fn at_revision(self, revision: u64) -> Self {
+        match revision {
+            0 => self,
+            _ => Self::AtRevision(revision, Box::new(self)),
+        }
+    }
+
     /// The command that puts a text in force, if `config check` finds no error in it with the addresses of its names.
     ///
     /// # Errors

@@ -271,6 +271,10 @@ prop_compose! {
         }
         Config {
             network_mask: network_mask.map(PrefixLength),
+            notify: Vec::from_iter(network_mask.map(|some| model::conf::Notify {
+                program: Program { path: "/bin/tell".into(), user: "mail".into() },
+                events: vec!["server-up".into(); usize::from(some % 3)],
+            })),
             nat,
             user_checks: user_checks.collect(),
             servers,

@@ -1,9 +1,4 @@
 //! The stored form of commands and snapshots, generated from `atm/store/v1/*.proto`. Nothing is written by hand here;
 //! `model::stored` converts it. A crate of its own, as the pure crates must not see the transport.
 
-#![expect(
-    clippy::large_enum_variant,
-    reason = "generated; a message is taken apart as soon as it is read"
-)]
-
 include!(concat!(env!("OUT_DIR"), "/atm.store.v1.rs"));

@@ -148,6 +148,7 @@ impl Checked {
 fn empty() -> Config {
     Config {
         network_mask: None,
+        notify: Vec::new(),
         nat: None,
         user_checks: Vec::new(),
         services: Vec::new(),
@@ -199,6 +200,14 @@ impl<'a> Checker<'a> {
         let singles = self.singles(&tree.statements);
         if let Some(word) = self.single_argument(&singles, Directive::NetworkMask) {
             self.draft.network_mask = self.accept(word, values::mask(word.text));
+        }
+        for line in tree
+            .statements
+            .iter()
+            .filter(|line| line.directive == Directive::Notify)
+        {
+            let notify = self.notify(line);
+            self.draft.notify.extend(notify);
         }
         let mut nat = None;
         for block in &tree.blocks {

@@ -16,6 +16,7 @@ pub(super) enum BlockKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Directive {
     NetworkMask,
+    Notify,
     Subnet,
     Gateway,
     Outbound,
@@ -100,8 +101,9 @@ impl BlockKind {
 }
 
 impl Directive {
-    pub(super) const ALL: [Self; 25] = [
+    pub(super) const ALL: [Self; 26] = [
         Self::NetworkMask,
+        Self::Notify,
         Self::Subnet,
         Self::Gateway,
         Self::Outbound,
@@ -132,6 +134,7 @@ impl Directive {
     pub(super) const fn usage(self) -> &'static str {
         match self {
             Self::NetworkMask => "NetworkMask <mask>",
+            Self::Notify => "Notify <path> [events=<kinds>] [user=<name>]",
             Self::Subnet => "Subnet <network> <mask>",
             Self::Gateway => "Gateway <ip>",
             Self::Outbound => "Outbound <server> ... from <ip>",
@@ -170,7 +173,7 @@ impl Directive {
     /// The block the line belongs in; `None`: outside of all.
     pub(super) const fn home(self) -> Option<BlockKind> {
         match self {
-            Self::NetworkMask => None,
+            Self::NetworkMask | Self::Notify => None,
             Self::Subnet | Self::Gateway | Self::Outbound => Some(BlockKind::Nat),
             Self::Check | Self::Up | Self::Down => Some(BlockKind::UserCheck),
             Self::Service => Some(BlockKind::Services),
@@ -205,6 +208,7 @@ impl Directive {
                 | Self::AddAtm
                 | Self::Address
                 | Self::AddServerPool
+                | Self::Notify
         )
     }
 }
@@ -236,7 +240,7 @@ pub fn keywords() -> impl Iterator<Item = &'static str> {
 
 /// Every flag and option that may end a line, as the documentation writes it: `sticky`, `persist=`, …
 pub fn options() -> impl Iterator<Item = &'static str> {
-    PROGRAM_OPTIONS
+    NOTIFY_OPTIONS
         .iter()
         .chain(SERVICE_OPTIONS)
         .chain(SERVER_OPTIONS)
@@ -247,6 +251,7 @@ pub fn options() -> impl Iterator<Item = &'static str> {
 }
 
 pub(super) const PROGRAM_OPTIONS: &[&str] = &["user="];
+pub(super) const NOTIFY_OPTIONS: &[&str] = &["user=", "events="];
 pub(super) const SERVICE_OPTIONS: &[&str] = &[
     "sticky",
     "scheduler=",

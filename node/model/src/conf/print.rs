@@ -23,6 +23,16 @@ fn write_config(text: &mut String, config: &Config) -> fmt::Result {
     if let Some(mask) = config.network_mask {
         writeln!(text, "NetworkMask {mask}\n")?;
     }
+    for line in &config.notify {
+        write!(text, "Notify {}", line.program.path)?;
+        if !line.events.is_empty() {
+            write!(text, " events={}", line.events.join(","))?;
+        }
+        if line.program.user != Program::SCRIPT_USER {
+            write!(text, " user={}", line.program.user)?;
+        }
+        writeln!(text, "\n")?;
+    }
     if let Some(nat) = &config.nat {
         writeln!(text, "NAT")?;
         if let Some((network, mask)) = nat.subnet {

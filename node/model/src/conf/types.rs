@@ -14,6 +14,8 @@ use super::ports::Ports;
 pub struct Config {
     /// `NetworkMask`: mask of the network the ATMs talk on; `None` when the line is absent.
     pub network_mask: Option<PrefixLength>,
+    /// The `Notify` lines.
+    pub notify: Vec<Notify>,
     /// The `NAT` block.
     pub nat: Option<Nat>,
     /// `UserCheck` blocks, in file order.
@@ -276,6 +278,7 @@ impl Config {
             let programs = scripts.chain([&check.check]);
             programs.map(|program| program.path.as_str())
         });
+        let all = all.chain(self.notify.iter().map(|line| line.program.path.as_str()));
         let mut programs: Vec<&str> = all.filter(|path| !is_built_in_program(path)).collect();
         programs.sort_unstable();
         programs.dedup();
@@ -288,6 +291,15 @@ const DNS_AGENT: &str = "dnsAgent";
 
 fn is_known_program(name: &str) -> bool {
     Agent::KNOWN_PROGRAMS.contains(&name)
+}
+
+/// A `Notify` line: a program that is told of changes of role, and of events.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Notify {
+    /// What runs, and as whom.
+    pub program: Program,
+    /// `events=`: names of kinds of events, or `all`.
+    pub events: Vec<String>,
 }
 
 /// How new connections are shared out.

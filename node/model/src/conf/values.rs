@@ -8,6 +8,7 @@ use super::bounds::PORT_RANGES_MAX;
 use super::code::Code;
 use super::ports::Ports;
 use super::types::{Host, PrefixLength};
+use crate::health::EventKind;
 
 /// Names appear in tables, metrics and log lines; longer ones fit none of them.
 pub const NAME_BYTES_MAX: usize = 64;
@@ -66,6 +67,23 @@ pub(super) fn interface(word: &str) -> Result<String, Complaint> {
         return Err(Complaint::new(Code::BadName, message, help));
     }
     name(word)
+}
+
+/// Kinds of events, with commas between them.
+pub(super) fn event_kinds(word: &str) -> Result<Vec<String>, Complaint> {
+    let known = EventKind::ALL.map(EventKind::as_str);
+    if let Some(bad) = word
+        .split(',')
+        .find(|kind| *kind != "all" && !known.contains(kind))
+    {
+        let help = format!("write `all`, or some of {}", known.join(", "));
+        return Err(Complaint::new(
+            Code::BadName,
+            format!("`{bad}` is no kind of event"),
+            help,
+        ));
+    }
+    Ok(word.split(',').map(str::to_owned).collect())
 }
 
 const NAME_PUNCTUATION: &str = "_-.+";

@@ -54,11 +54,15 @@ pub enum EventKind {
     KeyRevoked,
     /// An operator untied sticky clients from their servers.
     ClientsForgotten,
+    /// An administrator confirmed a version in time.
+    ConfigConfirmed,
+    /// Nobody did.
+    ConfigReverted,
 }
 
 impl EventKind {
     /// Every kind.
-    pub const ALL: [Self; 21] = [
+    pub const ALL: [Self; 23] = [
         Self::ServerDown,
         Self::ServerUp,
         Self::ServiceDown,
@@ -80,6 +84,8 @@ impl EventKind {
         Self::AtmOrdered,
         Self::KeyRevoked,
         Self::ClientsForgotten,
+        Self::ConfigConfirmed,
+        Self::ConfigReverted,
     ];
 
     /// Its stable name, in kebab-case: scripts may depend on it.
@@ -107,6 +113,8 @@ impl EventKind {
             Self::AtmOrdered => "atm-ordered",
             Self::KeyRevoked => "key-revoked",
             Self::ClientsForgotten => "clients-forgotten",
+            Self::ConfigConfirmed => "config-confirmed",
+            Self::ConfigReverted => "config-reverted",
         }
     }
 }
@@ -152,6 +160,27 @@ impl Events {
     /// Those that are kept and have a greater number than `after`, in order.
     pub fn since(&self, after: u64) -> impl Iterator<Item = &Event> {
         self.kept.iter().filter(move |event| event.number > after)
+    }
+
+    /// The number of the last event that an operator has caused. If none of those is kept, it is the
+    /// number of the last event that is gone.
+    #[must_use]
+    pub fn last_order(&self) -> u64 {
+        use EventKind as Kind;
+        const ORDERS: [Kind; 8] = [
+            Kind::Ordered,
+            Kind::ClientsBlocked,
+            Kind::ClientsUnblocked,
+            Kind::ClientsForgotten,
+            Kind::ConfigApplied,
+            Kind::AtmForgotten,
+            Kind::AtmOrdered,
+            Kind::KeyRevoked,
+        ];
+        let last = self.kept.iter().rfind(|event| ORDERS.contains(&event.kind));
+        last.map_or(self.last.saturating_sub(self.kept.len() as u64), |event| {
+            event.number
+        })
     }
 
     /// Those of a snapshot.

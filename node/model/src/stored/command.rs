@@ -25,11 +25,31 @@ impl Stored for Control {
                 version,
                 config,
                 expected,
-            } => Change::ApplyConfig(store::ApplyConfig {
-                version: Some(version.to_form()),
-                config: Some(config.to_form()),
-                expected: expected.map(|number| number.0),
+            } => Change::ApplyConfig(stored_version(&version, &config, expected)),
+            Self::TryConfig {
+                version,
+                config,
+                expected,
+                within_ms,
+            } => Change::TryConfig(store::TryConfig {
+                apply: Some(stored_version(&version, &config, expected)),
+                within_ms,
             }),
+            Self::EndTrial {
+                version,
+                confirmed_by,
+                at_ms,
+            } => Change::EndTrial(store::EndTrial {
+                version: version.0,
+                confirmed_by,
+                at_ms,
+            }),
+            Self::AtRevision(revision, change) => {
+                return store::Command {
+                    expected_revision: Some(revision),
+                    ..change.to_form()
+                };
+            }
             Self::BeginEpoch {
                 node,
                 name,
@@ -117,15 +137,23 @@ impl Stored for Control {
         };
         store::Command {
             change: Some(change),
+            expected_revision: None,
         }
     }
 
-    fn from_form(form: store::Command) -> Result<Self, Malformed> {
+    fn from_form(mut form: store::Command) -> Result<Self, Malformed> {
+        if let Some(revision) = form.expected_revision.take() {
+            return Ok(Self::AtRevision(revision, Box::new(Self::from_form(form)?)));
+        }
         Ok(match form.change.ok_or(Malformed::Field("change"))? {
-            Change::ApplyConfig(apply) => Self::ApplyConfig {
-                version: required(apply.version, "version")?,
-                config: Arc::new(required::<Config>(apply.config, "config")?),
-                expected: apply.expected.map(ConfigNumber),
+            Change::ApplyConfig(apply) => version_from(apply)?,
+            Change::TryConfig(trial) => {
+                version_from(trial.apply.unwrap_or_default())?.on_trial(trial.within_ms)
+            }
+            Change::EndTrial(end) => Self::EndTrial {
+                version: ConfigNumber(end.version),
+                confirmed_by: end.confirmed_by,
+                at_ms: end.at_ms,
             },
             Change::BeginEpoch(begin) => Self::BeginEpoch {
                 node: NodeId(begin.node),
@@ -195,6 +223,26 @@ impl Stored for Control {
             },
         })
     }
+}
+
+fn stored_version(
+    version: &ConfigVersion,
+    config: &Config,
+    expected: Option<ConfigNumber>,
+) -> store::ApplyConfig {
+    store::ApplyConfig {
+        version: Some(version.to_form()),
+        config: Some(config.to_form()),
+        expected: expected.map(|number| number.0),
+    }
+}
+
+fn version_from(apply: store::ApplyConfig) -> Result<Control, Malformed> {
+    Ok(Control::ApplyConfig {
+        version: required(apply.version, "version")?,
+        config: Arc::new(required::<Config>(apply.config, "config")?),
+        expected: apply.expected.map(ConfigNumber),
+    })
 }
 
 pub(super) fn stored_block((clients, block): (&Prefix, &Block)) -> store::Block {

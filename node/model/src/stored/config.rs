@@ -8,8 +8,8 @@ use super::{
     ports, required, small, to_bytes,
 };
 use crate::conf::{
-    AddAtm, AddServer, Agent, AgentOptions, AtmPool, Config, Host, Nat, Network6, Offer, Outbound,
-    PrefixLength, Program, Server, ServerPool, Service, UserCheck, VirtualHost,
+    AddAtm, AddServer, Agent, AgentOptions, AtmPool, Config, Host, Nat, Network6, Notify, Offer,
+    Outbound, PrefixLength, Program, Server, ServerPool, Service, UserCheck, VirtualHost,
 };
 
 impl Stored for Config {
@@ -20,6 +20,7 @@ impl Stored for Config {
             network_mask,
             nat,
             user_checks,
+            notify,
             services,
             servers,
             server_pools,
@@ -30,6 +31,7 @@ impl Stored for Config {
             network_mask: network_mask.map(|mask| mask.0.into()),
             nat: nat.as_ref().map(Stored::to_form),
             user_checks: forms(user_checks),
+            notify: forms(notify),
             services: forms(services),
             servers: forms(servers),
             server_pools: forms(server_pools),
@@ -47,6 +49,7 @@ impl Stored for Config {
                 .map(PrefixLength),
             nat: form.nat.map(Nat::from_form).transpose()?,
             user_checks: from_forms(form.user_checks)?,
+            notify: from_forms(form.notify)?,
             services: from_forms(form.services)?,
             servers: from_forms(form.servers)?,
             server_pools: from_forms(form.server_pools)?,
@@ -154,6 +157,24 @@ impl Stored for UserCheck {
             check: required(form.check, "check")?,
             up: form.up.map(Program::from_form).transpose()?,
             down: form.down.map(Program::from_form).transpose()?,
+        })
+    }
+}
+
+impl Stored for Notify {
+    type Form = store::Notify;
+
+    fn to_form(&self) -> store::Notify {
+        store::Notify {
+            program: Some(self.program.to_form()),
+            events: self.events.clone(),
+        }
+    }
+
+    fn from_form(form: store::Notify) -> Result<Self, Malformed> {
+        Ok(Self {
+            program: required(form.program, "program")?,
+            events: form.events,
         })
     }
 }

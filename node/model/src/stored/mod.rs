@@ -151,5 +151,5 @@ named! {
     ForwardingMethod = Direct Tunnel Nat;
     EventKind = ServerDown ServerUp ServiceDown ServiceUp Ordered OrderDropped ScriptBegun ScriptEnded ScriptAgain
         ScriptRefused Active ClientsBlocked ClientsUnblocked ConfigApplied HandedOver AtmForgotten
-        AtmJoined AtmLeft AtmOrdered KeyRevoked ClientsForgotten;
+        AtmJoined AtmLeft AtmOrdered KeyRevoked ClientsForgotten ConfigConfirmed ConfigReverted;
 }

@@ -20,6 +20,7 @@ use crate::level::Level;
 use crate::state::{
     ConfigVersion, Current, LegEntry, MemberEntry, ServerEntry, ServiceEntry, State, Tenure,
 };
+use crate::trial::Trial;
 
 impl Stored for State {
     type Form = store::State;
@@ -54,6 +55,7 @@ impl Stored for State {
                 })
                 .collect(),
             last_node: self.last_node.0,
+            trial: self.trial.as_ref().map(Stored::to_form),
             disabled_atms: self
                 .disabled_atms
                 .iter()
@@ -115,6 +117,7 @@ impl Stored for State {
             versions,
             tenure: form.tenure.map(Tenure::from_form).transpose()?,
             last_node: NodeId(form.last_node),
+            trial: form.trial.map(Trial::from_form).transpose()?,
             members: members.collect::<Result<_, Malformed>>()?,
             disabled_atms: form
                 .disabled_atms
@@ -146,6 +149,28 @@ fn all<F, K: Ord, V>(
     from: impl Fn(F) -> Result<(K, V), Malformed>,
 ) -> Result<BTreeMap<K, V>, Malformed> {
     forms.into_iter().map(from).collect()
+}
+
+impl Stored for Trial {
+    type Form = store::Trial;
+
+    fn to_form(&self) -> store::Trial {
+        store::Trial {
+            until_ms: self.until_ms,
+            reverts_to: self.reverts_to.0,
+            version: Some(self.before.0.to_form()),
+            config: Some(self.before.1.to_form()),
+        }
+    }
+
+    fn from_form(form: store::Trial) -> Result<Self, Malformed> {
+        let config = Arc::new(required(form.config, "config")?);
+        Ok(Self {
+            until_ms: form.until_ms,
+            reverts_to: ConfigNumber(form.reverts_to),
+            before: (required(form.version, "version")?, config),
+        })
+    }
 }
 
 impl Stored for MemberEntry {

@@ -5,18 +5,23 @@ use std::ops::Range;
 use super::super::code::Code;
 use super::super::diagnostic::Finding;
 use super::super::findings::suggest;
-use super::super::keywords::{Directive, PROGRAM_OPTIONS, SERVER_OPTIONS, SERVICE_OPTIONS};
+use super::super::keywords::{
+    Directive, NOTIFY_OPTIONS, PROGRAM_OPTIONS, SERVER_OPTIONS, SERVICE_OPTIONS,
+};
 use super::super::lex::Word;
 use super::super::parse::{Block, Statement};
 use super::super::places::{ServerPlaces, ServicePlaces};
 use super::super::ports::Ports;
 use super::super::types::{
-    Agent, ForwardingMethod, OnDown, Program, Protocol, Server, Service, UserCheck,
+    Agent, ForwardingMethod, Notify, OnDown, Program, Protocol, Server, Service, UserCheck,
     is_built_in_program,
 };
 use super::super::values::{self, Complaint};
 use super::options::listed;
 use super::{Checker, Kind, Singles};
+
+/// Each is a process at every takeover.
+const NOTIFY_MAX: usize = 16;
 
 impl<'a> Checker<'a> {
     pub(super) fn duplicate_block(&mut self, block: &Block<'a>, first: Range<usize>) {
@@ -92,6 +97,33 @@ impl<'a> Checker<'a> {
             );
         }
         Some(Program { path, user: user? })
+    }
+
+    pub(super) fn notify(&mut self, statement: &Statement<'a>) -> Option<Notify> {
+        self.count(statement, 1, usize::MAX);
+        let (path, options) = statement.arguments.split_first()?;
+        let options = self.options("Notify", NOTIFY_OPTIONS, options);
+        let user = options
+            .get("user=")
+            .map_or(Some(Program::SCRIPT_USER.to_owned()), |word| {
+                self.accept(*word, values::name(word.text))
+            });
+        let events = options.get("events=").map_or(Some(Vec::new()), |word| {
+            self.accept(*word, values::event_kinds(word.text))
+        });
+        let path = self.accept(*path, values::path(path.text))?;
+        let lines = &self.draft.notify;
+        if lines.len() >= NOTIFY_MAX || lines.iter().any(|line| line.program.path == path) {
+            let message = format!("`Notify` may name {NOTIFY_MAX} programs, each once");
+            let finding = Finding::error(Code::DuplicateDirective, statement.span(), message);
+            self.findings
+                .push(finding.help("remove this line; one `events=` takes several kinds"));
+            return None;
+        }
+        Some(Notify {
+            program: Program { path, user: user? },
+            events: events?,
+        })
     }
 
     pub(super) fn services(&mut self, block: &Block<'a>) {

@@ -1,0 +1,167 @@
+//! Confirm or revert: a version on trial, and the one that comes back if nobody confirms it.
+
+use std::sync::Arc;
+
+use crate::command::{Refusal, Response};
+use crate::conf::Config;
+use crate::health::EventKind;
+use crate::ids::ConfigNumber;
+use crate::state::{ConfigVersion, State};
+
+/// When the version in force is reverted, and to what.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Trial {
+    /// Milliseconds since 1970, by the wall clock of the ATM that took the version.
+    pub until_ms: u64,
+    /// The last version that was not on trial.
+    pub reverts_to: ConfigNumber,
+    /// That version with its meaning, so that a revert needs neither the checker nor DNS.
+    pub(crate) before: (ConfigVersion, Arc<Config>),
+}
+
+impl State {
+    /// Returns the trial of the version in force, if it is not confirmed yet.
+    pub const fn trial(&self) -> Option<&Trial> {
+        self.trial.as_ref()
+    }
+
+    pub(crate) fn try_config(
+        &mut self,
+        version: ConfigVersion,
+        config: Arc<Config>,
+        expected: Option<ConfigNumber>,
+        within_ms: u64,
+    ) -> Result<Response, Refusal> {
+        let until_ms = version.at_ms.saturating_add(within_ms);
+        let trial = self.trial.clone().or_else(|| {
+            let current = self.current()?;
+            let before = (
+                self.versions.get(&current.number)?.clone(),
+                Arc::clone(&current.config),
+            );
+            Some(Trial {
+                until_ms,
+                reverts_to: current.number,
+                before,
+            })
+        });
+        let applied = self.apply_config(version, config, expected)?;
+        self.trial = trial.map(|trial| Trial { until_ms, ..trial });
+        Ok(applied)
+    }
+
+    pub(crate) fn end_trial(
+        &mut self,
+        expected: ConfigNumber,
+        confirmed_by: Option<String>,
+        at_ms: u64,
+    ) -> Result<Response, Refusal> {
+        let current = self.config_number();
+        if expected != current {
+            return Err(Refusal::OtherVersion { expected, current });
+        }
+        let Some(Trial {
+            reverts_to,
+            before: (version, config),
+            ..
+        }) = self.trial.clone()
+        else {
+            return Ok(Response::Noted(false));
+        };
+        let (response, kind, text) = if let Some(by) = confirmed_by {
+            self.trial = None;
+            (
+                Response::Noted(true),
+                EventKind::ConfigConfirmed,
+                format!("version {current}, by {by}"),
+            )
+        } else {
+            let by = format!("the revert to version {reverts_to}");
+            let applied = self.apply_config(
+                ConfigVersion {
+                    by,
+                    at_ms,
+                    ..version
+                },
+                config,
+                None,
+            )?;
+            (
+                applied,
+                EventKind::ConfigReverted,
+                format!("nobody confirmed version {current} in time"),
+            )
+        };
+        self.health.events.add(at_ms, kind, ("", ""), text);
+        Ok(response)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::{Command, Control};
+
+    /// Applies a change as another ATM would: from its bytes, after a snapshot.
+    fn apply(state: &mut State, control: Control) -> Response {
+        *state = State::decode(&state.encode()).unwrap();
+        state.apply(Command::decode(&Command::Control(control).encode(state.level())).unwrap())
+    }
+
+    fn version(connections: u32, within_ms: u64) -> Control {
+        let text =
+            format!("AtmPool a\nAddAtm 10.0.0.1\nNumConnections {connections}\nEndAtmPool\n");
+        Control::apply_text(text, [].into(), None, "test")
+            .unwrap()
+            .on_trial(within_ms)
+    }
+
+    fn end(version: u64, by: Option<&str>) -> Control {
+        Control::EndTrial {
+            version: ConfigNumber(version),
+            confirmed_by: by.map(Into::into),
+            at_ms: 9,
+        }
+    }
+
+    #[test]
+    fn trials_in_a_row_revert_to_the_last_confirmed_version() {
+        let state = &mut State::default();
+        for change in [
+            version(1000, 0),
+            version(2000, 5),
+            end(2, Some("me")),
+            end(2, None),
+        ] {
+            apply(state, change);
+        }
+        assert_eq!((state.connections_max(), state.trial()), (2000, None));
+        apply(state, version(3000, 5));
+        apply(state, version(4000, 5));
+        assert!(matches!(apply(state, end(3, None)), Response::Refused(_)));
+        assert_eq!(
+            apply(state, end(4, None)),
+            Response::Applied(ConfigNumber(5))
+        );
+        assert!(matches!(
+            apply(state, end(4, Some("late"))),
+            Response::Refused(_)
+        ));
+        assert_eq!((state.connections_max(), state.trial()), (2000, None));
+    }
+
+    #[test]
+    fn a_change_at_a_revision_happens_once() {
+        let state = &mut State::default();
+        apply(state, version(1000, 0));
+        let change = version(2000, 0).at_revision(state.events().last());
+        assert_eq!(
+            apply(state, change.clone()),
+            Response::Applied(ConfigNumber(2))
+        );
+        assert!(matches!(
+            apply(state, change),
+            Response::Refused(Refusal::OtherRevision { .. })
+        ));
+    }
+}
