@@ -7,11 +7,12 @@ use std::path::Path;
 use cargo_metadata::{DependencyKind, Metadata, MetadataCommand, Package};
 
 /// Dependencies inside the workspace. A crate that is not listed here has no place in the layers yet.
-const ALLOWED: [(&str, &[&str]); 14] = [
+const ALLOWED: [(&str, &[&str]); 15] = [
     ("faulty-disk", &[]),
     ("faulty-clock", &[]),
     ("agents", &[]),
     ("trust", &[]),
+    ("import", &[]),
     ("store", &[]),
     ("model", &["store"]),
     ("proto", &[]),
@@ -29,7 +30,7 @@ const ALLOWED: [(&str, &[&str]); 14] = [
             "dataplane-core",
         ],
     ),
-    ("cli", &["proto", "model", "dataplane", "trust"]),
+    ("cli", &["proto", "model", "dataplane", "trust", "import"]),
     (
         "chaos-tests",
         &[

@@ -1,0 +1,178 @@
+//! Translates the checker of a `real_server`.
+
+use crate::service::find_method;
+use crate::statement::{Statement, inherit, millis, number, parse_name, parse_path, parse_switch};
+
+const DAY_MS: u128 = 86_400_000;
+
+/// How a server is checked.
+#[derive(Clone, PartialEq)]
+pub(crate) struct Check {
+    pub(crate) agent: Agent,
+    /// For the `Service` line.
+    pub(crate) options: Vec<String>,
+    pub(crate) every_ms: u128,
+    pub(crate) timeout_ms: u128,
+    pub(crate) fall: u32,
+}
+
+#[derive(Clone, PartialEq)]
+pub(crate) enum Agent {
+    BuiltIn(&'static str),
+    /// The arguments of a `Check` line.
+    Program(String),
+    /// The operator has to write a program.
+    Missing,
+}
+
+/// Translates the checker that says most. `port` is that of the service; 0 stands for many.
+pub(crate) fn translate(
+    service: &Statement,
+    real: &Statement,
+    port: u16,
+    udp: bool,
+) -> Option<Check> {
+    let kinds = match udp {
+        true => [
+            "MISC_CHECK",
+            "DNS_CHECK",
+            "HTTP_GET|SSL_GET|SMTP_CHECK|TCP_CHECK",
+            "PING_CHECK",
+        ],
+        false => [
+            "MISC_CHECK",
+            "HTTP_GET|SSL_GET|SMTP_CHECK|DNS_CHECK",
+            "TCP_CHECK",
+            "PING_CHECK",
+        ],
+    };
+    let checker = kinds
+        .iter()
+        .find_map(|kinds| real.list(kinds).first().copied())?;
+    let (kind, scopes) = (checker.take(0), [checker, real, service]);
+    let mut options = Vec::new();
+    let (agent, retries) = match kind {
+        "MISC_CHECK" => (translate_program(checker), 0),
+        "PING_CHECK" => (Agent::BuiltIn("none"), 1),
+        "DNS_CHECK" => {
+            checker.remark("Changed: dnsAgent asks for `localhost`, and fails if that is refused.");
+            (Agent::BuiltIn("dnsAgent"), 3)
+        }
+        _ if udp => {
+            checker.remark("Left out: only a program of your own can check a UDP service by TCP.");
+            (Agent::Missing, 1)
+        }
+        "TCP_CHECK" => (Agent::BuiltIn("connect"), 1),
+        "SMTP_CHECK" => (Agent::BuiltIn("smtpAgent"), 1),
+        _ => {
+            options = translate_url(scopes);
+            (Agent::BuiltIn("http"), 1)
+        }
+    };
+    if matches!(agent, Agent::BuiltIn(name) if name != "none") {
+        checker.get("connect_ip", |word| (word == real.word(1)).then_some(()));
+        let own = number(1, 65535)(real.word(2));
+        let checked = checker
+            .get("connect_port", number(1, 65535))
+            .or(own)
+            .unwrap_or(port.into());
+        // The operator is asked to move such a server to the service's port.
+        let moves = port != 0 && own == Some(checked) && find_method(service, real) == "nat";
+        if checked != u32::from(port) && !moves {
+            options.push(format!("check-port={checked}"));
+        }
+        match (kind, checked) {
+            ("SSL_GET", _) => options.push("tls=implicit".to_owned()),
+            ("HTTP_GET", 443) | ("SMTP_CHECK", 465) => options.push("tls=none".to_owned()),
+            _ => {}
+        }
+        options.push("check=server".to_owned());
+    }
+    let inhibit = inherit(&scopes[1..], "inhibit_on_failure", parse_switch);
+    if !udp && inhibit != Some(true) {
+        options.push("on-down=reset".to_owned());
+    }
+    let every_ms = inherit(&scopes, "delay_loop", millis(100, DAY_MS)).unwrap_or(60_000);
+    let timeout_ms = match kind {
+        "MISC_CHECK" => checker
+            .get("misc_timeout", millis(10, DAY_MS))
+            .unwrap_or(every_ms),
+        _ => inherit(&scopes, "connect_timeout", millis(10, DAY_MS)).unwrap_or(5000),
+    };
+    let fall = 1 + inherit(&scopes, "retry|nb_get_retry", number(0, 99)).unwrap_or(retries);
+    Some(Check {
+        agent,
+        options,
+        every_ms,
+        timeout_ms,
+        fall,
+    })
+}
+
+fn translate_program(checker: &Statement) -> Agent {
+    let Some(command) = checker.find("misc_path") else {
+        return Agent::Missing;
+    };
+    let Some(path) = parse_path(command.word(1)).filter(|_| command.words.len() == 2) else {
+        command.remark("Left out: a Check is an absolute path, without arguments of its own.");
+        return Agent::Missing;
+    };
+    command.remark(
+        "Changed: a Check gets ADDRESS PORT SOCKTYPE as arguments, must exit with 0 or 1, and \
+         runs as nobody unless it has user=.",
+    );
+    match checker.get("user", parse_name) {
+        Some(user) => Agent::Program(format!("{path} user={user}")),
+        None => Agent::Program(path),
+    }
+}
+
+fn translate_url([checker, real, service]: [&Statement; 3]) -> Vec<String> {
+    let url = checker.list("url").first().copied().unwrap_or(checker);
+    url.take(0);
+    let path = url
+        .get("path", parse_path)
+        .map(|path| format!("agent-path={path}"));
+    let host = inherit(&[url, checker, real, service], "virtualhost", parse_name);
+    if host.is_some() {
+        checker.enter("enable_sni", 1);
+    }
+    let mut statuses = Vec::new();
+    for line in url.list("status_code") {
+        let parsed: Option<Vec<_>> = line.words[1..]
+            .iter()
+            .map(|word| parse_statuses(word))
+            .collect();
+        match parsed.map(|lists| lists.concat()) {
+            Some(more) if statuses.len() + more.len() <= 16 => {
+                line.take(line.words.len());
+                statuses.extend(more);
+            }
+            _ => line.remark("Left out: expect= takes up to 16 statuses and classes such as 2xx."),
+        }
+    }
+    if statuses.is_empty() {
+        statuses.push("2xx".to_owned());
+    }
+    let expect = Some(format!("expect={}", statuses.join(",")));
+    [path, host.map(|host| format!("server-name={host}")), expect]
+        .into_iter()
+        .flatten()
+        .collect()
+}
+
+/// Turns `200-301` into `2xx`, `300` and `301`.
+fn parse_statuses(word: &str) -> Option<Vec<String>> {
+    let (first, last) = word.split_once('-').unwrap_or((word, word));
+    let mut next = number(100, 599)(first)?;
+    let (last, mut statuses) = (number(next, 599)(last)?, Vec::new());
+    while next <= last {
+        let (status, step) = match next % 100 {
+            0 if next + 99 <= last => (format!("{}xx", next / 100), 100),
+            _ => (next.to_string(), 1),
+        };
+        statuses.push(status);
+        next += step;
+    }
+    Some(statuses)
+}

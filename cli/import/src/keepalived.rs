@@ -1,0 +1,215 @@
+//! Reads the syntax of keepalived.conf(5): blocks, quotes, includes and one-line parameters.
+
+use std::collections::BTreeMap;
+use std::mem;
+use std::path::Path;
+
+use crate::statement::Statement;
+use crate::{BYTES_MAX, Error};
+
+/// For includes, blocks and parameters within each other. Real files need five.
+const DEPTH_MAX: usize = 16;
+/// Enough for a file for each server.
+const FILES_MAX: usize = 4096;
+const INCLUDES: [&str; 6] = [
+    "include", "includer", "includem", "includew", "includeb", "includea",
+];
+
+#[derive(Default)]
+struct Parser {
+    /// The innermost open block, and those around it.
+    current: Statement,
+    outer: Vec<Statement>,
+    parameters: BTreeMap<String, String>,
+    files: usize,
+    bytes: usize,
+}
+
+pub(crate) fn parse(file: &Path, text: &str) -> Result<Statement, Error> {
+    let mut parser = Parser::default();
+    parser.read_file(file, text, 0)?;
+    if !parser.outer.is_empty() {
+        return Err(Error::at(&parser.current.place, "this block has no `}`"));
+    }
+    parser.current.place = format!("{}:1", file.display());
+    Ok(parser.current)
+}
+
+impl Parser {
+    fn read_file(&mut self, file: &Path, text: &str, depth: usize) -> Result<(), Error> {
+        self.bytes += text.len();
+        for (index, line) in text.lines().enumerate() {
+            let place = format!("{}:{}", file.display(), index + 1);
+            let fail = |why: &str| Error::at(&place, why);
+            let line = strip_comment(line).trim();
+            if line.starts_with('~') || line.ends_with('\\') {
+                return Err(fail(
+                    "write out ~SEQ, ~LST and parameters of several lines first",
+                ));
+            }
+            let definition = line.strip_prefix('$').and_then(|rest| rest.split_once('='));
+            if let Some((name, value)) = definition.filter(|(name, _)| name.chars().all(is_name)) {
+                self.parameters
+                    .insert(name.to_owned(), value.trim().to_owned());
+                continue;
+            }
+            let line = self.substitute(line, 0).map_err(fail)?;
+            match line.split_once(char::is_whitespace) {
+                Some((keyword, pattern)) if INCLUDES.contains(&keyword) => {
+                    self.include(&place, file, pattern.trim().trim_matches('"'), depth)?;
+                }
+                _ => self.read_line(&place, &line).map_err(fail)?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Replaces `$NAME` and `${NAME}`. Unknown names stay, as they do in keepalived.
+    fn substitute(&mut self, line: &str, depth: usize) -> Result<String, &'static str> {
+        if depth > DEPTH_MAX {
+            return Err("a parameter refers to itself, or is nested more than 16 deep");
+        }
+        if self.bytes > BYTES_MAX {
+            return Err("includes and parameters make more than 4 MiB");
+        }
+        let mut parts = line.split('$');
+        let mut result = parts.next().unwrap_or_default().to_owned();
+        for part in parts {
+            let braced = part.strip_prefix('{').and_then(|rest| rest.split_once('}'));
+            let end = part.find(char::is_whitespace).unwrap_or(part.len());
+            let (name, rest) = braced.unwrap_or(part.split_at(end));
+            match self.parameters.get(name).cloned() {
+                Some(value) => {
+                    self.bytes += value.len();
+                    result.extend([self.substitute(&value, depth + 1)?.as_str(), rest]);
+                }
+                None => result.extend(["$", part]),
+            }
+        }
+        Ok(result)
+    }
+
+    fn include(
+        &mut self,
+        place: &str,
+        from: &Path,
+        pattern: &str,
+        depth: usize,
+    ) -> Result<(), Error> {
+        let fail = |why: &str| Error::at(place, format!("include {pattern}: {why}"));
+        if depth == DEPTH_MAX {
+            return Err(fail(
+                "a file includes itself, or is nested more than 16 deep",
+            ));
+        }
+        if pattern.contains('{') || pattern.contains("**") {
+            return Err(fail("only the wildcards *, ? and [] are supported"));
+        }
+        let folder = from.parent().unwrap_or(from).to_string_lossy();
+        let full = Path::new(&glob::Pattern::escape(&folder)).join(pattern);
+        let paths = glob::glob(&full.to_string_lossy()).map_err(|error| fail(error.msg))?;
+        let is_hidden = |path: &Path| {
+            path.file_name()
+                .is_some_and(|name| name.as_encoded_bytes().starts_with(b"."))
+        };
+        let before = self.files;
+        for path in paths {
+            let path = path.map_err(|error| fail(&error.to_string()))?;
+            if path.is_dir() || (is_hidden(&path) && !is_hidden(&full)) {
+                continue;
+            }
+            self.files += 1;
+            if self.files > FILES_MAX {
+                return Err(fail("more than 4096 files are included"));
+            }
+            if !path.is_file() {
+                return Err(fail(&format!("{} is not a regular file", path.display())));
+            }
+            let text = crate::read(&path).map_err(|error| fail(&error.to_string()))?;
+            self.read_file(&path, &text, depth + 1)?;
+        }
+        if self.files == before {
+            if !pattern.contains(['*', '?', '[']) {
+                return Err(fail("there is no such file"));
+            }
+            self.push(place, vec!["include".to_owned(), pattern.to_owned()]);
+        }
+        Ok(())
+    }
+
+    fn read_line(&mut self, place: &str, line: &str) -> Result<(), &'static str> {
+        let (mut rest, mut words) = (line.trim_start(), Vec::new());
+        while !rest.is_empty() {
+            let length = if rest.starts_with('{') {
+                self.push(place, mem::take(&mut words));
+                let opened = self
+                    .current
+                    .block
+                    .pop()
+                    .ok_or("this `{` follows no keyword")?;
+                self.outer.push(mem::replace(&mut self.current, opened));
+                if self.outer.len() > DEPTH_MAX {
+                    return Err("blocks are nested more than 16 deep");
+                }
+                1
+            } else if rest.starts_with('}') {
+                self.push(place, mem::take(&mut words));
+                let outer = self.outer.pop().ok_or("this `}` closes no block")?;
+                let closed = mem::replace(&mut self.current, outer);
+                self.current.block.push(closed);
+                1
+            } else if let Some(quoted) = rest.strip_prefix('"') {
+                let end = find_quote(quoted).ok_or("a closing quote is missing")?;
+                words.push(quoted[..end].to_owned());
+                end + 2
+            } else {
+                let end = find_end_of_word(rest);
+                words.push(rest[..end].to_owned());
+                end
+            };
+            rest = rest[length..].trim_start();
+        }
+        self.push(place, words);
+        Ok(())
+    }
+
+    fn push(&mut self, place: &str, words: Vec<String>) {
+        if !words.is_empty() {
+            self.current.block.push(Statement::new(place, words));
+        }
+    }
+}
+
+fn is_name(c: char) -> bool {
+    c.is_ascii_alphanumeric() || c == '_'
+}
+
+/// Braces within a word, as in a password or `${NAME}`, belong to it. One at its end may not.
+fn find_end_of_word(text: &str) -> usize {
+    let word = text
+        .split(|c: char| c.is_whitespace() || c == '"')
+        .next()
+        .unwrap_or(text);
+    match word.contains('{') {
+        true => word.trim_end_matches("{}").trim_end_matches('{').len(),
+        false => word.trim_end_matches('}').len(),
+    }
+}
+
+fn find_quote(text: &str) -> Option<usize> {
+    text.match_indices('"')
+        .map(|(at, _)| at)
+        .find(|at| !text[..*at].ends_with('\\'))
+}
+
+fn strip_comment(line: &str) -> &str {
+    let mut quoted = false;
+    for (at, c) in line.char_indices() {
+        match c {
+            '"' if !line[..at].ends_with('\\') => quoted = !quoted,
+            '#' | '!' if !quoted => return &line[..at],
+            _ => {}
+        }
+    }
+    line
+}

@@ -1,0 +1,354 @@
+//! Translates each `virtual_server` into a service with a pool of its own.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use crate::Error;
+use crate::checker::{self, Agent, Check};
+use crate::comments::ask;
+use crate::statement::{Statement, format_millis, inherit, number, parse_switch};
+
+/// As many as a configuration may have.
+const ADDRESSES_MAX: u128 = 256;
+/// Lines of a group; each can stand for 256 addresses.
+const GROUP_MAX: usize = 4096;
+/// A configuration of 1 MiB has no room for more `AddServer` lines. Groups multiply them.
+const OFFERS_MAX: usize = 50_000;
+
+/// All services so far. The strings are parts of the result.
+#[derive(Default)]
+pub(crate) struct Farm {
+    pub(crate) user_checks: String,
+    pub(crate) services: String,
+    pub(crate) pools: String,
+    /// By address and method.
+    pub(crate) servers: BTreeMap<(IpAddr, &'static str), Server>,
+    /// The pools at each place.
+    pub(crate) hosts: BTreeMap<Host, Vec<String>>,
+    names: BTreeMap<String, usize>,
+    offers: usize,
+}
+
+pub(crate) struct Server {
+    pub(crate) name: String,
+    pub(crate) ping: bool,
+}
+
+/// Where clients reach a service.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Host {
+    Address(IpAddr),
+    /// Only the firewall knows the address.
+    Mark(u32),
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Ports {
+    /// 0 stands for all.
+    Number(u16),
+    Mark(u32),
+}
+
+impl Farm {
+    pub(crate) fn add(&mut self, root: &Statement, service: &Statement) -> Result<(), Error> {
+        let protocol = service
+            .find("protocol")
+            .map_or("tcp", |line| line.take(1))
+            .to_lowercase();
+        let servers = service.list("real_server").len();
+        if servers == 0 || !matches!(protocol.as_str(), "tcp" | "udp") {
+            service.remark("Left out: a service needs TCP or UDP, and at least one server.");
+            return Ok(());
+        }
+        for (ports, hosts) in find_hosts(root, service)? {
+            self.offers += servers + hosts.len();
+            if self.offers > OFFERS_MAX {
+                return Err(Error::at(
+                    &service.place,
+                    "the result would have more than 1 MiB",
+                ));
+            }
+            let name = self.add_service(service, &protocol, ports)?;
+            for host in hosts {
+                self.hosts.entry(host).or_default().push(name.clone());
+            }
+        }
+        Ok(())
+    }
+
+    fn add_service(
+        &mut self,
+        service: &Statement,
+        protocol: &str,
+        ports: Ports,
+    ) -> Result<String, Error> {
+        let (name, listen, port) = match ports {
+            Ports::Number(0) => (format!("{protocol}-all"), format!("{protocol}:1-65535"), 0),
+            Ports::Number(port) => (
+                format!("{protocol}-{port}"),
+                format!("{protocol}:{port}"),
+                port,
+            ),
+            Ports::Mark(mark) => {
+                self.services += &ask(&format!(
+                    "Write the protocol and ports that get mark {mark}."
+                ));
+                (format!("fwmark-{mark}"), "<protocol:ports>".to_owned(), 0)
+            }
+        };
+        let (name, udp) = (self.make_unique(name), protocol == "udp");
+        let check = choose_check(service, port, udp);
+        let (mut pool, mut nat, mut ping) = (String::new(), false, false);
+        for real in service.list("real_server") {
+            let method = find_method(service, real);
+            let weight = real.get("weight", number(0, 65535)).unwrap_or(1);
+            let server = self.add_server(real.parse_address(real.word(1))?, method);
+            server.ping |= !real.enter("PING_CHECK", 1).is_empty();
+            (nat, ping) = (nat || method == "nat", ping || server.ping);
+            let (own, mut offer) = (real.take_port(2)?, format!("{name}/{weight}"));
+            if method == "nat" && own != 0 && own != port {
+                pool += &ask(&format!(
+                    "Make the server listen on the service's port, not {own}. Then remove < and >."
+                ));
+                offer = format!("<{offer}>");
+            }
+            pool += &format!("  AddServer {} {offer}\n", server.name);
+        }
+        let mut options = translate_scheduling(service);
+        if udp && !nat && service.get("ops", parse_switch) == Some(true) {
+            options.push("per-packet".to_owned());
+        }
+        options.extend(self.add_fallback(service, port)?);
+        let (mut agent, mut fall) = ("none".to_owned(), String::new());
+        if let Some(check) = check {
+            (agent, fall) = (
+                self.add_agent(&name, check.agent),
+                format!(" fall={}", check.fall),
+            );
+            options.extend(check.options);
+            for what in ["Port"].into_iter().chain(ping.then_some("Server")) {
+                pool += &format!("  Check{what}Frequency {}\n", format_millis(check.every_ms));
+                pool += &format!("  Check{what}Timeout {}\n", format_millis(check.timeout_ms));
+            }
+        }
+        self.services += &format!("  Service {name} {listen} {agent} {}\n", options.join(" "));
+        self.pools += &format!("\nServerPool {name}{fall}\n{pool}EndServerPool\n");
+        Ok(name)
+    }
+
+    fn add_agent(&mut self, service: &str, agent: Agent) -> String {
+        let line = match agent {
+            Agent::BuiltIn(name) => return name.to_owned(),
+            Agent::Program(program) => format!("  Check {program}"),
+            Agent::Missing => {
+                ask("Name a program that takes ADDRESS PORT SOCKTYPE and runs your check.")
+                    + "  Check <program>"
+            }
+        };
+        self.user_checks += &format!("\nUserCheck check-{service}\n{line}\nEndUserCheck\n");
+        format!("check-{service}")
+    }
+
+    fn add_fallback(&mut self, service: &Statement, port: u16) -> Result<Option<String>, Error> {
+        let Some(sorry) = service.find("sorry_server") else {
+            return Ok(None);
+        };
+        let (address, own) = (sorry.parse_address(sorry.word(1))?, sorry.take_port(2)?);
+        let method = service.get("sorry_server_lvs_method", parse_method);
+        let method = method
+            .or(service.get("lvs_method|lb_kind", parse_method))
+            .unwrap_or("nat");
+        if address.is_loopback() || (method == "nat" && own != 0 && own != port) {
+            sorry
+                .remark("Left out: a fallback= needs the service's port, and no loopback address.");
+            return Ok(None);
+        }
+        sorry.remark("Changed: a fallback= has to pass the same check as the other servers.");
+        Ok(Some(format!(
+            "fallback={}",
+            self.add_server(address, method).name
+        )))
+    }
+
+    fn add_server(&mut self, address: IpAddr, method: &'static str) -> &mut Server {
+        let name = match self.servers.get(&(address, method)) {
+            Some(known) => known.name.clone(),
+            None => self.make_unique(format!("rs-{address}").replace(':', "_")),
+        };
+        self.servers
+            .entry((address, method))
+            .or_insert(Server { name, ping: false })
+    }
+
+    fn make_unique(&mut self, name: String) -> String {
+        let count = self.names.entry(name.clone()).or_default();
+        *count += 1;
+        if *count == 1 {
+            name
+        } else {
+            format!("{name}-{count}")
+        }
+    }
+}
+
+/// keepalived has checks for each server, but a service has one for all.
+fn choose_check(service: &Statement, port: u16, udp: bool) -> Option<Check> {
+    let reals = service.list("real_server");
+    let checks: Vec<_> = reals
+        .iter()
+        .map(|real| checker::translate(service, real, port, udp))
+        .collect();
+    let chosen = checks.iter().flatten().next().cloned();
+    for (real, check) in reals.iter().zip(checks) {
+        if check != chosen {
+            real.remark(
+                "Changed: all servers of a service get the check of the first that has one.",
+            );
+        }
+    }
+    if chosen.is_none() {
+        service.remark("Nothing checks these servers. Replace `none` with an agent.");
+    }
+    chosen
+}
+
+pub(crate) fn find_method(service: &Statement, real: &Statement) -> &'static str {
+    inherit(&[real, service], "lvs_method|lb_kind", parse_method).unwrap_or("nat")
+}
+
+fn parse_method(word: &str) -> Option<&'static str> {
+    match word {
+        "DR" => Some("direct"),
+        "TUN" => Some("tunnel"),
+        "NAT" => Some("nat"),
+        _ => None,
+    }
+}
+
+fn translate_scheduling(service: &Statement) -> Vec<String> {
+    let scheduler = service.find("lvs_sched|lb_algo").map_or("wlc", |line| {
+        let reals = service.list("real_server").into_iter();
+        let weights: BTreeSet<_> = reals
+            .map(|real| real.find("weight").map_or("1", |line| line.word(1)))
+            .collect();
+        if matches!(line.word(1), "rr" | "lc") && weights.len() > 1 {
+            line.remark("Changed: this scheduler ignored the weights, but now they count.");
+        }
+        match line.take(1) {
+            "rr" | "wrr" => "wrr",
+            "lc" | "wlc" => "wlc",
+            hash @ ("sh" | "mh") => {
+                service.enter(&format!("{hash}-fallback|flag-1"), 1);
+                let by_port = service.enter(&format!("{hash}-port|flag-2"), 1);
+                if by_port.is_empty() { "sh" } else { "maglev" }
+            }
+            _ => {
+                line.remark(
+                    "Changed: there is no such scheduler, so wlc shares the load among all.",
+                );
+                "wlc"
+            }
+        }
+    });
+    let mut options = vec![format!("scheduler={scheduler}")];
+    let seconds = |word: &str| {
+        if word.is_empty() {
+            Some(360)
+        } else {
+            number(0, 604_800)(word)
+        }
+    };
+    if let Some(seconds @ 1..) = service.get("persistence_timeout", seconds) {
+        options.push(format!("sticky persist={seconds}s"));
+        let mask = service.get("persistence_granularity", parse_mask);
+        options.extend(mask.map(|bits| format!("mask={bits}")));
+    }
+    options
+}
+
+fn parse_mask(word: &str) -> Option<u32> {
+    match word.parse().map(Ipv4Addr::to_bits) {
+        Ok(mask) => {
+            (mask != 0 && mask.leading_ones() == mask.count_ones()).then(|| mask.count_ones())
+        }
+        Err(_) => number(1, 128)(word),
+    }
+}
+
+fn find_hosts(
+    root: &Statement,
+    service: &Statement,
+) -> Result<BTreeMap<Ports, BTreeSet<Host>>, Error> {
+    let (mut lines, mut first) = (std::slice::from_ref(service), 1);
+    if service.word(1) == "group" {
+        let (name, groups) = (service.take(2), root.list("virtual_server_group"));
+        let Some(group) = groups.into_iter().find(|group| group.word(1) == name) else {
+            return Err(Error::at(
+                &service.place,
+                format!("there is no virtual_server_group {name}"),
+            ));
+        };
+        group.take(1);
+        (lines, first) = (group.block.as_slice(), 0);
+    }
+    if lines.len() > GROUP_MAX {
+        return Err(Error::at(
+            &service.place,
+            "its group has more than 4096 lines",
+        ));
+    }
+    let mut found: BTreeMap<Ports, BTreeSet<Host>> = BTreeMap::new();
+    for line in lines.iter().filter(|line| !line.word(0).starts_with('@')) {
+        if line.word(first) == "fwmark" {
+            let mark = line.take(first + 1).parse::<u32>();
+            let mark = mark.map_err(|_| Error::at(&line.place, "the mark is not a number"))?;
+            found
+                .entry(Ports::Mark(mark))
+                .or_default()
+                .insert(Host::Mark(mark));
+        } else {
+            let hosts = found
+                .entry(Ports::Number(line.take_port(first + 1)?))
+                .or_default();
+            hosts.extend(
+                expand_range(line, line.word(first))?
+                    .into_iter()
+                    .map(Host::Address),
+            );
+        }
+    }
+    Ok(found)
+}
+
+/// Expands `10.0.0.1`, `10.0.0.1-9`, `10.0.0.1-10.0.0.9` and `10.0.0.8/29`, and the same in IPv6.
+fn expand_range(line: &Statement, word: &str) -> Result<Vec<IpAddr>, Error> {
+    let (start, end) = word.split_once(['-', '/']).unwrap_or((word, word));
+    let address = line.parse_address(start)?;
+    let (first, width) = to_bits(address);
+    let last = if word.contains('/') {
+        number(width - 8, width)(end).map(|prefix| first | ((1_u128 << (width - prefix)) - 1))
+    } else {
+        let stem = start.trim_end_matches(|c: char| c.is_ascii_hexdigit());
+        let last = end
+            .parse::<IpAddr>()
+            .or_else(|_| format!("{stem}{end}").parse());
+        last.ok().map(|last| to_bits(last).0)
+    };
+    let Some(last) = last.filter(|last| *last >= first && last - first < ADDRESSES_MAX) else {
+        return Err(Error::at(
+            &line.place,
+            format!("`{word}` is not a range of 1 to 256 addresses"),
+        ));
+    };
+    Ok((first..=last)
+        .map(|bits| Ipv6Addr::from_bits(bits).to_canonical())
+        .collect())
+}
+
+/// Returns the address as a number, IPv4 mapped into IPv6, and how many bits its version has.
+pub(crate) fn to_bits(address: IpAddr) -> (u128, u32) {
+    match address {
+        IpAddr::V4(address) => (address.to_ipv6_mapped().to_bits(), 32),
+        IpAddr::V6(address) => (address.to_bits(), 128),
+    }
+}

@@ -1,0 +1,99 @@
+//! Whole files and their translations. `make test-import` checks and runs such results.
+#![cfg(test)]
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use import::{from_ipvsadm, from_keepalived};
+
+/// Writes a file into a folder of its own, whose name must not be taken for a wildcard.
+fn write(test: &str, text: &str) -> PathBuf {
+    let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("import[{test}]"));
+    fs::create_dir_all(&folder).unwrap();
+    fs::write(folder.join("empty"), "").unwrap();
+    fs::write(folder.join("open"), "\n\nblock {").unwrap();
+    fs::write(folder.join("in"), text).unwrap();
+    folder.join("in")
+}
+
+#[test]
+fn translates_keepalived() {
+    let imported = from_keepalived(Path::new("tests/files/keepalived.conf")).unwrap();
+    assert_eq!(imported.source, include_str!("files/keepalived.expected"));
+    assert!(!imported.source.contains("cret"));
+}
+
+#[test]
+fn translates_ipvsadm() {
+    let imported = from_ipvsadm(Path::new("tests/files/ipvsadm.txt")).unwrap();
+    assert_eq!(imported.source, include_str!("files/ipvsadm.expected"));
+}
+
+#[test]
+fn an_unknown_word_is_reported_wherever_it_stands() {
+    let text = include_str!("files/conf.d/services.conf")
+        .replace("include servers", include_str!("files/conf.d/servers"))
+        .replace("$VIP", "10.1.0.100");
+    for (at, _) in text.match_indices(['\n', '{']) {
+        let changed = format!("{} novelty {}", &text[..at], &text[at..]);
+        let said = match from_keepalived(&write("unknown", &changed)) {
+            Ok(imported) => imported.source,
+            Err(error) => error.to_string(),
+        };
+        assert!(said.contains("novelty"), "{changed}\n{said}");
+    }
+}
+
+#[test]
+fn errors_of_keepalived_name_file_and_line() {
+    let bomb = format!("$A={}\n$B={}\n$B", "x".repeat(9000), "$A ".repeat(9000));
+    let service = |head: &str| format!("\nvirtual_server {head} {{ real_server ::2 }}");
+    let cases: &[(&str, &str)] = &[
+        ("frontend web", "in:1: found neither"),
+        ("\n}", "in:2: this `}` closes no block"),
+        ("notify \"x", "in:1: a closing quote"),
+        ("~SEQ(A, 3) x", "in:1: write out"),
+        ("include open", "open:3: this block has no `}`"),
+        ("include in", "in:1: include in: a file includes itself"),
+        ("include gone", "in:1: include gone: there is no such file"),
+        (
+            "include /dev/zero",
+            "in:1: include /dev/zero: /dev/zero is not a regular",
+        ),
+        (
+            &"include empty\n".repeat(5000),
+            "in:4097: include empty: more than",
+        ),
+        (&"a {\n".repeat(5000), "in:17: blocks are nested"),
+        ("$A=$A\n$A", "in:2: a parameter refers to itself"),
+        (&bomb, "in:3: includes and parameters make more"),
+        (&" ".repeat(5 << 20), "in: it has more than 4 MiB"),
+        (&service("www 80"), "in:2: `www` is not an IP"),
+        (&service("::9 65536"), "in:2: `65536` is not a port"),
+        (&service("::9-ffff 80"), "in:2: `::9-ffff` is not a range"),
+        (
+            &service("group g"),
+            "in:2: there is no virtual_server_group",
+        ),
+    ];
+    for (text, expected) in cases {
+        let error = from_keepalived(&write("keepalived", text)).unwrap_err();
+        assert!(error.to_string().contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn errors_of_ipvsadm_name_file_and_line() {
+    for (text, expected) in [
+        (
+            "IP Virtual Server version 1.2.1",
+            "in:1: this is not a line",
+        ),
+        ("-A -t www:http", "in:1: `www:http` is not ADDRESS:PORT"),
+        ("-A -f 1\n-A -f 1", "in:2: this service is added twice"),
+        ("-A -f 1\n-a -f 2 -r 10.0.0.1:0", "in:2: no -A line"),
+    ] {
+        let error = from_ipvsadm(&write("ipvsadm", text)).unwrap_err();
+        assert!(error.to_string().contains(expected), "{error}");
+    }
+}
