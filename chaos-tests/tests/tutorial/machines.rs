@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use chaos_tests::demo::builder;
-use chaos_tests::lab::{Lab, LabError, MachineSpec, program, write_program};
+use chaos_tests::lab::{Lab, LabError, MachineSpec, program};
 
 use super::document::{Block, Kind};
 use super::player::has_nfs;
@@ -12,8 +12,8 @@ use super::player::has_nfs;
 /// Stands in for systemd, which cannot be the first process of a namespace here: does what the unit says.
 const SYSTEMCTL: &str = include_str!("systemctl.sh");
 
-/// Where the tutorial has the programs copied to.
-const PROGRAMS: &str = "/root/atm";
+/// Where each machine sees `packaging/`.
+const PACKAGING: &str = "/mnt/packaging";
 
 /// The file that says which hosts there are.
 const CONFIGURATION: &str = "/etc/clusterserver/clusterserver.conf";
@@ -27,11 +27,10 @@ pub(crate) fn hosts(lab: &Lab) -> Vec<String> {
 /// The hosts of the mail server, with nothing of the cluster on them.
 pub(crate) fn start(part: Option<&str>) -> Result<Lab, LabError> {
     let lab = builder(false).without_daemons().start()?;
-    let programs = copy_programs(&lab)?;
     let mailboxes = lab.dir().join("mailboxes");
     fs::create_dir_all(&mailboxes).unwrap();
     for host in hosts(&lab) {
-        let mut binds = vec![(programs.clone(), PathBuf::from(PROGRAMS))];
+        let mut binds = Vec::new();
         let shares = host.starts_with("serv") || (host == "atm1" && part.is_some());
         if host == "serv4" {
             binds.push((mailboxes.clone(), PathBuf::from("/srv/mail")));
@@ -45,17 +44,13 @@ pub(crate) fn start(part: Option<&str>) -> Result<Lab, LabError> {
 
 /// The hosts of the configuration in `blocks`, on a public and a private network.
 pub(crate) fn start_between_networks(blocks: &[Block]) -> Result<Lab, LabError> {
-    let is_configuration = |block: &&Block| block.kind == Kind::File(CONFIGURATION.to_owned());
-    let conf = blocks.iter().find(is_configuration).unwrap();
     let lab = Lab::builder()
-        .conf(&conf.text)
+        .conf(find_configuration(blocks))
         .client()
         .networks(2)
         .without_daemons()
         .start()?;
-    let programs = copy_programs(&lab)?;
     for (host, private) in hosts(&lab).iter().zip(2..) {
-        let binds = vec![(programs.clone(), PathBuf::from(PROGRAMS))];
         let mut network = String::new();
         if host.starts_with("atm") {
             // The lab has given it another address there.
@@ -66,40 +61,60 @@ pub(crate) fn start_between_networks(blocks: &[Block]) -> Result<Lab, LabError> 
         if host == "atm3" {
             network += "ip link set eth0 down\n";
         }
-        start_machine(&lab, host, binds, &network)?;
+        start_machine(&lab, host, Vec::new(), &network)?;
     }
     Ok(lab)
 }
 
-/// What the reader has built, in a directory of the lab.
-fn copy_programs(lab: &Lab) -> Result<PathBuf, LabError> {
-    let programs = lab.dir().join("programs");
-    fs::create_dir_all(&programs).unwrap();
-    for name in ["atmd", "atmctl", "smtpAgent", "popAgent", "imapAgent"] {
-        match program(name) {
-            Ok(from) => write_program(&programs.join(name), &fs::read(from).unwrap()).unwrap(),
-            Err(error) if name.starts_with("atm") => return Err(error),
-            // Blocks about it are skipped, by name.
-            Err(_) => {}
-        }
+/// The hosts of the configuration in `blocks`, and the two that the how-to pages add.
+pub(crate) fn start_web_farm(blocks: &[Block]) -> Result<Lab, LabError> {
+    let lab = Lab::builder()
+        .conf(find_configuration(blocks))
+        .client()
+        .further_host("serv3")
+        .further_host("atm4")
+        .without_daemons()
+        .start()?;
+    for host in hosts(&lab) {
+        start_machine(&lab, &host, Vec::new(), "")?;
     }
-    Ok(programs)
+    Ok(lab)
+}
+
+fn find_configuration(blocks: &[Block]) -> &str {
+    let is_configuration = |block: &&Block| block.kind == Kind::File(CONFIGURATION.to_owned());
+    &blocks.iter().find(is_configuration).unwrap().text
+}
+
+/// Stands in for apt, so that no release build is needed: the package's own scripts install the
+/// programs of this build. `acceptance/test_package.py` installs the real package.
+pub(crate) fn install_command() -> String {
+    let atmd = program("atmd").unwrap();
+    let programs = atmd.parent().unwrap().display();
+    // Under a real systemd, postinst restarts the daemon itself.
+    format!(
+        "{PACKAGING}/install '{programs}' /\n{PACKAGING}/debian/postinst configure\n\
+         systemctl try-restart atmd"
+    )
 }
 
 /// `network`: commands that change its network first.
 fn start_machine(
     lab: &Lab,
     host: &str,
-    binds: Vec<(PathBuf, PathBuf)>,
+    mut binds: Vec<(PathBuf, PathBuf)>,
     network: &str,
 ) -> Result<(), LabError> {
+    let packaging = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging");
+    binds.push((PathBuf::from(packaging), PathBuf::from(PACKAGING)));
     let spec = MachineSpec {
         hostname: format!("{host}.my.org"),
         binds,
         setup: format!(
-            "set -eu\n{network}mkdir -p /usr/local/sbin /etc/clusterserver\n\
+            "set -eu\n{network}mkdir -p /usr/local/sbin\n\
              cat > /usr/local/sbin/systemctl <<'END-OF-FILE'\n{SYSTEMCTL}END-OF-FILE\n\
-             chmod 755 /usr/local/sbin/systemctl\n"
+             chmod 755 /usr/local/sbin/systemctl\n\
+             ln -sf systemctl /usr/local/sbin/journalctl\n"
         ),
     };
     lab.start_machine(host, &spec)

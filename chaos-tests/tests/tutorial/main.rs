@@ -8,10 +8,14 @@
 
 mod document;
 mod machines;
+mod pages;
 mod player;
 
+use std::process::Command;
+use std::time::Instant;
+
 use chaos_tests::demo::mail_lacks;
-use chaos_tests::lab::{Lab, ready, skipped};
+use chaos_tests::lab::{Lab, program, ready, skipped};
 use document::{Block, blocks};
 
 /// The first chapter.
@@ -19,6 +23,19 @@ const MAIL: &str = include_str!("../../../docs/tutorial/clustered-mail-server.md
 
 /// Servers behind NAT.
 const NAT: &str = include_str!("../../../docs/tutorial/nat-behind-two-networks.md");
+
+/// The web farm, and the pages that go on with its cluster, in the order in which they are played.
+const WEB_FARM: [&str; 9] = [
+    "docs/tutorial/web-farm.md",
+    "docs/how-to/firewall.md",
+    "docs/how-to/maintenance.md",
+    "docs/how-to/upgrade.md",
+    "docs/how-to/restore-a-configuration.md",
+    "docs/troubleshooting.md",
+    "docs/how-to/back-up.md",
+    "docs/how-to/add-a-server-or-vip.md",
+    "docs/how-to/replace-an-atm.md",
+];
 
 /// Whether the tutorials can be played here.
 fn can_play() -> bool {
@@ -58,6 +75,19 @@ fn play_mail(part: Option<&str>) {
 }
 
 #[test]
+fn a_web_farm_is_built_and_looked_after() {
+    let pages = WEB_FARM.map(|page| blocks(&pages::read(page)).expect(page));
+    if can_play() {
+        let lab = machines::start_web_farm(&pages[0]).unwrap();
+        let start = Instant::now();
+        for (page, blocks) in WEB_FARM.iter().zip(&pages) {
+            println!("{page}, after {:.0?}", start.elapsed());
+            play(&lab, blocks, None);
+        }
+    }
+}
+
+#[test]
 fn from_fresh_machines_to_a_cluster_that_survives() {
     play_mail(None);
 }
@@ -70,23 +100,23 @@ fn an_atm_becomes_a_server_as_well() {
 #[test]
 fn servers_behind_two_networks_are_reached_and_reach_the_outside() {
     if can_play() {
-        let mut all = installation(&["atm1", "atm2", "atm3"]);
-        all.extend(blocks(NAT).unwrap());
+        let all = blocks(NAT).unwrap();
         let lab = machines::start_between_networks(&all).unwrap();
         play(&lab, &all, None);
     }
 }
 
-/// What the first chapter says about the programs, for these hosts: the other chapters refer to it.
-fn installation(hosts: &[&str]) -> Vec<Block> {
-    let line_of = |heading| MAIL.lines().position(|line| line == heading).unwrap();
-    let section = line_of("## 4. The programs")..line_of("## 5. The storage and the mail servers");
-    let mut found = blocks(MAIL).unwrap();
-    found.retain(|block| section.contains(&block.line));
-    for block in &mut found {
-        block.hosts.retain(|host| hosts.contains(&host.as_str()));
-    }
-    found
+#[test]
+fn the_configuration_in_the_readme_has_no_problem() {
+    let blocks = blocks(&pages::read("README.md")).unwrap();
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, &blocks[0].text).unwrap();
+    let checked = Command::new(program("atmctl").unwrap())
+        .args(["--output", "json", "config", "check"])
+        .arg(file.path())
+        .output()
+        .unwrap();
+    assert_eq!(String::from_utf8_lossy(&checked.stdout).trim(), "[]");
 }
 
 #[test]

@@ -8,10 +8,13 @@ use std::time::{Duration, Instant};
 use chaos_tests::lab::{Lab, program, tool_path};
 
 use super::document::{Block, Kind, is_as_expected};
-use super::machines::hosts;
+use super::machines::{hosts, install_command};
 
 /// Between two attempts of what is tried until it holds.
 const LOOK: Duration = Duration::from_millis(200);
+
+/// How the tutorials install the package.
+const INSTALL: &str = "apt-get install ./atm_*.deb";
 
 /// Ends a file in a script.
 const END: &str = "END-OF-FILE";
@@ -81,15 +84,12 @@ impl<'a> Player<'a> {
         if block.has("build") {
             // Its result is what this test was built with.
             program("atmd").unwrap();
-            return Some("cargo build; the programs are those of this build".to_owned());
+            return Some("make deb; the programs are those of this build".to_owned());
         }
         if block.has("apt") && !apt_has_lists() {
             return Some("apt has no lists of packages; apt-get update gets them".to_owned());
         }
-        let needed = block.tags.get("program")?;
-        program(needed)
-            .is_err()
-            .then(|| format!("{needed} is not built"))
+        None
     }
 
     fn hosts_of(&mut self, block: &Block) -> Vec<String> {
@@ -157,6 +157,10 @@ impl<'a> Player<'a> {
         if block.has("apt") {
             // Whether apt knows all of them and could install them.
             text = text.replace("apt-get install", "apt-get install --simulate --quiet");
+        }
+        if block.has("package") {
+            assert!(text.contains(INSTALL), "line {}: no {INSTALL}", block.line);
+            text = text.replace(INSTALL, &install_command());
         }
         if let Some(dir) = block.tags.get("dir") {
             text = format!("cd {dir}\n{text}");

@@ -49,6 +49,10 @@ stop() {
 
 case $action in
 enable) [ -z "$now" ] || start ;;
+disable) [ -z "$now" ] || stop ;;
+try-restart) [ ! -e "$pid_file" ] || "$0" restart "$unit" ;;
+# Called as journalctl.
+-u) cat "/var/log/$unit.stand-in.log" ;;
 start) start ;;
 stop) stop ;;
 restart)
