@@ -16,6 +16,14 @@ fn main() -> Result<(), Box<dyn Error>> {
     )?;
     tonic_prost_build::configure()
         .bytes(".")
+        .btree_map(".")
+        // The console and `atmctl report` have the public messages as JSON.
+        .type_attribute(
+            ".atm.admin.v1",
+            "#[derive(serde::Serialize, serde::Deserialize)]",
+        )
+        .message_attribute(".atm.admin.v1", "#[serde(default, deny_unknown_fields)]")
+        .field_attribute("GetDigestResponse.sha256", "#[serde(skip)]")
         // Ten times as large as its siblings.
         .boxed(".atm.admin.v1.TraceResponse.event.frame")
         .compile_fds(files)?;

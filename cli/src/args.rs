@@ -143,6 +143,16 @@ pub(crate) enum Command {
     Trace(Trace),
     /// Show the digest of the replicated state; it is the same on all ATMs at the same index
     Digest,
+    /// Print a link that opens the console in a browser, once, with your role
+    Console,
+    /// Watch the cluster and its traffic in the terminal; q ends it
+    Top,
+    /// Write one archive for a bug report, with the status, counters and log of every ATM
+    Report {
+        /// Where to write it; it must not exist
+        #[arg(default_value = "atm-report.tar", value_hint = ValueHint::FilePath)]
+        file: PathBuf,
+    },
     /// Show what happened: servers, services, scripts, and which ATM became active
     Events(Events),
     /// Show what an active ATM would do with each frame of a capture
@@ -460,6 +470,9 @@ pub(crate) enum Pki {
         /// Where to write it; it must not exist [default: NAME.key]
         #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
         out: Option<PathBuf>,
+        /// Write NAME.p12 for a browser instead, and print its password
+        #[arg(long)]
+        p12: bool,
     },
     /// Replace a key with a new one for the same name and role
     Renew {
@@ -555,6 +568,14 @@ pub(crate) enum Config {
         /// The configuration file; - is stdin
         file: PathBuf,
     },
+    /// Translate the configuration of another load balancer, and print it
+    Import {
+        /// What the file is
+        #[arg(long, value_name = "PROGRAM")]
+        from: Origin,
+        /// The file to translate; - is stdin
+        file: PathBuf,
+    },
     /// Print the configuration as it was applied, comments included
     Show {
         /// Print this version [default: the current one]
@@ -574,11 +595,20 @@ pub(crate) enum Config {
         /// Refuse unless this version is the current one
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..), allow_negative_numbers = true)]
         expect_version: Option<u64>,
+        /// Revert unless `atmctl config confirm` follows within this time, such as 60s
+        #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+        confirm_within: Option<Duration>,
         /// Say what would happen, and change nothing
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
         why: Why,
+    },
+    /// Keep a version that was applied with --confirm-within
+    Confirm {
+        /// The version [default: the one that waits]
+        #[arg(value_name = "N")]
+        number: Option<u64>,
     },
     /// Print all that this ATM has, versions and orders, as JSON; works without a majority
     Export,
@@ -663,6 +693,15 @@ fn parse_mac(text: &str) -> Option<MacAddr> {
         *byte = u8::from_str_radix(part, 16).ok()?;
     }
     parts.next().is_none().then_some(MacAddr(mac))
+}
+
+/// What `config import` reads.
+#[derive(Debug, Clone, Copy, ValueEnum)]
+pub(crate) enum Origin {
+    /// A keepalived.conf, with the files that it includes
+    Keepalived,
+    /// The output of `ipvsadm -Sn`
+    Ipvsadm,
 }
 
 #[cfg(test)]

@@ -26,6 +26,7 @@ pub mod server;
 mod settings;
 mod telemetry;
 mod timing;
+mod web;
 
 pub use app::{
     App, AtmView, Failure, GroupMember, Hangup, Role, hangup, run_as_first_process, run_process,

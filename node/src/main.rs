@@ -9,6 +9,7 @@ use clap::Parser;
 use node::{App, DEFAULT_PATH, Failure, Linux, Settings};
 use rustix::fs::Mode;
 use rustix::process::umask;
+use sd_notify::NotifyState;
 
 /// Run this host as an ATM, a server or both, as the configuration says.
 #[derive(Debug, Parser)]
@@ -65,7 +66,13 @@ fn try_main(args: &Args) -> Result<(), Failure> {
         let (stop, hangup) = (node::stop_signals()?, node::hangup()?);
         let app = App::start(settings, Arc::new(Linux)).await?;
         app.reload_at(hangup);
-        app.run(stop).await
+        // Without systemd, nobody waits for these.
+        let _ = sd_notify::notify(&[NotifyState::Ready]);
+        app.run(async {
+            stop.await;
+            let _ = sd_notify::notify(&[NotifyState::Stopping]);
+        })
+        .await
     })
 }
 

@@ -41,6 +41,12 @@ pub struct Settings {
     /// Where the other ATMs reach this one. Its port is used for all ATMs.
     #[serde(default = "default_peer_listen")]
     pub peer_listen: SocketAddr,
+    /// Where an ATM serves /metrics, /livez and /readyz.
+    #[serde(default)]
+    pub metrics_listen: Listen,
+    /// Where an ATM serves the console.
+    #[serde(default)]
+    pub console_listen: Listen,
     /// The socket by which administrators of this host reach it.
     #[serde(default = "default_admin_socket")]
     pub admin_socket: PathBuf,
@@ -75,6 +81,42 @@ pub enum PortKind {
     Ring,
     /// pnet's datalink channel: the simplest.
     Pnet,
+}
+
+/// Where a port that can be turned off listens.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(try_from = "String")]
+pub enum Listen {
+    /// At its usual address.
+    #[default]
+    Usual,
+    /// Nowhere.
+    Off,
+    /// At this address.
+    At(SocketAddr),
+}
+
+impl Listen {
+    pub(crate) fn or(self, usual: impl Into<SocketAddr>) -> Option<SocketAddr> {
+        match self {
+            Self::Usual => Some(usual.into()),
+            Self::Off => None,
+            Self::At(address) => Some(address),
+        }
+    }
+}
+
+impl TryFrom<String> for Listen {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        let listen = text
+            .parse()
+            .ok()
+            .map(Self::At)
+            .or((text == "off").then_some(Self::Off));
+        listen.ok_or(r#"write an address with a port, such as "10.0.0.1:9410", or "off""#)
+    }
 }
 
 #[derive(Deserialize)]

@@ -4,11 +4,12 @@
 //! meets a full disk, a closed pipe or a reader that has stopped. Not `tracing-appender`: it does not count lines that
 //! could not be written, and what is queued cannot be flushed from a panic.
 
+use std::collections::VecDeque;
 use std::fmt;
 use std::io::{self, IsTerminal, Write};
-use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{self, Receiver, SyncSender};
+use std::sync::{LazyLock, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -38,6 +39,16 @@ static UNWRITTEN: AtomicUsize = AtomicUsize::new(0);
 
 /// Lines that nobody will read: the queue was full, or the system refused them.
 static LOST: AtomicU64 = AtomicU64::new(0);
+
+/// The end of the log, for `atmctl report`.
+static RECENT: Mutex<VecDeque<u8>> = Mutex::new(VecDeque::new());
+const RECENT_BYTES_MAX: usize = 256 << 10;
+
+/// Returns the end of the log, whether or not it could be written.
+pub(crate) fn recent() -> String {
+    let mut recent = RECENT.lock().unwrap_or_else(PoisonError::into_inner);
+    String::from_utf8_lossy(recent.make_contiguous()).into_owned()
+}
 
 /// Starts the log. Once per process; a second call changes nothing.
 pub fn init(settings: &Settings) {
@@ -75,6 +86,10 @@ struct Line;
 impl Write for Line {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         queue(line.to_vec());
+        let mut recent = RECENT.lock().unwrap_or_else(PoisonError::into_inner);
+        recent.extend(line);
+        let excess = recent.len().saturating_sub(RECENT_BYTES_MAX);
+        recent.drain(..excess);
         Ok(line.len())
     }
 

@@ -114,6 +114,7 @@ impl Atm {
     /// Applies `source` if version `expected` is in force, and tells the number of the new version.
     pub(crate) async fn apply(&self, source: String, expected: u64) -> Result<u64, NoAnswer> {
         let request = self.request(v1::ApplyConfigRequest {
+            confirm_within_ms: 0,
             source,
             expected_version: expected,
             comment: String::new(),

@@ -371,6 +371,7 @@ fn calls() -> Vec<(String, &'static [Role])> {
     const PEOPLE: &[Role] = &[Role::Viewer, Role::Operator, Role::Admin];
     let reflection = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo";
     let mut calls = vec![(reflection.to_owned(), PEOPLE)];
+    calls.push(("/grpc.health.v1.Health/Check".to_owned(), PEOPLE));
     for (package, service) in [("admin", "Admin"), ("peer", "Peer"), ("server", "Plan")] {
         let path = format!("../proto/atm/{package}/v1/{package}.proto");
         let contract = std::fs::read_to_string(path).unwrap();
@@ -379,7 +380,10 @@ fn calls() -> Vec<(String, &'static [Role])> {
             let roles = match (package, name) {
                 ("peer", _) => &[Role::Peer],
                 ("server", _) => &[Role::Server],
-                (_, "ApplyConfig" | "ForgetAtm" | "RevokeKey") => &PEOPLE[2..],
+                (_, "ApplyConfig" | "ConfirmConfig" | "ForgetAtm" | "GetReport" | "RevokeKey") => {
+                    &PEOPLE[2..]
+                }
+                (_, "OpenConsole") => PEOPLE,
                 _ if rest.contains("= NO_SIDE_EFFECTS") => PEOPLE,
                 _ => &PEOPLE[1..],
             };

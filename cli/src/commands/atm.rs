@@ -22,6 +22,7 @@ pub(super) async fn run(global: &Global, command: &Atm) -> Result<(), Failure> {
         CHANGE_TIMEOUT,
         async |mut admin| {
             let request = v1::ForgetAtmRequest {
+                expected_revision: 0,
                 name: name.clone(),
                 comment: why.comment(),
             };
@@ -54,6 +55,7 @@ async fn order(global: &Global, name: &str, enabled: bool, why: &Why) -> Result<
         CHANGE_TIMEOUT,
         async |mut admin| {
             let request = v1::OrderAtmRequest {
+                expected_revision: 0,
                 name: name.to_owned(),
                 enabled,
                 comment: why.comment(),

@@ -19,6 +19,7 @@ pub(super) async fn run(global: &Global, command: &Client) -> Result<(), Failure
             wide,
             why,
         } => v1::BlockClientsRequest {
+            expected_revision: 0,
             clients: clients.to_string(),
             for_ms: u64::try_from(time.as_millis()).unwrap_or(u64::MAX),
             wide: *wide,
@@ -62,6 +63,7 @@ async fn forget(global: &Global, clients: String, service: Option<String>) -> Re
         CHANGE_TIMEOUT,
         async |mut admin| {
             let request = v1::ForgetClientsRequest {
+                expected_revision: 0,
                 clients: clients.clone(),
                 service: service.clone().unwrap_or_default(),
             };

@@ -30,6 +30,7 @@ const START_IT: &str = "start its atmd";
 pub(super) async fn run(global: &Global, command: &Config) -> Result<(), Failure> {
     match command {
         Config::Check { file } => check(global, file),
+        Config::Import { from, file } => super::import::run(global, *from, file),
         Config::Show {
             version,
             resolved,
@@ -38,6 +39,7 @@ pub(super) async fn run(global: &Global, command: &Config) -> Result<(), Failure
         Config::Apply {
             file,
             expect_version,
+            confirm_within,
             dry_run,
             why,
         } => {
@@ -46,12 +48,42 @@ pub(super) async fn run(global: &Global, command: &Config) -> Result<(), Failure
                 expected_version: expect_version.unwrap_or_default(),
                 comment: why.comment(),
                 dry_run: *dry_run,
+                // `0s` is too short, and must not mean never.
+                confirm_within_ms: confirm_within.map_or(0, |time| {
+                    u64::try_from(time.as_millis().max(1)).unwrap_or(u64::MAX)
+                }),
             };
             apply(global, file, request).await
         }
+        Config::Confirm { number } => confirm(global, *number).await,
         Config::Export => export(global).await,
         Config::History { local } => history(global, *local).await,
         Config::Diff { what, local } => diff(global, what, *local).await,
+    }
+}
+
+async fn confirm(global: &Global, version: Option<u64>) -> Result<(), Failure> {
+    let waiting = super::status::ask(global).await?.unconfirmed;
+    let Some(version) = version.or(waiting.map(|waiting| waiting.version)) else {
+        let why = "no version waits for a confirmation; `atmctl config history` shows a revert";
+        return Err(Failure::Refused(why.to_owned()));
+    };
+    let reply = client::ask(
+        global,
+        Effect::Changes,
+        CHANGE_TIMEOUT,
+        async |mut admin| {
+            admin
+                .confirm_config(v1::ConfirmConfigRequest { version })
+                .await
+        },
+    );
+    let changed = reply.await?.into_inner().changed;
+    match global.output {
+        Format::Json => {
+            output::print_json(&serde_json::json!({ "version": version, "changed": changed }))
+        }
+        Format::Table => output::print(&format!("version {version} stays in force\n")),
     }
 }
 
@@ -281,7 +313,12 @@ async fn apply(
     for member in &applied.members {
         output::say(format_args!("members: {}", printable(member)));
     }
-    if is_new && !applied.members.is_empty() {
+    if is_new && request.confirm_within_ms > 0 {
+        let time = humantime::format_duration(Duration::from_millis(request.confirm_within_ms));
+        output::say(format_args!(
+            "run `atmctl config confirm` within {time}, or the change is reverted"
+        ));
+    } else if is_new && !applied.members.is_empty() {
         follow_members(global, reply.version).await?;
     }
     match global.output {

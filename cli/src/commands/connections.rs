@@ -15,6 +15,7 @@ use crate::table::{Column, Table};
 pub(super) async fn run(global: &Global, filter: &Filter, local: bool) -> Result<(), Failure> {
     let found = client::ask(global, Effect::Reads, READ_TIMEOUT, async |mut admin| {
         let request = v1::ListConnectionsRequest {
+            page_token: String::new(),
             service: filter.service.clone().unwrap_or_default(),
             server: filter.server.clone().unwrap_or_default(),
             limit: filter.limit.unwrap_or_default(),
@@ -37,6 +38,7 @@ pub(super) async fn run(global: &Global, filter: &Filter, local: bool) -> Result
 pub(super) async fn sticky(global: &Global, filter: &Filter) -> Result<(), Failure> {
     let found = client::ask(global, Effect::Reads, READ_TIMEOUT, async |mut admin| {
         let request = v1::ListStickyClientsRequest {
+            page_token: String::new(),
             service: filter.service.clone().unwrap_or_default(),
             server: filter.server.clone().unwrap_or_default(),
             limit: filter.limit.unwrap_or_default(),

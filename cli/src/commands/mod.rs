@@ -5,16 +5,20 @@ mod check;
 mod clients;
 mod config;
 mod connections;
+mod console;
 mod counters;
 mod digest;
 mod events;
 mod explain;
 mod failover;
+mod import;
 mod local;
 mod order;
 mod pki;
+mod report;
 mod server;
 mod status;
+mod top;
 mod trace;
 
 use std::time::Duration;
@@ -52,6 +56,9 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         Command::Config(command) => config::run(global, command).await,
         Command::Counters(filter) => counters::run(global, filter).await,
         Command::Trace(arguments) => trace::run(global, arguments).await,
+        Command::Console => console::run(global).await,
+        Command::Top => top::run(global).await,
+        Command::Report { file } => report::run(global, file).await,
         Command::Digest => digest::run(global).await,
         Command::Events(arguments) => events::run(global, arguments).await,
         Command::Explain(arguments) => explain::run(global, arguments),

@@ -25,6 +25,7 @@ pub(super) async fn run(global: &Global, order: &Order) -> Result<(), Failure> {
         CHANGE_TIMEOUT,
         async |mut admin| {
             let request = v1::OrderServerRequest {
+                expected_revision: 0,
                 server: name.clone(),
                 service: service.clone().unwrap_or_default(),
                 action: action.into(),

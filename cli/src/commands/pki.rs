@@ -45,11 +45,21 @@ pub(super) async fn run(global: &Global, command: &Pki) -> Result<(), Failure> {
             days,
             authority,
             out,
+            p12,
         } => {
             let who = Identity::new(*role, name).map_err(|bad| Failure::Usage(bad.to_string()))?;
             let issuer = Authority::read(authority).map_err(|error| failed(authority, &error))?;
             let valid = Duration::from_hours(24) * *days;
-            let out = &out.clone().unwrap_or_else(|| format!("{name}.key").into());
+            let ending = if *p12 { "p12" } else { "key" };
+            let out = &out
+                .clone()
+                .unwrap_or_else(|| format!("{name}.{ending}").into());
+            if *p12 {
+                let pem = issuer
+                    .issue(&who, valid)
+                    .map_err(|error| failed(authority, &error))?;
+                return write_for_browser(global, out, &pem);
+            }
             let issued = issuer.issue_to(out, &who, valid);
             issued.map_err(|error| failed(out, &error))?;
             output::say(format_args!("{} is the key of {who}", out.display()));
@@ -82,6 +92,29 @@ pub(super) async fn run(global: &Global, command: &Pki) -> Result<(), Failure> {
     }
 }
 
+fn write_for_browser(global: &Global, file: &Path, pem: &str) -> Result<(), Failure> {
+    let mut random = [0; 16];
+    getrandom::fill(&mut random)
+        .map_err(|error| Failure::Runtime(io::Error::other(error.to_string())))?;
+    let password = format!("{:032x}", u128::from_be_bytes(random));
+    let serial = trust::write_p12(file, pem, &password)
+        .map_err(|error| failed(file, &error))?
+        .serial;
+    let file = file.display().to_string();
+    if global.output == Format::Json {
+        return output::print_json(
+            &serde_json::json!({ "file": file, "serial": serial, "password": password }),
+        );
+    }
+    output::say(format_args!(
+        "keep this command, which revokes it: atmctl pki revoke {serial}"
+    ));
+    output::say(format_args!(
+        "import {file} into the browser, with this password:"
+    ));
+    output::print(&format!("{password}\n"))
+}
+
 async fn revoke(global: &Global, key: &Path, comment: String) -> Result<(), Failure> {
     let request = if key.exists() {
         let certificates = Issued::all_in(key).map_err(|error| failed(key, &error))?;
@@ -92,6 +125,7 @@ async fn revoke(global: &Global, key: &Path, comment: String) -> Result<(), Fail
             let until = until.ok().filter(|_| who.role != Role::Peer);
             let until = until.unwrap_or_default().as_millis();
             Some(v1::RevokeKeyRequest {
+                expected_revision: 0,
                 serial: issued.serial,
                 whose: who.to_string(),
                 until_unix_ms: u64::try_from(until).unwrap_or(u64::MAX),

@@ -36,6 +36,9 @@ pub(crate) struct Status {
     pub(crate) blocked: Vec<BlockedClients>,
     /// What is missing until the ATMs are those of the configuration.
     pub(crate) members_change: Option<String>,
+    pub(crate) revision: u64,
+    pub(crate) limits: Vec<v1::Limit>,
+    pub(crate) unconfirmed: Option<v1::Unconfirmed>,
 }
 
 /// Clients that are kept out.
@@ -270,6 +273,9 @@ impl From<v1::GetStatusResponse> for Status {
             tenure: reply.tenure.map(Tenure::from),
             conflicts: converted(reply.conflicts),
             blocked: converted(reply.blocked),
+            revision: reply.revision,
+            limits: reply.limits,
+            unconfirmed: reply.unconfirmed,
             members_change: Some(reply.members_change).filter(|what| !what.is_empty()),
         }
     }

@@ -27,6 +27,7 @@ fn the_sentence() {
     assert_eq!(
         double.asked(),
         [Asked::Forget(v1::ForgetAtmRequest {
+            expected_revision: 0,
             name,
             comment: String::new(),
         })]
@@ -73,6 +74,7 @@ fn an_atm_is_disabled_and_enabled() {
         let outcome = asking(&double, &["atm", order, "atm2", "--comment", "kernel"]).done();
         assert_eq!(outcome.stdout, sentence);
         let asked = Asked::OrderAtm(v1::OrderAtmRequest {
+            expected_revision: 0,
             name: "atm2".into(),
             enabled,
             comment: "kernel".into(),

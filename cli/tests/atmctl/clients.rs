@@ -126,6 +126,7 @@ fn sticky_clients_are_forgotten() {
         let arguments = [&["client", "forget", "203.0.113.9/24"], arguments].concat();
         assert_eq!(asking(&double, &arguments).done().stdout, said);
         let request = v1::ForgetClientsRequest {
+            expected_revision: 0,
             clients: "203.0.113.0/24".into(),
             service: service.into(),
         };

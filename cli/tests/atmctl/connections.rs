@@ -19,6 +19,7 @@ fn connection(client: &str, service: &str) -> v1::Connection {
 
 fn list(connections: Vec<v1::Connection>) -> v1::ListConnectionsResponse {
     v1::ListConnectionsResponse {
+        next_page_token: String::new(),
         connections,
         total: 5,
     }
@@ -103,6 +104,7 @@ fn filters_are_passed_on_and_the_limit_holds_whatever_comes() {
     assert_eq!(
         double.asked(),
         [Asked::Connections(v1::ListConnectionsRequest {
+            page_token: String::new(),
             service: "smtp".into(),
             server: "serv1".into(),
             limit: 1,
@@ -115,6 +117,7 @@ fn filters_are_passed_on_and_the_limit_holds_whatever_comes() {
 #[test]
 fn sticky_clients_and_their_servers() {
     let page = |clients: &[&str]| v1::ListStickyClientsResponse {
+        next_page_token: String::new(),
         clients: clients
             .iter()
             .map(|client| v1::StickyClient {

@@ -293,6 +293,34 @@ impl AdminService for Service {
             .await
     }
 
+    async fn confirm_config(
+        &self,
+        _: Request<v1::ConfirmConfigRequest>,
+    ) -> Result<Response<v1::ConfirmConfigResponse>, Status> {
+        Err(Status::unimplemented("a lab tests this"))
+    }
+
+    async fn get_traffic(
+        &self,
+        _: Request<v1::GetTrafficRequest>,
+    ) -> Result<Response<v1::GetTrafficResponse>, Status> {
+        Err(Status::unimplemented("a lab tests this"))
+    }
+
+    async fn get_report(
+        &self,
+        _: Request<v1::GetReportRequest>,
+    ) -> Result<Response<v1::GetReportResponse>, Status> {
+        Err(Status::unimplemented("a lab tests this"))
+    }
+
+    async fn open_console(
+        &self,
+        _: Request<v1::OpenConsoleRequest>,
+    ) -> Result<Response<v1::OpenConsoleResponse>, Status> {
+        Err(Status::unimplemented("a lab tests this"))
+    }
+
     async fn revoke_key(
         &self,
         request: Request<v1::RevokeKeyRequest>,

@@ -51,6 +51,9 @@ fn atm(name: &str, node: u64, role: i32, applied_index: u64, reachable: bool) ->
 fn example() -> v1::GetStatusResponse {
     v1::GetStatusResponse {
         members_change: "atm6 learns".into(),
+        revision: 7,
+        limits: Vec::new(),
+        unconfirmed: None,
         answered_by: "atm2".into(),
         active: Some("atm1".into()),
         epoch: 7,
@@ -356,6 +359,9 @@ fn the_json() {
                  "first_ms_ago": 1_000, "last_ms_ago": 1_000, "claims": 1, "heard_by": "atm2"},
             ],
             "members_change": "atm6 learns",
+            "revision": 7,
+            "limits": [],
+            "unconfirmed": null,
             "blocked": [
                 {"clients": "203.0.113.0/24", "until_unix_ms": 1_700_000_000_000_u64, "by": "atm2",
                  "at_unix_ms": 1_699_999_999_000_u64},

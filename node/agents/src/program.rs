@@ -7,7 +7,7 @@ mod owners;
 mod rights;
 
 use std::fmt;
-use std::io;
+use std::io::{self, Write as _};
 use std::os::fd::OwnedFd;
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
@@ -128,7 +128,35 @@ impl fmt::Display for Ended {
 /// Standard input is empty, the working directory is `/`, and of the environment there is `PATH` only. Needs a runtime of tokio
 /// with IO and time enabled, and pidfds (Linux 5.3).
 pub async fn run(program: &Path, rights: &Rights, target: &Target, limits: &Limits) -> Ended {
-    match Running::start(program, rights, target, limits.time).await {
+    let arguments = vec![
+        target.address.to_string(),
+        target.port.to_string(),
+        target.transport.socktype().to_string(),
+    ];
+    run_with(
+        program,
+        rights,
+        Call {
+            arguments,
+            input: String::new(),
+        },
+        limits,
+    )
+    .await
+}
+
+/// What a program is given.
+#[derive(Clone, Debug)]
+pub struct Call {
+    /// Its arguments.
+    pub arguments: Vec<String>,
+    /// Its standard input: at most 4096 bytes, which every pipe holds (pipe(7)).
+    pub input: String,
+}
+
+/// As [`run`], with any arguments and input.
+pub async fn run_with(program: &Path, rights: &Rights, call: Call, limits: &Limits) -> Ended {
+    match Running::start(program, rights, call, limits.time).await {
         Ok(mut running) => running.attend(limits).await,
         Err(error) => Ended::NotStarted(error),
     }
@@ -147,10 +175,10 @@ impl Running {
     async fn start(
         program: &Path,
         rights: &Rights,
-        target: &Target,
+        call: Call,
         time: Duration,
     ) -> io::Result<Self> {
-        let (program, rights, target) = (program.to_owned(), rights.clone(), *target);
+        let (program, rights) = (program.to_owned(), rights.clone());
         let runtime = Handle::current();
         let (tell, started) = oneshot::channel();
         let starter = thread::Builder::new().name("program".to_owned());
@@ -158,22 +186,27 @@ impl Running {
             let _entered = runtime.enter();
             let command = owners::check(&program).and_then(|()| rights.command(&program, time));
             // Where nobody waits any more, it ends with this.
-            let _ = tell.send(command.and_then(|command| Self::begin(command, &target)));
+            let _ = tell.send(command.and_then(|command| Self::begin(command, &call)));
         })?;
         started.await.map_err(io::Error::other)?
     }
 
-    fn begin(mut command: Command, target: &Target) -> io::Result<Self> {
+    fn begin(mut command: Command, call: &Call) -> io::Result<Self> {
+        let input = if call.input.is_empty() {
+            Stdio::null()
+        } else {
+            let (input, mut feed) = io::pipe()?;
+            feed.write_all(call.input.as_bytes())?;
+            input.into()
+        };
         let (read, write) = io::pipe()?;
         let said = pipe::Receiver::from_owned_fd(read.into())?;
         command
-            .arg(target.address.to_string())
-            .arg(target.port.to_string())
-            .arg(target.transport.socktype().to_string())
+            .args(&call.arguments)
             .env_clear()
             .env("PATH", rights::search_path())
             .current_dir("/")
-            .stdin(Stdio::null())
+            .stdin(input)
             .stdout(write.try_clone()?)
             .stderr(write)
             .process_group(0)

@@ -55,7 +55,7 @@ impl Tariff {
         let more = match path.rsplit('/').next() {
             Some("Trace") => 6 << 20,
             Some("ListConnections" | "ListStickyClients") => 4 << 20,
-            Some("ListEvents") => 1 << 20,
+            Some("ListEvents" | "GetTraffic" | "GetReport") => 1 << 20,
             _ => 0,
         };
         Self {

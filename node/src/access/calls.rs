@@ -3,7 +3,7 @@
 use trust::Role;
 
 /// The least that a caller has to be, for every call of every contract.
-const CALLS: [(&str, Role, &[&str]); 6] = [
+const CALLS: [(&str, Role, &[&str]); 7] = [
     (
         "atm.admin.v1.AdminService",
         Role::Viewer,
@@ -13,9 +13,11 @@ const CALLS: [(&str, Role, &[&str]); 6] = [
             "GetCounters",
             "GetDigest",
             "GetStatus",
+            "GetTraffic",
             "ListConnections",
             "ListEvents",
             "ListStickyClients",
+            "OpenConsole",
             "Trace",
         ],
     ),
@@ -33,7 +35,13 @@ const CALLS: [(&str, Role, &[&str]); 6] = [
     (
         "atm.admin.v1.AdminService",
         Role::Admin,
-        &["ApplyConfig", "ForgetAtm", "RevokeKey"],
+        &[
+            "ApplyConfig",
+            "ConfirmConfig",
+            "ForgetAtm",
+            "GetReport",
+            "RevokeKey",
+        ],
     ),
     (
         "grpc.reflection.v1.ServerReflection",
@@ -55,6 +63,7 @@ const CALLS: [(&str, Role, &[&str]); 6] = [
             "Watch",
         ],
     ),
+    ("grpc.health.v1.Health", Role::Viewer, &["Check", "Watch"]),
     ("atm.server.v1.PlanService", Role::Server, &["Follow"]),
 ];
 
@@ -97,6 +106,7 @@ mod tests {
             }
         }
         paths.insert("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo".to_owned());
+        paths.extend(["Check", "Watch"].map(|name| format!("/grpc.health.v1.Health/{name}")));
         let calls = CALLS.iter().flat_map(|(service, _, methods)| {
             methods.iter().map(move |name| format!("/{service}/{name}"))
         });

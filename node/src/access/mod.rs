@@ -7,6 +7,7 @@
 
 mod budget;
 mod calls;
+mod sessions;
 
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
@@ -33,6 +34,7 @@ use crate::raft::Machine;
 pub(crate) use budget::Budgets;
 use budget::{Charge, Tariff};
 use calls::needed;
+pub(crate) use sessions::{Session, Sessions};
 
 /// Marks a call that another ATM passes on, and says for whom.
 pub(crate) const RELAYED: &str = "atm-relayed";
@@ -58,6 +60,17 @@ fn may_audit_refusal() -> bool {
     let (_, count) = lines.get_or_insert((Instant::now(), 0));
     *count += 1;
     *count <= AUDITED_MAX
+}
+
+fn audit_refusal(path: &str, caller: &Caller, status: &Status) {
+    // Hosts without a key are listed by address instead: they could fill the log.
+    if matches!(caller, Caller::Certified(..))
+        && needed(path) >= Some(Role::Operator)
+        && may_audit_refusal()
+    {
+        let (who, request) = (caller.to_string(), path.rsplit('/').next());
+        info!(target: "audit", who, request, result = status.message(), "refused");
+    }
 }
 
 fn count_refusal() {
@@ -115,15 +128,7 @@ impl Access {
         let (path, visit) = (request.uri().path(), Visit::find(request.extensions())?);
         let passed_on = request.headers().get(RELAYED).map(said);
         let checked = self.check(path, &visit.caller, passed_on.is_some());
-        // Hosts without a key are listed by address instead: they could fill the log.
-        if let (Err(status), Caller::Certified(..)) = (&checked, &visit.caller)
-            && needed(path) >= Some(Role::Operator)
-            && may_audit_refusal()
-        {
-            let (who, request) = (visit.caller.to_string(), path.rsplit('/').next());
-            info!(target: "audit", who, request, result = status.message(), "refused");
-        }
-        let stranger = checked?;
+        let stranger = checked.inspect_err(|status| audit_refusal(path, &visit.caller, status))?;
         let caller = match &visit.caller {
             Caller::User(name) => format!("{name} at {}", self.name),
             caller @ (Caller::Host(_) | Caller::Certified(..)) => caller.to_string(),
@@ -148,6 +153,20 @@ impl Access {
             passed_on.unwrap_or(caller),
             self.budgets.charge(payer, tariff)?,
         ))
+    }
+
+    /// Makes a call of the Admin service for somebody at the console, if they may make it.
+    pub(crate) async fn call_for<T>(
+        &self,
+        caller: &Caller,
+        method: &str,
+        call: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
+        let path = format!("/atm.admin.v1.AdminService/{method}");
+        self.check(&path, caller, false)
+            .inspect_err(|status| audit_refusal(&path, caller, status))?;
+        WHO.scope(format!("{caller} at the console of {}", self.name), call)
+            .await
     }
 
     /// Whether `caller` may make this call; `Some`: it may, as a stranger.

@@ -67,7 +67,7 @@ impl Cluster {
         }
         let (answer, wait) = oneshot::channel();
         let to = (!request.to.is_empty()).then_some(request.to);
-        let why = format!("asked for on {by}");
+        let why = format!("asked for by {by}");
         self.hand_overs
             .send(HandOver { to, why, answer })
             .await
@@ -104,6 +104,12 @@ impl Cluster {
         request: v1::ApplyConfigRequest,
     ) -> Result<v1::ApplyConfigResponse, Status> {
         let by = self.by(&request.comment)?;
+        if !matches!(request.confirm_within_ms, 0 | 1000..=86_400_000) {
+            return Err(errors::invalid_field(
+                "confirm_within_ms",
+                "from 1 s to 1 day",
+            ));
+        }
         let parsed = ClusterFile::parse("source", request.source).await;
         let (file, found) = parsed.map_err(|error| match error {
             ClusterFileError::Invalid { errors, .. } => errors::invalid_config(&errors),
@@ -155,12 +161,22 @@ impl Cluster {
         let before: Vec<Seat> = before.collect();
         let after = seats_of(file.atms(), self.port);
         let members = changes(&before, &after);
+        if !members.is_empty() && request.confirm_within_ms > 0 {
+            let why = "a change of the ATMs cannot be reverted for certain: apply it on its own, with no time to confirm";
+            return Err(Status::failed_precondition(why));
+        }
+        if request.confirm_within_ms == 0 && self.machine.read(|state| state.trial().is_some()) {
+            let what = "the version in force is not confirmed; after this one, nothing is reverted";
+            warnings.push(convert::general_warning("ends-trial", what.into()));
+        }
         if !members.is_empty() {
             warnings.extend(self.risks(&before, &after).await);
         }
         if let Some((number, source, hosts)) = &current
             && *source == file.source
             && *hosts == file.hosts
+ // Whoever applies it again wants it to stay, or wants more time.
+ && self.machine.read(|state| state.trial().is_none())
             && expected.is_none_or(|expected| expected == *number)
         {
             return Ok(v1::ApplyConfigResponse {
@@ -184,7 +200,9 @@ impl Cluster {
                 ..Default::default()
             });
         }
-        let version = file.proposal(expected, &by, unix_ms(&*self.clock));
+        let version = file
+            .proposal(expected, &by, unix_ms(&*self.clock))
+            .on_trial(request.confirm_within_ms);
         let late = "no quorum committed the version in time; it may still be committed: see atmctl config show";
         let (outcome, index) = self.commit(version, late).await?;
         let Outcome::Applied(number) = outcome else {
@@ -267,7 +285,7 @@ impl Cluster {
             let without: Vec<&str> = without.map(|(atm, _)| atm.as_str()).collect();
             (!without.is_empty()).then(|| {
                 let atms = without.join(", ");
-                let what = format!("{path} is not on {atms}: what it checks is not checked there");
+                let what = format!("{path} is not on {atms}: it checks and tells nothing there");
                 convert::general_warning("program-missing", what)
             })
         };
@@ -280,6 +298,7 @@ impl Cluster {
     ) -> Result<v1::ForgetAtmResponse, Status> {
         let by = self.by(&request.comment)?;
         let name = self.atm_name(&request.name);
+        self.check_revision(request.expected_revision).await?;
         let (node, voters, at) = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow_watched();
@@ -339,7 +358,12 @@ impl Cluster {
             return Err(Status::internal(OTHER_ANSWER));
         };
         let name = name.clone();
-        let (outcome, _) = self.commit(order, "no quorum committed it in time").await?;
+        let (outcome, _) = self
+            .commit(
+                order.at_revision(request.expected_revision),
+                "no quorum committed it in time",
+            )
+            .await?;
         let Outcome::Noted(is_new) = outcome else {
             return Err(no_answer(outcome));
         };
@@ -353,6 +377,16 @@ impl Cluster {
             name,
             unchanged: !is_new,
         })
+    }
+
+    /// For changes that take several entries, and so cannot carry their revision.
+    pub(super) async fn check_revision(&self, expected: u64) -> Result<(), Status> {
+        if expected == 0 {
+            return Ok(());
+        }
+        self.up_to_date().await?;
+        let checked = self.machine.read(|state| state.check_revision(expected));
+        checked.map_err(|refusal| no_answer(Outcome::Refused(refusal)))
     }
 
     fn no_such_atm(&self, name: &str) -> Status {
@@ -425,9 +459,9 @@ pub(super) fn no_answer(outcome: Outcome) -> Status {
         Outcome::Refused(refusal @ (Refusal::UnknownServer(_) | Refusal::UnknownAtm(_))) => {
             Status::not_found(refusal.to_string())
         }
-        Outcome::Refused(refusal @ Refusal::OtherVersion { .. }) => {
-            Status::aborted(refusal.to_string())
-        }
+        Outcome::Refused(
+            refusal @ (Refusal::OtherVersion { .. } | Refusal::OtherRevision { .. }),
+        ) => Status::aborted(refusal.to_string()),
         Outcome::Refused(refusal) => Status::failed_precondition(refusal.to_string()),
         Outcome::None
         | Outcome::Applied(_)

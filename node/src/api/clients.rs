@@ -43,7 +43,9 @@ impl Cluster {
             }
             None => Control::Unblock { clients, by, at_ms },
         };
-        let (outcome, index) = self.commit(order, LATE).await?;
+        let (outcome, index) = self
+            .commit(order.at_revision(request.expected_revision), LATE)
+            .await?;
         let Outcome::Health(changed) = outcome else {
             return Err(no_answer(outcome));
         };
@@ -61,6 +63,7 @@ impl Cluster {
         request: v1::ForgetClientsRequest,
     ) -> Result<v1::ForgetClientsResponse, Status> {
         let clients = network("clients", &request.clients)?;
+        self.check_revision(request.expected_revision).await?;
         let (state, _) = self.machine.state();
         let (epoch, known) = (
             state

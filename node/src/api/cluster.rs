@@ -1,11 +1,14 @@
 //! Everything the API looks at.
 
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 
 use dataplane::Clock;
-use tokio::sync::mpsc;
+use proto::admin::v1;
+use tokio::sync::{mpsc, watch};
 
 use super::orders::EventFollowers;
+use crate::access::Sessions;
 use crate::atm::conflicts::Conflicts;
 use crate::atm::packets::Packets;
 use crate::atm::replicator::ReplicatorCounters;
@@ -55,6 +58,43 @@ pub(crate) struct Cluster {
     pub(crate) timing: Timing,
     /// Reach the other ATMs.
     pub(crate) channels: Channels,
+    /// Who may use the console.
+    pub(crate) sessions: Arc<Sessions>,
+    /// The traffic of the last hour.
+    pub(crate) traffic: watch::Sender<v1::GetTrafficResponse>,
+    /// How much is used of what can run out.
+    pub(crate) limits: watch::Sender<Vec<v1::Limit>>,
+    /// What became of the calls of `Notify` programs.
+    pub(crate) notified: Notified,
     /// The clocks of this host.
     pub(crate) clock: Arc<dyn Clock>,
+}
+
+/// Calls of `Notify` programs since the start of the process.
+#[derive(Default)]
+pub(crate) struct Notified {
+    pub(crate) ok: AtomicU64,
+    pub(crate) failed: AtomicU64,
+    pub(crate) dropped: AtomicU64,
+}
+
+impl Cluster {
+    /// Whether this ATM holds the lease.
+    pub(crate) fn is_active(&self) -> bool {
+        !self.lease.left().is_zero()
+    }
+
+    /// Whether the state has this very start of this ATM. Until then it may be any older state.
+    pub(crate) fn has_caught_up(&self) -> bool {
+        self.myself.is_registered()
+    }
+
+    /// Says why this ATM cannot serve clients, unless it is not meant to.
+    pub(crate) fn fault(&self) -> Option<String> {
+        let bar = self.machine.read(|state| state.bars(&self.myself.name));
+        self.myself
+            .condition
+            .unfit()
+            .filter(|_| bar.is_none() && self.has_caught_up())
+    }
 }

@@ -10,7 +10,7 @@ use super::{convert, errors};
 
 impl Cluster {
     /// All counters; those by service and server as the request narrows them down.
-    pub(super) async fn counters(
+    pub(crate) async fn counters(
         &self,
         request: &v1::GetCountersRequest,
     ) -> Result<v1::GetCountersResponse, Status> {

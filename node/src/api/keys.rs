@@ -31,7 +31,12 @@ impl Cluster {
             by: self.by(&request.comment)?,
             at_ms: unix_ms(&*self.clock),
         };
-        let (outcome, index) = self.commit(Control::Revoke { serial, key }, LATE).await?;
+        let (outcome, index) = self
+            .commit(
+                Control::Revoke { serial, key }.at_revision(request.expected_revision),
+                LATE,
+            )
+            .await?;
         let Outcome::Health(changed) = outcome else {
             return Err(no_answer(outcome));
         };

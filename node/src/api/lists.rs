@@ -10,11 +10,12 @@ use model::Prefix;
 use model::connections::ConnectionKey;
 use model::ids::{ServerId, VirtualServiceId};
 use model::state::State;
+use model::sticky::StickyKey;
 use proto::admin::v1;
 use tonic::Status;
 
 use super::cluster::Cluster;
-use super::{clients, convert};
+use super::{clients, convert, errors};
 
 /// Entries per message. The packet path is asked about so many connections at once: for some 50 us.
 const PAGE: usize = 1000;
@@ -81,15 +82,22 @@ impl Cluster {
         });
         let mut found: Vec<_> = found.map(|(key, pin)| (key, pin.server)).collect();
         let total = found.len() as u64;
-        found.truncate(wanted.limit);
+        let next_page_token = cut(
+            &mut found,
+            &request.page_token,
+            wanted.limit,
+            ConnectionKey::rank,
+        )?;
         let first = v1::ListConnectionsResponse {
             connections: Vec::new(),
+            next_page_token: next_page_token.clone(),
             total,
         };
         let pages: Vec<Vec<_>> = found.chunks(PAGE).map(<[_]>::to_vec).collect();
         let (cluster, state) = (self, Arc::new(state));
         let pages = stream::iter(pages).then(move |page| {
             let (cluster, state) = (Arc::clone(&cluster), Arc::clone(&state));
+            let next_page_token = next_page_token.clone();
             async move {
                 let progress = cluster.progress(page.iter().map(|(key, _)| *key).collect());
                 let mut progress = progress.await.into_iter();
@@ -98,6 +106,7 @@ impl Cluster {
                 });
                 Ok(v1::ListConnectionsResponse {
                     connections: connections.collect(),
+                    next_page_token,
                     total,
                 })
             }
@@ -129,21 +138,72 @@ impl Cluster {
             });
             let service = state.services().get(&key.service)?;
             let known = state.servers().get(&server)?;
-            (is_wanted && wanted.offer(&state, key.service, server)).then(|| v1::StickyClient {
-                client: network.to_string(),
-                vip: SocketAddr::new(service.vip, service.ports.first()).to_string(),
-                service: service.name.clone(),
-                server: known.name.clone(),
+            let place = ConnectionKey {
+                client: key.client,
+                service: key.service,
+                port: 0,
+                vip_port: 0,
+            };
+            (is_wanted && wanted.offer(&state, key.service, server)).then(|| {
+                (
+                    place,
+                    v1::StickyClient {
+                        client: network.to_string(),
+                        vip: SocketAddr::new(service.vip, service.ports.first()).to_string(),
+                        service: service.name.clone(),
+                        server: known.name.clone(),
+                    },
+                )
             })
         });
         let mut found: Vec<_> = all.collect();
         let total = found.len() as u64;
-        found.truncate(wanted.limit);
-        let page = move |clients| Ok(v1::ListStickyClientsResponse { clients, total });
+        let rank = |ConnectionKey {
+                        service, client, ..
+                    }| StickyKey { service, client }.rank();
+        let token = cut(&mut found, &request.page_token, wanted.limit, rank)?;
+        let found: Vec<_> = found.into_iter().map(|(_, client)| client).collect();
+        let page = move |clients| {
+            Ok(v1::ListStickyClientsResponse {
+                clients,
+                total,
+                next_page_token: token.clone(),
+            })
+        };
         let pages: Vec<_> = found.chunks(PAGE).map(<[_]>::to_vec).collect();
         let pages = std::iter::once(Vec::new()).chain(pages);
         Ok(stream::iter(pages.map(page)).boxed())
     }
+}
+
+/// Keeps `limit` entries after the one that `token` names, and returns the token for the rest. A
+/// token names a key, not a position, so entries that come and go move no other one.
+fn cut<T, R: Ord>(
+    found: &mut Vec<(ConnectionKey, T)>,
+    token: &str,
+    limit: usize,
+    rank: impl Fn(ConnectionKey) -> R,
+) -> Result<String, Status> {
+    if !token.is_empty() {
+        let bad =
+            |_| errors::invalid_field("page_token", "take the `next_page_token` of an answer");
+        let (client, port, service, vip_port) = serde_json::from_str(token).map_err(bad)?;
+        let last = rank(ConnectionKey {
+            client,
+            port,
+            service: VirtualServiceId(service),
+            vip_port,
+        });
+        found.drain(..found.partition_point(|(key, _)| rank(*key) <= last));
+    }
+    let has_more = found.len() > limit;
+    found.truncate(limit);
+    Ok(found
+        .last()
+        .filter(|_| has_more)
+        .map_or_else(String::new, |(key, _)| {
+            serde_json::json!([key.client, key.port, key.service.0, key.vip_port]).to_string()
+        }))
 }
 
 /// A connection by names and addresses; `None`: its service or server has just gone.

@@ -18,7 +18,7 @@ use super::errors;
 use crate::raft::Glimpse;
 use crate::timing::unix_ms;
 
-/// Clients that follow the events of one ATM: each is a connection and a task that every entry of the log wakes.
+/// Clients that follow the events of one ATM: each is a connection and a task that every event wakes.
 const EVENT_FOLLOWERS_MAX: usize = 64;
 
 /// What `ListEvents` answers.
@@ -47,7 +47,9 @@ impl Cluster {
         };
         let late =
             "no quorum committed the order in time; it may still be committed: see atmctl status";
-        let (outcome, index) = self.commit(order, late).await?;
+        let (outcome, index) = self
+            .commit(order.at_revision(request.expected_revision), late)
+            .await?;
         let Outcome::Health(changed) = outcome else {
             return Err(no_answer(outcome));
         };
@@ -169,7 +171,7 @@ fn connections(state: &State, loads: &Loads, key: &OverrideKey) -> (u64, u64) {
     })
 }
 
-fn event(event: &Event) -> v1::Event {
+pub(crate) fn event(event: &Event) -> v1::Event {
     v1::Event {
         number: event.number,
         at_unix_ms: event.at_ms,

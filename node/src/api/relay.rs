@@ -33,8 +33,9 @@ pub(super) fn is_relayed<T>(request: &Request<T>) -> bool {
 }
 
 /// The leader, if it is another ATM.
+#[derive(Clone)]
 pub(super) struct Leader {
-    name: String,
+    pub(super) name: String,
     client: Client,
 }
 
@@ -154,11 +155,7 @@ impl Leader {
     where
         F: Future<Output = Result<Response<R>, Status>>,
     {
-        let mut request = Request::new(message);
-        let who = access::who().and_then(|who| MetadataValue::try_from(who).ok());
-        let who = who.unwrap_or(MetadataValue::from_static("somebody"));
-        request.metadata_mut().insert(RELAYED, who);
-        request.set_timeout(deadline);
+        let request = passed_on(message, deadline);
         match tokio::time::timeout(deadline, call(self.client, request)).await {
             // Only a status that did not come from the leader has a source.
             Ok(Err(broken)) if broken.source().is_some() => Err(Status::unavailable(format!(
@@ -173,6 +170,16 @@ impl Leader {
             ))),
         }
     }
+}
+
+/// Returns a request that another ATM answers itself, for the caller of the present one.
+pub(super) fn passed_on<M>(message: M, deadline: Duration) -> Request<M> {
+    let mut request = Request::new(message);
+    let who = access::who().and_then(|who| MetadataValue::try_from(who).ok());
+    let who = who.unwrap_or(MetadataValue::from_static("somebody"));
+    request.metadata_mut().insert(RELAYED, who);
+    request.set_timeout(deadline);
+    request
 }
 
 /// The refusal when there is nobody to ask.

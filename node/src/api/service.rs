@@ -15,6 +15,7 @@ use super::lists::Pages;
 use super::orders::EventPages;
 use super::relay::{self, ASK_TIMEOUT, Client, Leadership};
 use super::trace::Decisions;
+use crate::host::Visit;
 
 /// The Admin service. Until the ATM takes part in consensus every request is refused, with the reason.
 #[derive(Clone, Default)]
@@ -29,7 +30,7 @@ impl AdminService {
         let _ = self.cluster.set(cluster);
     }
 
-    fn cluster(&self) -> Result<&Arc<Cluster>, Status> {
+    pub(crate) fn cluster(&self) -> Result<&Arc<Cluster>, Status> {
         self.cluster.get().ok_or_else(|| {
             errors::try_again("an ATM that was asked does not belong to a group yet: it waits for a majority of ATMs with the same configuration, or to be let in; its log says for whom")
         })
@@ -156,6 +157,49 @@ impl admin_service_server::AdminService for AdminService {
         let audit = Audit::begin_as(&request, &shown);
         let here = |message| cluster.apply_config(message);
         audit.end(relay::at_leader(cluster, request, there, here).await)
+    }
+
+    async fn confirm_config(
+        &self,
+        request: Request<v1::ConfirmConfigRequest>,
+    ) -> Result<Response<v1::ConfirmConfigResponse>, Status> {
+        let cluster = self.cluster()?;
+        let there =
+            |mut client: Client, request| async move { client.confirm_config(request).await };
+        let audit = Audit::begin(&request);
+        let here = |message| cluster.confirm_config(message);
+        audit.end(relay::at_leader(cluster, request, there, here).await)
+    }
+
+    async fn get_traffic(
+        &self,
+        request: Request<v1::GetTrafficRequest>,
+    ) -> Result<Response<v1::GetTrafficResponse>, Status> {
+        Ok(self
+            .cluster()?
+            .traffic_after(request.get_ref().after_unix_ms)
+            .into())
+    }
+
+    async fn get_report(
+        &self,
+        request: Request<v1::GetReportRequest>,
+    ) -> Result<Response<v1::GetReportResponse>, Status> {
+        let cluster = self.cluster()?;
+        let mut atms = vec![cluster.own_report().await];
+        if !relay::is_relayed(&request) {
+            atms.extend(cluster.reports_of_others().await);
+        }
+        Ok(v1::GetReportResponse { atms }.into())
+    }
+
+    async fn open_console(
+        &self,
+        request: Request<v1::OpenConsoleRequest>,
+    ) -> Result<Response<v1::OpenConsoleResponse>, Status> {
+        let caller = Visit::find(request.extensions())?.caller.clone();
+        let (link, fingerprint) = self.cluster()?.sessions.link(caller)?;
+        Ok(v1::OpenConsoleResponse { link, fingerprint }.into())
     }
 
     async fn forget_atm(

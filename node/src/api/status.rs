@@ -17,7 +17,7 @@ use crate::raft::Atm;
 
 impl Cluster {
     /// The whole status. `asked_leader`: what hindered asking the leader, if it was to be asked.
-    pub(super) async fn status(&self, asked_leader: Option<String>) -> v1::GetStatusResponse {
+    pub(crate) async fn status(&self, asked_leader: Option<String>) -> v1::GetStatusResponse {
         let answers = self.others.hello(&self.myself, Asks::Nothing).await;
         let others = answers.into_iter();
         let others: Vec<_> = others
@@ -173,7 +173,15 @@ impl Cluster {
         let (connections, idle_connections) = convert::sum(&loads, |_, _| true);
         let mut servers = convert::servers(&state, &loads, &self.health.shown());
         notices.extend(self.servers.tell(&mut servers));
+        let unconfirmed = self.unconfirmed(&state);
+        notices.extend(unconfirmed.map(|v1::Unconfirmed { version, reverts_to, left_ms }| {
+            let left = left_ms.div_ceil(1000);
+            format!("version {version} reverts to {reverts_to} in {left} s, unless you run `atmctl config confirm`")
+        }));
         v1::GetStatusResponse {
+            unconfirmed,
+            revision: state.events().last(),
+            limits: self.limits.borrow().clone(),
             answered_by: self.myself.name.clone(),
             active: speaks.then(|| self.myself.name.clone()),
             epoch: state.tenure().map_or(0, |tenure| tenure.epoch.0),

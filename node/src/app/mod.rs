@@ -7,6 +7,7 @@ mod atm_role;
 mod failure;
 mod first_process;
 mod housekeeping;
+mod notify;
 mod process;
 mod recover;
 mod reload;

@@ -152,7 +152,7 @@ impl Reload {
             source,
             expected_version: number.0,
             comment: format!("reload on {}", self.myself.name),
-            dry_run: false,
+            ..Default::default()
         };
         match self.admin.apply_config(Request::new(request)).await {
             Ok(applied) => {

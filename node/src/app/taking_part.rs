@@ -17,11 +17,12 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::server::Router;
 use tracing::{error, info, warn};
 
-use crate::access::{Access, Budgets, Checked};
+use crate::access::{Access, Budgets, Checked, Sessions};
 use crate::api::{self, AdminService, Cluster, EventFollowers};
 use crate::app::atm_role::Prepared;
 use crate::app::failure::Reason;
 use crate::app::housekeeping::keep_house;
+use crate::app::notify::notify;
 use crate::app::recover::who_serves;
 use crate::app::reload::Reload;
 use crate::atm::members::Members;
@@ -42,6 +43,7 @@ use crate::peer::others::Others;
 use crate::peer::service::{Consensus, PeerService};
 use crate::raft::{LogStore, Machine, Network, Raft, Suspecting, TOLD_MAX, WhyElected, seeded};
 use crate::timing::Timing;
+use crate::web::Web;
 
 /// Who serves the clients answers within this.
 const PROBE: Duration = Duration::from_millis(200);
@@ -97,8 +99,26 @@ pub(crate) async fn take_part(
     );
     let open = (!trusted.is_empty()).then_some(open);
     myself.condition.notice("trust", open.into_iter().collect());
-    let services = || services(&access, &peer_service, &admin_service, &plan_service);
+    let (health, health_service) = tonic_health::server::health_reporter();
+    health
+        .set_service_status("", tonic_health::ServingStatus::NotServing)
+        .await;
+    let services = || {
+        services(&access, &peer_service, &admin_service, &plan_service)
+            .add_service(Checked::new(health_service.clone(), &access))
+    };
     let mut tasks = JoinSet::new();
+    let sessions = Arc::new(Sessions::new(prepared.keyring.clone()));
+    let web = Web {
+        host: Arc::clone(&prepared.host),
+        settings: prepared.settings.clone(),
+        access: Arc::clone(&access),
+        admin: admin_service.clone(),
+        sessions: Arc::clone(&sessions),
+        health,
+        scraping: Default::default(),
+    };
+    tasks.spawn(Arc::new(web).run());
     tasks.spawn({
         let (keyring, condition) = (prepared.keyring, Arc::clone(&myself.condition));
         let (machine, stop) = (prepared.machine.clone(), stop.clone());
@@ -248,7 +268,11 @@ pub(crate) async fn take_part(
         myself: Arc::clone(&myself),
         calls: reloads,
     };
-    admin_service.start(Arc::new(Cluster {
+    let cluster = Arc::new(Cluster {
+        sessions,
+        traffic: Default::default(),
+        limits: Default::default(),
+        notified: Default::default(),
         myself: Arc::clone(&myself),
         others: others.clone(),
         port,
@@ -267,7 +291,18 @@ pub(crate) async fn take_part(
         timing,
         channels: channels.clone(),
         clock: Arc::clone(&clock),
-    }));
+    });
+    admin_service.start(Arc::clone(&cluster));
+    let data_dir = prepared.settings.data_dir.clone();
+    tasks.spawn(Arc::clone(&cluster).watch_limits(Arc::clone(&prepared.host), data_dir));
+    tasks.spawn(Arc::clone(&cluster).record_traffic());
+    tasks.spawn(Arc::clone(&cluster).revert_unconfirmed());
+    let (mut notifier, ending) = (JoinSet::new(), stop.child_token());
+    notifier.spawn(notify(
+        cluster,
+        prepared.file.config.clone(),
+        ending.clone(),
+    ));
     let is_portless = prepared.file.has_witness(&prepared.name);
     let tenures = Tenures {
         me,
@@ -364,6 +399,8 @@ pub(crate) async fn take_part(
         warn!(%error, "consensus did not end in order");
     }
     tasks.shutdown().await;
+    ending.cancel();
+    notifier.join_next().await;
     outcome
 }
 

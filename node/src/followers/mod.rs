@@ -468,6 +468,11 @@ impl Servers {
         notices.into_values().collect()
     }
 
+    /// Returns when the certificate that a server has shown expires.
+    pub(crate) fn key_expiry(&self, server: IpAddr) -> Option<SystemTime> {
+        Some(self.told().get(&server)?.key.as_ref()?.not_after)
+    }
+
     /// Servers that pass checks, perhaps, and serve nobody: their daemon is away.
     pub(crate) fn gone(&self) -> BTreeSet<ServerId> {
         let gone = self.presence().gone(self.clock.now());

@@ -11,7 +11,7 @@ use rustix::thread::{
 use crate::telemetry::say;
 
 /// What `atmd` has to be allowed to do from its start to its end; it may begin anew at any time.
-/// The unit in the tutorial has the same list.
+/// `packaging/atmd.service` has the same list.
 const NEEDED: [CapabilitySet; 10] = [
     // Interfaces, routes, tunnels, nftables and the settings in /proc/sys/net.
     CapabilitySet::NET_ADMIN,
@@ -75,9 +75,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_unit_of_the_tutorial_allows_what_the_daemon_needs() {
-        let tutorial = include_str!("../../../docs/tutorial/clustered-mail-server.md");
-        let lines = tutorial.lines();
+    fn the_unit_of_the_package_allows_what_the_daemon_needs() {
+        let lines = include_str!("../../../packaging/atmd.service").lines();
         let lists = lines.filter_map(|line| line.strip_prefix("CapabilityBoundingSet="));
         let allowed: BTreeSet<_> = lists
             .flat_map(str::split_whitespace)

@@ -80,6 +80,18 @@ impl Host for Linux {
         })
     }
 
+    fn listen_web(&self, address: SocketAddr) -> io::Result<tokio::net::TcpListener> {
+        let listener = std::net::TcpListener::bind(address)?;
+        listener.set_nonblocking(true)?;
+        listener.try_into()
+    }
+
+    fn disk_usage(&self, directory: &Path) -> Option<(u64, u64)> {
+        let disk = rustix::fs::statvfs(directory).ok()?;
+        let used = disk.f_blocks.saturating_sub(disk.f_bfree);
+        Some((used * disk.f_frsize, (used + disk.f_bavail) * disk.f_frsize))
+    }
+
     fn open_log(&self, directory: &Path) -> io::Result<Box<dyn LogDisk>> {
         Ok(Box::new(Fjall::open(directory)?))
     }

@@ -75,6 +75,10 @@ pub(crate) fn refused() -> u64 {
     REFUSED.load(Ordering::Relaxed)
 }
 
+pub(crate) fn count_refusal() {
+    REFUSED.fetch_add(1, Ordering::Relaxed);
+}
+
 type Guest = Connection<Box<dyn Stream>>;
 
 /// A port that was taken.
@@ -158,7 +162,7 @@ impl Door {
                 Some(Ok(greeted)) = self.arriving.join_next() => match greeted {
                     Ok(guest) => return guest,
                     Err(why) => {
-                        REFUSED.fetch_add(1, Ordering::Relaxed);
+                        count_refusal();
                         self.tell(format_args!("{why}"));
                     }
                 },
@@ -169,12 +173,12 @@ impl Door {
     /// Finds out who has come, if there is room.
     fn admit(&mut self, stream: TcpStream, address: IpAddr) {
         if !self.rules.allow(address) {
-            REFUSED.fetch_add(1, Ordering::Relaxed);
+            count_refusal();
             self.tell(format_args!("{address} was refused, as `access` says"));
             return;
         }
         let Some(place) = Place::take(&self.places, address) else {
-            REFUSED.fetch_add(1, Ordering::Relaxed);
+            count_refusal();
             self.tell(format_args!(
                 "too many connections: one from {address} was refused"
             ));

@@ -85,6 +85,16 @@ pub trait Host: Send + Sync {
     /// Makes the socket by which administrators of this host reach the ATM.
     fn listen_here<'a>(&'a self, path: &'a Path) -> BoxFuture<'a, io::Result<Box<dyn Listener>>>;
 
+    /// Takes an address for HTTP.
+    fn listen_web(&self, _address: SocketAddr) -> io::Result<tokio::net::TcpListener> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    /// Returns the used bytes of the file system that has a directory, and all that may be used.
+    fn disk_usage(&self, _directory: &Path) -> Option<(u64, u64)> {
+        None
+    }
+
     /// Opens or creates what the log is stored in.
     fn open_log(&self, directory: &Path) -> io::Result<Box<dyn LogDisk>>;
 

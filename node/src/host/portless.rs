@@ -82,6 +82,14 @@ impl Host for Portless {
         self.0.listen_here(path)
     }
 
+    fn listen_web(&self, address: SocketAddr) -> io::Result<tokio::net::TcpListener> {
+        self.0.listen_web(address)
+    }
+
+    fn disk_usage(&self, directory: &Path) -> Option<(u64, u64)> {
+        self.0.disk_usage(directory)
+    }
+
     fn open_log(&self, directory: &Path) -> io::Result<Box<dyn LogDisk>> {
         self.0.open_log(directory)
     }

@@ -50,6 +50,9 @@ pub enum KeyError {
     /// Keys that cannot be made or do not fit together.
     #[error("{0}")]
     Issue(#[from] rcgen::Error),
+    /// The same, for a browser.
+    #[error("{0}")]
+    Browser(#[from] p12_keystore::error::Error),
     /// The same, for TLS.
     #[error("{0}")]
     Tls(#[from] rustls::Error),
@@ -99,11 +102,11 @@ pub(crate) fn read_any(path: &Path) -> Result<String, KeyError> {
 }
 
 /// Makes a file that only its owner can read. One that exists is not changed.
-pub(crate) fn write(path: &Path, text: &str) -> Result<(), KeyError> {
+pub(crate) fn write(path: &Path, text: &(impl AsRef<[u8]> + ?Sized)) -> Result<(), KeyError> {
     let mut options = OpenOptions::new();
     options.write(true).create_new(true).mode(0o600);
     let written = options.open(path).and_then(|mut file| {
-        let written = file.write_all(text.as_bytes());
+        let written = file.write_all(text.as_ref());
         // Half a key would stand in the way of the next attempt.
         let written = written.and_then(|()| file.sync_all());
         written.inspect_err(|_| drop(fs::remove_file(path)))

@@ -13,7 +13,8 @@ use tokio_rustls::rustls::client::Resumption;
 use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use tokio_rustls::rustls::server::NoServerSessionStorage;
+use tokio_rustls::rustls::server::danger::ClientCertVerifier;
+use tokio_rustls::rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use tokio_rustls::rustls::version::TLS13;
 use tokio_rustls::rustls::{
     AlertDescription, CertificateError, ClientConfig, CommonState, Error, RootCertStore,
@@ -40,7 +41,10 @@ pub struct Keys {
     pub own: Issued,
     /// Whether this process has issued it to itself.
     renews: bool,
+    /// Its certificate, as DER.
+    pub certificate: Vec<u8>,
     acceptor: TlsAcceptor,
+    browsers: TlsAcceptor,
     connector: TlsConnector,
 }
 
@@ -82,18 +86,30 @@ impl Keys {
         }
         let key = PrivateKeyDer::from_pem_slice(text.as_bytes())?;
         let provider = Arc::new(ring::default_provider());
-        let verifier = Arc::new(Verifier::new(roots, &provider)?);
+        let verifier = Arc::new(Verifier::new(roots.clone(), &provider)?);
         verifier
             .verify_own(&certificates[0])
             .map_err(KeyError::Useless)?;
-        let mut server = ServerConfig::builder_with_provider(Arc::clone(&provider))
-            .with_protocol_versions(&[&TLS13])?
-            .with_client_cert_verifier(Arc::<Verifier>::clone(&verifier))
-            .with_single_cert(certificates.clone(), key.clone_key())?;
-        server.alpn_protocols = vec![ALPN.to_vec()];
-        // Whoever comes again shows the certificate again, so that a revocation counts.
-        server.session_storage = Arc::new(NoServerSessionStorage {});
-        server.send_tls13_tickets = 0;
+        let acceptor = |verifier: Arc<dyn ClientCertVerifier>, protocol: &[u8]| {
+            let mut server = ServerConfig::builder_with_provider(Arc::clone(&provider))
+                .with_protocol_versions(&[&TLS13])?
+                .with_client_cert_verifier(verifier)
+                .with_single_cert(certificates.clone(), key.clone_key())?;
+            server.alpn_protocols = vec![protocol.to_vec()];
+            // Whoever comes again shows the certificate again, so that a revocation counts.
+            server.session_storage = Arc::new(NoServerSessionStorage {});
+            server.send_tls13_tickets = 0;
+            Ok::<_, Error>(TlsAcceptor::from(Arc::new(server)))
+        };
+        let optional =
+            WebPkiClientVerifier::builder_with_provider(roots.into(), Arc::clone(&provider));
+        let optional = optional.allow_unauthenticated().build();
+        let browsers = acceptor(
+            optional.map_err(|error| Error::General(error.to_string()))?,
+            b"http/1.1",
+        )?;
+        let acceptor = acceptor(Arc::<Verifier>::clone(&verifier), ALPN)?;
+        let certificate = certificates[0].to_vec();
         let mut client = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&TLS13])?
             .dangerous()
@@ -104,7 +120,9 @@ impl Keys {
         Ok(Self {
             own,
             renews: false,
-            acceptor: Arc::new(server).into(),
+            certificate,
+            acceptor,
+            browsers,
             connector: Arc::new(client).into(),
         })
     }
@@ -140,6 +158,27 @@ impl Keys {
         let issued = certificate(stream.get_ref().1)?;
         let who = issued.identity.clone().ok_or(io::ErrorKind::InvalidData)?;
         Ok((who, issued, stream))
+    }
+
+    /// Speaks TLS with a browser, and returns its certificate if it shows one.
+    ///
+    /// # Errors
+    /// Its certificate is not a valid one of this cluster.
+    pub async fn accept_browser<S>(
+        &self,
+        stream: S,
+    ) -> io::Result<(Option<Issued>, server::TlsStream<S>)>
+    where
+        S: AsyncRead + AsyncWrite + Unpin,
+    {
+        let stream = self.browsers.accept(stream).await?;
+        Ok((certificate(stream.get_ref().1).ok(), stream))
+    }
+
+    /// Makes keys whose authority is gone at once, for a host that has none.
+    pub fn throwaway() -> Result<Self, KeyError> {
+        let who = Identity::new(Role::Peer, "atm")?;
+        Self::of_pem(&Authority::create()?.issue(&who, 4 * OWN_VALID)?)
     }
 
     /// Whether this process can renew its certificate, and more than half of the time has gone.

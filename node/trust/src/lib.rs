@@ -6,12 +6,14 @@
 //! addresses do not matter.
 
 mod authority;
+mod browser;
 mod file;
 mod identity;
 mod keys;
 mod verifier;
 
 pub use authority::Authority;
+pub use browser::write_p12;
 pub use file::{Issued, KeyError, parse_serial};
 pub use identity::{BadIdentity, Identity, Role};
 pub use keys::Keys;

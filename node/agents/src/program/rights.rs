@@ -115,32 +115,31 @@ fn unit(systemd_run: &Path, user: &str, program: &Path, time: Duration) -> Comma
         // At the same time limit nobody waits any more, and systemd alone can end the unit.
         .arg(format!("--property=RuntimeMaxSec={}ms", time.as_millis()))
         .arg("--property=KillSignal=SIGKILL")
+        // Else it would not start while the host shuts down.
+        .arg("--property=DefaultDependencies=no")
         .arg(program);
     command
 }
 
 #[cfg(test)]
 mod tests {
-    use std::net::Ipv4Addr;
 
     use super::super::{Limits, Running};
     use super::*;
-    use crate::{Target, Transport};
 
     /// `echo` stands in for systemd-run, and says what it was given.
     #[tokio::test]
     async fn a_unit_has_the_user_the_time_limit_and_the_arguments_of_a_script() {
         let time = Duration::from_secs(60);
-        let target = Target {
-            address: Ipv4Addr::new(192, 0, 2, 7).into(),
-            port: 25,
-            transport: Transport::Tcp,
+        let call = crate::program::Call {
+            arguments: vec!["192.0.2.7".to_owned()],
+            input: String::new(),
         };
         let command = unit(Path::new("/bin/echo"), "pager", Path::new("/opt/up"), time);
-        let mut running = Running::begin(command, &target).unwrap();
+        let mut running = Running::begin(command, &call).unwrap();
         let ended = running.attend(&Limits::within(time)).await;
         let said = "--quiet --collect --wait --pipe --uid=pager --property=RuntimeMaxSec=60000ms \
-                    --property=KillSignal=SIGKILL /opt/up 192.0.2.7 25 1";
+                    --property=KillSignal=SIGKILL --property=DefaultDependencies=no /opt/up 192.0.2.7";
         assert_eq!(ended.to_string(), format!("exit status 0: \"{said}\""));
     }
 }

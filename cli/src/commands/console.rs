@@ -1,0 +1,25 @@
+//! `atmctl console`.
+
+use proto::admin::v1;
+
+use super::READ_TIMEOUT;
+use crate::args::{Format, Global};
+use crate::client::{self, Effect};
+use crate::failure::Failure;
+use crate::output::{self, printable};
+
+pub(super) async fn run(global: &Global) -> Result<(), Failure> {
+    let reply = client::ask(global, Effect::Reads, READ_TIMEOUT, async |mut admin| {
+        admin.open_console(v1::OpenConsoleRequest {}).await
+    });
+    let reply = reply.await?.into_inner();
+    if global.output == Format::Json {
+        return output::print_json(&reply);
+    }
+    output::say(format_args!(
+        "The link works once, within five minutes. The browser will not know the certificate.\n\
+         Its SHA-256 is {}.",
+        printable(&reply.fingerprint)
+    ));
+    output::print(&format!("{}\n", printable(&reply.link)))
+}

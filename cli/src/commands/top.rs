@@ -1,0 +1,249 @@
+//! `atmctl top`: who is active, and the way from the clients to each server.
+
+use std::io::{self, IsTerminal};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use proto::admin::v1;
+use ratatui::crossterm::event::{self, KeyCode, KeyModifiers};
+use ratatui::layout::{Constraint, Layout};
+use ratatui::style::{Color, Stylize};
+use ratatui::text::Line;
+use ratatui::widgets::{Block, Paragraph, RenderDirection, Sparkline, Wrap};
+use ratatui::{DefaultTerminal, Frame};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use super::READ_TIMEOUT;
+use crate::args::Global;
+use crate::client::{self, Effect};
+use crate::failure::Failure;
+use crate::output::printable;
+
+const ASK_EVERY: Duration = Duration::from_secs(1);
+const KEYS_EVERY: Duration = Duration::from_millis(50);
+
+type View = Result<(v1::GetStatusResponse, v1::GetTrafficResponse), Failure>;
+
+pub(super) async fn run(global: &Global) -> Result<(), Failure> {
+    if !io::stdout().is_terminal() {
+        return Err(Failure::Usage(
+            "top needs a terminal: scripts use `atmctl status`".to_owned(),
+        ));
+    }
+    let (tell, views) = watch::channel(Ok(ask(global).await?));
+    let follow = async {
+        loop {
+            sleep(ASK_EVERY).await;
+            let _older = tell.send_replace(ask(global).await);
+        }
+    };
+    let mut terminate = signal(SignalKind::terminate()).map_err(Failure::Runtime)?;
+    let terminal = ratatui::try_init().map_err(Failure::Output)?;
+    let ended = tokio::select! {
+        ended = show(terminal, views, global) => ended,
+        _ = terminate.recv() => Ok(()),
+        never = follow => never,
+    };
+    ratatui::restore();
+    ended.map_err(Failure::Output)
+}
+
+async fn ask(global: &Global) -> View {
+    client::ask(global, Effect::Reads, READ_TIMEOUT, async |mut admin| {
+        let status = admin.get_status(v1::GetStatusRequest {}).await?;
+        let traffic = admin.get_traffic(v1::GetTrafficRequest::default()).await?;
+        Ok((status.into_inner(), traffic.into_inner()))
+    })
+    .await
+}
+
+async fn show(
+    mut terminal: DefaultTerminal,
+    mut views: watch::Receiver<View>,
+    global: &Global,
+) -> io::Result<()> {
+    let mut scroll = 0_u16;
+    loop {
+        // A word about an endpoint that does not answer may stand on the screen.
+        if global.endpoints.len() > 1 {
+            terminal.clear()?;
+        }
+        terminal.draw(|frame| {
+            draw(frame, &views.borrow_and_update(), &mut scroll);
+            if !global.color.on_stdout() {
+                let all = frame.area();
+                frame.buffer_mut().set_style(all, Color::Reset);
+            }
+        })?;
+        while !event::poll(Duration::ZERO)? && !views.has_changed().unwrap_or(false) {
+            sleep(KEYS_EVERY).await;
+        }
+        if event::poll(Duration::ZERO)?
+            && let Some(key) = event::read()?.as_key_press_event()
+        {
+            match (key.code, key.modifiers) {
+                (KeyCode::Char('q') | KeyCode::Esc, _)
+                | (KeyCode::Char('c'), KeyModifiers::CONTROL) => return Ok(()),
+                (KeyCode::Down, _) => scroll = scroll.saturating_add(1),
+                (KeyCode::Up, _) => scroll = scroll.saturating_sub(1),
+                _ => {}
+            }
+        }
+    }
+}
+
+fn draw(frame: &mut Frame<'_>, view: &View, scroll: &mut u16) {
+    let [above, below] =
+        Layout::vertical([Constraint::Fill(1), Constraint::Length(5)]).areas(frame.area());
+    let lines = match view {
+        Ok((status, traffic)) => {
+            let connections = traffic
+                .samples
+                .iter()
+                .rev()
+                .map(|sample| sample.connections);
+            let opened = traffic
+                .samples
+                .last()
+                .map_or(0.0, |sample| sample.opened_per_second);
+            let title = format!(
+                " {} connections, {opened:.0} new a second ",
+                status.connections
+            );
+            let plot = Sparkline::default()
+                .data(connections.take(below.width.into()))
+                .direction(RenderDirection::RightToLeft);
+            frame.render_widget(plot.cyan().block(Block::bordered().title(title)), below);
+            [
+                atms(status),
+                services(status, &traffic.paths),
+                servers(status, &traffic.paths),
+            ]
+            .join(&Line::default())
+        }
+        Err(failure) => vec![line("", Some(&failure.to_string()))],
+    };
+    *scroll = u16::try_from(lines.len() - 1)
+        .unwrap_or(u16::MAX)
+        .min(*scroll);
+    let text = Paragraph::new(lines)
+        .wrap(Wrap { trim: false })
+        .scroll((*scroll, 0));
+    frame.render_widget(
+        text.block(Block::bordered().title_bottom(" q: quit, ↑↓: scroll ")),
+        above,
+    );
+}
+
+fn atms(status: &v1::GetStatusResponse) -> Vec<Line<'static>> {
+    let v1::GetStatusResponse {
+        lease_left_ms,
+        epoch,
+        config_version,
+        ..
+    } = status;
+    let head = match &status.active {
+        Some(atm) => line(
+            &format!(
+                "{atm} is active: lease {lease_left_ms} ms, epoch {epoch}, version {config_version}"
+            ),
+            None,
+        )
+        .green(),
+        None => line("", Some("No ATM is active")),
+    };
+    let atms = status.atms.iter().map(|atm| {
+        let role = format!("{:?}", atm.role())
+            .to_lowercase()
+            .replace("unspecified", "");
+        let trouble = if atm.reachable {
+            &atm.unfit
+        } else {
+            "unreachable"
+        };
+        line(
+            &format!("  {:<20} {role:<9}", atm.name),
+            Some(trouble).filter(|why| !why.is_empty()),
+        )
+    });
+    let notices = status
+        .notices
+        .iter()
+        .map(|notice| line(notice, None).yellow());
+    [head.bold()]
+        .into_iter()
+        .chain(atms)
+        .chain(notices)
+        .collect()
+}
+
+fn services(status: &v1::GetStatusResponse, paths: &[v1::TrafficPath]) -> Vec<Line<'static>> {
+    let services = status
+        .virtual_hosts
+        .iter()
+        .flat_map(|host| &host.services)
+        .map(|service| {
+            let v1::VirtualServiceStatus {
+                vip,
+                name,
+                connections,
+                servers_up,
+                ..
+            } = service;
+            let is_vip = |at: SocketAddr| at.ip().to_string() == *vip;
+            let arrow = arrow(paths, |path| {
+                path.service == *name && path.vip.parse().is_ok_and(is_vip)
+            });
+            let text = format!("{arrow} {vip:<16} {name:<10} {connections:>7} open  ");
+            line(&text, (*servers_up == 0).then_some("no server is up"))
+        });
+    [line("From the clients to the VIPs", None).bold()]
+        .into_iter()
+        .chain(services)
+        .collect()
+}
+
+fn servers(status: &v1::GetStatusResponse, paths: &[v1::TrafficPath]) -> Vec<Line<'static>> {
+    let mut lines = vec![line("From the active ATM to the servers", None).bold()];
+    for server in &status.servers {
+        for v1::ServerServiceStatus {
+            name,
+            connections,
+            mode,
+            down,
+            ..
+        } in &server.services
+        {
+            let arrow = arrow(paths, |path| {
+                path.server == server.name && path.service == *name
+            });
+            let text = format!(
+                "{arrow} {:<16} {name:<10} {connections:>7} open  {mode} ",
+                server.name
+            );
+            let why = server
+                .down
+                .as_ref()
+                .or(down.as_ref())
+                .map(|down| format!("down: {}", down.reason));
+            lines.push(line(&text, why.as_deref()));
+        }
+    }
+    lines
+}
+
+fn arrow(paths: &[v1::TrafficPath], counts: impl Fn(&&v1::TrafficPath) -> bool) -> String {
+    let rate = paths
+        .iter()
+        .filter(counts)
+        .fold(0.0, |sum, path| sum + path.frames_per_second);
+    format!("  {:─>18}─▶", format!(" {rate:.0} frames/s "))
+}
+
+/// Returns a line, which is red and ends with the reason if something is broken.
+fn line(text: &str, trouble: Option<&str>) -> Line<'static> {
+    let line = Line::from(printable(&[text, trouble.unwrap_or_default()].concat()).into_owned());
+    if trouble.is_some() { line.red() } else { line }
+}

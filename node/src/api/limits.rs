@@ -1,0 +1,117 @@
+//! What can run out, and a warning before it does.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use model::state::State;
+use proto::admin::v1;
+
+use super::cluster::Cluster;
+use super::convert::{self, Loads};
+use crate::host::{self, Host};
+use crate::timing::Timing;
+
+const EVERY: Duration = Duration::from_secs(2);
+const WARN_PERCENT: u64 = 80;
+
+/// Ports 1024 to 65535, for each port of a server.
+const SOURCE_PORTS: u64 = 64_512;
+
+impl Cluster {
+    fn needs_restart(&self) -> Option<String> {
+        let differs = self.machine.read(|state| {
+            let timing = Timing::of(&state.current()?.config.atm_pool);
+            Some(timing != self.timing || state.connections_max() > self.connections_max)
+        })?;
+        let atm = &self.myself.name;
+        (differs && self.has_caught_up()).then(|| {
+            format!(
+                "{atm} still has the heartbeats or NumConnections of its start: restart its atmd"
+            )
+        })
+    }
+
+    /// Keeps `limits` and their notices up to date, for as long as this is awaited.
+    pub(crate) async fn watch_limits(self: Arc<Self>, host: Arc<dyn Host>, data: PathBuf) {
+        loop {
+            let mut limits = Vec::new();
+            // Only the active ATM knows which connections would give way.
+            if self.is_active()
+                && let Ok(snapshot) = self.packets.engine().snapshot().await
+            {
+                limits.extend(
+                    self.machine
+                        .read(|state| of_tables(state, &snapshot.loads, self.connections_max)),
+                );
+            }
+            let (disk, data) = (Arc::clone(&host), data.clone());
+            if let Ok(Some((used, all))) =
+                host::blocking(&*host, move || disk.disk_usage(&data)).await
+            {
+                limits.push(limit("log-disk", used, all, "data_dir"));
+            }
+            let scarce = limits.iter().filter(|limit| {
+                limit.used > 0 && limit.used * 100 >= limit.capacity * WARN_PERCENT
+            });
+            let notices = scarce.map(|v1::Limit { name, setting, .. }| {
+                let atm = &self.myself.name;
+                format!("{atm} has used {WARN_PERCENT} % of its limit for {name}: make room with `{setting}`")
+            });
+            self.myself
+                .condition
+                .notice("limits", notices.chain(self.needs_restart()).collect());
+            self.limits.send_replace(limits);
+            tokio::time::sleep(EVERY).await;
+        }
+    }
+}
+
+fn of_tables(state: &State, loads: &Loads, room: usize) -> [v1::Limit; 3] {
+    let mut ports = BTreeMap::new();
+    for ((service, server), load) in loads {
+        if let (Some(service), Some(server)) =
+            (state.services().get(service), state.servers().get(server))
+            && let Some(source) = server.source
+        {
+            let target = (
+                source,
+                server.address,
+                service.protocol,
+                service.ports.first(),
+            );
+            *ports.entry(target).or_insert(0) += u64::from(load.live);
+        }
+    }
+    let most = state.connections_max().min(room) as u64;
+    [
+        limit(
+            "connections",
+            convert::sum(loads, |_, _| true).0,
+            most,
+            "NumConnections",
+        ),
+        limit(
+            "sticky-clients",
+            state.sticky().len() as u64,
+            most,
+            "NumConnections",
+        ),
+        limit(
+            "source-ports",
+            ports.into_values().max().unwrap_or(0),
+            SOURCE_PORTS,
+            "source=",
+        ),
+    ]
+}
+
+fn limit(name: &str, used: u64, capacity: u64, setting: &str) -> v1::Limit {
+    v1::Limit {
+        name: name.to_owned(),
+        used,
+        capacity,
+        setting: setting.to_owned(),
+    }
+}

@@ -1,0 +1,145 @@
+//! The traffic of the last hour. The active ATM measures it and the others copy it, so that it
+//! outlives a takeover without a place in the log.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use dataplane::Snapshot;
+use dataplane_core::{Counters, Event, Verdict};
+use proto::admin::v1;
+use tokio::time::Instant;
+
+use super::cluster::Cluster;
+use super::convert;
+use super::relay::{self, ASK_TIMEOUT, Client, Leader, Leadership};
+use crate::cluster_file::seats;
+use crate::timing::unix_ms;
+
+const EVERY: Duration = Duration::from_secs(2);
+const SAMPLES_MAX: usize = 1800;
+
+impl Cluster {
+    pub(super) fn traffic_after(&self, unix_ms: u64) -> v1::GetTrafficResponse {
+        let all = self.traffic.borrow();
+        let later = all
+            .samples
+            .iter()
+            .filter(|sample| sample.at_unix_ms > unix_ms);
+        v1::GetTrafficResponse {
+            samples: later.cloned().collect(),
+            paths: all.paths.clone(),
+        }
+    }
+
+    /// Records the traffic for as long as this is awaited.
+    pub(crate) async fn record_traffic(self: Arc<Self>) {
+        let (mut before, mut leader) = (None, None);
+        while let Ok(now) = self.packets.engine().snapshot().await {
+            let taken = Instant::now();
+            let news = match &before {
+                Some((before, then)) if self.is_active() => {
+                    self.measure(before, &now, taken - *then)
+                }
+                Some(_) | None => self.copy(&mut leader).await.unwrap_or_default(),
+            };
+            self.traffic.send_modify(|all| {
+                // A clock may have been set back.
+                let first = news
+                    .samples
+                    .first()
+                    .map_or(u64::MAX, |sample| sample.at_unix_ms);
+                all.samples.retain(|sample| sample.at_unix_ms < first);
+                all.samples.extend(news.samples);
+                all.samples
+                    .drain(..all.samples.len().saturating_sub(SAMPLES_MAX));
+                all.paths = news.paths;
+            });
+            before = self.is_active().then_some((now.verdicts, taken));
+            tokio::time::sleep(EVERY).await;
+        }
+    }
+
+    /// Asks the leader for what is new. `known` keeps a connection that works.
+    async fn copy(&self, known: &mut Option<Leader>) -> Option<v1::GetTrafficResponse> {
+        let Leadership::Other(leader) = relay::leadership(self) else {
+            return None;
+        };
+        // A leader refuses an ATM that has left, and one that it does not know yet.
+        let is_known = self.machine.read(|state| {
+            seats(state, self.port)
+                .iter()
+                .any(|seat| seat.name == self.myself.name)
+                && state
+                    .tenure()
+                    .is_some_and(|tenure| tenure.name == leader.name)
+        });
+        if !is_known || !self.has_caught_up() {
+            return None;
+        }
+        let leader = known
+            .take()
+            .filter(|known| known.name == leader.name)
+            .unwrap_or(leader);
+        let last = self
+            .traffic
+            .borrow()
+            .samples
+            .last()
+            .map_or(0, |sample| sample.at_unix_ms);
+        let request = v1::GetTrafficRequest {
+            after_unix_ms: last.min(unix_ms(&*self.clock)),
+        };
+        let call = |mut client: Client, request| async move { client.get_traffic(request).await };
+        let news = leader
+            .clone()
+            .relay(request, ASK_TIMEOUT, call)
+            .await
+            .ok()?;
+        *known = Some(leader);
+        Some(news.into_inner())
+    }
+
+    fn measure(&self, before: &Counters, now: &Snapshot, time: Duration) -> v1::GetTrafficResponse {
+        let rate = |before: u64, now: u64| now.saturating_sub(before) as f64 / time.as_secs_f64();
+        let verdicts = Verdict::ALL.into_iter().map(|verdict| {
+            (
+                verdict.name().to_owned(),
+                rate(before.verdict(verdict), now.verdicts.verdict(verdict)),
+            )
+        });
+        let opened = |counters: &Counters| counters.event(Event::ConnectionOpened);
+        let sample = v1::TrafficSample {
+            at_unix_ms: unix_ms(&*self.clock),
+            connections: convert::sum(&now.loads, |_, _| true).0,
+            opened_per_second: rate(opened(before), opened(&now.verdicts)),
+            verdicts: verdicts.filter(|(_, rate)| *rate > 0.0).collect(),
+        };
+        let state = self.machine.read(model::state::State::for_forwarding);
+        let names = convert::Names::of(&state);
+        let mut sent = BTreeMap::new();
+        for (at, counters) in [before, &now.verdicts].into_iter().enumerate() {
+            for row in counters
+                .tallied()
+                .iter()
+                .map(|row| convert::service_counter(&names, row))
+            {
+                if ["transmit", "deliver", "held-released"].contains(&row.verdict.as_str()) {
+                    sent.entry((row.vip, row.service, row.server))
+                        .or_insert([0; 2])[at] += row.value;
+                }
+            }
+        }
+        let used = sent.into_iter().filter(|(_, [before, now])| before < now);
+        let paths = used.map(|((vip, service, server), [before, now])| v1::TrafficPath {
+            vip,
+            service,
+            server,
+            frames_per_second: rate(before, now),
+        });
+        v1::GetTrafficResponse {
+            samples: vec![sample],
+            paths: paths.collect(),
+        }
+    }
+}

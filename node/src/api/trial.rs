@@ -1,0 +1,82 @@
+//! Confirms a version on trial, or reverts it when its time is over.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use model::command::{Control, Response as Outcome};
+use model::ids::ConfigNumber;
+use model::state::State;
+use proto::admin::v1;
+use tokio::time::sleep;
+use tonic::Status;
+
+use super::change::no_answer;
+use super::cluster::Cluster;
+use crate::timing::unix_ms;
+
+/// Between two attempts to revert. Every ATM makes them, and only the leader succeeds.
+const RETRY: Duration = Duration::from_millis(500);
+
+impl Cluster {
+    pub(super) async fn confirm_config(
+        &self,
+        request: v1::ConfirmConfigRequest,
+    ) -> Result<v1::ConfirmConfigResponse, Status> {
+        let outcome = self
+            .end_trial(ConfigNumber(request.version), Some(self.by("")?))
+            .await?;
+        let Outcome::Noted(changed) = outcome else {
+            return Err(no_answer(outcome));
+        };
+        Ok(v1::ConfirmConfigResponse { changed })
+    }
+
+    pub(super) fn unconfirmed(&self, state: &State) -> Option<v1::Unconfirmed> {
+        let (trial, (number, version)) = (state.trial()?, state.versions().last_key_value()?);
+        // A clock that is behind gives no version more than its whole time.
+        let now = unix_ms(&*self.clock).max(version.at_ms);
+        Some(v1::Unconfirmed {
+            version: number.0,
+            reverts_to: trial.reverts_to.0,
+            left_ms: trial.until_ms.saturating_sub(now),
+        })
+    }
+
+    /// Reverts each version that nobody confirms, for as long as this is awaited.
+    pub(crate) async fn revert_unconfirmed(self: Arc<Self>) {
+        let mut glimpses = self.machine.watch();
+        loop {
+            let version = glimpses.borrow_and_update().config;
+            let trial = || self.machine.read(|state| self.unconfirmed(state));
+            let revert = async {
+                sleep(Duration::from_millis(
+                    trial().map_or(0, |trial| trial.left_ms),
+                ))
+                .await;
+                while trial().is_some() {
+                    let _tried_again = self.end_trial(version, None).await;
+                    sleep(RETRY).await;
+                }
+                std::future::pending().await
+            };
+            tokio::select! {
+                () = revert => {}
+                _ = glimpses.wait_for(|glimpse| glimpse.config != version) => {}
+            }
+        }
+    }
+
+    async fn end_trial(
+        &self,
+        version: ConfigNumber,
+        confirmed_by: Option<String>,
+    ) -> Result<Outcome, Status> {
+        let end = Control::EndTrial {
+            version,
+            confirmed_by,
+            at_ms: unix_ms(&*self.clock),
+        };
+        let late = "no quorum committed it in time; it may still be committed: see atmctl status";
+        Ok(self.commit(end, late).await?.0)
+    }
+}

@@ -1,0 +1,254 @@
+//! Runs the programs of the `Notify` lines.
+//!
+//! Invariants: nothing waits for a program. Each program has one run at a time, changes of role go
+//! before events, and the last role that it is told is the true one.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use agents::program::{self, Call, Ended, Limits, Rights};
+use model::conf::Config;
+use model::health::Event;
+use model::ids::Epoch;
+use serde_json::json;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tracing::warn;
+
+use crate::api::{self, Cluster};
+use crate::timing::unix_ms;
+
+/// Between two looks at the lease: nothing runs when it ends.
+const EVERY: Duration = Duration::from_millis(100);
+const RUN_MAX: Duration = Duration::from_mins(1);
+/// How long the end of the process waits for a run under way, and then for `STOP`.
+const STOP_MAX: Duration = Duration::from_secs(2);
+/// Calls that wait for one program.
+const WAITING_MAX: usize = 256;
+/// An ATM that is not active reports no older events: it may be catching up with the log.
+const RECENT_MS: u64 = 5000;
+
+const EVENT: &str = "EVENT";
+
+/// A path and a user.
+type Program = (String, String);
+
+#[derive(Default)]
+struct Queue {
+    /// The last state that was put into it.
+    state: &'static str,
+    waiting: VecDeque<(&'static str, Call)>,
+    is_running: bool,
+}
+
+struct Notifier {
+    cluster: Arc<Cluster>,
+    /// That of the start, until the state has caught up.
+    config: Arc<Config>,
+    queues: BTreeMap<Program, Queue>,
+    running: JoinSet<(Program, Ended)>,
+    /// The last event that was looked at.
+    seen: u64,
+    /// A start replays older events, which were reported at their time.
+    started_ms: u64,
+    /// Whether this ATM has claimed the latest tenure.
+    is_reporter: bool,
+    epoch: Epoch,
+}
+
+/// Runs until `stop`, and then tells the programs so.
+pub(super) async fn notify(cluster: Arc<Cluster>, config: Config, stop: CancellationToken) {
+    let mut glimpses = cluster.machine.watch();
+    let mut notifier = Notifier {
+        started_ms: unix_ms(&*cluster.clock),
+        cluster,
+        config: Arc::new(config),
+        queues: BTreeMap::new(),
+        running: JoinSet::new(),
+        seen: 0,
+        is_reporter: false,
+        epoch: Epoch(0),
+    };
+    loop {
+        notifier.look(notifier.state());
+        tokio::select! {
+            () = stop.cancelled() => break,
+            _ = glimpses.changed() => {}
+            () = sleep(EVERY), if !notifier.queues.is_empty() || notifier.seen == 0 => {}
+            Some(Ok(ended)) = notifier.running.join_next() => notifier.finish(ended),
+        }
+    }
+    notifier.drain().await;
+    notifier.look(("STOP", "is ending".to_owned()));
+    notifier.drain().await;
+}
+
+impl Notifier {
+    /// Returns keepalived's word for the role of this ATM, and ours.
+    fn state(&self) -> (&'static str, String) {
+        match self.cluster.fault() {
+            _ if self.cluster.is_active() => ("MASTER", "is active".to_owned()),
+            Some(why) => ("FAULT", format!("cannot serve clients: {why}")),
+            None => ("BACKUP", "is a backup".to_owned()),
+        }
+    }
+
+    /// Queues what is new, and starts what can run.
+    fn look(&mut self, (state, words): (&'static str, String)) {
+        let (events, config) = (self.news(), Arc::clone(&self.config));
+        let (atm, epoch) = (&self.cluster.myself.name, self.epoch.0);
+        let call = |state, text: String, event: Option<&Event>| {
+            let arguments = ["INSTANCE", &config.atm_pool.name, state, "100"]
+                .map(str::to_owned)
+                .into();
+            let event = event.map(api::event);
+            let input =
+                json!({ "atm": atm, "state": state, "epoch": epoch, "text": text, "event": event });
+            (
+                state,
+                Call {
+                    arguments,
+                    input: format!("{input}\n"),
+                },
+            )
+        };
+        let mut before = std::mem::take(&mut self.queues);
+        for line in &config.notify {
+            let program = (line.program.path.clone(), line.program.user.clone());
+            let known = before.remove(&program).unwrap_or_default();
+            let queue = self.queues.entry(program).or_insert(known);
+            if std::mem::replace(&mut queue.state, state) != state {
+                queue
+                    .waiting
+                    .push_back(call(state, format!("{atm} {words}"), None));
+            }
+            for event in &events {
+                if line
+                    .events
+                    .iter()
+                    .any(|kind| kind == "all" || kind == event.kind.as_str())
+                {
+                    let about = format!("{} {} {}", event.kind, event.server, event.service);
+                    let text = format!("{}: {}", about.trim_end(), event.text);
+                    queue.waiting.push_back(call(EVENT, text, Some(event)));
+                }
+            }
+            while queue.waiting.len() > WAITING_MAX {
+                let oldest = queue.waiting.iter().position(|(state, _)| *state == EVENT);
+                queue.waiting.remove(oldest.unwrap_or(0));
+                self.cluster
+                    .notified
+                    .dropped
+                    .fetch_add(1, Ordering::Relaxed);
+            }
+        }
+        for (path, _) in before.keys() {
+            self.cluster.myself.condition.notice(path, [].into());
+        }
+        // A line that comes back must not run beside its last run.
+        let running = before.into_iter().filter(|(_, queue)| queue.is_running);
+        self.queues.extend(running.map(|(program, _)| {
+            (
+                program,
+                Queue {
+                    is_running: true,
+                    ..Queue::default()
+                },
+            )
+        }));
+        self.start();
+    }
+
+    /// Follows the state, and returns the new events that this ATM has to report.
+    fn news(&mut self) -> Vec<Event> {
+        // An old version may name a program that must not run any more.
+        if !self.cluster.has_caught_up() {
+            return Vec::new();
+        }
+        let recent = unix_ms(&*self.cluster.clock).saturating_sub(RECENT_MS);
+        self.cluster.machine.read(|state| {
+            let (Some(current), Some(tenure)) = (state.current(), state.tenure()) else {
+                return Vec::new();
+            };
+            (self.config, self.epoch) = (Arc::clone(&current.config), tenure.epoch);
+            let was_reporter = std::mem::replace(
+                &mut self.is_reporter,
+                tenure.name == self.cluster.myself.name,
+            );
+            let after = std::mem::replace(&mut self.seen, state.events().last());
+            let from_ms = match (was_reporter, self.is_reporter) {
+                (true, true) if self.cluster.is_active() => 0,
+                (false, false) => return Vec::new(),
+                // Around a takeover, two reports are better than none.
+                _ => recent.max(self.started_ms),
+            };
+            state
+                .events()
+                .since(after)
+                .filter(|event| event.at_ms >= from_ms)
+                .cloned()
+                .collect()
+        })
+    }
+
+    fn start(&mut self) {
+        for (program, queue) in self
+            .queues
+            .iter_mut()
+            .filter(|(_, queue)| !queue.is_running)
+        {
+            let role = queue.waiting.iter().position(|(state, _)| *state != EVENT);
+            if let Some((_, call)) = queue.waiting.remove(role.unwrap_or(0)) {
+                queue.is_running = true;
+                let (rights, program) = (Rights::Whole(program.1.clone()), program.clone());
+                self.running.spawn(async move {
+                    let limits = Limits::within(RUN_MAX);
+                    let ended =
+                        program::run_with(Path::new(&program.0), &rights, call, &limits).await;
+                    (program, ended)
+                });
+            }
+        }
+    }
+
+    fn finish(&mut self, (program, ended): (Program, Ended)) {
+        let (myself, path) = (&self.cluster.myself, &program.0);
+        let failed = format!(
+            "the Notify program {path} fails on {}: see the log there",
+            myself.name
+        );
+        myself.condition.notice(
+            path,
+            (!ended.is_healthy())
+                .then_some(failed)
+                .into_iter()
+                .collect(),
+        );
+        if ended.is_healthy() {
+            self.cluster.notified.ok.fetch_add(1, Ordering::Relaxed);
+        } else {
+            warn!(program = program.0, %ended, "a Notify program failed");
+            self.cluster.notified.failed.fetch_add(1, Ordering::Relaxed);
+        }
+        if let Some(queue) = self.queues.get_mut(&program) {
+            queue.is_running = false;
+        }
+    }
+
+    /// Lets what waits run for a moment, and ends the rest.
+    async fn drain(&mut self) {
+        let all = async {
+            while let Some(Ok(ended)) = self.running.join_next().await {
+                self.finish(ended);
+                self.start();
+            }
+        };
+        let _too_slow = timeout(STOP_MAX, all).await;
+        self.running.shutdown().await;
+        self.queues.clear();
+    }
+}

@@ -1,0 +1,135 @@
+//! HTTP/1.1 within bounds. A flood may keep others from these ports, but it takes little of the
+//! processors and descriptors that consensus needs.
+
+use std::convert::Infallible;
+use std::net::IpAddr;
+use std::pin::pin;
+use std::time::Duration;
+
+use http_body_util::Full;
+use hyper::body::{Bytes, Incoming};
+use hyper::header::{self, HeaderValue};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Request, Response, StatusCode};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Mutex;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use crate::host::listener;
+use crate::rules::Rules;
+
+/// Connections to one port, and those from one address. A browser opens six.
+const CONNECTIONS_MAX: usize = 128;
+const EACH_MAX: usize = 24;
+
+/// The pause after each new connection.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
+/// Refusals are cheap, and must not keep others waiting behind them.
+const REFUSALS_AT_ONCE: u64 = 128;
+/// The pause before each answer on a connection.
+const ANSWER_PAUSE: Duration = Duration::from_millis(50);
+
+/// The rest after a call or a scrape is four times its duration, within these bounds.
+const REST_MIN: Duration = Duration::from_millis(20);
+const REST_MAX: Duration = Duration::from_millis(200);
+
+/// For a handshake, the head of a request, or its body.
+pub(super) const READ_MAX: Duration = Duration::from_secs(10);
+/// A connection takes requests for so long, and has as long again for its last answer.
+const LIFE: Duration = Duration::from_mins(1);
+const HEAD_BYTES_MAX: usize = 16 << 10;
+
+pub(super) const TEXT: &str = "text/plain; charset=utf-8";
+
+const POLICY: &str =
+    "default-src 'self'; img-src 'self' data:; frame-ancestors 'none'; base-uri 'none'";
+
+pub(super) type Question = Request<Incoming>;
+pub(super) type Answer = Response<Full<Bytes>>;
+
+/// Runs `visit` for each connection that `rules` allow and that there is room for.
+pub(super) async fn accept<F>(
+    listener: TcpListener,
+    rules: &Rules,
+    visit: impl Fn(TcpStream, IpAddr) -> F,
+) -> !
+where
+    F: Future<Output = ()> + Send + 'static,
+{
+    let (mut visits, mut visitors) = (JoinSet::new(), Vec::new());
+    loop {
+        if let Ok((stream, from)) = listener.accept().await {
+            while let Some(Ok((ended, ()))) = visits.try_join_next_with_id() {
+                visitors.retain(|(id, _)| *id != ended);
+            }
+            let from = from.ip().to_canonical();
+            let own = visitors
+                .iter()
+                .filter(|(_, address)| *address == from)
+                .count();
+            if rules.allow(from) && own < EACH_MAX && visitors.len() < CONNECTIONS_MAX {
+                let _slower_without = stream.set_nodelay(true);
+                visitors.push((visits.spawn(visit(stream, from)).id(), from));
+            } else {
+                listener::count_refusal();
+                if !listener::refused().is_multiple_of(REFUSALS_AT_ONCE) {
+                    continue;
+                }
+            }
+        }
+        sleep(ACCEPT_PAUSE).await;
+    }
+}
+
+/// Answers the requests of one connection.
+pub(super) async fn serve<F: Future<Output = Answer>>(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    answer: impl Fn(Question) -> F,
+) {
+    let service = service_fn(|question| {
+        let answer = answer(question);
+        async {
+            sleep(ANSWER_PAUSE).await;
+            Ok::<_, Infallible>(answer.await)
+        }
+    });
+    let mut http = http1::Builder::new();
+    http.timer(TokioTimer::new())
+        .header_read_timeout(READ_MAX)
+        .max_buf_size(HEAD_BYTES_MAX)
+        .half_close(true);
+    let mut connection = pin!(http.serve_connection(TokioIo::new(stream), service));
+    if timeout(LIFE, connection.as_mut()).await.is_err() {
+        connection.as_mut().graceful_shutdown();
+        let _ends_either_way = timeout(LIFE, connection).await;
+    }
+}
+
+/// Does the work of those who share `turn` one at a time, and rests after each.
+pub(super) async fn in_turn<T>(turn: &Mutex<Option<Instant>>, work: impl Future<Output = T>) -> T {
+    let mut next = turn.lock().await;
+    sleep_until(next.unwrap_or_else(Instant::now)).await;
+    let begun = Instant::now();
+    let done = work.await;
+    *next = Some(Instant::now() + (begun.elapsed() * 4).clamp(REST_MIN, REST_MAX));
+    done
+}
+
+pub(super) fn answer(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> Answer {
+    let mut answer = Response::new(Full::new(body.into()));
+    *answer.status_mut() = status;
+    let headers = [
+        (header::CONTENT_TYPE, kind),
+        (header::CACHE_CONTROL, "no-store"),
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (header::CONTENT_SECURITY_POLICY, POLICY),
+    ];
+    answer
+        .headers_mut()
+        .extend(headers.map(|(name, value)| (name, HeaderValue::from_static(value))));
+    answer
+}

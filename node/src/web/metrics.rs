@@ -1,0 +1,280 @@
+//! What this ATM sees, for Prometheus.
+//!
+//! Each scrape is made anew from the status and the counters, so a server that has left the
+//! configuration leaves no series behind.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, SystemTime};
+
+use dataplane_core::Verdict;
+use openraft::async_runtime::WatchReceiver;
+use prometheus::{CounterVec, GaugeVec, Opts, Registry, TextEncoder};
+use proto::admin::v1;
+
+use super::Web;
+use crate::api::Cluster;
+
+/// Each metric on a line, with what it says.
+const HELP: &str = include_str!("metrics.txt");
+
+type Labels<'a> = &'a [(&'static str, &'a str)];
+
+/// The names of a metric's labels, and its value for each set of theirs.
+type Family = (Vec<&'static str>, Vec<(Vec<String>, f64)>);
+
+#[derive(Default)]
+struct Scrape(BTreeMap<&'static str, Family>);
+
+impl Web {
+    pub(super) async fn metrics(&self) -> Result<String, String> {
+        let mut scrape = Scrape::default();
+        scrape.add(
+            "atm_build_info",
+            &[("version", env!("CARGO_PKG_VERSION"))],
+            true,
+        );
+        scrape.add("atm_ready", &[], self.readiness().is_ok());
+        scrape.add(
+            "atm_active",
+            &[],
+            self.admin
+                .cluster()
+                .is_ok_and(|cluster| cluster.is_active()),
+        );
+        if let Some(keys) = self.access.keyring.now() {
+            let left = keys.own.not_after.duration_since(SystemTime::now());
+            scrape.add_time(
+                "atm_certificate_remaining_seconds",
+                &[],
+                left.unwrap_or_default(),
+            );
+        }
+        if let Ok(cluster) = self.admin.cluster() {
+            let counters = cluster.counters(&v1::GetCountersRequest::default()).await;
+            scrape.counters(&counters.map_err(|status| status.message().to_owned())?);
+            let status = cluster.status(None).await;
+            scrape.process(cluster);
+            scrape.cluster(&status);
+            scrape.servers(cluster, &status);
+            status
+                .tenure
+                .iter()
+                .for_each(|tenure| scrape.takeover(tenure));
+        }
+        // A thousand servers take longer than a heartbeat can wait.
+        let text = crate::host::blocking(&*self.host, || scrape.encode()).await;
+        text.map_err(|error| error.to_string())?
+            .map_err(|error| error.to_string())
+    }
+}
+
+impl Scrape {
+    fn process(&mut self, cluster: &Cluster) {
+        self.add("atm_fit", &[], cluster.fault().is_none());
+        self.add_time("atm_lease_remaining_seconds", &[], cluster.lease.left());
+        self.add_time(
+            "atm_leader_silence_max_seconds",
+            &[],
+            cluster.lease.longest_silence(),
+        );
+        let calls = &cluster.notified;
+        for (result, count) in [
+            ("ok", &calls.ok),
+            ("failed", &calls.failed),
+            ("dropped", &calls.dropped),
+        ] {
+            self.add(
+                "atm_notifications_total",
+                &[("result", result)],
+                count.load(Ordering::Relaxed),
+            );
+        }
+        let raft = cluster.raft.metrics().borrow_watched().clone();
+        self.add("atm_raft_term", &[], raft.current_term);
+        self.add("atm_raft_is_leader", &[], raft.state.is_leader());
+        self.add("atm_raft_last_index", &[], raft.last_log_index.unwrap_or(0));
+        self.add(
+            "atm_raft_voters",
+            &[],
+            raft.membership_config.voter_ids().count() as u64,
+        );
+    }
+
+    fn cluster(&mut self, status: &v1::GetStatusResponse) {
+        for (name, value) in [
+            ("atm_epoch", status.epoch),
+            ("atm_config_version", status.config_version),
+            (
+                "atm_config_unconfirmed",
+                status.unconfirmed.is_some().into(),
+            ),
+            ("atm_raft_applied_index", status.applied_index),
+            ("atm_replication_debt_connections", status.replication_debt),
+            ("atm_vip_conflicts", status.conflicts.len() as u64),
+            ("atm_notices", status.notices.len() as u64),
+        ] {
+            self.add(name, &[], value);
+        }
+        if status.active.is_some() {
+            self.add("atm_connections", &[("state", "live")], status.connections);
+            self.add(
+                "atm_connections",
+                &[("state", "idle")],
+                status.idle_connections,
+            );
+        }
+        // One that waits to be let in has no number.
+        for atm in status.atms.iter().filter(|atm| atm.node != 0) {
+            self.add("atm_member_reachable", &[("atm", &atm.name)], atm.reachable);
+            self.add("atm_member_lag_entries", &[("atm", &atm.name)], atm.lag);
+        }
+        for limit in &status.limits {
+            let labels: Labels<'_> = &[("limit", &limit.name), ("setting", &limit.setting)];
+            self.add("atm_limit_used", labels, limit.used);
+            self.add("atm_limit_capacity", labels, limit.capacity);
+        }
+    }
+
+    fn servers(&mut self, cluster: &Cluster, status: &v1::GetStatusResponse) {
+        for host in &status.virtual_hosts {
+            for service in &host.services {
+                let labels: Labels<'_> = &[
+                    ("virtual_host", &host.name),
+                    ("vip", &service.vip),
+                    ("service", &service.name),
+                ];
+                self.add("atm_service_servers_up", labels, service.servers_up);
+            }
+        }
+        for server in &status.servers {
+            if let Some(until) = server
+                .address
+                .parse()
+                .ok()
+                .and_then(|at| cluster.servers.key_expiry(at))
+            {
+                let left = until.duration_since(SystemTime::now()).unwrap_or_default();
+                self.add_time(
+                    "atm_server_certificate_remaining_seconds",
+                    &[("server", &server.name)],
+                    left,
+                );
+            }
+            for service in &server.services {
+                let labels: Labels<'_> = &[("server", &server.name), ("service", &service.name)];
+                self.add("atm_server_up", labels, service.healthy);
+                self.add("atm_server_enabled", labels, service.mode == "enabled");
+                self.add("atm_server_weight", labels, service.weight);
+                if status.active.is_some() {
+                    self.add("atm_server_connections", labels, service.connections);
+                }
+            }
+        }
+    }
+
+    fn takeover(&mut self, tenure: &v1::Tenure) {
+        let mut begin = tenure.last_heard_at_ns;
+        for (phase, end) in [
+            ("election", tenure.leader_at_ns),
+            ("commit", tenure.begun_at_ns),
+            ("table", tenure.table_at_ns),
+            ("wait-out", tenure.claimed_at_ns),
+            ("announcement", tenure.first_arp_at_ns),
+        ] {
+            if (1..=end).contains(&begin) {
+                self.add_time(
+                    "atm_takeover_phase_seconds",
+                    &[("phase", phase)],
+                    Duration::from_nanos(end - begin),
+                );
+            }
+            begin = end;
+        }
+    }
+
+    fn counters(&mut self, all: &v1::GetCountersResponse) {
+        const GAUGES: [&str; 3] = [
+            "leader-silence-max-us",
+            "engine-connections",
+            "engine-pending",
+        ];
+        for v1::Counter { name, value } in &all.counters {
+            if Verdict::ALL.iter().any(|verdict| verdict.name() == name) {
+                self.add("atm_frames_total", &[("verdict", name)], *value);
+            } else if !GAUGES.contains(&name.as_str()) {
+                self.add("atm_events_total", &[("event", name)], *value);
+            }
+        }
+        for row in &all.by_service {
+            let vip = row.vip.parse().map_or_else(
+                |_| String::new(),
+                |vip: std::net::SocketAddr| vip.ip().to_string(),
+            );
+            let labels: Labels<'_> = &[
+                ("service", &row.service),
+                ("vip", &vip),
+                ("server", &row.server),
+                ("verdict", &row.verdict),
+            ];
+            self.add("atm_service_frames_total", labels, row.value);
+        }
+        for leg in &all.by_interface {
+            for (kind, frames) in [
+                ("received", leg.received),
+                ("sent", leg.sent),
+                ("missed", leg.missed),
+            ] {
+                self.add(
+                    "atm_interface_frames_total",
+                    &[("interface", &leg.interface), ("kind", kind)],
+                    frames,
+                );
+            }
+        }
+    }
+
+    fn add(&mut self, name: &'static str, labels: Labels<'_>, value: impl Into<u64>) {
+        self.push(name, labels, value.into() as f64);
+    }
+
+    fn add_time(&mut self, name: &'static str, labels: Labels<'_>, time: Duration) {
+        self.push(name, labels, time.as_secs_f64());
+    }
+
+    fn push(&mut self, name: &'static str, labels: Labels<'_>, value: f64) {
+        let (names, values) = labels
+            .iter()
+            .map(|(name, value)| (*name, (*value).to_owned()))
+            .unzip();
+        self.0
+            .entry(name)
+            .or_insert((names, Vec::new()))
+            .1
+            .push((values, value));
+    }
+
+    fn encode(self) -> prometheus::Result<String> {
+        let registry = Registry::new();
+        for (name, (labels, series)) in self.0 {
+            let help = HELP
+                .lines()
+                .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+            let about = Opts::new(name, help.unwrap_or_default());
+            if name.ends_with("_total") {
+                let family = CounterVec::new(about, &labels)?;
+                for (labels, value) in series {
+                    family.get_metric_with_label_values(&labels)?.inc_by(value);
+                }
+                registry.register(Box::new(family))?;
+            } else {
+                let family = GaugeVec::new(about, &labels)?;
+                for (labels, value) in series {
+                    family.get_metric_with_label_values(&labels)?.set(value);
+                }
+                registry.register(Box::new(family))?;
+            }
+        }
+        TextEncoder::new().encode_to_string(&registry.gather())
+    }
+}

@@ -1,0 +1,30 @@
+//! A key in the form that browsers import.
+
+use std::path::Path;
+
+use p12_keystore::{Certificate, KeyStore, KeyStoreEntry, PrivateKey, PrivateKeyChain};
+use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+
+use crate::file::{self, Issued, KeyError};
+
+/// Writes a key of [`Authority::issue`](crate::Authority::issue) to a new PKCS #12 file (RFC 7292)
+/// that only its owner can read. Returns what its certificate says.
+pub fn write_p12(path: &Path, pem: &str, password: &str) -> Result<Issued, KeyError> {
+    let certificate = CertificateDer::from_pem_slice(pem.as_bytes())?;
+    let key = PrivateKey::from_der(PrivateKeyDer::from_pem_slice(pem.as_bytes())?.secret_der())?;
+    let issued = Issued::of(&certificate)?;
+    let chain = PrivateKeyChain::new(
+        issued.serial.as_bytes(),
+        key,
+        [Certificate::from_der(&certificate)?],
+    );
+    let name = issued
+        .identity
+        .as_ref()
+        .map_or_else(String::new, ToString::to_string);
+    let mut store = KeyStore::new();
+    store.add_entry(&name, KeyStoreEntry::PrivateKeyChain(chain));
+    file::write(path, &store.writer(password).write()?)?;
+    Ok(issued)
+}
