@@ -9,6 +9,7 @@ mod atms_fail;
 mod clients;
 mod configuration;
 mod idle;
+mod keep;
 mod mail_servers;
 mod mails;
 mod program;
@@ -80,6 +81,9 @@ pub struct DemoArgs {
     /// Three computers instead of six: each ATM is a server, too
     #[arg(long)]
     pub combined: bool,
+    /// Keep the cluster up afterwards, until Ctrl-C, and print a link to its console
+    #[arg(long)]
+    pub keep: bool,
     /// How atmd reads and writes frames
     #[arg(long, value_enum, default_value_t = PortKind::Ring)]
     pub port: PortKind,
@@ -226,9 +230,12 @@ pub fn play(args: &DemoArgs, dir: &Path, screen: &mut Screen) -> Result<Outcome,
         stage.failed(&error);
     }
     let mut outcome = stage.end();
-    drop(cluster);
     outcome.ok = !outcome.rows.is_empty() && outcome.rows.iter().all(|row| row.ok);
     outcome.elapsed_ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
+    if args.keep {
+        screen.line(&outcome.table());
+        keep::offer_console(&cluster, screen)?;
+    }
     Ok(outcome)
 }
 
@@ -282,7 +289,7 @@ fn acts(
         stage.say("counting the mails");
         count(stage, senders.finish(&servers_fail::KILLED)?);
     }
-    stage.done("judged; tearing down");
+    stage.done("judged");
     Ok(())
 }
 
