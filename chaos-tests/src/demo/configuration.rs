@@ -3,8 +3,6 @@
 
 use std::time::Duration;
 
-use crate::lab::program;
-
 /// The file that the tutorial explains.
 const EXAMPLE: &str = include_str!("../../../docs/examples/mail-cluster.conf");
 
@@ -34,12 +32,6 @@ pub(super) fn configuration(combined: bool) -> String {
     let mut text = EXAMPLE.to_owned();
     for (there, here) in CHANGES {
         text = text.replace(there, here);
-    }
-    // The hosts of a lab have nothing installed: the agents stand beside the other programs.
-    if let Ok(agent) = program("smtpAgent")
-        && let Some(dir) = agent.parent()
-    {
-        text = text.replace("Check /usr/bin/", &format!("Check {}/", dir.display()));
     }
     if combined {
         for n in 1..=3 {

@@ -1,5 +1,6 @@
 //! The programs: `<program> <server-ip> <port> <socktype>`, exit status 0 healthy, 1 the test transaction failed, 2 wrong usage.
 
+use std::ffi::OsString;
 use std::fmt;
 use std::io::{self, Write as _};
 use std::net::IpAddr;
@@ -88,11 +89,31 @@ fn has(agent: Agent, option: &str) -> bool {
     }
 }
 
-/// What the program of `agent` does: parses the command line, carries out the transaction, says why it failed.
+/// Runs the agent that the program is named after, or else the one that its first argument names.
+/// `words` is the whole command line.
 #[must_use]
-pub fn run(agent: Agent) -> ExitCode {
+pub fn run(words: Vec<OsString>) -> ExitCode {
+    for (at, word) in words.iter().enumerate().take(2) {
+        if let Some(agent) = Agent::by_program(word) {
+            return run_agent(agent, &words[at..]);
+        }
+    }
+    let names = Agent::PROGRAMS.map(|(name, _)| name).join(" ");
+    let usage = format!(
+        "Usage: atm-agent <AGENT> [OPTIONS] <SERVER-IP> <PORT> <SOCKTYPE>\n\nAgents: {names}\n"
+    );
+    if words.iter().any(|word| word == "--help" || word == "-h") {
+        let _nobody_listens = io::stdout().write_all(usage.as_bytes());
+        return ExitCode::SUCCESS;
+    }
+    say(format_args!("error: name an agent first\n\n{usage}"));
+    ExitCode::from(2)
+}
+
+/// Parses the command line, carries out the transaction, and says why it failed.
+fn run_agent(agent: Agent, words: &[OsString]) -> ExitCode {
     let name = agent.program().unwrap_or("agent");
-    let args = match parse(agent, name) {
+    let args = match parse(agent, name, words) {
         Ok(args) => args,
         Err(error) => return refuse(name, &error),
     };
@@ -135,7 +156,7 @@ fn say(words: fmt::Arguments<'_>) {
     let _nobody_listens = io::stderr().lock().write_fmt(words);
 }
 
-fn parse(agent: Agent, name: &'static str) -> Result<Args, clap::Error> {
+fn parse(agent: Agent, name: &'static str, words: &[OsString]) -> Result<Args, clap::Error> {
     let ids: Vec<String> = Args::command()
         .get_arguments()
         .map(|argument| argument.get_id().to_string())
@@ -145,7 +166,7 @@ fn parse(agent: Agent, name: &'static str) -> Result<Args, clap::Error> {
     for id in foreign() {
         command = command.mut_arg(id, |argument| argument.hide(true));
     }
-    let matches = command.clone().try_get_matches()?;
+    let matches = command.clone().try_get_matches_from(words)?;
     let said = |id: &&String| matches.value_source(id) == Some(ValueSource::CommandLine);
     if let Some(id) = foreign().find(said) {
         let sentence = format!("{name} has no option --{id}");

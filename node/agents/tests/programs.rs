@@ -8,11 +8,13 @@
 use std::fs;
 use std::io::{Read, Write};
 use std::net::{TcpListener, UdpSocket};
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::sync::Arc;
 use std::thread;
 
+use agents::Agent;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio_rustls::TlsAcceptor;
@@ -20,23 +22,10 @@ use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::PrivateKeyDer;
 
-const PROGRAMS: [(&str, &str); 8] = [
-    ("smtpAgent", env!("CARGO_BIN_EXE_smtpAgent")),
-    ("popAgent", env!("CARGO_BIN_EXE_popAgent")),
-    ("imapAgent", env!("CARGO_BIN_EXE_imapAgent")),
-    ("ftpAgent", env!("CARGO_BIN_EXE_ftpAgent")),
-    ("httpAgent", env!("CARGO_BIN_EXE_httpAgent")),
-    ("nntpAgent", env!("CARGO_BIN_EXE_nntpAgent")),
-    ("dnsAgent", env!("CARGO_BIN_EXE_dnsAgent")),
-    ("ldapAgent", env!("CARGO_BIN_EXE_ldapAgent")),
-];
-
+/// Starts the program as a link of this name would.
 fn agent(name: &str, arguments: &[&str]) -> Command {
-    let (_, path) = PROGRAMS
-        .into_iter()
-        .find(|(known, _)| *known == name)
-        .unwrap();
-    let mut command = Command::new(path);
+    let mut command = Command::new(env!("CARGO_BIN_EXE_atm-agent"));
+    command.arg0(Path::new("/usr/bin").join(name));
     command.args(arguments).stdin(Stdio::null());
     command
 }
@@ -106,6 +95,20 @@ fn healthy_is_0_and_silence() {
                 "{output:?}"
             );
         }
+    }
+}
+
+#[test]
+fn under_its_own_name_the_first_argument_names_the_agent() {
+    let port = serve(b"220\r\n", &[b"250\r\n", b"221\r\n"]).to_string();
+    for (name, code, said) in [
+        ("smtpAgent", 0, ""),
+        ("popAgent", 1, "expected +OK"),
+        ("gopherAgent", 2, "Agents: smtpAgent popAgent"),
+    ] {
+        let output = run("atm-agent", &[name, "127.0.0.1", &port, "1"]);
+        assert_eq!(output.status.code(), Some(code), "{output:?}");
+        assert!(stderr(&output).contains(said), "{output:?}");
     }
 }
 
@@ -188,7 +191,7 @@ fn options_reach_the_transaction() {
 
 #[test]
 fn wrong_usage_is_2_with_a_usage_line() {
-    for (name, _) in PROGRAMS {
+    for (name, _) in Agent::PROGRAMS {
         for arguments in [
             &[][..],
             &["127.0.0.1"],
@@ -236,7 +239,7 @@ fn the_exit_status_is_told_where_nobody_reads_why() {
 
 #[test]
 fn each_agent_has_the_options_of_its_protocol() {
-    for (name, _) in PROGRAMS {
+    for (name, _) in Agent::PROGRAMS {
         let help = String::from_utf8(run(name, &["--help"]).stdout).unwrap();
         for (option, value, owners) in [
             ("--path", "/", &["httpAgent"][..]),
