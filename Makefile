@@ -13,6 +13,9 @@ BUF = $(BUF_DIR)/node_modules/.bin/buf
 DENY_VERSION = 0.19.0
 DENY_DIR = $(abspath $(or $(CARGO_TARGET_DIR),target))/deny-$(DENY_VERSION)
 DENY = $(DENY_DIR)/bin/cargo-deny
+# Makes the package.
+DEB_VERSION = 3.7.0
+DEB_DIR = $(abspath $(or $(CARGO_TARGET_DIR),target))/cargo-deb-$(DEB_VERSION)
 # What the core's tests emit.
 CAPTURES = $(abspath $(or $(CARGO_TARGET_DIR),target))/captures
 # What .ci/debian-kernel needs.
@@ -38,10 +41,10 @@ define install
 endef
 
 # The tutorial's clustered mail server and 100 connections, while everything fails.
-# DEMO='--output json' or other options of `lab demo`.
+# KEEP=1 leaves it up, with its console. DEMO='--output json' or other options of `lab demo`.
 demo: tools mail-packages
 	cargo build --workspace $(BUILD)
-	$(LAB) demo --dir target/demo $(DEMO)
+	$(LAB) demo --dir target/demo $(if $(KEEP),--keep) $(DEMO)
 
 # With tests, libraries have other features than without: BUILD=--all-targets has other targets use what this one has built.
 build:
@@ -100,6 +103,62 @@ buf:
 instructions:
 	$(call install,valgrind:valgrind)
 	cargo bench -p dataplane-core --features testing --bench decide -- --instructions $(if $(RENEW),--renew)
+
+.PHONY: deb deb-tools test-package
+deb test-package: export PATH := $(DEB_DIR)/bin:$(PATH)
+
+# The Debian package, in target/debian.
+deb: deb-tools
+	cargo build --release --locked --workspace --bin atmd --bin atmctl --bin atm-agent
+	packaging/build-deb $(or $(CARGO_TARGET_DIR),target)/release
+
+deb-tools:
+	$(call install,pandoc:pandoc dpkg-shlibdeps:dpkg-dev)
+	@test -x $(DEB_DIR)/bin/cargo-deb || \
+	  cargo install --locked --debug --root $(DEB_DIR) cargo-deb@$(DEB_VERSION)
+
+# A package of the debug programs, or ATM_DEB=FILE, on bare Debian 12 hosts with systemd.
+test-package: tools deb-tools $(if $(ATM_PROGRAMS),,build)
+	$(call install,debootstrap:debootstrap prometheus:prometheus man:man-db podman:podman runc:runc)
+	/usr/bin/python3 chaos-tests/acceptance/test_package.py -v
+
+.PHONY: acceptance test-console test-monitoring test-notify test-clients
+
+# The tests that need big programs of others. They need root.
+acceptance: test-import test-clients test-notify test-console test-monitoring test-package
+
+# The console in Chromium. Screenshots go to target/console.
+test-console: tools $(if $(ATM_PROGRAMS),,build)
+	$(call install,chromium:chromium chromedriver:chromium-driver pk12util:libnss3-tools \
+	  $(PYTHON_LIB)/selenium:python3-selenium)
+	/usr/bin/python3 chaos-tests/acceptance/test_console.py -v
+
+# Makes the fault of each alert, and lets promtool judge. QUIET=3600 has an hour without faults.
+test-monitoring: tools $(if $(ATM_PROGRAMS),,build)
+	$(call install,promtool:prometheus curl:curl /usr/bin/python3:python3)
+	ATM_QUIET_SECONDS=$(QUIET) /usr/bin/python3 chaos-tests/acceptance/test_monitoring.py -v
+
+# The programs of packaging/notify, with an HTTP and an SMTP server.
+test-notify: tools $(if $(ATM_PROGRAMS),,build)
+	$(call install,curl:curl jq:jq $(PYTHON_LIB)/aiosmtpd:python3-aiosmtpd)
+	/usr/bin/python3 chaos-tests/acceptance/test_notify.py -v
+
+# The clients of docs/examples, built as docs/API.md says.
+PYTHON_LIB = /usr/lib/python3/dist-packages
+GO_LIB = /usr/share/gocode/src
+test-clients: tools $(if $(ATM_PROGRAMS),,build)
+	$(call install,$(PYTHON_LIB)/grpc:python3-grpcio $(PYTHON_LIB)/google/protobuf:python3-protobuf \
+	  grpc_python_plugin:protobuf-compiler-grpc go:golang-go \
+	  $(GO_LIB)/github.com/golang/protobuf:golang-github-golang-protobuf-1-5-dev \
+	  $(GO_LIB)/google.golang.org/grpc:golang-google-grpc-dev \
+	  protoc-gen-go:protoc-gen-go protoc-gen-go-grpc:protoc-gen-go-grpc)
+	/usr/bin/python3 chaos-tests/acceptance/test_clients.py -v
+
+# Imports the samples of Debian's keepalived package, and runs an imported file in a lab.
+.PHONY: test-import
+test-import: tools $(if $(ATM_PROGRAMS),,build)
+	$(call install,/usr/bin/python3:python3)
+	/usr/bin/python3 chaos-tests/acceptance/test_import.py -v
 
 # What has to pass before a change is proposed.
 gate:

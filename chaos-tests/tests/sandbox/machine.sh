@@ -29,7 +29,9 @@ rm -rf etc/systemd/system etc/fstab var/lib/atmd
 mkdir -p etc/systemd/system etc/clusterserver old
 cp "$dir"/*.service "$dir"/*.target etc/systemd/system
 cp "$dir"/clusterserver.conf "$dir"/atmd.toml etc/clusterserver
-cp "$dir"/bin/* "$programs/atmd" "$programs/atmctl" usr/local/sbin
+cp "$dir"/bin/* usr/local/sbin
+cp "$programs/atmd" usr/sbin
+cp "$programs/atmctl" usr/bin
 touch said
 mount --bind "$dir/said" said
 

@@ -1,4 +1,4 @@
-//! The unit of the tutorial under a real systemd: `atmd` does all of its work in that sandbox, and
+//! The unit of the package under a real systemd: `atmd` does all of its work in that sandbox, and
 //! its scripts leave it.
 
 #![cfg(test)]
@@ -11,7 +11,7 @@ use std::process::Command;
 use chaos_tests::lab::{program, skipped, write_program};
 use rustix::process::geteuid;
 
-const TUTORIAL: &str = include_str!("../../../docs/tutorial/clustered-mail-server.md");
+const UNIT: &str = include_str!("../../../packaging/atmd.service");
 const MACHINE: &str = include_str!("machine.sh");
 
 /// An ATM that is its own server: it needs all rights that any `atmd` may need.
@@ -93,11 +93,8 @@ fn atmd_works_in_the_sandbox_of_its_unit_and_scripts_leave_it() {
     for (name, text) in [("check", CHECK), ("down", DOWN), ("proof", PROOF)] {
         write_program(&at("bin").join(name), text.as_bytes()).unwrap();
     }
-    let (_, unit) = TUTORIAL.split_once("atmd.service host=").unwrap();
-    let (_, unit) = unit.split_once('\n').unwrap();
-    let (unit, _) = unit.split_once("```").unwrap();
     for (name, text) in [
-        ("atmd.service", unit),
+        ("atmd.service", UNIT),
         ("proof.service", PROOF_SERVICE),
         ("proof.target", PROOF_TARGET),
         ("clusterserver.conf", CLUSTER),

@@ -41,8 +41,8 @@ impl Block {
 }
 
 /// The words and keys that mean something; another one is a slip of the pen.
-const WORDS: [&str; 6] = ["apt", "package", "nfs", "systemctl", "build", "scp"];
-const KEYS: [&str; 5] = ["retry", "exit", "dir", "part", "same"];
+const WORDS: [&str; 5] = ["apt", "package", "nfs", "systemctl", "scp"];
+const KEYS: [&str; 4] = ["retry", "exit", "part", "same"];
 
 /// All blocks of `text`, in order.
 pub(crate) fn blocks(text: &str) -> Result<Vec<Block>, String> {

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Output;
 use std::time::{Duration, Instant};
 
-use chaos_tests::lab::{Lab, program, tool_path};
+use chaos_tests::lab::{Lab, tool_path};
 
 use super::document::{Block, Kind, is_as_expected};
 use super::machines::{hosts, install_command};
@@ -80,11 +80,6 @@ impl<'a> Player<'a> {
     fn cannot(&self, block: &Block) -> Option<String> {
         if block.has("nfs") && !has_nfs() {
             return Some("NFS; the mailboxes are a directory of this machine".to_owned());
-        }
-        if block.has("build") {
-            // Its result is what this test was built with.
-            program("atmd").unwrap();
-            return Some("make deb; the programs are those of this build".to_owned());
         }
         if block.has("apt") && !apt_has_lists() {
             return Some("apt has no lists of packages; apt-get update gets them".to_owned());
@@ -161,9 +156,6 @@ impl<'a> Player<'a> {
         if block.has("package") {
             assert!(text.contains(INSTALL), "line {}: no {INSTALL}", block.line);
             text = text.replace(INSTALL, &install_command());
-        }
-        if let Some(dir) = block.tags.get("dir") {
-            text = format!("cd {dir}\n{text}");
         }
         let exit: i32 = block
             .tags
