@@ -1,0 +1,379 @@
+"""Metrics, probes, alert rules and the dashboard. Run with `make test-monitoring`.
+
+Each test makes a scene in a lab, and scrapes all ATMs in real time. promtool judges the rules by
+these series alone.
+"""
+
+import http.client
+import json
+import os
+import re
+import shutil
+import socket
+import struct
+import tempfile
+import threading
+import time
+import unittest
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+from unittest import mock
+
+from farm import CONF, VIP, Farm, read_blocks
+from lab import PROGRAMS, ROOT, CommandFailed, run, wait_for
+
+RULES = ROOT / "packaging/monitoring/alerts.yml"
+DASHBOARD = ROOT / "packaging/monitoring/dashboard.json"
+PAGE = "how-to/monitor.md"
+
+SCRAPE_SECONDS = 5
+# Longer than every `for` in the rules.
+QUIET_SECONDS = int(os.environ.get("ATM_QUIET_SECONDS") or 90)
+FIRING = 'ALERTS{alertstate="firing"}'
+
+
+def parse(text):
+    """Returns each series of an answer with its value."""
+    return [line.rsplit(" ", 1) for line in text.splitlines() if not line.startswith("#")]
+
+
+@unittest.skipUnless(os.geteuid() == 0, "the acceptance tests need root")
+class Scene(unittest.TestCase):
+    maxDiff = None
+
+    def setUp(self):
+        # The lab gets a disk of its own: a scene fills it, and this machine's may be full already.
+        self.disk = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        run("mount", "-t", "tmpfs", "-o", "size=256m,mode=755", "atm", self.disk)
+        self.addCleanup(run, "umount", "--lazy", self.disk)
+        with mock.patch("tempfile.tempdir", str(self.disk)):
+            self.lab = self.enterContext(Farm())
+        self.scrapes = []
+        self.ended = threading.Event()
+        self.pool = self.enterContext(ThreadPoolExecutor(4))
+        self.recorder = self.pool.submit(self.record)
+        self.addCleanup(self.ended.set)
+        self.expect()
+
+    def get(self, atm, path):
+        connection = http.client.HTTPConnection("127.0.0.1", 9410, timeout=SCRAPE_SECONDS)
+        with self.lab.inside(atm), closing(connection):
+            connection.request("GET", path)
+            answer = connection.getresponse()
+            return answer.status, answer.read().decode()
+
+    def read(self, atm, prefix):
+        """Returns the series of an ATM that begin with `prefix`, as they are now."""
+        status, text = wait_for("metrics", lambda: self.get(atm, "/metrics"), ignoring=[OSError])
+        self.assertEqual(status, 200, text)
+        return {name: float(value) for name, value in parse(text) if name.startswith(prefix)}
+
+    def scrape(self, atm):
+        """Adds what Prometheus adds: `up`, `job` and `instance`."""
+        try:
+            status, text = self.get(atm, "/metrics")
+        except (OSError, http.client.HTTPException):
+            status = None
+        for series, value in parse(text + "up 1" if status == 200 else "up 0"):
+            name, _, labels = series.partition("{")
+            yield f'{name}{{job="atm",instance="{atm}",{labels or "}"}', value
+
+    def record(self):
+        began = time.monotonic()
+        while not self.ended.wait(began + len(self.scrapes) * SCRAPE_SECONDS - time.monotonic()):
+            answers = self.pool.map(list, map(self.scrape, self.lab.atms))
+            self.scrapes.append(dict(sample for answer in answers for sample in answer))
+
+    def wait_for_scrapes(self, count):
+        count += len(self.scrapes)
+        wait_for("a scrape", lambda: self.recorder.result() if self.recorder.done()
+                 else len(self.scrapes) >= count)
+
+    def judge(self, queries, alerts=(), first_scrape=0):
+        """Has promtool check that each query now returns 1 for these labels, and nothing else."""
+        scrapes = self.scrapes[first_scrape:]
+        now = {"eval_time": f"{(len(scrapes) - 1) * SCRAPE_SECONDS}s"}
+        step = f"{SCRAPE_SECONDS}s"
+        test = {
+            "interval": step,
+            "input_series": [
+                {"series": name, "values": " ".join(one.get(name, "stale") for one in scrapes)}
+                for name in set().union(*scrapes)],
+            "promql_expr_test": [
+                {"expr": query, "exp_samples": [{"labels": s, "value": 1} for s in series], **now}
+                for query, series in queries.items()],
+            "alert_rule_test": [alert | now for alert in alerts],
+        }
+        with tempfile.NamedTemporaryFile("w") as file:
+            json.dump({"rule_files": [str(RULES)], "evaluation_interval": step, "tests": [test]},
+                      file)
+            file.flush()
+            return run("promtool", "test", "rules", file.name, timeout=600)
+
+    def expect(self, *alerts, meanwhile=lambda: None):
+        """Waits until exactly these fire, each as `NAME LABEL=VALUE...`, and none is pending."""
+        wanted = ["{%s}" % re.sub(r"=(\S+)", r'="\1",', f"alertname={a}") for a in alerts]
+
+        def is_so():
+            meanwhile()
+            self.wait_for_scrapes(1)
+            return self.judge({
+                f"group without (job, alertstate, severity) ({FIRING})": wanted,
+                'ALERTS{alertstate="pending"}': [],
+            })
+
+        wait_for(alerts or "no alert", is_so, seconds=150)
+
+    def make_keys(self):
+        """Gives all ATMs an authority, and each server a key of it."""
+        authority = self.lab.scratch / "cluster.key"
+        run(PROGRAMS / "atmctl", "pki", "init", authority)
+        for atm in self.lab.atms:
+            run("cp", "-p", authority, self.lab.dir / atm)
+        for server in ("serv1", "serv2"):
+            self.issue_key(server, "server", server, 365)
+
+    def issue_key(self, host, role, name, days):
+        run(PROGRAMS / "atmctl", "pki", "issue", "--role", role, "--days", days, "--out", "new.key",
+            name, cwd=self.lab.scratch)
+        (self.lab.scratch / "new.key").rename(self.lab.dir / host / "cluster.key")
+
+
+class Quiet(Scene):
+    def test_no_alert_fires_while_clients_are_served(self):
+        self.make_keys()
+        self.lab.apply("Notify /usr/bin/true events=all\n" + CONF)
+        self.lab.atmctl("atm1", "failover")
+        served, end = 0, time.monotonic() + QUIET_SECONDS
+        while time.monotonic() < end:
+            for _ in range(10):
+                self.lab.connect().close()
+                served += 1
+            self.wait_for_scrapes(1)
+        self.judge({f"max_over_time({FIRING}[1y])": []})
+        print(f"{QUIET_SECONDS} s, {len(self.scrapes)} scrapes, {served} connections", flush=True)
+
+
+class Faults(Scene):
+    def test_atms_die_one_after_the_other(self):
+        first = self.lab.active()
+        second, last = self.lab.backups()
+        self.lab.fault("kill", first)
+        self.expect(f"AtmDown instance={first}")
+        self.judge({f'max_over_time({FIRING}[1y]) unless on (alertname) {FIRING}': []})
+
+        self.lab.fault("stop", second)
+        down = [f"AtmDown instance={first}", f"AtmDown instance={second}", "AtmNoneActive"]
+        self.expect(*down, f"AtmNotReady instance={last}")
+        # A probe had members without a quorum restarted again and again:
+        # https://github.com/etcd-io/etcd/issues/13340
+        self.assertEqual(self.get(last, "/livez"), (200, "ok\n"))
+        self.assertEqual(self.get(last, "/readyz")[0], 503)
+
+        self.lab.fault("kill", last)
+        self.expect(*down, f"AtmDown instance={last}")
+        for atm in self.lab.atms:
+            self.lab.fault("restart", atm)
+        self.expect()
+
+    def test_an_atm_that_is_cut_off_raises_no_alert_about_servers(self):
+        atm = self.lab.backups()[-1]
+        self.lab.stop_echo("serv2")
+        self.expect("AtmServerDown server=serv2 service=echo")
+        self.lab.fault("cut", atm)
+        self.lab.start_echo("serv2")
+        self.expect(f"AtmNotReady instance={atm}")
+        self.assertIn(0, self.read(atm, "atm_server_up").values())
+        self.lab.fault("heal", atm)
+        self.expect()
+
+    def test_one_server_is_in_maintenance_and_the_other_fails(self):
+        self.lab.atmctl("atm1", "server", "drain", "serv2")
+        self.lab.stop_echo("serv1")
+        self.lab.stop_echo("serv2")
+        self.expect("AtmServerDown server=serv1 service=echo",
+                    f"AtmServiceDown service=echo vip={VIP}",
+                    "AtmServiceDown service=echo vip=10.1.0.101",
+                    "AtmClientsRefused verdict=no-server",
+                    meanwhile=lambda: self.assertRaises(OSError, self.lab.connect))
+
+    def test_the_active_atm_keeps_changing(self):
+        for _ in range(5):
+            self.expect()
+            self.lab.atmctl("atm1", "failover")
+            self.wait_for_scrapes(1)
+        self.expect("AtmFlapping")
+
+    def test_another_host_claims_the_vip(self):
+        self.lab.run("client", "ip", "address", "add", VIP, "dev", "eth0")
+        stranger = self.lab.open_socket("client", socket.SOCK_DGRAM)
+        stranger.bind((VIP, 0))
+        # Its kernel asks for this neighbour in the name of the VIP.
+        stranger.sendto(b"x", ("10.1.0.99", 9))
+        self.expect("AtmVipConflict")
+
+    def test_keys_are_about_to_expire(self):
+        self.make_keys()
+        self.issue_key("atm3", "peer", "10.1.0.3", 13)
+        self.issue_key("serv2", "server", "serv2", 13)
+        self.lab.fault("restart", "serv2")
+        self.expect("AtmCertificateExpires instance=atm3",
+                    "AtmServerCertificateExpires server=serv2")
+        self.issue_key("serv2", "server", "serv2", 15)
+        self.issue_key("atm3", "peer", "10.1.0.3", 15)
+        self.expect()
+
+    def test_a_notify_program_fails(self):
+        self.lab.apply("Notify /usr/bin/false\n" + CONF)
+        alerts = [f"AtmNotifyFails instance={atm} result=failed" for atm in self.lab.atms]
+        self.expect(*alerts)
+        # A Prometheus that starts now never sees the counter grow.
+        self.judge({f"count({FIRING}) == bool 3": ["{}"]}, first_scrape=-1)
+
+
+class Limits(Scene):
+    def wait_for_use(self, limit, used):
+        atm, series = self.lab.active(), f'atm_limit_used{{limit="{limit}"'
+        wait_for(f"{used} {limit}", lambda: used in self.read(atm, series).values())
+
+    def expect_nothing_at(self, limit, used):
+        self.wait_for_use(limit, used)
+        self.wait_for_scrapes(1)
+        self.expect()
+        self.assertNotIn("80 %", str(self.lab.status()["notices"]))
+
+    def expect_warning(self, limit, setting, atms=None):
+        self.expect(*(f"AtmLimitNear instance={atm} limit={limit} setting={setting}"
+                      for atm in atms or [self.lab.active()]))
+        self.assertRegex("\n".join(self.lab.status()["notices"]), f"80 %.*{limit}.*{setting}")
+
+    def test_connections(self):
+        self.lab.apply(CONF.replace("250000", "100"))
+        for _ in range(79):
+            self.lab.connect()
+        self.expect_nothing_at("connections", 79)
+        self.lab.connect()
+        self.expect_warning("connections", "NumConnections")
+        atm = self.lab.active()
+        self.judge({}, [{"alertname": "AtmLimitNear", "exp_alerts": [{
+            "exp_labels": {"job": "atm", "instance": atm, "severity": "warning",
+                           "limit": "connections", "setting": "NumConnections"},
+            "exp_annotations": {
+                "summary": f"The ATM {atm} has used 80% of its limit for connections.",
+                "runbook": "Make room with `NumConnections`."}}]}])
+        self.lab.apply(CONF)
+        self.expect()
+
+    def test_sticky_clients(self):
+        self.lab.apply(CONF.replace("250000", "100"))
+        clients = [f"10.1.0.{110 + number}" for number in range(80)]
+        self.lab.run("client", "ip", "-batch", "-",
+                     input="".join(f"address add {client} dev eth0\n" for client in clients))
+        for client in clients[1:]:
+            self.lab.connect(client).close()
+        self.expect_nothing_at("sticky-clients", 79)
+        self.lab.connect(clients[0]).close()
+        self.expect_warning("sticky-clients", "NumConnections")
+
+    def test_source_ports(self):
+        raw = self.lab.open_socket("client", socket.SOCK_RAW, socket.IPPROTO_UDP)
+        atm, flows, batch = self.lab.active(), 52_000, 500
+
+        def send(numbers):
+            for number in numbers:
+                raw.sendto(struct.pack("!4H", 1024 + number, 9, 8, 0), (VIP, 0))
+            return sum(self.read(atm, "atm_connections{").values()) >= numbers.stop
+
+        # The second round makes flows of what would end as single questions.
+        for first in 2 * list(range(0, flows, batch)):
+            wait_for(f"flows from {first} on", lambda: send(range(first, first + batch)))
+        self.expect_warning("source-ports", "source=")
+
+    def test_log_disk(self):
+        disk = shutil.disk_usage(self.disk)
+        run("fallocate", "--length", disk.total * 81 // 100 - disk.used, self.disk / "ballast")
+        self.expect_warning("log-disk", "data_dir", self.lab.atms)
+        (self.disk / "ballast").unlink()
+        self.expect()
+
+
+class Output(Scene):
+    def test_promtool_the_dashboard_and_the_page_agree_with_the_metrics(self):
+        self.make_keys()
+        self.lab.fault("restart", "serv2")
+        self.lab.atmctl("atm1", "failover")
+        for _ in range(4):
+            self.lab.connect()
+            self.wait_for_scrapes(1)
+
+        exported = set()
+        for atm in self.lab.atms:
+            text = self.get(atm, "/metrics")[1]
+            run("promtool", "check", "metrics", input=text)
+            series = [name for name, _ in parse(text)]
+            # https://github.com/prometheus/haproxy_exporter/issues/148
+            self.assertCountEqual(series, set(series))
+            exported.update(re.sub(r'="[^"]*"', "", name) for name in series)
+        page = (ROOT / "docs" / PAGE).read_text()
+        self.assertEqual(set(re.findall(r"^\| `(atm_.*?)`", page, re.M)), exported)
+
+        files = RULES.read_text() + DASHBOARD.read_text()
+        self.assertLessEqual(set(re.findall(r"atm_\w+", files)),
+                             {name.split("{")[0] for name in exported})
+        for verdict in "|".join(re.findall(r'verdict=~"(.*?)"', files)).split("|"):
+            self.assertIn(f'atm_frames_total{{verdict="{verdict}"}}', series)
+
+        queries = []
+        for panel in json.loads(DASHBOARD.read_text())["panels"]:
+            for target in panel["targets"]:
+                query = target["expr"].replace("$job", "atm").replace("$__rate_interval", "1m")
+                queries.append(query)
+                for label in re.findall(r"{{(\w+)}}", target.get("legendFormat", "")):
+                    # Leaves the series that have this label.
+                    queries.append(f"({query}) unless on ({label}) vector(1)")
+        self.judge({f"group({query})": ["{}"] for query in queries})
+
+    def test_the_page_opens_the_port_to_other_hosts(self):
+        setting, prometheus = read_blocks(PAGE, "Prometheus")
+        shutil.copy(RULES, self.disk)
+        (self.disk / "prometheus.yml").write_text(prometheus)
+        run("promtool", "check", "config", self.disk / "prometheus.yml")
+        probes = self.lab.run("atm3", "sh", "-ec", *read_blocks(PAGE, "Probes"))
+        self.assertEqual(probes.stdout, "ok\nok\n")
+
+        def fetch():
+            return self.lab.run("client", "curl", "-fsS", "http://10.1.0.3:9410/metrics")
+
+        self.assertRaises(CommandFailed, fetch)
+        with open(self.lab.dir / "atm3/atmd.toml", "a") as file:
+            file.write(setting)
+        self.lab.fault("restart", "atm3")
+        wait_for("the metrics", fetch)
+
+    def test_a_new_version_keeps_the_counters_and_drops_what_it_removes(self):
+        atm = self.lab.active()
+        self.lab.atmctl(atm, "server", "drain", "serv2")
+        self.lab.connect()
+        before = {name: value for name, value in self.read(atm, "").items() if "_total" in name}
+        self.assertIn("serv1", str(before))
+        self.assertIn("serv2", str(self.read(atm, "")))
+        self.lab.apply(re.sub(r".*serv2.*\n", "", CONF))
+        # https://github.com/metallb/metallb/issues/1342
+        wait_for("serv2 to vanish", lambda: "serv2" not in str(self.read(atm, "")))
+        # https://github.com/haproxy/haproxy/issues/954
+        after = self.read(atm, "")
+        self.assertEqual([name for name in before if after.get(name, -1) < before[name]], [])
+
+
+class Rules(unittest.TestCase):
+    def test_each_alert_has_a_runbook_a_scene_and_a_row_on_the_page(self):
+        rules = {rule.split()[0]: rule for rule in RULES.read_text().split("- alert:")[1:]}
+        page = (ROOT / "docs" / PAGE).read_text()
+        self.assertEqual(re.findall(r"^\| `(Atm\w+)`", page, re.M), list(rules))
+        self.assertEqual(set(re.findall(r'"(Atm\w+)', Path(__file__).read_text())), set(rules))
+        self.assertEqual([name for name in rules if "runbook: " not in rules[name]], [])
+
+
+if __name__ == "__main__":
+    unittest.main()
