@@ -396,6 +396,10 @@ impl Introduction for Myself {
                 ..Default::default()
             };
             let Some(part) = self.taking_part.get() else {
+                // Only members count their starts. A new group must not count on this directory.
+                if self.start.number > 1 {
+                    reply.keeps_out = "it is returning to its group".to_owned();
+                }
                 return Ok(reply);
             };
             reply.node = part.member.node;
