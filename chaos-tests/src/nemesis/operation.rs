@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, SETTLE_MAX, Status};
 use crate::equipment::Disk;
 use crate::lab::{ATMD, Signal, with_note};
 
@@ -171,6 +171,15 @@ fn change_comment(cluster: &Cluster, host: &str, mark: &str) -> Result<(), Nemes
 fn lose_directory(host: &str, place: &Place<'_>, undo: &mut Undo) -> Result<(), NemesisError> {
     let scene = place.scene;
     let cluster = scene.cluster("lost-directory")?;
+    // While another ATM has no vote yet, this directory is not a minority.
+    let all_vote = |status: &Status| status.active.is_some() && status.members_change.is_none();
+    let settled = cluster.wait_for(
+        "a vote for every ATM",
+        &cluster.others(host),
+        SETTLE_MAX,
+        all_vote,
+    );
+    settled.map_err(|why| NemesisError::Ineffective(why.to_string()))?;
     let (written, name) = (cluster.name_of(host)?, host.to_owned());
     let mut start = Undo::default();
     let down = take_down(scene, host, ATMD, place.id, Signal::KILL, &mut start);
