@@ -65,7 +65,7 @@ pub(super) async fn run(global: &Global, command: &Config) -> Result<(), Failure
 async fn confirm(global: &Global, version: Option<u64>) -> Result<(), Failure> {
     let waiting = super::status::ask(global).await?.unconfirmed;
     let Some(version) = version.or(waiting.map(|waiting| waiting.version)) else {
-        let why = "no version waits for a confirmation; `atmctl config history` shows a revert";
+        let why = "no version waits for a confirmation; `atmctl config history` tells whether one was reverted";
         return Err(Failure::Refused(why.to_owned()));
     };
     let reply = client::ask(
@@ -203,6 +203,15 @@ fn check(global: &Global, file: &Path) -> Result<(), Failure> {
         }
     }
     if checked.has_errors() {
+        let mut words = checked
+            .source
+            .lines()
+            .filter_map(|line| line.split_whitespace().next());
+        if words.any(|word| ["vrrp_instance", "virtual_server"].contains(&word)) {
+            output::say(format_args!(
+                "note: translate this file with `atmctl config import --from keepalived`"
+            ));
+        }
         return Err(Failure::Invalid { file: checked.name });
     }
     Ok(())

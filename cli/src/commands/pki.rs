@@ -48,7 +48,14 @@ pub(super) async fn run(global: &Global, command: &Pki) -> Result<(), Failure> {
             p12,
         } => {
             let who = Identity::new(*role, name).map_err(|bad| Failure::Usage(bad.to_string()))?;
-            let issuer = Authority::read(authority).map_err(|error| failed(authority, &error))?;
+            if *p12 && *role < Role::Viewer {
+                return Err(Failure::Usage(
+                    "--p12 is for people: viewer, operator or admin".to_owned(),
+                ));
+            }
+            let issuer = Authority::read(authority).map_err(|error| {
+                Failure::Usage(format!("{} (see --authority)", error.in_file(authority)))
+            })?;
             let valid = Duration::from_hours(24) * *days;
             let ending = if *p12 { "p12" } else { "key" };
             let out = &out

@@ -16,6 +16,12 @@ use crate::failure::Failure;
 use crate::output::{self, printable};
 
 pub(super) async fn run(global: &Global, path: &Path) -> Result<(), Failure> {
+    if path.exists() {
+        let path = path.display();
+        return Err(Failure::Usage(format!(
+            "{path} exists already: choose another name, or remove it"
+        )));
+    }
     let asked = client::ask(global, Effect::Reads, CHANGE_TIMEOUT, async |mut admin| {
         let atms = admin
             .get_report(v1::GetReportRequest {})

@@ -15,13 +15,14 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::READ_TIMEOUT;
 use crate::args::Global;
 use crate::client::{self, Effect};
 use crate::failure::Failure;
 use crate::output::printable;
 
 const ASK_EVERY: Duration = Duration::from_secs(1);
+/// What the screen shows is never much older. A backup waits 2 s for a leader that hangs.
+const ANSWER_MAX: Duration = Duration::from_secs(3);
 const KEYS_EVERY: Duration = Duration::from_millis(50);
 
 type View = Result<(v1::GetStatusResponse, v1::GetTrafficResponse), Failure>;
@@ -51,7 +52,7 @@ pub(super) async fn run(global: &Global) -> Result<(), Failure> {
 }
 
 async fn ask(global: &Global) -> View {
-    client::ask(global, Effect::Reads, READ_TIMEOUT, async |mut admin| {
+    client::ask(global, Effect::Reads, ANSWER_MAX, async |mut admin| {
         let status = admin.get_status(v1::GetStatusRequest {}).await?;
         let traffic = admin.get_traffic(v1::GetTrafficRequest::default()).await?;
         Ok((status.into_inner(), traffic.into_inner()))
@@ -120,12 +121,20 @@ fn draw(frame: &mut Frame<'_>, view: &View, scroll: &mut u16) {
                 atms(status),
                 services(status, &traffic.paths),
                 servers(status, &traffic.paths),
+                status
+                    .notices
+                    .iter()
+                    .rev()
+                    .map(|notice| line(notice, None).yellow())
+                    .collect(),
             ]
             .join(&Line::default())
         }
         Err(failure) => vec![line("", Some(&failure.to_string()))],
     };
-    *scroll = u16::try_from(lines.len() - 1)
+    let rows =
+        |line: &Line<'_>| 1 + line.width() / usize::from(above.width.saturating_sub(2).max(1));
+    *scroll = u16::try_from(lines.iter().map(rows).sum::<usize>() - 1)
         .unwrap_or(u16::MAX)
         .min(*scroll);
     let text = Paragraph::new(lines)
@@ -168,15 +177,7 @@ fn atms(status: &v1::GetStatusResponse) -> Vec<Line<'static>> {
             Some(trouble).filter(|why| !why.is_empty()),
         )
     });
-    let notices = status
-        .notices
-        .iter()
-        .map(|notice| line(notice, None).yellow());
-    [head.bold()]
-        .into_iter()
-        .chain(atms)
-        .chain(notices)
-        .collect()
+    [head.bold()].into_iter().chain(atms).collect()
 }
 
 fn services(status: &v1::GetStatusResponse, paths: &[v1::TrafficPath]) -> Vec<Line<'static>> {
@@ -197,7 +198,7 @@ fn services(status: &v1::GetStatusResponse, paths: &[v1::TrafficPath]) -> Vec<Li
                 path.service == *name && path.vip.parse().is_ok_and(is_vip)
             });
             let text = format!("{arrow} {vip:<16} {name:<10} {connections:>7} open  ");
-            line(&text, (*servers_up == 0).then_some("no server is up"))
+            line(&text, (*servers_up == 0).then_some("no server"))
         });
     [line("From the clients to the VIPs", None).bold()]
         .into_iter()
@@ -220,15 +221,16 @@ fn servers(status: &v1::GetStatusResponse, paths: &[v1::TrafficPath]) -> Vec<Lin
                 path.server == server.name && path.service == *name
             });
             let text = format!(
-                "{arrow} {:<16} {name:<10} {connections:>7} open  {mode} ",
+                "{arrow} {:<16} {name:<10} {connections:>7} open  {mode:<8} ",
                 server.name
             );
             let why = server
                 .down
                 .as_ref()
                 .or(down.as_ref())
-                .map(|down| format!("down: {}", down.reason));
-            lines.push(line(&text, why.as_deref()));
+                .map(|down| &*down.reason);
+            lines.push(line(&text, why.map(|_| "down")));
+            lines.extend(why.map(|why| line("      ", Some(why))));
         }
     }
     lines

@@ -285,7 +285,7 @@ impl Cluster {
             let without: Vec<&str> = without.map(|(atm, _)| atm.as_str()).collect();
             (!without.is_empty()).then(|| {
                 let atms = without.join(", ");
-                let what = format!("{path} is not on {atms}: it checks and tells nothing there");
+                let what = format!("{path} is not on {atms}: install it there");
                 convert::general_warning("program-missing", what)
             })
         };
