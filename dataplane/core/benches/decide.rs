@@ -238,6 +238,9 @@ impl<'a> Bench<'a> {
         bench.forwarder.commit(&records, now, out);
         assert_eq!(bench.forwarder.connections(), size as usize);
         bench.lead(true);
+        while bench.forwarder.poll_timeout().is_some_and(|due| due <= now) {
+            bench.forwarder.handle_timeout(now, out);
+        }
         // The first packet after a takeover does more: from it on its connection counts.
         for i in 0..size {
             let first = bench.receive(&mut frame(way.client, i, ACK));

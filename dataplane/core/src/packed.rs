@@ -32,6 +32,7 @@ pub(crate) struct Packer {
 
 impl Packer {
     /// Packs the ends of a connection of `client`. The caller releases them once.
+    #[inline]
     pub(crate) fn pack(&mut self, ends: &Ends, client: IpAddr) -> Packed {
         let both = [ends.source, ends.destination];
         let addresses = both.map(|end| Some(end.ip()).filter(|address| *address != client));

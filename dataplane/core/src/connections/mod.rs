@@ -351,7 +351,7 @@ impl Connections {
         let Some(entry) = self.entries.get_mut(id as usize) else {
             return false;
         };
-        if self.peers.get(entry) == peer {
+        if (entry.peer.is_none() && peer.is_none()) || self.peers.get(entry) == peer {
             return true;
         }
         if entry.is_established() {

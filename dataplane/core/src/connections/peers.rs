@@ -7,6 +7,7 @@ use std::net::IpAddr;
 
 use foldhash::fast::FixedState;
 use hashbrown::HashTable;
+use hashbrown::hash_table::Entry::Vacant;
 use model::conf::Protocol;
 
 use super::{Entry, index};
@@ -51,9 +52,15 @@ impl Peers {
 
     /// Gives an entry that has none these ends. `false`: another connection has them.
     pub(super) fn add(&mut self, peer: Peer, id: u32, entries: &mut [Entry]) -> bool {
-        if self.find(&peer, entries).is_some() {
+        let read = |id: &u32| unpack(&self.packer, &entries[*id as usize]);
+        let rehash = |id: &u32| read(id).as_ref().map_or(0, hash);
+        let Vacant(place) = self
+            .ids
+            .entry(hash(&peer), |id| read(id) == Some(peer), rehash)
+        else {
             return false;
-        }
+        };
+        place.insert(id);
         let ends = Ends {
             protocol: peer.protocol,
             source: (peer.server, peer.server_port).into(),
@@ -61,15 +68,10 @@ impl Peers {
         };
         let entry = &mut entries[id as usize];
         entry.peer = Some(self.packer.pack(&ends, entry.flow.client()));
-        let rehash = |id: &u32| {
-            unpack(&self.packer, &entries[*id as usize])
-                .as_ref()
-                .map_or(0, hash)
-        };
-        self.ids.insert_unique(hash(&peer), id, rehash);
         true
     }
 
+    #[inline]
     pub(super) fn remove(&mut self, id: u32, entry: &mut Entry) {
         if let (Some(peer), Some(packed)) = (self.get(entry), entry.peer.take())
             && let Ok(known) = self.ids.find_entry(hash(&peer), |known| *known == id)
