@@ -47,9 +47,6 @@ const APPEND_TIMEOUT: Duration = Duration::from_millis(1000);
 /// Retries of an unreachable peer: soon enough that a returning ATM is heard within a heartbeat or two.
 const BACKOFF: Duration = Duration::from_millis(50);
 
-/// How long the news of a commit waits for an entry that takes it along.
-const COMMIT_LINGER: Duration = Duration::from_millis(2);
-
 /// Makes the connections of one ATM to the others.
 #[derive(Clone)]
 pub(crate) struct Network {
@@ -280,21 +277,19 @@ impl RaftNetworkV2<TypeConfig> for Link {
             };
             let sent = Sent::default();
             let (queue, from, to) = (Arc::clone(&sent), self.from.clone(), self.to.clone());
-            let outgoing = stream::iter([first])
-                .chain(coalesce(input))
-                .map(move |request| {
-                    let last = request.entries.last().map(RaftEntry::log_id);
-                    let round = Round {
-                        term: request.vote.leader_id().term,
-                        at: from.now(),
-                        last: last.or(request.prev_log_id),
-                    };
-                    queue
-                        .lock()
-                        .unwrap_or_else(PoisonError::into_inner)
-                        .push_back(round);
-                    codec::append_to(&to, &request)
-                });
+            let outgoing = stream::iter([first]).chain(input).map(move |request| {
+                let last = request.entries.last().map(RaftEntry::log_id);
+                let round = Round {
+                    term: request.vote.leader_id().term,
+                    at: from.now(),
+                    last: last.or(request.prev_log_id),
+                };
+                queue
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .push_back(round);
+                codec::append_to(&to, &request)
+            });
             let mut client = self.client()?;
             let replies = self
                 .call(
@@ -375,23 +370,6 @@ impl RaftNetworkV2<TypeConfig> for Link {
     fn backoff(&self) -> Option<Backoff> {
         Some(Backoff::new(std::iter::repeat(BACKOFF)))
     }
-}
-
-/// Leaves out each append without entries that another one follows at once. openraft sends one
-/// after every commit, which doubles the messages of a busy cluster. No client waits for them.
-/// Heartbeats do not pass here: each is the first append of a stream of its own.
-fn coalesce(
-    appends: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
-) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>> {
-    stream::unfold(appends.fuse(), |mut appends| async move {
-        let mut append = appends.next().await?;
-        while append.entries.is_empty()
-            && let Ok(Some(next)) = tokio::time::timeout(COMMIT_LINGER, appends.next()).await
-        {
-            append = next;
-        }
-        Some((append, appends))
-    })
 }
 
 /// Answers to the rounds of one append stream, in order; each acknowledgement is told to the lease before openraft hears it.
