@@ -47,7 +47,12 @@ fn an_active_atm_whose_disk_hangs_falls_silent_and_another_takes_over() {
     let (active, before) = cluster.active().unwrap();
 
     // Nobody waits for whoever reads the log.
-    let (_, mut undo) = begin(&scene, 3, Target::Active, What::Disk(DiskFault::StuckLog));
+    let (_, mut undo) = begin(
+        &scene,
+        3,
+        Target::Host(active.clone()),
+        What::Disk(DiskFault::StuckLog),
+    );
     apply(&cluster, &active, "while the log is stuck");
     let struck = disk_page(cluster.lab(), &active).unwrap();
     let hangs = |count: Count| count.hanging > 0;
@@ -62,10 +67,14 @@ fn an_active_atm_whose_disk_hangs_falls_silent_and_another_takes_over() {
         ms: 20,
         jitter_ms: 20,
     });
-    let (_, mut undo) = begin(&scene, 1, Target::Active, slow);
-    let version = apply(&cluster, &active, "through a slow disk");
-    let struck = disk_page(cluster.lab(), &active).unwrap();
-    assert!(struck.count(Class::Sync).unwrap().struck > 0);
+    let (slowed, mut undo) = begin(&scene, 1, Target::Active, slow);
+    let version = apply(&cluster, &slowed[0], "through a slow disk");
+    let struck = disk_page(cluster.lab(), &slowed[0]).unwrap();
+    struck
+        .wait(Class::Sync, "a slow sync", SETTLE_MAX, |count| {
+            count.struck > 0
+        })
+        .unwrap();
     undo.run(&scene).unwrap();
 
     let (active, before) = match cluster.active().unwrap() {
@@ -98,6 +107,40 @@ fn an_active_atm_whose_disk_hangs_falls_silent_and_another_takes_over() {
     drop(churn);
     let report = lines.finish(SETTLE_MAX);
     assert!(report.is_unbroken(), "{report:#?}");
+}
+
+/// Each sync takes four leases.
+#[test]
+fn slow_disks_at_all_backups_depose_nobody() {
+    if !ready() {
+        return;
+    }
+    let cluster = cluster(&Equipment {
+        disk: DiskKind::Memory { mib: 80 },
+        ..Equipment::for_disk_faults()
+    });
+    let scene = Scene::of(&cluster);
+    let slow = What::Disk(DiskFault::SlowSync {
+        ms: 600,
+        jitter_ms: 0,
+    });
+    // A busy machine can depose an ATM, too, but not every time.
+    let mut numbers = 1..;
+    wait_until("a slow commit within one tenure", SETTLE_MAX, || {
+        let before = cluster.wait_until_whole(SETTLE_MAX).unwrap();
+        let active = cluster.active().unwrap().0;
+        let number = numbers.next().unwrap();
+        let (_, mut undo) = begin(&scene, number, Target::BackupMajority, slow.clone());
+        let text = format!("# {number}\n{}", fast_configuration(3, 3).unwrap());
+        let answer = cluster.apply(&active, &text, &[]).unwrap();
+        undo.run(&scene).unwrap();
+        let after = cluster.wait_until_whole(SETTLE_MAX).unwrap();
+        let has_stayed = answer.code == Some(0) && after.epoch == before.epoch;
+        has_stayed
+            .then_some(())
+            .ok_or(format!("epoch {}", after.epoch))
+    })
+    .unwrap();
 }
 
 #[test]

@@ -3,6 +3,7 @@
 //! Invariant: the cell is written only here, under the lock of the rules, so a granted vote's age always covers every
 //! extension that the packet path has seen.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -23,6 +24,8 @@ pub(crate) struct LeaseKeeper {
     longest_silence: Arc<AtomicU64>,
     /// Index of the entry that says who votes; changed under the lock of the rules.
     voters_at: Arc<AtomicU64>,
+    /// When the last round was sent that each follower acknowledged with its log synced.
+    synced: Arc<Mutex<BTreeMap<NodeId, Instant>>>,
 }
 
 impl LeaseKeeper {
@@ -35,6 +38,7 @@ impl LeaseKeeper {
             clock,
             longest_silence: Arc::default(),
             voters_at: Arc::default(),
+            synced: Arc::default(),
         }
     }
 
@@ -83,6 +87,11 @@ impl LeaseKeeper {
         rules.vote_granted(term, self.clock.now())
     }
 
+    /// Whether this process has voted in a later term.
+    pub(crate) fn is_fenced(&self, term: Term) -> bool {
+        self.rules().is_fenced(term)
+    }
+
     /// This process asks for votes.
     pub(crate) fn campaign_started(&self, term: Term) {
         self.rules().campaign_started(term);
@@ -110,6 +119,21 @@ impl LeaseKeeper {
         let mut rules = self.rules();
         rules.round_acknowledged(term, from, sent);
         self.publish(&mut rules);
+    }
+
+    /// That acknowledgement did not overtake a sync.
+    pub(crate) fn round_synced(&self, from: NodeId, sent: Instant) {
+        let mut synced = self.synced.lock().unwrap_or_else(PoisonError::into_inner);
+        let last = synced.entry(from).or_insert(sent);
+        *last = sent.max(*last);
+    }
+
+    /// Whether a follower and its disk have answered a round that is younger than `within`.
+    pub(crate) fn has_heard(&self, from: NodeId, within: Duration) -> bool {
+        let synced = self.synced.lock().unwrap_or_else(PoisonError::into_inner);
+        synced
+            .get(&from)
+            .is_some_and(|sent| self.clock.now().saturating_since(*sent) < within)
     }
 
     /// Raft says that this process leads `term`.

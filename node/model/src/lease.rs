@@ -116,6 +116,11 @@ impl LeaseRules {
         now.saturating_since(self.last_helped())
     }
 
+    /// Whether this process has given its age with a vote for a later term, to itself or another.
+    pub fn is_fenced(&self, term: Term) -> bool {
+        term < self.fence
+    }
+
     /// This process asks for votes in `term`, and so has granted itself its own.
     pub fn campaign_started(&mut self, term: Term) {
         if self

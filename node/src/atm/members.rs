@@ -24,6 +24,7 @@ use crate::atm::notes;
 use crate::channels::Channels;
 use crate::cluster_file::seats;
 use crate::condition::Need;
+use crate::lease::LeaseKeeper;
 use crate::peer::myself::{Asks, Myself};
 use crate::peer::others::Others;
 use crate::raft::{Atm, LogId, Machine, Metrics, Raft};
@@ -52,6 +53,8 @@ pub(crate) struct Members {
     pub(crate) channels: Channels,
     /// Consensus.
     pub(crate) raft: Raft,
+    /// It knows whose disk answers.
+    pub(crate) lease: LeaseKeeper,
     /// The replicated state.
     pub(crate) machine: Machine,
     /// This ATM was started as a witness, without a packet port.
@@ -161,7 +164,9 @@ impl Members {
         let last = metrics.last_log_index.unwrap_or(0);
         let heard = |id: &u64| {
             let known = metrics.heartbeat.as_ref()?.get(id).copied().flatten()?;
-            (known.elapsed() < self.silent_after).then_some(())
+            (known.elapsed() < self.silent_after
+                && self.lease.has_heard(NodeId(*id), self.silent_after))
+            .then_some(())
         };
         let matched = |id: &u64| {
             let known = metrics.replication.as_ref()?;

@@ -479,6 +479,7 @@ impl Tenures {
                 .as_ref()
                 .and_then(|heartbeats| heartbeats.get(id).copied().flatten());
             acknowledged.is_some_and(|at| at.elapsed() < within)
+                && self.lease.has_heard(NodeId(*id), within)
         };
         let voters: BTreeSet<u64> = metrics.membership_config.voter_ids().collect();
         let bar = |id: &u64, name: &str| {

@@ -27,7 +27,10 @@ use crate::peer::arrivals::Arrivals;
 use crate::peer::myself::Introduction;
 use crate::raft::codec::{self, Malformed};
 use crate::raft::plausible::{self, Appends, Implausible, Known};
-use crate::raft::{Machine, Raft, Told, seeded};
+use crate::raft::{APPEND_TIMEOUT, LogStore, Machine, Raft, Told, Vote, seeded};
+
+/// How long a heartbeat waits for the disk. The shortest heartbeats are given up after 8 ms.
+const SYNC_WAIT: Duration = Duration::from_millis(2);
 
 /// Largest introduction: part of it is written into the log. An ATM has few interfaces.
 const HELLO_BYTES_MAX: usize = 64 * 1024;
@@ -57,6 +60,8 @@ pub(crate) struct Consensus {
     pub(crate) raft: Raft,
     /// The lease.
     pub(crate) lease: LeaseKeeper,
+    /// It knows whether the disk is busy.
+    pub(crate) store: LogStore,
     /// It knows who has left the group.
     pub(crate) machine: Machine,
     /// Whom suspicions of other ATMs are passed to.
@@ -86,6 +91,24 @@ impl Consensus {
         members
             .get(&node)
             .map_or(Ok(()), |atm| check_name(from, &atm.name))
+    }
+
+    /// Returns when a stamped heartbeat may be acknowledged without openraft, which answers nothing
+    /// during a sync. ADR-0001 says why that is safe.
+    async fn may_overtake_sync(&self, leader: Vote) {
+        loop {
+            tokio::time::sleep(SYNC_WAIT).await;
+            let busy = self.store.busy_for();
+            if !busy.is_zero() && busy < APPEND_TIMEOUT && self.follows(leader) {
+                return;
+            }
+        }
+    }
+
+    /// Whether this is the leader that Raft follows, and no later vote has left this process.
+    pub(super) fn follows(&self, leader: Vote) -> bool {
+        let vote = self.raft.metrics().borrow_watched().vote;
+        vote == leader && !self.lease.is_fenced(leader.leader_id().term)
     }
 
     /// Compares a message with what this ATM knows.
@@ -186,7 +209,15 @@ impl peer_service_server::PeerService for PeerService {
             }
             Ok::<_, Status>(request)
         };
+        let is_heartbeat = first.heartbeat;
         let first = take(first)?;
+        // An answer before the end of the request would reset the stream.
+        if is_heartbeat && incoming.message().await?.is_some() {
+            return Err(Status::invalid_argument(
+                "a heartbeat is alone in its stream",
+            ));
+        }
+        let leader = first.vote;
         let refusal = Arc::new(OnceLock::new());
         let refused = Arc::clone(&refusal);
         // A stream that breaks or makes no sense ends here: an answer left out would be taken for the next round's.
@@ -202,7 +233,7 @@ impl peer_service_server::PeerService for PeerService {
         });
         let requests = stream::iter([first]).chain(rest);
         // The task that passes requests on draws no random numbers.
-        let replies = seeded(0, async { consensus.raft.stream_append(requests) })
+        let mut replies = seeded(0, async { consensus.raft.stream_append(requests) })
             .await
             .inspect(move |_answered| {
                 if let Some(lease) = &late {
@@ -214,7 +245,18 @@ impl peer_service_server::PeerService for PeerService {
                 Err(fatal) => Err(Status::unavailable(format!(
                     "consensus has stopped: {fatal}"
                 ))),
-            });
+            })
+            .boxed();
+        if is_heartbeat {
+            let reply = tokio::select! {
+                biased;
+                reply = replies.next() => reply,
+                () = consensus.may_overtake_sync(leader) => {
+                    Some(Ok(codec::append_reply_to(&Ok(None))))
+                }
+            };
+            return Ok(Response::new(stream::iter(reply).boxed()));
+        }
         // After the answers to what came before it.
         let refusal = stream::once(async move { refusal.get().cloned() })
             .filter_map(|refusal| std::future::ready(refusal.map(Err)));

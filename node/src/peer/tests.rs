@@ -29,7 +29,7 @@ use crate::host::{Connection, Host, Linux};
 use crate::lease::LeaseKeeper;
 use crate::peer::myself::{Myself, Start};
 use crate::peer::service::{Consensus, PeerService};
-use crate::raft::{Atm, LogStore, Machine, Network, Raft, Unheard, seeded};
+use crate::raft::{Atm, LogStore, Machine, Network, Raft, Unheard, Vote, seeded};
 use crate::timing::Timing;
 
 const GROUP: &[u8] = b"a group";
@@ -73,6 +73,20 @@ async fn what_comes_late_is_answered_and_changes_nothing() {
         }
     }
     group.commit("after").await;
+}
+
+/// The vote may have left before openraft's metrics show it.
+#[tokio::test(flavor = "multi_thread")]
+async fn no_heartbeat_overtakes_a_sync_after_a_later_vote() {
+    let group = Group::found(3, 1000).await;
+    let leader = group.commit("before").await.id;
+    let atm = group.members.iter().find(|atm| atm.id != leader).unwrap();
+    let vote = atm.raft.metrics().borrow_watched().vote;
+    let term = vote.leader_id().term;
+    assert!(atm.consensus.follows(vote));
+    assert!(!atm.consensus.follows(Vote::new_committed(term + 1, leader)));
+    atm.consensus.lease.vote_granted(term + 1);
+    assert!(!atm.consensus.follows(vote));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -521,6 +535,7 @@ fn near(known: &Known, seed: u64) -> Message {
 struct Member {
     id: u64,
     raft: Raft,
+    consensus: Consensus,
     machine: Machine,
     client: PeerServiceClient<Channel>,
     _reports: mpsc::Receiver<v1::ReportHealthRequest>,
@@ -605,7 +620,7 @@ impl Member {
             &host,
         );
         let config = Arc::new(timing.raft_config(host.log_room()).validate().unwrap());
-        let raft = Raft::new(id, config, network, store, machine.clone());
+        let raft = Raft::new(id, config, network, store.clone(), machine.clone());
         let raft = seeded(id, raft).await.unwrap();
         let start = Start {
             number: 1,
@@ -615,15 +630,17 @@ impl Member {
         let service = PeerService::new(Arc::new(myself));
         let (suspicions, _) = mpsc::channel(1);
         let (reports, arrived) = mpsc::channel(100);
-        service.start(Consensus {
+        let consensus = Consensus {
             me: id,
             group,
             raft: raft.clone(),
             lease,
+            store,
             machine: machine.clone(),
             suspicions,
             reports,
-        });
+        };
+        service.start(consensus.clone());
         let incoming = stream::unfold(listener, |listener| async {
             let accepted = listener.accept().await;
             let accepted = accepted.map(|(stream, from)| {
@@ -640,6 +657,7 @@ impl Member {
         Self {
             id,
             raft,
+            consensus,
             machine,
             client: channels::peer_client(channels.to_peer(&atm.address).unwrap()),
             _reports: arrived,

@@ -166,6 +166,7 @@ pub(crate) fn append_to(
         prev: request.prev_log_id.as_ref().map(log_id_to),
         entries: request.entries.iter().map(entry_to).collect(),
         commit: request.leader_commit.as_ref().map(log_id_to),
+        heartbeat: false,
     }
 }
 

@@ -20,7 +20,7 @@ use openraft_rt::deterministic_rng::DeterministicRng;
 
 pub(crate) use log_store::{LogStore, StoreError};
 pub(crate) use machine::{Applied, Glimpse, Image, Machine, Unheard};
-pub(crate) use network::{Network, SNAPSHOT_TIMEOUT};
+pub(crate) use network::{APPEND_TIMEOUT, Network, SNAPSHOT_TIMEOUT};
 pub(crate) use snapshot_file::SnapshotError;
 pub(crate) use suspicion::{Suspecting, TOLD_MAX, Told, WhyElected};
 

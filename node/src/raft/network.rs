@@ -42,7 +42,7 @@ const SNAPSHOT_CHUNK: usize = 256 * 1024;
 pub(crate) const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An acknowledgement of a replicated entry includes the follower's fsync; a disk that takes longer is a fault.
-const APPEND_TIMEOUT: Duration = Duration::from_millis(1000);
+pub(crate) const APPEND_TIMEOUT: Duration = Duration::from_millis(1000);
 
 /// Retries of an unreachable peer: soon enough that a returning ATM is heard within a heartbeat or two.
 const BACKOFF: Duration = Duration::from_millis(50);
@@ -275,6 +275,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
             let Some(first) = input.next().await else {
                 return Ok(stream::empty().boxed());
             };
+            let heartbeat = first.entries.is_empty() && input.size_hint() == (0, Some(0));
             let sent = Sent::default();
             let (queue, from, to) = (Arc::clone(&sent), self.from.clone(), self.to.clone());
             let outgoing = stream::iter([first]).chain(input).map(move |request| {
@@ -288,7 +289,10 @@ impl RaftNetworkV2<TypeConfig> for Link {
                     .lock()
                     .unwrap_or_else(PoisonError::into_inner)
                     .push_back(round);
-                codec::append_to(&to, &request)
+                v1::AppendRequest {
+                    heartbeat,
+                    ..codec::append_to(&to, &request)
+                }
             });
             let mut client = self.client()?;
             let replies = self
@@ -423,6 +427,11 @@ fn answers<'s>(
             link.from
                 .lease
                 .round_acknowledged(round.term, NodeId(link.to.target), round.at);
+            if !matches!((&outcome, round.last), (Ok(None), Some(_))) {
+                link.from
+                    .lease
+                    .round_synced(NodeId(link.to.target), round.at);
+            }
         }
         let next = outcome.is_ok().then_some((replies, sent));
         Some((Ok(outcome), next))
