@@ -2,7 +2,6 @@
 //!
 //! Invariant: the order of iteration depends on the keys alone, the same on every machine (P4).
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Shards of a map; a power of two. With a million entries each holds some 250: small to copy when a
@@ -30,14 +29,14 @@ impl Fnv {
 /// The map.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Sharded<K, V> {
-    shards: Arc<Vec<Arc<BTreeMap<K, V>>>>,
+    shards: Arc<Vec<Arc<Shard<K, V>>>>,
     len: usize,
 }
 
 impl<K, V> Default for Sharded<K, V> {
     fn default() -> Self {
         Self {
-            shards: Arc::new(vec![Arc::default(); SHARDS]),
+            shards: Arc::new(std::iter::repeat_n(Arc::new(Shard(Vec::new())), SHARDS).collect()),
             len: 0,
         }
     }
@@ -49,7 +48,7 @@ impl<K: ShardKey, V: Copy> Sharded<K, V> {
     }
 
     pub(crate) fn get(&self, key: &K) -> Option<V> {
-        self.shards[shard(key)].get(key).copied()
+        self.shards[shard(key)].get(key)
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (K, V)> + '_ {
@@ -58,13 +57,13 @@ impl<K: ShardKey, V: Copy> Sharded<K, V> {
 
     pub(crate) fn shards(&self) -> impl Iterator<Item = impl Iterator<Item = (K, V)>> {
         let shards = self.shards.iter();
-        shards.map(|shard| shard.iter().map(|(key, value)| (*key, *value)))
+        shards.map(|shard| shard.iter().copied())
     }
 
     /// Lets go of each shard once it is read, so that a clone changes it without a copy.
     pub(crate) fn into_shards(self) -> impl Iterator<Item = Vec<(K, V)>> {
         let shards = Arc::unwrap_or_clone(self.shards).into_iter();
-        shards.map(|shard| shard.iter().map(|(key, value)| (*key, *value)).collect())
+        shards.map(|shard| shard.iter().copied().collect())
     }
 
     /// Returns what the key had before.
@@ -77,14 +76,12 @@ impl<K: ShardKey, V: Copy> Sharded<K, V> {
 
     /// Returns what the key had.
     pub(crate) fn remove(&mut self, key: &K) -> Option<V> {
-        if !self.shards[shard(key)].contains_key(key) {
-            // Nothing changes, so nothing is copied.
-            return None;
-        }
+        // Where nothing changes, nothing is copied.
+        let at = shard(key);
+        let (leaf, place) = self.shards[at].find(key).ok()?;
         let shards = Arc::make_mut(&mut self.shards);
-        let old = Arc::make_mut(&mut shards[shard(key)]).remove(key);
-        self.len -= usize::from(old.is_some());
-        old
+        self.len -= 1;
+        Some(Arc::make_mut(&mut shards[at]).remove(leaf, place))
     }
 
     /// Removes what is not to be kept; shards that keep everything stay shared.
@@ -93,11 +90,86 @@ impl<K: ShardKey, V: Copy> Sharded<K, V> {
             if slot.iter().all(|(key, value)| keep(key, *value)) {
                 continue;
             }
-            let slot = Arc::make_mut(slot);
-            let before = slot.len();
-            slot.retain(|key, value| keep(key, *value));
-            self.len -= before - slot.len();
+            Arc::make_mut(slot).0.retain_mut(|(_, leaf)| {
+                let before = leaf.len();
+                leaf.retain(|(key, value)| keep(key, *value));
+                leaf.shrink_to_fit();
+                self.len -= before - leaf.len();
+                !leaf.is_empty()
+            });
         }
+    }
+}
+
+/// Entries in one leaf at most. Clients choose the keys, and could put all into one shard.
+const LEAF_MAX: usize = 64;
+/// A leaf grows by so many entries at a time.
+const LEAF_STEP: usize = 8;
+
+/// A sorted list, cut into leaves that are never empty. A `BTreeMap` takes half as much room again.
+///
+/// Each leaf but the first begins at the key that stands beside it.
+#[derive(Clone, Debug)]
+struct Shard<K, V>(Vec<(K, Vec<(K, V)>)>);
+
+impl<K, V> Shard<K, V> {
+    fn iter(&self) -> impl Iterator<Item = &(K, V)> {
+        self.0.iter().flat_map(|(_, leaf)| leaf)
+    }
+}
+
+impl<K: PartialEq, V: PartialEq> PartialEq for Shard<K, V> {
+    fn eq(&self, other: &Self) -> bool {
+        self.iter().eq(other.iter())
+    }
+}
+
+impl<K: Copy + Ord, V: Copy> Shard<K, V> {
+    /// Returns the leaf of a key and its place there, or where it would be.
+    fn find(&self, key: &K) -> Result<(usize, usize), (usize, usize)> {
+        let later = self.0.get(1..).ok_or((0, 0))?;
+        let leaf = later.partition_point(|(first, _)| first <= key);
+        match self.0[leaf].1.binary_search_by(|(known, _)| known.cmp(key)) {
+            Ok(place) => Ok((leaf, place)),
+            Err(place) => Err((leaf, place)),
+        }
+    }
+
+    fn get(&self, key: &K) -> Option<V> {
+        let (leaf, place) = self.find(key).ok()?;
+        Some(self.0[leaf].1[place].1)
+    }
+
+    fn insert(&mut self, key: K, value: V) -> Option<V> {
+        let (at, place) = match self.find(&key) {
+            Ok((at, place)) => return Some(std::mem::replace(&mut self.0[at].1[place].1, value)),
+            Err(free) => free,
+        };
+        if self.0.is_empty() {
+            self.0.push((key, Vec::new()));
+        }
+        let leaf = &mut self.0[at].1;
+        if leaf.len() == leaf.capacity() {
+            leaf.reserve_exact(LEAF_STEP);
+        }
+        leaf.insert(place, (key, value));
+        if leaf.len() == LEAF_MAX {
+            let upper = leaf.split_off(LEAF_MAX / 2);
+            leaf.shrink_to_fit();
+            self.0.insert(at + 1, (upper[0].0, upper));
+        }
+        None
+    }
+
+    fn remove(&mut self, at: usize, place: usize) -> V {
+        let leaf = &mut self.0[at].1;
+        let (_, value) = leaf.remove(place);
+        if leaf.is_empty() {
+            self.0.remove(at);
+        } else if leaf.capacity() >= leaf.len() + 2 * LEAF_STEP {
+            leaf.shrink_to(leaf.len() + LEAF_STEP);
+        }
+        value
     }
 }
 
@@ -109,13 +181,16 @@ pub(crate) fn shard<K: ShardKey>(key: &K) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use super::*;
     use crate::connections::ConnectionKey;
     use crate::ids::VirtualServiceId;
 
+    /// Three shards, so that each has many leaves.
     impl ShardKey for u16 {
         fn feed(&self, hash: Fnv) -> Fnv {
-            hash.bytes(&self.to_be_bytes())
+            hash.bytes(&(self % 3).to_be_bytes())
         }
     }
 
@@ -139,6 +214,19 @@ mod tests {
         assert_eq!(map.iter().collect::<BTreeMap<_, _>>(), known);
         assert!(shared.len() > map.len());
         assert_eq!(shared.iter().count(), shared.len());
+        assert!(shared.shards().all(Iterator::is_sorted));
+
+        // Whole leaves go and come back, and the cuts between them make no difference.
+        let mut other = shared.clone();
+        let low: Vec<_> = shared.iter().filter(|(key, _)| *key < 2000).collect();
+        for (key, value) in &low {
+            assert_eq!(other.remove(key), Some(*value));
+        }
+        assert_ne!(other, shared);
+        for (key, value) in low.into_iter().rev() {
+            assert_eq!(other.insert(key, value), None);
+        }
+        assert_eq!(other, shared);
     }
 
     #[test]
@@ -153,7 +241,12 @@ mod tests {
             };
             map.insert(key, ());
         }
-        let fullest = map.shards.iter().map(|shard| shard.len()).max().unwrap();
+        let fullest = map
+            .shards
+            .iter()
+            .map(|shard| shard.iter().count())
+            .max()
+            .unwrap();
         assert!(fullest < 60, "{fullest} of 40960 in one of 4096 shards");
     }
 }
