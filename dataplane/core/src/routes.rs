@@ -32,6 +32,8 @@ pub(crate) struct Routes {
     services_at: Places,
     /// Addresses of servers whose packets to others pass here.
     behind_nat: FxHashSet<Address>,
+    /// The ports of their services, by address and protocol.
+    answering: FxHashMap<End, Ports>,
     has_callers: bool,
     /// Addresses of this and the other ATMs.
     atms: FxHashSet<Address>,
@@ -178,6 +180,21 @@ impl Routes {
                 }
             }
         }
+        let mut answering = FxHashMap::<_, Ports>::default();
+        for service in table.services.iter().filter(|service| !service.outbound) {
+            let places = service
+                .offering
+                .iter()
+                .filter_map(|id| servers_at.of_id(id.0));
+            for server in places.map(|at| &table.servers[at]) {
+                if server.method == ForwardingMethod::Nat {
+                    let ports = answering
+                        .entry(End::new(server.address, service.protocol, 0))
+                        .or_default();
+                    *ports = ports.with(&service.ports);
+                }
+            }
+        }
         for server in &table.servers {
             if table.callers.contains(&server.id) {
                 behind_nat.insert(server.address.into());
@@ -207,6 +224,7 @@ impl Routes {
             services_at,
             servers_at,
             behind_nat,
+            answering,
             has_callers: !table.callers.is_empty(),
             atms: table.atms.into_iter().map(Address::from).collect(),
             outbound,
@@ -332,6 +350,12 @@ impl Routes {
     /// Whether answers of this address may pass here.
     pub(crate) fn is_behind_nat(&self, address: IpAddr) -> bool {
         !self.behind_nat.is_empty() && self.behind_nat.contains(&address.into())
+    }
+
+    /// Whether a server behind NAT offers a service at this port.
+    pub(crate) fn answers_from(&self, server: IpAddr, protocol: Protocol, port: u16) -> bool {
+        let ports = self.answering.get(&End::new(server, protocol, 0));
+        ports.is_some_and(|ports| ports.contains(port))
     }
 
     /// Whether an ATM has this address.

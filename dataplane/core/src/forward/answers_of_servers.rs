@@ -63,6 +63,9 @@ impl Forwarder {
                     peer_port: segment.destination_port,
                 };
                 let Some(id) = self.connections.find_peer(&peer) else {
+                    if let Some(relayed) = self.early_answer(&peer, frame, packet, now, out) {
+                        return Some(relayed);
+                    }
                     let opened = self.call_outside(frame, packet, &segment, now, out)?;
                     if let (Some((key, _)), Ok(Verdict::Held)) = (part, &opened) {
                         let id = self.connections.find_peer(&peer)?;
@@ -100,6 +103,27 @@ impl Forwarder {
         }
         self.count_parts();
         Some(answered)
+    }
+
+    /// A server's first answer can reach a backup before the record of its connection does. The
+    /// guard keeps it from the host's kernel, so it goes to the active ATM.
+    #[cold]
+    fn early_answer<S: Sink>(
+        &mut self,
+        peer: &Peer,
+        frame: Received,
+        packet: &mut Ip<&mut [u8]>,
+        now: Instant,
+        out: &mut S,
+    ) -> Option<Result<Verdict, DropReason>> {
+        let silent = self.gate.may_speak(now).err()?;
+        let is_answer = self
+            .routes
+            .answers_from(peer.server, peer.protocol, peer.server_port)
+            && !self.is_of_atm(peer.peer)
+            && !self.is_misplaced(peer.server, frame);
+        self.legs.get(frame.leg).group.relay_to(frame.link.source)?;
+        is_answer.then(|| self.pass_on(frame, packet, silent, now, out))
     }
 
     /// A fragment that came before the first of its datagram, which says whose it is. It waits for

@@ -482,8 +482,18 @@ fn answers_of_nat_servers_as_a_table() {
         ),
         ("an error about one", of(&error(&quoted)), Verdict::Relayed),
         (
-            "of no connection",
+            "ahead of its record",
             of(&Packet::tcp((SERVERS[2], NAT), (CLIENT, 10), ACK, b"")),
+            Verdict::Relayed,
+        ),
+        (
+            "of no service",
+            of(&Packet::tcp((SERVERS[2], 4711), (CLIENT, 10), ACK, b"")),
+            Verdict::Host,
+        ),
+        (
+            "to a check",
+            of(&Packet::tcp((SERVERS[2], NAT), (ATM_ADDRESS, 10), ACK, b"")),
             Verdict::Host,
         ),
         ("an error about none", of(&error(&stranger)), Verdict::Host),
