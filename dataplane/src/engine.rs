@@ -379,6 +379,7 @@ impl Engine {
     }
 
     fn take_control(&mut self, now: Instant, answers: &mut Answers) {
+        let mut records = 0;
         for _ in 0..CONTROL_PER_BATCH_MAX {
             let message = match self.control.try_recv() {
                 Ok(message) => message,
@@ -405,7 +406,13 @@ impl Engine {
                     self.forwarder.links_changed(now);
                 }
                 Control::OtherAtms(leg, others) => self.forwarder.set_other_atms(leg, *others, now),
-                Control::Commit(changes) => self.forwarder.commit(&changes, now, &mut self.outlet),
+                Control::Commit(changes) => {
+                    self.forwarder.commit(&changes, now, &mut self.outlet);
+                    records += changes.len();
+                    if records >= Forwarder::RECORDS_AT_ONCE {
+                        return;
+                    }
+                }
                 Control::Replace(all, sticky) => {
                     self.forwarder.replace_connections(all.into_iter(), now);
                     self.forwarder.replace_sticky(sticky.into_iter(), now);

@@ -383,7 +383,10 @@ impl Handle {
 
     /// Hands over committed records; frames held for them leave with this batch (while the lease is held).
     pub async fn commit(&self, changes: Vec<ConnectionChange>) -> Result<(), Gone> {
-        self.send(Control::Commit(changes)).await
+        for slice in changes.chunks(Forwarder::RECORDS_AT_ONCE) {
+            self.send(Control::Commit(slice.to_vec())).await?;
+        }
+        Ok(())
     }
 
     /// Replaces the whole connection table and the sticky clients, as after a snapshot. The engine is busy for about 100 ns per entry.

@@ -100,6 +100,11 @@ impl StickyRules {
         self.0.get(&service)
     }
 
+    /// The sticky services, with their rules.
+    pub fn iter(&self) -> impl Iterator<Item = (VirtualServiceId, &StickyRule)> {
+        self.0.iter().map(|(service, rule)| (*service, rule))
+    }
+
     /// The entry that a connection of this client sets and follows; `None`: the service is not sticky.
     #[must_use]
     pub fn key(&self, service: VirtualServiceId, client: IpAddr) -> Option<StickyKey> {

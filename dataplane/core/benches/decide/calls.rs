@@ -1,5 +1,8 @@
 //! The longest calls of a forwarder with a million connections behind NAT. `make bench` reads them.
 
+use model::command::{Command, Control};
+use model::state::State;
+
 use super::*;
 
 const SIZE: u32 = 1_000_000;
@@ -10,36 +13,87 @@ pub(crate) fn print() {
     let mut bench = Bench::new(way, SIZE, 2048);
     let (full, forwarder) = (table(way, 2 * SIZE as usize), &mut bench.forwarder);
     let until = bench.now + Duration::from_hours(24);
-    let mut measure = |name, after, work: &dyn Fn(&mut Forwarder, Instant)| {
-        let now = bench.now + Duration::from_secs(after);
-        let mut longest = time(|| work(forwarder, now));
-        while forwarder.poll_timeout().is_some_and(|due| due <= now) {
-            longest = longest.max(time(|| forwarder.handle_timeout(now, &mut Null)));
-        }
-        println!("{name}\t{}", longest.as_micros());
-    };
+    let measure =
+        |forwarder: &mut Forwarder, name, after, work: &dyn Fn(&mut Forwarder, Instant)| {
+            let now = bench.now + Duration::from_secs(after);
+            let mut longest = time(|| work(forwarder, now));
+            while forwarder.poll_timeout().is_some_and(|due| due <= now) {
+                longest = longest.max(time(|| forwarder.handle_timeout(now, &mut Null)));
+            }
+            println!("{name}\t{}", longest.as_micros());
+        };
     let open = |at| ConnectionChange::Open(key(way.client, at), ServerId(0).into());
-    let records: Vec<_> = (SIZE..SIZE + 2048).map(open).collect();
-    measure("a full entry of the log", 0, &|it, now| {
+    let records: Vec<_> = (SIZE..)
+        .take(Forwarder::RECORDS_AT_ONCE)
+        .map(open)
+        .collect();
+    measure(forwarder, "the records of one batch", 0, &|it, now| {
         it.commit(&records, now, &mut Null)
     });
     let lease = Some(Lease {
         epoch: Epoch(2),
         until,
     });
-    measure("a takeover", 1, &|it, now| {
+    measure(forwarder, "a takeover", 1, &|it, now| {
         it.set_lease(lease, now, &mut Null)
     });
-    measure("all become idle", 3700, &|_, _| {});
+    measure(forwarder, "all become idle", 3700, &|_, _| {});
     let mut table = full;
     table.services[0].offering.pop();
-    measure("a server leaves", 3701, &|it, now| {
+    measure(forwarder, "a server leaves", 3701, &|it, now| {
         it.install(table.clone(), now)
     });
     table.services[0].max_per_client = Some(10);
-    measure("max-per-client is turned on", 3702, &|it, now| {
+    measure(
+        forwarder,
+        "max-per-client is turned on",
+        3702,
+        &|it, now| it.install(table.clone(), now),
+    );
+    table.services[0].max_per_client = None;
+    measure(
+        forwarder,
+        "max-per-client is turned off",
+        3703,
+        &|it, now| it.install(table.clone(), now),
+    );
+    table.sticky = sticky_rules(60);
+    measure(forwarder, "sticky is turned on", 3704, &|it, now| {
         it.install(table.clone(), now)
     });
+    let client = |at| StickyKey {
+        service: SERVICE,
+        client: key(way.client, 4 * at).client,
+    };
+    forwarder.replace_sticky(
+        (0..SIZE).map(|at| (client(at), ServerId(1))),
+        bench.now + Duration::from_secs(3704),
+    );
+    for (name, rules) in [
+        ("persist changes for a million clients", sticky_rules(30)),
+        ("they are all forgotten", StickyRules::default()),
+    ] {
+        table.sticky = rules;
+        measure(forwarder, name, 3705, &|it, now| {
+            it.install(table.clone(), now)
+        });
+    }
+}
+
+fn sticky_rules(persist: u32) -> StickyRules {
+    let text = format!(
+        "Services\nService web tcp:80 none sticky persist={persist}\nEndServices
+        Servers\nServer one 10.1.0.1 tunnel\nEndServers
+        ServerPool P\nAddServer one web/1\nEndServerPool
+        AtmPool A\nAddAtm 10.1.0.10\nEndAtmPool
+        VirtualHost 10.1.0.100\nAddAtmPool A\nAddServerPool P\nEndVirtualHost"
+    );
+    let mut state = State::default();
+    state.apply(Command::Control(
+        Control::apply_text(&text, [].into(), None, "bench").unwrap(),
+    ));
+    assert!(state.sticky_rules().get(SERVICE).is_some());
+    state.sticky_rules().clone()
 }
 
 fn time(work: impl FnOnce()) -> Duration {

@@ -1,62 +1,101 @@
 //! How many live connections each client has, of the services that ask for it (`max-per-client=`).
 //!
-//! Invariant: equal to a count over the live entries of the connection table.
+//! Invariant: equal to a count over the live entries of the connection table. A service that has
+//! just asked for it is counted in slices, and until their end its clients may have more.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, btree_map};
 
 use model::ids::VirtualServiceId;
 
-use super::Flow;
+use super::{Entry, Flow};
+
+/// Entries in one slice: about 100 µs.
+const SLICE: u32 = 256;
 
 /// The counts. Bounded by the connections: a client without one has no place.
 #[derive(Debug, Default)]
 pub(super) struct Clients {
-    /// Sorted.
-    services: Vec<VirtualServiceId>,
+    services: BTreeMap<VirtualServiceId, Counts>,
+    /// Where the next slice begins.
+    next: Option<u32>,
+    /// Counts that nobody needs any more. They are freed in slices, too.
+    unused: Vec<btree_map::IntoIter<Flow, u32>>,
+}
+
+#[derive(Debug, Default)]
+struct Counts {
+    /// The entries before this one are counted.
+    end: u32,
     /// A hash table would stop all packets whenever it grows.
-    counts: BTreeMap<Flow, u32>,
+    by_client: BTreeMap<Flow, u32>,
 }
 
 impl Clients {
-    /// Counts these flows, all live, as far as they are of these services, which are sorted.
-    pub(super) fn new(services: Vec<VirtualServiceId>, flows: impl Iterator<Item = Flow>) -> Self {
-        let mut clients = Self {
-            services,
-            counts: BTreeMap::new(),
-        };
-        flows.for_each(|flow| clients.add(flow));
-        clients
+    /// Counts the clients of these services from now on.
+    pub(super) fn set_services(&mut self, services: impl Iterator<Item = VirtualServiceId>) {
+        let mut before = std::mem::take(&mut self.services);
+        self.services = services
+            .map(|id| (id, before.remove(&id).unwrap_or_default()))
+            .collect();
+        self.unused.extend(
+            before
+                .into_values()
+                .map(|counts| counts.by_client.into_iter()),
+        );
+        self.next = self.services.values().map(|counts| counts.end).min();
     }
 
-    /// Whether these are its services.
-    pub(super) fn has_services(&self, services: &[VirtualServiceId]) -> bool {
-        self.services == services
+    pub(super) const fn is_under_review(&self) -> bool {
+        self.next.is_some() || !self.unused.is_empty()
+    }
+
+    /// Counts the next slice of the table.
+    pub(super) fn review_some(&mut self, entries: &[Entry]) {
+        self.unused
+            .pop_if(|counts| counts.nth(SLICE as usize).is_none());
+        let Some(first) = self.next else { return };
+        let end = first.saturating_add(SLICE);
+        for (id, entry) in (first..end).zip(entries.iter().skip(first as usize)) {
+            if let Some(counts) = self.services.get_mut(&entry.flow.service())
+                && id >= counts.end
+                && entry.state.is_live()
+            {
+                *counts.by_client.entry(entry.flow.of_client()).or_insert(0) += 1;
+            }
+        }
+        self.next = Some(end).filter(|end| (*end as usize) < entries.len());
+        for counts in self.services.values_mut() {
+            counts.end = counts.end.max(self.next.unwrap_or(u32::MAX));
+        }
     }
 
     /// Connections of the client of this one, to the same service.
     pub(super) fn get(&self, flow: Flow) -> u32 {
-        self.counts.get(&flow.of_client()).copied().unwrap_or(0)
+        let counts = self.services.get(&flow.service());
+        *counts
+            .and_then(|counts| counts.by_client.get(&flow.of_client()))
+            .unwrap_or(&0)
     }
 
-    pub(super) fn add(&mut self, flow: Flow) {
-        if self.counts_for(flow) {
-            *self.counts.entry(flow.of_client()).or_insert(0) += 1;
+    pub(super) fn add(&mut self, id: u32, flow: Flow) {
+        if let Some(counts) = self.counts_with(id, flow) {
+            *counts.entry(flow.of_client()).or_insert(0) += 1;
         }
     }
 
-    pub(super) fn remove(&mut self, flow: Flow) {
-        let client = flow.of_client();
-        if self.counts_for(flow)
-            && let Some(count) = self.counts.get_mut(&client)
+    pub(super) fn remove(&mut self, id: u32, flow: Flow) {
+        if let Some(counts) = self.counts_with(id, flow)
+            && let Some(count) = counts.get_mut(&flow.of_client())
         {
             *count -= 1;
             if *count == 0 {
-                self.counts.remove(&client);
+                counts.remove(&flow.of_client());
             }
         }
     }
 
-    fn counts_for(&self, flow: Flow) -> bool {
-        self.services.binary_search(&flow.service()).is_ok()
+    fn counts_with(&mut self, id: u32, flow: Flow) -> Option<&mut BTreeMap<Flow, u32>> {
+        let counts = self.services.get_mut(&flow.service())?;
+        (id < counts.end).then_some(&mut counts.by_client)
     }
 }

@@ -104,7 +104,10 @@ impl Connections {
 
     /// When `next_due` may have something.
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
-        if self.review.is_under_way() {
+        if self.review.is_under_way()
+            || self.clients.is_under_review()
+            || self.sticky.is_under_review()
+        {
             return Some(self.latest);
         }
         let sticky = self.sticky.poll_timeout();

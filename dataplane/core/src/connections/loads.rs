@@ -155,7 +155,8 @@ mod tests {
            fn is_what_a_recount_says(steps in proptest::collection::vec(step(), 1..200)) {
                let mut connections = Connections::new(&Limits { pending_max: 3, connections_max: 10 });
                connections.configure(10, Duration::from_secs(30));
-               connections.count_clients((0..3).map(VirtualServiceId).collect());
+               connections.count_clients((0..3).map(VirtualServiceId));
+               connections.review_some();
                let mut now = Instant::BOOT;
                for step in steps {
                    let flow = |port| Flow::new(Ipv4Addr::LOCALHOST.into(), port, VirtualServiceId(port % 3), 80);

@@ -24,7 +24,7 @@ use model::conf::Protocol;
 use model::connections::Pin;
 use model::ids::{ServerId, VirtualServiceId};
 use model::planted::{self, Bug};
-use model::sticky::{StickyKey, StickyRules};
+use model::sticky::StickyKey;
 use rustc_hash::FxHashSet;
 
 use crate::legs::Station;
@@ -406,45 +406,19 @@ impl Connections {
         }
     }
 
-    fn flows(&self) -> Vec<(Flow, State)> {
-        let entries = self.entries.iter();
-        let known = entries.filter(|entry| entry.state != State::Gone);
-        known.map(|entry| (entry.flow, entry.state)).collect()
-    }
-
-    fn open_flows(&self) -> impl Iterator<Item = Flow> + use<> {
-        let flows = self.flows().into_iter();
-        flows
-            .filter(|(_, state)| state.is_open())
-            .map(|(flow, _)| flow)
-    }
-
-    /// Takes the rules of a new table about sticky clients. Whole tables come often, other rules seldom.
-    pub(crate) fn set_sticky_rules(&mut self, rules: StickyRules, now: Instant) {
-        if !self.sticky.has_rules(&rules) {
-            let flows = self.open_flows();
-            self.sticky.set_rules(rules, flows, now);
-        }
-    }
-
     /// Takes the whole replicated table of sticky clients, after a snapshot.
     pub(crate) fn replace_sticky(
         &mut self,
         all: impl Iterator<Item = (StickyKey, ServerId)>,
         now: Instant,
     ) {
-        let flows = self.open_flows();
-        self.sticky.replace(all, flows, now);
+        let open = self.entries.iter().filter(|entry| entry.is_open());
+        self.sticky.replace(all, open.map(|entry| entry.flow), now);
     }
 
     /// Counts the live connections of each client of these services from now on.
-    pub(crate) fn count_clients(&mut self, services: Vec<VirtualServiceId>) {
-        if self.clients.has_services(&services) {
-            return;
-        }
-        let flows = self.flows().into_iter();
-        let live = flows.filter(|(_, state)| state.is_live());
-        self.clients = Clients::new(services, live.map(|(flow, _)| flow));
+    pub(crate) fn count_clients(&mut self, services: impl Iterator<Item = VirtualServiceId>) {
+        self.clients.set_services(services);
     }
 
     /// Live connections of a client, of a service whose clients are counted.
@@ -507,7 +481,7 @@ impl Connections {
         self.peers.remove(id, entry);
         self.fast_path.remove(id, flow);
         self.by_flow.remove(flow, id);
-        self.count(flow, server, before, State::Gone);
+        self.count(id, flow, server, before, State::Gone);
         self.wheel.cancel(id);
         self.free.push(id);
     }
@@ -594,7 +568,7 @@ impl Connections {
             self.fast_path.withdraw(id, entry.flow);
         }
         self.review.refresh(id);
-        self.count(flow, server, before, state);
+        self.count(id, flow, server, before, state);
         if !self.has_timers() {
             return;
         }
@@ -609,11 +583,11 @@ impl Connections {
     }
 
     /// The one place where a connection begins or ceases to count.
-    fn count(&mut self, flow: Flow, server: ServerId, before: State, after: State) {
+    fn count(&mut self, id: u32, flow: Flow, server: ServerId, before: State, after: State) {
         self.loads.change((flow.service(), server), before, after);
         match (before.is_live(), after.is_live()) {
-            (false, true) => self.clients.add(flow),
-            (true, false) => self.clients.remove(flow),
+            (false, true) => self.clients.add(id, flow),
+            (true, false) => self.clients.remove(id, flow),
             (true, true) | (false, false) => {}
         }
         self.pending += usize::from(after == State::Pending);

@@ -82,6 +82,8 @@ impl Connections {
 
     /// Reviews the next slice, and returns its connections.
     pub(crate) fn review_some(&mut self) -> Vec<u32> {
+        self.clients.review_some(&self.entries);
+        self.sticky.review_some(self.latest);
         let slice = self.review.left.by_ref().take(SLICE as usize);
         let ids: Vec<_> = slice
             .filter(|id| self.entries[*id as usize].state != State::Gone)

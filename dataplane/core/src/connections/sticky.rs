@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use model::Instant;
-use model::ids::ServerId;
+use model::ids::{ServerId, VirtualServiceId};
 use model::sticky::{StickyKey, StickyRules};
 
 use super::Flow;
@@ -15,10 +15,20 @@ use super::Flow;
 /// After asking for the end to be recorded, wait this long before asking again: several elections.
 const RETRY: Duration = Duration::from_secs(5);
 
+/// Clients that are held against new rules at a time: about 100 µs.
+const SLICE: usize = 128;
+
 /// The clients.
 #[derive(Debug)]
 pub(crate) struct Sticky {
     rules: StickyRules,
+    /// Counts the changes of the rules.
+    revision: u32,
+    /// The revision that last ended the ties of a service to one server, or (`None`) to all. Older
+    /// clients count as forgotten, until the review has removed them.
+    ended: BTreeMap<(VirtualServiceId, Option<ServerId>), u32>,
+    /// Where the review goes on.
+    next: Option<StickyKey>,
     /// Asked only for first packets, so an ordered map is quick enough.
     clients: BTreeMap<StickyKey, Client>,
     /// When each client is to be looked at: one entry for each.
@@ -32,6 +42,8 @@ pub(crate) struct Sticky {
 struct Client {
     /// `None`: an operator had it forgotten while it had connections; its next one may go anywhere.
     server: Option<ServerId>,
+    /// That of the rules when it got this server.
+    revision: u32,
     /// Its entries in the connection table.
     live: u32,
     /// When the last of them came or went.
@@ -55,6 +67,9 @@ impl Sticky {
     pub(super) fn new(max: usize) -> Self {
         Self {
             rules: StickyRules::default(),
+            revision: 0,
+            ended: BTreeMap::new(),
+            next: None,
             clients: BTreeMap::new(),
             looks: BTreeSet::new(),
             max,
@@ -62,49 +77,67 @@ impl Sticky {
         }
     }
 
-    /// Whether these are its rules already.
-    pub(super) fn has_rules(&self, rules: &StickyRules) -> bool {
-        self.rules == *rules
-    }
-
-    /// Takes the rules of a new table; `flows` are all connections. Clients that do not belong to their server under the new
-    /// rules are forgotten, as the replicated state forgets them.
-    pub(super) fn set_rules(
-        &mut self,
-        rules: StickyRules,
-        flows: impl Iterator<Item = Flow>,
-        now: Instant,
-    ) {
-        let before = std::mem::replace(&mut self.rules, rules);
-        let rules = &self.rules;
-        self.clients.retain(|key, client| match client.server {
-            Some(server) => rules.keeps(&before, key.service, server),
-            None => rules.get(key.service).is_some(),
-        });
-        for client in self.clients.values_mut() {
-            client.live = 0;
+    /// Takes the rules of a new table. Clients that do not belong to their server under them are
+    /// forgotten, as the replicated state forgets them.
+    pub(crate) fn set_rules(&mut self, rules: &StickyRules) {
+        if self.rules == *rules {
+            return;
         }
-        for flow in flows {
-            if let Some(client) = self
-                .rules
-                .key(flow.service(), flow.client())
-                .and_then(|key| self.clients.get_mut(&key))
-            {
-                client.live += 1;
+        self.revision += 1;
+        for (service, before) in self.rules.iter() {
+            if let Some(rule) = rules.get(service).filter(|rule| rule.mask == before.mask) {
+                for server in before.servers.difference(&rule.servers) {
+                    self.ended.insert((service, Some(*server)), self.revision);
+                }
+            } else {
+                self.ended.insert((service, None), self.revision);
             }
         }
-        let clients = &self.clients;
-        self.looks.retain(|(_, key)| clients.contains_key(key));
-        let keys: Vec<_> = self.looks.iter().map(|(_, key)| *key).collect();
-        for key in keys {
+        self.rules = rules.clone();
+        self.next = self.clients.keys().next().copied();
+    }
+
+    pub(super) const fn is_under_review(&self) -> bool {
+        self.next.is_some()
+    }
+
+    /// Brings the next slice of clients in line with the rules.
+    pub(super) fn review_some(&mut self, now: Instant) {
+        let Some(first) = self.next else {
+            return self.ended.clear();
+        };
+        let mut keys = self.clients.range(first..).map(|(key, _)| *key);
+        let slice: Vec<_> = keys.by_ref().take(SLICE).collect();
+        self.next = keys.next();
+        for key in slice {
+            self.forget_if_ended(key);
             self.look_at(key, now);
+        }
+    }
+
+    fn has_ended(&self, key: StickyKey, client: &Client) -> bool {
+        let ends = [None, client.server].map(|server| self.ended.get(&(key.service, server)));
+        ends.into_iter().flatten().any(|end| *end > client.revision)
+    }
+
+    fn forget_if_ended(&mut self, key: StickyKey) {
+        if !self.ended.is_empty()
+            && self
+                .clients
+                .get(&key)
+                .is_some_and(|client| self.has_ended(key, client))
+        {
+            self.forget(key);
         }
     }
 
     /// The server that the client of a new connection belongs to.
     pub(crate) fn server(&self, flow: Flow) -> Option<ServerId> {
         let key = self.rules.key(flow.service(), flow.client())?;
-        self.clients.get(&key).and_then(|client| client.server)
+        self.clients
+            .get(&key)
+            .filter(|client| !self.has_ended(key, client))?
+            .server
     }
 
     /// A connection of the client came into the table.
@@ -129,13 +162,16 @@ impl Sticky {
         let Some(key) = self.rules.key(flow.service(), flow.client()) else {
             return;
         };
+        self.forget_if_ended(key);
         if let Some(client) = self.clients.get_mut(&key) {
             client.server = Some(server);
+            client.revision = self.revision;
             client.recorded |= recorded;
             client.since = now;
         } else if self.clients.len() < self.max {
             let client = Client {
                 server: Some(server),
+                revision: self.revision,
                 live: u32::from(in_table),
                 since: now,
                 recorded,
@@ -175,6 +211,7 @@ impl Sticky {
         for (key, server) in all.take(self.max) {
             let client = Client {
                 server: Some(server),
+                revision: self.revision,
                 live: 0,
                 since: now,
                 recorded: true,
@@ -217,6 +254,7 @@ impl Sticky {
                 return None;
             }
             *budget -= 1;
+            self.forget_if_ended(key);
             let Some(client) = self.clients.get(&key) else {
                 self.looks.remove(&(at, key));
                 continue;
@@ -287,7 +325,9 @@ impl Sticky {
     }
 
     fn schedule(&mut self, key: StickyKey, at: Instant) {
-        if let Some(client) = self.clients.get_mut(&key) {
+        if let Some(client) = self.clients.get_mut(&key)
+            && client.look != at
+        {
             self.looks.remove(&(client.look, key));
             client.look = at;
             self.looks.insert((at, key));

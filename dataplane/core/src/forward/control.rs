@@ -18,6 +18,9 @@ use crate::routes::Routes;
 use crate::{DropReason, ForwardingTable, Leg, MacAddr, Sink};
 
 impl Forwarder {
+    /// So many records keep [`commit`](Self::commit) well below a millisecond.
+    pub const RECORDS_AT_ONCE: usize = 256;
+
     /// Takes a whole new table. Live connections stay where they are (P8); a table older than the installed one is
     /// ignored. Next hops that are new are asked for at the next [`handle_timeout`](Self::handle_timeout), which is
     /// due at once; VIPs that are new are announced there too, if the lease is held.
@@ -27,7 +30,7 @@ impl Forwarder {
         }
         self.connections
             .configure(table.connections_max, table.connection_timeout);
-        self.connections.set_sticky_rules(table.sticky.clone(), now);
+        self.connections.sticky.set_rules(&table.sticky);
         let offers = table.services.iter().flat_map(|service| {
             let servers = service.offering.iter();
             servers.map(|server| (service.id, *server))
@@ -35,9 +38,8 @@ impl Forwarder {
         self.connections.set_offers(offers.collect());
         let services = table.services.iter();
         let limited = services.filter(|service| service.max_per_client.is_some());
-        let mut limited: Vec<_> = limited.map(|service| service.id).collect();
-        limited.sort_unstable();
-        self.connections.count_clients(limited);
+        self.connections
+            .count_clients(limited.map(|service| service.id));
         self.counters.keep(&table);
         let routes = Routes::compile(table, &self.routes, &mut self.legs, now);
         let vips_changed = !routes.has_vips_of(&self.routes);

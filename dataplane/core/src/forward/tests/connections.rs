@@ -662,6 +662,32 @@ fn a_client_has_so_many_connections_at_most() {
     assert_eq!(rig.packet(&other), Verdict::Transmit);
 }
 
+#[test]
+fn connections_that_come_and_go_while_clients_are_counted_count_once() {
+    let mut table = table();
+    table.connections_max = 5000;
+    let mut rig = Rig::with(table.clone(), 10, 5000);
+    rig.tick();
+    rig.neighbours_answer();
+    rig.lease(1, at(36_000_000));
+    let send = |rig: &mut Rig, port, flags| rig.packet(&tcp(port, UNREPLICATED, flags, b""));
+    for port in 1..=1000 {
+        assert_eq!(send(&mut rig, port, SYN), Verdict::Transmit);
+    }
+    table.services[2].max_per_client = Some(1000);
+    rig.forwarder.install(table, rig.now);
+    // The first is counted by now, and the last is not.
+    for (port, flags) in [(1, FIN | ACK), (1000, FIN | ACK), (1001, SYN)] {
+        assert_eq!(send(&mut rig, port, flags), Verdict::Transmit);
+    }
+    rig.sleep(Duration::ZERO);
+    assert_eq!(send(&mut rig, 1002, SYN), Verdict::Transmit);
+    assert_eq!(
+        send(&mut rig, 1003, SYN),
+        Verdict::Drop(DropReason::ClientFull)
+    );
+}
+
 /// Its server, or the VIP, has to stay for as long as it has connections.
 #[test]
 fn what_left_the_configuration_has_its_guarantee_and_no_more() {

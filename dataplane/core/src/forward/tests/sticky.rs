@@ -219,6 +219,36 @@ fn another_mask_forgets_the_clients_of_the_service() {
 }
 
 #[test]
+fn new_rules_hold_for_many_clients_before_their_review_is_over() {
+    let mut rig = Rig::with(compiled(CONFIG, 2).1, 10, 5000);
+    rig.lease(1, at(36_000_000));
+    let crowd = (0..2000).map(|at| {
+        (
+            StickyKey {
+                client: Ipv4Addr::from_bits((10 << 24) + (at << 8)).into(),
+                ..network()
+            },
+            ServerId(2),
+        )
+    });
+    rig.forwarder
+        .replace_sticky(crowd.chain([(network(), ServerId(2))]), rig.now);
+    // Their server leaves, and comes back as the second in turn.
+    rig.forwarder.install(
+        compiled(&CONFIG.replace("  AddServer two web/1\n", ""), 3).1,
+        rig.now,
+    );
+    rig.forwarder.install(compiled(CONFIG, 4).1, rig.now);
+    rig.neighbours_answer();
+    assert_eq!(open(&mut rig, CLIENT, 1), ServerId(1));
+    assert_eq!(open(&mut rig, FAR_CLIENT, 1), ServerId(2));
+    assert!(rig.forwarder.sticky_clients() > 1000);
+    rig.sleep(Duration::ZERO);
+    assert_eq!(rig.forwarder.sticky_clients(), 2);
+    assert_eq!(open(&mut rig, FAR_CLIENT, 2), ServerId(2));
+}
+
+#[test]
 fn a_snapshot_brings_them_all() {
     let mut rig = rig();
     let far = StickyKey {
