@@ -69,6 +69,8 @@ enum Part {
     Threads,
     /// Processor time of a small packet beside IPVS
     Ipvs,
+    /// Memory while millions of connections come and go, measured once
+    Churn,
     /// Elections during ten minutes of overload, measured once
     Saturation,
 }
@@ -116,6 +118,9 @@ fn main() -> ExitCode {
     if wants(Part::Ipvs) {
         ipvs::compare(arguments.rounds, &mut samples);
     }
+    if wants(Part::Churn) {
+        table::churn(&mut samples);
+    }
     if wants(Part::Saturation) {
         load::saturation(&mut samples);
     }
@@ -161,6 +166,11 @@ fn measure(offload: &str, wants: &dyn Fn(Part) -> bool, samples: &mut Samples) {
                 "New connections a second, 120 clients",
                 &name,
                 sockets::rate::<120>(&rig, way),
+            );
+            samples.add(
+                "New connections a second, 500 clients",
+                &name,
+                sockets::rate::<500>(&rig, way),
             );
         }
     }

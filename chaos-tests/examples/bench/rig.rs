@@ -96,7 +96,7 @@ nft 'table ip bench {
 
 const HAPROXY_CONF: &str = "
 global
-  maxconn 400
+  maxconn 1000
 listen bench
   mode tcp
   timeout connect 5s

@@ -2,12 +2,13 @@
 
 use std::io::{self, Read, Write};
 use std::net::{TcpListener, TcpStream, UdpSocket};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use chaos_tests::cluster::OPEN_MAX;
 use chaos_tests::lab::{Lab, connector};
-use rustix::net::{Shutdown, shutdown};
+use rustix::net::{Shutdown, listen, shutdown};
 
 use crate::rig::{DIRECT, Rig, Way};
 
@@ -30,6 +31,7 @@ impl Services {
             for port in SINK..=GREET {
                 let listener = host.in_netns(|| TcpListener::bind(("0.0.0.0", port)));
                 let listener = listener.unwrap().unwrap();
+                listen(&listener, 1000).unwrap();
                 listeners.push(listener.try_clone().unwrap());
                 thread::spawn(move || {
                     let mut block = vec![0; BLOCK_BYTES];
@@ -97,9 +99,21 @@ pub(crate) fn rate<const CLIENTS: usize>(rig: &Rig, way: Way) -> f64 {
         stream.read_exact(&mut [0])?;
         stream.read_to_end(&mut Vec::new()).map(drop)
     };
+    // All count during the same second, once the last of them has begun.
+    let (visits, goes_on) = (AtomicU32::new(0), AtomicBool::new(true));
     thread::scope(|scope| {
-        let clients = [(); CLIENTS].map(|()| scope.spawn(|| per_second(visit)));
-        clients.map(|client| client.join().unwrap()).iter().sum()
+        for _ in 0..CLIENTS {
+            scope.spawn(|| {
+                while goes_on.load(Relaxed) {
+                    visit().unwrap();
+                    visits.fetch_add(1, Relaxed);
+                }
+            });
+        }
+        let (before, begun) = (visits.load(Relaxed), Instant::now());
+        thread::sleep(TIME);
+        goes_on.store(false, Relaxed);
+        f64::from(visits.load(Relaxed) - before) / begun.elapsed().as_secs_f64()
     })
 }
 

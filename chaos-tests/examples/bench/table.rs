@@ -119,6 +119,25 @@ pub(crate) fn million(samples: &mut Samples) {
     }
 }
 
+/// Each new flow displaces an old one. Six million are three days of 23 a second.
+pub(crate) fn churn(samples: &mut Samples) {
+    let rig = Rig::start("auto", true);
+    let (flows, active) = (Flows::none(&rig, TUNNEL), rig.active());
+    for million in 1..=6 {
+        flows.sender((million - 1) * MILLION..million * MILLION)(60_000);
+        let name = format!(
+            "after {:.1} million",
+            rig.counter("connection-opened") / 1e6
+        );
+        let resident = rig.cluster.memory(&active, "VmRSS").unwrap() as f64;
+        samples.add(
+            "Memory of the active atmd while connections come and go, MB",
+            &name,
+            resident / 1e6,
+        );
+    }
+}
+
 fn kernel_memory() -> f64 {
     let all = fs::read_to_string("/proc/meminfo").unwrap();
     let kibibytes = all
