@@ -480,7 +480,7 @@ impl Disk {
     }
 }
 
-fn command_len(entry: &Entry) -> usize {
+pub(super) fn command_len(entry: &Entry) -> usize {
     match &entry.payload {
         EntryPayload::Normal(command) => command.0.len(),
         EntryPayload::Blank | EntryPayload::Membership(_) => 0,

@@ -10,6 +10,7 @@ use std::time::Duration;
 use dataplane::Clock;
 use futures_util::{FutureExt, Stream, StreamExt, stream};
 use model::Instant;
+use model::connections::CHANGE_LEN;
 use model::ids::NodeId;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::entry::RaftEntry;
@@ -29,6 +30,7 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use super::codec::{self, Address};
+use super::log_store::command_len;
 use super::plausible::{self, Implausible};
 use super::{Atm, Image, LogId, Snapshot, TypeConfig, Vote};
 use crate::channels::{self, Channels};
@@ -46,6 +48,12 @@ pub(crate) const APPEND_TIMEOUT: Duration = Duration::from_millis(1000);
 
 /// Retries of an unreachable peer: soon enough that a returning ATM is heard within a heartbeat or two.
 const BACKOFF: Duration = Duration::from_millis(50);
+
+/// How long the news of a commit waits for an entry that takes it along.
+const COMMIT_LINGER: Duration = Duration::from_millis(2);
+
+/// An entry with so many records shows that connections come faster than commits.
+const BUSY_BYTES: usize = 4 * CHANGE_LEN;
 
 /// Makes the connections of one ATM to the others.
 #[derive(Clone)]
@@ -278,22 +286,24 @@ impl RaftNetworkV2<TypeConfig> for Link {
             let heartbeat = first.entries.is_empty() && input.size_hint() == (0, Some(0));
             let sent = Sent::default();
             let (queue, from, to) = (Arc::clone(&sent), self.from.clone(), self.to.clone());
-            let outgoing = stream::iter([first]).chain(input).map(move |request| {
-                let last = request.entries.last().map(RaftEntry::log_id);
-                let round = Round {
-                    term: request.vote.leader_id().term,
-                    at: from.now(),
-                    last: last.or(request.prev_log_id),
-                };
-                queue
-                    .lock()
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .push_back(round);
-                v1::AppendRequest {
-                    heartbeat,
-                    ..codec::append_to(&to, &request)
-                }
-            });
+            let outgoing = stream::iter([first])
+                .chain(coalesce(input))
+                .map(move |request| {
+                    let last = request.entries.last().map(RaftEntry::log_id);
+                    let round = Round {
+                        term: request.vote.leader_id().term,
+                        at: from.now(),
+                        last: last.or(request.prev_log_id),
+                    };
+                    queue
+                        .lock()
+                        .unwrap_or_else(PoisonError::into_inner)
+                        .push_back(round);
+                    v1::AppendRequest {
+                        heartbeat,
+                        ..codec::append_to(&to, &request)
+                    }
+                });
             let mut client = self.client()?;
             let replies = self
                 .call(
@@ -374,6 +384,27 @@ impl RaftNetworkV2<TypeConfig> for Link {
     fn backoff(&self) -> Option<Backoff> {
         Some(Backoff::new(std::iter::repeat(BACKOFF)))
     }
+}
+
+/// Leaves out the append without entries that openraft sends after each commit, if the next entry
+/// follows at once. Only after a large entry is that likely enough to wait for it.
+fn coalesce(
+    appends: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
+) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>> {
+    stream::unfold(
+        (appends.fuse(), false),
+        |(mut appends, is_busy)| async move {
+            let mut append = appends.next().await?;
+            while is_busy
+                && append.entries.is_empty()
+                && let Ok(Some(next)) = tokio::time::timeout(COMMIT_LINGER, appends.next()).await
+            {
+                append = next;
+            }
+            let is_busy = append.entries.last().map_or(0, command_len) >= BUSY_BYTES;
+            Some((append, (appends, is_busy)))
+        },
+    )
 }
 
 /// Answers to the rounds of one append stream, in order; each acknowledgement is told to the lease before openraft hears it.
