@@ -120,6 +120,8 @@ deb-tools:
 # A package of the debug programs, or ATM_DEB=FILE, on bare Debian 12 hosts with systemd.
 test-package: tools deb-tools $(if $(ATM_PROGRAMS),,build)
 	$(call install,debootstrap:debootstrap prometheus:prometheus man:man-db podman:podman runc:runc)
+	$(call install,chromium:chromium chromedriver:chromium-driver \
+	  $(PYTHON_LIB)/selenium:python3-selenium $(PYTHON_LIB)/aiosmtpd:python3-aiosmtpd)
 	/usr/bin/python3 chaos-tests/acceptance/test_package.py -v
 
 .PHONY: acceptance test-console test-monitoring test-notify test-clients

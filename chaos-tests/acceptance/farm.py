@@ -1,11 +1,10 @@
 """A small cluster whose services and clients are sockets of the test itself."""
 
 import contextlib
-import re
 import socket
 import threading
 
-from lab import ROOT, Lab, wait_for
+from lab import Lab, wait_for
 
 VIP = "10.1.0.100"
 
@@ -45,12 +44,6 @@ VirtualHost www
   AddServerPool Discard
 EndVirtualHost
 """
-
-
-def read_blocks(page, heading):
-    """Returns the fenced blocks between a heading of a page in docs and the next heading."""
-    section = (ROOT / "docs" / page).read_text().split(f"# {heading}\n")[1].split("\n#")[0]
-    return re.findall(r"^```.*?\n(.*?)^```", section, re.M | re.S)
 
 
 class Farm(Lab):

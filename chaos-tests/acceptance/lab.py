@@ -11,6 +11,7 @@ import contextlib
 import ctypes
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -18,6 +19,7 @@ import tempfile
 import time
 import unittest
 from pathlib import Path
+from textwrap import dedent
 
 ROOT = Path(__file__).resolve().parents[2]
 TARGET = ROOT / os.environ.get("CARGO_TARGET_DIR", "target")
@@ -51,6 +53,20 @@ def run(*argv, check=True, timeout=120, **options):
     if check and done.returncode != 0:
         raise CommandFailed(f"{' '.join(argv)}: exit {done.returncode}\n{done.stdout}{done.stderr}")
     return done
+
+
+def read_tagged_blocks(page, heading=None):
+    """Returns the tags and text of each block of a page in docs, or of those under one heading."""
+    text = (ROOT / "docs" / page).read_text()
+    if heading:
+        text = text.split(f"# {heading}\n")[1].split("\n##")[0]
+    blocks = re.findall(r"^```(.*)\n((?s:.*?))^```|^\n((?: {4}.*\n)+)", text, re.M)
+    return [(dict(tag.partition("=")[::2] for tag in tags.split()), fenced or dedent(indented))
+            for tags, fenced, indented in blocks]
+
+
+def read_blocks(page, heading):
+    return [text for _, text in read_tagged_blocks(page, heading)]
 
 
 class Lab:

@@ -6,8 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import grpc
 
-from farm import Farm, read_blocks
-from lab import ROOT, run, wait_for
+from farm import Farm
+from lab import ROOT, read_blocks, run, wait_for
 
 SOCKET = "unix:/run/atmd/admin.sock"
 

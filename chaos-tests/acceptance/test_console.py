@@ -16,7 +16,9 @@ import unittest
 from selenium.webdriver import Keys
 
 from browser import SCREENSHOTS, Browser
-from lab import PROGRAMS, Lab, run, wait_for
+from lab import PROGRAMS, Lab, read_blocks, run, wait_for
+
+PAGE = "how-to/console.md"
 
 CONF = """\
 Services
@@ -130,8 +132,10 @@ class Console(unittest.TestCase):
                    cwd=cls.lab.scratch)
 
     def make_link(self, role):
-        printed = self.lab.atmctl("client", "console", "--endpoint", self.lab.address(self.backup),
-                                  "--key", self.lab.scratch / f"{role}.key")
+        _, command = read_blocks(PAGE, "Open it")
+        command = command.replace("10.1.0.2", self.lab.address(self.backup))
+        command = command.replace("alice.key", f"{self.lab.scratch}/{role}.key")
+        printed = self.lab.run("client", *command.split()).stdout
         return re.search(r"https://\S+", printed)[0]
 
     def sign_in(self, role, view="Overview"):
@@ -195,7 +199,8 @@ class Console(unittest.TestCase):
 
     def test_link_works_once(self):
         page = self.page
-        link = re.search(r"https://\S+", self.lab.atmctl(self.backup, "console"))[0]
+        command, _ = read_blocks(PAGE, "Open it")
+        link = re.search(r"https://\S+", self.lab.run(self.backup, *command.split()).stdout)[0]
         page.get(link)
         page.expect("#who", "root.*admin")
         self.assertNotIn("ticket", page.current_url)
@@ -211,7 +216,9 @@ class Console(unittest.TestCase):
         self.page.get(address)
         self.page.expect("#sign-in", "atmctl console")
         file = self.lab.scratch / "bob.p12"
-        password = self.issue("operator", "bob", "--p12", "--out", file).stdout.strip()
+        (command,) = read_blocks(PAGE, "Open it without a link")
+        command = command.replace("/etc/clusterserver", str(self.lab.scratch))
+        password = run("sh", "-ec", f"PATH={PROGRAMS}\n{command}").stdout.strip()
         with Browser(self.lab.scratch / "bob", (file, password)) as page:
             page.get(address)
             page.expect("#who", "bob.*operator")

@@ -23,10 +23,16 @@ JUDGED = Path(__file__).with_name("import_samples.txt")
 FARM = """
 vrrp_instance VI_1 {
     state MASTER
+    interface eth0
+    virtual_router_id 51
     advert_int 1
     unicast_src_ip 10.1.0.1
-    unicast_peer { 10.1.0.2 }
-    virtual_ipaddress { 10.1.0.100/24 }
+    unicast_peer {
+        10.1.0.2
+    }
+    virtual_ipaddress {
+        10.1.0.100/24
+    }
     notify %s
 }
 $CHECK=HTTP_GET { url { path /health } }

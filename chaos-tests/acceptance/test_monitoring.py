@@ -20,8 +20,8 @@ from contextlib import closing
 from pathlib import Path
 from unittest import mock
 
-from farm import CONF, VIP, Farm, read_blocks
-from lab import PROGRAMS, ROOT, CommandFailed, run, wait_for
+from farm import CONF, VIP, Farm
+from lab import PROGRAMS, ROOT, CommandFailed, read_blocks, run, wait_for
 
 RULES = ROOT / "packaging/monitoring/alerts.yml"
 DASHBOARD = ROOT / "packaging/monitoring/dashboard.json"
@@ -314,6 +314,9 @@ class Output(Scene):
             series = [name for name, _ in parse(text)]
             # https://github.com/prometheus/haproxy_exporter/issues/148
             self.assertCountEqual(series, set(series))
+            # A description was copied: https://github.com/loxilb-io/loxilb/issues/1052
+            descriptions = set(re.findall(r"^# HELP \S+ (.+)", text, re.M))
+            self.assertEqual(len(descriptions), text.count("# TYPE "))
             exported.update(re.sub(r'="[^"]*"', "", name) for name in series)
         page = (ROOT / "docs" / PAGE).read_text()
         self.assertEqual(set(re.findall(r"^\| `(atm_.*?)`", page, re.M)), exported)

@@ -12,8 +12,8 @@ import unittest
 
 from aiosmtpd.controller import Controller
 
-from farm import CONF, Farm, read_blocks
-from lab import ROOT, run, wait_for
+from farm import CONF, Farm
+from lab import ROOT, read_blocks, run, wait_for
 
 PAGE = "how-to/monitor.md"
 RECEIVER = "10.1.0.200"
@@ -92,7 +92,7 @@ class Notify(unittest.TestCase):
 
     def test_a_failed_service_and_a_takeover_reach_both_receivers(self):
         lab, first, backups = self.lab, self.lab.active(), self.lab.backups()
-        (lines,) = read_blocks(PAGE, "Notify")
+        _, lines = read_blocks(PAGE, "Notify")
         lines = lines.replace("/usr/share/atm/notify", str(self.dir))
         lab.apply(lines.replace("atm-script", "nobody") + CONF)
         # A program that a reload added learned nothing until the next takeover:

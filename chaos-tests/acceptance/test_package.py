@@ -1,7 +1,7 @@
 """The Debian package on bare Debian 12 hosts that boot a real systemd: `make test-package`.
 
-$ATM_DEB names the package; without it, the debug programs are packaged. The commands are those of
-docs/how-to/install.md. Debian is downloaded once, to target/debian-12.
+$ATM_DEB names the package; without it, the debug programs are packaged. The commands are taken
+from the pages in docs. Debian is kept in target/debian-12 until CACHED changes.
 """
 
 import http.server
@@ -18,13 +18,21 @@ import unittest
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from lab import PROGRAMS, ROOT, TARGET, Lab, run, wait_for
+from aiosmtpd.controller import Controller
+
+from browser import Browser
+from lab import PROGRAMS, ROOT, TARGET, Lab, read_blocks, read_tagged_blocks, run, wait_for
+from test_import import FARM
+from test_notify import Relay
 
 IMAGE = TARGET / "debian-12"
+CACHED = "iproute2 nftables procps ca-certificates dbus curl jq python3 keepalived"
 ENVIRONMENT = {"PATH": "/usr/sbin:/usr/bin", "DEBIAN_FRONTEND": "noninteractive"}
 FILE = "/etc/clusterserver/clusterserver.conf"
 SETTINGS = "/etc/clusterserver/atmd.toml"
 VIP = "10.1.0.100"
+MONITOR = "how-to/monitor.md"
+KEEPALIVED = "how-to/coming-from-keepalived.md"
 
 
 def configuration(count):
@@ -56,10 +64,9 @@ EndVirtualHost
 
 
 def documented(heading):
-    """Returns the commands of a section of the page."""
-    page = (ROOT / "docs/how-to/install.md").read_text()
-    section = page.split(f"\n## {heading}\n")[1].split("\n## ")[0]
-    return "\n".join(re.findall(r"^    (.+)", section, re.M))
+    """Returns the commands of a section of install.md."""
+    (commands,) = read_blocks("how-to/install.md", heading)
+    return commands
 
 
 def setUpModule():
@@ -76,7 +83,7 @@ def setUpModule():
     run("dpkg-deb", "--raw-extract", PACKAGE, FILES)
     run("sed", "-i", "/^Version:/s/$/+1/", FILES / "DEBIAN/control")
     run("dpkg-deb", "-Znone", "--build", FILES, NEWER)
-    if not IMAGE.exists():
+    if not (IMAGE / "cached").exists() or (IMAGE / "cached").read_text() != CACHED:
         download_debian()
 
 
@@ -89,9 +96,11 @@ def download_debian():
         debootstrap --variant=minbase --include=systemd bookworm {new} {mirror.split()[0]}
         echo 'APT::Get::Assume-Yes "true";' > {new}/etc/apt/apt.conf.d/yes
         echo force-unsafe-io > {new}/etc/dpkg/dpkg.cfg.d/fast
-        chroot {new} sh -ec 'apt-get clean; apt-get update; apt-get install --download-only \
-            iproute2 nftables procps ca-certificates dbus curl busybox'
+        chroot {new} sh -ec 'apt-get clean; apt-get update
+            apt-get install --download-only {CACHED}'
         """, timeout=1800)
+    (new / "cached").write_text(CACHED)
+    shutil.rmtree(IMAGE, ignore_errors=True)
     new.rename(IMAGE)
 
 
@@ -131,6 +140,10 @@ class Machine:
         return run("nsenter", "--all", "--target", self.pid, "sh", "-ec", f"cd /root\n{script}",
                    env=ENVIRONMENT, stdin=subprocess.DEVNULL, timeout=600).stdout.strip()
 
+    def append(self, path, text):
+        with self.path(path).open("a") as file:
+            file.write(text)
+
     def unit(self, name):
         return self.sh(f"systemctl show --value --property {name} atmd")
 
@@ -151,6 +164,16 @@ class Machine:
 
 def fetch(lab, url):
     return lab.run("client", "curl", "-fsSk", "--noproxy", "*", "-m", "2", url).stdout
+
+
+def at_once(hosts, script):
+    with ThreadPoolExecutor() as pool:
+        return list(pool.map(lambda host: host.sh(script), hosts))
+
+
+def serve(lab, host, folder):
+    lab.start(host, "python3", "-m", "http.server", "-d", folder, "80",
+              stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
 
 
 class Contents(unittest.TestCase):
@@ -289,29 +312,37 @@ class Container(unittest.TestCase):
     def test_the_image_serves_with_the_rights_of_its_label(self):
         lab = self.enterContext(Lab(configuration(1), "--no-daemons"))
         files = lab.scratch / "files"
-        files.mkdir()
-        shutil.copy(PACKAGE, files)
-        (files / "clusterserver.conf").write_text(configuration(1))
-        (files / "atmd.toml").write_text('interface = "eth0"')
-        podman = ["podman", "--root", f"{lab.scratch}/images", "--runroot", f"{lab.scratch}/run",
-                  "--runtime", "runc", "--cgroup-manager", "cgroupfs", "--storage-driver", "vfs"]
-        run("tar", "-C", IMAGE, "-cf", lab.scratch / "base.tar", ".")
-        run(*podman, "import", lab.scratch / "base.tar", "base", timeout=600)
-        run(*podman, "build", "--build-arg", "BASE=base", "--network", "host", "--layers=false",
-            "--isolation", "chroot", "--tag", "atm", "--file", ROOT / "packaging/Containerfile",
-            files, timeout=900)
-        label = run(*podman, "inspect", "--format", "{{.Labels.run}}", "atm").stdout
-        words = label.replace(" /etc/clusterserver:", f" {files}:").split()[1:-1]
-        self.addCleanup(run, *podman, "rm", "--force", "atmd")
-        with lab.inside("atm1"):
+        for folder in "target/debian", "packaging":
+            (files / folder).mkdir(parents=True)
+        shutil.copy(PACKAGE, files / "target/debian")
+        recipe = (ROOT / "packaging/Containerfile").read_text()
+        for name, text in {
+            "packaging/Containerfile": recipe.replace(" /etc/clusterserver:", f" {files}:"),
+            "clusterserver.conf": configuration(1),
+            "atmd.toml": 'interface = "eth0"',
+            "storage.conf": f'[storage]\ndriver = "vfs"\ngraphroot = "{lab.scratch}/images"\n'
+                            f'runroot = "{lab.scratch}/run"',
             # podman's own limits are above those of some machines.
-            run(*podman, *words, "--ulimit=nofile=4096", "--ulimit=nproc=4096", "atm", timeout=600)
-        lab.start("atm1", "python3", "-m", "http.server", "-d", files, "80",
-                  stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+            "podman.conf": '[containers]\ndefault_ulimits = ["nofile=4096", "nproc=4096"]\n'
+                           '[engine]\nruntime = "runc"\ncgroup_manager = "cgroupfs"',
+        }.items():
+            (files / name).write_text(text)
+
+        def sh(script):
+            return run("env", f"CONTAINERS_CONF={files}/podman.conf", "BUILDAH_LAYERS=false",
+                       f"CONTAINERS_STORAGE_CONF={files}/storage.conf", "BUILDAH_ISOLATION=chroot",
+                       "sh", "-ec", script, cwd=files, timeout=900).stdout
+
+        commands, show = read_blocks("how-to/install.md", "In a container")
+        build, start = commands.splitlines()
+        sh(f"tar -C {IMAGE} -c . | podman import - {re.search('BASE=(.*)', recipe)[1]}\n{build}")
+        self.addCleanup(sh, "podman rm --force atmd")
+        with lab.inside("atm1"):
+            sh(start)
+        serve(lab, "atm1", files)
         self.assertIn("eth0", wait_for("an answer", lambda: fetch(lab, f"{VIP}/atmd.toml")))
-        run(*podman, "exec", "atmd", "atmctl", "wait", "ok")
-        run(*podman, "stop", "atmd")
-        self.assertEqual(run(*podman, "wait", "atmd").stdout, "0\n")
+        self.assertIn("web1", sh(f"podman exec atmd atmctl wait ok\n{show}"))
+        self.assertEqual(sh("podman stop atmd >&2; podman wait atmd"), "0\n")
 
 
 class Receiver(http.server.BaseHTTPRequestHandler):
@@ -330,88 +361,229 @@ class Receiver(http.server.BaseHTTPRequestHandler):
         pass
 
 
-class ThreeHosts(unittest.TestCase):
+class WebFarm(unittest.TestCase):
+    """Follows the tutorial and then monitor.md. docs/tutorial/README.md explains the tags."""
+
     def setUp(self):
-        self.lab = self.enterContext(Lab(configuration(3), "--no-daemons"))
-        self.hosts = {self.lab.address(name): self.enterContext(Machine(self.lab, name))
-                      for name in self.lab.atms}
-        with self.lab.inside("client"):
-            self.receiver = self.enterContext(http.server.ThreadingHTTPServer(("", 9093), Receiver))
+        self.blocks = read_tagged_blocks("tutorial/web-farm.md")
+        (conf,) = (text for tags, text in self.blocks if tags.get("file") == FILE)
+        self.lab = self.enterContext(Lab(conf, "--no-daemons"))
+        self.hosts = {name: self.enterContext(Machine(self.lab, name)) for name in self.lab.hosts}
+        self.atms = [self.hosts[name] for name in self.lab.atms]
+        self.hosts["client"].sh("apt-get install --no-install-recommends curl")
+        self.enterContext(self.lab.inside("client"))
+        self.receiver = self.enterContext(http.server.ThreadingHTTPServer(("", 9093), Receiver))
         self.receiver.alerts, self.receiver.notifications = [], []
         threading.Thread(target=self.receiver.serve_forever).start()
         self.addCleanup(self.receiver.shutdown)
+        self.relay = Relay()
+        smtp = Controller(self.relay, "0.0.0.0", 25, ready_timeout=60, server_hostname="relay")
+        smtp.start()
+        self.addCleanup(smtp.stop)
 
-    def everywhere(self, script):
-        with ThreadPoolExecutor() as pool:
-            list(pool.map(lambda host: host.sh(script), self.hosts.values()))
+    def find_hosts(self, names):
+        if names == "active":
+            self.killed = self.hosts[self.atms[0].status()["active"]]
+        if names in ("active", "killed"):
+            return [self.killed]
+        return [self.hosts[name] for name in (self.hosts if names == "all" else names.split(","))]
+
+    def play(self, tags, text, next_tags, next_text):
+        """Does what a block says. Returns what the first host printed."""
+        hosts = self.find_hosts(tags["host"])
+        if "file" in tags:
+            text = f"cat > {tags['file']} <<'END'\n{text}END"
+        elif "scp" in tags:
+            source, file, target = re.fullmatch(r"scp (\w+):(\S+) (\S+)\n", text).groups()
+            for host in hosts:
+                shutil.copy(self.hosts[source].path(file), host.path(target))
+            return ""
+        lines = next_text.splitlines() if "expect" in next_tags else []
+        patterns = ["^ *%s *$" % re.escape(line).replace(r"\.\.\.", ".*") for line in lines]
+        if "any-order" not in next_tags:
+            patterns = ["(?s:.*)".join(patterns)]
+
+        def attempt():
+            outputs = at_once(hosts, text)
+            for output in outputs:
+                for pattern in patterns:
+                    self.assertRegex(output, f"(?m){pattern}")
+            return outputs
+
+        return wait_for(text, attempt, int(tags.get("retry", 0)), [AssertionError])[0]
+
+    def follow_tutorial(self):
+        began, apt, page = time.monotonic(), 0, None
+        for (tags, text), following in zip(self.blocks, [*self.blocks[1:], ({}, "")]):
+            if "host" not in tags:
+                continue
+            before = time.monotonic()
+            output = self.play(tags, text, *following)
+            if "apt-get" in text:
+                apt += time.monotonic() - before
+            elif "This is serv" in output:
+                print(f"\nfrom apt-get install to the first answer: "
+                      f"{time.monotonic() - began:.1f} s, of which apt took {apt:.1f} s")
+            elif link := re.search(r"https://\S+", output):
+                page = self.enterContext(Browser(self.lab.scratch / "browser"))
+                page.get(link[0])
+                page.expect("#summary", r"(?s)is active.*3 of 3.*2 of 2")
+        status = self.atms[0].status()
+        page.expect("#summary", f"(?s){status['active']} is active.*epoch {status['epoch']}")
+        page.get("about:blank")
 
     def start_prometheus(self):
+        setting, scraping = read_blocks(MONITOR, "Prometheus")
+        for atm in self.atms:
+            atm.append(SETTINGS, setting)
+            atm.sh("systemctl restart atmd; atmctl wait whole")
+        shutil.copy(self.atms[0].path("/usr/share/atm/monitoring/alerts.yml"), self.lab.scratch)
         file = self.lab.scratch / "prometheus.yml"
-        file.write_text(json.dumps({
-            "global": {"scrape_interval": "2s", "evaluation_interval": "2s"},
-            "rule_files": [f"{FILES}/usr/share/atm/monitoring/alerts.yml"],
-            "alerting": {"alertmanagers": [{"static_configs": [{"targets": ["127.0.0.1:9093"]}]}]},
-            "scrape_configs": [{"job_name": "atm", "static_configs": [
-                {"targets": [f"{address}:9410" for address in self.hosts]}]}],
-        }))
+        alerting = "alerting: {alertmanagers: [static_configs: [targets: ['127.0.0.1:9093']]]}"
+        file.write_text(scraping + alerting)
         self.lab.start("client", "prometheus", f"--config.file={file}", "--log.level=error",
                        f"--storage.tsdb.path={self.lab.scratch}/series")
         url = "http://127.0.0.1:9090/api/v1/query?query=sum(up)==3"
         wait_for("three scraped ATMs", lambda: json.loads(fetch(self.lab, url))["data"]["result"])
 
+    def add_notify_programs(self):
+        install, lines = read_blocks(MONITOR, "Notify")
+        (webhook,), (mail,) = read_blocks(MONITOR, "A webhook"), read_blocks(MONITOR, "Mail")
+        webhook = webhook.replace("https://chat.my.org", "http://chat.my.org:9093")
+        at_once(self.atms, install)
+        for atm in self.atms:
+            atm.append("/etc/hosts", f"{self.lab.address('client')} chat.my.org relay.my.org\n")
+            atm.append("/etc/clusterserver/webhook.conf", webhook)
+            atm.append("/etc/clusterserver/mail.conf", mail)
+            atm.sh("cd /etc/clusterserver; chgrp atm-script webhook.conf; chmod 640 webhook.conf")
+            atm.append(FILE, lines)
+        self.atms[0].sh("systemctl reload atmd")
+
     def test_from_apt_install_to_the_alert(self):
-        lab, first, receiver = self.lab, self.hosts["10.1.0.1"], self.receiver
-        self.everywhere("apt-get install busybox; hostname > /srv/index.html\n"
-                        "systemd-run busybox httpd -f -h /srv")
-
-        began = time.monotonic()
-        self.everywhere(documented("Install it"))
-        installed = time.monotonic()
-        key = first.sh("atmctl pki init >&2; cat cluster.key")
-        self.everywhere(f"""echo '{configuration(3)}' > {FILE}
-            (umask 077; echo '{key}' > /etc/clusterserver/cluster.key)
-            echo 'metrics_listen = "0.0.0.0:9410"' >> {SETTINGS}
-            {documented("Start")}""")
-        self.assertIn(wait_for("an answer", lambda: fetch(lab, VIP)).strip(), lab.atms)
-        print(f"\nfrom apt-get install to the first answer: {time.monotonic() - began:.1f} s, "
-              f"of which apt took {installed - began:.1f} s", flush=True)
-
-        link = re.search(r"https://\S+", first.sh("atmctl wait whole; atmctl console"))[0]
-        self.assertIn("console.js", fetch(lab, link))
-
-        for host in self.hosts.values():
-            host.upgrade()
+        lab, first, receiver = self.lab, self.atms[0], self.receiver
+        self.follow_tutorial()
+        for atm in self.atms:
+            atm.upgrade()
         first.sh("atmctl wait ok")
-
-        self.everywhere(f"""apt-get install --no-install-recommends curl
-            echo 'url = {lab.address("client")}:9093' > /etc/clusterserver/webhook.conf""")
         self.start_prometheus()
-        first.sh(f"echo 'Notify /usr/share/atm/notify/webhook user=atm-script' >> {FILE}\n"
-                 "systemctl reload atmd")
+        self.add_notify_programs()
 
         def masters():
             return {sent["atm"] for sent in receiver.notifications if sent["state"] == "MASTER"}
 
         dead = first.status()["active"]
         wait_for("the reload to take effect", lambda: masters() == {dead})
-        labels = {"alertname": "AtmDown", "instance": f"{dead}:9410"}.items()
+        labels = {"alertname": "AtmDown", "instance": f"{lab.address(dead)}:9410"}.items()
 
         def is_alerted():
             return any(labels <= alert.items() for alert in receiver.alerts)
 
         self.assertFalse(is_alerted())
         killed = time.monotonic()
-        lab.fault("cut", self.hosts[dead].name)
+        lab.fault("cut", dead)
         self.hosts[dead].cut_power()
         (successor,) = wait_for("the notification", lambda: masters() - {dead})
         notified = time.monotonic()
         self.assertEqual(self.hosts[successor].status()["active"], successor)
         # It was a unit of its own that got this JSON on its standard input.
         self.hosts[successor].sh("journalctl | grep 'Started run-.*notify/webhook.* MASTER'")
+        subject = f"[ATMs] {successor} is active"
+        wait_for("the mail", lambda: any(subject in mail["Subject"] for mail in self.relay.mails))
         wait_for("an answer after the takeover", lambda: fetch(lab, VIP))
         wait_for("the alert", is_alerted, seconds=180)
         print(f"after the power cut: notification {notified - killed:.1f} s, "
               f"alert {time.monotonic() - killed:.0f} s", flush=True)
+
+
+class FromKeepalived(unittest.TestCase):
+    """Follows coming-from-keepalived.md with Debian's keepalived, and servers without atmd.
+
+    The kernel may lack IPVS. So keepalived runs only VRRP, its MASTER answers at the VIP by itself,
+    and the output of ipvsadm is a recording.
+    """
+
+    def setUp(self):
+        lab = self.lab = self.enterContext(Lab(None, "--no-daemons"))
+        self.atms = [self.enterContext(Machine(lab, name)) for name in lab.atms]
+        self.directors = self.atms[:2]
+        for name in "atm1", "atm2", "serv1", "serv2", "serv3":
+            folder = lab.scratch / f"www-{name}"
+            folder.mkdir()
+            (folder / "health").write_text(name)
+            serve(lab, name, folder)
+            if name not in lab.atms:
+                lab.run(name, "sysctl", "net.ipv4.conf.all.arp_ignore=1",
+                        "net.ipv4.conf.all.arp_announce=2")
+                lab.run(name, "ip", "address", "add", VIP, "dev", "lo")
+
+        at_once(self.directors, "apt-get install --no-install-recommends keepalived")
+        master = (FARM % "/etc/keepalived/notify.sh").replace("TUN", "DR")
+        backup = re.sub(r"10\.1\.0\.([12])\b", lambda own: f"10.1.0.{3 - int(own[1])}", master)
+        backup = backup.replace("state MASTER", "state BACKUP\npriority 50")
+        for host, conf in zip(self.directors, [master, backup]):
+            host.append("/etc/keepalived/keepalived.conf", conf)
+            host.append("/etc/default/keepalived", "DAEMON_ARGS=--vrrp\n")
+            host.append("/etc/keepalived/notify.sh", *read_blocks(KEEPALIVED, "Habits"))
+            for state in "master", "backup", "fault", "stop":
+                host.append(f"/etc/keepalived/{state}.sh", f"#!/bin/sh\necho {state} > /root/state")
+            host.sh("chmod +x /etc/keepalived/*.sh; systemctl start keepalived")
+
+    def expect_answers(self, *hosts):
+        wait_for(f"answers from {hosts}",
+                 lambda: {fetch(self.lab, f"{VIP}/health") for _ in range(6)} == set(hosts))
+
+    def expect_state(self, host, state):
+        wait_for(f"{state}.sh on {host.name}", lambda: host.sh("cat state") == state)
+
+    def translate(self, host):
+        imports, check = read_blocks(KEEPALIVED, "Translate the file")
+        from_keepalived, from_ipvsadm = imports.splitlines()
+        shutil.copy(ROOT / "cli/import/tests/files/ipvsadm.txt", host.path("/root"))
+        host.sh(f"ipvsadm() {{ cat ipvsadm.txt; }}\n{from_ipvsadm}\ngrep AddServer *.conf")
+        host.sh(f"{from_keepalived}\n! {check}")
+        host.sh(f"sed -i 's/<address>/10.1.0.3 witness/' clusterserver.conf\n{check}")
+        return host.path("/root/clusterserver.conf").read_text()
+
+    def test_switch_over_and_go_back(self):
+        master, backup, witness = self.atms
+        at_once(self.atms, documented("Install it"))
+        conf = self.translate(master)
+        master.sh("atmctl pki init")
+        for atm in self.atms:
+            atm.path("/root/clusterserver.conf").write_text(conf)
+            shutil.copy(master.path("/root/cluster.key"), atm.path("/etc/clusterserver"))
+        shutil.copytree(master.path("/etc/keepalived"), witness.path("/etc/keepalived"))
+        prepare, stop, start, ask = read_blocks(KEEPALIVED, "Switch over")
+        at_once(self.atms, prepare)
+        self.expect_answers("atm1")
+
+        began = time.monotonic()
+        for host in backup, master:
+            self.assertNotIn(VIP, host.sh(stop))
+            host.sh("rm -f state")
+        at_once(self.atms, start)
+        self.expect_answers("serv1", "serv2")
+        print(f"\nthe switch took {time.monotonic() - began:.1f} s")
+        master.sh(ask)
+
+        is_master = master.status()["active"] == self.lab.address(master.name)
+        active, other = (master, backup) if is_master else (backup, master)
+        self.expect_state(active, "master")
+        self.expect_state(other, "backup")
+        self.lab.fault("link-down", other.name)
+        self.expect_state(other, "fault")
+        self.lab.fault("heal", other.name)
+        self.expect_state(other, "backup")
+        self.assertNotIn("Notify", str(active.status()["notices"]))
+
+        stop, start = read_blocks(KEEPALIVED, "Go back")
+        began = time.monotonic()
+        at_once(self.atms, stop)
+        for host in self.directors:
+            self.expect_state(host, "stop")
+            host.sh(start)
+        self.expect_answers("atm1")
+        print(f"going back took {time.monotonic() - began:.1f} s", flush=True)
 
 
 if __name__ == "__main__":
