@@ -110,7 +110,7 @@ fn servers_behind_two_networks_are_reached_and_reach_the_outside() {
 fn the_configuration_in_the_readme_has_no_problem() {
     let blocks = blocks(&pages::read("README.md")).unwrap();
     let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(&file, &blocks[0].text).unwrap();
+    std::fs::write(&file, blocks[0].text.clone() + &blocks[1].text).unwrap();
     let checked = Command::new(program("atmctl").unwrap())
         .args(["--output", "json", "config", "check"])
         .arg(file.path())
