@@ -24,6 +24,8 @@ pub(crate) enum Need {
     Link,
     /// An open packet port.
     Port,
+    /// A disk that finishes its writes.
+    Disk,
     /// An answer of any server.
     Servers,
 }

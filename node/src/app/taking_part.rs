@@ -259,6 +259,7 @@ pub(crate) async fn take_part(
         others: others.clone(),
         packets: Arc::clone(&prepared.packets),
         lease: lease.clone(),
+        store: prepared.store.clone(),
         health: view.clone(),
         hand_overs: hand_overs.clone(),
     };

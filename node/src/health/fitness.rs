@@ -18,6 +18,7 @@ use crate::condition::Need;
 use crate::lease::LeaseKeeper;
 use crate::peer::myself::Myself;
 use crate::peer::others::Others;
+use crate::raft::LogStore;
 
 /// How often this ATM looks at itself: a link that is gone is noticed as soon as an ATM that is.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
@@ -29,6 +30,9 @@ const PAUSE: Duration = Duration::from_secs(5);
 /// Looks for which an address may be missing: a network manager takes it away for a moment.
 const LOOKS_WITHOUT_ADDRESS: u32 = 6;
 
+/// A write that takes longer hangs. The others commit without this ATM, until they need it.
+const WRITE_MAX: Duration = Duration::from_secs(3);
+
 /// Watches whether this ATM can serve clients.
 pub(crate) struct Fitness {
     /// Who it is, and how.
@@ -37,6 +41,8 @@ pub(crate) struct Fitness {
     pub(crate) others: Others,
     /// Its interface.
     pub(crate) packets: Arc<Packets>,
+    /// Its log.
+    pub(crate) store: LogStore,
     /// Whether it is active.
     pub(crate) lease: LeaseKeeper,
     /// What it knows of the others while it is.
@@ -85,6 +91,11 @@ impl Fitness {
         let port = (!self.packets.engine().stats().has_port())
             .then(|| "its interface is away, or set down".to_owned());
         condition.lacks(Need::Port, port);
+        let hangs = self.store.busy_for() > WRITE_MAX;
+        condition.lacks(
+            Need::Disk,
+            hangs.then(|| "the disk of its data_dir hangs".to_owned()),
+        );
         let slow = self.packets.engine().offload_lack().into_iter();
         let slow = slow.map(|why| format!("{} {why}", self.myself.name));
         condition.notice("offload", slow.collect());
