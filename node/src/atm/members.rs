@@ -144,7 +144,11 @@ impl Members {
         let why = bar
             .or_else(|| leaves.then(|| "it leaves the group".to_owned()))
             .or_else(|| {
-                let why = "it was started as a witness: restart its atmd";
+                let why = if wanted.is_empty() {
+                    "it is a witness"
+                } else {
+                    "it was started as a witness: restart its atmd"
+                };
                 self.is_portless.then(|| why.to_owned())
             });
         self.myself.condition.lacks(Need::Permission, why);
