@@ -54,6 +54,11 @@ test: tools dns ftp mail-packages build
 	ATM_PCAP_DIR=$(CAPTURES) cargo test --workspace
 	dataplane/core/judge-capture $(CAPTURES)/dataplane-core.pcapng
 
+# The promises and the forwarding scenarios again, with every packet in user space.
+.PHONY: test-offload-off
+test-offload-off: tools dns ftp build
+	ATM_OFFLOAD=off cargo test --workspace --no-fail-fast --test 'promise_*' --test 'forwarding_*'
+
 # The real node library on a simulated network, disk and clock: SEEDS seeds from SEED on, until one breaks a promise.
 sim-node:
 	cargo build --workspace --bins
