@@ -12,13 +12,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dataplane_core::{
-    Conflict, Counters, Forwarder, ForwardingTable, Frame, Interface, Leg, Load, MacAddr, OtherAtms,
+    Conflict, Counters, Forwarder, ForwardingTable, Frame, Interface, Leg, Load, MacAddr,
+    OtherAtms, Replacement,
 };
 use model::Instant;
-use model::connections::{ConnectionChange, ConnectionKey, Pin};
+use model::connections::{ConnectionChange, ConnectionKey};
 use model::ids::{ServerId, VirtualServiceId};
 use model::planted::{self, Bug};
-use model::sticky::StickyKey;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tokio::sync::mpsc::error::TryRecvError;
 use tokio::sync::{mpsc, oneshot};
@@ -60,7 +60,7 @@ pub(crate) enum Control {
     Link(Leg, LinkState),
     OtherAtms(Leg, Box<OtherAtms>),
     Commit(Vec<ConnectionChange>),
-    Replace(Vec<(ConnectionKey, Pin)>, Vec<(StickyKey, ServerId)>),
+    Replace(Replacement),
     Refuse(ConnectionKey),
     Barrier(oneshot::Sender<()>),
     Relinquish(oneshot::Sender<()>),
@@ -124,6 +124,8 @@ pub(crate) struct Engine {
     pub(crate) outlet: Outlet,
     pub(crate) offload: Arc<Offload>,
     pub(crate) control: mpsc::Receiver<Control>,
+    /// A snapshot that is not in force yet. All further control waits for it.
+    pub(crate) replacement: Option<Replacement>,
     pub(crate) waker: Arc<OwnedFd>,
     pub(crate) stats: Arc<Stats>,
     pub(crate) traces: Traces,
@@ -186,7 +188,7 @@ impl Engine {
         };
         loop {
             let mut arrived = self.receive();
-            if arrived.is_empty() && self.control.is_empty() {
+            if arrived.is_empty() && !self.has_control() {
                 if !self.control.is_closed() {
                     self.wait();
                 }
@@ -331,8 +333,12 @@ impl Engine {
     pub(crate) fn is_due(&self) -> bool {
         let due = self.forwarder.poll_timeout();
         wake::answer(&self.waker)
-            || !self.control.is_empty()
+            || self.has_control()
             || due.is_some_and(|due| due <= self.clock.now())
+    }
+
+    fn has_control(&self) -> bool {
+        self.replacement.is_some() || !self.control.is_empty()
     }
 
     /// Waits for a frame, a ring of the bell, or the next instant something is due.
@@ -381,6 +387,12 @@ impl Engine {
     fn take_control(&mut self, now: Instant, answers: &mut Answers) {
         let mut records = 0;
         for _ in 0..CONTROL_PER_BATCH_MAX {
+            if let Some(mut with) = self.replacement.take()
+                && !self.forwarder.replace_some(&mut with, now)
+            {
+                self.replacement = Some(with);
+                return;
+            }
             let message = match self.control.try_recv() {
                 Ok(message) => message,
                 Err(TryRecvError::Empty) => return,
@@ -413,10 +425,7 @@ impl Engine {
                         return;
                     }
                 }
-                Control::Replace(all, sticky) => {
-                    self.forwarder.replace_connections(all.into_iter(), now);
-                    self.forwarder.replace_sticky(sticky.into_iter(), now);
-                }
+                Control::Replace(with) => self.replacement = Some(with),
                 Control::Refuse(key) => self.forwarder.refuse(key, now),
                 Control::Barrier(reached) => answers.reached.push(reached),
                 Control::Relinquish(reached) => {

@@ -6,11 +6,11 @@ use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 
-use dataplane_core::{Forwarder, ForwardingTable, Interface, Leg, Limits, OtherAtms, Progress};
+use dataplane_core::{
+    Forwarder, ForwardingTable, Interface, Leg, Limits, OtherAtms, Progress, Replacement,
+};
 use model::Instant;
-use model::connections::{ConnectionChange, ConnectionKey, Pin};
-use model::ids::ServerId;
-use model::sticky::StickyKey;
+use model::connections::{ConnectionChange, ConnectionKey};
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::info;
 
@@ -318,6 +318,7 @@ fn assemble(
         outlet,
         offload: Arc::clone(&offload),
         control: control_receiver,
+        replacement: None,
         waker: Arc::clone(&waker),
         stats: Arc::clone(&stats),
         traces: Traces::default(),
@@ -389,13 +390,10 @@ impl Handle {
         Ok(())
     }
 
-    /// Replaces the whole connection table and the sticky clients, as after a snapshot. The engine is busy for about 100 ns per entry.
-    pub async fn replace_connections(
-        &self,
-        all: Vec<(ConnectionKey, Pin)>,
-        sticky: Vec<(StickyKey, ServerId)>,
-    ) -> Result<(), Gone> {
-        self.send(Control::Replace(all, sticky)).await
+    /// Replaces the connections and the sticky clients by those of a snapshot. Frames pass
+    /// meanwhile, and whatever else is sent to the engine waits.
+    pub async fn replace(&self, with: Replacement) -> Result<(), Gone> {
+        self.send(Control::Replace(with)).await
     }
 
     /// The record of this connection was refused: its held frame is thrown away.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use dataplane_core::{Forwarder, ForwardingTable, Interface, Limits, OtherAtms};
 use model::Instant;
-use model::connections::{ConnectionChange, ConnectionKey, Pin};
+use model::connections::{ConnectionChange, ConnectionKey, ConnectionTable, Pin};
 use model::ids::{Epoch, NodeId, ServerId};
 use model::lease::Term;
 use model::state::State;
@@ -97,7 +97,7 @@ pub(crate) struct Machine {
 pub(crate) enum Control {
     Install(Box<ForwardingTable>),
     Commit(Vec<ConnectionChange>),
-    Replace(Vec<(ConnectionKey, Pin)>, Vec<(StickyKey, ServerId)>),
+    Replace(ConnectionTable, Vec<(StickyKey, ServerId)>),
     Refuse(ConnectionKey),
     OtherAtms(OtherAtms),
     Barrier,

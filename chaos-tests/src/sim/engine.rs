@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dataplane_core::{DropReason, FRAME_AGE_MAX, Frame, Leg, Offload, Verdict};
+use dataplane_core::{DropReason, FRAME_AGE_MAX, Frame, Leg, Offload, Replacement, Verdict};
 use model::command::{BATCH_CHANGES_MAX, Command};
 use model::connections::{ConnectionChange, ConnectionKey};
 use model::tenure::Done;
@@ -81,8 +81,8 @@ impl World {
                 Control::Install(table) => forwarder.install(*table, now),
                 Control::Commit(changes) => forwarder.commit(&changes, now, out),
                 Control::Replace(all, sticky) => {
-                    forwarder.replace_connections(all.into_iter(), now);
-                    forwarder.replace_sticky(sticky.into_iter(), now);
+                    let mut with = Replacement::new(all, sticky);
+                    while !forwarder.replace_some(&mut with, now) {}
                 }
                 Control::Refuse(key) => forwarder.refuse(key, now),
                 Control::OtherAtms(others) => forwarder.set_other_atms(Leg::FIRST, others, now),

@@ -214,7 +214,7 @@ impl World {
             let table = ForwardingTable::compile(state, index, NextHop::default(), |_| false);
             engine.tell(index, Control::Install(Box::new(table)));
             engine.tell(index, Control::OtherAtms(other_atms(me, state)));
-            let all = state.connections().iter().collect();
+            let all = state.connections().clone();
             let sticky = state.sticky().iter().collect();
             engine.tell(index, Control::Replace(all, sticky));
         }

@@ -39,7 +39,7 @@ pub use conflicts::Conflict;
 pub use connections::{Load, Progress};
 pub use counters::{Counters, Event};
 pub use fast_path::{FastPath, Rule, RuleKey};
-pub use forward::{About, FRAME_AGE_MAX, Forwarder};
+pub use forward::{About, FRAME_AGE_MAX, Forwarder, Replacement};
 pub use frame::{Checksum, Frame, Gso, MacAddr, Offload, Uncut};
 pub use group::{Claimant, OtherAtms};
 pub use legs::{Hop, Leg};

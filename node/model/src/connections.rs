@@ -229,7 +229,7 @@ impl ConnectionTable {
     }
 
     /// As [`iter`](Self::iter), and frees the table on the way.
-    pub(crate) fn into_pins(self) -> impl Iterator<Item = (ConnectionKey, Pin)> {
+    pub fn into_pins(self) -> impl Iterator<Item = (ConnectionKey, Pin)> {
         self.pins4
             .into_shards()
             .zip(self.pins6.into_shards())
@@ -272,6 +272,19 @@ impl ConnectionTable {
             count_down(&mut self.with_source_port, pair);
         }
         Some(pin)
+    }
+}
+
+impl FromIterator<(ConnectionKey, Pin)> for ConnectionTable {
+    /// The first pin of a key counts.
+    fn from_iter<I: IntoIterator<Item = (ConnectionKey, Pin)>>(pins: I) -> Self {
+        let mut table = Self::default();
+        for (key, pin) in pins {
+            if table.get(&key).is_none() {
+                table.insert(key, pin);
+            }
+        }
+        table
     }
 }
 

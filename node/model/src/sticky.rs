@@ -157,6 +157,11 @@ impl StickyTable {
         self.servers.iter()
     }
 
+    /// As [`iter`](Self::iter), and frees the table on the way.
+    pub fn into_servers(self) -> impl Iterator<Item = (StickyKey, ServerId)> {
+        self.servers.into_shards().flatten()
+    }
+
     /// Clients by service and server.
     pub fn counts(&self) -> &BTreeMap<(VirtualServiceId, ServerId), u64> {
         &self.counts

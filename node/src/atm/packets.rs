@@ -11,7 +11,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, PoisonError};
 
 use dataplane::{Guarded, Handle, LegCounters, NatServer, ProbePath};
-use dataplane_core::{ForwardingTable, Hop, Interface, Leg, NextHop, OtherAtms, Real};
+use dataplane_core::{ForwardingTable, Hop, Interface, Leg, NextHop, OtherAtms, Real, Replacement};
 use futures_util::future::BoxFuture;
 use model::conf::ForwardingMethod;
 use model::connections::ConnectionChange;
@@ -495,12 +495,8 @@ impl Applied for Packets {
                 return;
             }
             self.take_state(last).await;
-            if self
-                .handle
-                .replace_connections(connections.iter().collect(), sticky.iter().collect())
-                .await
-                .is_err()
-            {
+            let with = Replacement::new(connections, sticky.into_servers());
+            if self.handle.replace(with).await.is_err() {
                 warn!("the engine has stopped; connections are not installed");
             }
         })

@@ -1,5 +1,6 @@
 //! The longest calls of a forwarder with a million connections behind NAT. `make bench` reads them.
 
+use dataplane_core::Replacement;
 use model::command::{Command, Control};
 use model::state::State;
 
@@ -61,14 +62,24 @@ pub(crate) fn print() {
     measure(forwarder, "sticky is turned on", 3704, &|it, now| {
         it.install(table.clone(), now)
     });
-    let client = |at| StickyKey {
+    let client = move |at| StickyKey {
         service: SERVICE,
         client: key(way.client, 4 * at).client,
     };
-    forwarder.replace_sticky(
-        (0..SIZE).map(|at| (client(at), ServerId(1))),
-        bench.now + Duration::from_secs(3704),
-    );
+    let (address, now) = (way.client, bench.now + Duration::from_secs(3704));
+    forwarder.set_lease(None, now, &mut Null);
+    // Half of the connections are new.
+    let connections =
+        (SIZE / 2..SIZE + SIZE / 2).map(move |at| (key(address, at), ServerId(1).into()));
+    let clients = (0..SIZE).map(move |at| (client(at), ServerId(1)));
+    let mut snapshot = Replacement::new(connections.collect(), clients);
+    let (mut longest, mut is_done) = (Duration::ZERO, false);
+    while !is_done {
+        longest = longest.max(time(|| {
+            is_done = forwarder.replace_some(&mut snapshot, now)
+        }));
+    }
+    println!("a snapshot arrives\t{}", longest.as_micros());
     for (name, rules) in [
         ("persist changes for a million clients", sticky_rules(30)),
         ("they are all forgotten", StickyRules::default()),

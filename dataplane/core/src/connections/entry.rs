@@ -220,8 +220,6 @@ pub(crate) struct Entry {
     pub(super) held: Option<Place>,
     /// The sequence number of its FIN.
     pub(super) fin: u32,
-    /// Set by the pass of `retain_marked` that is under way.
-    pub(super) marked: bool,
 }
 
 const _: () = assert!(size_of::<Entry>() == 64, "one line of the cache");
@@ -314,7 +312,6 @@ mod tests {
             seen: Instant::BOOT,
             held: None,
             fin: 0,
-            marked: false,
         }
     }
 

@@ -210,8 +210,9 @@ mod tests {
                            }
                        }
                        Step::Sweep => {
-                           connections.unmark_all();
-                           connections.retain_marked();
+                           for id in connections.ids() {
+                               connections.remove_unless_in(id, &Default::default());
+                           }
                        }
                        Step::Tenure => {
                            while let Some((id, _)) = connections.pending_from(0) {

@@ -17,14 +17,14 @@ mod sticky;
 mod wheel;
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 
 use model::Instant;
 use model::conf::Protocol;
-use model::connections::Pin;
+use model::connections::{ConnectionTable, Pin};
 use model::ids::{ServerId, VirtualServiceId};
 use model::planted::{self, Bug};
-use model::sticky::StickyKey;
 use rustc_hash::FxHashSet;
 
 use crate::legs::Station;
@@ -195,18 +195,6 @@ impl Connections {
         self.active = false;
     }
 
-    /// Another ATM is active: what it was not told of ends there.
-    pub(crate) fn forget_unrecorded(&mut self) {
-        for id in self.ids() {
-            if self
-                .get(id)
-                .is_some_and(|entry| entry.record != Record::Committed && !entry.waits())
-            {
-                self.remove(id);
-            }
-        }
-    }
-
     /// Any one connection that waits for its record, from the pool's slot `from` on, and where to
     /// look next.
     pub(crate) fn pending_from(&self, from: usize) -> Option<(u32, usize)> {
@@ -365,7 +353,14 @@ impl Connections {
         added
     }
 
+    /// The numbers of at most `len` entries from `first` on. Free ones are among them.
+    pub(crate) fn slice(&self, first: usize, len: usize) -> Range<u32> {
+        let bound = |at: usize| u32::try_from(at.min(self.entries.len())).unwrap_or(u32::MAX);
+        bound(first)..bound(first + len)
+    }
+
     /// Every connection in the table.
+    #[cfg(test)]
     pub(crate) fn ids(&self) -> Vec<u32> {
         let all = (0..).zip(&self.entries);
         all.filter(|(_, entry)| entry.state != State::Gone)
@@ -406,14 +401,11 @@ impl Connections {
         }
     }
 
-    /// Takes the whole replicated table of sticky clients, after a snapshot.
-    pub(crate) fn replace_sticky(
-        &mut self,
-        all: impl Iterator<Item = (StickyKey, ServerId)>,
-        now: Instant,
-    ) {
-        let open = self.entries.iter().filter(|entry| entry.is_open());
-        self.sticky.replace(all, open.map(|entry| entry.flow), now);
+    /// Counts an entry for its sticky client, which a snapshot has brought.
+    pub(crate) fn count_for_sticky(&mut self, id: u32, now: Instant) {
+        if let Some(entry) = self.get(id).filter(|entry| entry.is_open()) {
+            self.sticky.came(entry.flow, now);
+        }
     }
 
     /// Counts the live connections of each client of these services from now on.
@@ -486,31 +478,17 @@ impl Connections {
         self.free.push(id);
     }
 
-    /// Begins a pass that keeps exactly the marked entries of all that came from records.
-    pub(crate) fn unmark_all(&mut self) {
-        for entry in &mut self.entries {
-            entry.marked = false;
-        }
-    }
-
-    /// Marks an entry, and gives it the server that the committed table says.
+    /// Gives an entry the server that a snapshot says.
     pub(crate) fn assign(&mut self, id: u32, pin: Pin, now: Instant) {
         self.confirm(id, pin, now);
-        if let Some(entry) = self.entries.get_mut(id as usize) {
-            entry.marked = true;
-        }
         self.set_pin(id, pin);
     }
 
-    /// Ends the pass: removes committed entries that were not marked.
-    pub(crate) fn retain_marked(&mut self) {
-        for id in self.ids() {
-            if self
-                .get(id)
-                .is_some_and(|entry| !entry.marked && entry.record == Record::Committed)
-            {
-                self.remove(id);
-            }
+    /// Removes an entry that came from a record, unless a snapshot has it.
+    pub(crate) fn remove_unless_in(&mut self, id: u32, snapshot: &ConnectionTable) {
+        let entry = &self.entries[id as usize];
+        if entry.record == Record::Committed && snapshot.get(&entry.flow.key()).is_none() {
+            self.remove(id);
         }
     }
 
@@ -534,7 +512,6 @@ impl Connections {
             seen: now,
             held: None,
             fin: 0,
-            marked: true,
         };
         let id = match self.free.pop() {
             Some(id) => {

@@ -8,12 +8,14 @@ use std::ops::Range;
 
 use model::Instant;
 
-use super::entry::State;
+use super::entry::{Flow, Record, State};
 use super::wheel::Queue;
 use super::{Connections, Offers};
 
 /// Entries in one slice: about 100 µs.
 const SLICE: u32 = 1024;
+/// The same where each may be removed, with its rules in the kernel.
+const FORGET_SLICE: u32 = 128;
 
 /// How far the review is.
 #[derive(Debug)]
@@ -22,6 +24,8 @@ pub(super) struct Review {
     /// One bit for each entry that this tenure has yet to inherit. Empty when the review is over.
     stale: Vec<u64>,
     tenure_began: Instant,
+    /// The connections that no other ATM knows of are to go.
+    forgets: bool,
 }
 
 impl Review {
@@ -29,6 +33,7 @@ impl Review {
         left: 0..0,
         stale: Vec::new(),
         tenure_began: Instant::BOOT,
+        forgets: false,
     };
 
     pub(super) fn is_under_way(&self) -> bool {
@@ -57,6 +62,12 @@ impl Connections {
     /// A new epoch: every connection has its full guarantee again, whatever was known of it, and
     /// counts when it speaks. The caller took out those that waited.
     pub(crate) fn begin_tenure(&mut self, now: Instant) {
+        if std::mem::take(&mut self.review.forgets) {
+            // The other tenure was shorter than the review, and what it ended must not come back.
+            for id in self.review.left.clone() {
+                self.forget_if_unrecorded(id);
+            }
+        }
         self.sticky.begin_tenure(now);
         self.active = true;
         self.latest = now;
@@ -65,6 +76,34 @@ impl Connections {
         self.review.stale = vec![u64::MAX; self.entries.len().div_ceil(64)];
         self.review.tenure_began = now;
         self.begin_review();
+    }
+
+    /// Another ATM is active: what it was not told of ends there.
+    pub(crate) fn forget_unrecorded(&mut self) {
+        self.review.forgets = true;
+        self.begin_review();
+    }
+
+    /// Returns whether it is gone.
+    #[cold]
+    fn forget_if_unrecorded(&mut self, id: u32) -> bool {
+        let entry = &self.entries[id as usize];
+        let goes = entry.record != Record::Committed && !entry.waits();
+        if goes {
+            self.remove(id);
+        }
+        goes
+    }
+
+    /// Finds the connection of a record, as it will be when the review is over.
+    #[inline(always)]
+    pub(crate) fn find_reviewed(&mut self, flow: Flow) -> Option<u32> {
+        let id = self.find(flow)?;
+        if self.review.forgets && self.forget_if_unrecorded(id) {
+            return None;
+        }
+        self.inherit(id);
+        Some(id)
     }
 
     /// Takes which servers offer which services.
@@ -84,7 +123,19 @@ impl Connections {
     pub(crate) fn review_some(&mut self) -> Vec<u32> {
         self.clients.review_some(&self.entries);
         self.sticky.review_some(self.latest);
-        let slice = self.review.left.by_ref().take(SLICE as usize);
+        let left = &mut self.review.left;
+        let len = if self.review.forgets {
+            FORGET_SLICE
+        } else {
+            SLICE
+        };
+        let slice = left.start..left.end.min(left.start.saturating_add(len));
+        left.start = slice.end;
+        if self.review.forgets {
+            for id in slice.clone() {
+                self.forget_if_unrecorded(id);
+            }
+        }
         let ids: Vec<_> = slice
             .filter(|id| self.entries[*id as usize].state != State::Gone)
             .collect();

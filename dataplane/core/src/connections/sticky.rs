@@ -168,19 +168,8 @@ impl Sticky {
             client.revision = self.revision;
             client.recorded |= recorded;
             client.since = now;
-        } else if self.clients.len() < self.max {
-            let client = Client {
-                server: Some(server),
-                revision: self.revision,
-                live: u32::from(in_table),
-                since: now,
-                recorded,
-                leaving: false,
-                look: now,
-            };
-            self.clients.insert(key, client);
-            self.looks.insert((now, key));
-            self.look_at(key, now);
+        } else {
+            self.add(key, server, recorded, in_table.into(), now);
         }
     }
 
@@ -199,40 +188,33 @@ impl Sticky {
         }
     }
 
-    /// Takes the whole replicated table, after a snapshot.
-    pub(super) fn replace(
-        &mut self,
-        all: impl Iterator<Item = (StickyKey, ServerId)>,
-        flows: impl Iterator<Item = Flow>,
-        now: Instant,
-    ) {
-        self.clients.clear();
-        self.looks.clear();
-        for (key, server) in all.take(self.max) {
+    /// Forgets at most so many clients. Returns whether none is left.
+    pub(crate) fn forget_some(&mut self, most: usize) -> bool {
+        let keys: Vec<_> = self.clients.keys().take(most).copied().collect();
+        keys.into_iter().for_each(|key| self.forget(key));
+        self.clients.is_empty()
+    }
+
+    /// Takes a client from a snapshot. The caller counts its connections.
+    pub(crate) fn adopt(&mut self, key: StickyKey, server: ServerId, now: Instant) {
+        self.forget(key);
+        self.add(key, server, true, 0, now);
+    }
+
+    fn add(&mut self, key: StickyKey, server: ServerId, recorded: bool, live: u32, now: Instant) {
+        if self.clients.len() < self.max {
+            let look = now.max(self.tenure_began) + self.persist(key);
             let client = Client {
                 server: Some(server),
                 revision: self.revision,
-                live: 0,
+                live,
                 since: now,
-                recorded: true,
+                recorded,
                 leaving: false,
-                look: now,
+                look,
             };
             self.clients.insert(key, client);
-        }
-        for flow in flows {
-            if let Some(client) = self
-                .rules
-                .key(flow.service(), flow.client())
-                .and_then(|key| self.clients.get_mut(&key))
-            {
-                client.live += 1;
-            }
-        }
-        let keys: Vec<_> = self.clients.keys().copied().collect();
-        for key in keys {
-            self.looks.insert((now, key));
-            self.look_at(key, now);
+            self.looks.insert((look, key));
         }
     }
 

@@ -16,6 +16,7 @@ impl Forwarder {
         let other_is_active = others.active.is_some() && self.gate.lease().is_none();
         if self.legs.get_mut(leg).group.set(others, now) && other_is_active {
             self.connections.forget_unrecorded();
+            self.review_some();
         }
     }
 

@@ -4,10 +4,8 @@ use std::net::Ipv6Addr;
 
 use model::Instant;
 use model::conf::Protocol;
-use model::connections::{ConnectionChange, ConnectionKey, Pin};
-use model::ids::ServerId;
+use model::connections::{ConnectionChange, ConnectionKey};
 use model::planted::{self, Bug};
-use model::sticky::StickyKey;
 
 use super::Forwarder;
 use crate::Lease;
@@ -58,7 +56,7 @@ impl Forwarder {
     }
 
     /// Brings some more connections in line with the tenure and the table.
-    fn review_some(&mut self) {
+    pub(super) fn review_some(&mut self) {
         for id in self.connections.review_some() {
             self.link(id);
         }
@@ -137,10 +135,7 @@ impl Forwarder {
                 }
             };
             let flow = Flow::from_key(key);
-            let known = self.connections.find(flow);
-            if let Some(id) = known {
-                self.connections.inherit(id);
-            }
+            let known = self.connections.find_reviewed(flow);
             match (*change, known) {
                 (ConnectionChange::Open(_, pin), Some(id)) => {
                     self.drop_stranger(id, flow, pin);
@@ -169,49 +164,10 @@ impl Forwarder {
         }
     }
 
-    /// Takes the whole committed table, after a snapshot: what is not in it goes, what is new comes, and who has another
-    /// server there was closed and opened again in the part of the log that was skipped. Connections that are not
-    /// replicated, or whose record is still on its way, stay. A frame held by one that is in it is dropped: only an
-    /// ATM that lagged behind the log gets a snapshot, and it is not the one to send.
-    pub fn replace_connections(
-        &mut self,
-        all: impl Iterator<Item = (ConnectionKey, Pin)>,
-        now: Instant,
-    ) {
-        self.connections.unmark_all();
-        for (key, pin) in all {
-            let flow = Flow::from_key(&key);
-            match self.connections.find(flow) {
-                Some(id) => {
-                    self.drop_held_of(id, self.about_flow(flow), DropReason::NotActive);
-                    self.connections.assign(id, pin, now);
-                    self.link(id);
-                }
-                None => {
-                    let protocol = self.protocol_of(flow);
-                    match self.connections.adopt(flow, protocol, pin, false, now) {
-                        Some(id) => self.link(id),
-                        None => self.counters.note(Event::RecordIgnored),
-                    }
-                }
-            }
-        }
-        self.connections.retain_marked();
-    }
-
     /// That of a connection's service; of one that this table has not yet, the one whose connections may be silent for longer.
-    fn protocol_of(&self, flow: Flow) -> Protocol {
+    pub(super) fn protocol_of(&self, flow: Flow) -> Protocol {
         let service = self.routes.service_of(flow.service());
         service.map_or(Protocol::Tcp, |service| service.protocol)
-    }
-
-    /// Takes the whole replicated table of sticky clients, after a snapshot and after its connections.
-    pub fn replace_sticky(
-        &mut self,
-        all: impl Iterator<Item = (StickyKey, ServerId)>,
-        now: Instant,
-    ) {
-        self.connections.replace_sticky(all, now);
     }
 
     /// The record of this connection was refused by the replicated state, or the replicator gave it up. A connection

@@ -16,6 +16,7 @@ mod held;
 mod outbound;
 mod path_mtu;
 mod precedent;
+mod replacement;
 mod segment;
 mod straggler;
 #[cfg(test)]
@@ -52,6 +53,7 @@ use crate::wire::ipv6::{self, Ipv6};
 use crate::wire::nd::{self, Neighbour};
 use crate::{DropReason, Frame, Interface, Leg, Limits, MacAddr, RuleKey, Sink, Verdict, answers};
 use model::conf::Protocol;
+pub use replacement::Replacement;
 use segment::Segment;
 
 /// A frame for a VIP that waited longer than this in the socket is thrown away. A running engine takes a frame within

@@ -41,7 +41,7 @@ use model::sticky::StickyRules;
 use crate::testing::{ACK, Packet, SYN, arp};
 use crate::{
     Counters, DropReason, Forwarder, ForwardingTable, Frame, Interface, Lease, Leg, Limits,
-    MacAddr, NextHop, Offload, Real, Verdict, VirtualService,
+    MacAddr, NextHop, Offload, Real, Replacement, Verdict, VirtualService,
 };
 use capture::Capture;
 use twin::Twin;
@@ -310,6 +310,10 @@ impl Rig {
 
     fn commit(&mut self, changes: &[ConnectionChange]) {
         self.forwarder.commit(changes, self.now, &mut self.out);
+    }
+
+    fn replace(&mut self, mut with: Replacement) {
+        while !self.forwarder.replace_some(&mut with, self.now) {}
     }
 
     /// Commits what was asked for, and returns the connections that ended.

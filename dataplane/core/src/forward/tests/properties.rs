@@ -321,7 +321,7 @@ fn run(steps: Vec<Step>) -> Result<(), TestCaseError> {
                 let all = ports
                     .into_iter()
                     .map(|port| (key(port, 1), ServerId(0).into()));
-                rig.forwarder.replace_connections(all, rig.now);
+                rig.replace(Replacement::new(all.collect(), []));
             }
             Step::Others { active, all } => {
                 let others = OtherAtms {

@@ -100,14 +100,15 @@ fn a_snapshot_replaces_what_came_from_records_and_nothing_else() {
         Verdict::Transmit
     );
     assert_eq!(rig.packet(&tcp(4, QUORUM, SYN, b"")), Verdict::Held);
-    rig.forwarder.replace_connections(
+    rig.replace(Replacement::new(
         [
             (key(2, 1), ServerId(0).into()),
             (key(5, 1), ServerId(0).into()),
         ]
-        .into_iter(),
-        rig.now,
-    );
+        .into_iter()
+        .collect(),
+        [],
+    ));
     assert_eq!(
         (rig.forwarder.connections(), rig.forwarder.pending()),
         (4, 1)
@@ -139,7 +140,7 @@ fn a_snapshot_is_right_about_what_it_lists() {
         (key(1, 1), ServerId(1).into()),
         (key(2, 1), ServerId(1).into()),
     ];
-    rig.forwarder.replace_connections(all.into_iter(), rig.now);
+    rig.replace(Replacement::new(all.into_iter().collect(), []));
     assert_eq!(rig.forwarder.pending(), 0);
     assert_eq!(rig.counters().held_dropped(DropReason::NotActive), 1);
     for port in [1, 2] {
@@ -206,4 +207,58 @@ fn a_table_that_is_inherited_in_slices_loses_nothing_meanwhile() {
         ["established", "pending"]
     );
     assert!((2..=MANY).all(|port| state(&rig, port) == "inherited"));
+}
+
+#[test]
+fn a_backup_takes_a_large_snapshot_in_slices() {
+    let mut rig = Rig::with(table(), 10, 6000);
+    rig.commit(&(1..=3000).map(open).collect::<Vec<_>>());
+    let all = (2001..=5000).map(|port| (key(port, 1), ServerId(0).into()));
+    let mut with = Replacement::new(all.collect(), []);
+    let mut sizes = vec![rig.forwarder.connections()];
+    while !rig.forwarder.replace_some(&mut with, rig.now) {
+        sizes.push(rig.forwarder.connections());
+    }
+    assert!(sizes.windows(2).all(|two| two[0].abs_diff(two[1]) <= 256));
+    assert_eq!(sizes.iter().max(), Some(&3000));
+    let has = |port| {
+        rig.forwarder
+            .progress(&key(port, 1), rig.now, |_| None)
+            .is_some()
+    };
+    assert!((1..=5000).filter(|port| has(*port)).eq(2001..=5000));
+}
+
+#[test]
+fn what_others_were_not_told_of_is_gone_however_soon_this_atm_is_active_again() {
+    let table = ForwardingTable {
+        connections_max: 6000,
+        ..table()
+    };
+    let mut rig = Rig::with(table, 10, 6000);
+    rig.tick();
+    rig.neighbours_answer();
+    rig.lease(1, rig.now + TIMEOUT);
+    for port in 1..=1000 {
+        assert_eq!(
+            rig.packet(&tcp(port, UNREPLICATED, SYN, b"")),
+            Verdict::Transmit
+        );
+    }
+    rig.forwarder.set_lease(None, rig.now, &mut rig.out);
+    let others = OtherAtms {
+        here: vec![SERVERS[2].into()],
+        elsewhere: false,
+        active: Some(SERVERS[2].into()),
+    };
+    rig.forwarder.set_other_atms(Leg::FIRST, others, rig.now);
+    assert!((1..1000).contains(&rig.forwarder.connections()));
+    // The other ATM has given one of them another server.
+    let moved = key(1000, 3);
+    assert!(rig.forwarder.progress(&moved, rig.now, |_| None).is_some());
+    rig.commit(&[ConnectionChange::Open(moved, ServerId(2).into())]);
+    rig.lease(3, rig.now + TIMEOUT);
+    let left: Vec<_> = rig.forwarder.loads().into_keys().collect();
+    assert_eq!(left, [(moved.service, ServerId(2))]);
+    assert_eq!(rig.forwarder.connections(), 1);
 }

@@ -231,8 +231,10 @@ fn new_rules_hold_for_many_clients_before_their_review_is_over() {
             ServerId(2),
         )
     });
-    rig.forwarder
-        .replace_sticky(crowd.chain([(network(), ServerId(2))]), rig.now);
+    rig.replace(Replacement::new(
+        Default::default(),
+        crowd.chain([(network(), ServerId(2))]),
+    ));
     // Their server leaves, and comes back as the second in turn.
     rig.forwarder.install(
         compiled(&CONFIG.replace("  AddServer two web/1\n", ""), 3).1,
@@ -257,7 +259,7 @@ fn a_snapshot_brings_them_all() {
     };
     open(&mut rig, CLIENT, 1);
     let all = [(far, ServerId(2))];
-    rig.forwarder.replace_sticky(all.into_iter(), rig.now);
+    rig.replace(Replacement::new(Default::default(), all));
     assert_eq!(rig.forwarder.sticky_clients(), 1);
     for port in 1..4 {
         assert_eq!(open(&mut rig, FAR_CLIENT, port), ServerId(2));
