@@ -129,12 +129,60 @@ impl Host for Portless {
             dataplane::start_stepped(config, &[(interface, port)], self.clock(), lease)?;
         tokio::spawn(async move {
             loop {
-                if stepper.is_due() && !stepper.step() {
-                    return;
+                // One step takes only a slice of the records.
+                while stepper.is_due() {
+                    if !stepper.step() {
+                        return;
+                    }
+                    tokio::task::yield_now().await;
                 }
                 tokio::time::sleep(ENGINE_STEP).await;
             }
         });
         Ok((handle, events))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dataplane::{OffloadMode, PortKind};
+    use dataplane_core::Limits;
+    use model::connections::{ConnectionChange, ConnectionKey};
+    use model::ids::{ServerId, VirtualServiceId};
+    use tokio::time::Instant;
+
+    use super::*;
+    use crate::host::Linux;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_witness_takes_records_as_fast_as_they_come() {
+        let config = EngineConfig {
+            legs: Vec::new(),
+            port: PortKind::Ring,
+            offload: OffloadMode::Off,
+            threads: 1,
+            limits: Limits {
+                pending_max: 1,
+                connections_max: 50_000,
+            },
+        };
+        let host = Portless(Arc::new(Linux));
+        let (engine, _events) = host.start_engine(config, Arc::default()).unwrap();
+        let open = |port| {
+            let key = ConnectionKey {
+                client: Ipv4Addr::LOCALHOST.into(),
+                port,
+                service: VirtualServiceId(1),
+                vip_port: 80,
+            };
+            ConnectionChange::Open(key, ServerId(1).into())
+        };
+        let begun = Instant::now();
+        engine
+            .commit((0..50_000).map(open).collect())
+            .await
+            .unwrap();
+        assert_eq!(engine.connections().await, Ok(50_000));
+        assert!(begun.elapsed() <= 2 * ENGINE_STEP, "{:?}", begun.elapsed());
     }
 }
