@@ -12,8 +12,11 @@ use crate::output::{self, printable};
 /// Between two looks.
 const PAUSE: Duration = Duration::from_millis(500);
 
+/// An ATM of a busy cluster gets each entry within 25 ms (ADR-0025).
+const CATCH_UP: Duration = Duration::from_millis(100);
+
 pub(super) async fn run(global: &Global) -> Result<(), Failure> {
-    let checked = match status::ask(global).await {
+    let checked = match look(global).await {
         Ok(status) => checked(&status),
         Err(failure) => Checked {
             state: Severity::Unknown,
@@ -25,6 +28,24 @@ pub(super) async fn run(global: &Global) -> Result<(), Failure> {
         0 => Ok(()),
         code => Err(Failure::Checked(code)),
     }
+}
+
+/// Returns the status. Entries that are only on their way to an ATM do not count as its lag.
+async fn look(global: &Global) -> Result<Status, Failure> {
+    let first = status::ask(global).await?;
+    let behind = first.atms.iter().filter(|atm| atm.lag > 0);
+    let Some(end) = behind
+        .map(|atm| atm.applied_index.saturating_add(atm.lag))
+        .max()
+    else {
+        return Ok(first);
+    };
+    tokio::time::sleep(CATCH_UP).await;
+    let mut second = status::ask(global).await?;
+    for atm in &mut second.atms {
+        atm.lag = atm.lag.min(end.saturating_sub(atm.applied_index));
+    }
+    Ok(second)
 }
 
 fn show(global: &Global, checked: &Checked) -> Result<(), Failure> {
@@ -40,7 +61,7 @@ fn show(global: &Global, checked: &Checked) -> Result<(), Failure> {
 pub(super) async fn wait(global: &Global, state: Awaited, time: Duration) -> Result<(), Failure> {
     let end = Instant::now() + time;
     loop {
-        let why = match status::ask(global).await {
+        let why = match look(global).await {
             Ok(status) => match missing(&status, state) {
                 None => return show(global, &checked(&status)),
                 Some(why) => why,

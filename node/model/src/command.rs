@@ -357,6 +357,11 @@ impl Command {
         }
     }
 
+    /// Whether this is the stored form of [`Connections`](Self::Connections).
+    pub const fn has_records(stored: &[u8]) -> bool {
+        matches!(stored, [_level, KIND_CONNECTIONS, ..])
+    }
+
     /// The inverse of [`encode`](Self::encode).
     pub fn decode(bytes: &[u8]) -> Result<Self, BadCommand> {
         let ([level, kind], rest) = bytes

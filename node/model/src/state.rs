@@ -388,6 +388,13 @@ impl State {
         self.agree_on_level();
     }
 
+    /// Whether the leader may let the log of this ATM fall behind. Only the longest log wins an
+    /// election, so none that may become active falls behind one that may not.
+    pub fn may_lag(&self, name: &str) -> bool {
+        let mut atms = self.current.iter().flat_map(|it| &it.config.atm_pool.atms);
+        (self.disabled_atms.is_empty() && !atms.any(|atm| atm.witness)) || self.bars(name).is_some()
+    }
+
     /// Why an ATM of the configuration must not become active; `None`: it may.
     pub fn bars(&self, name: &str) -> Option<Bar> {
         let atms = &self.current.as_ref()?.config.atm_pool.atms;

@@ -185,6 +185,7 @@ pub(crate) async fn take_part(
         me,
         member.group(),
         lease.clone(),
+        prepared.machine.clone(),
         channels.clone(),
         &prepared.host,
     );

@@ -500,9 +500,14 @@ impl Tenures {
             .collect()
     }
 
-    /// Whether a member has the whole log before the deadline.
+    /// Whether a member has the whole log before the deadline. While this ATM speaks, records keep
+    /// coming, and those that are there now suffice.
     async fn wait_for_log(&self, member: u64, deadline: Instant) -> bool {
         let mut metrics = self.raft.metrics();
+        let enough = self
+            .lease
+            .current()
+            .and(metrics.borrow_watched().last_log_index);
         let caught_up = async {
             loop {
                 {
@@ -511,7 +516,7 @@ impl Tenures {
                         .replication
                         .as_ref()
                         .and_then(|replication| replication.get(&member).copied().flatten());
-                    if matched.map(|id| id.index()) >= now.last_log_index {
+                    if matched.map(|id| id.index()) >= enough.or(now.last_log_index) {
                         return true;
                     }
                 }

@@ -616,6 +616,7 @@ impl Member {
             NodeId(id),
             group.clone(),
             lease.clone(),
+            machine.clone(),
             channels.clone(),
             &host,
         );

@@ -10,6 +10,7 @@ mod network;
 pub(crate) mod plausible;
 mod snapshot_file;
 mod suspicion;
+mod thrift;
 
 use std::fmt;
 

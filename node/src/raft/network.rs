@@ -10,7 +10,6 @@ use std::time::Duration;
 use dataplane::Clock;
 use futures_util::{FutureExt, Stream, StreamExt, stream};
 use model::Instant;
-use model::connections::CHANGE_LEN;
 use model::ids::NodeId;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::entry::RaftEntry;
@@ -30,9 +29,9 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use super::codec::{self, Address};
-use super::log_store::command_len;
 use super::plausible::{self, Implausible};
-use super::{Atm, Image, LogId, Snapshot, TypeConfig, Vote};
+use super::thrift::thrifty;
+use super::{Atm, Image, LogId, Machine, Snapshot, TypeConfig, Vote};
 use crate::channels::{self, Channels};
 use crate::host::Host;
 use crate::lease::LeaseKeeper;
@@ -49,18 +48,13 @@ pub(crate) const APPEND_TIMEOUT: Duration = Duration::from_millis(1000);
 /// Retries of an unreachable peer: soon enough that a returning ATM is heard within a heartbeat or two.
 const BACKOFF: Duration = Duration::from_millis(50);
 
-/// How long the news of a commit waits for an entry that takes it along.
-const COMMIT_LINGER: Duration = Duration::from_millis(2);
-
-/// An entry with so many records shows that connections come faster than commits.
-const BUSY_BYTES: usize = 4 * CHANGE_LEN;
-
 /// Makes the connections of one ATM to the others.
 #[derive(Clone)]
 pub(crate) struct Network {
     me: NodeId,
     group: Bytes,
     lease: LeaseKeeper,
+    machine: Machine,
     channels: Channels,
     clock: Arc<dyn Clock>,
 }
@@ -71,6 +65,7 @@ impl Network {
         me: NodeId,
         group: Bytes,
         lease: LeaseKeeper,
+        machine: Machine,
         channels: Channels,
         host: &Arc<dyn Host>,
     ) -> Self {
@@ -78,6 +73,7 @@ impl Network {
             me,
             group,
             lease,
+            machine,
             channels,
             clock: host.clock(),
         }
@@ -286,24 +282,32 @@ impl RaftNetworkV2<TypeConfig> for Link {
             let heartbeat = first.entries.is_empty() && input.size_hint() == (0, Some(0));
             let sent = Sent::default();
             let (queue, from, to) = (Arc::clone(&sent), self.from.clone(), self.to.clone());
-            let outgoing = stream::iter([first])
-                .chain(coalesce(input))
-                .map(move |request| {
-                    let last = request.entries.last().map(RaftEntry::log_id);
-                    let round = Round {
-                        term: request.vote.leader_id().term,
-                        at: from.now(),
-                        last: last.or(request.prev_log_id),
-                    };
-                    queue
-                        .lock()
-                        .unwrap_or_else(PoisonError::into_inner)
-                        .push_back(round);
-                    v1::AppendRequest {
-                        heartbeat,
-                        ..codec::append_to(&to, &request)
-                    }
-                });
+            let is_spare = {
+                let (sent, machine) = (Arc::clone(&sent), from.machine.clone());
+                let name = self.atm.name.clone();
+                move |entry| {
+                    is_unanswered(&sent, entry) && machine.read(|state| state.may_lag(&name))
+                }
+            };
+            let outgoing =
+                stream::iter([first])
+                    .chain(thrifty(input, is_spare))
+                    .map(move |request| {
+                        let last = request.entries.last().map(RaftEntry::log_id);
+                        let round = Round {
+                            term: request.vote.leader_id().term,
+                            at: from.now(),
+                            last: last.or(request.prev_log_id),
+                        };
+                        queue
+                            .lock()
+                            .unwrap_or_else(PoisonError::into_inner)
+                            .push_back(round);
+                        v1::AppendRequest {
+                            heartbeat,
+                            ..codec::append_to(&to, &request)
+                        }
+                    });
             let mut client = self.client()?;
             let replies = self
                 .call(
@@ -386,27 +390,6 @@ impl RaftNetworkV2<TypeConfig> for Link {
     }
 }
 
-/// Leaves out the append without entries that openraft sends after each commit, if the next entry
-/// follows at once. Only after a large entry is that likely enough to wait for it.
-fn coalesce(
-    appends: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
-) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>> {
-    stream::unfold(
-        (appends.fuse(), false),
-        |(mut appends, is_busy)| async move {
-            let mut append = appends.next().await?;
-            while is_busy
-                && append.entries.is_empty()
-                && let Ok(Some(next)) = tokio::time::timeout(COMMIT_LINGER, appends.next()).await
-            {
-                append = next;
-            }
-            let is_busy = append.entries.last().map_or(0, command_len) >= BUSY_BYTES;
-            Some((append, (appends, is_busy)))
-        },
-    )
-}
-
 /// Answers to the rounds of one append stream, in order; each acknowledgement is told to the lease before openraft hears it.
 fn answers<'s>(
     link: &'s Link,
@@ -467,6 +450,11 @@ fn answers<'s>(
         let next = outcome.is_ok().then_some((replies, sent));
         Some((Ok(outcome), next))
     })
+}
+
+fn is_unanswered(sent: &Sent, entry: LogId) -> bool {
+    let sent = sent.lock().unwrap_or_else(PoisonError::into_inner);
+    sent.iter().any(|round| round.last == Some(entry))
 }
 
 fn oldest(sent: &Sent) -> Option<Instant> {
