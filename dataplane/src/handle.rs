@@ -17,11 +17,12 @@ use tracing::info;
 use crate::cable::Cable;
 use crate::clock::{Clock, SystemClock};
 use crate::engine::{Answers, Arrived, Control, Ended, Engine, OpenPort, Opener, Snapshot};
+use crate::events::{self, Events};
 use crate::fan_out::FanOut;
 use crate::lease_cell::LeaseCell;
 use crate::network::LinkState;
 use crate::offload::{Offload, OffloadMode};
-use crate::outlet::{Event, Outlet};
+use crate::outlet::Outlet;
 use crate::port::{self, InterfaceError, Port, PortKind};
 use crate::stats::Stats;
 use crate::trace::{self, Trace, TraceError, TraceFilter, Traces};
@@ -132,10 +133,7 @@ impl Drop for Shared {
 }
 
 /// Opens the ports, in this thread's network namespace, and starts the engine's thread. `lease` serves this engine alone.
-pub fn start(
-    config: EngineConfig,
-    lease: Arc<LeaseCell>,
-) -> Result<(Handle, mpsc::Receiver<Event>), StartError> {
+pub fn start(config: EngineConfig, lease: Arc<LeaseCell>) -> Result<(Handle, Events), StartError> {
     let mut found = Vec::new();
     let mut legs = Vec::new();
     for LegConfig { interface, address } in &config.legs {
@@ -179,12 +177,7 @@ pub fn start(
 }
 
 /// An engine that does not run yet, the grip on it, and where its end is to be told.
-type Assembled = (
-    Handle,
-    mpsc::Receiver<Event>,
-    Engine,
-    watch::Sender<Option<Ended>>,
-);
+type Assembled = (Handle, Events, Engine, watch::Sender<Option<Ended>>);
 
 /// An engine without a thread, which works when it is told to.
 pub struct Stepper {
@@ -229,7 +222,7 @@ pub fn start_stepped(
     legs: &[(Interface, Arc<dyn Port>)],
     clock: Arc<dyn Clock>,
     lease: Arc<LeaseCell>,
-) -> Result<(Handle, mpsc::Receiver<Event>, Stepper), StartError> {
+) -> Result<(Handle, Events, Stepper), StartError> {
     let machine = Machine {
         legs: legs
             .iter()
@@ -274,7 +267,7 @@ fn assemble(
     }
     let stats = Arc::new(Stats::default());
     let (control, control_receiver) = mpsc::channel(CONTROL_MAX);
-    let (events, event_receiver) = mpsc::channel(EVENTS_MAX);
+    let (events, event_receiver) = events::queue(EVENTS_MAX);
     let interfaces: Vec<_> = legs.iter().map(|(found, _)| found.clone()).collect();
     let mut all = interfaces.iter().cloned();
     let first = all.next().ok_or(StartError::NoInterface)?;

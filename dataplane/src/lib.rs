@@ -9,6 +9,7 @@
 mod cable;
 mod clock;
 mod engine;
+mod events;
 mod fan_out;
 mod guard;
 mod handle;
@@ -31,6 +32,7 @@ mod who_has;
 pub use clock::{Clock, SystemClock, boottime};
 pub use dataplane_core::{Leg, MacAddr};
 pub use engine::{Ended, LegCounters, Snapshot};
+pub use events::{Event, EventSender, Events};
 pub use guard::{Guarded, NatServer, guard_table};
 pub use handle::{
     EngineConfig, Gone, Handle, LegConfig, StartError, Stepper, start, start_stepped,
@@ -38,7 +40,6 @@ pub use handle::{
 pub use lease_cell::LeaseCell;
 pub use multicast::{GroupError, SolicitedNodes, solicited_node};
 pub use offload::OffloadMode;
-pub use outlet::Event;
 pub use port::{InterfaceError, Port, PortKind, ReceiveCounters, UnknownPort};
 pub use probe_path::ProbePath;
 pub use stats::{Count, Stats};

@@ -15,10 +15,10 @@ use model::ids::Epoch;
 use model::planted::{self, Bug};
 use model::sticky::StickyKey;
 use rustix::io::Errno;
-use tokio::sync::mpsc;
 use tracing::warn;
 
 use crate::clock::Clock;
+use crate::events::{Event, EventSender};
 use crate::fan_out::FanOut;
 use crate::lease_cell::LeaseCell;
 use crate::own_stack::OwnStack;
@@ -27,17 +27,6 @@ use crate::stats::{Count, Stats};
 
 /// The engine sends fewer frames than this sooner than another thread wakes up.
 const FAN_OUT_FRAMES_MIN: usize = 16;
-
-/// What the engine tells the node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Event {
-    /// A connection is to be opened: replicate it and give it back with `commit` (or `refuse`).
-    Open(ConnectionKey, Pin),
-    /// A connection is over: replicate that.
-    Close(ConnectionKey),
-    /// A sticky client's time is over: replicate that.
-    Unstick(StickyKey),
-}
 
 /// The core's [`Sink`].
 pub(crate) struct Outlet {
@@ -61,7 +50,7 @@ pub(crate) struct Outlet {
     staged: Staged,
     /// An announcement was withheld, for the engine to have it made again.
     pub(crate) announcement_withheld: bool,
-    events: mpsc::Sender<Event>,
+    events: EventSender,
     stats: Arc<Stats>,
     clock: Arc<dyn Clock>,
 }
@@ -97,7 +86,7 @@ impl Outlet {
     /// Without any leg.
     pub(crate) fn new(
         lease: Arc<LeaseCell>,
-        events: mpsc::Sender<Event>,
+        events: EventSender,
         stats: Arc<Stats>,
         clock: Arc<dyn Clock>,
     ) -> Self {
@@ -199,6 +188,7 @@ impl Outlet {
 
     /// Sends or throws away everything staged.
     pub(crate) fn flush(&mut self) {
+        self.events.flush();
         let mut wires = std::mem::take(&mut self.wires);
         for wire in &mut wires {
             self.flush_wire(wire);
@@ -497,8 +487,8 @@ impl Outlet {
         })
     }
 
-    fn tell(&self, event: Event) -> bool {
-        let told = self.events.try_send(event).is_ok();
+    fn tell(&mut self, event: Event) -> bool {
+        let told = self.events.send(event);
         self.stats.add(Count::EventsFull, usize::from(!told));
         told
     }
@@ -559,6 +549,7 @@ impl Staged {
 mod tests {
     use super::*;
     use crate::clock::{SystemClock, boottime};
+    use crate::events::{Events, queue};
 
     /// Sender 10.0.0.1.
     fn arp(operation: u8, target: u8) -> Vec<u8> {
@@ -570,9 +561,9 @@ mod tests {
         frame
     }
 
-    fn outlet() -> (Outlet, Arc<LeaseCell>, Arc<Stats>, mpsc::Receiver<Event>) {
+    fn outlet() -> (Outlet, Arc<LeaseCell>, Arc<Stats>, Events) {
         let (lease, stats) = (Arc::new(LeaseCell::new()), Arc::new(Stats::default()));
-        let (events, receiver) = mpsc::channel(1);
+        let (events, receiver) = queue(1);
         let clock = Arc::new(SystemClock);
         let mut outlet = Outlet::new(Arc::clone(&lease), events, Arc::clone(&stats), clock);
         outlet.wires.push(Wire::closed(1518, 1));

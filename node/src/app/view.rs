@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 
-use dataplane::LeaseCell;
+use dataplane::{EventSender, LeaseCell};
 use futures_util::FutureExt;
 use model::lease::Lease;
 use model::state::State;
@@ -16,6 +16,7 @@ use crate::raft::{Atm, Machine, Raft};
 #[derive(Clone)]
 pub struct AtmView {
     lease: Arc<LeaseCell>,
+    events: Option<EventSender>,
     consensus: Arc<OnceLock<(Raft, Machine)>>,
 }
 
@@ -44,15 +45,24 @@ pub struct GroupMember {
 }
 
 impl AtmView {
-    pub(super) fn new(lease: Arc<LeaseCell>) -> Self {
+    pub(super) fn new(lease: Arc<LeaseCell>, events: Option<EventSender>) -> Self {
         let consensus = Arc::default();
-        Self { lease, consensus }
+        Self {
+            lease,
+            events,
+            consensus,
+        }
     }
 
     /// From now on there is more to see.
     pub(super) fn takes_part(&self, raft: Raft, machine: Machine) {
         // There is one start in the life of a process.
         let _ = self.consensus.set((raft, machine));
+    }
+
+    /// The queue by which its engine asks for records.
+    pub fn events(&self) -> Option<EventSender> {
+        self.events.clone()
     }
 
     /// The lease as its packet path sees it, held or run out.

@@ -2,6 +2,7 @@
 //! connections, the forwarding table, and conflicts.
 
 pub(crate) mod conflicts;
+mod gather;
 pub(crate) mod members;
 pub(crate) mod notes;
 pub(crate) mod packets;

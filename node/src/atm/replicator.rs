@@ -1,19 +1,20 @@
 //! Writes new and ended connections into the log, one entry at a time.
 //!
-//! Whatever comes while an entry is under way goes into the next one, so no packet waits for a
-//! timer. Several entries at once were slower: an entry costs as much as a hundred records.
+//! Whatever comes while an entry is under way goes into the next one. In a busy cluster, that one
+//! waits for some more (`gather.rs`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use dataplane::{Event, Handle};
+use dataplane::{Event, Events, Handle};
 use model::command::{BATCH_CHANGES_MAX, Command, Response};
 use model::connections::ConnectionChange;
-use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
+use super::gather::{Gather, WINDOW};
 use crate::lease::LeaseKeeper;
 use crate::raft::{Machine, Raft};
 
@@ -36,7 +37,7 @@ pub(crate) struct ReplicatorCounters {
 /// Takes the engine's events to the log.
 pub(crate) struct Replicator {
     /// What the engine saw.
-    pub(crate) events: mpsc::Receiver<Event>,
+    pub(crate) events: Events,
     /// Where it goes.
     pub(crate) raft: Raft,
     /// Who knows what the group reads.
@@ -50,12 +51,28 @@ pub(crate) struct Replicator {
 }
 
 impl Replicator {
-    /// Runs until the engine ends or `stop`.
+    /// Runs until `stop`.
     pub(crate) async fn run(mut self, stop: CancellationToken) {
-        let mut events = Vec::new();
+        let mut gather = Gather::new(Instant::now());
         let replicate = async {
-            while self.events.recv_many(&mut events, BATCH_CHANGES_MAX).await > 0 {
-                self.propose(events.drain(..).map(change).collect()).await;
+            loop {
+                match gather.wanted() {
+                    1 => self.events.wait_for(1).await,
+                    more => drop(timeout(WINDOW, self.events.wait_for(more)).await),
+                }
+                let events = self.events.take().take(BATCH_CHANGES_MAX);
+                let changes: Vec<_> = events.map(change).collect();
+                let opens = |change: &&_| matches!(change, ConnectionChange::Open(..));
+                gather.note(
+                    changes.len(),
+                    changes.iter().filter(opens).count(),
+                    Instant::now(),
+                );
+                if !changes.is_empty() {
+                    self.propose(changes).await;
+                }
+                // A refusal waits for nothing, and must not keep other tasks from running.
+                tokio::task::consume_budget().await;
             }
         };
         stop.run_until_cancelled(replicate).await;
@@ -70,12 +87,11 @@ impl Replicator {
             changes: changes.clone(),
         });
         self.counters.entries.fetch_add(1, Ordering::Relaxed);
-        let outcome =
-            match tokio::time::timeout(COMMIT_TIMEOUT, self.raft.client_write(stored)).await {
-                Ok(Ok(written)) => Ok(written.data),
-                Ok(Err(error)) => Err(error.to_string()),
-                Err(_) => Err(format!("not committed within {COMMIT_TIMEOUT:?}")),
-            };
+        let outcome = match timeout(COMMIT_TIMEOUT, self.raft.client_write(stored)).await {
+            Ok(Ok(written)) => Ok(written.data),
+            Ok(Err(error)) => Err(error.to_string()),
+            Err(_) => Err(format!("not committed within {COMMIT_TIMEOUT:?}")),
+        };
         self.finish(changes, outcome).await;
     }
 

@@ -9,12 +9,11 @@ use std::thread;
 use std::time::Duration;
 
 use dataplane::{
-    Clock, EngineConfig, Event, LeaseCell, LegConfig, MacAddr, ProbePath, StartError, SystemClock,
+    Clock, EngineConfig, Events, LeaseCell, LegConfig, MacAddr, ProbePath, StartError, SystemClock,
 };
 use futures_util::future::BoxFuture;
 use model::state::LegEntry;
 use tokio::runtime::Handle;
-use tokio::sync::mpsc;
 use tonic::transport::{Channel, Endpoint};
 
 use super::Keyring;
@@ -127,7 +126,7 @@ impl Host for Linux {
         &self,
         mut config: EngineConfig,
         lease: Arc<LeaseCell>,
-    ) -> Result<(dataplane::Handle, mpsc::Receiver<Event>), StartError> {
+    ) -> Result<(dataplane::Handle, Events), StartError> {
         // The ATMs may talk to one another on a network of their own.
         for LegConfig { interface, address } in &mut config.legs {
             *address = address.filter(|address| super::has_address(interface, *address));

@@ -28,12 +28,12 @@ use std::time::Duration;
 
 use dataplane::network::Network;
 use dataplane::{
-    Clock, EngineConfig, Event, Guarded, Handle, LeaseCell, MacAddr, ProbePath, StartError,
+    Clock, EngineConfig, Events, Guarded, Handle, LeaseCell, MacAddr, ProbePath, StartError,
 };
 use futures_util::future::BoxFuture;
 use model::state::LegEntry;
 use rustix::process::{Resource, Rlimit};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::oneshot;
 use tonic::transport::server::Router;
 use tonic::transport::{Channel, Endpoint};
 
@@ -132,7 +132,7 @@ pub trait Host: Send + Sync {
         &self,
         config: EngineConfig,
         lease: Arc<LeaseCell>,
-    ) -> Result<(Handle, mpsc::Receiver<Event>), StartError>;
+    ) -> Result<(Handle, Events), StartError>;
 }
 
 /// An address that was taken.

@@ -7,10 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dataplane::network::RouteTable;
-use dataplane::{Clock, EngineConfig, Event, Handle, LeaseCell, Port, StartError};
+use dataplane::{Clock, EngineConfig, Events, Handle, LeaseCell, Port, StartError};
 use dataplane_core::{Interface, MacAddr};
 use futures_util::future::BoxFuture;
-use tokio::sync::mpsc;
 use tonic::transport::{Channel, Endpoint};
 
 use super::Keyring;
@@ -114,7 +113,7 @@ impl Host for Portless {
         &self,
         mut config: EngineConfig,
         lease: Arc<LeaseCell>,
-    ) -> Result<(Handle, mpsc::Receiver<Event>), StartError> {
+    ) -> Result<(Handle, Events), StartError> {
         let interface = Interface {
             mac: MacAddr([0; 6]),
             address: Ipv4Addr::UNSPECIFIED,

@@ -12,14 +12,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use dataplane::network::RouteTable;
-use dataplane::{EngineConfig, Event, Handle, LeaseCell, Port, StartError};
+use dataplane::{EngineConfig, Events, Handle, LeaseCell, Port, StartError};
 use dataplane_core::Interface;
 use futures_util::future::BoxFuture;
 use node::{
     App, AtmView, Guard, Host, Keyring, LegView, Listener, LogDisk, LogRoom, Routes, Rules,
     Settings, Still, View,
 };
-use tokio::sync::mpsc;
 use tonic::transport::{Channel, Endpoint};
 
 pub(crate) use cable::Cable;
@@ -217,7 +216,7 @@ impl Host for Machine {
         &self,
         config: EngineConfig,
         lease: Arc<LeaseCell>,
-    ) -> Result<(Handle, mpsc::Receiver<Event>), StartError> {
+    ) -> Result<(Handle, Events), StartError> {
         let cables = self.legs.each_ref().map(|(_, cable)| cable.clone());
         let legs = self.legs.clone().map(|(interface, cable)| {
             let port: Arc<dyn Port> = Arc::new(cable);

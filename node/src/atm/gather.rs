@@ -1,0 +1,122 @@
+//! How many records an entry waits for (ADR-0025).
+//!
+//! An entry costs as much as a hundred records. So where connections come in quick succession, one
+//! entry a second waits for a whole [`WINDOW`], and the others for half as many records as came in
+//! it. Clients that wait for their own connections are therefore never all kept waiting.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// The longest that an entry waits for more records.
+pub(super) const WINDOW: Duration = Duration::from_millis(10);
+
+/// With half as many, an entry costs little more than its records do.
+const PROBE_RECORDS: u16 = 96;
+
+/// With fewer connections in a [`PERIOD`], no entry waits.
+const BUSY: usize = 400;
+const PERIOD: Duration = Duration::from_secs(1);
+
+/// The state of that rule.
+pub(super) struct Gather {
+    wanted: u16,
+    period_began: Instant,
+    /// Connections that were opened since.
+    opened: usize,
+}
+
+impl Gather {
+    pub(super) const fn new(now: Instant) -> Self {
+        Self {
+            wanted: 1,
+            period_began: now,
+            opened: 0,
+        }
+    }
+
+    /// Returns how many records the next entry waits for.
+    pub(super) const fn wanted(&self) -> u16 {
+        self.wanted
+    }
+
+    /// Learns from an entry that has so many records, of which so many open a connection.
+    pub(super) fn note(&mut self, records: usize, opened: usize, now: Instant) {
+        let came = u16::try_from(records).map_or(self.wanted, |came| came.min(self.wanted));
+        let was_probe = self.wanted == PROBE_RECORDS;
+        self.wanted = if was_probe { came.div_ceil(2) } else { came }.max(1);
+        if now >= self.period_began + PERIOD {
+            if self.opened < BUSY {
+                self.wanted = 1;
+            }
+            (self.period_began, self.opened) = (now, 0);
+        }
+        if self.opened < BUSY && self.opened + opened >= BUSY {
+            self.wanted = PROBE_RECORDS;
+        }
+        self.opened += opened;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const COMMIT: Duration = Duration::from_micros(500);
+    const SECONDS: u32 = 10;
+
+    /// Returns how many connections and entries there are in a second. `gather` says how many
+    /// records an entry gets that waits for so many, and after what time.
+    fn run(gather: impl Fn(u16) -> (u16, Duration)) -> (u32, u32) {
+        let begun = Instant::now();
+        let (mut rule, mut now, mut counts) = (Gather::new(begun), begun, (0, 0));
+        while now < begun + PERIOD * SECONDS {
+            let (records, waited) = gather(rule.wanted());
+            now += waited;
+            rule.note(records.into(), records.into(), now);
+            counts = (counts.0 + u32::from(records), counts.1 + 1);
+        }
+        (counts.0 / SECONDS, counts.1 / SECONDS)
+    }
+
+    fn steady(rate: u16) -> (u32, u32) {
+        run(|wanted| {
+            let records = wanted.min(rate / 100).max(1);
+            (records, PERIOD * u32::from(records) / u32::from(rate))
+        })
+    }
+
+    #[test]
+    fn a_quiet_cluster_commits_each_connection_at_once() {
+        assert_eq!(steady(250), (250, 250));
+    }
+
+    #[test]
+    fn a_busy_one_needs_few_entries() {
+        for rate in [1000, 5000, 9000] {
+            assert!(steady(rate).1 < 250, "{rate}: {:?}", steady(rate));
+        }
+    }
+
+    #[test]
+    fn clients_that_wait_for_their_connections_lose_one_window_a_second() {
+        for clients in [1, 2, 7, 32] {
+            let (_, entries) = run(|wanted| match wanted > clients {
+                true => (clients, WINDOW + COMMIT),
+                false => (wanted, COMMIT),
+            });
+            assert!((1975..2000).contains(&entries), "{clients}: {entries}");
+        }
+    }
+
+    #[test]
+    fn when_the_load_ends_no_entry_waits_any_more() {
+        let now = Instant::now();
+        let mut rule = Gather::new(now);
+        rule.note(BUSY, BUSY, now);
+        rule.note(2000, 2000, now);
+        assert_eq!(rule.wanted(), 48);
+        rule.note(0, 0, now + WINDOW);
+        assert_eq!(rule.wanted(), 1);
+    }
+}
