@@ -4,15 +4,17 @@
 //! says what the core would do now. Whatever changes that for one connection withdraws its rules,
 //! and whatever may change it for many begins a new generation.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
+use std::num::{NonZeroU16, NonZeroU32};
 
 use model::Instant;
 use model::conf::Protocol;
+use model::connections::Pin;
 use model::ids::Epoch;
 use rustc_hash::FxHashMap;
 
 use crate::connections::Flow;
-use crate::packed::{Packed, Packer};
+use crate::packed::Interner;
 use crate::rewrite::nat::Translation;
 use crate::rewrite::{Route, Tunnel};
 use crate::wire::ipv4;
@@ -30,8 +32,8 @@ pub struct FastPath {
     enabled: bool,
     generation: u32,
     /// By direction and connection, in pages that exist from their first rule on.
-    given: [Vec<Vec<Option<Given>>>; 2],
-    packer: Packer,
+    given: [Vec<Vec<Option<NonZeroU32>>>; 2],
+    shapes: Interner<Given>,
     /// What the kernel has yet to be told, in order.
     changes: Vec<(RuleKey, Option<Rule>)>,
     /// What each counter of the kernel counts, and its value when it was last read.
@@ -42,8 +44,48 @@ pub struct FastPath {
 /// Connections in one page of `given`.
 const PAGE: usize = 1024;
 
-/// The ends of a rule, and its generation.
-type Given = (Packed, u32);
+/// The ends of a rule and its generation, without what its connection knows. So many connections
+/// share one, and a rule takes four bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Given {
+    protocol: Protocol,
+    /// `None` stands for the client. A port is its place in [`ports`].
+    ends: [(Option<IpAddr>, usize); 2],
+    generation: u32,
+}
+
+/// What a connection knows of its rules. They have to be removed before its pin changes.
+pub(crate) type Owner = (Flow, Pin);
+
+fn ports((flow, pin): Owner) -> [u16; 3] {
+    let source = pin.source_port.map_or(0, NonZeroU16::get);
+    [flow.vip_port(), flow.port(), source]
+}
+
+impl Given {
+    fn new(ends: &Ends, owner: Owner, generation: u32) -> Option<Self> {
+        let end = |end: SocketAddr| {
+            let port = ports(owner).iter().position(|port| *port == end.port())?;
+            Some((Some(end.ip()).filter(|ip| *ip != owner.0.client()), port))
+        };
+        Some(Self {
+            protocol: ends.protocol,
+            ends: [end(ends.source)?, end(ends.destination)?],
+            generation,
+        })
+    }
+
+    fn key(&self, owner: Owner) -> RuleKey {
+        let [source, destination] = self.ends.map(|(address, port)| {
+            SocketAddr::new(address.unwrap_or(owner.0.client()), ports(owner)[port])
+        });
+        key(&Ends {
+            protocol: self.protocol,
+            source,
+            destination,
+        })
+    }
+}
 
 /// Generations are even. With this bit, the packets between these ends get no rule in theirs.
 const BARRED: u32 = 1;
@@ -109,51 +151,57 @@ impl FastPath {
     }
 
     /// Gives a connection its rule for one direction, unless it has one.
-    pub(crate) fn add(&mut self, id: u32, flow: Flow, direction: Direction, precedent: &Precedent) {
-        let Some(counter) = self.counter(precedent) else {
-            return;
-        };
+    pub(crate) fn add(
+        &mut self,
+        id: u32,
+        owner: Owner,
+        direction: Direction,
+        precedent: &Precedent,
+    ) -> Option<()> {
+        let counter = self.counter(precedent)?;
+        let generation = self.generation | if precedent.bars { BARRED } else { 0 };
+        let new = Given::new(&precedent.ends, owner, generation)?;
         let (pages, page) = (&mut self.given[direction as usize], id as usize / PAGE);
         pages.resize_with(pages.len().max(page + 1), Vec::new);
         pages[page].resize(PAGE, None);
         let given = &mut pages[page][id as usize % PAGE];
-        let generation = self.generation | if precedent.bars { BARRED } else { 0 };
-        if let Some((packed, before)) = *given {
-            let old = self.packer.unpack(packed, flow.client());
-            if old != precedent.ends {
-                self.changes.push((key(&old), None));
-            } else if before == generation || before == generation | BARRED {
-                return;
+        if let Some(number) = *given {
+            let old = self.shapes.get(number);
+            if (old.protocol, old.ends) != (new.protocol, new.ends) {
+                self.changes.push((old.key(owner), None));
+            } else if old.generation == generation || old.generation == generation | BARRED {
+                return None;
             }
-            self.packer.release(packed);
+            self.shapes.release(number);
         }
-        *given = Some((self.packer.pack(&precedent.ends, flow.client()), generation));
+        *given = Some(self.shapes.intern(new));
         let rule = (!precedent.bars).then(|| precedent.rule(self.generation, counter));
         self.changes.push((key(&precedent.ends), rule));
+        Some(())
     }
 
     /// Sends the next packets of a connection to user space. Void rules stay where they are: a new
     /// tenure must not wait for a million system calls.
     #[cold]
-    pub(crate) fn withdraw(&mut self, id: u32, flow: Flow) {
+    pub(crate) fn withdraw(&mut self, id: u32, owner: Owner) {
         if self
             .rules(id)
-            .any(|(_, generation)| generation & !BARRED == self.generation)
+            .any(|given| given.generation & !BARRED == self.generation)
         {
-            self.remove(id, flow);
+            self.remove(id, owner);
         }
     }
 
     /// Removes the rules of a connection.
-    pub(crate) fn remove(&mut self, id: u32, flow: Flow) {
+    pub(crate) fn remove(&mut self, id: u32, owner: Owner) {
         let pages = self
             .given
             .iter_mut()
             .filter_map(|pages| pages.get_mut(id as usize / PAGE));
-        for (packed, _) in pages.filter_map(|page| page.get_mut(id as usize % PAGE)?.take()) {
+        for number in pages.filter_map(|page| page.get_mut(id as usize % PAGE)?.take()) {
             self.changes
-                .push((key(&self.packer.unpack(packed, flow.client())), None));
-            self.packer.release(packed);
+                .push((self.shapes.get(number).key(owner), None));
+            self.shapes.release(number);
         }
     }
 
@@ -161,13 +209,12 @@ impl FastPath {
     pub(crate) fn last_use(
         &self,
         id: u32,
-        flow: Flow,
+        owner: Owner,
         read: impl Fn(&RuleKey) -> Option<Instant>,
     ) -> Option<Instant> {
-        let ends = self
-            .rules(id)
-            .map(|(packed, _)| self.packer.unpack(packed, flow.client()));
-        ends.filter_map(|ends| read(&key(&ends))).max()
+        self.rules(id)
+            .filter_map(|given| read(&given.key(owner)))
+            .max()
     }
 
     /// Adds what the kernel has forwarded since the last call to the forwarder's counters.
@@ -186,6 +233,7 @@ impl FastPath {
         self.given
             .iter()
             .filter_map(move |pages| *pages.get(at / PAGE)?.get(at % PAGE)?)
+            .map(|number| self.shapes.get(number))
     }
 
     /// Returns the counter for a rule. The last 256 count frames of any service and server.

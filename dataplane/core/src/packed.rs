@@ -3,6 +3,7 @@
 //! The connection knows its client's address already. Every other address is one of few: a VIP, a
 //! server or a source of NAT. Those are stored once, for as long as any connection has them.
 
+use std::hash::Hash;
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU32;
 
@@ -23,12 +24,7 @@ type Pattern = (Protocol, [Option<IpAddr>; 2]);
 
 /// The patterns in use.
 #[derive(Debug, Default)]
-pub(crate) struct Packer {
-    /// By number, from 1 on, each with the count of its users.
-    patterns: Vec<(Pattern, u32)>,
-    numbers: FxHashMap<Pattern, NonZeroU32>,
-    free: Vec<NonZeroU32>,
-}
+pub(crate) struct Packer(Interner<Pattern>);
 
 impl Packer {
     /// Packs the ends of a connection of `client`. The caller releases them once.
@@ -36,27 +32,15 @@ impl Packer {
     pub(crate) fn pack(&mut self, ends: &Ends, client: IpAddr) -> Packed {
         let both = [ends.source, ends.destination];
         let addresses = both.map(|end| Some(end.ip()).filter(|address| *address != client));
-        let pattern = (ends.protocol, addresses);
-        let next = u32::try_from(self.patterns.len()).expect("there are fewer than connections");
-        let number = self.numbers.entry(pattern).or_insert_with(|| {
-            self.free
-                .pop()
-                .unwrap_or(NonZeroU32::MIN.saturating_add(next))
-        });
-        let packed = Packed {
-            pattern: *number,
+        Packed {
+            pattern: self.0.intern((ends.protocol, addresses)),
             ports: both.map(|end| end.port()),
-        };
-        match self.patterns.get_mut(packed.place()) {
-            Some(known) => *known = (pattern, known.1 + 1),
-            None => self.patterns.push((pattern, 1)),
         }
-        packed
     }
 
     #[inline]
     pub(crate) fn unpack(&self, packed: Packed, client: IpAddr) -> Ends {
-        let ((protocol, addresses), _) = self.patterns[packed.place()];
+        let (protocol, addresses) = self.0.get(packed.pattern);
         let end = |at: usize| SocketAddr::new(addresses[at].unwrap_or(client), packed.ports[at]);
         Ends {
             protocol,
@@ -66,18 +50,62 @@ impl Packer {
     }
 
     pub(crate) fn release(&mut self, packed: Packed) {
-        let (pattern, users) = &mut self.patterns[packed.place()];
-        *users -= 1;
-        if *users == 0 {
-            self.free.extend(self.numbers.remove(pattern));
+        self.0.release(packed.pattern);
+    }
+}
+
+/// Values that many connections share. Each is stored once, for as long as it has a user.
+#[derive(Debug)]
+pub(crate) struct Interner<T> {
+    /// By number, from 1 on, each with the count of its users.
+    values: Vec<(T, u32)>,
+    numbers: FxHashMap<T, NonZeroU32>,
+    free: Vec<NonZeroU32>,
+}
+
+impl<T> Default for Interner<T> {
+    fn default() -> Self {
+        Self {
+            values: Vec::new(),
+            numbers: FxHashMap::default(),
+            free: Vec::new(),
         }
     }
 }
 
-impl Packed {
-    const fn place(self) -> usize {
-        self.pattern.get() as usize - 1
+impl<T: Copy + Eq + Hash> Interner<T> {
+    /// Returns the number of a value. The caller releases it once.
+    #[inline]
+    pub(crate) fn intern(&mut self, value: T) -> NonZeroU32 {
+        let next = u32::try_from(self.values.len()).expect("there are fewer than connections");
+        let number = *self.numbers.entry(value).or_insert_with(|| {
+            self.free
+                .pop()
+                .unwrap_or(NonZeroU32::MIN.saturating_add(next))
+        });
+        match self.values.get_mut(place(number)) {
+            Some(known) => *known = (value, known.1 + 1),
+            None => self.values.push((value, 1)),
+        }
+        number
     }
+
+    #[inline]
+    pub(crate) fn get(&self, number: NonZeroU32) -> T {
+        self.values[place(number)].0
+    }
+
+    pub(crate) fn release(&mut self, number: NonZeroU32) {
+        let (value, users) = &mut self.values[place(number)];
+        *users -= 1;
+        if *users == 0 {
+            self.free.extend(self.numbers.remove(value));
+        }
+    }
+}
+
+const fn place(number: NonZeroU32) -> usize {
+    number.get() as usize - 1
 }
 
 #[cfg(test)]
@@ -100,6 +128,6 @@ mod tests {
             packer.release(goes);
         }
         assert_eq!(packer.unpack(stays, address(1)), ends(1, 100));
-        assert_eq!(packer.patterns.len(), 2);
+        assert_eq!(packer.0.values.len(), 2);
     }
 }

@@ -201,7 +201,7 @@ impl Connections {
     ) {
         if let Some(entry) = self.entries.get_mut(id as usize)
             && entry.is_established()
-            && let Some(used) = self.fast_path.last_use(id, entry.flow, last_use)
+            && let Some(used) = self.fast_path.last_use(id, entry.owner(), last_use)
         {
             entry.seen = entry.seen.max(used.min(now));
         }

@@ -10,6 +10,7 @@ use model::ids::{ServerId, VirtualServiceId};
 
 use super::held::Place;
 use super::wheel::Queue;
+use crate::fast_path::Owner;
 use crate::legs::Station;
 use crate::packed::Packed;
 
@@ -228,6 +229,11 @@ impl Entry {
     /// The service and the server that it needs.
     pub(super) const fn offer(&self) -> (VirtualServiceId, ServerId) {
         (self.flow.service(), self.pin.server)
+    }
+
+    /// What its rules in the kernel are made of.
+    pub(crate) const fn owner(&self) -> Owner {
+        (self.flow, self.pin)
     }
 
     /// Its record is not committed, and its packets are held.

@@ -181,7 +181,7 @@ impl Connections {
         let entry = self.get(id)?;
         let used = self
             .fast_path
-            .last_use(id, entry.flow, last_use)
+            .last_use(id, entry.owner(), last_use)
             .unwrap_or(entry.seen);
         Some(Progress {
             state: entry.state.as_str(),
@@ -343,7 +343,7 @@ impl Connections {
             return true;
         }
         if entry.is_established() {
-            self.fast_path.withdraw(id, entry.flow);
+            self.fast_path.withdraw(id, entry.owner());
         }
         self.peers.remove(id, entry);
         let added = peer.is_none_or(|peer| self.peers.add(peer, id, &mut self.entries));
@@ -377,7 +377,7 @@ impl Connections {
         {
             entry.way_back = Some(from);
             if entry.is_established() {
-                self.fast_path.withdraw(id, entry.flow);
+                self.fast_path.withdraw(id, entry.owner());
             }
         }
     }
@@ -471,7 +471,7 @@ impl Connections {
         let (flow, server, before) = (entry.flow, entry.pin.server, entry.state);
         entry.state = State::Gone;
         self.peers.remove(id, entry);
-        self.fast_path.remove(id, flow);
+        self.fast_path.remove(id, entry.owner());
         self.by_flow.remove(flow, id);
         self.count(id, flow, server, before, State::Gone);
         self.wheel.cancel(id);
@@ -542,7 +542,7 @@ impl Connections {
         let (flow, server, offer) = (entry.flow, entry.pin.server, entry.offer());
         let queue = state.queue(entry.protocol);
         if before == State::Established && state != before {
-            self.fast_path.withdraw(id, entry.flow);
+            self.fast_path.withdraw(id, entry.owner());
         }
         self.review.refresh(id);
         self.count(id, flow, server, before, state);
@@ -583,7 +583,7 @@ impl Connections {
             let before = std::mem::replace(&mut entry.pin, pin);
             let state = entry.state;
             if before != pin {
-                self.fast_path.withdraw(id, entry.flow);
+                self.fast_path.remove(id, (entry.flow, before));
             }
             self.loads
                 .change((service, before.server), state, State::Gone);

@@ -30,11 +30,11 @@ impl Forwarder {
         packet: &Ip<&mut [u8]>,
         way: &Way,
     ) -> Option<()> {
-        let flow = self
+        let (flow, pin) = self
             .connections
             .get(id)
             .filter(|entry| entry.is_established())?
-            .flow;
+            .owner();
         let service = self.routes.service_of(flow.service()).ok()?;
         // Where a port has changed hands, a new connection may have the same ends.
         let owner = self
@@ -70,7 +70,6 @@ impl Forwarder {
             route: way.route,
             translation: way.translation,
         };
-        self.fast_path().add(id, flow, direction, &precedent);
-        Some(())
+        self.fast_path().add(id, (flow, pin), direction, &precedent)
     }
 }

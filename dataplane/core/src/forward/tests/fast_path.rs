@@ -194,3 +194,30 @@ fn single_datagrams_do_not_overtake_those_that_come_in_one_frame() {
     assert_eq!(rig.raw(&single), Verdict::Transmit);
     assert!(!rig.is_offloaded(&single));
 }
+
+#[test]
+fn no_rule_stays_behind_when_a_connection_ends_or_gets_another_source_port() {
+    for number in (0..WAYS).filter(|_| Twin::is_there()) {
+        let (mut rig, frame) = way(number);
+        rig.replace(Replacement::new(Default::default(), []));
+        rig.forwarder.set_lease(None, rig.now, &mut rig.out);
+        rig.forwarder.connections.forget_unrecorded();
+        rig.tick();
+        assert!(!rig.is_offloaded(&frame));
+        assert_eq!(rig.twin.rules.len(), 0, "way {number}");
+    }
+    if Twin::is_there() {
+        let (mut rig, frame) = way(1);
+        let (_, mut pin) = rig.forwarder.connections.get(0).unwrap().owner();
+        let port = pin.source_port.unwrap();
+        let answer = nat::from_server((nat::SOURCE, port.get()), nat::FULL, ACK, b"!");
+        let answer = answer.frame(nat::SERVER_MAC, ATM);
+        assert_eq!(rig.raw(&answer), Verdict::Transmit);
+        assert!(rig.is_offloaded(&answer));
+        pin.source_port = port.checked_add(1);
+        let moved = [(key(1, 70), pin)].into_iter().collect();
+        rig.replace(Replacement::new(moved, []));
+        assert!(!rig.is_offloaded(&frame));
+        assert_eq!((rig.forwarder.connections(), rig.twin.rules.len()), (1, 0));
+    }
+}
