@@ -177,9 +177,9 @@ fresh:
 	.ci/fresh $(RUN)
 
 # A real cluster beside routing, nftables and HAProxy. BENCH='bulk --rounds 3' measures less, and only prints it.
-bench: tools
+bench: tools clang
 	$(call install,haproxy:haproxy ipvsadm:ipvsadm $(QEMU))
-	cargo build --release --workspace --bin atmd --bin atmctl --example bench
+	cargo build --release --workspace --bin atmd --bin atmctl --example bench --example atmd-loaded
 	$(or $(CARGO_TARGET_DIR),target)/release/examples/bench $(or $(BENCH),--write docs/PERFORMANCE.md)
 
 # One decision, then both packet ports. make bench-engine JSON=decide.json writes the first table as JSON, too.

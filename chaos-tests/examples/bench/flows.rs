@@ -117,9 +117,19 @@ impl<'a> Flows<'a> {
         move |rate| pace(frames.iter(), rate).for_each(|frame| drop(port.send(frame)))
     }
 
+    /// Has the server answer each flow once, through the active ATM.
+    pub(crate) fn answer_all(&self) {
+        let (lab, active) = (self.rig.cluster.lab(), self.rig.active());
+        let [from, to] = [self.way.server, &active].map(|name| lab.host(name).unwrap());
+        let port = RawPort::open(from.namespace(), "eth0").unwrap();
+        for flow in pace(0..self.count, self.rate * 2 / 3) {
+            let answer = Packet::udp((from.address(), 9), (client(flow), 4000), &[0; 19]);
+            drop(port.send(&answer.frame(MacAddr(from.mac()), MacAddr(to.mac()))));
+        }
+    }
+
     fn packet(&self, flow: u32) -> Packet {
-        let client = Ipv4Addr::from_bits(Ipv4Addr::new(10, 128, 0, 1).to_bits() + flow);
-        Packet::udp((client, 4000), (self.way.address, 9), &[0; 19])
+        Packet::udp((client(flow), 4000), (self.way.address, 9), &[0; 19])
     }
 
     /// Returns how many packets its server has received.
@@ -134,6 +144,10 @@ impl<'a> Flows<'a> {
         let mut counts = table.split_once("eth0:").unwrap().1.split_whitespace();
         counts.nth(1).unwrap().parse().unwrap()
     }
+}
+
+const fn client(flow: u32) -> Ipv4Addr {
+    Ipv4Addr::from_bits(Ipv4Addr::new(10, 128, 0, 1).to_bits() + flow)
 }
 
 /// Yields so many items a second, in bursts of at most 1 ms.

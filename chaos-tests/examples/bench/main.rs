@@ -61,6 +61,8 @@ enum Part {
     FastProfile,
     /// What the record of a connection costs, and how long a first packet waits for it
     Replication,
+    /// The same at high rates, with records that no packet has caused
+    Replicator,
     /// Memory, packets and a new ATM with a million connections
     Million,
     /// How long the core keeps packets waiting with a million connections
@@ -77,11 +79,11 @@ enum Part {
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    let has_tools = ["haproxy", "ethtool"]
+    let has_tools = ["haproxy", "ethtool", "clang-14"]
         .iter()
         .all(|name| tool_path(name).is_some());
     if !has_tools || !matches!(available(), Ok(Privileges::Root)) {
-        eprintln!("the bench needs root, haproxy and ethtool: run `make bench` as root");
+        eprintln!("the bench needs root, haproxy, ethtool and clang-14: run `make bench` as root");
         return ExitCode::from(69);
     }
     if arguments.in_guest {
@@ -105,6 +107,7 @@ fn main() -> ExitCode {
         for (part, measure) in [
             (Part::FastProfile, measure_fast_profile as fn(&mut Samples)),
             (Part::Replication, table::replication),
+            (Part::Replicator, table::replicator),
             (Part::Million, table::million),
             (Part::Calls, table::calls),
             (Part::Threads, load::threads),

@@ -1,9 +1,10 @@
 //! One lab with every way from its client to a server.
 
+use std::fs;
 use std::net::Ipv4Addr;
 
 use chaos_tests::cluster::{Cluster, OPEN_MAX, wait_until};
-use chaos_tests::lab::{Lab, bridge_port};
+use chaos_tests::lab::{ATMD, Lab, bridge_port, program};
 use trust::Authority;
 
 use crate::sockets::{self, Services};
@@ -111,6 +112,12 @@ const DISCARD: &str = "nft 'table netdev bench { chain in {
   type filter hook ingress device eth0 priority -600; ip length { 47, 67, 112 } drop
 }; }'";
 
+/// The server's atmd would unpack the tunnel in user space, on the processors that are measured.
+const UNPACK: &str = "ip link add probe type ipip local 10.1.0.11 && exec ip link delete probe
+clang-14 -target bpfel -O2 -idirafter /usr/include/$(gcc -print-multiarch) -c unpack.bpf.c
+tc qdisc add dev eth0 clsact
+tc filter add dev eth0 ingress bpf direct-action object-file unpack.bpf.o section classifier";
+
 pub(crate) struct Rig {
     _services: Services,
     pub(crate) cluster: Cluster,
@@ -123,6 +130,11 @@ impl Rig {
 
     /// Starts ATMs that have these settings. With `realtime`, they have the fast profile.
     pub(crate) fn start_with(settings: &str, has_keys: bool) -> Self {
+        Self::start_running(ATMD, settings, has_keys)
+    }
+
+    /// The same, with another program as atmd.
+    pub(crate) fn start_running(daemon: &str, settings: &str, has_keys: bool) -> Self {
         let conf = CONF.to_owned() + &["1", "2", "3"].map(|n| POOL.replace('N', n)).concat();
         let conf = match settings.contains("realtime") {
             true => conf
@@ -135,7 +147,7 @@ impl Rig {
             .further_host("peer")
             .further_host("router2");
         let lab = lab.further_host("director").settings(settings);
-        let cluster = Cluster::start_prepared(lab, |lab| {
+        let cluster = Cluster::start_prepared_running(lab, &program(daemon).unwrap(), |lab| {
             furnish(lab, settings.contains("xdp"));
             match has_keys {
                 true => lab.give_keys(&Authority::create().unwrap()),
@@ -205,6 +217,8 @@ fn furnish(lab: &Lab, has_xdp: bool) {
         "router2",
         &format!("{FORWARD}; ip route add {routed} via 10.1.0.12"),
     );
+    fs::write(lab.dir().join("unpack.bpf.c"), include_str!("unpack.bpf.c")).unwrap();
+    run("serv1", &format!("cd '{}'; {UNPACK}", lab.dir().display()));
     run("serv1", DISCARD);
     run("serv3", DISCARD);
     run(
@@ -213,7 +227,7 @@ fn furnish(lab: &Lab, has_xdp: bool) {
     );
     run("peer", &format!("{FORWARD}{PEER}"));
     let conf = lab.dir().join("haproxy.cfg");
-    std::fs::write(&conf, HAPROXY_CONF).unwrap();
+    fs::write(&conf, HAPROXY_CONF).unwrap();
     let haproxy = ["haproxy", "-db", "-f", conf.to_str().unwrap()];
     lab.host("peer")
         .unwrap()

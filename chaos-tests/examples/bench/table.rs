@@ -1,10 +1,11 @@
 //! The replicated table: what a connection costs, and what a million of them do.
 
 use std::fs;
+use std::io::{Read, Write};
 use std::net::UdpSocket;
-use std::path::PathBuf;
+use std::os::unix::net::UnixStream;
 use std::process::Command;
-use std::thread;
+use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
 use chaos_tests::cluster::{SETTLE_MAX, Status};
@@ -15,53 +16,82 @@ use crate::page::Samples;
 use crate::rig::{DIRECT, NAT, Rig, TUNNEL};
 
 const MILLION: u32 = 1_000_000;
+const PROCESSOR: &str = "Processor time of three ATMs for a connection, µs";
 
+/// New connections as packets from client to server.
 pub(crate) fn replication(samples: &mut Samples) {
-    for rate in [1000, 20_000, 100_000, 200_000] {
+    for rate in [1000, 20_000, 50_000] {
         let rig = Rig::start("auto", true);
         let flows = Flows::none(&rig, TUNNEL);
-        let processes = rig.cluster.lab().record().processes.into_iter();
-        let atms = processes.filter(|it| it.name == ATMD && rig.cluster.atms().contains(&it.host));
-        let atms: Vec<_> = atms
-            .map(|it| format!("/proc/{}", it.identity.pid))
-            .collect();
-        let is_atm = |thread: &PathBuf| atms.iter().any(|atm| thread.starts_with(atm));
-        let (name, send) = (format!("{rate} a second"), flows.sender(0..rate));
-        let (before, mut time) = (flows.arrived(), Duration::ZERO);
-        let busy = busy_time(is_atm, || {
-            let begun = Instant::now();
-            send(rate);
-            time = begun.elapsed();
-        });
+        let name = format!("{rate} a second");
+        let sends = [0, 1, 2].map(|second| flows.sender(second * rate..(second + 1) * rate));
+        let before = flows.arrived();
+        // The replicator takes half a second to learn the rate.
+        sends[0](rate);
+        let busy = atms_busy_time(&rig, || sends[1..].iter().for_each(|send| send(rate)));
+        sleep(Duration::from_millis(100));
         // A first packet only arrives after its record is committed.
-        let arrived = (flows.arrived() - before).min(rate.into());
+        let lost = f64::from(3 * rate) - (flows.arrived() - before);
+        samples.add("First packets that were lost", &name, lost.max(0.0));
+        samples.add(PROCESSOR, &name, busy / f64::from(2 * rate));
+        let send = flows.sender(3 * rate..4 * rate);
+        // At the lowest rate, the flows that are measured are the load.
+        let waits = waits_during(&rig, || (rate > 1000).then(|| send(rate)));
+        add_waits(samples, &name, &waits);
+    }
+}
+
+/// Records that the active ATM makes up, at the replicator's interface.
+pub(crate) fn replicator(samples: &mut Samples) {
+    for rate in [100_000_u32, 200_000, 400_000] {
+        let rig = Rig::start_running("atmd-loaded", "", true);
+        let active = rig.cluster.lab().host(&rig.active()).unwrap().dir();
+        let load = || {
+            let mut atm = UnixStream::connect(active.join("load")).unwrap();
+            let mut committed = [0; 8];
+            atm.write_all(&rate.to_be_bytes()).unwrap();
+            atm.read_exact(&mut committed).unwrap();
+            f64::from_be_bytes(committed)
+        };
+        let (name, mut committed) = (format!("{rate} a second, without packets"), 0.0);
+        load();
+        let busy = atms_busy_time(&rig, || committed = load());
         samples.add(
             "Connections a second that a quorum records",
             &name,
-            arrived / time.as_secs_f64(),
+            committed,
         );
-        samples.add(
-            "Processor time of three ATMs for a connection, µs",
-            &name,
-            busy / arrived,
-        );
+        samples.add(PROCESSOR, &name, busy / committed);
         if rate == 100_000 {
-            let send = flows.sender(rate..2 * rate);
-            let waits = waits_during(&rig, || send(rate));
-            for (name, at) in [("median", 499), ("99th percentile", 989)] {
-                samples.add(
-                    "Delay of a first packet at 100,000 a second, ms",
-                    name,
-                    waits[at],
-                );
-            }
+            add_waits(samples, &name, &waits_during(&rig, load));
         }
     }
 }
 
+fn atms_busy_time(rig: &Rig, work: impl FnOnce()) -> f64 {
+    let processes = rig.cluster.lab().record().processes.into_iter();
+    let atms = processes.filter(|it| it.name == ATMD && rig.cluster.atms().contains(&it.host));
+    let atms: Vec<_> = atms
+        .map(|it| format!("/proc/{}", it.identity.pid))
+        .collect();
+    busy_time(
+        |thread| atms.iter().any(|atm| thread.starts_with(atm)),
+        work,
+    )
+}
+
+fn add_waits(samples: &mut Samples, name: &str, waits: &[f64]) {
+    samples.add("Delay of a first packet, median, ms", name, waits[499]);
+    samples.add(
+        "Delay of a first packet, 99th percentile, ms",
+        name,
+        waits[989],
+    );
+}
+
 /// Opens 1000 flows in a second. Returns how many ms each first packet took, in order of size. A
 /// lost one counts as a second.
-fn waits_during(rig: &Rig, work: impl FnOnce() + Send) -> Vec<f64> {
+fn waits_during<T: Send>(rig: &Rig, work: impl FnOnce() -> T + Send) -> Vec<f64> {
     let (lab, begun) = (rig.cluster.lab(), Instant::now());
     let server = lab
         .in_netns(DIRECT.server, || UdpSocket::bind("0.0.0.0:7").unwrap())
@@ -105,8 +135,11 @@ pub(crate) fn million(samples: &mut Samples) {
         samples.add(HIT, &format!("{name}, {FLOWS} flows"), flows.cost());
         let flows = flows.grow_to(MILLION);
         samples.add(HIT, &format!("{name}, {MILLION} flows"), flows.cost());
+        if name == NAT.name {
+            flows.answer_all();
+        }
         let known = rig.counter("connection-opened");
-        let places = ["the active atmd", "a backup", "the kernel's rule"];
+        let places = ["the active atmd", "a backup", "the kernel's rules"];
         for (place, (after, before)) in places.iter().zip(used().iter().zip(before)) {
             samples.add(
                 MEMORY,

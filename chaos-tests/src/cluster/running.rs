@@ -76,8 +76,16 @@ impl Cluster {
         builder: Builder,
         prepare: impl FnOnce(&Lab) -> Result<(), LabError>,
     ) -> Result<Self, ClusterError> {
-        let equipment = Equipment::default();
-        let cluster = Self::begin(builder, &program(ATMD)?, &[], &equipment, prepare)?;
+        Self::start_prepared_running(builder, &program(ATMD)?, prepare)
+    }
+
+    /// As [`Self::start_prepared`], with another program as atmd.
+    pub fn start_prepared_running(
+        builder: Builder,
+        daemon: &Path,
+        prepare: impl FnOnce(&Lab) -> Result<(), LabError>,
+    ) -> Result<Self, ClusterError> {
+        let cluster = Self::begin(builder, daemon, &[], &Equipment::default(), prepare)?;
         cluster.wait_until_whole(START_MAX)?;
         Ok(cluster)
     }
