@@ -18,14 +18,14 @@ ratios mean anything. Each ratio compares a median with the first one of its tab
 - The time of a packet is that of the whole machine, with sender and bridge, among 100,000 UDP flows.
   The row `no router` shows how much of that no router can save.
 - nftables translates the destination, and for TCP the source as well. HAProxy runs in TCP mode.
-- Where the kernel has no IPIP, a small BPF program stands in for it at the server. The server's
-  `atmd` could unpack the tunnel, too, but at about half the speed.
+- Where the kernel has no IPIP, a small BPF program stands in for it at the server.
 - XDP on a veth copies each frame. Its row says nothing about a network card.
 - Under load, 100,000 connections are open and 20,000 new ones come each second.
 - Each rate of new connections is measured after a second of it. `Without packets`, the active ATM
   makes up the records at the replicator's interface, and 1,000 real flows a second show the delay.
 - The delay of a first packet is the whole way from client to server.
 - The kernel's rules exist on the active ATM only. With NAT, the answers have a second one.
+- Each call of the core counts with the least of its times in three equal runs.
 - The attacker that floods the Peer port takes its processor time from everybody else.
 ";
 

@@ -1,5 +1,7 @@
 //! The longest calls of a forwarder with a million connections behind NAT. `make bench` reads them.
 
+use std::cell::RefCell;
+
 use dataplane_core::Replacement;
 use model::command::{Command, Control};
 use model::state::State;
@@ -9,7 +11,21 @@ use super::*;
 const SIZE: u32 = 1_000_000;
 
 /// Prints a line for each kind of work: its name, a tab, and the microseconds of its longest call.
+///
+/// Among thousands of calls, the machine always interrupts one. So each call counts with the least
+/// of its times in three equal runs.
 pub(crate) fn print() {
+    let [first, second, third] = [(); 3].map(|()| run());
+    for ((name, one), ((_, two), (_, three))) in first.iter().zip(second.iter().zip(&third)) {
+        assert_eq!([one.len(); 2], [two.len(), three.len()], "{name}");
+        let least = (0..one.len()).map(|at| one[at].min(two[at]).min(three[at]));
+        println!("{name}\t{}", least.max().unwrap().as_micros());
+    }
+}
+
+/// Returns the time of every call, by kind of work.
+fn run() -> Vec<(&'static str, Vec<Duration>)> {
+    let all = RefCell::new(Vec::new());
     let way = &WAYS[6];
     let mut bench = Bench::new(way, SIZE, 2048);
     let (full, forwarder) = (table(way, 2 * SIZE as usize), &mut bench.forwarder);
@@ -17,11 +33,11 @@ pub(crate) fn print() {
     let measure =
         |forwarder: &mut Forwarder, name, after, work: &dyn Fn(&mut Forwarder, Instant)| {
             let now = bench.now + Duration::from_secs(after);
-            let mut longest = time(|| work(forwarder, now));
+            let mut times = vec![time(|| work(forwarder, now))];
             while forwarder.poll_timeout().is_some_and(|due| due <= now) {
-                longest = longest.max(time(|| forwarder.handle_timeout(now, &mut Null)));
+                times.push(time(|| forwarder.handle_timeout(now, &mut Null)));
             }
-            println!("{name}\t{}", longest.as_micros());
+            all.borrow_mut().push((name, times));
         };
     let open = |at| ConnectionChange::Open(key(way.client, at), ServerId(0).into());
     let records: Vec<_> = (SIZE..)
@@ -73,13 +89,13 @@ pub(crate) fn print() {
         (SIZE / 2..SIZE + SIZE / 2).map(move |at| (key(address, at), ServerId(1).into()));
     let clients = (0..SIZE).map(move |at| (client(at), ServerId(1)));
     let mut snapshot = Replacement::new(connections.collect(), clients);
-    let (mut longest, mut is_done) = (Duration::ZERO, false);
+    let (mut times, mut is_done) = (Vec::new(), false);
     while !is_done {
-        longest = longest.max(time(|| {
+        times.push(time(|| {
             is_done = forwarder.replace_some(&mut snapshot, now)
         }));
     }
-    println!("a snapshot arrives\t{}", longest.as_micros());
+    all.borrow_mut().push(("a snapshot arrives", times));
     for (name, rules) in [
         ("persist changes for a million clients", sticky_rules(30)),
         ("they are all forgotten", StickyRules::default()),
@@ -89,6 +105,7 @@ pub(crate) fn print() {
             it.install(table.clone(), now)
         });
     }
+    all.into_inner()
 }
 
 fn sticky_rules(persist: u32) -> StickyRules {
