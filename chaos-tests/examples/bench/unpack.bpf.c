@@ -11,8 +11,10 @@ static long (*const adjust_room)(void *, __s32, __u32, __u64) = (void *)BPF_FUNC
 __attribute__((section("classifier"), used)) int unpack(struct __sk_buff *skb)
 {
 	struct iphdr *ip = (void *)(long)skb->data + ETH_HLEN;
-	if (skb->protocol != __builtin_bswap16(ETH_P_IP) || (void *)(ip + 2) > (void *)(long)skb->data_end ||
+	if (skb->protocol != __builtin_bswap16(ETH_P_IP) ||
+	    (void *)(ip + 2) > (void *)(long)skb->data_end ||
 	    ip[0].protocol != IPPROTO_IPIP || ip[1].protocol != IPPROTO_TCP)
 		return TC_ACT_OK;
-	return adjust_room(skb, -20, BPF_ADJ_ROOM_MAC, BPF_F_ADJ_ROOM_FIXED_GSO) ? TC_ACT_SHOT : TC_ACT_OK;
+	long failed = adjust_room(skb, -20, BPF_ADJ_ROOM_MAC, BPF_F_ADJ_ROOM_FIXED_GSO);
+	return failed ? TC_ACT_SHOT : TC_ACT_OK;
 }
