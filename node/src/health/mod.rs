@@ -20,7 +20,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use model::command::{Command, Control, Response};
 use model::conf::ATMS_MAX;
-use model::health::judge::{Judge, Report};
+use model::health::judge::{Judge, REPORT_INTERVAL, Report};
 use model::health::{EventKind, HOST, ScriptStep, Subject};
 use model::ids::{ConfigNumber, Epoch, NodeId};
 use model::state::Bar;
@@ -44,9 +44,6 @@ use pace::Paced;
 use probes::Probes;
 use reports::{Arrived, from_wire};
 use scripts::{Here, Next, Scripts};
-
-/// Reports are sent this often, and when one ATM's word about something has changed.
-const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Reports that wait to be heard: two from each other ATM.
 pub(crate) const REPORTS_MAX: usize = 2 * ATMS_MAX;

@@ -16,7 +16,10 @@ use super::{Subject, bounded};
 use crate::Instant;
 use crate::ids::NodeId;
 
-/// How long a new active ATM waits for the reports of a majority: others report to it every two seconds.
+/// An ATM reports this often, and when its word about something has changed.
+pub const REPORT_INTERVAL: Duration = Duration::from_secs(2);
+
+/// How long a new active ATM waits for the reports of a majority: two intervals, and some time.
 pub const GRACE: Duration = Duration::from_secs(5);
 
 /// An ATM with fewer subjects cannot see "everything" down.
@@ -133,7 +136,9 @@ impl Judge {
         self.atms.insert(atm, seen.collect());
     }
 
-    /// Judges `subjects`, of each of which a report is fresh for as long as stands beside it. `atms`: how many there are.
+    /// Judges `subjects`. Beside each stands how long a check of it is fresh; the last word counts
+    /// twice [`REPORT_INTERVAL`] longer, since later checks are not told sooner and a report may be
+    /// lost. `atms`: how many there are.
     #[must_use]
     pub fn judge(
         &self,
@@ -151,7 +156,7 @@ impl Judge {
                 let fresh = reports.iter().filter(|(subject, seen)| {
                     subjects
                         .get(*subject)
-                        .is_some_and(|fresh_for| now <= seen.at + *fresh_for)
+                        .is_some_and(|fresh_for| now <= seen.at + *fresh_for + 2 * REPORT_INTERVAL)
                 });
                 (*atm, fresh.collect())
             })
@@ -385,8 +390,21 @@ mod tests {
         judge.hear(NodeId(1), reports("--+", Duration::ZERO), at(1));
         judge.hear(NodeId(2), reports("+++", Duration::from_secs(8)), at(1));
         assert_eq!(shown(&judge, 2, at(2)).0, "..+");
-        assert_eq!(shown(&judge, 2, at(4)).0, "--+", "the second is too old");
-        assert_eq!(shown(&judge, 2, at(12)).0, "...");
+        assert_eq!(shown(&judge, 2, at(8)).0, "--+", "the second is too old");
+        assert_eq!(shown(&judge, 2, at(16)).0, "...");
+    }
+
+    /// Otherwise the ATM that has reported last would decide alone, however blind it is.
+    #[test]
+    fn a_word_outlasts_a_lost_report_however_often_servers_are_checked() {
+        let fresh_for = Duration::from_millis(300);
+        let subjects = (1..=2).map(|number| (subject(number), fresh_for)).collect();
+        let (mut judge, next) = (Judge::new(at(0)), at(1) + 2 * REPORT_INTERVAL);
+        judge.hear(NodeId(1), reports("++", fresh_for / 2), at(1));
+        judge.hear(NodeId(2), reports("--", Duration::ZERO), next);
+        let judgement = judge.judge(&subjects, 2, next);
+        assert_eq!(judgement.suspected, BTreeSet::from([NodeId(2)]));
+        assert!(judgement.verdicts.values().all(|(up, _)| *up));
     }
 
     #[test]

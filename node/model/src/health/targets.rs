@@ -53,7 +53,7 @@ pub struct Target {
 }
 
 impl Target {
-    /// How long an ATM's report about it counts: until one check was missed and the next had its time.
+    /// How long a check of it is fresh: until one check was missed and the next had its time.
     #[must_use]
     pub fn fresh_for(&self) -> Duration {
         self.frequency * 2 + self.timeout
