@@ -402,7 +402,7 @@ fn a_known_member_that_lost_its_data_directory_waits_and_says_why() {
     if !ready() {
         return;
     }
-    let cluster = Cluster::start().unwrap();
+    let cluster = Cluster::start_steady().unwrap();
     // The group, the first configuration, a tenure, and then each member's directory are committed.
     let hosts = cluster.atms();
     cluster

@@ -9,7 +9,9 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, ServerService, fast_configuration, wait_until};
+use chaos_tests::cluster::{
+    Cluster, SETTLE_MAX, ServerService, fast_configuration, steady_configuration, wait_until,
+};
 use chaos_tests::lab::{Fault, Lab, Signal, read_configuration, ready};
 use model::conf::ForwardingMethod;
 use serde_json::Value;
@@ -22,7 +24,7 @@ fn an_atm_that_has_lost_its_clients_hands_over_to_one_that_has_not() {
         return;
     }
     // Checks that find out in a second what takes half a minute by default.
-    let text = fast_configuration(3, 3).unwrap();
+    let text = steady_configuration(3, 3).unwrap();
     let mut config = read_configuration("generated", &text).unwrap();
     for pool in &mut config.server_pools {
         pool.check_server_frequency = SOON;
@@ -88,7 +90,7 @@ fn a_successor_counts_no_connection_that_has_ended() {
     if !ready() {
         return;
     }
-    let cluster = Cluster::start().unwrap();
+    let cluster = Cluster::start_steady().unwrap();
     let lines = cluster.lines(20).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
     let (active, before) = cluster.active().unwrap();

@@ -229,7 +229,7 @@ fn who_has_left_founds_no_second_group_and_who_is_to_leave_serves_until_others_c
     if !ready() {
         return;
     }
-    let cluster = Cluster::start().unwrap();
+    let cluster = Cluster::start_steady().unwrap();
     let lines = cluster.lines(20).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
     // Nobody is there of those that are wanted now.

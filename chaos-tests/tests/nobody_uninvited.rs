@@ -91,7 +91,7 @@ fn a_host_that_nobody_named_and_a_user_without_rights_are_refused() {
     if !ready() {
         return;
     }
-    let cluster = Cluster::start().unwrap();
+    let cluster = Cluster::start_steady().unwrap();
     let (active, before) = cluster.active().unwrap();
     let atm = cluster.lab().host(&active).unwrap();
     let client = cluster.lab().host("client").unwrap();

@@ -9,13 +9,13 @@ use std::fs;
 use std::net::TcpListener;
 use std::time::Duration;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, Trouble, wait_until, with_heartbeats};
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, Trouble, steady_configuration, wait_until};
 use chaos_tests::lab::{Lab, program, ready, write_program};
 use serde_json::Value;
 use trust::{Authority, Identity, Role};
 
 fn configuration() -> String {
-    with_heartbeats(3, 2, Duration::from_millis(200), 5).unwrap()
+    steady_configuration(3, 2).unwrap()
 }
 
 fn start() -> Option<Cluster> {

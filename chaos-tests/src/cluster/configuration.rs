@@ -20,6 +20,12 @@ pub fn fast_configuration_on(
     quickened(&text, Duration::from_millis(50), 3)
 }
 
+/// Like [`fast_configuration`], but it takes over after a second, for tests in which the active ATM
+/// has to stay. A busy virtual machine stands still for 100 ms now and then.
+pub fn steady_configuration(atms: usize, servers: usize) -> Result<String, LabError> {
+    with_heartbeats(atms, servers, Duration::from_millis(200), 5)
+}
+
 /// The same with this HeartBeatDelay and MaxLostHeartbeats.
 pub fn with_heartbeats(
     atms: usize,

@@ -11,7 +11,9 @@ mod status;
 mod traffic;
 mod wait;
 
-pub use configuration::{fast_configuration, fast_configuration_on, with_heartbeats};
+pub use configuration::{
+    fast_configuration, fast_configuration_on, steady_configuration, with_heartbeats,
+};
 pub use error::ClusterError;
 pub use fault::{Blow, SETTLE_MAX, Trouble};
 pub use running::{Answer, Cluster, on_every_address};

@@ -11,7 +11,7 @@ use std::time::Duration;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use super::configuration::fast_configuration;
+use super::configuration::{fast_configuration, steady_configuration};
 use super::error::ClusterError;
 use super::status::Status;
 use super::wait::wait_until;
@@ -43,6 +43,11 @@ impl Cluster {
     pub fn start() -> Result<Self, ClusterError> {
         let text = fast_configuration(3, 3)?;
         Self::start_with(Lab::builder().conf(text))
+    }
+
+    /// As [`Self::start`], with [`steady_configuration`].
+    pub fn start_steady() -> Result<Self, ClusterError> {
+        Self::start_with(Lab::builder().conf(steady_configuration(3, 3)?))
     }
 
     /// As [`Self::start`], of another lab; it gets a client and daemons in any case.
