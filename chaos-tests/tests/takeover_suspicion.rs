@@ -1,11 +1,14 @@
 //! A leader whose process is gone is not waited for, and one that is only silent is: with HeartBeatDelay 1 s the difference
 //! is three seconds.
 
+use std::thread::sleep;
 use std::time::Duration;
 
 use chaos_tests::clock::realtime_ns;
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, Trouble, with_heartbeats};
-use chaos_tests::lab::{Lab, ready};
+use chaos_tests::cluster::{
+    Cluster, SETTLE_MAX, Trouble, steady_configuration, wait_until, with_heartbeats,
+};
+use chaos_tests::lab::{Fault, Impairment, Lab, ready};
 
 const HEARTBEAT: Duration = Duration::from_secs(1);
 const LOST: u32 = 3;
@@ -38,4 +41,56 @@ fn a_refused_connection_is_an_election_at_once_and_a_stopped_process_is_none() {
         (BY_SILENCE_MIN..SETTLE_MAX).contains(&stopped),
         "{stopped:?}"
     );
+}
+
+/// Five seconds of silence are allowed here, which leaves a second to a loaded machine.
+#[test]
+fn a_pause_within_the_allowed_silence_is_no_takeover() {
+    if !ready() {
+        return;
+    }
+    let (heartbeat, lost) = (Duration::from_millis(200), 25);
+    let conf = with_heartbeats(3, 1, heartbeat, lost).unwrap();
+    let cluster = Cluster::start_with(Lab::builder().conf(conf)).unwrap();
+    let (active, before) = cluster.active().unwrap();
+    for paused in [vec![active.clone()], cluster.others(&active)] {
+        for (fault, then) in [(Fault::Stop, lost * 3 / 4), (Fault::Cont, lost + 5)] {
+            for host in &paused {
+                cluster.lab().fault(fault, host).unwrap();
+            }
+            sleep(heartbeat * then);
+        }
+        assert_eq!(
+            cluster.active().unwrap().1.epoch,
+            before.epoch,
+            "{paused:?}"
+        );
+    }
+}
+
+/// The backup that still hears it would never suspect it, and two others are no quorum (openraft
+/// issue 2080). Each read of the configuration asks for a heartbeat of its own.
+#[test]
+fn a_leader_that_reaches_only_one_of_four_backups_makes_way() {
+    if !ready() {
+        return;
+    }
+    let conf = steady_configuration(5, 1).unwrap();
+    let cluster = Cluster::start_with(Lab::builder().conf(conf)).unwrap();
+    let (leader, before) = cluster.active().unwrap();
+    let backups = cluster.others(&leader);
+    cluster.lab().fault(Fault::Cut, &backups[3]).unwrap();
+    let cut = Impairment::cut(std::slice::from_ref(&leader), &backups[1..]);
+    let cuts = [cut.reversed(), cut];
+    cluster.lab().impair("bridge", &cuts).unwrap();
+    // `status` would wait for those who are cut off, and leave a gap between the reads.
+    let begun = format!("lease acquired epoch={}", before.epoch + 1);
+    wait_until("another one is active", SETTLE_MAX, || {
+        let read = ["--timeout", "0.1", "config", "show"];
+        cluster.atmctl(&leader, &read).unwrap();
+        let logs = backups.iter().map(|host| cluster.log(host).unwrap());
+        let logs: String = logs.collect();
+        logs.contains(&begun).then_some(()).ok_or(logs)
+    })
+    .unwrap();
 }

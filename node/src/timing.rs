@@ -89,8 +89,8 @@ impl Timing {
             enable_pre_vote: Some(true),
             // A restarted leader has forgotten what it promised: it must be elected again.
             enable_leader_restore: Some(false),
-            // With a voter that bridges two others, a shorter interval can live-lock.
-            quorum_loss_probe_interval: Some(2 * millis(self.election_max)),
+            // `HeartbeatPause` does this job, and waits for MaxLostHeartbeats first.
+            quorum_loss_probe_interval: None,
             // One that is to leave hands over first; openraft would pass the leadership on behind
             // its back.
             removed_leader_step_down: openraft::StepDownPolicy::Never,

@@ -189,6 +189,7 @@ pub(crate) async fn take_part(
         channels.clone(),
         &prepared.host,
     );
+    let pause = network.pause();
     let raft = start_raft(
         me,
         config,
@@ -362,6 +363,7 @@ pub(crate) async fn take_part(
         clock,
     };
     tasks.spawn(suspecting.run(stop.clone()));
+    tasks.spawn(pause.run(me, raft.metrics(), timing, stop.clone()));
     tasks.spawn(health.run(stop.clone()));
     tasks.spawn(tenures.run(stop.clone()));
     tasks.spawn(members.run(stop.clone()));

@@ -11,6 +11,7 @@ pub(crate) mod plausible;
 mod snapshot_file;
 mod suspicion;
 mod thrift;
+mod unanswered;
 
 use std::fmt;
 

@@ -31,6 +31,7 @@ use tonic::transport::Channel;
 use super::codec::{self, Address};
 use super::plausible::{self, Implausible};
 use super::thrift::thrifty;
+use super::unanswered::HeartbeatPause;
 use super::{Atm, Image, LogId, Machine, Snapshot, TypeConfig, Vote};
 use crate::channels::{self, Channels};
 use crate::host::Host;
@@ -57,6 +58,7 @@ pub(crate) struct Network {
     machine: Machine,
     channels: Channels,
     clock: Arc<dyn Clock>,
+    pause: HeartbeatPause,
 }
 
 impl Network {
@@ -76,7 +78,13 @@ impl Network {
             machine,
             channels,
             clock: host.clock(),
+            pause: HeartbeatPause::default(),
         }
+    }
+
+    /// What holds back the heartbeats of these connections. It does so only while it runs.
+    pub(crate) fn pause(&self) -> HeartbeatPause {
+        self.pause.clone()
     }
 
     /// A method, since a closure that captures the field alone is not `Send`.
@@ -280,6 +288,9 @@ impl RaftNetworkV2<TypeConfig> for Link {
                 return Ok(stream::empty().boxed());
             };
             let heartbeat = first.entries.is_empty() && input.size_hint() == (0, Some(0));
+            if heartbeat && self.from.pause.is_on() {
+                return Err(network(&AnyError::error("heartbeats are paused")));
+            }
             let sent = Sent::default();
             let (queue, from, to) = (Arc::clone(&sent), self.from.clone(), self.to.clone());
             let is_spare = {
