@@ -17,7 +17,7 @@ use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
 use chaos_tests::cluster::{
-    Cluster, OPEN_MAX, SETTLE_MAX, Trouble, fast_configuration, on_every_address,
+    Cluster, OPEN_MAX, SETTLE_MAX, Trouble, on_every_address, steady_configuration,
 };
 use chaos_tests::lab::{LINES_PORT, Lab, connector, read_configuration, ready};
 use chaos_tests::lines::{Client, Options};
@@ -33,8 +33,8 @@ const GREETING_PORT: u16 = 25;
 const SILENCE: Duration = Duration::from_secs(3);
 
 fn cluster(places: u32) -> Cluster {
-    let text = fast_configuration(3, 3).unwrap();
-    let mut config = read_configuration("fast", &text).unwrap();
+    let text = steady_configuration(3, 3).unwrap();
+    let mut config = read_configuration("steady", &text).unwrap();
     config.atm_pool.num_connections = places;
     config.atm_pool.connection_timeout = Duration::from_secs(1);
     for pool in &mut config.server_pools {

@@ -225,12 +225,13 @@ fn a_silent_server_is_a_stall_and_not_a_loss() {
     let server = server("serv1");
     let silent = relay(server.address(), only("S c0 5", Fault::Silence));
     let options = Options {
-        stall_max: Duration::from_millis(200),
+        stall_max: Duration::from_secs(1),
         ..Options::new(2, Duration::from_millis(10))
     };
     let client = Client::open(options, tcp_connector(silent, DEADLINE)).unwrap();
     assert!(client.wait_open(DEADLINE));
-    thread::sleep(Duration::from_millis(700));
+    let has_stalled = || client.snapshot().longest_stall_ms > 1500;
+    eventually("a stall", DEADLINE, has_stalled).unwrap();
     let report = client.snapshot();
     // The second connection, c1, goes on.
     assert_eq!(
@@ -239,9 +240,12 @@ fn a_silent_server_is_a_stall_and_not_a_loss() {
         "{report:?}"
     );
     assert_eq!(report.longest_stall_token.as_deref(), Some("c0"));
-    assert!((300..5000).contains(&report.longest_stall_ms), "{report:?}");
-    assert!(report.longest_silence.unwrap().ms() < 300.0);
-    let report = client.finish(Duration::from_millis(300));
+    assert!(
+        (1500..5000).contains(&report.longest_stall_ms),
+        "{report:?}"
+    );
+    assert!(report.longest_silence.unwrap().ms() < 1000.0);
+    let report = client.finish(Duration::from_secs(1));
     assert_eq!(
         (report.lost, report.unfinished, report.resets, report.alive),
         (0, 1, 0, 1),

@@ -10,7 +10,9 @@ use std::fs;
 use std::io::Write as _;
 use std::path::Path;
 
-use chaos_tests::cluster::{Applied, Cluster, SETTLE_MAX, fast_configuration, wait_until};
+use chaos_tests::cluster::{
+    Applied, Cluster, SETTLE_MAX, fast_configuration, steady_configuration, wait_until,
+};
 use chaos_tests::equipment::{Class, Count, Disk, DiskKind, Equipment, disk_page};
 use chaos_tests::lab::{ATMD, Condition, Lab, program, ready};
 use chaos_tests::nemesis::{
@@ -19,7 +21,11 @@ use chaos_tests::nemesis::{
 
 /// A cluster whose ATMs have disks that can fail.
 fn cluster(equipment: &Equipment) -> Cluster {
-    let builder = Lab::builder().conf(fast_configuration(3, 3).unwrap());
+    cluster_of(fast_configuration(3, 3).unwrap(), equipment)
+}
+
+fn cluster_of(text: String, equipment: &Equipment) -> Cluster {
+    let builder = Lab::builder().conf(text);
     Cluster::start_equipped(builder, &program(ATMD).unwrap(), &[], equipment).unwrap()
 }
 
@@ -31,7 +37,9 @@ fn begin(scene: &Scene<'_>, number: u32, on: Target, what: What) -> (Vec<String>
 
 /// Applies one more version of the configuration and returns its number.
 fn apply(cluster: &Cluster, host: &str, note: &str) -> u64 {
-    let text = format!("# {note}\n{}", fast_configuration(3, 3).unwrap());
+    let dir = cluster.lab().host(host).unwrap().dir();
+    let first = fs::read_to_string(dir.join("clusterserver.conf")).unwrap();
+    let text = format!("# {note}\n{first}");
     let answer = cluster.apply(host, &text, &[]).unwrap();
     answer.json::<Applied>().unwrap().version.unwrap()
 }
@@ -155,11 +163,12 @@ fn a_backup_whose_disk_is_full_says_so_and_comes_back() {
     if !ready() {
         return;
     }
-    let cluster = cluster(&Equipment {
+    let equipment = Equipment {
         disk: DiskKind::Memory { mib: 80 },
         faulty_disk: true,
         ..Equipment::default()
-    });
+    };
+    let cluster = cluster_of(steady_configuration(3, 3).unwrap(), &equipment);
     let scene = Scene::of(&cluster);
     let lines = cluster.lines(20).unwrap();
     let (active, before) = cluster.active().unwrap();

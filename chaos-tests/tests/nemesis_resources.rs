@@ -10,7 +10,7 @@ use std::process::{Child, Command, Stdio};
 use std::thread::sleep;
 use std::time::Duration;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, fast_configuration, wait_until};
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration, wait_until};
 use chaos_tests::equipment::{
     ClockPage, Controller, Equipment, EquipmentError, Group, clock_control, clock_page, set_idle,
 };
@@ -222,7 +222,7 @@ fn wrong_clocks_and_pauses_break_no_connection() {
         faulty_clock: true,
         ..Equipment::default()
     };
-    let builder = Lab::builder().conf(fast_configuration(3, 3).unwrap());
+    let builder = Lab::builder().conf(steady_configuration(3, 3).unwrap());
     let cluster =
         Cluster::start_equipped(builder, &program(ATMD).unwrap(), &[], &equipment).unwrap();
     let (active, _) = cluster.active().unwrap();

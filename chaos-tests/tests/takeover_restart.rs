@@ -64,7 +64,7 @@ fn an_atm_that_missed_much_catches_up_and_preempts_nobody() {
     if !ready() {
         return;
     }
-    let cluster = Cluster::start().unwrap();
+    let cluster = Cluster::start_steady().unwrap();
     let (active, status) = cluster.active().unwrap();
     let absent = cluster.others(&active).remove(0);
     cluster.lab().fault(Fault::Kill, &absent).unwrap();
