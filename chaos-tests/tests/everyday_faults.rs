@@ -58,6 +58,10 @@ fn an_atm_that_has_lost_its_clients_hands_over_to_one_that_has_not() {
         })
         .unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    for atm in cluster.atms() {
+        let log = cluster.log(&atm).unwrap();
+        assert!(!log.contains(r#"service="" healthy=false"#), "{log}");
+    }
 
     // Where none is better off than the others, the role stays where it is.
     for other in &others {
