@@ -1,5 +1,6 @@
 //! A lab with a running cluster in it, and asking it.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
@@ -13,7 +14,7 @@ use serde::de::DeserializeOwned;
 
 use super::configuration::{fast_configuration, steady_configuration};
 use super::error::ClusterError;
-use super::status::Status;
+use super::status::{Atm, Status};
 use super::wait::wait_until;
 use crate::equipment::Equipment;
 use crate::lab::{ATMD, Builder, LINES_PORT, Lab, LabError, has_ipv6, program};
@@ -276,8 +277,27 @@ impl Cluster {
     /// Waits for an active ATM and backups that have caught up.
     pub fn wait_until_whole(&self, limit: Duration) -> Result<Status, ClusterError> {
         let what = "an active ATM and backups that caught up";
-        self.wait_for(what, &self.atms(), limit, |status| {
-            status.active.is_some() && status.all_caught_up()
+        self.wait_until_caught_up(what, &self.atms(), limit, |_| true)
+    }
+
+    /// Asks `hosts` until an ATM is active, and the ATMs that are meant have applied what the log
+    /// had when all of them first answered. Under load, a later entry is always on its way.
+    pub(crate) fn wait_until_caught_up(
+        &self,
+        what: &str,
+        hosts: &[String],
+        limit: Duration,
+        is_meant: impl Fn(&Atm) -> bool,
+    ) -> Result<Status, ClusterError> {
+        let ends = RefCell::new(BTreeMap::new());
+        self.wait_for(what, hosts, limit, |status| {
+            let meant = || status.atms.iter().filter(|atm| is_meant(atm));
+            let end = meant().map(|atm| atm.applied_index + atm.lag).max();
+            let is_there = status.active.is_some() && meant().all(|atm| atm.reachable);
+            end.filter(|_| is_there).is_some_and(|end| {
+                let first_end = *ends.borrow_mut().entry(status.epoch).or_insert(end);
+                meant().all(|atm| atm.lag == 0 || atm.applied_index >= first_end)
+            })
         })
     }
 

@@ -189,11 +189,6 @@ pub(super) fn wait_until_back(scene: &Scene<'_>, host: &str) -> Result<(), Nemes
         asked.push(host.to_owned());
     }
     let what = format!("{name} back among the others after its restart");
-    cluster.wait_for(&what, &asked, BACK_MAX, |status| {
-        let back = status
-            .atm(&name)
-            .is_some_and(|atm| atm.reachable && atm.lag == 0);
-        status.active.is_some() && back
-    })?;
+    cluster.wait_until_caught_up(&what, &asked, BACK_MAX, |atm| atm.name == name)?;
     Ok(())
 }
