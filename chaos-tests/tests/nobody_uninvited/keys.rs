@@ -97,6 +97,15 @@ fn every_call_is_made_with_every_kind_of_key() {
         };
         wait_until("a refusal of every call", SETTLE_MAX, tried).unwrap();
     }
+    // Refused connections keep the few places of a stranger until their probation is over.
+    let valid = key(&authority, Role::Viewer, "vic", YEAR);
+    wait_until("a place for a valid key", SETTLE_MAX, || {
+        let ask = async |channel| call(&channel, &calls[0].0, false).await;
+        let answer = with_channel(&cluster, backup, Some(&valid), ask);
+        let is_connected = answer != Answer::NoConnection;
+        is_connected.then_some(()).ok_or(format!("{answer:?}"))
+    })
+    .unwrap();
     for role in [
         Role::Viewer,
         Role::Server,
