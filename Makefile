@@ -57,7 +57,7 @@ test: tools dns ftp mail-packages build
 # The promises and the forwarding scenarios again, with every packet in user space.
 .PHONY: test-offload-off
 test-offload-off: tools dns ftp build
-	ATM_OFFLOAD=off cargo test --workspace --no-fail-fast --test 'promise_*' --test 'forwarding_*'
+	ATM_OFFLOAD=off cargo test --workspace --no-fail-fast --test e2e -- promises:: forwarding::
 
 # The real node library on a simulated network, disk and clock: SEEDS seeds from SEED on, until one breaks a promise.
 sim-node:

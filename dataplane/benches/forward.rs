@@ -19,10 +19,10 @@ use model::ids::Epoch;
 use stream::Stream;
 
 #[expect(dead_code, reason = "shared with the tests, which use all of it")]
-#[path = "../tests/namespaces/lab.rs"]
+#[path = "../src/tests/namespaces/lab.rs"]
 mod lab;
 #[expect(dead_code, reason = "shared with the tests, which use all of it")]
-#[path = "../tests/namespaces/stream.rs"]
+#[path = "../src/tests/namespaces/stream.rs"]
 mod stream;
 
 /// Odd, so that the median is one of them.

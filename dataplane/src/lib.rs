@@ -24,6 +24,8 @@ mod port;
 mod probe_path;
 mod stats;
 mod summary;
+#[cfg(test)]
+mod tests;
 mod trace;
 mod tun;
 mod wake;

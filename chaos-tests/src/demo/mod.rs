@@ -261,7 +261,7 @@ fn acts(
     };
     stage.begin("connections opened to stay", "");
     // Where an ATM that fails is a server as well, that server's connections wait for it
-    // (chaos-tests/tests/atm_is_server.rs).
+    // (chaos-tests/tests/e2e/forwarding/atm_is_server.rs).
     let traffic = (!combined).then(|| Traffic::open(stage)).transpose()?;
     if let Some((_, sessions)) = &mail {
         let servers = sessions.servers()?;

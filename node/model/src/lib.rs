@@ -29,6 +29,8 @@ pub mod sticky;
 pub mod stored;
 pub mod suspicion;
 pub mod tenure;
+#[cfg(test)]
+mod tests;
 mod time;
 pub mod trial;
 mod version;

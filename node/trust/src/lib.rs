@@ -10,6 +10,8 @@ mod browser;
 mod file;
 mod identity;
 mod keys;
+#[cfg(test)]
+mod tests;
 mod verifier;
 
 pub use authority::Authority;

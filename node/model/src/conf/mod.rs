@@ -21,6 +21,8 @@ mod print;
 mod references;
 mod render;
 mod resolve;
+#[cfg(test)]
+mod tests;
 mod types;
 mod values;
 

@@ -1,0 +1,125 @@
+//! The tutorials, run: each block of a chapter of `docs/tutorial` in order, on hosts that are machines of their own. What cannot
+//! be run as written is run in the nearest form that there is, and said.
+
+mod document;
+mod machines;
+mod pages;
+mod player;
+
+use std::process::Command;
+use std::time::Instant;
+
+use chaos_tests::demo::mail_lacks;
+use chaos_tests::lab::{Lab, program, ready, skipped};
+use document::{Block, blocks};
+
+/// The first chapter.
+const MAIL: &str = include_str!("../../../../../docs/tutorial/clustered-mail-server.md");
+
+/// Servers behind NAT.
+const NAT: &str = include_str!("../../../../../docs/tutorial/nat-behind-two-networks.md");
+
+/// The web farm, and the pages that go on with its cluster, in the order in which they are played.
+const WEB_FARM: [&str; 9] = [
+    "docs/tutorial/web-farm.md",
+    "docs/how-to/firewall.md",
+    "docs/how-to/maintenance.md",
+    "docs/how-to/upgrade.md",
+    "docs/how-to/restore-a-configuration.md",
+    "docs/troubleshooting.md",
+    "docs/how-to/back-up.md",
+    "docs/how-to/add-a-server-or-vip.md",
+    "docs/how-to/replace-an-atm.md",
+];
+
+/// Whether the tutorials can be played here.
+fn can_play() -> bool {
+    if !ready() {
+        return false;
+    }
+    let lacks = mail_lacks();
+    if let Some(reason) = &lacks {
+        skipped(reason);
+    }
+    lacks.is_none()
+}
+
+/// Plays all blocks without a part, and those of `part`.
+fn play(lab: &Lab, blocks: &[Block], part: Option<&str>) {
+    let mut player = player::Player::new(lab, part);
+    for block in blocks {
+        player.play(block);
+    }
+    let told = player.told();
+    println!("{told}");
+    // What was not run as written is to be seen.
+    for reason in told
+        .lines()
+        .filter_map(|line| line.strip_prefix("skipped: "))
+    {
+        skipped(reason);
+    }
+}
+
+/// The whole first chapter.
+fn play_mail(part: Option<&str>) {
+    if can_play() {
+        let lab = machines::start(part).unwrap();
+        play(&lab, &blocks(MAIL).unwrap(), part);
+    }
+}
+
+#[test]
+fn a_web_farm_is_built_and_looked_after() {
+    let pages = WEB_FARM.map(|page| blocks(&pages::read(page)).expect(page));
+    if can_play() {
+        let lab = machines::start_web_farm(&pages[0]).unwrap();
+        let start = Instant::now();
+        for (page, blocks) in WEB_FARM.iter().zip(&pages) {
+            println!("{page}, after {:.0?}", start.elapsed());
+            play(&lab, blocks, None);
+        }
+    }
+}
+
+#[test]
+fn from_fresh_machines_to_a_cluster_that_survives() {
+    play_mail(None);
+}
+
+#[test]
+fn an_atm_becomes_a_server_as_well() {
+    play_mail(Some("combined"));
+}
+
+#[test]
+fn servers_behind_two_networks_are_reached_and_reach_the_outside() {
+    if can_play() {
+        let all = blocks(NAT).unwrap();
+        let lab = machines::start_between_networks(&all).unwrap();
+        play(&lab, &all, None);
+    }
+}
+
+#[test]
+fn the_configuration_in_the_readme_has_no_problem() {
+    let blocks = blocks(&pages::read("README.md")).unwrap();
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, blocks[0].text.clone() + &blocks[1].text).unwrap();
+    let checked = Command::new(program("atmctl").unwrap())
+        .args(["--output", "json", "config", "check"])
+        .arg(file.path())
+        .output()
+        .unwrap();
+    assert_eq!(String::from_utf8_lossy(&checked.stdout).trim(), "[]");
+}
+
+#[test]
+fn every_tag_of_the_tutorials_means_something() {
+    for (text, blocks_min, expectations_min) in [(MAIL, 40, 15), (NAT, 20, 8)] {
+        let blocks = blocks(text).unwrap();
+        assert!(blocks.len() > blocks_min, "{}", blocks.len());
+        let expectations = blocks.iter().filter(|block| block.expected.is_some());
+        assert!(expectations.count() > expectations_min);
+    }
+}

@@ -1,0 +1,231 @@
+//! Every host of the cluster uses its virtual addresses like any client (ADR-0017): ATMs, active or not, and servers, whoever runs the
+//! service.
+
+use std::fmt::Write as _;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
+use std::time::Duration;
+
+use chaos_tests::cluster::{Cluster, LINES_INTERVAL, OPEN_MAX, SETTLE_MAX, on_every_address};
+use chaos_tests::demo::{MailServers, builder, mail_lacks};
+use chaos_tests::lab::{
+    Host, LINES_PORT, Lab, connector, has_ipv6, ready, require_decapsulation, skipped, twin,
+};
+use chaos_tests::lines::{Client, Options};
+use chaos_tests::observer::{Observer, Verdict};
+use chaos_tests::services::{HttpServer, content, digest, get, put};
+
+/// One server for each way to be reached, the first one on an ATM, and the port of a service that only this server offers.
+const SERVERS: [(Ipv4Addr, &str, u16); 5] = [
+    (Ipv4Addr::new(10, 1, 0, 3), "tunnel", 8001),
+    (Ipv4Addr::new(10, 1, 0, 12), "tunnel", 8002),
+    (Ipv4Addr::new(10, 1, 0, 13), "direct", 8003),
+    (Ipv4Addr::new(10, 1, 0, 15), "nat source=", 8004),
+    (Ipv4Addr::new(192, 168, 7, 16), "nat", NAT_PORT),
+];
+/// The one exception: what this server answers to itself does not pass the ATM.
+const NAT_PORT: u16 = 8005;
+const GATEWAY: Ipv4Addr = Ipv4Addr::new(192, 168, 7, 1);
+const SOURCE: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 90);
+const VIP: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 100);
+/// Hundreds of full segments.
+const BULK_BYTES: usize = 300_000;
+/// Connections of each host: two to each server.
+const LINES: usize = 8;
+/// Services are checked every 30 s.
+const SERVED_MAX: Duration = Duration::from_secs(90);
+
+fn configuration(at: fn(Ipv4Addr) -> IpAddr) -> String {
+    let mut text = format!("NAT\n Gateway {}\nEndNAT\nServices\n", at(GATEWAY));
+    writeln!(text, " Service lines tcp:{LINES_PORT} connect").unwrap();
+    for (_, _, port) in SERVERS {
+        writeln!(text, " Service http{port} tcp:{port} connect").unwrap();
+    }
+    text += "EndServices\nServers\n";
+    for (address, method, port) in SERVERS {
+        let source = method.ends_with('=').then(|| at(SOURCE).to_string());
+        let (own, source) = (at(address), source.unwrap_or_default());
+        writeln!(text, " Server by{port} {own} {method}{source}").unwrap();
+    }
+    text += "EndServers\nServerPool pool\n";
+    for (_, _, port) in SERVERS {
+        let lines = if port == NAT_PORT { "" } else { "lines/1" };
+        writeln!(text, " AddServer by{port} {lines} http{port}/1").unwrap();
+    }
+    text += "EndServerPool\nAtmPool ATMs\n";
+    for atm in 1..=3 {
+        writeln!(text, " AddAtm 10.1.0.{atm}").unwrap();
+    }
+    let vip = at(VIP);
+    text + &format!(
+        " HeartBeatDelay 100ms\n MaxLostHeartbeats 5\nEndAtmPool\nVirtualHost vip\n Address {vip}\n AddAtmPool ATMs\n \
+         AddServerPool pool\nEndVirtualHost\n"
+    )
+}
+
+fn on<T: Send>(host: &Host<'_>, work: impl FnOnce() -> io::Result<T> + Send) -> T {
+    let done = host.in_netns(work).unwrap();
+    done.unwrap_or_else(|error| panic!("on {}: {error}", host.name()))
+}
+
+/// The host gets an answer from every service, of few bytes and of many, both ways.
+fn uses_every_service(host: &Host<'_>, vip: IpAddr) {
+    let (own, up) = (host.address(), content(1, BULK_BYTES));
+    for (server, _, port) in SERVERS {
+        if port == NAT_PORT && own == server {
+            continue;
+        }
+        let to = SocketAddr::from((vip, port));
+        let open = || {
+            let opened = TcpStream::connect_timeout(&to, OPEN_MAX);
+            opened.map_err(|error| io::Error::new(error.kind(), format!("{to}: {error}")))
+        };
+        let answers = on(host, || {
+            let down = get(&open()?, &format!("/content/2/{BULK_BYTES}"))?;
+            Ok([get(&open()?, "/name")?, put(&open()?, &up)?, down])
+        });
+        let expected = [
+            server.to_string().into_bytes(),
+            digest(&up).into_bytes(),
+            content(2, BULK_BYTES),
+        ];
+        let right = answers.map(|answer| answer.body) == expected;
+        assert!(right, "{} from {to}", host.name());
+    }
+}
+
+fn every_host_uses_every_service(at: fn(Ipv4Addr) -> IpAddr) {
+    if !ready() {
+        return;
+    }
+    if let Err(reason) = require_decapsulation() {
+        return skipped(reason);
+    }
+    if at(VIP).is_ipv6() && !has_ipv6() {
+        return skipped("this kernel has no IPv6");
+    }
+    let cluster = Cluster::start_with(Lab::builder().conf(configuration(at))).unwrap();
+    let hosts = cluster.lab().hosts();
+    let mut http = Vec::new();
+    for (address, _, port) in SERVERS {
+        let host = hosts.iter().find(|host| host.address() == address).unwrap();
+        let (listen, name) = (on_every_address(port), address.to_string());
+        http.push(on(host, || HttpServer::start(listen, &name)));
+        // A server that answers a client by itself has a way to it. ATMs have an address there.
+        if !host.is_atm() && address != SERVERS[4].0 {
+            let (version, network) = match at(GATEWAY) {
+                IpAddr::V4(_) => ("-4", "192.168.7.0/24"),
+                IpAddr::V6(_) => ("-6", "fd00:192:168:7::/64"),
+            };
+            let route = ["ip", version, "route", "replace", network, "dev", "eth0"];
+            host.said(route).unwrap();
+        }
+    }
+    let observer = Observer::start(cluster.lab()).unwrap();
+    let lines: Vec<Client> = hosts
+        .iter()
+        .map(|host| {
+            let to = SocketAddr::from((at(VIP), LINES_PORT));
+            let options = Options::new(LINES, LINES_INTERVAL);
+            let client = Client::open(options, connector(host.namespace(), to, OPEN_MAX)).unwrap();
+            let opened = client.wait_open(OPEN_MAX);
+            assert!(opened, "{}: {:#?}", host.name(), client.snapshot());
+            client
+        })
+        .collect();
+    // The last one is a server, too.
+    for active in ["atm1", "atm2", "atm3"] {
+        cluster.hand_over(active).unwrap();
+        for (host, lines) in hosts.iter().zip(&lines) {
+            let flow = cluster.wait_until_all_flow(lines, SETTLE_MAX);
+            flow.unwrap_or_else(|error| panic!("{active} is active, {}: {error}", host.name()));
+            uses_every_service(host, at(VIP));
+        }
+    }
+    for (host, lines) in hosts.iter().zip(lines) {
+        let report = lines.finish(SETTLE_MAX);
+        assert!(report.is_unbroken(), "{}: {report:#?}", host.name());
+    }
+    assert_eq!(observer.stop().verdict(), Verdict::OneVoice);
+
+    for host in hosts.iter().filter(|host| host.is_atm()) {
+        cluster.end(host.name()).unwrap();
+        for version in ["-4", "-6"] {
+            let rules = host.said(["ip", version, "rule"]).unwrap();
+            let ours = rules.contains("lookup 741");
+            assert!(!ours, "{} after its end: {rules}", host.name());
+        }
+    }
+}
+
+#[test]
+fn every_host_uses_every_service_by_ipv4() {
+    every_host_uses_every_service(IpAddr::V4);
+}
+
+#[test]
+fn every_host_uses_every_service_by_ipv6() {
+    every_host_uses_every_service(|address| twin(address).into());
+}
+
+/// Has postfix send what this machine writes to one user by SMTP to mail.my.org, as if the mailbox were elsewhere. It listens on
+/// every address, but does not take that of the virtual host for its own (docs/OPERATIONS.md).
+const SET_UP_SH: &str = r#"
+set -eu
+user=$1@mail.my.org
+postconf -e 'inet_interfaces = $myhostname, localhost' "transport_maps = inline:{{$user=smtp:[mail.my.org]}}"
+postconf -MX smtp/inet
+postconf -M '0.0.0.0:smtp/inet=0.0.0.0:smtp inet n - y - - smtpd'
+touch -d '1 hour ago' /etc/postfix/*
+{ postfix stop || true; /usr/lib/postfix/configure-instance.sh -; postfix start; } </dev/null >/var/log/again.log 2>&1
+"#;
+
+/// Sends six mails to the user, and prints what became of them.
+const SEND_SH: &str = r#"
+set -eu
+user=$1@mail.my.org
+for mail in 1 2 3 4 5 6; do
+    printf 'Subject: %s\n\nHello.\n' $mail | sendmail -f "$user" "$user"
+done
+for _ in $(seq 300); do
+    [ "$(grep -c "to=<$user>.*status=" /var/log/postfix.log)" -lt 6 ] || break
+    sleep 0.1
+done
+grep "to=<$user>.*status=" /var/log/postfix.log
+"#;
+
+/// serv1 and serv2 take mail for mail.my.org, serv3 only has its mailboxes.
+#[test]
+fn mail_servers_send_mail_to_their_own_virtual_host() {
+    if !ready() {
+        return;
+    }
+    if let Some(lack) = mail_lacks() {
+        return skipped(lack);
+    }
+    let cluster = Cluster::start_with(builder(false)).unwrap();
+    let _servers = MailServers::start(cluster.lab(), false).unwrap();
+    let servers = [("serv1", "u1"), ("serv2", "u2"), ("serv3", "u3")];
+    let run = |script, server, user| {
+        let host = cluster.lab().host(server).unwrap();
+        host.said(["sh", "-c", script, "sh", user]).unwrap()
+    };
+    for (server, user) in servers {
+        run(SET_UP_SH, server, user);
+    }
+    let what = "both servers take mail";
+    cluster
+        .wait_for(what, &cluster.atms(), SERVED_MAX, |status| {
+            let offers = status.servers.iter().flat_map(|server| &server.services);
+            let taking = offers.filter(|offer| offer.name == "smtp" && offer.healthy);
+            taking.count() == 2
+        })
+        .unwrap();
+    for (server, user) in servers {
+        let said = run(SEND_SH, server, user);
+        let sent = |line: &&str| {
+            line.contains("relay=mail.my.org[10.1.0.100]:25") && line.contains("status=sent")
+        };
+        assert_eq!(said.lines().filter(sent).count(), 6, "{server}: {said}");
+    }
+}

@@ -1,0 +1,166 @@
+//! ATMs whose second leg is no plain interface, while connections flow: each has another kind, deleted and made again.
+
+use std::fs;
+
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, fast_configuration_on, wait_until};
+use chaos_tests::lab::{Lab, LabError, ready, skipped};
+use dataplane::guard_table;
+
+const CONNECTIONS: usize = 40;
+
+/// An interface that stands in for `eth1`.
+struct Kind {
+    name: &'static str,
+    /// What the other end of the cable needs, by ip(8). PORT is its name, SWITCH its namespace.
+    beyond: &'static str,
+    /// How the ATM makes it, by ip(8).
+    made: &'static str,
+}
+
+/// One for each ATM.
+const KINDS: [Kind; 4] = [
+    Kind {
+        name: "eth1.7",
+        beyond: "link add link PORT name vlan7 type vlan id 7
+            link set PORT nomaster
+            link set vlan7 master br2 up",
+        made: "link add link eth1 name eth1.7 type vlan id 7",
+    },
+    Kind {
+        name: "bond0",
+        beyond: "link add spare type veth peer name eth2 netns HOST
+            link set spare master br2 up",
+        made: "link add bond0 type bond mode active-backup miimon 20
+            link set eth1 down
+            link set eth1 master bond0
+            link set eth2 down
+            link set eth2 master bond0",
+    },
+    Kind {
+        name: "br-lan",
+        beyond: "",
+        made: "link add br-lan type bridge forward_delay 0
+            link set eth1 master br-lan",
+    },
+    // With another Ethernet address each time.
+    Kind {
+        name: "mac1",
+        beyond: "",
+        made: "link add link eth1 name mac1 type macvlan mode bridge",
+    },
+];
+
+/// Runs commands of ip(8), one a line, in a namespace of the lab.
+fn ip(lab: &Lab, namespace: &str, commands: &str) -> Result<(), LabError> {
+    let host = lab.host("client")?;
+    for command in commands.lines() {
+        let words = ["ip", "-n", namespace].into_iter();
+        host.said(words.chain(command.split_whitespace()))?;
+    }
+    Ok(())
+}
+
+impl Kind {
+    /// Makes the interface, with the address that `eth1` had.
+    fn make(&self, lab: &Lab, atm: &str) -> Result<(), LabError> {
+        let (record, name) = (lab.record(), self.name);
+        let host = record.host(atm)?;
+        let address = host.place.others[0].1;
+        let made = self.made;
+        let commands = format!(
+            "{made}\naddr flush dev eth1\nlink set {name} up\naddr add {address}/24 dev {name}"
+        );
+        ip(lab, &host.namespace, &commands)
+    }
+
+    /// Makes it the second leg of an ATM that does not run yet; `false` if the kernel has no such interfaces.
+    fn install(&self, lab: &Lab, atm: &str) -> Result<bool, LabError> {
+        let record = lab.record();
+        let beyond = self.beyond.replace("PORT", &format!("q-{atm}"));
+        let beyond = beyond.replace("HOST", &record.host(atm)?.namespace);
+        match ip(lab, &record.switch(), &beyond).and_then(|()| self.make(lab, atm)) {
+            Err(error) if error.to_string().contains("Unknown device type") => return Ok(false),
+            made => made?,
+        }
+        let file = lab.host(atm)?.dir().join("atmd.toml");
+        let settings = fs::read_to_string(&file).unwrap();
+        fs::write(&file, settings.replace("eth1", self.name)).unwrap();
+        Ok(true)
+    }
+}
+
+/// Why an ATM cannot serve, as the active one knows.
+fn unfit(cluster: &Cluster, atm: &str) -> Option<String> {
+    let (_, status) = cluster.active().unwrap();
+    let name = cluster.name_of(atm).unwrap();
+    status.atm(&name).unwrap().unfit.clone()
+}
+
+/// The rules on an interface have dropped something for the kernel: they are in force.
+fn is_guarded(cluster: &Cluster, atm: &str, interface: &str) -> Result<(), String> {
+    let table = guard_table(interface);
+    let list = ["nft", "list", "table"].into_iter();
+    let host = cluster.lab().host(atm).unwrap();
+    let rules = host.said(list.chain(table.split(' '))).unwrap();
+    let mut counts = rules.split("packets ").skip(1);
+    let has_dropped = counts.any(|count| !count.starts_with("0 "));
+    has_dropped.then_some(()).ok_or(rules)
+}
+
+/// The lab starts no atmd again that has ended: all of this happens to running ones.
+#[test]
+fn a_leg_may_be_of_any_kind_and_be_made_anew() {
+    if !ready() {
+        return;
+    }
+    let mut legs = Vec::new();
+    let text = fast_configuration_on(2, KINDS.len(), 3).unwrap();
+    let cluster = Cluster::start_prepared(Lab::builder().conf(text).networks(2), |lab| {
+        for (number, kind) in (1..).zip(&KINDS) {
+            let atm = format!("atm{number}");
+            if kind.install(lab, &atm)? {
+                legs.push((atm, kind));
+            } else {
+                skipped(format_args!("this kernel cannot make a leg {}", kind.name));
+            }
+        }
+        Ok(())
+    })
+    .unwrap();
+    let lab = cluster.lab();
+    let lines = cluster.lines(CONNECTIONS).unwrap();
+    let flow = || cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    for (atm, kind) in &legs {
+        cluster.hand_over(atm).unwrap();
+        flow();
+        if kind.name == "bond0" {
+            lab.set_carrier_of(atm, "eth1", false).unwrap();
+            flow();
+            assert_eq!(cluster.active().unwrap().0, *atm, "the other member serves");
+            lab.set_carrier_of(atm, "eth1", true).unwrap();
+        }
+        let host = lab.host(atm).unwrap();
+        host.said(["ip", "link", "del", kind.name]).unwrap();
+        wait_until("another active ATM", SETTLE_MAX, || {
+            let (active, _) = cluster.active().unwrap();
+            let why = unfit(&cluster, atm).unwrap_or_default();
+            if active != *atm && why.contains(kind.name) {
+                return Ok(());
+            }
+            Err(format!("{active} is active; {atm} is unfit: {why:?}"))
+        })
+        .unwrap();
+        flow();
+        kind.make(lab, atm).unwrap();
+    }
+    for (atm, kind) in &legs {
+        let fit = || unfit(&cluster, atm).map_or(Ok(()), Err);
+        wait_until("a fit ATM", SETTLE_MAX, fit).unwrap();
+        cluster.hand_over(atm).unwrap();
+        flow();
+        let guarded = || is_guarded(&cluster, atm, kind.name);
+        wait_until("a guard on the new interface", SETTLE_MAX, guarded).unwrap();
+    }
+    let report = lines.finish(SETTLE_MAX);
+    assert!(report.is_unbroken(), "{report:#?}");
+}

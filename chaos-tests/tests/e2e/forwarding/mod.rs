@@ -1,0 +1,10 @@
+//! Every forwarding method and network layout, with real clients and servers.
+
+mod atm_is_server;
+mod failover;
+mod hairpin;
+mod interface_kinds;
+mod methods;
+mod path_mtu;
+mod stale_neighbours;
+mod two_networks;

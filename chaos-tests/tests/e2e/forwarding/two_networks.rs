@@ -1,0 +1,307 @@
+//! ATMs between two networks, clients on one and servers behind NAT on the other, whose only way out is the gateway.
+
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::time::Duration;
+
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, Trouble, fast_configuration_on, wait_until};
+use chaos_tests::forwarding::{Family, Path, Rig, SCENARIOS, none_lost};
+use chaos_tests::lab::{Lab, has_ipv6, ready};
+use chaos_tests::observer::{Observer, Prober, Verdict, voices};
+
+const PROBE_INTERVAL: Duration = Duration::from_millis(2);
+
+const CONNECTIONS: usize = 40;
+
+/// With so many networks for each of three ATMs.
+fn cluster(networks: usize) -> Cluster {
+    let text = fast_configuration_on(networks, 3, 3).unwrap();
+    Cluster::start_with(Lab::builder().conf(text).networks(networks)).unwrap()
+}
+
+/// Strikes the active ATM and mends it: connections live, and one voice speaks on each network.
+fn one_voice_on_both_sides(networks: usize, trouble: Trouble) {
+    if !ready() {
+        return;
+    }
+    let cluster = cluster(networks);
+    let observer = Observer::start(cluster.lab()).unwrap();
+    let prober = Prober::start(cluster.lab(), cluster.vip(), PROBE_INTERVAL).unwrap();
+    let lines = cluster.lines(CONNECTIONS).unwrap();
+    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+
+    let blow = cluster.strike(trouble).unwrap();
+    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    cluster.mend(&blow).unwrap();
+    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+
+    drop(prober);
+    let observation = observer.stop();
+    let heard = voices(&observation.events);
+    assert_eq!(observation.verdict(), Verdict::OneVoice, "{heard:#?}");
+    // The gateway went with the virtual address, and never alone.
+    let new = cluster.lab().host(&blow.after).unwrap().mac();
+    let claimed = |address| {
+        heard
+            .iter()
+            .any(|voice| (voice.vip, voice.mac) == (address, new))
+    };
+    let gateway = cluster.lab().record().gateway.unwrap();
+    assert!(claimed(cluster.vip()) && claimed(gateway), "{heard:#?}");
+    let report = lines.finish(SETTLE_MAX);
+    assert!(report.is_unbroken(), "{report:#?}");
+}
+
+#[test]
+fn connections_between_two_networks_survive_the_loss_of_the_active_atm() {
+    one_voice_on_both_sides(2, Trouble::Kill);
+}
+
+#[test]
+fn connections_between_two_networks_survive_a_hand_over() {
+    one_voice_on_both_sides(2, Trouble::Failover);
+}
+
+#[test]
+fn atms_with_a_network_of_their_own_are_cut_off_from_one_another() {
+    one_voice_on_both_sides(3, Trouble::Cut);
+}
+
+#[test]
+fn an_atm_that_loses_either_leg_hands_over() {
+    if !ready() {
+        return;
+    }
+    loses_either_leg(&cluster(2));
+}
+
+#[test]
+fn with_ipv6_one_voice_speaks_through_every_fault() {
+    if !ready() || !has_ipv6() {
+        return;
+    }
+    let mut all = SCENARIOS.iter();
+    let scenario = all.find(|row| row.path == Path::TwoNetworks && row.family == Family::V6);
+    let rig = Rig::start(scenario.unwrap()).unwrap();
+    let observer = Observer::start(rig.cluster().lab()).unwrap();
+    for trouble in [Trouble::Kill, Trouble::Failover] {
+        none_lost(&rig, trouble).unwrap();
+    }
+    assert_eq!(observer.stop().verdict(), Verdict::OneVoice);
+    loses_either_leg(rig.cluster());
+}
+
+fn loses_either_leg(cluster: &Cluster) {
+    let observer = Observer::start(cluster.lab()).unwrap();
+    let lines = cluster.lines(CONNECTIONS).unwrap();
+    for interface in ["eth0", "eth1"] {
+        cluster.wait_until_whole(SETTLE_MAX).unwrap();
+        let (active, _) = cluster.active().unwrap();
+        cluster
+            .lab()
+            .set_carrier_of(&active, interface, false)
+            .unwrap();
+        wait_until("another active ATM", SETTLE_MAX, || {
+            match cluster.active() {
+                Ok((now, _)) if now != active => Ok(()),
+                other => Err(format!("{other:?}")),
+            }
+        })
+        .unwrap();
+        cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+        cluster
+            .lab()
+            .set_carrier_of(&active, interface, true)
+            .unwrap();
+    }
+    let observation = observer.stop();
+    let heard = voices(&observation.events);
+    assert_eq!(observation.verdict(), Verdict::OneVoice, "{heard:#?}");
+    // The virtual address and the gateway have each moved twice.
+    assert!(heard.len() >= 4, "{heard:#?}");
+    let report = lines.finish(SETTLE_MAX);
+    assert!(report.is_unbroken(), "{report:#?}");
+}
+
+/// The ATMs still hear one another and the servers, so only the leg itself can tell.
+#[test]
+fn an_atm_hands_over_when_its_public_leg_is_useless_with_a_carrier() {
+    if !ready() {
+        return;
+    }
+    let cluster = cluster(3);
+    let lines = cluster.lines(CONNECTIONS).unwrap();
+    let switch = cluster.lab().record().switch();
+    for (command, reason) in [
+        (
+            "-n SWITCH link set q-HOST nomaster",
+            "eth1 receives nothing",
+        ),
+        ("-4 address flush dev eth1", "it has lost 10.1.0."),
+    ] {
+        let (active, before) = cluster.active().unwrap();
+        ip(
+            &cluster,
+            &active,
+            &command.replace("SWITCH", &switch).replace("HOST", &active),
+        );
+        let moved = cluster.wait_for(reason, &cluster.atms(), SETTLE_MAX, |status| {
+            let is_told = status.notices.iter().any(|told| told.contains(reason));
+            is_told && status.active.is_some() && status.active != before.active
+        });
+        moved.unwrap();
+        cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    }
+    let report = lines.finish(SETTLE_MAX);
+    assert!(report.is_unbroken(), "{report:#?}");
+}
+
+/// Runs commands of ip(8) on a host, one a line.
+fn ip(cluster: &Cluster, host: &str, commands: &str) {
+    for command in commands.lines() {
+        let words = std::iter::once("ip").chain(command.split_whitespace());
+        cluster.lab().host(host).unwrap().said(words).unwrap();
+    }
+}
+
+/// Who a server takes the gateway to be.
+fn gateway_of(cluster: &Cluster, server: &str) -> String {
+    let gateway = cluster.lab().record().gateway.unwrap();
+    let host = cluster.lab().host(server).unwrap();
+    let known = host
+        .said(["ip", "neigh", "show", &gateway.to_string()])
+        .unwrap();
+    let mut words = known
+        .split_whitespace()
+        .skip_while(|word| *word != "lladdr");
+    words.nth(1).unwrap_or_default().to_owned()
+}
+
+/// As a bond changes it with its member, and a network manager takes addresses away for a moment.
+#[test]
+fn a_leg_may_change_under_a_running_atm() {
+    if !ready() {
+        return;
+    }
+    let cluster = cluster(2);
+    let lines = cluster.lines(CONNECTIONS).unwrap();
+    let (active, _) = cluster.active().unwrap();
+
+    let mac = "02:00:00:00:99:01";
+    ip(
+        &cluster,
+        &active,
+        &format!("link set dev eth1 address {mac}"),
+    );
+    wait_until(
+        "the gateway at its new Ethernet address",
+        SETTLE_MAX,
+        || match gateway_of(&cluster, "serv1") {
+            known if known == mac => Ok(()),
+            other => Err(other),
+        },
+    )
+    .unwrap();
+    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+
+    let observer = Observer::start(cluster.lab()).unwrap();
+    let foot = cluster.lab().record().host(&active).unwrap().place.others[0].1;
+    ip(&cluster, &active, &format!("addr del {foot}/24 dev eth1"));
+    std::thread::sleep(Duration::from_secs(1));
+    ip(&cluster, &active, &format!("addr add {foot}/24 dev eth1"));
+    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+
+    // Nobody forwards by an interface that is not there, or has another name.
+    ip(
+        &cluster,
+        &active,
+        "link set eth1 down\nlink set eth1 name lan1\nlink set lan1 up",
+    );
+    wait_until("another active ATM", SETTLE_MAX, || {
+        match cluster.active() {
+            Ok((now, _)) if now != active => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    })
+    .unwrap();
+    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    let heard = observer.stop();
+    let own = cluster.lab().host(&active).unwrap().mac();
+    let gateway = cluster.lab().record().gateway.unwrap();
+    // On the network of the clients its Ethernet address stayed as it was.
+    let astray = heard
+        .events
+        .iter()
+        .filter(|event| event.source == own && event.vip == gateway);
+    assert_eq!(
+        astray.count(),
+        0,
+        "the gateway was claimed on the other network"
+    );
+    let report = lines.finish(SETTLE_MAX);
+    assert!(report.is_unbroken(), "{report:#?}");
+}
+
+/// The address and port that one end of a connection sees of the other.
+fn talk(outside: &TcpStream, inside: &mut TcpStream, what: &str) {
+    inside.write_all(what.as_bytes()).unwrap();
+    let mut heard = vec![0; what.len()];
+    (&mut &*outside).read_exact(&mut heard).unwrap();
+    assert_eq!(heard, what.as_bytes());
+    (&mut &*outside).write_all(what.as_bytes()).unwrap();
+    inside.read_exact(&mut heard).unwrap();
+    assert_eq!(heard, what.as_bytes());
+}
+
+/// Servers have no other way out than the gateway, whatever their method is; whom they call sees the virtual address.
+#[test]
+fn servers_reach_the_outside_in_the_name_of_the_virtual_address() {
+    const PORT: u16 = 2525;
+    if !ready() {
+        return;
+    }
+    let text = fast_configuration_on(2, 3, 4).unwrap();
+    let line = "  Gateway 172.16.0.1\n";
+    let text = text.replace(
+        line,
+        &format!("{line}  Outbound serv1 serv2 serv4 from 10.1.0.100\n"),
+    );
+    let mixed = text.replace("serv2 172.16.0.12 nat", "serv2 172.16.0.12 tunnel");
+    let mixed = mixed.replace("serv4 172.16.0.14 nat", "serv4 172.16.0.14 direct");
+    assert_ne!(mixed, text);
+    let cluster = Cluster::start_with(Lab::builder().conf(mixed).networks(2)).unwrap();
+    // What it answers to clients takes the same way.
+    let lines = cluster.lines(12).unwrap();
+    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    let lab = cluster.lab();
+    let client = lab.host("client").unwrap();
+    let outside = SocketAddr::from((client.address(), PORT));
+    let listener = client
+        .in_netns(|| TcpListener::bind(outside).unwrap())
+        .unwrap();
+    let call = |server: &str, limit| {
+        let host = lab.host(server).unwrap();
+        let connect = || TcpStream::connect_timeout(&outside, limit);
+        host.in_netns(connect).unwrap()
+    };
+    let mut pairs = Vec::new();
+    for server in ["serv1", "serv2", "serv4", "serv1"] {
+        let mut inside = call(server, SETTLE_MAX).unwrap();
+        let (seen, from) = listener.accept().unwrap();
+        assert_eq!(from.ip(), cluster.vip(), "{server}");
+        seen.set_read_timeout(Some(SETTLE_MAX)).unwrap();
+        inside.set_read_timeout(Some(SETTLE_MAX)).unwrap();
+        talk(&seen, &mut inside, "before");
+        pairs.push((seen, inside));
+    }
+    let blow = cluster.strike(Trouble::Kill).unwrap();
+    for (seen, inside) in &mut pairs {
+        talk(seen, inside, "after the loss of the active ATM");
+    }
+    cluster.mend(&blow).unwrap();
+    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    let report = lines.finish(SETTLE_MAX);
+    assert!(report.is_unbroken(), "{report:#?}");
+    let nobody_lets_it_out = call("serv3", Duration::from_secs(1));
+    assert!(nobody_lets_it_out.is_err(), "{nobody_lets_it_out:?}");
+}

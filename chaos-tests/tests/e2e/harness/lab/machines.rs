@@ -1,0 +1,98 @@
+//! Hosts that are machines of their own: what they see, what they keep over a power cut, what is left of them.
+
+use std::path::{Path, PathBuf};
+
+use crate::harness::lab::probing::lab;
+use chaos_tests::cluster::{SETTLE_MAX, wait_until};
+use chaos_tests::lab::{
+    Host, Identity, LabError, MachineSpec, Privileges, available, ready, skipped,
+};
+
+fn said(host: &Host<'_>, script: &str) -> String {
+    let said = host.said(["sh", "-c", script]).unwrap();
+    said.trim().to_owned()
+}
+
+#[test]
+fn a_machine_keeps_to_itself_and_a_power_cut_ends_everything_but_its_disk() {
+    if !ready() {
+        return;
+    }
+    if available().unwrap() != Privileges::Root {
+        skipped("a machine of its own needs root");
+        return;
+    }
+    let shared = tempfile::tempdir().unwrap();
+    let spec = MachineSpec {
+        hostname: "first.my.org".to_owned(),
+        binds: vec![(shared.path().to_owned(), PathBuf::from("/srv/shared"))],
+        setup: "echo once >> /etc/lab-machine-starts".to_owned(),
+    };
+    let lab = lab(1).unwrap();
+    lab.start_machine("atm1", &spec).unwrap();
+    let host = lab.host("atm1").unwrap();
+    assert_eq!(said(&host, "hostname"), "first.my.org");
+    let first = said(&host, "tr '\\0' ' ' < /proc/1/cmdline | cut -d' ' -f1");
+    assert_eq!(first, "sh", "its processes are its own");
+    // Its network is that of its host, and it knows the others by name.
+    assert!(said(&host, "ip -br addr show eth0").contains("10.1.0.1/24"));
+    let other = said(&host, "getent hosts serv1 | cut -d' ' -f1");
+    assert_eq!(other, "10.1.0.11");
+    // What it writes nobody else sees: not this machine, not another host.
+    let starts = Path::new("/etc/lab-machine-starts");
+    assert!(!starts.exists());
+    let elsewhere = ["test", "-e", starts.to_str().unwrap()];
+    let elsewhere = lab.host("serv1").unwrap().exec(elsewhere).unwrap();
+    assert!(!elsewhere.status.success());
+
+    // A process that has left every session that the lab knows of.
+    let sleep = "setsid sleep 600 >/dev/null 2>&1 &";
+    let write = "echo kept > /root/kept; echo too > /srv/shared/file";
+    said(&host, &format!("{write}; {sleep}"));
+    let sleeping = sleeper(host.namespace());
+    lab.power_off("atm1").unwrap();
+    assert!(!sleeping.is_alive());
+
+    lab.start_machine("atm1", &spec).unwrap();
+    assert_eq!(said(&host, "cat /root/kept /srv/shared/file"), "kept\ntoo");
+    assert_eq!(said(&host, "cat /etc/lab-machine-starts"), "once\nonce");
+
+    let twice = lab.start_machine("atm1", &spec).unwrap_err();
+    assert!(matches!(twice, LabError::AlreadyRunning { .. }), "{twice}");
+    let wrong = MachineSpec {
+        setup: "echo nothing works here; exit 3".to_owned(),
+        ..spec
+    };
+    let error = lab.start_machine("serv1", &wrong).unwrap_err();
+    assert!(matches!(error, LabError::NoMachine { .. }), "{error}");
+    assert!(error.to_string().contains("nothing works here"), "{error}");
+
+    // The end of the lab is its end, too.
+    said(&host, sleep);
+    let sleeping = sleeper(host.namespace());
+    drop(host);
+    lab.down();
+    assert!(!sleeping.is_alive());
+}
+
+/// The one process `sleep 600` in a network namespace: its shell may end before it has got its name.
+fn sleeper(namespace: &str) -> Identity {
+    let one = wait_until("one sleep", SETTLE_MAX, || {
+        let pids = std::process::Command::new("ip")
+            .args(["netns", "pids", namespace])
+            .output()
+            .unwrap();
+        let pids = String::from_utf8_lossy(&pids.stdout).into_owned();
+        let sleeps = |pid: &u32| {
+            let command = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+            command == b"sleep\x00600\x00"
+        };
+        let pids = pids.split_whitespace().filter_map(|pid| pid.parse().ok());
+        let found: Vec<Identity> = pids.filter(sleeps).filter_map(Identity::of).collect();
+        match found[..] {
+            [one] => Ok(one),
+            _ => Err(format!("{found:?}")),
+        }
+    });
+    one.unwrap()
+}

@@ -1,0 +1,11 @@
+//! What all other tests rely on, in real namespaces: a lab is what it says, ends whole, and each of its faults has the effect that
+//! it names and none once it has ended; the observer hears everybody. A killed owner: `harness::owner_killed`.
+
+mod machines;
+mod nemesis;
+mod nemesis_network;
+mod network;
+mod observer;
+mod probing;
+mod processes;
+mod userspace_switch;

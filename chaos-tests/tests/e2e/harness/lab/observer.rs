@@ -1,0 +1,190 @@
+//! The observer sees what ATMs send, also behind a cut, and tells one voice from two.
+
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+use std::thread::sleep;
+use std::time::Duration;
+
+use crate::harness::lab::probing::lab;
+use chaos_tests::lab::{Fault, Lab, OBSERVER_INTERFACE};
+use chaos_tests::observer::{
+    Contradiction, Kind, Mac, Observation, Observer, PROBER_MAC, Prober, RawPort, Verdict,
+    gratuitous_arp, voices,
+};
+
+const VIP: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 100);
+
+/// Longer than the shortest tenure.
+const TENURE: Duration = Duration::from_millis(150);
+
+/// An ATM of which only the wire side exists.
+struct Speaker {
+    mac: Mac,
+    server: Mac,
+    port: RawPort,
+}
+
+impl Speaker {
+    fn on(lab: &Lab, host: &str) -> Self {
+        let atm = lab.host(host).unwrap();
+        Self {
+            mac: atm.mac(),
+            server: lab.host("serv1").unwrap().mac(),
+            port: RawPort::open(atm.namespace(), "eth0").unwrap(),
+        }
+    }
+
+    fn claim(&self) {
+        for reply in [false, true] {
+            let frame = gratuitous_arp(self.mac, VIP, reply);
+            self.port.send(&frame).unwrap();
+        }
+    }
+
+    fn answer(&self) {
+        let mut frame = gratuitous_arp(self.mac, VIP, true);
+        frame[..6].copy_from_slice(&PROBER_MAC);
+        frame[32..38].copy_from_slice(&PROBER_MAC);
+        frame[38..42].copy_from_slice(&[10, 1, 0, 254]);
+        self.port.send(&frame).unwrap();
+    }
+
+    /// An IPIP packet to the server with a TCP segment for the VIP in it.
+    fn forward(&self, client_port: u16) {
+        let mut frame = [&self.server[..], &self.mac, &[0x08, 0]].concat();
+        frame.extend([
+            0x45, 0, 0, 60, 0, 0, 0, 0, 64, 4, 0, 0, 10, 1, 0, 1, 10, 1, 0, 11,
+        ]);
+        frame.extend([
+            0x45, 0, 0, 40, 0, 0, 0, 0, 64, 6, 0, 0, 10, 1, 0, 200, 10, 1, 0, 100,
+        ]);
+        frame.extend(client_port.to_be_bytes());
+        frame.extend([0, 25]);
+        frame.extend([0; 16]);
+        self.port.send(&frame).unwrap();
+    }
+}
+
+#[test]
+fn an_orderly_takeover_is_one_voice() {
+    let Some(lab) = lab(2) else { return };
+    let (first, second) = (Speaker::on(&lab, "atm1"), Speaker::on(&lab, "atm2"));
+    let observer = Observer::start(&lab).unwrap();
+    first.claim();
+    first.forward(40001);
+    first.answer();
+    sleep(TENURE);
+    first.claim();
+    second.claim();
+    second.forward(40001);
+    sleep(TENURE);
+    first.claim();
+    first.forward(40002);
+    let observation = observer.stop();
+    assert_eq!(observation.verdict(), Verdict::OneVoice);
+
+    let speakers: Vec<_> = voices(&observation.events).iter().map(|v| v.mac).collect();
+    assert_eq!(speakers, [first.mac, second.mac, first.mac]);
+    let of_first = observation.events.iter().filter(|e| e.source == first.mac);
+    let kinds: Vec<Kind> = of_first.map(|event| event.kind).collect();
+    use Kind::{ArpAnswer, GratuitousArp as Claim, Tunnelled};
+    assert_eq!(
+        kinds,
+        [
+            Claim, Claim, Tunnelled, ArpAnswer, Claim, Claim, Claim, Claim, Tunnelled
+        ]
+    );
+    let flows: Vec<_> = observation.events.iter().filter_map(|e| e.flow).collect();
+    let ports: Vec<_> = flows
+        .iter()
+        .map(|f| (f.client_port, f.service_port))
+        .collect();
+    assert_eq!(ports, [(40001, 25), (40001, 25), (40002, 25)]);
+}
+
+#[test]
+fn whoever_speaks_after_it_lost_the_vip_is_a_second_voice() {
+    let Some(lab) = lab(2) else { return };
+    let (first, second) = (Speaker::on(&lab, "atm1"), Speaker::on(&lab, "atm2"));
+    let forwards = |speaker: &Speaker| speaker.forward(40001);
+    type Speaks<'a> = &'a dyn Fn(&Speaker);
+    let cases: [(Speaks<'_>, Kind, bool); 3] = [
+        (&forwards, Kind::Tunnelled, false),
+        (&Speaker::answer, Kind::ArpAnswer, false),
+        // Nobody else hears it, and the observer does.
+        (&forwards, Kind::Tunnelled, true),
+    ];
+    for (speaks, kind, cut) in cases {
+        let observer = Observer::start(&lab).unwrap();
+        first.claim();
+        speaks(&first);
+        if cut {
+            lab.fault(Fault::Cut, "atm1").unwrap();
+        }
+        sleep(TENURE);
+        second.claim();
+        speaks(&second);
+        sleep(Duration::from_millis(20));
+        speaks(&first);
+        let Verdict::TwoVoices(found) = observer.stop().verdict() else {
+            panic!("one voice")
+        };
+        let found: Vec<_> = found.iter().map(|f| (f.holder, f.other, f.kind)).collect();
+        let expected = (second.mac, first.mac, Contradiction::Spoke(kind));
+        assert_eq!(found, [expected]);
+    }
+}
+
+#[test]
+fn a_prober_asks_and_its_answers_reach_no_client() {
+    let Some(lab) = lab(2) else { return };
+    // A kernel that has the address answers like an ATM would, and from the ATM's MAC.
+    let holder = lab.host("atm1").unwrap();
+    let take = ["ip", "addr", "add", "10.1.0.100/32", "dev", "eth0"];
+    holder.said(take).unwrap();
+    let observer = Observer::start(&lab).unwrap();
+    let prober = Prober::start(&lab, VIP, Duration::from_millis(5)).unwrap();
+    sleep(Duration::from_millis(300));
+    drop(prober);
+    let observation = observer.stop();
+    assert_eq!(observation.verdict(), Verdict::OneVoice);
+    let events = observation.events.iter();
+    let answers = events.filter(|e| e.kind == Kind::ArpAnswer && e.source == holder.mac());
+    assert!(answers.count() >= 10, "in 300 ms");
+    let client = lab.host("client").unwrap();
+    let learned = client.said(["ip", "neigh", "show", "10.1.0.100"]).unwrap();
+    assert_eq!(learned, "", "the client learned from the prober");
+}
+
+#[test]
+fn nothing_is_missed_and_the_clients_own_kernel_does_not_see_the_copies() {
+    let Some(lab) = lab(2) else { return };
+    let first = Speaker::on(&lab, "atm1");
+    let observer = Observer::start(&lab).unwrap();
+    for port in 0..1000 {
+        first.forward(port);
+    }
+    let observation = observer.stop();
+    assert!(observation.complete && observation.missed == 0 && observation.overflow == 0);
+    assert_eq!(observation.events.len(), 1000);
+    // Two frames may change places when their sender moves to another processor.
+    let flows = observation.events.iter().filter_map(|event| event.flow);
+    let ports: BTreeSet<u16> = flows.map(|flow| flow.client_port).collect();
+    assert!(ports.into_iter().eq(0..1000), "each frame once");
+    let path = format!("/sys/class/net/{OBSERVER_INTERFACE}/statistics/tx_packets");
+    let sent = lab.host("client").unwrap().said(["cat", &path]).unwrap();
+    assert_eq!(sent, "0\n", "the client answered a copy");
+}
+
+#[test]
+fn an_observation_with_a_hole_or_without_its_end_proves_nothing() {
+    for (complete, missed) in [(false, 0), (true, 1)] {
+        let observation = Observation {
+            complete,
+            missed,
+            ..Observation::default()
+        };
+        let verdict = observation.verdict();
+        assert!(matches!(verdict, Verdict::Invalid { .. }), "{verdict:?}");
+    }
+}

@@ -1,0 +1,186 @@
+//! Processes of a lab: signals reach the right one, and nothing outlives the lab; the command `lab` does the same from outside.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use crate::harness::lab::probing::lab;
+use chaos_tests::cluster::eventually;
+use chaos_tests::lab::{
+    ATMD, Condition, Fault, Identity, Lab, LabError, Signal, end_stale_labs, ready, registered,
+    write_program,
+};
+
+/// How long a killed process or namespace may take to be gone on a loaded machine.
+const GONE_WAIT: Duration = Duration::from_secs(10);
+
+/// A process that stands in for the daemon, under its name.
+fn stand_in(lab: &Lab, host: &str) -> Identity {
+    let sleep = ["sleep", "1000"];
+    let started = lab.host(host).unwrap().spawn(ATMD, sleep, &[]);
+    started.unwrap().identity
+}
+
+#[test]
+fn faults_act_on_the_process_of_their_host() {
+    let Some(lab) = lab(2) else { return };
+    // It outlives the thread that asked for it.
+    let first = std::thread::scope(|scope| scope.spawn(|| stand_in(&lab, "atm1")).join().unwrap());
+    let second = stand_in(&lab, "atm2");
+    let condition = |host| lab.condition(host, ATMD).unwrap();
+    let becomes = |host, wanted| {
+        let what = format!("{host} is {wanted:?}");
+        eventually(&what, GONE_WAIT, || condition(host) == wanted).unwrap();
+    };
+
+    lab.fault(Fault::Stop, "atm1").unwrap();
+    becomes("atm1", Condition::Stopped);
+    assert_eq!(condition("atm2"), Condition::Running);
+    lab.fault(Fault::Cont, "atm1").unwrap();
+    becomes("atm1", Condition::Running);
+
+    lab.host("atm2").unwrap().signal(Signal::STOP).unwrap();
+    lab.fault(Fault::Kill, "atm2").unwrap();
+    assert_eq!(second.condition(), Condition::Dead, "although stopped");
+    assert_eq!(first.condition(), Condition::Running);
+    let refused = lab.fault(Fault::Kill, "atm2").unwrap_err();
+    assert!(matches!(refused, LabError::NotRunning { .. }), "{refused}");
+
+    lab.fault(Fault::Restart, "atm2").unwrap();
+    lab.fault(Fault::Restart, "atm1").unwrap();
+    assert_eq!(first.condition(), Condition::Dead, "a restart kills first");
+    for host in ["atm1", "atm2"] {
+        assert_eq!(condition(host), Condition::Running, "{host}");
+    }
+    let refused = lab.fault(Fault::Kill, "serv1").unwrap_err();
+    assert!(matches!(refused, LabError::NoProcess { .. }), "{refused}");
+}
+
+#[test]
+fn nothing_is_left_after_drop() {
+    let Some(lab) = lab(2) else { return };
+    let record = lab.record();
+    let direct = stand_in(&lab, "atm1");
+    // A shell that dies leaves its child behind; the child is the lab's as well.
+    let host = lab.host("atm2").unwrap();
+    let env = [("GREETING".to_owned(), "hello".to_owned())];
+    let script = "sleep 1000 & echo $GREETING $!; wait";
+    let parent = host.spawn("parent", ["sh", "-c", script], &env).unwrap();
+    let again = host.spawn("parent", ["true"], &[]).unwrap_err();
+    assert!(matches!(again, LabError::AlreadyRunning { .. }), "{again}");
+    let log = || fs::read_to_string(host.log("parent")).unwrap_or_default();
+    eventually("the child's pid", GONE_WAIT, || log().ends_with('\n')).unwrap();
+    let text = log();
+    let child = text.strip_prefix("hello ").unwrap().trim();
+    let child = Identity::of(child.parse().unwrap()).unwrap();
+    lab.kill("atm2", "parent").unwrap();
+    assert!(child.is_alive());
+    drop(host);
+    drop(lab);
+    for identity in [direct, parent.identity, child] {
+        eventually("all processes dead", GONE_WAIT, || !identity.is_alive()).unwrap();
+    }
+    assert_eq!(record.remains(), [""; 0]);
+}
+
+#[test]
+fn a_command_that_hangs_is_killed_with_all_it_started() {
+    let Some(lab) = lab(1) else { return };
+    let began = Instant::now();
+    let script = ["sh", "-c", "sleep 1000 & exec sleep 1000"];
+    let client = lab.host("client").unwrap();
+    let late = client.exec_within(Duration::from_millis(200), script);
+    assert!(
+        matches!(late, Err(LabError::ExecTimeout { .. })),
+        "{late:?}"
+    );
+    assert!(began.elapsed() < GONE_WAIT);
+}
+
+/// Runs the program `lab` on the lab in `dir`, with `programs` in place of the built ones. Returns its exit code and what it said.
+fn run(dir: &Path, programs: &Path, args: &[&str]) -> (i32, String) {
+    let (verb, further) = args.split_first().unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_lab"));
+    command.args([verb, "--dir"]).arg(dir).args(further);
+    let output = command.env("ATM_BIN_DIR", programs).output().unwrap();
+    let said = [output.stdout, output.stderr].concat();
+    let said = String::from_utf8_lossy(&said).into_owned();
+    (output.status.code().unwrap(), said)
+}
+
+#[test]
+fn a_lab_that_is_up_runs_and_is_steered_from_outside_until_it_is_taken_down() {
+    if !ready() {
+        return;
+    }
+    let (dir, programs) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let daemon = programs.path().join(ATMD);
+    write_program(&daemon, b"#!/bin/sh\necho \"$@\"; exec sleep 1000\n").unwrap();
+    let run = |args: &[&str]| run(dir.path(), programs.path(), args);
+    let code = |args: &[&str]| run(args).0;
+    assert_eq!(code(&["up", "--atms", "2", "--servers", "1"]), 0);
+    assert_eq!(code(&["up"]), 1, "the directory is taken");
+    end_stale_labs();
+    let lab = Lab::open(dir.path()).unwrap();
+    let record = lab.record();
+    assert!(record.is_up() && record.persistent && !record.owner.is_alive());
+    let running = |host: &str| lab.condition(host, ATMD).unwrap() == Condition::Running;
+    for host in ["atm1", "atm2", "serv1"] {
+        assert!(running(host), "{host}");
+        let host = lab.host(host).unwrap();
+        let config = host.dir().join("atmd.toml");
+        let said = fs::read_to_string(host.log(ATMD)).unwrap();
+        assert_eq!(said, format!("--config {}\n", config.display()));
+    }
+    assert_eq!(code(&["fault", "kill", "atm1"]), 0);
+    assert!(!running("atm1") && running("atm2"));
+    assert_eq!(code(&["fault", "kill", "atm1"]), 1);
+    assert_eq!(code(&["fault", "restart", "atm1"]), 0);
+    assert!(running("atm1"));
+    assert_eq!(code(&["exec", "client", "--", "sh", "-c", "exit 7"]), 7);
+    let status: serde_json::Value =
+        serde_json::from_str(&run(&["status", "--output", "json"]).1).unwrap();
+    let pid = lab.record().process("atm1", ATMD).unwrap().identity.pid;
+    assert_eq!(status["hosts"][0]["processes"][0]["pid"], pid);
+
+    let record = lab.record();
+    fs::remove_file(dir.path().join("lab.json")).unwrap();
+    assert_eq!(code(&["down"]), 0);
+    for process in &record.processes {
+        assert!(!process.identity.is_alive(), "{}", process.host);
+    }
+    assert_eq!(record.remains(), [""; 0]);
+    assert_eq!(code(&["down"]), 69);
+}
+
+#[test]
+fn a_start_that_fails_says_why_and_leaves_nothing() {
+    if !ready() {
+        return;
+    }
+    let (dir, programs) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let daemon = programs.path().join(ATMD);
+    write_program(
+        &daemon,
+        b"#!/bin/sh\necho the disk is on fire >&2; exit 3\n",
+    )
+    .unwrap();
+    let (code, said) = run(dir.path(), programs.path(), &["up"]);
+    assert_eq!(code, 1, "{said}");
+    assert!(said.contains("atmd on atm1 ended at once"), "{said}");
+    assert!(said.contains("the disk is on fire"), "{said}");
+    assert!(!dir.path().join("lab.json").exists());
+    assert!(!registered().iter().any(|record| record.dir == dir.path()));
+
+    fs::remove_file(daemon).unwrap();
+    let (code, said) = run(dir.path(), programs.path(), &["up"]);
+    assert!(code == 1 && said.contains("error: no atmd in "), "{said}");
+    for verb in [&["up", "--no-daemons"][..], &["down"]] {
+        let (code, said) = run(dir.path(), programs.path(), verb);
+        assert_eq!(code, 0, "{said}");
+    }
+    let wrong = Lab::builder().conf("Servers\n Server\n").start();
+    let wrong = wrong.err().unwrap();
+    assert_eq!(wrong.exit_code(), 78, "{wrong}");
+}

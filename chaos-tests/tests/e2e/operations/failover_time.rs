@@ -1,0 +1,146 @@
+//! How long a takeover takes, and how long first packets are held, with HeartBeatDelay 50 ms and MaxLostHeartbeats 3.
+//!
+//! The medians are requirements; everything else is printed.
+
+use std::time::{Duration, Instant};
+
+use chaos_tests::clock::realtime_ns;
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, Trouble, wait_until};
+use chaos_tests::lab::ready;
+use chaos_tests::observer::{Kind, Observer};
+
+const KILLS: usize = 10;
+
+/// From kill -9 to the first client packet through the new ATM, at the median.
+const TAKEOVER_MS_MAX: f64 = 600.0;
+
+/// New connections a second: retransmissions of the old ones come at 0.2 and 0.6 s and would measure nothing but themselves.
+const OPENINGS: u32 = 200;
+
+const CONNECTS: usize = 200;
+
+/// First packets are held for this long at the median; a whole connect contains it.
+const CONNECT_MS_MAX: f64 = 5.0;
+
+const PHASES: [&str; 6] = [
+    "detected and elected",
+    "BeginEpoch",
+    "table",
+    "wait-out",
+    "announced",
+    "first packet",
+];
+
+#[test]
+fn a_takeover_after_kill_takes_at_most_600_ms_at_the_median() {
+    if !ready() {
+        return;
+    }
+    let cluster = Cluster::start().unwrap();
+    let lines = cluster.lines(40).unwrap();
+    let churn = cluster.churn(OPENINGS, 1).unwrap();
+    let mut totals = Vec::new();
+    let mut phases = PHASES.map(|_| Vec::new());
+    for _ in 0..KILLS {
+        cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+        let observer = Observer::start(cluster.lab()).unwrap();
+        let killed = realtime_ns();
+        let blow = cluster.strike(Trouble::Kill).unwrap();
+        cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+        let mac = cluster.lab().host(&blow.after).unwrap().mac();
+        let events = observer.stop().events;
+        let first = events
+            .iter()
+            .find(|e| e.source == mac && e.kind == Kind::Tunnelled)
+            .unwrap();
+        let announced = events
+            .iter()
+            .find(|e| e.source == mac && e.kind == Kind::GratuitousArp)
+            .unwrap();
+        let tenure = blow.status.tenure.unwrap();
+        let told = [
+            tenure.leader_at_ns,
+            tenure.begun_at_ns,
+            tenure.table_at_ns,
+            tenure.claimed_at_ns,
+        ];
+        let [leader, begun, table, claimed] = told.map(|at| tenure.unix_ns(at));
+        let ends = [leader, begun, table, claimed, announced.at, first.at];
+        let mut before = killed;
+        for (phase, end) in phases.iter_mut().zip(ends) {
+            phase.push(ms(end.saturating_sub(before)));
+            before = end;
+        }
+        totals.push(ms(first.at - killed));
+        cluster.mend(&blow).unwrap();
+    }
+    drop(churn);
+    let report = lines.finish(SETTLE_MAX);
+    assert!(report.is_unbroken(), "{report:#?}");
+
+    println!(
+        "takeover after kill -9, {KILLS} times, ms: {}",
+        spread(&totals)
+    );
+    for (name, phase) in PHASES.iter().zip(&phases) {
+        println!("  {name:<22}{}", spread(phase));
+    }
+    assert!(part(&totals, 50) <= TAKEOVER_MS_MAX, "{totals:?}");
+}
+
+#[test]
+fn a_connect_takes_at_most_5_ms_at_the_median() {
+    if !ready() {
+        return;
+    }
+    let cluster = Cluster::start().unwrap();
+    // A busy machine slows some series down, and a timer in the product all of them.
+    wait_until("a series of quick connects", 3 * SETTLE_MAX, || {
+        let median = median_connect_ms(&cluster);
+        (median <= CONNECT_MS_MAX)
+            .then_some(())
+            .ok_or(format!("{median} ms"))
+    })
+    .unwrap();
+}
+
+fn median_connect_ms(cluster: &Cluster) -> f64 {
+    let connect = cluster.connector().unwrap();
+    let connects = std::thread::spawn(move || {
+        let mut took = Vec::new();
+        for _ in 0..CONNECTS {
+            let begun = Instant::now();
+            drop(connect().unwrap());
+            took.push(begun.elapsed().as_secs_f64() * 1e3);
+        }
+        took
+    });
+    let took = connects.join().unwrap();
+    println!(
+        "connect through three ATMs, {CONNECTS} times, ms: p50 {:.2} p95 {:.2} p99 {:.2}",
+        part(&took, 50),
+        part(&took, 95),
+        part(&took, 99)
+    );
+    part(&took, 50)
+}
+
+fn ms(nanos: u64) -> f64 {
+    Duration::from_nanos(nanos).as_secs_f64() * 1e3
+}
+
+/// What `of_100` percent of `values` do not exceed.
+fn part(values: &[f64], of_100: usize) -> f64 {
+    let mut sorted = values.to_vec();
+    sorted.sort_by(f64::total_cmp);
+    sorted[(sorted.len() * of_100 / 100).min(sorted.len() - 1)]
+}
+
+fn spread(values: &[f64]) -> String {
+    format!(
+        "min {:.1} median {:.1} max {:.1}",
+        part(values, 0),
+        part(values, 50),
+        part(values, 100)
+    )
+}

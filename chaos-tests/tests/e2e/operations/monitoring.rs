@@ -1,0 +1,201 @@
+//! What operators see and are told. `make acceptance` does the same with a browser and Prometheus.
+
+use std::fs;
+use std::net::TcpListener;
+use std::time::Duration;
+
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, Trouble, steady_configuration, wait_until};
+use chaos_tests::lab::{Lab, program, ready, write_program};
+use serde_json::Value;
+use trust::{Authority, Identity, Role};
+
+fn configuration() -> String {
+    steady_configuration(3, 2).unwrap()
+}
+
+fn start() -> Option<Cluster> {
+    ready().then(|| Cluster::start_with(Lab::builder().conf(configuration())).unwrap())
+}
+
+fn run(cluster: &Cluster, host: &str, script: &str) -> String {
+    let host = cluster.lab().host(host).unwrap();
+    let (atmctl, dir) = (program("atmctl").unwrap(), host.dir());
+    let [programs, dir] = [atmctl.parent().unwrap(), &dir].map(|path| path.display());
+    let script = format!("cd {dir}; export PATH={programs}:$PATH; {script}; true");
+    host.said(["sh", "-c", &script]).unwrap()
+}
+
+/// Waits until a script prints `text`.
+fn expect(cluster: &Cluster, host: &str, script: &str, text: &str) {
+    let look = || {
+        let said = run(cluster, host, script);
+        if said.contains(text) {
+            Ok(())
+        } else {
+            Err(said)
+        }
+    };
+    wait_until(text, SETTLE_MAX, look).unwrap();
+}
+
+#[test]
+fn an_unconfirmed_version_is_reverted_although_its_atm_has_died() {
+    let Some(cluster) = start() else { return };
+    let (active, _) = cluster.active().unwrap();
+    let apply = |mark, time| {
+        cluster
+            .apply(
+                &active,
+                &(configuration() + mark),
+                &["--confirm-within", time],
+            )
+            .unwrap()
+            .code
+    };
+    assert_ne!(apply("# too short", "0s"), Some(0));
+    assert_eq!(apply("# kept", "1h"), Some(0));
+    expect(
+        &cluster,
+        &active,
+        "atmctl config confirm",
+        "version 2 stays",
+    );
+    assert_eq!(apply("# mistake", "4s"), Some(0));
+    let successor = cluster.strike(Trouble::Kill).unwrap().after;
+    expect(&cluster, &successor, "atmctl config show", "# kept");
+    expect(
+        &cluster,
+        &successor,
+        "atmctl config confirm 3 2>&1",
+        "version 4 is current",
+    );
+}
+
+#[test]
+fn a_notify_program_hears_of_roles_and_events_while_another_one_hangs() {
+    let Some(cluster) = start() else { return };
+    let (active, _) = cluster.active().unwrap();
+    let [tell, hang] = ["tell", "hang"].map(|name| cluster.lab().dir().join(name));
+    write_program(&tell, b"#!/bin/sh\necho \"$1 $3 $4 $(cat)\" >>$0.log\n").unwrap();
+    write_program(&hang, b"#!/bin/sh\nsleep 50\n").unwrap();
+    let lines = format!(
+        "Notify {}\nNotify {} events=ordered\n",
+        hang.display(),
+        tell.display()
+    );
+    assert_eq!(
+        cluster
+            .apply(&active, &(lines + &configuration()), &[])
+            .unwrap()
+            .code,
+        Some(0)
+    );
+    let is_told = |host: &str, state| {
+        let line = format!(
+            r#"INSTANCE {state} 100 {{"atm":"{}""#,
+            cluster.name_of(host).unwrap()
+        );
+        expect(&cluster, "client", "cat ../tell.log", &line);
+    };
+    is_told(&active, "MASTER");
+    run(&cluster, &active, "atmctl server disable serv1");
+    is_told(&active, "EVENT");
+    let blow = cluster.strike(Trouble::Kill).unwrap();
+    is_told(&blow.after, "MASTER");
+    cluster.mend(&blow).unwrap();
+    is_told(&active, "BACKUP");
+    cluster.end(&active).unwrap();
+    is_told(&active, "STOP");
+    let told = fs::read_to_string(tell.with_extension("log")).unwrap();
+    assert_eq!(told.matches("INSTANCE EVENT").count(), 1, "{told}");
+}
+
+#[test]
+fn metrics_probes_top_and_the_report_follow_the_cluster() {
+    let Some(cluster) = start() else { return };
+    let (active, _) = cluster.active().unwrap();
+    let sees = |script, text| expect(&cluster, &active, script, text);
+    let small = configuration().replace("NumConnections", "NumConnections 100 #");
+    assert_eq!(cluster.apply(&active, &small, &[]).unwrap().code, Some(0));
+    let _lines: Vec<_> = (0..6).map(|_| cluster.lines(15).unwrap()).collect();
+    sees(
+        "curl -s 127.0.0.1:9410/metrics",
+        "atm_connections{state=\"live\"} 90\n",
+    );
+    sees(
+        "atmctl status",
+        "80 % of its limit for connections: make room with `NumConnections`",
+    );
+    sees("curl -sf 127.0.0.1:9410/readyz", "ok");
+    sees(
+        "(sleep 1; echo q) | script -qc 'stty rows 40 cols 100; atmctl top' /dev/null",
+        "serv2",
+    );
+    let report = "rm -f *.tar; atmctl report >/dev/null; tar -tf atm-report.tar | grep -c atmd.log";
+    sees(report, "3");
+    for other in cluster.others(&active) {
+        cluster.end(&other).unwrap();
+    }
+    sees("curl -s 127.0.0.1:9410/metrics", "atm_active 0\n");
+    sees("curl -si 127.0.0.1:9410/readyz", "503 Service");
+    sees("curl -sf 127.0.0.1:9410/livez", "ok");
+    sees(report, "1");
+}
+
+#[test]
+fn the_console_gives_the_role_of_a_key_until_it_is_revoked() {
+    if !ready() {
+        return;
+    }
+    let (authority, mut squatter) = (Authority::create().unwrap(), None);
+    let cluster = Cluster::start_prepared(Lab::builder().conf(configuration()), |lab| {
+        squatter = lab.in_netns("atm1", || TcpListener::bind("0.0.0.0:910").ok())?;
+        lab.give_keys(&authority)
+    });
+    let cluster = cluster.unwrap();
+    let sees = |script: &str, text| expect(&cluster, "atm1", script, text);
+    sees("atmctl status", "see `console_listen`");
+    drop(squatter);
+    sees("atmctl console", "https://");
+
+    let key = cluster.lab().host("atm1").unwrap().dir().join("eve.key");
+    authority
+        .issue_to(
+            &key,
+            &Identity::new(Role::Viewer, "eve").unwrap(),
+            Duration::from_hours(1),
+        )
+        .unwrap();
+    let link = run(
+        &cluster,
+        "atm1",
+        "atmctl --endpoint 10.1.0.1:7410 --key eve.key console",
+    );
+    let (site, ticket) = link.trim().split_once("/#ticket=").unwrap();
+    let log_in = format!(r#"curl -sk {site}/session -d '{{"ticket":"{ticket}"}}'"#);
+    let session: Value = serde_json::from_str(&run(&cluster, "atm1", &log_in)).unwrap();
+    let token = format!(
+        "-H 'Authorization: Bearer {}'",
+        session["token"].as_str().unwrap()
+    );
+    let code = |path, further: &str| {
+        let curl =
+            format!("curl -sk -o /dev/null -w '%{{http_code}}' {site}/{path} -d {{}} {further}");
+        run(&cluster, "atm1", &curl)
+    };
+    sees(&log_in, "each works once");
+    assert_eq!(code("api/GetStatus", &token), "200");
+    assert_eq!(code("api/Failover", &token), "403");
+    assert_eq!(code("api/GetStatus", "--cert eve.key"), "401");
+    assert_eq!(code("session", ""), "401");
+    assert_eq!(code("session", "--cert eve.key"), "200");
+    assert_eq!(
+        code("session", "--cert eve.key -H 'Origin: https://example.org'"),
+        "403"
+    );
+    assert_eq!(code("session", "--cert eve.key -H Host:example.org"), "401");
+    run(&cluster, "atm1", "atmctl pki revoke eve.key");
+    sees("atmctl events", "key-revoked");
+    assert_eq!(code("api/GetStatus", &token), "401");
+    assert_eq!(code("session", "--cert eve.key"), "401");
+}

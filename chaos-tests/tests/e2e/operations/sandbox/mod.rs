@@ -1,0 +1,130 @@
+//! The unit of the package under a real systemd: `atmd` does all of its work in that sandbox, and
+//! its scripts leave it.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::process::Command;
+
+use chaos_tests::lab::{program, skipped, write_program};
+use rustix::process::geteuid;
+
+const UNIT: &str = include_str!("../../../../../packaging/atmd.service");
+const MACHINE: &str = include_str!("machine.sh");
+
+/// An ATM that is its own server: it needs all rights that any `atmd` may need.
+const CLUSTER: &str = "\
+UserCheck mine
+  Check /usr/local/sbin/check
+  Down /usr/local/sbin/down
+EndUserCheck
+Services
+  Service smtp tcp:25 mine
+EndServices
+Servers
+  Server serv1 10.1.0.1 tunnel
+EndServers
+ServerPool Mail
+  AddServer serv1 smtp/1
+  CheckPortFrequency 1
+  CheckPortTimeout 1
+EndServerPool
+AtmPool ATMs
+  AddAtm 10.1.0.1
+  HeartBeatDelay 50ms
+EndAtmPool
+VirtualHost mail.my.org
+  Address 10.1.0.100
+  AddAtmPool ATMs
+  AddServerPool Mail
+EndVirtualHost
+";
+const SETTINGS: &str = "interface = \"eth0\"\nrealtime = 20\nlock_memory = true\n";
+
+const CHECK: &str = "#!/bin/sh\necho \"check by $(id -un)\"\nexit 1\n";
+const DOWN: &str = "#!/bin/sh
+touch /usr/touched && echo \"down by $(id -un) in $(sed -n 's/^0:://p' /proc/self/cgroup)\"
+exit 7
+";
+
+/// Waits until `atmd` has done everything, and says what there is then.
+const PROOF: &str = "#!/bin/sh
+for _ in $(seq 600); do
+    atmctl events | grep -q script-ended && ip addr show lo | grep 10.1.0.100 && break
+    sleep 0.1
+done
+atmctl events
+systemd-analyze security --no-pager atmd | tail -n 1
+journalctl --no-pager --unit atmd
+systemctl exit
+";
+const PROOF_SERVICE: &str = "\
+[Unit]
+After=atmd.service
+[Service]
+ExecStart=/usr/local/sbin/proof
+StandardOutput=append:/said
+StandardError=append:/said
+";
+const PROOF_TARGET: &str = "[Unit]\nWants=dbus.socket atmd.service proof.service\n";
+
+/// More than the proof waits.
+const TIME_MAX: &str = "120";
+
+#[test]
+fn atmd_works_in_the_sandbox_of_its_unit_and_scripts_leave_it() {
+    if !geteuid().is_root() || fs::metadata("/").unwrap().uid() != 0 {
+        return skipped("only root of the machine can start a systemd");
+    }
+    let units = Path::new("/lib/systemd");
+    if !units.join("systemd").exists() || !units.join("system/dbus.socket").exists() {
+        return skipped("systemd and dbus are not installed");
+    }
+    if Path::new("/run/systemd/system").exists() {
+        return skipped("this machine's own systemd has the control groups");
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let at = |name: &str| dir.path().join(name);
+    for folder in ["bin", "groups", "root"] {
+        fs::create_dir(at(folder)).unwrap();
+    }
+    for (name, text) in [("check", CHECK), ("down", DOWN), ("proof", PROOF)] {
+        write_program(&at("bin").join(name), text.as_bytes()).unwrap();
+    }
+    for (name, text) in [
+        ("atmd.service", UNIT),
+        ("proof.service", PROOF_SERVICE),
+        ("proof.target", PROOF_TARGET),
+        ("clusterserver.conf", CLUSTER),
+        ("atmd.toml", SETTINGS),
+        ("machine.sh", MACHINE),
+        ("said", ""),
+    ] {
+        fs::write(at(name), text).unwrap();
+    }
+    let programs = program("atmd").unwrap();
+    let ended = Command::new("timeout")
+        .args(["--signal=KILL", TIME_MAX])
+        .args(["unshare", "--mount", "--propagation", "private", "sh"])
+        .args([&at("machine.sh"), dir.path(), programs.parent().unwrap()])
+        .output()
+        .unwrap();
+    let said = fs::read_to_string(at("said")).unwrap();
+    let about = format!("{said}\n{ended:?}");
+    let line = |word: &str| {
+        let mut lines = said.lines();
+        let found = lines.find(|line| line.contains(word));
+        found.unwrap_or_else(|| panic!("no {word}: {about}"))
+    };
+    assert!(line("service-down").contains("check by nobody"), "{about}");
+    let script = line("script-ended");
+    assert!(script.contains("exit status 7"), "{about}");
+    assert!(
+        script.contains("down by root in /system.slice/run-"),
+        "{about}"
+    );
+    assert!(said.contains("inet 10.1.0.100/32"), "{about}");
+    let exposure = line("exposure level").split_whitespace();
+    let exposure = exposure.filter_map(|word| word.parse::<f32>().ok()).next();
+    assert!(exposure.is_some_and(|level| level < 4.0), "{about}");
+}

@@ -1,0 +1,17 @@
+//! The promises P1 to P12 of docs/ARCHITECTURE.md, on real daemons.
+
+mod mixed_faults;
+mod p01_no_split_brain;
+mod p01_planted_bug;
+mod p02_busy_cluster;
+mod p02_connections_survive;
+mod p03_catch_up_first;
+mod p04_upgrade;
+mod p06_full_table;
+mod p07_config_is_a_transaction;
+mod p08_members;
+mod p09_bad_input;
+mod p10_access;
+mod p11_disk_faults;
+mod p11_everyday_faults;
+mod p12_health;

@@ -1,0 +1,122 @@
+//! P2 and P8 where entries wait for more records, and one backup gets them late (ADR-0025).
+
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, Trouble, fast_configuration, wait_until};
+use chaos_tests::equipment::Equipment;
+use chaos_tests::lab::{ATMD, Fault, Lab, program, ready};
+use chaos_tests::lines::Churn;
+use chaos_tests::nemesis::{self, DiskFault, FaultId, Scene, Target, What};
+
+/// New connections a second, and the lines of each.
+const OPENINGS: u32 = 600;
+const LINES: u64 = 4;
+
+/// Runs `trouble` while connections come and go. It gets a function that waits for more of them.
+fn nothing_is_lost(configuration: String, trouble: impl FnOnce(&Cluster, &dyn Fn())) {
+    let equipment = Equipment {
+        faulty_disk: true,
+        ..Equipment::default()
+    };
+    let (lab, atmd) = (Lab::builder().conf(configuration), program(ATMD).unwrap());
+    let cluster = Cluster::start_equipped(lab, &atmd, &[], &equipment).unwrap();
+    let churn = cluster.churn(OPENINGS, LINES).unwrap();
+    wait_for_more(&churn);
+    trouble(&cluster, &|| wait_for_more(&churn));
+    wait_for_more(&churn);
+    let report = churn.finish();
+    assert_eq!(
+        (report.refused, report.talks_ok),
+        (0, report.opened),
+        "{report:?}"
+    );
+    // The last records reach every backup, though no entry follows them.
+    cluster.wait_until_whole(SETTLE_MAX).unwrap();
+}
+
+fn wait_for_more(churn: &Churn) {
+    let enough = churn.snapshot().opened + u64::from(OPENINGS);
+    wait_until("more connections", SETTLE_MAX, || match churn.snapshot() {
+        report if report.opened >= enough => Ok(()),
+        report => Err(format!("{report:?}")),
+    })
+    .unwrap();
+}
+
+#[test]
+fn either_backup_may_stop_or_slow_down() {
+    if !ready() {
+        return;
+    }
+    nothing_is_lost(fast_configuration(3, 3).unwrap(), |cluster, go_on| {
+        wait_until("a check that finds no ATM behind", SETTLE_MAX, || {
+            let said = cluster
+                .atmctl("atm1", &["status", "--check"])
+                .unwrap()
+                .stdout;
+            let is_well = said.contains("is active") && !said.contains("behind");
+            is_well.then_some(()).ok_or(said)
+        })
+        .unwrap();
+        let scene = Scene::of(cluster);
+        for (id, backup) in (1..).zip(cluster.others(&cluster.active().unwrap().0)) {
+            cluster.lab().fault(Fault::Stop, &backup).unwrap();
+            go_on();
+            cluster.lab().fault(Fault::Cont, &backup).unwrap();
+            let slow = What::Disk(DiskFault::SlowSync {
+                ms: 100,
+                jitter_ms: 0,
+            });
+            let slow = nemesis::Fault::new(Target::Host(backup), slow);
+            let (_, mut undo) = scene.strike(FaultId(id), &slow).unwrap();
+            go_on();
+            undo.run(&scene).unwrap();
+        }
+    });
+}
+
+#[test]
+fn either_backup_takes_over() {
+    if !ready() {
+        return;
+    }
+    nothing_is_lost(fast_configuration(3, 3).unwrap(), |cluster, go_on| {
+        for _ in 0..2 {
+            // A backup with a slow disk is the one that the leader lets fall behind.
+            let (active, _) = cluster.active().unwrap();
+            let (scene, late) = (Scene::of(cluster), cluster.others(&active).remove(0));
+            let slow = What::Disk(DiskFault::SlowSync {
+                ms: 10,
+                jitter_ms: 0,
+            });
+            let slow = nemesis::Fault::new(Target::Host(late.clone()), slow);
+            let (_, mut undo) = scene.strike(FaultId(1), &slow).unwrap();
+            go_on();
+            undo.run(&scene).unwrap();
+            let name = cluster.name_of(&late).unwrap();
+            wait_until("the hand-over", SETTLE_MAX, || {
+                let answer = cluster.atmctl(&active, &["failover", "--to", &name]);
+                let is_done = cluster.active().is_ok_and(|(active, _)| active == late);
+                is_done.then_some(()).ok_or(format!("{answer:?}"))
+            })
+            .unwrap();
+            go_on();
+            let blow = cluster.strike(Trouble::Kill).unwrap();
+            go_on();
+            cluster.mend(&blow).unwrap();
+        }
+    });
+}
+
+#[test]
+fn a_backup_takes_over_beside_a_witness() {
+    if !ready() {
+        return;
+    }
+    let configuration = fast_configuration(3, 3).unwrap();
+    let with_witness = configuration.replace("AddAtm 10.1.0.3\n", "AddAtm 10.1.0.3 witness\n");
+    assert_ne!(with_witness, configuration);
+    nothing_is_lost(with_witness, |cluster, go_on| {
+        let blow = cluster.strike(Trouble::Kill).unwrap();
+        go_on();
+        cluster.mend(&blow).unwrap();
+    });
+}

@@ -1,0 +1,135 @@
+//! A rolling upgrade: two versions of atmd in one group, of which the newer reads one more format level.
+
+use crate::planted;
+
+use std::fs;
+
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, fast_configuration, wait_until};
+use chaos_tests::lab::{Signal, program, ready};
+use serde_json::Value;
+
+/// Starts this daemon on the directory of `host`, as soon as the one before has ended.
+fn start(cluster: &Cluster, host: &str, daemon: &str, env: &[(String, String)]) {
+    let host = cluster.lab().host(host).unwrap();
+    let config = host.dir().join("atmd.toml");
+    let argv = [daemon, "--config", config.to_str().unwrap()];
+    wait_until("the daemon before has ended", SETTLE_MAX, || {
+        host.spawn("atmd", argv, env)
+            .map_err(|error| error.to_string())
+    })
+    .unwrap();
+}
+
+/// The same in the place of one that runs.
+fn replace(cluster: &Cluster, host: &str, daemon: &str, env: &[(String, String)]) {
+    cluster
+        .lab()
+        .host(host)
+        .unwrap()
+        .signal(Signal::TERM)
+        .unwrap();
+    start(cluster, host, daemon, env);
+}
+
+/// Waits until what `atmctl` says on `host` holds.
+fn said(cluster: &Cluster, host: &str, args: &[&str], holds: impl Fn(&Value) -> bool) -> Value {
+    wait_until(&format!("{args:?} on {host}"), SETTLE_MAX, || {
+        let answer = cluster
+            .atmctl(host, args)
+            .map_err(|error| error.to_string())?;
+        match answer.json::<Value>() {
+            Ok(value) if holds(&value) => Ok(value),
+            Ok(value) => Err(value.to_string()),
+            Err(error) => Err(error.to_string()),
+        }
+    })
+    .unwrap()
+}
+
+/// The state of all ATMs at one index (P4).
+fn digests_agree(cluster: &Cluster) {
+    wait_until("one digest", SETTLE_MAX, || {
+        let digest = |host: &String| {
+            let answer = cluster
+                .atmctl(host, &["digest"])
+                .map_err(|error| error.to_string())?;
+            let value: Value = answer.json().map_err(|error| error.to_string())?;
+            Ok::<_, String>((value["applied_index"].clone(), value["sha256"].clone()))
+        };
+        let all = cluster
+            .atms()
+            .iter()
+            .map(digest)
+            .collect::<Result<Vec<_>, _>>()?;
+        let same_index = all.iter().all(|one| one.0 == all[0].0);
+        if same_index {
+            assert!(all.iter().all(|one| one.1 == all[0].1), "{all:?}");
+            return Ok(());
+        }
+        Err(format!("{all:?}"))
+    })
+    .unwrap();
+}
+
+#[test]
+fn the_group_writes_a_new_format_once_its_last_atm_reads_it() {
+    if !ready() {
+        return;
+    }
+    let next = planted::daemon();
+    let next = next.to_str().unwrap();
+    let env = [("ATM_PLANTED".to_owned(), "next-version".to_owned())];
+    let cluster = Cluster::start().unwrap();
+    let (active, _) = cluster.active().unwrap();
+    let lines = cluster.lines(20).unwrap();
+    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+
+    let backups = cluster.others(&active);
+    for backup in &backups {
+        replace(&cluster, backup, next, &env);
+        said(&cluster, backup, &["status"], |status| {
+            let upgraded = status["atms"].as_array().unwrap().iter();
+            let upgraded = upgraded.filter(|atm| atm["format_level"] == 2).count();
+            upgraded == backups.iter().position(|host| host == backup).unwrap() + 1
+        });
+    }
+    let held_back = cluster.name_of(&active).unwrap();
+    said(&cluster, &backups[0], &["status"], |status| {
+        let notices = status["notices"].to_string();
+        status["format_level"] == 1 && notices.contains(&format!("{held_back} (atmd "))
+    });
+    digests_agree(&cluster);
+
+    replace(&cluster, &active, next, &env);
+    for host in cluster.atms() {
+        said(&cluster, &host, &["status"], |status| {
+            status["format_level"] == 2 && !status["notices"].to_string().contains("format level")
+        });
+    }
+    // Something that is written at the new level, and read by all.
+    let file = cluster.lab().dir().join("second.conf");
+    let second = format!("# second\n{}", fast_configuration(3, 3).unwrap());
+    fs::write(&file, second).unwrap();
+    let args = ["config", "apply", file.to_str().unwrap()];
+    said(&cluster, &backups[0], &args, |applied| {
+        applied["version"] == 2
+    });
+    digests_agree(&cluster);
+    let report = lines.finish(SETTLE_MAX);
+    assert!(report.is_unbroken(), "{report:#?}");
+
+    // The version of before does not touch what it cannot read.
+    let sound = program("atmd").unwrap();
+    replace(&cluster, &backups[0], sound.to_str().unwrap(), &[]);
+    wait_until("the old version refuses", SETTLE_MAX, || {
+        let log = cluster.log(&backups[0]).unwrap();
+        let refusal = "it has format level 2, and this version of atmd reads up to level 1";
+        log.contains(refusal).then_some(()).ok_or(log)
+    })
+    .unwrap();
+    start(&cluster, &backups[0], next, &env);
+    said(&cluster, &backups[0], &["status"], |status| {
+        status["config_version"] == 2
+    });
+    digests_agree(&cluster);
+}

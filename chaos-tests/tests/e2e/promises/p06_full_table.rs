@@ -1,0 +1,199 @@
+//! Many clients at once, and a table that has no room for all of them: those who wait keep their
+//! place, and new ones get one.
+//!
+//! The ignored test is the same at full size:
+//!
+//!     cargo test -p chaos-tests --test e2e p06_full_table -- --ignored --nocapture
+
+use std::io::{self, Read as _, Write as _};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::thread::{self, sleep};
+use std::time::{Duration, Instant};
+
+use chaos_tests::cluster::{
+    Cluster, OPEN_MAX, SETTLE_MAX, Trouble, on_every_address, steady_configuration,
+};
+use chaos_tests::lab::{LINES_PORT, Lab, connector, read_configuration, ready};
+use chaos_tests::lines::{Client, Options};
+use dataplane_core::testing::{Packet, SYN};
+use rustix::net::{
+    AddressFamily, SendFlags, SocketFlags, SocketType, ipproto, sendto, socket_with,
+};
+
+/// Port of the first service of the example.
+const GREETING_PORT: u16 = 25;
+/// Longer than `ConnectionTimeout` below: between two lines a connection that waits has no
+/// guarantee.
+const SILENCE: Duration = Duration::from_secs(3);
+
+fn cluster(places: u32) -> Cluster {
+    let text = steady_configuration(3, 3).unwrap();
+    let mut config = read_configuration("steady", &text).unwrap();
+    config.atm_pool.num_connections = places;
+    config.atm_pool.connection_timeout = Duration::from_secs(1);
+    for pool in &mut config.server_pools {
+        pool.check_port_frequency = Duration::from_secs(1);
+    }
+    Cluster::start_with(Lab::builder().conf(model::conf::print(&config))).unwrap()
+}
+
+/// Says its name to whoever connects, and closes. One thread is enough, so it costs next to
+/// nothing.
+fn greet(cluster: &Cluster, server: &str) {
+    let host = cluster.lab().host(server).unwrap();
+    let listener = host.in_netns(|| TcpListener::bind(on_every_address(GREETING_PORT)));
+    let (listener, name) = (listener.unwrap().unwrap(), server.to_owned());
+    // It ends with the test.
+    thread::spawn(move || {
+        for stream in listener.incoming().flatten() {
+            let _ = (&stream).write_all(name.as_bytes());
+        }
+    });
+}
+
+fn is_greeted(connect: impl Fn() -> io::Result<TcpStream>) -> io::Result<bool> {
+    let mut name = String::new();
+    let mut stream = connect()?;
+    stream.set_read_timeout(Some(OPEN_MAX))?;
+    stream.read_to_string(&mut name)?;
+    Ok(name.starts_with("serv"))
+}
+
+/// Opens `count` connections, `rate` a second if it can, and counts those that were not greeted.
+fn come_and_go(cluster: &Cluster, count: u64, rate: u32) -> u64 {
+    let client = cluster.lab().host("client").unwrap();
+    let to = SocketAddr::from((cluster.target(), GREETING_PORT));
+    let connect = connector(client.namespace(), to, OPEN_MAX);
+    cluster
+        .wait_for("greetings", &cluster.atms(), SETTLE_MAX * 4, |_| {
+            is_greeted(&connect).is_ok_and(|greeted| greeted)
+        })
+        .unwrap();
+    let (next, lost, begun) = (AtomicU64::new(0), AtomicU64::new(0), Instant::now());
+    thread::scope(|scope| {
+        for _ in 0..64 {
+            scope.spawn(|| {
+                loop {
+                    let number = next.fetch_add(1, Ordering::Relaxed);
+                    if number >= count {
+                        return;
+                    }
+                    let due = Duration::from_secs_f64(number as f64 / f64::from(rate));
+                    sleep(due.saturating_sub(begun.elapsed()));
+                    let greeted = is_greeted(&connect);
+                    if !matches!(greeted, Ok(true)) {
+                        eprintln!("connection {number}: {greeted:?}");
+                        lost.fetch_add(1, Ordering::Relaxed);
+                    }
+                    if number % 100_000 == 99_999 {
+                        eprintln!("{} connections in {:?}", number + 1, begun.elapsed());
+                    }
+                }
+            });
+        }
+    });
+    eprintln!("{count} connections in {:?}", begun.elapsed());
+    lost.into_inner()
+}
+
+/// `waiting` connections say little while `count` others come and go through a table of `places`.
+/// Then the active ATM dies, `new` clients connect, and a tenth as many others come and go.
+fn crowd(places: u32, waiting: usize, count: u64, rate: u32, new: usize) {
+    if !ready() {
+        return;
+    }
+    let cluster = cluster(places);
+    for server in ["serv1", "serv2"] {
+        greet(&cluster, server);
+    }
+    let idle = Client::open(Options::new(waiting, SILENCE), cluster.connector().unwrap()).unwrap();
+    assert!(idle.wait_open(OPEN_MAX * 4), "{:#?}", idle.snapshot());
+    assert_eq!(come_and_go(&cluster, count, rate), 0);
+
+    let blow = cluster.strike(Trouble::Kill).unwrap();
+    let begun = Instant::now();
+    let options = Options::new(new, SILENCE);
+    let arrivals = Client::open(options, cluster.connector().unwrap()).unwrap();
+    assert!(
+        arrivals.wait_open(OPEN_MAX * 4),
+        "{:#?}",
+        arrivals.snapshot()
+    );
+    eprintln!("{new} new clients connected in {:?}", begun.elapsed());
+    assert_eq!(come_and_go(&cluster, count / 10, rate), 0);
+    cluster.mend(&blow).unwrap();
+    for clients in [idle, arrivals] {
+        let report = clients.finish(SETTLE_MAX);
+        assert!(report.is_unbroken(), "{report:#?}");
+    }
+}
+
+#[test]
+fn who_waits_keeps_its_place_while_others_come_and_go() {
+    crowd(1_000, 100, 4_000, 200, 100);
+}
+
+#[test]
+#[ignore = "a million connections take nine minutes"]
+fn who_waits_keeps_its_place_while_a_million_come_and_go() {
+    crowd(10_000, 1_000, 1_000_000, 2_000, 1_000);
+}
+
+/// Sends SYNs of clients that do not exist, `rate` a second, until `stop`. `sent` counts them.
+fn flood(to: SocketAddr, rate: u32, stop: &AtomicBool, sent: &AtomicU64) -> io::Result<()> {
+    let SocketAddr::V4(to) = to else {
+        return Err(io::ErrorKind::Unsupported.into());
+    };
+    let socket = socket_with(
+        AddressFamily::INET,
+        SocketType::RAW,
+        SocketFlags::CLOEXEC,
+        Some(ipproto::RAW),
+    )?;
+    let begun = Instant::now();
+    while !stop.load(Ordering::Relaxed) {
+        let due = begun.elapsed().as_secs_f64() * f64::from(rate);
+        while (sent.load(Ordering::Relaxed) as f64) < due {
+            let number = sent.fetch_add(1, Ordering::Relaxed);
+            // Benchmarking addresses (RFC 2544): nobody answers.
+            let [.., a, b, c, d] = number.to_be_bytes();
+            let from = (Ipv4Addr::new(198, 18 | a & 1, b, c), 1024 + u16::from(d));
+            let syn = Packet::tcp(from, (*to.ip(), to.port()), SYN, b"");
+            sendto(&socket, &syn.bytes(), SendFlags::empty(), &to)?;
+        }
+        sleep(Duration::from_millis(1));
+    }
+    Ok(())
+}
+
+/// A handshake needs a round trip, and a flood of forged ones leaves it that.
+#[test]
+fn new_clients_connect_during_a_flood_of_syns() {
+    const RATE: u32 = 20_000;
+    const CLIENTS: usize = 100;
+    if !ready() {
+        return;
+    }
+    let cluster = cluster(100_000);
+    let to = SocketAddr::from((cluster.target(), LINES_PORT));
+    let (stop, sent) = (AtomicBool::new(false), AtomicU64::new(0));
+    let connected = thread::scope(|scope| {
+        let flooding = scope.spawn(|| {
+            let flood = || flood(to, RATE, &stop, &sent);
+            cluster.lab().in_netns("client", flood).unwrap().unwrap();
+        });
+        // A quarter of the table is half-open after 1.3 s.
+        sleep(Duration::from_secs(3));
+        let connected = (0..CLIENTS).filter(|_| {
+            let limit = Duration::from_secs(3);
+            cluster.connect(to.ip(), to.port(), limit).is_ok()
+        });
+        let connected = connected.count();
+        stop.store(true, Ordering::Relaxed);
+        flooding.join().unwrap();
+        connected
+    });
+    eprintln!("{connected} of {CLIENTS} connected, {sent:?} forged SYNs");
+    assert!(connected * 100 >= CLIENTS * 95, "{connected} connected");
+}

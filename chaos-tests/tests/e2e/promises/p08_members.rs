@@ -1,0 +1,306 @@
+//! ATMs come, go and change places while clients are served: no connection notices, and one voice
+//! speaks.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::thread;
+use std::time::Duration;
+
+use chaos_tests::cluster::{Cluster, Role, SETTLE_MAX, Status, fast_configuration, wait_until};
+use chaos_tests::lab::{ATMD, Fault, Lab, program, ready};
+use chaos_tests::observer::{Observer, Prober, Verdict, voices};
+
+const CONNECTIONS: usize = 300;
+const PROBE_INTERVAL: Duration = Duration::from_millis(2);
+
+/// `fast_configuration` with these ATMs only, in this order; a `w` behind the number makes a
+/// witness.
+fn with(atms: &[&str]) -> String {
+    let all = fast_configuration(7, 3).unwrap();
+    let mut lines: Vec<String> = Vec::new();
+    for line in all.lines() {
+        if !line.trim_start().starts_with("AddAtm 10") {
+            lines.push(line.to_owned());
+        } else if line.ends_with("10.1.0.1") {
+            lines.extend(atms.iter().map(|atm| match atm.strip_suffix('w') {
+                Some(number) => format!("  AddAtm 10.1.0.{number} witness"),
+                None => format!("  AddAtm 10.1.0.{atm}"),
+            }));
+        }
+    }
+    lines.join("\n") + "\n"
+}
+
+fn names(atms: &[&str]) -> BTreeSet<String> {
+    let number = |atm: &&str| format!("10.1.0.{}", atm.trim_end_matches('w'));
+    atms.iter().map(number).collect()
+}
+
+/// Applies a version with these ATMs, asked of whoever is active, and waits until they are the
+/// group.
+fn become_these(cluster: &Cluster, atms: &[&str]) -> Status {
+    let (active, _) = cluster.active().unwrap();
+    let answer = cluster.apply(&active, &with(atms), &[]).unwrap();
+    assert_eq!(answer.code, Some(0), "{answer:?}");
+    let wanted = names(atms);
+    let hosts: Vec<String> = wanted
+        .iter()
+        .map(|name| cluster.host_of(name).unwrap())
+        .collect();
+    cluster
+        .wait_for(
+            &format!("the group is {atms:?}"),
+            &hosts,
+            SETTLE_MAX,
+            |status| {
+                let members = status.atms.iter().filter(|atm| atm.role != Role::Joining);
+                let members: BTreeSet<String> = members.map(|atm| atm.name.clone()).collect();
+                status.active.is_some() && members == wanted && status.members_change.is_none()
+            },
+        )
+        .unwrap()
+}
+
+#[test]
+fn the_group_grows_shrinks_and_is_replaced_without_a_lost_line() {
+    if !ready() {
+        return;
+    }
+    // All hosts have a file with all of them: who is not in the group waits to be let in.
+    let text = fast_configuration(7, 3).unwrap();
+    let cluster = Cluster::start_with(Lab::builder().conf(text)).unwrap();
+    become_these(&cluster, &["1"]);
+    let observer = Observer::start(cluster.lab()).unwrap();
+    let prober = Prober::start(cluster.lab(), cluster.vip(), PROBE_INTERVAL).unwrap();
+    let lines = cluster.lines(CONNECTIONS).unwrap();
+    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    for atms in [
+        &["1", "2", "3"][..],
+        &["1", "2", "3", "4", "5"],
+        &["1", "2", "3"],
+        // Every host is replaced, one after the other; the active one, too.
+        &["4", "2", "3"],
+        &["4", "5", "3"],
+        &["4", "5", "6"],
+    ] {
+        become_these(&cluster, atms);
+        cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    }
+    drop(prober);
+    let report = lines.finish(SETTLE_MAX);
+    assert!(report.is_unbroken(), "{report:#?}");
+    let observation = observer.stop();
+    let heard = voices(&observation.events);
+    assert_eq!(observation.verdict(), Verdict::OneVoice, "{heard:#?}");
+}
+
+#[test]
+fn an_atm_that_was_away_follows_a_leader_that_joined_meanwhile() {
+    if !ready() {
+        return;
+    }
+    let all = ["1", "2", "3", "4"];
+    let cluster = Cluster::start_with(Lab::builder().conf(with(&all))).unwrap();
+    become_these(&cluster, &all[..3]);
+    cluster.hand_over("atm1").unwrap();
+    cluster.lab().fault(Fault::Cut, "atm3").unwrap();
+    become_these(&cluster, &all);
+    wait_until("atm4 active", SETTLE_MAX, || {
+        let answer = cluster
+            .atmctl("atm1", &["failover", "--to", "10.1.0.4"])
+            .unwrap();
+        (answer.code == Some(0)).then_some(()).ok_or(answer.stderr)
+    })
+    .unwrap();
+    cluster.lab().fault(Fault::Heal, "atm3").unwrap();
+    cluster.wait_until_whole(SETTLE_MAX).unwrap();
+}
+
+#[test]
+fn two_atms_and_a_witness_survive_the_loss_of_either_and_the_witness_never_speaks() {
+    if !ready() {
+        return;
+    }
+    let cluster = Cluster::start_with(Lab::builder().conf(with(&["1", "2", "3w"]))).unwrap();
+    let lines = cluster.lines(20).unwrap();
+    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    let witness = cluster.host_of("10.1.0.3").unwrap();
+    // It needs no interface towards clients.
+    let settings = cluster
+        .lab()
+        .host(&witness)
+        .unwrap()
+        .dir()
+        .join("atmd.toml");
+    let text = fs::read_to_string(&settings).unwrap();
+    fs::write(&settings, text.replace("interface = \"eth0\"\n", "")).unwrap();
+    cluster.lab().fault(Fault::Kill, &witness).unwrap();
+    cluster.lab().fault(Fault::Restart, &witness).unwrap();
+    cluster.wait_until_whole(SETTLE_MAX).unwrap();
+    for _ in 0..2 {
+        let (active, before) = cluster.active().unwrap();
+        assert_eq!(before.atm("10.1.0.3").unwrap().role, Role::Witness);
+        cluster.lab().fault(Fault::Kill, &active).unwrap();
+        cluster
+            .wait_for(
+                "the other ATM is active",
+                &[&witness],
+                SETTLE_MAX,
+                |status| status.active.is_some() && status.epoch > before.epoch,
+            )
+            .unwrap();
+        cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+        cluster.lab().fault(Fault::Restart, &active).unwrap();
+        cluster.wait_until_whole(SETTLE_MAX).unwrap();
+    }
+    // Alone with a dead ATM's log it leads, and says nothing.
+    let log = cluster.log(&witness).unwrap();
+    assert!(!log.contains("lease acquired"), "{log}");
+    let report = lines.finish(SETTLE_MAX);
+    assert!(report.is_unbroken(), "{report:#?}");
+}
+
+#[test]
+fn the_last_atm_of_three_makes_a_new_group_that_the_others_join() {
+    if !ready() {
+        return;
+    }
+    let cluster = Cluster::start().unwrap();
+    let lines = cluster.lines(20).unwrap();
+    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    let (active, before) = cluster.active().unwrap();
+    let last = cluster.others(&active).remove(0);
+    let name = cluster.name_of(&last).unwrap();
+    let atmd = program(ATMD).unwrap();
+    let recover = || {
+        let host = cluster.lab().host(&last).unwrap();
+        let config = host.dir().join("atmd.toml");
+        let (atmd, config) = (atmd.to_str().unwrap(), config.to_str().unwrap());
+        let argv = [atmd, "--config", config, "--recover", &name];
+        let output = host.exec_within(SETTLE_MAX, argv).unwrap();
+        let said = [output.stdout, output.stderr].concat();
+        (
+            output.status.code(),
+            String::from_utf8_lossy(&said).into_owned(),
+        )
+    };
+    cluster.lab().fault(Fault::Kill, &last).unwrap();
+    let (code, said) = recover();
+    assert!(
+        code == Some(69) && said.contains("10.1.0.100"),
+        "the others serve: {said}"
+    );
+
+    let others = cluster.others(&last);
+    for other in &others {
+        cluster.lab().fault(Fault::Kill, other).unwrap();
+        let dir = cluster.lab().host(other).unwrap().dir();
+        fs::remove_dir_all(dir.join("data")).unwrap();
+    }
+    let (code, said) = recover();
+    assert_eq!(code, Some(0), "{said}");
+    cluster.lab().fault(Fault::Restart, &last).unwrap();
+    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    let events = cluster.atmctl(&last, &["events"]).unwrap().stdout;
+    assert!(
+        events.contains("`atmd --recover` made a new group"),
+        "{events}"
+    );
+    for other in &others {
+        cluster.lab().fault(Fault::Restart, other).unwrap();
+    }
+    cluster
+        .wait_for("all are back", &[&last], SETTLE_MAX, |status| {
+            let is_whole = status.all_caught_up() && status.members_change.is_none();
+            is_whole && status.atms.len() == 3 && status.epoch > before.epoch
+        })
+        .unwrap();
+    let report = lines.finish(SETTLE_MAX);
+    assert!(report.is_unbroken(), "{report:#?}");
+}
+
+#[test]
+fn who_has_left_founds_no_second_group_and_who_is_to_leave_serves_until_others_come() {
+    if !ready() {
+        return;
+    }
+    let cluster = Cluster::start_steady().unwrap();
+    let lines = cluster.lines(20).unwrap();
+    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    // Nobody is there of those that are wanted now.
+    let (active, before) = cluster.active().unwrap();
+    let nobody = with(&["4", "5"]);
+    let answer = cluster.apply(&active, &nobody, &[]).unwrap();
+    assert_eq!(answer.code, Some(0), "{answer:?}");
+    for _ in 0..3 {
+        cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    }
+    assert_eq!(cluster.active().unwrap().1.epoch, before.epoch);
+
+    become_these(&cluster, &["1"]);
+    let first = cluster.host_of("10.1.0.1").unwrap();
+    let others = cluster.others(&first);
+    wait_until("they wait", SETTLE_MAX, || {
+        let logs: Vec<String> = others
+            .iter()
+            .map(|host| cluster.log(host).unwrap())
+            .collect();
+        let wait = logs.iter().all(|log| log.contains("waiting to be let in"));
+        wait.then_some(()).ok_or(logs.concat())
+    })
+    .unwrap();
+    cluster.lab().fault(Fault::Kill, &first).unwrap();
+    // Longer than the last of them would stand in for the first.
+    thread::sleep(Duration::from_secs(6));
+    for other in &others {
+        let log = cluster.log(other).unwrap();
+        assert!(log.contains("waiting for the group"), "{log}");
+        let begun = log.matches("group founded").count();
+        assert!(begun == 0, "{other}: {log}");
+    }
+    cluster.lab().fault(Fault::Restart, &first).unwrap();
+    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    let report = lines.finish(SETTLE_MAX);
+    assert!(report.is_unbroken(), "{report:#?}");
+}
+
+#[test]
+fn a_disabled_atm_hands_over_and_stays_a_backup_until_it_is_enabled() {
+    if !ready() {
+        return;
+    }
+    let cluster = Cluster::start().unwrap();
+    let (active, before) = cluster.active().unwrap();
+    let name = before.active.clone().unwrap();
+    let order = |order: &str, name: &str| {
+        let answer = cluster.atmctl(&active, &["atm", order, name]).unwrap();
+        assert_eq!(answer.code, Some(0), "{answer:?}");
+    };
+    order("disable", &name);
+    let is_other = |status: &Status| status.active.as_ref().is_some_and(|now| *now != name);
+    let after = cluster
+        .wait_for(
+            "another one is active",
+            &cluster.atms(),
+            SETTLE_MAX,
+            is_other,
+        )
+        .unwrap();
+    let log = cluster.log(&active).unwrap();
+    assert!(
+        !log.contains("not handed over"),
+        "it falls silent in between: {log}"
+    );
+    let second = after.active.clone().unwrap();
+    let answer = cluster
+        .atmctl(&active, &["failover", "--to", &name])
+        .unwrap();
+    assert!(answer.stderr.contains("disabled"), "{answer:?}");
+    order("enable", &name);
+    order("disable", &second);
+    cluster
+        .wait_for("it may be again", &cluster.atms(), SETTLE_MAX, |status| {
+            status.active.as_ref().is_some_and(|now| *now != second)
+        })
+        .unwrap();
+}

@@ -1,0 +1,322 @@
+//! Hosts that the configuration does not name, and users who are not administrators, read and change nothing.
+
+mod keys;
+
+use std::fs;
+use std::path::Path;
+
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, fast_configuration, wait_until};
+use chaos_tests::lab::{Fault, Host, Lab, PEER_PORT, program, ready};
+use futures_util::stream;
+use proto::admin::v1 as admin;
+use proto::admin::v1::admin_service_client::AdminServiceClient;
+use proto::peer::v1 as peer;
+use proto::peer::v1::peer_service_client::PeerServiceClient;
+use proto::server::v1 as server;
+use proto::server::v1::plan_service_client::PlanServiceClient;
+use serde_json::Value;
+use tonic::transport::Endpoint;
+use tonic::{Code, Request, Status};
+use trust::{Authority, Role};
+
+/// What an ATM says to a host that calls everything it could do harm with.
+fn attack(from: &Host<'_>, atm: &Host<'_>, text: &str) -> Vec<(&'static str, Status)> {
+    let address = format!("http://{}:{PEER_PORT}", atm.address());
+    let text = text.to_owned();
+    let calls = async move {
+        let channel = Endpoint::from_shared(address).unwrap().connect_lazy();
+        let mut admins = AdminServiceClient::new(channel.clone());
+        let mut peers = PeerServiceClient::new(channel.clone());
+        let mut plans = PlanServiceClient::new(channel);
+        let apply = admin::ApplyConfigRequest {
+            source: text,
+            ..Default::default()
+        };
+        let mut relayed = Request::new(apply.clone());
+        relayed
+            .metadata_mut()
+            .insert("atm-relayed", "1".parse().unwrap());
+        let vote = peer::VoteRequest {
+            vote: Some(peer::RaftVote {
+                term: u64::MAX,
+                node: 1,
+                committed: false,
+            }),
+            ..Default::default()
+        };
+        let follow = server::FollowRequest {
+            names: Some(server::Names {
+                given: "serv1".to_owned(),
+                ..Default::default()
+            }),
+            leaving: true,
+            ..Default::default()
+        };
+        let appends = stream::iter([peer::AppendRequest::default()]);
+        let chunks = stream::iter([peer::SnapshotRequest::default()]);
+        vec![
+            (
+                "status",
+                admins
+                    .get_status(admin::GetStatusRequest {})
+                    .await
+                    .unwrap_err(),
+            ),
+            ("apply", admins.apply_config(apply).await.unwrap_err()),
+            ("relayed", admins.apply_config(relayed).await.unwrap_err()),
+            ("vote", peers.vote(vote).await.unwrap_err()),
+            ("append", peers.append(appends).await.unwrap_err()),
+            ("snapshot", peers.snapshot(chunks).await.unwrap_err()),
+            (
+                "follow",
+                plans.follow(stream::iter([follow])).await.unwrap_err(),
+            ),
+        ]
+    };
+    let runtime = || {
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        builder.enable_all().build().unwrap().block_on(calls)
+    };
+    from.in_netns(runtime).unwrap()
+}
+
+#[test]
+fn a_host_that_nobody_named_and_a_user_without_rights_are_refused() {
+    if !ready() {
+        return;
+    }
+    let cluster = Cluster::start_steady().unwrap();
+    let (active, before) = cluster.active().unwrap();
+    let atm = cluster.lab().host(&active).unwrap();
+    let client = cluster.lab().host("client").unwrap();
+    let evil = "Services\n  UserCheck evil\n    /bin/sh\n  EndUserCheck\nEndServices\n";
+    for (call, answer) in attack(&client, &atm, evil) {
+        assert_eq!(answer.code(), Code::PermissionDenied, "{call}: {answer}");
+        let who = client.address().to_string();
+        assert!(answer.message().contains(&who), "{call}: {answer}");
+    }
+
+    // Who asks an ATM what keeps it out hears that, and nothing about the cluster.
+    let (_, after) = cluster.active().unwrap();
+    assert_eq!(after.epoch, before.epoch);
+    assert_eq!(after.config_version, before.config_version);
+    let told = after
+        .notices
+        .iter()
+        .filter(|notice| notice.starts_with("refused: "));
+    assert_eq!(told.count(), 1, "{:?}", after.notices);
+    assert!(cluster.counter(&active, "calls-refused").unwrap() >= 7);
+
+    // A user of the ATM's own host.
+    let atmctl = program("atmctl").unwrap();
+    let atmctl = atmctl.to_str().unwrap();
+    let output = atm
+        .exec([
+            "setpriv",
+            "--reuid=65534",
+            "--regid=65534",
+            "--clear-groups",
+            atmctl,
+            "status",
+        ])
+        .unwrap();
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(69), "{said}");
+    assert!(
+        said.contains("only root and the members of the group atm"),
+        "{said}"
+    );
+}
+
+#[test]
+fn atmd_toml_says_which_other_hosts_may_come() {
+    if !ready() {
+        return;
+    }
+    let settings = "trust = [\"10.1.0.200\"]\naccess = [\"deny 10.1.0.13\"]\n";
+    let cluster = Cluster::start_with(Lab::builder().settings(settings)).unwrap();
+    let (active, _) = cluster.active().unwrap();
+    let lab = cluster.lab();
+    let address = lab.host(&active).unwrap().address().to_string();
+    let atmctl = program("atmctl").unwrap();
+    let ask = |from: &str| {
+        let argv = [atmctl.to_str().unwrap(), "--endpoint", &address, "status"];
+        lab.host(from).unwrap().exec(argv).unwrap()
+    };
+    assert_eq!(ask("client").status.code(), Some(0));
+    let denied = ask("serv3");
+    let said = String::from_utf8_lossy(&denied.stderr).into_owned();
+    assert_eq!(denied.status.code(), Some(69), "{said}");
+    let refused = ask("serv1");
+    let said = String::from_utf8_lossy(&refused.stderr).into_owned();
+    assert_eq!(refused.status.code(), Some(1), "{said}");
+    assert!(said.contains("trust = "), "{said}");
+    wait_until("its connections are counted", SETTLE_MAX, || {
+        let refused = cluster.counter(&active, "connections-refused").unwrap();
+        (refused > 0).then_some(()).ok_or(refused.to_string())
+    })
+    .unwrap();
+}
+
+/// What `atmctl` on the client says to an ATM with somebody's key.
+fn with_key(cluster: &Cluster, atm: &str, key: &Path, args: &[&str]) -> (Option<i32>, String) {
+    let atmctl = program("atmctl").unwrap();
+    let address = cluster.lab().host(atm).unwrap().address().to_string();
+    let mut argv = vec![atmctl.to_str().unwrap(), "--endpoint", &address];
+    argv.extend(["--key", key.to_str().unwrap()]);
+    argv.extend(args);
+    let output = cluster.lab().host("client").unwrap().exec(argv).unwrap();
+    let said = String::from_utf8_lossy(&output.stderr).into_owned();
+    (output.status.code(), said)
+}
+
+#[test]
+fn a_running_cluster_gets_its_first_keys_and_then_demands_them() {
+    if !ready() {
+        return;
+    }
+    // A verdict of a check would change the digest.
+    let text = fast_configuration(3, 3)
+        .unwrap()
+        .replace(" connect", " none");
+    let cluster = Cluster::start_with(Lab::builder().conf(&text)).unwrap();
+    let lines = cluster.lines(20).unwrap();
+    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    let authority = Authority::create().unwrap();
+    cluster.lab().give_keys(&authority).unwrap();
+    let hosts = cluster.lab().hosts();
+    let daemons = hosts
+        .iter()
+        .filter(|host| host.is_atm() || host.is_server());
+    let daemons: Vec<String> = daemons.map(|host| host.name().to_owned()).collect();
+    wait_until("all have their keys", SETTLE_MAX, || {
+        let has_keys = |host: &&String| cluster.log(host).unwrap().contains("new keys");
+        let without: Vec<&String> = daemons.iter().filter(|host| !has_keys(host)).collect();
+        without
+            .is_empty()
+            .then_some(())
+            .ok_or(format!("{without:?}"))
+    })
+    .unwrap();
+    for host in &daemons {
+        cluster.lab().fault(Fault::Restart, host).unwrap();
+        cluster.wait_until_whole(SETTLE_MAX).unwrap();
+        cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    }
+
+    // Now an address alone is worth nothing, not even another ATM's.
+    let (active, _) = cluster.active().unwrap();
+    let atm = cluster.lab().host(&active).unwrap();
+    let other = cluster.lab().host(&cluster.others(&active)[0]).unwrap();
+    for (call, answer) in attack(&other, &atm, "") {
+        assert_eq!(answer.code(), Code::PermissionDenied, "{call}: {answer}");
+    }
+    let reported = cluster.wait_for("reports with keys", &[&active], SETTLE_MAX, |status| {
+        status
+            .servers
+            .iter()
+            .filter(|server| server.report.is_some())
+            .count()
+            == 3
+    });
+    reported.unwrap();
+
+    // A certificate says what a person may do, at every ATM.
+    let key = |role, name| cluster.lab().key_of(&authority, role, name).unwrap();
+    let stranger = Authority::create().unwrap();
+    let stranger = cluster.lab().key_of(&stranger, Role::Admin, "eve").unwrap();
+    let (viewer, operator) = (key(Role::Viewer, "vic"), key(Role::Operator, "olga"));
+    let admin = key(Role::Admin, "ada");
+    let server = key(Role::Server, "10.1.0.12");
+    let conf = cluster.lab().dir().join("changed.conf");
+    fs::write(&conf, text + "# changed\n").unwrap();
+    let apply = ["config", "apply", conf.to_str().unwrap()];
+    let digest = |host: &str| {
+        let digest: Value = cluster.atmctl(host, &["digest"]).unwrap().json().unwrap();
+        digest["sha256"].clone()
+    };
+    let before = digest(&active);
+    for (who, args, expected) in [
+        (&viewer, &["status"][..], 0),
+        (&viewer, &["failover"], 1),
+        (&viewer, &["client", "block", "192.0.2.1"], 1),
+        (&viewer, &apply, 1),
+        (&operator, &apply, 1),
+        (&server, &["status"], 1),
+        (&stranger, &["status"], 69),
+    ] {
+        for atm in cluster.atms() {
+            let (code, said) = with_key(&cluster, &atm, who, args);
+            assert_eq!(code, Some(expected), "{who:?} {args:?}: {said}");
+        }
+    }
+    assert_eq!(digest(&active), before);
+    let backup = &cluster.others(&active)[0];
+    let blocks = ["client", "block", "192.0.2.1"];
+    for (who, args) in [(&operator, &blocks[..]), (&admin, &apply)] {
+        let (code, said) = with_key(&cluster, backup, who, args);
+        assert_eq!(code, Some(0), "{who:?} {args:?}: {said}");
+    }
+    // A revoked key is of no use, nor is a connection that it has opened.
+    let watching = std::thread::scope(|scope| {
+        let watching = scope.spawn(|| {
+            let follow = ["events", "--follow"];
+            with_key(&cluster, &active, &viewer, &follow)
+        });
+        std::thread::sleep(std::time::Duration::from_secs(1));
+        let revoked = cluster.atmctl(&active, &["pki", "revoke", viewer.to_str().unwrap()]);
+        assert_eq!(revoked.unwrap().code, Some(0));
+        watching.join().unwrap()
+    });
+    assert_eq!(watching.0, Some(69), "{watching:?}");
+    for atm in cluster.atms() {
+        wait_until("the key is of no use", SETTLE_MAX, || {
+            match with_key(&cluster, &atm, &viewer, &["status"]) {
+                (Some(1), said) if said.contains("is revoked") => Ok(()),
+                (_, said) => Err(said),
+            }
+        })
+        .unwrap();
+    }
+
+    // On record are the person and the address, whichever ATM was asked.
+    let history = cluster.atmctl(&active, &["config", "history"]).unwrap();
+    let who = format!(
+        "ada (admin) at {}",
+        cluster.lab().host("client").unwrap().address()
+    );
+    assert!(history.stdout.contains(&who), "{history:?}");
+    let log = cluster.log(backup).unwrap();
+    let noted = log
+        .lines()
+        .filter(|line| line.contains("audit") && line.contains(&who));
+    assert_eq!(noted.count(), 1, "{log}");
+    for words in [
+        ["audit: done", "olga (operator)", "192.0.2.1"],
+        ["audit: refused", "vic (viewer)", "Failover"],
+    ] {
+        let has_all = |line: &str| words.iter().all(|word| line.contains(word));
+        assert!(log.lines().any(has_all), "{words:?}: {log}");
+    }
+    let report = lines.finish(SETTLE_MAX);
+    assert!(report.is_unbroken(), "{report:#?}");
+}
+
+#[test]
+fn a_server_whose_routes_choose_another_address_is_heard() {
+    if !ready() {
+        return;
+    }
+    let script =
+        "ip address add 10.1.0.77/32 dev eth0; ip route add 10.1.0.0/29 dev eth0 src 10.1.0.77";
+    let lab = Lab::builder().conf(fast_configuration(1, 1).unwrap());
+    let cluster = Cluster::start_prepared(lab, |lab| {
+        lab.host("serv1")?.said(["sh", "-ec", script]).map(drop)
+    });
+    let heard = cluster
+        .unwrap()
+        .wait_for("its report", &["atm1"], SETTLE_MAX, |status| {
+            status.servers[0].report.is_some()
+        });
+    heard.unwrap();
+}

@@ -1,0 +1,300 @@
+//! Faults of disks and power in a running cluster: what one ATM suffers the others make up for, and nothing that was
+//! acknowledged is lost.
+
+use std::fs;
+use std::io::Write as _;
+use std::path::Path;
+
+use chaos_tests::cluster::{
+    Applied, Cluster, SETTLE_MAX, fast_configuration, steady_configuration, wait_until,
+};
+use chaos_tests::equipment::{Class, Count, Disk, DiskKind, Equipment, disk_page};
+use chaos_tests::lab::{ATMD, Condition, Lab, program, ready};
+use chaos_tests::nemesis::{
+    DiskFault, Fault, FaultId, PowerFault, Scene, Target, Undo, What, heal_all,
+};
+
+/// A cluster whose ATMs have disks that can fail.
+fn cluster(equipment: &Equipment) -> Cluster {
+    cluster_of(fast_configuration(3, 3).unwrap(), equipment)
+}
+
+fn cluster_of(text: String, equipment: &Equipment) -> Cluster {
+    let builder = Lab::builder().conf(text);
+    Cluster::start_equipped(builder, &program(ATMD).unwrap(), &[], equipment).unwrap()
+}
+
+/// Begins a fault; returns whom it struck, and its end.
+fn begin(scene: &Scene<'_>, number: u32, on: Target, what: What) -> (Vec<String>, Undo) {
+    let fault = Fault::new(on, what);
+    scene.strike(FaultId(number), &fault).unwrap()
+}
+
+/// Applies one more version of the configuration and returns its number.
+fn apply(cluster: &Cluster, host: &str, note: &str) -> u64 {
+    let dir = cluster.lab().host(host).unwrap().dir();
+    let first = fs::read_to_string(dir.join("clusterserver.conf")).unwrap();
+    let text = format!("# {note}\n{first}");
+    let answer = cluster.apply(host, &text, &[]).unwrap();
+    answer.json::<Applied>().unwrap().version.unwrap()
+}
+
+#[test]
+fn an_active_atm_whose_disk_hangs_falls_silent_and_another_takes_over() {
+    if !ready() {
+        return;
+    }
+    let cluster = cluster(&Equipment::for_disk_faults());
+    let scene = Scene::of(&cluster);
+    let lines = cluster.lines(20).unwrap();
+    let (active, before) = cluster.active().unwrap();
+
+    // Nobody waits for whoever reads the log.
+    let (_, mut undo) = begin(
+        &scene,
+        3,
+        Target::Host(active.clone()),
+        What::Disk(DiskFault::StuckLog),
+    );
+    apply(&cluster, &active, "while the log is stuck");
+    let struck = disk_page(cluster.lab(), &active).unwrap();
+    let hangs = |count: Count| count.hanging > 0;
+    struck
+        .wait(Class::Log, "its log hangs", SETTLE_MAX, hangs)
+        .unwrap();
+    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    undo.run(&scene).unwrap();
+
+    // Slow, but patient enough: nobody is deposed for it.
+    let slow = What::Disk(DiskFault::SlowSync {
+        ms: 20,
+        jitter_ms: 20,
+    });
+    let (slowed, mut undo) = begin(&scene, 1, Target::Active, slow);
+    let version = apply(&cluster, &slowed[0], "through a slow disk");
+    let struck = disk_page(cluster.lab(), &slowed[0]).unwrap();
+    struck
+        .wait(Class::Sync, "a slow sync", SETTLE_MAX, |count| {
+            count.struck > 0
+        })
+        .unwrap();
+    undo.run(&scene).unwrap();
+
+    let (active, before) = match cluster.active().unwrap() {
+        (host, status) if host == active => (host, before.epoch.max(status.epoch)),
+        (host, status) => (host, status.epoch),
+    };
+    let (struck, mut undo) = begin(&scene, 2, Target::Active, What::Disk(DiskFault::HangSync));
+    assert_eq!(struck, std::slice::from_ref(&active));
+    // A connection that opens has something written.
+    let churn = cluster.churn(20, 3).unwrap();
+    let name = cluster.name_of(&active).unwrap();
+    let survivors = cluster.others(&active);
+    cluster
+        .wait_for("another active ATM", &survivors, SETTLE_MAX, |status| {
+            status.epoch > before && status.active.as_ref().is_some_and(|now| *now != name)
+        })
+        .unwrap();
+    let hanging = disk_page(cluster.lab(), &active)
+        .unwrap()
+        .count(Class::Sync)
+        .unwrap();
+    assert!(hanging.hanging > 0, "{hanging:?}");
+    // As a backup it still answers, and would be no help in the next takeover.
+    let notice = format!("{name} cannot serve clients: the disk of its data_dir hangs");
+    cluster
+        .wait_for(&notice, &survivors, SETTLE_MAX, |status| {
+            status.notices.contains(&notice)
+        })
+        .unwrap();
+    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+
+    undo.run(&scene).unwrap();
+    let whole = cluster.wait_until_whole(SETTLE_MAX).unwrap();
+    assert_eq!(whole.config_version, version);
+    let log = cluster.log(&active).unwrap();
+    assert!(log.contains("the disk has stalled"), "{log}");
+    drop(churn);
+    let report = lines.finish(SETTLE_MAX);
+    assert!(report.is_unbroken(), "{report:#?}");
+}
+
+/// Each sync takes four leases.
+#[test]
+fn slow_disks_at_all_backups_depose_nobody() {
+    if !ready() {
+        return;
+    }
+    let cluster = cluster(&Equipment {
+        disk: DiskKind::Memory { mib: 80 },
+        ..Equipment::for_disk_faults()
+    });
+    let scene = Scene::of(&cluster);
+    let slow = What::Disk(DiskFault::SlowSync {
+        ms: 600,
+        jitter_ms: 0,
+    });
+    // A busy machine can depose an ATM, too, but not every time.
+    let mut numbers = 1..;
+    wait_until("a slow commit within one tenure", SETTLE_MAX, || {
+        let before = cluster.wait_until_whole(SETTLE_MAX).unwrap();
+        let active = cluster.active().unwrap().0;
+        let number = numbers.next().unwrap();
+        let (_, mut undo) = begin(&scene, number, Target::BackupMajority, slow.clone());
+        let text = format!("# {number}\n{}", fast_configuration(3, 3).unwrap());
+        let answer = cluster.apply(&active, &text, &[]).unwrap();
+        undo.run(&scene).unwrap();
+        let after = cluster.wait_until_whole(SETTLE_MAX).unwrap();
+        let has_stayed = answer.code == Some(0) && after.epoch == before.epoch;
+        has_stayed
+            .then_some(())
+            .ok_or(format!("epoch {}", after.epoch))
+    })
+    .unwrap();
+}
+
+#[test]
+fn a_backup_whose_disk_is_full_says_so_and_comes_back() {
+    if !ready() {
+        return;
+    }
+    let equipment = Equipment {
+        disk: DiskKind::Memory { mib: 80 },
+        faulty_disk: true,
+        ..Equipment::default()
+    };
+    let cluster = cluster_of(steady_configuration(3, 3).unwrap(), &equipment);
+    let scene = Scene::of(&cluster);
+    let lines = cluster.lines(20).unwrap();
+    let (active, before) = cluster.active().unwrap();
+    for (number, fault, said) in [
+        (
+            1,
+            DiskFault::Full { left_kib: 0 },
+            "No space left on device",
+        ),
+        (2, DiskFault::FailSync, "Input/output error"),
+        (3, DiskFault::ReadOnly, "Read-only file system"),
+    ] {
+        let (struck, mut undo) = begin(&scene, number, Target::Backup(1), What::Disk(fault));
+        let struck = &struck[0];
+        // The others are a majority: the change is committed all the same.
+        let version = apply(&cluster, &active, &format!("version of fault {number}"));
+        wait_until("it says what is wrong with its disk", SETTLE_MAX, || {
+            let log = cluster.log(struck).unwrap();
+            let written = log.contains(said);
+            written.then_some(()).ok_or(log)
+        })
+        .unwrap();
+        cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+        undo.run(&scene).unwrap();
+        let whole = cluster.wait_until_whole(SETTLE_MAX).or_else(|_| {
+            // It was about to end when its disk was mended, and is started now.
+            let _tried = heal_all(&scene);
+            cluster.wait_until_whole(SETTLE_MAX)
+        });
+        let whole = whole.unwrap();
+        assert_eq!(whole.config_version, version);
+        assert_eq!(
+            (whole.active, whole.epoch),
+            (before.active.clone(), before.epoch),
+            "a backup's disk deposed nobody"
+        );
+    }
+    let report = lines.finish(SETTLE_MAX);
+    assert!(report.is_unbroken(), "{report:#?}");
+}
+
+#[test]
+fn a_power_cut_of_one_or_of_all_loses_nothing_that_was_acknowledged() {
+    if !ready() {
+        return;
+    }
+    let equipment = Equipment::for_disk_faults();
+    let _ = writeln!(std::io::stderr(), "power cuts of {:?}", equipment.disk);
+    let cluster = cluster(&equipment);
+    let scene = Scene::of(&cluster);
+    let lines = cluster.lines(30).unwrap();
+    let mut epoch = 0;
+    for (number, on, fault) in [
+        (1, Target::Active, PowerFault::Cut),
+        (2, Target::Active, PowerFault::Torn { keep: 500 }),
+        (3, Target::AllAtms, PowerFault::Cut),
+    ] {
+        let (active, _) = cluster.active().unwrap();
+        let version = apply(&cluster, &active, &format!("before cut {number}"));
+        let known = cluster.connections(&active).unwrap();
+        // Something is always being written.
+        let churn = cluster.churn(50, 2).unwrap();
+        let (struck, mut undo) = begin(&scene, number, on, What::Power(fault));
+        for host in &struck {
+            let condition = cluster.lab().condition(host, ATMD).unwrap();
+            assert_eq!(condition, Condition::Dead, "{host}");
+        }
+        drop(churn);
+        undo.run(&scene).unwrap();
+        let whole = cluster.wait_until_whole(SETTLE_MAX).unwrap();
+        assert_eq!(whole.config_version, version);
+        assert!(whole.epoch > epoch, "{whole:?}");
+        epoch = whole.epoch;
+        for atm in cluster.atms() {
+            let now = cluster.connections(&atm).unwrap();
+            for (client, server) in &known {
+                // The short connections come and go; those with lines stay.
+                if let Some(present) = now.get(client) {
+                    assert_eq!(present, server, "{client} on {atm}");
+                }
+            }
+        }
+        cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    }
+    let report = lines.finish(SETTLE_MAX);
+    assert!(report.is_unbroken(), "{report:#?}");
+}
+
+#[test]
+fn what_was_not_synced_is_gone_after_a_power_cut_and_what_was_is_there() {
+    if !ready() {
+        return;
+    }
+    for equipment in [
+        Equipment::for_disk_faults(),
+        Equipment {
+            disk: DiskKind::Directory,
+            faulty_disk: true,
+            keep_unsynced: true,
+            faulty_clock: false,
+        },
+    ] {
+        let cluster = cluster(&equipment);
+        let host = cluster.others(&cluster.active().unwrap().0).remove(0);
+        let disk = Disk::at(cluster.lab(), &host).unwrap();
+        cluster.lab().kill(&host, ATMD).unwrap();
+        if equipment.disk != DiskKind::Directory {
+            let data = disk.data().unwrap();
+            write(&data.join("synced"), "here", true);
+            write(&data.join("unsynced"), "gone", false);
+        }
+        disk.cut_power(chaos_tests::equipment::Tail::Lost).unwrap();
+        if equipment.disk != DiskKind::Directory {
+            let data = disk.data().unwrap();
+            assert_eq!(fs::read_to_string(data.join("synced")).unwrap(), "here");
+            let gone = fs::read_to_string(data.join("unsynced")).unwrap_or_default();
+            assert_eq!(gone, "");
+        }
+        cluster.lab().restart(&host, ATMD).unwrap();
+        cluster.wait_until_whole(SETTLE_MAX).unwrap();
+    }
+}
+
+fn write(path: &Path, text: &str, sync: bool) {
+    let mut file = fs::File::create(path).unwrap();
+    file.write_all(text.as_bytes()).unwrap();
+    if sync {
+        file.sync_all().unwrap();
+        fs::File::open(path.parent().unwrap())
+            .unwrap()
+            .sync_all()
+            .unwrap();
+    }
+}

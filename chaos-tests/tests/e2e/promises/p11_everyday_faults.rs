@@ -1,0 +1,312 @@
+//! What happens to every host one day: a link that is gone, a network manager that restarts, a file
+//! that somebody edits. None of it is an outage.
+
+use std::fs;
+use std::time::{Duration, Instant};
+
+use chaos_tests::cluster::{
+    Cluster, SETTLE_MAX, ServerService, fast_configuration, steady_configuration, wait_until,
+};
+use chaos_tests::lab::{Fault, Lab, Signal, read_configuration, ready};
+use model::conf::ForwardingMethod;
+use serde_json::Value;
+
+const SOON: Duration = Duration::from_millis(500);
+
+#[test]
+fn an_atm_that_has_lost_its_clients_hands_over_to_one_that_has_not() {
+    if !ready() {
+        return;
+    }
+    // Checks that find out in a second what takes half a minute by default.
+    let text = steady_configuration(3, 3).unwrap();
+    let mut config = read_configuration("generated", &text).unwrap();
+    for pool in &mut config.server_pools {
+        pool.check_server_frequency = SOON;
+        pool.check_server_timeout = SOON;
+        pool.check_port_frequency = SOON;
+        pool.check_port_timeout = SOON;
+    }
+    let text = model::conf::print(&config);
+    let cluster = Cluster::start_with(Lab::builder().conf(text)).unwrap();
+    let lines = cluster.lines(20).unwrap();
+    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    let (before, _) = cluster.active().unwrap();
+    let (name, others) = (cluster.name_of(&before).unwrap(), cluster.others(&before));
+    cluster.lab().fault(Fault::CutClients, &before).unwrap();
+    cluster
+        .wait_for("another one is active", &others, SETTLE_MAX, |status| {
+            let active = status.active.as_ref();
+            active.is_some_and(|active| *active != name)
+                && status.atm(&name).unwrap().unfit.is_some()
+        })
+        .unwrap();
+    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+
+    // One that reaches the servers is right, however many others do not.
+    let (active, _) = cluster.active().unwrap();
+    let second = others.iter().find(|other| **other != active).unwrap();
+    cluster.lab().fault(Fault::CutClients, second).unwrap();
+    cluster
+        .wait_for("two are unfit", &others, SETTLE_MAX, |status| {
+            status.atms.iter().filter(|atm| atm.unfit.is_some()).count() == 2
+        })
+        .unwrap();
+    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    for atm in cluster.atms() {
+        let log = cluster.log(&atm).unwrap();
+        assert!(!log.contains(r#"service="" healthy=false"#), "{log}");
+    }
+
+    // Where none is better off than the others, the role stays where it is.
+    for other in &others {
+        cluster.lab().fault(Fault::CutClients, other).unwrap();
+    }
+    let all_are_unfit = || {
+        cluster.wait_for("all are unfit", &others, SETTLE_MAX, |status| {
+            status.active.is_some() && status.atms.iter().all(|atm| atm.unfit.is_some())
+        })
+    };
+    let epoch = all_are_unfit().unwrap().epoch;
+    let until = Instant::now() + Duration::from_secs(3);
+    while Instant::now() < until {
+        assert_eq!(all_are_unfit().unwrap().epoch, epoch);
+    }
+    cluster.lab().heal_network().unwrap();
+    cluster
+        .wait_for("all are fit", &others, SETTLE_MAX, |status| {
+            status.atms.iter().all(|atm| atm.unfit.is_none())
+        })
+        .unwrap();
+    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    let report = lines.finish(SETTLE_MAX);
+    assert!(report.is_unbroken(), "{report:#?}");
+}
+
+/// What an operator asks after a takeover: who is where, how far, and why not elsewhere.
+#[test]
+fn a_successor_counts_no_connection_that_has_ended() {
+    if !ready() {
+        return;
+    }
+    let cluster = Cluster::start_steady().unwrap();
+    let lines = cluster.lines(20).unwrap();
+    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    let (active, before) = cluster.active().unwrap();
+    let states = |host: &str| {
+        let list = cluster.atmctl(host, &["connections"]).unwrap();
+        let list: Value = list.json().unwrap();
+        let all = list["connections"].as_array().unwrap().iter();
+        let mut found: Vec<_> = all.map(|one| one["state"].clone()).collect();
+        found.dedup();
+        found
+    };
+    assert_eq!(states(&active), ["established"]);
+    lines.finish(SETTLE_MAX);
+    wait_until("all have ended", SETTLE_MAX, || {
+        let live = cluster.status(&active).unwrap().connections;
+        (live == 0).then_some(()).ok_or(format!("{live} live"))
+    })
+    .unwrap();
+    cluster.hand_over(&cluster.others(&active)[0]).unwrap();
+    let (successor, after) = cluster.active().unwrap();
+    assert!(successor != active && after.epoch > before.epoch);
+    assert_eq!(after.connections, 0);
+    assert_eq!(states(&active), ["inherited"]);
+
+    let explain = || {
+        let answer = cluster.atmctl(&active, &["server", "explain", "serv1", "--service=lines"]);
+        let answer: Value = answer.unwrap().json().unwrap();
+        answer["conclusions"][0].as_str().unwrap().to_owned()
+    };
+    assert_eq!(explain(), "serv1 gets new connections of lines");
+    let disable = ["server", "disable", "serv1", "--comment", "new disk"];
+    cluster.atmctl(&active, &disable).unwrap();
+    let why = explain();
+    assert!(
+        why.starts_with("serv1 gets no new connections of lines: order: ")
+            && why.ends_with("(new disk)"),
+        "{why}"
+    );
+}
+
+/// Its own address says nothing of the way that clients take.
+#[test]
+fn a_server_whose_vip_nobody_reaches_is_down() {
+    if !ready() {
+        return;
+    }
+    let text = fast_configuration(3, 4).unwrap();
+    let mut config = read_configuration("generated", &text).unwrap();
+    for pool in &mut config.server_pools {
+        pool.check_port_frequency = SOON;
+        pool.check_port_timeout = SOON;
+    }
+    // Two of each: what fails at all of them is the ATM's own way.
+    use ForwardingMethod::{Direct, Tunnel};
+    for (server, method) in config
+        .servers
+        .iter_mut()
+        .zip([Tunnel, Direct, Tunnel, Direct])
+    {
+        server.method = method;
+    }
+    let text = model::conf::print(&config);
+    let cluster = Cluster::start_with(Lab::builder().conf(text)).unwrap();
+    let lines = cluster.lines(4).unwrap();
+    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    lines.finish(SETTLE_MAX);
+    let vip = cluster.vip();
+    for (server, method) in [("serv1", "tunnel"), ("serv2", "direct")] {
+        let host = cluster.lab().host(server).unwrap();
+        let filter = format!(
+            "table inet fw {{ chain in {{ type filter hook input priority 0; ip daddr {vip} drop; }}; }}"
+        );
+        host.said(["nft", &filter]).unwrap();
+        let wait_for = |what: &str, holds: &dyn Fn(&ServerService) -> bool| {
+            cluster
+                .wait_for(what, &cluster.atms(), SETTLE_MAX, |status| {
+                    let mut servers = status.servers.iter();
+                    let found = servers.find(|found| found.name == server);
+                    let lines = found.and_then(|found| found.service("lines"));
+                    lines.is_some_and(holds)
+                })
+                .unwrap();
+        };
+        let reason = format!("answers at its own address, not at {vip} by {method}: ");
+        wait_for("it is down", &|service| {
+            let down = service.down.as_ref();
+            down.is_some_and(|down| down.reason.starts_with(&reason))
+        });
+        host.said(["nft", "delete table inet fw"]).unwrap();
+        wait_for("it is up", &|service| service.healthy);
+    }
+}
+
+#[test]
+fn hosts_get_back_what_others_take_away_and_files_are_read_again() {
+    if !ready() {
+        return;
+    }
+    let cluster = Cluster::start().unwrap();
+    a_server_keeps_its_vip_and_its_tunnel(&cluster);
+    a_changed_file_is_taken_in_once(&cluster);
+    the_log_stands_still_while_an_atm_hears_nothing(&cluster);
+}
+
+fn a_server_keeps_its_vip_and_its_tunnel(cluster: &Cluster) {
+    let server = cluster.lab().host("serv1").unwrap();
+    let vip = format!("{}/32", cluster.vip());
+    let strict = "echo 1 >/proc/sys/net/ipv4/conf/all/rp_filter";
+    for (change, question, expected) in [
+        (
+            &["ip", "addr", "del", &vip, "dev", "lo"][..],
+            "ip addr show dev lo",
+            vip.as_str(),
+        ),
+        (
+            &["ip", "link", "set", "atmtun0", "down"],
+            "ip link show atmtun0",
+            "UP",
+        ),
+        (
+            &["ip", "link", "del", "atmtun0"],
+            "ip link show atmtun0",
+            "UP",
+        ),
+        (
+            &["sh", "-c", strict],
+            "cat /proc/sys/net/ipv4/conf/all/rp_filter",
+            "0",
+        ),
+    ] {
+        server.said(change.iter().copied()).unwrap();
+        wait_until(&format!("{expected} after {change:?}"), SETTLE_MAX, || {
+            let found = server
+                .said(question.split(' '))
+                .map_err(|error| error.to_string())?;
+            if found.contains(expected) {
+                Ok(())
+            } else {
+                Err(found)
+            }
+        })
+        .unwrap();
+    }
+    let lines = cluster.lines(20).unwrap();
+    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    let report = lines.finish(SETTLE_MAX);
+    assert!(report.is_unbroken(), "{report:#?}");
+}
+
+fn a_changed_file_is_taken_in_once(cluster: &Cluster) {
+    let version = || cluster.active().unwrap().1.config_version;
+    let edit = |host: &str, from: &str, to: &str| {
+        let host = cluster.lab().host(host).unwrap();
+        let path = host.dir().join("clusterserver.conf");
+        let text = fs::read_to_string(&path).unwrap();
+        assert!(text.contains(from), "{text}");
+        fs::write(&path, text.replace(from, to)).unwrap();
+        host.signal(Signal::HUP).unwrap();
+    };
+    let logs = |host: &str, said: &str| {
+        wait_until(&format!("{said:?} on {host}"), SETTLE_MAX, || {
+            let log = cluster.log(host).map_err(|error| error.to_string())?;
+            if log.contains(said) { Ok(()) } else { Err(log) }
+        })
+        .unwrap();
+    };
+    assert_eq!(version(), 1);
+    let setting = "ConnectionTimeout ";
+    edit("atm1", setting, "ConnectionTimeout 1");
+    logs("atm1", "reloaded");
+    assert_eq!(version(), 2);
+    // Edited under version 1, which is over; however often.
+    for times in 1..=2 {
+        edit("atm2", setting, "ConnectionTimeout 2");
+        wait_until("atm2 refuses", SETTLE_MAX, || {
+            let log = cluster.log("atm2").map_err(|error| error.to_string())?;
+            let refused = log.matches("not made from the version in force").count();
+            if refused == times { Ok(()) } else { Err(log) }
+        })
+        .unwrap();
+    }
+    edit("atm3", setting, "Nonsense ");
+    logs("atm3", "not reloaded: the file has errors");
+    edit("atm3", "Nonsense ", setting);
+    logs("atm3", "not made from the version in force");
+    edit("atm3", setting, "Nonsense ");
+    cluster
+        .wait_for("a notice", &cluster.atms(), SETTLE_MAX, |status| {
+            let notices = status.notices.join("\n");
+            notices.contains("has errors") && notices.contains("version 2 stays in force")
+        })
+        .unwrap();
+    assert_eq!(version(), 2);
+}
+
+fn the_log_stands_still_while_an_atm_hears_nothing(cluster: &Cluster) {
+    const WHILE: Duration = Duration::from_secs(3);
+    let (active, _) = cluster.active().unwrap();
+    let deaf = cluster.others(&active).remove(0);
+    let host = cluster.lab().host(&deaf).unwrap();
+    cluster.lab().fault(Fault::Kill, &deaf).unwrap();
+    let filter =
+        "table inet fw { chain in { type filter hook input priority 0; tcp dport 7410 drop; }; }";
+    host.said(["nft", filter]).unwrap();
+    cluster.lab().fault(Fault::Restart, &deaf).unwrap();
+    wait_until("it takes part", SETTLE_MAX, || {
+        let log = cluster.log(&deaf).map_err(|error| error.to_string())?;
+        let starts = log.matches("taking part in consensus").count();
+        if starts == 2 { Ok(()) } else { Err(log) }
+    })
+    .unwrap();
+    let index = || cluster.status(&active).unwrap().applied_index;
+    let (before, until) = (index(), Instant::now() + WHILE);
+    while Instant::now() < until {
+        std::thread::sleep(WHILE / 10);
+    }
+    // It asks to be registered four times a second.
+    let written = index() - before;
+    assert!(written < 8, "{written} entries in {WHILE:?}");
+}

@@ -1,0 +1,5 @@
+//! Tests that span several modules.
+
+mod counters_docs;
+mod namespaces;
+mod offline;

@@ -1,0 +1,7 @@
+//! The agents against real sockets and processes.
+
+#![cfg(test)]
+
+mod processes;
+mod programs;
+mod transactions;

@@ -1,0 +1,121 @@
+//! Each protocol's login.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::time::Duration;
+
+use agents::{Agent, Login, Options, check_within};
+
+use super::server::{Act, Scripted, hear, say};
+
+const PATIENCE: Duration = Duration::from_secs(20);
+
+fn login() -> Login {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("login");
+    fs::write(&path, "check:secret\n").unwrap();
+    fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
+    Login::read(&path).unwrap()
+}
+
+#[tokio::test]
+async fn agents_log_in_with_the_words_of_their_protocol() {
+    // Success to message 4, and to message 2 after it: LDAPResult without text (RFC 4511 section 4.1.9).
+    let bound = [
+        0x30, 0x0c, 2, 1, 4, 0x61, 7, 0x0a, 1, 0, 4, 0, 4, 0, 0x30, 0x0c, 2, 1, 2, 0x65, 7, 0x0a,
+        1, 0, 4, 0, 4, 0,
+    ];
+    let refused = [0x30, 0x0c, 2, 1, 4, 0x61, 7, 0x0a, 1, 49, 4, 0, 4, 0];
+    let smtp = |answer: &str| {
+        vec![
+            say("220\r\n"),
+            hear("EHLO"),
+            say("250\r\n"),
+            hear("AUTH PLAIN AGNoZWNrAHNlY3JldA=="),
+            say(answer),
+            hear("QUIT"),
+        ]
+    };
+    let get = |answer: &str| -> Vec<Act> {
+        let lines = ["GET /", "Host", "User-Agent", "Accept"].map(hear);
+        let login = hear("Authorization: Basic Y2hlY2s6c2VjcmV0");
+        let rest = [login, hear("Connection"), hear(""), say(answer), Act::Close];
+        lines.into_iter().chain(rest).collect()
+    };
+    for (agent, acts, expected) in [
+        (Agent::Smtp, smtp("235 2.7.0 welcome\r\n"), ""),
+        (
+            Agent::Smtp,
+            smtp("535 5.7.8 no\r\n"),
+            r#"AUTH: expected 235: the answer was "535 5.7.8 no""#,
+        ),
+        (
+            Agent::Imap,
+            vec![
+                say("* OK\r\n"),
+                hear("a2 CAPABILITY"),
+                say("* CAPABILITY IMAP4rev1\r\na2 OK\r\n"),
+                hear(r#"a3 LOGIN "check" "secret""#),
+                say("* CAPABILITY IMAP4rev1\r\na3 OK\r\n"),
+                hear("a9 LOGOUT"),
+            ],
+            "",
+        ),
+        (
+            Agent::Pop,
+            vec![
+                say("+OK\r\n"),
+                hear("USER check"),
+                say("+OK\r\n"),
+                hear("PASS secret"),
+                say("-ERR [AUTH] no\r\n"),
+            ],
+            r#"PASS: expected +OK: the answer was "-ERR [AUTH] no""#,
+        ),
+        (
+            Agent::Ftp,
+            vec![
+                say("220\r\n"),
+                hear("USER check"),
+                say("331\r\n"),
+                hear("PASS secret"),
+                say("230\r\n"),
+                hear("FEAT"),
+                say("211\r\n"),
+                hear("QUIT"),
+            ],
+            "",
+        ),
+        (
+            Agent::Nntp,
+            vec![
+                say("200\r\n"),
+                hear("AUTHINFO USER check"),
+                say("381\r\n"),
+                hear("AUTHINFO PASS secret"),
+                say("281\r\n"),
+                hear("CAPABILITIES"),
+                say("101\r\n.\r\n"),
+                hear("QUIT"),
+            ],
+            "",
+        ),
+        (Agent::Http, get("HTTP/1.1 200 OK\r\n\r\n"), ""),
+        // The bind has 25 bytes.
+        (Agent::Ldap, vec![Act::HearBytes(25), say(bound)], ""),
+        (
+            Agent::Ldap,
+            vec![Act::HearBytes(25), say(refused)],
+            r#"bind: expected resultCode 0: the answer was resultCode 49 """#,
+        ),
+    ] {
+        let scripted = Scripted::start(acts).await;
+        let options = Options {
+            login: Some(login()),
+            ..Options::default()
+        };
+        let checked = check_within(agent, &scripted.target, &options, PATIENCE).await;
+        let found = checked.err().map(|failure| failure.to_string());
+        assert_eq!(found.unwrap_or_default(), expected, "{agent:?}");
+    }
+}

@@ -1,0 +1,7 @@
+//! Tests of whole files, and of the reference in docs/CONFIGURATION.md.
+
+mod docs;
+mod examples;
+mod golden;
+mod problems;
+mod properties;

@@ -1,0 +1,201 @@
+//! What must hold at every true instant, whatever happens.
+
+use std::collections::BTreeMap;
+
+use crate::command::Response;
+use crate::ids::Epoch;
+use crate::lease::{Lease, Term};
+
+use super::raft::{Entry, Set};
+use super::spread::{HOSTS, Table};
+
+/// A broken promise.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Violation {
+    /// P1.
+    #[error(
+        "two voices: process {process} begins to speak in epoch {epoch} while process {other} speaks in epoch {held}"
+    )]
+    TwoVoices {
+        process: usize,
+        epoch: Epoch,
+        other: usize,
+        held: Epoch,
+    },
+    #[error("process {process} speaks in epoch {epoch} after epoch {spoken}")]
+    OldEpoch {
+        process: usize,
+        epoch: Epoch,
+        spoken: Epoch,
+    },
+    /// P3.
+    #[error(
+        "process {process} may speak for term {term} with {applied} entries applied; {before} were committed before"
+    )]
+    ClaimGate {
+        process: usize,
+        term: Term,
+        applied: usize,
+        before: usize,
+    },
+    /// P4.
+    #[error("entry {index} came to {first:?}, and then to {then:?}")]
+    OtherResponse {
+        index: usize,
+        first: Box<Response>,
+        then: Box<Response>,
+    },
+    /// The simulated Raft is broken, not the lease.
+    #[error("entry {index} was committed as {first:?}, and then as {then:?}")]
+    OtherEntry {
+        index: usize,
+        first: Option<Entry>,
+        then: Entry,
+    },
+    #[error("nobody speaks {0} ms after the last fault")]
+    Silence(u64),
+    #[error("P1: the processes {0:#b} speak for one virtual host")]
+    TwoHolders(Set),
+    #[error("P2: process {process} has lost the server of client {client}")]
+    LostConnection { process: usize, client: u64 },
+    #[error("P3: process {process} speaks without the record of client {client}")]
+    MissingRecord { process: usize, client: u64 },
+}
+
+/// Sees everything, with true time. A process begins to speak only when it publishes a lease, and goes on without a gap
+/// until it falls silent: two processes ever speak at once exactly if one publishes while another speaks.
+#[derive(Default)]
+pub(crate) struct Judge {
+    /// Everything that is committed, by whichever leader knew first.
+    committed: Vec<Entry>,
+    /// What it came to, from whoever applied it first.
+    responses: Vec<Response>,
+    /// The youngest epoch that ever spoke.
+    pub(crate) spoken: Epoch,
+    pub(crate) hosts: [HostJudge; HOSTS],
+}
+
+impl Judge {
+    /// A leader knows this entry to be committed.
+    pub(crate) fn committed(&mut self, index: usize, entry: Entry) -> Result<(), Violation> {
+        if self.committed.len() == index {
+            self.committed.push(entry);
+        }
+        match self.committed.get(index) {
+            Some(known) if *known == entry => Ok(()),
+            first => Err(Violation::OtherEntry {
+                index,
+                first: first.copied(),
+                then: entry,
+            }),
+        }
+    }
+
+    /// A process applied an entry (P4).
+    pub(crate) fn applied(&mut self, index: usize, response: Response) -> Result<(), Violation> {
+        match self.responses.get(index) {
+            Some(known) if *known == response => Ok(()),
+            Some(known) => Err(Violation::OtherResponse {
+                index,
+                first: Box::new(known.clone()),
+                then: Box::new(response),
+            }),
+            None => {
+                self.responses.push(response);
+                Ok(())
+            }
+        }
+    }
+
+    /// A process publishes a lease that lets it speak at this instant, while `others` speak (P1).
+    pub(crate) fn speaks(
+        &mut self,
+        process: usize,
+        lease: Lease,
+        others: impl Iterator<Item = (usize, Lease)>,
+    ) -> Result<(), Violation> {
+        for (other, held) in others {
+            if other != process {
+                return Err(Violation::TwoVoices {
+                    process,
+                    epoch: lease.epoch,
+                    other,
+                    held: held.epoch,
+                });
+            }
+        }
+        if lease.epoch < self.spoken {
+            return Err(Violation::OldEpoch {
+                process,
+                epoch: lease.epoch,
+                spoken: self.spoken,
+            });
+        }
+        self.spoken = lease.epoch;
+        Ok(())
+    }
+
+    /// A process that leads `term` is about to speak after applying `applied` entries (P3).
+    pub(crate) fn claims(
+        &self,
+        process: usize,
+        term: Term,
+        applied: usize,
+    ) -> Result<(), Violation> {
+        let before = self.committed.partition_point(|entry| entry.term < term);
+        let begins = self
+            .committed
+            .get(..applied)
+            .is_some_and(|known| known.iter().any(|entry| entry.term == term));
+        if applied < before || !begins {
+            return Err(Violation::ClaimGate {
+                process,
+                term,
+                applied,
+                before,
+            });
+        }
+        Ok(())
+    }
+}
+
+/// Judges one virtual host by what packet paths do and what clients see.
+#[derive(Default)]
+pub(crate) struct HostJudge {
+    /// The client of each committed record, by its position in the log.
+    pub(crate) recorded: BTreeMap<usize, u64>,
+    /// The clients whose SYN has reached a server.
+    pub(crate) connected: Table,
+    pub(crate) speaker: Option<usize>,
+}
+
+impl HostJudge {
+    /// Checks P1, P3 and P2 for a process that speaks in `epoch`.
+    pub(crate) fn check_speaker(
+        &self,
+        process: usize,
+        speakers: Set,
+        epoch: usize,
+        table: &Table,
+    ) -> Result<(), Violation> {
+        if speakers.count_ones() > 1 {
+            return Err(Violation::TwoHolders(speakers));
+        }
+        for (_, &client) in self.recorded.range(..epoch) {
+            if !table.contains_key(&client) {
+                return Err(Violation::MissingRecord { process, client });
+            }
+        }
+        self.check_connections(process, table)
+    }
+
+    /// Checks that `table` sends every connected client to its server (P2).
+    pub(crate) fn check_connections(&self, process: usize, table: &Table) -> Result<(), Violation> {
+        for (&client, server) in &self.connected {
+            if table.get(&client) != Some(server) {
+                return Err(Violation::LostConnection { process, client });
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,162 @@
+//! One ATM: Raft, state, lease, and the rules of the tenure.
+
+use std::time::Duration;
+
+use crate::Instant;
+use crate::command::Response;
+use crate::ids::Epoch;
+use crate::lease::Term;
+use crate::state::State;
+use crate::tenure::{Seen, Tenures};
+
+use super::chance::Chance;
+use super::clock::{Clock, True};
+use super::fault::Planted;
+use super::keeper::Keeper;
+use super::raft::{Members, Raft, node_id};
+use super::spread::{HOSTS, VirtualHost};
+use super::tenure::Awaited;
+
+pub(crate) struct Process {
+    pub(crate) me: usize,
+    pub(crate) clock: Clock,
+    pub(crate) raft: Raft,
+    pub(crate) state: State,
+    pub(crate) applied: usize,
+    pub(crate) keeper: Keeper,
+    pub(crate) tenures: Tenures,
+    pub(crate) awaited: Awaited,
+    pub(crate) hosts: [VirtualHost; HOSTS],
+    /// The term that this process leads as far as its tasks have been told.
+    pub(crate) told: Option<Term>,
+    /// The membership the lease rules have been told.
+    voters: Members,
+    /// How long its lease shall last: files may differ for a while.
+    pub(crate) lease: Duration,
+    /// The last sign of a leader, and how long to do without.
+    heard: Instant,
+    patience: Duration,
+    /// When this leader won, in true time.
+    pub(crate) won: Option<(Term, True)>,
+    pub(crate) paused_until: True,
+    /// Replies and timers of an earlier incarnation are nobody's.
+    pub(crate) incarnation: u32,
+    pub(crate) is_up: bool,
+    planted: Planted,
+}
+
+impl Process {
+    pub(crate) fn new(me: usize, members: Members, planted: Planted, chance: &mut Chance) -> Self {
+        let just_booted = chance.percent(30);
+        let clock = Clock::boot(chance, 0, just_booted);
+        let started = clock.read(0);
+        let lease = Duration::from_millis(chance.pick(&[50, 100, 100, 140]));
+        Self {
+            me,
+            raft: Raft::new(me, members),
+            state: State::default(),
+            applied: 0,
+            keeper: Keeper::new(node_id(me), members.voters(), started, planted),
+            tenures: tenures(me, lease),
+            awaited: Awaited::Nothing,
+            hosts: Default::default(),
+            told: None,
+            voters: members,
+            lease,
+            heard: started,
+            patience: patience(chance),
+            won: None,
+            paused_until: 0,
+            incarnation: 0,
+            is_up: true,
+            planted,
+            clock,
+        }
+    }
+
+    /// Dies: what is not on disk is gone, and the packet path with it.
+    pub(crate) fn kill(&mut self) {
+        self.is_up = false;
+        self.incarnation += 1;
+        self.raft.restart();
+    }
+
+    /// Starts again; after a reboot the clock begins anew.
+    pub(crate) fn start(&mut self, chance: &mut Chance, now: True) {
+        if chance.percent(30) {
+            self.clock = Clock::boot(chance, now, true);
+        }
+        let started = self.clock.read(now);
+        self.state = State::default();
+        self.applied = 0;
+        self.voters = self.raft.members;
+        self.keeper = Keeper::new(
+            node_id(self.me),
+            self.voters.voters(),
+            started,
+            self.planted,
+        );
+        self.tenures = tenures(self.me, self.lease);
+        self.awaited = Awaited::Nothing;
+        self.hosts = Default::default();
+        self.told = None;
+        self.heard = started;
+        self.won = None;
+        self.paused_until = 0;
+        self.is_up = true;
+    }
+
+    pub(crate) fn now(&self, now: True) -> Instant {
+        self.clock.read(now)
+    }
+
+    pub(crate) fn hears(&mut self, chance: &mut Chance, now: True) {
+        self.heard = self.clock.read(now);
+        self.patience = patience(chance);
+    }
+
+    pub(crate) fn has_lost_patience(&self, now: True) -> bool {
+        self.clock.read(now) >= self.heard + self.patience
+    }
+
+    /// The lease must never be extended by voters that cannot outvote what Raft may elect next.
+    pub(crate) fn follow_members(&mut self) {
+        if self.voters != self.raft.members {
+            self.voters = self.raft.members;
+            self.keeper.set_voters(self.voters.voters());
+        }
+    }
+
+    /// Applies one entry; the response is `None` for a membership.
+    pub(crate) fn apply_next(&mut self) -> Response {
+        let entry = self.raft.entry(self.applied);
+        self.applied += 1;
+        entry
+            .command()
+            .map_or(Response::None, |command| self.state.apply(command))
+    }
+
+    /// What the tasks see of it.
+    pub(crate) fn seen(&self) -> Seen {
+        Seen {
+            leading: self.told,
+            disk_stalled: false,
+            configured: true,
+            latest: self.latest(),
+        }
+    }
+
+    /// The latest tenure that it knows.
+    pub(crate) fn latest(&self) -> Epoch {
+        self.state.tenure().map_or(Epoch(0), |tenure| tenure.epoch)
+    }
+}
+
+pub(crate) fn tenures(me: usize, lease: Duration) -> Tenures {
+    Tenures::new(node_id(me), me.to_string(), lease)
+}
+
+/// Longer than any lease here, as DESIGN has it; much longer now and then, so that somebody wins alone.
+fn patience(chance: &mut Chance) -> Duration {
+    Duration::from_millis(150 + chance.below(200))
+}

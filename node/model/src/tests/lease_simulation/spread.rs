@@ -1,0 +1,311 @@
+//! Virtual hosts spread over the ATMs, each with its own lease: a model of ADR-0023.
+//!
+//! The product has none of this yet. The leader's own tenure goes on beside it, in the same log.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::Instant;
+use crate::lease::wait_out;
+
+use super::clock::MS;
+use super::event::{Event, Later, Message};
+use super::fault::{Planted, Rule};
+use super::judge::Violation;
+use super::raft::{Set, What};
+use super::world::World;
+
+pub(crate) const HOSTS: usize = 3;
+/// How often an ATM is asked to take or give up each virtual host, per heartbeat.
+const MOVE_PERCENT: [u64; HOSTS] = [2, 10, 40];
+/// Any ATM may claim a virtual host whose holder has committed nothing for this long.
+const ABANDONED_AFTER: Duration = Duration::from_millis(200);
+
+/// The server of each client.
+pub(crate) type Table = BTreeMap<u64, u64>;
+
+/// An entry about one virtual host. An epoch is the position of its claim in the log, from 1.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Proposal {
+    host: usize,
+    epoch: usize,
+    step: Step,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Step {
+    Claim {
+        by: usize,
+        incarnation: u32,
+    },
+    Renew {
+        sent: Instant,
+        length: Duration,
+    },
+    /// A batch that closes what the client had, if anything, and opens its connection.
+    Open(Record),
+    Release,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Record {
+    number: u64,
+    client: u64,
+    server: u64,
+}
+
+/// What one process knows about one virtual host. A crash loses all of it.
+#[derive(Default)]
+pub(crate) struct VirtualHost {
+    // Replicated.
+    epoch: usize,
+    last_number: u64,
+    // Local.
+    free_at: Instant,
+    abandoned_at: Instant,
+    tenure: Option<Tenure>,
+    /// Accepted entries that the engine has not taken yet.
+    backlog: Vec<Proposal>,
+    table: Table,
+    /// The packet path speaks until then, even if the process knows of a successor.
+    deadline: Instant,
+}
+
+#[derive(Default)]
+struct Tenure {
+    epoch: usize,
+    wait_until: Instant,
+    gate_passed: bool,
+    last_number: u64,
+    /// The record that each held packet waits for, by client.
+    held: BTreeMap<u64, Record>,
+}
+
+impl World {
+    fn obeys(&self, rule: Rule) -> bool {
+        self.planted != Planted::Without(rule)
+    }
+
+    fn speakers(&self, host: usize) -> Set {
+        let running = self.processes.iter().filter(|it| it.is_up);
+        running
+            .filter(|it| it.now(self.now) < it.hosts[host].deadline)
+            .fold(0, |set, it| set | 1 << it.me)
+    }
+
+    pub(crate) fn serves_all_hosts(&self) -> bool {
+        (0..HOSTS).all(|host| self.speakers(host) != 0)
+    }
+
+    /// Sends a proposal to all who believe that they lead. It may be lost, doubled or overtaken.
+    fn submit(&mut self, me: usize, host: usize, epoch: usize, step: Step) {
+        for to in 0..self.processes.len() {
+            if self.processes[to].raft.leads().is_some() {
+                let what = What::Spread(Proposal { host, epoch, step });
+                self.send(me, to, None, Message::Propose(what));
+                if step == Step::Release {
+                    // A copy may outlast the whole move.
+                    let (at, message) = (
+                        self.now + self.chance.below(400 * MS),
+                        Message::Propose(what),
+                    );
+                    self.queue.put(
+                        at,
+                        Event::Arrive {
+                            from: me,
+                            from_of: 0,
+                            to,
+                            of: None,
+                            message,
+                        },
+                    );
+                }
+            }
+        }
+    }
+
+    /// Claims, renews or releases a virtual host, once in each heartbeat.
+    pub(crate) fn tend_host(&mut self, me: usize, host: usize) {
+        let moves = !self.is_healed() && self.chance.percent(MOVE_PERCENT[host]);
+        let skips_wait = !self.obeys(if moves {
+            Rule::WaitBeforeRelease
+        } else {
+            Rule::Wait
+        });
+        let skips_gate = !self.obeys(Rule::ClaimGate);
+        let falls_silent = self.obeys(Rule::SilenceBeforeRelease);
+        let process = &mut self.processes[me];
+        // Some of these leases outlast an election.
+        let (now, length) = (process.now(self.now), process.lease * 2);
+        let view = &mut process.hosts[host];
+        let epoch = view.epoch;
+        let step = match view.tenure.as_ref().filter(|it| it.epoch == epoch) {
+            None if (moves || now >= view.abandoned_at) && self.chance.percent(40) => Step::Claim {
+                by: me,
+                incarnation: process.incarnation,
+            },
+            None => return,
+            Some(tenure) if now < tenure.wait_until && !skips_wait => return,
+            Some(tenure) if !tenure.gate_passed && !skips_gate => return,
+            Some(_) if moves => {
+                view.tenure = None;
+                if falls_silent {
+                    view.deadline = Instant::BOOT;
+                }
+                Step::Release
+            }
+            Some(_) => Step::Renew { sent: now, length },
+        };
+        self.submit(me, host, epoch, step);
+    }
+
+    /// Every connected client sends a packet, and one more client sends or repeats its SYN.
+    pub(crate) fn serve_clients(&mut self, me: usize, host: usize) -> Result<(), Violation> {
+        if self.speakers(host) & 1 << me == 0 {
+            return Ok(());
+        }
+        let holds = self.obeys(Rule::HoldFirstPacket);
+        let (view, judge) = (
+            &mut self.processes[me].hosts[host],
+            &mut self.judge.hosts[host],
+        );
+        judge.check_connections(me, &view.table)?;
+        let client = self.now / (200 * MS) + self.chance.below(2);
+        let Some(tenure) = &mut view.tenure else {
+            return Ok(());
+        };
+        if view.table.contains_key(&client) && !tenure.held.contains_key(&client) {
+            return Ok(());
+        }
+        // A SYN that is still held has timed out, and is scheduled afresh.
+        tenure.last_number += 1;
+        let (epoch, number, server) = (tenure.epoch, tenure.last_number, self.chance.below(8));
+        let record = Record {
+            number,
+            client,
+            server,
+        };
+        if holds {
+            tenure.held.insert(client, record);
+        } else {
+            view.table.insert(client, server);
+            judge.connected.insert(client, server);
+        }
+        self.submit(me, host, epoch, Step::Open(record));
+        Ok(())
+    }
+
+    fn accepts(&self, me: usize, Proposal { host, epoch, step }: Proposal) -> bool {
+        let view = &self.processes[me].hosts[host];
+        let current = epoch == view.epoch;
+        match step {
+            Step::Claim { .. } => current,
+            Step::Renew { .. } => current || !self.obeys(Rule::FenceRenewals),
+            Step::Release => current || !self.obeys(Rule::FenceReleases),
+            Step::Open(_) if !current => !self.obeys(Rule::FenceRecords),
+            Step::Open(it) => it.number > view.last_number || !self.obeys(Rule::RecordOrder),
+        }
+    }
+
+    pub(crate) fn apply_proposal(
+        &mut self,
+        me: usize,
+        mut proposal: Proposal,
+    ) -> Result<(), Violation> {
+        if !self.accepts(me, proposal) {
+            return Ok(());
+        }
+        let inherits = !self.obeys(Rule::OneProcess);
+        let allows_drift = self.obeys(Rule::ClockFactor);
+        let from_sending = self.obeys(Rule::CountFromSending);
+        let Proposal { host, epoch, step } = proposal;
+        let process = &mut self.processes[me];
+        let (now, position) = (process.now(self.now), process.applied);
+        let view = &mut process.hosts[host];
+        view.abandoned_at = now + ABANDONED_AFTER;
+        match step {
+            Step::Claim { by, incarnation } => {
+                (view.epoch, view.last_number, proposal.epoch) = (position, 0, position);
+                view.abandoned_at = now.max(view.free_at) + ABANDONED_AFTER;
+                if by == me && (incarnation == process.incarnation || inherits) {
+                    view.tenure = Some(Tenure {
+                        epoch: position,
+                        wait_until: view.free_at,
+                        ..Tenure::default()
+                    });
+                }
+            }
+            Step::Renew { sent, length } => {
+                view.free_at = now
+                    + if allows_drift {
+                        wait_out(length)
+                    } else {
+                        length
+                    };
+                if view.tenure.as_ref().is_none_or(|it| it.epoch != epoch) {
+                    return Ok(());
+                }
+                let from = if from_sending { sent } else { now };
+                view.deadline = view.deadline.max(from + length);
+                return self.check_holder(me, host, epoch);
+            }
+            Step::Open(record) => {
+                view.last_number = record.number;
+                self.judge.hosts[host]
+                    .recorded
+                    .insert(position, record.client);
+            }
+            // This epoch has no holder.
+            Step::Release => (view.epoch, view.free_at, view.abandoned_at) = (position, now, now),
+        }
+        view.backlog.push(proposal);
+        if view.backlog.len() == 1 {
+            self.later(me, Later::Engine(host));
+        }
+        self.tell(|_| format!("{me} applies {proposal:?}"));
+        Ok(())
+    }
+
+    /// The engine catches up with the state, and sends the packets whose records are committed.
+    pub(crate) fn run_engine(&mut self, me: usize, host: usize) {
+        let speaks = self.speakers(host) & 1 << me != 0;
+        let view = &mut self.processes[me].hosts[host];
+        for Proposal { epoch, step, .. } in view.backlog.drain(..) {
+            let tenure = view.tenure.as_mut().filter(|it| it.epoch == epoch);
+            if let Step::Open(record @ Record { client, server, .. }) = step {
+                view.table.insert(client, server);
+                if let Some(tenure) = tenure.filter(|it| it.held.get(&client) == Some(&record)) {
+                    tenure.held.remove(&client);
+                    if speaks {
+                        self.judge.hosts[host]
+                            .connected
+                            .entry(client)
+                            .or_insert(server);
+                    }
+                }
+            } else if let (Step::Claim { .. }, Some(tenure)) = (step, tenure) {
+                tenure.gate_passed = true;
+            }
+        }
+    }
+
+    /// Judges a renewed lease. No ATM begins to speak at any other instant.
+    fn check_holder(&mut self, me: usize, host: usize, epoch: usize) -> Result<(), Violation> {
+        let speakers = self.speakers(host);
+        if speakers & 1 << me == 0 {
+            return Ok(());
+        }
+        self.tell(|_| format!("{me} speaks for virtual host {host} in epoch {epoch}"));
+        let judge = &mut self.judge.hosts[host];
+        judge.check_speaker(me, speakers, epoch, &self.processes[me].hosts[host].table)?;
+        if judge.speaker.replace(me).is_some_and(|last| last != me) {
+            self.tally.moves += 1;
+            self.tally.inherited += judge.connected.len();
+        }
+        let active = (0..HOSTS).fold(0, |set, host| set | self.speakers(host));
+        if !self.is_healed() {
+            self.tally.most_active = self.tally.most_active.max(active.count_ones());
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,440 @@
+//! Random histories of a cluster: configurations, tenures, connections, and commands that come too late.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr};
+use std::num::NonZeroU16;
+use std::time::Duration;
+
+use crate::Prefix;
+use crate::blocks::Block;
+use crate::command::{Command, Control};
+use crate::connections::{ConnectionChange, ConnectionKey, Pin};
+use crate::health::{EventKind, HOST, Order, OverrideKey, ScriptStep, Subject};
+use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
+use crate::level::Level;
+use crate::revoked::Revoked;
+use crate::state::{MemberEntry, State};
+use crate::sticky::StickyKey;
+use proptest::collection::vec;
+use proptest::option;
+use proptest::prelude::*;
+
+/// One event. References are relative to the state it meets, so that most of them make sense.
+#[derive(Clone, Debug)]
+pub(crate) enum Step {
+    Config {
+        shape: Shape,
+        expected: Option<u64>,
+    },
+    /// The current version with another `mask=` of every service that has one.
+    Remask,
+    Restore {
+        version: prop::sample::Index,
+    },
+    Begin {
+        node: u64,
+        term: u64,
+        lease_ms: u64,
+    },
+    End {
+        behind: u64,
+    },
+    Register {
+        node: u64,
+        starts: u8,
+        reads: u8,
+    },
+    Verdict {
+        behind: u64,
+        server: u16,
+        /// Beyond the services: the server itself.
+        service: usize,
+        /// Which of the service's addresses.
+        vip: usize,
+        healthy: bool,
+    },
+    Order {
+        server: usize,
+        service: usize,
+        order: Order,
+    },
+    Script {
+        behind: u64,
+        run: u64,
+        step: ScriptStep,
+    },
+    Note(EventKind),
+    /// An order about clients, or the end of some.
+    Block(Control),
+    Connections {
+        behind: u64,
+        changes: Vec<ConnectionChange>,
+    },
+}
+
+/// What a configuration says: servers with the last byte of their address and how they are reached, and what they offer.
+#[derive(Clone, Debug)]
+pub(crate) struct Shape {
+    servers: Vec<(u8, usize, bool)>,
+    /// Of each service: its `mask=`, if it is sticky; 0 for none.
+    services: Vec<Option<u8>>,
+    /// Which of [`PORTS`] they have.
+    ports: usize,
+    vip: u8,
+    num_connections: u32,
+    other_member: bool,
+    /// How many of the servers reach the outside.
+    outbound: usize,
+}
+
+/// Servers share the source addresses of full NAT.
+const METHODS: [&str; 4] = [
+    "tunnel",
+    "direct",
+    "nat source=10.9.0.1",
+    "nat source=10.9.0.2",
+];
+
+const SERVICES: [&str; 3] = ["smtp", "imap", "dns"];
+
+/// The ports of the services: from version to version they get more and fewer, and hand them to each other.
+const PORTS: [[&str; 3]; 4] = [
+    ["tcp:25", "tcp:143", "udp:53"],
+    ["tcp:25,587", "tcp:143", "udp:50-60"],
+    ["tcp:143", "tcp:25", "udp:53"],
+    ["tcp:587", "tcp:25,143,1000-2000", "udp:54"],
+];
+
+impl Shape {
+    pub(crate) fn text(&self) -> String {
+        let mut text = String::new();
+        let calling = (0..self.servers.len().min(self.outbound)).map(|at| format!("serv{at} "));
+        let calling: String = calling.collect();
+        if !calling.is_empty() {
+            let vip = 100 + self.vip;
+            text += &format!(
+                "NAT\n  Gateway 10.0.0.99\n  Outbound {calling}from 10.0.0.{vip}\nEndNAT\n"
+            );
+        }
+        text.push_str("Services\n");
+        let ports = PORTS[self.ports].iter();
+        for ((name, ports), sticky) in SERVICES.iter().zip(ports).zip(&self.services) {
+            let sticky = match sticky {
+                None => String::new(),
+                Some(0) => " sticky".to_owned(),
+                Some(mask) => format!(" sticky mask={mask}"),
+            };
+            text += &format!("  Service {name} {ports} connect{sticky}\n");
+        }
+        text.push_str("EndServices\nServers\n");
+        for (at, (address, method, _)) in self.servers.iter().enumerate() {
+            let method = METHODS[*method];
+            text += &format!("  Server serv{at} 10.1.{at}.{address} {method}\n");
+        }
+        text.push_str("EndServers\nServerPool Pool\n");
+        for (at, (_, _, everything)) in self.servers.iter().enumerate() {
+            let offered = if *everything { self.services.len() } else { 1 };
+            let offers: Vec<_> = SERVICES[..offered]
+                .iter()
+                .map(|name| format!("{name}/{at}"))
+                .collect();
+            text += &format!("  AddServer serv{at} {}\n", offers.join(" "));
+        }
+        let member = if self.other_member { 9 } else { 1 };
+        text += &format!(
+            "EndServerPool\nAtmPool ATMs\n  AddAtm 10.0.0.{member}\n  NumConnections {}\nEndAtmPool\n\
+             VirtualHost vip.my.org\n  AddAtmPool ATMs\n  AddServerPool Pool\nEndVirtualHost\n",
+            self.num_connections
+        );
+        text
+    }
+
+    fn hosts(&self) -> BTreeMap<String, IpAddr> {
+        BTreeMap::from([(
+            "vip.my.org".into(),
+            Ipv4Addr::new(10, 0, 0, 100 + self.vip).into(),
+        )])
+    }
+}
+
+impl Step {
+    /// The command that this step comes to in this state.
+    pub(crate) fn command(&self, state: &State) -> Command {
+        let epoch = |behind: u64| {
+            Epoch(
+                state
+                    .tenure()
+                    .map_or(0, |tenure| tenure.epoch.0)
+                    .saturating_sub(behind),
+            )
+        };
+        Command::Control(match self {
+            Self::Connections { behind, changes } => {
+                return Command::Connections {
+                    epoch: epoch(*behind),
+                    changes: changes.clone(),
+                };
+            }
+            Self::Config { shape, expected } => {
+                let expected = expected
+                    .map(|behind| ConfigNumber(state.config_number().0.saturating_sub(behind)));
+                Control::apply_text(shape.text(), shape.hosts(), expected, "atm1")
+                    .expect("a sound file")
+            }
+            Self::Remask => {
+                let current = state.versions().last_key_value();
+                let Some((_, version)) = current else {
+                    return Command::Control(Control::EndEpoch { epoch: epoch(0) });
+                };
+                let source = version.source.replace("mask=24", "mask=25");
+                let source = source.replace("mask=31", "mask=24");
+                Control::apply_text(source, version.hosts.clone(), None, "atm1")
+                    .expect("a version that was applied")
+            }
+            Self::Restore { version } => {
+                let kept: Vec<_> = state.versions().values().collect();
+                match kept.is_empty() {
+                    true => Control::EndEpoch { epoch: epoch(0) },
+                    false => {
+                        let version = version.get(&kept);
+                        Control::apply_text(
+                            version.source.clone(),
+                            version.hosts.clone(),
+                            Some(state.config_number()),
+                            "atm3",
+                        )
+                        .expect("a version that was applied")
+                    }
+                }
+            }
+            Self::Begin {
+                node,
+                term,
+                lease_ms,
+            } => Control::BeginEpoch {
+                node: NodeId(*node),
+                name: format!("atm{node}"),
+                // One less than the last tenure's at times.
+                term: (state.tenure().map_or(1, |tenure| tenure.term) + term).saturating_sub(1),
+                lease: Duration::from_millis(*lease_ms),
+            },
+            Self::End { behind } => Control::EndEpoch {
+                epoch: epoch(*behind),
+            },
+            Self::Verdict {
+                behind,
+                server,
+                service,
+                vip,
+                healthy,
+            } => Control::Verdict {
+                epoch: epoch(*behind),
+                subject: subject(state, ServerId(*server), &service_name(*service), *vip),
+                healthy: *healthy,
+                at_ms: 7,
+                reason: "refused".into(),
+            },
+            Self::Order {
+                server,
+                service,
+                order,
+            } => {
+                let names: Vec<_> = state.servers().values().map(|known| &known.name).collect();
+                let name = names.get(*server).map_or("banana", |name| name.as_str());
+                Control::Order {
+                    key: OverrideKey {
+                        server: name.into(),
+                        service: service_name(*service),
+                    },
+                    order: *order,
+                    by: "atm1".into(),
+                    at_ms: 8,
+                }
+            }
+            Self::Script { behind, run, step } => Control::Script {
+                epoch: epoch(*behind),
+                run: *run,
+                step: step.clone(),
+                at_ms: 9,
+            },
+            Self::Note(kind) => Control::Note {
+                at_ms: 10,
+                kind: *kind,
+                text: "for people".to_owned(),
+            },
+            Self::Block(order) => order.clone(),
+            Self::Register {
+                node,
+                starts,
+                reads,
+            } => Control::Register {
+                node: NodeId(*node),
+                member: MemberEntry {
+                    starts: (*starts).into(),
+                    start: String::new(),
+                    software: "0.1.0".to_owned(),
+                    reads: Level(*reads),
+                    ..MemberEntry::default()
+                },
+            },
+        })
+    }
+}
+
+fn service_name(service: usize) -> String {
+    let known = SERVICES.get(service);
+    known.map_or(HOST, |name| name).to_owned()
+}
+
+/// A service of a server at one of its addresses, or what is never checked.
+fn subject(state: &State, server: ServerId, service: &str, vip: usize) -> Subject {
+    let all = state.targets().into_keys();
+    let mut found: Vec<_> = all
+        .filter(|subject| subject.server == server && subject.service == service)
+        .collect();
+    match found.len() {
+        0 => Subject::new(server, service),
+        count => found.swap_remove(vip % count),
+    }
+}
+
+fn order() -> impl Strategy<Value = Order> {
+    prop_oneof![
+        Just(Order::Enable),
+        any::<bool>().prop_map(|sticky| Order::Drain { sticky }),
+        Just(Order::Disable),
+        option::of(0..3_u16).prop_map(Order::Weight),
+    ]
+}
+
+fn script_step() -> impl Strategy<Value = ScriptStep> {
+    prop_oneof![
+        Just(ScriptStep::Begin),
+        Just(ScriptStep::End("exit status 0".to_owned())),
+    ]
+}
+
+/// Networks that often overlap.
+fn block() -> impl Strategy<Value = Control> {
+    let clients = || {
+        (0..4_u8, 24..=32_u8)
+            .prop_map(|(last, length)| Prefix::new([192, 0, 2, last].into(), length))
+    };
+    let by = || "atm1".to_owned();
+    prop_oneof![
+        3 => (clients(), 8..20_u64).prop_map(move |(clients, until_ms)| {
+            let block = Block { until_ms, by: by(), at_ms: 8 };
+            Control::Block { clients, block }
+        }),
+        1 => clients().prop_map(move |clients| Control::Unblock { clients, by: by(), at_ms: 9 }),
+        1 => (8..20_u64).prop_map(|at_ms| Control::EndBlocks { at_ms }),
+        1 => ("[0-9a-f]{1,2}", 8..20_u64, 8..20_u64).prop_map(move |(serial, until_ms, at_ms)| {
+            let key = Revoked { whose: "eve".to_owned(), until_ms, by: by(), at_ms };
+            Control::Revoke { serial, key }
+        }),
+    ]
+}
+
+pub(crate) fn shape() -> impl Strategy<Value = Shape> {
+    (
+        vec((1..4_u8, 0..METHODS.len(), any::<bool>()), 1..5),
+        vec(
+            option::weighted(0.7, prop::sample::select(vec![0, 24, 31, 64])),
+            1..=SERVICES.len(),
+        ),
+        0..PORTS.len(),
+        0..2_u8,
+        prop_oneof![Just(3_u32), Just(8), Just(100)],
+        prop::bool::weighted(0.05),
+        0..3_usize,
+    )
+        .prop_map(
+            |(servers, services, ports, vip, num_connections, other_member, outbound)| Shape {
+                servers,
+                services,
+                ports,
+                vip,
+                num_connections,
+                other_member,
+                outbound,
+            },
+        )
+}
+
+/// Mostly clients that come again: a small world meets its own past.
+pub(crate) fn change() -> impl Strategy<Value = ConnectionChange> {
+    let client = || {
+        prop_oneof![
+            8 => (0..4_u8).prop_map(|last| IpAddr::from([192, 0, 2, last])),
+            1 => Just(IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, 1])),
+            1 => Just(IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, 0])),
+        ]
+    };
+    let service = || (1..8_u16).prop_map(VirtualServiceId);
+    let vip_port = prop::sample::select(vec![25, 25, 143, 53, 587, 1500, 5000]);
+    let key =
+        (client(), 1..6_u16, service(), vip_port).prop_map(|(client, port, service, vip_port)| {
+            ConnectionKey {
+                client,
+                port,
+                service,
+                vip_port,
+            }
+        });
+    let pin = (1..6_u16, option::of(1..4_u16)).prop_map(|(server, port)| Pin {
+        server: ServerId(server),
+        source_port: port.and_then(NonZeroU16::new),
+    });
+    let unstuck = (service(), client()).prop_map(|(service, client)| StickyKey { service, client });
+    prop_oneof![
+        12 => (key.clone(), pin).prop_map(|(key, pin)| ConnectionChange::Open(key, pin)),
+        4 => key.prop_map(ConnectionChange::Close),
+        1 => unstuck.prop_map(ConnectionChange::Unstick),
+    ]
+}
+
+pub(crate) fn step() -> impl Strategy<Value = Step> {
+    let late = || prop_oneof![4 => Just(0_u64), 1 => 1..3_u64];
+    prop_oneof![
+        5 => (shape(), option::weighted(0.5, late())).prop_map(|(shape, expected)| Step::Config { shape, expected }),
+        2 => Just(Step::Remask),
+        2 => any::<prop::sample::Index>().prop_map(|version| Step::Restore { version }),
+        4 => (1..4_u64, 0..4_u64, 50..200_u64)
+            .prop_map(|(node, term, lease_ms)| Step::Begin { node, term, lease_ms }),
+        2 => late().prop_map(|behind| Step::End { behind }),
+        1 => (1..3_u64, 0..2_u8, 1..=Level::newest().0)
+            .prop_map(|(node, starts, reads)| Step::Register { node, starts, reads }),
+        4 => (late(), 1..6_u16, 0..=SERVICES.len(), 0..2_usize, any::<bool>())
+            .prop_map(|(behind, server, service, vip, healthy)| Step::Verdict { behind, server, service, vip, healthy }),
+        3 => (0..5_usize, 0..=SERVICES.len(), order())
+            .prop_map(|(server, service, order)| Step::Order { server, service, order }),
+        2 => (late(), 1..6_u64, script_step())
+            .prop_map(|(behind, run, step)| Step::Script { behind, run, step }),
+        1 => prop::sample::select(EventKind::ALL.to_vec()).prop_map(Step::Note),
+        1 => block().prop_map(Step::Block),
+        9 => (late(), vec(change(), 0..8))
+            .prop_map(|(behind, changes)| Step::Connections { behind, changes }),
+    ]
+}
+
+/// A history that has a configuration and a tenure early on.
+pub(crate) fn history(most: usize) -> impl Strategy<Value = Vec<Step>> {
+    let first = (shape(), 50..200_u64).prop_map(|(mut shape, lease_ms)| {
+        shape.other_member = false;
+        vec![
+            Step::Config {
+                shape,
+                expected: None,
+            },
+            Step::Begin {
+                node: 1,
+                term: 1,
+                lease_ms,
+            },
+        ]
+    });
+    (first, vec(step(), 0..most)).prop_map(|(mut steps, rest)| {
+        steps.extend(rest);
+        steps
+    })
+}

@@ -1,0 +1,326 @@
+//! The bytes of a log entry of each kind and of a snapshot, as each format level has them: every
+//! later version reads them, and writes them in a group of that level.
+
+use std::collections::BTreeMap;
+use std::fmt::Write;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use crate::blocks::Block;
+use crate::command::{Command, Control, Response};
+use crate::connections::{ConnectionChange, ConnectionKey, Pin};
+use crate::health::{EventKind, HOST, Order, OverrideKey, ScriptStep, Subject};
+use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
+use crate::level::Level;
+use crate::revoked::Revoked;
+use crate::state::{LegEntry, MemberEntry, State};
+use crate::sticky::StickyKey;
+
+/// Every directive and every option.
+const CONFIG: &str = "\
+NetworkMask 255.255.255.0
+NAT
+  Subnet 10.2.0.0 255.255.0.0
+  Subnet fd00:2::/64
+  Gateway 10.2.0.1
+  Gateway fd00:2::1
+EndNAT
+UserCheck slow
+  Check /usr/local/bin/check user=check
+  Up /usr/local/bin/up
+  Down /usr/local/bin/down
+EndUserCheck
+Services
+  Service web tcp:80 http sticky persist=60 mask=24 scheduler=maglev fallback=far on-down=reset
+  Service mail tcp:465 smtpAgent tls=implicit scheduler=wlc replication=async
+  Service app udp:514 slow scheduler=sh replication=none
+  Service any tcp:7 none reject=silent
+  Service ssh tcp:22 connect
+EndServices
+Servers
+  Server near 10.2.0.11 nat source=10.1.0.50 noping
+  Server far far.my.org tunnel
+  Server here 10.1.0.12 direct
+EndServers
+ServerPool Pool rise=2 fall=3
+  AddServer near web/2 mail/1 app/1
+  AddServer far ssh/1
+  AddServer here web/0 any/65535
+  CheckServerFrequency 1
+  CheckServerTimeout 500ms
+  CheckPortFrequency 2
+  CheckPortTimeout 1
+EndServerPool
+AtmPool ATMs
+  AddAtm 10.1.0.1
+  AddAtm atm2.my.org
+  SendArpDelay 5
+  HeartBeatDelay 100ms
+  MaxLostHeartbeats 4
+  NumConnections 100
+  NumServers 10
+  NumServices 10
+  ConnectionTimeout 5m
+EndAtmPool
+VirtualHost www.my.org reject=silent
+  Address 10.1.0.100
+  AddAtmPool ATMs
+  AddServerPool Pool
+EndVirtualHost
+";
+
+fn hosts() -> BTreeMap<String, IpAddr> {
+    let address = |last| [10, 1, 0, last].into();
+    BTreeMap::from([
+        ("far.my.org".to_owned(), address(13)),
+        ("atm2.my.org".to_owned(), address(2)),
+    ])
+}
+
+fn commands() -> Vec<(&'static str, Command)> {
+    let config = Control::apply_text(CONFIG, hosts(), Some(ConfigNumber(0)), "10.1.0.1");
+    let mut config = config.unwrap_or_else(|found| panic!("{found:#?}"));
+    if let Control::ApplyConfig { version, .. } = &mut config {
+        version.at_ms = 500;
+    }
+    let epoch = Epoch(1);
+    let register = |node, level| Control::Register {
+        node: NodeId(node),
+        member: MemberEntry {
+            starts: 3,
+            start: format!("start-{node}"),
+            software: "1.0.0".to_owned(),
+            reads: Level(level),
+            name: format!("10.1.0.{node}"),
+            legs: vec![LegEntry {
+                interface: "eth1".to_owned(),
+                addresses: vec![
+                    [172, 16, 0, 10].into(),
+                    "2001:db8:7::10".parse().expect("an address"),
+                ],
+            }],
+        },
+    };
+    let verdict = |server, service: &str| Control::Verdict {
+        epoch,
+        subject: Subject {
+            vip: (server == 3).then_some([10, 1, 0, 100].into()),
+            ..Subject::new(ServerId(server), service)
+        },
+        healthy: false,
+        at_ms: 1_000,
+        reason: "refused".to_owned(),
+    };
+    let order = |service: &str, order| Control::Order {
+        key: OverrideKey {
+            server: "here".to_owned(),
+            service: service.to_owned(),
+        },
+        order,
+        by: "10.1.0.1".to_owned(),
+        at_ms: 2_000,
+    };
+    let script = |run, step| Control::Script {
+        epoch,
+        run,
+        step,
+        at_ms: 3_000,
+    };
+    let block = |until_ms| Block {
+        until_ms,
+        by: "10.1.0.1".to_owned(),
+        at_ms: 3_000,
+    };
+    let client = |text: &str, port, service| ConnectionKey {
+        client: text.parse().expect("an address"),
+        port,
+        service: VirtualServiceId(service),
+        vip_port: 25,
+    };
+    let pin = Pin {
+        server: ServerId(1),
+        source_port: std::num::NonZeroU16::new(1024),
+    };
+    let notify = format!("Notify /bin/tell events=all\n{CONFIG}");
+    let trial = Control::apply_text(notify, hosts(), None, "root").expect("it is valid");
+    let control = [
+        ("apply-config", config),
+        ("register", register(1, 1)),
+        ("register", register(2, 1)),
+        (
+            "begin-epoch",
+            Control::BeginEpoch {
+                node: NodeId(1),
+                name: "10.1.0.1".to_owned(),
+                term: 4,
+                lease: Duration::from_micros(360_500),
+            },
+        ),
+        ("verdict", verdict(1, "app")),
+        ("verdict", verdict(2, HOST)),
+        ("verdict", verdict(3, "web")),
+        ("order", order(HOST, Order::Drain { sticky: true })),
+        ("order", order("web", Order::Enable)),
+        ("order", order("any", Order::Weight(Some(7)))),
+        ("order", order("any", Order::Weight(None))),
+        ("order", order("any", Order::Disable)),
+        ("script", script(1, ScriptStep::Begin)),
+        (
+            "block",
+            Control::Block {
+                clients: "192.0.2.0/24".parse().expect("a network"),
+                block: block(9_000),
+            },
+        ),
+        (
+            "block",
+            Control::Block {
+                clients: "2001:db8::7".parse().expect("an address"),
+                block: block(4_000),
+            },
+        ),
+        ("end-blocks", Control::EndBlocks { at_ms: 4_000 }),
+        (
+            "revoke",
+            Control::Revoke {
+                serial: "0a1b".to_owned(),
+                key: Revoked {
+                    whose: "eve (admin)".to_owned(),
+                    until_ms: 9_000,
+                    by: "root at atm1".to_owned(),
+                    at_ms: 4_000,
+                },
+            },
+        ),
+        (
+            "script",
+            script(9, ScriptStep::End("exit status 0".to_owned())),
+        ),
+        ("try-config", trial.clone().on_trial(60_000)),
+        (
+            "end-trial",
+            Control::EndTrial {
+                version: ConfigNumber(2),
+                confirmed_by: Some("root".to_owned()),
+                at_ms: 4_000,
+            },
+        ),
+        ("try-config", trial.on_trial(1_000)),
+    ];
+    let note = |kind| Control::Note {
+        at_ms: 5_000,
+        kind,
+        text: format!("a {kind}"),
+    };
+    let notes = EventKind::ALL.into_iter().map(|kind| ("note", note(kind)));
+    let mut commands: Vec<_> = control
+        .into_iter()
+        .chain(notes)
+        .map(|(name, control)| (name, Command::Control(control)))
+        .collect();
+    let connections = vec![
+        ConnectionChange::Open(client("192.0.2.7", 40_000, 1), pin),
+        ConnectionChange::Open(client("2001:db8::7", 40_001, 1), ServerId(3).into()),
+        ConnectionChange::Close(client("192.0.2.8", 9, 1)),
+        ConnectionChange::Unstick(StickyKey {
+            service: VirtualServiceId(1),
+            client: "192.0.3.0".parse().expect("an address"),
+        }),
+    ];
+    let changes = connections;
+    commands.push(("connections", Command::Connections { epoch, changes }));
+    commands
+}
+
+fn line(text: &mut String, name: &str, bytes: &[u8]) {
+    text.push_str(name);
+    text.push(' ');
+    for byte in bytes {
+        write!(text, "{byte:02x}").expect("a string takes all");
+    }
+    text.push('\n');
+}
+
+#[test]
+fn the_first_level_is_written_and_read_as_ever() {
+    let mut written = String::new();
+    let mut state = State::default();
+    for (name, command) in commands() {
+        let bytes = command.encode(Level::FIRST);
+        assert_eq!(Command::decode(&bytes).unwrap(), command, "{name}");
+        line(&mut written, name, &bytes);
+        let response = state.apply(command);
+        assert!(
+            !matches!(response, Response::Refused(_)),
+            "{name}: {response:?}"
+        );
+    }
+    for last in [
+        Control::Unblock {
+            clients: "0.0.0.0/0".parse().unwrap(),
+            by: String::new(),
+            at_ms: 9,
+        },
+        Control::OrderAtm {
+            name: "atm2.my.org".to_owned(),
+            enabled: true,
+            by: "10.1.0.1".to_owned(),
+            at_ms: 9,
+        },
+        Control::EndEpoch { epoch: Epoch(1) },
+    ] {
+        let bytes = Command::Control(last).encode(Level::FIRST);
+        line(&mut written, "last", &bytes);
+    }
+    let snapshot = state.encode();
+    assert_eq!(State::decode(&snapshot).unwrap(), state);
+    line(&mut written, "snapshot", &snapshot);
+
+    compare(Level::FIRST, &written);
+}
+
+/// What is written has to be what is kept in `data`.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "a test may read and renew its data, and has failed where it cannot"
+)]
+fn compare(level: Level, written: &str) {
+    let data = concat!(env!("CARGO_MANIFEST_DIR"), "/src/tests/data");
+    let path = format!("{data}/stored-level-{level}.txt");
+    if std::env::var_os("RENEW").is_some() {
+        std::fs::write(&path, written).unwrap();
+    }
+    let kept = std::fs::read_to_string(path).unwrap_or_default();
+    for (written, kept) in written.lines().zip(kept.lines()) {
+        assert_eq!(
+            written, kept,
+            "what a release wrote must stay readable. Only before the first release: RENEW=1 cargo test -p model --test stored_bytes"
+        );
+    }
+    assert_eq!(written.lines().count(), kept.lines().count());
+}
+
+/// An ATM that reads on past what it does not know would have another state than the others.
+#[test]
+fn what_a_newer_version_wrote_is_refused() {
+    let (_, command) = commands().swap_remove(3);
+    let bytes = command.encode(Level::FIRST);
+    let refused = |bytes: &[u8]| Command::decode(bytes).unwrap_err().to_string();
+    let next = [&[Level::newest().0 + 1], &bytes[1..]].concat();
+    assert!(
+        refused(&next).contains("format level 2"),
+        "{}",
+        refused(&next)
+    );
+    // Field 100, a number: a message of protocol buffers may have any.
+    let more = [&bytes[..], &[0xa0, 0x06, 1]].concat();
+    assert!(
+        refused(&more).contains("does not know"),
+        "{}",
+        refused(&more)
+    );
+    let mut snapshot = State::default().encode();
+    snapshot[0] = Level::newest().0 + 1;
+    let error = State::decode(&snapshot).unwrap_err().to_string();
+    assert!(error.contains("format level 2"), "{error}");
+}

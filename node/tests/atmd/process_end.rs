@@ -1,0 +1,153 @@
+//! The process goes on whatever becomes of its log, and ends whatever panics in it.
+
+use std::fs::File;
+use std::io::{self, BufRead as _, BufReader, Write as _};
+use std::os::fd::OwnedFd;
+use std::process::{Child, ChildStdout, Command, Stdio};
+use std::time::Duration;
+
+use tracing::info;
+
+/// More than the queue and the pipe hold.
+const MANY: usize = 20_000;
+
+/// Where the log goes, and who must live for that.
+fn bad_logs() -> [(&'static str, Stdio, Option<io::PipeReader>); 3] {
+    let full = File::options().write(true).open("/dev/full").unwrap();
+    let (stuck, to_stuck) = io::pipe().unwrap();
+    let (_gone, to_gone) = io::pipe().unwrap();
+    [
+        ("a full disk", full.into(), None),
+        ("a reader that is gone", to_gone.into(), None),
+        ("a reader that reads no more", to_stuck.into(), Some(stuck)),
+    ]
+}
+
+#[test]
+fn nobody_waits_for_the_log() {
+    for (name, log, _reader) in bad_logs() {
+        let mut process = Process::start(log);
+        process.order(&MANY.to_string());
+        assert_eq!(process.end(), Some(0), "{name}");
+    }
+}
+
+#[test]
+fn a_panic_ends_the_process() {
+    for order in ["panic in a task", "panic in a thread"] {
+        let (log, to_log) = io::pipe().unwrap();
+        let mut process = Process::start(to_log.into());
+        process.order(order);
+        assert_eq!(process.end(), Some(70), "{order}");
+        let log = io::read_to_string(log).unwrap();
+        assert!(log.contains("on purpose"), "{order}: {log}");
+    }
+    for (name, log, _reader) in bad_logs() {
+        let mut process = Process::start(log);
+        process.order(&MANY.to_string());
+        process.order("panic in a task");
+        assert_eq!(process.end(), Some(70), "{name}");
+    }
+}
+
+#[test]
+fn lost_lines_are_reported_to_who_reads_again() {
+    for gone in [false, true] {
+        let (reader, to_log) = io::pipe().unwrap();
+        let reader = (!gone).then_some(reader);
+        let mut process = Process::start(to_log.into());
+        process.order(&MANY.to_string());
+        let log: File = match reader {
+            Some(reader) => OwnedFd::from(reader).into(),
+            None => File::open(format!("/proc/{}/fd/2", process.child.id())).unwrap(),
+        };
+        process.order("1");
+        let (mut read, mut lost) = (0, 0);
+        for line in BufReader::new(log).lines() {
+            match line.unwrap().split_once(" lost=") {
+                Some((_, total)) => lost = total.parse().unwrap(),
+                None => read += 1,
+            }
+            if lost > 0 && read + lost == MANY + 1 {
+                break;
+            }
+        }
+        assert!(lost > 0, "nothing was reported lost");
+        assert_eq!(read + lost, MANY + 1, "{lost} reported lost");
+    }
+}
+
+#[test]
+fn a_refused_start_has_its_exit_code_without_a_log() {
+    for (name, log, _reader) in bad_logs() {
+        let atmd = Command::new(env!("CARGO_BIN_EXE_atmd"))
+            .args(["--config", "/nonexistent/atmd.toml"])
+            .stderr(log)
+            .status();
+        assert_eq!(atmd.unwrap().code(), Some(78), "{name}");
+    }
+}
+
+/// This program once more, as the process that [`takes_orders`]. It is killed after a minute, so nobody waits for ever.
+struct Process {
+    child: Child,
+    answers: io::Lines<BufReader<ChildStdout>>,
+}
+
+impl Process {
+    fn start(log: Stdio) -> Self {
+        let mut child = Command::new("timeout")
+            .args(["--signal=KILL", "60"])
+            .arg(std::env::current_exe().unwrap())
+            .args([
+                "--ignored",
+                "--exact",
+                "--nocapture",
+                "process_end::takes_orders",
+            ])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(log)
+            .spawn()
+            .unwrap();
+        let answers = BufReader::new(child.stdout.take().unwrap()).lines();
+        Self { child, answers }
+    }
+
+    /// Returns when it is carried out, or the process has ended.
+    fn order(&mut self, order: &str) {
+        writeln!(self.child.stdin.as_ref().unwrap(), "{order}").unwrap();
+        let _ = self.answers.find(|line| line.as_ref().unwrap() == "done");
+    }
+
+    fn end(mut self) -> Option<i32> {
+        drop(self.child.stdin.take());
+        self.child.wait().unwrap().code()
+    }
+}
+
+#[test]
+#[ignore = "the process that the other tests start"]
+fn takes_orders() {
+    let settings = toml::from_str("interface = 'none'").unwrap();
+    let code = node::run_process(|| {
+        node::init_telemetry(&settings);
+        let runtime = node::runtime().unwrap();
+        for order in io::stdin().lines() {
+            match order.unwrap().as_str() {
+                "panic in a task" => {
+                    runtime.spawn(async { panic!("on purpose") });
+                    std::thread::sleep(Duration::MAX);
+                }
+                "panic in a thread" => {
+                    std::thread::spawn(|| panic!("on purpose"));
+                    std::thread::sleep(Duration::MAX);
+                }
+                lines => (0..lines.parse().unwrap()).for_each(|line: usize| info!(line)),
+            }
+            println!("done");
+        }
+        Ok(())
+    });
+    std::process::exit(code.into());
+}
