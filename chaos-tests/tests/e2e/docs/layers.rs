@@ -197,7 +197,7 @@ fn versions_stand_in_the_workspace_only() {
 #[test]
 fn pure_crates_forbid_clocks_and_hash_order_by_lint() {
     let root = metadata().workspace_root;
-    for directory in ["node/model", "dataplane/core"] {
+    for directory in ["proto/model", "dataplane/core"] {
         let text = fs::read_to_string(root.join(directory).join("clippy.toml")).unwrap();
         for method in [
             "std::time::Instant::now",
