@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::ops::Range;
 use std::path::Path;
 
-use model::conf::{self, Code, Config, Diagnostic, FILE_BYTES_MAX, Severity};
+use conf::{Code, Config, Diagnostic, FILE_BYTES_MAX, Severity};
 
 use crate::failure::Failure;
 use crate::json::Problem;

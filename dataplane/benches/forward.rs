@@ -12,9 +12,9 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use conf::ForwardingMethod;
 use dataplane::{Count, Guarded, PortKind, boottime};
 use lab::{Lab, PORT, Router, SERVER, VIP, block_on};
-use model::conf::ForwardingMethod;
 use model::ids::Epoch;
 use stream::Stream;
 

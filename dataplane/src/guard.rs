@@ -18,7 +18,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use model::conf::{Ports, Protocol};
+use conf::{Ports, Protocol};
 
 use crate::probe_path::PROBE_PORTS;
 

@@ -17,8 +17,8 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use conf::{ForwardingMethod, Protocol};
 use dataplane_core::{Ends, MacAddr, readdress};
-use model::conf::{ForwardingMethod, Protocol};
 use model::state::LegEntry;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{

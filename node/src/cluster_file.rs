@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
+use conf::{Config, Diagnostic, PrefixLength, Severity};
 use futures_util::future::join_all;
 use model::command::Control;
-use model::conf::{self, Config, Diagnostic, PrefixLength, Severity};
 use model::ids::ConfigNumber;
 use model::members::Seat;
 use model::server::{Names, Resolved};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use model::conf::AtmPool;
+use conf::AtmPool;
 
 use crate::host::LogRoom;
 
@@ -115,7 +115,7 @@ mod tests {
     #[test]
     fn a_lease_is_waited_out_before_the_first_election() {
         for (heartbeat, lost) in [(10, 2), (50, 3), (1000, 3), (60_000, 100)] {
-            let checked = model::conf::check(
+            let checked = conf::check(
                 "x",
                 &format!(
                     "AtmPool a\nAddAtm 10.0.0.1\nHeartBeatDelay {heartbeat}ms\nMaxLostHeartbeats {lost}\nEndAtmPool\n"

@@ -349,7 +349,7 @@ mod tests {
 
     #[test]
     fn the_configuration_is_valid() {
-        let checked = model::conf::check("interop", &configuration());
+        let checked = conf::check("interop", &configuration());
         assert!(checked.config.is_some(), "{:?}", checked.diagnostics);
     }
 }

@@ -40,5 +40,5 @@ fn quickened(text: &str, delay: Duration, lost_max: u32) -> Result<String, LabEr
     let mut config = read_configuration("generated", text)?;
     config.atm_pool.heartbeat_delay = delay;
     config.atm_pool.max_lost_heartbeats = lost_max;
-    Ok(model::conf::print(&config))
+    Ok(conf::print(&config))
 }

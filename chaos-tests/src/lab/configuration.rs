@@ -1,6 +1,6 @@
 //! Reading a configuration for the lab, and notes in its text.
 
-use model::conf::{Config, Severity, check, render};
+use conf::{Config, Severity, check, render};
 
 use super::error::PlanError;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
-use model::conf::{
+use conf::{
     AddAtm, AddServer, Agent, Config, ForwardingMethod, Host, Nat, Offer, Protocol, Server,
     Service, print,
 };

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::net::{IpAddr, Ipv4Addr};
 
-use model::conf::{Config, Host};
+use conf::{Config, Host};
 
 use super::error::PlanError;
 use super::place::{Network, PATH_MTU_MAX, PATH_MTU_MIN, Place, Route, Segment};

@@ -4,7 +4,7 @@ mod status;
 
 use std::collections::BTreeMap;
 
-use model::conf::{Diagnostic, Severity as Grade};
+use conf::{Diagnostic, Severity as Grade};
 use proto::admin::v1;
 use serde::Serialize;
 use tonic_types::FieldViolation;

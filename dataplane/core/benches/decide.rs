@@ -25,13 +25,13 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use conf::{ForwardingMethod, Protocol, Replication, Scheduler};
 use dataplane_core::testing::{ACK, Packet, Packet6, SYN, arp, neighbour};
 use dataplane_core::{
     Forwarder, ForwardingTable, Frame, Interface, Lease, Leg, Limits, MacAddr, NextHop, Offload,
     Real, Sink, Verdict, VirtualService,
 };
 use model::Instant;
-use model::conf::{ForwardingMethod, Protocol, Replication, Scheduler};
 use model::connections::{ConnectionChange, ConnectionKey, Pin};
 use model::ids::{Epoch, ServerId, VirtualServiceId};
 use model::sticky::{StickyKey, StickyRules};

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use model::conf::{ForwardingMethod, Ports};
+use conf::{ForwardingMethod, Ports};
 use model::ids::ServerId;
 use model::state::{ServiceEntry, State};
 

@@ -7,8 +7,8 @@
 use std::net::{IpAddr, SocketAddr};
 use std::num::{NonZeroU16, NonZeroU32};
 
+use conf::Protocol;
 use model::Instant;
-use model::conf::Protocol;
 use model::connections::Pin;
 use model::ids::Epoch;
 use rustc_hash::FxHashMap;

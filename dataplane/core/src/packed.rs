@@ -7,7 +7,7 @@ use std::hash::Hash;
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU32;
 
-use model::conf::Protocol;
+use conf::Protocol;
 use rustc_hash::FxHashMap;
 
 use crate::Ends;

@@ -4,8 +4,8 @@ use std::hash::{Hash, Hasher};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use conf::{ForwardingMethod, Ports, Protocol, Replication};
 use model::Instant;
-use model::conf::{ForwardingMethod, Ports, Protocol, Replication};
 use model::ids::{ServerId, VirtualServiceId};
 use rustc_hash::{FxHashMap, FxHashSet};
 

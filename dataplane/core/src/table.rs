@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use conf::{ForwardingMethod, Ports, Protocol, Replication, Scheduler};
 use model::Prefix;
-use model::conf::{ForwardingMethod, Ports, Protocol, Replication, Scheduler};
 use model::ids::{ServerId, VirtualServiceId};
 use model::sticky::StickyRules;
 

@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
+use conf::Severity;
 use dataplane_core::{Hop, Interface, Leg, MacAddr, NextHop};
 use model::Prefix;
 use model::command::{Command, Control, Refusal, Response};
-use model::conf::Severity;
 use model::ids::{Epoch, NodeId};
 use model::state::State;
 

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use conf::Config;
 use futures_util::future::join_all;
 use model::command::{Command, Control, Refusal, Response as Outcome};
-use model::conf::Config;
 use model::health::EventKind;
 use model::ids::ConfigNumber;
 use model::members::{Seat, changes};

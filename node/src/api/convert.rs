@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::net::{IpAddr, SocketAddr};
 
+use conf::{Config, Diagnostic, Protocol, Replication, Scheduler};
 use dataplane_core::{About, Load, Tallied};
-use model::conf::{Config, Diagnostic, Protocol, Replication, Scheduler};
 use model::health::{HOST, Mode, OverrideKey};
 use model::ids::{ServerId, VirtualServiceId};
 use model::state::{ServerEntry, ServiceEntry, State};
@@ -164,7 +164,7 @@ pub(super) fn virtual_hosts(state: &State, loads: &Loads) -> Vec<v1::VirtualHost
     let Some(current) = state.current() else {
         return Vec::new();
     };
-    let host_status = |host: &model::conf::VirtualHost| {
+    let host_status = |host: &conf::VirtualHost| {
         let name = host.host.to_string();
         let mine = || {
             state
@@ -357,11 +357,11 @@ pub(super) fn protocol(protocol: Protocol) -> &'static str {
     }
 }
 
-fn method(method: model::conf::ForwardingMethod) -> &'static str {
+fn method(method: conf::ForwardingMethod) -> &'static str {
     match method {
-        model::conf::ForwardingMethod::Direct => "direct",
-        model::conf::ForwardingMethod::Tunnel => "tunnel",
-        model::conf::ForwardingMethod::Nat => "nat",
+        conf::ForwardingMethod::Direct => "direct",
+        conf::ForwardingMethod::Tunnel => "tunnel",
+        conf::ForwardingMethod::Nat => "nat",
     }
 }
 

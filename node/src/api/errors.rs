@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use model::conf::{Code as Kind, Diagnostic, Severity};
+use conf::{Code as Kind, Diagnostic, Severity};
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, FieldViolation, StatusExt};
 
@@ -83,7 +83,6 @@ fn description(error: &Diagnostic) -> String {
 
 #[cfg(test)]
 mod tests {
-    use model::conf;
 
     use super::*;
 

@@ -5,8 +5,8 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use conf::Agent;
 use dataplane_core::{MacAddr, Tallied, Verdict};
-use model::conf::Agent;
 use model::ids::{ServerId, VirtualServiceId};
 use model::server::GONE;
 use model::state::State;

@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use agents::program::{self, Call, Ended, Limits, Rights};
-use model::conf::Config;
+use conf::Config;
 use model::health::Event;
 use model::ids::Epoch;
 use serde_json::json;

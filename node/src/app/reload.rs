@@ -1,15 +1,13 @@
 //! clusterserver.conf beside the version in force: SIGHUP takes a changed file in, and operators
 //! are told where the two differ.
 
+use model::ids::ConfigNumber;
+use proto::admin::v1;
+use proto::admin::v1::admin_service_server::AdminService as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
-
-use model::conf;
-use model::ids::ConfigNumber;
-use proto::admin::v1;
-use proto::admin::v1::admin_service_server::AdminService as _;
 use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;

@@ -10,10 +10,10 @@ use std::io;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, PoisonError};
 
+use conf::ForwardingMethod;
 use dataplane::{Guarded, Handle, LegCounters, NatServer, ProbePath};
 use dataplane_core::{ForwardingTable, Hop, Interface, Leg, NextHop, OtherAtms, Real, Replacement};
 use futures_util::future::BoxFuture;
-use model::conf::ForwardingMethod;
 use model::connections::ConnectionChange;
 use model::state::{LegEntry, State, Tenure};
 use proto::admin::v1;
@@ -512,10 +512,10 @@ mod tests {
     use std::sync::Arc;
     use std::time::{Duration, Instant};
 
+    use conf::Protocol;
     use dataplane::{EngineConfig, LeaseCell, PortKind};
     use dataplane_core::Limits;
     use model::command::{Command, Control, Response};
-    use model::conf::Protocol;
     use rustix::net::sockopt::{Timeout, set_socket_timeout};
     use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType, recv, socket_with};
 

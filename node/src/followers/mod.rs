@@ -10,10 +10,10 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, SystemTime};
 
+use conf::ForwardingMethod;
 use dataplane::Clock;
 use futures_util::{Stream, StreamExt, stream};
 use model::Instant;
-use model::conf::ForwardingMethod;
 use model::ids::{ConfigNumber, ServerId};
 use model::server::{Names, NodePlan, Presence, Remnant, Resolved, ServerPart, remnants};
 use model::state::{Current, ServerEntry, State};

@@ -15,11 +15,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use conf::ATMS_MAX;
 use dataplane::Clock;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use model::command::{Command, Control, Response};
-use model::conf::ATMS_MAX;
 use model::health::judge::{Judge, REPORT_INTERVAL, Report};
 use model::health::{EventKind, HOST, ScriptStep, Subject};
 use model::ids::{ConfigNumber, Epoch, NodeId};

@@ -191,7 +191,7 @@ impl Scripts {
 
 #[cfg(test)]
 mod tests {
-    use model::conf::{Program, Protocol};
+    use conf::{Program, Protocol};
     use model::health::Begun;
 
     use super::*;

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use agents::program::{self, Ended, Rights};
 use agents::{Login, Options, Tls, Transport};
+use conf::{Agent, CheckTls, Program, Protocol, is_built_in_program};
 use dataplane::ProbePath;
-use model::conf::{Agent, CheckTls, Program, Protocol, is_built_in_program};
 use model::health::{Check, Target};
 use tokio::sync::Semaphore;
 
@@ -428,7 +428,7 @@ pub(super) fn phase(interval: Duration, seed: &impl std::hash::Hash) -> Duration
 
 #[cfg(test)]
 mod tests {
-    use model::conf::{AgentOptions, ForwardingMethod};
+    use conf::{AgentOptions, ForwardingMethod};
 
     use super::*;
 

@@ -45,7 +45,7 @@ const REPORT_EVERY: Duration = Duration::from_secs(5);
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
 /// Words that may wait: one of each ATM of two versions.
-const WORDS_MAX: usize = 2 * model::conf::ATMS_MAX;
+const WORDS_MAX: usize = 2 * conf::ATMS_MAX;
 
 /// The last report leaves within this, or does not.
 const LEAVE_MAX: Duration = Duration::from_millis(500);

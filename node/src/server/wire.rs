@@ -17,7 +17,7 @@ const ADDRESSES_MAX: usize = 4096;
 const SENDS_FROM_MAX: usize = 8;
 
 /// ATMs of a plan that are looked at: as many as a configuration may have.
-const ATMS_MAX: usize = model::conf::ATMS_MAX;
+const ATMS_MAX: usize = conf::ATMS_MAX;
 
 /// A message that cannot be what its sender meant.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]

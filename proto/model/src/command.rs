@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use crate::Prefix;
 use crate::blocks::{BLOCKS_MAX, Block};
-use crate::conf::Config;
 use crate::connections::{BadRecord, CHANGE_LEN, ConnectionChange, ConnectionKey};
 use crate::health::{EventKind, Order, OverrideKey, ScriptStep, Subject};
 use crate::ids::{ConfigNumber, Epoch, NodeId};
@@ -16,6 +15,7 @@ use crate::level::{Level, UnknownLevel};
 use crate::revoked::{REVOKED_MAX, Revoked};
 use crate::state::{ConfigVersion, MemberEntry};
 use crate::stored::{Malformed, Stored};
+use conf::Config;
 
 /// Changes in one entry at most: 52 KiB of records, small enough that one entry never delays a heartbeat noticeably.
 pub const BATCH_CHANGES_MAX: usize = 2048;

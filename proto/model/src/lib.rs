@@ -8,7 +8,6 @@
 pub mod blocks;
 mod changes;
 pub mod command;
-pub mod conf;
 pub mod connections;
 pub mod health;
 pub mod ids;

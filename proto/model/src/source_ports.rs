@@ -6,9 +6,9 @@
 use std::net::IpAddr;
 use std::num::NonZeroU16;
 
-use crate::conf::Protocol;
 use crate::connections::wide;
 use crate::sharded::{Fnv, ShardKey, Sharded};
+use conf::Protocol;
 
 /// A full-NAT connection as its server sees it: the five-tuple of its packets on that side.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -11,7 +11,6 @@ use std::time::Duration;
 use crate::Prefix;
 use crate::blocks::Block;
 use crate::command::{Command, Control, Refusal, Response};
-use crate::conf::{Config, ForwardingMethod, Host, Ports, Protocol, Service};
 use crate::connections::ConnectionTable;
 use crate::health::{EventKind, Health, Subject, Verdict};
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
@@ -22,6 +21,7 @@ use crate::source_ports::SourcePorts;
 use crate::sticky::{StickyKey, StickyRule, StickyRules, StickyTable};
 use crate::trial::Trial;
 use crate::version::{offers, wanted_servers, wanted_services};
+use conf::{Config, ForwardingMethod, Host, Ports, Protocol, Service};
 
 /// Versions kept for `config show --version`; with files of a few KiB they cost next to nothing in a snapshot.
 pub const VERSIONS_MAX: usize = 64;

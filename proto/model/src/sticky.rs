@@ -9,11 +9,11 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::conf::{PERSIST_DEFAULT, Service};
 use crate::connections::{count_down, wide};
 use crate::ids::{ServerId, VirtualServiceId};
 use crate::prefix::{Prefix, leading};
 use crate::sharded::{Fnv, ShardKey, Sharded};
+use conf::{PERSIST_DEFAULT, Service};
 
 /// Who is sticky to what: all clients of one service that agree in the leading bits of `mask=`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use crate::command::{Refusal, Response};
-use crate::conf::Config;
 use crate::health::EventKind;
 use crate::ids::ConfigNumber;
 use crate::state::{ConfigVersion, State};
+use conf::Config;
 
 /// When the version in force is reverted, and to what.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -6,9 +6,9 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use crate::command::Control;
-use crate::conf::{self, Diagnostic, Ports, Severity};
 use crate::ids::ConfigNumber;
 use crate::state::{ConfigVersion, Current, ServerEntry, ServiceEntry};
+use conf::{Diagnostic, Ports, Severity};
 
 impl Control {
     /// Has a new version reverted unless it is confirmed within so many milliseconds. With 0, it stays.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
-use model::conf::{Config, Host, Nat};
+use conf::{Config, Host, Nat};
 
 use super::super::error::PlanError;
 use super::super::place::{Network, twin_of};

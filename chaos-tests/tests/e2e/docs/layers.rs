@@ -7,22 +7,27 @@ use std::path::Path;
 use cargo_metadata::{DependencyKind, Metadata, MetadataCommand, Package};
 
 /// Dependencies inside the workspace. A crate that is not listed here has no place in the layers yet.
-const ALLOWED: [(&str, &[&str]); 15] = [
+const ALLOWED: [(&str, &[&str]); 16] = [
     ("faulty-disk", &[]),
     ("faulty-clock", &[]),
     ("agents", &[]),
     ("trust", &[]),
     ("import", &[]),
     ("store", &[]),
-    ("model", &["store"]),
+    ("conf", &[]),
+    ("model", &["conf", "store"]),
     ("proto", &[]),
-    ("dataplane-core", &["model"]),
+    ("dataplane-core", &["conf", "model"]),
     ("dataplane-bpf", &[]),
-    ("dataplane", &["dataplane-bpf", "dataplane-core", "model"]),
+    (
+        "dataplane",
+        &["dataplane-bpf", "dataplane-core", "conf", "model"],
+    ),
     (
         "node",
         &[
             "proto",
+            "conf",
             "model",
             "agents",
             "trust",
@@ -30,13 +35,17 @@ const ALLOWED: [(&str, &[&str]); 15] = [
             "dataplane-core",
         ],
     ),
-    ("cli", &["proto", "model", "dataplane", "trust", "import"]),
+    (
+        "cli",
+        &["proto", "conf", "model", "dataplane", "trust", "import"],
+    ),
     (
         "chaos-tests",
         &[
             "cli",
             "dataplane",
             "dataplane-core",
+            "conf",
             "model",
             "node",
             "proto",
@@ -45,7 +54,14 @@ const ALLOWED: [(&str, &[&str]); 15] = [
     ),
     (
         "sim-node",
-        &["dataplane", "dataplane-core", "model", "node", "proto"],
+        &[
+            "dataplane",
+            "dataplane-core",
+            "conf",
+            "model",
+            "node",
+            "proto",
+        ],
     ),
 ];
 
@@ -197,7 +213,7 @@ fn versions_stand_in_the_workspace_only() {
 #[test]
 fn pure_crates_forbid_clocks_and_hash_order_by_lint() {
     let root = metadata().workspace_root;
-    for directory in ["proto/model", "dataplane/core"] {
+    for directory in ["proto/conf", "proto/model", "dataplane/core"] {
         let text = fs::read_to_string(root.join(directory).join("clippy.toml")).unwrap();
         for method in [
             "std::time::Instant::now",

@@ -9,7 +9,7 @@ use chaos_tests::cluster::{
     Applied, Cluster, SETTLE_MAX, ServerReport, Status, Trouble, fast_configuration, wait_until,
 };
 use chaos_tests::lab::{ATMD, Fault, LINES_PORT, Lab, program, read_configuration, ready, skipped};
-use model::conf::print;
+use conf::print;
 
 /// The second virtual host's address, and what stands for it.
 const SECOND: &str = "10.1.0.101";

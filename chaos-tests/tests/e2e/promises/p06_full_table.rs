@@ -35,7 +35,7 @@ fn cluster(places: u32) -> Cluster {
     for pool in &mut config.server_pools {
         pool.check_port_frequency = Duration::from_secs(1);
     }
-    Cluster::start_with(Lab::builder().conf(model::conf::print(&config))).unwrap()
+    Cluster::start_with(Lab::builder().conf(conf::print(&config))).unwrap()
 }
 
 /// Says its name to whoever connects, and closes. One thread is enough, so it costs next to

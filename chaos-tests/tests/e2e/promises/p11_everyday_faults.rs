@@ -8,7 +8,7 @@ use chaos_tests::cluster::{
     Cluster, SETTLE_MAX, ServerService, fast_configuration, steady_configuration, wait_until,
 };
 use chaos_tests::lab::{Fault, Lab, Signal, read_configuration, ready};
-use model::conf::ForwardingMethod;
+use conf::ForwardingMethod;
 use serde_json::Value;
 
 const SOON: Duration = Duration::from_millis(500);
@@ -27,7 +27,7 @@ fn an_atm_that_has_lost_its_clients_hands_over_to_one_that_has_not() {
         pool.check_port_frequency = SOON;
         pool.check_port_timeout = SOON;
     }
-    let text = model::conf::print(&config);
+    let text = conf::print(&config);
     let cluster = Cluster::start_with(Lab::builder().conf(text)).unwrap();
     let lines = cluster.lines(20).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
@@ -151,7 +151,7 @@ fn a_server_whose_vip_nobody_reaches_is_down() {
     {
         server.method = method;
     }
-    let text = model::conf::print(&config);
+    let text = conf::print(&config);
     let cluster = Cluster::start_with(Lab::builder().conf(text)).unwrap();
     let lines = cluster.lines(4).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();

@@ -13,7 +13,7 @@ use chaos_tests::cluster::{
     Cluster, SETTLE_MAX, ServerService, Status, Trouble, eventually, fast_configuration, wait_until,
 };
 use chaos_tests::lab::{LINES_PORT, Lab, read_configuration, ready, skipped, write_program};
-use model::conf::{Agent, OnDown, Program, UserCheck, print};
+use conf::{Agent, OnDown, Program, UserCheck, print};
 use serde::Deserialize;
 
 /// Between two checks, and the time of one.

@@ -3,8 +3,8 @@
 use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;
 
+use conf::Protocol;
 use model::Instant;
-use model::conf::Protocol;
 use model::connections::{ConnectionKey, Pin};
 use model::ids::{ServerId, VirtualServiceId};
 

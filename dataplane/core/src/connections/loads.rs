@@ -70,8 +70,8 @@ mod tests {
     use std::net::Ipv4Addr;
     use std::time::Duration;
 
+    use conf::Protocol;
     use model::Instant;
-    use model::conf::Protocol;
     use proptest::prelude::*;
 
     use super::super::{Connections, Flow, Record, Sign};

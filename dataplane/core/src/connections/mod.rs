@@ -20,8 +20,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
+use conf::Protocol;
 use model::Instant;
-use model::conf::Protocol;
 use model::connections::{ConnectionTable, Pin};
 use model::ids::{ServerId, VirtualServiceId};
 use model::planted::{self, Bug};

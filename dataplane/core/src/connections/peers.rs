@@ -5,10 +5,10 @@
 use std::hash::BuildHasher;
 use std::net::IpAddr;
 
+use conf::Protocol;
 use foldhash::fast::FixedState;
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry::Vacant;
-use model::conf::Protocol;
 
 use super::{Entry, index};
 use crate::Ends;

@@ -2,8 +2,8 @@
 
 use std::net::Ipv6Addr;
 
+use conf::Protocol;
 use model::Instant;
-use model::conf::Protocol;
 use model::connections::{ConnectionChange, ConnectionKey};
 use model::planted::{self, Bug};
 

@@ -4,8 +4,8 @@ use std::net::IpAddr;
 use std::ops::Deref;
 use std::time::Duration;
 
+use conf::Protocol;
 use model::Instant;
-use model::conf::Protocol;
 
 use super::segment::Segment;
 use super::{Forwarder, Received};

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use model::conf::Protocol;
+use conf::Protocol;
 
 use super::Forwarder;
 use crate::DropReason;

@@ -52,7 +52,7 @@ use crate::wire::ipv4;
 use crate::wire::ipv6::{self, Ipv6};
 use crate::wire::nd::{self, Neighbour};
 use crate::{DropReason, Frame, Interface, Leg, Limits, MacAddr, RuleKey, Sink, Verdict, answers};
-use model::conf::Protocol;
+use conf::Protocol;
 pub use replacement::Replacement;
 use segment::Segment;
 

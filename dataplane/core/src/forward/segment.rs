@@ -2,8 +2,8 @@
 
 use std::ops::Deref;
 
+use conf::{ForwardingMethod, Protocol, Replication};
 use model::Instant;
-use model::conf::{ForwardingMethod, Protocol, Replication};
 use model::ids::ServerId;
 use model::planted::{self, Bug};
 

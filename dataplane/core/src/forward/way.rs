@@ -4,8 +4,8 @@ use std::net::IpAddr;
 use std::num::NonZeroU16;
 use std::time::Duration;
 
+use conf::ForwardingMethod;
 use model::Instant;
-use model::conf::ForwardingMethod;
 use model::connections::Pin;
 use model::ids::ServerId;
 

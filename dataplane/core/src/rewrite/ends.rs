@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use model::conf::Protocol;
+use conf::Protocol;
 
 use super::nat::{Translation, translate};
 use crate::frame::Checksum;

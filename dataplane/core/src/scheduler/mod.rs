@@ -12,7 +12,7 @@ mod wrr;
 
 use std::net::IpAddr;
 
-use model::conf::Scheduler;
+use conf::Scheduler;
 use model::ids::ServerId;
 
 use crate::DropReason;

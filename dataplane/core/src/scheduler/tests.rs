@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use model::conf::Scheduler;
+use conf::Scheduler;
 use model::ids::ServerId;
 use proptest::prelude::*;
 

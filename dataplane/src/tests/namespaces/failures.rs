@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use crate::network::Network;
 use crate::{Count, Ended, EngineConfig, LeaseCell, PortKind, StartError, boottime};
+use conf::ForwardingMethod;
 use dataplane_core::Limits;
-use model::conf::ForwardingMethod;
 use model::ids::Epoch;
 use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
 

@@ -4,7 +4,7 @@ use std::net::UdpSocket;
 use std::time::Duration;
 
 use crate::{Count, OffloadMode, PortKind, boottime};
-use model::conf::{ForwardingMethod, Protocol};
+use conf::{ForwardingMethod, Protocol};
 use model::ids::Epoch;
 
 use super::lab::{Lab, PORT, Router, VIP, block_on, table};

@@ -7,7 +7,7 @@ use std::thread;
 use std::time::Duration;
 
 use crate::{Count, PortKind, boottime};
-use model::conf::ForwardingMethod;
+use conf::ForwardingMethod;
 use model::ids::Epoch;
 
 use super::decapsulate;

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, U
 use std::time::Duration;
 
 use crate::{Guarded, NatServer, guard_table};
-use model::conf::Protocol;
+use conf::Protocol;
 
 use super::lab::{ATM, CLIENT, Lab, PORT, SERVER, VIP, ip, run};
 

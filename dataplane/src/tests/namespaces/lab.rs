@@ -11,9 +11,9 @@ use std::thread;
 use std::time::Duration;
 
 use crate::{Event, Guarded, Handle, LeaseCell, OffloadMode, PortKind, boottime};
+use conf::{ForwardingMethod, Protocol, Replication, Scheduler};
 use dataplane_core::{ForwardingTable, Limits, NextHop, Real, VirtualService};
 use model::Instant;
-use model::conf::{ForwardingMethod, Protocol, Replication, Scheduler};
 use model::connections::ConnectionChange;
 use model::ids::{ServerId, VirtualServiceId};
 use model::sticky::StickyRules;

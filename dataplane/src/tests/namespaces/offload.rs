@@ -6,8 +6,8 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use crate::{Count, OffloadMode, PortKind, boottime};
+use conf::ForwardingMethod::{self, Direct, Tunnel};
 use dataplane_core::{Event, Verdict};
-use model::conf::ForwardingMethod::{self, Direct, Tunnel};
 use model::ids::Epoch;
 
 use super::decapsulate;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::network::Detour;
 use crate::{PortKind, boottime};
-use model::conf::ForwardingMethod;
+use conf::ForwardingMethod;
 use model::ids::Epoch;
 
 use super::forwarding::{exchange, serve};

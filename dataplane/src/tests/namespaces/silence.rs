@@ -6,8 +6,8 @@ use std::thread;
 use std::time::Duration;
 
 use crate::{PortKind, boottime};
+use conf::ForwardingMethod;
 use model::Instant;
-use model::conf::ForwardingMethod;
 use model::ids::Epoch;
 use rustix::process::{Pid, Signal, kill_process};
 

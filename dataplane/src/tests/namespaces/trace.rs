@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use crate::{Count, PortKind, TRACES_MAX, Trace, TraceError, TraceFilter, Traced, boottime};
+use conf::ForwardingMethod;
 use dataplane_core::Verdict;
-use model::conf::ForwardingMethod;
 use model::ids::{Epoch, ServerId, VirtualServiceId};
 
 use super::lab::{CLIENT, Lab, Router, VIP, block_on, eventually};

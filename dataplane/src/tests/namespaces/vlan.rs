@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::{PortKind, boottime};
-use model::conf::ForwardingMethod;
+use conf::ForwardingMethod;
 use model::ids::Epoch;
 use pnet::datalink::{self, Channel};
 

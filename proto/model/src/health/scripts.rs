@@ -8,9 +8,9 @@ use std::net::IpAddr;
 
 use super::{EventKind, HOST};
 use crate::command::{Refusal, Response};
-use crate::conf::{Agent, Program, Protocol};
 use crate::ids::{Epoch, NodeId, ServerId};
 use crate::state::State;
+use conf::{Agent, Program, Protocol};
 
 /// Runs that wait or are under way: each may be a process that restarts a service.
 pub const RUNS_MAX: usize = 256;

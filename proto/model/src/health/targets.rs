@@ -5,9 +5,9 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::{HOST, Subject};
-use crate::conf::{Agent, AgentOptions, CheckTls, ForwardingMethod, Program, Protocol, ServerPool};
 use crate::ids::ServerId;
 use crate::state::State;
+use conf::{Agent, AgentOptions, CheckTls, ForwardingMethod, Program, Protocol, ServerPool};
 
 /// How a subject is checked.
 #[derive(Clone, Debug, PartialEq, Eq)]

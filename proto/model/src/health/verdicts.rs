@@ -5,9 +5,9 @@ use std::net::IpAddr;
 
 use super::{EventKind, Events, Finding, HOST, Health, Mode, Subject, bounded};
 use crate::command::{Refusal, Response};
-use crate::conf::{OnDown, ServerPool, Service};
 use crate::ids::{Epoch, ServerId, VirtualServiceId};
 use crate::state::{ServiceEntry, State};
+use conf::{OnDown, ServerPool, Service};
 
 /// Whether a subject is asked at the address of this virtual service.
 fn is_at(subject: &Subject, service: &ServiceEntry) -> bool {

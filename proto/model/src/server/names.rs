@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use crate::conf::{Config, Host, Server};
+use conf::{Config, Host, Server};
 
 /// A configuration and the addresses of its names.
 #[derive(Clone, Copy, Debug)]
@@ -118,7 +118,7 @@ EndVirtualHost
 
     #[test]
     fn a_host_is_found_by_the_name_it_was_given_or_by_its_own() {
-        let file = crate::conf::check("test", FILE).config.unwrap();
+        let file = conf::check("test", FILE).config.unwrap();
         let hosts = BTreeMap::new();
         let file = Resolved {
             config: &file,

@@ -7,10 +7,10 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use super::{Method, Names, Resolved};
-use crate::conf::{Config, ForwardingMethod, Host, Server, VirtualHost};
 use crate::ids::VirtualServiceId;
 use crate::state::State;
 use crate::version::offers;
+use conf::{Config, ForwardingMethod, Host, Server, VirtualHost};
 
 /// What a configuration asks of a host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -287,7 +287,7 @@ EndVirtualHost
 ";
 
     fn config(text: &str) -> Config {
-        crate::conf::check("test", text).config.unwrap()
+        conf::check("test", text).config.unwrap()
     }
 
     fn part(config: &Config, name: &str) -> Option<ServerPart> {

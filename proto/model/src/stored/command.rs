@@ -10,11 +10,11 @@ use super::{Malformed, Named, Stored, nanos, required, small};
 use crate::Prefix;
 use crate::blocks::Block;
 use crate::command::Control;
-use crate::conf::Config;
 use crate::health::{Order, OverrideKey, ScriptStep, Subject};
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId};
 use crate::revoked::Revoked;
 use crate::state::{ConfigVersion, MemberEntry};
+use conf::Config;
 
 impl Stored for Control {
     type Form = store::Command;

@@ -7,7 +7,7 @@ use super::{
     Malformed, Named, Stored, address, address4, address6, forms, from_forms, millis, port_ranges,
     ports, required, small, to_bytes,
 };
-use crate::conf::{
+use conf::{
     AddAtm, AddServer, Agent, AgentOptions, AtmPool, Config, Host, Nat, Network6, Notify, Offer,
     Outbound, PrefixLength, Program, Server, ServerPool, Service, UserCheck, VirtualHost,
 };

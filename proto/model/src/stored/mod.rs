@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use prost::Message;
 
-use crate::conf::{CheckTls, ForwardingMethod, OnDown, Ports, Protocol, Replication, Scheduler};
 use crate::health::EventKind;
+use conf::{CheckTls, ForwardingMethod, OnDown, Ports, Protocol, Replication, Scheduler};
 
 /// Stored bytes that no version of this program has written for this one.
 #[derive(Debug, thiserror::Error)]

@@ -11,7 +11,6 @@ use super::{
     Malformed, Named, Stored, address, forms, from_forms, nanos, port_ranges, ports, required,
     small, to_bytes,
 };
-use crate::conf::Config;
 use crate::health::{
     Begun, Event, Events, Finding, Health, Mode, Override, OverrideKey, ScriptRun, Subject,
 };
@@ -21,6 +20,7 @@ use crate::state::{
     ConfigVersion, Current, LegEntry, MemberEntry, ServerEntry, ServiceEntry, State, Tenure,
 };
 use crate::trial::Trial;
+use conf::Config;
 
 impl Stored for State {
     type Form = store::State;

@@ -32,8 +32,8 @@ mod twin;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
+use conf::{ForwardingMethod, Ports, Protocol, Replication, Scheduler};
 use model::Instant;
-use model::conf::{ForwardingMethod, Ports, Protocol, Replication, Scheduler};
 use model::connections::{ConnectionChange, ConnectionKey};
 use model::ids::{Epoch, ServerId, VirtualServiceId};
 use model::sticky::StickyRules;

@@ -5,13 +5,13 @@ use std::net::IpAddr;
 use std::num::NonZeroU16;
 
 use crate::command::{Command, Control, Refusal, Response};
-use crate::conf::{ForwardingMethod, Protocol};
 use crate::connections::{ConnectionChange, ConnectionKey, Pin};
 use crate::health::HOST;
 use crate::ids::{ConfigNumber, Epoch, ServerId, VirtualServiceId};
 use crate::source_ports::ServerTuple;
 use crate::state::{State, VERSIONS_MAX};
 use crate::sticky::StickyKey;
+use conf::{ForwardingMethod, Protocol};
 use proptest::prelude::*;
 
 use super::script::{Step, history, shape, step};

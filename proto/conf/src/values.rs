@@ -8,7 +8,7 @@ use super::bounds::PORT_RANGES_MAX;
 use super::code::Code;
 use super::ports::Ports;
 use super::types::{Host, PrefixLength};
-use crate::health::EventKind;
+use crate::EventKind;
 
 /// Names appear in tables, metrics and log lines; longer ones fit none of them.
 pub const NAME_BYTES_MAX: usize = 64;

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::Range;
 use std::time::Duration;
 
-use crate::conf::{
+use crate::{
     AddAtm, AddServer, Agent, AgentOptions, AtmPool, CheckTls, Checked, Code, Config,
     ForwardingMethod, Host, Nat, Network6, Offer, OnDown, Outbound, PrefixLength, Program,
     Protocol, Replication, Scheduler, Server, ServerPool, Service, Severity, UserCheck,
@@ -271,7 +271,7 @@ prop_compose! {
         }
         Config {
             network_mask: network_mask.map(PrefixLength),
-            notify: Vec::from_iter(network_mask.map(|some| crate::conf::Notify {
+            notify: Vec::from_iter(network_mask.map(|some| crate::Notify {
                 program: Program { path: "/bin/tell".into(), user: "mail".into() },
                 events: vec!["server-up".into(); usize::from(some % 3)],
             })),
@@ -396,7 +396,7 @@ proptest! {
 
     #[test]
     fn any_order_of_keywords_is_sound(words in vec((prop::sample::select(
-        crate::conf::keywords().chain(crate::conf::options()).chain(["10.1.0.1", "a", "b/1", "tcp:1", "\n", "\n", "\n"]).collect::<Vec<_>>()
+        crate::keywords().chain(crate::options()).chain(["10.1.0.1", "a", "b/1", "tcp:1", "\n", "\n", "\n"]).collect::<Vec<_>>()
     ), prop::sample::select(vec![" ", "\n"])), 0..60)) {
         let text: String = words.into_iter().flat_map(|(word, blank)| [word, blank]).collect();
         sound(text.as_bytes());

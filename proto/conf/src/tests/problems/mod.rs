@@ -7,7 +7,7 @@ mod cases;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 
-use crate::conf::{Checked, Code, Diagnostic, Severity, check, check_bytes, print};
+use crate::{Checked, Code, Diagnostic, Severity, check, check_bytes, print};
 
 /// Valid, without a warning. Each case replaces one piece of it.
 const BASE: &str = "\

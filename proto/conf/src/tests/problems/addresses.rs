@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::conf::{Code, check, print};
+use crate::{Code, check, print};
 
 use super::{BASE, Case, codes};
 

@@ -4,10 +4,13 @@
 //! can tell, once host names have them, is left to [`Config::problems`]. `docs/CONFIGURATION.md` is the reference
 //! for people.
 
+#![warn(clippy::print_stderr, clippy::print_stdout)]
+
 mod bounds;
 mod check;
 mod code;
 mod diagnostic;
+mod event_kind;
 mod findings;
 mod keywords;
 mod lex;
@@ -30,6 +33,7 @@ pub use bounds::*;
 pub use check::{Checked, check, check_bytes};
 pub use code::Code;
 pub use diagnostic::{Diagnostic, Finding, Related, Severity};
+pub use event_kind::EventKind;
 pub use keywords::{keywords, options};
 pub use lex::{FILE_BYTES_MAX, LINE_BYTES_MAX};
 pub use nat::{Nat, Network6, Outbound};

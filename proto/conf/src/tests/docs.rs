@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::conf::{self, Agent, Code, ForwardingMethod, Replication, Scheduler, check};
+use crate::{self as conf, Agent, Code, ForwardingMethod, Replication, Scheduler, check};
 
-const REFERENCE: &str = include_str!("../../../../../docs/CONFIGURATION.md");
+const REFERENCE: &str = include_str!("../../../../docs/CONFIGURATION.md");
 
 /// The text between backticks, and its words.
 fn code_words() -> BTreeSet<&'static str> {

@@ -1,6 +1,6 @@
 //! How problems look to people and to programs.
 
-use crate::conf::{Code, Severity, check, render};
+use crate::{Code, Severity, check, render};
 
 const MISTAKES: &str = include_str!("data/mistakes.conf");
 const RENDERED: &str = include_str!("data/mistakes.txt");

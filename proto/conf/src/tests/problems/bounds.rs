@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use crate::conf::{Code, FILE_BYTES_MAX, LINE_BYTES_MAX, Severity, check, check_bytes, render};
+use crate::{Code, FILE_BYTES_MAX, LINE_BYTES_MAX, Severity, check, check_bytes, render};
 
 use super::{BASE, Case, codes};
 

@@ -1,6 +1,6 @@
 //! A piece of the base, what it is replaced by, and what is then found where: words, options, references.
 
-use crate::conf::Code;
+use crate::Code;
 
 use super::Case;
 
