@@ -13,7 +13,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use conf::ForwardingMethod;
-use dataplane::{Count, Guarded, PortKind, boottime};
+use dataplane::*;
 use lab::{Lab, PORT, Router, SERVER, VIP, block_on};
 use model::ids::Epoch;
 use stream::Stream;

@@ -8,25 +8,19 @@
 // and it never waits.
 #![warn(clippy::print_stderr, clippy::print_stdout)]
 
-mod access;
 mod api;
 mod app;
-mod atm;
-mod channels;
+mod cluster;
 mod cluster_file;
-mod condition;
-mod followers;
+mod forwarding;
 mod health;
 mod host;
-mod lease;
-mod peer;
-mod raft;
+pub mod real_server;
 mod rules;
-pub mod server;
 mod settings;
 mod telemetry;
 mod timing;
-mod web;
+mod vip;
 
 pub use app::{
     App, AtmView, Failure, GroupMember, Hangup, Role, hangup, run_as_first_process, run_process,

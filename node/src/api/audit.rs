@@ -6,7 +6,7 @@ use tonic::{Request, Response, Status};
 use tracing::info;
 
 use super::relay;
-use crate::access;
+use crate::cluster::rpc::access;
 
 /// The longest request or result in a line, in characters.
 const TEXT_MAX: usize = 500;

@@ -19,13 +19,13 @@ use tonic::{Code, Status};
 use super::cluster::Cluster;
 use super::relay::CHANGE_TIMEOUT;
 use super::{convert, errors};
-use crate::atm::notes;
-use crate::atm::tenure::{HandOver, HandOverError};
+use crate::cluster::notes;
+use crate::cluster::peer::myself::Asks;
+use crate::cluster::peer::others::Others;
+use crate::cluster::peer::service::missing_programs;
 use crate::cluster_file::{ClusterFile, ClusterFileError, seats_of};
-use crate::peer::myself::Asks;
-use crate::peer::others::Others;
-use crate::peer::service::missing_programs;
 use crate::timing::{Timing, unix_ms};
+use crate::vip::ownership::{HandOver, HandOverError};
 
 /// Longest comment: a line on a screen and a half, with what stands before it.
 const COMMENT_BYTES_MAX: usize = 200;
@@ -417,7 +417,7 @@ impl Cluster {
     /// Who gives an order, as the record of changes has it, with the comment.
     pub(super) fn by(&self, comment: &str) -> Result<String, Status> {
         let comment = self.comment("comment", comment)?;
-        let who = crate::access::who().unwrap_or_else(|| self.myself.name.clone());
+        let who = crate::cluster::rpc::access::who().unwrap_or_else(|| self.myself.name.clone());
         Ok(match comment {
             "" => who,
             comment => format!("{who} ({comment})"),

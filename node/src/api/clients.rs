@@ -17,7 +17,7 @@ use tonic::Status;
 use super::change::no_answer;
 use super::cluster::Cluster;
 use super::errors;
-use crate::atm::notes::note;
+use crate::cluster::notes::note;
 use crate::timing::unix_ms;
 
 /// For how long clients can be blocked, in milliseconds. Keeping somebody out for ever is a firewall's business.

@@ -8,19 +8,19 @@ use proto::admin::v1;
 use tokio::sync::{mpsc, watch};
 
 use super::orders::EventFollowers;
-use crate::access::Sessions;
-use crate::atm::conflicts::Conflicts;
-use crate::atm::packets::Packets;
-use crate::atm::replicator::ReplicatorCounters;
-use crate::atm::tenure::{HandOver, Timeline};
-use crate::channels::Channels;
-use crate::followers::Servers;
+use crate::cluster::lease::LeaseKeeper;
+use crate::cluster::peer::myself::Myself;
+use crate::cluster::peer::others::Others;
+use crate::cluster::raft::{Machine, Raft};
+use crate::cluster::rpc::access::Sessions;
+use crate::cluster::rpc::channels::Channels;
+use crate::forwarding::packets::Packets;
+use crate::forwarding::replicator::ReplicatorCounters;
 use crate::health::HealthView;
-use crate::lease::LeaseKeeper;
-use crate::peer::myself::Myself;
-use crate::peer::others::Others;
-use crate::raft::{Machine, Raft};
+use crate::real_server::plans::Servers;
 use crate::timing::Timing;
+use crate::vip::conflicts::Conflicts;
+use crate::vip::ownership::{HandOver, Timeline};
 
 /// Everything the API looks at. One per process.
 pub(crate) struct Cluster {

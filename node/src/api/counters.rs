@@ -66,10 +66,13 @@ impl Cluster {
             "connections-refused".into(),
             crate::host::listener::refused(),
         ));
-        counters.push(counter("calls-refused".into(), crate::access::refused()));
+        counters.push(counter(
+            "calls-refused".into(),
+            crate::cluster::rpc::access::refused(),
+        ));
         counters.push(counter(
             "messages-refused".into(),
-            crate::raft::plausible::refused(),
+            crate::cluster::raft::plausible::refused(),
         ));
         let replicator = &self.replicator;
         let read =

@@ -16,7 +16,7 @@ use tonic::Status;
 
 use super::cluster::Cluster;
 use super::{convert, errors};
-use crate::atm::packets::Way;
+use crate::forwarding::packets::Way;
 
 /// Between two looks at the counters.
 const LOOK: Duration = Duration::from_secs(1);

@@ -8,6 +8,7 @@ mod convert;
 mod counters;
 mod errors;
 mod explain;
+pub(crate) mod http;
 mod keys;
 mod limits;
 mod lists;

@@ -15,7 +15,7 @@ use super::change::no_answer;
 use super::cluster::Cluster;
 use super::convert::{Loads, server_name, sum};
 use super::errors;
-use crate::raft::Glimpse;
+use crate::cluster::raft::Glimpse;
 use crate::timing::unix_ms;
 
 /// Clients that follow the events of one ATM: each is a connection and a task that every event wakes.

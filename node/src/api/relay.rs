@@ -14,9 +14,9 @@ use tonic_types::StatusExt;
 
 use super::cluster::Cluster;
 use super::errors;
-use crate::access::{self, RELAYED};
-use crate::channels;
-use crate::peer::myself::Asks;
+use crate::cluster::peer::myself::Asks;
+use crate::cluster::rpc::access::{self, RELAYED};
+use crate::cluster::rpc::channels;
 
 /// The leader answers questions within this.
 pub(super) const ASK_TIMEOUT: Duration = Duration::from_secs(2);

@@ -8,8 +8,9 @@ use tokio::time::timeout;
 
 use super::cluster::Cluster;
 use super::relay;
-use crate::raft::Atm;
-use crate::{channels, telemetry};
+use crate::cluster::raft::Atm;
+use crate::cluster::rpc::channels;
+use crate::telemetry;
 
 /// An ATM first waits for those that it cannot reach itself.
 const ANSWER_MAX: Duration = Duration::from_secs(5);

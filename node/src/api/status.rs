@@ -11,9 +11,9 @@ use proto::admin::v1;
 
 use super::cluster::Cluster;
 use super::{clients, convert};
+use crate::cluster::peer::myself::Asks;
+use crate::cluster::raft::Atm;
 use crate::cluster_file::seats;
-use crate::peer::myself::Asks;
-use crate::raft::Atm;
 
 impl Cluster {
     /// The whole status. `asked_leader`: what hindered asking the leader, if it was to be asked.

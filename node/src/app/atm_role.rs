@@ -17,16 +17,16 @@ use trust::Role;
 use crate::app::failure::Reason;
 use crate::app::taking_part::take_part;
 use crate::app::view::AtmView;
-use crate::atm::conflicts::Conflicts;
-use crate::atm::packets::Packets;
-use crate::atm::tenure::{HandOver, HandOverError};
+use crate::cluster::peer::identity::{self, DataDir};
+use crate::cluster::raft::{LogStore, Machine};
 use crate::cluster_file::ClusterFile;
+use crate::forwarding::packets::Packets;
 use crate::host::Keyring;
 use crate::host::portless::Portless;
 use crate::host::{Host, Listener};
-use crate::peer::identity::{self, DataDir};
-use crate::raft::{LogStore, Machine};
 use crate::settings::{PortKind, Settings};
+use crate::vip::conflicts::Conflicts;
+use crate::vip::ownership::{HandOver, HandOverError};
 
 /// Connections that may wait for their records: 250 ms of 40,000 new ones a second; each holds one
 /// frame.

@@ -7,13 +7,13 @@ use std::path::PathBuf;
 
 use trust::KeyError;
 
+use crate::cluster::peer::bootstrap::BootstrapError;
+use crate::cluster::peer::identity::DataDirError;
+use crate::cluster::raft::{SnapshotError, StoreError};
 use crate::cluster_file::ClusterFileError;
 use crate::host::realtime::RealtimeError;
-use crate::peer::bootstrap::BootstrapError;
-use crate::peer::identity::DataDirError;
-use crate::raft::{SnapshotError, StoreError};
-use crate::server::ServerError;
-use crate::server::role::ServerRoleError;
+use crate::real_server::agent::ServerError;
+use crate::real_server::role::ServerRoleError;
 use crate::settings::SettingsError;
 
 /// Why the daemon did not start, or stopped: one sentence, and its exit code.

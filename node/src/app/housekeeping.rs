@@ -11,9 +11,9 @@ use openraft::async_runtime::WatchReceiver;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
+use crate::cluster::peer::identity::{self, DataDir};
+use crate::cluster::raft::{LogStore, Machine, Raft};
 use crate::host::{self, Host, LogRoom};
-use crate::peer::identity::{self, DataDir};
-use crate::raft::{LogStore, Machine, Raft};
 
 /// A larger table takes longer to write, so it is written less often.
 const LOG_BYTES_PER_CONNECTION: u64 = 8;

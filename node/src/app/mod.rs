@@ -20,12 +20,12 @@ use std::sync::Arc;
 use model::server::Names;
 use tracing::{error, info, warn};
 
+use crate::cluster::peer::bootstrap::BootstrapError;
+use crate::cluster::peer::identity;
 use crate::cluster_file::{ClusterFile, ClusterFileError, Part, own_names};
 use crate::host::Host;
-use crate::peer::bootstrap::BootstrapError;
-use crate::peer::identity;
-use crate::server::ServerNode;
-use crate::server::role;
+use crate::real_server::agent::ServerNode;
+use crate::real_server::role;
 use crate::settings::Settings;
 use atm_role::{AtmRole, Prepared};
 pub use failure::Failure;

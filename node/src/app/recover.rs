@@ -17,10 +17,10 @@ use model::state::State;
 use tracing::warn;
 
 use super::failure::Reason;
+use crate::cluster::peer::identity::{self, DataDir, DataDirError, Member};
+use crate::cluster::raft::{LogStore, Machine, Unheard};
 use crate::cluster_file::ClusterFile;
 use crate::host::{self, Host};
-use crate::peer::identity::{self, DataDir, DataDirError, Member};
-use crate::raft::{LogStore, Machine, Unheard};
 use crate::settings::Settings;
 use crate::timing::unix_ms;
 

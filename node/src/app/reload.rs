@@ -15,8 +15,8 @@ use tonic::{Code, Request};
 use tracing::{info, warn};
 
 use crate::api::AdminService;
-use crate::peer::myself::Myself;
-use crate::raft::Machine;
+use crate::cluster::peer::myself::Myself;
+use crate::cluster::raft::Machine;
 
 /// Between two looks at the file.
 const LOOK_EVERY: Duration = Duration::from_secs(10);

@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::server::Router;
 use tracing::{error, info, warn};
 
-use crate::access::{Access, Budgets, Checked, Sessions};
+use crate::api::http::Web;
 use crate::api::{self, AdminService, Cluster, EventFollowers};
 use crate::app::atm_role::Prepared;
 use crate::app::failure::Reason;
@@ -25,25 +25,27 @@ use crate::app::housekeeping::keep_house;
 use crate::app::notify::notify;
 use crate::app::recover::who_serves;
 use crate::app::reload::Reload;
-use crate::atm::members::Members;
-use crate::atm::replicator::{Replicator, ReplicatorCounters};
-use crate::atm::tenure::{HandOver, Tenures};
-use crate::channels::{self, Channels, MESSAGE_MAX, NODE_MESSAGE_MAX};
+use crate::cluster::lease::LeaseKeeper;
+use crate::cluster::members::Members;
+use crate::cluster::peer::bootstrap::{self, Beginning, BootstrapError, Founding};
+use crate::cluster::peer::identity::DataDir;
+use crate::cluster::peer::myself::{Myself, Start};
+use crate::cluster::peer::others::Others;
+use crate::cluster::peer::service::{Consensus, PeerService};
+use crate::cluster::raft::{
+    LogStore, Machine, Network, Raft, Suspecting, TOLD_MAX, WhyElected, seeded,
+};
+use crate::cluster::rpc::access::{Access, Budgets, Checked, Sessions};
+use crate::cluster::rpc::channels::{self, Channels, MESSAGE_MAX, NODE_MESSAGE_MAX};
 use crate::cluster_file::ClusterFile;
 use crate::cluster_file::seats_of;
-use crate::followers::{PlanService, Servers};
+use crate::forwarding::replicator::{Replicator, ReplicatorCounters};
 use crate::health::fitness::Fitness;
 use crate::health::{Health, HealthView, REPORTS_MAX};
 use crate::host::{Host, Keyring};
-use crate::lease::LeaseKeeper;
-use crate::peer::bootstrap::{self, Beginning, BootstrapError, Founding};
-use crate::peer::identity::DataDir;
-use crate::peer::myself::{Myself, Start};
-use crate::peer::others::Others;
-use crate::peer::service::{Consensus, PeerService};
-use crate::raft::{LogStore, Machine, Network, Raft, Suspecting, TOLD_MAX, WhyElected, seeded};
+use crate::real_server::plans::{PlanService, Servers};
 use crate::timing::Timing;
-use crate::web::Web;
+use crate::vip::ownership::{HandOver, Tenures};
 
 /// Who serves the clients answers within this.
 const PROBE: Duration = Duration::from_millis(200);

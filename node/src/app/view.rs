@@ -10,7 +10,7 @@ use model::state::State;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 
-use crate::raft::{Atm, Machine, Raft};
+use crate::cluster::raft::{Atm, Machine, Raft};
 
 /// A running ATM from outside. Clones see the same one.
 #[derive(Clone)]

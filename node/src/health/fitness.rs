@@ -12,13 +12,13 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use super::HealthView;
-use crate::atm::packets::Packets;
-use crate::atm::tenure::{HandOver, HandOverError};
-use crate::condition::Need;
-use crate::lease::LeaseKeeper;
-use crate::peer::myself::Myself;
-use crate::peer::others::Others;
-use crate::raft::LogStore;
+use crate::cluster::condition::Need;
+use crate::cluster::lease::LeaseKeeper;
+use crate::cluster::peer::myself::Myself;
+use crate::cluster::peer::others::Others;
+use crate::cluster::raft::LogStore;
+use crate::forwarding::packets::Packets;
+use crate::vip::ownership::{HandOver, HandOverError};
 
 /// How often this ATM looks at itself: a link that is gone is noticed as soon as an ATM that is.
 const LOOK_EVERY: Duration = Duration::from_millis(500);

@@ -15,7 +15,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::MissedTickBehavior;
 
 use super::transaction::{Checks, Past, Trouble, phase};
-use crate::atm::packets::Packets;
+use crate::forwarding::packets::Packets;
 
 /// Results that wait to be noted; a full channel makes checks wait.
 const RESULTS_MAX: usize = 256;

@@ -5,7 +5,7 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use node::server::role::{clean_up, start};
+use node::real_server::role::{clean_up, start};
 
 use super::lab::{Lab, VIP, VIP6};
 use super::{plan, plan_in};

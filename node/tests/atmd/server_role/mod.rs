@@ -13,7 +13,9 @@ use std::io::Write as _;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 
-use node::server::role::{Method, Plan, ServerRole, ServerRoleError, Unpacking, clean_up, start};
+use node::real_server::role::{
+    Method, Plan, ServerRole, ServerRoleError, Unpacking, clean_up, start,
+};
 
 use lab::{CLIENT, Lab, SERVER, SERVER6, STANDING_VIP, STANDING_VIP6, VIP, VIP2, VIP6};
 

@@ -4,7 +4,7 @@ use std::io::Write;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 
-use node::server::role::{Method, Plan, Unpacking, start};
+use node::real_server::role::{Method, Plan, Unpacking, start};
 
 use super::lab::{CLIENT, CLIENT6, Lab, VIP};
 use super::plan;

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use node::server::role::{Method, Plan, ServerRole, Unpacking};
+use node::real_server::role::{Method, Plan, ServerRole, Unpacking};
 use rustix::net::sockopt::{set_ip_tos, set_ipv6_tclass};
 
 use super::encapsulator::{Checksums, Encapsulator, Way};

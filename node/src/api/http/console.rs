@@ -1,0 +1,242 @@
+//! The console: its page, and the Admin service as JSON (ADR-0024).
+//!
+//! Invariant: every call needs a token in a header. A browser adds none by itself, so no other
+//! site can make a call in an operator's name, even with the operator's certificate.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use futures_util::StreamExt;
+use http_body_util::{BodyExt, Limited};
+use hyper::body::Bytes;
+use hyper::http::uri::Authority;
+use hyper::{Method, StatusCode, header};
+use proto::admin::v1::admin_service_server::AdminService;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tonic::{Code, Request, Response, Status};
+use tonic_types::StatusExt;
+use tracing::info;
+use trust::{Keys, Role};
+
+use super::Web;
+use super::http::{self, Answer, Question, READ_MAX};
+use crate::cluster::rpc::access::Session;
+use crate::host::{Caller, listener};
+
+const FILES: [(&str, &str, &str); 3] = [
+    (
+        "/",
+        "text/html; charset=utf-8",
+        include_str!("page/index.html"),
+    ),
+    (
+        "/console.js",
+        "text/javascript; charset=utf-8",
+        include_str!("page/console.js"),
+    ),
+    (
+        "/console.css",
+        "text/css; charset=utf-8",
+        include_str!("page/console.css"),
+    ),
+];
+
+/// The longest request, and the longest one with a configuration of 1 MiB.
+const BODY_BYTES_MAX: usize = 4 << 10;
+const CONFIG_BYTES_MAX: usize = 2 << 20;
+
+/// Whose certificate a browser has shown, and the keys that have verified it.
+type Certified<'a> = Option<(&'a Caller, &'a Arc<Keys>)>;
+
+#[derive(Deserialize)]
+struct Login {
+    ticket: Option<String>,
+}
+
+impl Web {
+    /// Serves one connection of a browser.
+    pub(super) async fn visit(self: Arc<Self>, stream: TcpStream, from: IpAddr) {
+        let Some(keys) = self.sessions.keys() else {
+            return;
+        };
+        let Ok(Ok((shown, stream))) = timeout(READ_MAX, keys.accept_browser(stream)).await else {
+            return listener::count_refusal();
+        };
+        let certified = shown.and_then(|shown| {
+            Some(Caller::Certified(
+                shown.identity.clone()?,
+                from,
+                shown.into(),
+            ))
+        });
+        http::serve(stream, |question| {
+            self.answer(
+                question,
+                from,
+                certified.as_ref().map(|caller| (caller, &keys)),
+            )
+        })
+        .await;
+    }
+
+    async fn answer(&self, question: Question, from: IpAddr, certified: Certified<'_>) -> Answer {
+        let path = question.uri().path().to_owned();
+        if let Some((_, kind, text)) = FILES.iter().find(|(name, ..)| *name == path) {
+            return http::answer(StatusCode::OK, kind, *text);
+        }
+        let read = |name| {
+            question
+                .headers()
+                .get(name)
+                .map(|value| value.to_str().unwrap_or_default())
+        };
+        let own = format!("https://{}", read(header::HOST).unwrap_or_default());
+        let is_foreign = read(header::ORIGIN).is_some_and(|origin| origin != own);
+        let token = read(header::AUTHORIZATION).and_then(|value| value.strip_prefix("Bearer "));
+        let session = token.and_then(|token| self.sessions.find(token));
+        let answer = match (
+            question.method() == Method::POST,
+            path.strip_prefix("/api/"),
+            session,
+        ) {
+            _ if is_foreign => Err(Status::permission_denied(
+                "another site may not use the console",
+            )),
+            (true, Some(method), Some(session)) => self.call(&session, method, question).await,
+            (true, Some(_), None) => Err(no_session()),
+            (true, None, _) if path == "/session" => self.log_in(question, from, certified).await,
+            _ => Err(Status::not_found("there is no such page")),
+        };
+        let (status, body) =
+            answer.map_or_else(|status| failure(&status), |body| (StatusCode::OK, body));
+        http::answer(status, "application/json", body)
+    }
+
+    async fn log_in(
+        &self,
+        question: Question,
+        from: IpAddr,
+        certified: Certified<'_>,
+    ) -> Result<String, Status> {
+        let is_for_us = self.is_own_host(&question);
+        let Login { ticket } = parse(&body(question, BODY_BYTES_MAX).await?)?.into_inner();
+        // The authority may have been replaced since the handshake.
+        let are_current = |keys| {
+            self.sessions
+                .keys()
+                .is_some_and(|now| Arc::ptr_eq(&now, keys))
+        };
+        let certified = certified
+            .filter(|(_, keys)| is_for_us && are_current(keys))
+            .map(|(caller, _)| caller.clone());
+        let caller = ticket
+            .map_or(certified, |ticket| self.sessions.redeem(&ticket))
+            .ok_or_else(no_session)?;
+        let begin = async { self.sessions.begin(caller.clone()) };
+        let token = self.access.call_for(&caller, "OpenConsole", begin).await?;
+        let (who, role) = match &caller {
+            Caller::Certified(who, ..) => (who.name().to_owned(), who.role),
+            Caller::User(_) | Caller::Host(_) => (caller.to_string(), Role::Admin),
+        };
+        info!(target: "audit", who, %role, %from, "opened the console");
+        Ok(json!({ "token": token, "role": role.to_string(), "who": who }).to_string())
+    }
+
+    /// Another site can point its own name at this host (DNS rebinding).
+    fn is_own_host(&self, question: &Question) -> bool {
+        let host = question.headers().get(header::HOST);
+        let host = host.and_then(|host| Authority::try_from(host.as_bytes()).ok());
+        let host = host
+            .as_ref()
+            .map_or("", |host| host.host().trim_matches(['[', ']']));
+        let names = ["localhost", &self.access.name, &self.host.name()];
+        host.parse::<IpAddr>().is_ok() || names.iter().any(|name| name.eq_ignore_ascii_case(host))
+    }
+
+    async fn call(
+        &self,
+        session: &Session,
+        method: &str,
+        question: Question,
+    ) -> Result<String, Status> {
+        let call = async {
+            let most = if method == "ApplyConfig" {
+                CONFIG_BYTES_MAX
+            } else {
+                BODY_BYTES_MAX
+            };
+            let (admin, body) = (&self.admin, &body(question, most).await?);
+            match method {
+                "ApplyConfig" => print(admin.apply_config(parse(body)?).await?),
+                "ConfirmConfig" => print(admin.confirm_config(parse(body)?).await?),
+                "ExplainServer" => print(admin.explain_server(parse(body)?).await?),
+                "Failover" => print(admin.failover(parse(body)?).await?),
+                "GetConfig" => print(admin.get_config(parse(body)?).await?),
+                "GetStatus" => print(admin.get_status(parse(body)?).await?),
+                "GetTraffic" => print(admin.get_traffic(parse(body)?).await?),
+                "OrderServer" => print(admin.order_server(parse(body)?).await?),
+                "ListEvents" => {
+                    let mut pages = admin.list_events(parse(body)?).await?.into_inner();
+                    print(Response::new(pages.next().await.transpose()?))
+                }
+                _ => Err(Status::unimplemented("the console has no such call")),
+            }
+        };
+        http::in_turn(
+            &session.turn,
+            self.access.call_for(&session.caller, method, call),
+        )
+        .await
+    }
+}
+
+fn no_session() -> Status {
+    Status::unauthenticated(
+        "run `atmctl console` for a new link; each works once, within five minutes",
+    )
+}
+
+async fn body(question: Question, most: usize) -> Result<Bytes, Status> {
+    match timeout(READ_MAX, Limited::new(question.into_body(), most).collect()).await {
+        Ok(Ok(body)) => Ok(body.to_bytes()),
+        Ok(Err(_)) | Err(_) => Err(Status::invalid_argument(format!(
+            "send at most {most} bytes, within {READ_MAX:?}"
+        ))),
+    }
+}
+
+fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<Request<T>, Status> {
+    let message = serde_json::from_slice(body).map(Request::new);
+    message.map_err(|error| Status::invalid_argument(error.to_string()))
+}
+
+fn print(answer: Response<impl Serialize>) -> Result<String, Status> {
+    serde_json::to_string(answer.get_ref()).map_err(|error| Status::internal(error.to_string()))
+}
+
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "the page treats all others alike"
+)]
+fn failure(status: &Status) -> (StatusCode, String) {
+    let code = match status.code() {
+        Code::InvalidArgument | Code::FailedPrecondition => StatusCode::BAD_REQUEST,
+        Code::Unauthenticated => StatusCode::UNAUTHORIZED,
+        Code::PermissionDenied => StatusCode::FORBIDDEN,
+        Code::NotFound | Code::Unimplemented => StatusCode::NOT_FOUND,
+        Code::Aborted => StatusCode::CONFLICT,
+        _ => StatusCode::SERVICE_UNAVAILABLE,
+    };
+    let violations = status
+        .get_details_bad_request()
+        .into_iter()
+        .flat_map(|bad| bad.field_violations);
+    let violations =
+        violations.map(|it| json!({ "field": it.field, "description": it.description }));
+    let body = json!({ "message": status.message(), "violations": Vec::from_iter(violations) });
+    (code, body.to_string())
+}

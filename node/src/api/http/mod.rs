@@ -1,0 +1,185 @@
+//! What an ATM serves over HTTP: metrics and probes on one port, and the console on another.
+//!
+//! Invariant: nothing here ends the process or keeps it from starting. A port that cannot be had is
+//! a notice.
+
+mod console;
+mod http;
+mod metrics;
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::StatusCode;
+use tokio::net::TcpListener;
+use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep};
+use tonic_health::ServingStatus;
+use tonic_health::server::HealthReporter;
+
+use crate::api::AdminService;
+use crate::cluster::rpc::access::{Access, Sessions};
+use crate::host::Host;
+use crate::rules::Rules;
+use crate::settings::Settings;
+use http::{Answer, Question};
+
+const METRICS_PORT: u16 = 9410;
+/// Where TurboLinux Cluster Server had its console.
+const CONSOLE_PORT: u16 = 910;
+
+/// Between two attempts to get a port, and between two updates of gRPC health.
+const EVERY: Duration = Duration::from_secs(1);
+
+/// A packet engine that takes longer to answer hangs.
+const ENGINE_MAX: Duration = Duration::from_secs(5);
+
+/// What both ports answer from.
+pub(crate) struct Web {
+    pub(crate) host: Arc<dyn Host>,
+    pub(crate) settings: Settings,
+    pub(crate) access: Arc<Access>,
+    pub(crate) admin: AdminService,
+    pub(crate) sessions: Arc<Sessions>,
+    pub(crate) health: HealthReporter,
+    /// Scrapes wait here for their turn.
+    pub(crate) scraping: Mutex<Option<Instant>>,
+}
+
+impl Web {
+    /// Serves for as long as this is awaited.
+    pub(crate) async fn run(self: Arc<Self>) {
+        tokio::join!(
+            self.serve_metrics(),
+            self.serve_console(),
+            self.report_health()
+        );
+    }
+
+    async fn serve_metrics(self: &Arc<Self>) -> Option<()> {
+        let address = self
+            .settings
+            .metrics_listen
+            .or((Ipv4Addr::LOCALHOST, METRICS_PORT))?;
+        let listener = self.listen("metrics_listen", address).await?;
+        let everybody = Rules::default();
+        let rules = if address.ip().is_loopback() {
+            &everybody
+        } else {
+            &self.settings.access
+        };
+        http::accept(listener, rules, |stream, _| {
+            let web = Arc::clone(self);
+            async move { http::serve(stream, |question| web.probe(question)).await }
+        })
+        .await
+    }
+
+    async fn serve_console(self: &Arc<Self>) -> Option<()> {
+        let usual = (self.settings.peer_listen.ip(), CONSOLE_PORT);
+        let listener = self
+            .listen("console_listen", self.settings.console_listen.or(usual)?)
+            .await?;
+        let mut address = listener.local_addr().ok()?;
+        if address.ip().is_unspecified() {
+            address.set_ip(self.own_address().unwrap_or(address.ip()));
+        }
+        self.sessions.address.get_or_init(|| address);
+        let visit = |stream, from| Arc::clone(self).visit(stream, from);
+        http::accept(listener, &self.settings.access, visit).await
+    }
+
+    fn own_address(&self) -> Option<IpAddr> {
+        let mut atms = self.access.file.atms().into_iter();
+        atms.find_map(|(name, address)| (name == self.access.name).then_some(address))
+    }
+
+    async fn listen(&self, setting: &str, address: SocketAddr) -> Option<TcpListener> {
+        loop {
+            let (name, condition) = (&self.access.name, &self.access.condition);
+            match self.host.listen_web(address) {
+                Err(error) if error.kind() != io::ErrorKind::Unsupported => {
+                    let why = format!(
+                        "{name} cannot listen on {address} (see `{setting}` in atmd.toml): {error}"
+                    );
+                    condition.notice(setting, [why].into());
+                }
+                listener => {
+                    condition.notice(setting, [].into());
+                    return listener.ok();
+                }
+            }
+            sleep(EVERY).await;
+        }
+    }
+
+    async fn report_health(&self) {
+        let mut reported = None;
+        loop {
+            let status = self
+                .readiness()
+                .map_or(ServingStatus::NotServing, |()| ServingStatus::Serving);
+            if reported.replace(status) != Some(status) {
+                for service in ["", "atm.admin.v1.AdminService"] {
+                    self.health.set_service_status(service, status).await;
+                }
+            }
+            sleep(EVERY).await;
+        }
+    }
+
+    async fn probe(&self, question: Question) -> Answer {
+        let ok = |()| "ok\n".to_owned();
+        let (kind, answer) = match question.uri().path() {
+            "/metrics" => (
+                prometheus::TEXT_FORMAT,
+                http::in_turn(&self.scraping, self.metrics()).await,
+            ),
+            "/livez" => (http::TEXT, self.liveness().await.map(ok)),
+            "/readyz" => (http::TEXT, self.readiness().map(ok)),
+            _ => {
+                return http::answer(
+                    StatusCode::NOT_FOUND,
+                    http::TEXT,
+                    "try /metrics, /livez or /readyz\n",
+                );
+            }
+        };
+        match answer {
+            Ok(text) => http::answer(StatusCode::OK, kind, text),
+            Err(why) => http::answer(StatusCode::SERVICE_UNAVAILABLE, http::TEXT, why + "\n"),
+        }
+    }
+
+    /// Fails only where a restart would help, so never for want of other ATMs.
+    async fn liveness(&self) -> Result<(), String> {
+        let Ok(cluster) = self.admin.cluster() else {
+            return Ok(());
+        };
+        match tokio::time::timeout(ENGINE_MAX, cluster.packets.engine().barrier()).await {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(_)) | Err(_) => Err("the packet engine does not answer".to_owned()),
+        }
+    }
+
+    /// An ATM is ready if it is active or follows a leader, and lacks nothing for its role.
+    fn readiness(&self) -> Result<(), String> {
+        let cluster = self
+            .admin
+            .cluster()
+            .map_err(|_| "this ATM belongs to no group yet")?;
+        let follows = cluster
+            .lease
+            .silence()
+            .is_some_and(|silence| silence < cluster.timing.detection);
+        if !cluster.is_active() && !follows {
+            return Err("this ATM is not active, and hears no leader".to_owned());
+        }
+        if !cluster.has_caught_up() {
+            return Err("this ATM has not caught up with its group yet".to_owned());
+        }
+        cluster.fault().map_or(Ok(()), Err)
+    }
+}

@@ -1,0 +1,323 @@
+//! The hands of [`model::members`]: the leader makes the members of the group what the version in
+//! force names, a step at a time.
+//!
+//! Invariant: two leaders cannot both take a step from the same members, since each step names the
+//! entry that it follows.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use dataplane::Clock;
+use model::health::EventKind;
+use model::ids::NodeId;
+use model::members::{Member, Seat, Step, View};
+use model::planted::{self, Bug};
+use openraft::async_runtime::WatchReceiver;
+use openraft::raft::Precondition;
+use openraft::{ChangeMembers, Instant as _, ServerState};
+use tokio::time::MissedTickBehavior;
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, info, warn};
+
+use crate::cluster::condition::Need;
+use crate::cluster::lease::LeaseKeeper;
+use crate::cluster::notes;
+use crate::cluster::peer::myself::{Asks, Myself};
+use crate::cluster::peer::others::Others;
+use crate::cluster::raft::{Atm, LogId, Machine, Metrics, Raft};
+use crate::cluster::rpc::channels::Channels;
+use crate::cluster_file::seats;
+
+/// Between two looks at the members.
+const LOOK_EVERY: Duration = Duration::from_millis(200);
+
+/// A step that is not committed by then is looked at anew.
+const STEP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Entries that may be under way to a member that has the log: what is written within a heartbeat
+/// or two.
+const UNDER_WAY_MAX: u64 = 64;
+
+/// Follows the members of the group, and changes them while this ATM leads. One task.
+pub(crate) struct Members {
+    /// Who this ATM is; it knows who waits.
+    pub(crate) myself: Arc<Myself>,
+    /// Its number.
+    pub(crate) me: NodeId,
+    /// Port of every Peer service.
+    pub(crate) port: u16,
+    /// The other ATMs: kept up to date here.
+    pub(crate) others: Others,
+    /// What finds them, also for consensus.
+    pub(crate) channels: Channels,
+    /// Consensus.
+    pub(crate) raft: Raft,
+    /// It knows whose disk answers.
+    pub(crate) lease: LeaseKeeper,
+    /// The replicated state.
+    pub(crate) machine: Machine,
+    /// This ATM was started as a witness, without a packet port.
+    pub(crate) is_portless: bool,
+    /// Who has not answered for so long is silent.
+    pub(crate) silent_after: Duration,
+    /// The clocks of this host.
+    pub(crate) clock: Arc<dyn Clock>,
+}
+
+type Changes = ChangeMembers<u64, Atm>;
+
+impl Members {
+    /// Runs until `stop`.
+    pub(crate) async fn run(self, stop: CancellationToken) {
+        let metrics = self.raft.metrics();
+        let mut tick = tokio::time::interval(LOOK_EVERY);
+        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut voted = false;
+        let following = async {
+            loop {
+                tick.tick().await;
+                let votes = {
+                    let metrics = metrics.borrow_watched();
+                    let mut voters = metrics.membership_config.voter_ids();
+                    voters.any(|id| id == self.me.0)
+                };
+                if votes != voted {
+                    voted = votes;
+                    let does = if votes {
+                        "votes"
+                    } else {
+                        "does not vote any more"
+                    };
+                    info!("this ATM {does}");
+                }
+                self.follow_others();
+                self.follow_orders();
+                let notice = match self.view(&metrics) {
+                    Some((view, at)) => self.step(&view, at).await,
+                    None => None,
+                };
+                self.myself.note("members", notice);
+            }
+        };
+        tokio::select! {
+            () = stop.cancelled() => {}
+            () = following => {}
+        }
+    }
+
+    /// The other ATMs are those of the version in force, and members that are about to leave.
+    fn follow_others(&self) {
+        let wanted = self.machine.read(|state| seats(state, self.port));
+        let members = self.machine.members().into_iter();
+        let members = members.filter(|(id, _)| *id != self.me.0);
+        let members = members.map(|(_, atm)| atm.seat());
+        let known: Vec<Seat> = wanted.iter().cloned().chain(members).collect();
+        if !wanted.is_empty() {
+            self.channels.know(known.iter().cloned());
+        }
+        let others = known
+            .into_iter()
+            .filter(|seat| seat.name != self.myself.name);
+        // Before there is a version, or a member, the file says who they are.
+        let others: Vec<Seat> = others
+            .map(|seat| Seat {
+                address: self.channels.reach(&seat.name, &seat.address),
+                ..seat
+            })
+            .collect();
+        if !others.is_empty() || self.machine.read(|state| state.current().is_some()) {
+            self.others.are(others);
+        }
+    }
+
+    /// This ATM finds out whether it may be active.
+    fn follow_orders(&self) {
+        let (bar, wanted) = self.machine.read(|state| {
+            let bar = state.bars(&self.myself.name).map(|bar| bar.to_string());
+            (bar, seats(state, self.port))
+        });
+        let members = self.machine.members();
+        let seat = members.get(&self.me.0).map(Atm::seat);
+        let has_place = |seat: &Seat| wanted.iter().any(|wanted| wanted.name == seat.name);
+        let leaves = seat.is_some_and(|seat| !wanted.is_empty() && !has_place(&seat));
+        let why = bar
+            .or_else(|| leaves.then(|| "it leaves the group".to_owned()))
+            .or_else(|| {
+                let why = if wanted.is_empty() {
+                    "it is a witness"
+                } else {
+                    "it was started as a witness: restart its atmd"
+                };
+                self.is_portless.then(|| why.to_owned())
+            });
+        self.myself.condition.lacks(Need::Permission, why);
+    }
+
+    /// What the planner wants to know, and the entry that the members come from. `None`: this ATM
+    /// does not lead, or a step is under way.
+    fn view(&self, metrics: &Metrics) -> Option<(View, Option<LogId>)> {
+        let wanted = self.machine.read(|state| seats(state, self.port));
+        let metrics = metrics.borrow_watched();
+        let leads = metrics.state == ServerState::Leader && metrics.vote.is_committed();
+        let membership = &metrics.membership_config;
+        let at = *membership.log_id();
+        if !leads || wanted.is_empty() || at > metrics.last_applied {
+            return None;
+        }
+        let last = metrics.last_log_index.unwrap_or(0);
+        let heard = |id: &u64| {
+            let known = metrics.heartbeat.as_ref()?.get(id).copied().flatten()?;
+            (known.elapsed() < self.silent_after
+                && self.lease.has_heard(NodeId(*id), self.silent_after))
+            .then_some(())
+        };
+        let matched = |id: &u64| {
+            let known = metrics.replication.as_ref()?;
+            known.get(id).copied().flatten().map(|id| id.index())
+        };
+        let known: BTreeSet<&str> = membership
+            .nodes()
+            .map(|(_, atm)| atm.incarnation.as_str())
+            .collect();
+        let waiting = self.myself.waiting().into_iter();
+        let waiting = waiting.filter(|(_, incarnation)| !known.contains(incarnation.as_str()));
+        let waiting: BTreeSet<String> = waiting.map(|(name, _)| name).collect();
+        // One that has moved is the same member. If another data directory comes by its name, an
+        // operator says that the old one is lost.
+        let seat = |atm: &Atm| {
+            let moved = wanted.iter().find(|seat| seat.name == atm.name);
+            moved.cloned().unwrap_or_else(|| atm.seat())
+        };
+        let members = membership.nodes().map(|(id, atm)| {
+            let is_me = *id == self.me.0;
+            let member = Member {
+                seat: seat(atm),
+                heard: is_me || heard(id).is_some(),
+                caught_up: is_me || matched(id).is_some_and(|at| at + UNDER_WAY_MAX >= last),
+            };
+            (NodeId(*id), member)
+        });
+        let members = members.collect();
+        let view = View {
+            me: self.me,
+            wanted,
+            members,
+            voters: crate::cluster::raft::voters(membership),
+            waiting,
+        };
+        Some((view, at))
+    }
+
+    /// Takes the next step. Returns what operators should know of it.
+    async fn step(&self, view: &View, at: Option<LogId>) -> Option<String> {
+        let name = |id: &NodeId| {
+            let member = view.members.get(id);
+            member.map_or_else(|| format!("node {id}"), |member| member.seat.name.clone())
+        };
+        let (changes, what, event): (Changes, String, Option<(EventKind, String)>) =
+            match view.next() {
+                Step::Rest => return self.lost_directory(view),
+                Step::Wait(why) => return Some(why),
+                Step::Admit(seat) => {
+                    let incarnation = self.myself.waiting().remove(&seat.name)?;
+                    let node = self.next_number(view);
+                    let changes = ChangeMembers::AddNodes(BTreeMap::from([(
+                        node.0,
+                        Atm::new(&seat, incarnation),
+                    )]));
+                    (changes, format!("{seat} is let in as node {node}"), None)
+                }
+                Step::Vote(next) => {
+                    let before = view.voters.iter().flatten().copied().collect();
+                    let new = next.difference(&before).next().copied();
+                    if let Some(new) = new
+                        && !planted::is(Bug::PromotedTooEarly)
+                        && !self.has_applied(new, &name(&new)).await
+                    {
+                        return Some(format!("{} learns what the group knows", name(&new)));
+                    }
+                    let old = before.difference(&next).next().copied();
+                    let mut what = Vec::new();
+                    what.extend(new.map(|id| format!("{} votes", name(&id))));
+                    what.extend(old.map(|id| format!("{} leaves", name(&id))));
+                    let event = new.map(|id| (EventKind::AtmJoined, name(&id)));
+                    let ids = next.into_iter().map(|id| id.0).collect();
+                    let changes = ChangeMembers::ReplaceAllVoters(ids);
+                    (changes, what.join(", "), event)
+                }
+                Step::Finish => {
+                    let changes = ChangeMembers::AddVoterIds(BTreeSet::new());
+                    (
+                        changes,
+                        "a change left half done is finished".to_owned(),
+                        None,
+                    )
+                }
+                Step::Drop(id) => {
+                    let event = Some((EventKind::AtmLeft, name(&id)));
+                    let changes = ChangeMembers::RemoveNodes(BTreeSet::from([id.0]));
+                    (changes, format!("{} has left", name(&id)), event)
+                }
+            };
+        let precondition = Precondition::LastMembershipLogId {
+            last_membership_log_id: at,
+        };
+        let change = self
+            .raft
+            .change_membership_if(changes, true, [precondition]);
+        let patience = if planted::is(Bug::HalfDoneChange) {
+            Duration::from_millis(5)
+        } else {
+            STEP_TIMEOUT
+        };
+        match tokio::time::timeout(patience, change).await {
+            Ok(Ok(_)) => {
+                info!("members of the group: {what}");
+                if let Some((kind, text)) = event {
+                    notes::note(&self.raft, &self.machine, &*self.clock, kind, text);
+                }
+            }
+            Ok(Err(error)) => debug!(%error, what, "not done; the members are looked at again"),
+            Err(_) => warn!(
+                what,
+                "not committed in time; the members are looked at again"
+            ),
+        }
+        None
+    }
+
+    /// A number that no member ever had.
+    fn next_number(&self, view: &View) -> NodeId {
+        if planted::is(Bug::NumberReused) {
+            let free = |id: &NodeId| !view.members.contains_key(id);
+            return (1..).map(NodeId).find(free).unwrap_or_default();
+        }
+        let last = view.members.last_key_value().map_or(0, |(id, _)| id.0);
+        let next = self.machine.read(|state| state.next_node());
+        next.max(NodeId(last + 1))
+    }
+
+    /// Whether an ATM says itself that it has applied what this one had.
+    async fn has_applied(&self, node: NodeId, name: &str) -> bool {
+        let applied = self.machine.read_at(|_, applied| applied);
+        let Some(other) = self.others.named(name) else {
+            return false;
+        };
+        let answer = other.hello(&self.myself, Asks::Nothing).await;
+        // Another data directory may answer by its name.
+        answer.is_ok_and(|answer| {
+            answer.node == node.0 && answer.applied_index + UNDER_WAY_MAX >= applied
+        })
+    }
+
+    /// Who waits with a new data directory while the group still counts on the old one.
+    fn lost_directory(&self, view: &View) -> Option<String> {
+        let mut silent = view.members.values().filter(|member| !member.heard);
+        let lost = silent.find(|member| view.waiting.contains(&member.seat.name))?;
+        let name = &lost.seat.name;
+        Some(format!(
+            "{name} has come with another data directory: move the old one back or, if it is lost, run `atmctl atm forget {name}`"
+        ))
+    }
+}

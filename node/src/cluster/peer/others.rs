@@ -1,0 +1,180 @@
+//! The other ATMs and how to reach them: those of the version in force, and members that are about
+//! to leave.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use model::members::Seat;
+use proto::peer::v1;
+use proto::peer::v1::peer_service_client::PeerServiceClient;
+use tonic::Status;
+use tonic::transport::Channel;
+use tracing::warn;
+
+use crate::cluster::peer::myself::{Asks, Myself};
+use crate::cluster::rpc::channels::{Channels, peer_client};
+
+/// Another ATM answers an introduction within this, or counts as absent in this round.
+pub(crate) const HELLO_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Another ATM.
+#[derive(Clone)]
+pub(crate) struct Other {
+    /// Its name in AtmPool.
+    pub(crate) name: String,
+    /// Where its Peer service is.
+    pub(crate) address: String,
+    client: PeerServiceClient<Channel>,
+}
+
+/// What each of them answered.
+pub(crate) type Answers = Vec<(Other, Result<v1::HelloResponse, Status>)>;
+
+/// All other ATMs. Clones show the same ones.
+#[derive(Clone)]
+pub(crate) struct Others {
+    channels: Channels,
+    list: Arc<Mutex<Arc<[Other]>>>,
+}
+
+impl Others {
+    /// Nobody yet.
+    pub(crate) fn new(channels: Channels) -> Self {
+        let list = Arc::new(Mutex::new(Arc::from([])));
+        Self { channels, list }
+    }
+
+    /// Who they are now.
+    pub(crate) fn now(&self) -> Arc<[Other]> {
+        Arc::clone(&self.list.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// The one of this name.
+    pub(crate) fn named(&self, name: &str) -> Option<Other> {
+        self.now().iter().find(|other| other.name == name).cloned()
+    }
+
+    /// From now on they are these. Connections to those that stay are kept.
+    pub(crate) fn are(&self, seats: impl IntoIterator<Item = Seat>) {
+        let before = self.now();
+        let mut others: Vec<Other> = Vec::new();
+        for Seat { name, address } in seats {
+            if others.iter().any(|other| other.name == name) {
+                continue;
+            }
+            let known = before
+                .iter()
+                .find(|other| other.name == name && other.address == address);
+            let other = match (known, self.channels.to_peer(&address)) {
+                (Some(known), _) => known.clone(),
+                (None, Ok(channel)) => Other {
+                    name,
+                    address,
+                    client: peer_client(channel),
+                },
+                (None, Err(error)) => {
+                    warn!(%error, name, address, "an ATM has no address that can be used");
+                    continue;
+                }
+            };
+            others.push(other);
+        }
+        *self.list.lock().unwrap_or_else(PoisonError::into_inner) = others.into();
+    }
+
+    /// Introduces this ATM to all of them at once.
+    pub(crate) async fn hello(&self, myself: &Myself, asks: Asks) -> Answers {
+        self.ask(&myself.introduction(asks)).await
+    }
+
+    /// Sends an introduction to all of them at once.
+    pub(crate) async fn ask(&self, request: &v1::HelloRequest) -> Answers {
+        let others = self.now();
+        let answers = others.iter().map(|other| async move {
+            let answer = other.ask(request.clone()).await;
+            let other = match (&answer, self.elsewhere(other)) {
+                (Err(_), Some(elsewhere)) => {
+                    let there = elsewhere.ask(request.clone()).await;
+                    if self.is_heard(&elsewhere, &there) {
+                        return (elsewhere, there);
+                    }
+                    other
+                }
+                _ => other,
+            };
+            self.is_heard(other, &answer);
+            (other.clone(), answer)
+        });
+        join_all(answers).await
+    }
+
+    /// The same ATM at the other address at which it may be: before it moves, or after.
+    fn elsewhere(&self, other: &Other) -> Option<Other> {
+        let address = self.channels.elsewhere(&other.name, &other.address)?;
+        let client = peer_client(self.channels.to_peer(&address).ok()?);
+        let name = other.name.clone();
+        Some(Other {
+            name,
+            address,
+            client,
+        })
+    }
+
+    /// Whether it was this ATM that answered; then that is where it is.
+    fn is_heard(&self, other: &Other, answer: &Result<v1::HelloResponse, Status>) -> bool {
+        let is_heard = answer
+            .as_ref()
+            .is_ok_and(|answer| answer.name == other.name);
+        if is_heard {
+            self.channels.answers_at(&other.name, &other.address);
+        }
+        is_heard
+    }
+}
+
+impl Other {
+    /// Introduces this ATM to the other.
+    pub(crate) async fn hello(
+        &self,
+        myself: &Myself,
+        asks: Asks,
+    ) -> Result<v1::HelloResponse, Status> {
+        self.ask(myself.introduction(asks)).await
+    }
+
+    async fn ask(&self, request: v1::HelloRequest) -> Result<v1::HelloResponse, Status> {
+        let mut client = self.client.clone();
+        within(HELLO_TIMEOUT, client.hello(request)).await
+    }
+
+    /// Which of these programs the other does not have; none if it cannot be asked.
+    pub(crate) async fn missing_programs(&self, paths: Vec<String>) -> Vec<String> {
+        let mut client = self.client.clone();
+        let asked = client.find_programs(v1::FindProgramsRequest { paths });
+        let answer = within(HELLO_TIMEOUT, asked).await;
+        answer.map_or_else(|_| Vec::new(), |answer| answer.missing)
+    }
+
+    /// Tells the other what the checks of this ATM say.
+    pub(crate) async fn report(
+        &self,
+        report: v1::ReportHealthRequest,
+        limit: Duration,
+    ) -> Result<(), Status> {
+        let mut client = self.client.clone();
+        within(limit, client.report_health(report)).await.map(drop)
+    }
+}
+
+async fn within<T>(
+    limit: Duration,
+    call: impl Future<Output = Result<tonic::Response<T>, Status>>,
+) -> Result<T, Status> {
+    match tokio::time::timeout(limit, call).await {
+        Ok(reply) => reply.map(tonic::Response::into_inner),
+        Err(_) => Err(Status::deadline_exceeded(format!(
+            "no answer within {limit:?}"
+        ))),
+    }
+}

@@ -1,0 +1,459 @@
+//! The Peer service: what other ATMs ask of this one.
+//!
+//! Invariant: an append is stamped before Raft sees it, and a granted vote leaves only after this process's own leases of
+//! older terms are fenced. Both are half of the lease's argument (ADR-0001). What cannot be true does not reach Raft at
+//! all (`raft/plausible.rs`).
+
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use futures_util::{Stream, StreamExt, stream};
+use model::ids::NodeId;
+use model::planted::{self, Bug};
+use openraft::async_runtime::WatchReceiver;
+use prost::Message;
+use prost::bytes::Bytes;
+use proto::peer::v1;
+use proto::peer::v1::peer_service_server;
+use rustix::fs::Access;
+use tokio::sync::mpsc;
+use tonic::{Request, Response, Status, Streaming};
+
+use crate::cluster::lease::LeaseKeeper;
+use crate::cluster::peer::arrivals::Arrivals;
+use crate::cluster::peer::myself::Introduction;
+use crate::cluster::raft::codec::{self, Malformed};
+use crate::cluster::raft::plausible::{self, Appends, Implausible, Known};
+use crate::cluster::raft::{APPEND_TIMEOUT, LogStore, Machine, Raft, Told, Vote, seeded};
+use crate::cluster::rpc::access::Stranger;
+use crate::host::{Caller, Visit};
+
+/// How long a heartbeat waits for the disk. The shortest heartbeats are given up after 8 ms.
+const SYNC_WAIT: Duration = Duration::from_millis(2);
+
+/// Largest introduction: part of it is written into the log. An ATM has few interfaces.
+const HELLO_BYTES_MAX: usize = 64 * 1024;
+
+/// Largest list of programs: each one of a configuration is in it once.
+const PROGRAMS_BYTES_MAX: usize = 1024 * 1024;
+
+/// Largest health report: a word about each of 65,535 servers and the reason why it is down.
+const REPORT_BYTES_MAX: usize = 16 * 1024 * 1024;
+
+/// Answers the other ATMs. Before consensus runs it introduces itself and refuses the rest.
+#[derive(Clone)]
+pub(crate) struct PeerService {
+    introduction: Arc<dyn Introduction>,
+    consensus: Arc<OnceLock<Consensus>>,
+    snapshots: Arc<Arrivals>,
+}
+
+/// What is there once the ATM takes part in consensus.
+#[derive(Clone)]
+pub(crate) struct Consensus {
+    /// This member's number.
+    pub(crate) me: u64,
+    /// The group's identity.
+    pub(crate) group: Bytes,
+    /// The engine.
+    pub(crate) raft: Raft,
+    /// The lease.
+    pub(crate) lease: LeaseKeeper,
+    /// It knows whether the disk is busy.
+    pub(crate) store: LogStore,
+    /// It knows who has left the group.
+    pub(crate) machine: Machine,
+    /// Whom suspicions of other ATMs are passed to.
+    pub(crate) suspicions: mpsc::Sender<Told>,
+    /// Whom their health reports are passed to.
+    pub(crate) reports: mpsc::Sender<v1::ReportHealthRequest>,
+}
+
+impl Consensus {
+    /// One that has left may not have heard of it, and disturbs the others no more.
+    fn is_member(&self, node: u64) -> Result<(), Status> {
+        if self.machine.has_left(node) {
+            return Err(Status::failed_precondition(format!(
+                "node {node} has left the group"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Refuses a message in the name of another member than the certificate names. An ATM that is
+    /// behind does not know every member, and has to hear those that it does not.
+    fn check_sender(&self, from: &Caller, node: u64) -> Result<(), Status> {
+        if !matches!(from, Caller::Certified(..)) {
+            return Ok(());
+        }
+        let members = self.machine.members();
+        members
+            .get(&node)
+            .map_or(Ok(()), |atm| check_name(from, &atm.name))
+    }
+
+    /// Returns when a stamped heartbeat may be acknowledged without openraft, which answers nothing
+    /// during a sync. ADR-0001 says why that is safe.
+    async fn may_overtake_sync(&self, leader: Vote) {
+        loop {
+            tokio::time::sleep(SYNC_WAIT).await;
+            let busy = self.store.busy_for();
+            if !busy.is_zero() && busy < APPEND_TIMEOUT && self.follows(leader) {
+                return;
+            }
+        }
+    }
+
+    /// Whether this is the leader that Raft follows, and no later vote has left this process.
+    pub(super) fn follows(&self, leader: Vote) -> bool {
+        let vote = self.raft.metrics().borrow_watched().vote;
+        vote == leader && !self.lease.is_fenced(leader.leader_id().term)
+    }
+
+    /// Compares a message with what this ATM knows.
+    fn check<T>(
+        &self,
+        from: &Caller,
+        check: impl FnOnce(&Known) -> Result<T, Implausible>,
+    ) -> Result<T, Status> {
+        let metrics = self.raft.metrics();
+        let known = metrics.borrow_watched();
+        check(&known).map_err(|why| refuse(from, &why))
+    }
+}
+
+impl PeerService {
+    /// A service that introduces itself by `introduction`.
+    pub(crate) fn new(introduction: Arc<dyn Introduction>) -> Self {
+        Self {
+            introduction,
+            consensus: Arc::default(),
+            snapshots: Arc::default(),
+        }
+    }
+
+    /// From now on this ATM takes part in consensus.
+    pub(crate) fn start(&self, consensus: Consensus) {
+        // A second start would be a second life of the same process; there is none.
+        let _ = self.consensus.set(consensus);
+    }
+
+    fn consensus(&self, group: &[u8], target: u64) -> Result<&Consensus, Status> {
+        let consensus = self
+            .consensus
+            .get()
+            .ok_or_else(|| Status::unavailable("this ATM does not take part in consensus yet"))?;
+        if consensus.group != group {
+            return Err(Status::failed_precondition(
+                "this ATM belongs to another group",
+            ));
+        }
+        if consensus.me != target {
+            return Err(Status::failed_precondition(format!(
+                "this is node {}, not {target}",
+                consensus.me
+            )));
+        }
+        Ok(consensus)
+    }
+}
+
+type ReplyStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+
+#[tonic::async_trait]
+impl peer_service_server::PeerService for PeerService {
+    type AppendStream = ReplyStream<v1::AppendResponse>;
+    type WatchStream = ReplyStream<v1::WatchResponse>;
+
+    async fn hello(
+        &self,
+        request: Request<v1::HelloRequest>,
+    ) -> Result<Response<v1::HelloResponse>, Status> {
+        is_no_larger(&request, HELLO_BYTES_MAX)?;
+        check_name(&caller(&request)?, &request.get_ref().name)?;
+        let stranger = request.extensions().get::<Stranger>().cloned();
+        self.introduction
+            .hello(request.into_inner(), stranger)
+            .await
+            .map(Response::new)
+    }
+
+    async fn append(
+        &self,
+        request: Request<Streaming<v1::AppendRequest>>,
+    ) -> Result<Response<Self::AppendStream>, Status> {
+        let from = caller(&request)?;
+        let mut incoming = request.into_inner();
+        let Some(first) = incoming.message().await? else {
+            return Err(Status::invalid_argument("no append in the stream"));
+        };
+        let consensus = self.consensus(&first.group, first.target)?;
+        let lease = consensus.lease.clone();
+        // The planted bug notes an append only when it is answered.
+        let late = planted::is(Bug::LateStamp).then(|| lease.clone());
+        let stamps = late.is_none();
+        let mut appends = Appends::to(&consensus.raft);
+        let (group, mut sender) = (consensus.clone(), None);
+        let mut take = move |message: v1::AppendRequest| {
+            if let Some(vote) = message.vote
+                && sender.replace(vote.node) != Some(vote.node)
+            {
+                group.check_sender(&from, vote.node)?;
+            }
+            let request = codec::append_from(message).map_err(Implausible::from);
+            let request = request.and_then(|request| appends.check(request));
+            let request = request.map_err(|why| refuse(&from, &why))?;
+            if stamps {
+                lease.append_received();
+            }
+            Ok::<_, Status>(request)
+        };
+        let is_heartbeat = first.heartbeat;
+        let first = take(first)?;
+        // An answer before the end of the request would reset the stream.
+        if is_heartbeat && incoming.message().await?.is_some() {
+            return Err(Status::invalid_argument(
+                "a heartbeat is alone in its stream",
+            ));
+        }
+        let leader = first.vote;
+        let refusal = Arc::new(OnceLock::new());
+        let refused = Arc::clone(&refusal);
+        // A stream that breaks or makes no sense ends here: an answer left out would be taken for the next round's.
+        let rest = incoming.scan((), move |(), message| {
+            let request = message.ok().and_then(|message| match take(message) {
+                Ok(request) => Some(request),
+                Err(status) => {
+                    let _ = refused.set(status);
+                    None
+                }
+            });
+            std::future::ready(request)
+        });
+        let requests = stream::iter([first]).chain(rest);
+        // The task that passes requests on draws no random numbers.
+        let mut replies = seeded(0, async { consensus.raft.stream_append(requests) })
+            .await
+            .inspect(move |_answered| {
+                if let Some(lease) = &late {
+                    lease.append_received();
+                }
+            })
+            .map(|outcome| match outcome {
+                Ok(outcome) => Ok(codec::append_reply_to(&outcome)),
+                Err(fatal) => Err(Status::unavailable(format!(
+                    "consensus has stopped: {fatal}"
+                ))),
+            })
+            .boxed();
+        if is_heartbeat {
+            let reply = tokio::select! {
+                biased;
+                reply = replies.next() => reply,
+                () = consensus.may_overtake_sync(leader) => {
+                    Some(Ok(codec::append_reply_to(&Ok(None))))
+                }
+            };
+            return Ok(Response::new(stream::iter(reply).boxed()));
+        }
+        // After the answers to what came before it.
+        let refusal = stream::once(async move { refusal.get().cloned() })
+            .filter_map(|refusal| std::future::ready(refusal.map(Err)));
+        Ok(Response::new(Box::pin(replies.chain(refusal))))
+    }
+
+    async fn vote(
+        &self,
+        request: Request<v1::VoteRequest>,
+    ) -> Result<Response<v1::VoteResponse>, Status> {
+        let from = caller(&request)?;
+        let request = request.into_inner();
+        let consensus = self.consensus(&request.group, request.target)?;
+        let is_pre_vote = request.pre_vote;
+        let request = codec::vote_request_from(request).map_err(|why| malformed(&from, why))?;
+        let wanted = request.vote;
+        consensus.check_sender(&from, wanted.leader_id().voted_for)?;
+        consensus.is_member(wanted.leader_id().voted_for)?;
+        consensus.check(&from, |known| plausible::vote(known, &request))?;
+        let response = if is_pre_vote {
+            consensus.raft.pre_vote(request).await
+        } else {
+            consensus.raft.vote(request).await
+        };
+        let response = response.map_err(|error| Status::unavailable(error.to_string()))?;
+        let age = if !is_pre_vote && response.is_granted_to(&wanted) {
+            consensus.lease.vote_granted(wanted.leader_id().term)
+        } else {
+            Duration::ZERO
+        };
+        let age_ns = u64::try_from(age.as_nanos()).unwrap_or(u64::MAX);
+        Ok(Response::new(codec::vote_reply_to(&response, age_ns)))
+    }
+
+    async fn snapshot(
+        &self,
+        request: Request<Streaming<v1::SnapshotRequest>>,
+    ) -> Result<Response<v1::SnapshotResponse>, Status> {
+        let from = caller(&request)?;
+        let mut rest = request.into_inner();
+        let Some(mut first) = rest.message().await? else {
+            return Err(Status::invalid_argument("an empty snapshot"));
+        };
+        let consensus = self.consensus(&first.group, first.target)?;
+        let vote = codec::vote_from(first.vote).map_err(|why| malformed(&from, why))?;
+        consensus.check_sender(&from, vote.leader_id().voted_for)?;
+        let meta = first.meta.take().ok_or(Malformed::Missing("meta"));
+        let meta = meta.and_then(codec::meta_from);
+        let meta = meta.map_err(|why| malformed(&from, why))?;
+        let answer = |vote: &_| {
+            let vote = Some(codec::vote_to(vote));
+            Ok(Response::new(v1::SnapshotResponse { vote }))
+        };
+        let check = |meta: &_| {
+            consensus.check(&from, |known| {
+                plausible::snapshot(known, &vote, meta)?;
+                Ok(known.vote)
+            })
+        };
+        let own = check(&meta)?;
+        // A leader of the past hears of the present one, and ends nobody else's snapshot.
+        if own.leader_id().term > vote.leader_id().term {
+            return answer(&own);
+        }
+        consensus.lease.append_received();
+        let (bytes, turn) = self.snapshots.receive(first, rest).await?;
+        let read = consensus.machine.read_sent(meta, bytes, turn).await;
+        let (snapshot, _turn) = read.map_err(|error| Status::unavailable(error.to_string()))?;
+        let snapshot = snapshot.map_err(|why| refuse(&from, &why))?;
+        // More is committed by now.
+        check(&snapshot.meta)?;
+        let response = consensus.raft.install_full_snapshot(vote, snapshot).await;
+        let response = response.map_err(|error| Status::unavailable(error.to_string()))?;
+        answer(&response.vote)
+    }
+
+    async fn transfer_leader(
+        &self,
+        request: Request<v1::TransferLeaderRequest>,
+    ) -> Result<Response<v1::TransferLeaderResponse>, Status> {
+        let from = caller(&request)?;
+        let request = request.into_inner();
+        let consensus = self.consensus(&request.group, request.target)?;
+        consensus.check_sender(&from, request.from.map_or(0, |vote| vote.node))?;
+        let request = codec::transfer_from(request).map_err(|why| malformed(&from, why))?;
+        consensus.check(&from, |known| plausible::transfer(known, &request))?;
+        let answer = consensus.raft.handle_transfer_leader(request).await;
+        let refusal = match answer {
+            Ok(Ok(())) => String::new(),
+            Ok(Err(error)) => error.to_string(),
+            Err(error) => return Err(Status::unavailable(error.to_string())),
+        };
+        Ok(Response::new(v1::TransferLeaderResponse { refusal }))
+    }
+
+    async fn watch(
+        &self,
+        request: Request<v1::WatchRequest>,
+    ) -> Result<Response<Self::WatchStream>, Status> {
+        let request = request.into_inner();
+        self.consensus(&request.group, request.target)?;
+        Ok(Response::new(Box::pin(stream::pending())))
+    }
+
+    async fn suspect(
+        &self,
+        request: Request<v1::SuspectRequest>,
+    ) -> Result<Response<v1::SuspectResponse>, Status> {
+        let from = caller(&request)?;
+        let request = request.into_inner();
+        let consensus = self.consensus(&request.group, request.target)?;
+        consensus.check_sender(&from, request.from)?;
+        consensus.is_member(request.from)?;
+        let told = Told {
+            from: NodeId(request.from),
+            term: request.term,
+            log: codec::log_end_from(request.last),
+        };
+        // Full only while this process cannot keep up; the caller tells it again.
+        consensus
+            .suspicions
+            .try_send(told)
+            .map_err(|_full| Status::resource_exhausted("too many suspicions wait"))?;
+        Ok(Response::new(v1::SuspectResponse {}))
+    }
+
+    async fn find_programs(
+        &self,
+        request: Request<v1::FindProgramsRequest>,
+    ) -> Result<Response<v1::FindProgramsResponse>, Status> {
+        is_no_larger(&request, PROGRAMS_BYTES_MAX)?;
+        let missing = missing_programs(request.into_inner().paths);
+        Ok(Response::new(v1::FindProgramsResponse { missing }))
+    }
+
+    async fn report_health(
+        &self,
+        request: Request<v1::ReportHealthRequest>,
+    ) -> Result<Response<v1::ReportHealthResponse>, Status> {
+        is_no_larger(&request, REPORT_BYTES_MAX)?;
+        let from = caller(&request)?;
+        let request = request.into_inner();
+        let consensus = self.consensus(&request.group, request.target)?;
+        consensus.check_sender(&from, request.from)?;
+        // A new one may take this ATM for the leader when it is not, and does not know it yet.
+        let is_known = consensus.machine.members().contains_key(&request.from);
+        if !is_known || request.from == consensus.me {
+            return Err(Status::failed_precondition(format!(
+                "node {} is no other member of the group, as far as this ATM knows",
+                request.from
+            )));
+        }
+        // Full only while this process cannot keep up; the caller says it all again soon.
+        consensus
+            .reports
+            .try_send(request)
+            .map_err(|_full| Status::resource_exhausted("too many reports wait"))?;
+        Ok(Response::new(v1::ReportHealthResponse {}))
+    }
+}
+
+/// Those of these programs that cannot be run here.
+pub(crate) fn missing_programs(mut paths: Vec<String>) -> Vec<String> {
+    let can_run = |path: &String| rustix::fs::access(path, Access::EXEC_OK).is_ok();
+    paths.retain(|path| !can_run(path));
+    paths
+}
+
+fn caller<T>(request: &Request<T>) -> Result<Caller, Status> {
+    Ok(Visit::find(request.extensions())?.caller.clone())
+}
+
+/// Refuses a caller whose certificate has another name.
+fn check_name(from: &Caller, name: &str) -> Result<(), Status> {
+    match from {
+        Caller::Certified(who, ..) if !who.is_named(name) => {
+            Err(refuse(from, &Implausible::Impostor))
+        }
+        Caller::Certified(..) | Caller::Host(_) | Caller::User(_) => Ok(()),
+    }
+}
+
+fn is_no_larger(request: &Request<impl Message>, most: usize) -> Result<(), Status> {
+    let size = request.get_ref().encoded_len();
+    if size > most {
+        return Err(Status::resource_exhausted(format!(
+            "message of {size} bytes; at most {most} are taken"
+        )));
+    }
+    Ok(())
+}
+
+fn malformed(from: &Caller, why: Malformed) -> Status {
+    refuse(from, &why.into())
+}
+
+fn refuse(from: &Caller, why: &Implausible) -> Status {
+    plausible::refuse(&from, why);
+    Status::invalid_argument(why.to_string())
+}

@@ -1,0 +1,737 @@
+//! A group of real ATMs, without ports for packets, gets messages that no ATM sends.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::stream;
+use model::command::{Command, Control};
+use model::health::EventKind;
+use model::ids::NodeId;
+use model::state::State;
+use openraft::async_runtime::WatchReceiver;
+use prost::bytes::Bytes;
+use proto::peer::v1;
+use proto::peer::v1::append_response::Outcome;
+use proto::peer::v1::entry::Payload;
+use proto::peer::v1::peer_service_client::PeerServiceClient;
+use proto::peer::v1::peer_service_server::PeerServiceServer;
+use tempfile::TempDir;
+use tokio::net::TcpListener;
+use tokio::sync::mpsc;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+use crate::cluster::lease::LeaseKeeper;
+use crate::cluster::peer::myself::{Myself, Start};
+use crate::cluster::peer::service::{Consensus, PeerService};
+use crate::cluster::raft::{Atm, LogStore, Machine, Network, Raft, Unheard, Vote, seeded};
+use crate::cluster::rpc::channels::{self, Channels};
+use crate::host::{Caller, Keyring};
+use crate::host::{Connection, Host, Linux};
+use crate::timing::Timing;
+
+const GROUP: &[u8] = b"a group";
+
+/// Of terms, indexes and members: no group gets there.
+const FAR: u64 = u64::MAX;
+
+/// A member that is none.
+const STRANGER: u64 = 77;
+
+/// Patience with a busy machine.
+const SOON: Duration = Duration::from_secs(60);
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_no_atm_sends_is_refused_and_changes_nothing() {
+    for size in [1, 3] {
+        let group = Group::found(size, 1000).await;
+        group.commit("before").await;
+        for target in &group.members {
+            let known = target.known();
+            for (what, message) in absurd(&known) {
+                let code = target.send(message).await.map_err(|status| status.code());
+                assert_eq!(code, Err(Code::InvalidArgument), "{what}");
+                assert_eq!(target.known(), known, "{what}");
+            }
+        }
+        group.commit("after").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_comes_late_is_answered_and_changes_nothing() {
+    let group = Group::found(3, 1000).await;
+    group.commit("before").await;
+    for target in &group.members {
+        let known = target.known();
+        for (what, message) in late(&known) {
+            let sent = target.send(message).await;
+            assert!(sent.is_ok(), "{what}: {sent:?}");
+            assert_eq!(target.known(), known, "{what}");
+        }
+    }
+    group.commit("after").await;
+}
+
+/// The vote may have left before openraft's metrics show it.
+#[tokio::test(flavor = "multi_thread")]
+async fn no_heartbeat_overtakes_a_sync_after_a_later_vote() {
+    let group = Group::found(3, 1000).await;
+    let leader = group.commit("before").await.id;
+    let atm = group.members.iter().find(|atm| atm.id != leader).unwrap();
+    let vote = atm.raft.metrics().borrow_watched().vote;
+    let term = vote.leader_id().term;
+    assert!(atm.consensus.follows(vote));
+    assert!(!atm.consensus.follows(Vote::new_committed(term + 1, leader)));
+    atm.consensus.lease.vote_granted(term + 1);
+    assert!(!atm.consensus.follows(vote));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_other_members_report() {
+    let group = Group::found(3, 1000).await;
+    group.commit("before").await;
+    let target = &group.members[0];
+    for (from, expected) in [
+        (target.known().other, Ok(())),
+        (target.id, Err(Code::FailedPrecondition)),
+        (STRANGER, Err(Code::FailedPrecondition)),
+    ] {
+        let told = target.send(Message::Report(from)).await;
+        assert_eq!(told.map_err(|status| status.code()), expected, "{from}");
+    }
+}
+
+/// openraft would remember the rest, and apply entries before they are committed.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_commit_counts_as_far_as_its_sender_shows_the_log() {
+    let group = Group::found(3, 1000).await;
+    let leader = group.commit("before").await.id;
+    let mut followers = group.members.iter().filter(|atm| atm.id != leader);
+    let follower = followers.next().unwrap();
+    let known = follower.known();
+    let far = Some(at(known.last.term, FAR - 1));
+    for prev in [None, Some(known.last), far] {
+        let heartbeat = v1::AppendRequest {
+            vote: Some(known.vote),
+            prev,
+            commit: far,
+            ..Default::default()
+        };
+        follower.send(Message::Append(heartbeat)).await.unwrap();
+        let metrics = follower.raft.metrics();
+        let committed = metrics.borrow_watched().cluster_committed;
+        let committed = committed.map_or(0, |id| id.index());
+        assert!(committed <= known.last.index, "{prev:?}: {committed}");
+    }
+    group.commit("after").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_that_makes_no_sense_any_more_is_refused_after_its_answers() {
+    let group = Group::found(1, 1000).await;
+    group.commit("before").await;
+    let target = &group.members[0];
+    let known = target.known();
+    let beginning = v1::AppendRequest {
+        vote: Some(vote(known.vote.term, known.other, true)),
+        ..Default::default()
+    };
+    let next = v1::AppendRequest::default();
+    let requests = [beginning, next].map(|request| target.address(request));
+    let replies = target.client.clone().append(stream::iter(requests)).await;
+    let mut replies = replies.unwrap().into_inner();
+    let first = replies.message().await.unwrap().unwrap().outcome;
+    assert!(matches!(first, Some(Outcome::Higher(_))), "{first:?}");
+    let second = replies.message().await.unwrap_err();
+    assert_eq!(second.code(), Code::InvalidArgument);
+}
+
+/// openraft believes what a follower says of its leader: that this one has asked for votes, or was elected again.
+#[tokio::test(flavor = "multi_thread")]
+async fn who_speaks_in_the_name_of_the_leader_does_not_stop_the_group() {
+    let group = Group::found(3, 50).await;
+    for elected in [false, true] {
+        let leader = group.commit("before").await.known();
+        let mut followers = group.members.iter().filter(|atm| atm.id != leader.me);
+        let follower = followers.next().unwrap();
+        let name = vote(leader.vote.term + 2, leader.me, elected);
+        let message = if elected {
+            Message::Append(v1::AppendRequest {
+                vote: Some(name),
+                ..Default::default()
+            })
+        } else {
+            Message::Vote(v1::VoteRequest {
+                vote: Some(name),
+                last: Some(leader.last),
+                transfer: true,
+                ..Default::default()
+            })
+        };
+        follower.send(message).await.unwrap();
+        group.commit("after").await;
+    }
+}
+
+/// Numbers near the real ones, in every combination: openraft panics on many, and one that gets through ends it.
+#[tokio::test(flavor = "multi_thread")]
+async fn whatever_is_said_of_the_log_the_atm_goes_on() {
+    let group = Group::found(1, 20).await;
+    let target = &group.members[0];
+    for round in 0..40 {
+        group.commit("between").await;
+        for seed in 0..25 {
+            // Refused or taken: another leader may say much.
+            let _ = target.send(near(&target.known(), round * 25 + seed)).await;
+        }
+    }
+    group.commit("after").await;
+}
+
+/// What is sent to an ATM.
+enum Message {
+    Append(v1::AppendRequest),
+    Vote(v1::VoteRequest),
+    Snapshot(v1::SnapshotRequest),
+    Transfer(v1::TransferLeaderRequest),
+    Report(u64),
+}
+
+/// What the messages are made of, and must not change.
+#[derive(Clone, Debug, PartialEq)]
+struct Known {
+    me: u64,
+    other: u64,
+    vote: v1::RaftVote,
+    last: v1::LogId,
+    digest: [u8; 32],
+}
+
+fn at(term: u64, index: u64) -> v1::LogId {
+    v1::LogId { term, index }
+}
+
+fn vote(term: u64, node: u64, committed: bool) -> v1::RaftVote {
+    v1::RaftVote {
+        term,
+        node,
+        committed,
+    }
+}
+
+fn node(id: u64) -> v1::Node {
+    v1::Node {
+        id,
+        ..Default::default()
+    }
+}
+
+fn membership(voters: &[&[u64]], nodes: &[u64]) -> v1::Membership {
+    let voters = voters.iter().map(|ids| v1::NodeSet { ids: ids.to_vec() });
+    v1::Membership {
+        voters: voters.collect(),
+        nodes: nodes.iter().copied().map(node).collect(),
+    }
+}
+
+/// A state whose tenure began in this term.
+fn state(term: u64) -> Bytes {
+    let mut state = State::default();
+    state.apply(Command::Control(Control::BeginEpoch {
+        node: NodeId(1),
+        name: "atm1".to_owned(),
+        term,
+        lease: Duration::from_secs(1),
+    }));
+    state.encode().into()
+}
+
+/// What no ATM sends. But for one thing each, it is what the next leader would send.
+fn absurd(known: &Known) -> Vec<(&'static str, Message)> {
+    let Known {
+        me, other, last, ..
+    } = *known;
+    let term = known.vote.term + 1;
+    let next = at(term, last.index + 1);
+    let leader = vote(term, other, true);
+    let mut all = Vec::new();
+
+    let mut append = |what, change: &dyn Fn(&mut v1::AppendRequest, &mut v1::Entry)| {
+        let mut entry = v1::Entry {
+            id: Some(next),
+            payload: None,
+        };
+        let mut append = v1::AppendRequest {
+            vote: Some(leader),
+            prev: Some(last),
+            commit: Some(last),
+            ..Default::default()
+        };
+        change(&mut append, &mut entry);
+        append.entries.push(entry);
+        all.push((what, Message::Append(append)));
+    };
+    append("append without a vote", &|append, _| append.vote = None);
+    append("append of a far term", &|append, _| {
+        append.vote = Some(vote(FAR, other, true));
+    });
+    append("append of a candidate", &|append, _| {
+        append.vote = Some(vote(term, other, false));
+    });
+    append("append in the ATM's own name", &|append, _| {
+        append.vote = Some(vote(term, me, true));
+    });
+    append("append of node 0", &|append, _| {
+        append.vote = Some(vote(term, 0, true));
+    });
+    append("append after a gap", &|_, entry| {
+        entry.id = Some(at(term, last.index + 2));
+    });
+    append("append without its beginning", &|append, _| {
+        append.prev = None
+    });
+    append("append in which the term falls", &|_, entry| {
+        entry.id = Some(at(0, next.index));
+    });
+    append("append of an entry of the future", &|_, entry| {
+        entry.id = Some(at(term + 1, next.index));
+    });
+    append("append of an entry without a place", &|_, entry| {
+        entry.id = None
+    });
+    append(
+        "append after another entry than the committed one",
+        &|append, _| {
+            append.prev = Some(at(0, last.index));
+        },
+    );
+    append("append with another commit", &|append, _| {
+        append.commit = Some(at(0, last.index));
+    });
+    append("append with a commit of the future", &|append, _| {
+        append.commit = Some(at(term + 1, last.index + 9));
+    });
+    for command in [&b""[..], b"rubbish", &[0xff, 1], &[1, 2, 0, 0]] {
+        append("append of a damaged command", &|_, entry| {
+            entry.payload = Some(Payload::Command(Bytes::copy_from_slice(command)));
+        });
+    }
+    let groups = [
+        membership(&[], &[1, 2, 3]),
+        membership(&[&[]], &[1, 2, 3]),
+        membership(&[&[1, 2]], &[1]),
+        membership(&[&[1, FAR]], &[1, FAR]),
+    ];
+    for members in &groups {
+        append("append of members that are none", &|_, entry| {
+            entry.payload = Some(Payload::Membership(members.clone()));
+        });
+    }
+
+    let mut ask = |what, wish, last| {
+        for pre_vote in [false, true] {
+            let request = v1::VoteRequest {
+                vote: wish,
+                last: Some(last),
+                transfer: !pre_vote,
+                pre_vote,
+                ..Default::default()
+            };
+            all.push((what, Message::Vote(request)));
+        }
+    };
+    ask("a vote for nobody", None, next);
+    ask("a vote of a far term", Some(vote(FAR, other, false)), next);
+    ask("a vote for a leader", Some(leader), next);
+    ask(
+        "a vote for the ATM itself",
+        Some(vote(term, me, false)),
+        next,
+    );
+    ask(
+        "a vote with a log of the future",
+        Some(vote(term, other, false)),
+        at(term + 1, 9),
+    );
+    ask(
+        "a vote for a stranger",
+        Some(vote(term, STRANGER, false)),
+        last,
+    );
+
+    let mut pass_on = |what, from, last| {
+        let request = v1::TransferLeaderRequest {
+            from,
+            to: me,
+            last: Some(last),
+            ..Default::default()
+        };
+        all.push((what, Message::Transfer(request)));
+    };
+    pass_on("a transfer from nobody", None, last);
+    pass_on(
+        "a transfer of a far term",
+        Some(vote(FAR, other, true)),
+        last,
+    );
+    pass_on(
+        "a transfer by a candidate",
+        Some(vote(term, other, false)),
+        last,
+    );
+    pass_on(
+        "a transfer from the ATM itself",
+        Some(vote(term, me, true)),
+        last,
+    );
+    pass_on(
+        "a transfer with a log of the future",
+        Some(leader),
+        at(term + 1, 9),
+    );
+
+    let mut snapshot = |what, change: &dyn Fn(&mut v1::SnapshotRequest, &mut v1::SnapshotMeta)| {
+        let mut meta = v1::SnapshotMeta {
+            last: Some(at(term, last.index + 5)),
+            membership_at: Some(at(0, 0)),
+            membership: Some(membership(&[&[1, 2, 3]], &[1, 2, 3])),
+        };
+        let mut snapshot = v1::SnapshotRequest {
+            vote: Some(leader),
+            data: state(term),
+            ..Default::default()
+        };
+        change(&mut snapshot, &mut meta);
+        snapshot.total = snapshot.data.len() as u64;
+        snapshot.meta = Some(meta);
+        all.push((what, Message::Snapshot(snapshot)));
+    };
+    snapshot("a snapshot of a far term", &|snapshot, _| {
+        snapshot.vote = Some(vote(FAR, other, true));
+    });
+    snapshot("a snapshot by a candidate", &|snapshot, _| {
+        snapshot.vote = Some(vote(term, other, false));
+    });
+    snapshot("a snapshot of no entry", &|_, meta| meta.last = None);
+    snapshot("a snapshot of a far entry", &|_, meta| {
+        meta.last = Some(at(term, FAR));
+    });
+    snapshot("a snapshot of the future", &|_, meta| {
+        meta.last = Some(at(term + 1, last.index + 5));
+    });
+    snapshot("a snapshot without what is committed", &|_, meta| {
+        meta.last = Some(at(term, last.index));
+    });
+    snapshot("a snapshot without members", &|_, meta| {
+        meta.membership = Some(membership(&[], &[]));
+    });
+    snapshot("a snapshot with members of later", &|_, meta| {
+        meta.membership_at = Some(at(term, last.index + 6));
+    });
+    snapshot("a snapshot that cannot be read", &|snapshot, _| {
+        snapshot.data = Bytes::from_static(b"rubbish");
+    });
+    snapshot("an empty snapshot", &|snapshot, _| snapshot.data.clear());
+    snapshot("a snapshot with a tenure of later", &|snapshot, _| {
+        snapshot.data = state(term + 1);
+    });
+
+    all
+}
+
+/// What ATMs say that have missed something.
+fn late(known: &Known) -> [(&'static str, Message); 4] {
+    let before = vote(0, known.other, true);
+    let append = v1::AppendRequest {
+        vote: Some(before),
+        entries: vec![v1::Entry {
+            id: Some(at(0, 0)),
+            payload: None,
+        }],
+        ..Default::default()
+    };
+    let ask = v1::VoteRequest {
+        vote: Some(vote(known.vote.term + 1, known.other, false)),
+        last: Some(at(0, 0)),
+        ..Default::default()
+    };
+    let transfer = v1::TransferLeaderRequest {
+        from: Some(before),
+        to: known.me,
+        ..Default::default()
+    };
+    let data = state(0);
+    let snapshot = v1::SnapshotRequest {
+        vote: Some(before),
+        meta: Some(v1::SnapshotMeta {
+            last: Some(at(0, 0)),
+            membership_at: Some(at(0, 0)),
+            membership: Some(membership(&[&[1, 2, 3]], &[1, 2, 3])),
+        }),
+        total: data.len() as u64,
+        data,
+        ..Default::default()
+    };
+    [
+        ("an append of a leader of the past", Message::Append(append)),
+        ("a vote for a short log", Message::Vote(ask)),
+        ("a transfer of the past", Message::Transfer(transfer)),
+        ("a snapshot of the past", Message::Snapshot(snapshot)),
+    ]
+}
+
+/// A message whose numbers are near those of this ATM.
+fn near(known: &Known, seed: u64) -> Message {
+    let mut random = seed.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    let mut below = |bound: u64| {
+        random ^= random << 13;
+        random ^= random >> 7;
+        random ^= random << 17;
+        random % bound
+    };
+    let place = |below: &mut dyn FnMut(u64) -> u64| {
+        let term = (known.vote.term + 2).saturating_sub(below(4));
+        let place = at(term, (known.last.index + 3).saturating_sub(below(8)));
+        (below(4) > 0).then_some(place)
+    };
+    let kind = below(8);
+    let (prev, last, commit) = (place(&mut below), place(&mut below), place(&mut below));
+    let term = (known.vote.term + 2).saturating_sub(below(4));
+    let sender = Some(vote(term, known.other, kind > 1));
+    let first = prev.map_or(0, |prev| prev.index + 1);
+    match kind {
+        0 | 1 => Message::Vote(v1::VoteRequest {
+            vote: sender,
+            last,
+            transfer: below(2) == 0,
+            ..Default::default()
+        }),
+        2 => Message::Transfer(v1::TransferLeaderRequest {
+            from: sender,
+            to: known.me,
+            last,
+            ..Default::default()
+        }),
+        _ => {
+            let entries = (first..first + below(6)).map(|index| v1::Entry {
+                id: Some(at(term.saturating_sub(below(2)), index)),
+                payload: None,
+            });
+            Message::Append(v1::AppendRequest {
+                vote: sender,
+                prev,
+                entries: entries.collect(),
+                commit,
+                ..Default::default()
+            })
+        }
+    }
+}
+
+/// An ATM as far as others talk to it.
+struct Member {
+    id: u64,
+    raft: Raft,
+    consensus: Consensus,
+    machine: Machine,
+    client: PeerServiceClient<Channel>,
+    _reports: mpsc::Receiver<v1::ReportHealthRequest>,
+    _serves: AbortOnDropHandle<()>,
+    _directory: TempDir,
+}
+
+struct Group {
+    members: Vec<Member>,
+}
+
+impl Group {
+    /// A group whose leader sends a heartbeat every so many milliseconds. That of a follower that does not hear it lasts
+    /// ten times as long.
+    async fn found(size: u64, heartbeat_ms: u64) -> Self {
+        let mut members = Vec::new();
+        let mut atms = BTreeMap::new();
+        for id in 1..=size {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let atm = Atm {
+                name: format!("atm{id}"),
+                address: listener.local_addr().unwrap().to_string(),
+                incarnation: String::new(),
+            };
+            members.push(Member::start(id, &atm, listener, heartbeat_ms).await);
+            atms.insert(id, atm);
+        }
+        members[0].raft.initialize(atms).await.unwrap();
+        Self { members }
+    }
+
+    /// Commits something, and waits until all ATMs have the same state. Returns the leader.
+    async fn commit(&self, text: &str) -> &Member {
+        let command = Command::Control(Control::Note {
+            at_ms: 0,
+            kind: EventKind::Active,
+            text: text.to_owned(),
+        });
+        let committed = async {
+            loop {
+                for member in self.members.iter().filter(|atm| atm.raft.is_leader()) {
+                    let stored = member.machine.stored(&command);
+                    if let Ok(written) = member.raft.client_write(stored).await {
+                        return (member, written.log_id.index());
+                    }
+                }
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        };
+        let (leader, index) = tokio::time::timeout(SOON, committed).await.unwrap();
+        for member in &self.members {
+            let wait = member.raft.wait(Some(SOON));
+            wait.applied_index_at_least(Some(index), text)
+                .await
+                .unwrap();
+            assert_eq!(member.known().digest, self.members[0].known().digest);
+        }
+        leader
+    }
+}
+
+impl Member {
+    async fn start(id: u64, atm: &Atm, listener: TcpListener, heartbeat_ms: u64) -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let host: Arc<dyn Host> = Arc::new(Linux);
+        let conf = format!(
+            "AtmPool a\nAddAtm 10.0.0.1\nHeartBeatDelay {heartbeat_ms}ms\nMaxLostHeartbeats 10\nEndAtmPool\n"
+        );
+        let timing = Timing::of(&conf::check("x", &conf).config.unwrap().atm_pool);
+        let channels = Channels::of(Arc::clone(&host), Keyring::default());
+        let lease = LeaseKeeper::new(NodeId(id), Arc::default(), host.clock());
+        let store = LogStore::open(&*host, &directory.path().join("log")).unwrap();
+        store.tell(lease.clone());
+        let machine = Machine::open(directory.path(), Arc::new(Unheard), Arc::clone(&host));
+        let machine = machine.await.unwrap();
+        let group = Bytes::from_static(GROUP);
+        let network = Network::new(
+            NodeId(id),
+            group.clone(),
+            lease.clone(),
+            machine.clone(),
+            channels.clone(),
+            &host,
+        );
+        let config = Arc::new(timing.raft_config(host.log_room()).validate().unwrap());
+        let raft = Raft::new(id, config, network, store.clone(), machine.clone());
+        let raft = seeded(id, raft).await.unwrap();
+        let start = Start {
+            number: 1,
+            mark: String::new(),
+        };
+        let myself = Myself::new(atm.name.clone(), vec![], [0; 32], String::new(), start);
+        let service = PeerService::new(Arc::new(myself));
+        let (suspicions, _) = mpsc::channel(1);
+        let (reports, arrived) = mpsc::channel(100);
+        let consensus = Consensus {
+            me: id,
+            group,
+            raft: raft.clone(),
+            lease,
+            store,
+            machine: machine.clone(),
+            suspicions,
+            reports,
+        };
+        service.start(consensus.clone());
+        let incoming = stream::unfold(listener, |listener| async {
+            let accepted = listener.accept().await;
+            let accepted = accepted.map(|(stream, from)| {
+                let caller = Caller::Host(from.ip());
+                Connection::new(stream, caller, ())
+            });
+            Some((accepted, listener))
+        });
+        let server = channels::server().add_service(PeerServiceServer::new(service));
+        let serves = tokio::spawn(async move {
+            let _ended: Result<(), tonic::transport::Error> =
+                server.serve_with_incoming(incoming).await;
+        });
+        Self {
+            id,
+            raft,
+            consensus,
+            machine,
+            client: channels::peer_client(channels.to_peer(&atm.address).unwrap()),
+            _reports: arrived,
+            _serves: AbortOnDropHandle::new(serves),
+            _directory: directory,
+        }
+    }
+
+    fn known(&self) -> Known {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let leader = metrics.vote.leader_id();
+        let last = metrics.last_applied.unwrap();
+        Known {
+            me: self.id,
+            other: if self.id == 2 { 3 } else { 2 },
+            vote: vote(leader.term, leader.voted_for, metrics.vote.is_committed()),
+            last: at(last.committed_leader_id().term, last.index()),
+            digest: self.machine.read(State::digest),
+        }
+    }
+
+    fn address(&self, append: v1::AppendRequest) -> v1::AppendRequest {
+        v1::AppendRequest {
+            group: Bytes::from_static(GROUP),
+            target: self.id,
+            ..append
+        }
+    }
+
+    /// Sends a message, and returns when it is answered.
+    async fn send(&self, message: Message) -> Result<(), Status> {
+        let (group, target) = (Bytes::from_static(GROUP), self.id);
+        let mut client = self.client.clone();
+        match message {
+            Message::Append(append) => {
+                let append = stream::iter([self.address(append)]);
+                let mut replies = client.append(append).await?.into_inner();
+                replies.message().await.map(drop)
+            }
+            Message::Vote(vote) => {
+                let vote = v1::VoteRequest {
+                    group,
+                    target,
+                    ..vote
+                };
+                client.vote(vote).await.map(drop)
+            }
+            Message::Snapshot(snapshot) => {
+                let snapshot = v1::SnapshotRequest {
+                    group,
+                    target,
+                    ..snapshot
+                };
+                client.snapshot(stream::iter([snapshot])).await.map(drop)
+            }
+            Message::Transfer(transfer) => {
+                let transfer = v1::TransferLeaderRequest {
+                    group,
+                    target,
+                    ..transfer
+                };
+                client.transfer_leader(transfer).await.map(drop)
+            }
+            Message::Report(from) => {
+                let report = v1::ReportHealthRequest {
+                    group,
+                    target,
+                    from,
+                    ..Default::default()
+                };
+                client.report_health(report).await.map(drop)
+            }
+        }
+    }
+}

@@ -1,0 +1,689 @@
+//! The durable Raft log and vote; one thread writes and syncs, and what came meanwhile goes into its next sync.
+//!
+//! The whole log that is not purged is also kept in memory: snapshots bound it ([`LogStore::snapshot_due`]), and no read touches
+//! the disk. Invariant: nothing is acknowledged (vote, append, truncation, purge) before it is synced; the commit index
+//! and the state machine are not synced, they are found again from the log.
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::io;
+use std::ops::{Bound, RangeBounds};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use dataplane::Clock;
+use model::planted::{self, Bug};
+use openraft::entry::RaftEntry;
+use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
+use openraft::{EntryPayload, OptionalSend, RaftLogReader};
+use prost::Message;
+use proto::peer::v1;
+use tokio::sync::{mpsc, oneshot};
+
+use super::codec::{self, Malformed};
+use super::{Entry, LogId, TypeConfig, Vote, joint_voters};
+use crate::cluster::lease::LeaseKeeper;
+use crate::host::{Change, Host, LogDisk, Space};
+
+/// Jobs waiting for the writer at most; openraft has far fewer in flight, so a full queue means the disk is stuck and the
+/// caller waits with it.
+const QUEUE_MAX: usize = 4096;
+
+/// Appends that go into one sync at most; more would only make the first of them wait longer.
+const GROUP_MAX: usize = 256;
+
+/// Bytes of entries in one message to another ATM, unless a single entry has more: a disk syncs so
+/// much, and a slow line carries it, well within the time that an answer may take.
+const BATCH_BYTES_MAX: usize = 1 << 20;
+
+/// What an entry takes in memory beside its command.
+const ENTRY_BYTES: u64 = 256;
+
+const KEY_VOTE: &str = "vote";
+const KEY_PURGED: &str = "purged";
+
+/// A log that cannot be opened.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum StoreError {
+    /// The database itself.
+    #[error("the log in {} cannot be opened; if its files are damaged, move the data directory away, run `atmctl atm forget` and start again", path.display())]
+    Open {
+        /// Directory of the database.
+        path: PathBuf,
+        /// What the disk says.
+        #[source]
+        source: io::Error,
+    },
+    /// A record in it.
+    #[error("the log in {} is damaged: {what}; move the data directory away, run `atmctl atm forget` and start again", path.display())]
+    Damaged {
+        /// Directory of the database.
+        path: PathBuf,
+        /// What is wrong.
+        what: String,
+    },
+}
+
+/// The log as openraft uses it. Clones share it.
+#[derive(Clone)]
+pub(crate) struct LogStore {
+    shared: Arc<Shared>,
+    jobs: mpsc::Sender<Job>,
+}
+
+struct Shared {
+    memory: Mutex<Memory>,
+    clock: Arc<dyn Clock>,
+    /// Boot-time nanoseconds at which the writer began the sync that is under way; 0: none is.
+    busy_since: AtomicU64,
+    /// Bytes appended since a snapshot was last due.
+    appended: AtomicU64,
+    /// Who must know new voters before anybody else does.
+    lease: OnceLock<LeaseKeeper>,
+}
+
+#[derive(Default)]
+struct Memory {
+    entries: BTreeMap<u64, Entry>,
+    purged: Option<LogId>,
+    vote: Option<Vote>,
+}
+
+impl Memory {
+    fn last_index(&self) -> u64 {
+        let last = self.entries.last_key_value().map(|(index, _)| *index);
+        let purged = self.purged.map(|purged| purged.index());
+        last.max(purged).unwrap_or(0)
+    }
+}
+
+enum Job {
+    Append(Vec<(u64, Vec<u8>)>, IOFlushed<TypeConfig>),
+    Vote(Vec<u8>, oneshot::Sender<io::Result<()>>),
+    /// Removes entries from this index on.
+    Truncate(u64, oneshot::Sender<io::Result<()>>),
+    /// Removes entries up to and including this one.
+    Purge(v1::LogId, u64, oneshot::Sender<io::Result<()>>),
+}
+
+/// How the log lies on its disk.
+struct Disk(Box<dyn LogDisk>);
+
+/// Owns the disk and takes jobs in order.
+struct Writer {
+    disk: Disk,
+    queue: mpsc::Receiver<Job>,
+    /// Found while appends were gathered: its turn is next.
+    next: Option<Job>,
+    shared: Arc<Shared>,
+}
+
+impl LogStore {
+    /// Opens or creates the log in `path` and starts its writer.
+    pub(crate) fn open(host: &dyn Host, path: &Path) -> Result<Self, StoreError> {
+        let open = |source| StoreError::Open {
+            path: path.to_owned(),
+            source,
+        };
+        let disk = Disk(host.open_log(path).map_err(open)?);
+        let memory = disk.load().map_err(|problem| match problem {
+            LoadError::Disk(source) => open(source),
+            LoadError::Damaged(what) => StoreError::Damaged {
+                path: path.to_owned(),
+                what,
+            },
+        })?;
+        let shared = Arc::new(Shared {
+            memory: Mutex::new(memory),
+            clock: host.clock(),
+            busy_since: AtomicU64::new(0),
+            appended: AtomicU64::new(0),
+            lease: OnceLock::new(),
+        });
+        let (jobs, queue) = mpsc::channel(QUEUE_MAX);
+        let writer = Writer {
+            disk,
+            queue,
+            next: None,
+            shared: Arc::clone(&shared),
+        };
+        host.run_writer(Box::pin(writer.run())).map_err(open)?;
+        Ok(Self { shared, jobs })
+    }
+
+    /// How long the sync that is under way has been; zero when none is. A watchdog gives up the lease on it.
+    pub(crate) fn busy_for(&self) -> Duration {
+        match self.shared.busy_since.load(Ordering::Acquire) {
+            0 => Duration::ZERO,
+            since => self
+                .shared
+                .clock
+                .now()
+                .saturating_since(model::Instant::from_nanos(since)),
+        }
+    }
+
+    /// From now on the lease learns who votes with the entry that says so: before that can be sent
+    /// (ADR-0001).
+    pub(crate) fn tell(&self, lease: LeaseKeeper) {
+        // There is one start in the life of a process.
+        let _ = self.shared.lease.set(lease);
+    }
+
+    /// What stands behind this entry; `None`: everything.
+    pub(crate) fn entries_after(&self, last: Option<LogId>) -> Vec<Entry> {
+        let from = last.map_or(0, |last| last.index() + 1);
+        let memory = self.memory();
+        let later = memory.entries.range(from..);
+        later.map(|(_, entry)| entry.clone()).collect()
+    }
+
+    /// Drops everything up to this entry. From now on `node` writes this log, and has voted for
+    /// nobody but itself.
+    pub(crate) async fn begin_after(&self, last: Option<LogId>, node: u64) -> io::Result<()> {
+        let mut log = self.clone();
+        let term = self.memory().vote.map_or(0, |vote| vote.leader_id().term);
+        log.save_vote(&Vote::new(term, node)).await?;
+        match last {
+            Some(last) => log.purge(last).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Index of the last entry; 0: the first, or none.
+    pub(crate) fn last_index(&self) -> u64 {
+        self.memory().last_index()
+    }
+
+    /// Whether nothing was ever written.
+    pub(crate) fn is_empty(&self) -> bool {
+        let memory = self.memory();
+        memory.entries.is_empty() && memory.purged.is_none() && memory.vote.is_none()
+    }
+
+    /// Whether no other ATM can rely on what this one, as `node`, has voted or stored: it has no
+    /// more than the entry that founds a group, and voted for nobody else.
+    pub(crate) fn has_promised_nothing(&self, node: u64) -> bool {
+        let memory = self.memory();
+        let voted = memory.vote.map(|vote| vote.leader_id().voted_for);
+        memory.last_index() == 0 && voted.is_none_or(|whom| whom == node)
+    }
+
+    /// Whether more than `limit` bytes were appended since this last said so: time for a snapshot.
+    pub(crate) fn snapshot_due(&self, limit: u64) -> bool {
+        let due = self.shared.appended.load(Ordering::Relaxed) > limit;
+        if due {
+            self.shared.appended.store(0, Ordering::Relaxed);
+        }
+        due
+    }
+
+    /// Returns the last entry that has to go if the log is to take at most `limit` bytes of memory.
+    pub(crate) fn last_beyond(&self, limit: u64) -> Option<u64> {
+        let (memory, mut bytes) = (self.memory(), 0);
+        let beyond = memory.entries.iter().rfind(|(_, entry)| {
+            bytes += ENTRY_BYTES + command_len(entry) as u64;
+            bytes > limit
+        });
+        beyond.map(|(index, _)| *index)
+    }
+
+    fn memory(&self) -> MutexGuard<'_, Memory> {
+        self.shared
+            .memory
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn submit(&self, job: Job) -> io::Result<()> {
+        self.jobs
+            .send(job)
+            .await
+            .map_err(|_| io::Error::other("the log writer has stopped"))
+    }
+
+    async fn submit_and_wait(
+        &self,
+        job: impl FnOnce(oneshot::Sender<io::Result<()>>) -> Job,
+    ) -> io::Result<()> {
+        let (done, wait) = oneshot::channel();
+        self.submit(job(done)).await?;
+        wait.await
+            .map_err(|_| io::Error::other("the log writer has stopped"))?
+    }
+}
+
+impl RaftLogReader<TypeConfig> for LogStore {
+    async fn try_get_log_entries<RB>(&mut self, range: RB) -> Result<Vec<Entry>, io::Error>
+    where
+        RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
+    {
+        // An empty or reversed range would make BTreeMap panic.
+        let start = match range.start_bound() {
+            Bound::Included(start) => *start,
+            Bound::Excluded(start) => start.saturating_add(1),
+            Bound::Unbounded => 0,
+        };
+        let end = match range.end_bound() {
+            Bound::Included(end) => end.saturating_add(1),
+            Bound::Excluded(end) => *end,
+            Bound::Unbounded => u64::MAX,
+        };
+        if start >= end {
+            return Ok(Vec::new());
+        }
+        Ok(self
+            .memory()
+            .entries
+            .range(start..end)
+            .map(|(_, entry)| entry.clone())
+            .collect())
+    }
+
+    /// What goes into one message to another ATM: the transport refuses more than
+    /// [`MESSAGE_MAX`](crate::cluster::rpc::channels::MESSAGE_MAX).
+    async fn limited_get_log_entries(
+        &mut self,
+        start: u64,
+        end: u64,
+    ) -> Result<Vec<Entry>, io::Error> {
+        if start >= end {
+            return Ok(Vec::new());
+        }
+        let mut room = BATCH_BYTES_MAX;
+        let memory = self.memory();
+        let entries = memory.entries.range(start..end).map(|(_, entry)| entry);
+        let fitting = entries.enumerate().take_while(|(place, entry)| {
+            let size = command_len(entry);
+            let fits = *place == 0 || size <= room;
+            room = room.saturating_sub(size);
+            fits
+        });
+        Ok(fitting.map(|(_, entry)| entry.clone()).collect())
+    }
+
+    async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
+        Ok(self.memory().vote)
+    }
+}
+
+impl RaftLogStorage<TypeConfig> for LogStore {
+    type LogReader = Self;
+
+    async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
+        let memory = self.memory();
+        let last = memory
+            .entries
+            .last_key_value()
+            .map(|(_, entry)| entry.log_id())
+            .or(memory.purged);
+        Ok(LogState {
+            last_purged_log_id: memory.purged,
+            last_log_id: last,
+        })
+    }
+
+    async fn get_log_reader(&mut self) -> Self {
+        self.clone()
+    }
+
+    async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
+        let bytes = codec::vote_to(vote).encode_to_vec();
+        self.submit_and_wait(|done| Job::Vote(bytes, done)).await?;
+        self.memory().vote = Some(*vote);
+        Ok(())
+    }
+
+    async fn append<I>(
+        &mut self,
+        entries: I,
+        callback: IOFlushed<TypeConfig>,
+    ) -> Result<(), io::Error>
+    where
+        I: IntoIterator<Item = Entry> + OptionalSend,
+        I::IntoIter: OptionalSend,
+    {
+        let mut records = Vec::new();
+        {
+            let mut memory = self.memory();
+            for entry in entries {
+                let index = entry.log_id().index();
+                if let EntryPayload::Membership(members) = &entry.payload
+                    && let Some(lease) = self.shared.lease.get()
+                {
+                    lease.set_voters(index, joint_voters(members));
+                }
+                records.push((index, codec::entry_to(&entry).encode_to_vec()));
+                memory.entries.insert(index, entry);
+            }
+        }
+        let bytes = records
+            .iter()
+            .map(|(_, record)| ENTRY_BYTES + record.len() as u64);
+        self.shared
+            .appended
+            .fetch_add(bytes.sum(), Ordering::Relaxed);
+        self.submit(Job::Append(records, callback)).await
+    }
+
+    async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
+        let from = last.map_or(0, |id| id.index() + 1);
+        if let Some(lease) = self.shared.lease.get() {
+            lease.voters_are_gone(from);
+        }
+        self.memory().entries.split_off(&from);
+        self.submit_and_wait(|done| Job::Truncate(from, done)).await
+    }
+
+    async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {
+        let first = {
+            let mut memory = self.memory();
+            let first = memory
+                .entries
+                .first_key_value()
+                .map_or(upto.index() + 1, |(index, _)| *index);
+            let kept = memory.entries.split_off(&(upto.index() + 1));
+            memory.entries = kept;
+            memory.purged = memory.purged.max(Some(upto));
+            first
+        };
+        self.submit_and_wait(|done| Job::Purge(codec::log_id_to(&upto), first, done))
+            .await
+    }
+}
+
+enum LoadError {
+    Disk(io::Error),
+    Damaged(String),
+}
+
+impl From<io::Error> for LoadError {
+    fn from(error: io::Error) -> Self {
+        Self::Disk(error)
+    }
+}
+
+impl Disk {
+    fn load(&self) -> Result<Memory, LoadError> {
+        let damaged = |what: &str, error: &dyn std::fmt::Display| {
+            LoadError::Damaged(format!("{what}: {error}"))
+        };
+        let mut memory = Memory::default();
+        if let Some(bytes) = self.0.meta(KEY_VOTE)? {
+            let vote = v1::RaftVote::decode(&bytes[..]).map_err(|error| damaged("vote", &error))?;
+            memory.vote =
+                Some(codec::vote_from(Some(vote)).map_err(|error| damaged("vote", &error))?);
+        }
+        if let Some(bytes) = self.0.meta(KEY_PURGED)? {
+            let purged =
+                v1::LogId::decode(&bytes[..]).map_err(|error| damaged("purge mark", &error))?;
+            memory.purged = Some(codec::log_id_from(purged));
+        }
+        let mut expected = memory.purged.map(|purged| purged.index() + 1);
+        for item in self.0.log_from([0; 8]) {
+            let (key, value) = item?;
+            let index = <[u8; 8]>::try_from(&key[..])
+                .map(u64::from_be_bytes)
+                .map_err(|_| LoadError::Damaged("odd key".into()))?;
+            if expected.is_some_and(|expected| index < expected) {
+                // Left by a crash between the purge mark and the removal.
+                continue;
+            }
+            if expected.is_some_and(|expected| index != expected) {
+                return Err(LoadError::Damaged(format!(
+                    "entries before {index} are missing"
+                )));
+            }
+            let entry =
+                decode_entry(&value).map_err(|error| damaged(&format!("entry {index}"), &error))?;
+            if entry.log_id().index() != index {
+                return Err(LoadError::Damaged(format!(
+                    "entry {index} calls itself {}",
+                    entry.log_id().index()
+                )));
+            }
+            memory.entries.insert(index, entry);
+            expected = Some(index + 1);
+        }
+        Ok(memory)
+    }
+
+    async fn append(&self, records: impl Iterator<Item = (u64, Vec<u8>)>) -> io::Result<()> {
+        let put = |(index, record)| Change::Put(Space::Log, key(index), record);
+        self.commit(records.map(put).collect()).await
+    }
+
+    async fn save_vote(&self, bytes: Vec<u8>) -> io::Result<()> {
+        let put = Change::Put(Space::Meta, KEY_VOTE.into(), bytes);
+        self.commit(vec![put]).await
+    }
+
+    async fn truncate(&self, from: u64) -> io::Result<()> {
+        let records = self.0.log_from(from.to_be_bytes());
+        let gone = records.map(|record| Ok(Change::Remove(Space::Log, record?.0)));
+        let gone = gone.collect::<io::Result<_>>()?;
+        self.commit(gone).await
+    }
+
+    async fn purge(&self, upto: &v1::LogId, first: u64) -> io::Result<()> {
+        let mark = Change::Put(Space::Meta, KEY_PURGED.into(), upto.encode_to_vec());
+        let gone = (first..=upto.index).map(|index| Change::Remove(Space::Log, key(index)));
+        self.commit([mark].into_iter().chain(gone).collect()).await
+    }
+
+    /// What is acknowledged is synced first.
+    async fn commit(&self, changes: Vec<Change>) -> io::Result<()> {
+        let sync = !planted::is(Bug::LogNotSynced);
+        self.0.commit(changes, sync).await
+    }
+}
+
+pub(super) fn command_len(entry: &Entry) -> usize {
+    match &entry.payload {
+        EntryPayload::Normal(command) => command.0.len(),
+        EntryPayload::Blank | EntryPayload::Membership(_) => 0,
+    }
+}
+
+fn key(index: u64) -> Vec<u8> {
+    index.to_be_bytes().to_vec()
+}
+
+fn decode_entry(bytes: &[u8]) -> Result<Entry, Malformed> {
+    codec::entry_from(v1::Entry::decode(bytes)?)
+}
+
+impl Writer {
+    /// Runs until nobody has the log any more.
+    async fn run(mut self) {
+        while let Some(job) = self.next().await {
+            self.begin();
+            self.perform(job).await.answer();
+            self.end();
+        }
+    }
+
+    async fn next(&mut self) -> Option<Job> {
+        match self.next.take() {
+            Some(job) => Some(job),
+            None => self.queue.recv().await,
+        }
+    }
+
+    fn begin(&self) {
+        let now = self.shared.clock.now().as_nanos();
+        self.shared.busy_since.store(now, Ordering::Release);
+    }
+
+    fn end(&self) {
+        self.shared.busy_since.store(0, Ordering::Release);
+    }
+
+    /// Does a job; appends that wait behind one go with it. Nobody is answered yet.
+    async fn perform(&mut self, job: Job) -> Performed {
+        match job {
+            Job::Append(records, callback) => {
+                let mut group = vec![(records, callback)];
+                while group.len() < GROUP_MAX {
+                    match self.queue.try_recv() {
+                        Ok(Job::Append(records, callback)) => group.push((records, callback)),
+                        Ok(other) => {
+                            self.next = Some(other);
+                            break;
+                        }
+                        Err(_) => break,
+                    }
+                }
+                let (records, callbacks): (Vec<_>, Vec<_>) = group.into_iter().unzip();
+                let result = self.disk.append(records.into_iter().flatten()).await;
+                Performed::Appended(callbacks, result)
+            }
+            Job::Vote(bytes, done) => Performed::Other(done, self.disk.save_vote(bytes).await),
+            Job::Truncate(from, done) => Performed::Other(done, self.disk.truncate(from).await),
+            Job::Purge(upto, first, done) => {
+                Performed::Other(done, self.disk.purge(&upto, first).await)
+            }
+        }
+    }
+}
+
+/// What became of a job, for whoever waits for it.
+enum Performed {
+    Appended(Vec<IOFlushed<TypeConfig>>, io::Result<()>),
+    Other(oneshot::Sender<io::Result<()>>, io::Result<()>),
+}
+
+impl Performed {
+    fn answer(self) {
+        match self {
+            Self::Appended(callbacks, result) => {
+                let failure = result.err().map(|error| error.to_string());
+                for callback in callbacks {
+                    callback.io_completed(
+                        failure
+                            .as_ref()
+                            .map_or(Ok(()), |error| Err(io::Error::other(error.clone()))),
+                    );
+                }
+            }
+            // Nobody waits any more when the process is going down.
+            Self::Other(done, result) => {
+                let _ = done.send(result);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::host::Linux;
+    use openraft::RaftTypeConfig;
+    use openraft::type_config::async_runtime::oneshot::Oneshot as _;
+    use openraft::vote::leader_id_std::CommittedLeaderId;
+
+    fn open(path: &Path) -> Result<LogStore, StoreError> {
+        LogStore::open(&Linux, path)
+    }
+
+    fn entry(term: u64, index: u64) -> Entry {
+        let command = super::super::StoredCommand(prost::bytes::Bytes::from(vec![1; 100]));
+        Entry::new(
+            LogId::new(CommittedLeaderId::new(term), index),
+            EntryPayload::Normal(command),
+        )
+    }
+
+    async fn append(store: &mut LogStore, entries: Vec<Entry>) {
+        type Oneshot = openraft::type_config::alias::OneshotOf<TypeConfig>;
+        let (sender, receiver) = Oneshot::channel();
+        store
+            .append(entries, IOFlushed::signal(sender))
+            .await
+            .unwrap();
+        receiver.await.unwrap().unwrap();
+    }
+
+    async fn indexes(store: &mut LogStore) -> Vec<u64> {
+        store
+            .try_get_log_entries(..)
+            .await
+            .unwrap()
+            .iter()
+            .map(|entry| entry.log_id().index())
+            .collect()
+    }
+
+    #[tokio::test]
+    async fn what_was_acknowledged_is_there_after_reopening() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("log");
+        {
+            let mut store = open(&path).unwrap();
+            assert!(indexes(&mut store).await.is_empty());
+            store.save_vote(&Vote::new_committed(3, 1)).await.unwrap();
+            append(&mut store, (0..10).map(|index| entry(3, index)).collect()).await;
+            store
+                .truncate_after(Some(LogId::new(CommittedLeaderId::new(3), 7)))
+                .await
+                .unwrap();
+            store
+                .purge(LogId::new(CommittedLeaderId::new(3), 2))
+                .await
+                .unwrap();
+            append(&mut store, vec![entry(4, 8)]).await;
+        }
+        // The writer lets go of the database a moment after the last handle is dropped.
+        let mut store = loop {
+            match open(&path) {
+                Ok(store) => break store,
+                Err(StoreError::Open { .. }) => tokio::time::sleep(Duration::from_millis(5)).await,
+                Err(error) => panic!("{error}"),
+            }
+        };
+        assert_eq!(indexes(&mut store).await, [3, 4, 5, 6, 7, 8]);
+        assert_eq!(
+            store.read_vote().await.unwrap(),
+            Some(Vote::new_committed(3, 1))
+        );
+        let state = store.get_log_state().await.unwrap();
+        assert_eq!(state.last_purged_log_id.map(|id| id.index()), Some(2));
+        assert_eq!(
+            state
+                .last_log_id
+                .map(|id| (id.committed_leader_id().term, id.index())),
+            Some((4, 8))
+        );
+        assert_eq!(store.busy_for(), Duration::ZERO);
+    }
+
+    #[tokio::test]
+    async fn a_damaged_log_is_named() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("log"), "not a directory").unwrap();
+        let error = open(&dir.path().join("log")).err().unwrap();
+        assert!(error.to_string().contains("cannot be opened"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn reversed_ranges_are_empty() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut store = open(&dir.path().join("log")).unwrap();
+        append(&mut store, vec![entry(1, 0)]).await;
+        let reversed = (Bound::Included(5), Bound::Excluded(2));
+        assert!(
+            store
+                .try_get_log_entries(reversed)
+                .await
+                .unwrap()
+                .is_empty()
+        );
+    }
+
+    const _: fn() = || {
+        fn config<C: RaftTypeConfig>() {}
+        config::<TypeConfig>();
+    };
+}

@@ -1,0 +1,213 @@
+//! Limits the memory that the open calls of one caller take.
+//!
+//! tonic limits each message, but not how many are under way: it reserves whatever length each one
+//! announces, and waits for the rest for ever. Each caller has a budget of its own, so nobody can
+//! use up another one's.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+
+use futures_util::StreamExt;
+use http_body_util::{BodyExt, BodyStream, StreamBody};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tonic::Status;
+use tonic::body::Body;
+use trust::Role;
+
+use crate::cluster::rpc::channels::{MESSAGE_MAX, NODE_MESSAGE_MAX};
+
+/// What a call costs with small messages: its task, its buffers and its headers.
+const CALL_BYTES: u32 = 64 * 1024;
+
+/// A flag and a length of 32 bits stand before each message (gRPC over HTTP/2, "Requests").
+const PREFIX_BYTES: usize = 5;
+
+/// What a call costs, and what it may say, in bytes.
+#[derive(Clone, Copy)]
+pub(super) struct Tariff {
+    budget: usize,
+    call: u32,
+    message_max: usize,
+}
+
+impl Tariff {
+    /// Returns that of a call that takes this role; `None`: of a stranger's call.
+    pub(super) fn of_call(path: &str, role: Option<Role>) -> Self {
+        let (budget, message_max) = match role {
+            // A leader may begin anew while its last stream is open.
+            Some(Role::Peer) => (3 * MESSAGE_MAX, MESSAGE_MAX),
+            // A server needs one call, and a new ATM a few.
+            Some(Role::Server) | None => (1 << 20, NODE_MESSAGE_MAX),
+            Some(_) if path.ends_with("/ApplyConfig") => (16 << 20, 4 << 20),
+            // Errors repeat what was wrong with a request.
+            Some(_) => (16 << 20, 4 << 10),
+        };
+        Self {
+            budget,
+            call: CALL_BYTES,
+            message_max,
+        }
+    }
+
+    /// Makes dear what is scarce: one key gets 2 traces, 3 copies of a table, or 15 lists of
+    /// events.
+    pub(super) fn with_shares(self, path: &str) -> Self {
+        let more = match path.rsplit('/').next() {
+            Some("Trace") => 6 << 20,
+            Some("ListConnections" | "ListStickyClients") => 4 << 20,
+            Some("ListEvents" | "GetTraffic" | "GetReport") => 1 << 20,
+            _ => 0,
+        };
+        Self {
+            call: self.call + more,
+            ..self
+        }
+    }
+}
+
+/// The budgets of all callers that have open calls. A host has one of each size.
+#[derive(Default)]
+pub(crate) struct Budgets(Mutex<BTreeMap<(String, usize), Weak<Semaphore>>>);
+
+impl Budgets {
+    /// Charges `who` for a new call.
+    pub(super) fn charge(&self, who: String, tariff: Tariff) -> Result<Charge, Status> {
+        let who = (who, tariff.budget);
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let left = all.get(&who).and_then(Weak::upgrade).unwrap_or_else(|| {
+            all.retain(|_, left| left.strong_count() > 0);
+            let left = Arc::new(Semaphore::new(tariff.budget));
+            all.insert(who, Arc::downgrade(&left));
+            left
+        });
+        Ok(Charge(take(&left, tariff.call)?, tariff))
+    }
+}
+
+/// What one call has taken from its caller's budget. Dropping it gives that back.
+pub(super) struct Charge(OwnedSemaphorePermit, Tariff);
+
+impl Charge {
+    /// Returns the body of the request, which fails at a message that the budget has no room for.
+    pub(super) fn meter(&self, request: Body) -> Body {
+        let mut meter = Meter::new(self);
+        let frames = BodyStream::new(request).map(move |frame| {
+            let frame = frame?;
+            frame.data_ref().map_or(Ok(()), |data| meter.read(data))?;
+            Ok::<_, Status>(frame)
+        });
+        Body::new(StreamBody::new(frames))
+    }
+
+    /// Returns the body of the response, which keeps the charge until it is sent.
+    pub(super) fn keep_with(self, response: Body) -> Body {
+        Body::new(response.map_frame(move |frame| {
+            let _charged = &self;
+            frame
+        }))
+    }
+}
+
+/// Charges for the longest message of a request: tonic's buffer never shrinks.
+struct Meter {
+    budget: Arc<Semaphore>,
+    message_max: usize,
+    longest: u32,
+    charged: Option<OwnedSemaphorePermit>,
+    /// What has come of the next message's prefix.
+    prefix: Vec<u8>,
+    /// Bytes of the present message that are still to come.
+    missing: usize,
+}
+
+impl Meter {
+    fn new(charge: &Charge) -> Self {
+        Self {
+            budget: Arc::clone(charge.0.semaphore()),
+            message_max: charge.1.message_max,
+            longest: CALL_BYTES,
+            charged: None,
+            prefix: Vec::with_capacity(PREFIX_BYTES),
+            missing: 0,
+        }
+    }
+
+    fn read(&mut self, mut data: &[u8]) -> Result<(), Status> {
+        while let Some([byte, rest @ ..]) = data.get(self.missing..) {
+            (self.missing, data) = (0, rest);
+            self.prefix.push(*byte);
+            if let [_flag, a, b, c, d] = self.prefix[..] {
+                let length = u32::from_be_bytes([a, b, c, d]);
+                self.prefix.clear();
+                self.missing = length as usize;
+                if self.missing > self.message_max {
+                    super::count_refusal();
+                    let why = format!("this call takes {} bytes, not {length}", self.message_max);
+                    return Err(Status::out_of_range(why));
+                }
+                if length > self.longest {
+                    drop(self.charged.take());
+                    self.charged = Some(take(&self.budget, length)?);
+                    self.longest = length;
+                }
+            }
+        }
+        self.missing -= data.len();
+        Ok(())
+    }
+}
+
+fn take(budget: &Arc<Semaphore>, bytes: u32) -> Result<OwnedSemaphorePermit, Status> {
+    let taken = Arc::clone(budget).try_acquire_many_owned(bytes);
+    taken.map_err(|_full| {
+        super::count_refusal();
+        Status::resource_exhausted("this caller has too many open calls, or too large ones")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const BUDGET: Tariff = Tariff {
+        budget: 4 * CALL_BYTES as usize,
+        call: CALL_BYTES,
+        message_max: MESSAGE_MAX,
+    };
+
+    #[test]
+    fn of_what_people_send_only_a_configuration_is_long() {
+        for (path, is_taken) in [("/ApplyConfig", true), ("/Trace", false)] {
+            let tariff = Tariff::of_call(path, Some(Role::Admin));
+            let charge = Budgets::default().charge(String::new(), tariff).unwrap();
+            assert_eq!(Meter::new(&charge).read(&[0, 0, 1, 0, 0]).is_ok(), is_taken);
+        }
+    }
+
+    #[test]
+    fn a_caller_uses_up_its_own_budget_and_gets_it_back() {
+        let budgets = Budgets::default();
+        let call = |who: &str| budgets.charge(who.to_owned(), BUDGET);
+        let mut open: Vec<_> = (0..9).flat_map(|_| call("eve")).collect();
+        assert_eq!(open.len(), 4);
+        assert!(call("ada").is_ok());
+        open.pop();
+        assert!(call("eve").is_ok());
+    }
+
+    #[test]
+    fn the_longest_message_counts_however_the_request_is_cut() {
+        let prefix = |length: u32| [&[0][..], &length.to_be_bytes()].concat();
+        let message = |length| [prefix(length), vec![0xff; length as usize]].concat();
+        let request = [0, 2 * CALL_BYTES, 7, 3 * CALL_BYTES, 0]
+            .map(message)
+            .concat();
+        for size in [1, 3, 5, 4096, request.len()] {
+            let charge = Budgets::default().charge(String::new(), BUDGET).unwrap();
+            let mut meter = Meter::new(&charge);
+            assert!(request.chunks(size).all(|data| meter.read(data).is_ok()));
+            assert_eq!(meter.budget.available_permits(), 0);
+            assert!(meter.read(&prefix(3 * CALL_BYTES + 1)).is_err());
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! The one table of who may call what.
+
+use trust::Role;
+
+/// The least that a caller has to be, for every call of every contract.
+const CALLS: [(&str, Role, &[&str]); 7] = [
+    (
+        "atm.admin.v1.AdminService",
+        Role::Viewer,
+        &[
+            "ExplainServer",
+            "GetConfig",
+            "GetCounters",
+            "GetDigest",
+            "GetStatus",
+            "GetTraffic",
+            "ListConnections",
+            "ListEvents",
+            "ListStickyClients",
+            "OpenConsole",
+            "Trace",
+        ],
+    ),
+    (
+        "atm.admin.v1.AdminService",
+        Role::Operator,
+        &[
+            "BlockClients",
+            "Failover",
+            "ForgetClients",
+            "OrderAtm",
+            "OrderServer",
+        ],
+    ),
+    (
+        "atm.admin.v1.AdminService",
+        Role::Admin,
+        &[
+            "ApplyConfig",
+            "ConfirmConfig",
+            "ForgetAtm",
+            "GetReport",
+            "RevokeKey",
+        ],
+    ),
+    (
+        "grpc.reflection.v1.ServerReflection",
+        Role::Viewer,
+        &["ServerReflectionInfo"],
+    ),
+    (
+        "atm.peer.v1.PeerService",
+        Role::Peer,
+        &[
+            "Append",
+            "FindPrograms",
+            "Hello",
+            "ReportHealth",
+            "Snapshot",
+            "Suspect",
+            "TransferLeader",
+            "Vote",
+            "Watch",
+        ],
+    ),
+    ("grpc.health.v1.Health", Role::Viewer, &["Check", "Watch"]),
+    ("atm.server.v1.PlanService", Role::Server, &["Follow"]),
+];
+
+/// The least that the caller of `/SERVICE/METHOD` has to be; `None`: there is no such call.
+pub(super) fn needed(path: &str) -> Option<Role> {
+    let (service, method) = path.strip_prefix('/')?.split_once('/')?;
+    let mut calls = CALLS.iter();
+    calls
+        .find(|(known, _, methods)| *known == service && methods.contains(&method))
+        .map(|(_, role, _)| *role)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    const CONTRACTS: [&str; 3] = [
+        include_str!("../../../../../proto/atm/admin/v1/admin.proto"),
+        include_str!("../../../../../proto/atm/peer/v1/peer.proto"),
+        include_str!("../../../../../proto/atm/server/v1/server.proto"),
+    ];
+
+    #[test]
+    fn every_call_of_every_contract_has_its_role() {
+        let mut paths = BTreeSet::new();
+        for contract in CONTRACTS {
+            let (mut package, mut service) = ("", "");
+            for line in contract.lines() {
+                let mut words = line.split([' ', ';', '(']).filter(|word| !word.is_empty());
+                match (words.next(), words.next()) {
+                    (Some("package"), Some(name)) => package = name,
+                    (Some("service"), Some(name)) => service = name,
+                    (Some("rpc"), Some(name)) => {
+                        paths.insert(format!("/{package}.{service}/{name}"));
+                    }
+                    _ => {}
+                }
+            }
+        }
+        paths.insert("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo".to_owned());
+        paths.extend(["Check", "Watch"].map(|name| format!("/grpc.health.v1.Health/{name}")));
+        let calls = CALLS.iter().flat_map(|(service, _, methods)| {
+            methods.iter().map(move |name| format!("/{service}/{name}"))
+        });
+        assert_eq!(calls.collect::<BTreeSet<_>>(), paths);
+    }
+
+    #[test]
+    fn the_documentation_has_the_table() {
+        let documented = include_str!("../../../../../docs/API.md");
+        for (service, role, methods) in CALLS {
+            if service != "atm.admin.v1.AdminService" {
+                continue;
+            }
+            let methods = methods.iter().map(|method| format!("`{method}`"));
+            let row = format!("| {role} | {} |", methods.collect::<Vec<_>>().join(", "));
+            assert!(documented.contains(&row), "docs/API.md lacks\n{row}");
+        }
+    }
+}

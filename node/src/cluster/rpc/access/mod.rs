@@ -1,0 +1,395 @@
+//! Who may call what over gRPC. Every service of every port stands behind [`Checked`], and
+//! `calls.rs` has the one table.
+//!
+//! In a cluster with keys, a certificate says who somebody is. Without keys, an address is all that is
+//! known of another host: then the ATMs of the configuration are heard as ATMs, its servers as
+//! servers, and nobody else. People may always use the socket of an ATM's own host.
+
+mod budget;
+mod calls;
+mod sessions;
+
+use std::convert::Infallible;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll};
+use std::time::{Instant, SystemTime};
+
+use futures_util::future::{BoxFuture, ready};
+use model::Prefix;
+use model::server::Resolved;
+use model::state::State;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::{Service, http};
+use tonic::server::NamedService;
+use tracing::info;
+use trust::Role;
+
+use crate::cluster::condition::Condition;
+use crate::cluster::raft::Machine;
+use crate::cluster_file::ClusterFile;
+use crate::host::{Caller, Keyring, Visit};
+pub(crate) use budget::Budgets;
+use budget::{Charge, Tariff};
+use calls::needed;
+pub(crate) use sessions::{Session, Sessions};
+
+/// Marks a call that another ATM passes on, and says for whom.
+pub(crate) const RELAYED: &str = "atm-relayed";
+
+/// The longest name of a caller, in characters: a name, a role and an address fit.
+const WHO_MAX: usize = 160;
+
+/// Refused calls that get a line in the audit log, in a second. The counter has all of them.
+const AUDITED_MAX: u32 = 20;
+
+static REFUSED: AtomicU64 = AtomicU64::new(0);
+
+/// Calls that this process has refused since its start, as their callers may not make them.
+pub(crate) fn refused() -> u64 {
+    REFUSED.load(Ordering::Relaxed)
+}
+
+/// Keeps refusals from pushing other lines out of the log.
+fn may_audit_refusal() -> bool {
+    static LINES: Mutex<Option<(Instant, u32)>> = Mutex::new(None);
+    let mut lines = LINES.lock().unwrap_or_else(PoisonError::into_inner);
+    lines.take_if(|(since, _)| since.elapsed().as_secs() >= 1);
+    let (_, count) = lines.get_or_insert((Instant::now(), 0));
+    *count += 1;
+    *count <= AUDITED_MAX
+}
+
+fn audit_refusal(path: &str, caller: &Caller, status: &Status) {
+    // Hosts without a key are listed by address instead: they could fill the log.
+    if matches!(caller, Caller::Certified(..))
+        && needed(path) >= Some(Role::Operator)
+        && may_audit_refusal()
+    {
+        let (who, request) = (caller.to_string(), path.rsplit('/').next());
+        info!(target: "audit", who, request, result = status.message(), "refused");
+    }
+}
+
+fn count_refusal() {
+    REFUSED.fetch_add(1, Ordering::Relaxed);
+}
+
+/// Says why a caller is refused, in the requests that a service still gets to see.
+#[derive(Clone, Debug)]
+pub(crate) struct Stranger(pub(crate) String);
+
+/// The members of the group at some index, as another member tells them. An ATM that was away has
+/// to hear a leader that joined meanwhile, or it would never learn of it.
+#[derive(Default)]
+pub(crate) struct Hearsay(Mutex<(u64, Vec<SocketAddr>)>);
+
+impl Hearsay {
+    /// Keeps these Peer addresses, unless later ones are known.
+    pub(crate) fn learn(&self, index: u64, members: &[String]) {
+        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if index > known.0 {
+            *known = (index, members.iter().flat_map(|at| at.parse()).collect());
+        }
+    }
+
+    /// Whether a member is at this address. It counts until this ATM has applied as much itself.
+    fn has(&self, address: IpAddr, applied: u64) -> bool {
+        let (index, members) = &*self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        applied < *index && members.iter().any(|at| at.ip() == address)
+    }
+}
+
+/// What one ATM knows of its callers.
+pub(crate) struct Access {
+    /// This ATM's name in AtmPool.
+    pub(crate) name: String,
+    /// Hosts that may do everything, as atmd.toml says.
+    pub(crate) trusted: Vec<Prefix>,
+    /// Says who the ATMs are until a version is in force.
+    pub(crate) file: ClusterFile,
+    /// Says it afterwards.
+    pub(crate) machine: Machine,
+    /// Says it while this ATM is behind.
+    pub(crate) hearsay: Arc<Hearsay>,
+    /// Whether everybody else has to show a certificate.
+    pub(crate) keyring: Keyring,
+    /// Operators are told who was refused.
+    pub(crate) condition: Arc<Condition>,
+    /// What is left to each caller.
+    pub(crate) budgets: Budgets,
+}
+
+impl Access {
+    /// Lets a request in. Returns on whose behalf it is made, and what they are charged for it.
+    fn admit(&self, request: &mut http::Request<Body>) -> Result<(String, Charge), Status> {
+        let (path, visit) = (request.uri().path(), Visit::find(request.extensions())?);
+        let passed_on = request.headers().get(RELAYED).map(said);
+        let checked = self.check(path, &visit.caller, passed_on.is_some());
+        let stranger = checked.inspect_err(|status| audit_refusal(path, &visit.caller, status))?;
+        let caller = match &visit.caller {
+            Caller::User(name) => format!("{name} at {}", self.name),
+            caller @ (Caller::Host(_) | Caller::Certified(..)) => caller.to_string(),
+        };
+        let needed = needed(path).filter(|_| stranger.is_none());
+        let passed_on = passed_on.filter(|_| needed >= Some(Role::Viewer));
+        let mut tariff = Tariff::of_call(path, needed);
+        let payer = match (&passed_on, &visit.caller) {
+            (Some(person), _) => person.clone(),
+            // From however many addresses it comes.
+            (None, Caller::Certified(who, ..)) => {
+                tariff = tariff.with_shares(path);
+                who.to_string()
+            }
+            (None, Caller::Host(_) | Caller::User(_)) => caller.clone(),
+        };
+        match stranger {
+            Some(stranger) => drop(request.extensions_mut().insert(stranger)),
+            None => visit.admit(),
+        }
+        Ok((
+            passed_on.unwrap_or(caller),
+            self.budgets.charge(payer, tariff)?,
+        ))
+    }
+
+    /// Makes a call of the Admin service for somebody at the console, if they may make it.
+    pub(crate) async fn call_for<T>(
+        &self,
+        caller: &Caller,
+        method: &str,
+        call: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
+        let path = format!("/atm.admin.v1.AdminService/{method}");
+        self.check(&path, caller, false)
+            .inspect_err(|status| audit_refusal(&path, caller, status))?;
+        WHO.scope(format!("{caller} at the console of {}", self.name), call)
+            .await
+    }
+
+    /// Whether `caller` may make this call; `Some`: it may, as a stranger.
+    fn check(
+        &self,
+        path: &str,
+        caller: &Caller,
+        is_relayed: bool,
+    ) -> Result<Option<Stranger>, Status> {
+        let needed = needed(path).ok_or_else(|| Status::unimplemented("there is no such call"))?;
+        let is_for_people = needed >= Role::Viewer;
+        let why = match caller {
+            Caller::User(_) if is_for_people && !is_relayed => return Ok(None),
+            Caller::User(name) => {
+                return Err(Status::permission_denied(format!(
+                    "{name} is no {needed}: only other hosts are"
+                )));
+            }
+            Caller::Certified(who, address, issued) => {
+                let is_revoked = |state: &State| state.revoked().contains_key(&issued.serial);
+                if self.machine.read(is_revoked) {
+                    let why = format!("the key of {caller} is revoked: ask for a new one");
+                    return Err(Status::unauthenticated(self.refuse(*address, why)));
+                }
+                if who.role != Role::Peer
+                    && let Some(why) = issued.invalid_at(SystemTime::now())
+                {
+                    let why = self.refuse(*address, format!("the key of {caller} {why}"));
+                    // The Plan service refuses it, and notes that the server's daemon runs.
+                    if who.role == Role::Server && needed == Role::Server {
+                        return Ok(Some(Stranger(why)));
+                    }
+                    return Err(Status::unauthenticated(why));
+                }
+                let may = if is_for_people && !is_relayed {
+                    who.role >= needed
+                } else if is_for_people {
+                    // The key of an ATM that has left never expires.
+                    let mut members = self.machine.members().into_values();
+                    who.role == Role::Peer && members.any(|atm| who.is_named(&atm.name))
+                } else {
+                    who.role == needed
+                };
+                if may {
+                    return Ok(None);
+                }
+                let why = format!("{who} at {address} may not do that: it takes the role {needed}");
+                return Err(Status::permission_denied(self.refuse(*address, why)));
+            }
+            Caller::Host(address) => {
+                if self.may(*address, needed, is_relayed) {
+                    return Ok(None);
+                }
+                self.refuse(*address, self.way_in(*address, needed))
+            }
+        };
+        // These two tell those who have left the group that they have.
+        if !self.keyring.demands() && (path.ends_with("/Hello") || path.ends_with("/Follow")) {
+            return Ok(Some(Stranger(why)));
+        }
+        Err(Status::permission_denied(why))
+    }
+
+    /// Counts a refusal and shows it to operators. Returns the reason.
+    fn refuse(&self, address: IpAddr, why: String) -> String {
+        count_refusal();
+        self.condition.refuses(address, &why);
+        why
+    }
+
+    /// Whether a host may do that without a certificate.
+    fn may(&self, address: IpAddr, needed: Role, is_relayed: bool) -> bool {
+        let is_trusted = self.trusted.iter().any(|network| network.contains(address));
+        let is_known = || match needed {
+            Role::Peer => {
+                self.is_atm(address, &self.name)
+                    || self
+                        .hearsay
+                        .has(address, self.machine.read_at(|_, applied| applied))
+            }
+            // An ATM's host may be a server, too, by another address.
+            Role::Server => self.is_server(address) || self.is_atm(address, ""),
+            Role::Viewer | Role::Operator | Role::Admin => {
+                is_relayed && self.is_atm(address, &self.name)
+            }
+        };
+        is_trusted || (!self.keyring.demands() && is_known())
+    }
+
+    /// Why a host may not, and how it could.
+    fn way_in(&self, address: IpAddr, needed: Role) -> String {
+        let trust = format!("write `trust = [\"{address}\"]` in the ATMs' atmd.toml");
+        match needed {
+            Role::Peer if self.keyring.demands() => {
+                format!(
+                    "{address} shows no certificate: give its atmd the cluster.key of this cluster"
+                )
+            }
+            Role::Peer => format!(
+                "{address} is no ATM of the configuration here: put its `AddAtm` line in, and run `atmctl config apply`"
+            ),
+            Role::Server if self.keyring.demands() => format!(
+                "{address} shows no certificate: give its atmd a key of `atmctl pki issue --role server`, or {trust}"
+            ),
+            Role::Server => format!(
+                "{address} is no server of the configuration here: put its `Server` line in, or {trust}"
+            ),
+            Role::Viewer | Role::Operator | Role::Admin => format!(
+                "{address} may not administer this cluster: run atmctl on an ATM or with `--key`, or {trust}"
+            ),
+        }
+    }
+
+    /// Whether an ATM other than `but` is at this address, or speaks from it.
+    fn is_atm(&self, address: IpAddr, but: &str) -> bool {
+        let is_other = |name: &str| name != but;
+        let members = self.machine.members().into_values();
+        let mut members = members.filter(|atm| is_other(&atm.name));
+        let is_member = members.any(|atm| {
+            let at = atm.address.parse::<SocketAddr>();
+            at.is_ok_and(|at| at.ip() == address)
+        });
+        is_member
+            || self.machine.read(|state| {
+                let is_configured = |atms: Vec<(String, IpAddr)>| {
+                    let mut atms = atms.into_iter();
+                    atms.any(|(name, known)| known == address && is_other(&name))
+                };
+                let mut members = state.members().values();
+                is_configured(self.atms(state))
+                    || members.any(|member| {
+                        let mut own = member.legs.iter().flat_map(|leg| &leg.addresses);
+                        is_other(&member.name) && own.any(|own| *own == address)
+                    })
+            })
+    }
+
+    fn atms(&self, state: &State) -> Vec<(String, IpAddr)> {
+        let Some(current) = state.current() else {
+            return self.file.atms();
+        };
+        let version = Resolved {
+            config: &current.config,
+            hosts: &current.hosts,
+        };
+        version.atms()
+    }
+
+    /// Whether a server is at this address, or was while connections still live there.
+    fn is_server(&self, address: IpAddr) -> bool {
+        let of_state = |state: &State| {
+            let mut servers = state.servers().values();
+            let is_there = servers.any(|server| server.address == address);
+            state.current().map(|_| is_there)
+        };
+        self.machine.read(of_state).unwrap_or_else(|| {
+            let servers = &self.file.config.servers;
+            let mut servers = servers.iter().map(|server| &server.host);
+            servers.any(|host| self.file.address(host) == Some(address))
+        })
+    }
+}
+
+/// A service that only those reach who may call it.
+#[derive(Clone)]
+pub(crate) struct Checked<S> {
+    service: S,
+    access: Arc<Access>,
+}
+
+impl<S> Checked<S> {
+    /// This service, for those whom `access` knows.
+    pub(crate) fn new(service: S, access: &Arc<Access>) -> Self {
+        let access = Arc::clone(access);
+        Self { service, access }
+    }
+}
+
+impl<S: NamedService> NamedService for Checked<S> {
+    const NAME: &'static str = S::NAME;
+}
+
+type Answer = Result<http::Response<Body>, Infallible>;
+
+impl<S> Service<http::Request<Body>> for Checked<S>
+where
+    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>,
+    S::Future: Send + 'static,
+{
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Answer>;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        self.service.poll_ready(cx)
+    }
+
+    fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
+        let (who, charge) = match self.access.admit(&mut request) {
+            Ok(admitted) => admitted,
+            Err(status) => return Box::pin(ready(Ok(status.into_http()))),
+        };
+        let request = request.map(|body| charge.meter(body));
+        let answer = WHO.scope(who, self.service.call(request));
+        Box::pin(async move { Ok(answer.await?.map(|body| charge.keep_with(body))) })
+    }
+}
+
+tokio::task_local! {
+    /// On whose behalf the present call is answered.
+    static WHO: String;
+}
+
+/// On whose behalf the present call is answered; `None`: nobody has called.
+pub(crate) fn who() -> Option<String> {
+    WHO.try_with(String::clone).ok()
+}
+
+/// For whom another ATM passes a call on.
+fn said(value: &http::HeaderValue) -> String {
+    let text = String::from_utf8_lossy(value.as_bytes());
+    text.chars()
+        .take(WHO_MAX)
+        .filter(|c| !c.is_control())
+        .collect()
+}

@@ -1,0 +1,4 @@
+//! gRPC channels and servers, and access control in front of every service.
+
+pub(crate) mod access;
+pub(crate) mod channels;

@@ -1,0 +1,5 @@
+//! Connects Raft to the dataplane: applied state goes down, new connections come up.
+
+mod gather;
+pub(crate) mod packets;
+pub(crate) mod replicator;

@@ -1,0 +1,643 @@
+//! The packet path as consensus sees it: applied changes go in, in log order, and a barrier tells
+//! when they are in force.
+//!
+//! The forwarding table has two sources: the replicated state and the kernel's view of the network.
+//! Whichever changes, the table is compiled from the last of both, one after the other under one
+//! lock, so an older one never replaces a newer.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{IpAddr, Ipv6Addr};
+use std::sync::{Arc, PoisonError};
+
+use conf::ForwardingMethod;
+use dataplane::{Guarded, Handle, LegCounters, NatServer, ProbePath};
+use dataplane_core::{ForwardingTable, Hop, Interface, Leg, NextHop, OtherAtms, Real, Replacement};
+use futures_util::future::BoxFuture;
+use model::connections::ConnectionChange;
+use model::state::{LegEntry, State, Tenure};
+use proto::admin::v1;
+use tokio::sync::{Mutex, MutexGuard};
+use tokio_util::sync::CancellationToken;
+use tracing::{info, warn};
+
+use crate::cluster::raft::Applied;
+use crate::host::{Guard, Host, Routes, View};
+
+/// One engine, and the guard of its VIPs.
+pub(crate) struct Packets {
+    host: Arc<dyn Host>,
+    handle: Handle,
+    /// Names of its interfaces, by leg.
+    interfaces: Vec<String>,
+    parts: Mutex<Parts>,
+    guard: Box<dyn Guard>,
+    /// Locked after `parts`, or alone, until the guard has it.
+    silence: Mutex<Silence>,
+    /// Apart from the rest: a takeover does not wait for the kernel's packet filter to be changed.
+    others: Mutex<Others>,
+    routes: std::sync::Mutex<Option<Box<dyn Routes>>>,
+}
+
+struct Parts {
+    /// The last state of the log.
+    last: Option<Last>,
+    /// What the kernel says; `None`: it cannot be asked.
+    view: Option<View>,
+    /// The version and the table that the log told last.
+    told: (u64, Option<Sizes>),
+    /// The VIPs of the last table, and their legs.
+    announced: Vec<(IpAddr, Leg)>,
+    /// Interfaces that the configuration names and this ATM does not forward by, as the log says.
+    strange: BTreeSet<String>,
+}
+
+/// What the host's kernel is to be silent about.
+#[derive(Default)]
+struct Silence {
+    /// What the forwarding table asks for.
+    guarded: Guarded,
+    /// VIPs that the server role has on this host, or is about to.
+    served: Vec<IpAddr>,
+}
+
+/// The other ATMs as the engine is to know them.
+#[derive(Default)]
+struct Others {
+    /// The state they stand in, the addresses of this host, and the way to others.
+    last: Option<(State, Vec<IpAddr>, NextHop)>,
+    /// The latest tenure; it may be younger than the state's.
+    tenure: Option<Tenure>,
+    /// What the engine was told, by leg.
+    told: BTreeMap<Leg, OtherAtms>,
+}
+
+/// What a table is compiled from.
+struct Last {
+    state: State,
+    index: u64,
+    nat_servers: Vec<NatServer>,
+    /// Servers are checked at the VIPs.
+    probes: bool,
+}
+
+impl Last {
+    fn of(state: &State, index: u64) -> Self {
+        Self {
+            nat_servers: nat_servers(state),
+            probes: state.current().is_some_and(|current| {
+                let mut services = current.config.services.iter();
+                services.any(|service| current.config.is_checked_at_vips(service))
+            }),
+            state: state.for_forwarding(),
+            index,
+        }
+    }
+}
+
+/// How an ATM reaches a server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Way {
+    /// It is one itself.
+    Here,
+    /// Its kernel has no route.
+    Nowhere,
+    /// By this next hop: the server itself, or a router.
+    By(IpAddr),
+}
+
+impl Packets {
+    /// The packet path of these interfaces.
+    pub(crate) fn new(handle: Handle, interfaces: Vec<String>, host: Arc<dyn Host>) -> Self {
+        let parts = Parts {
+            last: None,
+            view: None,
+            told: (0, None),
+            announced: Vec::new(),
+            strange: BTreeSet::new(),
+        };
+        Self {
+            guard: host.guard(&interfaces),
+            host,
+            handle,
+            interfaces,
+            parts: Mutex::new(parts),
+            silence: Mutex::default(),
+            others: Mutex::default(),
+            routes: std::sync::Mutex::default(),
+        }
+    }
+
+    /// The engine.
+    pub(crate) fn engine(&self) -> &Handle {
+        &self.handle
+    }
+
+    /// The interfaces by which it forwards, with the addresses from which it sends there. They need
+    /// not be in AtmPool.
+    pub(crate) fn legs(&self) -> Vec<LegEntry> {
+        let all = self.interfaces.iter().zip(self.handle.interfaces());
+        let leg = |(name, leg): (&String, &Interface)| {
+            let own = [Some(leg.address.into()), leg.address6.map(IpAddr::V6)];
+            LegEntry {
+                interface: name.clone(),
+                addresses: own.into_iter().flatten().collect(),
+            }
+        };
+        all.map(leg).collect()
+    }
+
+    /// The addresses from which it sends to servers.
+    pub(crate) fn sends_from(&self) -> Vec<IpAddr> {
+        let legs = self.legs().into_iter();
+        legs.flat_map(|leg| leg.addresses).collect()
+    }
+
+    /// What each interface has counted.
+    pub(crate) fn by_interface(&self, legs: &[LegCounters]) -> Vec<v1::InterfaceCounters> {
+        let all = self.interfaces.iter().zip(legs);
+        all.map(|(name, leg)| v1::InterfaceCounters {
+            interface: name.clone(),
+            received: leg.received,
+            sent: leg.sent,
+            missed: leg.missed.named().into_iter().map(|(_, count)| count).sum(),
+        })
+        .collect()
+    }
+
+    /// The VIPs, and by which leg this ATM announces each while it is active.
+    pub(crate) async fn announced(&self) -> Vec<(IpAddr, Leg)> {
+        self.parts.lock().await.announced.clone()
+    }
+
+    /// How this ATM reaches a server.
+    pub(crate) async fn way_to(&self, server: IpAddr) -> Way {
+        let parts = self.parts.lock().await;
+        let Some(view) = &parts.view else {
+            return Way::By(server);
+        };
+        match view.routes.next_hop(server) {
+            _ if self.is_ours(&view.own, server) => Way::Here,
+            Some(next_hop) => Way::By(next_hop.address),
+            None => Way::Nowhere,
+        }
+    }
+
+    /// Leads checks to virtual addresses from here.
+    pub(crate) fn probe_path(&self) -> io::Result<ProbePath> {
+        let path = self.host.probe_path(&self.legs());
+        path.map_err(|error| {
+            let what = "checks at virtual addresses need a TUN device";
+            io::Error::new(error.kind(), format!("{what}: {error}"))
+        })
+    }
+
+    /// The interfaces that cannot carry packets, as far as the kernel tells.
+    pub(crate) async fn without_link(&self) -> Vec<String> {
+        let parts = self.parts.lock().await;
+        let legs = parts.view.iter().flat_map(|view| &view.legs);
+        let legs = self.interfaces.iter().zip(legs);
+        legs.filter(|(_, leg)| !leg.running)
+            .map(|(name, _)| name.clone())
+            .collect()
+    }
+
+    /// Returns the name of an interface that receives nothing.
+    pub(crate) fn deaf_interface(&self) -> Option<&String> {
+        let Leg(leg) = self.handle.stats().deaf_leg()?;
+        self.interfaces.get(usize::from(leg))
+    }
+
+    /// Returns an address that the packet path sends from, and that this host no longer has.
+    pub(crate) async fn lost_address(&self) -> Option<IpAddr> {
+        let parts = self.parts.lock().await;
+        let own = &parts.view.as_ref()?.own;
+        let used = self.handle.interfaces().iter();
+        used.map(|leg| leg.address.into())
+            .find(|used| !own.contains(used))
+    }
+
+    /// Looks at the kernel's routes and addresses for the first time; [`follow`](Self::follow) goes
+    /// on from here. `preferred6`: the ATM's own IPv6 address, if it is to be another one than the
+    /// interface's first choice.
+    pub(crate) async fn look(&self, preferred6: Option<Ipv6Addr>) {
+        let mut routes = match self.host.routes(&self.interfaces, preferred6) {
+            Ok(routes) => routes,
+            Err(error) => {
+                warn!(
+                    error = format!("{error:#}"),
+                    "the kernel's routes are not followed: servers are taken to be on the connected network"
+                );
+                return;
+            }
+        };
+        if let Some(view) = routes.look() {
+            self.take_view(view).await;
+        }
+        *self.routes.lock().unwrap_or_else(PoisonError::into_inner) = Some(routes);
+    }
+
+    /// Follows the kernel's routes and addresses until `stop`.
+    pub(crate) async fn follow(&self, stop: CancellationToken) {
+        let routes = self
+            .routes
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .take();
+        let Some(mut routes) = routes else { return };
+        loop {
+            tokio::select! {
+                () = stop.cancelled() => return,
+                view = routes.next() => self.take_view(view).await,
+            }
+        }
+    }
+
+    /// Keeps the kernel from the VIPs that the server role has on this host, whatever the table
+    /// says: called before it gets them, and after it has let go of some.
+    pub(crate) async fn guard_served(&self, vips: &[IpAddr]) {
+        self.guard(|silence| silence.served = vips.to_vec()).await;
+    }
+
+    /// Restores the guard, and the way of the host's own packets, whenever somebody else changes them, until `stop`.
+    pub(crate) async fn watch_guard(&self, stop: CancellationToken) {
+        tokio::select! {
+            () = stop.cancelled() => {}
+            () = self.guard.keep() => {}
+        }
+    }
+
+    /// Takes the guard away: for an orderly end only, a kernel that nobody guards might answer for
+    /// the VIP.
+    pub(crate) async fn unguard(&self) {
+        self.guard.remove().await;
+    }
+
+    async fn guard(&self, change: impl FnOnce(&mut Silence)) {
+        let mut silence = self.silence.lock().await;
+        change(&mut silence);
+        let mut guarded = silence.guarded.clone();
+        guarded.vips.extend(&silence.served);
+        self.guard.put(guarded).await;
+    }
+
+    async fn take_state(&self, last: Last) {
+        let mut parts = self.parts.lock().await;
+        let version = last.state.config_number().0;
+        parts.last = Some(last);
+        let sizes = self.install(&mut parts).await;
+        // Each verdict and each order leads here, and has a line of its own.
+        let before = std::mem::replace(&mut parts.told, (version, sizes));
+        if let (version, Some(table)) = parts.told
+            && parts.told != before
+        {
+            info!(
+                version,
+                vips = table.vips,
+                services = table.services,
+                servers = table.servers,
+                "forwarding table compiled"
+            );
+        }
+    }
+
+    async fn take_view(&self, view: View) {
+        let mut parts = self.parts.lock().await;
+        if parts.view.as_ref() == Some(&view) {
+            return;
+        }
+        let before = parts.view.as_ref().map_or(&[][..], |view| &view.legs);
+        for (at, seen) in (0..).zip(&view.legs) {
+            if before.get(usize::from(at)) != Some(seen)
+                && self.handle.set_link(Leg(at), seen.link).await.is_err()
+            {
+                warn!("the engine has stopped; it does not know the interface's addresses");
+            }
+        }
+        parts.view = Some(view);
+        if self.install(&mut parts).await.is_some() {
+            info!("the kernel's routes or addresses changed; forwarding table compiled");
+        }
+    }
+
+    /// Compiles the table of the last state and the last view, and installs it. `None` before the
+    /// first state.
+    async fn install(&self, parts: &mut MutexGuard<'_, Parts>) -> Option<Sizes> {
+        let parts = &mut **parts;
+        let last = parts.last.as_ref()?;
+        let view = parts.view.as_ref();
+        let routes = view.map(|view| Arc::clone(&view.routes));
+        let next_hop = NextHop::new(move |address| match &routes {
+            Some(routes) => routes.next_hop(address),
+            None => Some(address.into()),
+        });
+        let own = view.map_or_else(|| self.host.addresses(), |view| view.own.clone());
+        let next = next_hop.clone();
+        let mut table = ForwardingTable::compile(&last.state, last.index, next, |address| {
+            self.is_ours(&own, address)
+        });
+        let named = self.named_legs(&last.state, &mut parts.strange);
+        table.vip_legs.extend(named);
+        table.atms.extend(&own);
+        let legs: BTreeMap<IpAddr, Leg> = table.vip_legs.iter().copied().collect();
+        // One whose network is away for a moment stays where it was.
+        let before: BTreeMap<IpAddr, Leg> = parts.announced.drain(..).collect();
+        for vip in &table.vips {
+            let leg = legs.get(vip).or_else(|| before.get(vip)).copied();
+            parts.announced.push((*vip, leg.unwrap_or_default()));
+        }
+        table.vip_legs.clone_from(&parts.announced);
+        let sizes = Sizes {
+            vips: table.vips.len(),
+            services: table.services.len(),
+            servers: table.servers.len(),
+        };
+        let guarded = Guarded {
+            vips: table.vips.clone(),
+            nat_servers: last.nat_servers.clone(),
+            outbound: callers(&table),
+            own: table.atms.clone(),
+            probes: last.probes,
+        };
+        self.take_others(last.state.clone(), own, next_hop).await;
+        self.guard(|silence| silence.guarded = guarded).await;
+        if self.handle.install(table).await.is_err() {
+            warn!("the engine has stopped; the table is not installed");
+        }
+        Some(sizes)
+    }
+
+    /// The legs that the configuration names for virtual addresses (`Address <ip> dev <interface>`).
+    fn named_legs(&self, state: &State, strange: &mut BTreeSet<String>) -> Vec<(IpAddr, Leg)> {
+        let hosts = state.current().into_iter();
+        let hosts = hosts.flat_map(|current| &current.config.virtual_hosts);
+        let named = hosts.flat_map(|host| &host.devices);
+        let leg = |(address, device): (&IpAddr, &String)| {
+            let mut legs = (0..).map(Leg).zip(&self.interfaces);
+            let found = legs.find(|(_, name)| *name == device);
+            if found.is_none() && strange.insert(device.clone()) {
+                warn!(%address, device, "this ATM does not forward by the interface that the address names");
+            }
+            found.map(|(leg, _)| (*address, leg))
+        };
+        named.filter_map(leg).collect()
+    }
+
+    async fn take_others(&self, state: State, own: Vec<IpAddr>, next_hop: NextHop) {
+        let mut others = self.others.lock().await;
+        let newest =
+            |tenure: &Option<Tenure>| tenure.as_ref().map(|tenure| (tenure.epoch, tenure.ended));
+        if newest(&others.tenure) < newest(&state.tenure().cloned()) {
+            others.tenure = state.tenure().cloned();
+        }
+        others.last = Some((state, own, next_hop));
+        self.tell_others(&mut others).await;
+    }
+
+    async fn tell_others(&self, others: &mut Others) {
+        let Some((state, own, next_hop)) = &others.last else {
+            return;
+        };
+        for leg in (0..).map(Leg).take(self.interfaces.len().max(1)) {
+            let ours = |address| self.is_ours(own, address);
+            let is_here = |address| next_hop.of(address) == Some(Hop { leg, address });
+            let now = OtherAtms::of(state, others.tenure.as_ref(), ours, is_here);
+            if others.told.get(&leg) == Some(&now) {
+                continue;
+            }
+            if self.handle.set_other_atms(leg, now.clone()).await.is_err() {
+                warn!("the engine has stopped; it does not know the other ATMs");
+            }
+            others.told.insert(leg, now);
+        }
+    }
+
+    /// Whether an address is this host's, of whose interfaces `own` are.
+    fn is_ours(&self, own: &[IpAddr], address: IpAddr) -> bool {
+        let mut legs = self.handle.interfaces().iter();
+        legs.any(|leg| address == IpAddr::V4(leg.address)) || own.contains(&address)
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Sizes {
+    vips: usize,
+    services: usize,
+    servers: usize,
+}
+
+/// The addresses from which servers talk to others through here: their own, and the VIPs where
+/// they have them.
+fn callers(table: &ForwardingTable) -> Vec<IpAddr> {
+    let servers = table.servers.iter();
+    let calling = servers.filter(|server| table.callers.contains(&server.id));
+    let has_vips = |server: &&Real| server.method != ForwardingMethod::Nat;
+    let vips = calling.clone().find(has_vips).map(|_| &table.vips);
+    let own = calling.map(|server| server.address);
+    own.chain(vips.into_iter().flatten().copied()).collect()
+}
+
+/// Where servers behind NAT answer from: what they offer, and what they were offered for while
+/// connections live on it.
+fn nat_servers(state: &State) -> Vec<NatServer> {
+    let live = state.connections().counts().keys().copied();
+    let offered = state.services().keys().flat_map(|service| {
+        let servers = state.offered(*service).into_iter();
+        servers.map(|(server, _weight)| (*service, server))
+    });
+    let mut found: Vec<_> = offered
+        .chain(live)
+        .filter_map(|(service, server)| {
+            let service = state.services().get(&service)?;
+            let server = state.servers().get(&server)?;
+            let answers = server.method == ForwardingMethod::Nat && !service.is_outbound();
+            answers.then(|| NatServer {
+                address: server.address,
+                protocol: service.protocol,
+                ports: service.ports.with(&service.former_ports),
+                checked_from: None,
+            })
+        })
+        .collect();
+    found.sort_unstable();
+    found.dedup();
+    found
+}
+
+impl Applied for Packets {
+    fn connections(&self, changes: Vec<ConnectionChange>) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if self.handle.commit(changes).await.is_err() {
+                warn!("the engine has stopped; changes are not installed");
+            }
+        })
+    }
+
+    fn table<'a>(&'a self, state: &State, index: u64) -> BoxFuture<'a, ()> {
+        let last = Last::of(state, index);
+        Box::pin(async move { self.take_state(last).await })
+    }
+
+    fn tenure(&self, state: &State) -> BoxFuture<'_, ()> {
+        let tenure = state.tenure().cloned();
+        Box::pin(async move {
+            let mut others = self.others.lock().await;
+            others.tenure = tenure;
+            self.tell_others(&mut others).await;
+        })
+    }
+
+    fn replaced<'a>(&'a self, state: &State, index: u64) -> BoxFuture<'a, ()> {
+        let last = Last::of(state, index);
+        let (connections, sticky) = (state.connections().clone(), state.sticky().clone());
+        Box::pin(async move {
+            if last.state.current().is_none() {
+                return;
+            }
+            self.take_state(last).await;
+            let with = Replacement::new(connections, sticky.into_servers());
+            if self.handle.replace(with).await.is_err() {
+                warn!("the engine has stopped; connections are not installed");
+            }
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::net::Ipv4Addr;
+    use std::num::NonZeroU32;
+    use std::os::fd::OwnedFd;
+    use std::sync::Arc;
+    use std::time::{Duration, Instant};
+
+    use conf::Protocol;
+    use dataplane::{EngineConfig, LeaseCell, PortKind};
+    use dataplane_core::Limits;
+    use model::command::{Command, Control, Response};
+    use rustix::net::sockopt::{Timeout, set_socket_timeout};
+    use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType, recv, socket_with};
+
+    use super::*;
+    use crate::host::Linux;
+    use crate::host::routing::tests::{Host, block_on};
+
+    fn config(method: &str) -> String {
+        format!(
+            "NetworkMask 255.255.255.0\n\
+             NAT\n  Gateway 10.9.0.1\nEndNAT\n\
+             Services\n  Service web tcp:80 connect\n  Service dns udp:53 none\nEndServices\n\
+             Servers\n  Server far 10.50.0.1 {method}\n  Server near 10.9.0.11 tunnel\nEndServers\n\
+             ServerPool Pool\n  AddServer far web/1 dns/1\n  AddServer near web/1\nEndServerPool\n\
+             AtmPool ATMs\n  AddAtm 10.9.0.2\nEndAtmPool\n\
+             VirtualHost www.my.org\n  Address 10.9.0.100\n  AddAtmPool ATMs\n  AddServerPool Pool\nEndVirtualHost\n"
+        )
+    }
+
+    fn apply(state: &mut State, config: &str) {
+        let applied = state.apply(Command::Control(
+            Control::apply_text(config, BTreeMap::new(), None, "10.9.0.2").unwrap(),
+        ));
+        assert!(matches!(applied, Response::Applied(_)), "{applied:?}");
+    }
+
+    #[test]
+    fn servers_behind_nat_are_known_by_what_they_answer_from() {
+        let mut state = State::default();
+        apply(&mut state, &config("tunnel"));
+        assert_eq!(nat_servers(&state), []);
+        apply(&mut state, &config("nat"));
+        let far = IpAddr::from([10, 50, 0, 1]);
+        let both = [(Protocol::Tcp, 80), (Protocol::Udp, 53)].map(|(protocol, port)| NatServer {
+            address: far,
+            protocol,
+            ports: port.into(),
+            checked_from: None,
+        });
+        assert_eq!(nat_servers(&state), both);
+    }
+
+    /// The table is compiled anew from the last state: the engine, a backup, asks for the routers
+    /// that it is to use.
+    #[test]
+    fn a_server_behind_a_router_follows_the_kernels_route() {
+        let Some(host) = Host::new("a_server_behind_a_router_follows_the_kernels_route") else {
+            return;
+        };
+        host.ip("route add 10.50.0.0/24 via 10.9.0.254\n");
+        host.on(|| {
+            let cable = cable();
+            block_on(async {
+                let engine = EngineConfig {
+                    threads: 1,
+                    offload: dataplane::OffloadMode::Auto,
+                    legs: vec!["e0".into()],
+                    port: PortKind::Ring,
+                    limits: Limits {
+                        pending_max: 10,
+                        connections_max: 10,
+                    },
+                };
+                let (handle, _events) =
+                    dataplane::start(engine, Arc::new(LeaseCell::new())).unwrap();
+                let packets =
+                    Arc::new(Packets::new(handle, vec!["e0".to_owned()], Arc::new(Linux)));
+                packets.look(None).await;
+                let mut state = State::default();
+                apply(&mut state, &config("tunnel"));
+                packets.table(&state, 1).await;
+                // All next hops of a table are asked for in its order: the router's server is the
+                // first.
+                let mut asked = asked_for(&cable, [10, 9, 0, 11]);
+                assert!(asked.contains(&Ipv4Addr::new(10, 9, 0, 254)), "{asked:?}");
+
+                let stop = CancellationToken::new();
+                let following = tokio::spawn({
+                    let (packets, stop) = (Arc::clone(&packets), stop.clone());
+                    async move { packets.follow(stop).await }
+                });
+                host.ip("route replace 10.50.0.0/24 via 10.9.0.253\n");
+                asked = tokio::task::spawn_blocking(move || asked_for(&cable, [10, 9, 0, 253]))
+                    .await
+                    .unwrap();
+                assert!(!asked.contains(&Ipv4Addr::new(10, 50, 0, 1)), "{asked:?}");
+                stop.cancel();
+                following.await.unwrap();
+                packets.unguard().await;
+                packets.engine().shutdown().await;
+            });
+        });
+    }
+
+    /// Everything that comes out of the cable.
+    fn cable() -> OwnedFd {
+        let every = NonZeroU32::new(u32::from(3_u16.to_be())).map(rustix::net::Protocol::from_raw);
+        let kind = SocketType::RAW;
+        let socket = socket_with(AddressFamily::PACKET, kind, SocketFlags::CLOEXEC, every).unwrap();
+        let wait = Some(Duration::from_millis(100));
+        set_socket_timeout(&socket, Timeout::Recv, wait).unwrap();
+        socket
+    }
+
+    /// The targets of ARP requests (RFC 826) up to the first for `router`.
+    fn asked_for(cable: &OwnedFd, router: [u8; 4]) -> Vec<Ipv4Addr> {
+        let (mut asked, end) = (Vec::new(), Instant::now() + Duration::from_secs(20));
+        let mut frame = [0; 2048];
+        while Instant::now() < end {
+            let Ok((length, _)) = recv(cable, &mut frame[..], RecvFlags::empty()) else {
+                continue;
+            };
+            let frame = &frame[..length];
+            if frame.get(12..14) != Some(&[8, 6]) || frame.get(20..22) != Some(&[0, 1]) {
+                continue;
+            }
+            let target: [u8; 4] = frame[38..42].try_into().unwrap();
+            asked.push(target.into());
+            if target == router {
+                return asked;
+            }
+        }
+        panic!("nobody asked for {router:?}, but for {asked:?}");
+    }
+}

@@ -1,0 +1,155 @@
+//! Writes new and ended connections into the log, one entry at a time.
+//!
+//! Whatever comes while an entry is under way goes into the next one. In a busy cluster, that one
+//! waits for some more (`gather.rs`).
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use dataplane::{Event, Events, Handle};
+use model::command::{BATCH_CHANGES_MAX, Command, Response};
+use model::connections::ConnectionChange;
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
+use tracing::debug;
+
+use super::gather::{Gather, WINDOW};
+use crate::cluster::lease::LeaseKeeper;
+use crate::cluster::raft::{Machine, Raft};
+
+/// An entry that is not committed by then never mattered: the held packet was given up before.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// What happened to connections since the start of the process.
+#[derive(Debug, Default)]
+pub(crate) struct ReplicatorCounters {
+    /// Entries proposed.
+    pub(crate) entries: AtomicU64,
+    /// Changes committed.
+    pub(crate) committed: AtomicU64,
+    /// Connections committed whose sticky client belongs to no server: no room for another client.
+    pub(crate) not_stuck: AtomicU64,
+    /// Changes refused: no tenure, no quorum, a stale epoch or a full table.
+    pub(crate) refused: AtomicU64,
+}
+
+/// Takes the engine's events to the log.
+pub(crate) struct Replicator {
+    /// What the engine saw.
+    pub(crate) events: Events,
+    /// Where it goes.
+    pub(crate) raft: Raft,
+    /// Who knows what the group reads.
+    pub(crate) machine: Machine,
+    /// Whose tenure it is.
+    pub(crate) lease: LeaseKeeper,
+    /// Who is told of refusals.
+    pub(crate) engine: Handle,
+    /// Shared with the API.
+    pub(crate) counters: Arc<ReplicatorCounters>,
+}
+
+impl Replicator {
+    /// Runs until `stop`.
+    pub(crate) async fn run(mut self, stop: CancellationToken) {
+        let mut gather = Gather::new(Instant::now());
+        let replicate = async {
+            loop {
+                match gather.wanted() {
+                    1 => self.events.wait_for(1).await,
+                    more => drop(timeout(WINDOW, self.events.wait_for(more)).await),
+                }
+                let events = self.events.take().take(BATCH_CHANGES_MAX);
+                let changes: Vec<_> = events.map(change).collect();
+                let opens = |change: &&_| matches!(change, ConnectionChange::Open(..));
+                gather.note(
+                    changes.len(),
+                    changes.iter().filter(opens).count(),
+                    Instant::now(),
+                );
+                if !changes.is_empty() {
+                    self.propose(changes).await;
+                }
+                // A refusal waits for nothing, and must not keep other tasks from running.
+                tokio::task::consume_budget().await;
+            }
+        };
+        stop.run_until_cancelled(replicate).await;
+    }
+
+    async fn propose(&self, changes: Vec<ConnectionChange>) {
+        let Some(lease) = self.lease.current() else {
+            return self.refuse(&changes).await;
+        };
+        let stored = self.machine.stored(&Command::Connections {
+            epoch: lease.epoch,
+            changes: changes.clone(),
+        });
+        self.counters.entries.fetch_add(1, Ordering::Relaxed);
+        let outcome = match timeout(COMMIT_TIMEOUT, self.raft.client_write(stored)).await {
+            Ok(Ok(written)) => Ok(written.data),
+            Ok(Err(error)) => Err(error.to_string()),
+            Err(_) => Err(format!("not committed within {COMMIT_TIMEOUT:?}")),
+        };
+        self.finish(changes, outcome).await;
+    }
+
+    async fn finish(&self, changes: Vec<ConnectionChange>, outcome: Result<Response, String>) {
+        match outcome {
+            Ok(Response::Connections {
+                accepted,
+                refused,
+                not_stuck,
+            }) => {
+                // Of those that were accepted, so many were not proposed.
+                let not_stuck = u64::from(not_stuck);
+                let committed = (accepted.len() as u64).saturating_sub(not_stuck);
+                self.counters
+                    .committed
+                    .fetch_add(committed, Ordering::Relaxed);
+                self.counters
+                    .not_stuck
+                    .fetch_add(not_stuck, Ordering::Relaxed);
+                self.counters
+                    .refused
+                    .fetch_add(refused.len() as u64, Ordering::Relaxed);
+                for (key, refusal) in refused {
+                    debug!(?key, %refusal, "connection refused");
+                    if self.engine.refuse(key).await.is_err() {
+                        return;
+                    }
+                }
+            }
+            Ok(other) => {
+                debug!(?other, "connection changes refused");
+                self.refuse(&changes).await;
+            }
+            Err(error) => {
+                debug!(error, "connection changes not committed");
+                self.refuse(&changes).await;
+            }
+        }
+    }
+
+    async fn refuse(&self, changes: &[ConnectionChange]) {
+        self.counters
+            .refused
+            .fetch_add(changes.len() as u64, Ordering::Relaxed);
+        for change in changes {
+            if let ConnectionChange::Open(key, _) = change
+                && self.engine.refuse(*key).await.is_err()
+            {
+                return;
+            }
+        }
+    }
+}
+
+fn change(event: Event) -> ConnectionChange {
+    match event {
+        Event::Open(key, pin) => ConnectionChange::Open(key, pin),
+        Event::Close(key) => ConnectionChange::Close(key),
+        Event::Unstick(key) => ConnectionChange::Unstick(key),
+    }
+}

@@ -1,0 +1,4 @@
+//! Ownership of the VIPs: failover, switchover and address conflicts.
+
+pub(crate) mod conflicts;
+pub(crate) mod ownership;

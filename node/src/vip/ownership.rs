@@ -1,0 +1,554 @@
+//! The hands of [`model::tenure`]: follows Raft, does what the rules say next, and tells them what came of it.
+//!
+//! Invariant: nothing is decided here. One step at a time: the next is asked for when the last is done.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use dataplane::Clock;
+use model::Instant;
+use model::command::{Command, Control, Response};
+use model::health::EventKind;
+use model::ids::{ConfigNumber, Epoch, NodeId};
+use model::planted::{self, Bug};
+use model::tenure::{Action, Done, Member, Seen, Tenures as Rules, Why};
+pub(crate) use model::tenure::{HandOverError, HandedOver, Timeline};
+use openraft::async_runtime::WatchReceiver;
+use openraft::{Instant as _, ServerState};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Interval, MissedTickBehavior};
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, info, trace, warn};
+
+use crate::cluster::lease::LeaseKeeper;
+use crate::cluster::notes;
+use crate::cluster::peer::myself::Myself;
+use crate::cluster::peer::others::Others;
+use crate::cluster::raft::{LogStore, Machine, Raft, RoleMetrics, WhyElected, voters};
+use crate::cluster_file::ClusterFile;
+use crate::forwarding::packets::Packets;
+use crate::timing::{Timing, unix_ms};
+
+/// A proposal that is not committed by then is tried again while this ATM still leads.
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// An ATM that is asked to lead and does not within this is not waited for: until then nobody
+/// speaks for the VIPs.
+const PASS_ON_MAX: Duration = Duration::from_secs(1);
+
+/// Before the next try where nobody could take over.
+const PASS_ON_AGAIN: Duration = Duration::from_millis(200);
+
+type Answer = oneshot::Sender<Result<HandedOver, HandOverError>>;
+
+/// Asks the tenure task for a hand-over.
+#[derive(Debug)]
+pub(crate) struct HandOver {
+    /// To whom; `None`: the most caught-up, in configuration order.
+    pub(crate) to: Option<String>,
+    /// Why, for the record of events.
+    pub(crate) why: String,
+    /// The answer.
+    pub(crate) answer: Answer,
+}
+
+/// Follows Raft and decides when this ATM is active. One task.
+pub(crate) struct Tenures {
+    /// This ATM.
+    pub(crate) me: NodeId,
+    /// Its name.
+    pub(crate) name: String,
+    /// Consensus.
+    pub(crate) raft: Raft,
+    /// The replicated state.
+    pub(crate) machine: Machine,
+    /// The lease.
+    pub(crate) lease: LeaseKeeper,
+    /// The packet path.
+    pub(crate) packets: Arc<Packets>,
+    /// The log, watched for a stalled disk.
+    pub(crate) store: LogStore,
+    /// Intervals from the configuration.
+    pub(crate) timing: Timing,
+    /// Becomes the first version, if there is none.
+    pub(crate) file: ClusterFile,
+    /// Who this is, and how; and who could serve clients instead.
+    pub(crate) myself: Arc<Myself>,
+    /// The other ATMs.
+    pub(crate) others: Others,
+    /// Why this ATM stands for election, and then why it is active.
+    pub(crate) reason: WhyElected,
+    /// Hand-overs.
+    pub(crate) requests: mpsc::Receiver<HandOver>,
+    /// Shared with the API.
+    pub(crate) timeline: Arc<Mutex<Timeline>>,
+    /// The clocks of this host.
+    pub(crate) clock: Arc<dyn Clock>,
+}
+
+/// What the task has besides its parts.
+struct Run {
+    /// When this ATM last tried to pass on a leadership that it must not use.
+    passed_on: Option<Instant>,
+    rules: Rules,
+    metrics: RoleMetrics,
+    tick: Interval,
+    /// Who asked for the hand-over that is under way; `None`: nobody did, or there is none.
+    asker: Option<Answer>,
+    /// Why, until the record of events has it.
+    why: String,
+    /// The lease has run out, and the log says so.
+    is_silent: bool,
+    /// The disk has stalled and nobody can take over, and the log says so.
+    is_stuck: bool,
+}
+
+impl Tenures {
+    /// Runs until `stop`.
+    pub(crate) async fn run(mut self, stop: CancellationToken) {
+        let mut run = Run {
+            passed_on: None,
+            rules: Rules::new(self.me, self.name.clone(), self.timing.lease),
+            metrics: self.raft.server_metrics(),
+            tick: tokio::time::interval(self.timing.heartbeat / 2),
+            asker: None,
+            why: String::new(),
+            is_silent: false,
+            is_stuck: false,
+        };
+        run.tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut glimpses = self.machine.watch();
+        while !stop.is_cancelled() {
+            self.tell_silence(&mut run);
+            let is_active = run.rules.active().is_some();
+            let seen = self.observe(&run.metrics, is_active);
+            if seen.leading.is_none() && run.rules.is_backup() {
+                self.pass_on_if_barred(&mut run).await;
+            }
+            let action = run.rules.step(seen, self.clock.now());
+            if action == Action::Rest {
+                tokio::select! {
+                    () = stop.cancelled() => return,
+                    changed = run.metrics.changed() => if changed.is_err() { return },
+                    changed = glimpses.changed() => if changed.is_err() { return },
+                    _ = run.tick.tick() => self.lease.refresh(),
+                    Some(request) = self.requests.recv() => self.hand_over(&mut run, request).await,
+                }
+            } else if let Some(done) = self.act(action, &mut run).await {
+                run.rules.done(done, self.clock.now());
+            }
+        }
+    }
+
+    /// Nothing runs when a lease runs out: the log has it from here.
+    fn tell_silence(&self, run: &mut Run) {
+        let is_silent = run.rules.active().is_some() && self.lease.left().is_zero();
+        if is_silent && !run.is_silent {
+            warn!("this ATM is silent: no majority of the ATMs answers it");
+        } else if run.is_silent && !is_silent && run.rules.active().is_some() {
+            info!("a majority of the ATMs answers again; this ATM speaks");
+        }
+        run.is_silent = is_silent;
+    }
+
+    /// Tells the lease who votes, and finds what the rules want to know.
+    fn observe(&self, metrics: &RoleMetrics, is_active: bool) -> Seen {
+        let metrics = metrics.borrow_watched();
+        let membership = &metrics.membership_config;
+        let at = membership.log_id().map_or(0, |id| id.index());
+        self.lease.set_voters(at, voters(membership));
+        let (configured, latest) = self.machine.read(|state| {
+            let latest = state.tenure().map_or(Epoch(0), |tenure| tenure.epoch);
+            (state.current().is_some(), latest)
+        });
+        let leads = metrics.state == ServerState::Leader && metrics.vote.is_committed();
+        // One that is active hands over in order; one that is not never begins.
+        let may_lead = is_active || self.bar().is_none();
+        Seen {
+            leading: (leads && may_lead).then_some(metrics.vote.leader_id().term),
+            disk_stalled: self.store.busy_for() > self.timing.disk_patience(),
+            configured,
+            latest,
+        }
+    }
+
+    /// Why this ATM must not become active.
+    fn bar(&self) -> Option<String> {
+        if planted::is(Bug::WitnessClaims) {
+            return None;
+        }
+        let bar = self.machine.read(|state| state.bars(&self.name));
+        bar.map(|bar| bar.to_string())
+    }
+
+    /// Does one thing, however long it takes.
+    async fn act(&self, action: Action, run: &mut Run) -> Option<Done> {
+        match action {
+            Action::Rest => None,
+            Action::Wait(until) => {
+                let timeline = run.rules.timeline();
+                if timeline.wait_until == until {
+                    self.show(timeline);
+                }
+                let left = until.saturating_since(self.clock.now());
+                tokio::time::sleep(left.min(self.timing.heartbeat)).await;
+                None
+            }
+            Action::Elected(term) => {
+                self.lease.elected(term);
+                run.rules.note_last_heard(self.lease.last_append());
+                let why = self.why_elected();
+                info!(term, "elected");
+                info!(why, "reason for the election");
+                self.reason.set(why);
+                self.pass_on_if_unfit(term).await;
+                None
+            }
+            Action::Deposed(epoch) => {
+                let left_ms = millis(self.lease.left());
+                info!(epoch = epoch.0, left_ms, "deposed; the lease runs out");
+                self.lease.deposed();
+                self.reason.set(String::new());
+                None
+            }
+            Action::ProposeConfig => Some(Done::Answered(self.propose_first_config().await)),
+            Action::Propose(control) => Some(Done::Answered(self.propose_step(control).await)),
+            Action::Barrier => Some(Done::Reached(self.packets.engine().barrier().await.is_ok())),
+            Action::AskWaitOut { term, longest } => {
+                Some(Done::WaitOut(self.lease.wait_until(term, longest)))
+            }
+            Action::Begin {
+                term,
+                epoch,
+                length,
+            } => {
+                let timeline = run.rules.timeline();
+                self.show(timeline);
+                let (applied_ns, table_ns) = (timeline.begun.as_nanos(), timeline.table.as_nanos());
+                let now_ns = timeline.claimed.as_nanos();
+                trace!(target: "lease", epoch = epoch.0, applied_ns, table_ns, now_ns, "claimed");
+                self.lease.tenure_begun(term, epoch, length);
+                info!(
+                    epoch = epoch.0,
+                    term,
+                    since_elected_ms = millis(timeline.claimed.saturating_since(timeline.leader)),
+                    waited_ms = millis(timeline.wait_until.saturating_since(timeline.table)),
+                    "lease acquired"
+                );
+                None
+            }
+            Action::FallSilent(why) => {
+                match why {
+                    Why::DiskStalled => warn!("the disk has stalled; falling silent"),
+                    Why::Asked => info!("falling silent to hand over"),
+                }
+                self.lease.tenure_ended();
+                // An engine that has ended says nothing either.
+                let _ = self.packets.engine().relinquish().await;
+                Some(Done::Silent)
+            }
+            Action::FindSuccessor => {
+                let group = self.group(self.timing.election_max);
+                let begun = run.rules.hand_over(None, &group, self.clock.now());
+                let was_stuck = std::mem::replace(&mut run.is_stuck, begun.is_err());
+                if let Err(error) = begun
+                    && !was_stuck
+                {
+                    warn!(%error, "the disk has stalled, and nobody can take over yet");
+                }
+                None
+            }
+            Action::CatchUp(member, deadline) => {
+                let caught_up = self.wait_for_log(member.0, deadline).await;
+                if caught_up && !run.why.is_empty() {
+                    let (to, why) = (self.name_of(member), std::mem::take(&mut run.why));
+                    let text = format!("{} to {to}: {why}", self.name);
+                    let kind = EventKind::HandedOver;
+                    notes::note(&self.raft, &self.machine, &*self.clock, kind, text);
+                }
+                Some(Done::CaughtUp(caught_up))
+            }
+            Action::Transfer(member) => {
+                info!(to = self.name_of(member), "handing over");
+                let begun = self.raft.trigger().transfer_leader(member.0).await;
+                Some(Done::Transferred(
+                    begun.map_err(|error| error.to_string()).map(|_| ()),
+                ))
+            }
+            Action::AwaitSuccessor(epoch, deadline) => {
+                Some(Done::Successor(self.later_tenure(epoch, deadline).await))
+            }
+            Action::Answer(outcome) => {
+                if run.rules.active().is_none() {
+                    self.reason.set(String::new());
+                }
+                run.why.clear();
+                match run.asker.take() {
+                    // The asker may have gone away.
+                    Some(asker) => drop(asker.send(outcome)),
+                    None => {
+                        if let Err(error) = outcome {
+                            warn!(%error, "not handed over; the next claim waits for the disk");
+                        }
+                    }
+                }
+                None
+            }
+        }
+    }
+
+    /// In words for people who ask why there was a takeover.
+    fn why_elected(&self) -> String {
+        let suspicion = self.reason.get();
+        self.reason.set(String::new());
+        let before = self.machine.read(|state| state.tenure().cloned());
+        let silence = self
+            .lease
+            .last_append()
+            .map(|at| self.clock.now().saturating_since(at));
+        match (before, silence) {
+            (None, _) => "the first of this group".to_owned(),
+            (Some(before), _) if before.ended => format!("{} handed over", before.name),
+            (Some(_), _) if !suspicion.is_empty() => suspicion,
+            (Some(before), _) if before.node == self.me => {
+                "it was active before, and has lost the others meanwhile".to_owned()
+            }
+            (Some(_), Some(silence)) if silence < self.timing.detection => {
+                "another ATM passed the leadership on".to_owned()
+            }
+            (Some(before), Some(silence)) => {
+                format!(
+                    "no leader was heard for {} ms; {} was active",
+                    millis(silence),
+                    before.name
+                )
+            }
+            (Some(before), None) => {
+                format!("all ATMs have been restarted; {} was active", before.name)
+            }
+        }
+    }
+
+    /// An ATM that cannot serve clients leads only until one that can has the leadership: it would
+    /// claim VIPs that nobody reaches through it. Where nobody else can, or takes over in time, it
+    /// claims them all the same.
+    async fn pass_on_if_unfit(&self, term: u64) {
+        if let Some(why) = self.myself.condition.unfit() {
+            self.pass_on(term, &why).await;
+        }
+    }
+
+    /// A witness may have to lead for a moment, since its log can be the longest.
+    async fn pass_on_if_barred(&self, run: &mut Run) {
+        let term = {
+            let metrics = run.metrics.borrow_watched();
+            let leads = metrics.state == ServerState::Leader && metrics.vote.is_committed();
+            leads.then_some(metrics.vote.leader_id().term)
+        };
+        let (Some(term), Some(why)) = (term, self.bar()) else {
+            return;
+        };
+        let now = self.clock.now();
+        if run
+            .passed_on
+            .is_none_or(|at| now.saturating_since(at) > PASS_ON_AGAIN)
+        {
+            run.passed_on = Some(now);
+            self.pass_on(term, &why).await;
+        }
+    }
+
+    async fn pass_on(&self, term: u64, why: &str) {
+        let nobody = BTreeSet::new();
+        let Some(to) = self.myself.fit_successor(&self.others, &nobody).await else {
+            return;
+        };
+        let group = self.group(self.timing.election_max);
+        let Some(member) = group.into_iter().find(|member| member.name == to) else {
+            return;
+        };
+        info!(
+            to,
+            why, "passing the leadership on to an ATM that can serve clients"
+        );
+        let deadline = self.clock.now() + PASS_ON_MAX;
+        self.wait_for_log(member.id.0, deadline).await;
+        if let Err(error) = self.raft.trigger().transfer_leader(member.id.0).await {
+            warn!(%error, to, "the leadership was not passed on");
+            return;
+        }
+        let mut metrics = self.raft.metrics();
+        let deposed = async {
+            loop {
+                {
+                    let now = metrics.borrow_watched();
+                    if now.state != ServerState::Leader || now.current_term != term {
+                        return;
+                    }
+                }
+                if metrics.changed().await.is_err() {
+                    return;
+                }
+            }
+        };
+        let left = deadline.saturating_since(self.clock.now());
+        if tokio::time::timeout(left, deposed).await.is_err() {
+            warn!(to, "the leadership was not taken over");
+        }
+    }
+
+    /// Only who answers from now on is a successor: one that has just died was heard a moment ago.
+    async fn hand_over(&self, run: &mut Run, request: HandOver) {
+        let asked = tokio::time::Instant::now();
+        let answers = async {
+            let is_silent = |member: &Member| member.id != self.me && !member.heard;
+            while self.group(asked.elapsed()).iter().any(is_silent) {
+                tokio::time::sleep(self.timing.heartbeat / 4).await;
+            }
+        };
+        // Who has not answered by then is not waited for.
+        let _ = tokio::time::timeout(self.timing.detection, answers).await;
+        let group = self.group(asked.elapsed());
+        let begun = run.rules.hand_over(request.to, &group, self.clock.now());
+        match begun {
+            Ok(()) => (run.asker, run.why) = (Some(request.answer), request.why),
+            // The asker may have gone away.
+            Err(error) => drop(request.answer.send(Err(error))),
+        }
+    }
+
+    async fn propose_first_config(&self) -> Result<Response, String> {
+        let first = self.file.clone();
+        let at_ms = unix_ms(&*self.clock);
+        let first = first.proposal(Some(ConfigNumber(0)), &self.name, at_ms);
+        let command = Command::Control(first);
+        let answer = self.propose(&command).await;
+        match &answer {
+            Ok(Response::Applied(number)) => {
+                info!(version = number.0, "first configuration committed");
+            }
+            Ok(other) => warn!(?other, "first configuration refused"),
+            Err(error) => debug!(error, "first configuration not committed, trying again"),
+        }
+        answer
+    }
+
+    async fn propose_step(&self, control: Control) -> Result<Response, String> {
+        let answer = self.propose(&Command::Control(control)).await;
+        match &answer {
+            Ok(Response::EpochBegun { .. } | Response::EpochEnded) => {}
+            Ok(other) => warn!(?other, "tenure refused"),
+            Err(error) => debug!(error, "tenure not committed"),
+        }
+        answer
+    }
+
+    async fn propose(&self, command: &Command) -> Result<Response, String> {
+        let write = self.raft.client_write(self.machine.stored(command));
+        match tokio::time::timeout(PROPOSAL_TIMEOUT, write).await {
+            Ok(Ok(written)) => Ok(written.data),
+            Ok(Err(error)) => Err(error.to_string()),
+            Err(_) => Err(format!("no quorum within {PROPOSAL_TIMEOUT:?}")),
+        }
+    }
+
+    fn name_of(&self, member: NodeId) -> String {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let known = metrics.membership_config.get_node(&member.0);
+        known.map_or_else(|| format!("node {}", member.0), |atm| atm.name.clone())
+    }
+
+    /// The members of the group, and who of them acknowledged a heartbeat that is younger than
+    /// this.
+    fn group(&self, within: Duration) -> Vec<Member> {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let matched = |id: &u64| {
+            let replication = metrics.replication.as_ref()?;
+            replication
+                .get(id)
+                .copied()
+                .flatten()
+                .map(|log_id| log_id.index())
+        };
+        let heard = |id: &u64| {
+            let acknowledged = metrics
+                .heartbeat
+                .as_ref()
+                .and_then(|heartbeats| heartbeats.get(id).copied().flatten());
+            acknowledged.is_some_and(|at| at.elapsed() < within)
+                && self.lease.has_heard(NodeId(*id), within)
+        };
+        let voters: BTreeSet<u64> = metrics.membership_config.voter_ids().collect();
+        let bar = |id: &u64, name: &str| {
+            let bar = self.machine.read(|state| state.bars(name));
+            let learns = (!voters.contains(id)).then(|| "it does not vote yet".to_owned());
+            bar.map(|bar| bar.to_string()).or(learns)
+        };
+        metrics
+            .membership_config
+            .nodes()
+            .map(|(id, atm)| Member {
+                id: NodeId(*id),
+                name: atm.name.clone(),
+                heard: heard(id),
+                matched: matched(id),
+                bar: bar(id, &atm.name),
+            })
+            .collect()
+    }
+
+    /// Whether a member has the whole log before the deadline. While this ATM speaks, records keep
+    /// coming, and those that are there now suffice.
+    async fn wait_for_log(&self, member: u64, deadline: Instant) -> bool {
+        let mut metrics = self.raft.metrics();
+        let enough = self
+            .lease
+            .current()
+            .and(metrics.borrow_watched().last_log_index);
+        let caught_up = async {
+            loop {
+                {
+                    let now = metrics.borrow_watched();
+                    let matched = now
+                        .replication
+                        .as_ref()
+                        .and_then(|replication| replication.get(&member).copied().flatten());
+                    if matched.map(|id| id.index()) >= enough.or(now.last_log_index) {
+                        return true;
+                    }
+                }
+                if metrics.changed().await.is_err() {
+                    return false;
+                }
+            }
+        };
+        let left = deadline.saturating_since(self.clock.now());
+        tokio::time::timeout(left, caught_up).await.unwrap_or(false)
+    }
+
+    /// The first tenure after `epoch`, unless the deadline comes before.
+    async fn later_tenure(&self, epoch: Epoch, deadline: Instant) -> Option<(Epoch, String)> {
+        let mut glimpses = self.machine.watch();
+        let taken = glimpses.wait_for(|glimpse| {
+            glimpse
+                .tenure
+                .as_ref()
+                .is_some_and(|tenure| tenure.epoch > epoch)
+        });
+        let left = deadline.saturating_since(self.clock.now());
+        let glimpse = tokio::time::timeout(left, taken).await.ok()?.ok()?;
+        let tenure = glimpse.tenure.as_ref()?;
+        Some((tenure.epoch, tenure.name.clone()))
+    }
+
+    fn show(&self, timeline: Timeline) {
+        *self.timeline.lock().unwrap_or_else(PoisonError::into_inner) = timeline;
+    }
+}
+
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
