@@ -24,9 +24,9 @@ use tokio::sync::mpsc::error::TryRecvError;
 use tokio::sync::{mpsc, oneshot};
 use tracing::{info, warn};
 
-use crate::cable::Cable;
 use crate::clock::Clock;
 use crate::handle::LegConfig;
+use crate::local::cable::Cable;
 use crate::network::{Addresses6, LinkState};
 use crate::offload::Offload;
 use crate::outlet::Outlet;

@@ -20,7 +20,7 @@ use std::net::IpAddr;
 
 use conf::{Ports, Protocol};
 
-use crate::probe_path::PROBE_PORTS;
+use crate::local::probe_path::PROBE_PORTS;
 
 /// What the kernel is kept from. Order and repetitions do not matter.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -14,12 +14,12 @@ use model::connections::{ConnectionChange, ConnectionKey};
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::info;
 
-use crate::cable::Cable;
 use crate::clock::{Clock, SystemClock};
 use crate::engine::{Answers, Arrived, Control, Ended, Engine, OpenPort, Opener, Snapshot};
 use crate::events::{self, Events};
 use crate::fan_out::FanOut;
 use crate::lease_cell::LeaseCell;
+use crate::local::cable::Cable;
 use crate::network::LinkState;
 use crate::offload::{Offload, OffloadMode};
 use crate::outlet::Outlet;

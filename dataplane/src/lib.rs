@@ -6,7 +6,6 @@
 // Whoever reads it may have stopped: in the daemon only `node/src/telemetry.rs` writes to stderr, and it never waits.
 #![warn(clippy::print_stderr, clippy::print_stdout)]
 
-mod cable;
 mod clock;
 mod engine;
 mod events;
@@ -14,20 +13,18 @@ mod fan_out;
 mod guard;
 mod handle;
 mod lease_cell;
+mod local;
 mod multicast;
 pub mod network;
 pub mod offline;
 mod offload;
 mod outlet;
-mod own_stack;
 mod port;
-mod probe_path;
 mod stats;
 mod summary;
 #[cfg(test)]
 mod tests;
 mod trace;
-mod tun;
 mod wake;
 mod who_has;
 
@@ -40,12 +37,12 @@ pub use handle::{
     EngineConfig, Gone, Handle, LegConfig, StartError, Stepper, start, start_stepped,
 };
 pub use lease_cell::LeaseCell;
+pub use local::probe_path::ProbePath;
+pub use local::tun::Tun;
 pub use multicast::{GroupError, SolicitedNodes, solicited_node};
 pub use offload::OffloadMode;
 pub use port::{InterfaceError, Port, PortKind, ReceiveCounters, UnknownPort};
-pub use probe_path::ProbePath;
 pub use stats::{Count, Stats};
 pub use summary::Summary;
 pub use trace::{Decision, TRACES_MAX, Trace, TraceError, TraceFilter, Traced};
-pub use tun::Tun;
 pub use who_has::who_has;

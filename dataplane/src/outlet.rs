@@ -21,7 +21,7 @@ use crate::clock::Clock;
 use crate::events::{Event, EventSender};
 use crate::fan_out::FanOut;
 use crate::lease_cell::LeaseCell;
-use crate::own_stack::OwnStack;
+use crate::local::own_stack::OwnStack;
 use crate::port::{Outbox, Push, Sender};
 use crate::stats::{Count, Stats};
 

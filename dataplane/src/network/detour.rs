@@ -22,7 +22,7 @@ use rtnetlink::packet_route::{AddressFamily, IpProtocol, RouteNetlinkMessage};
 use super::message::Parts;
 use super::table::masked;
 use super::{Link, Network, all_routes, ask, routes, tell};
-use crate::cable;
+use crate::local::cable;
 
 /// Where the host's packets to VIPs go. Both may stand at once; the first one with a usable route counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -12,9 +12,9 @@ use std::path::Path;
 use dataplane_core::{Frame, Interface, MacAddr, Offload};
 use tracing::warn;
 
+use crate::local::tun::Tun;
 use crate::network::set_up;
 use crate::port::{ETHERNET_OVERHEAD, VNET_HDR_LEN};
-use crate::tun::Tun;
 
 /// The device. No other software has a reason to use this name.
 pub(crate) const DEVICE: &str = "atmvip0";

@@ -27,9 +27,9 @@ use rustix::net::{
 };
 use tracing::{debug, warn};
 
+use crate::local::tun::Tun;
 use crate::network::{self, Network};
 use crate::port::{VNET_HDR_LEN, answers};
-use crate::tun::Tun;
 
 /// The device. No other software has a reason to use this name.
 const DEVICE: &str = "atmchk0";
