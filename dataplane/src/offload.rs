@@ -128,7 +128,7 @@ mod tests {
     use std::thread;
     use std::time::Duration;
 
-    use dataplane_bpf::VOICE_MARK;
+    use dataplane_bpf::TX_MARK;
     use rustix::thread::{UnshareFlags, unshare_unsafe};
 
     use super::*;
@@ -193,16 +193,16 @@ mod tests {
             receiver.recv(&mut [0; 8]).is_ok()
         };
         let now = || boottime().as_nanos();
-        assert!(!passes(VOICE_MARK), "no deadline was set yet");
+        assert!(!passes(TX_MARK), "no deadline was set yet");
         assert!(passes(0));
         gate.set_deadline(now() + 60_000_000_000);
-        assert!(passes(VOICE_MARK));
+        assert!(passes(TX_MARK));
         gate.set_deadline(now() - 1);
-        assert!(!passes(VOICE_MARK), "the deadline is over");
+        assert!(!passes(TX_MARK), "the deadline is over");
         assert!(passes(0));
-        assert!(passes(VOICE_MARK + 1), "another program's mark");
+        assert!(passes(TX_MARK + 1), "another program's mark");
         assert_eq!(gate.dropped(), 2);
         gate.set_deadline(u64::MAX);
-        assert!(passes(VOICE_MARK));
+        assert!(passes(TX_MARK));
     }
 }

@@ -7,7 +7,7 @@ use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use dataplane_bpf::{Kernel, VOICE_MARK};
+use dataplane_bpf::{Kernel, TX_MARK};
 use dataplane_core::{Lease, Leg, MacAddr, RuleKey, Sink, Uncut};
 use model::Instant;
 use model::connections::{ConnectionKey, Pin};
@@ -79,7 +79,7 @@ struct Staged {
     /// A gratuitous ARP.
     gratuitous: bool,
     /// Anything that only the holder of the lease may send: everything but a question of our own and what is passed to another ATM.
-    voice: bool,
+    permit: bool,
 }
 
 impl Outlet {
@@ -275,18 +275,18 @@ impl Outlet {
 
     /// Has the gate look at what needs the lease, and at nothing else: a backup's ARP requests and relayed frames pass without one.
     fn mark(&self, wire: &mut Wire) {
-        let voice = self.authorised.is_some();
+        let permit = self.authorised.is_some();
         let Some(sender) = wire.sender.as_ref() else {
             return;
         };
         if self.gate.is_none()
-            || wire.marked == voice
+            || wire.marked == permit
             || wire.outboxes.iter().all(|outbox| outbox.len() == 0)
         {
             return;
         }
-        match sender.set_mark(if voice { VOICE_MARK } else { 0 }) {
-            Ok(()) => wire.marked = voice,
+        match sender.set_mark(if permit { TX_MARK } else { 0 }) {
+            Ok(()) => wire.marked = permit,
             Err(error) => wire.fault = Some(error),
         }
     }
@@ -385,7 +385,7 @@ impl Departure<'_> {
         }
         match self.authorised {
             // A backup asks for Ethernet addresses and passes frames to the active ATM, and says nothing else.
-            None => !self.staged.voice,
+            None => !self.staged.permit,
             Some(epoch) => self
                 .lease
                 .read()
@@ -439,7 +439,7 @@ impl Sink for Outlet {
             push = own_stack.map(|own_stack| own_stack.outbox.push(head, body));
         }
         match push {
-            Some(Push::Stored) => self.staged.voice = true,
+            Some(Push::Stored) => self.staged.permit = true,
             Some(Push::Full | Push::TooLong) => self.stats.add(Count::DeliverTooLong, 1),
             None => self.stats.add(Count::DeliverFailed, 1),
         }
@@ -531,15 +531,15 @@ impl Staged {
             let announces = is_icmp && byte(54) == Some(ADVERTISEMENT);
             // RFC 4861 §7.2.6: to all nodes, ff02::1.
             self.gratuitous |= announces && byte(38) == Some(0xff);
-            self.voice |= !(is_icmp && byte(54) == Some(SOLICITATION));
+            self.permit |= !(is_icmp && byte(54) == Some(SOLICITATION));
             self.forwarded |= !is_icmp;
         } else if ethertype == ARP {
             // RFC 826: operation at 20, sender's protocol address at 28, target's at 38; both equal: gratuitous (RFC 5227 §3).
             let gratuitous = (28..32).map(byte).eq((38..42).map(byte));
             self.gratuitous |= gratuitous;
-            self.voice |= gratuitous || [byte(20), byte(21)] != ARP_REQUEST;
+            self.permit |= gratuitous || [byte(20), byte(21)] != ARP_REQUEST;
         } else {
-            self.voice = true;
+            self.permit = true;
             self.forwarded |= byte(23).is_some_and(|protocol| protocol != IP_PROTOCOL_ICMP);
         }
     }
@@ -764,7 +764,7 @@ mod tests {
             let told = |frame: &[u8]| {
                 let mut staged = Staged::default();
                 staged.note(&frame[..at], &frame[at..]);
-                (staged.forwarded, staged.gratuitous, staged.voice)
+                (staged.forwarded, staged.gratuitous, staged.permit)
             };
             assert_eq!(told(&packet), (true, false, true), "{at}");
             assert_eq!(told(&ping), (false, false, true), "{at}");

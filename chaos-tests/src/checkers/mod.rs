@@ -9,7 +9,7 @@ mod connections;
 mod digests;
 mod epochs;
 mod leases;
-mod one_voice;
+mod single_owner;
 #[cfg(test)]
 mod testing;
 mod verdict;
@@ -42,7 +42,7 @@ pub fn check_all(history: &History) -> Verdicts {
         }
     };
     Verdicts(vec![
-        one_voice::check(events),
+        single_owner::check(events),
         leases::check(events),
         epochs::check(events),
         claim_gate::check(events),

@@ -15,7 +15,7 @@ const MOMENTS_SHOWN: usize = 8;
 #[serde(rename_all = "kebab-case")]
 pub enum Checker {
     /// At no time two ATMs spoke for one VIP (P1).
-    OneVoice,
+    SingleOwner,
     /// Lease intervals never overlap (P1).
     Leases,
     /// Epochs are unique, have one holder, and grow with the log and with time.
@@ -36,7 +36,7 @@ impl Checker {
     /// Its name as in files.
     pub const fn name(self) -> &'static str {
         match self {
-            Self::OneVoice => "one-voice",
+            Self::SingleOwner => "one-voice",
             Self::Leases => "leases",
             Self::Epochs => "epochs",
             Self::ClaimGate => "claim-gate",

@@ -72,7 +72,7 @@ pub(super) fn act(
             "the same tenure",
             status.epoch == blow.status.epoch,
         );
-        stage.one_voice();
+        stage.single_owner();
         stage.done(&format!("{} took over from {}", blow.after, blow.before));
     }
     Ok(())

@@ -97,7 +97,7 @@ impl<'a> Stage<'a> {
     }
 
     /// Judges what was heard since the case began.
-    pub(super) fn one_voice(&mut self) {
+    pub(super) fn single_owner(&mut self) {
         let mut found = overlaps(&self.observer.events_from(0));
         found.retain(|voices| voices.at >= self.began);
         let measured = match found.first() {
@@ -119,8 +119,8 @@ impl<'a> Stage<'a> {
         let verdict = observation.verdict();
         self.outcome.frames_heard = observation.events.len();
         let measured = match &verdict {
-            Verdict::OneVoice => format!("1, in {} frames", observation.events.len()),
-            Verdict::TwoVoices(found) => format!("2, {} times", found.len()),
+            Verdict::SingleOwner => format!("1, in {} frames", observation.events.len()),
+            Verdict::SplitBrain(found) => format!("2, {} times", found.len()),
             invalid @ Verdict::Invalid { .. } => format!("{invalid:?}"),
         };
         self.outcome.rows.push(Row {
@@ -129,7 +129,7 @@ impl<'a> Stage<'a> {
             what: "ATMs that spoke for the VIP at once".to_owned(),
             measured,
             bound: "1, no frame missed".to_owned(),
-            ok: verdict == Verdict::OneVoice,
+            ok: verdict == Verdict::SingleOwner,
         });
         self.outcome
     }

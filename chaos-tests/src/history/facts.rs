@@ -77,7 +77,7 @@ pub struct Voice {
 
 /// Two ATMs spoke for one VIP, at the time of the event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TwoVoices {
+pub struct SplitBrain {
     pub vip: Ipv4Addr,
     pub holder: String,
     pub other: String,

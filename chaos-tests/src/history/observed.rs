@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::facts::{TwoVoices, Voice};
+use super::facts::{SplitBrain, Voice};
 use super::op::Op;
 use crate::lab::format_mac;
 use crate::observer::{Hearing, Mac};
@@ -28,13 +28,13 @@ pub(crate) fn facts(
         (fact.last_ns, Op::Voice(Box::new(fact)))
     });
     let contradictions = contradictions.into_iter().map(|found| {
-        let fact = TwoVoices {
+        let fact = SplitBrain {
             vip: found.vip,
             holder: name(found.holder),
             other: name(found.other),
             how: found.kind,
         };
-        (at(found.at), Op::TwoVoices(Box::new(fact)))
+        (at(found.at), Op::SplitBrain(Box::new(fact)))
     });
     voices.chain(contradictions).collect()
 }
@@ -69,7 +69,7 @@ mod tests {
         let [
             (20, Op::Voice(first)),
             (30, Op::Voice(second)),
-            (30, Op::TwoVoices(found)),
+            (30, Op::SplitBrain(found)),
         ] = &facts[..]
         else {
             panic!("{facts:?}")

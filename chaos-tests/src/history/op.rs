@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 
 use super::facts::{
-    FaultStart, Flow, Lease, Link, Listing, Observation, Probe, Tenure, TwoVoices, Voice,
+    FaultStart, Flow, Lease, Link, Listing, Observation, Probe, SplitBrain, Tenure, Voice,
 };
 
 /// An operation or a fact. In a file it is an object whose field `f` names the variant in kebab-case; variants and fields are
@@ -48,7 +48,7 @@ pub enum Op {
     /// Fact: consecutive frames of one ATM for one VIP, as [`voices`](crate::observer::voices) sums them up.
     Voice(Box<Voice>),
     /// Fact: two ATMs spoke for one VIP, as [`overlaps`](crate::observer::overlaps) found.
-    TwoVoices(Box<TwoVoices>),
+    SplitBrain(Box<SplitBrain>),
     /// Fact: how well the observer saw.
     Observation(Observation),
     /// Fact: an interval in which an ATM held the lease, from its own trace.

@@ -14,7 +14,7 @@ use nix::sys::time::{TimeSpec, TimeVal, TimeValLike as _};
 
 use super::event::{Event, SNAP_BYTES, Scope, classify};
 use super::raw::{RawPort, listen};
-use super::voices::{TwoVoices, overlaps};
+use super::voices::{SplitBrain, overlaps};
 use crate::lab::{Lab, LabError, OBSERVER_INTERFACE, in_namespace};
 use crate::worker::{Worker, lock};
 
@@ -76,9 +76,9 @@ pub struct Observation {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// At no time did two ATMs speak for a VIP.
-    OneVoice,
+    SingleOwner,
     /// They did; what and when.
-    TwoVoices(Vec<TwoVoices>),
+    SplitBrain(Vec<SplitBrain>),
     /// Something was not seen, and what was seen is in order: nothing is proved.
     Invalid {
         overflow: u64,
@@ -93,7 +93,7 @@ impl Observation {
     pub fn verdict(&self) -> Verdict {
         let found = overlaps(&self.events);
         if !found.is_empty() {
-            return Verdict::TwoVoices(found);
+            return Verdict::SplitBrain(found);
         }
         if self.overflow > 0 || self.missed > 0 || !self.complete {
             let Self {
@@ -108,7 +108,7 @@ impl Observation {
                 complete,
             };
         }
-        Verdict::OneVoice
+        Verdict::SingleOwner
     }
 }
 

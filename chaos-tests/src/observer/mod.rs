@@ -16,4 +16,4 @@ pub use event::{Event, Flow, Kind, Mac, Scope, classify};
 pub use probe::{PROBER_MAC, Prober, arp_request, gratuitous_arp};
 pub use raw::RawPort;
 pub(crate) use raw::link_address;
-pub use voices::{Contradiction, Hearing, OVERLAPS_MAX, TwoVoices, Voice, overlaps, voices};
+pub use voices::{Contradiction, Hearing, OVERLAPS_MAX, SplitBrain, Voice, overlaps, voices};

@@ -20,7 +20,7 @@ pub const OVERLAPS_MAX: usize = 1000;
 
 /// Two ATMs spoke for one VIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TwoVoices {
+pub struct SplitBrain {
     /// When the second voice was heard: nanoseconds since 1970.
     pub at: u64,
     pub vip: Ipv4Addr,
@@ -58,7 +58,7 @@ pub fn voices(events: &[Event]) -> Vec<Voice> {
 }
 
 /// Every contradiction in `events`, earliest first, at most [`OVERLAPS_MAX`]. `events` need no order.
-pub fn overlaps(events: &[Event]) -> Vec<TwoVoices> {
+pub fn overlaps(events: &[Event]) -> Vec<SplitBrain> {
     heard(events).end().1
 }
 
@@ -80,7 +80,7 @@ pub struct Hearing {
     current: BTreeMap<Ipv4Addr, Voice>,
     holders: BTreeMap<Ipv4Addr, Mac>,
     lost: BTreeMap<(Ipv4Addr, Mac), u64>,
-    found: Vec<TwoVoices>,
+    found: Vec<SplitBrain>,
 }
 
 impl Hearing {
@@ -112,7 +112,7 @@ impl Hearing {
         if let Some(kind) = contradiction
             && self.found.len() < OVERLAPS_MAX
         {
-            self.found.push(TwoVoices {
+            self.found.push(SplitBrain {
                 at: event.at,
                 vip: event.vip,
                 holder,
@@ -123,7 +123,7 @@ impl Hearing {
     }
 
     /// Who spoke, in the order of their first frames, and the first [`OVERLAPS_MAX`] contradictions.
-    pub fn end(mut self) -> (Vec<Voice>, Vec<TwoVoices>) {
+    pub fn end(mut self) -> (Vec<Voice>, Vec<SplitBrain>) {
         self.over.extend(self.current.into_values());
         self.over.sort_by_key(|voice| voice.first);
         (self.over, self.found)
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn orderly_sequences_are_one_voice() {
+    fn orderly_sequences_are_single_owner() {
         for (name, text) in [
             ("nothing", ""),
             ("one ATM", "A0! A0! A20! A30> A40? A100! A500! A20500!"),
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn second_voices_are_found() {
+    fn split_brains_are_found() {
         use Contradiction::{Alternated, Spoke};
         for (name, text, expected) in [
             (

@@ -94,7 +94,7 @@ fn row(svg: &mut Svg, middle: f64, contender: &Contender, own: &[&Trial]) {
     let outages = own.iter().map(|trial| (trial.outage_ns, false));
     let voices = own
         .iter()
-        .map(|trial| (trial.two_voices_ns, trial.two_voices_to_the_end));
+        .map(|trial| (trial.split_brain_ns, trial.split_brain_to_the_end));
     for (panel, values) in [outages.collect::<Vec<_>>(), voices.collect()]
         .iter()
         .enumerate()
@@ -157,7 +157,7 @@ mod tests {
             trial("ucarp-1s", Strike::Stop, 99_999),
         ];
         trials[2].relief_outage_ns = Some(900_000_000);
-        trials[2].two_voices_to_the_end = true;
+        trials[2].split_brain_to_the_end = true;
         let svg = draw(&trials);
         assert_eq!(svg.matches("<circle").count(), 2 * 3 + 1);
         assert_eq!(svg.matches("fill=\"none\"").count(), 2);

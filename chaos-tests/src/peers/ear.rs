@@ -37,8 +37,8 @@ impl Ear {
     /// The router that speaks, if it is the only one that has spoken lately.
     pub(super) fn speaker(&self) -> Option<Mac> {
         let (events, now) = (self.recent(), realtime_ns());
-        only_voice(&events, now.saturating_sub(CALM_NS / 2), now)?;
-        only_voice(&events, now.saturating_sub(CALM_NS), now)
+        only_owner(&events, now.saturating_sub(CALM_NS / 2), now)?;
+        only_owner(&events, now.saturating_sub(CALM_NS), now)
     }
 
     /// Waits for a router that speaks alone.
@@ -68,7 +68,7 @@ impl Ear {
             return Err(PeersError::Void("the observer missed frames".to_owned()));
         }
         let calm = struck.saturating_sub(CALM_NS);
-        if only_voice(&observation.events, calm, struck) != Some(mac) {
+        if only_owner(&observation.events, calm, struck) != Some(mac) {
             let what = "another router spoke right before the fault";
             return Err(PeersError::Void(what.to_owned()));
         }
@@ -77,7 +77,7 @@ impl Ear {
 }
 
 /// The only router that spoke between `from` and `to`; `None` if none did, or several.
-fn only_voice(events: &[Event], from: u64, to: u64) -> Option<Mac> {
+fn only_owner(events: &[Event], from: u64, to: u64) -> Option<Mac> {
     let voices = events.iter().filter(|event| event.kind != Kind::Relayed);
     let mut heard = voices.filter(|event| (from..=to).contains(&event.at));
     let first = heard.next()?.source;
@@ -85,7 +85,7 @@ fn only_voice(events: &[Event], from: u64, to: u64) -> Option<Mac> {
 }
 
 /// For how many nanoseconds two routers spoke, and whether they still did at `end`.
-pub(super) fn two_voices(events: &[Event], end: u64) -> (u64, bool) {
+pub(super) fn split_brain(events: &[Event], end: u64) -> (u64, bool) {
     let found = overlaps(events);
     let (Some(first), Some(last)) = (found.first(), found.last()) else {
         return (0, false);

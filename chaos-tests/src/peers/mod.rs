@@ -172,7 +172,7 @@ fn measure(
         };
         match trial {
             Ok(trial) => {
-                let voices = if trial.two_voices_ns > 0 {
+                let voices = if trial.split_brain_ns > 0 {
                     ", two voices"
                 } else {
                     ""

@@ -83,9 +83,9 @@ fn row(contender: &Contender, cell: &[&Trial]) -> Option<Vec<String>> {
     if lost > 0 {
         let _ = write!(outage, ", {lost} never back");
     }
-    let loud = count(|trial| trial.two_voices_ns > 0);
-    let lasting = count(|trial| trial.two_voices_to_the_end);
-    let longest = cell.iter().map(|trial| trial.two_voices_ns).max();
+    let loud = count(|trial| trial.split_brain_ns > 0);
+    let lasting = count(|trial| trial.split_brain_to_the_end);
+    let longest = cell.iter().map(|trial| trial.split_brain_ns).max();
     let longest = ms(longest.unwrap_or(0));
     let [client, server] = [0, 1].map(|side| {
         let talks: Vec<Talk> = cell
@@ -142,7 +142,10 @@ fn goals(trials: &[Trial]) -> [(String, String, Option<bool>); 4] {
         .iter()
         .filter(|trial| trial.contender.starts_with("ours-"));
     let count = ours.clone().count();
-    let loud = ours.clone().filter(|trial| trial.two_voices_ns > 0).count();
+    let loud = ours
+        .clone()
+        .filter(|trial| trial.split_brain_ns > 0)
+        .count();
     let talks = ours.filter_map(|trial| trial.talks).flatten();
     let (open, alive) = talks.fold((0, 0), |(o, a), talk| (o + talk.open, a + talk.alive));
     let crash = |name: &str| {
@@ -230,8 +233,8 @@ pub(super) mod tests {
             outage_ns: outage_ms * 1_000_000,
             relief_outage_ns: None,
             restored: true,
-            two_voices_ns: 0,
-            two_voices_to_the_end: false,
+            split_brain_ns: 0,
+            split_brain_to_the_end: false,
             talks: None,
             steps_ns: None,
         }
@@ -250,7 +253,7 @@ pub(super) mod tests {
             stall_ms: Some(300),
         };
         trials[0].talks = Some([talk(500), talk(499)]);
-        trials[2].two_voices_ns = 7_000_000;
+        trials[2].split_brain_ns = 7_000_000;
         let page = page(&trials, "here", "");
         for part in [
             "### Host crash",
@@ -273,7 +276,7 @@ pub(super) mod tests {
         trials.remove(1);
         trials.push(trial("ours-fast", Strike::Crash, 99));
         trials[0].outage_ns = 286_000_000;
-        trials[0].two_voices_ns = 1;
+        trials[0].split_brain_ns = 1;
         assert_eq!(
             reached(&trials),
             [Some(false), Some(false), Some(false), Some(true)]

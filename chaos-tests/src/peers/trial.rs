@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::PeersError;
 use super::contender::{Contender, Strike};
-use super::ear::{Ear, two_voices};
+use super::ear::{Ear, split_brain};
 use super::echo::{Echo, Outage};
 use super::rig::{Rig, vip_of};
 use crate::clock::realtime_ns;
@@ -54,9 +54,9 @@ pub struct Trial {
     /// Whether it answered again.
     pub restored: bool,
     /// For how long two routers spoke for the VIP.
-    pub two_voices_ns: u64,
+    pub split_brain_ns: u64,
     /// Whether there still were two when the fault was ended, or the trial.
-    pub two_voices_to_the_end: bool,
+    pub split_brain_to_the_end: bool,
     /// Connections where the client talks and where the server does, if the contender forwards any.
     pub talks: Option<[Talk; 2]>,
     /// When this product's new ATM was elected, had committed its tenure, had its table, got its lease and
@@ -126,7 +126,7 @@ pub(super) fn run(
     let first = echo.longest(struck, relieved.unwrap_or(ended));
     let second = relieved.map(|relieved| echo.longest(relieved, ended));
     let events = ear.stop(speaker, struck)?;
-    let (two_voices_ns, two_voices_to_the_end) = two_voices(&events, relieved.unwrap_or(ended));
+    let (split_brain_ns, split_brain_to_the_end) = split_brain(&events, relieved.unwrap_or(ended));
     let steps = rig.tenure(struck_host).map(|tenure| {
         let steps = [
             tenure.leader_at_ns,
@@ -144,8 +144,8 @@ pub(super) fn run(
         outage_ns: first.ns,
         relief_outage_ns: second.map(|second| second.ns),
         restored: first.over && second.is_none_or(|second: Outage| second.over),
-        two_voices_ns,
-        two_voices_to_the_end,
+        split_brain_ns,
+        split_brain_to_the_end,
         talks,
         steps_ns: steps,
     })

@@ -81,7 +81,7 @@ pub(super) fn draw(history: &History, (from_ns, to_ns): (u64, u64)) -> String {
         y += ROW;
     }
     for event in &history.events {
-        if let Op::TwoVoices(found) = &event.op
+        if let Op::SplitBrain(found) = &event.op
             && (from_ns..=to_ns).contains(&event.t_ns)
         {
             let hover = format!(

@@ -283,7 +283,7 @@ impl World {
             .filter(|other| other.me != me)
             .find_map(|other| Some((other.name(), other.speaks(self.now)?)));
         if let Some((other, held)) = other {
-            self.report(Violation::TwoVoices {
+            self.report(Violation::SplitBrain {
                 atm: name(me),
                 epoch,
                 other,

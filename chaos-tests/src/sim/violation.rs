@@ -9,7 +9,7 @@ pub enum Violation {
     #[error(
         "two voices: {atm} holds the lease of epoch {epoch} while {other} holds that of epoch {held}"
     )]
-    TwoVoices {
+    SplitBrain {
         /// Who begins.
         atm: String,
         /// Its tenure.
@@ -100,7 +100,7 @@ impl Violation {
     /// Violations with the same name are the same to the shrinker.
     pub fn name(&self) -> &'static str {
         match self {
-            Self::TwoVoices { .. } => "two-voices",
+            Self::SplitBrain { .. } => "two-voices",
             Self::WithoutLease { .. } => "without-lease",
             Self::StaleFrame { .. } => "stale-frame",
             Self::ConnectionLost { .. } => "connection-lost",

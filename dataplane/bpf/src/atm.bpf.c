@@ -37,7 +37,7 @@ HELPER(long, xdp_load_bytes, void *, __u32, void *, __u32);
 HELPER(long, xdp_store_bytes, void *, __u32, const void *, __u32);
 HELPER(long, xdp_adjust_head, void *, int);
 
-#define VOICE_MARK 0x41544d01
+#define TX_MARK 0x41544d01
 #define DONT_FRAGMENT 0x4000
 #define OUTER_TTL 64
 #define SEGMENT_MIN 48
@@ -387,7 +387,7 @@ INLINE int send_taken(struct __sk_buff *skb)
 		return TC_ACT_SHOT;
 	}
 	count(work);
-	skb->mark = VOICE_MARK;
+	skb->mark = TX_MARK;
 	return redirect(work->interface_out, 0);
 }
 
@@ -439,7 +439,7 @@ SEC("xdp") int atm_xdp(struct xdp_md *xdp)
 // At the egress of tc: drops what needs the lease and comes after its deadline.
 SEC("classifier") int atm_gate(struct __sk_buff *skb)
 {
-	if (skb->mark != VOICE_MARK)
+	if (skb->mark != TX_MARK)
 		return TC_ACT_UNSPEC;
 	struct shared *shared = only(&atm_shared);
 	if (!shared)

@@ -26,7 +26,7 @@ use aya::{Ebpf, EbpfLoader};
 use shared::{Shared, Word};
 
 /// `SO_MARK` of a socket whose frames need the lease. The gate lets all others pass.
-pub const VOICE_MARK: u32 = 0x4154_4d01;
+pub const TX_MARK: u32 = 0x4154_4d01;
 
 /// Of the filters before Linux 6.6: early, and not the 1 that filters of other kinds often have.
 const PRIORITY: u16 = 7;

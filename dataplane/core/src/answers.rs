@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::ops::{Deref, DerefMut};
 
 use crate::Sink;
-use crate::gate::Voice;
+use crate::gate::TxPermit;
 use crate::legs::Exit;
 use crate::wire::ethernet::{self, Ethernet};
 use crate::wire::ip::Ip;
@@ -26,7 +26,7 @@ pub(crate) fn echo<B: DerefMut<Target = [u8]>, S: Sink>(
     packet: &mut Ip<B>,
     exit: Exit,
     identification: &mut u32,
-    voice: &mut Voice<'_, S>,
+    permit: &mut TxPermit<'_, S>,
 ) {
     let reply = icmp::echo_reply(packet);
     if let Some(header) = packet
@@ -48,7 +48,7 @@ pub(crate) fn echo<B: DerefMut<Target = [u8]>, S: Sink>(
         dont_fragment: false,
     };
     let head = Head::back(packet, envelope, exit, identification);
-    voice.transmit(exit.leg, head.bytes(), packet.payload());
+    permit.transmit(exit.leg, head.bytes(), packet.payload());
 }
 
 /// What is wrong with a packet.
@@ -69,7 +69,7 @@ pub(crate) fn error<B: Deref<Target = [u8]>, S: Sink>(
     name: IpAddr,
     exit: Exit,
     identification: &mut u32,
-    voice: &mut Voice<'_, S>,
+    permit: &mut TxPermit<'_, S>,
 ) {
     let (len_max, ip_len) = match packet {
         Ip::V4(_) => (ERROR_LEN_MAX, ipv4::MIN_HEADER_LEN),
@@ -100,7 +100,7 @@ pub(crate) fn error<B: Deref<Target = [u8]>, S: Sink>(
         }
     };
     head.push(&message);
-    voice.transmit(exit.leg, head.bytes(), quote);
+    permit.transmit(exit.leg, head.bytes(), quote);
 }
 
 /// What the IP header of an answer says; its destination is who sent the packet.

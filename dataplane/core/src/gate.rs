@@ -2,7 +2,7 @@
 //!
 //! Invariant: this file has the only calls of [`Sink::transmit`], [`Sink::deliver`], [`Sink::relay`], [`Sink::open`], [`Sink::close`]
 //! and [`Sink::unstick`]. What speaks for a
-//! VIP needs a [`Voice`], and a voice exists only inside one call whose `now` lies before the lease's deadline. What a
+//! VIP needs a [`TxPermit`], and a voice exists only inside one call whose `now` lies before the lease's deadline. What a
 //! backup may send is a question for its next hops in the name of its own address ([`ask`]), and a client's packet that it passes
 //! to another ATM ([`relay`]).
 
@@ -77,22 +77,22 @@ impl Gate {
     }
 
     /// A voice for the duration of one call, or why this ATM is silent.
-    pub(crate) fn voice<'a, S: Sink>(
+    pub(crate) fn permit<'a, S: Sink>(
         &self,
         now: Instant,
         out: &'a mut S,
-    ) -> Result<Voice<'a, S>, DropReason> {
-        self.may_speak(now).map(|()| Voice { out })
+    ) -> Result<TxPermit<'a, S>, DropReason> {
+        self.may_speak(now).map(|()| TxPermit { out })
     }
 }
 
 /// Proof that the lease is held at the `now` of this call.
 #[derive(Debug)]
-pub(crate) struct Voice<'a, S> {
+pub(crate) struct TxPermit<'a, S> {
     out: &'a mut S,
 }
 
-impl<S: Sink> Voice<'_, S> {
+impl<S: Sink> TxPermit<'_, S> {
     pub(crate) fn transmit(&mut self, leg: Leg, head: &[u8], body: &[u8]) {
         self.out.transmit(leg, head, body);
     }
@@ -169,11 +169,11 @@ pub(crate) fn ask<S: Sink>(
 pub(crate) fn relay<S: Sink, T>(
     Exit { leg, ours, to }: Exit,
     out: &mut S,
-    send: impl FnOnce(&mut Voice<'_, ToAtm<'_, S>>) -> T,
+    send: impl FnOnce(&mut TxPermit<'_, ToAtm<'_, S>>) -> T,
 ) -> T {
     let link = ethernet_addresses(to, ours);
     let mut to_atm = ToAtm { leg, link, out };
-    send(&mut Voice { out: &mut to_atm })
+    send(&mut TxPermit { out: &mut to_atm })
 }
 
 /// The way to another ATM and nowhere else.
@@ -237,7 +237,7 @@ mod tests {
         let mut out = Recorder::default();
         let leg = Leg(1);
         let exit = Exit { leg, ours, to: atm };
-        relay(exit, &mut out, |voice| {
+        relay(exit, &mut out, |permit| {
             for bytes in [
                 frame(other, ours, [8, 0]),
                 frame(MacAddr::BROADCAST, ours, [8, 0]),
@@ -245,11 +245,11 @@ mod tests {
                 frame(atm, ours, [8, 6]),
                 vec![2; 13],
             ] {
-                voice.transmit(leg, &bytes, b"");
+                permit.transmit(leg, &bytes, b"");
             }
-            voice.deliver(&frame(atm, ours, [8, 0]), b"s data");
-            voice.transmit(Leg(0), &frame(atm, ours, [8, 0]), b"s data");
-            voice.transmit(leg, &frame(atm, ours, [8, 0]), b"s data");
+            permit.deliver(&frame(atm, ours, [8, 0]), b"s data");
+            permit.transmit(Leg(0), &frame(atm, ours, [8, 0]), b"s data");
+            permit.transmit(leg, &frame(atm, ours, [8, 0]), b"s data");
         });
         assert!(out.frames.is_empty() && out.delivered.is_empty());
         assert_eq!(

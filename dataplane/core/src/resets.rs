@@ -6,7 +6,7 @@
 use std::ops::Deref;
 
 use crate::answers::{Envelope, Head};
-use crate::gate::Voice;
+use crate::gate::TxPermit;
 use crate::legs::Exit;
 use crate::wire::ip::Ip;
 use crate::wire::ipv4;
@@ -18,7 +18,7 @@ pub(crate) fn reset<B: Deref<Target = [u8]>, S: Sink>(
     packet: &Ip<B>,
     exit: Exit,
     identification: &mut u32,
-    voice: &mut Voice<'_, S>,
+    permit: &mut TxPermit<'_, S>,
 ) -> Result<(), Malformed> {
     let segment = Tcp::parse(packet.payload())?;
     let envelope = Envelope {
@@ -36,7 +36,7 @@ pub(crate) fn reset<B: Deref<Target = [u8]>, S: Sink>(
     let checksum = packet.pseudo_header(len).bytes(&header).finish();
     header[tcp::CHECKSUM_AT..tcp::CHECKSUM_AT + 2].copy_from_slice(&checksum.to_be_bytes());
     head.push(&header);
-    voice.transmit(exit.leg, head.bytes(), &[]);
+    permit.transmit(exit.leg, head.bytes(), &[]);
     Ok(())
 }
 

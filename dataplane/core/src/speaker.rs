@@ -1,6 +1,6 @@
 //! Speaks for the VIPs in ARP and in neighbour discovery: answers who asks, announces a takeover, repeats the announcement, defends it.
 //!
-//! Everything it sends goes through a [`Voice`], so it is silent without the lease.
+//! Everything it sends goes through a [`TxPermit`], so it is silent without the lease.
 
 use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;
@@ -9,7 +9,7 @@ use model::Instant;
 use model::planted::{self, Bug};
 
 use crate::counters::{Counters, Event};
-use crate::gate::Voice;
+use crate::gate::TxPermit;
 use crate::legs::{Legs, Station};
 use crate::routes::Routes;
 use crate::wire::arp::{Arp, Operation};
@@ -95,7 +95,7 @@ impl Speaker {
         legs: &Legs,
         routes: &Routes,
         now: Instant,
-        voice: &mut Voice<'_, S>,
+        permit: &mut TxPermit<'_, S>,
         counters: &mut Counters,
     ) {
         if self.due.is_none_or(|due| due > now) {
@@ -123,14 +123,14 @@ impl Speaker {
                             target_mac,
                             target: vip,
                         };
-                        voice.transmit(leg, &claim.frame(MacAddr::BROADCAST), &[]);
+                        permit.transmit(leg, &claim.frame(MacAddr::BROADCAST), &[]);
                         counters.note(Event::GratuitousArp);
                     }
                 }
                 IpAddr::V6(vip) => {
                     let router = routes.is_gateway(vip.into());
                     let advertisement = nd::advertisement(mac, vip, router, None);
-                    voice.transmit(leg, &advertisement, &[]);
+                    permit.transmit(leg, &advertisement, &[]);
                     counters.note(Event::UnsolicitedAdvertisement);
                 }
             }
@@ -149,7 +149,7 @@ impl Speaker {
 }
 
 /// Answers a request for a VIP (RFC 826), to the asker alone.
-pub(crate) fn answer<S: Sink>(ours: Station, request: &Arp, voice: &mut Voice<'_, S>) {
+pub(crate) fn answer<S: Sink>(ours: Station, request: &Arp, permit: &mut TxPermit<'_, S>) {
     let reply = Arp {
         operation: Operation::Reply,
         sender_mac: ours.mac,
@@ -157,7 +157,7 @@ pub(crate) fn answer<S: Sink>(ours: Station, request: &Arp, voice: &mut Voice<'_
         target_mac: request.sender_mac,
         target: request.sender,
     };
-    voice.transmit(ours.leg, &reply.frame(request.sender_mac), &[]);
+    permit.transmit(ours.leg, &reply.frame(request.sender_mac), &[]);
 }
 
 /// Answers a solicitation for a VIP (RFC 4861 §7.2.4), to the asker alone; who looks whether the address is free has no address
@@ -167,8 +167,8 @@ pub(crate) fn advertise<S: Sink>(
     vip: Ipv6Addr,
     router: bool,
     asker: Option<(MacAddr, Ipv6Addr)>,
-    voice: &mut Voice<'_, S>,
+    permit: &mut TxPermit<'_, S>,
 ) {
     let advertisement = nd::advertisement(ours.mac, vip, router, asker);
-    voice.transmit(ours.leg, &advertisement, &[]);
+    permit.transmit(ours.leg, &advertisement, &[]);
 }

@@ -7,7 +7,7 @@ use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddrV4, SocketAddrV6};
 use std::os::fd::OwnedFd;
 
-use dataplane_bpf::{Kernel, VOICE_MARK};
+use dataplane_bpf::{Kernel, TX_MARK};
 use rustix::net::{
     AddressFamily, SendFlags, SocketFlags, SocketType, ipproto, sendto, socket_with,
 };
@@ -47,7 +47,7 @@ impl OwnStack {
                 let sockets = [&v4, &v6].into_iter().flatten();
                 sockets
                     .into_iter()
-                    .try_for_each(|socket| port::set_mark(socket, VOICE_MARK))
+                    .try_for_each(|socket| port::set_mark(socket, TX_MARK))
             });
             if let Err(error) = marked {
                 info!(%error, "the kernel does not check the lease on the way to this host's own server");

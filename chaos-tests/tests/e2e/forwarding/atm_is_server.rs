@@ -289,7 +289,7 @@ fn roles_swap(layout: &Layout) {
     assert!(report.is_unbroken(), "{report:#?}");
     rig.resets_would_have_been_seen();
     let verdict = observer.stop().verdict();
-    assert_eq!(verdict, Verdict::OneVoice);
+    assert_eq!(verdict, Verdict::SingleOwner);
     for host in cluster.atms() {
         for refused in ["send-deliver-failed", "send-deliver-too-long"] {
             assert_eq!(
@@ -371,7 +371,7 @@ fn a_killed_atm_keeps_the_connections_of_its_own_server() {
     assert!(report.is_unbroken(), "{report:#?}");
     rig.resets_would_have_been_seen();
     let verdict = observer.stop().verdict();
-    assert_eq!(verdict, Verdict::OneVoice);
+    assert_eq!(verdict, Verdict::SingleOwner);
 }
 
 /// The tables of a ruleset in order, without what was counted.

@@ -146,7 +146,7 @@ fn every_host_uses_every_service(at: fn(Ipv4Addr) -> IpAddr) {
         let report = lines.finish(SETTLE_MAX);
         assert!(report.is_unbroken(), "{}: {report:#?}", host.name());
     }
-    assert_eq!(observer.stop().verdict(), Verdict::OneVoice);
+    assert_eq!(observer.stop().verdict(), Verdict::SingleOwner);
 
     for host in hosts.iter().filter(|host| host.is_atm()) {
         cluster.end(host.name()).unwrap();

@@ -52,7 +52,7 @@ fn a_client_with_a_stale_entry_goes_on_talking_after_a_failover() {
     // Who passes packets on is no second voice.
     let observation = observer.stop();
     let verdict = observation.verdict();
-    assert_eq!(verdict, Verdict::OneVoice);
+    assert_eq!(verdict, Verdict::SingleOwner);
     let mac = |host: &str| cluster.lab().host(host).unwrap().mac();
     let said = |host: &str, kind: Kind| {
         let events = observation.events.iter();

@@ -20,7 +20,7 @@ fn cluster(networks: usize) -> Cluster {
 }
 
 /// Strikes the active ATM and mends it: connections live, and one voice speaks on each network.
-fn one_voice_on_both_sides(networks: usize, trouble: Trouble) {
+fn single_owner_on_both_sides(networks: usize, trouble: Trouble) {
     if !ready() {
         return;
     }
@@ -38,7 +38,7 @@ fn one_voice_on_both_sides(networks: usize, trouble: Trouble) {
     drop(prober);
     let observation = observer.stop();
     let heard = voices(&observation.events);
-    assert_eq!(observation.verdict(), Verdict::OneVoice, "{heard:#?}");
+    assert_eq!(observation.verdict(), Verdict::SingleOwner, "{heard:#?}");
     // The gateway went with the virtual address, and never alone.
     let new = cluster.lab().host(&blow.after).unwrap().mac();
     let claimed = |address| {
@@ -54,17 +54,17 @@ fn one_voice_on_both_sides(networks: usize, trouble: Trouble) {
 
 #[test]
 fn connections_between_two_networks_survive_the_loss_of_the_active_atm() {
-    one_voice_on_both_sides(2, Trouble::Kill);
+    single_owner_on_both_sides(2, Trouble::Kill);
 }
 
 #[test]
 fn connections_between_two_networks_survive_a_hand_over() {
-    one_voice_on_both_sides(2, Trouble::Failover);
+    single_owner_on_both_sides(2, Trouble::Failover);
 }
 
 #[test]
 fn atms_with_a_network_of_their_own_are_cut_off_from_one_another() {
-    one_voice_on_both_sides(3, Trouble::Cut);
+    single_owner_on_both_sides(3, Trouble::Cut);
 }
 
 #[test]
@@ -76,7 +76,7 @@ fn an_atm_that_loses_either_leg_hands_over() {
 }
 
 #[test]
-fn with_ipv6_one_voice_speaks_through_every_fault() {
+fn with_ipv6_single_owner_speaks_through_every_fault() {
     if !ready() || !has_ipv6() {
         return;
     }
@@ -87,7 +87,7 @@ fn with_ipv6_one_voice_speaks_through_every_fault() {
     for trouble in [Trouble::Kill, Trouble::Failover] {
         none_lost(&rig, trouble).unwrap();
     }
-    assert_eq!(observer.stop().verdict(), Verdict::OneVoice);
+    assert_eq!(observer.stop().verdict(), Verdict::SingleOwner);
     loses_either_leg(rig.cluster());
 }
 
@@ -116,7 +116,7 @@ fn loses_either_leg(cluster: &Cluster) {
     }
     let observation = observer.stop();
     let heard = voices(&observation.events);
-    assert_eq!(observation.verdict(), Verdict::OneVoice, "{heard:#?}");
+    assert_eq!(observation.verdict(), Verdict::SingleOwner, "{heard:#?}");
     // The virtual address and the gateway have each moved twice.
     assert!(heard.len() >= 4, "{heard:#?}");
     let report = lines.finish(SETTLE_MAX);

@@ -29,7 +29,7 @@ fn a_crash_of_the_active_atm_is_an_outage_and_nothing_else() {
     }
     let trial = measured("ours-100ms", Strike::Crash).unwrap();
     assert!(trial.restored && trial.outage_ns > 20_000_000, "{trial:?}");
-    assert_eq!(trial.two_voices_ns, 0, "{trial:?}");
+    assert_eq!(trial.split_brain_ns, 0, "{trial:?}");
     for talk in trial.talks.unwrap() {
         assert_eq!((talk.open, talk.alive), (50, 50), "{trial:?}");
     }
@@ -41,7 +41,7 @@ fn a_router_whose_kernel_has_the_vip_is_heard_twice_after_kill() {
         return;
     }
     if let Some(trial) = measured("keepalived-100ms", Strike::Kill) {
-        assert!(trial.two_voices_ns > 0, "{trial:?}");
-        assert!(trial.two_voices_to_the_end, "{trial:?}");
+        assert!(trial.split_brain_ns > 0, "{trial:?}");
+        assert!(trial.split_brain_to_the_end, "{trial:?}");
     }
 }

@@ -12,7 +12,7 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(2);
 const CONNECTIONS: usize = 40;
 
 /// Strikes the active ATM under traffic, mends it, and judges everything that any ATM said meanwhile.
-fn one_voice_under(trouble: Trouble) {
+fn single_owner_under(trouble: Trouble) {
     if !ready() {
         return;
     }
@@ -33,7 +33,7 @@ fn one_voice_under(trouble: Trouble) {
     let observation = observer.stop();
     let verdict = observation.verdict();
     let heard = voices(&observation.events);
-    assert_eq!(verdict, Verdict::OneVoice, "{heard:#?}");
+    assert_eq!(verdict, Verdict::SingleOwner, "{heard:#?}");
 
     // It proves something only if both ATMs spoke, in this order, and were asked and given packets. A takeover for want of
     // processor time in between breaks no promise.
@@ -57,26 +57,26 @@ fn one_voice_under(trouble: Trouble) {
 }
 
 #[test]
-fn one_voice_when_the_active_atm_is_killed_and_returns() {
-    one_voice_under(Trouble::Kill);
+fn single_owner_when_the_active_atm_is_killed_and_returns() {
+    single_owner_under(Trouble::Kill);
 }
 
 #[test]
-fn one_voice_when_the_active_atm_is_stopped_and_continued() {
-    one_voice_under(Trouble::Stop);
+fn single_owner_when_the_active_atm_is_stopped_and_continued() {
+    single_owner_under(Trouble::Stop);
 }
 
 #[test]
-fn one_voice_when_the_active_atm_is_cut_off_from_the_others_and_sees_the_clients() {
-    one_voice_under(Trouble::CutPeers);
+fn single_owner_when_the_active_atm_is_cut_off_from_the_others_and_sees_the_clients() {
+    single_owner_under(Trouble::CutPeers);
 }
 
 #[test]
-fn one_voice_when_the_active_atm_is_cut_off_from_everybody() {
-    one_voice_under(Trouble::Cut);
+fn single_owner_when_the_active_atm_is_cut_off_from_everybody() {
+    single_owner_under(Trouble::Cut);
 }
 
 #[test]
-fn one_voice_at_a_planned_hand_over() {
-    one_voice_under(Trouble::Failover);
+fn single_owner_at_a_planned_hand_over() {
+    single_owner_under(Trouble::Failover);
 }

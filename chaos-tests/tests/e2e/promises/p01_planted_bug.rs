@@ -10,7 +10,7 @@ use chaos_tests::observer::{Observer, Prober, Verdict, overlaps};
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(2);
 
-fn two_voices_under(trouble: Trouble) {
+fn split_brain_under(trouble: Trouble) {
     if !ready() {
         return;
     }
@@ -41,7 +41,7 @@ fn two_voices_under(trouble: Trouble) {
     .unwrap();
     drop(prober);
     let verdict = observer.stop().verdict();
-    let Verdict::TwoVoices(found) = verdict else {
+    let Verdict::SplitBrain(found) = verdict else {
         panic!("{verdict:?}")
     };
     let mac = |host: &str| cluster.lab().host(host).unwrap().mac();
@@ -55,11 +55,11 @@ fn two_voices_under(trouble: Trouble) {
 }
 
 #[test]
-fn without_the_lease_a_cut_makes_two_voices() {
-    two_voices_under(Trouble::CutPeers);
+fn without_the_lease_a_cut_makes_split_brain() {
+    split_brain_under(Trouble::CutPeers);
 }
 
 #[test]
 fn without_the_lease_a_stopped_atm_that_continues_is_a_second_voice() {
-    two_voices_under(Trouble::Stop);
+    split_brain_under(Trouble::Stop);
 }

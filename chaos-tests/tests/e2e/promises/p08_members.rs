@@ -91,7 +91,7 @@ fn the_group_grows_shrinks_and_is_replaced_without_a_lost_line() {
     assert!(report.is_unbroken(), "{report:#?}");
     let observation = observer.stop();
     let heard = voices(&observation.events);
-    assert_eq!(observation.verdict(), Verdict::OneVoice, "{heard:#?}");
+    assert_eq!(observation.verdict(), Verdict::SingleOwner, "{heard:#?}");
 }
 
 #[test]

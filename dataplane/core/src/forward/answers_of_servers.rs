@@ -14,7 +14,7 @@ use crate::connections::{Flow, Peer};
 use crate::fast_path::Direction;
 use crate::fragments::part::Place;
 use crate::fragments::{Key, Later};
-use crate::gate::Voice;
+use crate::gate::TxPermit;
 use crate::rewrite::nat::{self, Translation};
 use crate::rewrite::{self, Refusal};
 use crate::wire::icmp::{self, Icmp, Quote};
@@ -177,7 +177,7 @@ impl Forwarder {
         now: Instant,
         out: &mut S,
     ) -> Result<Verdict, DropReason> {
-        let (flow, mut voice) = self.speak_for(id, frame, now, out)?;
+        let (flow, mut permit) = self.speak_for(id, frame, now, out)?;
         let outbound = self.is_outbound(flow);
         let Ok(pin) = self.connections.pin(id) else {
             // With one it opened itself, what comes before its record waits as well.
@@ -200,12 +200,12 @@ impl Forwarder {
         };
         // About later fragments no error is sent (RFC 1812 §4.3.2.7).
         if piece == Piece::WithHeader && packet.ttl() <= 1 {
-            return self.time_exceeded(packet, frame, now, &mut voice);
+            return self.time_exceeded(packet, frame, now, &mut permit);
         }
         if self.connections.fast_path.is_enabled() && piece == Piece::WithHeader {
             self.set_precedent((id, Direction::ToClient), frame, packet, &way);
         }
-        self.go(frame, packet, &way, piece, now, &mut voice)
+        self.go(frame, packet, &way, piece, now, &mut permit)
     }
 
     /// An error about what a client sent to a server behind NAT: it goes to the client, and quotes what the client knows.
@@ -218,14 +218,14 @@ impl Forwarder {
         now: Instant,
         out: &mut S,
     ) -> Result<Verdict, DropReason> {
-        let (flow, mut voice) = self.speak_for(id, frame, now, out)?;
+        let (flow, mut permit) = self.speak_for(id, frame, now, out)?;
         let pin = self.connections.pin(id)?;
         let answer = self.way_back(flow, pin)?;
         let way_back = self.connections.way_back(id);
         let route = self.route_to_client(flow.client(), way_back, now)?;
         // A router between here and the server may have an address that nobody takes packets from.
         let translation = Some((answer, answer.reversed()));
-        self.send_error(quote, packet, frame, route, translation, &mut voice)
+        self.send_error(quote, packet, frame, route, translation, &mut permit)
     }
 
     /// Sends an ICMP error on; about it no error is sent (RFC 1812 §4.3.2.7). `translation`: what is written over it, and over what it
@@ -237,7 +237,7 @@ impl Forwarder {
         frame: Received,
         route: rewrite::Route,
         translation: Option<(Translation, Translation)>,
-        voice: &mut Voice<'_, S>,
+        permit: &mut TxPermit<'_, S>,
     ) -> Result<Verdict, DropReason> {
         let plan = match rewrite::plan(packet, frame.offload, &route) {
             Ok(plan) => plan,
@@ -251,7 +251,7 @@ impl Forwarder {
             }
             nat::translate_error(packet, quote, outer, inner);
         }
-        rewrite::send(packet, plan, &route, &mut self.identification, voice);
+        rewrite::send(packet, plan, &route, &mut self.identification, permit);
         Ok(route.verdict())
     }
 
@@ -262,16 +262,16 @@ impl Forwarder {
         frame: Received,
         now: Instant,
         out: &'a mut S,
-    ) -> Result<(Flow, Voice<'a, S>), DropReason> {
+    ) -> Result<(Flow, TxPermit<'a, S>), DropReason> {
         let entry = self.connections.get(id).ok_or(DropReason::NoConnection)?;
         let flow = entry.flow;
         self.about.service = Some(flow.service());
         self.about.server = Some(entry.pin.server);
-        let voice = self.gate.voice(now, out)?;
+        let permit = self.gate.permit(now, out)?;
         if is_stale(frame.waited) {
             return Err(DropReason::Stale);
         }
-        Ok((flow, voice))
+        Ok((flow, permit))
     }
 
     /// The connection of a client whose packet to a server is quoted.

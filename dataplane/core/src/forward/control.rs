@@ -11,7 +11,7 @@ use super::Forwarder;
 use crate::Lease;
 use crate::connections::{Connections, Due, Flow, Record};
 use crate::counters::Event;
-use crate::gate::{Change, Voice};
+use crate::gate::{Change, TxPermit};
 use crate::routes::Routes;
 use crate::{DropReason, ForwardingTable, Leg, MacAddr, Sink};
 
@@ -244,12 +244,12 @@ impl Forwarder {
     }
 
     fn announce<S: Sink>(&mut self, now: Instant, out: &mut S) {
-        match self.gate.voice(now, out) {
-            Ok(mut voice) => self.speaker.announce(
+        match self.gate.permit(now, out) {
+            Ok(mut permit) => self.speaker.announce(
                 &self.legs,
                 &self.routes,
                 now,
-                &mut voice,
+                &mut permit,
                 &mut self.counters,
             ),
             Err(_) => {
@@ -264,12 +264,12 @@ impl Forwarder {
         let mut budget = Connections::expire_budget();
         while let Some(forgotten) = self.connections.sticky.next_due(now, &mut budget) {
             let key = forgotten.key;
-            match self.gate.voice(now, out) {
+            match self.gate.permit(now, out) {
                 // Nobody else knows of it.
                 _ if !forgotten.recorded => self.connections.sticky.forget(key),
                 // It goes when the record of its end is committed.
-                Ok(mut voice) => {
-                    let _no_room_yet = !voice.unstick(key);
+                Ok(mut permit) => {
+                    let _no_room_yet = !permit.unstick(key);
                 }
                 // Who is active knows better.
                 Err(_) => {
@@ -292,8 +292,8 @@ impl Forwarder {
                 // It was counted.
                 Due::Leaving => None,
             };
-            let ended = match self.gate.voice(now, out) {
-                Ok(mut voice) => self.end(id, now, &mut voice),
+            let ended = match self.gate.permit(now, out) {
+                Ok(mut permit) => self.end(id, now, &mut permit),
                 // Who is active knows better.
                 Err(_) if planted::is(Bug::ExpiryByLocalClock) => {
                     self.connections.remove(id);
@@ -311,7 +311,12 @@ impl Forwarder {
 
     /// Ends a connection: at once if nobody else knows of it, else when the record of its end is
     /// committed. `false`: the replicator has no room.
-    pub(super) fn end<S: Sink>(&mut self, id: u32, now: Instant, voice: &mut Voice<'_, S>) -> bool {
+    pub(super) fn end<S: Sink>(
+        &mut self,
+        id: u32,
+        now: Instant,
+        permit: &mut TxPermit<'_, S>,
+    ) -> bool {
         let Some(entry) = self.connections.get(id) else {
             return true;
         };
@@ -319,7 +324,7 @@ impl Forwarder {
             self.connections.remove(id);
             return true;
         }
-        let asked = voice.close(entry.flow.key());
+        let asked = permit.close(entry.flow.key());
         if asked {
             self.connections.leave(id, now);
         }
@@ -338,11 +343,11 @@ impl Forwarder {
             // An older connection with the same key ended; this one has its own record on the way.
             return;
         }
-        if let Ok(mut voice) = self.gate.voice(now, out) {
+        if let Ok(mut permit) = self.gate.permit(now, out) {
             if record == Record::Asked {
                 return;
             }
-            if lives && voice.open(flow.key(), pin) {
+            if lives && permit.open(flow.key(), pin) {
                 self.counters.note(Event::ConnectionReopened);
                 self.connections.reopened(id);
                 return;

@@ -11,7 +11,7 @@ use super::segment::Segment;
 use super::{Forwarder, Received};
 use crate::answers::{self, Problem};
 use crate::counters::Event;
-use crate::gate::Voice;
+use crate::gate::TxPermit;
 use crate::legs::Exit;
 use crate::wire::ip::Ip;
 use crate::wire::ipv6;
@@ -32,7 +32,7 @@ impl Forwarder {
         mtu: u16,
         frame: Received,
         now: Instant,
-        voice: &mut Voice<'_, S>,
+        permit: &mut TxPermit<'_, S>,
     ) -> Result<Verdict, DropReason> {
         // Less than this is nothing that an IPv6 host would do (RFC 8200 §5).
         if matches!(packet, Ip::V6(_)) && mtu < ipv6::MTU_MIN {
@@ -41,7 +41,7 @@ impl Forwarder {
         if !self.icmp_limit.take(now) {
             return Err(DropReason::IcmpLimited);
         }
-        if self.complain(packet, Problem::TooBig { mtu }, frame, now, voice) {
+        if self.complain(packet, Problem::TooBig { mtu }, frame, now, permit) {
             Ok(Verdict::FragmentationNeeded)
         } else {
             Err(DropReason::PathTooNarrow)
@@ -58,7 +58,7 @@ impl Forwarder {
         problem: Problem,
         frame: Received,
         now: Instant,
-        voice: &mut Voice<'_, S>,
+        permit: &mut TxPermit<'_, S>,
     ) -> bool {
         let to = packet.destination();
         let name = if self.routes.is_vip(to) {
@@ -71,7 +71,7 @@ impl Forwarder {
             return false;
         };
         let identification = &mut self.identification;
-        answers::error(packet, problem, name, exit, identification, voice);
+        answers::error(packet, problem, name, exit, identification, permit);
         true
     }
 
@@ -81,12 +81,12 @@ impl Forwarder {
         packet: &Ip<B>,
         frame: Received,
         now: Instant,
-        voice: &mut Voice<'_, S>,
+        permit: &mut TxPermit<'_, S>,
     ) -> Result<Verdict, DropReason> {
         if !self.icmp_limit.take(now) {
             return Err(DropReason::IcmpLimited);
         }
-        if self.complain(packet, Problem::TimeExceeded, frame, now, voice) {
+        if self.complain(packet, Problem::TimeExceeded, frame, now, permit) {
             Ok(Verdict::TimeExceeded)
         } else {
             Err(DropReason::TtlExpired)
@@ -102,7 +102,7 @@ impl Forwarder {
         segment: &Segment,
         frame: Received,
         now: Instant,
-        voice: &mut Voice<'_, S>,
+        permit: &mut TxPermit<'_, S>,
     ) {
         let silent = match self.about.service {
             Some(service) => self
@@ -120,10 +120,10 @@ impl Forwarder {
         };
         let identification = &mut self.identification;
         let answered = match segment.protocol {
-            Protocol::Tcp => resets::reset(packet, exit, identification, voice).is_ok(),
+            Protocol::Tcp => resets::reset(packet, exit, identification, permit).is_ok(),
             Protocol::Udp => {
                 let (problem, name) = (Problem::PortUnreachable, packet.destination());
-                answers::error(packet, problem, name, exit, identification, voice);
+                answers::error(packet, problem, name, exit, identification, permit);
                 true
             }
         };

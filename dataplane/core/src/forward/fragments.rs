@@ -10,7 +10,7 @@ use crate::connections::Flow;
 use crate::fragments::part::{Part, Place};
 use crate::fragments::{Key, Later};
 use crate::frame::Offload;
-use crate::gate::Voice;
+use crate::gate::TxPermit;
 use crate::rewrite::{self, Refusal};
 use crate::wire::icmp;
 use crate::wire::ip::Ip;
@@ -37,7 +37,7 @@ impl Forwarder {
         packet: &mut Ip<&mut [u8]>,
         (key, part): (Key, Part),
         now: Instant,
-        voice: &mut Voice<'_, S>,
+        permit: &mut TxPermit<'_, S>,
     ) -> Result<Verdict, DropReason> {
         match part.place().map_err(|_suspect| DropReason::Fragment)? {
             // Nobody puts an ICMP message together here, and nothing in its other parts says whose they are.
@@ -47,7 +47,7 @@ impl Forwarder {
             Place::Whole | Place::First => {
                 let segment = Segment::of(packet)?;
                 let flow = self.flow(packet, &segment)?;
-                let verdict = self.segment(frame, packet, &segment, now, voice)?;
+                let verdict = self.segment(frame, packet, &segment, now, permit)?;
                 let waits = verdict == Verdict::Held;
                 if waits || matches!(verdict, Verdict::Transmit | Verdict::Deliver) {
                     let service = self.routes.service_of(flow.service())?;
@@ -56,7 +56,7 @@ impl Forwarder {
                     let early = self.fragments.first(key, decision, waits, now);
                     if !early.is_empty() {
                         let way = self.way_of_part(decision);
-                        self.send_parts(early, flow, way, voice);
+                        self.send_parts(early, flow, way, permit);
                     }
                 }
                 Ok(verdict)
@@ -65,7 +65,7 @@ impl Forwarder {
                 Later::Follow(decision) => {
                     self.about.service = Some(decision.flow.service());
                     let way = self.way_of_part(decision)?;
-                    self.follow(packet, &way, voice)
+                    self.follow(packet, &way, permit)
                 }
                 Later::Held => Ok(Verdict::Held),
                 Later::Full(_bound) => Err(DropReason::FragmentFull),
@@ -79,7 +79,7 @@ impl Forwarder {
         id: u32,
         flow: Flow,
         now: Instant,
-        voice: &mut Voice<'_, S>,
+        permit: &mut TxPermit<'_, S>,
     ) {
         let parts = self.fragments.release(|held| held.flow == flow);
         if parts.is_empty() {
@@ -87,7 +87,7 @@ impl Forwarder {
         }
         let pin = self.connections.pin(id);
         let way = pin.and_then(|pin| self.way_of_held(id, flow, pin, now));
-        self.send_parts(parts, flow, way, voice);
+        self.send_parts(parts, flow, way, permit);
     }
 
     /// The connection's first packet will not leave, and with it nothing of its datagram.
@@ -123,7 +123,7 @@ impl Forwarder {
         parts: Vec<Box<[u8]>>,
         flow: Flow,
         way: Result<Way, DropReason>,
-        voice: &mut Voice<'_, S>,
+        permit: &mut TxPermit<'_, S>,
     ) {
         let about = self.about_flow(flow);
         for mut part in parts {
@@ -131,7 +131,7 @@ impl Forwarder {
                 .map_err(DropReason::Malformed)
                 .and_then(|mut packet| {
                     let way = way.as_ref().map_err(|reason| *reason)?;
-                    self.follow(&mut packet, way, voice)
+                    self.follow(&mut packet, way, permit)
                 });
             match sent {
                 Ok(_left) => self.counters.count_held_released(about),
@@ -157,7 +157,7 @@ impl Forwarder {
         &mut self,
         packet: &mut Ip<&mut [u8]>,
         way: &Way,
-        voice: &mut Voice<'_, S>,
+        permit: &mut TxPermit<'_, S>,
     ) -> Result<Verdict, DropReason> {
         let offload = Offload::default();
         let plan = rewrite::plan(packet, offload, &way.route).map_err(|refusal| match refusal {
@@ -165,7 +165,7 @@ impl Forwarder {
             Refusal::TooBig => DropReason::PathTooNarrow,
             Refusal::Drop(reason) => reason,
         })?;
-        self.send(packet, plan, offload, way, Piece::Later, voice)?;
+        self.send(packet, plan, offload, way, Piece::Later, permit)?;
         Ok(way.route.verdict())
     }
 }

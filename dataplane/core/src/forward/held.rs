@@ -8,7 +8,7 @@ use super::way::{Piece, Way};
 use super::{About, Forwarder};
 use crate::connections::Flow;
 use crate::frame::Offload;
-use crate::gate::Voice;
+use crate::gate::TxPermit;
 use crate::rewrite;
 use crate::wire::ip::Ip;
 use crate::{DropReason, Sink};
@@ -29,9 +29,9 @@ impl Forwarder {
         let mut failed = None;
         let mut packet = std::mem::take(&mut self.scratch);
         while let Some(offload) = self.connections.next_held(id, &mut packet) {
-            let voice = self.gate.voice(now, out);
-            let sent = voice.and_then(|mut voice| {
-                self.send_held(id, &mut packet, offload, now, &mut voice)?;
+            let permit = self.gate.permit(now, out);
+            let sent = permit.and_then(|mut permit| {
+                self.send_held(id, &mut packet, offload, now, &mut permit)?;
                 Ok(())
             });
             match sent {
@@ -43,8 +43,8 @@ impl Forwarder {
             }
         }
         self.scratch = packet;
-        match (failed, self.gate.voice(now, out)) {
-            (None, Ok(mut voice)) => self.release_parts(id, flow, now, &mut voice),
+        match (failed, self.gate.permit(now, out)) {
+            (None, Ok(mut permit)) => self.release_parts(id, flow, now, &mut permit),
             (Some(reason), _) | (None, Err(reason)) => self.drop_parts(flow, about, reason),
         }
     }
@@ -55,7 +55,7 @@ impl Forwarder {
         bytes: &mut [u8],
         offload: Offload,
         now: Instant,
-        voice: &mut Voice<'_, S>,
+        permit: &mut TxPermit<'_, S>,
     ) -> Result<(), DropReason> {
         let pin = self.connections.pin(id)?;
         let flow = self
@@ -72,7 +72,7 @@ impl Forwarder {
                 rewrite::Refusal::TooBig => DropReason::PathTooNarrow,
                 rewrite::Refusal::Drop(reason) => reason,
             })?;
-        self.send(&mut packet, plan, offload, &way, Piece::WithHeader, voice)
+        self.send(&mut packet, plan, offload, &way, Piece::WithHeader, permit)
     }
 
     /// The way of what waited with a connection: from whoever opened it to the other.

@@ -37,7 +37,7 @@ use crate::connections::{Connections, Flow, Load, Progress};
 use crate::counters::Counters;
 use crate::fragments::{Bounds, Fragments};
 use crate::frame::Offload;
-use crate::gate::{Gate, Voice};
+use crate::gate::{Gate, TxPermit};
 use crate::legs::{Legs, Side, Station};
 use crate::limiter::Limiter;
 use crate::path_mtus::PathMtus;
@@ -258,8 +258,8 @@ impl Forwarder {
             }
             return Verdict::Host;
         }
-        let decided = match self.gate.voice(now, out) {
-            Ok(mut voice) => self.vip_packet(frame, packet, now, &mut voice),
+        let decided = match self.gate.permit(now, out) {
+            Ok(mut permit) => self.vip_packet(frame, packet, now, &mut permit),
             Err(silent) => self.straggler(frame, packet, silent, now, out),
         };
         decided.unwrap_or_else(Verdict::Drop)
@@ -304,11 +304,11 @@ impl Forwarder {
         if arp.operation == Operation::Reply || !self.is_to_us(leg, link) {
             return Ok(Verdict::Host);
         }
-        let mut voice = self.gate.voice(now, out)?;
+        let mut permit = self.gate.permit(now, out)?;
         if is_stale(waited) {
             return Err(DropReason::Stale);
         }
-        speaker::answer(self.legs.ours(leg), &arp, &mut voice);
+        speaker::answer(self.legs.ours(leg), &arp, &mut permit);
         Ok(Verdict::Answered)
     }
 
@@ -361,7 +361,7 @@ impl Forwarder {
         if !asks || !concerns_vip || !(self.is_to_us(leg, link) || link.destination.is_group()) {
             return Ok(Verdict::Host);
         }
-        let mut voice = self.gate.voice(now, out)?;
+        let mut permit = self.gate.permit(now, out)?;
         if is_stale(waited) {
             return Err(DropReason::Stale);
         }
@@ -372,7 +372,7 @@ impl Forwarder {
         };
         let (ours, target) = (self.legs.ours(leg), neighbour.target);
         let router = self.routes.is_gateway(target.into());
-        speaker::advertise(ours, target, router, asker, &mut voice);
+        speaker::advertise(ours, target, router, asker, &mut permit);
         Ok(Verdict::Answered)
     }
 
@@ -390,7 +390,7 @@ impl Forwarder {
         frame: Received,
         packet: &mut [u8],
         now: Instant,
-        voice: &mut Voice<'_, S>,
+        permit: &mut TxPermit<'_, S>,
     ) -> Result<Verdict, DropReason> {
         if is_stale(frame.waited) {
             return Err(DropReason::Stale);
@@ -414,13 +414,13 @@ impl Forwarder {
             return Err(DropReason::SourceRoute);
         }
         if let Some(part) = packet.part() {
-            let verdict = self.fragment(frame, packet, part, now, voice);
+            let verdict = self.fragment(frame, packet, part, now, permit);
             self.count_parts();
             return verdict;
         }
         if packet.protocol() != icmp::protocol(packet) {
             let segment = Segment::of(packet)?;
-            let decided = self.segment(frame, packet, &segment, now, voice);
+            let decided = self.segment(frame, packet, &segment, now, permit);
             if let Err(
                 DropReason::NoService
                 | DropReason::NoServer
@@ -429,7 +429,7 @@ impl Forwarder {
                 | DropReason::NatCollision,
             ) = decided
             {
-                self.refuse_sender(packet, &segment, frame, now, voice);
+                self.refuse_sender(packet, &segment, frame, now, permit);
             }
             return decided;
         }
@@ -441,10 +441,10 @@ impl Forwarder {
                 rewrite::finish(packet, frame.offload)?;
                 let exit = self.back_to(packet.source(), frame, now);
                 let exit = exit.ok_or(DropReason::NoNeighbour)?;
-                answers::echo(packet, exit, &mut self.identification, voice);
+                answers::echo(packet, exit, &mut self.identification, permit);
                 Ok(Verdict::Answered)
             }
-            Icmp::Error(quote) => self.icmp_error(&quote, packet, frame, voice),
+            Icmp::Error(quote) => self.icmp_error(&quote, packet, frame, permit),
             Icmp::Other => Err(DropReason::UnsupportedIcmp),
         }
     }
@@ -455,7 +455,7 @@ impl Forwarder {
         quote: &Quote,
         packet: &mut Ip<&mut [u8]>,
         frame: Received,
-        voice: &mut Voice<'_, S>,
+        permit: &mut TxPermit<'_, S>,
     ) -> Result<Verdict, DropReason> {
         if quote.source != packet.destination() {
             return Err(DropReason::UnsupportedIcmp);
@@ -472,7 +472,7 @@ impl Forwarder {
         let translation = way
             .translation
             .map(|to| (to.without_source(), to.reversed()));
-        self.send_error(quote, packet, frame, way.route, translation, voice)
+        self.send_error(quote, packet, frame, way.route, translation, permit)
     }
 
     /// RFC 1812 §5.3.7, RFC 4291 §2.5 and §2.7: sources that no host has. A VIP sends nothing to a VIP through us.

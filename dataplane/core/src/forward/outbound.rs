@@ -14,7 +14,7 @@ use super::way::{PORT_MIN, PORT_TRIES_MAX, Piece, TIME_WAIT, Way, port_after};
 use super::{Forwarder, Received, is_stale};
 use crate::connections::Flow;
 use crate::counters::Event;
-use crate::gate::Voice;
+use crate::gate::TxPermit;
 use crate::rewrite::nat::Translation;
 use crate::rewrite::{self, Refusal, Route};
 use crate::wire::ip::Ip;
@@ -56,42 +56,42 @@ impl Forwarder {
         now: Instant,
         out: &mut S,
     ) -> Result<Verdict, DropReason> {
-        let mut voice = self.gate.voice(now, out)?;
+        let mut permit = self.gate.permit(now, out)?;
         if is_stale(frame.waited) {
             return Err(DropReason::Stale);
         }
         if !segment.opens {
             // Who goes on with a connection that has ended shall not wait in vain.
-            self.refuse_sender(packet, segment, frame, now, &mut voice);
+            self.refuse_sender(packet, segment, frame, now, &mut permit);
             return Err(DropReason::NoConnection);
         }
         if packet.ttl() <= 1 {
-            return self.time_exceeded(packet, frame, now, &mut voice);
+            return self.time_exceeded(packet, frame, now, &mut permit);
         }
         // Once the packet is held, its sender cannot be told that it is too big. The way there is
         // asked for meanwhile, if it is not known.
         if let Ok(route) = self.route_to_client(packet.destination(), None, now)
             && let Err(Refusal::TooBig) = rewrite::plan(packet, frame.offload, &route)
         {
-            return self.too_big(packet, route.mtu, frame, now, &mut voice);
+            return self.too_big(packet, route.mtu, frame, now, &mut permit);
         }
         let pin = Pin {
             server,
             source_port: NonZeroU16::new(segment.source_port),
         };
-        self.make_room(now, &mut voice);
+        self.make_room(now, &mut permit);
         self.connections.admit(true)?;
         let end = (packet.destination(), segment.destination_port);
         let (flow, displaced) = self.outside_port(service, end, segment.source_port, now)?;
         if let Some(displaced) = displaced {
-            if !self.end(displaced, now, &mut voice) {
+            if !self.end(displaced, now, &mut permit) {
                 return Err(DropReason::ReplicatorFull);
             }
             self.connections.remove(displaced);
             self.counters.note(Event::ConnectionDisplaced);
         }
         // Its port must be nobody else's, so its record always comes first.
-        if !voice.open(flow.key(), pin) {
+        if !permit.open(flow.key(), pin) {
             return Err(DropReason::ReplicatorFull);
         }
         self.counters.note(Event::ConnectionOpened);
@@ -161,7 +161,7 @@ impl Forwarder {
         packet: &mut Ip<&mut [u8]>,
         segment: &Segment,
         now: Instant,
-        voice: &mut Voice<'_, S>,
+        permit: &mut TxPermit<'_, S>,
     ) -> Result<Verdict, DropReason> {
         let entry = self.connections.get(id).ok_or(DropReason::NoConnection)?;
         let pin = entry.pin;
@@ -170,10 +170,10 @@ impl Forwarder {
             self.connections.came_from(id, frame.sender());
         }
         if packet.ttl() <= 1 {
-            return self.time_exceeded(packet, frame, now, voice);
+            return self.time_exceeded(packet, frame, now, permit);
         }
         let way = self.way_in(pin)?;
-        self.go(frame, packet, &way, Piece::WithHeader, now, voice)
+        self.go(frame, packet, &way, Piece::WithHeader, now, permit)
     }
 
     /// The way of such an answer to the server, at its own address and port, whatever its method is.

@@ -12,7 +12,7 @@ use super::{Forwarder, Received, protocol};
 use crate::connections::{Flow, Record, Sign};
 use crate::counters::Event;
 use crate::fast_path::Direction;
-use crate::gate::Voice;
+use crate::gate::TxPermit;
 use crate::rewrite::{self, Refusal};
 use crate::routes::Service;
 use crate::wire::ip::Ip;
@@ -93,11 +93,11 @@ impl Forwarder {
         packet: &mut Ip<&mut [u8]>,
         segment: &Segment,
         now: Instant,
-        voice: &mut Voice<'_, S>,
+        permit: &mut TxPermit<'_, S>,
     ) -> Result<Verdict, DropReason> {
         let flow = self.flow(packet, segment)?;
         let Some(id) = self.connections.find(flow) else {
-            return self.stranger(frame, packet, segment, flow, now, voice);
+            return self.stranger(frame, packet, segment, flow, now, permit);
         };
         self.connections.inherit(id);
         let Ok(pin) = self.connections.pin(id) else {
@@ -110,7 +110,7 @@ impl Forwarder {
         };
         let service = self.routes.service_of(flow.service())?;
         if service.outbound {
-            return self.answer_from_outside(id, frame, packet, segment, now, voice);
+            return self.answer_from_outside(id, frame, packet, segment, now, permit);
         }
         let moves = match segment.protocol {
             Protocol::Tcp if segment.opens => {
@@ -118,31 +118,31 @@ impl Forwarder {
                     return Err(DropReason::ClientFull);
                 }
                 self.connections
-                    .catch_up(id, now, |key| voice.last_use(key));
+                    .catch_up(id, now, |key| permit.last_use(key));
                 !self.keeps(id, service, pin.server, now)
             }
             Protocol::Tcp => false,
             Protocol::Udp => service.per_packet || !service.is_healthy(pin.server),
         };
         let resets = segment.protocol == Protocol::Tcp && service.resets(pin.server);
-        if moves && let Some(moved) = self.move_on(id, frame, packet, flow, now, voice) {
+        if moves && let Some(moved) = self.move_on(id, frame, packet, flow, now, permit) {
             return moved;
         }
         // The client lives, whatever becomes of this packet.
         self.connections.touch(id, segment.sign, now);
         if resets && !segment.resets() {
-            return self.reset(id, packet, frame, now, voice);
+            return self.reset(id, packet, frame, now, permit);
         }
         let way = self.way(flow, pin);
         let way = way.as_ref().map_err(|reason| *reason)?;
         self.learn_way_back(id, way, frame);
         if way.translation.is_some() && packet.ttl() <= 1 {
-            return self.time_exceeded(packet, frame, now, voice);
+            return self.time_exceeded(packet, frame, now, permit);
         }
         if self.connections.fast_path.is_enabled() && !moves {
             self.set_precedent((id, Direction::ToServer), frame, packet, way);
         }
-        self.go(frame, packet, way, Piece::WithHeader, now, voice)
+        self.go(frame, packet, way, Piece::WithHeader, now, permit)
     }
 
     /// Whether a SYN goes to the server of a known connection. A live one answers it, for the SYN
@@ -168,10 +168,10 @@ impl Forwarder {
         packet: &mut Ip<&mut [u8]>,
         flow: Flow,
         now: Instant,
-        voice: &mut Voice<'_, S>,
+        permit: &mut TxPermit<'_, S>,
     ) -> Option<Result<Verdict, DropReason>> {
         if self.routes.service_of(flow.service()).ok()?.per_packet {
-            return Some(self.one_datagram(frame, packet, flow, now, voice));
+            return Some(self.one_datagram(frame, packet, flow, now, permit));
         }
         let entry = self.connections.get(id)?;
         // While its record is under way, the log would have the old server after the new one.
@@ -181,7 +181,7 @@ impl Forwarder {
         let before = entry.pin.server;
         match self.server_for(flow, now) {
             Ok(server) if server == before => None,
-            Ok(server) => Some(self.open(frame, packet, flow, server, Some(id), now, voice)),
+            Ok(server) => Some(self.open(frame, packet, flow, server, Some(id), now, permit)),
             Err(reason) => Some(Err(reason)),
         }
     }
@@ -208,11 +208,11 @@ impl Forwarder {
         segment: &Segment,
         flow: Flow,
         now: Instant,
-        voice: &mut Voice<'_, S>,
+        permit: &mut TxPermit<'_, S>,
     ) -> Result<Verdict, DropReason> {
         if segment.accepts {
             let server = self.server_that_connects(flow)?;
-            return self.open(frame, packet, flow, server, None, now, voice);
+            return self.open(frame, packet, flow, server, None, now, permit);
         }
         if !segment.opens {
             return Err(DropReason::NoConnection);
@@ -223,13 +223,13 @@ impl Forwarder {
             return Err(DropReason::NoService);
         }
         if service.per_packet {
-            return self.one_datagram(frame, packet, flow, now, voice);
+            return self.one_datagram(frame, packet, flow, now, permit);
         }
         if self.is_client_full(flow)? {
             return Err(DropReason::ClientFull);
         }
         let server = self.server_for(flow, now)?;
-        self.open(frame, packet, flow, server, None, now, voice)
+        self.open(frame, packet, flow, server, None, now, permit)
     }
 
     /// Whether a client has all the connections to this service that it may have.
@@ -257,24 +257,24 @@ impl Forwarder {
         packet: &mut Ip<&mut [u8]>,
         flow: Flow,
         now: Instant,
-        voice: &mut Voice<'_, S>,
+        permit: &mut TxPermit<'_, S>,
     ) -> Result<Verdict, DropReason> {
         if self.is_misplaced(packet.source(), frame) {
             return Err(DropReason::Martian);
         }
         let server = self.server_for(flow, now)?;
         let way = self.way(flow, server.into())?;
-        self.go(frame, packet, &way, Piece::WithHeader, now, voice)
+        self.go(frame, packet, &way, Piece::WithHeader, now, permit)
     }
 
     /// Ends connections that give way to a new one: two at most, so that a table that is too full
     /// empties.
-    pub(super) fn make_room<S: Sink>(&mut self, now: Instant, voice: &mut Voice<'_, S>) {
+    pub(super) fn make_room<S: Sink>(&mut self, now: Instant, permit: &mut TxPermit<'_, S>) {
         for _ in 0..2 {
             let Some(id) = self.connections.next_to_go(now) else {
                 return;
             };
-            if !self.end(id, now, voice) {
+            if !self.end(id, now, permit) {
                 return;
             }
             self.counters.note(Event::ConnectionDisplaced);
@@ -288,7 +288,7 @@ impl Forwarder {
         packet: &Ip<&mut [u8]>,
         frame: Received,
         now: Instant,
-        voice: &mut Voice<'_, S>,
+        permit: &mut TxPermit<'_, S>,
     ) -> Result<Verdict, DropReason> {
         // Its end, as if the server had said so; whatever else the client sends gets the same
         // answer until the record is gone.
@@ -296,7 +296,7 @@ impl Forwarder {
         let exit = self.back_to(packet.source(), frame, now);
         let exit = exit.ok_or(DropReason::NoNeighbour)?;
         let identification = &mut self.identification;
-        resets::reset(packet, exit, identification, voice).map_err(DropReason::Malformed)?;
+        resets::reset(packet, exit, identification, permit).map_err(DropReason::Malformed)?;
         Ok(Verdict::Reset)
     }
 
@@ -314,7 +314,7 @@ impl Forwarder {
         server: ServerId,
         before: Option<u32>,
         now: Instant,
-        voice: &mut Voice<'_, S>,
+        permit: &mut TxPermit<'_, S>,
     ) -> Result<Verdict, DropReason> {
         if self.is_misplaced(packet.source(), frame) {
             return Err(DropReason::Martian);
@@ -330,37 +330,37 @@ impl Forwarder {
         // The port of a full NAT connection must be nobody else's, so its record always comes first.
         let hold = replication == Replication::Quorum || pin.source_port.is_some();
         if before.is_none() {
-            self.make_room(now, voice);
+            self.make_room(now, permit);
             self.connections.admit(hold)?;
         }
         let way = self.way(flow, pin)?;
         let plan = match rewrite::plan(packet, frame.offload, &way.route) {
             Ok(plan) => plan,
             Err(Refusal::TooBig) => {
-                return self.too_big(packet, way.route.mtu, frame, now, voice);
+                return self.too_big(packet, way.route.mtu, frame, now, permit);
             }
             Err(Refusal::Drop(reason)) => return Err(reason),
         };
         if way.translation.is_some() && packet.ttl() <= 1 {
-            return self.time_exceeded(packet, frame, now, voice);
+            return self.time_exceeded(packet, frame, now, permit);
         }
         if let Some(before) = before {
             // In the log its end stands before the new beginning.
-            if !self.end(before, now, voice) {
+            if !self.end(before, now, permit) {
                 return Err(DropReason::ReplicatorFull);
             }
             self.connections.remove(before);
             self.counters.note(Event::ConnectionMoved);
         }
         if let Some(displaced) = displaced {
-            if !self.end(displaced, now, voice) {
+            if !self.end(displaced, now, permit) {
                 return Err(DropReason::ReplicatorFull);
             }
             self.connections.remove(displaced);
             self.counters.note(Event::ConnectionDisplaced);
         }
         let recorded = hold || replication != Replication::None;
-        if recorded && !voice.open(flow.key(), pin) {
+        if recorded && !permit.open(flow.key(), pin) {
             return Err(DropReason::ReplicatorFull);
         }
         self.counters.note(Event::ConnectionOpened);
@@ -383,7 +383,7 @@ impl Forwarder {
         if hold {
             return Ok(Verdict::Held);
         }
-        self.send(packet, plan, frame.offload, &way, Piece::WithHeader, voice)?;
+        self.send(packet, plan, frame.offload, &way, Piece::WithHeader, permit)?;
         Ok(way.route.verdict())
     }
 

@@ -77,13 +77,13 @@ impl Forwarder {
                 Refusal::TooBig => DropReason::PathTooNarrow,
                 Refusal::Drop(reason) => reason,
             })?;
-        gate::relay(exit, out, |voice| {
+        gate::relay(exit, out, |permit| {
             let way = Way {
                 route,
                 translation: None,
             };
             let piece = Piece::WithHeader;
-            self.send(packet, plan, frame.offload, &way, piece, voice)
+            self.send(packet, plan, frame.offload, &way, piece, permit)
         })?;
         Ok(Verdict::Relayed)
     }

@@ -12,7 +12,7 @@ use model::ids::ServerId;
 use super::{Forwarder, Received};
 use crate::connections::{Flow, Peer};
 use crate::frame::Offload;
-use crate::gate::Voice;
+use crate::gate::TxPermit;
 use crate::legs::Station;
 use crate::rewrite::nat::{self, Translation};
 use crate::rewrite::{self, Plan, Refusal, Route, Tunnel};
@@ -315,14 +315,14 @@ impl Forwarder {
         way: &Way,
         piece: Piece,
         now: Instant,
-        voice: &mut Voice<'_, S>,
+        permit: &mut TxPermit<'_, S>,
     ) -> Result<Verdict, DropReason> {
         match rewrite::plan(packet, frame.offload, &way.route) {
             Ok(plan) => {
-                self.send(packet, plan, frame.offload, way, piece, voice)?;
+                self.send(packet, plan, frame.offload, way, piece, permit)?;
                 Ok(way.route.verdict())
             }
-            Err(Refusal::TooBig) => self.too_big(packet, way.route.mtu, frame, now, voice),
+            Err(Refusal::TooBig) => self.too_big(packet, way.route.mtu, frame, now, permit),
             Err(Refusal::Drop(reason)) => Err(reason),
         }
     }
@@ -337,7 +337,7 @@ impl Forwarder {
         offload: Offload,
         way: &Way,
         piece: Piece,
-        voice: &mut Voice<'_, S>,
+        permit: &mut TxPermit<'_, S>,
     ) -> Result<(), DropReason> {
         if let Some(translation) = way.translation {
             if !nat::decrement_ttl(packet) {
@@ -355,13 +355,13 @@ impl Forwarder {
             nat::translate(packet, translation, ports, offload.checksum);
         }
         if let Plan::Segments(size) = plan {
-            if rewrite::send_uncut(packet, size, offload.checksum, &way.route, voice) {
+            if rewrite::send_uncut(packet, size, offload.checksum, &way.route, permit) {
                 return Ok(());
             }
         } else {
             rewrite::finish(packet, offload)?;
         }
-        rewrite::send(packet, plan, &way.route, &mut self.identification, voice);
+        rewrite::send(packet, plan, &way.route, &mut self.identification, permit);
         Ok(())
     }
 }

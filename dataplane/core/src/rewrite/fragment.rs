@@ -4,7 +4,7 @@ use std::ops::Deref;
 
 use super::{HEAD_MAX, Head, Route};
 use crate::Sink;
-use crate::gate::Voice;
+use crate::gate::TxPermit;
 use crate::wire::ip::Ip;
 use crate::wire::ipv4::{self, Ipv4};
 
@@ -28,7 +28,7 @@ pub(super) fn send<B: Deref<Target = [u8]>, S: Sink>(
     packet: &Ipv4<B>,
     route: &Route,
     identification: &mut u32,
-    voice: &mut Voice<'_, S>,
+    permit: &mut TxPermit<'_, S>,
 ) {
     let Some(piece) = piece(packet, usize::from(route.mtu)) else {
         return;
@@ -57,7 +57,7 @@ pub(super) fn send<B: Deref<Target = [u8]>, S: Sink>(
         ip[2..4].copy_from_slice(&len.to_be_bytes());
         ip[6..8].copy_from_slice(&(more | offset).to_be_bytes());
         ipv4::seal(ip);
-        route.emit(head.bytes(), body, identification, voice);
+        route.emit(head.bytes(), body, identification, permit);
     }
 }
 

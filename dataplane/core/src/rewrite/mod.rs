@@ -12,7 +12,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use std::ops::{Deref, DerefMut};
 
 use crate::frame::{Checksum, Gso, Offload, Uncut};
-use crate::gate::Voice;
+use crate::gate::TxPermit;
 use crate::wire::checksum::Sum;
 use crate::wire::ethernet::{self, Ethernet};
 use crate::wire::ip::Ip;
@@ -65,7 +65,7 @@ impl Route {
         head: &[u8],
         body: &[u8],
         identification: &mut u32,
-        voice: &mut Voice<'_, S>,
+        permit: &mut TxPermit<'_, S>,
     ) {
         let packet_len = (head.len() + body.len()).saturating_sub(ethernet::HEADER_LEN);
         if packet_len > usize::from(self.outer_mtu)
@@ -78,13 +78,13 @@ impl Route {
                 tunnel,
                 self.outer_mtu,
                 identification,
-                voice,
+                permit,
             );
             return;
         }
         match self.next_hop {
-            Some(_) => voice.transmit(self.leg, head, body),
-            None => voice.deliver(head, body),
+            Some(_) => permit.transmit(self.leg, head, body),
+            None => permit.deliver(head, body),
         }
     }
 }
@@ -254,7 +254,7 @@ pub(crate) fn send<B: Deref<Target = [u8]>, S: Sink>(
     plan: Plan,
     route: &Route,
     identification: &mut u32,
-    voice: &mut Voice<'_, S>,
+    permit: &mut TxPermit<'_, S>,
 ) {
     match plan {
         Plan::Whole => {
@@ -262,12 +262,12 @@ pub(crate) fn send<B: Deref<Target = [u8]>, S: Sink>(
             let len = packet.len();
             let mut head = Head::<WHOLE_MAX>::EMPTY;
             head.begin(route, packet, len, dont_fragment, identification);
-            route.emit(head.bytes(), packet.bytes(), identification, voice);
+            route.emit(head.bytes(), packet.bytes(), identification, permit);
         }
-        Plan::Segments(size) => segment::send(packet, size, route, identification, voice),
+        Plan::Segments(size) => segment::send(packet, size, route, identification, permit),
         Plan::Fragments => {
             if let Ip::V4(v4) = packet {
-                fragment::send(packet, v4, route, identification, voice);
+                fragment::send(packet, v4, route, identification, permit);
             }
         }
     }
@@ -281,7 +281,7 @@ pub(crate) fn send_uncut<B: Deref<Target = [u8]>, S: Sink>(
     size: usize,
     checksum: Checksum,
     route: &Route,
-    voice: &mut Voice<'_, S>,
+    permit: &mut TxPermit<'_, S>,
 ) -> bool {
     let (Checksum::Partial { start, .. }, Ok(segment)) = (checksum, u16::try_from(size)) else {
         return false;
@@ -303,7 +303,7 @@ pub(crate) fn send_uncut<B: Deref<Target = [u8]>, S: Sink>(
         segment,
         is_ipv6: matches!(packet, Ip::V6(_)),
     };
-    voice.transmit_uncut(route.leg, head.bytes(), packet.bytes(), uncut)
+    permit.transmit_uncut(route.leg, head.bytes(), packet.bytes(), uncut)
 }
 
 /// The headers in front of a body: Ethernet, the outer one of a tunnel, and what the pieces need.

@@ -2,7 +2,7 @@
 //! 8200 §4.5). The server's kernel puts them together before the tunnel is unpacked.
 
 use super::{HEAD_MAX, Head, Tunnel};
-use crate::gate::Voice;
+use crate::gate::TxPermit;
 use crate::wire::{ethernet, ipv4, ipv6};
 use crate::{Leg, Sink};
 
@@ -19,7 +19,7 @@ pub(super) fn send<S: Sink>(
     tunnel: Tunnel,
     mtu: u16,
     identification: &mut u32,
-    voice: &mut Voice<'_, S>,
+    permit: &mut TxPermit<'_, S>,
 ) {
     let overhead = usize::from(tunnel.overhead());
     let own = match tunnel {
@@ -62,7 +62,7 @@ pub(super) fn send<S: Sink>(
             Some(from) => (&[][..], from),
         };
         head.push(first);
-        voice.transmit(leg, head.bytes(), &body[from..end - load.len()]);
+        permit.transmit(leg, head.bytes(), &body[from..end - load.len()]);
     }
 }
 

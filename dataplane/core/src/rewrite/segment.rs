@@ -5,7 +5,7 @@ use std::ops::Deref;
 
 use super::{HEAD_MAX, Head, Route};
 use crate::Sink;
-use crate::gate::Voice;
+use crate::gate::TxPermit;
 use crate::wire::ip::Ip;
 use crate::wire::tcp::{self, Tcp};
 use crate::wire::{ipv4, udp};
@@ -16,7 +16,7 @@ pub(super) fn send<B: Deref<Target = [u8]>, S: Sink>(
     size: usize,
     route: &Route,
     identification: &mut u32,
-    voice: &mut Voice<'_, S>,
+    permit: &mut TxPermit<'_, S>,
 ) {
     let transport = match packet.protocol() {
         ipv4::UDP => Transport::Udp,
@@ -57,7 +57,7 @@ pub(super) fn send<B: Deref<Target = [u8]>, S: Sink>(
             (_, checksum) => checksum,
         };
         segment[checksum_at..checksum_at + 2].copy_from_slice(&checksum.to_be_bytes());
-        route.emit(head.bytes(), body, identification, voice);
+        route.emit(head.bytes(), body, identification, permit);
     }
 }
 

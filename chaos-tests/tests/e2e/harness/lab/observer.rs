@@ -66,7 +66,7 @@ impl Speaker {
 }
 
 #[test]
-fn an_orderly_takeover_is_one_voice() {
+fn an_orderly_takeover_is_single_owner() {
     let Some(lab) = lab(2) else { return };
     let (first, second) = (Speaker::on(&lab, "atm1"), Speaker::on(&lab, "atm2"));
     let observer = Observer::start(&lab).unwrap();
@@ -81,7 +81,7 @@ fn an_orderly_takeover_is_one_voice() {
     first.claim();
     first.forward(40002);
     let observation = observer.stop();
-    assert_eq!(observation.verdict(), Verdict::OneVoice);
+    assert_eq!(observation.verdict(), Verdict::SingleOwner);
 
     let speakers: Vec<_> = voices(&observation.events).iter().map(|v| v.mac).collect();
     assert_eq!(speakers, [first.mac, second.mac, first.mac]);
@@ -126,7 +126,7 @@ fn whoever_speaks_after_it_lost_the_vip_is_a_second_voice() {
         speaks(&second);
         sleep(Duration::from_millis(20));
         speaks(&first);
-        let Verdict::TwoVoices(found) = observer.stop().verdict() else {
+        let Verdict::SplitBrain(found) = observer.stop().verdict() else {
             panic!("one voice")
         };
         let found: Vec<_> = found.iter().map(|f| (f.holder, f.other, f.kind)).collect();
@@ -147,7 +147,7 @@ fn a_prober_asks_and_its_answers_reach_no_client() {
     sleep(Duration::from_millis(300));
     drop(prober);
     let observation = observer.stop();
-    assert_eq!(observation.verdict(), Verdict::OneVoice);
+    assert_eq!(observation.verdict(), Verdict::SingleOwner);
     let events = observation.events.iter();
     let answers = events.filter(|e| e.kind == Kind::ArpAnswer && e.source == holder.mac());
     assert!(answers.count() >= 10, "in 300 ms");

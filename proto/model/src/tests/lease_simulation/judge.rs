@@ -16,7 +16,7 @@ pub(crate) enum Violation {
     #[error(
         "two voices: process {process} begins to speak in epoch {epoch} while process {other} speaks in epoch {held}"
     )]
-    TwoVoices {
+    SplitBrain {
         process: usize,
         epoch: Epoch,
         other: usize,
@@ -116,7 +116,7 @@ impl Judge {
     ) -> Result<(), Violation> {
         for (other, held) in others {
             if other != process {
-                return Err(Violation::TwoVoices {
+                return Err(Violation::SplitBrain {
                     process,
                     epoch: lease.epoch,
                     other,

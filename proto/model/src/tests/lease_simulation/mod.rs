@@ -28,14 +28,14 @@ const MEMBERS: &[Group] = &[Group::Changing];
 const ALL: &[Group] = &[Group::Three, Group::Changing, Group::Five];
 
 #[test]
-fn one_voice_in_fixed_groups() {
-    let tally = hold("one_voice_in_fixed_groups", FIXED, 15_000);
+fn single_owner_in_fixed_groups() {
+    let tally = hold("single_owner_in_fixed_groups", FIXED, 15_000);
     assert!(tally.handovers > 0 && tally.restarts > 0);
 }
 
 #[test]
-fn one_voice_in_changing_groups_and_alone() {
-    let tally = hold("one_voice_in_changing_groups_and_alone", CHANGING, 7_500);
+fn single_owner_in_changing_groups_and_alone() {
+    let tally = hold("single_owner_in_changing_groups_and_alone", CHANGING, 7_500);
     assert!(tally.changes > 0);
 }
 
@@ -138,7 +138,7 @@ fn must_find(planted: Planted, groups: &[Group], runs: u64) {
         };
         println!("{planted:?}: seed {seed}: {violation}");
         let expected = match violation {
-            Violation::TwoVoices { .. } | Violation::OldEpoch { .. } => {
+            Violation::SplitBrain { .. } | Violation::OldEpoch { .. } => {
                 planted != Planted::NoClaimGate
             }
             Violation::ClaimGate { .. } => planted == Planted::NoClaimGate,

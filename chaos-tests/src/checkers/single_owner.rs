@@ -10,7 +10,7 @@ use std::net::Ipv4Addr;
 use super::CLOCK_TOLERANCE_NS;
 use super::leases::leases;
 use super::verdict::{Checker, Findings, Outcome, Verdict, seconds};
-use crate::history::{Event, Lease, Op, TwoVoices, Voice};
+use crate::history::{Event, Lease, Op, SplitBrain, Voice};
 use crate::observer::{Contradiction, Kind};
 
 /// Judges all voices among `events`.
@@ -21,7 +21,7 @@ pub(super) fn check(events: &[Event]) -> Verdict {
     let mut contradictions = Vec::new();
     let mut voices = Vec::new();
     for event in events {
-        if let Op::TwoVoices(found) = &event.op {
+        if let Op::SplitBrain(found) = &event.op {
             contradictions.push((event.t_ns, found.as_ref()));
         } else if let Op::Voice(voice) = &event.op {
             voices.push(voice.as_ref());
@@ -44,7 +44,7 @@ pub(super) fn check(events: &[Event]) -> Verdict {
         }
     }
     if observations == 0 && voices.is_empty() && contradictions.is_empty() {
-        return Verdict::nothing(Checker::OneVoice);
+        return Verdict::nothing(Checker::SingleOwner);
     }
     contradictions.sort_by_key(|(t_ns, _)| *t_ns);
     let known: Vec<_> = leases(events).collect();
@@ -54,7 +54,7 @@ pub(super) fn check(events: &[Event]) -> Verdict {
             quick += 1;
             continue;
         }
-        let TwoVoices {
+        let SplitBrain {
             vip,
             holder,
             other,
@@ -77,7 +77,7 @@ pub(super) fn check(events: &[Event]) -> Verdict {
         "{frames} frames in {observations} observations, {quick} quick returns proved by leases"
     );
     let broken = !findings.is_empty();
-    let mut verdict = findings.verdict(Checker::OneVoice, summary);
+    let mut verdict = findings.verdict(Checker::SingleOwner, summary);
     if !broken && !holes.is_empty() {
         verdict.outcome = Outcome::Invalid(holes.join("; "));
     }
@@ -86,7 +86,7 @@ pub(super) fn check(events: &[Event]) -> Verdict {
 
 /// Whether `found` at `t_ns` is a VIP that came back soon, and honestly: who spoke did so in a lease that it got after it had lost the
 /// VIP, and the holder's lease, which the loss had begun, had ended before.
-fn quick_takeover(t_ns: u64, found: &TwoVoices, leases: &[&Lease]) -> bool {
+fn quick_takeover(t_ns: u64, found: &SplitBrain, leases: &[&Lease]) -> bool {
     let Contradiction::Alternated(away_ns) = found.how else {
         return false;
     };
@@ -177,24 +177,24 @@ mod tests {
     }
 
     #[test]
-    fn one_voice_at_a_time_is_accepted() {
+    fn single_owner_at_a_time_is_accepted() {
         let observed = History::default()
             .fact(9, observation(0))
             .fact(9, voice("a", 0, 5))
             .fact(9, voice("b", 5, 9));
         assert_eq!(
-            judged(Checker::OneVoice, &observed),
+            judged(Checker::SingleOwner, &observed),
             (Outcome::Holds, vec![])
         );
         assert_eq!(
-            judged(Checker::OneVoice, &History::default()).0,
+            judged(Checker::SingleOwner, &History::default()).0,
             Outcome::NothingToCheck
         );
     }
 
     #[test]
-    fn second_voices_are_found() {
-        let found = TwoVoices {
+    fn split_brains_are_found() {
+        let found = SplitBrain {
             vip: VIP,
             holder: "b".to_owned(),
             other: "a".to_owned(),
@@ -202,11 +202,11 @@ mod tests {
         };
         let observed = History::default()
             .fact(9, observation(0))
-            .fact(7, Op::TwoVoices(Box::new(found.clone())));
+            .fact(7, Op::SplitBrain(Box::new(found.clone())));
         // What was heard through holes was heard all the same.
         let with_holes = History::default()
             .fact(9, observation(4))
-            .fact(7, Op::TwoVoices(Box::new(found)));
+            .fact(7, Op::SplitBrain(Box::new(found)));
         let apart = History::default()
             .fact(9, voice("a", 0, 6))
             .fact(9, voice("b", 5, 9));
@@ -216,7 +216,7 @@ mod tests {
             (9, voice("b", 5, 6)),
         ]);
         for history in [observed, with_holes, apart, inside] {
-            let (outcome, found) = judged(Checker::OneVoice, &history);
+            let (outcome, found) = judged(Checker::SingleOwner, &history);
             assert_eq!((outcome, found.len()), (Outcome::Violated, 1), "{found:?}");
         }
     }
@@ -235,7 +235,7 @@ mod tests {
     #[test]
     fn a_quick_return_is_judged_by_the_leases() {
         const MS: u64 = 1_000_000;
-        let returned = TwoVoices {
+        let returned = SplitBrain {
             vip: VIP,
             holder: "b".to_owned(),
             other: "a".to_owned(),
@@ -243,7 +243,7 @@ mod tests {
         };
         let wire = History::default()
             .fact(90 * MS, observation(0))
-            .fact(80 * MS, Op::TwoVoices(Box::new(returned)));
+            .fact(80 * MS, Op::SplitBrain(Box::new(returned)));
         let tenures = |a_again: u64, b_until: u64| {
             wire.clone().facts([
                 (0, lease("a", 1, 0, 8 * MS)),
@@ -277,7 +277,7 @@ mod tests {
                 Outcome::Violated,
             ),
         ] {
-            let (found, findings) = judged(Checker::OneVoice, &history);
+            let (found, findings) = judged(Checker::SingleOwner, &history);
             assert_eq!(found, outcome, "{what}: {findings:?}");
         }
     }
@@ -286,7 +286,7 @@ mod tests {
     fn holes_prove_nothing() {
         let history = History::default().fact(9, observation(4));
         assert!(matches!(
-            judged(Checker::OneVoice, &history).0,
+            judged(Checker::SingleOwner, &history).0,
             Outcome::Invalid(_)
         ));
     }
