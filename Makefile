@@ -187,7 +187,7 @@ bench-engine: tools
 	cargo bench -p dataplane-core --features testing --bench decide -- $(if $(JSON),--json $(abspath $(JSON)))
 	cargo bench -p dataplane --bench forward
 
-# Takeover beside keepalived, conntrackd and ucarp; goes on where it was interrupted. BENCH='--trials 5 --time-limit 30m'
+# Failover beside keepalived, conntrackd and ucarp; goes on where it was interrupted. BENCH='--trials 5 --time-limit 30m'
 bench-failover: tools peers
 	cargo build --workspace --bins
 	$(CHAOS) bench-failover --write-docs $(BENCH)
@@ -200,7 +200,7 @@ interop: tools kernel
 # What depends on the kernel, under Debian's own in qemu: filters without tcx, VLANs, bonds and IPIP.
 debian-kernel: tools build
 	$(call install,$(QEMU))
-	.ci/debian-kernel "$$(cargo test --workspace --no-run --test namespaces --test kinds_of_legs --test takeover_restart 2>&1 | \
+	.ci/debian-kernel "$$(cargo test --workspace --no-run --test namespaces --test kinds_of_legs --test failover_restart 2>&1 | \
 	  sed -n 's/.*Executable.*(\(.*\))/\1/p' | grep . || echo false)"
 
 # Ten minutes of every kind of fault, mixed, then the judgement. For another time or seed: make chaos TIME=8h SEED=4711

@@ -2,7 +2,7 @@
 
     with Lab(conf) as lab:      # in a test class: cls.lab = cls.enterClassContext(Lab(conf))
         lab.fault("kill", lab.active())
-        wait_for("a takeover", lambda: lab.status("atm3")["epoch"] > 1)
+        wait_for("a failover", lambda: lab.status("atm3")["epoch"] > 1)
 
 Hosts are atm1.., serv1.. and client. The programs come from $ATM_PROGRAMS, or from target/debug.
 """

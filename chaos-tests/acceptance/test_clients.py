@@ -87,7 +87,7 @@ class Client:
         self.assertCountEqual(self.drain(SOCKET).stdout.split(), self.clients)
         self.assertTrue(self.is_draining())
 
-    def test_a_token_outlasts_new_connections_and_a_hand_over(self):
+    def test_a_token_outlasts_new_connections_and_a_switchover(self):
         old = set(self.clients)
 
         def disturb(_):

@@ -307,7 +307,7 @@ class Console(unittest.TestCase):
         page.expect("dialog [role=alert]", "meanwhile")
         self.assertEqual(self.offer("serv3")["mode"], "disabled")
 
-    def test_hand_over_by_keyboard(self):
+    def test_switchover_by_keyboard(self):
         page = self.sign_in("operator")
         page.tab_to("Hand over")
         before = page.texts("#summary")
@@ -404,7 +404,7 @@ class Console(unittest.TestCase):
         page.expect("#nodes .bad", self.lab.vips[0])
         page.expect("#notices", "2 of 3 ATMs cannot be reached")
 
-    def test_takeover_is_seen_live(self):
+    def test_failover_is_seen_live(self):
         page = self.sign_in("viewer")
         self.lab.fault("kill", self.active)
         self.addCleanup(self.restart, self.active)
@@ -412,7 +412,7 @@ class Console(unittest.TestCase):
         status = self.lab.status(self.backup)
         self.assertEqual(successor, status["active"])
         page.expect(f"#atm-{self.active}.bad", "unreachable")
-        page.expect("#takeover", rf"(?s)epoch {status['epoch']} .*took [\d.]+ s.*forwarded after")
+        page.expect("#failover", rf"(?s)epoch {status['epoch']} .*took [\d.]+ s.*forwarded after")
         page.expect(f"#lines [data-to={successor}]", FLOWING)
         page.expect("#latest", rf"active\s+{successor}")
 

@@ -90,12 +90,12 @@ class Notify(unittest.TestCase):
     def subjects(self, part):
         return [mail["Subject"] for mail in self.relay.mails if part in mail["Subject"]]
 
-    def test_a_failed_service_and_a_takeover_reach_both_receivers(self):
+    def test_a_failed_service_and_a_failover_reach_both_receivers(self):
         lab, first, backups = self.lab, self.lab.active(), self.lab.backups()
         _, lines = read_blocks(PAGE, "Notify")
         lines = lines.replace("/usr/share/atm/notify", str(self.dir))
         lab.apply(lines.replace("atm-script", "nobody") + CONF)
-        # A program that a reload added learned nothing until the next takeover:
+        # A program that a reload added learned nothing until the next failover:
         # https://github.com/acassen/keepalived/issues/1850
         self.expect_states(first, "MASTER")
         wait_for("a mail from each ATM", lambda: len(self.relay.mails) == 3)

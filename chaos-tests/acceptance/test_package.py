@@ -489,7 +489,7 @@ class WebFarm(unittest.TestCase):
         self.hosts[successor].sh("journalctl | grep 'Started run-.*notify/webhook.* MASTER'")
         subject = f"[ATMs] {successor} is active"
         wait_for("the mail", lambda: any(subject in mail["Subject"] for mail in self.relay.mails))
-        wait_for("an answer after the takeover", lambda: fetch(lab, VIP))
+        wait_for("an answer after the failover", lambda: fetch(lab, VIP))
         wait_for("the alert", is_alerted, seconds=180)
         print(f"after the power cut: notification {notified - killed:.1f} s, "
               f"alert {time.monotonic() - killed:.0f} s", flush=True)

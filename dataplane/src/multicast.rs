@@ -5,7 +5,7 @@
 //! that watch MLD (RFC 4541 §3) would keep the question from us. A socket that joins makes the kernel do all of that:
 //! filter, MLD reports (RFC 3810), and again after the link was away.
 //!
-//! Active and backup ATMs join alike, so that a takeover waits for no switch. The groups are left when the process ends.
+//! Active and backup ATMs join alike, so that a failover waits for no switch. The groups are left when the process ends.
 
 use std::collections::BTreeSet;
 use std::io;

@@ -727,7 +727,7 @@ mod tests {
         assert_eq!(fate(&mut outlet, &stats, &[0; 60]), WITHHELD);
     }
 
-    /// As after a takeover on a starved machine: nobody would know who has the VIP now.
+    /// As after a failover on a starved machine: nobody would know who has the VIP now.
     #[test]
     fn a_withheld_announcement_is_told_to_the_engine() {
         let (mut outlet, lease, stats, _events) = outlet();

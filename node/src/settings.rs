@@ -59,7 +59,7 @@ pub struct Settings {
     /// Hosts that may do everything there without a certificate.
     #[serde(default, deserialize_with = "parsed::<Prefix, Vec<Prefix>, _>")]
     pub trust: Vec<Prefix>,
-    /// Real-time scheduling of the threads that a takeover hangs on.
+    /// Real-time scheduling of the threads that a failover hangs on.
     pub realtime: Option<RealtimePriority>,
     /// Keeps the process in memory.
     #[serde(default)]

@@ -18,7 +18,7 @@ use tracing_subscriber::EnvFilter;
 
 use crate::settings::{LogFormat, Settings};
 
-/// More than a start or a takeover logs at once; about a megabyte.
+/// More than a start or a failover logs at once; about a megabyte.
 const LINES_MAX: usize = 4096;
 
 /// How long a process that ends waits for whoever reads its log.

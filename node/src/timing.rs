@@ -19,7 +19,7 @@ const STANDING_MAX: Duration = Duration::from_millis(100);
 const TICK: (u32, u32) = (13, 64);
 
 /// A disk that other programs write to takes 100 to 200 ms for a sync now and then. The others commit without this ATM's
-/// sync, so waiting costs nothing, and a hand-over does.
+/// sync, so waiting costs nothing, and a switchover does.
 const DISK_PATIENCE_MIN: Duration = Duration::from_millis(500);
 
 /// Intervals of one process. They are fixed at its start: a version that changes them takes effect when atmd is restarted.
@@ -55,12 +55,12 @@ impl Timing {
             election_min,
             election_max,
             // A lease waited out, L x (1 + e)/(1 - e), ends before the first election can: 0.9 x 1.105 < 1. So a
-            // takeover after a crash has nothing left to wait.
+            // failover after a crash has nothing left to wait.
             lease: lost * 9 / 10,
         }
     }
 
-    /// A sync that takes longer than this gives up the lease: half the detection time, so that an orderly hand-over comes
+    /// A sync that takes longer than this gives up the lease: half the detection time, so that an orderly switchover comes
     /// before an election, but no less than [`DISK_PATIENCE_MIN`].
     pub(crate) fn disk_patience(&self) -> Duration {
         (self.detection / 2).max(DISK_PATIENCE_MIN)

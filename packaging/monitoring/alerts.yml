@@ -59,7 +59,7 @@ groups:
           summary: The ATM {{ $labels.instance }} runs, but could not take over.
           runbook: Run `curl http://{{ $labels.instance }}/readyz` to see why.
 
-      # Restarting three ATMs in turn takes three hand-overs at most.
+      # Restarting three ATMs in turn takes three switchovers at most.
       - alert: AtmFlapping
         expr: max by (job) (changes(atm_epoch[15m])) >= 5
         labels: {severity: warning}

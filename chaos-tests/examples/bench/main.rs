@@ -26,7 +26,7 @@ use flows::Flows;
 use page::Samples;
 use rig::{BRIDGE, DIRECT, HAPROXY, NAT, NFTABLES, ROUTING, Rig, TUNNEL, Way};
 
-/// Measure forwarding, connections and takeovers. Everything together takes 40 minutes.
+/// Measure forwarding, connections and failovers. Everything together takes 40 minutes.
 #[derive(Parser)]
 struct Arguments {
     /// What to measure; everything if none is named
@@ -54,7 +54,7 @@ enum Part {
     /// New connections a second
     Connections,
     /// The outage when the active ATM is killed, idle and under load
-    Takeover,
+    Failover,
     /// What TLS and a flood of the Peer port cost
     Trust,
     /// The outage with the fast profile
@@ -95,7 +95,7 @@ fn main() -> ExitCode {
     for round in 1..=arguments.rounds {
         eprintln!("round {round} of {}", arguments.rounds);
         for offload in ["auto", "off"].iter().filter(|_| {
-            [Part::Packets, Part::Bulk, Part::Connections, Part::Takeover]
+            [Part::Packets, Part::Bulk, Part::Connections, Part::Failover]
                 .into_iter()
                 .any(wants)
         }) {
@@ -187,24 +187,24 @@ fn measure(offload: &str, wants: &dyn Fn(Part) -> bool, samples: &mut Samples) {
         }
     }
     samples.add(
-        "Takeovers that the load caused",
+        "Failovers that the load caused",
         &name,
         (rig.epoch() - epoch) as f64,
     );
-    if wants(Part::Takeover) {
+    if wants(Part::Failover) {
         drop(rig);
-        measure_takeover(&Rig::start(offload, true), &name, samples);
+        measure_failover(&Rig::start(offload, true), &name, samples);
     }
 }
 
-fn measure_takeover(rig: &Rig, name: &str, samples: &mut Samples) {
+fn measure_failover(rig: &Rig, name: &str, samples: &mut Samples) {
     const OUTAGE: &str = "Outage after kill -9, ms";
     samples.add(OUTAGE, &format!("idle, {name}"), outage(rig, Trouble::Kill));
     let flows = Flows::open(rig, TUNNEL);
     let loaded = flows.while_more_come(|| outage(rig, Trouble::Kill));
     samples.add(OUTAGE, &format!("under load, {name}"), loaded);
     samples.add(
-        "Open connections that this takeover lost",
+        "Open connections that this failover lost",
         name,
         flows.forgotten(),
     );

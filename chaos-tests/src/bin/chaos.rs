@@ -38,7 +38,7 @@ Exit codes:
 enum Command {
     /// Simulate whole clusters from a seed, in one thread (rung 1).
     Sim(chaos_tests::sim::cli::Args),
-    /// Measure takeovers beside keepalived, conntrackd and ucarp.
+    /// Measure failovers beside keepalived, conntrackd and ucarp.
     BenchFailover(bench_failover::Args),
     /// Run real daemons in a lab, break them in every way, and judge what they did (rung 3).
     Run(run::Args),

@@ -50,7 +50,7 @@ pub(super) fn check(events: &[Event]) -> Verdict {
     let known: Vec<_> = leases(events).collect();
     let mut quick = 0_u64;
     for (t_ns, found) in contradictions {
-        if quick_takeover(t_ns, found, &known) {
+        if quick_failover(t_ns, found, &known) {
             quick += 1;
             continue;
         }
@@ -86,7 +86,7 @@ pub(super) fn check(events: &[Event]) -> Verdict {
 
 /// Whether `found` at `t_ns` is a VIP that came back soon, and honestly: who spoke did so in a lease that it got after it had lost the
 /// VIP, and the holder's lease, which the loss had begun, had ended before.
-fn quick_takeover(t_ns: u64, found: &SplitBrain, leases: &[&Lease]) -> bool {
+fn quick_failover(t_ns: u64, found: &SplitBrain, leases: &[&Lease]) -> bool {
     let Contradiction::Alternated(away_ns) = found.how else {
         return false;
     };

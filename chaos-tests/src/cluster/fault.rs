@@ -9,10 +9,10 @@ use super::wait::wait_until;
 use crate::clock::realtime_ns;
 use crate::lab::{ATMD, Condition, Fault, Signal};
 
-/// How long a takeover, or the return of an ATM, may take on a loaded machine. How long it does take is another test.
+/// How long a failover, or the return of an ATM, may take on a loaded machine. How long it does take is another test.
 pub const SETTLE_MAX: Duration = Duration::from_secs(20);
 
-/// How often a fault is tried that another takeover came before.
+/// How often a fault is tried that another failover came before.
 const ATTEMPTS_MAX: usize = 5;
 
 /// What happens to the active ATM.
@@ -48,7 +48,7 @@ pub struct Blow {
 impl Cluster {
     /// Strikes the active ATM and waits until another one is active.
     ///
-    /// A takeover that came before the fault, for want of processor time, is none of it: then the fault is mended and tried
+    /// A failover that came before the fault, for want of processor time, is none of it: then the fault is mended and tried
     /// again on the ATM that is active now.
     pub fn strike(&self, trouble: Trouble) -> Result<Blow, ClusterError> {
         let mut early = None;
@@ -63,7 +63,7 @@ impl Cluster {
             early = Some(blow);
         }
         Err(ClusterError::Late {
-            what: "a takeover that the fault caused".to_owned(),
+            what: "a failover that the fault caused".to_owned(),
             limit: SETTLE_MAX,
             last: format!("{early:?}"),
         })
@@ -105,9 +105,9 @@ impl Cluster {
         })
     }
 
-    /// Hands over to the ATM on `host`, and waits until the others have caught up. On a loaded machine another takeover may
+    /// Hands over to the ATM on `host`, and waits until the others have caught up. On a loaded machine another failover may
     /// come in between; then it is asked for again.
-    pub fn hand_over(&self, host: &str) -> Result<(), ClusterError> {
+    pub fn switchover(&self, host: &str) -> Result<(), ClusterError> {
         let name = self.name_of(host)?;
         wait_until(&format!("{host} active"), SETTLE_MAX, || {
             let (active, _) = self.active().map_err(|error| error.to_string())?;

@@ -28,7 +28,7 @@ pub struct Status {
     pub notices: Vec<String>,
     /// What is missing until the ATMs are those of the configuration.
     pub members_change: Option<String>,
-    /// The timeline of the takeover, told by the active ATM.
+    /// The timeline of the failover, told by the active ATM.
     pub tenure: Option<Tenure>,
 }
 

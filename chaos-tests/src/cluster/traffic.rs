@@ -17,7 +17,7 @@ pub const LINES_INTERVAL: Duration = Duration::from_millis(20);
 /// More than what may have been under way when the waiting began.
 const LINES_ENOUGH: u64 = 5;
 
-/// How long opening a connection may take: a SYN that met a takeover is repeated after 1, 3 and 7 s.
+/// How long opening a connection may take: a SYN that met a failover is repeated after 1, 3 and 7 s.
 pub const OPEN_MAX: Duration = Duration::from_secs(15);
 
 impl Cluster {
@@ -45,7 +45,7 @@ impl Cluster {
         let options = ChurnOptions {
             lines,
             in_flight: 192,
-            // A connection stalls for as long as a takeover and the sender's back-off after it.
+            // A connection stalls for as long as a failover and the sender's back-off after it.
             talk_max: Duration::from_secs(20),
             ..ChurnOptions::new(rate)
         };

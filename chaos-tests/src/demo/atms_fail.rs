@@ -4,30 +4,30 @@
 use std::time::{Duration, Instant};
 
 use super::clients::swaks;
+use super::failover::{Failover, Heard, ms};
 use super::idle::{SESSIONS, Sessions};
 use super::senders::Senders;
 use super::servers_fail::mail_flows;
 use super::stage::Stage;
-use super::takeover::{Heard, Takeover, ms};
 use super::traffic::Traffic;
 use crate::cluster::{Blow, ClusterError, SETTLE_MAX, Trouble, wait_until};
 
 /// First client packet through the next ATM, after the fault. A single run on a busy machine:
 /// elections wait for disks and for the processor.
-const TAKEOVER_MAX_MS: f64 = 1500.0;
+const FAILOVER_MAX_MS: f64 = 1500.0;
 
-/// The same of a planned hand-over: two commits and one election, unhurried.
-const HAND_OVER_MAX_MS: f64 = 500.0;
+/// The same of a planned switchover: two commits and one election, unhurried.
+const SWITCHOVER_MAX_MS: f64 = 500.0;
 
 /// What happens to the active ATM, and for how long no packet may be forwarded.
 const FAULTS: [(Trouble, &str, f64); 4] = [
-    (Trouble::Kill, "kill -9", TAKEOVER_MAX_MS),
-    (Trouble::Stop, "SIGSTOP", TAKEOVER_MAX_MS),
-    (Trouble::CutPeers, "cut off", TAKEOVER_MAX_MS),
-    (Trouble::Failover, "hand-over", HAND_OVER_MAX_MS),
+    (Trouble::Kill, "kill -9", FAILOVER_MAX_MS),
+    (Trouble::Stop, "SIGSTOP", FAILOVER_MAX_MS),
+    (Trouble::CutPeers, "cut off", FAILOVER_MAX_MS),
+    (Trouble::Failover, "switchover", SWITCHOVER_MAX_MS),
 ];
 
-/// The longest takeover, and then the last retransmission that it can have swallowed: sent after
+/// The longest failover, and then the last retransmission that it can have swallowed: sent after
 /// 3.0 s.
 const SILENCE_MAX: Duration = Duration::from_millis(3500);
 
@@ -44,7 +44,7 @@ pub(super) fn act(
         stage.begin("the active ATM fails", case);
         let blow = stage.cluster.strike(trouble)?;
         if traffic.is_some() {
-            takeover(stage, &blow, case, outage_max)?;
+            failover(stage, &blow, case, outage_max)?;
         }
         if let Some((senders, _)) = mail {
             mail_flows(stage, senders)?;
@@ -79,7 +79,7 @@ pub(super) fn act(
 }
 
 /// What the observer heard, and what the next ATM says of itself.
-fn takeover(
+fn failover(
     stage: &mut Stage<'_>,
     blow: &Blow,
     case: &str,
@@ -98,17 +98,17 @@ fn takeover(
     stage.row(
         "another ATM forwards after",
         format!("{first:.0} ms"),
-        format!("<= {TAKEOVER_MAX_MS} ms"),
-        first <= TAKEOVER_MAX_MS,
+        format!("<= {FAILOVER_MAX_MS} ms"),
+        first <= FAILOVER_MAX_MS,
     );
     let outage = heard.outage_ms(since);
     stage.row(
         "no packet was forwarded for",
         format!("{outage:.0} ms"),
-        format!("<= {TAKEOVER_MAX_MS}, hand-over {HAND_OVER_MAX_MS} ms"),
+        format!("<= {FAILOVER_MAX_MS}, switchover {SWITCHOVER_MAX_MS} ms"),
         outage <= outage_max,
     );
-    stage.outcome.takeovers.push(Takeover {
+    stage.outcome.failovers.push(Failover {
         cause: case.to_owned(),
         from: blow.before.clone(),
         to: blow.after.clone(),

@@ -25,7 +25,7 @@ pub(super) fn offer_console(cluster: &Cluster, screen: &mut Screen) -> Result<()
     let (program, dir) = (std::env::args().next().unwrap_or_default(), lab.dir());
     screen.line(&format!(
         "\nThe cluster stays up until Ctrl-C. If this runs as root, its console is at\n  \
-         https://{here}/{ticket}\nTo watch a takeover:\n  {program} fault --dir {} kill {active}",
+         https://{here}/{ticket}\nTo watch a failover:\n  {program} fault --dir {} kill {active}",
         dir.display()
     ));
     let client = lab.host("client")?;

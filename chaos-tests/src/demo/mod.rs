@@ -8,6 +8,7 @@
 mod atms_fail;
 mod clients;
 mod configuration;
+mod failover;
 mod idle;
 mod keep;
 mod mail_servers;
@@ -19,7 +20,6 @@ mod senders;
 mod servers_fail;
 mod silence;
 mod stage;
-mod takeover;
 mod timeline;
 mod traffic;
 
@@ -32,11 +32,11 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 
+pub use failover::{Failover, Milestone};
 pub use mail_servers::{MailServers, builder, mail_lacks};
 pub use mails::Mails;
 pub use rows::Row;
 pub use screen::Screen;
-pub use takeover::{Milestone, Takeover};
 
 use crate::cluster::{Cluster, ClusterError};
 use crate::lab::{Lab, LabError, PortKind, require_decapsulation};
@@ -111,8 +111,8 @@ pub struct Outcome {
     pub mail_left_out: Option<String>,
     /// Every check, in the order of the acts.
     pub rows: Vec<Row>,
-    /// Every takeover, by phase.
-    pub takeovers: Vec<Takeover>,
+    /// Every failover, by phase.
+    pub failovers: Vec<Failover>,
     /// The numbered lines of the 100 connections.
     pub lines: Report,
     /// Connections that came and went meanwhile.
@@ -126,9 +126,9 @@ pub struct Outcome {
 }
 
 impl Outcome {
-    /// The first takeover by phases, and every check; the others' phases are in the JSON.
+    /// The first failover by phases, and every check; the others' phases are in the JSON.
     pub fn table(&self) -> String {
-        let timeline = self.takeovers.first().map(timeline::draw);
+        let timeline = self.failovers.first().map(timeline::draw);
         let seconds = Duration::from_millis(self.elapsed_ms).as_secs_f64();
         let (timeline, tables) = (timeline.unwrap_or_default(), rows::tables(&self.rows));
         format!("\n{LEGEND}\n{timeline}{tables}, in {seconds:.0} s")

@@ -24,7 +24,7 @@ const ANSWER_SECONDS: &str = "5";
 /// So a client that has given up has ended.
 const FINISH_MAX: Duration = Duration::from_secs(90);
 
-/// Mail flows again by then: a takeover, and the clients' patience with a connection of before.
+/// Mail flows again by then: a failover, and the clients' patience with a connection of before.
 pub(super) const FLOW_MAX: Duration = Duration::from_secs(20);
 
 /// A queue that was left by a power cut is delivered by then.

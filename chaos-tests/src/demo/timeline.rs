@@ -1,20 +1,20 @@
-//! A takeover drawn as text: one bar per phase, all on one scale. Pure.
+//! A failover drawn as text: one bar per phase, all on one scale. Pure.
 
 use std::fmt::Write as _;
 
-use super::takeover::Takeover;
+use super::failover::Failover;
 
 /// Columns of the bars; with labels and figures a line fits into 100 columns.
 const BAR_COLUMNS: usize = 44;
 
-/// `takeover` as lines; the scale runs from the fault to the last milestone.
-pub(super) fn draw(takeover: &Takeover) -> String {
-    let Takeover {
+/// `failover` as lines; the scale runs from the fault to the last milestone.
+pub(super) fn draw(failover: &Failover) -> String {
+    let Failover {
         cause,
         from,
         to,
         milestones,
-    } = takeover;
+    } = failover;
     let end = milestones.iter().map(|m| m.at_ms).fold(0.0, f64::max);
     let label = milestones.iter().map(|m| m.name.len()).max().unwrap_or(0);
     let mut text = format!(
@@ -58,7 +58,7 @@ fn column(at: f64, end: f64) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::demo::takeover::Milestone;
+    use crate::demo::failover::Milestone;
 
     #[test]
     fn phases_follow_each_other_on_one_scale() {
@@ -67,7 +67,7 @@ mod tests {
             seen_by: "wire",
             at_ms,
         };
-        let takeover = Takeover {
+        let failover = Failover {
             cause: "kill -9".to_owned(),
             from: "atm1".to_owned(),
             to: "atm2".to_owned(),
@@ -78,7 +78,7 @@ mod tests {
                 at("first", 440.0),
             ],
         };
-        let text = draw(&takeover);
+        let text = draw(&failover);
         let lines: Vec<_> = text.lines().collect();
         assert_eq!(
             lines[0],
@@ -99,7 +99,7 @@ mod tests {
 
     #[test]
     fn nothing_known_draws_nothing() {
-        let text = draw(&Takeover {
+        let text = draw(&Failover {
             cause: "c".to_owned(),
             from: "a".to_owned(),
             to: "b".to_owned(),

@@ -15,7 +15,7 @@ const START_MS: u64 = 1_000;
 /// Length of a storm.
 const STORM_MS: (u64, u64) = (6_000, 20_000);
 
-/// Length of the calm after it: a takeover of the fast configuration, and the return of an ATM.
+/// Length of the calm after it: a failover of the fast configuration, and the return of an ATM.
 const CALM_MS: (u64, u64) = (3_000, 6_000);
 
 /// Between the begins of two faults of a storm.

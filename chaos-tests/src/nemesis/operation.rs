@@ -1,4 +1,4 @@
-//! What operators do while everything else goes on: hand-overs, changed configurations, members that lose their memory.
+//! What operators do while everything else goes on: switchovers, changed configurations, members that lose their memory.
 
 use std::fs;
 use std::io;

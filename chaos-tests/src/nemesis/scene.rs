@@ -15,7 +15,7 @@ use super::schedule::FaultId;
 use super::strike::{Place, Undo};
 use super::target::{Resolved, Roster, Target};
 
-/// How long a fault looks for the active ATM before it gives up: longer than a takeover of the fast configuration.
+/// How long a fault looks for the active ATM before it gives up: longer than a failover of the fast configuration.
 const ACTIVE_WAIT: Duration = Duration::from_secs(5);
 
 /// Between two rounds of asking.

@@ -2,7 +2,7 @@
 //!
 //! A gratuitous ARP by another than the holder begins a *tenure*: from then on only that ATM may speak, until another
 //! begins one. A frame of anybody else in between is a second voice. The holder's own repeated announcements begin nothing.
-//! Two ATMs that announce by turns would look like a row of takeovers, so a tenure that returns to an ATM sooner than
+//! Two ATMs that announce by turns would look like a row of failovers, so a tenure that returns to an ATM sooner than
 //! [`TENURE_NS_MIN`] after it lost the VIP is reported as well.
 
 use std::collections::BTreeMap;
@@ -35,7 +35,7 @@ pub struct SplitBrain {
 pub enum Contradiction {
     /// A frame of this kind from an ATM that does not hold the VIP.
     Spoke(Kind),
-    /// A takeover by the ATM that lost the VIP only this many nanoseconds before.
+    /// A failover by the ATM that lost the VIP only this many nanoseconds before.
     Alternated(u64),
 }
 
@@ -200,11 +200,11 @@ mod tests {
             ("one ATM", "A0! A0! A20! A30> A40? A100! A500! A20500!"),
             ("observation begins in the middle", "A0> A1> A2?"),
             (
-                "takeover",
+                "failover",
                 "A0! A5> A900> B1000! B1000! B1001> B1020! B1100! B1500!",
             ),
             (
-                "takeover by a third",
+                "failover by a third",
                 "A0! A5> B1000! B1001> C2000! C2001> C2020!",
             ),
             ("there and back", "A0! A5> B1000! B1001> A1100! A1101>"),
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn voices_give_the_timeline_of_a_takeover() {
+    fn voices_give_the_timeline_of_a_failover() {
         let found = voices(&heard("A0! A5> A900> A901? B1000! B1003> B1004= B1009>"));
         let [a, b] = found.as_slice() else {
             panic!("{found:?}")

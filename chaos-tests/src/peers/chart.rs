@@ -42,7 +42,7 @@ fn colour(kind: Kind) -> &'static str {
 pub(super) fn draw(trials: &[Trial]) -> String {
     let mut svg = Svg::default();
     let title =
-        "Takeover beside other routers: each trial a dot, a bar and its figure the median in ms";
+        "Failover beside other routers: each trial a dot, a bar and its figure the median in ms";
     svg.text((16.0, 24.0), Anchor::Start, "#000", title);
     for (panel, what) in [
         "Outage: the VIP does not answer; a ring: after the end of the fault",

@@ -88,7 +88,7 @@ impl Contender {
         Duration::from_millis(self.beat_ms)
     }
 
-    /// Whether it forwards connections to servers and means to keep them through a takeover.
+    /// Whether it forwards connections to servers and means to keep them through a failover.
     pub(super) fn keeps_connections(&self) -> bool {
         matches!(self.kind, Kind::Ours | Kind::Conntrackd)
     }

@@ -1,4 +1,4 @@
-//! Takeover of this product beside keepalived, conntrackd and ucarp: the same lab, the same faults, the
+//! Failover of this product beside keepalived, conntrackd and ucarp: the same lab, the same faults, the
 //! same client.
 //!
 //! Trials are written down as they come, and what is there is not measured again: an interrupted

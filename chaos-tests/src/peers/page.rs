@@ -119,7 +119,7 @@ fn row(contender: &Contender, cell: &[&Trial]) -> Option<Vec<String>> {
     ])
 }
 
-/// Where the time of this product's takeover goes.
+/// Where the time of this product's failover goes.
 fn said_steps(contender: &Contender, cell: &[&Trial]) -> Option<String> {
     let median = |step: usize| {
         let steps = cell.iter().filter_map(|trial| Some(trial.steps_ns?[step]));

@@ -31,7 +31,7 @@ const OPEN_MAX: Duration = Duration::from_secs(10);
 /// The VIP has to answer this long without a gap before an outage counts as over.
 const STEADY: Duration = Duration::from_millis(200);
 
-/// How long after the takeover is watched: a second voice that stays shows at once.
+/// How long after the failover is watched: a second voice that stays shows at once.
 const WATCH: Duration = Duration::from_millis(500);
 
 /// A VIP that has not come back after this long is lost: three times the slowest peer's median.
@@ -108,7 +108,7 @@ pub(super) fn run(
     let struck = realtime_ns();
     *victim = Some(struck_host.to_owned());
     rig.strike(strike, struck_host)?;
-    // After four beats, and elections, a takeover that has not come does not come.
+    // After four beats, and elections, a failover that has not come does not come.
     let by = Instant::now() + contender.beat() * 4 + Duration::from_millis(500);
     settle(&echo, || {
         Instant::now() >= by || ear.hears_another(speaker, struck)

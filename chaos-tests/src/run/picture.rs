@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_takeover_is_seen() {
+    fn a_failover_is_seen() {
         let history = history();
         let svg = draw(&history, history.span().unwrap());
         for part in [

@@ -18,7 +18,7 @@ use sha2::{Digest as _, Sha256};
 use crate::chance::Chance;
 use crate::worker::Worker;
 
-/// A connection on which nothing moves for so long is given up: longer than a takeover and the back-off of TCP after it.
+/// A connection on which nothing moves for so long is given up: longer than a failover and the back-off of TCP after it.
 const PROGRESS_MAX: Duration = Duration::from_secs(10);
 
 /// How long a client may wait with its request: one stays silent during all checks of a scenario.

@@ -96,10 +96,10 @@ impl World {
                     world.after_raft(me);
                 });
             }
-            Fault::HandOver { to } => {
+            Fault::Switchover { to } => {
                 let me = self.whom(Who::Active);
                 let to = to.map(|to| to % self.atms.len());
-                self.if_running(me, |world| world.hand_over(me, to));
+                self.if_running(me, |world| world.switchover(me, to));
             }
             Fault::ServerDown { server, ms } => self.server_down(server, ms),
             Fault::Health { server, healthy } => {

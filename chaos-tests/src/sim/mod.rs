@@ -7,7 +7,7 @@
 //!
 //! The simulated daemon (`chaos-tests/turmoil`) finds eight of the ten planted bugs in a few seeds. This simulator alone
 //! finds `expiry-by-local-clock` (there, connections time out after an hour, and nobody demands that a client's packets get
-//! through after a takeover), and finds `late-stamp` sooner. Once the other finds both as soon, this one can go.
+//! through after a failover), and finds `late-stamp` sooner. Once the other finds both as soon, this one can go.
 
 mod atm;
 mod chance;

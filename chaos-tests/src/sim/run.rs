@@ -9,7 +9,7 @@ use super::schedule::Schedule;
 use super::violation::Violation;
 use super::world::{Tells, World};
 
-/// Everything must work again within this time after the last fault: several elections, a hand-over that is given up
+/// Everything must work again within this time after the last fault: several elections, a switchover that is given up
 /// after 5 s, and what clients need to find the new ATM.
 const HEALED_WITHIN: True = 20_000 * MS;
 /// Once the clients are quiet everything must come to rest within this time: entries, closes of idle connections.

@@ -158,8 +158,8 @@ pub enum Fault {
         /// Who.
         who: Who,
     },
-    /// An operator asks for a hand-over.
-    HandOver {
+    /// An operator asks for a switchover.
+    Switchover {
         /// To whom.
         to: Option<usize>,
     },
@@ -304,7 +304,7 @@ impl Schedule {
                 to: chance.index(self.atms),
             },
             22..24 => Fault::Coup { who },
-            24..27 => Fault::HandOver {
+            24..27 => Fault::Switchover {
                 to: chance.percent(50).then(|| chance.index(self.atms)),
             },
             27 => Fault::ServerDown {

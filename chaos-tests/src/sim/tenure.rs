@@ -119,7 +119,7 @@ impl World {
                 let group = self.group(me);
                 if let Some(process) = self.atms[me].process() {
                     // Nobody to hand over to: silent all the same, and the next claim waits for the disk.
-                    let _refused = process.tenures.hand_over(None, &group, now);
+                    let _refused = process.tenures.switchover(None, &group, now);
                 }
             }
             Action::CatchUp(member, deadline) => {
@@ -140,13 +140,13 @@ impl World {
     }
 
     /// An operator asks whoever is active to hand over.
-    pub(crate) fn hand_over(&mut self, me: usize, to: Option<usize>) {
+    pub(crate) fn switchover(&mut self, me: usize, to: Option<usize>) {
         let group = self.group(me);
         let now = self.atms[me].now(self.now);
         let Some(process) = self.atms[me].process() else {
             return;
         };
-        let begun = process.tenures.hand_over(to.map(name), &group, now);
+        let begun = process.tenures.switchover(to.map(name), &group, now);
         self.tell(|_| format!("{} is asked to hand over to {to:?}: {begun:?}", name(me)));
         if begun.is_ok() {
             self.soon(me, MS, Later::Notice);

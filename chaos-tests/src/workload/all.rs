@@ -21,7 +21,7 @@ use crate::history::{Kind, Op, Probe, Recorder};
 use crate::lab::{LINES_PORT, Lab, LabError, in_namespace};
 use crate::worker::{Worker, lock};
 
-/// How long one call of a client may take. Longer than a takeover, so that few outcomes stay unknown.
+/// How long one call of a client may take. Longer than a failover, so that few outcomes stay unknown.
 const CALL_MAX: Duration = Duration::from_secs(4);
 
 /// Between two looks at what is still missing at the end.

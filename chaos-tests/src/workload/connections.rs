@@ -16,7 +16,7 @@ use crate::lab::enter;
 use crate::lines::{Client, ConnectionReport, Options};
 use crate::worker::lock;
 
-/// How long opening may take: a SYN that met a takeover is repeated after 1, 3, 7 and 15 s.
+/// How long opening may take: a SYN that met a failover is repeated after 1, 3, 7 and 15 s.
 const OPEN_MAX: Duration = Duration::from_secs(20);
 
 /// Between two lines of a connection.
@@ -34,7 +34,7 @@ const BURST: usize = 8;
 /// Connections that last as long as the run.
 const LASTING: usize = 8;
 
-/// How long the others last, in milliseconds: from "closed within the takeover" to "several faults old".
+/// How long the others last, in milliseconds: from "closed within the failover" to "several faults old".
 const LIFE_MS: std::ops::Range<u64> = 500..30_000;
 
 /// How long a connection may take to come to its end: longer than all outages of one storm of faults together.

@@ -101,8 +101,8 @@ mod tests {
             flow: None,
         };
         let mut heard = Heard::default();
-        let takeover = event(1000, 2, Kind::GratuitousArp);
-        heard.take(vec![event(0, 1, Kind::Tunnelled), takeover], DISORDER_NS);
+        let failover = event(1000, 2, Kind::GratuitousArp);
+        heard.take(vec![event(0, 1, Kind::Tunnelled), failover], DISORDER_NS);
         // The old ATM's last frame took another way.
         let late = event(990, 1, Kind::Tunnelled);
         heard.take(vec![late, event(2000, 2, Kind::Tunnelled)], DISORDER_NS);

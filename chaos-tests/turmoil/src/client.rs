@@ -80,8 +80,8 @@ impl Client {
         }
     }
 
-    /// Asks for a hand-over; empty: to whom the active ATM likes.
-    pub(crate) async fn hand_over(&mut self, to: &str) -> Result<(), CallError> {
+    /// Asks for a switchover; empty: to whom the active ATM likes.
+    pub(crate) async fn switchover(&mut self, to: &str) -> Result<(), CallError> {
         let request = v1::FailoverRequest {
             to: to.into(),
             ..Default::default()

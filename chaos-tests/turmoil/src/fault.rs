@@ -100,7 +100,7 @@ pub enum Fault {
         /// How long.
         for_ms: u64,
     },
-    /// Raft's leadership is given to this ATM, without any hand-over of the tenure.
+    /// Raft's leadership is given to this ATM, without any switchover of the tenure.
     Transfer {
         /// To whom.
         to: usize,
@@ -112,8 +112,8 @@ pub enum Fault {
         /// Until they have it again.
         for_ms: u64,
     },
-    /// An operator asks for a planned hand-over.
-    HandOver {
+    /// An operator asks for a planned switchover.
+    Switchover {
         /// To whom.
         to: usize,
     },
@@ -192,7 +192,7 @@ fn companion(chance: &mut Chance, fault: Fault, atms: usize, longest: u64) -> Op
 const KINDS: u64 = 22;
 
 /// Crashes, isolation, held messages, slow disks, stalled engines, transfers (twice: what they meet
-/// is rare), hand-overs, changes of the members.
+/// is rare), switchovers, changes of the members.
 const THEMES: [u64; 9] = [0, 7, 10, 13, 15, 16, 16, 18, 20];
 
 /// What the planted bug needs in order to show itself.
@@ -256,6 +256,6 @@ fn draw(chance: &mut Chance, atms: usize, longest: u64, theme: Option<u64>) -> F
         15 => Fault::StalledEngine { atm, for_ms },
         16 | 17 => Fault::Transfer { to: atm },
         20 | 21 => Fault::Leaves { atm, for_ms },
-        _ => Fault::HandOver { to: atm },
+        _ => Fault::Switchover { to: atm },
     }
 }

@@ -219,12 +219,12 @@ impl<'a> World<'a> {
                 }
             });
         }
-        // Hand-overs are asked for by an operator of their own, at the first ATM that answers.
+        // Switchovers are asked for by an operator of their own, at the first ATM that answers.
         let requests = Rc::new(RefCell::new(Vec::new()));
         let asked = Rc::clone(&requests);
         sim.host(configuration::operator(9), move || {
             let asked = Rc::clone(&asked);
-            async move { hand_overs(count, asked).await }
+            async move { switchovers(count, asked).await }
         });
         Ok(Self {
             plan,
@@ -329,8 +329,8 @@ impl<'a> World<'a> {
     }
 }
 
-/// Asks for the hand-overs that the schedule wants.
-async fn hand_overs(atms: usize, asked: Rc<RefCell<Vec<usize>>>) -> turmoil::Result {
+/// Asks for the switchovers that the schedule wants.
+async fn switchovers(atms: usize, asked: Rc<RefCell<Vec<usize>>>) -> turmoil::Result {
     let mut via = 0;
     loop {
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -340,7 +340,7 @@ async fn hand_overs(atms: usize, asked: Rc<RefCell<Vec<usize>>>) -> turmoil::Res
         let address = format!("{}:{OPERATORS_PORT}", configuration::atm(via));
         if let Some(mut client) = Client::new(&address, Duration::from_secs(6)) {
             // Refusals are as good as success here: the promises are looked at elsewhere.
-            let _ = client.hand_over(&configuration::atm(to).to_string()).await;
+            let _ = client.switchover(&configuration::atm(to).to_string()).await;
         }
     }
 }

@@ -346,7 +346,7 @@ async fn apply(
     }
 }
 
-/// A takeover does not take longer.
+/// A failover does not take longer.
 const SILENT_MAX: Duration = Duration::from_secs(5);
 
 /// Says how far the ATMs are on their way to what this version names, until they are there. An ATM

@@ -1,4 +1,4 @@
-//! `atmctl failover`: the planned hand-over.
+//! `atmctl failover`: the planned switchover.
 
 use proto::admin::v1;
 

@@ -31,7 +31,7 @@ use crate::failure::Failure;
 /// For what an ATM knows, or asks the leader.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// For what the cluster has to agree on; a hand-over lets the successor catch up first.
+/// For what the cluster has to agree on; a switchover lets the successor catch up first.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Runs the command of `args`.

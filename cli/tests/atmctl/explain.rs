@@ -308,7 +308,7 @@ fn time_passes_between_the_frames() {
             ("no-connection", 1),
         ]
     );
-    // The last announcement of the takeover was half a second before the first frame.
+    // The last announcement of the failover was half a second before the first frame.
     let claims = |operation, target| {
         arp(
             (mac(ATM), MacAddr::BROADCAST),

@@ -241,7 +241,7 @@ impl<'a> Bench<'a> {
         while bench.forwarder.poll_timeout().is_some_and(|due| due <= now) {
             bench.forwarder.handle_timeout(now, out);
         }
-        // The first packet after a takeover does more: from it on its connection counts.
+        // The first packet after a failover does more: from it on its connection counts.
         for i in 0..size {
             let first = bench.receive(&mut frame(way.client, i, ACK));
             assert_eq!(first, Verdict::Transmit);

@@ -1,4 +1,4 @@
-//! Ethernet addresses of the next hops, found by our own ARP (RFC 826) or neighbour discovery (RFC 4861) and kept fresh, on backups too: a takeover
+//! Ethernet addresses of the next hops, found by our own ARP (RFC 826) or neighbour discovery (RFC 4861) and kept fresh, on backups too: a failover
 //! finds them all known.
 //!
 //! The next hops of the forwarding table have an entry, so the table bounds these; beside them are next hops towards clients whose

@@ -1,4 +1,4 @@
-//! Speaks for the VIPs in ARP and in neighbour discovery: answers who asks, announces a takeover, repeats the announcement, defends it.
+//! Speaks for the VIPs in ARP and in neighbour discovery: answers who asks, announces a failover, repeats the announcement, defends it.
 //!
 //! Everything it sends goes through a [`TxPermit`], so it is silent without the lease.
 
@@ -16,7 +16,7 @@ use crate::wire::arp::{Arp, Operation};
 use crate::wire::nd;
 use crate::{MacAddr, Sink};
 
-/// When the announcements of a takeover are sent, counted from its start: at once; again while the switch still
+/// When the announcements of a failover are sent, counted from its start: at once; again while the switch still
 /// learns; and twice more for who lost the first ones.
 const BURST: [Duration; 4] = [
     Duration::ZERO,
@@ -46,7 +46,7 @@ pub(crate) struct Speaker {
 }
 
 impl Speaker {
-    /// A takeover, or VIPs that are new: the burst starts.
+    /// A failover, or VIPs that are new: the burst starts.
     pub(crate) fn begin(&mut self, now: Instant) {
         *self = Self {
             due: Some(now),

@@ -96,7 +96,7 @@ pub struct ForwardingTable {
     pub connections_max: usize,
     /// Idle time after which an established connection is closed (`ConnectionTimeout`).
     pub connection_timeout: Duration,
-    /// Interval of the announcements (gratuitous ARP, unsolicited neighbour advertisements) after the burst at a takeover (`SendArpDelay`).
+    /// Interval of the announcements (gratuitous ARP, unsolicited neighbour advertisements) after the burst at a failover (`SendArpDelay`).
     pub send_arp_delay: Duration,
 }
 

@@ -25,7 +25,7 @@ use crate::Summary;
 /// How long before the first frame the ATM gets its table, so that all next hops are known by then: they are asked
 /// for at 6,400 a second, and a table has at most 65,535.
 const TABLE_BEFORE: Duration = Duration::from_secs(15);
-/// How long before the first frame it becomes active: its announcements at a takeover are over after half a second.
+/// How long before the first frame it becomes active: its announcements at a failover are over after half a second.
 const ACTIVE_BEFORE: Duration = Duration::from_secs(1);
 /// Wakings of the forwarder between two frames that come at their own instants: at the shortest `SendArpDelay` those of
 /// seven minutes. In a longer gap (or one that a damaged file pretends) the others come at its end.

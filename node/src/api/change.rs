@@ -1,4 +1,4 @@
-//! What changes the cluster, done by the leader: a hand-over, a new version, a forgotten directory.
+//! What changes the cluster, done by the leader: a switchover, a new version, a forgotten directory.
 
 use std::collections::BTreeSet;
 
@@ -25,7 +25,7 @@ use crate::cluster::peer::others::Others;
 use crate::cluster::peer::service::missing_programs;
 use crate::cluster_file::{ClusterFile, ClusterFileError, seats_of};
 use crate::timing::{Timing, unix_ms};
-use crate::vip::ownership::{HandOver, HandOverError};
+use crate::vip::ownership::{Switchover, SwitchoverError};
 
 /// Longest comment: a line on a screen and a half, with what stands before it.
 const COMMENT_BYTES_MAX: usize = 200;
@@ -68,13 +68,13 @@ impl Cluster {
         let (answer, wait) = oneshot::channel();
         let to = (!request.to.is_empty()).then_some(request.to);
         let why = format!("asked for by {by}");
-        self.hand_overs
-            .send(HandOver { to, why, answer })
+        self.switchovers
+            .send(Switchover { to, why, answer })
             .await
             .map_err(|_| errors::try_again("this ATM is shutting down"))?;
         let outcome = tokio::time::timeout(CHANGE_TIMEOUT, wait).await;
         let outcome = outcome
-            .map_err(|_| Status::deadline_exceeded("the hand-over is still under way"))?
+            .map_err(|_| Status::deadline_exceeded("the switchover is still under way"))?
             .map_err(|_| Status::unavailable("this ATM is shutting down"))?;
         match outcome {
             Ok(done) => Ok(v1::FailoverResponse {
@@ -85,14 +85,14 @@ impl Cluster {
             }),
             Err(error) => Err(Status::new(
                 match error {
-                    HandOverError::Unknown(..) => Code::NotFound,
-                    HandOverError::NotActive
-                    | HandOverError::AlreadyActive(_)
-                    | HandOverError::Unreachable(_)
-                    | HandOverError::Behind(..)
-                    | HandOverError::Barred(..)
-                    | HandOverError::NoSuccessor => Code::FailedPrecondition,
-                    HandOverError::Lost(_) | HandOverError::NotCommitted(_) => Code::Aborted,
+                    SwitchoverError::Unknown(..) => Code::NotFound,
+                    SwitchoverError::NotActive
+                    | SwitchoverError::AlreadyActive(_)
+                    | SwitchoverError::Unreachable(_)
+                    | SwitchoverError::Behind(..)
+                    | SwitchoverError::Barred(..)
+                    | SwitchoverError::NoSuccessor => Code::FailedPrecondition,
+                    SwitchoverError::Lost(_) | SwitchoverError::NotCommitted(_) => Code::Aborted,
                 },
                 error.to_string(),
             )),

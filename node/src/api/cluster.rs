@@ -20,7 +20,7 @@ use crate::health::HealthView;
 use crate::real_server::plans::Servers;
 use crate::timing::Timing;
 use crate::vip::conflicts::Conflicts;
-use crate::vip::ownership::{HandOver, Timeline};
+use crate::vip::ownership::{Switchover, Timeline};
 
 /// Everything the API looks at. One per process.
 pub(crate) struct Cluster {
@@ -46,8 +46,8 @@ pub(crate) struct Cluster {
     pub(crate) servers: Arc<Servers>,
     /// The latest tenure's instants.
     pub(crate) timeline: Arc<Mutex<Timeline>>,
-    /// Where hand-overs are asked for.
-    pub(crate) hand_overs: mpsc::Sender<HandOver>,
+    /// Where switchovers are asked for.
+    pub(crate) switchovers: mpsc::Sender<Switchover>,
     /// Places for those who follow the events.
     pub(crate) event_followers: EventFollowers,
     /// Of the replicator.

@@ -21,7 +21,7 @@ use crate::cluster::rpc::channels;
 /// The leader answers questions within this.
 pub(super) const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A change is committed, or a hand-over done, within this.
+/// A change is committed, or a switchover done, within this.
 pub(super) const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Another ATM's Admin service.

@@ -1,5 +1,5 @@
 //! The traffic of the last hour. The active ATM measures it and the others copy it, so that it
-//! outlives a takeover without a place in the log.
+//! outlives a failover without a place in the log.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -26,14 +26,14 @@ use crate::host::portless::Portless;
 use crate::host::{Host, Listener};
 use crate::settings::{PortKind, Settings};
 use crate::vip::conflicts::Conflicts;
-use crate::vip::ownership::{HandOver, HandOverError};
+use crate::vip::ownership::{Switchover, SwitchoverError};
 
 /// Connections that may wait for their records: 250 ms of 40,000 new ones a second; each holds one
 /// frame.
 const PENDING_MAX: usize = 10_000;
 
-/// Hand-overs asked for and not yet begun.
-const HAND_OVERS_MAX: usize = 4;
+/// Switchovers asked for and not yet begun.
+const SWITCHOVERS_MAX: usize = 4;
 
 /// An orderly end that takes longer is a kill: the lease has run out by then in any case.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(6);
@@ -200,7 +200,7 @@ fn own_address(file: &ClusterFile, name: &str, local: &[IpAddr]) -> Option<Ipv4A
 pub(crate) struct AtmRole {
     tasks: JoinSet<Result<(), Reason>>,
     stop: CancellationToken,
-    hand_overs: mpsc::Sender<HandOver>,
+    switchovers: mpsc::Sender<Switchover>,
     reloads: mpsc::Sender<()>,
     engine: Handle,
     packets: Arc<Packets>,
@@ -210,7 +210,7 @@ pub(crate) struct AtmRole {
 impl AtmRole {
     pub(crate) fn start(prepared: Prepared) -> Self {
         let stop = CancellationToken::new();
-        let (hand_overs, requests) = mpsc::channel(HAND_OVERS_MAX);
+        let (switchovers, requests) = mpsc::channel(SWITCHOVERS_MAX);
         let (reloads, calls) = mpsc::channel(1);
         let (engine, packets) = (prepared.engine.clone(), Arc::clone(&prepared.packets));
         let (conflicts, view) = (prepared.conflicts.clone(), prepared.view.clone());
@@ -225,7 +225,7 @@ impl AtmRole {
         tasks.spawn(take_part(
             prepared,
             requests,
-            hand_overs.clone(),
+            switchovers.clone(),
             calls,
             stop.clone(),
         ));
@@ -254,7 +254,7 @@ impl AtmRole {
         Self {
             tasks,
             stop,
-            hand_overs,
+            switchovers,
             reloads,
             engine,
             packets,
@@ -289,8 +289,8 @@ impl AtmRole {
     pub(crate) async fn shutdown(mut self) -> Arc<Packets> {
         let (answer, wait) = oneshot::channel();
         if self
-            .hand_overs
-            .try_send(HandOver {
+            .switchovers
+            .try_send(Switchover {
                 to: None,
                 why: "its atmd is stopped in order".to_owned(),
                 answer,
@@ -299,7 +299,7 @@ impl AtmRole {
         {
             match tokio::time::timeout(SHUTDOWN_TIMEOUT, wait).await {
                 Ok(Ok(Ok(done))) => info!(to = done.to, epoch = done.epoch.0, "handed over"),
-                Ok(Ok(Err(HandOverError::NotActive))) | Ok(Err(_)) => {}
+                Ok(Ok(Err(SwitchoverError::NotActive))) | Ok(Err(_)) => {}
                 Ok(Ok(Err(error))) => warn!(%error, "not handed over"),
                 Err(_) => warn!("not handed over in time"),
             }

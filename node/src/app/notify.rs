@@ -183,7 +183,7 @@ impl Notifier {
             let from_ms = match (was_reporter, self.is_reporter) {
                 (true, true) if self.cluster.is_active() => 0,
                 (false, false) => return Vec::new(),
-                // Around a takeover, two reports are better than none.
+                // Around a failover, two reports are better than none.
                 _ => recent.max(self.started_ms),
             };
             state

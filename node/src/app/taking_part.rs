@@ -45,7 +45,7 @@ use crate::health::{Health, HealthView, REPORTS_MAX};
 use crate::host::{Host, Keyring};
 use crate::real_server::plans::{PlanService, Servers};
 use crate::timing::Timing;
-use crate::vip::ownership::{HandOver, Tenures};
+use crate::vip::ownership::{Switchover, Tenures};
 
 /// Who serves the clients answers within this.
 const PROBE: Duration = Duration::from_millis(200);
@@ -56,8 +56,8 @@ const REVOKED_EVERY: Duration = Duration::from_secs(1);
 /// Finds the group and takes part in it until `stop`.
 pub(crate) async fn take_part(
     mut prepared: Prepared,
-    requests: mpsc::Receiver<HandOver>,
-    hand_overs: mpsc::Sender<HandOver>,
+    requests: mpsc::Receiver<Switchover>,
+    switchovers: mpsc::Sender<Switchover>,
     reloads: mpsc::Receiver<()>,
     stop: CancellationToken,
 ) -> Result<(), Reason> {
@@ -265,7 +265,7 @@ pub(crate) async fn take_part(
         lease: lease.clone(),
         store: prepared.store.clone(),
         health: view.clone(),
-        hand_overs: hand_overs.clone(),
+        switchovers: switchovers.clone(),
     };
     let reload = Reload {
         path: prepared.settings.cluster_config.clone(),
@@ -290,7 +290,7 @@ pub(crate) async fn take_part(
         health: view.clone(),
         servers: Arc::clone(&servers),
         timeline: Arc::clone(&timeline),
-        hand_overs,
+        switchovers,
         event_followers: EventFollowers::new(),
         replicator: Arc::clone(&replicator),
         connections_max: prepared.file.config.atm_pool.num_connections as usize,

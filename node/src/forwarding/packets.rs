@@ -34,7 +34,7 @@ pub(crate) struct Packets {
     guard: Box<dyn Guard>,
     /// Locked after `parts`, or alone, until the guard has it.
     silence: Mutex<Silence>,
-    /// Apart from the rest: a takeover does not wait for the kernel's packet filter to be changed.
+    /// Apart from the rest: a failover does not wait for the kernel's packet filter to be changed.
     others: Mutex<Others>,
     routes: std::sync::Mutex<Option<Box<dyn Routes>>>,
 }

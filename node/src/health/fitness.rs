@@ -18,7 +18,7 @@ use crate::cluster::peer::myself::Myself;
 use crate::cluster::peer::others::Others;
 use crate::cluster::raft::LogStore;
 use crate::forwarding::packets::Packets;
-use crate::vip::ownership::{HandOver, HandOverError};
+use crate::vip::ownership::{Switchover, SwitchoverError};
 
 /// How often this ATM looks at itself: a link that is gone is noticed as soon as an ATM that is.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
@@ -47,8 +47,8 @@ pub(crate) struct Fitness {
     pub(crate) lease: LeaseKeeper,
     /// What it knows of the others while it is.
     pub(crate) health: HealthView,
-    /// Where hand-overs are asked for.
-    pub(crate) hand_overs: mpsc::Sender<HandOver>,
+    /// Where switchovers are asked for.
+    pub(crate) switchovers: mpsc::Sender<Switchover>,
 }
 
 impl Fitness {
@@ -66,7 +66,7 @@ impl Fitness {
                     && let suspected = self.health.suspected()
                     && let Some(to) = self.myself.fit_successor(&self.others, &suspected).await
                 {
-                    self.hand_over(to, &why).await;
+                    self.switchover(to, &why).await;
                     tokio::time::sleep(PAUSE).await;
                 }
             }
@@ -101,19 +101,19 @@ impl Fitness {
         condition.notice("offload", slow.collect());
     }
 
-    async fn hand_over(&self, to: String, why: &str) {
+    async fn switchover(&self, to: String, why: &str) {
         info!(to, why, "handing over to an ATM that can serve clients");
         let (answer, outcome) = oneshot::channel();
-        let request = HandOver {
+        let request = Switchover {
             to: Some(to),
             why: why.to_owned(),
             answer,
         };
-        if self.hand_overs.send(request).await.is_err() {
+        if self.switchovers.send(request).await.is_err() {
             return;
         }
         match outcome.await {
-            Ok(Ok(_) | Err(HandOverError::NotActive)) | Err(_) => {}
+            Ok(Ok(_) | Err(SwitchoverError::NotActive)) | Err(_) => {}
             Ok(Err(error)) => warn!(%error, "not handed over"),
         }
     }

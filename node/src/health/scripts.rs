@@ -1,7 +1,7 @@
 //! Runs `Up` and `Down` scripts while this ATM is active.
 //!
 //! The log is told before a script starts and when it has ended. What this process began it remembers until the log has its end, and
-//! tells a successor that asks by its reports: so a hand-over in the middle of a script starts it no second time.
+//! tells a successor that asks by its reports: so a switchover in the middle of a script starts it no second time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

@@ -13,7 +13,7 @@ use model::health::EventKind;
 use model::ids::{ConfigNumber, Epoch, NodeId};
 use model::planted::{self, Bug};
 use model::tenure::{Action, Done, Member, Seen, Tenures as Rules, Why};
-pub(crate) use model::tenure::{HandOverError, HandedOver, Timeline};
+pub(crate) use model::tenure::{SwitchedOver, SwitchoverError, Timeline};
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Instant as _, ServerState};
 use tokio::sync::{mpsc, oneshot};
@@ -40,11 +40,11 @@ const PASS_ON_MAX: Duration = Duration::from_secs(1);
 /// Before the next try where nobody could take over.
 const PASS_ON_AGAIN: Duration = Duration::from_millis(200);
 
-type Answer = oneshot::Sender<Result<HandedOver, HandOverError>>;
+type Answer = oneshot::Sender<Result<SwitchedOver, SwitchoverError>>;
 
-/// Asks the tenure task for a hand-over.
+/// Asks the tenure task for a switchover.
 #[derive(Debug)]
-pub(crate) struct HandOver {
+pub(crate) struct Switchover {
     /// To whom; `None`: the most caught-up, in configuration order.
     pub(crate) to: Option<String>,
     /// Why, for the record of events.
@@ -79,8 +79,8 @@ pub(crate) struct Tenures {
     pub(crate) others: Others,
     /// Why this ATM stands for election, and then why it is active.
     pub(crate) reason: WhyElected,
-    /// Hand-overs.
-    pub(crate) requests: mpsc::Receiver<HandOver>,
+    /// Switchovers.
+    pub(crate) requests: mpsc::Receiver<Switchover>,
     /// Shared with the API.
     pub(crate) timeline: Arc<Mutex<Timeline>>,
     /// The clocks of this host.
@@ -94,7 +94,7 @@ struct Run {
     rules: Rules,
     metrics: RoleMetrics,
     tick: Interval,
-    /// Who asked for the hand-over that is under way; `None`: nobody did, or there is none.
+    /// Who asked for the switchover that is under way; `None`: nobody did, or there is none.
     asker: Option<Answer>,
     /// Why, until the record of events has it.
     why: String,
@@ -133,7 +133,7 @@ impl Tenures {
                     changed = run.metrics.changed() => if changed.is_err() { return },
                     changed = glimpses.changed() => if changed.is_err() { return },
                     _ = run.tick.tick() => self.lease.refresh(),
-                    Some(request) = self.requests.recv() => self.hand_over(&mut run, request).await,
+                    Some(request) = self.requests.recv() => self.switchover(&mut run, request).await,
                 }
             } else if let Some(done) = self.act(action, &mut run).await {
                 run.rules.done(done, self.clock.now());
@@ -250,7 +250,7 @@ impl Tenures {
             }
             Action::FindSuccessor => {
                 let group = self.group(self.timing.election_max);
-                let begun = run.rules.hand_over(None, &group, self.clock.now());
+                let begun = run.rules.switchover(None, &group, self.clock.now());
                 let was_stuck = std::mem::replace(&mut run.is_stuck, begun.is_err());
                 if let Err(error) = begun
                     && !was_stuck
@@ -264,7 +264,7 @@ impl Tenures {
                 if caught_up && !run.why.is_empty() {
                     let (to, why) = (self.name_of(member), std::mem::take(&mut run.why));
                     let text = format!("{} to {to}: {why}", self.name);
-                    let kind = EventKind::HandedOver;
+                    let kind = EventKind::SwitchedOver;
                     notes::note(&self.raft, &self.machine, &*self.clock, kind, text);
                 }
                 Some(Done::CaughtUp(caught_up))
@@ -298,7 +298,7 @@ impl Tenures {
         }
     }
 
-    /// In words for people who ask why there was a takeover.
+    /// In words for people who ask why there was a failover.
     fn why_elected(&self) -> String {
         let suspicion = self.reason.get();
         self.reason.set(String::new());
@@ -399,7 +399,7 @@ impl Tenures {
     }
 
     /// Only who answers from now on is a successor: one that has just died was heard a moment ago.
-    async fn hand_over(&self, run: &mut Run, request: HandOver) {
+    async fn switchover(&self, run: &mut Run, request: Switchover) {
         let asked = tokio::time::Instant::now();
         let answers = async {
             let is_silent = |member: &Member| member.id != self.me && !member.heard;
@@ -410,7 +410,7 @@ impl Tenures {
         // Who has not answered by then is not waited for.
         let _ = tokio::time::timeout(self.timing.detection, answers).await;
         let group = self.group(asked.elapsed());
-        let begun = run.rules.hand_over(request.to, &group, self.clock.now());
+        let begun = run.rules.switchover(request.to, &group, self.clock.now());
         match begun {
             Ok(()) => (run.asker, run.why) = (Some(request.answer), request.why),
             // The asker may have gone away.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 /// Each ATM is a voter, and a quorum of seven already survives the loss of three.
 pub const ATMS_MAX: usize = 7;
-/// Each virtual address costs a gratuitous ARP per interval, and all are announced within one takeover.
+/// Each virtual address costs a gratuitous ARP per interval, and all are announced within one failover.
 pub const VIRTUAL_ADDRESSES_MAX: usize = 256;
 /// The active ATM answers for each source address as it does for each virtual address.
 pub const SOURCE_ADDRESSES_MAX: usize = 256;

@@ -21,7 +21,7 @@ pub enum EventKind {
     ScriptBegun,
     /// It ended.
     ScriptEnded,
-    /// Nobody can know whether it ran before the takeover: it runs again.
+    /// Nobody can know whether it ran before the failover: it runs again.
     ScriptAgain,
     /// It does not run: too many others wait.
     ScriptRefused,
@@ -34,7 +34,7 @@ pub enum EventKind {
     /// A version of the configuration came into force.
     ConfigApplied,
     /// The active ATM hands over.
-    HandedOver,
+    SwitchedOver,
     /// The data directory of an ATM was given up.
     AtmForgotten,
     /// An ATM votes from now on.
@@ -70,7 +70,7 @@ impl EventKind {
         Self::ClientsBlocked,
         Self::ClientsUnblocked,
         Self::ConfigApplied,
-        Self::HandedOver,
+        Self::SwitchedOver,
         Self::AtmForgotten,
         Self::AtmJoined,
         Self::AtmLeft,
@@ -99,7 +99,7 @@ impl EventKind {
             Self::ClientsBlocked => "clients-blocked",
             Self::ClientsUnblocked => "clients-unblocked",
             Self::ConfigApplied => "config-applied",
-            Self::HandedOver => "handed-over",
+            Self::SwitchedOver => "switched-over",
             Self::AtmForgotten => "atm-forgotten",
             Self::AtmJoined => "atm-joined",
             Self::AtmLeft => "atm-left",

@@ -9,7 +9,7 @@ impl ForwardingMethod {
     /// What this method is when the server is an ATM; `None`: it cannot be.
     ///
     /// `direct` is `tunnel` then. A backup could not tell a frame for its server role from one of a client that has not heard of a
-    /// takeover, and its kernel would reset the live connections of other servers; what comes in a tunnel is for its server role.
+    /// failover, and its kernel would reset the live connections of other servers; what comes in a tunnel is for its server role.
     /// Answers of a server behind NAT have to pass the active ATM; those of one on the active ATM do not.
     #[must_use]
     pub const fn towards_atm(self) -> Option<Self> {

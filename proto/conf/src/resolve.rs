@@ -220,7 +220,7 @@ fn virtual_addresses(view: &View<'_>, report: &mut Report<'_>) -> bool {
     report(
         Finding::error(Code::TooManyAddresses, *excess, message)
             .label("one too many")
-            .help("every one of them is announced in a takeover; use ports, or another cluster"),
+            .help("every one of them is announced in a failover; use ports, or another cluster"),
     );
     false
 }

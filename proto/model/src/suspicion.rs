@@ -5,7 +5,7 @@
 //! with the longest log stands alone, so that no two candidates split the votes.
 //!
 //! Invariant: nothing here is needed for safety. Votes, lease and wait-out hold whoever stands whenever; what is decided here
-//! is only how soon a takeover begins, and how rarely one begins that nobody needs.
+//! is only how soon a failover begins, and how rarely one begins that nobody needs.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -7,7 +7,7 @@
 //! it, (3) every older lease has run out. Ending in order: silent first, acknowledged by the engine, then EndEpoch.
 
 mod claim;
-mod hand_over;
+mod switchover;
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -18,8 +18,8 @@ use crate::ids::{Epoch, NodeId};
 use crate::lease::Term;
 use crate::planted::{self, Bug};
 use claim::{Begun, Claim, ClaimStep, RETRY, SEEK_AFTER};
-pub use hand_over::{CATCH_UP_TIMEOUT, HandOverError, HandedOver, Member};
-use hand_over::{HandOver, HandOverStep, Under};
+pub use switchover::{CATCH_UP_TIMEOUT, Member, SwitchedOver, SwitchoverError};
+use switchover::{Switchover, SwitchoverStep, Under};
 
 /// When what happened in the latest tenure, by this host's boot-time clock; `BOOT`: not yet.
 #[derive(Clone, Copy, Debug, Default)]
@@ -56,7 +56,7 @@ pub struct Seen {
 /// What is to be done next. Each but the first two is done once.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Nothing, until something is seen that was not before, or a hand-over is asked for.
+    /// Nothing, until something is seen that was not before, or a switchover is asked for.
     Rest,
     /// Nothing before this instant; then ask again.
     Wait(Instant),
@@ -89,7 +89,7 @@ pub enum Action {
     },
     /// End the lease at once, and wait until the packet path will send nothing of it. Then [`Done::Silent`].
     FallSilent(Why),
-    /// Call [`hand_over`](Tenures::hand_over) with nobody in particular: the disk has stalled. It
+    /// Call [`switchover`](Tenures::switchover) with nobody in particular: the disk has stalled. It
     /// comes again while nobody is found: whoever leads keeps the others from claiming.
     FindSuccessor,
     /// Wait until this member has the whole log, or the deadline. Then [`Done::CaughtUp`].
@@ -98,14 +98,14 @@ pub enum Action {
     Transfer(NodeId),
     /// Wait for a tenure later than this, or the deadline. Then [`Done::Successor`].
     AwaitSuccessor(Epoch, Instant),
-    /// Answer the hand-over that was asked for.
-    Answer(Result<HandedOver, HandOverError>),
+    /// Answer the switchover that was asked for.
+    Answer(Result<SwitchedOver, SwitchoverError>),
 }
 
 /// Why a tenure ends in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Why {
-    /// A hand-over was asked for.
+    /// A switchover was asked for.
     Asked,
     /// The disk has stalled.
     DiskStalled,
@@ -150,9 +150,9 @@ enum Stage {
     Active(Held),
     /// The disk stalled; silent, or about to be.
     Stalled(Held, Under),
-    HandingOver(HandOver),
-    /// The hand-over's outcome is to be told. Then the tenure goes on that it left untouched.
-    Told(Result<HandedOver, HandOverError>, Option<Held>),
+    SwitchingOver(Switchover),
+    /// The switchover's outcome is to be told. Then the tenure goes on that it left untouched.
+    Told(Result<SwitchedOver, SwitchoverError>, Option<Held>),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -191,7 +191,7 @@ impl Tenures {
             | Stage::GaveUp
             | Stage::Claiming(_)
             | Stage::Stalled(..)
-            | Stage::HandingOver(_)
+            | Stage::SwitchingOver(_)
             | Stage::Told(..) => None,
         }
     }
@@ -245,7 +245,7 @@ impl Tenures {
                 Under::Done => Action::FindSuccessor,
                 Under::Due | Under::Way => Action::Rest,
             },
-            Stage::HandingOver(hand_over) => hand_over.next(),
+            Stage::SwitchingOver(switchover) => switchover.next(),
             Stage::Told(outcome, untouched) => {
                 let outcome = outcome.clone();
                 self.stage = untouched.map_or(Stage::Backup, Stage::Active);
@@ -264,41 +264,41 @@ impl Tenures {
                 }
             }
             Stage::Stalled(_, under) => *under = Under::Done,
-            Stage::HandingOver(hand_over) => {
-                if let Some(outcome) = hand_over.done(done, now, &self.name) {
-                    self.stage = Stage::Told(outcome, hand_over.untouched());
+            Stage::SwitchingOver(switchover) => {
+                if let Some(outcome) = switchover.done(done, now, &self.name) {
+                    self.stage = Stage::Told(outcome, switchover.untouched());
                 }
             }
             Stage::Backup | Stage::GaveUp | Stage::Active(_) | Stage::Told(..) => {}
         }
     }
 
-    /// Begins a hand-over to the named ATM, or to the one that was heard and has most of the log (the first in the group's
+    /// Begins a switchover to the named ATM, or to the one that was heard and has most of the log (the first in the group's
     /// order of equals). [`Action::Answer`] comes when it is over. An error changes nothing, but where the disk has stalled.
-    pub fn hand_over(
+    pub fn switchover(
         &mut self,
         to: Option<String>,
         group: &[Member],
         now: Instant,
-    ) -> Result<(), HandOverError> {
+    ) -> Result<(), SwitchoverError> {
         let (held, stalled, step) = match &mut self.stage {
-            Stage::Active(held) => (*held, false, HandOverStep::CatchUp),
-            Stage::Stalled(held, _) => (*held, true, HandOverStep::CatchUp),
+            Stage::Active(held) => (*held, false, SwitchoverStep::CatchUp),
+            Stage::Stalled(held, _) => (*held, true, SwitchoverStep::CatchUp),
             Stage::Claiming(claim) if claim.seeks.is_some() => {
                 let epoch = claim.seeks.take().unwrap_or_default();
                 let term = claim.term;
                 // The latest tenure may be somebody else's, who still speaks: it is not ours to end.
-                (Held { term, epoch }, true, HandOverStep::CatchUpAgain)
+                (Held { term, epoch }, true, SwitchoverStep::CatchUpAgain)
             }
             Stage::Backup
             | Stage::GaveUp
             | Stage::Claiming(_)
-            | Stage::HandingOver(_)
-            | Stage::Told(..) => return Err(HandOverError::NotActive),
+            | Stage::SwitchingOver(_)
+            | Stage::Told(..) => return Err(SwitchoverError::NotActive),
         };
         match self.successor(to, group) {
             Ok(successor) => {
-                self.stage = Stage::HandingOver(HandOver {
+                self.stage = Stage::SwitchingOver(Switchover {
                     held,
                     stalled,
                     to: successor.id,
@@ -324,24 +324,26 @@ impl Tenures {
         &self,
         to: Option<String>,
         group: &'a [Member],
-    ) -> Result<&'a Member, HandOverError> {
+    ) -> Result<&'a Member, SwitchoverError> {
         let mut others = group.iter().filter(|member| member.id != self.me);
         if let Some(to) = to {
             if to == self.name {
-                return Err(HandOverError::AlreadyActive(to));
+                return Err(SwitchoverError::AlreadyActive(to));
             }
             let all: Vec<&str> = group.iter().map(|member| member.name.as_str()).collect();
             return match others.find(|member| member.name == to) {
-                Some(Member { bar: Some(why), .. }) => Err(HandOverError::Barred(to, why.clone())),
+                Some(Member { bar: Some(why), .. }) => {
+                    Err(SwitchoverError::Barred(to, why.clone()))
+                }
                 Some(member) if member.heard => Ok(member),
-                Some(_) => Err(HandOverError::Unreachable(to)),
-                None => Err(HandOverError::Unknown(to, all.join(", "))),
+                Some(_) => Err(SwitchoverError::Unreachable(to)),
+                None => Err(SwitchoverError::Unknown(to, all.join(", "))),
             };
         }
         others
             .filter(|member| member.heard && member.bar.is_none())
             .max_by_key(|member| (member.matched, Reverse(member.id)))
-            .ok_or(HandOverError::NoSuccessor)
+            .ok_or(SwitchoverError::NoSuccessor)
     }
 
     fn held_now(&self) -> Option<Held> {
@@ -351,7 +353,7 @@ impl Tenures {
             | Stage::GaveUp
             | Stage::Claiming(_)
             | Stage::Stalled(..)
-            | Stage::HandingOver(_)
+            | Stage::SwitchingOver(_)
             | Stage::Told(..) => None,
         }
     }

@@ -82,7 +82,7 @@ fn configuration(layout: &Layout) -> String {
     for atm in 1..=3 {
         writeln!(text, " AddAtm 10.1.0.{atm}").unwrap();
     }
-    // How soon a takeover comes is no matter here: hosts that do everything at once are loaded.
+    // How soon a failover comes is no matter here: hosts that do everything at once are loaded.
     text += " HeartBeatDelay 100ms\n MaxLostHeartbeats 5\nEndAtmPool\nVirtualHost vip\n";
     for vip in layout.vips {
         writeln!(text, " Address {vip}").unwrap();
@@ -188,7 +188,7 @@ impl Rig {
     fn meet_all(&self, talk: impl Fn(&TcpStream) -> Response, right: impl Fn(&Response) -> bool) {
         for target in self.targets() {
             let mut met = BTreeSet::new();
-            // With equal weights each is met in one round, unless a takeover begins it anew.
+            // With equal weights each is met in one round, unless a failover begins it anew.
             for _ in 0..4 * SERVERS.len() {
                 let answer = self.http(target, &talk);
                 assert!(right(&answer), "{} at {target}", answer.server);
@@ -277,7 +277,7 @@ fn roles_swap(layout: &Layout) {
     order.push(first);
     for next in &order {
         let before = rig.delivered(next);
-        cluster.hand_over(next).unwrap();
+        cluster.switchover(next).unwrap();
         cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
         rig.all_servers_serve();
         let delivered = rig.delivered(next) - before;

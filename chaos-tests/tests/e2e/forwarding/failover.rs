@@ -7,14 +7,14 @@ use chaos_tests::lab::ready;
 
 const CHECKS: [(&str, Check); 2] = [
     ("kill -9 loses nothing", kill),
-    ("a hand-over loses nothing", hand_over),
+    ("a switchover loses nothing", switchover),
 ];
 
 fn kill(rig: &Rig) -> Result<Option<String>, String> {
     none_lost(rig, Trouble::Kill)
 }
 
-fn hand_over(rig: &Rig) -> Result<Option<String>, String> {
+fn switchover(rig: &Rig) -> Result<Option<String>, String> {
     none_lost(rig, Trouble::Failover)
 }
 

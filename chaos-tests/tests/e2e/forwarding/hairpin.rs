@@ -135,7 +135,7 @@ fn every_host_uses_every_service(at: fn(Ipv4Addr) -> IpAddr) {
         .collect();
     // The last one is a server, too.
     for active in ["atm1", "atm2", "atm3"] {
-        cluster.hand_over(active).unwrap();
+        cluster.switchover(active).unwrap();
         for (host, lines) in hosts.iter().zip(&lines) {
             let flow = cluster.wait_until_all_flow(lines, SETTLE_MAX);
             flow.unwrap_or_else(|error| panic!("{active} is active, {}: {error}", host.name()));

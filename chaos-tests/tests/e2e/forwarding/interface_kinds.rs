@@ -131,7 +131,7 @@ fn a_leg_may_be_of_any_kind_and_be_made_anew() {
     let lines = cluster.lines(CONNECTIONS).unwrap();
     let flow = || cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
     for (atm, kind) in &legs {
-        cluster.hand_over(atm).unwrap();
+        cluster.switchover(atm).unwrap();
         flow();
         if kind.name == "bond0" {
             lab.set_carrier_of(atm, "eth1", false).unwrap();
@@ -156,7 +156,7 @@ fn a_leg_may_be_of_any_kind_and_be_made_anew() {
     for (atm, kind) in &legs {
         let fit = || unfit(&cluster, atm).map_or(Ok(()), Err);
         wait_until("a fit ATM", SETTLE_MAX, fit).unwrap();
-        cluster.hand_over(atm).unwrap();
+        cluster.switchover(atm).unwrap();
         flow();
         let guarded = || is_guarded(&cluster, atm, kind.name);
         wait_until("a guard on the new interface", SETTLE_MAX, guarded).unwrap();

@@ -1,4 +1,4 @@
-//! A client, or a server behind NAT, that has not heard of a takeover goes on talking; a foreign host that claims the VIP is found and contradicted.
+//! A client, or a server behind NAT, that has not heard of a failover goes on talking; a foreign host that claims the VIP is found and contradicted.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -19,7 +19,7 @@ fn pin(cluster: &Cluster, host: &str, address: IpAddr, at: &str) {
 
 /// Hands over from `before` to another ATM, while lines pass on old connections and then on new ones as well, all through `before`.
 /// Returns who is active then.
-fn hand_over_and_talk(cluster: &Cluster, before: &str) -> String {
+fn switchover_and_talk(cluster: &Cluster, before: &str) -> String {
     let lines = cluster.lines(20).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
     let answer = cluster.atmctl(before, &["failover"]).unwrap();
@@ -47,7 +47,7 @@ fn a_client_with_a_stale_entry_goes_on_talking_after_a_failover() {
     let (before, _) = cluster.active().unwrap();
     pin(&cluster, "client", cluster.vip().into(), &before);
     let observer = Observer::start(cluster.lab()).unwrap();
-    let after = hand_over_and_talk(&cluster, &before);
+    let after = switchover_and_talk(&cluster, &before);
 
     // Who passes packets on is no second voice.
     let observation = observer.stop();
@@ -90,7 +90,7 @@ fn a_nat_server_with_a_stale_entry_goes_on_answering_after_a_failover() {
         }
         eprintln!("{row}");
         // What servers answer comes to the former ATM.
-        hand_over_and_talk(&cluster, &before);
+        switchover_and_talk(&cluster, &before);
     }
 }
 
@@ -138,7 +138,7 @@ fn a_foreign_host_that_claims_the_vip_is_told_by_every_atm_and_contradicted() {
         let warned = log.matches("another host claims a virtual address").count();
         assert_eq!(warned, 1, "{atm}: {log}");
     }
-    // It does so once in ten seconds; the announcements of the takeover are over by now or come on top.
+    // It does so once in ten seconds; the announcements of the failover are over by now or come on top.
     let defended = cluster.counter(&active, "gratuitous-arp").unwrap();
     assert!(defended >= announced + 2, "{announced} and {defended}");
 }

@@ -1,4 +1,4 @@
-//! The comparison of takeovers measures what it says: one trial of this product, and one of a peer that must show two voices.
+//! The comparison of failovers measures what it says: one trial of this product, and one of a peer that must show two voices.
 
 use std::process::ExitCode;
 

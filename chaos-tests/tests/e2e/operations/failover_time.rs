@@ -1,4 +1,4 @@
-//! How long a takeover takes, and how long first packets are held, with HeartBeatDelay 50 ms and MaxLostHeartbeats 3.
+//! How long a failover takes, and how long first packets are held, with HeartBeatDelay 50 ms and MaxLostHeartbeats 3.
 //!
 //! The medians are requirements; everything else is printed.
 
@@ -12,7 +12,7 @@ use chaos_tests::observer::{Kind, Observer};
 const KILLS: usize = 10;
 
 /// From kill -9 to the first client packet through the new ATM, at the median.
-const TAKEOVER_MS_MAX: f64 = 600.0;
+const FAILOVER_MS_MAX: f64 = 600.0;
 
 /// New connections a second: retransmissions of the old ones come at 0.2 and 0.6 s and would measure nothing but themselves.
 const OPENINGS: u32 = 200;
@@ -32,7 +32,7 @@ const PHASES: [&str; 6] = [
 ];
 
 #[test]
-fn a_takeover_after_kill_takes_at_most_600_ms_at_the_median() {
+fn a_failover_after_kill_takes_at_most_600_ms_at_the_median() {
     if !ready() {
         return;
     }
@@ -79,13 +79,13 @@ fn a_takeover_after_kill_takes_at_most_600_ms_at_the_median() {
     assert!(report.is_unbroken(), "{report:#?}");
 
     println!(
-        "takeover after kill -9, {KILLS} times, ms: {}",
+        "failover after kill -9, {KILLS} times, ms: {}",
         spread(&totals)
     );
     for (name, phase) in PHASES.iter().zip(&phases) {
         println!("  {name:<22}{}", spread(phase));
     }
-    assert!(part(&totals, 50) <= TAKEOVER_MS_MAX, "{totals:?}");
+    assert!(part(&totals, 50) <= FAILOVER_MS_MAX, "{totals:?}");
 }
 
 #[test]

@@ -45,7 +45,7 @@ fn a_refused_connection_is_an_election_at_once_and_a_stopped_process_is_none() {
 
 /// Five seconds of silence are allowed here, which leaves a second to a loaded machine.
 #[test]
-fn a_pause_within_the_allowed_silence_is_no_takeover() {
+fn a_pause_within_the_allowed_silence_is_no_failover() {
     if !ready() {
         return;
     }

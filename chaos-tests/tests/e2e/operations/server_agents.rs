@@ -18,7 +18,7 @@ const SECOND: &str = "10.1.0.101";
 const FOLLOW_MAX: Duration = Duration::from_secs(20);
 
 /// Connections of earlier versions are looked for every five seconds, and one that was closed is kept for ConnectionTimeout, anew
-/// after each takeover, of which a loaded machine may have some.
+/// after each failover, of which a loaded machine may have some.
 const GONE_MAX: Duration = Duration::from_secs(180);
 
 /// A new active ATM judges after the grace and the next reports (5 s and 2 s) at the latest.

@@ -35,7 +35,7 @@ fn single_owner_under(trouble: Trouble) {
     let heard = voices(&observation.events);
     assert_eq!(verdict, Verdict::SingleOwner, "{heard:#?}");
 
-    // It proves something only if both ATMs spoke, in this order, and were asked and given packets. A takeover for want of
+    // It proves something only if both ATMs spoke, in this order, and were asked and given packets. A failover for want of
     // processor time in between breaks no promise.
     let mac = |host: &str| cluster.lab().host(host).unwrap().mac();
     let speakers = [mac(&blow.before), mac(&blow.after)];
@@ -77,6 +77,6 @@ fn single_owner_when_the_active_atm_is_cut_off_from_everybody() {
 }
 
 #[test]
-fn single_owner_at_a_planned_hand_over() {
+fn single_owner_at_a_planned_switchover() {
     single_owner_under(Trouble::Failover);
 }

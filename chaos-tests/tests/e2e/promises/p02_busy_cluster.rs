@@ -92,7 +92,7 @@ fn either_backup_takes_over() {
             go_on();
             undo.run(&scene).unwrap();
             let name = cluster.name_of(&late).unwrap();
-            wait_until("the hand-over", SETTLE_MAX, || {
+            wait_until("the switchover", SETTLE_MAX, || {
                 let answer = cluster.atmctl(&active, &["failover", "--to", &name]);
                 let is_done = cluster.active().is_ok_and(|(active, _)| active == late);
                 is_done.then_some(()).ok_or(format!("{answer:?}"))

@@ -94,6 +94,6 @@ fn nothing_acknowledged_is_lost_when_the_active_atm_is_cut_off_from_everybody() 
 }
 
 #[test]
-fn nothing_acknowledged_is_lost_at_a_planned_hand_over() {
+fn nothing_acknowledged_is_lost_at_a_planned_switchover() {
     nothing_is_lost_under(Trouble::Failover);
 }

@@ -107,6 +107,6 @@ fn the_claim_gate_holds_when_the_active_atm_is_cut_off_from_everybody() {
 }
 
 #[test]
-fn the_claim_gate_holds_at_a_planned_hand_over() {
+fn the_claim_gate_holds_at_a_planned_switchover() {
     the_gate_holds_under(Trouble::Failover);
 }

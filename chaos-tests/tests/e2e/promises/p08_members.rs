@@ -102,7 +102,7 @@ fn an_atm_that_was_away_follows_a_leader_that_joined_meanwhile() {
     let all = ["1", "2", "3", "4"];
     let cluster = Cluster::start_with(Lab::builder().conf(with(&all))).unwrap();
     become_these(&cluster, &all[..3]);
-    cluster.hand_over("atm1").unwrap();
+    cluster.switchover("atm1").unwrap();
     cluster.lab().fault(Fault::Cut, "atm3").unwrap();
     become_these(&cluster, &all);
     wait_until("atm4 active", SETTLE_MAX, || {

@@ -100,7 +100,7 @@ fn an_active_atm_whose_disk_hangs_falls_silent_and_another_takes_over() {
         .count(Class::Sync)
         .unwrap();
     assert!(hanging.hanging > 0, "{hanging:?}");
-    // As a backup it still answers, and would be no help in the next takeover.
+    // As a backup it still answers, and would be no help in the next failover.
     let notice = format!("{name} cannot serve clients: the disk of its data_dir hangs");
     cluster
         .wait_for(&notice, &survivors, SETTLE_MAX, |status| {

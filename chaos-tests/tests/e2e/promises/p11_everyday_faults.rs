@@ -83,7 +83,7 @@ fn an_atm_that_has_lost_its_clients_hands_over_to_one_that_has_not() {
     assert!(report.is_unbroken(), "{report:#?}");
 }
 
-/// What an operator asks after a takeover: who is where, how far, and why not elsewhere.
+/// What an operator asks after a failover: who is where, how far, and why not elsewhere.
 #[test]
 fn a_successor_counts_no_connection_that_has_ended() {
     if !ready() {
@@ -108,7 +108,7 @@ fn a_successor_counts_no_connection_that_has_ended() {
         (live == 0).then_some(()).ok_or(format!("{live} live"))
     })
     .unwrap();
-    cluster.hand_over(&cluster.others(&active)[0]).unwrap();
+    cluster.switchover(&cluster.others(&active)[0]).unwrap();
     let (successor, after) = cluster.active().unwrap();
     assert!(successor != active && after.epoch > before.epoch);
     assert_eq!(after.connections, 0);

@@ -265,7 +265,7 @@ fn a_check_that_others_can_change_is_not_run_and_status_says_what_to_do() {
 }
 
 #[test]
-fn orders_take_servers_out_of_rotation_and_outlast_a_takeover() {
+fn orders_take_servers_out_of_rotation_and_outlast_a_failover() {
     let Some(scene) = Scene::start() else { return };
     let lasting = scene.cluster.lines(6).unwrap();
     scene.order(&["drain", "serv1"]);
@@ -286,7 +286,7 @@ fn orders_take_servers_out_of_rotation_and_outlast_a_takeover() {
     assert_eq!(
         scene.servers_of_new(4),
         names(&["serv2"]),
-        "after a takeover"
+        "after a failover"
     );
     scene.cluster.mend(&blow).unwrap();
     scene.order(&["enable", "serv1"]);
@@ -305,7 +305,7 @@ fn orders_take_servers_out_of_rotation_and_outlast_a_takeover() {
 }
 
 #[test]
-fn a_blocked_client_stays_out_across_a_takeover_until_its_time_is_over() {
+fn a_blocked_client_stays_out_across_a_failover_until_its_time_is_over() {
     const TIME: Duration = Duration::from_secs(5);
     let Some(scene) = Scene::start() else { return };
     let lasting = scene.cluster.lines(2).unwrap();

@@ -92,7 +92,7 @@ impl World<'_> {
                 }
                 return;
             }
-            Fault::HandOver { to } => {
+            Fault::Switchover { to } => {
                 self.requests.borrow_mut().push(to);
                 return;
             }
@@ -155,7 +155,7 @@ impl World<'_> {
                 }
                 Fault::Leaves { .. } => self.pool.out.set(None),
                 Fault::StalledEngine { atm, .. } => self.atms[atm].machine.stall(false),
-                Fault::Crash { .. } | Fault::Transfer { .. } | Fault::HandOver { .. } => {}
+                Fault::Crash { .. } | Fault::Transfer { .. } | Fault::Switchover { .. } => {}
             }
         }
     }

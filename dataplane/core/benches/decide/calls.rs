@@ -51,7 +51,7 @@ fn run() -> Vec<(&'static str, Vec<Duration>)> {
         epoch: Epoch(2),
         until,
     });
-    measure(forwarder, "a takeover", 1, &|it, now| {
+    measure(forwarder, "a failover", 1, &|it, now| {
         it.set_lease(lease, now, &mut Null)
     });
     measure(forwarder, "all become idle", 3700, &|_, _| {});

@@ -53,7 +53,7 @@ pub struct Progress {
     /// In a word: `pending`, `half-open`, `exchange`, `established`, `inherited`, `idle`, `closing`,
     /// `reset` or `leaving`.
     pub state: &'static str,
-    /// Since its last packet, or since the takeover.
+    /// Since its last packet, or since the failover.
     pub idle: Duration,
     /// Since this ATM has known of it.
     pub age: Duration,

@@ -1,4 +1,4 @@
-//! Stragglers: frames for a VIP, and answers of servers behind NAT, from who has not heard of a takeover yet. A backup passes them to
+//! Stragglers: frames for a VIP, and answers of servers behind NAT, from who has not heard of a failover yet. A backup passes them to
 //! the active ATM, on the leg by which they came.
 //!
 //! Invariant: what is passed on came from no ATM and goes to one, so it is passed on once (ADR-0010).

@@ -60,7 +60,7 @@ impl Web {
             status
                 .tenure
                 .iter()
-                .for_each(|tenure| scrape.takeover(tenure));
+                .for_each(|tenure| scrape.failover(tenure));
         }
         // A thousand servers take longer than a heartbeat can wait.
         let text = crate::host::blocking(&*self.host, || scrape.encode()).await;
@@ -173,7 +173,7 @@ impl Scrape {
         }
     }
 
-    fn takeover(&mut self, tenure: &v1::Tenure) {
+    fn failover(&mut self, tenure: &v1::Tenure) {
         let mut begin = tenure.last_heard_at_ns;
         for (phase, end) in [
             ("election", tenure.leader_at_ns),
@@ -184,7 +184,7 @@ impl Scrape {
         ] {
             if (1..=end).contains(&begin) {
                 self.add_time(
-                    "atm_takeover_phase_seconds",
+                    "atm_failover_phase_seconds",
                     &[("phase", phase)],
                     Duration::from_nanos(end - begin),
                 );

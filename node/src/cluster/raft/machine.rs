@@ -146,7 +146,7 @@ impl Machine {
                 glimpse: watch::Sender::default(),
             }),
         };
-        machine.hand_over_all().await;
+        machine.switchover_all().await;
         Ok(machine)
     }
 
@@ -257,7 +257,7 @@ impl Machine {
         host::blocking(&*self.shared.host, read).await
     }
 
-    async fn hand_over_all(&self) {
+    async fn switchover_all(&self) {
         let (state, index) = self.state();
         self.shared.packets.replaced(&state, index).await;
         self.announce();
@@ -377,7 +377,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
         })
         .await?;
         *self.core() = core;
-        self.hand_over_all().await;
+        self.switchover_all().await;
         Ok(())
     }
 

@@ -2,7 +2,7 @@
 //!
 //! It can commit nothing and has no lease. But a backup that still hears it helps no other ATM to
 //! take over. openraft has such a pause too (`quorum_loss_probe_interval`), and begins it well
-//! before MaxLostHeartbeats are lost: a short delay would end in a takeover.
+//! before MaxLostHeartbeats are lost: a short delay would end in a failover.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -88,7 +88,7 @@ pub(crate) fn advise(settings: &Settings, heartbeat: Duration) {
     if settings.realtime.is_none() && heartbeat < ORDINARY_HEARTBEAT_MIN {
         warn!(
             heartbeat_ms = u64::try_from(heartbeat.as_millis()).unwrap_or(u64::MAX),
-            "HeartBeatDelay is below 50ms and atmd.toml has no realtime: other programs on this host can cause takeovers"
+            "HeartBeatDelay is below 50ms and atmd.toml has no realtime: other programs on this host can cause failovers"
         );
     }
 }

@@ -20,7 +20,7 @@ use super::super::values::{self, Complaint};
 use super::options::listed;
 use super::{Checker, Kind, Singles};
 
-/// Each is a process at every takeover.
+/// Each is a process at every failover.
 const NOTIFY_MAX: usize = 16;
 
 impl<'a> Checker<'a> {

@@ -1,6 +1,6 @@
 //! `Up` and `Down` scripts: each change of a service's health has one run, on the ATM that is active.
 //!
-//! A run is written down when its verdict is, again when an ATM begins it, and is gone when it ended. So across a takeover nobody runs
+//! A run is written down when its verdict is, again when an ATM begins it, and is gone when it ended. So across a failover nobody runs
 //! what ended, and what nobody began is begun. What was begun may or may not have run: the ATM that began it knows, and where it
 //! cannot be asked the run begins again and its event says so.
 

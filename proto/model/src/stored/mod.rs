@@ -150,6 +150,6 @@ named! {
     CheckTls = None Implicit StartTls;
     ForwardingMethod = Direct Tunnel Nat;
     EventKind = ServerDown ServerUp ServiceDown ServiceUp Ordered OrderDropped ScriptBegun ScriptEnded ScriptAgain
-        ScriptRefused Active ClientsBlocked ClientsUnblocked ConfigApplied HandedOver AtmForgotten
+        ScriptRefused Active ClientsBlocked ClientsUnblocked ConfigApplied SwitchedOver AtmForgotten
         AtmJoined AtmLeft AtmOrdered KeyRevoked ClientsForgotten ConfigConfirmed ConfigReverted;
 }

@@ -9,7 +9,7 @@ use crate::ids::Epoch;
 use crate::lease::Term;
 
 /// Pause before a refused step is tried again. Short: a new leader refuses proposals for the moment it takes to store
-/// its own vote, and every takeover waits for that.
+/// its own vote, and every failover waits for that.
 pub(super) const RETRY: Duration = Duration::from_millis(2);
 
 /// Before a successor is looked for, and then another, while the disk does not write. Most disks go

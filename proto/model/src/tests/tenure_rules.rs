@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::Instant;
 use crate::command::{Control, Refusal, Response};
 use crate::ids::{Epoch, NodeId};
-use crate::tenure::{Action, Done, HandOverError, Member, Seen, Tenures, Why};
+use crate::tenure::{Action, Done, Member, Seen, SwitchoverError, Tenures, Why};
 
 const LEASE: Duration = Duration::from_millis(270);
 const TERM: u64 = 7;
@@ -190,7 +190,7 @@ fn an_engine_that_ended_gives_the_claim_up_without_a_spin() {
 fn an_orderly_end_is_silence_then_its_entry_then_the_transfer() {
     let mut tenures = active();
     let group = group([true, true, true], [9, 8, 9]);
-    assert_eq!(tenures.hand_over(None, &group, ms(1000)), Ok(()));
+    assert_eq!(tenures.switchover(None, &group, ms(1000)), Ok(()));
     let see = leading(TERM);
     let catch_up = |deadline| Action::CatchUp(NodeId(3), ms(deadline));
     let first = tenures.step(see, ms(1000));
@@ -235,13 +235,13 @@ fn a_successor_that_is_lost_on_the_way_leaves_the_lead_here() {
         let mut tenures = active();
         let group = group([true, true, true], [9, 9, 9]);
         let to = Some("atm2".to_owned());
-        assert_eq!(tenures.hand_over(to, &group, ms(1000)), Ok(()));
+        assert_eq!(tenures.switchover(to, &group, ms(1000)), Ok(()));
         let see = leading(TERM);
         for done in before.into_iter().chain([lost]) {
             assert_ne!(tenures.step(see, ms(1000)), Action::Rest);
             tenures.done(done, ms(1000));
         }
-        let lost = HandOverError::Lost("atm2".to_owned());
+        let lost = SwitchoverError::Lost("atm2".to_owned());
         assert_eq!(tenures.step(see, ms(6000)), Action::Answer(Err(lost)));
         assert_eq!(tenures.step(see, ms(6000)), Action::Elected(TERM));
     }
@@ -252,7 +252,7 @@ fn a_successor_that_does_not_catch_up_changes_nothing() {
     let mut tenures = active();
     let group = group([true, true, true], [9, 9, 1]);
     let to = Some("atm3".to_owned());
-    assert_eq!(tenures.hand_over(to, &group, ms(1000)), Ok(()));
+    assert_eq!(tenures.switchover(to, &group, ms(1000)), Ok(()));
     let see = leading(TERM);
     assert!(matches!(
         tenures.step(see, ms(1000)),
@@ -261,7 +261,7 @@ fn a_successor_that_does_not_catch_up_changes_nothing() {
     tenures.done(Done::CaughtUp(false), ms(6000));
     assert!(matches!(
         tenures.step(see, ms(6000)),
-        Action::Answer(Err(HandOverError::Behind(name, _))) if name == "atm3"
+        Action::Answer(Err(SwitchoverError::Behind(name, _))) if name == "atm3"
     ));
     assert_eq!(tenures.active(), Some(Epoch(3)));
     assert_eq!(tenures.step(see, ms(6000)), Action::Rest);
@@ -273,32 +273,32 @@ fn a_successor_that_does_not_catch_up_changes_nothing() {
 }
 
 #[test]
-fn a_hand_over_that_cannot_be_changes_nothing() {
+fn a_switchover_that_cannot_be_changes_nothing() {
     let all = group([true, true, true], [9, 9, 9]);
     let refused = |to: Option<&str>, group: &[Member]| {
         let mut tenures = active();
-        let outcome = tenures.hand_over(to.map(str::to_owned), group, ms(1000));
+        let outcome = tenures.switchover(to.map(str::to_owned), group, ms(1000));
         assert_eq!(tenures.active(), Some(Epoch(3)));
         assert_eq!(tenures.step(leading(TERM), ms(1000)), Action::Rest);
         outcome.unwrap_err()
     };
     assert!(matches!(
         refused(Some("atm9"), &all),
-        HandOverError::Unknown(name, known) if name == "atm9" && known == "atm1, atm2, atm3"
+        SwitchoverError::Unknown(name, known) if name == "atm9" && known == "atm1, atm2, atm3"
     ));
     assert!(matches!(
         refused(Some("atm1"), &all),
-        HandOverError::AlreadyActive(_)
+        SwitchoverError::AlreadyActive(_)
     ));
     let nobody = group([true, false, false], [9, 9, 9]);
-    assert_eq!(refused(None, &nobody), HandOverError::NoSuccessor);
+    assert_eq!(refused(None, &nobody), SwitchoverError::NoSuccessor);
     assert!(matches!(
         refused(Some("atm2"), &nobody),
-        HandOverError::Unreachable(name) if name == "atm2"
+        SwitchoverError::Unreachable(name) if name == "atm2"
     ));
     assert_eq!(
-        tenures().hand_over(None, &all, ms(1)),
-        Err(HandOverError::NotActive)
+        tenures().switchover(None, &all, ms(1)),
+        Err(SwitchoverError::NotActive)
     );
 }
 
@@ -315,14 +315,14 @@ fn a_stalled_disk_silences_first_and_hands_over_then() {
     tenures.done(Done::Silent, ms(21));
     assert_eq!(tenures.step(stalled, ms(21)), Action::FindSuccessor);
     let nobody = group([true, false, false], [9, 9, 9]);
-    let refused = tenures.hand_over(None, &nobody, ms(21));
-    assert_eq!(refused, Err(HandOverError::NoSuccessor));
+    let refused = tenures.switchover(None, &nobody, ms(21));
+    assert_eq!(refused, Err(SwitchoverError::NoSuccessor));
     assert_eq!(tenures.step(stalled, ms(22)), Action::Rest);
     // The next claim waits for the disk, and a successor is looked for meanwhile.
     assert_eq!(tenures.step(stalled, ms(23)), Action::Elected(TERM));
     assert_eq!(tenures.step(stalled, ms(23)), Action::Wait(ms(25)));
     assert_eq!(tenures.step(stalled, ms(123)), Action::FindSuccessor);
-    assert!(tenures.hand_over(None, &nobody, ms(123)).is_err());
+    assert!(tenures.switchover(None, &nobody, ms(123)).is_err());
     assert_eq!(tenures.step(stalled, ms(124)), Action::Wait(ms(126)));
     assert_eq!(tenures.step(leading(TERM), ms(126)), begin());
 }
@@ -339,7 +339,7 @@ fn an_elected_atm_whose_disk_has_stalled_passes_the_claim_on_and_ends_no_tenure(
     assert_eq!(tenures.step(stalled, ms(0)), Action::Elected(TERM));
     assert_eq!(tenures.step(stalled, ms(0)), Action::Wait(ms(2)));
     assert_eq!(tenures.step(stalled, ms(100)), Action::FindSuccessor);
-    assert_eq!(tenures.hand_over(None, &all, ms(100)), Ok(()));
+    assert_eq!(tenures.switchover(None, &all, ms(100)), Ok(()));
     let to = NodeId(3);
     let step = tenures.step(stalled, ms(101));
     assert_eq!(step, Action::CatchUp(to, ms(1100)));

@@ -66,7 +66,7 @@ impl Speaker {
 }
 
 #[test]
-fn an_orderly_takeover_is_single_owner() {
+fn an_orderly_failover_is_single_owner() {
     let Some(lab) = lab(2) else { return };
     let (first, second) = (Speaker::on(&lab, "atm1"), Speaker::on(&lab, "atm2"));
     let observer = Observer::start(&lab).unwrap();

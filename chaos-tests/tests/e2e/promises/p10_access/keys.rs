@@ -311,7 +311,7 @@ fn a_cluster_gets_a_new_authority_and_outlives_the_key_of_its_server() {
 }
 
 #[test]
-fn floods_stop_neither_clients_nor_a_takeover() {
+fn floods_stop_neither_clients_nor_a_failover() {
     let Some((cluster, authority)) = start() else {
         return;
     };

@@ -116,7 +116,7 @@ fn arp_as_a_table() {
 }
 
 #[test]
-fn a_takeover_is_announced_in_a_burst_and_then_regularly() {
+fn a_failover_is_announced_in_a_burst_and_then_regularly() {
     let mut rig = Rig::backup();
     let start = rig.now;
     rig.lease(1, at(3_600_000));

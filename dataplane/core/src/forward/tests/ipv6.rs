@@ -417,7 +417,7 @@ fn another_host_that_advertises_the_vip_is_contradicted() {
 }
 
 #[test]
-fn a_takeover_is_announced_to_all_nodes_and_next_hops_are_asked_for() {
+fn a_failover_is_announced_to_all_nodes_and_next_hops_are_asked_for() {
     let mut rig = Rig::backup();
     rig.forwarder.legs.get_mut(Leg::FIRST).interface.link_local = Some(LINK_LOCAL);
     rig.forwarder.install(table6(), rig.now);

@@ -171,7 +171,7 @@ fn answers_need_the_lease_and_must_be_fresh() {
 }
 
 #[test]
-fn after_a_takeover_the_client_is_found_by_the_routes() {
+fn after_a_failover_the_client_is_found_by_the_routes() {
     let mut rig = Rig::backup();
     let mut nat = table();
     nat.applied_index = 2;

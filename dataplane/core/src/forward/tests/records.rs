@@ -1,4 +1,4 @@
-//! Connections as committed records say: on a backup, after a takeover, from a snapshot.
+//! Connections as committed records say: on a backup, after a failover, from a snapshot.
 
 use super::connections::{close, open};
 use super::*;
@@ -52,7 +52,7 @@ fn what_others_were_not_told_of_ends_when_another_one_is_active() {
 }
 
 #[test]
-fn after_a_takeover_every_connection_has_its_full_guarantee() {
+fn after_a_failover_every_connection_has_its_full_guarantee() {
     let mut rig = Rig::with(table(), 1, 1);
     rig.commit(&[open(1)]);
     rig.sleep(Duration::from_secs(29));

@@ -90,7 +90,7 @@ fn there_are_a_thousand_a_second_at_most() {
     assert_eq!([told(1_500), told(100)], [1_000, 10]);
 }
 
-/// The frame of a client that has not heard of a takeover comes from a backup, and the answer must
+/// The frame of a client that has not heard of a failover comes from a backup, and the answer must
 /// not go there.
 #[test]
 fn a_client_whose_packet_was_passed_on_is_told_by_the_way_of_the_kernel() {

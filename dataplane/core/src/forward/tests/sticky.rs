@@ -160,7 +160,7 @@ fn who_is_forgotten_by_order_begins_anew() {
 }
 
 #[test]
-fn a_backup_learns_from_records_and_a_takeover_gives_the_full_time() {
+fn a_backup_learns_from_records_and_a_failover_gives_the_full_time() {
     let mut rig = Rig::backup();
     rig.forwarder.install(compiled(CONFIG, 2).1, rig.now);
     let server = ServerId(2);

@@ -1,4 +1,4 @@
-//! What a backup does with frames of clients that have not heard of a takeover, and what every ATM does with claims of a VIP.
+//! What a backup does with frames of clients that have not heard of a failover, and what every ATM does with claims of a VIP.
 
 use super::*;
 use crate::testing::Recorder;

@@ -447,7 +447,7 @@ function summary() {
       figure("Servers up", share(servers.map(judgeServer))),
       figure("Connections", formatCount(connections)),
       figure("Not yet replicated", formatCount(replication_debt))),
-    actionButton("operator", "Hand over", askHandOver, { enabled: successors().length > 0 }),
+    actionButton("operator", "Hand over", askSwitchover, { enabled: successors().length > 0 }),
   ];
 }
 
@@ -594,7 +594,7 @@ const PHASES = [
 
 function takeoverCard() {
   const { tenure } = state.status;
-  if (!tenure?.leader_at_ns) return card("takeover", "Last takeover", null, note("Not known."));
+  if (!tenure?.leader_at_ns) return card("failover", "Last failover", null, note("Not known."));
   const start = Math.min(tenure.last_heard_at_ns || Infinity, tenure.leader_at_ns);
   const end = Math.max(...PHASES.map(([, field]) => tenure[field]));
   const between = (from, to) => formatDuration(Math.max(0, to - from) / 1e6);
@@ -608,7 +608,7 @@ function takeoverCard() {
   });
   const began = formatTime((tenure.now_unix_ns - (tenure.now_ns - start)) / 1e6);
   const took = tenure.first_arp_at_ns ? `took ${between(start, end)}` : "under way";
-  return card("takeover", "Last takeover", note(`epoch ${tenure.epoch} · ${began} · ${took}`),
+  return card("failover", "Last failover", note(`epoch ${tenure.epoch} · ${began} · ${took}`),
     el("ol.phases", phases),
     note(tenure.first_forward_at_ns
       ? `The first packet was forwarded after ${between(start, tenure.first_forward_at_ns)}.`
@@ -711,7 +711,7 @@ function eventTone(kind) {
   if (kind.endsWith("-down")) return "bad";
   if (kind === "config-reverted") return "warn";
   if (kind.endsWith("-up")) return "good";
-  return ["active", "handed-over"].includes(kind) ? "accent" : "plain";
+  return ["active", "switched-over"].includes(kind) ? "accent" : "plain";
 }
 
 function eventList(events) {
@@ -799,7 +799,7 @@ function successors() {
   return leaseHolder() ? state.status.atms.filter((atm) => judgeAtm(atm).word === "backup") : [];
 }
 
-function askHandOver() {
+function askSwitchover() {
   const { active, epoch } = state.status;
   const names = successors().map(({ name }) => [name, name]);
   ask(`Hand over from ${active}`, "Hand over", [

@@ -23,7 +23,7 @@ impl World {
         let it = self.chance.index(self.processes.len());
         match self.chance.below(100) {
             0..20 => self.if_running(it, Self::stand),
-            20..30 => self.hand_over(),
+            20..30 => self.switchover(),
             30..36 => self.leader(|world, me| {
                 world.transfer(me);
                 Ok(())
@@ -67,8 +67,8 @@ impl World {
         }
     }
 
-    /// An operator asks whoever is active for a hand-over.
-    fn hand_over(&mut self) -> Result<(), Violation> {
+    /// An operator asks whoever is active for a switchover.
+    fn switchover(&mut self) -> Result<(), Violation> {
         if self.planted == Planted::EndsUnbegunTenure {
             return self.end_unbegun();
         }
@@ -86,8 +86,12 @@ impl World {
         let to = self.chance.index(members.len()).to_string();
         let process = &mut self.processes[me];
         let local = process.now(self.now);
-        if process.tenures.hand_over(Some(to), &members, local).is_ok() {
-            self.tally.handovers += 1;
+        if process
+            .tenures
+            .switchover(Some(to), &members, local)
+            .is_ok()
+        {
+            self.tally.switchovers += 1;
             self.tell(|_| format!("{me} begins to hand over"));
         }
         self.go_on(me)

@@ -30,7 +30,7 @@ const ALL: &[Group] = &[Group::Three, Group::Changing, Group::Five];
 #[test]
 fn single_owner_in_fixed_groups() {
     let tally = hold("single_owner_in_fixed_groups", FIXED, 15_000);
-    assert!(tally.handovers > 0 && tally.restarts > 0);
+    assert!(tally.switchovers > 0 && tally.restarts > 0);
 }
 
 #[test]
@@ -119,10 +119,10 @@ fn hold(test: &str, groups: &[Group], runs: u64) -> Tally {
     }
     let mean = sum.waited as f64 / sum.claims.max(1) as f64 / MS as f64;
     println!(
-        "{test}: {runs} runs, {} tenures, {} hand-overs, {} restarts, {} membership changes; \
+        "{test}: {runs} runs, {} tenures, {} switchovers, {} restarts, {} membership changes; \
          mean time from winning to speaking {mean:.1} ms, slowest recovery after the last fault {} ms",
         sum.claims,
-        sum.handovers,
+        sum.switchovers,
         sum.restarts,
         sum.changes,
         slowest / MS
@@ -186,7 +186,7 @@ impl Tally {
     fn add(&mut self, other: Self) {
         self.claims += other.claims;
         self.waited += other.waited;
-        self.handovers += other.handovers;
+        self.switchovers += other.switchovers;
         self.restarts += other.restarts;
         self.changes += other.changes;
         self.moves += other.moves;

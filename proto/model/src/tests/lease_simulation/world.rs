@@ -27,7 +27,7 @@ pub(crate) struct Tally {
     pub(crate) claims: u64,
     /// From winning to speaking, summed over the tenures that spoke.
     pub(crate) waited: True,
-    pub(crate) handovers: u64,
+    pub(crate) switchovers: u64,
     pub(crate) restarts: u64,
     pub(crate) changes: u64,
     /// From the end of all faults to the first lease after it.
@@ -40,7 +40,7 @@ pub(crate) struct Tally {
     pub(crate) most_active: u32,
 }
 
-/// Faults come to an end so that somebody must speak: within this time, in which a hand-over may have to be given up.
+/// Faults come to an end so that somebody must speak: within this time, in which a switchover may have to be given up.
 const HEALED_WITHIN: True = 8_000 * MS;
 /// Of every leader and every election timer.
 const HEARTBEAT: True = 30 * MS;

@@ -1,13 +1,13 @@
-//! One takeover, from what the observer heard and what the new ATM says of itself. Pure.
+//! One failover, from what the observer heard and what the new ATM says of itself. Pure.
 
 use serde::Serialize;
 
 use crate::cluster::Tenure;
 use crate::observer::{Event, Kind, Mac};
 
-/// One takeover by phase.
+/// One failover by phase.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct Takeover {
+pub struct Failover {
     /// What was done to the old active ATM.
     pub cause: String,
     /// The old active ATM's host.
@@ -17,7 +17,7 @@ pub struct Takeover {
     pub milestones: Vec<Milestone>,
 }
 
-/// An instant of a takeover.
+/// An instant of a failover.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct Milestone {
     pub name: &'static str,
@@ -27,7 +27,7 @@ pub struct Milestone {
     pub at_ms: f64,
 }
 
-/// What the observer heard of a takeover. Times are nanoseconds since 1970.
+/// What the observer heard of a failover. Times are nanoseconds since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Heard {
     /// The new active ATM.
@@ -41,7 +41,7 @@ pub(super) struct Heard {
 }
 
 impl Heard {
-    /// The first takeover after `since` by another than `old`, complete with a forwarded packet;
+    /// The first failover after `since` by another than `old`, complete with a forwarded packet;
     /// `None`: not yet.
     pub(super) fn among(events: &[Event], old: Mac, since: u64) -> Option<Self> {
         let forwards = |event: &Event| matches!(event.kind, Kind::Tunnelled | Kind::Direct);
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_takeover_is_complete_with_its_first_packet() {
+    fn a_failover_is_complete_with_its_first_packet() {
         let events = [
             event(90, OLD, Kind::GratuitousArp),
             event(99, OLD, Kind::Tunnelled),

@@ -14,13 +14,13 @@ pub const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 /// meanwhile.
 const LAST_ENTRY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// From silence to the successor's tenure. Past that the hand-over has failed, and whoever is
+/// From silence to the successor's tenure. Past that the switchover has failed, and whoever is
 /// elected claims the VIPs.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Why a hand-over did not happen.
+/// Why a switchover did not happen.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum HandOverError {
+pub enum SwitchoverError {
     /// Only the active ATM can.
     #[error("this ATM is not active")]
     NotActive,
@@ -50,9 +50,9 @@ pub enum HandOverError {
     NotCommitted(String),
 }
 
-/// A hand-over that happened.
+/// A switchover that happened.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct HandedOver {
+pub struct SwitchedOver {
     /// Who was active.
     pub from: String,
     /// Who is.
@@ -63,7 +63,7 @@ pub struct HandedOver {
     pub elapsed: Duration,
 }
 
-/// A member of the group, as a hand-over sees it.
+/// A member of the group, as a switchover sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
     /// Its number.
@@ -87,7 +87,7 @@ pub(super) enum Under {
 }
 
 #[derive(Debug)]
-pub(super) struct HandOver {
+pub(super) struct Switchover {
     pub(super) held: Held,
     /// The disk has stalled: silent from the beginning.
     pub(super) stalled: bool,
@@ -96,12 +96,12 @@ pub(super) struct HandOver {
     pub(super) asked: Instant,
     /// When the packet path fell silent.
     pub(super) silent: Instant,
-    pub(super) step: HandOverStep,
+    pub(super) step: SwitchoverStep,
     pub(super) under: Under,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum HandOverStep {
+pub(super) enum SwitchoverStep {
     CatchUp,
     Silence,
     End,
@@ -110,7 +110,7 @@ pub(super) enum HandOverStep {
     Await,
 }
 
-impl HandOver {
+impl Switchover {
     pub(super) fn next(&mut self) -> Action {
         if self.under != Under::Due {
             return Action::Rest;
@@ -118,20 +118,20 @@ impl HandOver {
         self.under = Under::Way;
         let epoch = self.held.epoch;
         match self.step {
-            HandOverStep::CatchUp => Action::CatchUp(self.to, self.asked + CATCH_UP_TIMEOUT),
-            HandOverStep::Silence => Action::FallSilent(Why::Asked),
-            HandOverStep::End => Action::Propose(Control::EndEpoch { epoch }),
-            HandOverStep::CatchUpAgain => {
+            SwitchoverStep::CatchUp => Action::CatchUp(self.to, self.asked + CATCH_UP_TIMEOUT),
+            SwitchoverStep::Silence => Action::FallSilent(Why::Asked),
+            SwitchoverStep::End => Action::Propose(Control::EndEpoch { epoch }),
+            SwitchoverStep::CatchUpAgain => {
                 Action::CatchUp(self.to, self.silent + LAST_ENTRY_TIMEOUT)
             }
-            HandOverStep::Transfer => Action::Transfer(self.to),
-            HandOverStep::Await => Action::AwaitSuccessor(epoch, self.silent + SUCCESSOR_TIMEOUT),
+            SwitchoverStep::Transfer => Action::Transfer(self.to),
+            SwitchoverStep::Await => Action::AwaitSuccessor(epoch, self.silent + SUCCESSOR_TIMEOUT),
         }
     }
 
     /// The tenure that goes on if this is over now.
     pub(super) fn untouched(&self) -> Option<Held> {
-        (self.step == HandOverStep::CatchUp && !self.stalled).then_some(self.held)
+        (self.step == SwitchoverStep::CatchUp && !self.stalled).then_some(self.held)
     }
 
     /// `Some`: it is over.
@@ -140,40 +140,42 @@ impl HandOver {
         done: Done,
         now: Instant,
         from: &str,
-    ) -> Option<Result<HandedOver, HandOverError>> {
+    ) -> Option<Result<SwitchedOver, SwitchoverError>> {
         self.under = Under::Due;
-        let not_committed = |what: String| Some(Err(HandOverError::NotCommitted(what)));
+        let not_committed = |what: String| Some(Err(SwitchoverError::NotCommitted(what)));
         self.step = match (self.step, done) {
-            (HandOverStep::CatchUp, Done::CaughtUp(true)) => HandOverStep::Silence,
-            (HandOverStep::CatchUp, Done::CaughtUp(false)) => {
+            (SwitchoverStep::CatchUp, Done::CaughtUp(true)) => SwitchoverStep::Silence,
+            (SwitchoverStep::CatchUp, Done::CaughtUp(false)) => {
                 let name = std::mem::take(&mut self.name);
-                return Some(Err(HandOverError::Behind(name, CATCH_UP_TIMEOUT)));
+                return Some(Err(SwitchoverError::Behind(name, CATCH_UP_TIMEOUT)));
             }
-            (HandOverStep::Silence, Done::Silent) => {
+            (SwitchoverStep::Silence, Done::Silent) => {
                 self.silent = now;
-                HandOverStep::End
+                SwitchoverStep::End
             }
-            (HandOverStep::End, Done::Answered(Ok(Response::EpochEnded))) => {
-                HandOverStep::CatchUpAgain
+            (SwitchoverStep::End, Done::Answered(Ok(Response::EpochEnded))) => {
+                SwitchoverStep::CatchUpAgain
             }
-            (HandOverStep::End, Done::Answered(Ok(other))) => {
+            (SwitchoverStep::End, Done::Answered(Ok(other))) => {
                 return not_committed(format!("{other:?}"));
             }
-            (HandOverStep::End, Done::Answered(Err(error))) => return not_committed(error),
-            (HandOverStep::CatchUpAgain, Done::CaughtUp(true)) => HandOverStep::Transfer,
-            (HandOverStep::Transfer, Done::Transferred(Ok(()))) => HandOverStep::Await,
-            (HandOverStep::Transfer, Done::Transferred(Err(error))) => return not_committed(error),
-            (HandOverStep::Await, Done::Successor(Some((epoch, to)))) => {
-                return Some(Ok(HandedOver {
+            (SwitchoverStep::End, Done::Answered(Err(error))) => return not_committed(error),
+            (SwitchoverStep::CatchUpAgain, Done::CaughtUp(true)) => SwitchoverStep::Transfer,
+            (SwitchoverStep::Transfer, Done::Transferred(Ok(()))) => SwitchoverStep::Await,
+            (SwitchoverStep::Transfer, Done::Transferred(Err(error))) => {
+                return not_committed(error);
+            }
+            (SwitchoverStep::Await, Done::Successor(Some((epoch, to)))) => {
+                return Some(Ok(SwitchedOver {
                     from: from.to_owned(),
                     to,
                     epoch,
                     elapsed: now.saturating_since(self.asked),
                 }));
             }
-            (HandOverStep::CatchUpAgain, Done::CaughtUp(false))
-            | (HandOverStep::Await, Done::Successor(None)) => {
-                return Some(Err(HandOverError::Lost(std::mem::take(&mut self.name))));
+            (SwitchoverStep::CatchUpAgain, Done::CaughtUp(false))
+            | (SwitchoverStep::Await, Done::Successor(None)) => {
+                return Some(Err(SwitchoverError::Lost(std::mem::take(&mut self.name))));
             }
             (step, _) => {
                 // An answer to something else: what is under way stays so.
