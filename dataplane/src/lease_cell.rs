@@ -60,7 +60,7 @@ impl LeaseCell {
         Self::default()
     }
 
-    /// Begins the tenure of `epoch`, held until just before `until`, and wakes the engine.
+    /// Begins the ownership of `epoch`, held until just before `until`, and wakes the engine.
     ///
     /// `false`, and nothing changes, when `epoch` is not newer than every epoch granted here before: epochs are never
     /// reused, and the first is 1.
@@ -94,7 +94,7 @@ impl LeaseCell {
         allowed
     }
 
-    /// Ends the present tenure: nothing extends it again. Takes effect with the engine's next look, which is before its next send.
+    /// Ends the present ownership: nothing extends it again. Takes effect with the engine's next look, which is before its next send.
     pub fn revoke(&self) {
         let mut revoked = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
         revoked.0 = true;
@@ -133,7 +133,7 @@ impl LeaseCell {
 
     fn tell_gate(&self, until: u64) {
         if let Some(gate) = self.gate.get() {
-            // In this order, no rule of an earlier tenure meets the new deadline.
+            // In this order, no rule of an earlier ownership meets the new deadline.
             gate.set_epoch(self.epoch.load(Ordering::Relaxed));
             gate.set_deadline(until);
         }
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tenure_from_grant_to_revoke() {
+    fn a_ownership_from_grant_to_revoke() {
         let cell = LeaseCell::new();
         assert_eq!(cell.read(), None);
         assert!(!cell.extend(Epoch(1), at(5)), "nothing was granted");
@@ -184,7 +184,7 @@ mod tests {
         assert!(!cell.grant(Epoch(1), at(40)), "an epoch is never reused");
         assert!(
             cell.grant(Epoch(2), at(12)),
-            "a later tenure may end earlier"
+            "a later ownership may end earlier"
         );
         assert_eq!(
             cell.read(),
@@ -195,9 +195,9 @@ mod tests {
         );
     }
 
-    /// Every deadline names its epoch in its upper bits: a reader that mixes two tenures is caught at once.
+    /// Every deadline names its epoch in its upper bits: a reader that mixes two ownerships is caught at once.
     #[test]
-    fn a_reader_never_mixes_two_tenures() {
+    fn a_reader_never_mixes_two_ownerships() {
         const EPOCHS: u64 = 100_000;
         let cell = LeaseCell::new();
         let done = AtomicBool::new(false);
@@ -210,7 +210,7 @@ mod tests {
                         while !done.load(Ordering::Relaxed) {
                             if let Some(lease) = cell.read() {
                                 assert_eq!(lease.until.as_nanos() >> 8, lease.epoch.0);
-                                assert!(lease.epoch.0 >= newest, "a tenure came back");
+                                assert!(lease.epoch.0 >= newest, "an ownership came back");
                                 newest = lease.epoch.0;
                                 seen += 1;
                             }

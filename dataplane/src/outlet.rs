@@ -43,7 +43,7 @@ pub(crate) struct Outlet {
     /// This host uses the VIPs: a switch would not bring it what it is sent.
     keeps_own: bool,
     lease: Arc<LeaseCell>,
-    /// The tenure this batch was decided under; `None`: no lease was held.
+    /// The ownership this batch was decided under; `None`: no lease was held.
     authorised: Option<Epoch>,
     /// This epoch and every earlier one was given up by [`relinquish`](Self::relinquish).
     barred: Option<Epoch>,

@@ -1,7 +1,7 @@
 //! P3: a new active ATM speaks only after it has applied its BeginEpoch, hence everything before, and its forwarding table
 //! holds that.
 //!
-//! Two things are compared with a tenure's timeline: the begin of its lease, and the voices that were heard. A voice belongs to the first epoch of its ATM after all epochs that others had claimed by then, provided that every
+//! Two things are compared with an ownership's timeline: the begin of its lease, and the voices that were heard. A voice belongs to the first epoch of its ATM after all epochs that others had claimed by then, provided that every
 //! epoch in between is known to be another's; otherwise it is counted as unproved.
 
 use std::collections::BTreeMap;
@@ -9,12 +9,12 @@ use std::collections::BTreeMap;
 use super::CLOCK_TOLERANCE_NS;
 use super::leases::leases;
 use super::verdict::{Checker, Findings, Verdict, millis};
-use crate::history::{Event, Op, Tenure, Voice};
+use crate::history::{Event, Op, Ownership, Voice};
 
-/// Judges the begin of every tenure among `events`.
+/// Judges the begin of every ownership among `events`.
 pub(super) fn check(events: &[Event]) -> Verdict {
     let known = Known::among(events);
-    if known.tenures.is_empty() {
+    if known.failover.is_empty() {
         return Verdict::nothing(Checker::ClaimGate);
     }
     let mut gate = Gate {
@@ -23,22 +23,22 @@ pub(super) fn check(events: &[Event]) -> Verdict {
         proved: 0,
         unproved: 0,
     };
-    for tenure in known.tenures.values() {
-        if tenure.table_index < tenure.index && tenure.claimed_ns.is_some() {
+    for ownership in known.failover.values() {
+        if ownership.table_index < ownership.index && ownership.claimed_ns.is_some() {
             gate.findings.add(
                 format!(
                     "{} claimed epoch {} with a table of index {}, its BeginEpoch is {}",
-                    tenure.atm, tenure.epoch, tenure.table_index, tenure.index
+                    ownership.atm, ownership.epoch, ownership.table_index, ownership.index
                 ),
-                timeline(tenure),
+                timeline(ownership),
             );
         }
         // These are instants of one clock.
-        gate.compare(tenure, "began its lease", tenure.claimed_ns, 0);
+        gate.compare(ownership, "began its lease", ownership.claimed_ns, 0);
     }
     for (&(epoch, atm), &from) in &lease_begins(events) {
-        match known.tenure(epoch, atm) {
-            Some(tenure) => gate.compare(tenure, "held the lease", Some(from), 0),
+        match known.ownership(epoch, atm) {
+            Some(ownership) => gate.compare(ownership, "held the lease", Some(from), 0),
             None => gate.unproved += 1,
         }
     }
@@ -47,8 +47,8 @@ pub(super) fn check(events: &[Event]) -> Verdict {
             continue;
         };
         match known.belongs_to(voice) {
-            Some(tenure) => gate.compare(
-                tenure,
+            Some(ownership) => gate.compare(
+                ownership,
                 "was heard",
                 Some(voice.first_ns),
                 CLOCK_TOLERANCE_NS,
@@ -57,8 +57,8 @@ pub(super) fn check(events: &[Event]) -> Verdict {
         }
     }
     let summary = format!(
-        "{} tenures, {} begins compared, {} without a timeline",
-        known.tenures.len(),
+        "{} ownerships, {} begins compared, {} without a timeline",
+        known.failover.len(),
         gate.proved,
         gate.unproved
     );
@@ -68,7 +68,7 @@ pub(super) fn check(events: &[Event]) -> Verdict {
 /// What is known of epochs.
 struct Known<'a> {
     /// Timelines, by epoch and ATM.
-    tenures: BTreeMap<(u64, &'a str), &'a Tenure>,
+    failover: BTreeMap<(u64, &'a str), &'a Ownership>,
     holders: BTreeMap<u64, &'a str>,
     /// From when on an epoch was active.
     claims: Vec<(u64, u64, &'a str)>,
@@ -82,25 +82,29 @@ struct Gate<'a> {
 }
 
 impl Gate<'_> {
-    fn compare(&mut self, tenure: &Tenure, what: &str, at: Option<u64>, tolerance: u64) {
+    fn compare(&mut self, ownership: &Ownership, what: &str, at: Option<u64>, tolerance: u64) {
         let Some(at) = at else { return };
-        debug_assert!(self.known.tenure(tenure.epoch, &tenure.atm).is_some());
+        debug_assert!(
+            self.known
+                .ownership(ownership.epoch, &ownership.atm)
+                .is_some()
+        );
         self.proved += 1;
         let gates = [
-            ("applied its BeginEpoch", tenure.applied_ns),
-            ("its table held it", tenure.table_ns),
+            ("applied its BeginEpoch", ownership.applied_ns),
+            ("its table held it", ownership.table_ns),
         ];
         for (gate, open) in gates {
             let early = open.saturating_sub(at);
             if early > tolerance {
-                let moments = timeline(tenure)
+                let moments = timeline(ownership)
                     .into_iter()
-                    .chain([(at, format!("{} {what}", tenure.atm))]);
+                    .chain([(at, format!("{} {what}", ownership.atm))]);
                 self.findings.add(
                     format!(
                         "{} {what} in epoch {} {} before {gate}",
-                        tenure.atm,
-                        tenure.epoch,
+                        ownership.atm,
+                        ownership.epoch,
                         millis(early)
                     ),
                     moments,
@@ -113,20 +117,20 @@ impl Gate<'_> {
 impl<'a> Known<'a> {
     fn among(events: &'a [Event]) -> Self {
         let mut known = Self {
-            tenures: BTreeMap::new(),
+            failover: BTreeMap::new(),
             holders: BTreeMap::new(),
             claims: Vec::new(),
         };
         for event in events {
-            if let Op::Tenure(tenure) = &event.op {
-                known.holders.insert(tenure.epoch, &tenure.atm);
-                let key = (tenure.epoch, tenure.atm.as_str());
+            if let Op::Ownership(ownership) = &event.op {
+                known.holders.insert(ownership.epoch, &ownership.atm);
+                let key = (ownership.epoch, ownership.atm.as_str());
                 // A timeline is read again and again, and fills up.
-                known.tenures.insert(key, tenure);
-                let begins = tenure.claimed_ns.into_iter();
+                known.failover.insert(key, ownership);
+                let begins = ownership.claimed_ns.into_iter();
                 known
                     .claims
-                    .extend(begins.map(|at| (at, tenure.epoch, tenure.atm.as_str())));
+                    .extend(begins.map(|at| (at, ownership.epoch, ownership.atm.as_str())));
             } else if let Op::Epoch { epoch, atm, .. } = &event.op {
                 known.holders.insert(*epoch, atm);
             }
@@ -138,12 +142,12 @@ impl<'a> Known<'a> {
         known
     }
 
-    fn tenure(&self, epoch: u64, atm: &str) -> Option<&'a Tenure> {
-        self.tenures.get(&(epoch, atm)).copied()
+    fn ownership(&self, epoch: u64, atm: &str) -> Option<&'a Ownership> {
+        self.failover.get(&(epoch, atm)).copied()
     }
 
-    /// The tenure in which `voice` must have begun, if that is certain.
-    fn belongs_to(&self, voice: &Voice) -> Option<&'a Tenure> {
+    /// The ownership in which `voice` must have begun, if that is certain.
+    fn belongs_to(&self, voice: &Voice) -> Option<&'a Ownership> {
         let others = self
             .claims
             .iter()
@@ -155,7 +159,7 @@ impl<'a> Known<'a> {
         loop {
             next += 1;
             if *self.holders.get(&next)? == voice.atm {
-                return self.tenure(next, &voice.atm);
+                return self.ownership(next, &voice.atm);
             }
         }
     }
@@ -173,21 +177,21 @@ fn lease_begins(events: &[Event]) -> BTreeMap<(u64, &str), u64> {
     begins
 }
 
-fn timeline(tenure: &Tenure) -> Vec<(u64, String)> {
-    let Tenure {
+fn timeline(ownership: &Ownership) -> Vec<(u64, String)> {
+    let Ownership {
         atm,
         epoch,
         index,
         table_index,
         ..
-    } = tenure;
+    } = ownership;
     vec![
         (
-            tenure.applied_ns,
+            ownership.applied_ns,
             format!("{atm} applied BeginEpoch of {epoch} at index {index}"),
         ),
         (
-            tenure.table_ns,
+            ownership.table_ns,
             format!("{atm}'s table held index {table_index}"),
         ),
     ]
@@ -205,9 +209,9 @@ mod tests {
     const VIP: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 100);
     const MS: u64 = 1_000_000;
 
-    /// A tenure that applied at `applied`, whose table held it 10 ms later, and that claimed 20 ms later.
-    fn tenure(epoch: u64, atm: &str, applied: u64) -> Tenure {
-        Tenure {
+    /// An ownership that applied at `applied`, whose table held it 10 ms later, and that claimed 20 ms later.
+    fn ownership(epoch: u64, atm: &str, applied: u64) -> Ownership {
+        Ownership {
             atm: atm.to_owned(),
             epoch,
             index: epoch * 10,
@@ -218,8 +222,8 @@ mod tests {
         }
     }
 
-    fn fact(tenure: Tenure) -> Op {
-        Op::Tenure(Box::new(tenure))
+    fn fact(ownership: Ownership) -> Op {
+        Op::Ownership(Box::new(ownership))
     }
 
     fn voice(atm: &str, first: u64) -> Op {
@@ -250,10 +254,10 @@ mod tests {
     }
 
     #[test]
-    fn tenures_that_wait_at_the_gate_are_accepted() {
+    fn ownerships_that_wait_at_the_gate_are_accepted() {
         let sound = vec![
-            fact(tenure(1, "a", 100)),
-            fact(tenure(2, "b", 1000)),
+            fact(ownership(1, "a", 100)),
+            fact(ownership(2, "b", 1000)),
             voice("a", 121),
             voice("b", 1021),
             voice("a", 2121),
@@ -267,13 +271,13 @@ mod tests {
                 seen_by: "b".to_owned(),
             },
             lease("a", 3, 2120),
-            fact(tenure(4, "b", 3000)),
+            fact(ownership(4, "b", 3000)),
             voice("b", 3021),
             // Begun and never spoken.
-            fact(Tenure {
+            fact(Ownership {
                 table_index: 0,
                 claimed_ns: None,
-                ..tenure(5, "a", 4000)
+                ..ownership(5, "a", 4000)
             }),
         ];
         assert_eq!(judge(sound), (Outcome::Holds, vec![]));
@@ -282,37 +286,37 @@ mod tests {
 
     #[test]
     fn whoever_passes_the_gate_too_early_is_found() {
-        let before = fact(tenure(1, "b", 10));
+        let before = fact(ownership(1, "b", 10));
         for (ops, word) in [
             (
-                vec![fact(Tenure {
+                vec![fact(Ownership {
                     claimed_ns: Some(1009 * MS),
-                    ..tenure(2, "a", 1000)
+                    ..ownership(2, "a", 1000)
                 })],
                 "a began its lease in epoch 2 1.000 ms before its table",
             ),
             (
-                vec![fact(Tenure {
+                vec![fact(Ownership {
                     table_index: 19,
-                    ..tenure(2, "a", 1000)
+                    ..ownership(2, "a", 1000)
                 })],
                 "table of index 19",
             ),
             (
-                vec![fact(tenure(2, "a", 1000)), lease("a", 2, 1009)],
+                vec![fact(ownership(2, "a", 1000)), lease("a", 2, 1009)],
                 "held the lease in epoch 2 1.000 ms before its table",
             ),
             (
                 vec![
                     before.clone(),
-                    fact(tenure(2, "a", 1000)),
+                    fact(ownership(2, "a", 1000)),
                     voice("b", 31),
                     voice("a", 1005),
                 ],
                 "a was heard in epoch 2 5.000 ms before its table",
             ),
             (
-                vec![fact(tenure(1, "a", 1000)), voice("a", 1005)],
+                vec![fact(ownership(1, "a", 1000)), voice("a", 1005)],
                 "a was heard in epoch 1 5.000 ms before its table",
             ),
         ] {
@@ -321,7 +325,7 @@ mod tests {
             assert!(found[0].contains(word), "{found:?}");
         }
         // Before even its BeginEpoch: two gates are passed.
-        let early = vec![fact(tenure(1, "a", 1000)), voice("a", 900)];
+        let early = vec![fact(ownership(1, "a", 1000)), voice("a", 900)];
         assert_eq!(judge(early).1.len(), 2);
     }
 
@@ -329,8 +333,8 @@ mod tests {
     fn a_frame_that_may_belong_to_another_epoch_accuses_nobody() {
         // Epoch 2 is unknown: it may be a's, and its speech may be of that.
         let ops = vec![
-            fact(tenure(1, "b", 10)),
-            fact(tenure(3, "a", 1000)),
+            fact(ownership(1, "b", 10)),
+            fact(ownership(3, "a", 1000)),
             voice("b", 31),
             voice("a", 500),
         ];

@@ -1,4 +1,4 @@
-//! An epoch is the number of one tenure: it has one holder and one place in the log, and it grows with the log and with time.
+//! An epoch is the number of one ownership: it has one holder and one place in the log, and it grows with the log and with time.
 
 use std::collections::BTreeMap;
 
@@ -28,8 +28,13 @@ pub(super) fn check(events: &[Event]) -> Verdict {
         } = &event.op
         {
             (*epoch, atm, *index, seen_by)
-        } else if let Op::Tenure(tenure) = &event.op {
-            (tenure.epoch, &tenure.atm, tenure.index, &tenure.atm)
+        } else if let Op::Ownership(ownership) = &event.op {
+            (
+                ownership.epoch,
+                &ownership.atm,
+                ownership.index,
+                &ownership.atm,
+            )
         } else {
             continue;
         };
@@ -43,7 +48,7 @@ pub(super) fn check(events: &[Event]) -> Verdict {
         if (first.atm, first.index) != (this.atm, this.index) {
             findings.add(
                 format!(
-                    "epoch {epoch} is two tenures: of {} at index {} and of {} at index {}",
+                    "epoch {epoch} is two ownerships: of {} at index {} and of {} at index {}",
                     first.atm, first.index, this.atm, this.index
                 ),
                 [says(epoch, &first), says(epoch, &this)],
@@ -113,8 +118,12 @@ fn held_from(events: &[Event]) -> BTreeMap<(u64, &str), u64> {
         .filter(|lease| lease.from_ns < lease.end_ns())
         .map(|lease| (lease.epoch, lease.atm.as_str(), lease.from_ns));
     let claims = events.iter().filter_map(|event| {
-        if let Op::Tenure(tenure) = &event.op {
-            Some((tenure.epoch, tenure.atm.as_str(), tenure.claimed_ns?))
+        if let Op::Ownership(ownership) = &event.op {
+            Some((
+                ownership.epoch,
+                ownership.atm.as_str(),
+                ownership.claimed_ns?,
+            ))
         } else {
             None
         }
@@ -144,7 +153,7 @@ mod tests {
     use super::super::Outcome;
     use super::*;
     use crate::checkers::testing::{History, judged};
-    use crate::history::{Lease, Tenure};
+    use crate::history::{Lease, Ownership};
 
     fn epoch(epoch: u64, atm: &str, index: u64, seen_by: &str) -> Op {
         Op::Epoch {
@@ -165,8 +174,8 @@ mod tests {
         })
     }
 
-    fn tenure(epoch: u64, atm: &str, index: u64, claimed_ns: Option<u64>) -> Op {
-        Op::Tenure(Box::new(Tenure {
+    fn ownership(epoch: u64, atm: &str, index: u64, claimed_ns: Option<u64>) -> Op {
+        Op::Ownership(Box::new(Ownership {
             atm: atm.to_owned(),
             epoch,
             index,
@@ -188,10 +197,10 @@ mod tests {
             epoch(2, "b", 20, "b"),
             // A lagging ATM learns of it later.
             epoch(1, "a", 10, "c"),
-            tenure(3, "a", 30, Some(500)),
+            ownership(3, "a", 30, Some(500)),
             // Begun, and lost before it was held.
-            tenure(4, "b", 40, None),
-            tenure(5, "a", 50, Some(700)),
+            ownership(4, "b", 40, None),
+            ownership(5, "a", 50, Some(700)),
             lease(3, "a", 500),
             lease(3, "a", 550),
             lease(5, "a", 710),
@@ -205,11 +214,11 @@ mod tests {
         for (ops, word) in [
             (
                 vec![epoch(1, "a", 10, "a"), epoch(1, "b", 10, "b")],
-                "two tenures",
+                "two ownerships",
             ),
             (
-                vec![epoch(1, "a", 10, "a"), tenure(1, "a", 11, None)],
-                "two tenures",
+                vec![epoch(1, "a", 10, "a"), ownership(1, "a", 11, None)],
+                "two ownerships",
             ),
             (
                 vec![epoch(1, "a", 10, "a"), epoch(2, "b", 10, "a")],

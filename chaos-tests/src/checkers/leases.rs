@@ -136,7 +136,7 @@ mod tests {
             ("b/2:9-20 a/1:0-10", 1),
             ("a/1:0-100x50 b/2:49-60", 1),
             ("a/1:0-100 a/1:5-15 b/2:50-60", 1),
-            // Two tenures of one ATM: the deadline of one extended the other.
+            // Two ownerships of one ATM: the deadline of one extended the other.
             ("a/1:0-10 a/2:9-20", 1),
             ("a/1:0-10 b/2:1-9 c/3:2-8", 3),
             ("a/1:5-6 b/2:5-6", 1),

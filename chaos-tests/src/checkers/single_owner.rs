@@ -2,7 +2,7 @@
 //! observer decides ([`overlaps`](crate::observer::overlaps)); its findings are taken over.
 //!
 //! From the wire alone, an ATM that gets the VIP back soon cannot be told from two that announce by turns. Where the ATMs' own leases are
-//! known, they decide that one question: two tenures, one after the other, are what they look like.
+//! known, they decide that one question: two ownerships, one after the other, are what they look like.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -244,7 +244,7 @@ mod tests {
         let wire = History::default()
             .fact(90 * MS, observation(0))
             .fact(80 * MS, Op::SplitBrain(Box::new(returned)));
-        let tenures = |a_again: u64, b_until: u64| {
+        let failover = |a_again: u64, b_until: u64| {
             wire.clone().facts([
                 (0, lease("a", 1, 0, 8 * MS)),
                 (9 * MS, lease("b", 2, 9 * MS, b_until)),
@@ -255,17 +255,17 @@ mod tests {
             ("no leases are known", wire.clone(), Outcome::Violated),
             (
                 "one after the other",
-                tenures(79 * MS, 60 * MS),
+                failover(79 * MS, 60 * MS),
                 Outcome::Holds,
             ),
             (
                 "b had not ended",
-                tenures(79 * MS, 79 * MS + 1),
+                failover(79 * MS, 79 * MS + 1),
                 Outcome::Violated,
             ),
             (
                 "a spoke before its lease",
-                tenures(82 * MS, 60 * MS),
+                failover(82 * MS, 60 * MS),
                 Outcome::Violated,
             ),
             (

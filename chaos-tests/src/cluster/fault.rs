@@ -38,7 +38,7 @@ pub struct Blow {
     pub struck_at: u64,
     /// Host of the ATM that was active.
     pub before: String,
-    /// The tenure that ended.
+    /// The ownership that ended.
     pub epoch: u64,
     /// Host of the ATM that is active.
     pub after: String,
@@ -54,8 +54,9 @@ impl Cluster {
         let mut early = None;
         for _ in 0..ATTEMPTS_MAX {
             let blow = self.strike_once(trouble)?;
-            let tenure = blow.status.tenure;
-            let elected_at = tenure.map_or(0, |tenure| tenure.unix_ns(tenure.leader_at_ns));
+            let ownership = blow.status.ownership;
+            let elected_at =
+                ownership.map_or(0, |ownership| ownership.unix_ns(ownership.leader_at_ns));
             if elected_at > blow.struck_at {
                 return Ok(blow);
             }
@@ -90,8 +91,8 @@ impl Cluster {
         let status = self.wait_for("another active ATM", &survivors, SETTLE_MAX, |status| {
             status.epoch > epoch
                 && status
-                    .tenure
-                    .is_some_and(|tenure| tenure.epoch == status.epoch)
+                    .ownership
+                    .is_some_and(|ownership| ownership.epoch == status.epoch)
                 && status.active.as_ref().is_some_and(|active| *active != name)
         })?;
         let after = self.host_of(status.active.as_deref().unwrap_or_default())?;

@@ -18,7 +18,7 @@ pub use error::ClusterError;
 pub use fault::{Blow, SETTLE_MAX, Trouble};
 pub use running::{Answer, Cluster, on_every_address};
 pub use status::{
-    Applied, Atm, Finding, Problem, Role, Server, ServerReport, ServerService, Status, Tenure,
+    Applied, Atm, Finding, Ownership, Problem, Role, Server, ServerReport, ServerService, Status,
     VirtualHost,
 };
 pub use traffic::{LINES_INTERVAL, OPEN_MAX};

@@ -9,7 +9,7 @@ pub struct Status {
     pub answered_by: String,
     /// The ATM that holds the lease.
     pub active: Option<String>,
-    /// Number of the latest tenure.
+    /// Number of the latest ownership.
     pub epoch: u64,
     /// What is left of the lease.
     pub lease_left_ms: u64,
@@ -29,7 +29,7 @@ pub struct Status {
     /// What is missing until the ATMs are those of the configuration.
     pub members_change: Option<String>,
     /// The timeline of the failover, told by the active ATM.
-    pub tenure: Option<Tenure>,
+    pub ownership: Option<Ownership>,
 }
 
 impl Status {
@@ -150,9 +150,9 @@ pub struct Finding {
     pub reason: String,
 }
 
-/// When what happened in the latest tenure: nanoseconds of the boot-time clock, 0 for not yet.
+/// When what happened in the latest ownership: nanoseconds of the boot-time clock, 0 for not yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
-pub struct Tenure {
+pub struct Ownership {
     pub epoch: u64,
     /// Last message of the leader before.
     pub last_heard_at_ns: u64,
@@ -173,7 +173,7 @@ pub struct Tenure {
     now_unix_ns: u64,
 }
 
-impl Tenure {
+impl Ownership {
     /// `instant` in nanoseconds since 1970. It may be later than the answer: a wait that has not ended.
     pub fn unix_ns(&self, instant: u64) -> u64 {
         (self.now_unix_ns + instant).saturating_sub(self.now_ns)

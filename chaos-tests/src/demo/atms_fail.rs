@@ -69,7 +69,7 @@ pub(super) fn act(
         stage.row(
             "still active then",
             active,
-            "the same tenure",
+            "the same ownership",
             status.epoch == blow.status.epoch,
         );
         stage.single_owner();
@@ -91,8 +91,8 @@ fn failover(
         Heard::among(&stage.heard(), old, since).ok_or_else(|| "none".to_owned())
     })?;
     let status = cluster.wait_for("its own account", &[&blow.after], SETTLE_MAX, |status| {
-        let tenure = status.tenure.as_ref();
-        tenure.is_some_and(|tenure| tenure.first_arp_at_ns > 0)
+        let ownership = status.ownership.as_ref();
+        ownership.is_some_and(|ownership| ownership.first_arp_at_ns > 0)
     })?;
     let first = ms(since, heard.first_new);
     stage.row(
@@ -112,7 +112,7 @@ fn failover(
         cause: case.to_owned(),
         from: blow.before.clone(),
         to: blow.after.clone(),
-        milestones: heard.milestones(status.tenure.as_ref(), since),
+        milestones: heard.milestones(status.ownership.as_ref(), since),
     });
     Ok(())
 }

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use crate::cluster::Tenure;
+use crate::cluster::Ownership;
 use crate::observer::{Event, Kind, Mac};
 
 /// One failover by phase.
@@ -68,20 +68,20 @@ impl Heard {
         ms(self.last_old.unwrap_or(since), self.first_new)
     }
 
-    /// Every milestone that is known, in milliseconds after `since`; without `tenure` only what was
+    /// Every milestone that is known, in milliseconds after `since`; without `ownership` only what was
     /// heard.
-    pub(super) fn milestones(&self, tenure: Option<&Tenure>, since: u64) -> Vec<Milestone> {
-        let atm = |name, instant: fn(&Tenure) -> u64| {
+    pub(super) fn milestones(&self, ownership: Option<&Ownership>, since: u64) -> Vec<Milestone> {
+        let atm = |name, instant: fn(&Ownership) -> u64| {
             // 0: not yet.
-            let known = tenure.filter(|tenure| instant(tenure) > 0);
-            let at = known.map(|tenure| tenure.unix_ns(instant(tenure)));
+            let known = ownership.filter(|ownership| instant(ownership) > 0);
+            let at = known.map(|ownership| ownership.unix_ns(instant(ownership)));
             (name, "atm", at)
         };
         let all = [
             ("last packet through the old ATM", "wire", self.last_old),
             atm("last message from the old leader", |t| t.last_heard_at_ns),
             atm("new leader elected", |t| t.leader_at_ns),
-            atm("new tenure committed", |t| t.begun_at_ns),
+            atm("new ownership committed", |t| t.begun_at_ns),
             atm("connection table installed", |t| t.table_at_ns),
             atm("last older lease expired", |t| t.wait_until_ns),
             atm("lease claimed", |t| t.claimed_at_ns),

@@ -119,9 +119,9 @@ impl Lease {
     }
 }
 
-/// How a tenure began, all instants as the ATM itself noted them.
+/// How an ownership began, all instants as the ATM itself noted them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Tenure {
+pub struct Ownership {
     pub atm: String,
     pub epoch: u64,
     /// Log index of its BeginEpoch.

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 
 use super::facts::{
-    FaultStart, Flow, Lease, Link, Listing, Observation, Probe, SplitBrain, Tenure, Voice,
+    FaultStart, Flow, Lease, Link, Listing, Observation, Ownership, Probe, SplitBrain, Voice,
 };
 
 /// An operation or a fact. In a file it is an object whose field `f` names the variant in kebab-case; variants and fields are
@@ -56,15 +56,15 @@ pub enum Op {
     /// Fact: an epoch as the replicated state has it.
     Epoch {
         epoch: u64,
-        /// The ATM whose tenure it is.
+        /// The ATM whose ownership it is.
         atm: String,
         /// Log index of its BeginEpoch.
         index: u64,
         /// The ATM that said so.
         seen_by: String,
     },
-    /// Fact: how a tenure began, from the timeline of the ATM that holds it.
-    Tenure(Box<Tenure>),
+    /// Fact: how an ownership began, from the timeline of the ATM that holds it.
+    Ownership(Box<Ownership>),
     /// Fact: the digest of an ATM's replicated state at one applied index.
     Digest {
         atm: String,

@@ -1,9 +1,9 @@
 //! The judgement: did ever two ATMs speak for one VIP? Pure.
 //!
-//! A gratuitous ARP by another than the holder begins a *tenure*: from then on only that ATM may speak, until another
+//! A gratuitous ARP by another than the holder begins a *ownership*: from then on only that ATM may speak, until another
 //! begins one. A frame of anybody else in between is a second voice. The holder's own repeated announcements begin nothing.
-//! Two ATMs that announce by turns would look like a row of failovers, so a tenure that returns to an ATM sooner than
-//! [`TENURE_NS_MIN`] after it lost the VIP is reported as well.
+//! Two ATMs that announce by turns would look like a row of failovers, so an ownership that returns to an ATM sooner than
+//! [`OWNERSHIP_NS_MIN`] after it lost the VIP is reported as well.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::event::{Event, Kind, Mac};
 
 /// The VIP cannot honestly leave an ATM and return to it in less nanoseconds: that is two elections.
-const TENURE_NS_MIN: u64 = 100_000_000;
+const OWNERSHIP_NS_MIN: u64 = 100_000_000;
 
 /// Contradictions reported at most; one is enough to fail, and a broken lease would give one per packet.
 pub const OVERLAPS_MAX: usize = 1000;
@@ -73,7 +73,7 @@ fn heard(events: &[Event]) -> Hearing {
 
 /// Judges one frame after the other, in the order of their times; hours of traffic become a few voices.
 ///
-/// The first ATM heard counts as the holder, whatever it says: an observation may begin in the middle of a tenure.
+/// The first ATM heard counts as the holder, whatever it says: an observation may begin in the middle of an ownership.
 #[derive(Debug, Default)]
 pub struct Hearing {
     over: Vec<Voice>,
@@ -104,7 +104,7 @@ impl Hearing {
             self.lost.insert((event.vip, holder), event.at);
             let lost = self.lost.get(&(event.vip, event.source));
             lost.map(|at| event.at - at)
-                .filter(|away| *away < TENURE_NS_MIN)
+                .filter(|away| *away < OWNERSHIP_NS_MIN)
                 .map(Contradiction::Alternated)
         } else {
             Some(Contradiction::Spoke(event.kind))

@@ -126,7 +126,7 @@ fn said_steps(contender: &Contender, cell: &[&Trial]) -> Option<String> {
         Some(ms(Distribution::of(steps)?.median_ns))
     };
     Some(format!(
-        "\n{}, steps at the median, ms after the fault: elected {}, tenure committed {}, table {}, lease {}, announced {}.\n",
+        "\n{}, steps at the median, ms after the fault: elected {}, ownership committed {}, table {}, lease {}, announced {}.\n",
         contender.label,
         median(0)?,
         median(1)?,

@@ -59,7 +59,7 @@ pub struct Trial {
     pub split_brain_to_the_end: bool,
     /// Connections where the client talks and where the server does, if the contender forwards any.
     pub talks: Option<[Talk; 2]>,
-    /// When this product's new ATM was elected, had committed its tenure, had its table, got its lease and
+    /// When this product's new ATM was elected, had committed its ownership, had its table, got its lease and
     /// announced itself: after the fault.
     pub steps_ns: Option<[u64; 5]>,
 }
@@ -127,15 +127,15 @@ pub(super) fn run(
     let second = relieved.map(|relieved| echo.longest(relieved, ended));
     let events = ear.stop(speaker, struck)?;
     let (split_brain_ns, split_brain_to_the_end) = split_brain(&events, relieved.unwrap_or(ended));
-    let steps = rig.tenure(struck_host).map(|tenure| {
+    let steps = rig.ownership(struck_host).map(|ownership| {
         let steps = [
-            tenure.leader_at_ns,
-            tenure.begun_at_ns,
-            tenure.table_at_ns,
-            tenure.claimed_at_ns,
-            tenure.first_arp_at_ns,
+            ownership.leader_at_ns,
+            ownership.begun_at_ns,
+            ownership.table_at_ns,
+            ownership.claimed_at_ns,
+            ownership.first_arp_at_ns,
         ];
-        steps.map(|at| tenure.unix_ns(at).saturating_sub(struck))
+        steps.map(|at| ownership.unix_ns(at).saturating_sub(struck))
     });
     Ok(Trial {
         contender: contender.name.to_owned(),

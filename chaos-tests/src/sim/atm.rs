@@ -8,9 +8,9 @@ use model::Instant;
 use model::connections::{ConnectionChange, ConnectionKey, ConnectionTable, Pin};
 use model::ids::{Epoch, NodeId, ServerId};
 use model::lease::Term;
+use model::ownership::{Done, Failover};
 use model::state::State;
 use model::sticky::StickyKey;
-use model::tenure::{Done, Tenures};
 
 use super::chance::Chance;
 use super::clock::{Clock, True};
@@ -48,12 +48,12 @@ pub(crate) struct Atm {
 pub(crate) struct Process {
     pub(crate) raft: Raft,
     pub(crate) keeper: Keeper,
-    pub(crate) tenures: Tenures,
+    pub(crate) failover: Failover,
     pub(crate) waits: Waits,
-    /// Counts the tenure task's proposals.
+    /// Counts the ownership task's proposals.
     pub(crate) proposal: u64,
     pub(crate) leading_seen: Option<Term>,
-    /// The term of the tenure that began last.
+    /// The term of the ownership that began last.
     pub(crate) begun: Term,
     pub(crate) machine: Machine,
     pub(crate) engine: Engine,
@@ -65,20 +65,20 @@ pub(crate) struct Process {
     pub(crate) timer_at: Option<True>,
 }
 
-/// What the tenure task waits for.
+/// What the ownership task waits for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Waits {
     Nothing,
     Proposal(u64),
     Engine,
     Log(NodeId, Instant),
-    Tenure(Epoch, Instant),
+    Ownership(Epoch, Instant),
 }
 
 /// Who proposed an entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Waiter {
-    Tenure(u64),
+    Ownership(u64),
     Replicator(Vec<ConnectionChange>),
 }
 
@@ -199,7 +199,7 @@ impl Process {
         };
         Ok(Self {
             raft,
-            tenures: Tenures::new(node(me), name(me), timing.lease),
+            failover: Failover::new(node(me), name(me), timing.lease),
             waits: Waits::Nothing,
             proposal: 0,
             leading_seen: None,

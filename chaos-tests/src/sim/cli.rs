@@ -178,9 +178,9 @@ fn summary(outcome: &Outcome) -> String {
 
 fn words(tally: &Tally) -> String {
     format!(
-        "{} faults, {} tenures, {} connections, {} packets forwarded, {} passed on, {} entries applied",
+        "{} faults, {} ownerships, {} connections, {} packets forwarded, {} passed on, {} entries applied",
         tally.faults,
-        tally.tenures,
+        tally.failover,
         tally.connections,
         tally.forwarded,
         tally.relayed,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use dataplane_core::{DropReason, FRAME_AGE_MAX, Frame, Leg, Offload, Replacement, Verdict};
 use model::command::{BATCH_CHANGES_MAX, Command};
 use model::connections::{ConnectionChange, ConnectionKey};
-use model::tenure::Done;
+use model::ownership::Done;
 
 use super::atm::{Control, Waiter, name};
 use super::clock::{MS, True, US};

@@ -72,13 +72,13 @@ pub(crate) enum Later {
     Flush,
     /// The replicator looks at what waits for it.
     Replicate,
-    /// The tenure task looks at Raft, because something changed.
+    /// The ownership task looks at Raft, because something changed.
     Notice,
-    /// The tenure task's wait is over.
+    /// The ownership task's wait is over.
     Wake,
-    /// The tenure task's tick.
+    /// The ownership task's tick.
     Tick,
-    /// A proposal of the tenure task took too long, by its number.
+    /// A proposal of the ownership task took too long, by its number.
     ProposalTimeout(u64),
 }
 

@@ -10,8 +10,8 @@ use super::atm::name;
 use super::clock::{MS, True};
 use super::event::Event;
 use super::network::{ALL, ATM, Cut, Hosts, bit};
+use super::ownership::config;
 use super::schedule::{Fault, Who, Wires};
-use super::tenure::config;
 use super::world::World;
 
 impl World {
@@ -222,11 +222,11 @@ impl World {
     }
 }
 
-/// What the checks say of the one service of a server, in the present tenure.
+/// What the checks say of the one service of a server, in the present ownership.
 fn verdict(state: &State, server: ServerId, healthy: bool) -> Option<Control> {
     let mut subjects = state.targets().into_keys();
     Some(Control::Verdict {
-        epoch: state.tenure()?.epoch,
+        epoch: state.ownership()?.epoch,
         subject: subjects.find(|subject| subject.server == server && subject.service == "web")?,
         healthy,
         at_ms: 0,

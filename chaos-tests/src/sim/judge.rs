@@ -35,8 +35,8 @@ pub(crate) struct Judge {
 /// What a run came to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
-    /// Tenures that spoke.
-    pub tenures: u64,
+    /// Ownerships that spoke.
+    pub failover: u64,
     /// Connections that were acknowledged.
     pub connections: u64,
     /// Packets that reached a server through an ATM.
@@ -52,7 +52,7 @@ pub struct Tally {
 impl Tally {
     /// The sum of two.
     pub const fn add(&mut self, other: &Self) {
-        self.tenures += other.tenures;
+        self.failover += other.failover;
         self.connections += other.connections;
         self.forwarded += other.forwarded;
         self.relayed += other.relayed;
@@ -92,10 +92,10 @@ impl Applied {
         rest.add(state.connections().len() as u64);
         rest.add(state.sticky().len() as u64);
         rest.add((state.servers().len() << 8 | state.services().len()) as u64);
-        if let Some(tenure) = state.tenure() {
-            rest.add(tenure.epoch.0 << 1 | u64::from(tenure.ended));
-            rest.add(tenure.term);
-            rest.add(tenure.node.0);
+        if let Some(ownership) = state.ownership() {
+            rest.add(ownership.epoch.0 << 1 | u64::from(ownership.ended));
+            rest.add(ownership.term);
+            rest.add(ownership.node.0);
         }
         Self {
             response: said.get(),
@@ -211,7 +211,7 @@ impl Judge {
         })
     }
 
-    /// `true`: this tenure speaks for the first time.
+    /// `true`: this ownership speaks for the first time.
     pub(crate) fn began(&mut self, me: usize, epoch: Epoch) -> bool {
         if epoch < self.spoken || (epoch == self.spoken && me != self.speaker) {
             let atm = name(me);
@@ -222,7 +222,7 @@ impl Judge {
         let new = epoch > self.spoken;
         self.spoken = epoch;
         self.speaker = me;
-        self.tally.tenures += u64::from(new);
+        self.tally.failover += u64::from(new);
         new
     }
 
@@ -245,7 +245,7 @@ fn diverged(name: &str, index: u64, first: &Applied, this: &Applied) -> Violatio
     } else if first.connections != this.connections {
         "connections"
     } else {
-        "configuration, tenure or sizes"
+        "configuration, ownership or sizes"
     };
     Violation::Diverged {
         atm: name.to_owned(),

@@ -57,19 +57,19 @@ impl Keeper {
         self.rules.wait_until(term, longest)
     }
 
-    pub(crate) fn tenure_begun(
+    pub(crate) fn ownership_begun(
         &mut self,
         term: Term,
         epoch: Epoch,
         length: Duration,
         now: Instant,
     ) {
-        self.rules.tenure_begun(term, epoch, length);
+        self.rules.ownership_begun(term, epoch, length);
         self.publish(now);
     }
 
-    pub(crate) fn tenure_ended(&mut self) {
-        self.rules.tenure_ended();
+    pub(crate) fn ownership_ended(&mut self) {
+        self.rules.ownership_ended();
         self.cell.revoke();
     }
 

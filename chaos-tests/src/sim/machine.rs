@@ -66,7 +66,7 @@ impl World {
             }
         }
         self.wake_engine(me);
-        self.tenure_applied(me);
+        self.ownership_applied(me);
         self.snapshot_when_due(me);
         if let Some(process) = self.atms[me].process()
             && process.raft.commit > process.machine.applied
@@ -125,7 +125,7 @@ impl World {
 
     fn answer(&mut self, me: usize, waiter: Waiter, response: Response) {
         match waiter {
-            Waiter::Tenure(number) => self.proposal_answered(me, number, Ok(response)),
+            Waiter::Ownership(number) => self.proposal_answered(me, number, Ok(response)),
             Waiter::Replicator(changes) => {
                 if let Response::Connections { refused, .. } = response {
                     let keys = refused.into_iter().map(|(key, _)| key).collect();
@@ -139,7 +139,7 @@ impl World {
 
     pub(crate) fn refused(&mut self, me: usize, waiter: Waiter, why: &str) {
         match waiter {
-            Waiter::Tenure(number) => self.proposal_answered(me, number, Err(why.to_owned())),
+            Waiter::Ownership(number) => self.proposal_answered(me, number, Err(why.to_owned())),
             Waiter::Replicator(changes) => {
                 let keys = changes
                     .iter()
@@ -193,7 +193,7 @@ impl World {
         }
         self.tell(|_| format!("{} installs a snapshot up to {}", name(me), snapshot.index));
         self.replaced(me);
-        self.tenure_applied(me);
+        self.ownership_applied(me);
     }
 
     /// The whole state goes to the packet path.
@@ -259,10 +259,16 @@ impl Machine {
 /// The other ATMs, as the node tells its engine.
 fn other_atms(me: usize, state: &State) -> OtherAtms {
     let ours = IpAddr::V4(hosts::address(ATM + me));
-    let others = OtherAtms::of(state, state.tenure(), |address| address == ours, |_| true);
-    // A simulated tenure has a name of its own, which is not that of the `AddAtm` line.
-    let active = state.tenure().filter(|tenure| !tenure.ended);
-    let active = active.and_then(|tenure| usize::try_from(tenure.node.0).ok()?.checked_sub(1));
+    let others = OtherAtms::of(
+        state,
+        state.ownership(),
+        |address| address == ours,
+        |_| true,
+    );
+    // A simulated ownership has a name of its own, which is not that of the `AddAtm` line.
+    let active = state.ownership().filter(|ownership| !ownership.ended);
+    let active =
+        active.and_then(|ownership| usize::try_from(ownership.node.0).ok()?.checked_sub(1));
     OtherAtms {
         active: active
             .filter(|atm| *atm != me)

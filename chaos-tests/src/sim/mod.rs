@@ -1,9 +1,9 @@
-//! The deterministic simulator: model, lease rules, tenure rules and packet path of several ATMs, with servers and clients,
+//! The deterministic simulator: model, lease rules, ownership rules and packet path of several ATMs, with servers and clients,
 //! on a simulated network and disks, in one thread. Everything follows from one seed, bit for bit.
 //!
-//! What is real: [`model`] (commands, state, snapshots, lease, tenure) and [`dataplane_core`] (gate, speaker, connections,
+//! What is real: [`model`] (commands, state, snapshots, lease, ownership) and [`dataplane_core`] (gate, speaker, connections,
 //! scheduler, forwarding). What is simulated: consensus (a small Raft), time, network, disks, hosts; and, line for line as
-//! the daemon has them, the few hands in between (`keeper`, `outlet`, `tenure`, `consensus`, `engine`).
+//! the daemon has them, the few hands in between (`keeper`, `outlet`, `ownership`, `consensus`, `engine`).
 //!
 //! The simulated daemon (`chaos-tests/turmoil`) finds eight of the ten planted bugs in a few seeds. This simulator alone
 //! finds `expiry-by-local-clock` (there, connections time out after an hour, and nobody demands that a client's packets get
@@ -27,13 +27,13 @@ mod log;
 mod machine;
 mod network;
 mod outlet;
+mod ownership;
 mod packets;
 mod raft;
 mod run;
 mod schedule;
 mod shrink;
 mod stacks;
-mod tenure;
 mod timing;
 mod violation;
 mod world;

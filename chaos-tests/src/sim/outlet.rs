@@ -20,7 +20,7 @@ const EVENTS_MAX: usize = 64;
 #[derive(Debug)]
 pub(crate) struct Outlet {
     cell: Arc<LeaseCell>,
-    /// The tenure this batch was decided under; `None`: no lease was held.
+    /// The ownership this batch was decided under; `None`: no lease was held.
     authorised: Option<Epoch>,
     /// This epoch and every earlier one was given up.
     barred: Option<Epoch>,
@@ -28,7 +28,7 @@ pub(crate) struct Outlet {
     pub(crate) events: VecDeque<ConnectionChange>,
 }
 
-/// Frames that leave, and the tenure they were decided under.
+/// Frames that leave, and the ownership they were decided under.
 #[derive(Debug)]
 pub(crate) struct Sent {
     pub(crate) epoch: Option<Epoch>,

@@ -148,7 +148,7 @@ pub enum Fault {
         /// How long.
         ms: u64,
     },
-    /// The leader has another ATM elected, without ending its tenure.
+    /// The leader has another ATM elected, without ending its ownership.
     Transfer {
         /// Whom.
         to: usize,

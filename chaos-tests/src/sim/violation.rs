@@ -12,11 +12,11 @@ pub enum Violation {
     SplitBrain {
         /// Who begins.
         atm: String,
-        /// Its tenure.
+        /// Its ownership.
         epoch: Epoch,
         /// Who has not ended.
         other: String,
-        /// Its tenure.
+        /// Its ownership.
         held: Epoch,
     },
     /// P1.
@@ -48,7 +48,7 @@ pub enum Violation {
     ClaimGate {
         /// Who.
         atm: String,
-        /// Its tenure.
+        /// Its ownership.
         epoch: Epoch,
         /// What is missing.
         what: String,

@@ -207,8 +207,8 @@ impl World {
             Later::Batch => self.batch(me),
             Later::Flush => self.flush(me),
             Later::Replicate => self.replicate(me),
-            Later::Notice | Later::Wake => self.follow_tenure(me),
-            Later::Tick => self.tenure_tick(me),
+            Later::Notice | Later::Wake => self.follow_ownership(me),
+            Later::Tick => self.ownership_tick(me),
             Later::ProposalTimeout(number) => self.proposal_timeout(me, number),
         }
     }

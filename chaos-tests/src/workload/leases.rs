@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use serde::Deserialize;
 
 use crate::clock::{boottime_ns, monotonic_ns};
-use crate::history::{Lease, Op, Recorder, Tenure};
+use crate::history::{Lease, Op, Ownership, Recorder};
 use crate::lab::{ATMD, Host, Lab};
 
 /// The log filter with which atmd tells of its lease.
@@ -175,7 +175,7 @@ impl Leases {
                 let index = self.begun.get(&fields.epoch).copied().unwrap_or(0);
                 let atm = log.host.clone();
                 let table_ns = self.monotonic(fields.table_ns);
-                let tenure = Tenure {
+                let ownership = Ownership {
                     atm,
                     epoch: fields.epoch,
                     index,
@@ -185,7 +185,8 @@ impl Leases {
                     table_ns,
                     claimed_ns: Some(now_ns),
                 };
-                self.recorder.fact_at(now_ns, Op::Tenure(Box::new(tenure)));
+                self.recorder
+                    .fact_at(now_ns, Op::Ownership(Box::new(ownership)));
             }
             _ => {}
         }

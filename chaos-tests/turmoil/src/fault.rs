@@ -100,7 +100,7 @@ pub enum Fault {
         /// How long.
         for_ms: u64,
     },
-    /// Raft's leadership is given to this ATM, without any switchover of the tenure.
+    /// Raft's leadership is given to this ATM, without any switchover of the ownership.
     Transfer {
         /// To whom.
         to: usize,

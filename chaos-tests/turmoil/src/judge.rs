@@ -32,7 +32,7 @@ pub(crate) const LEASES: &str = "leases";
 pub(crate) const EPOCHS: &str = "epochs";
 /// Same index, other state (P4).
 pub(crate) const DIGESTS: &str = "digests";
-/// A lease before everything up to the beginning of its tenure was applied (P3).
+/// A lease before everything up to the beginning of its ownership was applied (P3).
 pub(crate) const CLAIM_GATE: &str = "claim-gate";
 /// A voice without a lease (P1).
 pub(crate) const VOICE: &str = "voice";
@@ -64,8 +64,8 @@ pub(crate) struct Judge {
     digests: BTreeMap<u64, ([u8; 32], usize)>,
     /// Data directories of members that were seen, by their numbers, and whether they have voted.
     members: BTreeMap<u64, (String, bool)>,
-    /// Tenures that were seen to begin.
-    pub(crate) tenures: u64,
+    /// Ownerships that were seen to begin.
+    pub(crate) failover: u64,
 }
 
 impl Judge {
@@ -106,7 +106,7 @@ impl Judge {
                         self.note(EPOCHS, now, what);
                     }
                     self.newest = self.newest.max(epoch);
-                    self.tenures += 1;
+                    self.failover += 1;
                     self.holders.insert(epoch, *atm);
                 }
             }

@@ -60,8 +60,8 @@ pub struct Summary {
     pub atms: usize,
     /// Faults that were done.
     pub faults: usize,
-    /// Tenures that began.
-    pub tenures: u64,
+    /// Ownerships that began.
+    pub failover: u64,
     /// Connections that were acknowledged.
     pub connections: usize,
     /// Calls of operators that were answered, or may have had an effect.
@@ -319,7 +319,7 @@ impl<'a> World<'a> {
             seed: self.plan.seed,
             atms: self.atms.len(),
             faults: self.faults,
-            tenures: self.judge.tenures,
+            failover: self.judge.failover,
             connections: self.connections.acknowledged().count(),
             operations: history.len(),
             applied: applied.map(|role| role.applied).max().unwrap_or(0),

@@ -24,16 +24,16 @@ fn the_same_seed_gives_the_same_run() {
 
 #[test]
 fn every_promise_holds_in_the_first_seeds() {
-    let (mut tenures, mut connections) = (0, 0);
+    let (mut failover, mut connections) = (0, 0);
     for seed in 1..=32 {
         let summary = play(seed, 8_000);
         let count = |what: &str| summary[what].as_u64().unwrap();
-        tenures += count("tenures");
+        failover += count("ownerships");
         connections += count("connections");
     }
     assert!(
-        tenures > 64,
-        "only {tenures} tenures: the faults do nothing"
+        failover > 64,
+        "only {failover} ownerships: the faults do nothing"
     );
     assert!(connections > 1000, "only {connections} connections");
 }

@@ -31,7 +31,7 @@ pub(crate) struct Status {
     pub(crate) virtual_hosts: Vec<VirtualHost>,
     pub(crate) servers: Vec<Server>,
     pub(crate) notices: Vec<String>,
-    pub(crate) tenure: Option<Tenure>,
+    pub(crate) ownership: Option<Ownership>,
     pub(crate) conflicts: Vec<Conflict>,
     pub(crate) blocked: Vec<BlockedClients>,
     /// What is missing until the ATMs are those of the configuration.
@@ -238,7 +238,7 @@ impl From<v1::Order> for Order {
 
 /// Instants in nanoseconds of the active ATM's boot-time clock; 0: not yet.
 #[derive(Debug, Serialize)]
-pub(crate) struct Tenure {
+pub(crate) struct Ownership {
     pub(crate) epoch: u64,
     pub(crate) last_heard_at_ns: u64,
     pub(crate) leader_at_ns: u64,
@@ -270,7 +270,7 @@ impl From<v1::GetStatusResponse> for Status {
             virtual_hosts: converted(reply.virtual_hosts),
             servers: converted(reply.servers),
             notices: reply.notices,
-            tenure: reply.tenure.map(Tenure::from),
+            ownership: reply.ownership.map(Ownership::from),
             conflicts: converted(reply.conflicts),
             blocked: converted(reply.blocked),
             revision: reply.revision,
@@ -433,20 +433,20 @@ impl From<v1::ServerServiceStatus> for ServerService {
     }
 }
 
-impl From<v1::Tenure> for Tenure {
-    fn from(tenure: v1::Tenure) -> Self {
+impl From<v1::Ownership> for Ownership {
+    fn from(ownership: v1::Ownership) -> Self {
         Self {
-            epoch: tenure.epoch,
-            last_heard_at_ns: tenure.last_heard_at_ns,
-            leader_at_ns: tenure.leader_at_ns,
-            begun_at_ns: tenure.begun_at_ns,
-            table_at_ns: tenure.table_at_ns,
-            wait_until_ns: tenure.wait_until_ns,
-            claimed_at_ns: tenure.claimed_at_ns,
-            first_arp_at_ns: tenure.first_arp_at_ns,
-            first_forward_at_ns: tenure.first_forward_at_ns,
-            now_ns: tenure.now_ns,
-            now_unix_ns: tenure.now_unix_ns,
+            epoch: ownership.epoch,
+            last_heard_at_ns: ownership.last_heard_at_ns,
+            leader_at_ns: ownership.leader_at_ns,
+            begun_at_ns: ownership.begun_at_ns,
+            table_at_ns: ownership.table_at_ns,
+            wait_until_ns: ownership.wait_until_ns,
+            claimed_at_ns: ownership.claimed_at_ns,
+            first_arp_at_ns: ownership.first_arp_at_ns,
+            first_forward_at_ns: ownership.first_forward_at_ns,
+            now_ns: ownership.now_ns,
+            now_unix_ns: ownership.now_unix_ns,
         }
     }
 }

@@ -156,7 +156,7 @@ fn example() -> v1::GetStatusResponse {
         connections_max: 100_000,
         replication_debt: 2,
         notices: vec!["atm3 has \x1b[2Janother file".into()],
-        tenure: Some(v1::Tenure {
+        ownership: Some(v1::Ownership {
             epoch: 7,
             leader_at_ns: 1,
             begun_at_ns: 2,
@@ -347,7 +347,7 @@ fn the_json() {
                  "order": null, "report": null},
             ],
             "notices": ["atm3 has \u{1b}[2Janother file"],
-            "tenure": {
+            "ownership": {
                 "epoch": 7, "leader_at_ns": 1, "begun_at_ns": 2, "table_at_ns": 3,
                 "wait_until_ns": 4, "claimed_at_ns": 5, "first_arp_at_ns": 6,
                 "first_forward_at_ns": 0, "now_ns": 8, "now_unix_ns": 9, "last_heard_at_ns": 10,
@@ -411,7 +411,7 @@ fn the_json_of_a_cluster_without_an_active_atm_has_nulls() {
         .done()
         .json();
     assert_eq!(
-        (&json["active"], &json["tenure"]),
+        (&json["active"], &json["ownership"]),
         (&json!(null), &json!(null))
     );
     assert_eq!((&json["atms"], &json["notices"]), (&json!([]), &json!([])));

@@ -303,13 +303,13 @@ mod tests {
         let with = CONFIG.to_owned()
             + "NAT\n  Gateway 10.0.0.99\n  Outbound near from 10.0.0.100\nEndNAT\n";
         let mut state = state(&with);
-        let tenure = Control::BeginEpoch {
+        let ownership = Control::BeginEpoch {
             node: NodeId(1),
             name: "10.0.0.1".into(),
             term: 1,
             lease: std::time::Duration::from_secs(1),
         };
-        state.apply(Command::Control(tenure));
+        state.apply(Command::Control(ownership));
         let (service, _) = state
             .services()
             .iter()
@@ -333,7 +333,7 @@ mod tests {
             server,
             source_port: NonZeroU16::new(4000),
         };
-        let epoch = state.tenure().unwrap().epoch;
+        let epoch = state.ownership().unwrap().epoch;
         let mut change = |change| {
             let changes = vec![change];
             let applied = state.apply(Command::Connections { epoch, changes });

@@ -181,7 +181,7 @@ impl FastPath {
     }
 
     /// Sends the next packets of a connection to user space. Void rules stay where they are: a new
-    /// tenure must not wait for a million system calls.
+    /// ownership must not wait for a million system calls.
     #[cold]
     pub(crate) fn withdraw(&mut self, id: u32, owner: Owner) {
         if self

@@ -23,7 +23,7 @@ use crate::{DropReason, Interface, Leg, MacAddr, RuleKey, Sink, Uncut};
 /// What changed when a lease was set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Change {
-    /// The same tenure, or still none.
+    /// The same ownership, or still none.
     None,
     /// The first lease of a newer epoch.
     NewEpoch,

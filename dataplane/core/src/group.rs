@@ -6,7 +6,7 @@
 use std::net::IpAddr;
 
 use model::Instant;
-use model::state::{State, Tenure};
+use model::state::{Ownership, State};
 
 use crate::counters::Counters;
 use crate::neighbours::Neighbours;
@@ -19,7 +19,7 @@ pub struct OtherAtms {
     pub here: Vec<IpAddr>,
     /// There are more, and none of their addresses that are known is on this network: nobody can say which Ethernet address is theirs.
     pub elsewhere: bool,
-    /// The active one, by the last tenure; `None`: none is, or it is this ATM, or it is elsewhere.
+    /// The active one, by the last ownership; `None`: none is, or it is this ATM, or it is elsewhere.
     pub active: Option<IpAddr>,
 }
 
@@ -46,10 +46,10 @@ pub(crate) struct Group {
 
 impl OtherAtms {
     /// The ATMs of a state besides the one whose addresses are `ours`. `is_here`: whether an address is on the leg's own
-    /// network. A witness is left out: it has no traffic. `tenure` may be younger than the state's own.
+    /// network. A witness is left out: it has no traffic. `ownership` may be younger than the state's own.
     pub fn of(
         state: &State,
-        tenure: Option<&Tenure>,
+        ownership: Option<&Ownership>,
         ours: impl Fn(IpAddr) -> bool,
         is_here: impl Fn(IpAddr) -> bool,
     ) -> Self {
@@ -57,7 +57,7 @@ impl OtherAtms {
         let Some(current) = state.current() else {
             return others;
         };
-        let active = tenure.filter(|tenure| !tenure.ended);
+        let active = ownership.filter(|ownership| !ownership.ended);
         for atm in &current.config.atm_pool.atms {
             let name = atm.host.to_string();
             let configured = current.address(&atm.host);
@@ -69,7 +69,7 @@ impl OtherAtms {
             if addresses.clone().any(&ours) {
                 continue;
             }
-            let is_active = active.is_some_and(|tenure| tenure.name == name);
+            let is_active = active.is_some_and(|ownership| ownership.name == name);
             if let Some(address) = addresses.find(|address| is_here(*address)) {
                 others.here.push(address);
                 if is_active {
@@ -310,7 +310,7 @@ mod tests {
             Control::apply_text(source, BTreeMap::new(), None, "10.0.0.1").unwrap(),
         ));
         let ours = |address| address == IpAddr::from([10, 0, 0, 3]);
-        let others = |state: &State| OtherAtms::of(state, state.tenure(), ours, |_| true);
+        let others = |state: &State| OtherAtms::of(state, state.ownership(), ours, |_| true);
         let mut expected = OtherAtms {
             here: vec![A, B],
             elsewhere: false,
@@ -328,13 +328,13 @@ mod tests {
         let _begun = state.apply(begin(2, "10.0.0.2", 1));
         expected.active = Some(B);
         assert_eq!(others(&state), expected);
-        let epoch = state.tenure().unwrap().epoch;
+        let epoch = state.ownership().unwrap().epoch;
         let _ended = state.apply(Command::Control(Control::EndEpoch { epoch }));
         expected.active = None;
         assert_eq!(others(&state), expected, "it fell silent in order");
         let _begun = state.apply(begin(3, "10.0.0.3", 2));
         assert_eq!(others(&state), expected, "this ATM is no other");
-        let elsewhere = OtherAtms::of(&state, state.tenure(), ours, |address| address == A);
+        let elsewhere = OtherAtms::of(&state, state.ownership(), ours, |address| address == A);
         assert_eq!((elsewhere.here, elsewhere.elsewhere), (vec![A], true));
     }
 }

@@ -35,7 +35,7 @@ const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
 /// The schedule of announcements.
 #[derive(Debug, Default)]
 pub(crate) struct Speaker {
-    /// `None` until the first tenure.
+    /// `None` until the first ownership.
     due: Option<Instant>,
     started: Instant,
     /// Announcements of the burst that are over.

@@ -63,7 +63,7 @@ impl Cable {
             return;
         }
         if active {
-            // What came too late for an earlier tenure must not be the first word of this one.
+            // What came too late for an earlier ownership must not be the first word of this one.
             for _ in 0..QUEUED_MAX {
                 if self.tun.read(&mut self.frame).is_err() {
                     break;

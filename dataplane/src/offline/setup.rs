@@ -25,7 +25,7 @@ const PREFIX_LEN6: u8 = 64;
 /// The most interfaces of an ATM, as in `atmd.toml`.
 const INTERFACES_MAX: usize = 16;
 
-/// The lease that the tenure is recorded with; nobody waits for it.
+/// The lease that the ownership is recorded with; nobody waits for it.
 const LEASE: Duration = Duration::from_secs(1);
 
 /// What an ATM is made of.
@@ -132,7 +132,9 @@ pub(super) fn replicated(
         term: 1,
         lease: LEASE,
     })?;
-    let epoch = state.tenure().map_or(Epoch(0), |tenure| tenure.epoch);
+    let epoch = state
+        .ownership()
+        .map_or(Epoch(0), |ownership| ownership.epoch);
     Ok((state, epoch))
 }
 

@@ -43,11 +43,11 @@ impl Cluster {
             to: self.atm_name(&request.to),
             ..request
         };
-        let tenure = self.machine.read(|state| state.tenure().cloned());
-        if let Some(tenure) = tenure
+        let ownership = self.machine.read(|state| state.ownership().cloned());
+        if let Some(ownership) = ownership
             && !self.lease.left().is_zero()
         {
-            let (epoch, name) = (tenure.epoch.0, tenure.name);
+            let (epoch, name) = (ownership.epoch.0, ownership.name);
             let is_over = (1..epoch).contains(&request.epoch);
             if name == request.to || (is_over && request.to.is_empty()) {
                 // It is so already, perhaps by this very request, whose answer was lost.

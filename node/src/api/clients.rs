@@ -67,8 +67,8 @@ impl Cluster {
         let (state, _) = self.machine.state();
         let (epoch, known) = (
             state
-                .tenure()
-                .map(|tenure| tenure.epoch)
+                .ownership()
+                .map(|ownership| ownership.epoch)
                 .unwrap_or_default(),
             sticky_clients(&state, clients, &request.service)?,
         );

@@ -44,7 +44,7 @@ pub(crate) struct Cluster {
     pub(crate) health: HealthView,
     /// What servers report.
     pub(crate) servers: Arc<Servers>,
-    /// The latest tenure's instants.
+    /// The latest ownership's instants.
     pub(crate) timeline: Arc<Mutex<Timeline>>,
     /// Where switchovers are asked for.
     pub(crate) switchovers: mpsc::Sender<Switchover>,

@@ -158,8 +158,8 @@ impl Cluster {
         if leads
             && !speaks
             && state
-                .tenure()
-                .is_some_and(|tenure| tenure.name == self.myself.name)
+                .ownership()
+                .is_some_and(|ownership| ownership.name == self.myself.name)
         {
             let name = &self.myself.name;
             notices.push(format!("{name} was active and has lost the other ATMs: it is silent, and another ATM may be active"));
@@ -184,7 +184,7 @@ impl Cluster {
             limits: self.limits.borrow().clone(),
             answered_by: self.myself.name.clone(),
             active: speaks.then(|| self.myself.name.clone()),
-            epoch: state.tenure().map_or(0, |tenure| tenure.epoch.0),
+            epoch: state.ownership().map_or(0, |ownership| ownership.epoch.0),
             lease_left_ms: u64::try_from(left.as_millis()).unwrap_or(u64::MAX),
             config_version: state.config_number().0,
             applied_index: applied,
@@ -200,7 +200,7 @@ impl Cluster {
                 0
             },
             notices,
-            tenure: speaks.then(|| self.timeline()),
+            ownership: speaks.then(|| self.timeline()),
             conflicts: conflicts.into_iter().map(convert::conflict).collect(),
             format_level: state.level().0.into(),
             blocked: clients::blocked(&state),
@@ -208,11 +208,11 @@ impl Cluster {
         }
     }
 
-    fn timeline(&self) -> v1::Tenure {
+    fn timeline(&self) -> v1::Ownership {
         let timeline = *self.timeline.lock().unwrap_or_else(PoisonError::into_inner);
         let stats = self.packets.engine().stats();
         let nanos = |at: Option<model::Instant>| at.map_or(0, model::Instant::as_nanos);
-        v1::Tenure {
+        v1::Ownership {
             epoch: timeline.epoch.0,
             leader_at_ns: timeline.leader.as_nanos(),
             begun_at_ns: timeline.begun.as_nanos(),

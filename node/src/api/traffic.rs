@@ -71,8 +71,8 @@ impl Cluster {
                 .iter()
                 .any(|seat| seat.name == self.myself.name)
                 && state
-                    .tenure()
-                    .is_some_and(|tenure| tenure.name == leader.name)
+                    .ownership()
+                    .is_some_and(|ownership| ownership.name == leader.name)
         });
         if !is_known || !self.has_caught_up() {
             return None;

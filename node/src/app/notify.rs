@@ -55,7 +55,7 @@ struct Notifier {
     seen: u64,
     /// A start replays older events, which were reported at their time.
     started_ms: u64,
-    /// Whether this ATM has claimed the latest tenure.
+    /// Whether this ATM has claimed the latest ownership.
     is_reporter: bool,
     epoch: Epoch,
 }
@@ -171,13 +171,13 @@ impl Notifier {
         }
         let recent = unix_ms(&*self.cluster.clock).saturating_sub(RECENT_MS);
         self.cluster.machine.read(|state| {
-            let (Some(current), Some(tenure)) = (state.current(), state.tenure()) else {
+            let (Some(current), Some(ownership)) = (state.current(), state.ownership()) else {
                 return Vec::new();
             };
-            (self.config, self.epoch) = (Arc::clone(&current.config), tenure.epoch);
+            (self.config, self.epoch) = (Arc::clone(&current.config), ownership.epoch);
             let was_reporter = std::mem::replace(
                 &mut self.is_reporter,
-                tenure.name == self.cluster.myself.name,
+                ownership.name == self.cluster.myself.name,
             );
             let after = std::mem::replace(&mut self.seen, state.events().last());
             let from_ms = match (was_reporter, self.is_reporter) {

@@ -45,7 +45,7 @@ use crate::health::{Health, HealthView, REPORTS_MAX};
 use crate::host::{Host, Keyring};
 use crate::real_server::plans::{PlanService, Servers};
 use crate::timing::Timing;
-use crate::vip::ownership::{Switchover, Tenures};
+use crate::vip::ownership::{FailoverDriver, Switchover};
 
 /// Who serves the clients answers within this.
 const PROBE: Duration = Duration::from_millis(200);
@@ -310,7 +310,7 @@ pub(crate) async fn take_part(
         ending.clone(),
     ));
     let is_portless = prepared.file.has_witness(&prepared.name);
-    let tenures = Tenures {
+    let failover_driver = FailoverDriver {
         me,
         name: prepared.name,
         raft: raft.clone(),
@@ -356,8 +356,8 @@ pub(crate) async fn take_part(
         others: others.clone(),
         machine: prepared.machine.clone(),
         raft: raft.clone(),
-        lease: tenures.lease.clone(),
-        packets: Arc::clone(&tenures.packets),
+        lease: failover_driver.lease.clone(),
+        packets: Arc::clone(&failover_driver.packets),
         arrived,
         reason,
         view,
@@ -367,7 +367,7 @@ pub(crate) async fn take_part(
     tasks.spawn(suspecting.run(stop.clone()));
     tasks.spawn(pause.run(me, raft.metrics(), timing, stop.clone()));
     tasks.spawn(health.run(stop.clone()));
-    tasks.spawn(tenures.run(stop.clone()));
+    tasks.spawn(failover_driver.run(stop.clone()));
     tasks.spawn(members.run(stop.clone()));
     tasks.spawn(fitness.run(stop.clone()));
     tasks.spawn(reload.run(stop.clone()));

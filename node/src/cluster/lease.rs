@@ -147,16 +147,16 @@ impl LeaseKeeper {
     }
 
     /// From now on acknowledged rounds extend this epoch's lease.
-    pub(crate) fn tenure_begun(&self, term: Term, epoch: Epoch, length: Duration) {
+    pub(crate) fn ownership_begun(&self, term: Term, epoch: Epoch, length: Duration) {
         let mut rules = self.rules();
-        rules.tenure_begun(term, epoch, length);
+        rules.ownership_begun(term, epoch, length);
         self.publish(&mut rules);
     }
 
     /// Falls silent at once: nothing extends the lease any more, and the packet path sees none.
-    pub(crate) fn tenure_ended(&self) {
+    pub(crate) fn ownership_ended(&self) {
         let mut rules = self.rules();
-        rules.tenure_ended();
+        rules.ownership_ended();
         self.cell.revoke();
         trace!(target: "lease", now_ns = self.clock.now().as_nanos(), "ended");
     }

@@ -15,7 +15,7 @@ use dataplane::{Guarded, Handle, LegCounters, NatServer, ProbePath};
 use dataplane_core::{ForwardingTable, Hop, Interface, Leg, NextHop, OtherAtms, Real, Replacement};
 use futures_util::future::BoxFuture;
 use model::connections::ConnectionChange;
-use model::state::{LegEntry, State, Tenure};
+use model::state::{LegEntry, Ownership, State};
 use proto::admin::v1;
 use tokio::sync::{Mutex, MutexGuard};
 use tokio_util::sync::CancellationToken;
@@ -66,8 +66,8 @@ struct Silence {
 struct Others {
     /// The state they stand in, the addresses of this host, and the way to others.
     last: Option<(State, Vec<IpAddr>, NextHop)>,
-    /// The latest tenure; it may be younger than the state's.
-    tenure: Option<Tenure>,
+    /// The latest ownership; it may be younger than the state's.
+    ownership: Option<Ownership>,
     /// What the engine was told, by leg.
     told: BTreeMap<Leg, OtherAtms>,
 }
@@ -385,10 +385,13 @@ impl Packets {
 
     async fn take_others(&self, state: State, own: Vec<IpAddr>, next_hop: NextHop) {
         let mut others = self.others.lock().await;
-        let newest =
-            |tenure: &Option<Tenure>| tenure.as_ref().map(|tenure| (tenure.epoch, tenure.ended));
-        if newest(&others.tenure) < newest(&state.tenure().cloned()) {
-            others.tenure = state.tenure().cloned();
+        let newest = |ownership: &Option<Ownership>| {
+            ownership
+                .as_ref()
+                .map(|ownership| (ownership.epoch, ownership.ended))
+        };
+        if newest(&others.ownership) < newest(&state.ownership().cloned()) {
+            others.ownership = state.ownership().cloned();
         }
         others.last = Some((state, own, next_hop));
         self.tell_others(&mut others).await;
@@ -401,7 +404,7 @@ impl Packets {
         for leg in (0..).map(Leg).take(self.interfaces.len().max(1)) {
             let ours = |address| self.is_ours(own, address);
             let is_here = |address| next_hop.of(address) == Some(Hop { leg, address });
-            let now = OtherAtms::of(state, others.tenure.as_ref(), ours, is_here);
+            let now = OtherAtms::of(state, others.ownership.as_ref(), ours, is_here);
             if others.told.get(&leg) == Some(&now) {
                 continue;
             }
@@ -478,11 +481,11 @@ impl Applied for Packets {
         Box::pin(async move { self.take_state(last).await })
     }
 
-    fn tenure(&self, state: &State) -> BoxFuture<'_, ()> {
-        let tenure = state.tenure().cloned();
+    fn ownership(&self, state: &State) -> BoxFuture<'_, ()> {
+        let ownership = state.ownership().cloned();
         Box::pin(async move {
             let mut others = self.others.lock().await;
-            others.tenure = tenure;
+            others.ownership = ownership;
             self.tell_others(&mut others).await;
         })
     }

@@ -30,7 +30,7 @@ pub(crate) struct ReplicatorCounters {
     pub(crate) committed: AtomicU64,
     /// Connections committed whose sticky client belongs to no server: no room for another client.
     pub(crate) not_stuck: AtomicU64,
-    /// Changes refused: no tenure, no quorum, a stale epoch or a full table.
+    /// Changes refused: no ownership, no quorum, a stale epoch or a full table.
     pub(crate) refused: AtomicU64,
 }
 
@@ -42,7 +42,7 @@ pub(crate) struct Replicator {
     pub(crate) raft: Raft,
     /// Who knows what the group reads.
     pub(crate) machine: Machine,
-    /// Whose tenure it is.
+    /// Whose ownership it is.
     pub(crate) lease: LeaseKeeper,
     /// Who is told of refusals.
     pub(crate) engine: Handle,

@@ -169,7 +169,7 @@ pub(crate) struct Health {
 enum About {
     Subject(Subject),
     Run(u64),
-    Tenure(Epoch),
+    Ownership(Epoch),
     Blocks,
 }
 
@@ -192,7 +192,7 @@ struct Task {
     events: u64,
     /// Whether something has happened that the scripts wait for.
     scripts_are_due: bool,
-    /// The tenure that is judged in.
+    /// The ownership that is judged in.
     judging: Option<(Here, Judge)>,
     announced: Option<Epoch>,
     /// What was found when it was judged last, and for want of room is not proposed yet.
@@ -327,9 +327,9 @@ impl Task {
             let announcement = Control::Note {
                 at_ms,
                 kind: EventKind::Active,
-                text: self.tenure_in_words(epoch),
+                text: self.ownership_in_words(epoch),
             };
-            self.propose(About::Tenure(epoch), announcement);
+            self.propose(About::Ownership(epoch), announcement);
         }
         if std::mem::replace(&mut self.scripts_are_due, false) {
             self.run_scripts(here);
@@ -397,7 +397,7 @@ impl Task {
         known.map_or_else(|| format!("node {}", id.0), |atm| atm.name.clone())
     }
 
-    fn tenure_in_words(&self, epoch: Epoch) -> String {
+    fn ownership_in_words(&self, epoch: Epoch) -> String {
         let name = &self.health.myself.name;
         match self.health.reason.get() {
             why if why.is_empty() => format!("{name}, epoch {epoch}"),
@@ -497,7 +497,7 @@ impl Task {
             let (me, since) = (self.health.me, now);
             (Here { me, epoch, since }, Judge::new(now))
         });
-        self.scripts.begin_tenure();
+        self.scripts.begin_ownership();
         self.scripts_are_due = true;
         self.news.clear();
         self.health.view.set(BTreeSet::new(), |id| self.name_of(id));
@@ -598,7 +598,7 @@ impl Task {
     /// A proposal has ended.
     fn settle(&mut self, about: About, command: &Command, response: Option<Response>) {
         self.proposed.remove(&about);
-        if let (About::Tenure(epoch), Some(_)) = (&about, &response) {
+        if let (About::Ownership(epoch), Some(_)) = (&about, &response) {
             self.announced = Some(*epoch);
         }
         self.scripts_are_due = true;

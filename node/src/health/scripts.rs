@@ -40,7 +40,7 @@ pub(super) struct Scripts {
     running: BTreeMap<task::Id, u64>,
     /// Runs that this process began; with their ends, once they have one.
     mine: BTreeMap<u64, Option<String>>,
-    /// What other ATMs said in this tenure.
+    /// What other ATMs said in this ownership.
     others: BTreeMap<NodeId, BTreeMap<u64, Option<String>>>,
 }
 
@@ -53,18 +53,18 @@ pub(super) enum Next {
     End(String),
 }
 
-/// This ATM, in its tenure.
+/// This ATM, in its ownership.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Here {
     pub(super) me: NodeId,
     pub(super) epoch: Epoch,
-    /// When the tenure began here.
+    /// When the ownership began here.
     pub(super) since: Instant,
 }
 
 impl Scripts {
-    /// A tenure of this ATM begins: what others said before does not count.
-    pub(super) fn begin_tenure(&mut self) {
+    /// An ownership of this ATM begins: what others said before does not count.
+    pub(super) fn begin_ownership(&mut self) {
         self.others.clear();
     }
 

@@ -1,4 +1,4 @@
-//! The hands of [`model::tenure`]: follows Raft, does what the rules say next, and tells them what came of it.
+//! The hands of [`model::ownership`]: follows Raft, does what the rules say next, and tells them what came of it.
 //!
 //! Invariant: nothing is decided here. One step at a time: the next is asked for when the last is done.
 
@@ -11,9 +11,9 @@ use model::Instant;
 use model::command::{Command, Control, Response};
 use model::health::EventKind;
 use model::ids::{ConfigNumber, Epoch, NodeId};
+use model::ownership::{Action, Done, Failover as Rules, Member, Seen, Why};
+pub(crate) use model::ownership::{SwitchedOver, SwitchoverError, Timeline};
 use model::planted::{self, Bug};
-use model::tenure::{Action, Done, Member, Seen, Tenures as Rules, Why};
-pub(crate) use model::tenure::{SwitchedOver, SwitchoverError, Timeline};
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Instant as _, ServerState};
 use tokio::sync::{mpsc, oneshot};
@@ -42,7 +42,7 @@ const PASS_ON_AGAIN: Duration = Duration::from_millis(200);
 
 type Answer = oneshot::Sender<Result<SwitchedOver, SwitchoverError>>;
 
-/// Asks the tenure task for a switchover.
+/// Asks the ownership task for a switchover.
 #[derive(Debug)]
 pub(crate) struct Switchover {
     /// To whom; `None`: the most caught-up, in configuration order.
@@ -54,7 +54,7 @@ pub(crate) struct Switchover {
 }
 
 /// Follows Raft and decides when this ATM is active. One task.
-pub(crate) struct Tenures {
+pub(crate) struct FailoverDriver {
     /// This ATM.
     pub(crate) me: NodeId,
     /// Its name.
@@ -104,7 +104,7 @@ struct Run {
     is_stuck: bool,
 }
 
-impl Tenures {
+impl FailoverDriver {
     /// Runs until `stop`.
     pub(crate) async fn run(mut self, stop: CancellationToken) {
         let mut run = Run {
@@ -159,7 +159,9 @@ impl Tenures {
         let at = membership.log_id().map_or(0, |id| id.index());
         self.lease.set_voters(at, voters(membership));
         let (configured, latest) = self.machine.read(|state| {
-            let latest = state.tenure().map_or(Epoch(0), |tenure| tenure.epoch);
+            let latest = state
+                .ownership()
+                .map_or(Epoch(0), |ownership| ownership.epoch);
             (state.current().is_some(), latest)
         });
         let leads = metrics.state == ServerState::Leader && metrics.vote.is_committed();
@@ -228,7 +230,7 @@ impl Tenures {
                 let (applied_ns, table_ns) = (timeline.begun.as_nanos(), timeline.table.as_nanos());
                 let now_ns = timeline.claimed.as_nanos();
                 trace!(target: "lease", epoch = epoch.0, applied_ns, table_ns, now_ns, "claimed");
-                self.lease.tenure_begun(term, epoch, length);
+                self.lease.ownership_begun(term, epoch, length);
                 info!(
                     epoch = epoch.0,
                     term,
@@ -243,7 +245,7 @@ impl Tenures {
                     Why::DiskStalled => warn!("the disk has stalled; falling silent"),
                     Why::Asked => info!("falling silent to hand over"),
                 }
-                self.lease.tenure_ended();
+                self.lease.ownership_ended();
                 // An engine that has ended says nothing either.
                 let _ = self.packets.engine().relinquish().await;
                 Some(Done::Silent)
@@ -277,7 +279,7 @@ impl Tenures {
                 ))
             }
             Action::AwaitSuccessor(epoch, deadline) => {
-                Some(Done::Successor(self.later_tenure(epoch, deadline).await))
+                Some(Done::Successor(self.later_ownership(epoch, deadline).await))
             }
             Action::Answer(outcome) => {
                 if run.rules.active().is_none() {
@@ -302,7 +304,7 @@ impl Tenures {
     fn why_elected(&self) -> String {
         let suspicion = self.reason.get();
         self.reason.set(String::new());
-        let before = self.machine.read(|state| state.tenure().cloned());
+        let before = self.machine.read(|state| state.ownership().cloned());
         let silence = self
             .lease
             .last_append()
@@ -438,8 +440,8 @@ impl Tenures {
         let answer = self.propose(&Command::Control(control)).await;
         match &answer {
             Ok(Response::EpochBegun { .. } | Response::EpochEnded) => {}
-            Ok(other) => warn!(?other, "tenure refused"),
-            Err(error) => debug!(error, "tenure not committed"),
+            Ok(other) => warn!(?other, "ownership refused"),
+            Err(error) => debug!(error, "ownership not committed"),
         }
         answer
     }
@@ -529,19 +531,19 @@ impl Tenures {
         tokio::time::timeout(left, caught_up).await.unwrap_or(false)
     }
 
-    /// The first tenure after `epoch`, unless the deadline comes before.
-    async fn later_tenure(&self, epoch: Epoch, deadline: Instant) -> Option<(Epoch, String)> {
+    /// The first ownership after `epoch`, unless the deadline comes before.
+    async fn later_ownership(&self, epoch: Epoch, deadline: Instant) -> Option<(Epoch, String)> {
         let mut glimpses = self.machine.watch();
         let taken = glimpses.wait_for(|glimpse| {
             glimpse
-                .tenure
+                .ownership
                 .as_ref()
-                .is_some_and(|tenure| tenure.epoch > epoch)
+                .is_some_and(|ownership| ownership.epoch > epoch)
         });
         let left = deadline.saturating_since(self.clock.now());
         let glimpse = tokio::time::timeout(left, taken).await.ok()?.ok()?;
-        let tenure = glimpse.tenure.as_ref()?;
-        Some((tenure.epoch, tenure.name.clone()))
+        let ownership = glimpse.ownership.as_ref()?;
+        Some((ownership.epoch, ownership.name.clone()))
     }
 
     fn show(&self, timeline: Timeline) {

@@ -14,7 +14,7 @@ impl State {
         epoch: Epoch,
         changes: Vec<ConnectionChange>,
     ) -> Result<Response, Refusal> {
-        self.current_tenure(epoch)?;
+        self.current_ownership(epoch)?;
         let mut accepted = Vec::with_capacity(changes.len());
         let mut refused = Vec::new();
         let mut not_stuck = 0_u32;

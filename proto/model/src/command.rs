@@ -25,7 +25,7 @@ pub const BATCH_CHANGES_MAX: usize = 2048;
 pub enum Command {
     /// Changes of the connection table, by the active ATM of this epoch.
     Connections {
-        /// The tenure they were made in; another tenure's changes are refused.
+        /// The ownership they were made in; another ownership's changes are refused.
         epoch: Epoch,
         /// At most [`BATCH_CHANGES_MAX`].
         changes: Vec<ConnectionChange>,
@@ -68,7 +68,7 @@ pub enum Control {
     },
     /// A change that is refused if an operator has changed anything since this event.
     AtRevision(u64, Box<Self>),
-    /// The leader of `term` starts a tenure.
+    /// The leader of `term` starts an ownership.
     BeginEpoch {
         /// The new active ATM.
         node: NodeId,
@@ -81,7 +81,7 @@ pub enum Control {
     },
     /// The active ATM has fallen silent, in order: its successor need not wait.
     EndEpoch {
-        /// The tenure that is over.
+        /// The ownership that is over.
         epoch: Epoch,
     },
     /// A member has started.
@@ -104,7 +104,7 @@ pub enum Control {
     },
     /// What the checks of the ATMs found, as the active one judged.
     Verdict {
-        /// Its tenure.
+        /// Its ownership.
         epoch: Epoch,
         /// What is judged.
         subject: Subject,
@@ -128,7 +128,7 @@ pub enum Control {
     },
     /// What the active ATM does with a script.
     Script {
-        /// Its tenure.
+        /// Its ownership.
         epoch: Epoch,
         /// The number of the run.
         run: u64,
@@ -183,20 +183,20 @@ pub enum Response {
     None,
     /// The version is in force.
     Applied(ConfigNumber),
-    /// The tenure began.
+    /// The ownership began.
     EpochBegun {
         /// Its number.
         epoch: Epoch,
-        /// The longest lease an older tenure may still hold; zero: none can.
+        /// The longest lease an older ownership may still hold; zero: none can.
         longest_older_lease: Duration,
     },
-    /// The tenure is over.
+    /// The ownership is over.
     EpochEnded,
     /// The member's start is written down.
     Registered,
     /// The verdict or order is in force; `true`: something is another than before.
     Health(bool),
-    /// The step of a script, the beginning of a tenure or an order about an ATM is written down;
+    /// The step of a script, the beginning of an ownership or an order about an ATM is written down;
     /// `true`: it was not before.
     Noted(bool),
     /// The batch was applied, but for these.
@@ -226,8 +226,8 @@ pub enum Refusal {
         /// The state's.
         current: Epoch,
     },
-    /// A tenure of a later term has begun.
-    #[error("term {given} is over; the tenure of term {current} has begun")]
+    /// An ownership of a later term has begun.
+    #[error("term {given} is over; the ownership of term {current} has begun")]
     StaleTerm {
         /// The command's.
         given: u64,

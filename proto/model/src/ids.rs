@@ -21,7 +21,7 @@ id! {
     NodeId(u64)
 }
 id! {
-    /// The number of one tenure of one active ATM. Grows by one with every `BeginEpoch`; never reused.
+    /// The number of one ownership of one active ATM. Grows by one with every `BeginEpoch`; never reused.
     Epoch(u64)
 }
 id! {

@@ -33,7 +33,7 @@ pub type Voters = Vec<BTreeSet<NodeId>>;
 /// The right to speak, as the packet path checks it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
-    /// The tenure it belongs to.
+    /// The ownership it belongs to.
     pub epoch: Epoch,
     /// The first instant at which it is no longer held.
     pub until: Instant,
@@ -70,11 +70,11 @@ struct Leading {
     since: Instant,
     /// For each other voter: when the youngest round it acknowledged was sent.
     rounds: BTreeMap<NodeId, Instant>,
-    tenure: Option<Tenure>,
+    ownership: Option<Ownership>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Tenure {
+struct Ownership {
     epoch: Epoch,
     length: Duration,
 }
@@ -167,7 +167,7 @@ impl LeaseRules {
             term,
             since: now,
             rounds: BTreeMap::new(),
-            tenure: None,
+            ownership: None,
         });
     }
 
@@ -180,7 +180,7 @@ impl LeaseRules {
     }
 
     /// The instant from which no lease of an older term can be held any more, after winning `term`. `longest` is the
-    /// longest lease that an older tenure may hold; zero when the one before was ended in order or never was.
+    /// longest lease that an older ownership may hold; zero when the one before was ended in order or never was.
     ///
     /// Without a quorum of ages (the votes were counted by another incarnation of the transport) the whole time is
     /// waited from the election on. `None`: this process does not lead `term`.
@@ -204,16 +204,16 @@ impl LeaseRules {
 
     /// Everything older has run out and the claim gate is passed: from now on acknowledged rounds of `term` extend the
     /// lease of `epoch` by `length`.
-    pub fn tenure_begun(&mut self, term: Term, epoch: Epoch, length: Duration) {
+    pub fn ownership_begun(&mut self, term: Term, epoch: Epoch, length: Duration) {
         if let Some(leading) = self.leading.as_mut().filter(|leading| leading.term == term) {
-            leading.tenure = Some(Tenure { epoch, length });
+            leading.ownership = Some(Ownership { epoch, length });
         }
     }
 
-    /// The tenure is over: nothing extends it any more.
-    pub fn tenure_ended(&mut self) {
+    /// The ownership is over: nothing extends it any more.
+    pub fn ownership_ended(&mut self) {
         if let Some(leading) = self.leading.as_mut() {
-            leading.tenure = None;
+            leading.ownership = None;
         }
     }
 
@@ -229,12 +229,12 @@ impl LeaseRules {
             .leading
             .as_ref()
             .filter(|leading| leading.term >= self.fence)?;
-        let tenure = leading.tenure?;
+        let ownership = leading.ownership?;
         let sent = self.quorum_sent(leading, now)?;
         self.last_extended = self.last_extended.max(Some(sent));
         Some(Lease {
-            epoch: tenure.epoch,
-            until: sent + tenure.length,
+            epoch: ownership.epoch,
+            until: sent + ownership.length,
         })
     }
 
@@ -303,7 +303,7 @@ mod tests {
     fn a_lease_counts_from_the_send_time_of_the_youngest_quorum_round() {
         let mut rules = three(1);
         rules.elected(5, ms(2000));
-        rules.tenure_begun(5, Epoch(1), LEASE);
+        rules.ownership_begun(5, Epoch(1), LEASE);
         assert_eq!(rules.lease(ms(2010)), None);
         rules.round_acknowledged(5, NodeId(2), ms(2005));
         assert_eq!(
@@ -327,7 +327,7 @@ mod tests {
     fn rounds_of_another_term_extend_nothing() {
         let mut rules = three(1);
         rules.elected(5, ms(2000));
-        rules.tenure_begun(5, Epoch(1), LEASE);
+        rules.ownership_begun(5, Epoch(1), LEASE);
         rules.round_acknowledged(6, NodeId(2), ms(2005));
         assert_eq!(rules.lease(ms(2010)), None);
     }
@@ -336,7 +336,7 @@ mod tests {
     fn a_granted_vote_fences_the_lease_of_the_voter() {
         let mut rules = three(1);
         rules.elected(5, ms(2000));
-        rules.tenure_begun(5, Epoch(1), LEASE);
+        rules.ownership_begun(5, Epoch(1), LEASE);
         rules.round_acknowledged(5, NodeId(2), ms(2050));
         assert!(rules.lease(ms(2051)).is_some());
         // The lease may last until 2150; the age tells the winner of the round at 2050.
@@ -375,7 +375,7 @@ mod tests {
         rules.campaign_started(6);
         rules.elected(6, ms(1650));
         assert_eq!(rules.wait_until(6, LEASE), Some(ms(1650) + wait_out(LEASE)));
-        rules.tenure_begun(6, Epoch(1), LEASE);
+        rules.ownership_begun(6, Epoch(1), LEASE);
         assert_eq!(rules.lease(ms(1700)), None);
     }
 
@@ -383,7 +383,7 @@ mod tests {
     fn a_group_of_one_extends_its_own_lease() {
         let mut rules = LeaseRules::new(NodeId(1), vec![BTreeSet::from([NodeId(1)])], ms(1000));
         rules.elected(1, ms(1010));
-        rules.tenure_begun(1, Epoch(1), LEASE);
+        rules.ownership_begun(1, Epoch(1), LEASE);
         assert_eq!(
             rules.lease(ms(1020)),
             Some(Lease {
@@ -401,7 +401,7 @@ mod tests {
         ];
         let mut rules = LeaseRules::new(NodeId(1), sets, ms(0));
         rules.elected(1, ms(10));
-        rules.tenure_begun(1, Epoch(1), LEASE);
+        rules.ownership_begun(1, Epoch(1), LEASE);
         rules.round_acknowledged(1, NodeId(2), ms(20));
         assert_eq!(rules.lease(ms(30)), None);
         rules.round_acknowledged(1, NodeId(5), ms(25));

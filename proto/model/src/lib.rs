@@ -16,6 +16,7 @@ pub mod lease;
 pub mod level;
 pub mod members;
 mod numbering;
+pub mod ownership;
 pub mod planted;
 mod prefix;
 pub mod revoked;
@@ -27,7 +28,6 @@ pub mod state;
 pub mod sticky;
 pub mod stored;
 pub mod suspicion;
-pub mod tenure;
 #[cfg(test)]
 mod tests;
 mod time;

@@ -35,7 +35,7 @@ pub struct State {
     /// What the latest version means. `None` before the first.
     pub(crate) current: Option<Current>,
     pub(crate) trial: Option<Trial>,
-    pub(crate) tenure: Option<Tenure>,
+    pub(crate) ownership: Option<Ownership>,
     /// The greatest number that a member ever had.
     pub(crate) last_node: NodeId,
     /// What members said when they started.
@@ -162,7 +162,7 @@ impl Current {
 
 /// One ATM's time as the active one.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Tenure {
+pub struct Ownership {
     /// Its number.
     pub epoch: Epoch,
     /// The ATM.
@@ -175,8 +175,8 @@ pub struct Tenure {
     pub lease: Duration,
     /// It fell silent in order.
     pub ended: bool,
-    /// The longest lease that a tenure before this one may still have held when this one began. It counts until a
-    /// tenure ends in order: only that proves that somebody waited it out.
+    /// The longest lease that an ownership before this one may still have held when this one began. It counts until a
+    /// ownership ends in order: only that proves that somebody waited it out.
     pub longest_older_lease: Duration,
 }
 
@@ -337,7 +337,7 @@ impl State {
             trial: None,
             connections: self.connections.counted(),
             current: self.current.clone(),
-            tenure: self.tenure.clone(),
+            ownership: self.ownership.clone(),
             last_node: self.last_node,
             members: self.members.clone(),
             disabled_atms: self.disabled_atms.clone(),
@@ -358,9 +358,9 @@ impl State {
         &self.versions
     }
 
-    /// The latest tenure, over or not.
-    pub fn tenure(&self) -> Option<&Tenure> {
-        self.tenure.as_ref()
+    /// The latest ownership, over or not.
+    pub fn ownership(&self) -> Option<&Ownership> {
+        self.ownership.as_ref()
     }
 
     /// What each member said of itself; one that never registered is missing.
@@ -578,7 +578,7 @@ impl State {
         term: u64,
         lease: Duration,
     ) -> Result<Response, Refusal> {
-        let (epoch, longest_older_lease) = match &self.tenure {
+        let (epoch, longest_older_lease) = match &self.ownership {
             None => (Epoch(1), Duration::ZERO),
             Some(last) if term < last.term => {
                 return Err(Refusal::StaleTerm {
@@ -592,7 +592,7 @@ impl State {
                 last.lease.max(last.longest_older_lease),
             ),
         };
-        self.tenure = Some(Tenure {
+        self.ownership = Some(Ownership {
             epoch,
             node,
             name,
@@ -608,16 +608,19 @@ impl State {
     }
 
     fn end_epoch(&mut self, epoch: Epoch) -> Result<Response, Refusal> {
-        let tenure = self.current_tenure(epoch)?;
-        tenure.ended = true;
+        let ownership = self.current_ownership(epoch)?;
+        ownership.ended = true;
         Ok(Response::EpochEnded)
     }
 
-    pub(crate) fn current_tenure(&mut self, given: Epoch) -> Result<&mut Tenure, Refusal> {
-        let current = self.tenure.as_ref().map_or(Epoch(0), |tenure| tenure.epoch);
-        self.tenure
+    pub(crate) fn current_ownership(&mut self, given: Epoch) -> Result<&mut Ownership, Refusal> {
+        let current = self
+            .ownership
+            .as_ref()
+            .map_or(Epoch(0), |ownership| ownership.epoch);
+        self.ownership
             .as_mut()
-            .filter(|tenure| tenure.epoch == given && !tenure.ended)
+            .filter(|ownership| ownership.epoch == given && !ownership.ended)
             .ok_or(Refusal::StaleEpoch { given, current })
     }
 

@@ -27,10 +27,10 @@ fn sim_seeds() {
         .collect();
     assert!(failed.is_empty(), "{}", failed[0]);
     let of = |what: fn(&(u64, u64)) -> u64| results.iter().flatten().map(what).sum::<u64>();
-    let (tenures, relayed) = (of(|sums| sums.0), of(|sums| sums.1));
+    let (failover, relayed) = (of(|sums| sums.0), of(|sums| sums.1));
     assert!(
-        tenures > 4000,
-        "only {tenures} tenures: the faults do nothing"
+        failover > 4000,
+        "only {failover} ownerships: the faults do nothing"
     );
     assert!(
         relayed > 1000,
@@ -38,9 +38,9 @@ fn sim_seeds() {
     );
 }
 
-/// Tenures that spoke and packets that backups passed on, or what was broken and how to see it again.
+/// Ownerships that spoke and packets that backups passed on, or what was broken and how to see it again.
 fn hold(seeds: RangeInclusive<u64>) -> Result<(u64, u64), String> {
-    let (mut tenures, mut relayed) = (0, 0);
+    let (mut failover, mut relayed) = (0, 0);
     for seed in seeds {
         let schedule = Schedule::of(seed, STEPS);
         let outcome = run(&schedule, Story::Untold);
@@ -52,10 +52,10 @@ fn hold(seeds: RangeInclusive<u64>) -> Result<(u64, u64), String> {
                 outcome.steps, outcome.time_ms
             ));
         }
-        tenures += outcome.tally.tenures;
+        failover += outcome.tally.failover;
         relayed += outcome.tally.relayed;
     }
-    Ok((tenures, relayed))
+    Ok((failover, relayed))
 }
 
 #[test]

@@ -57,14 +57,14 @@ fn a_failover_after_kill_takes_at_most_600_ms_at_the_median() {
             .iter()
             .find(|e| e.source == mac && e.kind == Kind::GratuitousArp)
             .unwrap();
-        let tenure = blow.status.tenure.unwrap();
+        let ownership = blow.status.ownership.unwrap();
         let told = [
-            tenure.leader_at_ns,
-            tenure.begun_at_ns,
-            tenure.table_at_ns,
-            tenure.claimed_at_ns,
+            ownership.leader_at_ns,
+            ownership.begun_at_ns,
+            ownership.table_at_ns,
+            ownership.claimed_at_ns,
         ];
-        let [leader, begun, table, claimed] = told.map(|at| tenure.unix_ns(at));
+        let [leader, begun, table, claimed] = told.map(|at| ownership.unix_ns(at));
         let ends = [leader, begun, table, claimed, announced.at, first.at];
         let mut before = killed;
         for (phase, end) in phases.iter_mut().zip(ends) {

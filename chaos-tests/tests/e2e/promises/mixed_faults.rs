@@ -28,7 +28,7 @@ fn survives(seed: u64, faults: &str) {
         panic!("{schedule}\n{judgement}\nreport: {}", kept.display());
     }
     for verdict in &judgement.verdicts.0 {
-        // Whether there is a failover within ten seconds is up to the seed; that there is a tenure is not.
+        // Whether there is a failover within ten seconds is up to the seed; that there is an ownership is not.
         assert_eq!(verdict.outcome, Outcome::Holds, "{verdict}");
     }
     let checked = |checker| judgement.verdicts.of(checker).is_some();

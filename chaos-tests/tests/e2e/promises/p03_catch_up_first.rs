@@ -29,14 +29,14 @@ fn the_gate_holds_under(trouble: Trouble) {
     let unknown_before: BTreeMap<_, _> = atms.iter().map(|h| (h.clone(), unknown(h))).collect();
 
     let blow = cluster.strike(trouble).unwrap();
-    let tenure = blow.status.tenure.unwrap();
+    let ownership = blow.status.ownership.unwrap();
     let told = [
-        tenure.begun_at_ns,
-        tenure.table_at_ns,
-        tenure.wait_until_ns,
-        tenure.claimed_at_ns,
+        ownership.begun_at_ns,
+        ownership.table_at_ns,
+        ownership.wait_until_ns,
+        ownership.claimed_at_ns,
     ];
-    let [begun, table, waited, claimed] = told.map(|at| tenure.unix_ns(at));
+    let [begun, table, waited, claimed] = told.map(|at| ownership.unix_ns(at));
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
     let unknown_after = unknown(&blow.after);
     assert!(lines.snapshot().is_unbroken(), "{:#?}", lines.snapshot());
@@ -44,16 +44,19 @@ fn the_gate_holds_under(trouble: Trouble) {
     let observation = observer.stop();
 
     // The order of the gate, as the new active ATM tells it.
-    assert_eq!(tenure.epoch, blow.status.epoch);
+    assert_eq!(ownership.epoch, blow.status.epoch);
     assert!(
-        tenure.leader_at_ns > 0 && tenure.leader_at_ns <= tenure.begun_at_ns,
-        "{tenure:?}"
+        ownership.leader_at_ns > 0 && ownership.leader_at_ns <= ownership.begun_at_ns,
+        "{ownership:?}"
     );
     assert!(
         begun <= table && table <= claimed && waited <= claimed,
-        "{tenure:?}"
+        "{ownership:?}"
     );
-    assert!(tenure.first_arp_at_ns >= tenure.claimed_at_ns, "{tenure:?}");
+    assert!(
+        ownership.first_arp_at_ns >= ownership.claimed_at_ns,
+        "{ownership:?}"
+    );
 
     // The same as the wire tells it: not one frame, of whatever kind, before the lease began.
     let mac = cluster.lab().host(&blow.after).unwrap().mac();

@@ -389,7 +389,7 @@ fn a_data_directory_in_use_is_refused() {
     );
 }
 
-/// Membership 0, the leader's blank 1, version 2, tenure 3, three directories.
+/// Membership 0, the leader's blank 1, version 2, ownership 3, three directories.
 const KNOWN_INDEX: u64 = 6;
 
 #[test]
@@ -398,7 +398,7 @@ fn a_known_member_that_lost_its_data_directory_waits_and_says_why() {
         return;
     }
     let cluster = Cluster::start_steady().unwrap();
-    // The group, the first configuration, a tenure, and then each member's directory are committed.
+    // The group, the first configuration, an ownership, and then each member's directory are committed.
     let hosts = cluster.atms();
     cluster
         .wait_for("three directories known", &hosts, SETTLE_MAX, |s| {

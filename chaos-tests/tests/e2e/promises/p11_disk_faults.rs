@@ -136,7 +136,7 @@ fn slow_disks_at_all_backups_depose_nobody() {
     });
     // A busy machine can depose an ATM, too, but not every time.
     let mut numbers = 1..;
-    wait_until("a slow commit within one tenure", SETTLE_MAX, || {
+    wait_until("a slow commit within one ownership", SETTLE_MAX, || {
         let before = cluster.wait_until_whole(SETTLE_MAX).unwrap();
         let active = cluster.active().unwrap().0;
         let number = numbers.next().unwrap();

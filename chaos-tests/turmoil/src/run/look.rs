@@ -36,13 +36,17 @@ impl World<'_> {
             }
             let lease = atm.lease;
             if before.map(|lease| lease.epoch) != lease.map(|lease| lease.epoch) {
-                let tenure = |state: &State, _| state.tenure().map(|tenure| tenure.epoch);
-                let tenure = view.as_ref().and_then(|view| view.state(tenure)).flatten();
+                let ownership =
+                    |state: &State, _| state.ownership().map(|ownership| ownership.epoch);
+                let ownership = view
+                    .as_ref()
+                    .and_then(|view| view.state(ownership))
+                    .flatten();
                 if let Some(lease) = lease
-                    && tenure < Some(lease.epoch)
+                    && ownership < Some(lease.epoch)
                 {
                     let what = format!(
-                        "atm{} holds epoch {} and has applied {tenure:?}",
+                        "atm{} holds epoch {} and has applied {ownership:?}",
                         index + 1,
                         lease.epoch.0
                     );

@@ -112,7 +112,7 @@ pub(crate) enum State {
     Exchange,
     /// Within `ConnectionTimeout`, which it is guaranteed.
     Established,
-    /// Taken over from another tenure, and not heard since. It may be one that was closed there, so
+    /// Taken over from another ownership, and not heard since. It may be one that was closed there, so
     /// it counts for nobody; it has the guarantee of one that was not.
     Inherited,
     /// Silent for longer than that. It lives on while nobody needs its place.
@@ -209,7 +209,7 @@ pub(crate) struct Entry {
     pub(crate) pin: Pin,
     /// How its server knows it, where the server's answers pass here.
     pub(super) peer: Option<Packed>,
-    /// Where the client's last packet of this tenure came from, where the server's answers pass
+    /// Where the client's last packet of this ownership came from, where the server's answers pass
     /// here.
     pub(super) way_back: Option<Station>,
     pub(super) protocol: Protocol,

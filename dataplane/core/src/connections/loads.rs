@@ -90,7 +90,7 @@ mod tests {
         Remove(u16),
         Sweep,
         Pass(u64),
-        Tenure,
+        Ownership,
     }
 
     fn step() -> impl Strategy<Value = Step> {
@@ -113,7 +113,7 @@ mod tests {
             2 => port.prop_map(Step::Remove),
             1 => Just(Step::Sweep),
             2 => (0_u64..20).prop_map(Step::Pass),
-            1 => Just(Step::Tenure),
+            1 => Just(Step::Ownership),
         ]
     }
 
@@ -214,11 +214,11 @@ mod tests {
                                connections.remove_unless_in(id, &Default::default());
                            }
                        }
-                       Step::Tenure => {
+                       Step::Ownership => {
                            while let Some((id, _)) = connections.pending_from(0) {
                                remove(&mut connections, id);
                            }
-                           connections.begin_tenure(now);
+                           connections.begin_ownership(now);
     connections.review_some();
                        }
                    }

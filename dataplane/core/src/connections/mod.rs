@@ -191,7 +191,7 @@ impl Connections {
     }
 
     /// This ATM sees no more packets.
-    pub(crate) const fn end_tenure(&mut self) {
+    pub(crate) const fn end_ownership(&mut self) {
         self.active = false;
     }
 
@@ -382,7 +382,7 @@ impl Connections {
         }
     }
 
-    /// Where the client's packets of this tenure came from.
+    /// Where the client's packets of this ownership came from.
     pub(crate) fn way_back(&self, id: u32) -> Option<Station> {
         self.get(id)?.way_back.filter(|_| !self.review.is_stale(id))
     }

@@ -1,7 +1,7 @@
-//! A new tenure or a new table concerns every connection. A million of them take some 30 ms, so
+//! A new ownership or a new table concerns every connection. A million of them take some 30 ms, so
 //! they are reviewed in slices, with packets in between.
 //!
-//! Invariant: what an earlier tenure knew of a connection decides nothing. A packet or a record has
+//! Invariant: what an earlier ownership knew of a connection decides nothing. A packet or a record has
 //! its connection inherited at once, and one that is not inherited yet neither ends nor gives way.
 
 use std::ops::Range;
@@ -21,9 +21,9 @@ const FORGET_SLICE: u32 = 128;
 #[derive(Debug)]
 pub(super) struct Review {
     left: Range<u32>,
-    /// One bit for each entry that this tenure has yet to inherit. Empty when the review is over.
+    /// One bit for each entry that this ownership has yet to inherit. Empty when the review is over.
     stale: Vec<u64>,
-    tenure_began: Instant,
+    ownership_began: Instant,
     /// The connections that no other ATM knows of are to go.
     forgets: bool,
 }
@@ -32,7 +32,7 @@ impl Review {
     pub(super) const OVER: Self = Self {
         left: 0..0,
         stale: Vec::new(),
-        tenure_began: Instant::BOOT,
+        ownership_began: Instant::BOOT,
         forgets: false,
     };
 
@@ -50,7 +50,7 @@ impl Review {
             .is_some_and(|bits| bits >> (id % 64) & 1 == 1)
     }
 
-    /// Notes that the state of an entry is of this tenure.
+    /// Notes that the state of an entry is of this ownership.
     pub(super) fn refresh(&mut self, id: u32) {
         if let Some(bits) = self.stale.get_mut(id as usize / 64) {
             *bits &= !(1 << (id % 64));
@@ -61,20 +61,20 @@ impl Review {
 impl Connections {
     /// A new epoch: every connection has its full guarantee again, whatever was known of it, and
     /// counts when it speaks. The caller took out those that waited.
-    pub(crate) fn begin_tenure(&mut self, now: Instant) {
+    pub(crate) fn begin_ownership(&mut self, now: Instant) {
         if std::mem::take(&mut self.review.forgets) {
-            // The other tenure was shorter than the review, and what it ended must not come back.
+            // The other ownership was shorter than the review, and what it ended must not come back.
             for id in self.review.left.clone() {
                 self.forget_if_unrecorded(id);
             }
         }
-        self.sticky.begin_tenure(now);
+        self.sticky.begin_ownership(now);
         self.active = true;
         self.latest = now;
         self.next_sweep = now;
         self.wheel.skip_to(now);
         self.review.stale = vec![u64::MAX; self.entries.len().div_ceil(64)];
-        self.review.tenure_began = now;
+        self.review.ownership_began = now;
         self.begin_review();
     }
 
@@ -159,7 +159,7 @@ impl Connections {
         ids
     }
 
-    /// Takes a connection over into this tenure, unless that has happened.
+    /// Takes a connection over into this ownership, unless that has happened.
     #[inline(always)]
     pub(crate) fn inherit(&mut self, id: u32) {
         if self.review.is_inheriting() {
@@ -171,7 +171,7 @@ impl Connections {
     fn inherit_if_stale(&mut self, id: u32) {
         if self.review.is_stale(id) {
             self.entries[id as usize].way_back = None;
-            self.put(id, State::Inherited, self.review.tenure_began);
+            self.put(id, State::Inherited, self.review.ownership_began);
         }
     }
 }

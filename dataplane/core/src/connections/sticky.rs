@@ -35,7 +35,7 @@ pub(crate) struct Sticky {
     looks: BTreeSet<(Instant, StickyKey)>,
     /// Bound of `clients`.
     max: usize,
-    tenure_began: Instant,
+    ownership_began: Instant,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -73,7 +73,7 @@ impl Sticky {
             clients: BTreeMap::new(),
             looks: BTreeSet::new(),
             max,
-            tenure_began: Instant::BOOT,
+            ownership_began: Instant::BOOT,
         }
     }
 
@@ -203,7 +203,7 @@ impl Sticky {
 
     fn add(&mut self, key: StickyKey, server: ServerId, recorded: bool, live: u32, now: Instant) {
         if self.clients.len() < self.max {
-            let look = now.max(self.tenure_began) + self.persist(key);
+            let look = now.max(self.ownership_began) + self.persist(key);
             let client = Client {
                 server: Some(server),
                 revision: self.revision,
@@ -219,8 +219,8 @@ impl Sticky {
     }
 
     /// Everybody has the full time again.
-    pub(super) const fn begin_tenure(&mut self, now: Instant) {
-        self.tenure_began = now;
+    pub(super) const fn begin_ownership(&mut self, now: Instant) {
+        self.ownership_began = now;
     }
 
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
@@ -296,7 +296,7 @@ impl Sticky {
     }
 
     fn end(&self, key: StickyKey, client: &Client) -> Instant {
-        client.since.max(self.tenure_began) + self.persist(key)
+        client.since.max(self.ownership_began) + self.persist(key)
     }
 
     fn look_at(&mut self, key: StickyKey, now: Instant) {

@@ -55,7 +55,7 @@ impl Forwarder {
         }
     }
 
-    /// Brings some more connections in line with the tenure and the table.
+    /// Brings some more connections in line with the ownership and the table.
     pub(super) fn review_some(&mut self) {
         for id in self.connections.review_some() {
             self.link(id);
@@ -98,12 +98,12 @@ impl Forwarder {
             Change::Gone => {
                 self.fast_path().void_all();
                 self.drop_held(DropReason::NotActive);
-                self.connections.end_tenure();
+                self.connections.end_ownership();
             }
             Change::NewEpoch => {
                 self.fast_path().void_all();
                 self.drop_held(DropReason::LeaseExpired);
-                self.connections.begin_tenure(now);
+                self.connections.begin_ownership(now);
                 self.review_some();
                 self.begin_ports(lease.map_or(0, |lease| lease.epoch.0));
                 self.speaker.begin(now);

@@ -202,7 +202,7 @@ impl Forwarder {
         self.connections.find_peer(&self.peer(flow, pin)?)
     }
 
-    /// A new tenure begins with another port than the last: what its predecessor gave out last may be open at servers still.
+    /// A new ownership begins with another port than the last: what its predecessor gave out last may be open at servers still.
     pub(super) fn begin_ports(&mut self, epoch: u64) {
         // Far from the ports of the epochs before: multiples of the golden ratio, as Fibonacci hashing has them (Knuth 6.4).
         let spread = epoch.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 48;

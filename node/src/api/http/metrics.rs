@@ -58,9 +58,9 @@ impl Web {
             scrape.cluster(&status);
             scrape.servers(cluster, &status);
             status
-                .tenure
+                .ownership
                 .iter()
-                .for_each(|tenure| scrape.failover(tenure));
+                .for_each(|ownership| scrape.failover(ownership));
         }
         // A thousand servers take longer than a heartbeat can wait.
         let text = crate::host::blocking(&*self.host, || scrape.encode()).await;
@@ -173,14 +173,14 @@ impl Scrape {
         }
     }
 
-    fn failover(&mut self, tenure: &v1::Tenure) {
-        let mut begin = tenure.last_heard_at_ns;
+    fn failover(&mut self, ownership: &v1::Ownership) {
+        let mut begin = ownership.last_heard_at_ns;
         for (phase, end) in [
-            ("election", tenure.leader_at_ns),
-            ("commit", tenure.begun_at_ns),
-            ("table", tenure.table_at_ns),
-            ("wait-out", tenure.claimed_at_ns),
-            ("announcement", tenure.first_arp_at_ns),
+            ("election", ownership.leader_at_ns),
+            ("commit", ownership.begun_at_ns),
+            ("table", ownership.table_at_ns),
+            ("wait-out", ownership.claimed_at_ns),
+            ("announcement", ownership.first_arp_at_ns),
         ] {
             if (1..=end).contains(&begin) {
                 self.add_time(

@@ -237,7 +237,7 @@ fn membership(voters: &[&[u64]], nodes: &[u64]) -> v1::Membership {
     }
 }
 
-/// A state whose tenure began in this term.
+/// A state whose ownership began in this term.
 fn state(term: u64) -> Bytes {
     let mut state = State::default();
     state.apply(Command::Control(Control::BeginEpoch {
@@ -435,7 +435,7 @@ fn absurd(known: &Known) -> Vec<(&'static str, Message)> {
         snapshot.data = Bytes::from_static(b"rubbish");
     });
     snapshot("an empty snapshot", &|snapshot, _| snapshot.data.clear());
-    snapshot("a snapshot with a tenure of later", &|snapshot, _| {
+    snapshot("a snapshot with an ownership of later", &|snapshot, _| {
         snapshot.data = state(term + 1);
     });
 

@@ -16,7 +16,7 @@ use futures_util::{Stream, TryStreamExt};
 use model::command::{Command, Control, Response};
 use model::connections::ConnectionChange;
 use model::ids::{ConfigNumber, NodeId};
-use model::state::{State, Tenure};
+use model::state::{Ownership, State};
 use openraft::entry::RaftEntry;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
@@ -41,8 +41,8 @@ pub(crate) trait Applied: Send + Sync + 'static {
     fn connections(&self, changes: Vec<ConnectionChange>) -> BoxFuture<'_, ()>;
     /// Something else changed that the forwarding table is compiled from.
     fn table(&self, state: &State, index: u64) -> BoxFuture<'_, ()>;
-    /// A tenure began or ended.
-    fn tenure(&self, state: &State) -> BoxFuture<'_, ()>;
+    /// An ownership began or ended.
+    fn ownership(&self, state: &State) -> BoxFuture<'_, ()>;
     /// The whole state was replaced by a snapshot.
     fn replaced(&self, state: &State, index: u64) -> BoxFuture<'_, ()>;
 }
@@ -59,7 +59,7 @@ impl Applied for Unheard {
         Box::pin(std::future::ready(()))
     }
 
-    fn tenure(&self, _: &State) -> BoxFuture<'_, ()> {
+    fn ownership(&self, _: &State) -> BoxFuture<'_, ()> {
         Box::pin(std::future::ready(()))
     }
 
@@ -73,8 +73,8 @@ impl Applied for Unheard {
 pub(crate) struct Glimpse {
     /// The version in force.
     pub(crate) config: ConfigNumber,
-    /// The latest tenure.
-    pub(crate) tenure: Option<Tenure>,
+    /// The latest ownership.
+    pub(crate) ownership: Option<Ownership>,
     /// The number of the youngest event.
     pub(crate) events: u64,
 }
@@ -268,7 +268,7 @@ impl Machine {
             let core = self.core();
             Glimpse {
                 config: core.state.config_number(),
-                tenure: core.state.tenure().cloned(),
+                ownership: core.state.ownership().cloned(),
                 events: core.state.events().last(),
             }
         };
@@ -307,7 +307,10 @@ impl Machine {
             core.applied = Some(id);
             if let Response::EpochBegun { epoch, .. } = &response {
                 let now_ns = self.shared.clock.now().as_nanos();
-                let atm = core.state.tenure().map(|tenure| tenure.name.as_str());
+                let atm = core
+                    .state
+                    .ownership()
+                    .map(|ownership| ownership.name.as_str());
                 trace!(target: "lease", epoch = epoch.0, atm, index = id.index(), now_ns, "begun");
             }
             // A member has said where its legs are.
@@ -317,7 +320,7 @@ impl Machine {
             (response, table)
         };
         if matches!(response, Response::EpochBegun { .. } | Response::EpochEnded) {
-            let told = self.shared.packets.tenure(&self.core().state);
+            let told = self.shared.packets.ownership(&self.core().state);
             told.await;
         }
         if let Some(state) = table {
@@ -480,7 +483,7 @@ mod tests {
             Box::pin(std::future::ready(()))
         }
 
-        fn tenure(&self, _: &State) -> BoxFuture<'_, ()> {
+        fn ownership(&self, _: &State) -> BoxFuture<'_, ()> {
             Box::pin(std::future::ready(()))
         }
 

@@ -1,7 +1,7 @@
 //! Consensus: log, state machine, network and service of openraft, whose API moves between releases.
 //!
 //! Invariant: its storage and network traits, entries and votes are named here only. Outside, `timing` makes its
-//! configuration, and tenure, bootstrap, API and app read its metrics and propose commands.
+//! configuration, and ownership, bootstrap, API and app read its metrics and propose commands.
 
 pub(crate) mod codec;
 mod log_store;

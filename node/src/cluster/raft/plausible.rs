@@ -181,9 +181,9 @@ pub(crate) fn snapshot(known: &Known, vote: &Vote, meta: &SnapshotMeta) -> Resul
     contradicts_nothing(last, committed_before(known, vote))
 }
 
-/// Checks what a snapshot says of tenures: each was begun by an entry of its term, or of a later one.
+/// Checks what a snapshot says of ownerships: each was begun by an entry of its term, or of a later one.
 pub(super) fn state(meta: &SnapshotMeta, state: &State) -> Result<(), Implausible> {
-    let begun = state.tenure().map_or(0, |tenure| tenure.term);
+    let begun = state.ownership().map_or(0, |ownership| ownership.term);
     match meta.last_log_id {
         Some(last) if begun > term(last) => Err(Implausible::Future {
             at: At(last),

@@ -82,7 +82,7 @@ struct Seen {
     reason: String,
 }
 
-/// The reports of all ATMs, in one tenure.
+/// The reports of all ATMs, in one ownership.
 #[derive(Clone, Debug)]
 pub struct Judge {
     began: Instant,
@@ -105,7 +105,7 @@ pub struct Judgement {
 }
 
 impl Judge {
-    /// Nothing is known yet; a tenure begins.
+    /// Nothing is known yet; an ownership begins.
     #[must_use]
     pub const fn new(now: Instant) -> Self {
         let atms = BTreeMap::new();

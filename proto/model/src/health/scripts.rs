@@ -39,7 +39,7 @@ pub struct ScriptRun {
 /// Who began a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Begun {
-    /// In which tenure.
+    /// In which ownership.
     pub epoch: Epoch,
     /// The ATM.
     pub node: NodeId,
@@ -69,7 +69,7 @@ impl State {
         server.is_some_and(|(id, _)| self.fails(*id, &run.service) == run.up)
     }
 
-    /// One ATM's word about a run, in its tenure.
+    /// One ATM's word about a run, in its ownership.
     pub(crate) fn script(
         &mut self,
         epoch: Epoch,
@@ -77,8 +77,8 @@ impl State {
         step: ScriptStep,
         at_ms: u64,
     ) -> Result<Response, Refusal> {
-        let tenure = self.current_tenure(epoch)?;
-        let (node, name) = (tenure.node, tenure.name.clone());
+        let ownership = self.current_ownership(epoch)?;
+        let (node, name) = (ownership.node, ownership.name.clone());
         let Some(run) = self.health.runs.get_mut(&number) else {
             return Ok(Response::Noted(false));
         };

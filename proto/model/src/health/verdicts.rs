@@ -223,7 +223,7 @@ impl State {
 
     /// The verdict of an active ATM.
     pub(crate) fn verdict(&mut self, epoch: Epoch, verdict: Verdict) -> Result<Response, Refusal> {
-        self.current_tenure(epoch)?;
+        self.current_ownership(epoch)?;
         let Verdict {
             subject,
             healthy,

@@ -17,7 +17,7 @@ use crate::health::{
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::level::Level;
 use crate::state::{
-    ConfigVersion, Current, LegEntry, MemberEntry, ServerEntry, ServiceEntry, State, Tenure,
+    ConfigVersion, Current, LegEntry, MemberEntry, Ownership, ServerEntry, ServiceEntry, State,
 };
 use crate::trial::Trial;
 use conf::Config;
@@ -47,7 +47,7 @@ impl Stored for State {
                 .current
                 .as_ref()
                 .map(|current| current.config.to_form()),
-            tenure: self.tenure.as_ref().map(Stored::to_form),
+            ownership: self.ownership.as_ref().map(Stored::to_form),
             members: members
                 .map(|(node, member)| store::NumberedMember {
                     node: node.0,
@@ -115,7 +115,7 @@ impl Stored for State {
             level: Level(small(form.format_level, "format_level")?),
             current,
             versions,
-            tenure: form.tenure.map(Tenure::from_form).transpose()?,
+            ownership: form.ownership.map(Ownership::from_form).transpose()?,
             last_node: NodeId(form.last_node),
             trial: form.trial.map(Trial::from_form).transpose()?,
             members: members.collect::<Result<_, Malformed>>()?,
@@ -218,11 +218,11 @@ impl Stored for LegEntry {
     }
 }
 
-impl Stored for Tenure {
-    type Form = store::Tenure;
+impl Stored for Ownership {
+    type Form = store::Ownership;
 
-    fn to_form(&self) -> store::Tenure {
-        store::Tenure {
+    fn to_form(&self) -> store::Ownership {
+        store::Ownership {
             epoch: self.epoch.0,
             node: self.node.0,
             name: self.name.clone(),
@@ -233,7 +233,7 @@ impl Stored for Tenure {
         }
     }
 
-    fn from_form(form: store::Tenure) -> Result<Self, Malformed> {
+    fn from_form(form: store::Ownership) -> Result<Self, Malformed> {
         Ok(Self {
             epoch: Epoch(form.epoch),
             node: NodeId(form.node),

@@ -67,7 +67,7 @@ fn verdict(state: &mut State, server: ServerId, service: &str, healthy: bool) ->
 }
 
 fn verdict_of(state: &mut State, subject: Subject, healthy: bool) -> Response {
-    let epoch = state.tenure().unwrap().epoch;
+    let epoch = state.ownership().unwrap().epoch;
     apply(
         state,
         Control::Verdict {
@@ -96,7 +96,7 @@ fn order(state: &mut State, server: &str, service: &str, order: Order) -> Respon
 }
 
 fn script(state: &mut State, run: u64, step: ScriptStep) -> Response {
-    let epoch = state.tenure().unwrap().epoch;
+    let epoch = state.ownership().unwrap().epoch;
     let at_ms = 3_000;
     apply(
         state,

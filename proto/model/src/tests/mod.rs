@@ -2,6 +2,6 @@
 
 mod health;
 mod lease_simulation;
+mod ownership_rules;
 mod state_properties;
 mod stored_bytes;
-mod tenure_rules;

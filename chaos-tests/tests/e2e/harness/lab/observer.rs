@@ -14,8 +14,8 @@ use chaos_tests::observer::{
 
 const VIP: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 100);
 
-/// Longer than the shortest tenure.
-const TENURE: Duration = Duration::from_millis(150);
+/// Longer than the shortest ownership.
+const OWNERSHIP: Duration = Duration::from_millis(150);
 
 /// An ATM of which only the wire side exists.
 struct Speaker {
@@ -73,11 +73,11 @@ fn an_orderly_failover_is_single_owner() {
     first.claim();
     first.forward(40001);
     first.answer();
-    sleep(TENURE);
+    sleep(OWNERSHIP);
     first.claim();
     second.claim();
     second.forward(40001);
-    sleep(TENURE);
+    sleep(OWNERSHIP);
     first.claim();
     first.forward(40002);
     let observation = observer.stop();
@@ -121,7 +121,7 @@ fn whoever_speaks_after_it_lost_the_vip_is_a_second_voice() {
         if cut {
             lab.fault(Fault::Cut, "atm1").unwrap();
         }
-        sleep(TENURE);
+        sleep(OWNERSHIP);
         second.claim();
         speaks(&second);
         sleep(Duration::from_millis(20));

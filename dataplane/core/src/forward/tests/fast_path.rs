@@ -120,7 +120,7 @@ fn whatever_changes_the_way_of_a_connection_takes_it_from_the_kernel() {
             rig.forwarder.set_link(Leg::FIRST, ATM, 1400)
         }),
         ("the deadline", |rig| rig.lease(1, rig.now)),
-        ("another tenure", |rig| rig.lease(2, at(3_600_000))),
+        ("another ownership", |rig| rig.lease(2, at(3_600_000))),
         ("no lease", |rig| {
             rig.forwarder.set_lease(None, rig.now, &mut rig.out)
         }),

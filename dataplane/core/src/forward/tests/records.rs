@@ -69,7 +69,7 @@ fn after_a_failover_every_connection_has_its_full_guarantee() {
 }
 
 #[test]
-fn handshakes_seen_in_an_earlier_tenure_do_not_count_as_half_open() {
+fn handshakes_seen_in_an_earlier_ownership_do_not_count_as_half_open() {
     let mut rig = Rig::active();
     for port in 1..=25 {
         assert_eq!(rig.packet(&tcp(port, ASYNC, SYN, b"")), Verdict::Transmit);
@@ -180,7 +180,7 @@ fn a_table_that_is_inherited_in_slices_loses_nothing_meanwhile() {
     rig.tick();
     rig.neighbours_answer();
     rig.lease(1, rig.now + TIMEOUT);
-    // These are half-open, too many, and overdue when the second tenure begins.
+    // These are half-open, too many, and overdue when the second ownership begins.
     rig.commit(&(1..=MANY).rev().map(open).collect::<Vec<_>>());
     assert_eq!(
         rig.packet(&tcp(1, QUORUM, crate::testing::FIN | ACK, b"")),

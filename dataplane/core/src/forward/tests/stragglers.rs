@@ -161,7 +161,7 @@ fn nothing_is_passed_on_without_an_active_atm_that_is_known() {
         ("nobody is active", nobody),
         ("no ATM was heard", unheard),
         ("one was never heard: the frame may be its", third_unheard),
-        ("its tenure ended", ended),
+        ("its ownership ended", ended),
         ("its host is lost", lost),
     ] {
         assert_eq!(rig.raw(&frame), drop(DropReason::NotActive), "{name}");

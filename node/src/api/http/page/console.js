@@ -248,8 +248,8 @@ const FEEDS = {
   async status() {
     state.status = await call("GetStatus");
     state.statusAt = Date.now();
-    const { tenure } = state.status;
-    if (tenure) state.clockOffset = tenure.now_unix_ns / 1e6 - Date.now();
+    const { ownership } = state.status;
+    if (ownership) state.clockOffset = ownership.now_unix_ns / 1e6 - Date.now();
   },
   async traffic() {
     const after_unix_ms = state.samples.at(-1)?.at_unix_ms ?? 0;
@@ -582,10 +582,10 @@ function splitAtGaps(samples) {
   return runs;
 }
 
-// Each phase, and the field of Tenure that says when it ended.
+// Each phase, and the field of Ownership that says when it ended.
 const PHASES = [
   ["Silence and election", "leader_at_ns"],
-  ["Commit the tenure", "begun_at_ns"],
+  ["Commit the ownership", "begun_at_ns"],
   ["Load the table", "table_at_ns"],
   ["Wait out older leases", "wait_until_ns"],
   ["Take the lease", "claimed_at_ns"],
@@ -593,25 +593,25 @@ const PHASES = [
 ];
 
 function takeoverCard() {
-  const { tenure } = state.status;
-  if (!tenure?.leader_at_ns) return card("failover", "Last failover", null, note("Not known."));
-  const start = Math.min(tenure.last_heard_at_ns || Infinity, tenure.leader_at_ns);
-  const end = Math.max(...PHASES.map(([, field]) => tenure[field]));
+  const { ownership } = state.status;
+  if (!ownership?.leader_at_ns) return card("failover", "Last failover", null, note("Not known."));
+  const start = Math.min(ownership.last_heard_at_ns || Infinity, ownership.leader_at_ns);
+  const end = Math.max(...PHASES.map(([, field]) => ownership[field]));
   const between = (from, to) => formatDuration(Math.max(0, to - from) / 1e6);
   let reached = start;
   const phases = PHASES.map(([name, field]) => {
     const from = reached;
-    reached = Math.max(reached, tenure[field]);
+    reached = Math.max(reached, ownership[field]);
     return el("li", el("span", name),
-      strip(start, end, tenure[field] ? [{ from, to: reached, tone: "accent" }] : []),
-      el("span.note", tenure[field] ? between(from, reached) : "–"));
+      strip(start, end, ownership[field] ? [{ from, to: reached, tone: "accent" }] : []),
+      el("span.note", ownership[field] ? between(from, reached) : "–"));
   });
-  const began = formatTime((tenure.now_unix_ns - (tenure.now_ns - start)) / 1e6);
-  const took = tenure.first_arp_at_ns ? `took ${between(start, end)}` : "under way";
-  return card("failover", "Last failover", note(`epoch ${tenure.epoch} · ${began} · ${took}`),
+  const began = formatTime((ownership.now_unix_ns - (ownership.now_ns - start)) / 1e6);
+  const took = ownership.first_arp_at_ns ? `took ${between(start, end)}` : "under way";
+  return card("failover", "Last failover", note(`epoch ${ownership.epoch} · ${began} · ${took}`),
     el("ol.phases", phases),
-    note(tenure.first_forward_at_ns
-      ? `The first packet was forwarded after ${between(start, tenure.first_forward_at_ns)}.`
+    note(ownership.first_forward_at_ns
+      ? `The first packet was forwarded after ${between(start, ownership.first_forward_at_ns)}.`
       : "No packet has been forwarded yet."));
 }
 

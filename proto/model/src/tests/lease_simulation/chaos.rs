@@ -1,13 +1,13 @@
 //! What goes wrong, and what operators do meanwhile.
 
 use crate::Instant;
-use crate::tenure::Member;
+use crate::ownership::Member;
 
 use super::clock::{MS, True};
 use super::event::{Event, Message};
 use super::fault::Planted;
 use super::judge::Violation;
-use super::process::{Process, tenures};
+use super::process::{Process, failover};
 use super::raft::{Members, Set, What, node_id};
 use super::world::{Group, World};
 
@@ -69,10 +69,10 @@ impl World {
 
     /// An operator asks whoever is active for a switchover.
     fn switchover(&mut self) -> Result<(), Violation> {
-        if self.planted == Planted::EndsUnbegunTenure {
+        if self.planted == Planted::EndsUnbegunOwnership {
             return self.end_unbegun();
         }
-        let Some(me) = self.running(|process| process.tenures.active().is_some()) else {
+        let Some(me) = self.running(|process| process.failover.active().is_some()) else {
             return Ok(());
         };
         let members = (0..self.processes.len()).map(|it| Member {
@@ -87,7 +87,7 @@ impl World {
         let process = &mut self.processes[me];
         let local = process.now(self.now);
         if process
-            .tenures
+            .failover
             .switchover(Some(to), &members, local)
             .is_ok()
         {
@@ -97,19 +97,19 @@ impl World {
         self.go_on(me)
     }
 
-    /// Ends a tenure whose wait is not over, and hands over.
+    /// Ends an ownership whose wait is not over, and hands over.
     fn end_unbegun(&mut self) -> Result<(), Violation> {
         let waits = |process: &Process| {
-            let timeline = process.tenures.timeline();
+            let timeline = process.failover.timeline();
             timeline.begun > Instant::BOOT && timeline.claimed == Instant::BOOT
         };
         let Some(me) = self.running(waits) else {
             return Ok(());
         };
         let process = &mut self.processes[me];
-        let epoch = process.tenures.timeline().epoch;
-        process.keeper.tenure_ended();
-        process.tenures = tenures(me, process.lease);
+        let epoch = process.failover.timeline().epoch;
+        process.keeper.ownership_ended();
+        process.failover = failover(me, process.lease);
         process.raft.propose(What::End { epoch });
         self.send_round(me);
         self.transfer(me);

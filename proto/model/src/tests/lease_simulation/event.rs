@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::Instant;
 use crate::lease::Term;
-use crate::tenure::Done;
+use crate::ownership::Done;
 
 use super::clock::True;
 use super::raft::{Append, Set, VoteRequest, What};
@@ -57,7 +57,7 @@ pub(crate) enum Later {
     },
     /// The tasks see what Raft's role is by now.
     Notice,
-    /// What the rules of the tenure asked for is done.
+    /// What the rules of the ownership asked for is done.
     Done(Done),
     /// What they wait for may be over.
     Wake,

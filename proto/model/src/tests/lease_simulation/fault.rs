@@ -19,19 +19,19 @@ pub(crate) enum Planted {
     NoWaitOut,
     /// The winner waits for the lease itself, as if all clocks ran alike.
     NoClockFactor,
-    /// Rounds of a later term extend what is left of an earlier tenure.
+    /// Rounds of a later term extend what is left of an earlier ownership.
     OneDeadline,
     /// A lease counts from when the acknowledgement arrived, not from when the round was sent.
     CountsFromReceipt,
-    /// The winner waits for the lease of the last tenure alone, though an older one may be longer.
+    /// The winner waits for the lease of the last ownership alone, though an older one may be longer.
     ForgetsOlderLease,
-    /// A process ends a tenure in which it has not yet waited.
-    EndsUnbegunTenure,
+    /// A process ends an ownership in which it has not yet waited.
+    EndsUnbegunOwnership,
     /// The rules go on with the voters there were when the process started.
     OldVoters,
     /// A winner waits, but speaks without having applied the beginning of its epoch.
     NoClaimGate,
-    /// A tenure that ended in order is over for the log alone: the packet path keeps its lease.
+    /// An ownership that ended in order is over for the log alone: the packet path keeps its lease.
     EndsWithoutSilence,
     /// Virtual hosts are spread over the ATMs without this rule.
     Without(Rule),

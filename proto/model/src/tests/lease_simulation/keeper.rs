@@ -11,7 +11,7 @@ use super::fault::Planted;
 pub(crate) struct Keeper {
     rules: LeaseRules,
     cell: Option<Lease>,
-    /// The tenure in the cell was ended: nothing extends it.
+    /// The ownership in the cell was ended: nothing extends it.
     revoked: bool,
     planted: Planted,
     started: Instant,
@@ -73,7 +73,7 @@ impl Keeper {
     pub(crate) fn elected(&mut self, term: Term, now: Instant) {
         self.rules.elected(term, now);
         if let (Planted::OneDeadline, Some(held), false) = (self.planted, self.cell, self.revoked) {
-            self.rules.tenure_begun(term, held.epoch, self.length);
+            self.rules.ownership_begun(term, held.epoch, self.length);
         }
     }
 
@@ -110,20 +110,20 @@ impl Keeper {
         Some(until)
     }
 
-    pub(crate) fn tenure_begun(
+    pub(crate) fn ownership_begun(
         &mut self,
         term: Term,
         epoch: Epoch,
         length: Duration,
         now: Instant,
     ) {
-        self.rules.tenure_begun(term, epoch, length);
+        self.rules.ownership_begun(term, epoch, length);
         self.length = length;
         self.publish(now);
     }
 
-    pub(crate) fn tenure_ended(&mut self) {
-        self.rules.tenure_ended();
+    pub(crate) fn ownership_ended(&mut self) {
+        self.rules.ownership_ended();
         if self.planted != Planted::EndsWithoutSilence {
             self.revoked = true;
         }

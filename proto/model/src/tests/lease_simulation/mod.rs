@@ -10,10 +10,10 @@ mod event;
 mod fault;
 mod judge;
 mod keeper;
+mod ownership;
 mod process;
 mod raft;
 mod spread;
-mod tenure;
 mod transport;
 mod world;
 
@@ -119,7 +119,7 @@ fn hold(test: &str, groups: &[Group], runs: u64) -> Tally {
     }
     let mean = sum.waited as f64 / sum.claims.max(1) as f64 / MS as f64;
     println!(
-        "{test}: {runs} runs, {} tenures, {} switchovers, {} restarts, {} membership changes; \
+        "{test}: {runs} runs, {} ownerships, {} switchovers, {} restarts, {} membership changes; \
          mean time from winning to speaking {mean:.1} ms, slowest recovery after the last fault {} ms",
         sum.claims,
         sum.switchovers,
@@ -176,7 +176,7 @@ found! {
     one_deadline_for_all_epochs_is_found: OneDeadline, ALL, 20_000;
     a_lease_from_receipt_is_found: CountsFromReceipt, ALL, 20_000;
     a_forgotten_older_lease_is_found: ForgetsOlderLease, ALL, 20_000;
-    the_end_of_an_unbegun_tenure_is_found: EndsUnbegunTenure, ALL, 20_000;
+    the_end_of_an_unbegun_ownership_is_found: EndsUnbegunOwnership, ALL, 20_000;
     voters_of_an_older_membership_are_found: OldVoters, MEMBERS, 20_000;
     a_missing_claim_gate_is_found: NoClaimGate, ALL, 20_000;
     an_end_without_silence_is_found: EndsWithoutSilence, ALL, 20_000;

@@ -1,4 +1,4 @@
-//! One ATM: Raft, state, lease, and the rules of the tenure.
+//! One ATM: Raft, state, lease, and the rules of the ownership.
 
 use std::time::Duration;
 
@@ -6,16 +6,16 @@ use crate::Instant;
 use crate::command::Response;
 use crate::ids::Epoch;
 use crate::lease::Term;
+use crate::ownership::{Failover, Seen};
 use crate::state::State;
-use crate::tenure::{Seen, Tenures};
 
 use super::chance::Chance;
 use super::clock::{Clock, True};
 use super::fault::Planted;
 use super::keeper::Keeper;
+use super::ownership::Awaited;
 use super::raft::{Members, Raft, node_id};
 use super::spread::{HOSTS, VirtualHost};
-use super::tenure::Awaited;
 
 pub(crate) struct Process {
     pub(crate) me: usize,
@@ -24,7 +24,7 @@ pub(crate) struct Process {
     pub(crate) state: State,
     pub(crate) applied: usize,
     pub(crate) keeper: Keeper,
-    pub(crate) tenures: Tenures,
+    pub(crate) failover: Failover,
     pub(crate) awaited: Awaited,
     pub(crate) hosts: [VirtualHost; HOSTS],
     /// The term that this process leads as far as its tasks have been told.
@@ -57,7 +57,7 @@ impl Process {
             state: State::default(),
             applied: 0,
             keeper: Keeper::new(node_id(me), members.voters(), started, planted),
-            tenures: tenures(me, lease),
+            failover: failover(me, lease),
             awaited: Awaited::Nothing,
             hosts: Default::default(),
             told: None,
@@ -96,7 +96,7 @@ impl Process {
             started,
             self.planted,
         );
-        self.tenures = tenures(self.me, self.lease);
+        self.failover = failover(self.me, self.lease);
         self.awaited = Awaited::Nothing;
         self.hosts = Default::default();
         self.told = None;
@@ -146,14 +146,16 @@ impl Process {
         }
     }
 
-    /// The latest tenure that it knows.
+    /// The latest ownership that it knows.
     pub(crate) fn latest(&self) -> Epoch {
-        self.state.tenure().map_or(Epoch(0), |tenure| tenure.epoch)
+        self.state
+            .ownership()
+            .map_or(Epoch(0), |ownership| ownership.epoch)
     }
 }
 
-pub(crate) fn tenures(me: usize, lease: Duration) -> Tenures {
-    Tenures::new(node_id(me), me.to_string(), lease)
+pub(crate) fn failover(me: usize, lease: Duration) -> Failover {
+    Failover::new(node_id(me), me.to_string(), lease)
 }
 
 /// Longer than any lease here, as DESIGN has it; much longer now and then, so that somebody wins alone.

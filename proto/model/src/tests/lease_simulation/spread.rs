@@ -1,6 +1,6 @@
 //! Virtual hosts spread over the ATMs, each with its own lease: a model of ADR-0023.
 //!
-//! The product has none of this yet. The leader's own tenure goes on beside it, in the same log.
+//! The product has none of this yet. The leader's own ownership goes on beside it, in the same log.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -63,7 +63,7 @@ pub(crate) struct VirtualHost {
     // Local.
     free_at: Instant,
     abandoned_at: Instant,
-    tenure: Option<Tenure>,
+    ownership: Option<Ownership>,
     /// Accepted entries that the engine has not taken yet.
     backlog: Vec<Proposal>,
     table: Table,
@@ -72,7 +72,7 @@ pub(crate) struct VirtualHost {
 }
 
 #[derive(Default)]
-struct Tenure {
+struct Ownership {
     epoch: usize,
     wait_until: Instant,
     gate_passed: bool,
@@ -139,16 +139,16 @@ impl World {
         let (now, length) = (process.now(self.now), process.lease * 2);
         let view = &mut process.hosts[host];
         let epoch = view.epoch;
-        let step = match view.tenure.as_ref().filter(|it| it.epoch == epoch) {
+        let step = match view.ownership.as_ref().filter(|it| it.epoch == epoch) {
             None if (moves || now >= view.abandoned_at) && self.chance.percent(40) => Step::Claim {
                 by: me,
                 incarnation: process.incarnation,
             },
             None => return,
-            Some(tenure) if now < tenure.wait_until && !skips_wait => return,
-            Some(tenure) if !tenure.gate_passed && !skips_gate => return,
+            Some(ownership) if now < ownership.wait_until && !skips_wait => return,
+            Some(ownership) if !ownership.gate_passed && !skips_gate => return,
             Some(_) if moves => {
-                view.tenure = None;
+                view.ownership = None;
                 if falls_silent {
                     view.deadline = Instant::BOOT;
                 }
@@ -171,22 +171,23 @@ impl World {
         );
         judge.check_connections(me, &view.table)?;
         let client = self.now / (200 * MS) + self.chance.below(2);
-        let Some(tenure) = &mut view.tenure else {
+        let Some(ownership) = &mut view.ownership else {
             return Ok(());
         };
-        if view.table.contains_key(&client) && !tenure.held.contains_key(&client) {
+        if view.table.contains_key(&client) && !ownership.held.contains_key(&client) {
             return Ok(());
         }
         // A SYN that is still held has timed out, and is scheduled afresh.
-        tenure.last_number += 1;
-        let (epoch, number, server) = (tenure.epoch, tenure.last_number, self.chance.below(8));
+        ownership.last_number += 1;
+        let (epoch, number, server) =
+            (ownership.epoch, ownership.last_number, self.chance.below(8));
         let record = Record {
             number,
             client,
             server,
         };
         if holds {
-            tenure.held.insert(client, record);
+            ownership.held.insert(client, record);
         } else {
             view.table.insert(client, server);
             judge.connected.insert(client, server);
@@ -228,10 +229,10 @@ impl World {
                 (view.epoch, view.last_number, proposal.epoch) = (position, 0, position);
                 view.abandoned_at = now.max(view.free_at) + ABANDONED_AFTER;
                 if by == me && (incarnation == process.incarnation || inherits) {
-                    view.tenure = Some(Tenure {
+                    view.ownership = Some(Ownership {
                         epoch: position,
                         wait_until: view.free_at,
-                        ..Tenure::default()
+                        ..Ownership::default()
                     });
                 }
             }
@@ -242,7 +243,7 @@ impl World {
                     } else {
                         length
                     };
-                if view.tenure.as_ref().is_none_or(|it| it.epoch != epoch) {
+                if view.ownership.as_ref().is_none_or(|it| it.epoch != epoch) {
                     return Ok(());
                 }
                 let from = if from_sending { sent } else { now };
@@ -271,11 +272,13 @@ impl World {
         let speaks = self.speakers(host) & 1 << me != 0;
         let view = &mut self.processes[me].hosts[host];
         for Proposal { epoch, step, .. } in view.backlog.drain(..) {
-            let tenure = view.tenure.as_mut().filter(|it| it.epoch == epoch);
+            let ownership = view.ownership.as_mut().filter(|it| it.epoch == epoch);
             if let Step::Open(record @ Record { client, server, .. }) = step {
                 view.table.insert(client, server);
-                if let Some(tenure) = tenure.filter(|it| it.held.get(&client) == Some(&record)) {
-                    tenure.held.remove(&client);
+                if let Some(ownership) =
+                    ownership.filter(|it| it.held.get(&client) == Some(&record))
+                {
+                    ownership.held.remove(&client);
                     if speaks {
                         self.judge.hosts[host]
                             .connected
@@ -283,8 +286,8 @@ impl World {
                             .or_insert(server);
                     }
                 }
-            } else if let (Step::Claim { .. }, Some(tenure)) = (step, tenure) {
-                tenure.gate_passed = true;
+            } else if let (Step::Claim { .. }, Some(ownership)) = (step, ownership) {
+                ownership.gate_passed = true;
             }
         }
     }

@@ -5,10 +5,10 @@ use super::clock::{MS, True};
 use super::event::{Event, Later, Message, Queue};
 use super::fault::Planted;
 use super::judge::{Judge, Violation};
+use super::ownership::Awaited;
 use super::process::Process;
 use super::raft::{Members, node_id};
 use super::spread::HOSTS;
-use super::tenure::Awaited;
 
 /// The group a run begins with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,9 +23,9 @@ pub(crate) enum Group {
 /// What a run came to.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Tally {
-    /// Tenures that spoke.
+    /// Ownerships that spoke.
     pub(crate) claims: u64,
-    /// From winning to speaking, summed over the tenures that spoke.
+    /// From winning to speaking, summed over the ownerships that spoke.
     pub(crate) waited: True,
     pub(crate) switchovers: u64,
     pub(crate) restarts: u64,

@@ -53,7 +53,7 @@ proptest! {
             tables_are_bounded(&before, &state, &response)?;
             no_port_is_given_out_twice(&state)?;
             clients_stick(&before, &state, &response)?;
-            tenures_only_grow(&before, &state, &command, &response)?;
+            ownerships_only_grow(&before, &state, &command, &response)?;
             numbers_keep_their_meaning(&before, &state)?;
             health_is_of_the_server(&before, &state, &command)?;
             versions_only_grow(&before, &state, &response)?;
@@ -327,15 +327,19 @@ fn mask(state: &State, service: VirtualServiceId) -> Option<Option<u8>> {
     (entry.configured && settings.sticky).then_some(settings.mask)
 }
 
-fn tenures_only_grow(
+fn ownerships_only_grow(
     before: &State,
     after: &State,
     command: &Command,
     response: &Response,
 ) -> Checked {
-    let epoch = |state: &State| state.tenure().map_or(Epoch(0), |tenure| tenure.epoch);
+    let epoch = |state: &State| {
+        state
+            .ownership()
+            .map_or(Epoch(0), |ownership| ownership.epoch)
+    };
     let (old, new) = (epoch(before), epoch(after));
-    let is_open = before.tenure().is_some_and(|tenure| !tenure.ended);
+    let is_open = before.ownership().is_some_and(|ownership| !ownership.ended);
     match (command, response) {
         (
             Command::Control(Control::BeginEpoch { .. }),
@@ -346,16 +350,16 @@ fn tenures_only_grow(
         ) => {
             prop_assert_eq!(*epoch, Epoch(old.0 + 1));
             prop_assert_eq!(new, *epoch);
-            prop_assert!(after.tenure().is_some_and(|tenure| !tenure.ended));
-            // Nothing to wait for only if the last tenure ended in order, or never was.
+            prop_assert!(after.ownership().is_some_and(|ownership| !ownership.ended));
+            // Nothing to wait for only if the last ownership ended in order, or never was.
             let owed = before
-                .tenure()
+                .ownership()
                 .filter(|_| is_open)
-                .map(|tenure| tenure.lease.max(tenure.longest_older_lease));
+                .map(|ownership| ownership.lease.max(ownership.longest_older_lease));
             prop_assert_eq!(*longest_older_lease, owed.unwrap_or_default());
         }
         (Command::Control(Control::BeginEpoch { term, .. }), _) => {
-            let current = before.tenure().map_or(0, |tenure| tenure.term);
+            let current = before.ownership().map_or(0, |ownership| ownership.term);
             prop_assert_eq!(
                 response,
                 &Response::Refused(Refusal::StaleTerm {
@@ -385,7 +389,7 @@ fn tenures_only_grow(
                 response
             );
         }
-        (Command::Control(_), _) => prop_assert_eq!(before.tenure(), after.tenure()),
+        (Command::Control(_), _) => prop_assert_eq!(before.ownership(), after.ownership()),
     }
     Ok(())
 }

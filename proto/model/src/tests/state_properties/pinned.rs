@@ -44,7 +44,7 @@ fn text(service: &str, servers: &[&str], vips: &[&str], connections: u32) -> Str
 const ALL: [&str; 3] = ["serv1/1", "serv2/1", "serv3/1"];
 const SERV3: ServerId = ServerId(3);
 
-/// The state that a configuration and a tenure come to.
+/// The state that a configuration and an ownership come to.
 fn state(text: &str) -> State {
     let mut state = State::default();
     configure(&mut state, text);

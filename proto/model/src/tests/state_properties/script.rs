@@ -1,4 +1,4 @@
-//! Random histories of a cluster: configurations, tenures, connections, and commands that come too late.
+//! Random histories of a cluster: configurations, ownerships, connections, and commands that come too late.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -163,8 +163,8 @@ impl Step {
         let epoch = |behind: u64| {
             Epoch(
                 state
-                    .tenure()
-                    .map_or(0, |tenure| tenure.epoch.0)
+                    .ownership()
+                    .map_or(0, |ownership| ownership.epoch.0)
                     .saturating_sub(behind),
             )
         };
@@ -214,8 +214,9 @@ impl Step {
             } => Control::BeginEpoch {
                 node: NodeId(*node),
                 name: format!("atm{node}"),
-                // One less than the last tenure's at times.
-                term: (state.tenure().map_or(1, |tenure| tenure.term) + term).saturating_sub(1),
+                // One less than the last ownership's at times.
+                term: (state.ownership().map_or(1, |ownership| ownership.term) + term)
+                    .saturating_sub(1),
                 lease: Duration::from_millis(*lease_ms),
             },
             Self::End { behind } => Control::EndEpoch {
@@ -417,7 +418,7 @@ pub(crate) fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// A history that has a configuration and a tenure early on.
+/// A history that has a configuration and an ownership early on.
 pub(crate) fn history(most: usize) -> impl Strategy<Value = Vec<Step>> {
     let first = (shape(), 50..200_u64).prop_map(|(mut shape, lease_ms)| {
         shape.other_member = false;

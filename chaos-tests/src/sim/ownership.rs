@@ -1,10 +1,10 @@
-//! The tenure task: does what [`model::tenure`] says next, as the daemon's does.
+//! The ownership task: does what [`model::ownership`] says next, as the daemon's does.
 
 use std::collections::BTreeMap;
 
 use model::command::{Command, Control as Step, Response};
 use model::ids::{ConfigNumber, Epoch};
-use model::tenure::{Action, Done, Member, Seen};
+use model::ownership::{Action, Done, Member, Seen};
 
 use super::atm::{Control, Waiter, Waits, name, node, place};
 use super::clock::{MS, US};
@@ -18,21 +18,21 @@ use super::world::World;
 const PROPOSAL_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(1);
 
 impl World {
-    pub(crate) fn tenure_tick(&mut self, me: usize) {
+    pub(crate) fn ownership_tick(&mut self, me: usize) {
         let local = self.atms[me].now(self.now);
         let Some(process) = self.atms[me].process() else {
             return;
         };
         process.keeper.publish(local);
         self.spoke_up(me);
-        self.tenure_waits(me);
-        self.follow_tenure(me);
+        self.ownership_waits(me);
+        self.follow_ownership(me);
         let next = self.local_after(me, self.timing.heartbeat / 2);
         self.later(me, next, Later::Tick);
     }
 
     /// Asks the rules what is to be done until there is nothing.
-    pub(crate) fn follow_tenure(&mut self, me: usize) {
+    pub(crate) fn follow_ownership(&mut self, me: usize) {
         loop {
             let now = self.atms[me].now(self.now);
             let busy = self.atms[me].disk.busy_since();
@@ -50,10 +50,10 @@ impl World {
                 latest: process
                     .machine
                     .state
-                    .tenure()
-                    .map_or(Epoch(0), |tenure| tenure.epoch),
+                    .ownership()
+                    .map_or(Epoch(0), |ownership| ownership.epoch),
             };
-            let action = process.tenures.step(seen, now);
+            let action = process.failover.step(seen, now);
             if action == Action::Rest {
                 return;
             }
@@ -98,7 +98,7 @@ impl World {
             }
             Action::AskWaitOut { term, longest } => {
                 let until = process.keeper.wait_until(term, longest);
-                process.tenures.done(Done::WaitOut(until), now);
+                process.failover.done(Done::WaitOut(until), now);
             }
             Action::Begin {
                 term,
@@ -106,11 +106,11 @@ impl World {
                 length,
             } => {
                 process.begun = term;
-                process.keeper.tenure_begun(term, epoch, length, now);
+                process.keeper.ownership_begun(term, epoch, length, now);
                 self.spoke_up(me);
             }
             Action::FallSilent(_) => {
-                process.keeper.tenure_ended();
+                process.keeper.ownership_ended();
                 process.waits = Waits::Engine;
                 process.engine.tell(0, Control::Relinquish);
                 self.wake_engine(me);
@@ -119,21 +119,21 @@ impl World {
                 let group = self.group(me);
                 if let Some(process) = self.atms[me].process() {
                     // Nobody to hand over to: silent all the same, and the next claim waits for the disk.
-                    let _refused = process.tenures.switchover(None, &group, now);
+                    let _refused = process.failover.switchover(None, &group, now);
                 }
             }
             Action::CatchUp(member, deadline) => {
                 process.waits = Waits::Log(member, deadline);
-                self.tenure_waits(me);
+                self.ownership_waits(me);
             }
             Action::Transfer(member) => {
                 process.raft.transfer(place(member));
-                process.tenures.done(Done::Transferred(Ok(())), now);
+                process.failover.done(Done::Transferred(Ok(())), now);
                 self.after_raft(me);
             }
             Action::AwaitSuccessor(epoch, deadline) => {
-                process.waits = Waits::Tenure(epoch, deadline);
-                self.tenure_waits(me);
+                process.waits = Waits::Ownership(epoch, deadline);
+                self.ownership_waits(me);
             }
             Action::Answer(outcome) => self.tell(|_| format!("{}: {outcome:?}", name(me))),
         }
@@ -146,7 +146,7 @@ impl World {
         let Some(process) = self.atms[me].process() else {
             return;
         };
-        let begun = process.tenures.switchover(to.map(name), &group, now);
+        let begun = process.failover.switchover(to.map(name), &group, now);
         self.tell(|_| format!("{} is asked to hand over to {to:?}: {begun:?}", name(me)));
         if begun.is_ok() {
             self.soon(me, MS, Later::Notice);
@@ -183,7 +183,7 @@ impl World {
         process.proposal += 1;
         let number = process.proposal;
         process.waits = Waits::Proposal(number);
-        if self.propose(me, command, Some(Waiter::Tenure(number))) {
+        if self.propose(me, command, Some(Waiter::Ownership(number))) {
             let at = self.local_after(me, PROPOSAL_TIMEOUT);
             self.later(me, at, Later::ProposalTimeout(number));
         } else {
@@ -207,12 +207,12 @@ impl World {
         };
         if process.waits == Waits::Proposal(number) {
             process.waits = Waits::Nothing;
-            process.tenures.done(Done::Answered(answer), now);
+            process.failover.done(Done::Answered(answer), now);
             self.soon(me, 100 * US, Later::Notice);
         }
     }
 
-    /// The engine has done what the tenure task waits for.
+    /// The engine has done what the ownership task waits for.
     pub(crate) fn engine_done(&mut self, me: usize, done: Done) {
         let now = self.atms[me].now(self.now);
         let Some(process) = self.atms[me].process() else {
@@ -220,14 +220,14 @@ impl World {
         };
         if process.waits == Waits::Engine {
             process.waits = Waits::Nothing;
-            process.tenures.done(done, now);
+            process.failover.done(done, now);
             self.soon(me, 100 * US, Later::Notice);
         }
     }
 
-    /// Something was applied: perhaps a successor's tenure.
-    pub(crate) fn tenure_applied(&mut self, me: usize) {
-        self.tenure_waits(me);
+    /// Something was applied: perhaps a successor's ownership.
+    pub(crate) fn ownership_applied(&mut self, me: usize) {
+        self.ownership_waits(me);
     }
 
     /// A follower's log may have caught up.
@@ -235,11 +235,11 @@ impl World {
         if let Some(process) = self.atms[me].process()
             && matches!(process.waits, Waits::Log(..))
         {
-            self.tenure_waits(me);
+            self.ownership_waits(me);
         }
     }
 
-    fn tenure_waits(&mut self, me: usize) {
+    fn ownership_waits(&mut self, me: usize) {
         let now = self.atms[me].now(self.now);
         let Some(process) = self.atms[me].process() else {
             return;
@@ -255,19 +255,19 @@ impl World {
                 let has_all = matched >= Some(process.raft.log.last());
                 (has_all || now >= *deadline).then_some(Done::CaughtUp(has_all))
             }
-            Waits::Tenure(epoch, deadline) => {
+            Waits::Ownership(epoch, deadline) => {
                 let later = process
                     .machine
                     .state
-                    .tenure()
-                    .filter(|tenure| tenure.epoch > *epoch)
-                    .map(|tenure| (tenure.epoch, tenure.name.clone()));
+                    .ownership()
+                    .filter(|ownership| ownership.epoch > *epoch)
+                    .map(|ownership| (ownership.epoch, ownership.name.clone()));
                 (later.is_some() || now >= *deadline).then_some(Done::Successor(later))
             }
         };
         if let Some(done) = done {
             process.waits = Waits::Nothing;
-            process.tenures.done(done, now);
+            process.failover.done(done, now);
             self.soon(me, 100 * US, Later::Notice);
         }
     }

@@ -1,7 +1,7 @@
 //! From winning an election to speaking for the VIP, and from speaking to silence: every decision, and nothing that waits.
 //!
-//! One [`Tenures`] per process. Its shell asks [`step`](Tenures::step) what is to be done, does it, and says with
-//! [`done`](Tenures::done) what came of it. One thing at a time: while something is under way there is nothing else to do.
+//! One [`Failover`] per process. Its shell asks [`step`](Ownerships::step) what is to be done, does it, and says with
+//! [`done`](Ownerships::done) what came of it. One thing at a time: while something is under way there is nothing else to do.
 //!
 //! Invariant: the lease begins only after (1) BeginEpoch is committed in our term, (2) the packet path has everything up to
 //! it, (3) every older lease has run out. Ending in order: silent first, acknowledged by the engine, then EndEpoch.
@@ -21,10 +21,10 @@ use claim::{Begun, Claim, ClaimStep, RETRY, SEEK_AFTER};
 pub use switchover::{CATCH_UP_TIMEOUT, Member, SwitchedOver, SwitchoverError};
 use switchover::{Switchover, SwitchoverStep, Under};
 
-/// When what happened in the latest tenure, by this host's boot-time clock; `BOOT`: not yet.
+/// When what happened in the latest ownership, by this host's boot-time clock; `BOOT`: not yet.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Timeline {
-    /// The tenure.
+    /// The ownership.
     pub epoch: Epoch,
     /// Last message from the previous leader.
     pub last_heard: Instant,
@@ -49,7 +49,7 @@ pub struct Seen {
     pub disk_stalled: bool,
     /// The replicated state has a configuration.
     pub configured: bool,
-    /// The latest tenure in the replicated state.
+    /// The latest ownership in the replicated state.
     pub latest: Epoch,
 }
 
@@ -78,7 +78,7 @@ pub enum Action {
         /// The longest lease that may be left.
         longest: Duration,
     },
-    /// Tell the lease that this tenure has begun: from now on it speaks.
+    /// Tell the lease that this ownership has begun: from now on it speaks.
     Begin {
         /// Its term.
         term: Term,
@@ -89,20 +89,20 @@ pub enum Action {
     },
     /// End the lease at once, and wait until the packet path will send nothing of it. Then [`Done::Silent`].
     FallSilent(Why),
-    /// Call [`switchover`](Tenures::switchover) with nobody in particular: the disk has stalled. It
+    /// Call [`switchover`](Ownerships::switchover) with nobody in particular: the disk has stalled. It
     /// comes again while nobody is found: whoever leads keeps the others from claiming.
     FindSuccessor,
     /// Wait until this member has the whole log, or the deadline. Then [`Done::CaughtUp`].
     CatchUp(NodeId, Instant),
     /// Have this member elected. Then [`Done::Transferred`].
     Transfer(NodeId),
-    /// Wait for a tenure later than this, or the deadline. Then [`Done::Successor`].
+    /// Wait for an ownership later than this, or the deadline. Then [`Done::Successor`].
     AwaitSuccessor(Epoch, Instant),
     /// Answer the switchover that was asked for.
     Answer(Result<SwitchedOver, SwitchoverError>),
 }
 
-/// Why a tenure ends in order.
+/// Why an ownership ends in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Why {
     /// A switchover was asked for.
@@ -120,19 +120,19 @@ pub enum Done {
     Reached(bool),
     /// The lease's answer; `None`: the term is over.
     WaitOut(Option<Instant>),
-    /// Nothing of the tenure will be sent any more.
+    /// Nothing of the ownership will be sent any more.
     Silent,
     /// The member has the log; `false`: the deadline is over.
     CaughtUp(bool),
     /// The transfer was begun, or why not.
     Transferred(Result<(), String>),
-    /// The successor's tenure and name; `None`: the deadline is over.
+    /// The successor's ownership and name; `None`: the deadline is over.
     Successor(Option<(Epoch, String)>),
 }
 
 /// Decides when this ATM is active.
 #[derive(Debug)]
-pub struct Tenures {
+pub struct Failover {
     me: NodeId,
     name: String,
     /// How long a lease of ours lasts after each acknowledged round.
@@ -151,7 +151,7 @@ enum Stage {
     /// The disk stalled; silent, or about to be.
     Stalled(Held, Under),
     SwitchingOver(Switchover),
-    /// The switchover's outcome is to be told. Then the tenure goes on that it left untouched.
+    /// The switchover's outcome is to be told. Then the ownership goes on that it left untouched.
     Told(Result<SwitchedOver, SwitchoverError>, Option<Held>),
 }
 
@@ -161,7 +161,7 @@ struct Held {
     epoch: Epoch,
 }
 
-impl Tenures {
+impl Failover {
     /// A process that follows, or does nothing yet. `lease`: how long its leases last after each acknowledged round.
     pub fn new(me: NodeId, name: String, lease: Duration) -> Self {
         Self {
@@ -173,7 +173,7 @@ impl Tenures {
         }
     }
 
-    /// When what happened in the latest tenure.
+    /// When what happened in the latest ownership.
     pub const fn timeline(&self) -> Timeline {
         self.timeline
     }
@@ -183,7 +183,7 @@ impl Tenures {
         self.timeline.last_heard = at.unwrap_or_default();
     }
 
-    /// The tenure in which this process speaks, as far as it knows.
+    /// The ownership in which this process speaks, as far as it knows.
     pub fn active(&self) -> Option<Epoch> {
         match &self.stage {
             Stage::Active(held) => Some(held.epoch),
@@ -196,7 +196,7 @@ impl Tenures {
         }
     }
 
-    /// Whether nothing of a tenure is under way, neither its beginning nor its end.
+    /// Whether nothing of an ownership is under way, neither its beginning nor its end.
     pub fn is_backup(&self) -> bool {
         matches!(self.stage, Stage::Backup | Stage::GaveUp)
     }
@@ -287,7 +287,7 @@ impl Tenures {
             Stage::Claiming(claim) if claim.seeks.is_some() => {
                 let epoch = claim.seeks.take().unwrap_or_default();
                 let term = claim.term;
-                // The latest tenure may be somebody else's, who still speaks: it is not ours to end.
+                // The latest ownership may be somebody else's, who still speaks: it is not ours to end.
                 (Held { term, epoch }, true, SwitchoverStep::CatchUpAgain)
             }
             Stage::Backup

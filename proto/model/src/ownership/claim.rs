@@ -29,7 +29,7 @@ pub(super) struct Claim {
     pub(super) guessed: bool,
     /// Since when the disk has been seen to stall, or since a successor was looked for.
     pub(super) stalled: Option<Instant>,
-    /// The disk has stalled, and somebody else is to claim: a later tenure than this.
+    /// The disk has stalled, and somebody else is to claim: a later ownership than this.
     pub(super) seeks: Option<Epoch>,
 }
 
@@ -64,7 +64,7 @@ impl Claim {
         }
     }
 
-    /// The planted bug: a tenure with a guessed epoch, as soon as older leases have run out.
+    /// The planted bug: an ownership with a guessed epoch, as soon as older leases have run out.
     pub(super) fn guess(&mut self, epoch: Epoch, longest: Duration) {
         self.step = ClaimStep::Ask(Begun { epoch, longest });
         self.guessed = true;

@@ -14,7 +14,7 @@ pub const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 /// meanwhile.
 const LAST_ENTRY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// From silence to the successor's tenure. Past that the switchover has failed, and whoever is
+/// From silence to the successor's ownership. Past that the switchover has failed, and whoever is
 /// elected claims the VIPs.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -46,7 +46,7 @@ pub enum SwitchoverError {
     #[error("{0} did not take over; the ATMs elect another")]
     Lost(String),
     /// The cluster did not commit it.
-    #[error("the end of the tenure was not committed: {0}")]
+    #[error("the end of the ownership was not committed: {0}")]
     NotCommitted(String),
 }
 
@@ -57,9 +57,9 @@ pub struct SwitchedOver {
     pub from: String,
     /// Who is.
     pub to: String,
-    /// Its tenure.
+    /// Its ownership.
     pub epoch: Epoch,
-    /// From the request to the successor's tenure.
+    /// From the request to the successor's ownership.
     pub elapsed: Duration,
 }
 
@@ -129,7 +129,7 @@ impl Switchover {
         }
     }
 
-    /// The tenure that goes on if this is over now.
+    /// The ownership that goes on if this is over now.
     pub(super) fn untouched(&self) -> Option<Held> {
         (self.step == SwitchoverStep::CatchUp && !self.stalled).then_some(self.held)
     }

@@ -1,4 +1,4 @@
-//! From winning to speaking, and from speaking to silence: the hands of [`crate::tenure`], as the daemon's tasks are.
+//! From winning to speaking, and from speaking to silence: the hands of [`crate::ownership`], as the daemon's tasks are.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use crate::Instant;
 use crate::command::{Control, Response};
 use crate::ids::Epoch;
 use crate::lease::Term;
-use crate::tenure::{Action, Done};
+use crate::ownership::{Action, Done};
 
 use super::clock::{MS, True};
 use super::event::{Event, Later, Message};
@@ -29,7 +29,7 @@ pub(crate) enum Awaited {
         term: Term,
         index: usize,
     },
-    /// A tenure later than this one, until the deadline.
+    /// An ownership later than this one, until the deadline.
     Successor(Epoch, Instant),
 }
 
@@ -52,7 +52,7 @@ impl World {
         while self.processes[me].awaited == Awaited::Nothing {
             let process = &mut self.processes[me];
             let local = process.now(self.now);
-            match process.tenures.step(process.seen(), local) {
+            match process.failover.step(process.seen(), local) {
                 Action::Rest => return Ok(()),
                 Action::Wait(until) => {
                     self.wake_at(me, until);
@@ -64,25 +64,25 @@ impl World {
                 Action::Barrier => return self.in_a_while(me, Done::Reached(true)),
                 Action::AskWaitOut { term, longest } => {
                     let until = process.keeper.wait_until(term, longest, local);
-                    process.tenures.done(Done::WaitOut(until), local);
+                    process.failover.done(Done::WaitOut(until), local);
                 }
                 Action::Begin {
                     term,
                     epoch,
                     length,
                 } => {
-                    process.keeper.tenure_begun(term, epoch, length, local);
+                    process.keeper.ownership_begun(term, epoch, length, local);
                     self.judge.claims(me, term, process.applied)?;
                     self.tell(|_| format!("{me} may speak in epoch {epoch}, term {term}"));
                     self.check_voice(me)?;
                 }
                 Action::FallSilent(_) => {
-                    process.keeper.tenure_ended();
+                    process.keeper.ownership_ended();
                     return self.in_a_while(me, Done::Silent);
                 }
                 Action::CatchUp(..) => return self.in_a_while(me, Done::CaughtUp(true)),
                 Action::Transfer(to) => {
-                    process.tenures.done(Done::Transferred(Ok(())), local);
+                    process.failover.done(Done::Transferred(Ok(())), local);
                     let to = (0..self.processes.len()).find(|it| node_id(*it) == to);
                     if let Some(to) = to {
                         self.send(me, to, None, Message::Stand);
@@ -108,7 +108,7 @@ impl World {
     pub(crate) fn done(&mut self, me: usize, done: Done) -> Result<(), Violation> {
         let process = &mut self.processes[me];
         process.awaited = Awaited::Nothing;
-        process.tenures.done(done, process.now(self.now));
+        process.failover.done(done, process.now(self.now));
         self.go_on(me)
     }
 
@@ -139,7 +139,7 @@ impl World {
         } else if let Control::EndEpoch { epoch } = control {
             What::End { epoch: *epoch }
         } else {
-            unreachable!("a tenure does not need {control:?}")
+            unreachable!("an ownership does not need {control:?}")
         };
         let term = process.raft.term;
         let Some(index) = process.raft.propose(what) else {
@@ -220,8 +220,11 @@ impl World {
         let process = &mut self.processes[me];
         let index = process.applied;
         let entry = process.raft.entry(index);
-        let last = process.state.tenure().filter(|tenure| !tenure.ended);
-        let last = last.map_or(Duration::ZERO, |tenure| tenure.lease);
+        let last = process
+            .state
+            .ownership()
+            .filter(|ownership| !ownership.ended);
+        let last = last.map_or(Duration::ZERO, |ownership| ownership.lease);
         let mut response = process.apply_next();
         self.judge.committed(index, entry)?;
         self.judge.applied(index, response.clone())?;

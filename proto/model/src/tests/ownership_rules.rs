@@ -1,0 +1,356 @@
+//! The way from an election to a lease and back, step by step: what is asked for, and in which order (P1, P3).
+
+use std::time::Duration;
+
+use crate::Instant;
+use crate::command::{Control, Refusal, Response};
+use crate::ids::{Epoch, NodeId};
+use crate::ownership::{Action, Done, Failover, Member, Seen, SwitchoverError, Why};
+
+const LEASE: Duration = Duration::from_millis(270);
+const TERM: u64 = 7;
+
+fn ms(ms: u64) -> Instant {
+    Instant::from_nanos(ms * 1_000_000)
+}
+
+fn leading(term: u64) -> Seen {
+    Seen {
+        leading: Some(term),
+        disk_stalled: false,
+        configured: true,
+        latest: Epoch(0),
+    }
+}
+
+fn following() -> Seen {
+    Seen {
+        leading: None,
+        ..leading(0)
+    }
+}
+
+fn begun(epoch: u64, longest: Duration) -> Done {
+    Done::Answered(Ok(Response::EpochBegun {
+        epoch: Epoch(epoch),
+        longest_older_lease: longest,
+    }))
+}
+
+fn failover() -> Failover {
+    Failover::new(NodeId(1), "atm1".to_owned(), LEASE)
+}
+
+fn begin() -> Action {
+    Action::Propose(Control::BeginEpoch {
+        node: NodeId(1),
+        name: "atm1".to_owned(),
+        term: TERM,
+        lease: LEASE,
+    })
+}
+
+/// One that speaks in epoch 3 since 10 ms.
+fn active() -> Failover {
+    let mut failover = failover();
+    assert_eq!(failover.step(leading(TERM), ms(1)), Action::Elected(TERM));
+    assert_eq!(failover.step(leading(TERM), ms(1)), begin());
+    failover.done(begun(3, Duration::ZERO), ms(5));
+    assert_eq!(failover.step(leading(TERM), ms(5)), Action::Barrier);
+    failover.done(Done::Reached(true), ms(6));
+    assert!(matches!(
+        failover.step(leading(TERM), ms(6)),
+        Action::AskWaitOut { .. }
+    ));
+    failover.done(Done::WaitOut(Some(ms(10))), ms(6));
+    assert!(matches!(
+        failover.step(leading(TERM), ms(10)),
+        Action::Begin { .. }
+    ));
+    failover
+}
+
+fn group(heard: [bool; 3], matched: [u64; 3]) -> Vec<Member> {
+    (0..3)
+        .map(|at| Member {
+            id: NodeId(1 + at as u64),
+            name: format!("atm{}", at + 1),
+            heard: heard[at],
+            matched: Some(matched[at]),
+            bar: None,
+        })
+        .collect()
+}
+
+#[test]
+fn from_elected_to_speaking() {
+    let mut failover = failover();
+    assert_eq!(failover.step(following(), ms(0)), Action::Rest);
+    let bare = Seen {
+        configured: false,
+        ..leading(TERM)
+    };
+    assert_eq!(failover.step(bare, ms(1)), Action::Elected(TERM));
+    assert_eq!(failover.step(bare, ms(1)), Action::ProposeConfig);
+    assert_eq!(
+        failover.step(bare, ms(2)),
+        Action::Rest,
+        "one thing at a time"
+    );
+    failover.done(
+        Done::Answered(Ok(Response::Applied(crate::ids::ConfigNumber(1)))),
+        ms(3),
+    );
+    assert_eq!(failover.step(leading(TERM), ms(3)), Action::Wait(ms(5)));
+    assert_eq!(failover.step(leading(TERM), ms(5)), begin());
+    failover.done(begun(1, LEASE), ms(8));
+    assert_eq!(failover.step(leading(TERM), ms(8)), Action::Barrier);
+    failover.done(Done::Reached(true), ms(9));
+    let ask = Action::AskWaitOut {
+        term: TERM,
+        longest: LEASE,
+    };
+    assert_eq!(failover.step(leading(TERM), ms(9)), ask);
+    failover.done(Done::WaitOut(Some(ms(100))), ms(9));
+    assert_eq!(failover.step(leading(TERM), ms(10)), Action::Wait(ms(100)));
+    assert_eq!(failover.step(leading(TERM), ms(99)), Action::Wait(ms(100)));
+    assert_eq!(failover.active(), None);
+    let speaks = Action::Begin {
+        term: TERM,
+        epoch: Epoch(1),
+        length: LEASE,
+    };
+    assert_eq!(failover.step(leading(TERM), ms(100)), speaks);
+    assert_eq!(failover.active(), Some(Epoch(1)));
+    assert_eq!(failover.step(leading(TERM), ms(101)), Action::Rest);
+    let timeline = failover.timeline();
+    assert_eq!(
+        [
+            timeline.leader,
+            timeline.begun,
+            timeline.table,
+            timeline.wait_until,
+            timeline.claimed
+        ],
+        [1, 8, 9, 100, 100].map(ms)
+    );
+}
+
+#[test]
+fn a_term_that_is_lost_on_the_way_never_speaks() {
+    let mut failover = failover();
+    assert_eq!(failover.step(leading(TERM), ms(1)), Action::Elected(TERM));
+    assert_eq!(failover.step(leading(TERM), ms(1)), begin());
+    failover.done(begun(1, LEASE), ms(2));
+    assert_eq!(failover.step(following(), ms(3)), Action::Rest);
+    assert_eq!(
+        failover.step(leading(TERM + 2), ms(4)),
+        Action::Elected(TERM + 2)
+    );
+}
+
+#[test]
+fn a_lost_ownership_is_told_once() {
+    let mut failover = active();
+    assert_eq!(
+        failover.step(following(), ms(20)),
+        Action::Deposed(Epoch(3))
+    );
+    assert_eq!(failover.step(following(), ms(20)), Action::Rest);
+    let mut failover = active();
+    let next = leading(TERM + 1);
+    assert_eq!(failover.step(next, ms(20)), Action::Deposed(Epoch(3)));
+    assert_eq!(failover.step(next, ms(20)), Action::Elected(TERM + 1));
+}
+
+#[test]
+fn what_is_refused_is_tried_again_after_a_second_and_what_was_not_committed_at_once() {
+    let mut failover = failover();
+    assert_eq!(failover.step(leading(TERM), ms(1)), Action::Elected(TERM));
+    assert_eq!(failover.step(leading(TERM), ms(1)), begin());
+    failover.done(Done::Answered(Err("no quorum".to_owned())), ms(10));
+    assert_eq!(failover.step(leading(TERM), ms(10)), Action::Wait(ms(12)));
+    assert_eq!(failover.step(leading(TERM), ms(12)), begin());
+    let refused = Response::Refused(Refusal::Unknown);
+    failover.done(Done::Answered(Ok(refused)), ms(20));
+    assert_eq!(failover.step(leading(TERM), ms(20)), Action::Wait(ms(1020)));
+    assert_eq!(failover.step(leading(TERM), ms(1020)), begin());
+}
+
+#[test]
+fn an_engine_that_ended_gives_the_claim_up_without_a_spin() {
+    let mut failover = failover();
+    assert_eq!(failover.step(leading(TERM), ms(1)), Action::Elected(TERM));
+    assert_eq!(failover.step(leading(TERM), ms(1)), begin());
+    failover.done(begun(1, LEASE), ms(2));
+    assert_eq!(failover.step(leading(TERM), ms(2)), Action::Barrier);
+    failover.done(Done::Reached(false), ms(3));
+    assert_eq!(failover.step(leading(TERM), ms(3)), Action::Rest);
+    assert_eq!(failover.step(leading(TERM), ms(4)), Action::Elected(TERM));
+}
+
+#[test]
+fn an_orderly_end_is_silence_then_its_entry_then_the_transfer() {
+    let mut failover = active();
+    let group = group([true, true, true], [9, 8, 9]);
+    assert_eq!(failover.switchover(None, &group, ms(1000)), Ok(()));
+    let see = leading(TERM);
+    let catch_up = |deadline| Action::CatchUp(NodeId(3), ms(deadline));
+    let first = failover.step(see, ms(1000));
+    assert_eq!(first, catch_up(6000), "most of the log");
+    assert_eq!(failover.step(see, ms(1001)), Action::Rest);
+    failover.done(Done::CaughtUp(true), ms(1002));
+    assert_eq!(failover.step(see, ms(1002)), Action::FallSilent(Why::Asked));
+    failover.done(Done::Silent, ms(1003));
+    let end = Control::EndEpoch { epoch: Epoch(3) };
+    assert_eq!(failover.step(see, ms(1003)), Action::Propose(end));
+    failover.done(Done::Answered(Ok(Response::EpochEnded)), ms(1004));
+    assert_eq!(failover.step(see, ms(1004)), catch_up(2003));
+    failover.done(Done::CaughtUp(true), ms(1005));
+    assert_eq!(failover.step(see, ms(1005)), Action::Transfer(NodeId(3)));
+    failover.done(Done::Transferred(Ok(())), ms(1005));
+    assert_eq!(
+        failover.step(see, ms(1005)),
+        Action::AwaitSuccessor(Epoch(3), ms(6003))
+    );
+    // Raft's news are not waited for: the successor's ownership is what counts.
+    assert_eq!(failover.step(following(), ms(1006)), Action::Rest);
+    let taken = Some((Epoch(4), "atm3".to_owned()));
+    failover.done(Done::Successor(taken), ms(1010));
+    let Action::Answer(Ok(done)) = failover.step(following(), ms(1010)) else {
+        panic!("no answer");
+    };
+    assert_eq!((done.from.as_str(), done.to.as_str()), ("atm1", "atm3"));
+    assert_eq!(done.elapsed, Duration::from_millis(10));
+    assert_eq!(failover.step(following(), ms(1011)), Action::Rest);
+}
+
+#[test]
+fn a_successor_that_is_lost_on_the_way_leaves_the_lead_here() {
+    let ended = || Done::Answered(Ok(Response::EpochEnded));
+    let until_the_transfer = vec![Done::CaughtUp(true), Done::Silent, ended()];
+    let mut until_its_ownership = until_the_transfer.clone();
+    until_its_ownership.extend([Done::CaughtUp(true), Done::Transferred(Ok(()))]);
+    for (before, lost) in [
+        (until_the_transfer, Done::CaughtUp(false)),
+        (until_its_ownership, Done::Successor(None)),
+    ] {
+        let mut failover = active();
+        let group = group([true, true, true], [9, 9, 9]);
+        let to = Some("atm2".to_owned());
+        assert_eq!(failover.switchover(to, &group, ms(1000)), Ok(()));
+        let see = leading(TERM);
+        for done in before.into_iter().chain([lost]) {
+            assert_ne!(failover.step(see, ms(1000)), Action::Rest);
+            failover.done(done, ms(1000));
+        }
+        let lost = SwitchoverError::Lost("atm2".to_owned());
+        assert_eq!(failover.step(see, ms(6000)), Action::Answer(Err(lost)));
+        assert_eq!(failover.step(see, ms(6000)), Action::Elected(TERM));
+    }
+}
+
+#[test]
+fn a_successor_that_does_not_catch_up_changes_nothing() {
+    let mut failover = active();
+    let group = group([true, true, true], [9, 9, 1]);
+    let to = Some("atm3".to_owned());
+    assert_eq!(failover.switchover(to, &group, ms(1000)), Ok(()));
+    let see = leading(TERM);
+    assert!(matches!(
+        failover.step(see, ms(1000)),
+        Action::CatchUp(NodeId(3), _)
+    ));
+    failover.done(Done::CaughtUp(false), ms(6000));
+    assert!(matches!(
+        failover.step(see, ms(6000)),
+        Action::Answer(Err(SwitchoverError::Behind(name, _))) if name == "atm3"
+    ));
+    assert_eq!(failover.active(), Some(Epoch(3)));
+    assert_eq!(failover.step(see, ms(6000)), Action::Rest);
+    assert_eq!(
+        failover.step(following(), ms(6001)),
+        Action::Deposed(Epoch(3)),
+        "what happened meanwhile is seen then"
+    );
+}
+
+#[test]
+fn a_switchover_that_cannot_be_changes_nothing() {
+    let all = group([true, true, true], [9, 9, 9]);
+    let refused = |to: Option<&str>, group: &[Member]| {
+        let mut failover = active();
+        let outcome = failover.switchover(to.map(str::to_owned), group, ms(1000));
+        assert_eq!(failover.active(), Some(Epoch(3)));
+        assert_eq!(failover.step(leading(TERM), ms(1000)), Action::Rest);
+        outcome.unwrap_err()
+    };
+    assert!(matches!(
+        refused(Some("atm9"), &all),
+        SwitchoverError::Unknown(name, known) if name == "atm9" && known == "atm1, atm2, atm3"
+    ));
+    assert!(matches!(
+        refused(Some("atm1"), &all),
+        SwitchoverError::AlreadyActive(_)
+    ));
+    let nobody = group([true, false, false], [9, 9, 9]);
+    assert_eq!(refused(None, &nobody), SwitchoverError::NoSuccessor);
+    assert!(matches!(
+        refused(Some("atm2"), &nobody),
+        SwitchoverError::Unreachable(name) if name == "atm2"
+    ));
+    assert_eq!(
+        failover().switchover(None, &all, ms(1)),
+        Err(SwitchoverError::NotActive)
+    );
+}
+
+#[test]
+fn a_stalled_disk_silences_first_and_hands_over_then() {
+    let stalled = Seen {
+        disk_stalled: true,
+        ..leading(TERM)
+    };
+    let mut failover = active();
+    let silence = Action::FallSilent(Why::DiskStalled);
+    assert_eq!(failover.step(stalled, ms(20)), silence);
+    assert_eq!(failover.active(), None);
+    failover.done(Done::Silent, ms(21));
+    assert_eq!(failover.step(stalled, ms(21)), Action::FindSuccessor);
+    let nobody = group([true, false, false], [9, 9, 9]);
+    let refused = failover.switchover(None, &nobody, ms(21));
+    assert_eq!(refused, Err(SwitchoverError::NoSuccessor));
+    assert_eq!(failover.step(stalled, ms(22)), Action::Rest);
+    // The next claim waits for the disk, and a successor is looked for meanwhile.
+    assert_eq!(failover.step(stalled, ms(23)), Action::Elected(TERM));
+    assert_eq!(failover.step(stalled, ms(23)), Action::Wait(ms(25)));
+    assert_eq!(failover.step(stalled, ms(123)), Action::FindSuccessor);
+    assert!(failover.switchover(None, &nobody, ms(123)).is_err());
+    assert_eq!(failover.step(stalled, ms(124)), Action::Wait(ms(126)));
+    assert_eq!(failover.step(leading(TERM), ms(126)), begin());
+}
+
+#[test]
+fn an_elected_atm_whose_disk_has_stalled_passes_the_claim_on_and_ends_no_ownership() {
+    let stalled = Seen {
+        disk_stalled: true,
+        latest: Epoch(4),
+        ..leading(TERM)
+    };
+    let mut failover = failover();
+    let all = group([true, true, true], [9, 8, 9]);
+    assert_eq!(failover.step(stalled, ms(0)), Action::Elected(TERM));
+    assert_eq!(failover.step(stalled, ms(0)), Action::Wait(ms(2)));
+    assert_eq!(failover.step(stalled, ms(100)), Action::FindSuccessor);
+    assert_eq!(failover.switchover(None, &all, ms(100)), Ok(()));
+    let to = NodeId(3);
+    let step = failover.step(stalled, ms(101));
+    assert_eq!(step, Action::CatchUp(to, ms(1100)));
+    failover.done(Done::CaughtUp(true), ms(102));
+    assert_eq!(failover.step(stalled, ms(102)), Action::Transfer(to));
+    failover.done(Done::Transferred(Ok(())), ms(103));
+    assert_eq!(
+        failover.step(stalled, ms(103)),
+        Action::AwaitSuccessor(Epoch(4), ms(5100))
+    );
+}
