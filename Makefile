@@ -200,7 +200,7 @@ interop: tools kernel
 # What depends on the kernel, under Debian's own in qemu: filters without tcx, VLANs, bonds and IPIP.
 debian-kernel: tools build
 	$(call install,$(QEMU))
-	.ci/debian-kernel "$$(cargo test --workspace --no-run --test namespaces --test kinds_of_legs --test failover_restart 2>&1 | \
+	.ci/debian-kernel "$$(cargo test --workspace --no-run --test namespaces --test kinds_of_ifaces --test failover_restart 2>&1 | \
 	  sed -n 's/.*Executable.*(\(.*\))/\1/p' | grep . || echo false)"
 
 # Ten minutes of every kind of fault, mixed, then the judgement. For another time or seed: make chaos TIME=8h SEED=4711

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dataplane_core::{
-    Conflict, Counters, Forwarder, ForwardingTable, Frame, Interface, Leg, Load, MacAddr,
+    Conflict, Counters, Forwarder, ForwardingTable, Frame, IfaceId, Interface, Load, MacAddr,
     OtherAtms, Replacement,
 };
 use model::Instant;
@@ -25,7 +25,7 @@ use tokio::sync::{mpsc, oneshot};
 use tracing::{info, warn};
 
 use crate::clock::Clock;
-use crate::handle::LegConfig;
+use crate::handle::IfaceConfig;
 use crate::local::cable::Cable;
 use crate::network::{Addresses6, LinkState};
 use crate::offload::Offload;
@@ -45,10 +45,10 @@ const WAIT_MAX: Duration = Duration::from_secs(1);
 const REOPEN_MIN: Duration = Duration::from_millis(20);
 const REOPEN_MAX: Duration = Duration::from_secs(1);
 
-/// On a leg that has received nothing for this long, the other ATMs are asked. Less than
+/// On an interface that has received nothing for this long, the other ATMs are asked. Less than
 /// [`WAIT_MAX`].
 const QUIET: Duration = Duration::from_millis(900);
-/// A leg is deaf once so many of these questions have brought nothing.
+/// An interface is deaf once so many of these questions have brought nothing.
 const QUESTIONS_MAX: u8 = 3;
 
 /// Looks at the forwarder between two batches.
@@ -57,8 +57,8 @@ pub(crate) type Read = Box<dyn FnOnce(&Forwarder, Instant) + Send>;
 /// What the node asks of the engine.
 pub(crate) enum Control {
     Install(Box<ForwardingTable>),
-    Link(Leg, LinkState),
-    OtherAtms(Leg, Box<OtherAtms>),
+    Link(IfaceId, LinkState),
+    OtherAtms(IfaceId, Box<OtherAtms>),
     Commit(Vec<ConnectionChange>),
     Replace(Replacement),
     Refuse(ConnectionKey),
@@ -75,8 +75,8 @@ pub(crate) enum Control {
 pub struct Snapshot {
     /// One counter per verdict, and the core's events.
     pub verdicts: Counters,
-    /// The frames of each leg.
-    pub legs: Vec<LegCounters>,
+    /// The frames of each interface.
+    pub ifaces: Vec<IfaceCounters>,
     /// Entries of the connection table, held ones included.
     pub connections: usize,
     /// Connections that wait for their record.
@@ -87,9 +87,9 @@ pub struct Snapshot {
     pub conflicts: Vec<Conflict>,
 }
 
-/// The frames of one leg.
+/// The frames of one interface.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct LegCounters {
+pub struct IfaceCounters {
     /// Given to the core.
     pub received: u64,
     /// Taken by the kernel.
@@ -117,7 +117,7 @@ pub enum Ended {
 /// The engine's parts.
 pub(crate) struct Engine {
     pub(crate) forwarder: Forwarder,
-    /// By leg.
+    /// By interface.
     pub(crate) ports: Vec<OpenPort>,
     /// Where this host's own packets to VIPs come from.
     pub(crate) cable: Option<Cable>,
@@ -132,7 +132,7 @@ pub(crate) struct Engine {
     pub(crate) clock: Arc<dyn Clock>,
 }
 
-/// The port of a leg.
+/// The port of an interface.
 pub(crate) struct OpenPort {
     /// `None`: it failed, and is opened again.
     pub(crate) receiver: Option<Receiver>,
@@ -196,7 +196,7 @@ impl Engine {
             }
             let ended = self.batch(&arrived, &mut answers).err();
             if let Some(ended) = ended.or(answers.shutdown.then_some(Ended::Shutdown)) {
-                self.legs().for_each(|leg| self.offload.stop(leg));
+                self.ifaces().for_each(|iface| self.offload.stop(iface));
                 return ended;
             }
         }
@@ -221,26 +221,26 @@ impl Engine {
             self.outlet.flush();
         }
         self.traces.drop_ended();
-        self.watch_legs(now);
-        let mut decide = |leg, frame: Frame<'_>, waited| {
+        self.watch_ifaces(now);
+        let mut decide = |iface, frame: Frame<'_>, waited| {
             self.outlet.choose_lane(frame.bytes);
             // The core may change the bytes.
             let glimpse = self.traces.glimpse(frame.bytes);
             let verdict = self
                 .forwarder
-                .receive(leg, frame, waited, now, &mut self.outlet);
+                .receive(iface, frame, waited, now, &mut self.outlet);
             if let Some(glimpse) = glimpse {
                 let about = self.forwarder.about();
                 self.traces.tell(&glimpse, now, verdict, about);
             }
         };
-        for (leg, port) in (0..).map(Leg).zip(&mut self.ports) {
+        for (iface, port) in (0..).map(IfaceId).zip(&mut self.ports) {
             let frames = std::mem::take(&mut port.frames);
             if let Some(receiver) = &mut port.receiver {
                 for index in 0..frames {
                     if let Some((frame, waited)) = receiver.frame(index) {
                         port.received += 1;
-                        decide(leg, frame, waited);
+                        decide(iface, frame, waited);
                     }
                 }
                 receiver.release();
@@ -250,7 +250,7 @@ impl Engine {
             cable.plug(lease.is_some_and(|lease| now < lease.until));
             for _ in 0..OWN_PER_BATCH_MAX {
                 let Some(frame) = cable.next() else { break };
-                decide(Leg::FIRST, frame, Duration::ZERO);
+                decide(IfaceId::FIRST, frame, Duration::ZERO);
             }
         }
         if self.forwarder.poll_timeout().is_some_and(|due| due <= now) {
@@ -260,13 +260,13 @@ impl Engine {
         if std::mem::take(&mut self.outlet.announcement_withheld) {
             self.forwarder.announce_again(now);
         }
-        for leg in self.legs() {
-            if let Some(error) = self.outlet.take_fault(leg) {
-                self.close_port(leg, &error, now);
+        for iface in self.ifaces() {
+            if let Some(error) = self.outlet.take_fault(iface) {
+                self.close_port(iface, &error, now);
             }
-            let port = &self.ports[usize::from(leg.0)];
+            let port = &self.ports[usize::from(iface.0)];
             if port.receiver.is_none() && now >= port.opener.next {
-                self.open_port(leg, now)?;
+                self.open_port(iface, now)?;
             }
         }
         self.update_rules();
@@ -288,32 +288,32 @@ impl Engine {
         }
     }
 
-    fn legs(&self) -> impl Iterator<Item = Leg> + use<> {
-        (0..self.ports.len()).filter_map(|at| u8::try_from(at).ok().map(Leg))
+    fn ifaces(&self) -> impl Iterator<Item = IfaceId> + use<> {
+        (0..self.ports.len()).filter_map(|at| u8::try_from(at).ok().map(IfaceId))
     }
 
-    /// Finds legs that have a carrier and lead nowhere, as behind a switch that has hung.
-    fn watch_legs(&mut self, now: Instant) {
+    /// Finds interfaces that have a carrier and lead nowhere, as behind a switch that has hung.
+    fn watch_ifaces(&mut self, now: Instant) {
         let mut deaf = None;
-        for (leg, port) in (0..).map(Leg).zip(&mut self.ports) {
+        for (iface, port) in (0..).map(IfaceId).zip(&mut self.ports) {
             let (since, questions) = port.quiet;
             // A port that the caller provides has no network behind it that would answer.
             if port.frames > 0 || port.receiver.as_ref().and_then(Receiver::fd).is_none() {
                 port.quiet = (now, 0);
             } else if now >= since + QUIET {
-                let asks = self.forwarder.ask_other_atms(leg);
+                let asks = self.forwarder.ask_other_atms(iface);
                 port.quiet = (now, if asks { questions.saturating_add(1) } else { 0 });
             }
-            deaf = deaf.or((port.quiet.1 > QUESTIONS_MAX).then_some(leg));
+            deaf = deaf.or((port.quiet.1 > QUESTIONS_MAX).then_some(iface));
         }
-        self.stats.set_deaf_leg(deaf);
+        self.stats.set_deaf_iface(deaf);
     }
 
-    /// Frames of the next batch, on all legs. An error closes the port.
+    /// Frames of the next batch, on all interfaces. An error closes the port.
     fn fill(&mut self) -> usize {
         let mut all = 0;
-        for leg in self.legs() {
-            let port = &mut self.ports[usize::from(leg.0)];
+        for iface in self.ifaces() {
+            let port = &mut self.ports[usize::from(iface.0)];
             match port.receiver.as_mut().map(Receiver::fill) {
                 None => {}
                 Some(Ok(frames)) => {
@@ -323,7 +323,7 @@ impl Engine {
                     port.frames = frames;
                     all += frames;
                 }
-                Some(Err(error)) => self.close_port(leg, &error, self.clock.now()),
+                Some(Err(error)) => self.close_port(iface, &error, self.clock.now()),
             }
         }
         all
@@ -366,12 +366,12 @@ impl Engine {
             let ended = poll(&mut all, Some(&timeout));
             let told = |fd: &PollFd<'_>| fd.revents();
             let frames = all.iter().skip(2).map(told);
-            for (leg, (socket, frames)) in self.legs().zip(sockets.zip(frames)) {
+            for (iface, (socket, frames)) in self.ifaces().zip(sockets.zip(frames)) {
                 if let Some(socket) = socket
                     && frames.intersects(PollFlags::ERR | PollFlags::HUP | PollFlags::NVAL)
                     && let Some(error) = port::pending_error(socket)
                 {
-                    failed.push((leg, error));
+                    failed.push((iface, error));
                 }
             }
             let rung = all.first().map_or(PollFlags::empty(), told);
@@ -379,8 +379,8 @@ impl Engine {
                 wake::answer(&self.waker);
             }
         }
-        for (leg, error) in failed {
-            self.close_port(leg, &error, self.clock.now());
+        for (iface, error) in failed {
+            self.close_port(iface, &error, self.clock.now());
         }
     }
 
@@ -406,18 +406,20 @@ impl Engine {
                     }
                     self.forwarder.install(*table, now);
                 }
-                Control::Link(leg, link) => {
+                Control::Link(iface, link) => {
                     if let Some(mac) = link.mac {
-                        self.adopt(leg, mac, link.mtu);
+                        self.adopt(iface, mac, link.mtu);
                     }
                     let Addresses6 {
                         address,
                         link_local,
                     } = link.ours6;
-                    self.forwarder.set_addresses6(leg, address, link_local);
+                    self.forwarder.set_addresses6(iface, address, link_local);
                     self.forwarder.links_changed(now);
                 }
-                Control::OtherAtms(leg, others) => self.forwarder.set_other_atms(leg, *others, now),
+                Control::OtherAtms(iface, others) => {
+                    self.forwarder.set_other_atms(iface, *others, now)
+                }
                 Control::Commit(changes) => {
                     self.forwarder.commit(&changes, now, &mut self.outlet);
                     records += changes.len();
@@ -447,20 +449,20 @@ impl Engine {
         }
     }
 
-    /// Goes on with another Ethernet address or MTU on a leg. Longer frames than at the start are not sent.
-    fn adopt(&mut self, leg: Leg, mac: MacAddr, mtu: u32) {
-        let Some(port) = self.ports.get(usize::from(leg.0)) else {
+    /// Goes on with another Ethernet address or MTU on an interface. Longer frames than at the start are not sent.
+    fn adopt(&mut self, iface: IfaceId, mac: MacAddr, mtu: u32) {
+        let Some(port) = self.ports.get(usize::from(iface.0)) else {
             return;
         };
         let most = port.opener.expected.mtu;
-        self.outlet.set_own(leg, mac);
-        if leg == Leg::FIRST
+        self.outlet.set_own(iface, mac);
+        if iface == IfaceId::FIRST
             && let Some(cable) = &mut self.cable
         {
             cable.mac = mac;
         }
         let mtu = u16::try_from(mtu).map_or(most, |mtu| mtu.min(most));
-        self.forwarder.set_link(leg, mac, mtu);
+        self.forwarder.set_link(iface, mac, mtu);
     }
 
     /// Whoever asked may have gone away meanwhile; then nobody misses the answer.
@@ -470,18 +472,20 @@ impl Engine {
         }
         for wanted in answers.snapshots.drain(..) {
             let ports = self.ports.iter_mut().zip(self.outlet.sent());
-            let mut legs: Vec<_> = ports.map(|(port, sent)| port.counters(sent)).collect();
+            let mut ifaces: Vec<_> = ports.map(|(port, sent)| port.counters(sent)).collect();
             if let Some(kernel) = self.offload.fast_path() {
                 self.forwarder
                     .count_offloaded(|counter| kernel.forwarded(counter));
-                for (Leg(from), Leg(to), frames) in self.forwarder.fast_path().between_legs() {
-                    legs[usize::from(from)].received += frames;
-                    legs[usize::from(to)].sent += frames;
+                for (IfaceId(from), IfaceId(to), frames) in
+                    self.forwarder.fast_path().between_ifaces()
+                {
+                    ifaces[usize::from(from)].received += frames;
+                    ifaces[usize::from(to)].sent += frames;
                 }
             }
             let _gone = wanted.send(Snapshot {
                 verdicts: self.forwarder.counters().clone(),
-                legs,
+                ifaces,
                 connections: self.forwarder.connections(),
                 pending: self.forwarder.pending(),
                 loads: self.forwarder.loads(),
@@ -490,29 +494,29 @@ impl Engine {
         }
     }
 
-    fn close_port(&mut self, leg: Leg, error: &io::Error, now: Instant) {
-        let port = &mut self.ports[usize::from(leg.0)];
+    fn close_port(&mut self, iface: IfaceId, error: &io::Error, now: Instant) {
+        let port = &mut self.ports[usize::from(iface.0)];
         let opener = &mut port.opener;
         warn!(interface = %opener.name, port = %opener.kind, %error, "packet port failed, opening it again");
         self.stats.add(Count::PortFailures, 1);
         if let Some(mut receiver) = port.receiver.take() {
             opener.before = opener.before.plus(receiver.counters());
         }
-        self.offload.stop(leg);
-        self.outlet.use_sender(leg, None);
+        self.offload.stop(iface);
+        self.outlet.use_sender(iface, None);
         opener.back_off(now);
     }
 
-    fn open_port(&mut self, leg: Leg, now: Instant) -> Result<(), Ended> {
-        let port = &mut self.ports[usize::from(leg.0)];
+    fn open_port(&mut self, iface: IfaceId, now: Instant) -> Result<(), Ended> {
+        let port = &mut self.ports[usize::from(iface.0)];
         let opener = &mut port.opener;
-        match opener.open(leg, &self.offload) {
+        match opener.open(iface, &self.offload) {
             Ok((Interface { mac, mtu, .. }, receiver, sender)) => {
                 info!(interface = %opener.name, port = %opener.kind, "packet port open again");
                 self.stats.add(Count::PortReopened, 1);
                 port.receiver = Some(receiver);
-                self.outlet.use_sender(leg, Some(sender));
-                self.adopt(leg, mac, mtu.into());
+                self.outlet.use_sender(iface, Some(sender));
+                self.adopt(iface, mac, mtu.into());
                 self.forwarder.links_changed(now);
                 Ok(())
             }
@@ -536,9 +540,9 @@ enum Reopen {
 }
 
 impl OpenPort {
-    fn counters(&mut self, sent: u64) -> LegCounters {
+    fn counters(&mut self, sent: u64) -> IfaceCounters {
         let now = self.receiver.as_mut().map(Receiver::counters);
-        LegCounters {
+        IfaceCounters {
             received: self.received,
             sent,
             missed: self.opener.before.plus(now.unwrap_or_default()),
@@ -548,7 +552,7 @@ impl OpenPort {
 
 impl Opener {
     pub(crate) fn new(
-        LegConfig { interface, address }: LegConfig,
+        IfaceConfig { interface, address }: IfaceConfig,
         kind: PortKind,
         expected: Interface,
     ) -> Self {
@@ -571,7 +575,7 @@ impl Opener {
 
     fn open(
         &self,
-        leg: Leg,
+        iface: IfaceId,
         offload: &Offload,
     ) -> Result<(Interface, Receiver, port::Sender), Reopen> {
         let found: Found =
@@ -586,12 +590,12 @@ impl Opener {
         if let Some(kernel) = &offload.kernel {
             // The interface may be another one of the same name, where the gate does not stand yet.
             kernel
-                .attach_gate(Some(leg.0), &self.name)
+                .attach_gate(Some(iface.0), &self.name)
                 .map_err(|_refused| Reopen::Later)?;
         }
         let opened = port::open(self.kind, &found);
         let (receiver, sender) = opened.map_err(|_refused| Reopen::Later)?;
-        offload.start(leg, &self.name, found.link.index, &receiver);
+        offload.start(iface, &self.name, found.link.index, &receiver);
         Ok((found.interface, receiver, sender))
     }
 }

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 
 use dataplane_core::{
-    Forwarder, ForwardingTable, Interface, Leg, Limits, OtherAtms, Progress, Replacement,
+    Forwarder, ForwardingTable, IfaceId, Interface, Limits, OtherAtms, Progress, Replacement,
 };
 use model::Instant;
 use model::connections::{ConnectionChange, ConnectionKey};
@@ -37,8 +37,8 @@ const EVENTS_MAX: usize = 16_384;
 /// What an engine is made of.
 #[derive(Clone, Debug)]
 pub struct EngineConfig {
-    /// The interfaces, 1 to 256: the place of each is its [`Leg`].
-    pub legs: Vec<LegConfig>,
+    /// The interfaces, 1 to 256: the place of each is its [`IfaceId`].
+    pub ifaces: Vec<IfaceConfig>,
     /// How packets are received and sent.
     pub port: PortKind,
     /// Who forwards established connections.
@@ -51,14 +51,14 @@ pub struct EngineConfig {
 
 /// One interface of an engine.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LegConfig {
+pub struct IfaceConfig {
     /// The interface's name.
     pub interface: String,
     /// Which of its IPv4 addresses is ours; `None`: its first.
     pub address: Option<Ipv4Addr>,
 }
 
-impl From<&str> for LegConfig {
+impl From<&str> for IfaceConfig {
     /// The interface of this name, with its first address.
     fn from(interface: &str) -> Self {
         Self {
@@ -135,18 +135,19 @@ impl Drop for Shared {
 /// Opens the ports, in this thread's network namespace, and starts the engine's thread. `lease` serves this engine alone.
 pub fn start(config: EngineConfig, lease: Arc<LeaseCell>) -> Result<(Handle, Events), StartError> {
     let mut found = Vec::new();
-    let mut legs = Vec::new();
-    for LegConfig { interface, address } in &config.legs {
+    let mut ifaces = Vec::new();
+    for IfaceConfig { interface, address } in &config.ifaces {
         let there = port::find(interface, *address)?;
         let port = port::open(config.port, &there)
             .map_err(|source| InterfaceError::io(interface, source))?;
-        legs.push((there.interface.clone(), port));
+        ifaces.push((there.interface.clone(), port));
         found.push(there);
     }
     let offload = Arc::new(Offload::open(&config));
-    for ((leg, config), (found, (_, port))) in (0..).zip(&config.legs).zip(found.iter().zip(&legs))
+    for ((iface, config), (found, (_, port))) in
+        (0..).zip(&config.ifaces).zip(found.iter().zip(&ifaces))
     {
-        offload.start(Leg(leg), &config.interface, found.link.index, &port.0);
+        offload.start(IfaceId(iface), &config.interface, found.link.index, &port.0);
     }
     let cable = found.first().and_then(|first| {
         let cable = Cable::open(&first.interface);
@@ -154,10 +155,10 @@ pub fn start(config: EngineConfig, lease: Arc<LeaseCell>) -> Result<(Handle, Eve
             info!(%error, "this host cannot use the VIPs while it is the active ATM: no TUN device");
         }).ok()
     });
-    let name = config.legs.first().map_or("dp", |leg| &leg.interface);
+    let name = config.ifaces.first().map_or("dp", |iface| &iface.interface);
     let name = format!("dp-{name}");
     let machine = Machine {
-        legs,
+        ifaces,
         cable,
         offload,
         clock: Arc::new(SystemClock),
@@ -216,15 +217,15 @@ impl Stepper {
     }
 }
 
-/// An engine on the caller's own ports, one for each leg, and clock. It has no thread: the caller steps it.
+/// An engine on the caller's own ports, one for each interface, and clock. It has no thread: the caller steps it.
 pub fn start_stepped(
     config: EngineConfig,
-    legs: &[(Interface, Arc<dyn Port>)],
+    ifaces: &[(Interface, Arc<dyn Port>)],
     clock: Arc<dyn Clock>,
     lease: Arc<LeaseCell>,
 ) -> Result<(Handle, Events, Stepper), StartError> {
     let machine = Machine {
-        legs: legs
+        ifaces: ifaces
             .iter()
             .map(|(interface, port)| (interface.clone(), port::given(port)))
             .collect(),
@@ -244,7 +245,7 @@ pub fn start_stepped(
 
 /// What an engine is put together around.
 struct Machine {
-    legs: Vec<(Interface, (port::Receiver, port::Sender))>,
+    ifaces: Vec<(Interface, (port::Receiver, port::Sender))>,
     cable: Option<Cable>,
     offload: Arc<Offload>,
     clock: Arc<dyn Clock>,
@@ -256,7 +257,7 @@ fn assemble(
     lease: Arc<LeaseCell>,
 ) -> Result<Assembled, StartError> {
     let Machine {
-        legs,
+        ifaces,
         cable,
         offload,
         clock,
@@ -268,11 +269,11 @@ fn assemble(
     let stats = Arc::new(Stats::default());
     let (control, control_receiver) = mpsc::channel(CONTROL_MAX);
     let (events, event_receiver) = events::queue(EVENTS_MAX);
-    let interfaces: Vec<_> = legs.iter().map(|(found, _)| found.clone()).collect();
+    let interfaces: Vec<_> = ifaces.iter().map(|(found, _)| found.clone()).collect();
     let mut all = interfaces.iter().cloned();
     let first = all.next().ok_or(StartError::NoInterface)?;
     let mut forwarder = Forwarder::new(first, config.limits);
-    all.for_each(|interface| forwarder.add_leg(interface));
+    all.for_each(|interface| forwarder.add_iface(interface));
     let mut outlet = Outlet::new(
         Arc::clone(&lease),
         events,
@@ -290,7 +291,7 @@ fn assemble(
         forwarder.fast_path().enable();
     }
     let mut ports = Vec::new();
-    for (wanted, (interface, (receiver, sender))) in config.legs.into_iter().zip(legs) {
+    for (wanted, (interface, (receiver, sender))) in config.ifaces.into_iter().zip(ifaces) {
         let frame_len_max = port::ETHERNET_OVERHEAD + usize::from(interface.mtu);
         outlet.add(interface.mac, frame_len_max, sender);
         ports.push(OpenPort {
@@ -334,7 +335,7 @@ fn assemble(
 }
 
 impl Handle {
-    /// The interfaces as found at the start, by leg. Their IPv6 addresses may have changed since.
+    /// The interfaces as found at the start, by interface. Their IPv6 addresses may have changed since.
     pub fn interfaces(&self) -> &[Interface] {
         &self.shared.interfaces
     }
@@ -364,15 +365,15 @@ impl Handle {
         self.send(Control::Install(Box::new(table))).await
     }
 
-    /// A leg is like this from the next batch on. The VIPs are announced anew, if this ATM speaks for them: the network may know
+    /// An interface is like this from the next batch on. The VIPs are announced anew, if this ATM speaks for them: the network may know
     /// another way to us.
-    pub async fn set_link(&self, leg: Leg, link: LinkState) -> Result<(), Gone> {
-        self.send(Control::Link(leg, link)).await
+    pub async fn set_link(&self, iface: IfaceId, link: LinkState) -> Result<(), Gone> {
+        self.send(Control::Link(iface, link)).await
     }
 
-    /// The other ATMs on the network of a leg, and which of them is active, are these from the next batch on.
-    pub async fn set_other_atms(&self, leg: Leg, others: OtherAtms) -> Result<(), Gone> {
-        self.send(Control::OtherAtms(leg, Box::new(others))).await
+    /// The other ATMs on the network of an interface, and which of them is active, are these from the next batch on.
+    pub async fn set_other_atms(&self, iface: IfaceId, others: OtherAtms) -> Result<(), Gone> {
+        self.send(Control::OtherAtms(iface, Box::new(others))).await
     }
 
     /// Hands over committed records; frames held for them leave with this batch (while the lease is held).

@@ -29,12 +29,12 @@ mod wake;
 mod who_has;
 
 pub use clock::{Clock, SystemClock, boottime};
-pub use dataplane_core::{Leg, MacAddr};
-pub use engine::{Ended, LegCounters, Snapshot};
+pub use dataplane_core::{IfaceId, MacAddr};
+pub use engine::{Ended, IfaceCounters, Snapshot};
 pub use events::{Event, EventSender, Events};
 pub use guard::{Guarded, NatServer, guard_table};
 pub use handle::{
-    EngineConfig, Gone, Handle, LegConfig, StartError, Stepper, start, start_stepped,
+    EngineConfig, Gone, Handle, IfaceConfig, StartError, Stepper, start, start_stepped,
 };
 pub use lease_cell::LeaseCell;
 pub use local::probe_path::ProbePath;

@@ -1,12 +1,12 @@
 //! What the kernel does for the engine, where it can: the egress gate and the fast path.
 //!
-//! Invariant: the fast path uses a leg only while the gate stands at its interface.
+//! Invariant: the fast path uses an interface only while the gate stands at its interface.
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use dataplane_bpf::Kernel;
-use dataplane_core::{FastPath, Leg};
+use dataplane_core::{FastPath, IfaceId};
 use model::planted::{self, Bug};
 use tracing::info;
 
@@ -39,7 +39,7 @@ pub(crate) struct Offload {
 }
 
 impl Offload {
-    /// Loads the programs, and puts the gate at every leg.
+    /// Loads the programs, and puts the gate at every interface.
     pub(crate) fn open(config: &EngineConfig) -> Self {
         let mut offload = Self::default();
         if planted::is(Bug::LeaseOff) || planted::is(Bug::StaleFramesAfterPause) {
@@ -58,8 +58,10 @@ impl Offload {
             }
         };
         let guarded = loaded.and_then(|kernel| {
-            let mut legs = (0..).zip(&config.legs);
-            legs.try_for_each(|(leg, config)| kernel.attach_gate(Some(leg), &config.interface))?;
+            let mut ifaces = (0..).zip(&config.ifaces);
+            ifaces.try_for_each(|(iface, config)| {
+                kernel.attach_gate(Some(iface), &config.interface)
+            })?;
             Ok(kernel)
         });
         match guarded {
@@ -79,26 +81,32 @@ impl Offload {
             .filter(|_| self.mode != OffloadMode::Off)
     }
 
-    /// Has the kernel forward on a leg whose port has just been opened.
-    pub(crate) fn start(&self, Leg(leg): Leg, interface: &str, index: u32, port: &Receiver) {
+    /// Has the kernel forward on an interface whose port has just been opened.
+    pub(crate) fn start(
+        &self,
+        IfaceId(iface): IfaceId,
+        interface: &str,
+        index: u32,
+        port: &Receiver,
+    ) {
         let (Some(kernel), Some(socket)) = (self.fast_path(), port.fd()) else {
             return;
         };
-        kernel.set_interface(leg, index);
-        if let Err(error) = kernel.attach_fast_path(leg, interface, socket) {
+        kernel.set_interface(iface, index);
+        if let Err(error) = kernel.attach_fast_path(iface, interface, socket) {
             self.note(&format!("forwards in user space on {interface}"), &error);
         }
         if self.mode == OffloadMode::Xdp
-            && let Err(error) = kernel.attach_xdp(leg, interface)
+            && let Err(error) = kernel.attach_xdp(iface, interface)
         {
             self.note(&format!("forwards without XDP on {interface}"), &error);
         }
     }
 
     /// Stops that, because the port is closed.
-    pub(crate) fn stop(&self, Leg(leg): Leg) {
+    pub(crate) fn stop(&self, IfaceId(iface): IfaceId) {
         if let Some(kernel) = self.fast_path() {
-            kernel.set_interface(leg, 0);
+            kernel.set_interface(iface, 0);
         }
     }
 
@@ -164,7 +172,7 @@ mod tests {
         }
     }
 
-    /// At lo for the first leg, twice, and at another interface for the second.
+    /// At lo for the first interface, twice, and at another interface for the second.
     fn stand(gate: &Kernel) -> io::Result<()> {
         gate.attach_gate(Some(0), "lo")?;
         gate.attach_gate(Some(0), "lo")?;

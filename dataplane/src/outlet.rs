@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use dataplane_bpf::{Kernel, TX_MARK};
-use dataplane_core::{Lease, Leg, MacAddr, RuleKey, Sink, Uncut};
+use dataplane_core::{IfaceId, Lease, MacAddr, RuleKey, Sink, Uncut};
 use model::Instant;
 use model::connections::{ConnectionKey, Pin};
 use model::ids::Epoch;
@@ -30,9 +30,9 @@ const FAN_OUT_FRAMES_MIN: usize = 16;
 
 /// The core's [`Sink`].
 pub(crate) struct Outlet {
-    /// By leg.
+    /// By interface.
     wires: Vec<Wire>,
-    /// Further threads that send. It is set before the first leg is added.
+    /// Further threads that send. It is set before the first interface is added.
     pub(crate) fan_out: Option<FanOut>,
     /// Where frames are staged now.
     lane: usize,
@@ -55,7 +55,7 @@ pub(crate) struct Outlet {
     clock: Arc<dyn Clock>,
 }
 
-/// The way out of one leg.
+/// The way out of one interface.
 struct Wire {
     sender: Option<Sender>,
     /// Whether the sender's frames carry the gate's mark.
@@ -83,7 +83,7 @@ struct Staged {
 }
 
 impl Outlet {
-    /// Without any leg.
+    /// Without any interface.
     pub(crate) fn new(
         lease: Arc<LeaseCell>,
         events: EventSender,
@@ -108,7 +108,7 @@ impl Outlet {
         }
     }
 
-    /// Adds the next leg, with our Ethernet address there. Its frames are at most so long.
+    /// Adds the next interface, with our Ethernet address there. Its frames are at most so long.
     pub(crate) fn add(&mut self, own: MacAddr, frame_len_max: usize, sender: Sender) {
         self.wires.push(Wire {
             sender: Some(sender),
@@ -120,29 +120,29 @@ impl Outlet {
         });
     }
 
-    /// Sends what leaves by this leg through this port from now on; `None`: through none.
-    pub(crate) fn use_sender(&mut self, leg: Leg, sender: Option<Sender>) {
-        if let Some(wire) = self.wires.get_mut(usize::from(leg.0)) {
+    /// Sends what leaves by this interface through this port from now on; `None`: through none.
+    pub(crate) fn use_sender(&mut self, iface: IfaceId, sender: Option<Sender>) {
+        if let Some(wire) = self.wires.get_mut(usize::from(iface.0)) {
             wire.sender = sender;
             wire.marked = false;
         }
     }
 
-    /// Our Ethernet address on a leg is this one now.
-    pub(crate) fn set_own(&mut self, leg: Leg, own: MacAddr) {
-        if let Some(wire) = self.wires.get_mut(usize::from(leg.0)) {
+    /// Our Ethernet address on an interface is this one now.
+    pub(crate) fn set_own(&mut self, iface: IfaceId, own: MacAddr) {
+        if let Some(wire) = self.wires.get_mut(usize::from(iface.0)) {
             wire.own = own;
         }
     }
 
-    /// Frames that the kernel took, by leg.
+    /// Frames that the kernel took, by interface.
     pub(crate) fn sent(&self) -> impl Iterator<Item = u64> {
         self.wires.iter().map(|wire| wire.sent)
     }
 
-    /// The error that closed the port of this leg, once.
-    pub(crate) fn take_fault(&mut self, leg: Leg) -> Option<io::Error> {
-        self.wires.get_mut(usize::from(leg.0))?.fault.take()
+    /// The error that closed the port of this interface, once.
+    pub(crate) fn take_fault(&mut self, iface: IfaceId) -> Option<io::Error> {
+        self.wires.get_mut(usize::from(iface.0))?.fault.take()
     }
 
     /// A server of the table is this very host: opens the way to it, unless it is open. Where it cannot be opened, what is for it is
@@ -305,7 +305,7 @@ impl Outlet {
     }
 }
 
-/// What the threads share while they send the frames of one leg.
+/// What the threads share while they send the frames of one interface.
 struct Departure<'a> {
     lease: &'a LeaseCell,
     authorised: Option<Epoch>,
@@ -395,21 +395,21 @@ impl Departure<'_> {
 }
 
 impl Sink for Outlet {
-    fn transmit(&mut self, leg: Leg, head: &[u8], body: &[u8]) {
+    fn transmit(&mut self, iface: IfaceId, head: &[u8], body: &[u8]) {
         // Ethernet addresses and type.
         if self.keeps_own
             && let Some((link, head)) = head.split_first_chunk::<14>()
-            && let Some(wire) = self.wires.get(usize::from(leg.0))
+            && let Some(wire) = self.wires.get(usize::from(iface.0))
             && link.starts_with(&wire.own.0)
         {
             self.deliver(head, body);
-        } else if self.stage(leg, head, body) {
+        } else if self.stage(iface, head, body) {
             self.staged.note(head, body);
         }
     }
 
-    fn transmit_uncut(&mut self, leg: Leg, head: &[u8], body: &[u8], uncut: Uncut) -> bool {
-        let at = usize::from(leg.0);
+    fn transmit_uncut(&mut self, iface: IfaceId, head: &[u8], body: &[u8], uncut: Uncut) -> bool {
+        let at = usize::from(iface.0);
         let has_device = |wire: &Wire| {
             matches!(wire.sender, Some(Sender::Ring(_))) && !head.starts_with(&wire.own.0)
         };
@@ -426,8 +426,8 @@ impl Sink for Outlet {
     }
 
     /// Staged like any other frame: a batch that was decided under a lease leaves under it or not at all.
-    fn relay(&mut self, leg: Leg, head: &[u8], body: &[u8]) {
-        let _counted_if_too_long = self.stage(leg, head, body);
+    fn relay(&mut self, iface: IfaceId, head: &[u8], body: &[u8]) {
+        let _counted_if_too_long = self.stage(iface, head, body);
     }
 
     fn deliver(&mut self, head: &[u8], body: &[u8]) {
@@ -464,11 +464,11 @@ impl Sink for Outlet {
 
 impl Outlet {
     /// Stores a frame until the end of the batch, or counts it as too long.
-    fn stage(&mut self, leg: Leg, head: &[u8], body: &[u8]) -> bool {
-        let mut push = self.push(leg, head, body);
+    fn stage(&mut self, iface: IfaceId, head: &[u8], body: &[u8]) -> bool {
+        let mut push = self.push(iface, head, body);
         if push == Push::Full {
             self.flush();
-            push = self.push(leg, head, body);
+            push = self.push(iface, head, body);
         }
         match push {
             Push::Stored => true,
@@ -479,9 +479,9 @@ impl Outlet {
         }
     }
 
-    fn push(&mut self, leg: Leg, head: &[u8], body: &[u8]) -> Push {
-        let wire = self.wires.get_mut(usize::from(leg.0));
-        // The core names no leg that there is not.
+    fn push(&mut self, iface: IfaceId, head: &[u8], body: &[u8]) -> Push {
+        let wire = self.wires.get_mut(usize::from(iface.0));
+        // The core names no interface that there is not.
         wire.map_or(Push::TooLong, |wire| {
             wire.outboxes[self.lane].push(head, body)
         })
@@ -580,7 +580,7 @@ mod tests {
             stats.count(Count::NoPort),
             stats.count(Count::WithheldAtSend),
         );
-        outlet.transmit(Leg::FIRST, frame, &[]);
+        outlet.transmit(IfaceId::FIRST, frame, &[]);
         outlet.flush();
         (
             stats.count(Count::NoPort) - before.0,
@@ -640,14 +640,14 @@ mod tests {
     fn a_backup_may_pass_a_packet_to_another_atm() {
         let (mut outlet, _lease, stats, _events) = outlet();
         assert_eq!(outlet.begin(boottime()), None);
-        outlet.relay(Leg::FIRST, &[0; 60], &[]);
+        outlet.relay(IfaceId::FIRST, &[0; 60], &[]);
         outlet.flush();
         let counts =
             |stats: &Stats| [Count::NoPort, Count::WithheldAtSend].map(|count| stats.count(count));
         assert_eq!(counts(&stats), [1, 0]);
         // Nothing rides along with it.
-        outlet.relay(Leg::FIRST, &[0; 60], &[]);
-        outlet.transmit(Leg::FIRST, &[0; 60], &[]);
+        outlet.relay(IfaceId::FIRST, &[0; 60], &[]);
+        outlet.transmit(IfaceId::FIRST, &[0; 60], &[]);
         outlet.flush();
         assert_eq!(counts(&stats), [1, 2]);
     }
@@ -673,7 +673,7 @@ mod tests {
         assert_eq!(counts(&stats), [2, 1], "revoked after the decision");
         assert_eq!(outlet.begin(boottime()), None);
         outlet.deliver(&[0x45; 60], &[]);
-        outlet.relay(Leg::FIRST, &[0; 60], &[]);
+        outlet.relay(IfaceId::FIRST, &[0; 60], &[]);
         outlet.flush();
         assert_eq!(counts(&stats), [2, 3], "and nothing rides along with it");
         outlet.deliver(&[0x45; 1600], &[]);

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use dataplane_core::Leg;
+use dataplane_core::IfaceId;
 use model::Instant;
 use model::ids::Epoch;
 
@@ -14,7 +14,7 @@ pub struct Stats {
     last_transmit: AtomicU64,
     first_gratuitous_arp: AtomicU64,
     /// One more than its number; 0: none.
-    deaf_leg: AtomicU64,
+    deaf_iface: AtomicU64,
     counts: [AtomicU64; Count::ALL.len()],
 }
 
@@ -118,16 +118,16 @@ impl Stats {
         self.count(Count::PortFailures) <= self.count(Count::PortReopened)
     }
 
-    /// Returns a leg that has received nothing for four seconds, although other ATMs were asked
+    /// Returns an interface that has received nothing for four seconds, although other ATMs were asked
     /// there.
-    pub fn deaf_leg(&self) -> Option<Leg> {
-        let number = self.deaf_leg.load(Ordering::Relaxed).checked_sub(1)?;
-        u8::try_from(number).ok().map(Leg)
+    pub fn deaf_iface(&self) -> Option<IfaceId> {
+        let number = self.deaf_iface.load(Ordering::Relaxed).checked_sub(1)?;
+        u8::try_from(number).ok().map(IfaceId)
     }
 
-    pub(crate) fn set_deaf_leg(&self, leg: Option<Leg>) {
-        let stored = leg.map_or(0, |Leg(number)| u64::from(number) + 1);
-        self.deaf_leg.store(stored, Ordering::Relaxed);
+    pub(crate) fn set_deaf_iface(&self, iface: Option<IfaceId>) {
+        let stored = iface.map_or(0, |IfaceId(number)| u64::from(number) + 1);
+        self.deaf_iface.store(stored, Ordering::Relaxed);
     }
 
     /// The epoch that the two "first" instants belong to: the last one in which anything was sent under a lease.

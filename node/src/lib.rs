@@ -28,7 +28,7 @@ pub use app::{
 };
 pub use host::realtime::runtime;
 pub use host::{
-    Caller, Change, Connection, Guard, Host, Keyring, LegView, Linux, Listener, LogDisk, LogRoom,
+    Caller, Change, Connection, Guard, Host, IfaceView, Keyring, Linux, Listener, LogDisk, LogRoom,
     Records, Routes, Space, Still, View, Visit,
 };
 pub use rules::{BadRule, Rule, Rules};

@@ -20,7 +20,7 @@ pub const DEFAULT_PATH: &str = "/etc/clusterserver/atmd.toml";
 pub struct Settings {
     /// This host as AtmPool or Servers writes it. Without it the host name and the local addresses are tried.
     pub name: Option<String>,
-    /// The interfaces towards clients and servers, each a leg; none: only a witness can do without. A single one may stand
+    /// The interfaces towards clients and servers, each an interface; none: only a witness can do without. A single one may stand
     /// without brackets, as `interface`.
     #[serde(default, alias = "interface", deserialize_with = "one_or_more")]
     pub interfaces: Vec<String>,
@@ -165,7 +165,7 @@ pub enum LogFormat {
 }
 
 /// Interfaces of one ATM: clients, servers, and some more of either.
-const LEGS_MAX: usize = 16;
+const IFACES_MAX: usize = 16;
 
 /// A word, or a list of them. An empty word is no interface.
 fn one_or_more<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Vec<String>, D::Error> {
@@ -283,8 +283,8 @@ impl Settings {
                 return Err(format!("interfaces: {name} is named twice"));
             }
         }
-        if self.interfaces.len() > LEGS_MAX {
-            return Err(format!("interfaces: there can be {LEGS_MAX} at most"));
+        if self.interfaces.len() > IFACES_MAX {
+            return Err(format!("interfaces: there can be {IFACES_MAX} at most"));
         }
         if self.peer_listen.port() == 0 {
             return Err("peer_listen cannot have port 0: other hosts must know the port".into());

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use dataplane::Leg;
+use dataplane::IfaceId;
 use dataplane::offline::{Captured, Offline, Setup};
 
 use crate::cases::Case;
@@ -35,7 +35,7 @@ pub(crate) fn answers(cases: &[Case]) -> Result<Vec<Vec<Vec<u8>>>, String> {
                 sent.push(frame.to_vec());
                 Ok(())
             };
-            atm.frame(Leg::FIRST, captured, &mut bytes, &mut keep)
+            atm.frame(IfaceId::FIRST, captured, &mut bytes, &mut keep)
                 .map_err(|error| format!("our side: {error}"))?;
         }
         steps.push(without_neighbourhood(sent));

@@ -232,7 +232,7 @@ mod tests {
             let between = scenario.path == TwoNetworks;
             let around = Surroundings {
                 client: true,
-                legs: 1 + usize::from(between),
+                ifaces: 1 + usize::from(between),
                 client_router: (!between).then(Router::default),
                 server_router: (!between).then(Router::default),
             };

@@ -109,7 +109,7 @@ impl Builder {
     /// Gives each ATM 1 to 3 interfaces: servers behind NAT have a network of their own with 2, and the ATMs one for
     /// themselves with 3.
     pub fn networks(mut self, networks: usize) -> Self {
-        self.around.legs = networks;
+        self.around.ifaces = networks;
         self
     }
 
@@ -189,7 +189,7 @@ impl Builder {
             Some((file, text)) => (file.clone(), text.clone()),
             None => (
                 "clusterserver.conf".to_owned(),
-                default_configuration(self.atms, self.servers, self.around.legs)?,
+                default_configuration(self.atms, self.servers, self.around.ifaces)?,
             ),
         };
         let mut plan = Plan::within(&read_configuration(&file, &text)?, &self.around)?;

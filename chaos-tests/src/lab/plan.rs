@@ -65,7 +65,7 @@ pub struct Surroundings {
     pub server_router: Option<Router>,
     /// How many interfaces each ATM has, up to 3: on the clients' network, on that of servers behind NAT, and on
     /// one where the ATMs are alone.
-    pub legs: usize,
+    pub ifaces: usize,
 }
 
 /// A router of the lab.
@@ -239,7 +239,7 @@ impl Plan {
                 place.segment = Segment::Servers;
                 place.routes.push(out(None, network.host(ROUTER)));
             } else if let Some(gateway) = addresses.gateway_of(network) {
-                if surroundings.legs > 1 {
+                if surroundings.ifaces > 1 {
                     place.segment = Segment::Servers;
                 }
                 place.routes.push(out(None, gateway));
@@ -260,14 +260,14 @@ impl Plan {
                         second: "the subnet of NAT servers".to_owned(),
                     });
                 }
-                if surroundings.legs > 1 {
+                if surroundings.ifaces > 1 {
                     atm.place.others.push((Segment::Servers, foot));
                 } else {
                     atm.place.further.push(foot);
                 }
             }
         }
-        if surroundings.legs > 2 {
+        if surroundings.ifaces > 2 {
             let atms = self.hosts.iter_mut().filter(|host| host.atm);
             for (n, atm) in (FIRST_ATM..).zip(atms) {
                 // Consensus is on eth0, whose address stands in AtmPool.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dataplane_core::{DropReason, FRAME_AGE_MAX, Frame, Leg, Offload, Replacement, Verdict};
+use dataplane_core::{DropReason, FRAME_AGE_MAX, Frame, IfaceId, Offload, Replacement, Verdict};
 use model::command::{BATCH_CHANGES_MAX, Command};
 use model::connections::{ConnectionChange, ConnectionKey};
 use model::ownership::Done;
@@ -85,7 +85,7 @@ impl World {
                     while !forwarder.replace_some(&mut with, now) {}
                 }
                 Control::Refuse(key) => forwarder.refuse(key, now),
-                Control::OtherAtms(others) => forwarder.set_other_atms(Leg::FIRST, others, now),
+                Control::OtherAtms(others) => forwarder.set_other_atms(IfaceId::FIRST, others, now),
                 Control::Barrier => answers.push(Done::Reached(true)),
                 Control::Relinquish => {
                     sent = Some(out.relinquish(now));
@@ -109,7 +109,7 @@ impl World {
             let verdict =
                 engine
                     .forwarder
-                    .receive(Leg::FIRST, frame, waited, now, &mut engine.outlet);
+                    .receive(IfaceId::FIRST, frame, waited, now, &mut engine.outlet);
             judged.push((segment, waited, verdict));
         }
         if engine

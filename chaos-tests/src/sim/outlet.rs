@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use dataplane::LeaseCell;
-use dataplane_core::{Lease, Leg, Sink};
+use dataplane_core::{IfaceId, Lease, Sink};
 use model::Instant;
 use model::connections::{ConnectionChange, ConnectionKey, Pin};
 use model::ids::Epoch;
@@ -102,12 +102,12 @@ impl Outlet {
 }
 
 impl Sink for Outlet {
-    fn transmit(&mut self, _leg: Leg, head: &[u8], body: &[u8]) {
+    fn transmit(&mut self, _iface: IfaceId, head: &[u8], body: &[u8]) {
         self.staged.push([head, body].concat());
     }
 
-    fn relay(&mut self, leg: Leg, head: &[u8], body: &[u8]) {
-        self.transmit(leg, head, body);
+    fn relay(&mut self, iface: IfaceId, head: &[u8], body: &[u8]) {
+        self.transmit(iface, head, body);
     }
 
     /// No simulated server is an ATM.

@@ -7,9 +7,9 @@ use std::rc::Rc;
 
 use dataplane_core::MacAddr;
 
-/// The address of the one virtual service, on the network of the first leg.
+/// The address of the one virtual service, on the network of the first interface.
 pub(crate) const VIP: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 100);
-/// The default gateway of the servers behind NAT, on the network of the second leg.
+/// The default gateway of the servers behind NAT, on the network of the second interface.
 pub(crate) const GATEWAY: Ipv4Addr = Ipv4Addr::new(172, 16, 0, 1);
 /// The service's port.
 pub(crate) const PORT: u16 = 7000;
@@ -29,7 +29,7 @@ pub(crate) fn atm_inside(index: usize) -> Ipv4Addr {
     Ipv4Addr::new(172, 16, 0, number(index, 240))
 }
 
-/// Its Ethernet address on the network of each leg.
+/// Its Ethernet address on the network of each interface.
 pub(crate) fn atm_mac(index: usize) -> MacAddr {
     MacAddr([2, 0, 0, 0, 0, number(index, 1)])
 }
@@ -58,14 +58,14 @@ pub(crate) fn is_served(address: Ipv4Addr) -> bool {
     address == VIP || address == server(SERVERS - 1)
 }
 
-/// Who answers for an address on the network of a leg, as long as the host is there: its kernel does.
-pub(crate) fn neighbour(leg: usize, address: Ipv4Addr) -> Option<MacAddr> {
+/// Who answers for an address on the network of an interface, as long as the host is there: its kernel does.
+pub(crate) fn neighbour(iface: usize, address: Ipv4Addr) -> Option<MacAddr> {
     let servers = (0..SERVERS).map(|index| (server(index), server_mac(index)));
-    let atms = (0..ATMS_MAX).map(|index| match (leg, atm(index)) {
+    let atms = (0..ATMS_MAX).map(|index| match (iface, atm(index)) {
         (0, IpAddr::V4(outside)) => (outside, atm_mac(index)),
         _ => (atm_inside(index), atm_mac(index)),
     });
-    let is_here = (address.octets()[0] == 10) == (leg == 0);
+    let is_here = (address.octets()[0] == 10) == (iface == 0);
     let mut all = servers.chain(atms).filter(|_| is_here);
     all.find(|(known, _)| *known == address).map(|(_, mac)| mac)
 }

@@ -37,7 +37,7 @@ pub(crate) const CLAIM_GATE: &str = "claim-gate";
 /// A voice without a lease (P1).
 pub(crate) const VOICE: &str = "voice";
 /// A VIP that moves without the gateway, or the gateway without the VIP.
-pub(crate) const LEGS_TOGETHER: &str = "legs-together";
+pub(crate) const IFACES_TOGETHER: &str = "interfaces-together";
 /// An acknowledged connection that the active ATM does not know, or sends elsewhere (P2, P3).
 pub(crate) const CONNECTIONS: &str = "connections";
 /// A register that is not one (P7).

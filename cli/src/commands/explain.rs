@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use dataplane::offline::{
     Capture, CaptureError, CaptureWriter, Captured, Captures, Explained, Offline, Setup, SetupError,
 };
-use dataplane::{Leg, MacAddr, Summary};
+use dataplane::{IfaceId, MacAddr, Summary};
 
 use crate::args::{Explain, Format, Global, Recording};
 use crate::failure::Failure;
@@ -35,24 +35,24 @@ pub(super) fn run(global: &Global, arguments: &Explain) -> Result<(), Failure> {
     let mut bytes = Vec::new();
     // What could be explained is said before what could not be read.
     let end = loop {
-        let (leg, captured) = match captures.next(&mut bytes) {
+        let (iface, captured) = match captures.next(&mut bytes) {
             Ok(Some(next)) => next,
             Ok(None) => break Ok(()),
-            Err((leg, error)) => {
-                let path = &arguments.pcap[usize::from(leg.0)].path;
+            Err((iface, error)) => {
+                let path = &arguments.pcap[usize::from(iface.0)].path;
                 break Err(unreadable(path, error));
             }
         };
         // The core may change the bytes.
         let summary = Summary::of(&bytes);
-        report.heard(&atm, leg, &summary);
+        report.heard(&atm, iface, &summary);
         sent.begin(&captures)?;
         let explained = atm
-            .frame(leg, captured, &mut bytes, &mut |time, frame| {
+            .frame(iface, captured, &mut bytes, &mut |time, frame| {
                 sent.frame(time, frame)
             })
             .map_err(|source| sent.failed(source))?;
-        if !report.frame(leg, captured, &summary, &explained)? {
+        if !report.frame(iface, captured, &summary, &explained)? {
             break Ok(());
         }
     };
@@ -221,7 +221,7 @@ struct Report {
     /// Names of the interfaces; none: there is one without a name.
     interfaces: Vec<String>,
     /// Whom the frames of each were sent to.
-    heard: BTreeMap<Leg, Heard>,
+    heard: BTreeMap<IfaceId, Heard>,
 }
 
 /// Whom the frames of a capture were sent to.
@@ -247,14 +247,14 @@ impl Report {
     }
 
     /// Notes whom a frame was sent to.
-    fn heard(&mut self, atm: &Offline, leg: Leg, summary: &Summary) {
+    fn heard(&mut self, atm: &Offline, iface: IfaceId, summary: &Summary) {
         let Some(mac) = summary.link_destination.filter(|mac| !mac.is_group()) else {
             return;
         };
-        let heard = self.heard.entry(leg).or_default();
-        if mac == atm.own(leg).1 {
+        let heard = self.heard.entry(iface).or_default();
+        if mac == atm.own(iface).1 {
             heard.addressed = true;
-        } else if atm.should_get(leg, summary) {
+        } else if atm.should_get(iface, summary) {
             heard.elsewhere.get_or_insert(mac);
         }
     }
@@ -262,7 +262,7 @@ impl Report {
     /// Says what became of a frame; `false`: nobody listens any more.
     fn frame(
         &mut self,
-        leg: Leg,
+        iface: IfaceId,
         captured: Captured,
         summary: &Summary,
         explained: &Explained<'_>,
@@ -272,8 +272,12 @@ impl Report {
         *self.totals.entry(verdict).or_default() += 1;
         self.emitted += explained.emitted;
         let index = captured.index;
-        let name = |leg: Leg| self.interfaces.get(usize::from(leg.0)).map(String::as_str);
-        let (came, went) = (name(leg), explained.out.and_then(name));
+        let name = |iface: IfaceId| {
+            self.interfaces
+                .get(usize::from(iface.0))
+                .map(String::as_str)
+        };
+        let (came, went) = (name(iface), explained.out.and_then(name));
         let line = match self.format {
             Format::Json => {
                 let frame = Frame {
@@ -328,9 +332,9 @@ impl Report {
             self.line(&text)?;
         }
         self.written(Write::flush)?;
-        for (leg, heard) in &self.heard {
+        for (iface, heard) in &self.heard {
             if let Some(elsewhere) = heard.elsewhere.filter(|_| !heard.addressed) {
-                let (own, mac) = atm.own(*leg);
+                let (own, mac) = atm.own(*iface);
                 output::say(format_args!(
                     "note: no frame was sent to the ATM ({mac}), but frames that it should get were sent to {elsewhere}: \
                      if that is the ATM of the capture, say so with --neigh {own}={elsewhere}"

@@ -50,7 +50,7 @@ fn sections(status: &Status, color: bool) -> String {
     let mut text = summary(status, color);
     let (atms, hosts, servers) = (atms(status), virtual_hosts(status), servers(status));
     append(&mut text, &atms, color);
-    append(&mut text, &legs(status), color);
+    append(&mut text, &interfaces(status), color);
     append(&mut text, &hosts, color);
     append(&mut text, &servers, color);
     append(&mut text, &down(status), color);
@@ -149,24 +149,25 @@ fn atms(status: &Status) -> Table<6> {
 }
 
 /// The interfaces of ATMs that have several; who has one needs no table for it.
-fn legs(status: &Status) -> Table<4> {
+fn interfaces(status: &Status) -> Table<4> {
     let mut table = Table::new([
         Column::Left("ATM"),
         Column::Left("INTERFACE"),
         Column::Left("ADDRESSES"),
         Column::Left("ANNOUNCES"),
     ]);
-    let several = status.atms.iter().filter(|atm| atm.legs.len() > 1);
-    for (atm, leg) in several.flat_map(|atm| atm.legs.iter().map(move |leg| (atm, leg))) {
+    let several = status.atms.iter().filter(|atm| atm.interfaces.len() > 1);
+    for (atm, iface) in several.flat_map(|atm| atm.interfaces.iter().map(move |iface| (atm, iface)))
+    {
         let list = |addresses: &[String]| match addresses {
             [] => ABSENT.to_owned(),
             some => some.join(","),
         };
         table.push([
             (&atm.name).into(),
-            (&leg.interface).into(),
-            list(&leg.addresses).into(),
-            list(&leg.virtual_addresses).into(),
+            (&iface.interface).into(),
+            list(&iface.addresses).into(),
+            list(&iface.virtual_addresses).into(),
         ]);
     }
     table

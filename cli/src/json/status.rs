@@ -97,11 +97,11 @@ pub(crate) struct Atm {
     /// The newest stored format that it reads; null: the group has not heard yet.
     pub(crate) format_level: Option<u32>,
     /// The interfaces by which it forwards.
-    pub(crate) legs: Vec<Leg>,
+    pub(crate) interfaces: Vec<IfaceId>,
 }
 
 #[derive(Debug, Serialize)]
-pub(crate) struct Leg {
+pub(crate) struct IfaceId {
     pub(crate) interface: String,
     pub(crate) addresses: Vec<String>,
     /// Announced there while the ATM is active; known of the ATM that answered.
@@ -326,17 +326,17 @@ impl From<v1::AtmStatus> for Atm {
             disabled: Some(atm.disabled).filter(|by| !by.is_empty()),
             software: Some(atm.software).filter(|software| !software.is_empty()),
             format_level: Some(atm.format_level).filter(|level| *level != 0),
-            legs: atm.legs.into_iter().map(Leg::from).collect(),
+            interfaces: atm.interfaces.into_iter().map(IfaceId::from).collect(),
         }
     }
 }
 
-impl From<v1::LegStatus> for Leg {
-    fn from(leg: v1::LegStatus) -> Self {
+impl From<v1::InterfaceStatus> for IfaceId {
+    fn from(iface: v1::InterfaceStatus) -> Self {
         Self {
-            interface: leg.interface,
-            addresses: leg.addresses,
-            virtual_addresses: leg.virtual_addresses,
+            interface: iface.interface,
+            addresses: iface.addresses,
+            virtual_addresses: iface.virtual_addresses,
         }
     }
 }

@@ -6,9 +6,9 @@ use serde_json::{Value, json};
 use crate::double::{Asked, Double, Script};
 use crate::run::asking;
 
-fn leg(interface: &str, addresses: &[&str], virtual_addresses: &[&str]) -> v1::LegStatus {
+fn iface(interface: &str, addresses: &[&str], virtual_addresses: &[&str]) -> v1::InterfaceStatus {
     let owned = |all: &[&str]| all.iter().map(|&one| one.to_owned()).collect();
-    v1::LegStatus {
+    v1::InterfaceStatus {
         interface: interface.into(),
         addresses: owned(addresses),
         virtual_addresses: owned(virtual_addresses),
@@ -32,13 +32,13 @@ fn atm(name: &str, node: u64, role: i32, applied_index: u64, reachable: bool) ->
         },
         software: "0.1.0".into(),
         format_level: 1,
-        legs: if node == 1 {
+        interfaces: if node == 1 {
             vec![
-                leg("eth0", &["10.0.0.1"], &["10.0.0.100"]),
-                leg("eth1", &["172.16.0.241", "fd00::1"], &[]),
+                iface("eth0", &["10.0.0.1"], &["10.0.0.100"]),
+                iface("eth1", &["172.16.0.241", "fd00::1"], &[]),
             ]
         } else {
-            vec![leg("eth0", &["10.0.0.9"], &[])]
+            vec![iface("eth0", &["10.0.0.9"], &[])]
         },
         disabled: if node == 2 {
             "atm1 (kernel)".into()
@@ -306,19 +306,19 @@ fn the_json() {
             "atms": [
                 {"name": "atm1", "node": 1, "address": "10.0.0.1", "role": "active",
                  "applied_index": 1200, "lag": 0, "reachable": true, "suspected": false, "unfit": null, "disabled": null,
-                 "software": "0.1.0", "format_level": 1, "legs": several},
+                 "software": "0.1.0", "format_level": 1, "interfaces": several},
                 {"name": "atm2", "node": 2, "address": "10.0.0.2", "role": "backup",
                  "applied_index": 1199, "lag": 1, "reachable": true, "suspected": false, "unfit": null, "disabled": "atm1 (kernel)",
-                 "software": "0.1.0", "format_level": 1, "legs": one},
+                 "software": "0.1.0", "format_level": 1, "interfaces": one},
                 {"name": "atm3", "node": 3, "address": "10.0.0.3", "role": "witness",
                  "applied_index": 0, "lag": 1200, "reachable": false, "suspected": false, "unfit": null, "disabled": null,
-                 "software": "0.1.0", "format_level": 1, "legs": one},
+                 "software": "0.1.0", "format_level": 1, "interfaces": one},
                 {"name": "atm4", "node": 4, "address": "10.0.0.4", "role": "claiming",
                  "applied_index": 1200, "lag": 0, "reachable": true, "suspected": true, "unfit": null, "disabled": null,
-                 "software": "0.1.0", "format_level": 1, "legs": one},
+                 "software": "0.1.0", "format_level": 1, "interfaces": one},
                 {"name": "atm5", "node": 5, "address": "10.0.0.5", "role": "unknown",
                  "applied_index": 1200, "lag": 0, "reachable": true, "suspected": false, "unfit": "no carrier", "disabled": null,
-                 "software": "0.1.0", "format_level": 1, "legs": one},
+                 "software": "0.1.0", "format_level": 1, "interfaces": one},
             ],
             "virtual_hosts": [
                 {"name": "mail", "addresses": ["10.0.0.100", "fd00::100"], "services": [

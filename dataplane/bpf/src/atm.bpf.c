@@ -68,7 +68,7 @@ struct rule {
 	__u64 last_use, seal;
 	__u32 epoch, generation, counter;
 	__u16 mtu;
-	__u8 leg_in, leg_out;
+	__u8 iface_in, iface_out;
 	__u16 link_in[6], link_out[6];
 	// The new ends, or those of the tunnel.
 	struct addresses addresses;
@@ -213,7 +213,7 @@ INLINE bool decide(struct work *work, void *frame, long (*load)(void *, __u32, v
 		return false;
 	*rule = *found;
 	asm volatile("" ::: "memory");
-	if (!is_sealed(work) || shared->interfaces[rule->leg_in] != work->interface_in ||
+	if (!is_sealed(work) || shared->interfaces[rule->iface_in] != work->interface_in ||
 	    !is_same_address(work->in.link, rule->link_in) ||
 	    (rule->checks_sender && !is_same_address(work->in.link + 3, rule->link_in + 3)))
 		return false;
@@ -228,7 +228,7 @@ INLINE bool decide(struct work *work, void *frame, long (*load)(void *, __u32, v
 	    rule->generation != shared->generation || now < shared->paused_until)
 		return false;
 	found->last_use = now;
-	work->interface_out = shared->interfaces[rule->leg_out];
+	work->interface_out = shared->interfaces[rule->iface_out];
 	copy(work->out.link, rule->link_out, 12);
 	work->out.type = work->in.type;
 	return work->interface_out;

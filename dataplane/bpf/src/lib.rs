@@ -49,7 +49,7 @@ pub struct Kernel {
 
 struct Programs {
     object: Ebpf,
-    /// By program and leg; the loopback interface is no leg.
+    /// By program and interface; the loopback interface is no interface.
     links: BTreeMap<(&'static str, Option<u8>), Box<dyn Any + Send>>,
 }
 
@@ -82,29 +82,29 @@ impl Kernel {
     }
 
     /// Puts the gate at the egress of an interface of this thread's network namespace, and takes it
-    /// from where it stood for this leg. Nobody may send on that leg meanwhile.
-    pub fn attach_gate(&self, leg: Option<u8>, interface: &str) -> io::Result<()> {
-        lock(&self.programs).attach("atm_gate", leg, interface, TcAttachType::Egress)
+    /// from where it stood for this interface. Nobody may send on that interface meanwhile.
+    pub fn attach_gate(&self, iface: Option<u8>, interface: &str) -> io::Result<()> {
+        lock(&self.programs).attach("atm_gate", iface, interface, TcAttachType::Egress)
     }
 
-    /// Forwards what arrives at the interface of a leg and has a rule. The leg's packet socket no
+    /// Forwards what arrives at the interface of an interface and has a rule. The interface's packet socket no
     /// longer gets those frames. Forwarding ends when that socket is closed.
     pub fn attach_fast_path(
         &self,
-        leg: u8,
+        iface: u8,
         interface: &str,
         socket: BorrowedFd<'_>,
     ) -> io::Result<()> {
         let mut programs = lock(&self.programs);
-        programs.attach("atm_forward", Some(leg), interface, TcAttachType::Ingress)?;
+        programs.attach("atm_forward", Some(iface), interface, TcAttachType::Ingress)?;
         let filter = programs.get("atm_filter", SocketFilter::load)?;
         filter.attach(socket).map_err(explain)
     }
 
-    /// Forwards in the interface's driver what leaves by the same leg.
-    pub fn attach_xdp(&self, leg: u8, interface: &str) -> io::Result<()> {
+    /// Forwards in the interface's driver what leaves by the same interface.
+    pub fn attach_xdp(&self, iface: u8, interface: &str) -> io::Result<()> {
         let mut programs = lock(&self.programs);
-        let place = ("atm_xdp", Some(leg));
+        let place = ("atm_xdp", Some(iface));
         programs.links.remove(&place);
         let program = programs.get(place.0, Xdp::load)?;
         let link = program
@@ -115,9 +115,9 @@ impl Kernel {
         Ok(())
     }
 
-    /// Says which interface a leg has. With 0, the fast path does not use that leg.
-    pub fn set_interface(&self, leg: u8, index: u32) {
-        self.store(Word::Interface(leg), index.into());
+    /// Says which interface an interface has. With 0, the fast path does not use that interface.
+    pub fn set_interface(&self, iface: u8, index: u32) {
+        self.store(Word::Interface(iface), index.into());
     }
 
     /// Sets the deadline of the lease; 0 lets nothing pass.
@@ -229,11 +229,11 @@ impl Programs {
     fn attach(
         &mut self,
         name: &'static str,
-        leg: Option<u8>,
+        iface: Option<u8>,
         interface: &str,
         hook: TcAttachType,
     ) -> io::Result<()> {
-        self.links.remove(&(name, leg));
+        self.links.remove(&(name, iface));
         let program = self.get(name, SchedClassifier::load)?;
         let has_tcx = KernelVersion::current().is_ok_and(|it| it >= KernelVersion::new(6, 6, 0));
         let is_gate = hook == TcAttachType::Egress;
@@ -264,7 +264,7 @@ impl Programs {
             return Err(io::Error::other(why));
         }
         let link = program.take_link(link).map_err(explain)?;
-        self.links.insert((name, leg), Box::new(link));
+        self.links.insert((name, iface), Box::new(link));
         Ok(())
     }
 }

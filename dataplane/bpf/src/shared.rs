@@ -58,7 +58,7 @@ impl Shared {
             Word::Epoch => 2,
             Word::Generation => 3,
             Word::Lost => 4,
-            Word::Interface(leg) => 6 + usize::from(leg),
+            Word::Interface(iface) => 6 + usize::from(iface),
         };
         // SAFETY: the mapping is a page, page aligned, lives as long as `self`, and `index` is
         // below 512.

@@ -28,8 +28,8 @@ use std::time::Duration;
 use conf::{ForwardingMethod, Protocol, Replication, Scheduler};
 use dataplane_core::testing::{ACK, Packet, Packet6, SYN, arp, neighbour};
 use dataplane_core::{
-    Forwarder, ForwardingTable, Frame, Interface, Lease, Leg, Limits, MacAddr, NextHop, Offload,
-    Real, Sink, Verdict, VirtualService,
+    Forwarder, ForwardingTable, Frame, IfaceId, Interface, Lease, Limits, MacAddr, NextHop,
+    Offload, Real, Sink, Verdict, VirtualService,
 };
 use model::Instant;
 use model::connections::{ConnectionChange, ConnectionKey, Pin};
@@ -264,7 +264,7 @@ impl<'a> Bench<'a> {
             offload: Offload::default(),
         };
         self.forwarder
-            .receive(Leg::FIRST, frame, Duration::ZERO, self.now, &mut Null)
+            .receive(IfaceId::FIRST, frame, Duration::ZERO, self.now, &mut Null)
     }
 
     /// Nanoseconds per frame of a batch of hits, one of misses and one of drops.
@@ -323,11 +323,11 @@ impl<'a> Bench<'a> {
 struct Null;
 
 impl Sink for Null {
-    fn transmit(&mut self, _leg: Leg, head: &[u8], body: &[u8]) {
+    fn transmit(&mut self, _iface: IfaceId, head: &[u8], body: &[u8]) {
         black_box((head, body));
     }
 
-    fn relay(&mut self, _leg: Leg, head: &[u8], body: &[u8]) {
+    fn relay(&mut self, _iface: IfaceId, head: &[u8], body: &[u8]) {
         black_box((head, body));
     }
 
@@ -368,7 +368,7 @@ fn table(way: &Way, connections_max: usize) -> ForwardingTable {
         applied_index: 1,
         next_hop: NextHop::default(),
         sticky: StickyRules::default(),
-        vip_legs: Vec::new(),
+        vip_ifaces: Vec::new(),
         atms: vec![],
         callers: vec![],
         vips: vec![vip],

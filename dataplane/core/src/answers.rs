@@ -6,7 +6,7 @@ use std::ops::{Deref, DerefMut};
 
 use crate::Sink;
 use crate::gate::TxPermit;
-use crate::legs::Exit;
+use crate::ifaces::Exit;
 use crate::wire::ethernet::{self, Ethernet};
 use crate::wire::ip::Ip;
 use crate::wire::{checksum, icmp, ipv4, ipv6, tcp};
@@ -48,7 +48,7 @@ pub(crate) fn echo<B: DerefMut<Target = [u8]>, S: Sink>(
         dont_fragment: false,
     };
     let head = Head::back(packet, envelope, exit, identification);
-    permit.transmit(exit.leg, head.bytes(), packet.payload());
+    permit.transmit(exit.iface, head.bytes(), packet.payload());
 }
 
 /// What is wrong with a packet.
@@ -100,7 +100,7 @@ pub(crate) fn error<B: Deref<Target = [u8]>, S: Sink>(
         }
     };
     head.push(&message);
-    permit.transmit(exit.leg, head.bytes(), quote);
+    permit.transmit(exit.iface, head.bytes(), quote);
 }
 
 /// What the IP header of an answer says; its destination is who sent the packet.

@@ -7,7 +7,7 @@ use conf::{ForwardingMethod, Ports};
 use model::ids::ServerId;
 use model::state::{ServiceEntry, State};
 
-use crate::{ForwardingTable, Leg, NextHop, Real, VirtualService};
+use crate::{ForwardingTable, IfaceId, NextHop, Real, VirtualService};
 
 impl ForwardingTable {
     /// What the replicated state at `index` means for the packet path of this ATM. `next_hop` says where frames to an address
@@ -96,36 +96,38 @@ impl ForwardingTable {
             by_nat || callers.contains(&server.id)
         };
         // A gateway is where its servers are: a link-local one may be on any network.
-        let gateways: BTreeMap<IpAddr, Option<Leg>> = match &current.config.nat {
+        let gateways: BTreeMap<IpAddr, Option<IfaceId>> = match &current.config.nat {
             Some(nat) => servers
                 .iter()
                 .filter(|server| needs_gateway(server))
                 .filter_map(|server| {
-                    let leg = server.next_hop.map(|hop| hop.leg);
-                    Some((nat.gateway_of(server.address)?, leg))
+                    let iface = server.next_hop.map(|hop| hop.iface);
+                    Some((nat.gateway_of(server.address)?, iface))
                 })
                 .collect(),
             None => BTreeMap::new(),
         };
         vips.extend(gateways.keys());
-        let vip_legs = vips.iter().filter_map(|vip| {
+        let vip_ifaces = vips.iter().filter_map(|vip| {
             let next_hop = next_hop.of(*vip)?;
-            (next_hop.address == *vip).then_some((*vip, next_hop.leg))
+            (next_hop.address == *vip).then_some((*vip, next_hop.iface))
         });
-        let gateway_legs = gateways.iter().filter_map(|(it, leg)| Some((*it, (*leg)?)));
+        let gateway_ifaces = gateways
+            .iter()
+            .filter_map(|(it, iface)| Some((*it, (*iface)?)));
         let configured = pool
             .atms
             .iter()
             .filter_map(|atm| current.address(&atm.host));
-        let legs = state.members().values().flat_map(|member| &member.legs);
+        let ifaces = state.members().values().flat_map(|member| &member.ifaces);
         let atms: BTreeSet<IpAddr> = configured
-            .chain(legs.flat_map(|leg| leg.addresses.iter().copied()))
+            .chain(ifaces.flat_map(|iface| iface.addresses.iter().copied()))
             .collect();
         Self {
             applied_index: index,
             atms: atms.into_iter().collect(),
             callers: callers.into_iter().collect(),
-            vip_legs: vip_legs.chain(gateway_legs).collect(),
+            vip_ifaces: vip_ifaces.chain(gateway_ifaces).collect(),
             next_hop,
             sticky: state.sticky_rules().clone(),
             vips: vips.into_iter().collect(),
@@ -281,7 +283,7 @@ mod tests {
         assert_eq!(table.applied_index, 7);
     }
 
-    /// Its network is on every leg.
+    /// Its network is on every interface.
     #[test]
     fn a_link_local_gateway_is_announced_where_its_servers_are() {
         let config = "NAT\n  Gateway fe80::1\nEndNAT\n".to_owned()
@@ -290,12 +292,12 @@ mod tests {
                 .replace("  Address 10.0.0.100", "  Address 2001:db8::100");
         let gateway: IpAddr = "fe80::1".parse().unwrap();
         let next_hop = NextHop::new(move |address| {
-            let leg = Leg(u8::from(address != gateway));
-            Some(Hop { leg, address })
+            let iface = IfaceId(u8::from(address != gateway));
+            Some(Hop { iface, address })
         });
         let table = ForwardingTable::compile(&state(&config), 7, next_hop, |_| false);
-        let legs: BTreeMap<_, _> = table.vip_legs.into_iter().collect();
-        assert_eq!(legs[&gateway], Leg(1));
+        let ifaces: BTreeMap<_, _> = table.vip_ifaces.into_iter().collect();
+        assert_eq!(ifaces[&gateway], IfaceId(1));
     }
 
     #[test]

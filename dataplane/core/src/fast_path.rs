@@ -18,7 +18,7 @@ use crate::packed::Interner;
 use crate::rewrite::nat::Translation;
 use crate::rewrite::{Route, Tunnel};
 use crate::wire::ipv4;
-use crate::{About, Counters, Ends, Leg, MacAddr};
+use crate::{About, Counters, Ends, IfaceId, MacAddr};
 
 /// Which packets a rule is for: `struct key` of the BPF program.
 pub type RuleKey = [u8; 40];
@@ -90,8 +90,8 @@ impl Given {
 /// Generations are even. With this bit, the packets between these ends get no rule in theirs.
 const BARRED: u32 = 1;
 
-/// Frames about this that come by one leg and leave by the other.
-type Counted = (About, Leg, Leg);
+/// Frames about this that come by one interface and leave by the other.
+type Counted = (About, IfaceId, IfaceId);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Direction {
@@ -103,9 +103,9 @@ pub(crate) enum Direction {
 pub(crate) struct Precedent {
     pub(crate) epoch: Epoch,
     pub(crate) about: About,
-    /// Its ends, its leg and our address there, as it came.
+    /// Its ends, its interface and our address there, as it came.
     pub(crate) ends: Ends,
-    pub(crate) leg: Leg,
+    pub(crate) iface: IfaceId,
     pub(crate) ours: MacAddr,
     /// Who sent it, if the core has to see packets that anybody else sends.
     pub(crate) sender: Option<MacAddr>,
@@ -134,9 +134,9 @@ impl FastPath {
         self.changes.drain(..)
     }
 
-    /// Returns how many frames the kernel had forwarded from leg to leg when they were last
+    /// Returns how many frames the kernel had forwarded from interface to interface when they were last
     /// counted.
-    pub fn between_legs(&self) -> impl Iterator<Item = (Leg, Leg, u64)> {
+    pub fn between_ifaces(&self) -> impl Iterator<Item = (IfaceId, IfaceId, u64)> {
         let counters = self.counters.iter();
         counters.map(|((_, from, to), frames)| (*from, *to, *frames))
     }
@@ -240,7 +240,7 @@ impl FastPath {
     fn counter(&mut self, precedent: &Precedent) -> Option<u32> {
         let next = u32::try_from(self.counters.len()).ok()?;
         for (about, spared) in [(precedent.about, 256), (About::default(), 0)] {
-            let counted = (about, precedent.leg, precedent.route.leg);
+            let counted = (about, precedent.iface, precedent.route.iface);
             if let Some(counter) = self.counter_of.get(&counted) {
                 return Some(*counter);
             }
@@ -302,7 +302,7 @@ impl Precedent {
             &generation.to_le_bytes(),
             &counter.to_le_bytes(),
             &route.mtu.min(unbroken).to_le_bytes(),
-            &[self.leg.0, route.leg.0],
+            &[self.iface.0, route.iface.0],
             &self.ours.0,
             &self.sender.unwrap_or_default().0,
             &route.next_hop.unwrap_or_default().0,

@@ -15,10 +15,10 @@ use model::lease::Lease;
 use model::planted::{self, Bug};
 use model::sticky::StickyKey;
 
-use crate::legs::Exit;
+use crate::ifaces::Exit;
 use crate::wire::arp::{Arp, Operation};
 use crate::wire::{ethernet, nd, word};
-use crate::{DropReason, Interface, Leg, MacAddr, RuleKey, Sink, Uncut};
+use crate::{DropReason, IfaceId, Interface, MacAddr, RuleKey, Sink, Uncut};
 
 /// What changed when a lease was set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,19 +93,19 @@ pub(crate) struct TxPermit<'a, S> {
 }
 
 impl<S: Sink> TxPermit<'_, S> {
-    pub(crate) fn transmit(&mut self, leg: Leg, head: &[u8], body: &[u8]) {
-        self.out.transmit(leg, head, body);
+    pub(crate) fn transmit(&mut self, iface: IfaceId, head: &[u8], body: &[u8]) {
+        self.out.transmit(iface, head, body);
     }
 
     #[must_use]
     pub(crate) fn transmit_uncut(
         &mut self,
-        leg: Leg,
+        iface: IfaceId,
         head: &[u8],
         body: &[u8],
         uncut: Uncut,
     ) -> bool {
-        self.out.transmit_uncut(leg, head, body, uncut)
+        self.out.transmit_uncut(iface, head, body, uncut)
     }
 
     pub(crate) fn last_use(&self, key: &RuleKey) -> Option<Instant> {
@@ -132,10 +132,10 @@ impl<S: Sink> TxPermit<'_, S> {
     }
 }
 
-/// Asks on a leg who has `target`, in the name of our own address: allowed without a lease, since it claims no VIP. `known`: only asks
+/// Asks on an interface who has `target`, in the name of our own address: allowed without a lease, since it claims no VIP. `known`: only asks
 /// whether that one still has it. `false`: we have no address of that family to ask with.
 pub(crate) fn ask<S: Sink>(
-    leg: Leg,
+    iface: IfaceId,
     interface: &Interface,
     target: IpAddr,
     known: Option<MacAddr>,
@@ -151,14 +151,14 @@ pub(crate) fn ask<S: Sink>(
                 target,
             };
             let request = request.frame(known.unwrap_or(MacAddr::BROADCAST));
-            out.transmit(leg, &request, &[]);
+            out.transmit(iface, &request, &[]);
         }
         IpAddr::V6(target) => {
             let Some(source) = interface.link_local.or(interface.address6) else {
                 return false;
             };
             let question = nd::solicitation(interface.mac, source, target, known);
-            out.transmit(leg, &question, &[]);
+            out.transmit(iface, &question, &[]);
         }
     }
     true
@@ -167,37 +167,37 @@ pub(crate) fn ask<S: Sink>(
 /// Has `send` pass a client's packet, or a server's answer, to another ATM: allowed without a lease, since it says nothing to a client
 /// and gives nothing to a server. The voice it gets reaches that ATM alone, and asks for no records.
 pub(crate) fn relay<S: Sink, T>(
-    Exit { leg, ours, to }: Exit,
+    Exit { iface, ours, to }: Exit,
     out: &mut S,
     send: impl FnOnce(&mut TxPermit<'_, ToAtm<'_, S>>) -> T,
 ) -> T {
     let link = ethernet_addresses(to, ours);
-    let mut to_atm = ToAtm { leg, link, out };
+    let mut to_atm = ToAtm { iface, link, out };
     send(&mut TxPermit { out: &mut to_atm })
 }
 
 /// The way to another ATM and nowhere else.
 #[derive(Debug)]
 pub(crate) struct ToAtm<'a, S> {
-    leg: Leg,
+    iface: IfaceId,
     link: [u8; 12],
     out: &'a mut S,
 }
 
 impl<S: Sink> Sink for ToAtm<'_, S> {
     /// What is addressed to anybody else, or is no IP packet, goes nowhere.
-    fn transmit(&mut self, leg: Leg, head: &[u8], body: &[u8]) {
+    fn transmit(&mut self, iface: IfaceId, head: &[u8], body: &[u8]) {
         let Some(link) = head.first_chunk::<{ ethernet::HEADER_LEN }>() else {
             return;
         };
         let is_ip = [ethernet::IPV4, ethernet::IPV6].contains(&word(link, 12));
-        if leg == self.leg && link[..12] == self.link && is_ip {
-            self.out.relay(leg, head, body);
+        if iface == self.iface && link[..12] == self.link && is_ip {
+            self.out.relay(iface, head, body);
         }
     }
 
-    fn relay(&mut self, leg: Leg, head: &[u8], body: &[u8]) {
-        self.transmit(leg, head, body);
+    fn relay(&mut self, iface: IfaceId, head: &[u8], body: &[u8]) {
+        self.transmit(iface, head, body);
     }
 
     /// The host's own stack is no other ATM.
@@ -235,8 +235,12 @@ mod tests {
             [&destination.0[..], &source.0, &kind, b"packet"].concat()
         };
         let mut out = Recorder::default();
-        let leg = Leg(1);
-        let exit = Exit { leg, ours, to: atm };
+        let iface = IfaceId(1);
+        let exit = Exit {
+            iface,
+            ours,
+            to: atm,
+        };
         relay(exit, &mut out, |permit| {
             for bytes in [
                 frame(other, ours, [8, 0]),
@@ -245,11 +249,11 @@ mod tests {
                 frame(atm, ours, [8, 6]),
                 vec![2; 13],
             ] {
-                permit.transmit(leg, &bytes, b"");
+                permit.transmit(iface, &bytes, b"");
             }
             permit.deliver(&frame(atm, ours, [8, 0]), b"s data");
-            permit.transmit(Leg(0), &frame(atm, ours, [8, 0]), b"s data");
-            permit.transmit(leg, &frame(atm, ours, [8, 0]), b"s data");
+            permit.transmit(IfaceId(0), &frame(atm, ours, [8, 0]), b"s data");
+            permit.transmit(iface, &frame(atm, ours, [8, 0]), b"s data");
         });
         assert!(out.frames.is_empty() && out.delivered.is_empty());
         assert_eq!(

@@ -1,4 +1,4 @@
-//! The other ATMs as a leg sees them: where they are, which of them is active, and whose Ethernet address is whose.
+//! The other ATMs as an interface sees them: where they are, which of them is active, and whose Ethernet address is whose.
 //!
 //! Invariant: an Ethernet address counts as no ATM's only when those of all other ATMs are known. An address once heard
 //! stays known when its host falls silent: what it sent may still arrive.
@@ -10,12 +10,12 @@ use model::state::{Ownership, State};
 
 use crate::counters::Counters;
 use crate::neighbours::Neighbours;
-use crate::{Interface, Leg, MacAddr, Sink};
+use crate::{IfaceId, Interface, MacAddr, Sink};
 
 /// The other ATMs, as the replicated state knows them. AtmPool bounds it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OtherAtms {
-    /// Their addresses on the leg's own network: those of AtmPool, or what each ATM says that it has.
+    /// Their addresses on the interface's own network: those of AtmPool, or what each ATM says that it has.
     pub here: Vec<IpAddr>,
     /// There are more, and none of their addresses that are known is on this network: nobody can say which Ethernet address is theirs.
     pub elsewhere: bool,
@@ -45,7 +45,7 @@ pub(crate) struct Group {
 }
 
 impl OtherAtms {
-    /// The ATMs of a state besides the one whose addresses are `ours`. `is_here`: whether an address is on the leg's own
+    /// The ATMs of a state besides the one whose addresses are `ours`. `is_here`: whether an address is on the interface's own
     /// network. A witness is left out: it has no traffic. `ownership` may be younger than the state's own.
     pub fn of(
         state: &State,
@@ -63,9 +63,11 @@ impl OtherAtms {
             let configured = current.address(&atm.host);
             let mut members = state.members().values();
             let member = members.find(|member| member.name == name);
-            let legs = member.map_or(&[][..], |member| &member.legs);
-            let on_legs = legs.iter().flat_map(|leg| leg.addresses.iter().copied());
-            let mut addresses = configured.into_iter().chain(on_legs);
+            let ifaces = member.map_or(&[][..], |member| &member.ifaces);
+            let on_ifaces = ifaces
+                .iter()
+                .flat_map(|iface| iface.addresses.iter().copied());
+            let mut addresses = configured.into_iter().chain(on_ifaces);
             if addresses.clone().any(&ours) {
                 continue;
             }
@@ -75,7 +77,7 @@ impl OtherAtms {
                 if is_active {
                     others.active = Some(address);
                 }
-            } else if legs.is_empty() {
+            } else if ifaces.is_empty() {
                 others.elsewhere |= !atm.witness || is_active;
             }
         }
@@ -173,13 +175,13 @@ impl Group {
     /// Asks for the ATMs' Ethernet addresses, as for next hops.
     pub(crate) fn ask<S: Sink>(
         &mut self,
-        leg: Leg,
+        iface: IfaceId,
         interface: &Interface,
         now: Instant,
         out: &mut S,
         counters: &mut Counters,
     ) {
-        self.neighbours.ask(leg, interface, now, out, counters);
+        self.neighbours.ask(iface, interface, now, out, counters);
     }
 
     fn position(&self, address: IpAddr) -> Option<usize> {
@@ -240,7 +242,7 @@ mod tests {
                 crate::testing::Recorder::default(),
             );
             group.ask(
-                Leg::FIRST,
+                IfaceId::FIRST,
                 &interface,
                 now,
                 &mut out,

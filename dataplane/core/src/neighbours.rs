@@ -12,7 +12,7 @@ use model::Instant;
 use rustc_hash::FxHashMap;
 
 use crate::counters::{Counters, Event};
-use crate::{Interface, Leg, MacAddr, Sink, gate};
+use crate::{IfaceId, Interface, MacAddr, Sink, gate};
 
 /// Wait for an answer, and for the next try: an answer on a LAN takes microseconds, a restarting server asks for
 /// patience, and one request a second per missing server is no load.
@@ -197,7 +197,7 @@ impl Neighbours {
     /// the table was given up.
     pub(crate) fn ask<S: Sink>(
         &mut self,
-        leg: Leg,
+        iface: IfaceId,
         interface: &Interface,
         now: Instant,
         out: &mut S,
@@ -227,7 +227,7 @@ impl Neighbours {
                 }
                 counters.note(Event::NeighbourLost);
             }
-            if gate::ask(leg, interface, neighbour.address, neighbour.mac, out) {
+            if gate::ask(iface, interface, neighbour.address, neighbour.mac, out) {
                 counters.note(match neighbour.address {
                     IpAddr::V4(_) => Event::ArpRequest,
                     IpAddr::V6(_) => Event::NeighbourSolicitation,

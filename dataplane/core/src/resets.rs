@@ -7,7 +7,7 @@ use std::ops::Deref;
 
 use crate::answers::{Envelope, Head};
 use crate::gate::TxPermit;
-use crate::legs::Exit;
+use crate::ifaces::Exit;
 use crate::wire::ip::Ip;
 use crate::wire::ipv4;
 use crate::wire::tcp::{self, Tcp};
@@ -36,7 +36,7 @@ pub(crate) fn reset<B: Deref<Target = [u8]>, S: Sink>(
     let checksum = packet.pseudo_header(len).bytes(&header).finish();
     header[tcp::CHECKSUM_AT..tcp::CHECKSUM_AT + 2].copy_from_slice(&checksum.to_be_bytes());
     head.push(&header);
-    permit.transmit(exit.leg, head.bytes(), &[]);
+    permit.transmit(exit.iface, head.bytes(), &[]);
     Ok(())
 }
 

@@ -10,9 +10,9 @@ use model::ids::{ServerId, VirtualServiceId};
 use rustc_hash::{FxHashMap, FxHashSet};
 
 use crate::blocked::Blocked;
-use crate::legs::Legs;
+use crate::ifaces::Ifaces;
 use crate::scheduler::{Picker, Tables};
-use crate::{DropReason, ForwardingTable, Hop, Leg, NextHop, Real};
+use crate::{DropReason, ForwardingTable, Hop, IfaceId, NextHop, Real};
 
 /// A range of ports that is no longer than this is as many single ones: they are found faster.
 const FEW_PORTS: usize = 4;
@@ -25,7 +25,7 @@ pub(crate) struct Routes {
     pub(crate) arp_interval: Duration,
     pub(crate) next_hop: NextHop,
     pub(crate) blocked: Blocked,
-    vip_legs: FxHashMap<Address, Leg>,
+    vip_ifaces: FxHashMap<Address, IfaceId>,
     gateways: Vec<IpAddr>,
     /// VIPs that answer nothing about ports without a service; most often none.
     silent_vips: Vec<IpAddr>,
@@ -83,7 +83,7 @@ pub(crate) struct Server {
     /// Full NAT: where its packets come from.
     pub(crate) source: Option<IpAddr>,
     /// Its next hop is here,
-    pub(crate) leg: Leg,
+    pub(crate) iface: IfaceId,
     /// and has this place among the neighbours there; `None` cannot be reached over the wire.
     pub(crate) neighbour: Option<usize>,
     /// It is this very host.
@@ -93,16 +93,16 @@ pub(crate) struct Server {
 }
 
 impl Routes {
-    /// Compiles a table; schedulers go on where those of `previous` were, legs keep the neighbours they know.
+    /// Compiles a table; schedulers go on where those of `previous` were, interfaces keep the neighbours they know.
     pub(crate) fn compile(
         table: ForwardingTable,
         previous: &Self,
-        legs: &mut Legs,
+        ifaces: &mut Ifaces,
         now: Instant,
     ) -> Self {
-        for (leg, side) in legs.iter_mut() {
+        for (iface, side) in ifaces.iter_mut() {
             let next_hops = table.servers.iter().filter_map(|server| server.next_hop);
-            let here = next_hops.filter(|next_hop| next_hop.leg == leg);
+            let here = next_hops.filter(|next_hop| next_hop.iface == iface);
             side.neighbours.install(here.map(|hop| hop.address), now);
         }
         let before: FxHashMap<VirtualServiceId, &Service> = previous
@@ -207,13 +207,13 @@ impl Routes {
         let vips = table
             .vips
             .iter()
-            .map(|vip| (Address::from(*vip), Leg::FIRST));
-        let elsewhere = table.vip_legs.iter().copied();
-        let elsewhere = elsewhere.map(|(vip, leg)| (Address::from(vip), leg));
+            .map(|vip| (Address::from(*vip), IfaceId::FIRST));
+        let elsewhere = table.vip_ifaces.iter().copied();
+        let elsewhere = elsewhere.map(|(vip, iface)| (Address::from(vip), iface));
         Self {
             applied_index: table.applied_index,
             arp_interval: table.send_arp_delay,
-            vip_legs: vips.chain(elsewhere).collect(),
+            vip_ifaces: vips.chain(elsewhere).collect(),
             gateways: table.gateways,
             silent_vips: table.silent_vips,
             vips: table.vips,
@@ -247,9 +247,9 @@ impl Routes {
                         address,
                         method,
                         source,
-                        leg: next_hop.map_or(Leg::FIRST, |next_hop| next_hop.leg),
-                        neighbour: next_hop.and_then(|Hop { leg, address }| {
-                            legs.get(leg).neighbours.position(address)
+                        iface: next_hop.map_or(IfaceId::FIRST, |next_hop| next_hop.iface),
+                        neighbour: next_hop.and_then(|Hop { iface, address }| {
+                            ifaces.get(iface).neighbours.position(address)
                         }),
                         here,
                         calls: table.callers.contains(&id),
@@ -260,17 +260,17 @@ impl Routes {
     }
 
     pub(crate) fn is_vip(&self, address: IpAddr) -> bool {
-        self.leg_of(address).is_some()
+        self.iface_of(address).is_some()
     }
 
-    /// Whether the VIPs, and their legs, are those of `other`.
+    /// Whether the VIPs, and their interfaces, are those of `other`.
     pub(crate) fn has_vips_of(&self, other: &Self) -> bool {
-        self.vips == other.vips && self.vip_legs == other.vip_legs
+        self.vips == other.vips && self.vip_ifaces == other.vip_ifaces
     }
 
-    /// The leg by which a VIP is announced; `None`: it is none.
-    pub(crate) fn leg_of(&self, vip: IpAddr) -> Option<Leg> {
-        self.vip_legs.get(&vip.into()).copied()
+    /// The interface by which a VIP is announced; `None`: it is none.
+    pub(crate) fn iface_of(&self, vip: IpAddr) -> Option<IfaceId> {
+        self.vip_ifaces.get(&vip.into()).copied()
     }
 
     /// Whether packets for ports of this VIP without a service are dropped without a word.

@@ -4,23 +4,29 @@ use model::Instant;
 use model::connections::{ConnectionKey, Pin};
 use model::sticky::StickyKey;
 
-use crate::{Leg, RuleKey, Uncut};
+use crate::{IfaceId, RuleKey, Uncut};
 
 /// Takes what the core emits. Implemented by the engine (packet port and replicator) and by tests (vectors).
 pub trait Sink {
-    /// Sends one finished frame (checksums complete, no segmentation left) out of a leg, given in two parts that are
+    /// Sends one finished frame (checksums complete, no segmentation left) out of an interface, given in two parts that are
     /// sent back to back: headers built by the core, and the payload borrowed from the received frame.
-    fn transmit(&mut self, leg: Leg, head: &[u8], body: &[u8]);
+    fn transmit(&mut self, iface: IfaceId, head: &[u8], body: &[u8]);
 
     /// Sends TCP segments as one frame, and leaves it to the device to cut them and to finish their
     /// checksums. Returns `false` if the port cannot do that; nothing is sent then.
-    fn transmit_uncut(&mut self, _leg: Leg, _head: &[u8], _body: &[u8], _uncut: Uncut) -> bool {
+    fn transmit_uncut(
+        &mut self,
+        _iface: IfaceId,
+        _head: &[u8],
+        _body: &[u8],
+        _uncut: Uncut,
+    ) -> bool {
         false
     }
 
     /// Sends one finished frame, likewise, to another ATM and to nobody else: it speaks for no VIP and needs no
     /// lease.
-    fn relay(&mut self, leg: Leg, head: &[u8], body: &[u8]);
+    fn relay(&mut self, iface: IfaceId, head: &[u8], body: &[u8]);
 
     /// Gives one finished packet, without an Ethernet header and in two parts likewise, to the host's own stack: a tunnel packet
     /// from the host to itself. It is forwarded like any other: it needs the lease.

@@ -10,7 +10,7 @@ use model::planted::{self, Bug};
 
 use crate::counters::{Counters, Event};
 use crate::gate::TxPermit;
-use crate::legs::{Legs, Station};
+use crate::ifaces::{Ifaces, Station};
 use crate::routes::Routes;
 use crate::wire::arp::{Arp, Operation};
 use crate::wire::nd;
@@ -88,11 +88,11 @@ impl Speaker {
         self.due = self.due.map(|due| due.max(until));
     }
 
-    /// Announces the VIPs if that is due, each on its leg. IPv4: the request form, which RFC 5227 §2.3 prescribes, and the reply form, which
+    /// Announces the VIPs if that is due, each on its interface. IPv4: the request form, which RFC 5227 §2.3 prescribes, and the reply form, which
     /// some stacks are alone to believe. IPv6: an unsolicited advertisement that overrides (RFC 4861 §7.2.6).
     pub(crate) fn announce<S: Sink>(
         &mut self,
-        legs: &Legs,
+        ifaces: &Ifaces,
         routes: &Routes,
         now: Instant,
         permit: &mut TxPermit<'_, S>,
@@ -103,13 +103,13 @@ impl Speaker {
         }
         let vips = &routes.vips;
         for &vip in vips.iter().skip(self.done).take(BATCH) {
-            let Some(leg) = routes.leg_of(vip) else {
+            let Some(iface) = routes.iface_of(vip) else {
                 continue;
             };
             if planted::is(Bug::GatewayAlone) && !routes.is_gateway(vip) {
                 continue;
             }
-            let mac = legs.mac(leg);
+            let mac = ifaces.mac(iface);
             match vip {
                 IpAddr::V4(vip) => {
                     for (operation, target_mac) in [
@@ -123,14 +123,14 @@ impl Speaker {
                             target_mac,
                             target: vip,
                         };
-                        permit.transmit(leg, &claim.frame(MacAddr::BROADCAST), &[]);
+                        permit.transmit(iface, &claim.frame(MacAddr::BROADCAST), &[]);
                         counters.note(Event::GratuitousArp);
                     }
                 }
                 IpAddr::V6(vip) => {
                     let router = routes.is_gateway(vip.into());
                     let advertisement = nd::advertisement(mac, vip, router, None);
-                    permit.transmit(leg, &advertisement, &[]);
+                    permit.transmit(iface, &advertisement, &[]);
                     counters.note(Event::UnsolicitedAdvertisement);
                 }
             }
@@ -157,7 +157,7 @@ pub(crate) fn answer<S: Sink>(ours: Station, request: &Arp, permit: &mut TxPermi
         target_mac: request.sender_mac,
         target: request.sender,
     };
-    permit.transmit(ours.leg, &reply.frame(request.sender_mac), &[]);
+    permit.transmit(ours.iface, &reply.frame(request.sender_mac), &[]);
 }
 
 /// Answers a solicitation for a VIP (RFC 4861 §7.2.4), to the asker alone; who looks whether the address is free has no address
@@ -170,5 +170,5 @@ pub(crate) fn advertise<S: Sink>(
     permit: &mut TxPermit<'_, S>,
 ) {
     let advertisement = nd::advertisement(ours.mac, vip, router, asker);
-    permit.transmit(ours.leg, &advertisement, &[]);
+    permit.transmit(ours.iface, &advertisement, &[]);
 }

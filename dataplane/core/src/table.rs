@@ -10,7 +10,7 @@ use model::Prefix;
 use model::ids::{ServerId, VirtualServiceId};
 use model::sticky::StickyRules;
 
-use crate::{Hop, Leg, MacAddr};
+use crate::{Hop, IfaceId, MacAddr};
 
 /// An interface that a forwarder works on.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,9 +71,9 @@ pub struct ForwardingTable {
     /// Addresses this ATM speaks for when it holds the lease: the VIPs (also those no longer configured while connections live on
     /// them), the `Gateway` of servers behind NAT, and the source addresses of full NAT. Frames to any other address are the host's.
     pub vips: Vec<IpAddr>,
-    /// By which leg each of them is announced; those that are missing by the first. It is the one whose network has the address, where there
+    /// By which interface each of them is announced; those that are missing by the first. It is the one whose network has the address, where there
     /// is one.
-    pub vip_legs: Vec<(IpAddr, Leg)>,
+    pub vip_ifaces: Vec<(IpAddr, IfaceId)>,
     /// Those of them on which packets for a port without a service are dropped without an answer (`reject=silent`).
     pub silent_vips: Vec<IpAddr>,
     /// Those of them that hosts have as their router: a `Gateway`.
@@ -100,7 +100,7 @@ pub struct ForwardingTable {
     pub send_arp_delay: Duration,
 }
 
-/// Says by which leg packets to an address go, and there to itself or to a router; or (`None`) nowhere.
+/// Says by which interface packets to an address go, and there to itself or to a router; or (`None`) nowhere.
 #[derive(Clone)]
 pub struct NextHop(Arc<dyn Fn(IpAddr) -> Option<Hop> + Send + Sync>);
 
@@ -117,7 +117,7 @@ impl NextHop {
 }
 
 impl Default for NextHop {
-    /// Everybody is on the network of the first leg.
+    /// Everybody is on the network of the first interface.
     fn default() -> Self {
         Self::new(|address| Some(address.into()))
     }

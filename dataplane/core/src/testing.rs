@@ -7,7 +7,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use model::connections::{ConnectionKey, Pin};
 use model::sticky::StickyKey;
 
-use crate::{Checksum, Leg, MacAddr, Offload, Sink};
+use crate::{Checksum, IfaceId, MacAddr, Offload, Sink};
 
 /// TCP flags (RFC 9293 §3.1, RFC 3168 §6.1).
 pub const FIN: u8 = 0x01;
@@ -27,8 +27,8 @@ pub const CWR: u8 = 0x80;
 pub struct Recorder {
     /// Frames, head and body joined.
     pub frames: Vec<Vec<u8>>,
-    /// By which leg each of them left.
-    pub legs: Vec<Leg>,
+    /// By which interface each of them left.
+    pub ifaces: Vec<IfaceId>,
     /// Packets given to the host's own stack, likewise.
     pub delivered: Vec<Vec<u8>>,
     /// Frames passed to another ATM, likewise.
@@ -44,16 +44,16 @@ pub struct Recorder {
 }
 
 impl Sink for Recorder {
-    fn transmit(&mut self, leg: Leg, head: &[u8], body: &[u8]) {
+    fn transmit(&mut self, iface: IfaceId, head: &[u8], body: &[u8]) {
         self.frames.push([head, body].concat());
-        self.legs.push(leg);
+        self.ifaces.push(iface);
     }
 
     fn deliver(&mut self, head: &[u8], body: &[u8]) {
         self.delivered.push([head, body].concat());
     }
 
-    fn relay(&mut self, _leg: Leg, head: &[u8], body: &[u8]) {
+    fn relay(&mut self, _iface: IfaceId, head: &[u8], body: &[u8]) {
         self.relayed.push([head, body].concat());
     }
 

@@ -27,7 +27,7 @@ const QUEUED_MAX: usize = 1000;
 #[derive(Debug)]
 pub(crate) struct Cable {
     tun: Tun,
-    /// Ours on the first leg.
+    /// Ours on the first interface.
     pub(crate) mac: MacAddr,
     plugged: bool,
     /// Room for an Ethernet header, in which the virtio-net header arrives, and for one packet.

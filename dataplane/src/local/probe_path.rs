@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use conf::{ForwardingMethod, Protocol};
 use dataplane_core::{Ends, MacAddr, readdress};
-use model::state::LegEntry;
+use model::state::IfaceEntry;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{
     AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, bind, ipproto, recv, send,
@@ -88,18 +88,18 @@ struct Way {
 }
 
 impl ProbePath {
-    /// Makes the device, and begins to carry. `legs`: the interfaces towards the servers, with the
+    /// Makes the device, and begins to carry. `ifaces`: the interfaces towards the servers, with the
     /// addresses from which this host speaks there.
     ///
     /// # Errors
     ///
     /// Without CAP_NET_ADMIN and CAP_NET_RAW, without /dev/net/tun, and where another process has
     /// the device.
-    pub fn open(legs: &[LegEntry]) -> io::Result<Self> {
+    pub fn open(ifaces: &[IfaceEntry]) -> io::Result<Self> {
         let found = Network::read()?;
-        let sides = legs.iter().map(|leg| Side::open(&found, leg));
+        let sides = ifaces.iter().map(|iface| Side::open(&found, iface));
         let sides = sides.collect::<io::Result<Vec<_>>>()?;
-        let mut own = legs.iter().flat_map(|leg| &leg.addresses);
+        let mut own = ifaces.iter().flat_map(|iface| &iface.addresses);
         let tun = Tun::create(DEVICE)?;
         network::add_address(DEVICE, HOST4.0.into(), HOST4.1)?;
         match network::add_address(DEVICE, HOST6.0.into(), HOST6.1) {
@@ -306,11 +306,11 @@ fn side_towards(sides: &[Side], server: IpAddr) -> usize {
 }
 
 impl Side {
-    fn open(network: &Network, leg: &LegEntry) -> io::Result<Self> {
+    fn open(network: &Network, iface: &IfaceEntry) -> io::Result<Self> {
         let link = network
-            .link(&leg.interface)
+            .link(&iface.interface)
             .ok_or(io::ErrorKind::NotFound)?;
-        let own = &leg.addresses;
+        let own = &iface.addresses;
         Ok(Self {
             packets: answers::open(link.index, own, *PROBE_PORTS.start())?,
             tunnels: Tunnels::open(own)?,

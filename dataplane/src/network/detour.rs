@@ -77,7 +77,7 @@ impl Detour {
         let routes = routes(&indexes, false).or_else(|_too_many| routes(&indexes, true))?;
         let ways = vips.iter().filter_map(|vip| {
             let next_hop = routes.next_hop(*vip)?;
-            let link = links.get(usize::from(next_hop.leg.0))?;
+            let link = links.get(usize::from(next_hop.iface.0))?;
             let way = Way::on(&network, link, next_hop.address, *vip)?;
             Some(match self {
                 Self::Network => way,

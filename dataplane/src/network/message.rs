@@ -9,11 +9,11 @@ use rtnetlink::packet_route::route::{
 };
 
 use super::table::{Route, Way};
-use dataplane_core::{Hop, Leg};
+use dataplane_core::{Hop, IfaceId};
 
-/// The route, if it is one of the main table that says something of packets on the interfaces with these indexes, by leg: it
+/// The route, if it is one of the main table that says something of packets on the interfaces with these indexes, by interface: it
 /// leaves there, or it refuses its prefix on every interface.
-pub(super) fn route(message: &RouteMessage, legs: &[u32]) -> Option<Route> {
+pub(super) fn route(message: &RouteMessage, ifaces: &[u32]) -> Option<Route> {
     let RouteHeader {
         address_family,
         destination_prefix_length: prefix_len,
@@ -47,7 +47,7 @@ pub(super) fn route(message: &RouteMessage, legs: &[u32]) -> Option<Route> {
         Way::Nowhere
     } else if kind == RouteType::Unicast {
         let dead = flags.contains(RouteFlags::Dead);
-        parts.way(dead, legs)?
+        parts.way(dead, ifaces)?
     } else {
         return None;
     };
@@ -130,15 +130,15 @@ impl<'a> Parts<'a> {
     }
 
     /// `None`: the route is another interface's, or dead, and the kernel goes on to the next one.
-    fn way(&self, dead: bool, legs: &[u32]) -> Option<Way> {
+    fn way(&self, dead: bool, ifaces: &[u32]) -> Option<Way> {
         if self.hops.is_empty() {
-            return self.one(dead, self.leaves_by?, legs);
+            return self.one(dead, self.leaves_by?, ifaces);
         }
         let mut ways = self.hops.iter().filter_map(|hop| {
             let mut parts = Parts::default();
             parts.take(&hop.attributes);
             let dead = hop.flags.contains(RouteNextHopFlags::Dead);
-            parts.one(dead, hop.interface_index, legs)
+            parts.one(dead, hop.interface_index, ifaces)
         });
         // A server is one way for all its connections: the first that can be used.
         let first = ways.next()?;
@@ -146,13 +146,13 @@ impl<'a> Parts<'a> {
         Some(usable.unwrap_or(first))
     }
 
-    fn one(&self, dead: bool, leaves_by: u32, legs: &[u32]) -> Option<Way> {
-        let leg = legs.iter().position(|index| *index == leaves_by)?;
-        let leg = Leg(u8::try_from(leg).ok()?);
+    fn one(&self, dead: bool, leaves_by: u32, ifaces: &[u32]) -> Option<Way> {
+        let iface = ifaces.iter().position(|index| *index == leaves_by)?;
+        let iface = IfaceId(u8::try_from(iface).ok()?);
         (!dead).then_some(match self.router {
             _ if self.wrapped => Way::Nowhere,
-            Some(address) => Way::Via(Hop { leg, address }),
-            None => Way::OnLink(leg),
+            Some(address) => Way::Via(Hop { iface, address }),
+            None => Way::OnLink(iface),
         })
     }
 }
@@ -239,7 +239,7 @@ mod tests {
             prefix: "2001:db8::".parse().unwrap(),
             prefix_len: 64,
             metric: 0,
-            way: Way::OnLink(Leg::FIRST),
+            way: Way::OnLink(IfaceId::FIRST),
         };
         assert_eq!(route(&link, &[E0]), Some(expected));
         let mixed = unicast(
@@ -268,7 +268,7 @@ mod tests {
         let mut main = unicast("10.5.0.0/16", ours());
         main.header.table = RouteHeader::RT_TABLE_UNSPEC;
         main.attributes.push(RouteAttribute::Table(254));
-        assert_eq!(way(&main), Some(Way::OnLink(Leg::FIRST)));
+        assert_eq!(way(&main), Some(Way::OnLink(IfaceId::FIRST)));
         let mut some = unicast("10.5.0.0/16", ours());
         some.header.tos = 8;
         assert_eq!(way(&some), None);
@@ -286,20 +286,20 @@ mod tests {
     }
 
     #[test]
-    fn a_route_names_its_leg() {
+    fn a_route_names_its_iface() {
         let ways = |to: &str, index, router: Option<&str>| {
             let mut attributes = vec![RouteAttribute::Oif(index)];
             attributes.extend(router.map(gateway));
             route(&unicast(to, attributes), &[E0, E1]).map(|route| route.way)
         };
-        assert_eq!(ways("10.6.0.0/16", E1, None), Some(Way::OnLink(Leg(1))));
+        assert_eq!(ways("10.6.0.0/16", E1, None), Some(Way::OnLink(IfaceId(1))));
         let behind = Hop {
-            leg: Leg(1),
+            iface: IfaceId(1),
             address: "10.6.0.1".parse().unwrap(),
         };
         let router = Some("10.6.0.1");
         assert_eq!(ways("0.0.0.0/0", E1, router), Some(Way::Via(behind)));
-        assert_eq!(ways("10.5.0.0/16", E0, None), Some(Way::OnLink(Leg(0))));
+        assert_eq!(ways("10.5.0.0/16", E0, None), Some(Way::OnLink(IfaceId(0))));
     }
 
     #[test]
@@ -367,6 +367,6 @@ mod tests {
         // A carrier that is away comes back: the kernel keeps the route, and so do we.
         let mut unplugged = unicast("10.5.0.0/16", vec![RouteAttribute::Oif(E0)]);
         unplugged.header.flags = RouteFlags::Linkdown;
-        assert_eq!(way(&unplugged), Some(Way::OnLink(Leg::FIRST)));
+        assert_eq!(way(&unplugged), Some(Way::OnLink(IfaceId::FIRST)));
     }
 }

@@ -189,15 +189,15 @@ impl Network {
     }
 }
 
-/// Reads all routes of both families that matter to packets on these links, which are the legs. Blocks for microseconds, or
+/// Reads all routes of both families that matter to packets on these links, which are the interfaces. Blocks for microseconds, or
 /// for 100 ms if there are as many as a table holds. `few`: only the links' networks and the default
 /// routes, for when there are more.
-pub fn routes(legs: &[u32], few: bool) -> io::Result<RouteTable> {
+pub fn routes(ifaces: &[u32], few: bool) -> io::Result<RouteTable> {
     ask(all_routes(), |routes: &mut RouteTable, message| {
         let RouteNetlinkMessage::NewRoute(message) = message else {
             return Ok(());
         };
-        let route = message::route(&message, legs);
+        let route = message::route(&message, ifaces);
         match route
             .filter(|route| !few || route.prefix_len == 0 || matches!(route.way, Way::OnLink(_)))
         {

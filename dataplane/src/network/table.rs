@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use dataplane_core::{Hop, Leg};
+use dataplane_core::{Hop, IfaceId};
 
 /// Prefixes with a route on the interfaces, or with one that refuses: 64 Ki take 6 MB and are read
 /// from the kernel within 100 ms. A host with more carries a good part of the Internet's routes (a
@@ -14,8 +14,8 @@ pub(super) const ROUTES_MAX: usize = 65_536;
 /// Where packets to a prefix go.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Way {
-    /// To the destination itself, by this leg.
-    OnLink(Leg),
+    /// To the destination itself, by this interface.
+    OnLink(IfaceId),
     /// To this router.
     Via(Hop),
     /// Nowhere: the route says so, or wants of packets what the packet path cannot do.
@@ -45,15 +45,15 @@ pub struct RouteTable {
 pub(super) struct Full;
 
 impl RouteTable {
-    /// The routes of a host whose legs lead to their own networks only: an address and a prefix length for each leg.
-    pub fn connected(legs: &[(IpAddr, u8)]) -> Self {
+    /// The routes of a host whose interfaces lead to their own networks only: an address and a prefix length for each interface.
+    pub fn connected(ifaces: &[(IpAddr, u8)]) -> Self {
         let mut routes = Self::default();
-        for (leg, (prefix, prefix_len)) in (0..).map(Leg).zip(legs) {
+        for (iface, (prefix, prefix_len)) in (0..).map(IfaceId).zip(ifaces) {
             let _fits = routes.add(Route {
                 prefix: *prefix,
                 prefix_len: *prefix_len,
                 metric: 0,
-                way: Way::OnLink(leg),
+                way: Way::OnLink(iface),
             });
         }
         routes
@@ -93,7 +93,7 @@ impl RouteTable {
             Some(*way)
         });
         match way? {
-            Way::OnLink(leg) => Some(Hop { leg, address: to }),
+            Way::OnLink(iface) => Some(Hop { iface, address: to }),
             Way::Via(router) => Some(router),
             Way::Nowhere => None,
         }
@@ -156,13 +156,13 @@ mod tests {
     fn the_longest_prefix_decides() {
         let table = table(&[
             via("0.0.0.0/0", 0, "10.0.0.254"),
-            route("10.0.0.0/24", 0, Way::OnLink(Leg::FIRST)),
+            route("10.0.0.0/24", 0, Way::OnLink(IfaceId::FIRST)),
             via("10.1.0.0/16", 0, "10.0.0.253"),
             via("10.1.2.0/24", 0, "10.0.0.252"),
-            route("10.1.2.3/32", 0, Way::OnLink(Leg::FIRST)),
+            route("10.1.2.3/32", 0, Way::OnLink(IfaceId::FIRST)),
             route("10.9.0.0/16", 0, Way::Nowhere),
             via("::/0", 0, "fe80::1"),
-            route("2001:db8::/64", 0, Way::OnLink(Leg::FIRST)),
+            route("2001:db8::/64", 0, Way::OnLink(IfaceId::FIRST)),
             route("2001:db8::1:0/112", 0, Way::Nowhere),
         ]);
         for (to, next_hop) in [
@@ -186,7 +186,7 @@ mod tests {
         assert_eq!(empty.next_hop(ip("10.0.0.1")), None);
         let four = table(&[via("0.0.0.0/0", 0, "10.0.0.254")]);
         assert_eq!(four.next_hop(ip("2001:db8::1")), None);
-        let six = table(&[route("::/0", 0, Way::OnLink(Leg::FIRST))]);
+        let six = table(&[route("::/0", 0, Way::OnLink(IfaceId::FIRST))]);
         assert_eq!(six.next_hop(ip("10.0.0.1")), None);
     }
 
@@ -212,7 +212,7 @@ mod tests {
             prefix: IpAddr::V4(number.into()),
             prefix_len: 32,
             metric: 0,
-            way: Way::OnLink(Leg::FIRST),
+            way: Way::OnLink(IfaceId::FIRST),
         };
         let max = u32::try_from(ROUTES_MAX).unwrap();
         for it in 0..max {
@@ -257,7 +257,7 @@ mod tests {
             }
             let expected = best.and_then(|route| match route.way {
                 Way::Via(router) => Some(router),
-                Way::OnLink(leg) => Some(Hop { leg, address: to }),
+                Way::OnLink(iface) => Some(Hop { iface, address: to }),
                 Way::Nowhere => None,
             });
             prop_assert_eq!(table(&routes).next_hop(to), expected);

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use dataplane_core::{
-    DropReason, Forwarder, ForwardingTable, Frame, Lease, Leg, Limits, MacAddr, Offload, Sink,
+    DropReason, Forwarder, ForwardingTable, Frame, IfaceId, Lease, Limits, MacAddr, Offload, Sink,
     Verdict,
 };
 use model::Instant;
@@ -46,8 +46,8 @@ pub struct Explained<'a> {
     pub server: Option<&'a str>,
     /// Frames that were sent on its account.
     pub emitted: u64,
-    /// By which leg they were sent; that of the first one.
-    pub out: Option<Leg>,
+    /// By which interface they were sent; that of the first one.
+    pub out: Option<IfaceId>,
 }
 
 impl Explained<'_> {
@@ -115,7 +115,7 @@ pub struct Offline {
     table: Option<ForwardingTable>,
     forwarder: Forwarder,
     network: Network,
-    /// On each leg, the ATM's first address and its Ethernet address.
+    /// On each interface, the ATM's first address and its Ethernet address.
     own: Vec<(IpAddr, MacAddr)>,
     vlan: Option<u16>,
     /// The time of the latest frame; `None` before the first.
@@ -145,7 +145,7 @@ impl Offline {
         let mut interfaces = sides.into_iter().map(|side| side.interface);
         let first = interfaces.next().ok_or(SetupError::NoOwn)?;
         let mut forwarder = Forwarder::new(first, limits);
-        interfaces.for_each(|interface| forwarder.add_leg(interface));
+        interfaces.for_each(|interface| forwarder.add_iface(interface));
         Ok(Self {
             forwarder,
             table: Some(table),
@@ -158,14 +158,14 @@ impl Offline {
         })
     }
 
-    /// The ATM's first address on a leg, and its Ethernet address there.
-    pub fn own(&self, leg: Leg) -> (IpAddr, MacAddr) {
-        self.own[usize::from(leg.0)]
+    /// The ATM's first address on an interface, and its Ethernet address there.
+    pub fn own(&self, iface: IfaceId) -> (IpAddr, MacAddr) {
+        self.own[usize::from(iface.0)]
     }
 
-    /// Whether such a packet usually goes to the ATM: it is for a VIP, or comes from a server on a further leg, whose way to the
+    /// Whether such a packet usually goes to the ATM: it is for a VIP, or comes from a server on a further interface, whose way to the
     /// clients is through the ATM.
-    pub fn should_get(&self, leg: Leg, packet: &Summary) -> bool {
+    pub fn should_get(&self, iface: IfaceId, packet: &Summary) -> bool {
         let is_server = |address| {
             let mut servers = self.state.servers().values();
             servers.any(|server| server.address == address)
@@ -173,14 +173,14 @@ impl Offline {
         packet
             .destination
             .is_some_and(|address| setup::is_virtual(&self.state, address))
-            || leg != Leg::FIRST && packet.source.is_some_and(is_server)
+            || iface != IfaceId::FIRST && packet.source.is_some_and(is_server)
     }
 
-    /// Takes one frame that came by `leg` at its time; a frame that is older than the one before is taken at that one's.
+    /// Takes one frame that came by `iface` at its time; a frame that is older than the one before is taken at that one's.
     /// `bytes` may be changed. What is sent meanwhile and on its account goes to `emit`, whose errors are returned.
     pub fn frame(
         &mut self,
-        leg: Leg,
+        iface: IfaceId,
         captured: Captured,
         bytes: &mut [u8],
         emit: &mut Emit<'_>,
@@ -211,7 +211,7 @@ impl Offline {
         let before = *self.forwarder.counters().all_held_dropped();
         let verdict = self
             .forwarder
-            .receive(leg, whole(bytes), Duration::ZERO, now, &mut wire);
+            .receive(iface, whole(bytes), Duration::ZERO, now, &mut wire);
         let about = self.forwarder.about();
         if verdict == Verdict::Held {
             // The next hop of a connection to the outside is asked for while the record is on its way.
@@ -298,11 +298,15 @@ impl Offline {
             if changes.is_empty() && questions.is_empty() {
                 return;
             }
-            for (leg, question) in questions {
+            for (iface, question) in questions {
                 if let Some(mut answer) = self.network.answer(&question) {
-                    let _counted =
-                        self.forwarder
-                            .receive(leg, whole(&mut answer), Duration::ZERO, now, wire);
+                    let _counted = self.forwarder.receive(
+                        iface,
+                        whole(&mut answer),
+                        Duration::ZERO,
+                        now,
+                        wire,
+                    );
                 }
             }
             for batch in changes.chunks(BATCH_CHANGES_MAX) {
@@ -367,14 +371,14 @@ struct Wire<'e, 'f> {
     time: u64,
     emit: &'e mut Emit<'f>,
     emitted: u64,
-    /// By which leg the first of them left.
-    out: Option<Leg>,
+    /// By which interface the first of them left.
+    out: Option<IfaceId>,
     /// Packets for the ATM's own stack: nothing of them is sent.
     delivered: u64,
     failed: Option<io::Error>,
     changes: Vec<ConnectionChange>,
     /// Asked of the neighbours: part of the make-believe around the core, and not of what is sent.
-    questions: Vec<(Leg, Vec<u8>)>,
+    questions: Vec<(IfaceId, Vec<u8>)>,
 }
 
 impl<'e, 'f> Wire<'e, 'f> {
@@ -398,21 +402,21 @@ impl<'e, 'f> Wire<'e, 'f> {
 }
 
 impl Sink for Wire<'_, '_> {
-    fn transmit(&mut self, leg: Leg, head: &[u8], body: &[u8]) {
+    fn transmit(&mut self, iface: IfaceId, head: &[u8], body: &[u8]) {
         let frame = [head, body].concat();
         if Network::is_question(&frame) {
-            self.questions.push((leg, frame));
+            self.questions.push((iface, frame));
             return;
         }
         self.emitted += 1;
-        self.out.get_or_insert(leg);
+        self.out.get_or_insert(iface);
         if self.failed.is_none() {
             self.failed = (self.emit)(self.time, &frame).err();
         }
     }
 
-    fn relay(&mut self, leg: Leg, head: &[u8], body: &[u8]) {
-        self.transmit(leg, head, body);
+    fn relay(&mut self, iface: IfaceId, head: &[u8], body: &[u8]) {
+        self.transmit(iface, head, body);
     }
 
     fn deliver(&mut self, _head: &[u8], _body: &[u8]) {

@@ -2,11 +2,11 @@
 
 use std::io::Read;
 
-use dataplane_core::Leg;
+use dataplane_core::IfaceId;
 
 use super::capture::{Capture, CaptureError, Captured, Resolution};
 
-/// One capture for each leg. Keeps one frame of each in memory.
+/// One capture for each interface. Keeps one frame of each in memory.
 #[derive(Debug)]
 pub struct Captures<R: Read>(Vec<Ahead<R>>);
 
@@ -20,7 +20,7 @@ struct Ahead<R: Read> {
 }
 
 impl<R: Read> Captures<R> {
-    /// The captures in the order of their legs.
+    /// The captures in the order of their interfaces.
     pub fn new(captures: Vec<Capture<R>>) -> Self {
         let ahead = |capture| Ahead {
             capture,
@@ -42,27 +42,27 @@ impl<R: Read> Captures<R> {
         }
     }
 
-    /// Reads the next frame of all into `bytes`, and says on which leg it was captured. Of two with the same time, that of
-    /// the lower leg comes first. `None`: there are no more. An error is that of the leg's capture; after one, do not call it
+    /// Reads the next frame of all into `bytes`, and says on which interface it was captured. Of two with the same time, that of
+    /// the lower interface comes first. `None`: there are no more. An error is that of the interface's capture; after one, do not call it
     /// again.
     pub fn next(
         &mut self,
         bytes: &mut Vec<u8>,
-    ) -> Result<Option<(Leg, Captured)>, (Leg, CaptureError)> {
-        for (leg, ahead) in (0..).map(Leg).zip(&mut self.0) {
+    ) -> Result<Option<(IfaceId, Captured)>, (IfaceId, CaptureError)> {
+        for (iface, ahead) in (0..).map(IfaceId).zip(&mut self.0) {
             if ahead.frame.is_none() && !ahead.ended {
                 let read = ahead.capture.next(&mut ahead.bytes);
-                ahead.frame = read.map_err(|error| (leg, error))?;
+                ahead.frame = read.map_err(|error| (iface, error))?;
                 ahead.ended = ahead.frame.is_none();
             }
         }
-        let waiting = (0..).map(Leg).zip(&mut self.0);
-        let waiting = waiting.filter_map(|(leg, ahead)| Some((leg, ahead.frame?, ahead)));
+        let waiting = (0..).map(IfaceId).zip(&mut self.0);
+        let waiting = waiting.filter_map(|(iface, ahead)| Some((iface, ahead.frame?, ahead)));
         let earliest = waiting.min_by_key(|(_, frame, _)| frame.time);
-        Ok(earliest.map(|(leg, frame, ahead)| {
+        Ok(earliest.map(|(iface, frame, ahead)| {
             std::mem::swap(bytes, &mut ahead.bytes);
             ahead.frame = None;
-            (leg, frame)
+            (iface, frame)
         }))
     }
 }
@@ -92,12 +92,12 @@ mod tests {
         let (mut found, mut bytes) = (Vec::new(), Vec::new());
         let end = loop {
             match captures.next(&mut bytes) {
-                Ok(Some((leg, frame))) => {
+                Ok(Some((iface, frame))) => {
                     assert_eq!(bytes, frame.time.to_be_bytes());
-                    found.push((leg.0, frame.index, frame.time));
+                    found.push((iface.0, frame.index, frame.time));
                 }
                 Ok(None) => break None,
-                Err((leg, error)) => break Some((leg, error.to_string())),
+                Err((iface, error)) => break Some((iface, error.to_string())),
             }
         };
         let expected = [
@@ -111,7 +111,7 @@ mod tests {
         ];
         assert_eq!(found, expected);
         let error = "packet 2 at offset 48: the file ends in the middle of it";
-        assert_eq!(end, Some((Leg(2), error.to_owned())));
+        assert_eq!(end, Some((IfaceId(2), error.to_owned())));
         assert_eq!(captures.resolution(), Resolution::Nanos);
     }
 }

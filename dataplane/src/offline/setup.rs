@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use conf::Severity;
-use dataplane_core::{Hop, Interface, Leg, MacAddr, NextHop};
+use dataplane_core::{Hop, IfaceId, Interface, MacAddr, NextHop};
 use model::Prefix;
 use model::command::{Command, Control, Refusal, Response};
 use model::ids::{Epoch, NodeId};
@@ -35,7 +35,7 @@ pub struct Setup {
     pub source: String,
     /// Addresses of the names in it.
     pub hosts: BTreeMap<String, IpAddr>,
-    /// Names of the ATM's interfaces, each a leg; none: it has one without a name. What is on the network of none is behind
+    /// Names of the ATM's interfaces, each an interface; none: it has one without a name. What is on the network of none is behind
     /// the first.
     pub interfaces: Vec<String>,
     /// The ATM's own addresses, one of a family on each interface; none on the first: that of the first `AddAtm`. The first
@@ -242,27 +242,27 @@ fn side(
     })
 }
 
-/// By which leg an address is reached: that whose network it is in; for a VIP, that which the configuration names; else the
+/// By which interface an address is reached: that whose network it is in; for a VIP, that which the configuration names; else the
 /// first. Servers behind a router are taken to be their own next hops: there is no routing table to ask.
 pub(super) fn next_hop(interfaces: &[String], sides: &[Side], state: &State) -> NextHop {
     let mut places = Vec::new();
-    for (leg, side) in (0..).map(Leg).zip(sides) {
-        places.extend(side.networks.iter().map(|network| (*network, leg)));
+    for (iface, side) in (0..).map(IfaceId).zip(sides) {
+        places.extend(side.networks.iter().map(|network| (*network, iface)));
     }
     let hosts = state.current().into_iter();
     let hosts = hosts.flat_map(|current| &current.config.virtual_hosts);
     for (vip, device) in hosts.flat_map(|host| &host.devices) {
-        let mut legs = (0..).map(Leg).zip(interfaces);
-        if let Some((leg, _)) = legs.find(|(_, name)| *name == device) {
-            places.push((Prefix::new(*vip, u8::MAX), leg));
+        let mut ifaces = (0..).map(IfaceId).zip(interfaces);
+        if let Some((iface, _)) = ifaces.find(|(_, name)| *name == device) {
+            places.push((Prefix::new(*vip, u8::MAX), iface));
         }
     }
     // The longest prefix counts, as in the kernel's table.
     places.sort_by_key(|(network, _)| Reverse(network.length()));
     NextHop::new(move |address| {
         let place = places.iter().find(|(network, _)| network.contains(address));
-        let leg = place.map_or(Leg::FIRST, |(_, leg)| *leg);
-        Some(Hop { leg, address })
+        let iface = place.map_or(IfaceId::FIRST, |(_, iface)| *iface);
+        Some(Hop { iface, address })
     })
 }
 
@@ -313,7 +313,7 @@ mod tests {
         });
         let sides = sides(&interfaces, &own, None, &state, &Network::default()).unwrap();
         let next_hop = next_hop(&interfaces, &sides, &state);
-        for (address, leg) in [
+        for (address, iface) in [
             ("10.0.0.100", 0),
             ("198.51.100.1", 0),
             ("172.16.0.11", 1),
@@ -326,8 +326,8 @@ mod tests {
             ("192.0.2.2", 0),
         ] {
             let address: IpAddr = address.parse().unwrap();
-            let leg = Leg(leg);
-            assert_eq!(next_hop.of(address), Some(Hop { leg, address }));
+            let iface = IfaceId(iface);
+            assert_eq!(next_hop.of(address), Some(Hop { iface, address }));
         }
     }
 

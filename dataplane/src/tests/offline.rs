@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::offline::{Capture, CaptureWriter, Offline, Resolution, Setup};
-use crate::{Leg, Summary};
+use crate::{IfaceId, Summary};
 
 const CONF: &str = "\
 Services
@@ -51,7 +51,7 @@ fn run(file: &[u8]) -> Run {
         let _ = Summary::of(&bytes);
         let before = sent.len();
         let explained = atm
-            .frame(Leg::FIRST, captured, &mut bytes, &mut |time, frame| {
+            .frame(IfaceId::FIRST, captured, &mut bytes, &mut |time, frame| {
                 sent.push((time, frame.to_vec()));
                 Ok(())
             })

@@ -44,7 +44,7 @@ impl Cluster {
                 .iter()
                 .map(|event| counter(event.name().into(), verdicts.event(*event))),
         );
-        let received = snapshot.legs.iter().map(|leg| leg.missed);
+        let received = snapshot.ifaces.iter().map(|iface| iface.missed);
         let received = received.reduce(ReceiveCounters::plus).unwrap_or_default();
         let received = received.named().into_iter();
         counters.extend(received.map(|(name, value)| counter(format!("receive-{name}"), value)));
@@ -115,7 +115,7 @@ impl Cluster {
             atm: self.myself.name.clone(),
             counters,
             by_service: by_service.filter(wanted).collect(),
-            by_interface: self.packets.by_interface(&snapshot.legs),
+            by_interface: self.packets.by_interface(&snapshot.ifaces),
         })
     }
 }

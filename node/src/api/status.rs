@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::PoisonError;
 
-use dataplane_core::Leg;
+use dataplane_core::IfaceId;
 use model::ids::NodeId;
 use model::state::{Bar, State};
 use openraft::async_runtime::WatchReceiver;
@@ -106,19 +106,19 @@ impl Cluster {
             };
             let known = state.members().get(&NodeId(node));
             let announced = if mine { &announced[..] } else { &[] };
-            let legs = known
+            let interfaces = known
                 .into_iter()
-                .flat_map(|known| (0..).map(Leg).zip(&known.legs));
-            let legs = legs.map(|(leg, entry)| {
-                let here = announced.iter().filter(|(_, by)| *by == leg);
-                v1::LegStatus {
+                .flat_map(|known| (0..).map(IfaceId).zip(&known.ifaces));
+            let interfaces = interfaces.map(|(iface, entry)| {
+                let here = announced.iter().filter(|(_, by)| *by == iface);
+                v1::InterfaceStatus {
                     interface: entry.interface.clone(),
                     addresses: entry.addresses.iter().map(ToString::to_string).collect(),
                     virtual_addresses: here.map(|(vip, _)| vip.to_string()).collect(),
                 }
             });
             v1::AtmStatus {
-                legs: legs.collect(),
+                interfaces: interfaces.collect(),
                 software: known.map_or_else(String::new, |known| known.software.clone()),
                 format_level: known.map_or(0, |known| known.reads.0.into()),
                 name: atm.name,

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dataplane::{EngineConfig, Handle, LeaseCell, LegConfig};
+use dataplane::{EngineConfig, Handle, IfaceConfig, LeaseCell};
 use dataplane_core::Limits;
 use model::command::{Command, Control};
 use tokio::sync::{mpsc, oneshot};
@@ -102,8 +102,8 @@ impl Prepared {
         let interfaces = settings.interfaces.iter();
         let config = EngineConfig {
             threads: settings.threads.map_or(1, Into::into),
-            legs: interfaces
-                .map(|interface| LegConfig {
+            ifaces: interfaces
+                .map(|interface| IfaceConfig {
                     interface: interface.clone(),
                     address,
                 })

@@ -75,7 +75,7 @@ pub(crate) async fn take_part(
     };
     let myself = Arc::new(Myself::new(
         prepared.name.clone(),
-        prepared.packets.legs(),
+        prepared.packets.ifaces(),
         prepared.file.digest(),
         incarnation,
         start,

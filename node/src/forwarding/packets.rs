@@ -11,11 +11,13 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, PoisonError};
 
 use conf::ForwardingMethod;
-use dataplane::{Guarded, Handle, LegCounters, NatServer, ProbePath};
-use dataplane_core::{ForwardingTable, Hop, Interface, Leg, NextHop, OtherAtms, Real, Replacement};
+use dataplane::{Guarded, Handle, IfaceCounters, NatServer, ProbePath};
+use dataplane_core::{
+    ForwardingTable, Hop, IfaceId, Interface, NextHop, OtherAtms, Real, Replacement,
+};
 use futures_util::future::BoxFuture;
 use model::connections::ConnectionChange;
-use model::state::{LegEntry, Ownership, State};
+use model::state::{IfaceEntry, Ownership, State};
 use proto::admin::v1;
 use tokio::sync::{Mutex, MutexGuard};
 use tokio_util::sync::CancellationToken;
@@ -28,7 +30,7 @@ use crate::host::{Guard, Host, Routes, View};
 pub(crate) struct Packets {
     host: Arc<dyn Host>,
     handle: Handle,
-    /// Names of its interfaces, by leg.
+    /// Names of its interfaces, by interface.
     interfaces: Vec<String>,
     parts: Mutex<Parts>,
     guard: Box<dyn Guard>,
@@ -46,8 +48,8 @@ struct Parts {
     view: Option<View>,
     /// The version and the table that the log told last.
     told: (u64, Option<Sizes>),
-    /// The VIPs of the last table, and their legs.
-    announced: Vec<(IpAddr, Leg)>,
+    /// The VIPs of the last table, and their interfaces.
+    announced: Vec<(IpAddr, IfaceId)>,
     /// Interfaces that the configuration names and this ATM does not forward by, as the log says.
     strange: BTreeSet<String>,
 }
@@ -68,8 +70,8 @@ struct Others {
     last: Option<(State, Vec<IpAddr>, NextHop)>,
     /// The latest ownership; it may be younger than the state's.
     ownership: Option<Ownership>,
-    /// What the engine was told, by leg.
-    told: BTreeMap<Leg, OtherAtms>,
+    /// What the engine was told, by interface.
+    told: BTreeMap<IfaceId, OtherAtms>,
 }
 
 /// What a table is compiled from.
@@ -135,38 +137,43 @@ impl Packets {
 
     /// The interfaces by which it forwards, with the addresses from which it sends there. They need
     /// not be in AtmPool.
-    pub(crate) fn legs(&self) -> Vec<LegEntry> {
+    pub(crate) fn ifaces(&self) -> Vec<IfaceEntry> {
         let all = self.interfaces.iter().zip(self.handle.interfaces());
-        let leg = |(name, leg): (&String, &Interface)| {
-            let own = [Some(leg.address.into()), leg.address6.map(IpAddr::V6)];
-            LegEntry {
+        let iface = |(name, iface): (&String, &Interface)| {
+            let own = [Some(iface.address.into()), iface.address6.map(IpAddr::V6)];
+            IfaceEntry {
                 interface: name.clone(),
                 addresses: own.into_iter().flatten().collect(),
             }
         };
-        all.map(leg).collect()
+        all.map(iface).collect()
     }
 
     /// The addresses from which it sends to servers.
     pub(crate) fn sends_from(&self) -> Vec<IpAddr> {
-        let legs = self.legs().into_iter();
-        legs.flat_map(|leg| leg.addresses).collect()
+        let ifaces = self.ifaces().into_iter();
+        ifaces.flat_map(|iface| iface.addresses).collect()
     }
 
     /// What each interface has counted.
-    pub(crate) fn by_interface(&self, legs: &[LegCounters]) -> Vec<v1::InterfaceCounters> {
-        let all = self.interfaces.iter().zip(legs);
-        all.map(|(name, leg)| v1::InterfaceCounters {
+    pub(crate) fn by_interface(&self, ifaces: &[IfaceCounters]) -> Vec<v1::InterfaceCounters> {
+        let all = self.interfaces.iter().zip(ifaces);
+        all.map(|(name, iface)| v1::InterfaceCounters {
             interface: name.clone(),
-            received: leg.received,
-            sent: leg.sent,
-            missed: leg.missed.named().into_iter().map(|(_, count)| count).sum(),
+            received: iface.received,
+            sent: iface.sent,
+            missed: iface
+                .missed
+                .named()
+                .into_iter()
+                .map(|(_, count)| count)
+                .sum(),
         })
         .collect()
     }
 
-    /// The VIPs, and by which leg this ATM announces each while it is active.
-    pub(crate) async fn announced(&self) -> Vec<(IpAddr, Leg)> {
+    /// The VIPs, and by which interface this ATM announces each while it is active.
+    pub(crate) async fn announced(&self) -> Vec<(IpAddr, IfaceId)> {
         self.parts.lock().await.announced.clone()
     }
 
@@ -185,7 +192,7 @@ impl Packets {
 
     /// Leads checks to virtual addresses from here.
     pub(crate) fn probe_path(&self) -> io::Result<ProbePath> {
-        let path = self.host.probe_path(&self.legs());
+        let path = self.host.probe_path(&self.ifaces());
         path.map_err(|error| {
             let what = "checks at virtual addresses need a TUN device";
             io::Error::new(error.kind(), format!("{what}: {error}"))
@@ -195,17 +202,18 @@ impl Packets {
     /// The interfaces that cannot carry packets, as far as the kernel tells.
     pub(crate) async fn without_link(&self) -> Vec<String> {
         let parts = self.parts.lock().await;
-        let legs = parts.view.iter().flat_map(|view| &view.legs);
-        let legs = self.interfaces.iter().zip(legs);
-        legs.filter(|(_, leg)| !leg.running)
+        let ifaces = parts.view.iter().flat_map(|view| &view.ifaces);
+        let ifaces = self.interfaces.iter().zip(ifaces);
+        ifaces
+            .filter(|(_, iface)| !iface.running)
             .map(|(name, _)| name.clone())
             .collect()
     }
 
     /// Returns the name of an interface that receives nothing.
     pub(crate) fn deaf_interface(&self) -> Option<&String> {
-        let Leg(leg) = self.handle.stats().deaf_leg()?;
-        self.interfaces.get(usize::from(leg))
+        let IfaceId(iface) = self.handle.stats().deaf_iface()?;
+        self.interfaces.get(usize::from(iface))
     }
 
     /// Returns an address that the packet path sends from, and that this host no longer has.
@@ -213,7 +221,7 @@ impl Packets {
         let parts = self.parts.lock().await;
         let own = &parts.view.as_ref()?.own;
         let used = self.handle.interfaces().iter();
-        used.map(|leg| leg.address.into())
+        used.map(|iface| iface.address.into())
             .find(|used| !own.contains(used))
     }
 
@@ -306,10 +314,10 @@ impl Packets {
         if parts.view.as_ref() == Some(&view) {
             return;
         }
-        let before = parts.view.as_ref().map_or(&[][..], |view| &view.legs);
-        for (at, seen) in (0..).zip(&view.legs) {
+        let before = parts.view.as_ref().map_or(&[][..], |view| &view.ifaces);
+        for (at, seen) in (0..).zip(&view.ifaces) {
             if before.get(usize::from(at)) != Some(seen)
-                && self.handle.set_link(Leg(at), seen.link).await.is_err()
+                && self.handle.set_link(IfaceId(at), seen.link).await.is_err()
             {
                 warn!("the engine has stopped; it does not know the interface's addresses");
             }
@@ -336,17 +344,17 @@ impl Packets {
         let mut table = ForwardingTable::compile(&last.state, last.index, next, |address| {
             self.is_ours(&own, address)
         });
-        let named = self.named_legs(&last.state, &mut parts.strange);
-        table.vip_legs.extend(named);
+        let named = self.named_ifaces(&last.state, &mut parts.strange);
+        table.vip_ifaces.extend(named);
         table.atms.extend(&own);
-        let legs: BTreeMap<IpAddr, Leg> = table.vip_legs.iter().copied().collect();
+        let ifaces: BTreeMap<IpAddr, IfaceId> = table.vip_ifaces.iter().copied().collect();
         // One whose network is away for a moment stays where it was.
-        let before: BTreeMap<IpAddr, Leg> = parts.announced.drain(..).collect();
+        let before: BTreeMap<IpAddr, IfaceId> = parts.announced.drain(..).collect();
         for vip in &table.vips {
-            let leg = legs.get(vip).or_else(|| before.get(vip)).copied();
-            parts.announced.push((*vip, leg.unwrap_or_default()));
+            let iface = ifaces.get(vip).or_else(|| before.get(vip)).copied();
+            parts.announced.push((*vip, iface.unwrap_or_default()));
         }
-        table.vip_legs.clone_from(&parts.announced);
+        table.vip_ifaces.clone_from(&parts.announced);
         let sizes = Sizes {
             vips: table.vips.len(),
             services: table.services.len(),
@@ -367,20 +375,24 @@ impl Packets {
         Some(sizes)
     }
 
-    /// The legs that the configuration names for virtual addresses (`Address <ip> dev <interface>`).
-    fn named_legs(&self, state: &State, strange: &mut BTreeSet<String>) -> Vec<(IpAddr, Leg)> {
+    /// The interfaces that the configuration names for virtual addresses (`Address <ip> dev <interface>`).
+    fn named_ifaces(
+        &self,
+        state: &State,
+        strange: &mut BTreeSet<String>,
+    ) -> Vec<(IpAddr, IfaceId)> {
         let hosts = state.current().into_iter();
         let hosts = hosts.flat_map(|current| &current.config.virtual_hosts);
         let named = hosts.flat_map(|host| &host.devices);
-        let leg = |(address, device): (&IpAddr, &String)| {
-            let mut legs = (0..).map(Leg).zip(&self.interfaces);
-            let found = legs.find(|(_, name)| *name == device);
+        let iface = |(address, device): (&IpAddr, &String)| {
+            let mut ifaces = (0..).map(IfaceId).zip(&self.interfaces);
+            let found = ifaces.find(|(_, name)| *name == device);
             if found.is_none() && strange.insert(device.clone()) {
                 warn!(%address, device, "this ATM does not forward by the interface that the address names");
             }
-            found.map(|(leg, _)| (*address, leg))
+            found.map(|(iface, _)| (*address, iface))
         };
-        named.filter_map(leg).collect()
+        named.filter_map(iface).collect()
     }
 
     async fn take_others(&self, state: State, own: Vec<IpAddr>, next_hop: NextHop) {
@@ -401,24 +413,29 @@ impl Packets {
         let Some((state, own, next_hop)) = &others.last else {
             return;
         };
-        for leg in (0..).map(Leg).take(self.interfaces.len().max(1)) {
+        for iface in (0..).map(IfaceId).take(self.interfaces.len().max(1)) {
             let ours = |address| self.is_ours(own, address);
-            let is_here = |address| next_hop.of(address) == Some(Hop { leg, address });
+            let is_here = |address| next_hop.of(address) == Some(Hop { iface, address });
             let now = OtherAtms::of(state, others.ownership.as_ref(), ours, is_here);
-            if others.told.get(&leg) == Some(&now) {
+            if others.told.get(&iface) == Some(&now) {
                 continue;
             }
-            if self.handle.set_other_atms(leg, now.clone()).await.is_err() {
+            if self
+                .handle
+                .set_other_atms(iface, now.clone())
+                .await
+                .is_err()
+            {
                 warn!("the engine has stopped; it does not know the other ATMs");
             }
-            others.told.insert(leg, now);
+            others.told.insert(iface, now);
         }
     }
 
     /// Whether an address is this host's, of whose interfaces `own` are.
     fn is_ours(&self, own: &[IpAddr], address: IpAddr) -> bool {
-        let mut legs = self.handle.interfaces().iter();
-        legs.any(|leg| address == IpAddr::V4(leg.address)) || own.contains(&address)
+        let mut ifaces = self.handle.interfaces().iter();
+        ifaces.any(|iface| address == IpAddr::V4(iface.address)) || own.contains(&address)
     }
 }
 
@@ -575,7 +592,7 @@ mod tests {
                 let engine = EngineConfig {
                     threads: 1,
                     offload: dataplane::OffloadMode::Auto,
-                    legs: vec!["e0".into()],
+                    ifaces: vec!["e0".into()],
                     port: PortKind::Ring,
                     limits: Limits {
                         pending_max: 10,

@@ -18,12 +18,12 @@ use super::filter::Table;
 
 /// The guards of the interfaces, and the way of the host's own packets.
 pub(super) struct KernelGuard {
-    legs: Vec<GuardedLeg>,
+    ifaces: Vec<GuardedIface>,
     detour: KeptDetour,
 }
 
 /// The guard on one interface, and its groups.
-struct GuardedLeg {
+struct GuardedIface {
     interface: String,
     table: Table,
     groups: Mutex<Groups>,
@@ -38,7 +38,7 @@ struct Groups {
 impl KernelGuard {
     /// Guards nothing yet.
     pub(super) fn new(interfaces: &[String]) -> Self {
-        let legs = interfaces.iter().map(|interface| GuardedLeg {
+        let ifaces = interfaces.iter().map(|interface| GuardedIface {
             interface: interface.clone(),
             table: Table::new(&guard_table(interface), None),
             groups: Mutex::new(Groups {
@@ -47,13 +47,13 @@ impl KernelGuard {
             }),
         });
         Self {
-            legs: legs.collect(),
+            ifaces: ifaces.collect(),
             detour: KeptDetour::new(Detour::Engine, interfaces),
         }
     }
 }
 
-impl GuardedLeg {
+impl GuardedIface {
     async fn put(&self, guarded: &Guarded) {
         self.join_groups(&guarded.vips);
         // The kernel drops the rules of an interface with it, and does not report that. A new one
@@ -90,13 +90,13 @@ impl Guard for KernelGuard {
                 server.checked_from = source_towards(server.address).ok();
             }
             self.detour.put(guarded.vips.clone()).await;
-            join_all(self.legs.iter().map(|leg| leg.put(&guarded))).await;
+            join_all(self.ifaces.iter().map(|iface| iface.put(&guarded))).await;
         })
     }
 
     fn keep(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
-            let tables = join_all(self.legs.iter().map(|leg| leg.table.keep()));
+            let tables = join_all(self.ifaces.iter().map(|iface| iface.table.keep()));
             tokio::select! {
                 _ = tables => {}
                 () = self.detour.keep() => {}
@@ -107,8 +107,8 @@ impl Guard for KernelGuard {
     fn remove(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             self.detour.put(Vec::new()).await;
-            for leg in &self.legs {
-                if let Err(error) = leg.table.remove().await {
+            for iface in &self.ifaces {
+                if let Err(error) = iface.table.remove().await {
                     warn!(%error, "cannot remove the guard of the VIPs");
                 }
             }

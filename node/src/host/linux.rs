@@ -9,10 +9,11 @@ use std::thread;
 use std::time::Duration;
 
 use dataplane::{
-    Clock, EngineConfig, Events, LeaseCell, LegConfig, MacAddr, ProbePath, StartError, SystemClock,
+    Clock, EngineConfig, Events, IfaceConfig, LeaseCell, MacAddr, ProbePath, StartError,
+    SystemClock,
 };
 use futures_util::future::BoxFuture;
-use model::state::LegEntry;
+use model::state::IfaceEntry;
 use tokio::runtime::Handle;
 use tonic::transport::{Channel, Endpoint};
 
@@ -114,8 +115,8 @@ impl Host for Linux {
         Box::new(KernelGuard::new(interfaces))
     }
 
-    fn probe_path(&self, legs: &[LegEntry]) -> io::Result<ProbePath> {
-        ProbePath::open(legs)
+    fn probe_path(&self, ifaces: &[IfaceEntry]) -> io::Result<ProbePath> {
+        ProbePath::open(ifaces)
     }
 
     fn who_has(&self, on: &str, address: IpAddr, wait: Duration) -> io::Result<Option<MacAddr>> {
@@ -128,7 +129,7 @@ impl Host for Linux {
         lease: Arc<LeaseCell>,
     ) -> Result<(dataplane::Handle, Events), StartError> {
         // The ATMs may talk to one another on a network of their own.
-        for LegConfig { interface, address } in &mut config.legs {
+        for IfaceConfig { interface, address } in &mut config.ifaces {
             *address = address.filter(|address| super::has_address(interface, *address));
         }
         dataplane::start(config, lease)

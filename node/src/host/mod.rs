@@ -31,7 +31,7 @@ use dataplane::{
     Clock, EngineConfig, Events, Guarded, Handle, LeaseCell, MacAddr, ProbePath, StartError,
 };
 use futures_util::future::BoxFuture;
-use model::state::LegEntry;
+use model::state::IfaceEntry;
 use rustix::process::{Resource, Rlimit};
 use tokio::sync::oneshot;
 use tonic::transport::server::Router;
@@ -44,7 +44,7 @@ pub use connection::Connection;
 pub use keyring::Keyring;
 pub use linux::Linux;
 pub use log_disk::{Change, LogDisk, Records, Space};
-pub use routing::{LegView, View};
+pub use routing::{IfaceView, View};
 pub use still::Still;
 
 /// Descriptors for 16,000 connections and 8,000 checks, twice over. Programs that are started here
@@ -106,7 +106,7 @@ pub trait Host: Send + Sync {
         LogRoom::default()
     }
 
-    /// Follows the routes of these interfaces, the legs, and this host's addresses. `preferred6`: the
+    /// Follows the routes of these interfaces, the interfaces, and this host's addresses. `preferred6`: the
     /// IPv6 address to choose where an interface has it.
     fn routes(
         &self,
@@ -118,7 +118,7 @@ pub trait Host: Send + Sync {
     fn guard(&self, interfaces: &[String]) -> Box<dyn Guard>;
 
     /// Leads checks to virtual addresses; see [`ProbePath::open`].
-    fn probe_path(&self, _legs: &[LegEntry]) -> io::Result<ProbePath> {
+    fn probe_path(&self, _ifaces: &[IfaceEntry]) -> io::Result<ProbePath> {
         Err(io::ErrorKind::Unsupported.into())
     }
 

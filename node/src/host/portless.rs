@@ -15,7 +15,7 @@ use tonic::transport::{Channel, Endpoint};
 use super::Keyring;
 use crate::rules::Rules;
 
-use super::{Guard, Host, LegView, Listener, LogDisk, LogRoom, Routes, Still, View};
+use super::{Guard, Host, IfaceView, Listener, LogDisk, LogRoom, Routes, Still, View};
 
 /// The engine has tables to take in now and then, and no packets.
 const ENGINE_STEP: Duration = Duration::from_millis(20);
@@ -36,7 +36,7 @@ impl Port for Nothing {
 /// A kernel without a network.
 fn still() -> Still {
     Still(View {
-        legs: vec![LegView::default()],
+        ifaces: vec![IfaceView::default()],
         routes: Arc::new(RouteTable::default()),
         own: Vec::new(),
     })
@@ -122,7 +122,7 @@ impl Host for Portless {
             link_local: None,
             mtu: 1500,
         };
-        config.legs = vec!["".into()];
+        config.ifaces = vec!["".into()];
         let port: Arc<dyn Port> = Arc::new(Nothing);
         let (handle, events, mut stepper) =
             dataplane::start_stepped(config, &[(interface, port)], self.clock(), lease)?;
@@ -156,7 +156,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_witness_takes_records_as_fast_as_they_come() {
         let config = EngineConfig {
-            legs: Vec::new(),
+            ifaces: Vec::new(),
             port: PortKind::Ring,
             offload: OffloadMode::Off,
             threads: 1,

@@ -84,12 +84,12 @@ pub struct MemberEntry {
     /// Its name in AtmPool.
     pub name: String,
     /// The interfaces by which it forwards.
-    pub legs: Vec<LegEntry>,
+    pub ifaces: Vec<IfaceEntry>,
 }
 
 /// An interface by which a member forwards.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LegEntry {
+pub struct IfaceEntry {
     /// Its name.
     pub interface: String,
     /// The addresses from which the member speaks there, of either IP version.

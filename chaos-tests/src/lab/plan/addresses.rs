@@ -63,7 +63,7 @@ impl Addresses {
         let is_private = |address: &&Ipv4Addr| private == Some(Network::of(**address));
         let is_public = |address: &&Ipv4Addr| !is_private(address);
         // With a network of their own, the ATMs are not where the clients are.
-        let apart = surroundings.legs > 2;
+        let apart = surroundings.ifaces > 2;
         let first = ours
             .iter()
             .filter(|_| !apart)

@@ -183,12 +183,12 @@ fn nat_servers_have_the_gateway_and_atms_a_foot_in_their_subnet() {
 }
 
 #[test]
-fn with_more_legs_the_atms_stand_between_networks() {
+fn with_more_ifaces_the_atms_stand_between_networks() {
     let nat = " Subnet 192.168.7.0/24\n Gateway 192.168.7.1\n";
     let servers = [("192.168.7.11", "nat")];
-    let segments = |legs| {
+    let segments = |ifaces| {
         let around = Surroundings {
-            legs,
+            ifaces,
             ..Surroundings::default()
         };
         let plan = laid_out(&servers, VIP, nat, &around).unwrap();
@@ -230,7 +230,7 @@ fn routers_stand_between_clients_cluster_and_servers() {
             path_mtu: Some(1400),
         }),
         server_router: Some(Router::default()),
-        legs: 1,
+        ifaces: 1,
     };
     let plan = laid_out(&servers, VIP, "", &around).unwrap();
     let names: Vec<_> = plan

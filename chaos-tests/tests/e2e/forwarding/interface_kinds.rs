@@ -1,4 +1,4 @@
-//! ATMs whose second leg is no plain interface, while connections flow: each has another kind, deleted and made again.
+//! ATMs whose second interface is no plain interface, while connections flow: each has another kind, deleted and made again.
 
 use std::fs;
 
@@ -73,7 +73,7 @@ impl Kind {
         ip(lab, &host.namespace, &commands)
     }
 
-    /// Makes it the second leg of an ATM that does not run yet; `false` if the kernel has no such interfaces.
+    /// Makes it the second interface of an ATM that does not run yet; `false` if the kernel has no such interfaces.
     fn install(&self, lab: &Lab, atm: &str) -> Result<bool, LabError> {
         let record = lab.record();
         let beyond = self.beyond.replace("PORT", &format!("q-{atm}"));
@@ -109,19 +109,22 @@ fn is_guarded(cluster: &Cluster, atm: &str, interface: &str) -> Result<(), Strin
 
 /// The lab starts no atmd again that has ended: all of this happens to running ones.
 #[test]
-fn a_leg_may_be_of_any_kind_and_be_made_anew() {
+fn a_iface_may_be_of_any_kind_and_be_made_anew() {
     if !ready() {
         return;
     }
-    let mut legs = Vec::new();
+    let mut ifaces = Vec::new();
     let text = fast_configuration_on(2, KINDS.len(), 3).unwrap();
     let cluster = Cluster::start_prepared(Lab::builder().conf(text).networks(2), |lab| {
         for (number, kind) in (1..).zip(&KINDS) {
             let atm = format!("atm{number}");
             if kind.install(lab, &atm)? {
-                legs.push((atm, kind));
+                ifaces.push((atm, kind));
             } else {
-                skipped(format_args!("this kernel cannot make a leg {}", kind.name));
+                skipped(format_args!(
+                    "this kernel cannot make an interface {}",
+                    kind.name
+                ));
             }
         }
         Ok(())
@@ -130,7 +133,7 @@ fn a_leg_may_be_of_any_kind_and_be_made_anew() {
     let lab = cluster.lab();
     let lines = cluster.lines(CONNECTIONS).unwrap();
     let flow = || cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-    for (atm, kind) in &legs {
+    for (atm, kind) in &ifaces {
         cluster.switchover(atm).unwrap();
         flow();
         if kind.name == "bond0" {
@@ -153,7 +156,7 @@ fn a_leg_may_be_of_any_kind_and_be_made_anew() {
         flow();
         kind.make(lab, atm).unwrap();
     }
-    for (atm, kind) in &legs {
+    for (atm, kind) in &ifaces {
         let fit = || unfit(&cluster, atm).map_or(Ok(()), Err);
         wait_until("a fit ATM", SETTLE_MAX, fit).unwrap();
         cluster.switchover(atm).unwrap();

@@ -68,11 +68,11 @@ fn atms_with_a_network_of_their_own_are_cut_off_from_one_another() {
 }
 
 #[test]
-fn an_atm_that_loses_either_leg_hands_over() {
+fn an_atm_that_loses_either_iface_hands_over() {
     if !ready() {
         return;
     }
-    loses_either_leg(&cluster(2));
+    loses_either_iface(&cluster(2));
 }
 
 #[test]
@@ -88,10 +88,10 @@ fn with_ipv6_single_owner_speaks_through_every_fault() {
         none_lost(&rig, trouble).unwrap();
     }
     assert_eq!(observer.stop().verdict(), Verdict::SingleOwner);
-    loses_either_leg(rig.cluster());
+    loses_either_iface(rig.cluster());
 }
 
-fn loses_either_leg(cluster: &Cluster) {
+fn loses_either_iface(cluster: &Cluster) {
     let observer = Observer::start(cluster.lab()).unwrap();
     let lines = cluster.lines(CONNECTIONS).unwrap();
     for interface in ["eth0", "eth1"] {
@@ -123,9 +123,9 @@ fn loses_either_leg(cluster: &Cluster) {
     assert!(report.is_unbroken(), "{report:#?}");
 }
 
-/// The ATMs still hear one another and the servers, so only the leg itself can tell.
+/// The ATMs still hear one another and the servers, so only the interface itself can tell.
 #[test]
-fn an_atm_hands_over_when_its_public_leg_is_useless_with_a_carrier() {
+fn an_atm_hands_over_when_its_public_iface_is_useless_with_a_carrier() {
     if !ready() {
         return;
     }
@@ -179,7 +179,7 @@ fn gateway_of(cluster: &Cluster, server: &str) -> String {
 
 /// As a bond changes it with its member, and a network manager takes addresses away for a moment.
 #[test]
-fn a_leg_may_change_under_a_running_atm() {
+fn a_iface_may_change_under_a_running_atm() {
     if !ready() {
         return;
     }

@@ -16,7 +16,7 @@ use dataplane::{EngineConfig, Events, Handle, LeaseCell, Port, StartError};
 use dataplane_core::Interface;
 use futures_util::future::BoxFuture;
 use node::{
-    App, AtmView, Guard, Host, Keyring, LegView, Listener, LogDisk, LogRoom, Routes, Rules,
+    App, AtmView, Guard, Host, IfaceView, Keyring, Listener, LogDisk, LogRoom, Routes, Rules,
     Settings, Still, View,
 };
 use tonic::transport::{Channel, Endpoint};
@@ -35,7 +35,7 @@ const ENGINE_STEP: Duration = Duration::from_millis(1);
 pub(crate) const OPERATORS_PORT: u16 = 7411;
 
 /// Interfaces of a machine.
-pub(crate) const LEGS: usize = 2;
+pub(crate) const IFACES: usize = 2;
 
 /// A simulated machine. It outlives the lives of its ATM.
 pub(crate) struct Machine {
@@ -46,7 +46,7 @@ pub(crate) struct Machine {
     /// The disk its log is on.
     pub(crate) disk: Disk,
     /// Its interfaces and their cables: one to the clients, one to the private network.
-    legs: [(Interface, Cable); LEGS],
+    ifaces: [(Interface, Cable); IFACES],
     directory: PathBuf,
     random: Mutex<Chance>,
     atm: Mutex<Option<AtmView>>,
@@ -59,7 +59,7 @@ impl Machine {
         name: String,
         configuration: &str,
         directory: PathBuf,
-        interfaces: [Interface; LEGS],
+        interfaces: [Interface; IFACES],
         clock: Clock,
         seed: u64,
     ) -> io::Result<Self> {
@@ -77,7 +77,7 @@ impl Machine {
             name,
             clock,
             disk: Disk::new(seed ^ 0xd15c),
-            legs: interfaces.map(|interface| (interface, Cable::new(clock))),
+            ifaces: interfaces.map(|interface| (interface, Cable::new(clock))),
             directory,
             random: Mutex::new(Chance::new(seed)),
             atm: Mutex::default(),
@@ -105,19 +105,19 @@ impl Machine {
     pub(crate) fn crashed(&self) {
         *lock(&self.atm) = None;
         self.disk.crashed();
-        for (_, cable) in &self.legs {
+        for (_, cable) in &self.ifaces {
             cable.clear();
         }
     }
 
     /// The cable of an interface.
-    pub(crate) fn cable(&self, leg: usize) -> &Cable {
-        &self.legs[leg].1
+    pub(crate) fn cable(&self, iface: usize) -> &Cable {
+        &self.ifaces[iface].1
     }
 
     /// Its engine gets no processor while it is stalled: frames and messages wait for it.
     pub(crate) fn stall(&self, stalled: bool) {
-        for (_, cable) in &self.legs {
+        for (_, cable) in &self.ifaces {
             cable.stall(stalled);
         }
     }
@@ -125,11 +125,11 @@ impl Machine {
     /// It knows the networks of its interfaces.
     fn kernel(&self) -> Still {
         let networks = self
-            .legs
+            .ifaces
             .each_ref()
             .map(|(interface, _)| (IpAddr::from(interface.address), interface.prefix_len));
         Still(View {
-            legs: vec![LegView::default(); LEGS],
+            ifaces: vec![IfaceView::default(); IFACES],
             routes: Arc::new(RouteTable::connected(&networks)),
             own: self.addresses(),
         })
@@ -143,7 +143,7 @@ impl Host for Machine {
 
     fn addresses(&self) -> Vec<IpAddr> {
         let own = |(interface, _): &(Interface, Cable)| interface.address.into();
-        self.legs.iter().map(own).collect()
+        self.ifaces.iter().map(own).collect()
     }
 
     fn clock(&self) -> Arc<dyn dataplane::Clock> {
@@ -217,13 +217,13 @@ impl Host for Machine {
         config: EngineConfig,
         lease: Arc<LeaseCell>,
     ) -> Result<(Handle, Events), StartError> {
-        let cables = self.legs.each_ref().map(|(_, cable)| cable.clone());
-        let legs = self.legs.clone().map(|(interface, cable)| {
+        let cables = self.ifaces.each_ref().map(|(_, cable)| cable.clone());
+        let ifaces = self.ifaces.clone().map(|(interface, cable)| {
             let port: Arc<dyn Port> = Arc::new(cable);
             (interface, port)
         });
         let (handle, events, mut stepper) =
-            dataplane::start_stepped(config, &legs, self.clock(), lease)?;
+            dataplane::start_stepped(config, &ifaces, self.clock(), lease)?;
         tokio::spawn(async move {
             let mut works = true;
             while works {

@@ -8,8 +8,8 @@ use node::AtmView;
 use super::{Atm, RESTART_MS, World, mix};
 use crate::configuration::{self, GATEWAY, VIP};
 use crate::frames::{self, Seen};
-use crate::judge::{CLAIM_GATE, CONNECTIONS, LEGS_TOGETHER, VOICE};
-use crate::machine::LEGS;
+use crate::judge::{CLAIM_GATE, CONNECTIONS, IFACES_TOGETHER, VOICE};
+use crate::machine::IFACES;
 
 /// Every so many indexes the digest of a state is taken.
 const DIGEST_EVERY: u64 = 8;
@@ -107,22 +107,22 @@ impl World<'_> {
     /// Takes what an ATM has sent to those it is for.
     fn hear(&mut self, index: usize, before: Option<Lease>) {
         let mut claimed = Vec::new();
-        for leg in 0..LEGS {
-            for (at, frame) in self.atms[index].machine.cable(leg).take_sent() {
+        for iface in 0..IFACES {
+            for (at, frame) in self.atms[index].machine.cable(iface).take_sent() {
                 mix(&mut self.fingerprint, at.as_nanos());
                 mix(&mut self.fingerprint, frame.len() as u64);
                 let seen = frames::read(&frame);
                 match seen {
                     Seen::Asks { target, sender } => {
-                        if let Some(mac) = configuration::neighbour(leg, target) {
+                        if let Some(mac) = configuration::neighbour(iface, target) {
                             let answer = frames::arp_answer((mac, target), sender);
-                            self.deliver(index, leg, answer);
+                            self.deliver(index, iface, answer);
                         }
                         continue;
                     }
                     Seen::Relays { to } => {
                         if let Some(atm) = frames::atm_of(to).filter(|atm| *atm < self.atms.len()) {
-                            self.deliver(atm, leg, frame);
+                            self.deliver(atm, iface, frame);
                         }
                         continue;
                     }
@@ -131,7 +131,7 @@ impl World<'_> {
                             self.judge.note(CONNECTIONS, self.now(), what);
                         }
                     }
-                    Seen::Claims { address } => claimed.push((leg, address)),
+                    Seen::Claims { address } => claimed.push((iface, address)),
                     Seen::Other => {}
                 }
                 let held = [before, self.atms[index].lease];
@@ -143,15 +143,18 @@ impl World<'_> {
         }
         claimed.dedup();
         if !claimed.is_empty() && claimed != [(0, VIP), (1, GATEWAY)] {
-            let what = format!("atm{} claims only {claimed:?} (leg, address)", index + 1);
-            self.judge.note(LEGS_TOGETHER, self.now(), what);
+            let what = format!(
+                "atm{} claims only {claimed:?} (interface, address)",
+                index + 1
+            );
+            self.judge.note(IFACES_TOGETHER, self.now(), what);
         }
     }
 
-    fn deliver(&self, atm: usize, leg: usize, frame: Vec<u8>) {
+    fn deliver(&self, atm: usize, iface: usize, frame: Vec<u8>) {
         let machine = &self.atms[atm].machine;
         machine
-            .cable(leg)
+            .cable(iface)
             .deliver(machine.clock.at(self.now()), frame);
     }
 

@@ -11,7 +11,7 @@ use model::ids::{ServerId, VirtualServiceId};
 use super::held::Place;
 use super::wheel::Queue;
 use crate::fast_path::Owner;
-use crate::legs::Station;
+use crate::ifaces::Station;
 use crate::packed::Packed;
 
 /// How long first packets wait for their record. A client sends its SYN again after 1 s (RFC 6298

@@ -27,7 +27,7 @@ use model::ids::{ServerId, VirtualServiceId};
 use model::planted::{self, Bug};
 use rustc_hash::FxHashSet;
 
-use crate::legs::Station;
+use crate::ifaces::Station;
 use crate::{DropReason, FastPath, Limits, Offload, RuleKey};
 use clients::Clients;
 pub(crate) use ends::Due;

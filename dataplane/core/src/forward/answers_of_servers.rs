@@ -122,7 +122,10 @@ impl Forwarder {
             .answers_from(peer.server, peer.protocol, peer.server_port)
             && !self.is_of_atm(peer.peer)
             && !self.is_misplaced(peer.server, frame);
-        self.legs.get(frame.leg).group.relay_to(frame.link.source)?;
+        self.ifaces
+            .get(frame.iface)
+            .group
+            .relay_to(frame.link.source)?;
         is_answer.then(|| self.pass_on(frame, packet, silent, now, out))
     }
 

@@ -7,23 +7,23 @@ use model::Instant;
 use super::Forwarder;
 use crate::counters::Event;
 use crate::group::Claimant;
-use crate::legs::Station;
-use crate::{Conflict, DropReason, Leg, OtherAtms, Verdict};
+use crate::ifaces::Station;
+use crate::{Conflict, DropReason, IfaceId, OtherAtms, Verdict};
 
 impl Forwarder {
-    /// The other ATMs on the network of a leg, and which of them is active, are these from now on.
-    pub fn set_other_atms(&mut self, leg: Leg, others: OtherAtms, now: Instant) {
+    /// The other ATMs on the network of an interface, and which of them is active, are these from now on.
+    pub fn set_other_atms(&mut self, iface: IfaceId, others: OtherAtms, now: Instant) {
         let other_is_active = others.active.is_some() && self.gate.lease().is_none();
-        if self.legs.get_mut(leg).group.set(others, now) && other_is_active {
+        if self.ifaces.get_mut(iface).group.set(others, now) && other_is_active {
             self.connections.forget_unrecorded();
             self.review_some();
         }
     }
 
-    /// Asks the other ATMs on a leg for their Ethernet addresses, so that a leg that works receives
+    /// Asks the other ATMs on an interface for their Ethernet addresses, so that an interface that works receives
     /// something. Returns whether there is anybody to ask.
-    pub fn ask_other_atms(&mut self, leg: Leg) -> bool {
-        self.legs.get_mut(leg).group.want_all()
+    pub fn ask_other_atms(&mut self, iface: IfaceId) -> bool {
+        self.ifaces.get_mut(iface).group.want_all()
     }
 
     /// Who else claims a VIP, oldest first; bounded.
@@ -32,8 +32,8 @@ impl Forwarder {
     }
 
     /// Somebody says in an ARP packet or a neighbour discovery message of any kind that this station has `address`.
-    pub(super) fn learn(&mut self, address: IpAddr, Station { mac, leg }: Station, now: Instant) {
-        let side = self.legs.get_mut(leg);
+    pub(super) fn learn(&mut self, address: IpAddr, Station { mac, iface }: Station, now: Instant) {
+        let side = self.ifaces.get_mut(iface);
         side.neighbours.learn(address, mac, now);
         if side.group.learn(address, mac, now) {
             self.conflicts.forget(mac);
@@ -58,9 +58,14 @@ impl Forwarder {
 
     /// Notes that somebody has `vip`, or is about to take it. While this ATM is the active one, everybody else's claim is a
     /// conflict. To a backup no ATM's is: which of them is the active one it may know a moment later than the wire does.
-    pub(super) fn watch_claim(&mut self, vip: IpAddr, Station { mac, leg }: Station, now: Instant) {
+    pub(super) fn watch_claim(
+        &mut self,
+        vip: IpAddr,
+        Station { mac, iface }: Station,
+        now: Instant,
+    ) {
         let active = self.gate.may_speak(now).is_ok();
-        let group = &self.legs.get(leg).group;
+        let group = &self.ifaces.get(iface).group;
         let claimant = group.owner(mac);
         let conflict = match claimant {
             Claimant::Foreign => true,

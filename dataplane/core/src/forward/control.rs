@@ -13,7 +13,7 @@ use crate::connections::{Connections, Due, Flow, Record};
 use crate::counters::Event;
 use crate::gate::{Change, TxPermit};
 use crate::routes::Routes;
-use crate::{DropReason, ForwardingTable, Leg, MacAddr, Sink};
+use crate::{DropReason, ForwardingTable, IfaceId, MacAddr, Sink};
 
 impl Forwarder {
     /// So many records keep [`commit`](Self::commit) well below a millisecond.
@@ -39,7 +39,7 @@ impl Forwarder {
         self.connections
             .count_clients(limited.map(|service| service.id));
         self.counters.keep(&table);
-        let routes = Routes::compile(table, &self.routes, &mut self.legs, now);
+        let routes = Routes::compile(table, &self.routes, &mut self.ifaces, now);
         let vips_changed = !routes.has_vips_of(&self.routes);
         let peers_changed = !routes.has_peers_of(&self.routes);
         self.routes = routes;
@@ -62,22 +62,22 @@ impl Forwarder {
         }
     }
 
-    /// The IPv6 addresses of a leg have changed; see [`Interface`](crate::Interface).
+    /// The IPv6 addresses of an interface have changed; see [`Interface`](crate::Interface).
     pub fn set_addresses6(
         &mut self,
-        leg: Leg,
+        iface: IfaceId,
         address6: Option<Ipv6Addr>,
         link_local: Option<Ipv6Addr>,
     ) {
-        let interface = &mut self.legs.get_mut(leg).interface;
+        let interface = &mut self.ifaces.get_mut(iface).interface;
         interface.address6 = address6;
         interface.link_local = link_local;
         self.fast_path().void_all();
     }
 
-    /// Our Ethernet address on a leg, and its MTU, are these now.
-    pub fn set_link(&mut self, leg: Leg, mac: MacAddr, mtu: u16) {
-        let interface = &mut self.legs.get_mut(leg).interface;
+    /// Our Ethernet address on an interface, and its MTU, are these now.
+    pub fn set_link(&mut self, iface: IfaceId, mac: MacAddr, mtu: u16) {
+        let interface = &mut self.ifaces.get_mut(iface).interface;
         interface.mac = mac;
         interface.mtu = mtu;
         self.fast_path().void_all();
@@ -195,7 +195,7 @@ impl Forwarder {
             .gate
             .lease()
             .and_then(|lease| self.speaker.due().filter(|&due| due < lease.until));
-        let sides = self.legs.iter().map(|(_, side)| side);
+        let sides = self.ifaces.iter().map(|(_, side)| side);
         let questions =
             sides.flat_map(|side| [side.neighbours.poll_timeout(), side.group.poll_timeout()]);
         let question = questions.flatten().min();
@@ -219,12 +219,12 @@ impl Forwarder {
     pub fn handle_timeout(&mut self, now: Instant, out: &mut impl Sink) {
         self.announce(now, out);
         if self.may_ask() {
-            for (leg, side) in self.legs.iter_mut() {
+            for (iface, side) in self.ifaces.iter_mut() {
                 let (interface, counters) = (&side.interface, &mut self.counters);
-                if side.neighbours.ask(leg, interface, now, out, counters) {
+                if side.neighbours.ask(iface, interface, now, out, counters) {
                     self.connections.fast_path.void_all();
                 }
-                side.group.ask(leg, interface, now, out, counters);
+                side.group.ask(iface, interface, now, out, counters);
             }
         }
         if self.path_mtus.expire(now) {
@@ -239,14 +239,14 @@ impl Forwarder {
 
     /// Our own address is never a VIP; were it one, asking in its name would claim it.
     fn may_ask(&self) -> bool {
-        let mut ours = self.legs.iter().map(|(_, side)| side.interface.address);
+        let mut ours = self.ifaces.iter().map(|(_, side)| side.interface.address);
         !ours.any(|address| self.routes.is_vip(address.into()))
     }
 
     fn announce<S: Sink>(&mut self, now: Instant, out: &mut S) {
         match self.gate.permit(now, out) {
             Ok(mut permit) => self.speaker.announce(
-                &self.legs,
+                &self.ifaces,
                 &self.routes,
                 now,
                 &mut permit,

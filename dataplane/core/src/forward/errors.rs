@@ -12,7 +12,7 @@ use super::{Forwarder, Received};
 use crate::answers::{self, Problem};
 use crate::counters::Event;
 use crate::gate::TxPermit;
-use crate::legs::Exit;
+use crate::ifaces::Exit;
 use crate::wire::ip::Ip;
 use crate::wire::ipv6;
 use crate::{DropReason, Sink, Verdict, resets};
@@ -111,7 +111,7 @@ impl Forwarder {
                 .is_ok_and(|service| service.silent),
             None => self.routes.is_silent(packet.destination()),
         };
-        let silent = silent || self.is_gateway_of_others(packet.destination(), frame.leg);
+        let silent = silent || self.is_gateway_of_others(packet.destination(), frame.iface);
         if silent || segment.resets() || !self.refusal_limit.take(now) {
             return;
         }
@@ -141,11 +141,11 @@ impl Forwarder {
         now: Instant,
     ) -> Option<Exit> {
         if self.came_directly(frame) {
-            return Some(self.legs.exit(frame.sender()));
+            return Some(self.ifaces.exit(frame.sender()));
         }
         let route = self.route_to_client(sender, None, now).ok()?;
         Some(Exit {
-            leg: route.leg,
+            iface: route.iface,
             ours: route.source,
             to: route.next_hop?,
         })
@@ -153,7 +153,7 @@ impl Forwarder {
 
     /// Whether a frame came from its sender, or from the sender's router: no ATM passed it on.
     pub(super) fn came_directly(&self, frame: Received) -> bool {
-        let group = &self.legs.get(frame.leg).group;
+        let group = &self.ifaces.get(frame.iface).group;
         group.is_direct(frame.link.source)
     }
 }

@@ -38,7 +38,7 @@ use crate::counters::Counters;
 use crate::fragments::{Bounds, Fragments};
 use crate::frame::Offload;
 use crate::gate::{Gate, TxPermit};
-use crate::legs::{Legs, Side, Station};
+use crate::ifaces::{Ifaces, Side, Station};
 use crate::limiter::Limiter;
 use crate::path_mtus::PathMtus;
 use crate::rewrite;
@@ -51,7 +51,9 @@ use crate::wire::ip::Ip;
 use crate::wire::ipv4;
 use crate::wire::ipv6::{self, Ipv6};
 use crate::wire::nd::{self, Neighbour};
-use crate::{DropReason, Frame, Interface, Leg, Limits, MacAddr, RuleKey, Sink, Verdict, answers};
+use crate::{
+    DropReason, Frame, IfaceId, Interface, Limits, MacAddr, RuleKey, Sink, Verdict, answers,
+};
 use conf::Protocol;
 pub use replacement::Replacement;
 use segment::Segment;
@@ -76,7 +78,7 @@ pub struct About {
 /// at the `now` of the call (P1).
 #[derive(Debug)]
 pub struct Forwarder {
-    legs: Legs,
+    ifaces: Ifaces,
     gate: Gate,
     routes: Routes,
     connections: Connections,
@@ -105,7 +107,7 @@ impl Forwarder {
     /// A forwarder on one interface, with an empty table and no lease: until both are given every frame is the host's.
     pub fn new(interface: Interface, limits: Limits) -> Self {
         Self {
-            legs: Legs::new(interface),
+            ifaces: Ifaces::new(interface),
             gate: Gate::default(),
             routes: Routes::default(),
             connections: Connections::new(&limits),
@@ -126,25 +128,25 @@ impl Forwarder {
         }
     }
 
-    /// Adds the next leg. To be called before anything else; there can be 256.
-    pub fn add_leg(&mut self, interface: Interface) {
-        self.legs.add(interface);
+    /// Adds the next interface. To be called before anything else; there can be 256.
+    pub fn add_iface(&mut self, interface: Interface) {
+        self.ifaces.add(interface);
     }
 
-    /// Decides the fate of one frame that came by `leg`, and acts on it. `waited`: how long the frame sat in the socket.
+    /// Decides the fate of one frame that came by `iface`, and acts on it. `waited`: how long the frame sat in the socket.
     ///
     /// The frame's bytes may be changed (a partial checksum is finished, an echo is turned round), also when the
     /// verdict is a drop.
     pub fn receive(
         &mut self,
-        leg: Leg,
+        iface: IfaceId,
         frame: Frame<'_>,
         waited: Duration,
         now: Instant,
         out: &mut impl Sink,
     ) -> Verdict {
         self.about = About::default();
-        let verdict = self.decide(leg, frame, waited, now, out);
+        let verdict = self.decide(iface, frame, waited, now, out);
         self.counters.count(verdict, self.about);
         verdict
     }
@@ -182,11 +184,11 @@ impl Forwarder {
 
     /// The Ethernet address of a next hop towards servers, if it is known.
     pub fn next_hop(&self, address: IpAddr) -> Option<MacAddr> {
-        let known = |(_, side): (Leg, &Side)| {
+        let known = |(_, side): (IfaceId, &Side)| {
             let position = side.neighbours.position(address)?;
             side.neighbours.mac(position)
         };
-        self.legs.iter().find_map(known)
+        self.ifaces.iter().find_map(known)
     }
 
     /// Packets that wait for the record of their connection.
@@ -207,7 +209,7 @@ impl Forwarder {
 
     fn decide(
         &mut self,
-        leg: Leg,
+        iface: IfaceId,
         frame: Frame<'_>,
         waited: Duration,
         now: Instant,
@@ -223,7 +225,7 @@ impl Forwarder {
             ),
             ethernet::IPV6 if nd::is_message(packet) => {
                 return self
-                    .neighbour(leg, link, packet, waited, now, out)
+                    .neighbour(iface, link, packet, waited, now, out)
                     .unwrap_or_else(Verdict::Drop);
             }
             ethernet::IPV6 => (
@@ -232,15 +234,15 @@ impl Forwarder {
             ),
             ethernet::ARP => {
                 return self
-                    .arp(leg, link, packet, waited, now, out)
+                    .arp(iface, link, packet, waited, now, out)
                     .unwrap_or_else(Verdict::Drop);
             }
             _ => return Verdict::Host,
         };
         let for_vip = destination.is_some_and(|destination| self.routes.is_vip(destination));
-        let to_us = link.destination == self.legs.mac(leg);
+        let to_us = link.destination == self.ifaces.mac(iface);
         let frame = Received {
-            leg,
+            iface,
             link,
             offload: frame.offload,
             waited,
@@ -267,7 +269,7 @@ impl Forwarder {
 
     fn arp<S: Sink>(
         &mut self,
-        leg: Leg,
+        iface: IfaceId,
         link: Ethernet,
         packet: &[u8],
         waited: Duration,
@@ -277,20 +279,20 @@ impl Forwarder {
         let Some((sender, target)) = arp::addresses(packet) else {
             return Ok(Verdict::Host);
         };
-        // A VIP of another leg is nobody's business here.
-        let claims = self.is_vip_on(leg, sender.into());
-        let asks = self.is_vip_on(leg, target.into());
-        let by = |mac| Station { mac, leg };
+        // A VIP of another interface is nobody's business here.
+        let claims = self.is_vip_on(iface, sender.into());
+        let asks = self.is_vip_on(iface, target.into());
+        let by = |mac| Station { mac, iface };
         if !claims && !asks {
             if let Ok(arp) = Arp::parse(packet)
-                && !self.legs.are_ours(arp.sender_mac)
+                && !self.ifaces.are_ours(arp.sender_mac)
             {
                 self.learn(sender.into(), by(arp.sender_mac), now);
             }
             return Ok(Verdict::Host);
         }
         let arp = Arp::parse(packet).map_err(DropReason::Malformed)?;
-        if self.legs.are_ours(arp.sender_mac) {
+        if self.ifaces.are_ours(arp.sender_mac) {
             return Ok(Verdict::Host);
         }
         if claims {
@@ -301,21 +303,21 @@ impl Forwarder {
             self.watch_claim(target.into(), by(arp.sender_mac), now);
         }
         self.learn(sender.into(), by(arp.sender_mac), now);
-        if arp.operation == Operation::Reply || !self.is_to_us(leg, link) {
+        if arp.operation == Operation::Reply || !self.is_to_us(iface, link) {
             return Ok(Verdict::Host);
         }
         let mut permit = self.gate.permit(now, out)?;
         if is_stale(waited) {
             return Err(DropReason::Stale);
         }
-        speaker::answer(self.legs.ours(leg), &arp, &mut permit);
+        speaker::answer(self.ifaces.ours(iface), &arp, &mut permit);
         Ok(Verdict::Answered)
     }
 
     /// A neighbour solicitation or advertisement: ARP's part in IPv6.
     fn neighbour<S: Sink>(
         &mut self,
-        leg: Leg,
+        iface: IfaceId,
         link: Ethernet,
         packet: &[u8],
         waited: Duration,
@@ -323,11 +325,11 @@ impl Forwarder {
         out: &mut S,
     ) -> Result<Verdict, DropReason> {
         let is_vip =
-            |address: Option<Ipv6Addr>| address.is_some_and(|v6| self.is_vip_on(leg, v6.into()));
+            |address: Option<Ipv6Addr>| address.is_some_and(|v6| self.is_vip_on(iface, v6.into()));
         let concerns_vip = is_vip(nd::target(packet)) || is_vip(ipv6::source(packet));
         let parsed = Ipv6::parse(packet).and_then(|packet| Neighbour::parse(&packet));
         let neighbour = match parsed {
-            Ok(neighbour) if !self.legs.are_ours(link.source) => neighbour,
+            Ok(neighbour) if !self.ifaces.are_ours(link.source) => neighbour,
             Err(malformed) if concerns_vip => return Err(DropReason::Malformed(malformed)),
             Ok(_) | Err(_) => return Ok(Verdict::Host),
         };
@@ -340,25 +342,25 @@ impl Forwarder {
         let claimed = [neighbour.source, speaker].map(IpAddr::from);
         if let Some(vip) = claimed
             .into_iter()
-            .find(|claimed| self.is_vip_on(leg, *claimed))
+            .find(|claimed| self.is_vip_on(iface, *claimed))
         {
             let mac = neighbour.link.unwrap_or(link.source);
-            return self.foreign_claim(vip, Station { mac, leg }, now);
+            return self.foreign_claim(vip, Station { mac, iface }, now);
         }
         if let Some(mac) = neighbour.link {
-            self.learn(speaker.into(), Station { mac, leg }, now);
+            self.learn(speaker.into(), Station { mac, iface }, now);
         } else if !asks {
             // Who was asked by unicast need not say its address again (RFC 4861 §7.2.4).
-            let side = self.legs.get_mut(leg);
+            let side = self.ifaces.get_mut(iface);
             side.neighbours.confirm(speaker.into(), link.source, now);
             side.group.confirm(speaker.into(), link.source, now);
         }
         if asks && neighbour.source.is_unspecified() && concerns_vip {
             // Somebody wants to take the VIP (RFC 4862 §5.4.2).
             let mac = link.source;
-            self.watch_claim(neighbour.target.into(), Station { mac, leg }, now);
+            self.watch_claim(neighbour.target.into(), Station { mac, iface }, now);
         }
-        if !asks || !concerns_vip || !(self.is_to_us(leg, link) || link.destination.is_group()) {
+        if !asks || !concerns_vip || !(self.is_to_us(iface, link) || link.destination.is_group()) {
             return Ok(Verdict::Host);
         }
         let mut permit = self.gate.permit(now, out)?;
@@ -370,19 +372,19 @@ impl Forwarder {
         } else {
             Some((neighbour.link.unwrap_or(link.source), neighbour.source))
         };
-        let (ours, target) = (self.legs.ours(leg), neighbour.target);
+        let (ours, target) = (self.ifaces.ours(iface), neighbour.target);
         let router = self.routes.is_gateway(target.into());
         speaker::advertise(ours, target, router, asker, &mut permit);
         Ok(Verdict::Answered)
     }
 
-    /// Whether this is a VIP that is announced by this leg.
-    fn is_vip_on(&self, leg: Leg, address: IpAddr) -> bool {
-        self.routes.leg_of(address) == Some(leg)
+    /// Whether this is a VIP that is announced by this interface.
+    fn is_vip_on(&self, iface: IfaceId, address: IpAddr) -> bool {
+        self.routes.iface_of(address) == Some(iface)
     }
 
-    fn is_to_us(&self, leg: Leg, link: Ethernet) -> bool {
-        link.destination == self.legs.mac(leg) || link.destination == MacAddr::BROADCAST
+    fn is_to_us(&self, iface: IfaceId, link: Ethernet) -> bool {
+        link.destination == self.ifaces.mac(iface) || link.destination == MacAddr::BROADCAST
     }
 
     fn vip_packet<S: Sink>(
@@ -434,7 +436,7 @@ impl Forwarder {
             return decided;
         }
         match Icmp::parse(packet).map_err(DropReason::Malformed)? {
-            Icmp::EchoRequest if self.is_gateway_of_others(packet.destination(), frame.leg) => {
+            Icmp::EchoRequest if self.is_gateway_of_others(packet.destination(), frame.iface) => {
                 Err(DropReason::UnsupportedIcmp)
             }
             Icmp::EchoRequest => {
@@ -493,7 +495,7 @@ impl Forwarder {
 /// What is known of a frame besides its packet.
 #[derive(Clone, Copy, Debug)]
 struct Received {
-    leg: Leg,
+    iface: IfaceId,
     link: Ethernet,
     offload: Offload,
     waited: Duration,
@@ -504,7 +506,7 @@ impl Received {
     fn sender(self) -> Station {
         Station {
             mac: self.link.source,
-            leg: self.leg,
+            iface: self.iface,
         }
     }
 }

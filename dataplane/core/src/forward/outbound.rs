@@ -183,14 +183,14 @@ impl Forwarder {
         let port = pin.source_port.ok_or(DropReason::NoConnection)?;
         let destination = (server.address, port.get());
         let neighbour = server.neighbour.ok_or(DropReason::NoNeighbour)?;
-        let side = self.legs.get_mut(server.leg);
+        let side = self.ifaces.get_mut(server.iface);
         let Some(mac) = side.neighbours.mac(neighbour) else {
             side.neighbours.want(neighbour);
             return Err(DropReason::NoNeighbour);
         };
         Ok(Way {
             route: Route {
-                leg: server.leg,
+                iface: server.iface,
                 source: side.interface.mac,
                 next_hop: Some(mac),
                 tunnel: None,

@@ -29,7 +29,7 @@ impl Forwarder {
         if !self.routes.has_tunnels() || source.is_none_or(|source| !icmp::may_be(source, packet)) {
             return;
         }
-        let Some(leg) = destination.and_then(|destination| self.legs.with(destination)) else {
+        let Some(iface) = destination.and_then(|destination| self.ifaces.with(destination)) else {
             return;
         };
         let Ok(packet) = Ip::parse_mut(packet) else {
@@ -41,7 +41,7 @@ impl Forwarder {
         let Some(TooBig { mtu, quote }) = TooBig::parse(&packet) else {
             return;
         };
-        let (server, link) = (quote.destination, self.legs.get(leg).interface.mtu);
+        let (server, link) = (quote.destination, self.ifaces.get(iface).interface.mtu);
         let is_outer = matches!(quote.protocol, ipv4::IPIP | ipv6::IPV6)
             && quote.source == packet.destination()
             && self.routes.is_tunnel_end(server);

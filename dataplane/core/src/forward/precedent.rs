@@ -46,7 +46,7 @@ impl Forwarder {
         let follows_routes =
             service.outbound || (direction == Direction::ToClient && way_back.is_none());
         let is_own =
-            self.legs.are_ours(way.route.next_hop?) || self.legs.are_ours(frame.link.source);
+            self.ifaces.are_ours(way.route.next_hop?) || self.ifaces.are_ours(frame.link.source);
         let may_learn = way.translation.is_some() || self.routes.has_callers();
         let was_relayed = may_learn && !self.came_directly(frame);
         if owner.id != service.id || follows_routes || is_own || was_relayed {
@@ -61,7 +61,7 @@ impl Forwarder {
                 source: SocketAddr::new(packet.source(), segment.source_port),
                 destination: SocketAddr::new(packet.destination(), segment.destination_port),
             },
-            leg: frame.leg,
+            iface: frame.iface,
             ours: frame.link.destination,
             sender: way_back
                 .filter(|_| direction == Direction::ToServer)

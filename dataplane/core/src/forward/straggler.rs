@@ -1,5 +1,5 @@
 //! Stragglers: frames for a VIP, and answers of servers behind NAT, from who has not heard of a failover yet. A backup passes them to
-//! the active ATM, on the leg by which they came.
+//! the active ATM, on the interface by which they came.
 //!
 //! Invariant: what is passed on came from no ATM and goes to one, so it is passed on once (ADR-0010).
 
@@ -9,7 +9,7 @@ use model::Instant;
 
 use super::way::{Piece, Way};
 use super::{Forwarder, Received, is_stale};
-use crate::legs::Station;
+use crate::ifaces::Station;
 use crate::rewrite::{self, Refusal, Route};
 use crate::wire::ip::Ip;
 use crate::{DropReason, Sink, Verdict, gate};
@@ -29,7 +29,7 @@ impl Forwarder {
         now: Instant,
         out: &mut S,
     ) -> Result<Verdict, DropReason> {
-        let side = self.legs.get(frame.leg);
+        let side = self.ifaces.get(frame.iface);
         if frame.link.destination != side.interface.mac
             || side.group.relay_to(frame.link.source).is_none()
         {
@@ -51,12 +51,12 @@ impl Forwarder {
         now: Instant,
         out: &mut S,
     ) -> Result<Verdict, DropReason> {
-        let side = self.legs.get(frame.leg);
+        let side = self.ifaces.get(frame.iface);
         let Some(mac) = side.group.relay_to(frame.link.source) else {
             return Err(silent);
         };
-        let (leg, mtu) = (frame.leg, side.interface.mtu);
-        let exit = self.legs.exit(Station { mac, leg });
+        let (iface, mtu) = (frame.iface, side.interface.mtu);
+        let exit = self.ifaces.exit(Station { mac, iface });
         if is_stale(frame.waited) {
             return Err(DropReason::Stale);
         }
@@ -64,7 +64,7 @@ impl Forwarder {
             return Err(DropReason::RelayLimited);
         }
         let route = Route {
-            leg,
+            iface,
             source: exit.ours,
             next_hop: Some(exit.to),
             tunnel: None,

@@ -13,12 +13,12 @@ use super::{Forwarder, Received};
 use crate::connections::{Flow, Peer};
 use crate::frame::Offload;
 use crate::gate::TxPermit;
-use crate::legs::Station;
+use crate::ifaces::Station;
 use crate::rewrite::nat::{self, Translation};
 use crate::rewrite::{self, Plan, Refusal, Route, Tunnel};
 use crate::routes::Server;
 use crate::wire::ip::Ip;
-use crate::{DropReason, Hop, Interface, Leg, Sink, Verdict};
+use crate::{DropReason, Hop, IfaceId, Interface, Sink, Verdict};
 
 /// Headers of IPv4 and TCP, of IPv6 and TCP: what an MSS does not count (RFC 9293 §3.7.1).
 const V4_HEADERS: u16 = 40;
@@ -67,16 +67,16 @@ impl Forwarder {
         } else {
             None
         };
-        let leg = server.leg;
-        let side = self.legs.get(leg);
+        let iface = server.iface;
+        let side = self.ifaces.get(iface);
         let source = side.interface.mac;
         let tunnel = tunnel(server, &side.interface)?;
         let (next_hop, (mtu, outer_mtu)) = if server.here {
-            // The loopback interface carries what any leg brings and the outer header around it.
+            // The loopback interface carries what any interface brings and the outer header around it.
             let overhead = tunnel.ok_or(DropReason::NotByTunnel)?.overhead();
             (
                 None,
-                (self.legs.widest().min(u16::MAX - overhead), u16::MAX),
+                (self.ifaces.widest().min(u16::MAX - overhead), u16::MAX),
             )
         } else {
             let link = side.interface.mtu;
@@ -85,14 +85,14 @@ impl Forwarder {
             });
             let neighbour = server.neighbour.ok_or(DropReason::NoNeighbour)?;
             let Some(mac) = side.neighbours.mac(neighbour) else {
-                self.legs.get_mut(leg).neighbours.want(neighbour);
+                self.ifaces.get_mut(iface).neighbours.want(neighbour);
                 return Err(DropReason::NoNeighbour);
             };
             (Some(mac), mtus)
         };
         Ok(Way {
             route: Route {
-                leg,
+                iface,
                 source,
                 next_hop,
                 tunnel,
@@ -241,15 +241,15 @@ impl Forwarder {
     ) -> Result<Route, DropReason> {
         let station = match way_back {
             Some(station) => Some(station),
-            None => match self.legs.with(client) {
-                Some(leg) => Some(self.legs.ours(leg)),
+            None => match self.ifaces.with(client) {
+                Some(iface) => Some(self.ifaces.ours(iface)),
                 None => self.next_station(client, now),
             },
         };
-        let Station { mac, leg } = station.ok_or(DropReason::NoNeighbour)?;
-        let interface = &self.legs.get(leg).interface;
+        let Station { mac, iface } = station.ok_or(DropReason::NoNeighbour)?;
+        let interface = &self.ifaces.get(iface).interface;
         Ok(Route {
-            leg,
+            iface,
             source: interface.mac,
             next_hop: Some(mac),
             tunnel: None,
@@ -260,10 +260,10 @@ impl Forwarder {
 
     /// The next hop to an address as the kernel's routes say; `None`: it has none, or is asked for.
     fn next_station(&mut self, to: IpAddr, now: Instant) -> Option<Station> {
-        let Hop { leg, address } = self.routes.next_hop.of(to)?;
-        let neighbours = &mut self.legs.get_mut(leg).neighbours;
+        let Hop { iface, address } = self.routes.next_hop.of(to)?;
+        let neighbours = &mut self.ifaces.get_mut(iface).neighbours;
         let mac = neighbours.resolve(address, now)?;
-        Some(Station { mac, leg })
+        Some(Station { mac, iface })
     }
 
     /// Whether a frame came from where the server is. Others may know its address.
@@ -271,35 +271,35 @@ impl Forwarder {
         let server = self.routes.server(server);
         // With full NAT the way back is the server's own choice.
         server.is_ok_and(|server| {
-            let is_there = server.neighbour.is_some() && server.leg == frame.leg;
+            let is_there = server.neighbour.is_some() && server.iface == frame.iface;
             is_there || server.source.is_some()
         })
     }
 
     /// Whether nobody can have this source address where the packet came from: it is one of another
-    /// leg's network, or stands for all hosts of one.
+    /// interface's network, or stands for all hosts of one.
     pub(super) fn is_misplaced(&self, source: IpAddr, frame: Received) -> bool {
-        let here = &self.legs.get(frame.leg).interface;
+        let here = &self.ifaces.get(frame.iface).interface;
         if here.is_near(source) {
             return here.is_broadcast(source);
         }
-        // What another ATM passed on may come by any leg.
-        if !self.legs.are_several() || !self.came_directly(frame) {
+        // What another ATM passed on may come by any interface.
+        if !self.ifaces.are_several() || !self.came_directly(frame) {
             return false;
         }
         let hop = self.routes.next_hop.of(source);
-        hop.is_some_and(|hop| hop.leg != frame.leg && hop.address == source)
+        hop.is_some_and(|hop| hop.iface != frame.iface && hop.address == source)
     }
 
     /// Whether a packet is for the gateway of servers, and comes from another network: there the
     /// gateway is nobody.
-    pub(super) fn is_gateway_of_others(&self, to: IpAddr, leg: Leg) -> bool {
-        self.routes.is_gateway(to) && self.routes.leg_of(to) != Some(leg)
+    pub(super) fn is_gateway_of_others(&self, to: IpAddr, iface: IfaceId) -> bool {
+        self.routes.is_gateway(to) && self.routes.iface_of(to) != Some(iface)
     }
 
-    /// Whether any leg has this address.
+    /// Whether any interface has this address.
     pub(super) fn is_own_address(&self, address: IpAddr) -> bool {
-        self.legs.with(address).is_some()
+        self.ifaces.with(address).is_some()
     }
 
     /// Whether this or another ATM has this address.

@@ -18,7 +18,7 @@ use crate::wire::ethernet::{self, Ethernet};
 use crate::wire::ip::Ip;
 use crate::wire::tcp::{self, Tcp};
 use crate::wire::{ipv4, ipv6, udp};
-use crate::{DropReason, Leg, MacAddr, Malformed, Sink, Verdict};
+use crate::{DropReason, IfaceId, MacAddr, Malformed, Sink, Verdict};
 
 /// TTL of the outer header (RFC 1700's default; the way to a server is short).
 const TTL: u8 = 64;
@@ -38,7 +38,7 @@ const WHOLE_MAX: usize = ethernet::HEADER_LEN + ipv6::HEADER_LEN;
 /// The way to a server.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Route {
-    pub(crate) leg: Leg,
+    pub(crate) iface: IfaceId,
     pub(crate) source: MacAddr,
     /// `None`: to the host's own stack, without an Ethernet header.
     pub(crate) next_hop: Option<MacAddr>,
@@ -73,7 +73,7 @@ impl Route {
         {
             let whole = (head, body);
             outer::send(
-                self.leg,
+                self.iface,
                 whole,
                 tunnel,
                 self.outer_mtu,
@@ -83,7 +83,7 @@ impl Route {
             return;
         }
         match self.next_hop {
-            Some(_) => permit.transmit(self.leg, head, body),
+            Some(_) => permit.transmit(self.iface, head, body),
             None => permit.deliver(head, body),
         }
     }
@@ -303,7 +303,7 @@ pub(crate) fn send_uncut<B: Deref<Target = [u8]>, S: Sink>(
         segment,
         is_ipv6: matches!(packet, Ip::V6(_)),
     };
-    permit.transmit_uncut(route.leg, head.bytes(), packet.bytes(), uncut)
+    permit.transmit_uncut(route.iface, head.bytes(), packet.bytes(), uncut)
 }
 
 /// The headers in front of a body: Ethernet, the outer one of a tunnel, and what the pieces need.

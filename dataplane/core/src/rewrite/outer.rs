@@ -4,17 +4,17 @@
 use super::{HEAD_MAX, Head, Tunnel};
 use crate::gate::TxPermit;
 use crate::wire::{ethernet, ipv4, ipv6};
-use crate::{Leg, Sink};
+use crate::{IfaceId, Sink};
 
 /// The longest head of a fragment: that of the whole, and a fragment header.
 const FRAGMENT_HEAD_MAX: usize = HEAD_MAX + ipv6::FRAGMENT_LEN;
 /// Fragment offsets count units of 8 bytes.
 const UNIT: usize = 8;
 
-/// Sends `whole` out of a leg, its head and its body, in packets of `mtu` bytes at most. What is in front of the tunnel's load is in
+/// Sends `whole` out of an interface, its head and its body, in packets of `mtu` bytes at most. What is in front of the tunnel's load is in
 /// the head. An `mtu` in which nothing fits is none that a path has: IPv6 has 1280 bytes at least, IPv4 68 (RFC 791 §3.2).
 pub(super) fn send<S: Sink>(
-    leg: Leg,
+    iface: IfaceId,
     (head, body): (&[u8], &[u8]),
     tunnel: Tunnel,
     mtu: u16,
@@ -62,7 +62,7 @@ pub(super) fn send<S: Sink>(
             Some(from) => (&[][..], from),
         };
         head.push(first);
-        permit.transmit(leg, head.bytes(), &body[from..end - load.len()]);
+        permit.transmit(iface, head.bytes(), &body[from..end - load.len()]);
     }
 }
 

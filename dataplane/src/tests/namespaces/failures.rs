@@ -223,7 +223,7 @@ fn config(interface: &str) -> EngineConfig {
     EngineConfig {
         threads: 1,
         offload: crate::OffloadMode::Auto,
-        legs: vec![interface.into()],
+        ifaces: vec![interface.into()],
         port: PortKind::Ring,
         limits: Limits {
             pending_max: 10,

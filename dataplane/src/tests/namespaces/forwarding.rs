@@ -89,7 +89,7 @@ fn the_last_handle_ends_the_engine() {
         let config = crate::EngineConfig {
             threads: 1,
             offload: crate::OffloadMode::Auto,
-            legs: vec!["e0".into()],
+            ifaces: vec!["e0".into()],
             port: PortKind::Ring,
             limits: dataplane_core::Limits {
                 pending_max: 1,
@@ -156,7 +156,7 @@ fn talks(test: &str, kind: PortKind, method: ForwardingMethod, mtu: u16) {
         assert_eq!(stats.count(count), 0, "{}", count.name());
     }
     let snapshot = block_on(router.handle.snapshot()).unwrap();
-    assert_eq!(snapshot.legs[0].missed.truncated, 0);
+    assert_eq!(snapshot.ifaces[0].missed.truncated, 0);
     assert!(snapshot.verdicts.verdict(dataplane_core::Verdict::Transmit) > 0);
     assert_eq!(block_on(router.handle.shutdown()), crate::Ended::Shutdown);
 }

@@ -274,7 +274,7 @@ impl Router {
         let config = crate::EngineConfig {
             threads,
             offload,
-            legs: vec!["e0".into()],
+            ifaces: vec!["e0".into()],
             port: kind,
             limits: Limits {
                 pending_max: 1000,
@@ -318,7 +318,7 @@ pub(crate) fn table(method: ForwardingMethod) -> ForwardingTable {
         applied_index: 1,
         next_hop: NextHop::default(),
         sticky: StickyRules::default(),
-        vip_legs: vec![],
+        vip_ifaces: vec![],
         atms: vec![],
         callers: vec![],
         vips: vec![VIP.into()],

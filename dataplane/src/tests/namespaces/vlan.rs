@@ -54,7 +54,7 @@ fn tagged(test: &str, kind: PortKind) {
     let mut seen = Vec::new();
     let all = eventually(Duration::from_secs(10), || {
         seen.extend(at_server.try_iter());
-        let other = block_on(router.handle.snapshot()).unwrap().legs[0]
+        let other = block_on(router.handle.snapshot()).unwrap().ifaces[0]
             .missed
             .other_vlan;
         other == OF_ANOTHER && forwarded(&seen).len() == WITH_PRIORITY + UNTAGGED

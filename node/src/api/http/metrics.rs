@@ -219,15 +219,15 @@ impl Scrape {
             ];
             self.add("atm_service_frames_total", labels, row.value);
         }
-        for leg in &all.by_interface {
+        for iface in &all.by_interface {
             for (kind, frames) in [
-                ("received", leg.received),
-                ("sent", leg.sent),
-                ("missed", leg.missed),
+                ("received", iface.received),
+                ("sent", iface.sent),
+                ("missed", iface.missed),
             ] {
                 self.add(
                     "atm_interface_frames_total",
-                    &[("interface", &leg.interface), ("kind", kind)],
+                    &[("interface", &iface.interface), ("kind", kind)],
                     frames,
                 );
             }

@@ -9,7 +9,7 @@ use futures_util::future::BoxFuture;
 use model::command::{Command, Control, Response as Applied};
 use model::ids::NodeId;
 use model::level::Level;
-use model::state::{LegEntry, MemberEntry};
+use model::state::{IfaceEntry, MemberEntry};
 use openraft::async_runtime::WatchReceiver;
 use prost::bytes::Bytes;
 use proto::peer::v1;
@@ -49,7 +49,7 @@ pub(crate) struct Myself {
     /// Its name in AtmPool.
     pub(crate) name: String,
     /// The interfaces by which it forwards.
-    legs: Vec<LegEntry>,
+    ifaces: Vec<IfaceEntry>,
     /// SHA-256 of its configuration.
     pub(crate) digest: [u8; 32],
     /// Of its data directory.
@@ -85,26 +85,26 @@ pub(crate) enum Asks {
     ToReturn(u64),
 }
 
-fn leg_to(leg: &LegEntry) -> v1::Leg {
-    let addresses = leg.addresses.iter().map(|address| match address {
+fn iface_to(iface: &IfaceEntry) -> v1::Iface {
+    let addresses = iface.addresses.iter().map(|address| match address {
         IpAddr::V4(v4) => v4.octets().to_vec(),
         IpAddr::V6(v6) => v6.octets().to_vec(),
     });
-    v1::Leg {
-        interface: leg.interface.clone(),
+    v1::Iface {
+        interface: iface.interface.clone(),
         addresses: addresses.map(Bytes::from).collect(),
     }
 }
 
 /// What is no address is left out.
-fn leg_from(leg: v1::Leg) -> LegEntry {
-    let addresses = leg.addresses.iter().filter_map(|bytes| {
+fn iface_from(iface: v1::Iface) -> IfaceEntry {
+    let addresses = iface.addresses.iter().filter_map(|bytes| {
         let v4 = <[u8; 4]>::try_from(&bytes[..]).map(IpAddr::from);
         v4.or_else(|_| <[u8; 16]>::try_from(&bytes[..]).map(IpAddr::from))
             .ok()
     });
-    LegEntry {
-        interface: leg.interface,
+    IfaceEntry {
+        interface: iface.interface,
         addresses: addresses.collect(),
     }
 }
@@ -126,14 +126,14 @@ impl Myself {
     /// Before it takes part.
     pub(crate) fn new(
         name: String,
-        legs: Vec<LegEntry>,
+        ifaces: Vec<IfaceEntry>,
         digest: [u8; 32],
         incarnation: String,
         start: Start,
     ) -> Self {
         Self {
             name,
-            legs,
+            ifaces,
             digest,
             incarnation,
             start,
@@ -186,7 +186,7 @@ impl Myself {
             node: member.map_or(0, |member| member.node),
             starts: self.start.number,
             start: self.start.mark.clone(),
-            legs: self.legs.iter().map(leg_to).collect(),
+            ifaces: self.ifaces.iter().map(iface_to).collect(),
         }
     }
 
@@ -198,7 +198,7 @@ impl Myself {
             software: SOFTWARE.into(),
             reads: Level::newest(),
             name: self.name.clone(),
-            legs: self.legs.clone(),
+            ifaces: self.ifaces.clone(),
         }
     }
 
@@ -436,7 +436,7 @@ impl Introduction for Myself {
                     software: request.software,
                     reads: Level(u8::try_from(request.format_level).unwrap_or(u8::MAX)),
                     name: request.name,
-                    legs: request.legs.into_iter().map(leg_from).collect(),
+                    ifaces: request.ifaces.into_iter().map(iface_from).collect(),
                 };
                 // One that cannot hear of it asks again and again, and the log must not grow with
                 // that.

@@ -313,9 +313,10 @@ impl Machine {
                     .map(|ownership| ownership.name.as_str());
                 trace!(target: "lease", epoch = epoch.0, atm, index = id.index(), now_ns, "begun");
             }
-            // A member has said where its legs are.
-            let legs = matches!(response, Response::Registered) && core.state.current().is_some();
-            let changed = legs || matches!(response, Response::Applied(_) | Response::Health(true));
+            // A member has said where its interfaces are.
+            let ifaces = matches!(response, Response::Registered) && core.state.current().is_some();
+            let changed =
+                ifaces || matches!(response, Response::Applied(_) | Response::Health(true));
             let table = changed.then(|| core.state.clone());
             (response, table)
         };

@@ -46,16 +46,16 @@ const GROUPS: [MulticastGroup; 6] = [
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct View {
     /// The interfaces of the packet path.
-    pub legs: Vec<LegView>,
+    pub ifaces: Vec<IfaceView>,
     /// Routes on them.
     pub routes: Arc<RouteTable>,
     /// Addresses of all interfaces, sorted.
     pub own: Vec<IpAddr>,
 }
 
-/// What it knows of a leg.
+/// What it knows of an interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LegView {
+pub struct IfaceView {
     /// The interface's number. Another one of the same name has another.
     pub index: u32,
     /// Whether the interface can carry packets.
@@ -66,7 +66,7 @@ pub struct LegView {
     pub link: LinkState,
 }
 
-impl Default for LegView {
+impl Default for IfaceView {
     /// One that can carry packets, and has no IPv6 addresses.
     fn default() -> Self {
         Self {
@@ -175,8 +175,8 @@ impl Place {
     /// `few`: only the interfaces' networks and the default routes.
     fn look(&self, few: bool) -> io::Result<View> {
         let network = Network::read()?;
-        let leg = |name: &String| match network.link(name) {
-            Some(link) => LegView {
+        let iface = |name: &String| match network.link(name) {
+            Some(link) => IfaceView {
                 index: link.index,
                 running: link.running,
                 carried_by: link.carried_by,
@@ -187,13 +187,13 @@ impl Place {
                 },
             },
             // The others go on without it.
-            None => LegView {
+            None => IfaceView {
                 running: false,
-                ..LegView::default()
+                ..IfaceView::default()
             },
         };
-        let legs: Vec<LegView> = self.interfaces.iter().map(leg).collect();
-        if legs.iter().all(|leg| leg.index == 0) {
+        let ifaces: Vec<IfaceView> = self.interfaces.iter().map(iface).collect();
+        if ifaces.iter().all(|iface| iface.index == 0) {
             let missing = format!("there is no interface {}", self.interfaces.join(" "));
             return Err(io::Error::new(io::ErrorKind::NotFound, missing));
         }
@@ -203,9 +203,9 @@ impl Place {
                 warn!("the kernel has policy rules for further tables (see `ip rule`): checks obey them, packets go by the table main alone");
             });
         }
-        let links: Vec<u32> = legs.iter().map(|leg| leg.index).collect();
+        let links: Vec<u32> = ifaces.iter().map(|iface| iface.index).collect();
         Ok(View {
-            legs,
+            ifaces,
             routes: Arc::new(routes(&links, few)?),
             own: network.own(),
         })

@@ -195,7 +195,7 @@ fn the_kernels_routes_and_addresses_are_followed() {
 
             host.ip("addr add fd00:9::2/64 dev e0 nodad\n");
             until(&mut follower, "the preferred address", |view| {
-                view.legs[0].link.ours6.address == Some(preferred)
+                view.ifaces[0].link.ours6.address == Some(preferred)
             })
             .await;
             // The kernel does not tell of the IPv4 routes that go with a link.

@@ -17,7 +17,7 @@ use crate::health::{
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::level::Level;
 use crate::state::{
-    ConfigVersion, Current, LegEntry, MemberEntry, Ownership, ServerEntry, ServiceEntry, State,
+    ConfigVersion, Current, IfaceEntry, MemberEntry, Ownership, ServerEntry, ServiceEntry, State,
 };
 use crate::trial::Trial;
 use conf::Config;
@@ -183,7 +183,7 @@ impl Stored for MemberEntry {
             software: self.software.clone(),
             format_level: self.reads.0.into(),
             name: self.name.clone(),
-            legs: forms(&self.legs),
+            ifaces: forms(&self.ifaces),
         }
     }
 
@@ -194,22 +194,22 @@ impl Stored for MemberEntry {
             software: form.software,
             reads: Level(small(form.format_level, "format_level")?),
             name: form.name,
-            legs: from_forms(form.legs)?,
+            ifaces: from_forms(form.ifaces)?,
         })
     }
 }
 
-impl Stored for LegEntry {
-    type Form = store::Leg;
+impl Stored for IfaceEntry {
+    type Form = store::Iface;
 
-    fn to_form(&self) -> store::Leg {
-        store::Leg {
+    fn to_form(&self) -> store::Iface {
+        store::Iface {
             interface: self.interface.clone(),
             addresses: self.addresses.iter().copied().map(to_bytes).collect(),
         }
     }
 
-    fn from_form(form: store::Leg) -> Result<Self, Malformed> {
+    fn from_form(form: store::Iface) -> Result<Self, Malformed> {
         let addresses = form.addresses.iter().map(|bytes| address(bytes));
         Ok(Self {
             interface: form.interface,

@@ -13,7 +13,7 @@ use crate::health::{EventKind, HOST, Order, OverrideKey, ScriptStep, Subject};
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::level::Level;
 use crate::revoked::Revoked;
-use crate::state::{LegEntry, MemberEntry, State};
+use crate::state::{IfaceEntry, MemberEntry, State};
 use crate::sticky::StickyKey;
 
 /// Every directive and every option.
@@ -92,7 +92,7 @@ fn commands() -> Vec<(&'static str, Command)> {
             software: "1.0.0".to_owned(),
             reads: Level(level),
             name: format!("10.1.0.{node}"),
-            legs: vec![LegEntry {
+            ifaces: vec![IfaceEntry {
                 interface: "eth1".to_owned(),
                 addresses: vec![
                     [172, 16, 0, 10].into(),

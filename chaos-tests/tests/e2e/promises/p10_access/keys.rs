@@ -227,7 +227,7 @@ fn without_keys_the_identity_of_the_group_makes_nobody_an_atm() {
         format_level: known.format_level,
         starts: 99,
         asks_to_take_part: true,
-        legs: vec![peer::Leg {
+        ifaces: vec![peer::Iface {
             interface: "eth0".to_owned(),
             addresses: vec![own.to_vec().into()],
         }],

@@ -19,7 +19,7 @@ use pcap_file::pcapng::blocks::interface_description::InterfaceDescriptionBlock;
 use pcap_file::pcapng::blocks::opt_common::CommonOption;
 
 use crate::testing::Recorder;
-use crate::{Leg, RuleKey, Sink};
+use crate::{IfaceId, RuleKey, Sink};
 
 /// A recorder that writes down what it records.
 #[derive(Debug, Default)]
@@ -65,9 +65,9 @@ impl Capture {
 }
 
 impl Sink for Capture {
-    fn transmit(&mut self, leg: Leg, head: &[u8], body: &[u8]) {
+    fn transmit(&mut self, iface: IfaceId, head: &[u8], body: &[u8]) {
         self.write_down(&[head, body].concat());
-        self.recorder.transmit(leg, head, body);
+        self.recorder.transmit(iface, head, body);
     }
 
     /// Written down as a frame from nobody to nobody.
@@ -88,8 +88,8 @@ impl Sink for Capture {
         self.recorder.open(key, pin)
     }
 
-    fn relay(&mut self, leg: Leg, head: &[u8], body: &[u8]) {
-        self.recorder.relay(leg, head, body);
+    fn relay(&mut self, iface: IfaceId, head: &[u8], body: &[u8]) {
+        self.recorder.relay(iface, head, body);
     }
 
     fn unstick(&mut self, key: StickyKey) -> bool {

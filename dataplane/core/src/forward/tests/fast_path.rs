@@ -12,7 +12,7 @@ impl Rig {
     fn is_offloaded(&mut self, frame: &[u8]) -> bool {
         let sent = self
             .twin
-            .run(&mut self.forwarder, Leg::FIRST, frame, self.now);
+            .run(&mut self.forwarder, IfaceId::FIRST, frame, self.now);
         assert_ne!(sent.len(), 1, "tc and XDP differ");
         !sent.is_empty()
     }
@@ -117,7 +117,7 @@ fn whatever_changes_the_way_of_a_connection_takes_it_from_the_kernel() {
             rig.forwarder.install(nat::nat_table(), rig.now)
         }),
         ("an MTU", |rig| {
-            rig.forwarder.set_link(Leg::FIRST, ATM, 1400)
+            rig.forwarder.set_link(IfaceId::FIRST, ATM, 1400)
         }),
         ("the deadline", |rig| rig.lease(1, rig.now)),
         ("another ownership", |rig| rig.lease(2, at(3_600_000))),

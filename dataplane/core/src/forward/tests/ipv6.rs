@@ -4,7 +4,7 @@ use std::net::Ipv6Addr;
 
 use super::*;
 use crate::testing::{Packet6, neighbour};
-use crate::{Checksum, Event, Gso, Leg, Malformed};
+use crate::{Checksum, Event, Gso, IfaceId, Malformed};
 
 pub(super) const VIP6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 0x100);
 pub(super) const CLIENT6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0xc, 0, 0, 0, 0, 7);
@@ -72,8 +72,16 @@ pub(super) fn table6() -> ForwardingTable {
 impl Rig {
     pub(super) fn active6() -> Self {
         let mut rig = Self::backup();
-        rig.forwarder.legs.get_mut(Leg::FIRST).interface.address6 = Some(ATM6);
-        rig.forwarder.legs.get_mut(Leg::FIRST).interface.link_local = Some(LINK_LOCAL);
+        rig.forwarder
+            .ifaces
+            .get_mut(IfaceId::FIRST)
+            .interface
+            .address6 = Some(ATM6);
+        rig.forwarder
+            .ifaces
+            .get_mut(IfaceId::FIRST)
+            .interface
+            .link_local = Some(LINK_LOCAL);
         rig.forwarder.install(table6(), rig.now);
         rig.tick();
         let told = neighbour(
@@ -164,7 +172,7 @@ fn what_is_too_big_is_told_with_the_right_mtu() {
     }
     // No IPv6 host can be told of such a link.
     let mut rig = Rig::active6();
-    rig.forwarder.legs.get_mut(Leg::FIRST).interface.mtu = 1270;
+    rig.forwarder.ifaces.get_mut(IfaceId::FIRST).interface.mtu = 1270;
     let big = tcp6(1, DIRECT6, SYN, &[7; 1271 - 60]).frame(ROUTER, ATM);
     assert_eq!(rig.raw(&big), drop(DropReason::PathTooNarrow));
 }
@@ -172,7 +180,11 @@ fn what_is_too_big_is_told_with_the_right_mtu() {
 #[test]
 fn without_an_address_of_our_own_there_is_no_tunnel() {
     let mut rig = Rig::active6();
-    rig.forwarder.legs.get_mut(Leg::FIRST).interface.address6 = None;
+    rig.forwarder
+        .ifaces
+        .get_mut(IfaceId::FIRST)
+        .interface
+        .address6 = None;
     assert_eq!(
         rig.raw(&tcp6(1, SIX_IN_SIX, SYN, b"").frame(ROUTER, ATM)),
         drop(DropReason::NoOwnAddress)
@@ -419,7 +431,11 @@ fn another_host_that_advertises_the_vip_is_contradicted() {
 #[test]
 fn a_failover_is_announced_to_all_nodes_and_next_hops_are_asked_for() {
     let mut rig = Rig::backup();
-    rig.forwarder.legs.get_mut(Leg::FIRST).interface.link_local = Some(LINK_LOCAL);
+    rig.forwarder
+        .ifaces
+        .get_mut(IfaceId::FIRST)
+        .interface
+        .link_local = Some(LINK_LOCAL);
     rig.forwarder.install(table6(), rig.now);
     rig.tick();
     let group: Ipv6Addr = "ff02::1:ff00:1".parse().unwrap();
@@ -462,7 +478,11 @@ fn the_gateway_of_ipv6_is_advertised_as_a_router_by_who_holds_the_lease() {
         Some(ROUTER),
     );
     let mut rig = Rig::backup();
-    rig.forwarder.legs.get_mut(Leg::FIRST).interface.link_local = Some(LINK_LOCAL);
+    rig.forwarder
+        .ifaces
+        .get_mut(IfaceId::FIRST)
+        .interface
+        .link_local = Some(LINK_LOCAL);
     let mut table = table6();
     table.vips.push(gateway.into());
     table.gateways.push(gateway.into());

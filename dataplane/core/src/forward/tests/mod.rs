@@ -9,9 +9,9 @@ mod fast_path;
 mod fragments;
 mod fuzz;
 mod icmp;
+mod ifaces;
 mod ipv6;
 mod lease;
-mod legs;
 mod nat;
 mod outbound;
 mod own_hosts;
@@ -40,7 +40,7 @@ use model::sticky::StickyRules;
 
 use crate::testing::{ACK, Packet, SYN, arp};
 use crate::{
-    Counters, DropReason, Forwarder, ForwardingTable, Frame, Interface, Lease, Leg, Limits,
+    Counters, DropReason, Forwarder, ForwardingTable, Frame, IfaceId, Interface, Lease, Limits,
     MacAddr, NextHop, Offload, Real, Replacement, Verdict, VirtualService,
 };
 use capture::Capture;
@@ -126,7 +126,7 @@ fn table() -> ForwardingTable {
         next_hop: NextHop::default(),
         sticky: StickyRules::default(),
         vips: vec![VIP.into()],
-        vip_legs: vec![],
+        vip_ifaces: vec![],
         atms: vec![],
         callers: vec![],
         silent_vips: vec![],
@@ -271,11 +271,17 @@ impl Rig {
     }
 
     fn frame(&mut self, bytes: &[u8], offload: Offload, waited: Duration) -> Verdict {
-        self.frame_by(Leg::FIRST, bytes, offload, waited)
+        self.frame_by(IfaceId::FIRST, bytes, offload, waited)
     }
 
-    fn frame_by(&mut self, leg: Leg, bytes: &[u8], offload: Offload, waited: Duration) -> Verdict {
-        let before = self.twin.run(&mut self.forwarder, leg, bytes, self.now);
+    fn frame_by(
+        &mut self,
+        iface: IfaceId,
+        bytes: &[u8],
+        offload: Offload,
+        waited: Duration,
+    ) -> Verdict {
+        let before = self.twin.run(&mut self.forwarder, iface, bytes, self.now);
         let sent = self.out.frames.len();
         let frame = Frame {
             bytes: &mut bytes.to_vec(),
@@ -283,10 +289,10 @@ impl Rig {
         };
         let verdict = self
             .forwarder
-            .receive(leg, frame, waited, self.now, &mut self.out);
+            .receive(iface, frame, waited, self.now, &mut self.out);
         // A test run has finished checksums, and no frame waits in the kernel.
         if offload == Offload::default() && verdict != drop(DropReason::Stale) {
-            let after = self.twin.run(&mut self.forwarder, leg, bytes, self.now);
+            let after = self.twin.run(&mut self.forwarder, iface, bytes, self.now);
             for of_kernel in before.into_iter().chain(after) {
                 assert_eq!(
                     verdict,

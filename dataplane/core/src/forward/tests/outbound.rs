@@ -4,13 +4,13 @@ use std::num::NonZeroU16;
 
 use model::connections::Pin;
 
-use super::legs::{BACK, active, backup, behind, sent, two_networks};
+use super::ifaces::{BACK, active, backup, behind, sent, two_networks};
 use super::*;
 use crate::testing::{FIN, RST};
 
 const SERVICE: u16 = 60;
 const TO: u16 = 25;
-const MACHINE: MacAddr = legs::SERVER_MAC;
+const MACHINE: MacAddr = ifaces::SERVER_MAC;
 /// On a network that only the ATMs know.
 const OTHER_ATM: Ipv4Addr = Ipv4Addr::new(192, 168, 7, 2);
 
@@ -50,7 +50,7 @@ fn with_outbound(mut rig: Rig) -> Rig {
 }
 
 fn out_of(port: u16, flags: u8, data: &[u8]) -> Packet {
-    Packet::tcp((legs::SERVER, port), (CLIENT, TO), flags, data)
+    Packet::tcp((ifaces::SERVER, port), (CLIENT, TO), flags, data)
 }
 
 fn key_of(port: u16) -> ConnectionKey {
@@ -78,7 +78,7 @@ fn router_answers(rig: &mut Rig) {
 }
 
 fn speaks(rig: &mut Rig, packet: &Packet) -> Verdict {
-    behind(rig, &packet.frame(MACHINE, legs::ATM_BEHIND))
+    behind(rig, &packet.frame(MACHINE, ifaces::ATM_BEHIND))
 }
 
 #[test]
@@ -91,14 +91,14 @@ fn a_server_calls_and_is_answered() {
     let onward = |packet: Packet, from: MacAddr, to| packet.with(|p| p.ttl -= 1).frame(from, to);
     let call = |flags, data: &[u8]| {
         let packet = Packet::tcp((VIP, 4000), (CLIENT, TO), flags, data);
-        (Leg::FIRST, onward(packet, ATM, ROUTER))
+        (IfaceId::FIRST, onward(packet, ATM, ROUTER))
     };
     assert_eq!(sent(&mut rig), [call(SYN, b"")]);
     for (flags, data) in [(SYN | ACK, &b""[..]), (ACK, b"220 ready"), (FIN | ACK, b"")] {
         let answer = Packet::tcp((CLIENT, TO), (VIP, 4000), flags, data);
         assert_eq!(rig.packet(&answer), Verdict::Transmit);
-        let packet = Packet::tcp((CLIENT, TO), (legs::SERVER, 4000), flags, data);
-        let frame = onward(packet, legs::ATM_BEHIND, MACHINE);
+        let packet = Packet::tcp((CLIENT, TO), (ifaces::SERVER, 4000), flags, data);
+        let frame = onward(packet, ifaces::ATM_BEHIND, MACHINE);
         assert_eq!(sent(&mut rig), [(BACK, frame)]);
         assert_eq!(
             speaks(&mut rig, &out_of(4000, ACK, b"EHLO")),
@@ -150,7 +150,7 @@ fn a_successor_goes_on_with_it() {
     let sent = sent(&mut rig);
     assert_eq!(
         (sent[0].0, &sent[0].1[26..30]),
-        (Leg::FIRST, &VIP.octets()[..])
+        (IfaceId::FIRST, &VIP.octets()[..])
     );
 }
 
@@ -176,7 +176,7 @@ fn nobody_outside_opens_one_and_what_has_ended_is_reset() {
 #[test]
 fn datagrams_before_the_record_wait_with_the_first() {
     let mut rig = with_outbound(active());
-    let ask = |what: &[u8]| Packet::udp((legs::SERVER, 4000), (CLIENT, 53), what);
+    let ask = |what: &[u8]| Packet::udp((ifaces::SERVER, 4000), (CLIENT, 53), what);
     for question in [b"A", b"B"] {
         assert_eq!(speaks(&mut rig, &ask(question)), Verdict::Held);
     }
@@ -187,7 +187,7 @@ fn datagrams_before_the_record_wait_with_the_first() {
     assert!(
         asked
             .iter()
-            .all(|(leg, frame)| *leg == Leg::FIRST && frame[26..30] == VIP.octets())
+            .all(|(iface, frame)| *iface == IfaceId::FIRST && frame[26..30] == VIP.octets())
     );
 }
 
@@ -198,7 +198,7 @@ fn nobody_speaks_as_a_server_from_the_clients_network() {
     assert_eq!(rig.raw(&call.frame(ROUTER, ATM)), Verdict::Host);
     assert_eq!(rig.packet(&tcp(9, NAT, SYN, b"")), Verdict::Transmit);
     sent(&mut rig);
-    let reset = Packet::tcp((legs::SERVER, NAT), (CLIENT, 9), RST, b"");
+    let reset = Packet::tcp((ifaces::SERVER, NAT), (CLIENT, 9), RST, b"");
     assert_eq!(rig.raw(&reset.frame(ROUTER, ATM)), Verdict::Host);
     assert_eq!((rig.out.opened.len(), sent(&mut rig)), (0, vec![]));
 }
@@ -206,7 +206,7 @@ fn nobody_speaks_as_a_server_from_the_clients_network() {
 #[test]
 fn an_atm_is_not_outside() {
     let mut rig = with_outbound(active());
-    let answer = Packet::tcp((legs::SERVER, 25), (OTHER_ATM, 4000), SYN | ACK, b"");
+    let answer = Packet::tcp((ifaces::SERVER, 25), (OTHER_ATM, 4000), SYN | ACK, b"");
     assert_eq!(speaks(&mut rig, &answer), Verdict::Host);
     assert_eq!(sent(&mut rig), []);
 }
@@ -223,7 +223,7 @@ fn what_a_server_by_tunnel_answers_is_carried_on() {
     let answer = Packet::tcp((VIP, UNREPLICATED), (CLIENT, 9), SYN | ACK, b"");
     assert_eq!(speaks(&mut rig, &answer), Verdict::Transmit);
     let onward = answer.with(|p| p.ttl -= 1).frame(ATM, ROUTER);
-    assert_eq!(sent(&mut rig), [(Leg::FIRST, onward)]);
+    assert_eq!(sent(&mut rig), [(IfaceId::FIRST, onward)]);
     // It does not know of such a connection.
     let other = Packet::tcp((VIP, UNREPLICATED), (CLIENT, 10), SYN | ACK, b"");
     assert_eq!(speaks(&mut rig, &other), Verdict::Host);
@@ -232,7 +232,7 @@ fn what_a_server_by_tunnel_answers_is_carried_on() {
 #[test]
 fn the_parts_of_its_first_datagram_leave_together() {
     let mut rig = with_outbound(active());
-    let whole = Packet::udp((legs::SERVER, 4000), (CLIENT, 53), &[7; 1200]);
+    let whole = Packet::udp((ifaces::SERVER, 4000), (CLIENT, 53), &[7; 1200]);
     let part = |at: usize, more: u16| {
         whole.clone().with(|p| {
             p.payload = p.payload[at..(at + 800).min(1208)].to_vec();
@@ -247,8 +247,11 @@ fn the_parts_of_its_first_datagram_leave_together() {
     rig.record();
     let sent = sent(&mut rig);
     assert_eq!(sent.len(), 2);
-    for ((leg, frame), part) in sent.iter().zip(&parts) {
-        assert_eq!((*leg, &frame[26..30]), (Leg::FIRST, &VIP.octets()[..]));
+    for ((iface, frame), part) in sent.iter().zip(&parts) {
+        assert_eq!(
+            (*iface, &frame[26..30]),
+            (IfaceId::FIRST, &VIP.octets()[..])
+        );
         assert_eq!(frame[20..22], part.fragment.to_be_bytes());
     }
 }
@@ -272,11 +275,11 @@ fn a_late_record_of_another_server_carries_nothing_of_this_one() {
 #[test]
 fn a_server_hears_that_its_first_datagram_is_too_big_for_the_outside() {
     let mut rig = with_outbound(active());
-    rig.forwarder.set_link(Leg::FIRST, ATM, 1300);
+    rig.forwarder.set_link(IfaceId::FIRST, ATM, 1300);
     assert_eq!(speaks(&mut rig, &out_of(4000, SYN, b"")), Verdict::Held);
     router_answers(&mut rig);
     rig.out.opened.clear();
-    let long = Packet::udp((legs::SERVER, 4000), (CLIENT, 53), &[7; 1350]);
+    let long = Packet::udp((ifaces::SERVER, 4000), (CLIENT, 53), &[7; 1350]);
     let long = long.with(|p| p.fragment = 0x4000);
     assert_eq!(speaks(&mut rig, &long), Verdict::FragmentationNeeded);
     let told = sent(&mut rig);

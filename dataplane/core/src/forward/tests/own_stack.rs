@@ -3,7 +3,7 @@
 use super::ipv6::{ATM6, CLIENT6, DIRECT6, FOUR_IN_SIX, SIX_IN_FOUR, SIX_IN_SIX, VIP6, table6};
 use super::*;
 use crate::testing::{FIN, Packet6};
-use crate::{Event, Gso, Leg, Tallied};
+use crate::{Event, Gso, IfaceId, Tallied};
 
 /// The table of both IP versions, with the tunnel's servers on this host and the others elsewhere.
 pub(super) fn table_here() -> ForwardingTable {
@@ -295,7 +295,11 @@ fn there_is_no_other_way_to_oneself_than_the_tunnel() {
     ] {
         assert_eq!(rig.raw(&frame), drop(DropReason::NotByTunnel), "{name}");
     }
-    rig.forwarder.legs.get_mut(Leg::FIRST).interface.address6 = None;
+    rig.forwarder
+        .ifaces
+        .get_mut(IfaceId::FIRST)
+        .interface
+        .address6 = None;
     let six = Packet6::tcp((CLIENT6, 1), (VIP6, SIX_IN_SIX), SYN, b"").frame(ROUTER, ATM);
     assert_eq!(rig.raw(&six), drop(DropReason::NoOwnAddress));
     assert!(rig.delivered().is_empty() && rig.sent().is_empty());

@@ -268,7 +268,7 @@ fn what_no_client_may_be_told_of_goes_in_fragments_of_the_tunnel() {
         (SIX_IN_FOUR, 20, 576),
     ] {
         let mut rig = Rig::active6();
-        rig.forwarder.legs.get_mut(Leg::FIRST).interface.mtu = u16::try_from(mtu).unwrap();
+        rig.forwarder.ifaces.get_mut(IfaceId::FIRST).interface.mtu = u16::try_from(mtu).unwrap();
         let syn = Packet6::tcp((CLIENT6, 1), (VIP6, port), SYN, b"");
         assert_eq!(rig.raw(&syn.frame(ROUTER, ATM)), Verdict::Transmit);
         rig.sent();

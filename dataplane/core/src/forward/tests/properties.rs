@@ -5,7 +5,7 @@ use proptest::sample::Index;
 
 use super::*;
 use crate::testing::{FIN, RST, sum};
-use crate::{Checksum, Event, Gso, Leg, OtherAtms};
+use crate::{Checksum, Event, Gso, IfaceId, OtherAtms};
 
 const THIRD_ATM: MacAddr = MacAddr([2, 0, 0, 0, 0, 0xd]);
 const OTHERS: [Ipv4Addr; 2] = [Ipv4Addr::new(10, 1, 0, 11), Ipv4Addr::new(10, 1, 0, 12)];
@@ -332,7 +332,8 @@ fn run(steps: Vec<Step>) -> Result<(), TestCaseError> {
                     elsewhere: false,
                     active: active.map(|at| OTHERS[usize::from(at)].into()),
                 };
-                rig.forwarder.set_other_atms(Leg::FIRST, others, rig.now);
+                rig.forwarder
+                    .set_other_atms(IfaceId::FIRST, others, rig.now);
             }
             Step::Install {
                 more,

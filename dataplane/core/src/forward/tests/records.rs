@@ -2,7 +2,7 @@
 
 use super::connections::{close, open};
 use super::*;
-use crate::{Event, Leg, OtherAtms};
+use crate::{Event, IfaceId, OtherAtms};
 
 #[test]
 fn a_backup_follows_the_records_and_closes_nothing() {
@@ -43,11 +43,11 @@ fn what_others_were_not_told_of_ends_when_another_one_is_active() {
         active,
     };
     rig.forwarder
-        .set_other_atms(Leg::FIRST, others(None), rig.now);
+        .set_other_atms(IfaceId::FIRST, others(None), rig.now);
     assert_eq!(rig.forwarder.connections(), 3, "it may be active again");
     let other = Some(SERVERS[2].into());
     rig.forwarder
-        .set_other_atms(Leg::FIRST, others(other), rig.now);
+        .set_other_atms(IfaceId::FIRST, others(other), rig.now);
     assert_eq!((rig.forwarder.connections(), rig.out.closed.len()), (1, 0));
 }
 
@@ -251,7 +251,8 @@ fn what_others_were_not_told_of_is_gone_however_soon_this_atm_is_active_again() 
         elsewhere: false,
         active: Some(SERVERS[2].into()),
     };
-    rig.forwarder.set_other_atms(Leg::FIRST, others, rig.now);
+    rig.forwarder
+        .set_other_atms(IfaceId::FIRST, others, rig.now);
     assert!((1..1000).contains(&rig.forwarder.connections()));
     // The other ATM has given one of them another server.
     let moved = key(1000, 3);

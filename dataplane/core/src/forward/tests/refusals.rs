@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::testing::{FIN, RST};
-use crate::{Event, Leg, OtherAtms};
+use crate::{Event, IfaceId, OtherAtms};
 
 const CLOSED: u16 = 9;
 
@@ -101,7 +101,8 @@ fn a_client_whose_packet_was_passed_on_is_told_by_the_way_of_the_kernel() {
         elsewhere: false,
         active: None,
     };
-    rig.forwarder.set_other_atms(Leg::FIRST, others, rig.now);
+    rig.forwarder
+        .set_other_atms(IfaceId::FIRST, others, rig.now);
     rig.tick();
     let here = |mac, address| arp((mac, ATM), 2, (mac, address), (ATM, ATM_ADDRESS));
     assert_eq!(rig.raw(&here(OTHER_ATM, other)), Verdict::Host);

@@ -3,7 +3,7 @@
 use super::*;
 use crate::testing::Recorder;
 use crate::testing::{Packet6, ethernet, neighbour, sum};
-use crate::{Checksum, Claimant, Event, FRAME_AGE_MAX, Gso, Leg, OtherAtms};
+use crate::{Checksum, Claimant, Event, FRAME_AGE_MAX, Gso, IfaceId, OtherAtms};
 
 const ACTIVE: MacAddr = OTHER_ATM;
 const THIRD: MacAddr = MacAddr([2, 0, 0, 0, 0, 0xd]);
@@ -33,7 +33,7 @@ fn introduced(mut rig: Rig, active: Option<Ipv4Addr>) -> Rig {
     table.vips.push(VIP6.into());
     rig.forwarder.install(table, rig.now);
     rig.forwarder
-        .set_other_atms(Leg::FIRST, others(active), rig.now);
+        .set_other_atms(IfaceId::FIRST, others(active), rig.now);
     rig.tick();
     answers(&mut rig, ACTIVE, ACTIVE_ADDRESS);
     answers(&mut rig, THIRD, THIRD_ADDRESS);
@@ -141,10 +141,10 @@ fn nothing_is_passed_on_without_an_active_atm_that_is_known() {
     let mut unheard = Rig::backup();
     unheard
         .forwarder
-        .set_other_atms(Leg::FIRST, others(Some(ACTIVE_ADDRESS)), unheard.now);
+        .set_other_atms(IfaceId::FIRST, others(Some(ACTIVE_ADDRESS)), unheard.now);
     let mut third_unheard = Rig::backup();
     third_unheard.forwarder.set_other_atms(
-        Leg::FIRST,
+        IfaceId::FIRST,
         others(Some(ACTIVE_ADDRESS)),
         third_unheard.now,
     );
@@ -152,7 +152,7 @@ fn nothing_is_passed_on_without_an_active_atm_that_is_known() {
     let mut ended = backup();
     ended
         .forwarder
-        .set_other_atms(Leg::FIRST, others(None), ended.now);
+        .set_other_atms(IfaceId::FIRST, others(None), ended.now);
     // Its host answers no question for its address any more.
     let mut lost = backup();
     lost.sleep(Duration::from_secs(40));
@@ -259,7 +259,7 @@ fn no_belief_makes_a_loop() {
                 elsewhere: false,
                 active: Some(ADDRESSES[active].into()),
             };
-            forwarder.set_other_atms(Leg::FIRST, told, at(0));
+            forwarder.set_other_atms(IfaceId::FIRST, told, at(0));
             for other in others {
                 let mut frame = arp(
                     (MACS[other], MacAddr::BROADCAST),
@@ -272,7 +272,8 @@ fn no_belief_makes_a_loop() {
                     bytes: &mut frame,
                     offload: Offload::default(),
                 };
-                let _host = forwarder.receive(Leg::FIRST, frame, Duration::ZERO, at(0), &mut out);
+                let _host =
+                    forwarder.receive(IfaceId::FIRST, frame, Duration::ZERO, at(0), &mut out);
             }
             rigs.push(forwarder);
         }
@@ -290,7 +291,7 @@ fn no_belief_makes_a_loop() {
                     offload: Offload::default(),
                 };
                 let verdict =
-                    rigs[to].receive(Leg::FIRST, received, Duration::ZERO, at(0), &mut out);
+                    rigs[to].receive(IfaceId::FIRST, received, Duration::ZERO, at(0), &mut out);
                 let Some(relayed) = out.relayed.pop() else {
                     assert_eq!(verdict, drop(DropReason::NotActive));
                     break;
@@ -412,7 +413,7 @@ fn what_atms_announce_is_a_conflict_to_the_active_one_alone() {
 fn a_claim_of_who_turns_out_to_be_an_atm_is_forgotten() {
     let mut rig = Rig::backup();
     rig.forwarder
-        .set_other_atms(Leg::FIRST, others(Some(ACTIVE_ADDRESS)), rig.now);
+        .set_other_atms(IfaceId::FIRST, others(Some(ACTIVE_ADDRESS)), rig.now);
     assert_eq!(rig.raw(&claim(ACTIVE)), Verdict::Host);
     assert_eq!(rig.raw(&claim(FOREIGN)), Verdict::Host);
     let who = |rig: &Rig| -> Vec<_> {
@@ -435,7 +436,7 @@ fn a_backup_of_atms_elsewhere_does_not_take_the_active_one_for_a_stranger() {
         elsewhere: true,
         ..OtherAtms::default()
     };
-    rig.forwarder.set_other_atms(Leg::FIRST, told, rig.now);
+    rig.forwarder.set_other_atms(IfaceId::FIRST, told, rig.now);
     assert_eq!(rig.raw(&claim(ACTIVE)), Verdict::Host);
     assert_eq!(rig.forwarder.conflicts(), []);
 }
@@ -530,11 +531,11 @@ fn answers_of_nat_servers_as_a_table() {
     // Nobody is active, or who is was not heard.
     let mut rig = backup_of_nat();
     rig.forwarder
-        .set_other_atms(Leg::FIRST, others(None), rig.now);
+        .set_other_atms(IfaceId::FIRST, others(None), rig.now);
     assert_eq!(rig.raw(&of(&answer(b""))), silent);
     let mut rig = Rig::backup();
     rig.forwarder
-        .set_other_atms(Leg::FIRST, others(Some(ACTIVE_ADDRESS)), rig.now);
+        .set_other_atms(IfaceId::FIRST, others(Some(ACTIVE_ADDRESS)), rig.now);
     rig.commit(&[ConnectionChange::Open(key(9, 5), ServerId(2).into())]);
     assert_eq!(rig.raw(&of(&answer(b""))), silent);
 }

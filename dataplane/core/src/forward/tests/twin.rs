@@ -12,7 +12,7 @@ use dataplane_bpf::Kernel;
 use model::Instant;
 
 use crate::wire::ipv4;
-use crate::{FastPath, Forwarder, Leg, RuleKey};
+use crate::{FastPath, Forwarder, IfaceId, RuleKey};
 
 /// Kernels that no test uses: loading one takes long. `None`: there is no BPF here.
 static SPARE: LazyLock<Option<Mutex<Vec<Kernel>>>> = LazyLock::new(|| {
@@ -39,7 +39,7 @@ impl Twin {
     pub(super) fn run(
         &mut self,
         forwarder: &mut Forwarder,
-        Leg(leg): Leg,
+        IfaceId(iface): IfaceId,
         frame: &[u8],
         now: Instant,
     ) -> Vec<Vec<u8>> {
@@ -70,8 +70,8 @@ impl Twin {
         kernel.set_generation(forwarder.fast_path().generation());
         kernel.set_epoch(forwarder.gate.lease().map_or(0, |lease| lease.epoch.0));
         kernel.set_deadline(forwarder.gate.may_speak(now).map_or(1, |()| u64::MAX));
-        for (Leg(other), _) in forwarder.legs.iter() {
-            kernel.set_interface(other, if other == leg { 1 } else { 2 });
+        for (IfaceId(other), _) in forwarder.ifaces.iter() {
+            kernel.set_interface(other, if other == iface { 1 } else { 2 });
         }
         let sent = kernel.rehearse(frame).unwrap();
         assert_eq!(kernel.lost(), 0);

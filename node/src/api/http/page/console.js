@@ -467,7 +467,7 @@ function renderMap() {
   }));
   const atmNodes = atms.map((atm) => ({
     id: `atm-${atm.name}`, name: atm.name, ...judgeAtm(atm),
-    details: [atm.legs.map((leg) => `${leg.interface} ${leg.addresses[0] ?? ""}`).join(", ")],
+    details: [atm.interfaces.map((iface) => `${iface.interface} ${iface.addresses[0] ?? ""}`).join(", ")],
   }));
   const serverNodes = servers.map((server) => {
     const load = plural(sum(server.services.map((offer) => offer.connections)), "connection");

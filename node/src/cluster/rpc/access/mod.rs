@@ -298,7 +298,7 @@ impl Access {
                 let mut members = state.members().values();
                 is_configured(self.atms(state))
                     || members.any(|member| {
-                        let mut own = member.legs.iter().flat_map(|leg| &leg.addresses);
+                        let mut own = member.ifaces.iter().flat_map(|iface| &iface.addresses);
                         is_other(&member.name) && own.any(|own| *own == address)
                     })
             })

@@ -8,9 +8,9 @@ use crate::{Interface, MacAddr};
 
 /// One of an ATM's interfaces, by its place in `interfaces` of atmd.toml.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Leg(pub u8);
+pub struct IfaceId(pub u8);
 
-impl Leg {
+impl IfaceId {
     /// Most ATMs have no other.
     pub const FIRST: Self = Self(0);
 }
@@ -19,30 +19,30 @@ impl Leg {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Hop {
     /// They leave here.
-    pub leg: Leg,
+    pub iface: IfaceId,
     /// The address itself, or a router's.
     pub address: IpAddr,
 }
 
 impl From<IpAddr> for Hop {
-    /// On the first leg.
+    /// On the first interface.
     fn from(address: IpAddr) -> Self {
-        let leg = Leg::FIRST;
-        Self { leg, address }
+        let iface = IfaceId::FIRST;
+        Self { iface, address }
     }
 }
 
-/// An Ethernet address, and the leg on whose network it is.
+/// An Ethernet address, and the interface on whose network it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Station {
     pub(crate) mac: MacAddr,
-    pub(crate) leg: Leg,
+    pub(crate) iface: IfaceId,
 }
 
-/// How a frame of ours leaves: from our address on a leg to somebody there.
+/// How a frame of ours leaves: from our address on an interface to somebody there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Exit {
-    pub(crate) leg: Leg,
+    pub(crate) iface: IfaceId,
     pub(crate) ours: MacAddr,
     pub(crate) to: MacAddr,
 }
@@ -59,7 +59,7 @@ pub(crate) struct Side {
 
 /// All of them; there is always a first.
 #[derive(Debug)]
-pub(crate) struct Legs {
+pub(crate) struct Ifaces {
     first: Side,
     others: Vec<Side>,
 }
@@ -82,7 +82,7 @@ impl Side {
     }
 }
 
-impl Legs {
+impl Ifaces {
     pub(crate) fn new(first: Interface) -> Self {
         Self {
             first: Side::new(first),
@@ -94,14 +94,14 @@ impl Legs {
         self.others.push(Side::new(interface));
     }
 
-    /// The side of a leg. One that there is not counts as the first: nobody names one.
+    /// The side of an interface. One that there is not counts as the first: nobody names one.
     #[inline]
     pub(crate) fn are_several(&self) -> bool {
         self.iter().nth(1).is_some()
     }
 
-    pub(crate) fn get(&self, leg: Leg) -> &Side {
-        match usize::from(leg.0).checked_sub(1) {
+    pub(crate) fn get(&self, iface: IfaceId) -> &Side {
+        match usize::from(iface.0).checked_sub(1) {
             None => &self.first,
             Some(at) => self.others.get(at).unwrap_or(&self.first),
         }
@@ -109,58 +109,58 @@ impl Legs {
 
     /// As [`get`](Self::get).
     #[inline]
-    pub(crate) fn get_mut(&mut self, leg: Leg) -> &mut Side {
-        match usize::from(leg.0).checked_sub(1) {
+    pub(crate) fn get_mut(&mut self, iface: IfaceId) -> &mut Side {
+        match usize::from(iface.0).checked_sub(1) {
             None => &mut self.first,
             Some(at) => self.others.get_mut(at).unwrap_or(&mut self.first),
         }
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (Leg, &Side)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (IfaceId, &Side)> {
         let all = std::iter::once(&self.first).chain(&self.others);
-        (0..).map(Leg).zip(all)
+        (0..).map(IfaceId).zip(all)
     }
 
-    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = (Leg, &mut Side)> {
+    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = (IfaceId, &mut Side)> {
         let all = std::iter::once(&mut self.first).chain(&mut self.others);
-        (0..).map(Leg).zip(all)
+        (0..).map(IfaceId).zip(all)
     }
 
-    /// Our Ethernet address on a leg.
-    pub(crate) fn mac(&self, leg: Leg) -> MacAddr {
-        self.get(leg).interface.mac
+    /// Our Ethernet address on an interface.
+    pub(crate) fn mac(&self, iface: IfaceId) -> MacAddr {
+        self.get(iface).interface.mac
     }
 
-    /// Ourselves, as the network of a leg sees us.
-    pub(crate) fn ours(&self, leg: Leg) -> Station {
+    /// Ourselves, as the network of an interface sees us.
+    pub(crate) fn ours(&self, iface: IfaceId) -> Station {
         Station {
-            mac: self.mac(leg),
-            leg,
+            mac: self.mac(iface),
+            iface,
         }
     }
 
-    /// The largest MTU of any leg.
+    /// The largest MTU of any interface.
     pub(crate) fn widest(&self) -> u16 {
         let mtus = self.iter().map(|(_, side)| side.interface.mtu);
         mtus.max().unwrap_or(self.first.interface.mtu)
     }
 
-    /// Whether an Ethernet address is ours on any leg.
+    /// Whether an Ethernet address is ours on any interface.
     pub(crate) fn are_ours(&self, mac: MacAddr) -> bool {
         self.iter().any(|(_, side)| side.interface.mac == mac)
     }
 
-    /// The leg that has this address itself.
-    pub(crate) fn with(&self, address: IpAddr) -> Option<Leg> {
+    /// The interface that has this address itself.
+    pub(crate) fn with(&self, address: IpAddr) -> Option<IfaceId> {
         let mut having = self.iter().filter(|(_, side)| side.has(address));
-        having.next().map(|(leg, _)| leg)
+        having.next().map(|(iface, _)| iface)
     }
 
     /// The way of a frame of ours to a station.
-    pub(crate) fn exit(&self, Station { mac, leg }: Station) -> Exit {
+    pub(crate) fn exit(&self, Station { mac, iface }: Station) -> Exit {
         Exit {
-            leg,
-            ours: self.mac(leg),
+            iface,
+            ours: self.mac(iface),
             to: mac,
         }
     }

@@ -5,7 +5,7 @@ use crate::testing::{FIN, RST};
 use crate::{FRAME_AGE_MAX, Hop, OtherAtms};
 
 /// The private network.
-pub(super) const BACK: Leg = Leg(1);
+pub(super) const BACK: IfaceId = IfaceId(1);
 pub(super) const ATM_BEHIND: MacAddr = MacAddr([2, 0, 0, 0, 7, 0xa]);
 const OTHER_ATM_BEHIND: MacAddr = MacAddr([2, 0, 0, 0, 7, 0xb]);
 pub(super) const SERVER_MAC: MacAddr = MacAddr([2, 0, 0, 0, 7, 1]);
@@ -15,22 +15,22 @@ const GATEWAY: Ipv4Addr = Ipv4Addr::new(172, 16, 0, 254);
 pub(super) const SERVER: Ipv4Addr = Ipv4Addr::new(172, 16, 0, 1);
 const NARROW: u16 = 1400;
 
-fn on_leg(address: IpAddr) -> Hop {
+fn on_iface(address: IpAddr) -> Hop {
     let is_behind = matches!(address, IpAddr::V4(v4) if v4.octets()[0] == 172);
-    let leg = if is_behind { BACK } else { Leg::FIRST };
-    Hop { leg, address }
+    let iface = if is_behind { BACK } else { IfaceId::FIRST };
+    Hop { iface, address }
 }
 
 /// All servers are behind, each by its own method.
 pub(super) fn two_networks() -> ForwardingTable {
     let mut table = table();
-    table.next_hop = NextHop::new(|address| Some(on_leg(address)));
+    table.next_hop = NextHop::new(|address| Some(on_iface(address)));
     table.vips.push(GATEWAY.into());
-    table.vip_legs = vec![(VIP.into(), Leg::FIRST), (GATEWAY.into(), BACK)];
+    table.vip_ifaces = vec![(VIP.into(), IfaceId::FIRST), (GATEWAY.into(), BACK)];
     table.gateways = vec![GATEWAY.into()];
     for server in &mut table.servers {
         server.address = SERVER.into();
-        server.next_hop = Some(on_leg(SERVER.into()));
+        server.next_hop = Some(on_iface(SERVER.into()));
     }
     table
 }
@@ -38,7 +38,7 @@ pub(super) fn two_networks() -> ForwardingTable {
 /// A backup that knows the server.
 pub(super) fn backup() -> Rig {
     let mut rig = Rig::with(ForwardingTable::default(), 10, 100);
-    rig.forwarder.add_leg(Interface {
+    rig.forwarder.add_iface(Interface {
         mac: ATM_BEHIND,
         address: ATM_ADDRESS_BEHIND,
         mtu: NARROW,
@@ -71,10 +71,10 @@ pub(super) fn active() -> Rig {
     rig
 }
 
-/// What was sent since the last call, and by which leg.
-pub(super) fn sent(rig: &mut Rig) -> Vec<(Leg, Vec<u8>)> {
-    let legs = std::mem::take(&mut rig.out.legs);
-    legs.into_iter().zip(rig.sent()).collect()
+/// What was sent since the last call, and by which interface.
+pub(super) fn sent(rig: &mut Rig) -> Vec<(IfaceId, Vec<u8>)> {
+    let ifaces = std::mem::take(&mut rig.out.ifaces);
+    ifaces.into_iter().zip(rig.sent()).collect()
 }
 
 /// A frame that came from the private network.
@@ -88,13 +88,13 @@ fn each_address_is_announced_on_its_own_network_alone() {
     rig.lease(1, at(3_600_000));
     let claims = |mac, address, target| arp((mac, MacAddr::BROADCAST), 1, (mac, address), target);
     let sent = sent(&mut rig);
-    for (leg, mac, address) in [(Leg::FIRST, ATM, VIP), (BACK, ATM_BEHIND, GATEWAY)] {
+    for (iface, mac, address) in [(IfaceId::FIRST, ATM, VIP), (BACK, ATM_BEHIND, GATEWAY)] {
         let claim = claims(mac, address, (MacAddr::ZERO, address));
-        let legs = sent.iter().filter(|(_, frame)| *frame == claim);
-        assert_eq!(legs.map(|(leg, _)| *leg).collect::<Vec<_>>(), [leg]);
+        let ifaces = sent.iter().filter(|(_, frame)| *frame == claim);
+        assert_eq!(ifaces.map(|(iface, _)| *iface).collect::<Vec<_>>(), [iface]);
     }
     // Nobody is told of an address on another network, and a claim there is not about ours.
-    for (leg, other) in [(Leg::FIRST, GATEWAY), (BACK, VIP)] {
+    for (iface, other) in [(IfaceId::FIRST, GATEWAY), (BACK, VIP)] {
         let asker = (ROUTER, CLIENT);
         let question = arp(
             (ROUTER, MacAddr::BROADCAST),
@@ -104,7 +104,7 @@ fn each_address_is_announced_on_its_own_network_alone() {
         );
         let claim = claims(ROUTER, other, (MacAddr::ZERO, other));
         for frame in [question, claim] {
-            let verdict = rig.frame_by(leg, &frame, Offload::default(), Duration::ZERO);
+            let verdict = rig.frame_by(iface, &frame, Offload::default(), Duration::ZERO);
             assert_eq!(verdict, Verdict::Host);
         }
     }
@@ -127,7 +127,7 @@ fn nat_between_two_networks() {
         assert_eq!(verdict, Verdict::Transmit);
         let packet = Packet::tcp((VIP, NAT), (CLIENT, 9), flags, data);
         let frame = packet.with(|p| p.ttl -= 1).frame(ATM, ROUTER);
-        assert_eq!(sent(&mut rig), [(Leg::FIRST, frame)]);
+        assert_eq!(sent(&mut rig), [(IfaceId::FIRST, frame)]);
     }
 }
 
@@ -139,11 +139,11 @@ fn a_tunnel_begins_at_the_address_on_the_servers_network() {
         Verdict::Transmit
     );
     let sent = sent(&mut rig);
-    let [(leg, frame)] = &sent[..] else {
+    let [(iface, frame)] = &sent[..] else {
         panic!("{sent:?}")
     };
     assert_eq!(
-        (*leg, &frame[26..30]),
+        (*iface, &frame[26..30]),
         (BACK, &ATM_ADDRESS_BEHIND.octets()[..])
     );
 }
@@ -157,8 +157,8 @@ fn each_side_hears_how_much_fits_on_the_other() {
     assert_eq!(rig.packet(&long), Verdict::FragmentationNeeded);
     let told = sent(&mut rig);
     assert_eq!(told.len(), 1);
-    let (leg, frame) = &told[0];
-    assert_eq!((*leg, &frame[..6]), (Leg::FIRST, &ROUTER.0[..]));
+    let (iface, frame) = &told[0];
+    assert_eq!((*iface, &frame[..6]), (IfaceId::FIRST, &ROUTER.0[..]));
     assert_eq!(frame[40..42], NARROW.to_be_bytes());
     // What the wider side carries the narrow one never sends.
     let answer = Packet::tcp((SERVER, NAT), (CLIENT, 9), ACK, &[0; 1360]);
@@ -200,8 +200,8 @@ fn nobody_speaks_from_the_clients_network_for_the_servers() {
 #[test]
 fn stragglers_are_passed_on_where_they_came() {
     let mut rig = backup();
-    for (leg, other) in [
-        (Leg::FIRST, Ipv4Addr::new(10, 1, 0, 11)),
+    for (iface, other) in [
+        (IfaceId::FIRST, Ipv4Addr::new(10, 1, 0, 11)),
         (BACK, OTHER_ATM_ADDRESS_BEHIND),
     ] {
         let others = OtherAtms {
@@ -209,7 +209,7 @@ fn stragglers_are_passed_on_where_they_came() {
             elsewhere: false,
             active: Some(other.into()),
         };
-        rig.forwarder.set_other_atms(leg, others, rig.now);
+        rig.forwarder.set_other_atms(iface, others, rig.now);
     }
     let other = (OTHER_ATM_BEHIND, OTHER_ATM_ADDRESS_BEHIND);
     let ours = (ATM_BEHIND, ATM_ADDRESS_BEHIND);
