@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use dataplane_bpf::{Kernel, TX_MARK};
-use dataplane_core::{IfaceId, Lease, MacAddr, RuleKey, Sink, Uncut};
+use dataplane_core::{FlowKey, IfaceId, Lease, MacAddr, Sink, Uncut};
 use model::Instant;
 use model::connections::{ConnectionKey, Pin};
 use model::ids::Epoch;
@@ -445,7 +445,7 @@ impl Sink for Outlet {
         }
     }
 
-    fn last_use(&self, key: &RuleKey) -> Option<Instant> {
+    fn last_use(&self, key: &FlowKey) -> Option<Instant> {
         self.gate.as_ref()?.last_use(key).map(Instant::from_nanos)
     }
 

@@ -35,12 +35,12 @@ const PRIORITY: u16 = 7;
 pub type Key = [u8; 40];
 
 /// A `struct rule`.
-pub type Rule = [u8; 96];
+pub type FlowEntry = [u8; 96];
 
 /// The programs and maps of one ATM. Dropping it detaches them.
 pub struct Kernel {
     programs: Mutex<Programs>,
-    rules: Mutex<HashMap<MapData, Key, Rule>>,
+    rules: Mutex<HashMap<MapData, Key, FlowEntry>>,
     counters: PerCpuArray<MapData, u64>,
     shared: Shared,
     /// How far this process's clock is ahead of the kernel's own: not 0 in a time namespace.
@@ -138,7 +138,7 @@ impl Kernel {
     }
 
     /// Adds, replaces or removes a rule. Returns `false` if a new one finds no room.
-    pub fn set_rule(&self, key: &Key, rule: Option<&Rule>) -> bool {
+    pub fn set_rule(&self, key: &Key, rule: Option<&FlowEntry>) -> bool {
         let mut rules = lock(&self.rules);
         if rule.is_some_and(|rule| rules.insert(key, rule, 0).is_ok()) {
             return true;

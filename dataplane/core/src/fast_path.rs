@@ -21,10 +21,10 @@ use crate::wire::ipv4;
 use crate::{About, Counters, Ends, IfaceId, MacAddr};
 
 /// Which packets a rule is for: `struct key` of the BPF program.
-pub type RuleKey = [u8; 40];
+pub type FlowKey = [u8; 40];
 
 /// What is done with them: `struct rule` of the BPF program.
-pub type Rule = [u8; 96];
+pub type FlowEntry = [u8; 96];
 
 /// The rules of one forwarder. It makes none unless it is enabled.
 #[derive(Debug, Default)]
@@ -35,7 +35,7 @@ pub struct FastPath {
     given: [Vec<Vec<Option<NonZeroU32>>>; 2],
     shapes: Interner<Given>,
     /// What the kernel has yet to be told, in order.
-    changes: Vec<(RuleKey, Option<Rule>)>,
+    changes: Vec<(FlowKey, Option<FlowEntry>)>,
     /// What each counter of the kernel counts, and its value when it was last read.
     counters: Vec<(Counted, u64)>,
     counter_of: FxHashMap<Counted, u32>,
@@ -75,7 +75,7 @@ impl Given {
         })
     }
 
-    fn key(&self, owner: Owner) -> RuleKey {
+    fn key(&self, owner: Owner) -> FlowKey {
         let [source, destination] = self.ends.map(|(address, port)| {
             SocketAddr::new(address.unwrap_or(owner.0.client()), ports(owner)[port])
         });
@@ -100,7 +100,7 @@ pub(crate) enum Direction {
 }
 
 /// What the core did with a packet.
-pub(crate) struct Precedent {
+pub(crate) struct FlowSpec {
     pub(crate) epoch: Epoch,
     pub(crate) about: About,
     /// Its ends, its interface and our address there, as it came.
@@ -130,7 +130,7 @@ impl FastPath {
     }
 
     /// Returns the rules to set, and (`None`) those to remove, in order.
-    pub fn take_changes(&mut self) -> impl Iterator<Item = (RuleKey, Option<Rule>)> {
+    pub fn take_changes(&mut self) -> impl Iterator<Item = (FlowKey, Option<FlowEntry>)> {
         self.changes.drain(..)
     }
 
@@ -156,11 +156,11 @@ impl FastPath {
         id: u32,
         owner: Owner,
         direction: Direction,
-        precedent: &Precedent,
+        flow_spec: &FlowSpec,
     ) -> Option<()> {
-        let counter = self.counter(precedent)?;
-        let generation = self.generation | if precedent.bars { BARRED } else { 0 };
-        let new = Given::new(&precedent.ends, owner, generation)?;
+        let counter = self.counter(flow_spec)?;
+        let generation = self.generation | if flow_spec.bars { BARRED } else { 0 };
+        let new = Given::new(&flow_spec.ends, owner, generation)?;
         let (pages, page) = (&mut self.given[direction as usize], id as usize / PAGE);
         pages.resize_with(pages.len().max(page + 1), Vec::new);
         pages[page].resize(PAGE, None);
@@ -175,8 +175,8 @@ impl FastPath {
             self.shapes.release(number);
         }
         *given = Some(self.shapes.intern(new));
-        let rule = (!precedent.bars).then(|| precedent.rule(self.generation, counter));
-        self.changes.push((key(&precedent.ends), rule));
+        let rule = (!flow_spec.bars).then(|| flow_spec.rule(self.generation, counter));
+        self.changes.push((key(&flow_spec.ends), rule));
         Some(())
     }
 
@@ -210,7 +210,7 @@ impl FastPath {
         &self,
         id: u32,
         owner: Owner,
-        read: impl Fn(&RuleKey) -> Option<Instant>,
+        read: impl Fn(&FlowKey) -> Option<Instant>,
     ) -> Option<Instant> {
         self.rules(id)
             .filter_map(|given| read(&given.key(owner)))
@@ -237,10 +237,10 @@ impl FastPath {
     }
 
     /// Returns the counter for a rule. The last 256 count frames of any service and server.
-    fn counter(&mut self, precedent: &Precedent) -> Option<u32> {
+    fn counter(&mut self, flow_spec: &FlowSpec) -> Option<u32> {
         let next = u32::try_from(self.counters.len()).ok()?;
-        for (about, spared) in [(precedent.about, 256), (About::default(), 0)] {
-            let counted = (about, precedent.iface, precedent.route.iface);
+        for (about, spared) in [(flow_spec.about, 256), (About::default(), 0)] {
+            let counted = (about, flow_spec.iface, flow_spec.route.iface);
             if let Some(counter) = self.counter_of.get(&counted) {
                 return Some(*counter);
             }
@@ -258,7 +258,7 @@ fn split(ends: &Ends) -> [(IpAddr, u16); 2] {
     [ends.source, ends.destination].map(|end| (end.ip(), end.port()))
 }
 
-fn key(ends: &Ends) -> RuleKey {
+fn key(ends: &Ends) -> FlowKey {
     let protocol = match ends.protocol {
         Protocol::Tcp => ipv4::TCP,
         Protocol::Udp => ipv4::UDP,
@@ -269,8 +269,8 @@ fn key(ends: &Ends) -> RuleKey {
     ])
 }
 
-impl Precedent {
-    fn rule(&self, generation: u32, counter: u32) -> Rule {
+impl FlowSpec {
+    fn rule(&self, generation: u32, counter: u32) -> FlowEntry {
         let (route, [from, to]) = (&self.route, split(&self.ends));
         let (action, ends) = match (route.tunnel, self.translation) {
             (None, None) => (0, [from, to]),

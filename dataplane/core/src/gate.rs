@@ -18,7 +18,7 @@ use model::sticky::StickyKey;
 use crate::ifaces::Exit;
 use crate::wire::arp::{Arp, Operation};
 use crate::wire::{ethernet, nd, word};
-use crate::{DropReason, IfaceId, Interface, MacAddr, RuleKey, Sink, Uncut};
+use crate::{DropReason, FlowKey, IfaceId, Interface, MacAddr, Sink, Uncut};
 
 /// What changed when a lease was set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -108,7 +108,7 @@ impl<S: Sink> TxPermit<'_, S> {
         self.out.transmit_uncut(iface, head, body, uncut)
     }
 
-    pub(crate) fn last_use(&self, key: &RuleKey) -> Option<Instant> {
+    pub(crate) fn last_use(&self, key: &FlowKey) -> Option<Instant> {
         self.out.last_use(key)
     }
 

@@ -38,7 +38,7 @@ mod wire;
 pub use conflicts::Conflict;
 pub use connections::{Load, Progress};
 pub use counters::{Counters, Event};
-pub use fast_path::{FastPath, Rule, RuleKey};
+pub use fast_path::{FastPath, FlowEntry, FlowKey};
 pub use forward::{About, FRAME_AGE_MAX, Forwarder, Replacement};
 pub use frame::{Checksum, Frame, Gso, MacAddr, Offload, Uncut};
 pub use group::{Claimant, OtherAtms};

@@ -4,7 +4,7 @@ use model::Instant;
 use model::connections::{ConnectionKey, Pin};
 use model::sticky::StickyKey;
 
-use crate::{IfaceId, RuleKey, Uncut};
+use crate::{FlowKey, IfaceId, Uncut};
 
 /// Takes what the core emits. Implemented by the engine (packet port and replicator) and by tests (vectors).
 pub trait Sink {
@@ -33,7 +33,7 @@ pub trait Sink {
     fn deliver(&mut self, head: &[u8], body: &[u8]);
 
     /// Returns when the kernel last forwarded a packet by a rule of the fast path.
-    fn last_use(&self, _key: &RuleKey) -> Option<Instant> {
+    fn last_use(&self, _key: &FlowKey) -> Option<Instant> {
         None
     }
 

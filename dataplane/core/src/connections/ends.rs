@@ -7,7 +7,7 @@ use model::Instant;
 use super::Connections;
 use super::entry::{GRACE, HOLD_MAX, State};
 use super::wheel::Queue;
-use crate::RuleKey;
+use crate::FlowKey;
 
 /// One part in this many of the table may be half-open, and as many may be single exchanges. When
 /// there are more, the oldest give way: of 100,000 places a flood of 20,000 SYNs a second leaves
@@ -139,7 +139,7 @@ impl Connections {
         &mut self,
         now: Instant,
         budget: &mut usize,
-        last_use: impl Fn(&RuleKey) -> Option<Instant>,
+        last_use: impl Fn(&FlowKey) -> Option<Instant>,
     ) -> Option<(u32, Due)> {
         self.latest = now;
         if !self.has_timers() || self.review.is_inheriting() {
@@ -197,7 +197,7 @@ impl Connections {
         &mut self,
         id: u32,
         now: Instant,
-        last_use: impl Fn(&RuleKey) -> Option<Instant>,
+        last_use: impl Fn(&FlowKey) -> Option<Instant>,
     ) {
         if let Some(entry) = self.entries.get_mut(id as usize)
             && entry.is_established()

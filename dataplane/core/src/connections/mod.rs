@@ -28,7 +28,7 @@ use model::planted::{self, Bug};
 use rustc_hash::FxHashSet;
 
 use crate::ifaces::Station;
-use crate::{DropReason, FastPath, Limits, Offload, RuleKey};
+use crate::{DropReason, FastPath, FlowKey, Limits, Offload};
 use clients::Clients;
 pub(crate) use ends::Due;
 pub(crate) use entry::{Entry, Flow, Record, Sign};
@@ -175,7 +175,7 @@ impl Connections {
         &self,
         flow: Flow,
         now: Instant,
-        last_use: impl Fn(&RuleKey) -> Option<Instant>,
+        last_use: impl Fn(&FlowKey) -> Option<Instant>,
     ) -> Option<Progress> {
         let id = self.find(flow)?;
         let entry = self.get(id)?;

@@ -206,7 +206,7 @@ impl Forwarder {
             return self.time_exceeded(packet, frame, now, &mut permit);
         }
         if self.connections.fast_path.is_enabled() && piece == Piece::WithHeader {
-            self.set_precedent((id, Direction::ToClient), frame, packet, &way);
+            self.offload_flow((id, Direction::ToClient), frame, packet, &way);
         }
         self.go(frame, packet, &way, piece, now, &mut permit)
     }

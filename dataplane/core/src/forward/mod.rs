@@ -11,11 +11,11 @@ mod claims;
 mod control;
 mod errors;
 mod flow;
+mod flow_spec;
 mod fragments;
 mod held;
 mod outbound;
 mod path_mtu;
-mod precedent;
 mod replacement;
 mod segment;
 mod straggler;
@@ -52,7 +52,7 @@ use crate::wire::ipv4;
 use crate::wire::ipv6::{self, Ipv6};
 use crate::wire::nd::{self, Neighbour};
 use crate::{
-    DropReason, Frame, IfaceId, Interface, Limits, MacAddr, RuleKey, Sink, Verdict, answers,
+    DropReason, FlowKey, Frame, IfaceId, Interface, Limits, MacAddr, Sink, Verdict, answers,
 };
 use conf::Protocol;
 pub use replacement::Replacement;
@@ -176,7 +176,7 @@ impl Forwarder {
         &self,
         key: &ConnectionKey,
         now: Instant,
-        last_use: impl Fn(&RuleKey) -> Option<Instant>,
+        last_use: impl Fn(&FlowKey) -> Option<Instant>,
     ) -> Option<Progress> {
         self.connections
             .progress(Flow::from_key(key), now, last_use)

@@ -140,7 +140,7 @@ impl Forwarder {
             return self.time_exceeded(packet, frame, now, permit);
         }
         if self.connections.fast_path.is_enabled() && !moves {
-            self.set_precedent((id, Direction::ToServer), frame, packet, way);
+            self.offload_flow((id, Direction::ToServer), frame, packet, way);
         }
         self.go(frame, packet, way, Piece::WithHeader, now, permit)
     }

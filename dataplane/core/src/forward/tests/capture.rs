@@ -19,7 +19,7 @@ use pcap_file::pcapng::blocks::interface_description::InterfaceDescriptionBlock;
 use pcap_file::pcapng::blocks::opt_common::CommonOption;
 
 use crate::testing::Recorder;
-use crate::{IfaceId, RuleKey, Sink};
+use crate::{FlowKey, IfaceId, Sink};
 
 /// A recorder that writes down what it records.
 #[derive(Debug, Default)]
@@ -80,7 +80,7 @@ impl Sink for Capture {
         self.recorder.deliver(head, body);
     }
 
-    fn last_use(&self, _: &RuleKey) -> Option<Instant> {
+    fn last_use(&self, _: &FlowKey) -> Option<Instant> {
         self.last_use
     }
 

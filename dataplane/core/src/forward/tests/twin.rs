@@ -12,7 +12,7 @@ use dataplane_bpf::Kernel;
 use model::Instant;
 
 use crate::wire::ipv4;
-use crate::{FastPath, Forwarder, IfaceId, RuleKey};
+use crate::{FastPath, FlowKey, Forwarder, IfaceId};
 
 /// Kernels that no test uses: loading one takes long. `None`: there is no BPF here.
 static SPARE: LazyLock<Option<Mutex<Vec<Kernel>>>> = LazyLock::new(|| {
@@ -27,7 +27,7 @@ fn load() -> std::io::Result<Kernel> {
 #[derive(Default)]
 pub(super) struct Twin {
     kernel: Option<Kernel>,
-    pub(super) rules: BTreeSet<RuleKey>,
+    pub(super) rules: BTreeSet<FlowKey>,
 }
 
 impl Twin {

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use super::segment::Segment;
 use super::way::Way;
 use super::{Forwarder, Received};
-use crate::fast_path::{Direction, Precedent};
+use crate::fast_path::{Direction, FlowSpec};
 use crate::wire::ip::Ip;
 use crate::{Ends, FastPath, Gso};
 
@@ -23,7 +23,7 @@ impl Forwarder {
     /// Lets the kernel send further packets like this one the same way, unless the core has to see
     /// them. The packet is still as it came.
     #[cold]
-    pub(super) fn set_precedent(
+    pub(super) fn offload_flow(
         &mut self,
         (id, direction): (u32, Direction),
         frame: Received,
@@ -53,7 +53,7 @@ impl Forwarder {
             return None;
         }
         let segment = Segment::of(packet).ok()?;
-        let precedent = Precedent {
+        let flow_spec = FlowSpec {
             epoch: self.gate.lease()?.epoch,
             about: self.about,
             ends: Ends {
@@ -70,6 +70,6 @@ impl Forwarder {
             route: way.route,
             translation: way.translation,
         };
-        self.fast_path().add(id, (flow, pin), direction, &precedent)
+        self.fast_path().add(id, (flow, pin), direction, &flow_spec)
     }
 }
