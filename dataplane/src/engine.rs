@@ -29,10 +29,10 @@ use crate::handle::IfaceConfig;
 use crate::local::cable::Cable;
 use crate::network::{Addresses6, LinkState};
 use crate::offload::Offload;
-use crate::outlet::Outlet;
 use crate::port::{self, Found, PortKind, ReceiveCounters, Receiver};
 use crate::stats::{Count, Stats};
 use crate::trace::{NewTrace, TraceError, Traces};
+use crate::tx_queue::TxQueue;
 use crate::wake;
 
 /// Control messages taken per batch, so that a busy node cannot keep frames waiting.
@@ -121,7 +121,7 @@ pub(crate) struct Engine {
     pub(crate) ports: Vec<OpenPort>,
     /// Where this host's own packets to VIPs come from.
     pub(crate) cable: Option<Cable>,
-    pub(crate) outlet: Outlet,
+    pub(crate) tx_queue: TxQueue,
     pub(crate) offload: Arc<Offload>,
     pub(crate) control: mpsc::Receiver<Control>,
     /// A snapshot that is not in force yet. All further control waits for it.
@@ -213,22 +213,22 @@ impl Engine {
     pub(crate) fn batch(&mut self, arrived: &Arrived, answers: &mut Answers) -> Result<(), Ended> {
         self.stats.add(Count::Batches, 1);
         let now = arrived.stale.unwrap_or_else(|| self.clock.now());
-        let lease = self.outlet.begin(now);
-        self.forwarder.set_lease(lease, now, &mut self.outlet);
+        let lease = self.tx_queue.begin(now);
+        self.forwarder.set_lease(lease, now, &mut self.tx_queue);
         self.take_control(now, answers);
-        if self.outlet.fan_out.is_some() {
+        if self.tx_queue.fan_out.is_some() {
             // No other lane may overtake an announcement, or a packet that was held.
-            self.outlet.flush();
+            self.tx_queue.flush();
         }
         self.traces.drop_ended();
         self.watch_ifaces(now);
         let mut decide = |iface, frame: Frame<'_>, waited| {
-            self.outlet.choose_lane(frame.bytes);
+            self.tx_queue.choose_lane(frame.bytes);
             // The core may change the bytes.
             let glimpse = self.traces.glimpse(frame.bytes);
             let verdict = self
                 .forwarder
-                .receive(iface, frame, waited, now, &mut self.outlet);
+                .receive(iface, frame, waited, now, &mut self.tx_queue);
             if let Some(glimpse) = glimpse {
                 let about = self.forwarder.about();
                 self.traces.tell(&glimpse, now, verdict, about);
@@ -254,14 +254,14 @@ impl Engine {
             }
         }
         if self.forwarder.poll_timeout().is_some_and(|due| due <= now) {
-            self.forwarder.handle_timeout(now, &mut self.outlet);
+            self.forwarder.handle_timeout(now, &mut self.tx_queue);
         }
-        self.outlet.flush();
-        if std::mem::take(&mut self.outlet.announcement_withheld) {
+        self.tx_queue.flush();
+        if std::mem::take(&mut self.tx_queue.announcement_withheld) {
             self.forwarder.announce_again(now);
         }
         for iface in self.ifaces() {
-            if let Some(error) = self.outlet.take_fault(iface) {
+            if let Some(error) = self.tx_queue.take_fault(iface) {
                 self.close_port(iface, &error, now);
             }
             let port = &self.ports[usize::from(iface.0)];
@@ -402,7 +402,7 @@ impl Engine {
             match message {
                 Control::Install(table) => {
                     if table.servers.iter().any(|server| server.here) {
-                        self.outlet.reach_own_stack();
+                        self.tx_queue.reach_own_stack();
                     }
                     self.forwarder.install(*table, now);
                 }
@@ -421,7 +421,7 @@ impl Engine {
                     self.forwarder.set_other_atms(iface, *others, now)
                 }
                 Control::Commit(changes) => {
-                    self.forwarder.commit(&changes, now, &mut self.outlet);
+                    self.forwarder.commit(&changes, now, &mut self.tx_queue);
                     records += changes.len();
                     if records >= Forwarder::RECORDS_AT_ONCE {
                         return;
@@ -431,8 +431,8 @@ impl Engine {
                 Control::Refuse(key) => self.forwarder.refuse(key, now),
                 Control::Barrier(reached) => answers.reached.push(reached),
                 Control::Relinquish(reached) => {
-                    self.outlet.relinquish();
-                    self.forwarder.set_lease(None, now, &mut self.outlet);
+                    self.tx_queue.relinquish();
+                    self.forwarder.set_lease(None, now, &mut self.tx_queue);
                     answers.reached.push(reached);
                 }
                 Control::Snapshot(wanted) => answers.snapshots.push(wanted),
@@ -455,7 +455,7 @@ impl Engine {
             return;
         };
         let most = port.opener.expected.mtu;
-        self.outlet.set_own(iface, mac);
+        self.tx_queue.set_own(iface, mac);
         if iface == IfaceId::FIRST
             && let Some(cable) = &mut self.cable
         {
@@ -471,7 +471,7 @@ impl Engine {
             let _gone = reached.send(());
         }
         for wanted in answers.snapshots.drain(..) {
-            let ports = self.ports.iter_mut().zip(self.outlet.sent());
+            let ports = self.ports.iter_mut().zip(self.tx_queue.sent());
             let mut ifaces: Vec<_> = ports.map(|(port, sent)| port.counters(sent)).collect();
             if let Some(kernel) = self.offload.fast_path() {
                 self.forwarder
@@ -503,7 +503,7 @@ impl Engine {
             opener.before = opener.before.plus(receiver.counters());
         }
         self.offload.stop(iface);
-        self.outlet.use_sender(iface, None);
+        self.tx_queue.use_sender(iface, None);
         opener.back_off(now);
     }
 
@@ -515,7 +515,7 @@ impl Engine {
                 info!(interface = %opener.name, port = %opener.kind, "packet port open again");
                 self.stats.add(Count::PortReopened, 1);
                 port.receiver = Some(receiver);
-                self.outlet.use_sender(iface, Some(sender));
+                self.tx_queue.use_sender(iface, Some(sender));
                 self.adopt(iface, mac, mtu.into());
                 self.forwarder.links_changed(now);
                 Ok(())

@@ -22,10 +22,10 @@ use crate::lease_cell::LeaseCell;
 use crate::local::cable::Cable;
 use crate::network::LinkState;
 use crate::offload::{Offload, OffloadMode};
-use crate::outlet::Outlet;
 use crate::port::{self, InterfaceError, Port, PortKind};
 use crate::stats::Stats;
 use crate::trace::{self, Trace, TraceError, TraceFilter, Traces};
+use crate::tx_queue::TxQueue;
 use crate::wake;
 
 /// Messages that wait for the engine. It takes up to 64 per batch, so this is a few milliseconds; past it the node waits.
@@ -274,7 +274,7 @@ fn assemble(
     let first = all.next().ok_or(StartError::NoInterface)?;
     let mut forwarder = Forwarder::new(first, config.limits);
     all.for_each(|interface| forwarder.add_iface(interface));
-    let mut outlet = Outlet::new(
+    let mut tx_queue = TxQueue::new(
         Arc::clone(&lease),
         events,
         Arc::clone(&stats),
@@ -284,16 +284,16 @@ fn assemble(
         lease.guard_with(Arc::clone(gate));
     }
     if config.threads > 1 {
-        outlet.fan_out = Some(FanOut::start(usize::from(config.threads) - 1)?);
+        tx_queue.fan_out = Some(FanOut::start(usize::from(config.threads) - 1)?);
     }
-    outlet.gate = offload.kernel.clone();
+    tx_queue.gate = offload.kernel.clone();
     if offload.fast_path().is_some() {
         forwarder.fast_path().enable();
     }
     let mut ports = Vec::new();
     for (wanted, (interface, (receiver, sender))) in config.ifaces.into_iter().zip(ifaces) {
         let frame_len_max = port::ETHERNET_OVERHEAD + usize::from(interface.mtu);
-        outlet.add(interface.mac, frame_len_max, sender);
+        tx_queue.add(interface.mac, frame_len_max, sender);
         ports.push(OpenPort {
             receiver: Some(receiver),
             frames: 0,
@@ -303,13 +303,13 @@ fn assemble(
         });
     }
     if cable.is_some() {
-        outlet.keep_own();
+        tx_queue.keep_own();
     }
     let engine = Engine {
         forwarder,
         ports,
         cable,
-        outlet,
+        tx_queue,
         offload: Arc::clone(&offload),
         control: control_receiver,
         replacement: None,

@@ -18,13 +18,13 @@ mod multicast;
 pub mod network;
 pub mod offline;
 mod offload;
-mod outlet;
 mod port;
 mod stats;
 mod summary;
 #[cfg(test)]
 mod tests;
 mod trace;
+mod tx_queue;
 mod wake;
 mod who_has;
 

@@ -18,9 +18,9 @@ use super::disk::Disk;
 use super::hosts;
 use super::keeper::Keeper;
 use super::network::ATM;
-use super::outlet::Outlet;
 use super::raft::Raft;
 use super::timing::Timing;
+use super::tx_queue::TxQueue;
 
 /// Held frames of one ATM at most. Small, so that it is reached at times.
 const PENDING_MAX: usize = 16;
@@ -107,7 +107,7 @@ pub(crate) enum Control {
 #[derive(Debug)]
 pub(crate) struct Engine {
     pub(crate) forwarder: Forwarder,
-    pub(crate) outlet: Outlet,
+    pub(crate) tx_queue: TxQueue,
     /// With the index that it brings the table to.
     pub(crate) control: VecDeque<(u64, Control)>,
     /// What was handed over, and what of it is in the table.
@@ -212,7 +212,7 @@ impl Process {
             },
             engine: Engine {
                 forwarder: Forwarder::new(interface, limits),
-                outlet: Outlet::new(Arc::clone(&keeper.cell)),
+                tx_queue: TxQueue::new(Arc::clone(&keeper.cell)),
                 control: VecDeque::new(),
                 handed: 0,
                 reached: 0,

@@ -12,8 +12,8 @@ use super::clock::{MS, True, US};
 use super::event::Later;
 use super::hosts::{self, State};
 use super::network::{ATM, CLIENT};
-use super::outlet::Sent;
 use super::packets::{self, Segment};
+use super::tx_queue::Sent;
 use super::violation::Violation;
 use super::world::World;
 
@@ -67,8 +67,8 @@ impl World {
         if engine.open.is_some() {
             return;
         }
-        let lease = engine.outlet.begin(now);
-        engine.forwarder.set_lease(lease, now, &mut engine.outlet);
+        let lease = engine.tx_queue.begin(now);
+        engine.forwarder.set_lease(lease, now, &mut engine.tx_queue);
         let mut answers = Vec::new();
         let mut sent = None;
         for _ in 0..BATCH_MAX {
@@ -76,7 +76,7 @@ impl World {
                 break;
             };
             engine.reached = engine.reached.max(index);
-            let (forwarder, out) = (&mut engine.forwarder, &mut engine.outlet);
+            let (forwarder, out) = (&mut engine.forwarder, &mut engine.tx_queue);
             match control {
                 Control::Install(table) => forwarder.install(*table, now),
                 Control::Commit(changes) => forwarder.commit(&changes, now, out),
@@ -109,7 +109,7 @@ impl World {
             let verdict =
                 engine
                     .forwarder
-                    .receive(IfaceId::FIRST, frame, waited, now, &mut engine.outlet);
+                    .receive(IfaceId::FIRST, frame, waited, now, &mut engine.tx_queue);
             judged.push((segment, waited, verdict));
         }
         if engine
@@ -117,7 +117,7 @@ impl World {
             .poll_timeout()
             .is_some_and(|due| due <= now)
         {
-            engine.forwarder.handle_timeout(now, &mut engine.outlet);
+            engine.forwarder.handle_timeout(now, &mut engine.tx_queue);
         }
         engine.open = Some(answers);
         if let Some(sent) = sent {
@@ -145,7 +145,7 @@ impl World {
         let Some(answers) = process.engine.open.take() else {
             return;
         };
-        let sent = process.engine.outlet.flush(now);
+        let sent = process.engine.tx_queue.flush(now);
         self.emit(me, sent);
         for done in answers {
             self.engine_done(me, done);
@@ -153,7 +153,7 @@ impl World {
         let Some(process) = self.atms[me].process.as_deref_mut() else {
             return;
         };
-        if !process.engine.outlet.events.is_empty() && !process.replicate_due {
+        if !process.engine.tx_queue.events.is_empty() && !process.replicate_due {
             process.replicate_due = true;
             self.soon(me, 100 * US, Later::Replicate);
         }
@@ -274,10 +274,10 @@ impl World {
             return;
         };
         process.replicate_due = false;
-        if process.under_way >= WINDOW || process.engine.outlet.events.is_empty() {
+        if process.under_way >= WINDOW || process.engine.tx_queue.events.is_empty() {
             return;
         }
-        let events = &mut process.engine.outlet.events;
+        let events = &mut process.engine.tx_queue.events;
         let count = events.len().min(BATCH_CHANGES_MAX);
         let changes: Vec<ConnectionChange> = events.drain(..count).collect();
         let Some(lease) = process.keeper.cell.read() else {

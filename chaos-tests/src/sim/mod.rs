@@ -3,7 +3,7 @@
 //!
 //! What is real: [`model`] (commands, state, snapshots, lease, ownership) and [`dataplane_core`] (gate, speaker, connections,
 //! scheduler, forwarding). What is simulated: consensus (a small Raft), time, network, disks, hosts; and, line for line as
-//! the daemon has them, the few hands in between (`keeper`, `outlet`, `ownership`, `consensus`, `engine`).
+//! the daemon has them, the few hands in between (`keeper`, `tx_queue`, `ownership`, `consensus`, `engine`).
 //!
 //! The simulated daemon (`chaos-tests/turmoil`) finds eight of the ten planted bugs in a few seeds. This simulator alone
 //! finds `expiry-by-local-clock` (there, connections time out after an hour, and nobody demands that a client's packets get
@@ -26,7 +26,6 @@ mod keeper;
 mod log;
 mod machine;
 mod network;
-mod outlet;
 mod ownership;
 mod packets;
 mod raft;
@@ -35,6 +34,7 @@ mod schedule;
 mod shrink;
 mod stacks;
 mod timing;
+mod tx_queue;
 mod violation;
 mod world;
 

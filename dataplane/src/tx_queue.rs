@@ -29,7 +29,7 @@ use crate::stats::{Count, Stats};
 const FAN_OUT_FRAMES_MIN: usize = 16;
 
 /// The core's [`Sink`].
-pub(crate) struct Outlet {
+pub(crate) struct TxQueue {
     /// By interface.
     wires: Vec<Wire>,
     /// Further threads that send. It is set before the first interface is added.
@@ -82,7 +82,7 @@ struct Staged {
     permit: bool,
 }
 
-impl Outlet {
+impl TxQueue {
     /// Without any interface.
     pub(crate) fn new(
         lease: Arc<LeaseCell>,
@@ -207,13 +207,13 @@ impl Outlet {
 
     fn flush_wire(&mut self, wire: &mut Wire) {
         self.mark(wire);
-        let (departure, outboxes) = (self.departure(), &wire.outboxes);
+        let (tx_batch, outboxes) = (self.tx_batch(), &wire.outboxes);
         let frames = || outboxes.iter().map(Outbox::len);
         let (all, most) = (frames().sum::<usize>(), frames().max().unwrap_or(0));
         match (&self.fan_out, &mut wire.sender) {
             (Some(fan_out), Some(Sender::Ring(ring))) if all - most >= FAN_OUT_FRAMES_MIN => {
                 fan_out.run(&|lane| {
-                    departure.send(&outboxes[lane], |outbox, from| {
+                    tx_batch.send(&outboxes[lane], |outbox, from| {
                         Some(ring.send(outbox, from))
                     })
                 });
@@ -221,18 +221,18 @@ impl Outlet {
             }
             (_, sender) => {
                 for outbox in outboxes {
-                    departure.send(outbox, |outbox, from| {
+                    tx_batch.send(outbox, |outbox, from| {
                         Some(sender.as_mut()?.send(outbox, from))
                     });
                 }
             }
         }
-        let Departure {
+        let TxBatch {
             sent,
             withheld,
             fault,
             ..
-        } = departure;
+        } = tx_batch;
         self.announcement_withheld |= withheld.into_inner() && self.staged.gratuitous;
         wire.sent += sent.into_inner();
         wire.fault = fault.into_inner().or(wire.fault.take());
@@ -247,7 +247,7 @@ impl Outlet {
         let staged = own_stack.outbox.len();
         for index in 0..staged {
             let now = self.clock.now();
-            if !self.departure().covered(now) {
+            if !self.tx_batch().covered(now) {
                 self.stats.add(Count::WithheldAtSend, staged - index);
                 break;
             }
@@ -291,8 +291,8 @@ impl Outlet {
         }
     }
 
-    fn departure(&self) -> Departure<'_> {
-        Departure {
+    fn tx_batch(&self) -> TxBatch<'_> {
+        TxBatch {
             lease: &self.lease,
             authorised: self.authorised,
             staged: self.staged,
@@ -306,7 +306,7 @@ impl Outlet {
 }
 
 /// What the threads share while they send the frames of one interface.
-struct Departure<'a> {
+struct TxBatch<'a> {
     lease: &'a LeaseCell,
     authorised: Option<Epoch>,
     staged: Staged,
@@ -317,7 +317,7 @@ struct Departure<'a> {
     fault: OnceLock<io::Error>,
 }
 
-impl Departure<'_> {
+impl TxBatch<'_> {
     /// Sends or throws away the frames of one lane. `port` returns `None` if it is closed.
     fn send(
         &self,
@@ -394,7 +394,7 @@ impl Departure<'_> {
     }
 }
 
-impl Sink for Outlet {
+impl Sink for TxQueue {
     fn transmit(&mut self, iface: IfaceId, head: &[u8], body: &[u8]) {
         // Ethernet addresses and type.
         if self.keeps_own
@@ -462,7 +462,7 @@ impl Sink for Outlet {
     }
 }
 
-impl Outlet {
+impl TxQueue {
     /// Stores a frame until the end of the batch, or counts it as too long.
     fn stage(&mut self, iface: IfaceId, head: &[u8], body: &[u8]) -> bool {
         let mut push = self.push(iface, head, body);
@@ -561,13 +561,13 @@ mod tests {
         frame
     }
 
-    fn outlet() -> (Outlet, Arc<LeaseCell>, Arc<Stats>, Events) {
+    fn tx_queue() -> (TxQueue, Arc<LeaseCell>, Arc<Stats>, Events) {
         let (lease, stats) = (Arc::new(LeaseCell::new()), Arc::new(Stats::default()));
         let (events, receiver) = queue(1);
         let clock = Arc::new(SystemClock);
-        let mut outlet = Outlet::new(Arc::clone(&lease), events, Arc::clone(&stats), clock);
-        outlet.wires.push(Wire::closed(1518, 1));
-        (outlet, lease, stats, receiver)
+        let mut tx_queue = TxQueue::new(Arc::clone(&lease), events, Arc::clone(&stats), clock);
+        tx_queue.wires.push(Wire::closed(1518, 1));
+        (tx_queue, lease, stats, receiver)
     }
 
     fn soon() -> Instant {
@@ -575,13 +575,13 @@ mod tests {
     }
 
     /// Without a port, what the lease covers ends as `NoPort`; what it does not as `WithheldAtSend`.
-    fn fate(outlet: &mut Outlet, stats: &Stats, frame: &[u8]) -> (u64, u64) {
+    fn fate(tx_queue: &mut TxQueue, stats: &Stats, frame: &[u8]) -> (u64, u64) {
         let before = (
             stats.count(Count::NoPort),
             stats.count(Count::WithheldAtSend),
         );
-        outlet.transmit(IfaceId::FIRST, frame, &[]);
-        outlet.flush();
+        tx_queue.transmit(IfaceId::FIRST, frame, &[]);
+        tx_queue.flush();
         (
             stats.count(Count::NoPort) - before.0,
             stats.count(Count::WithheldAtSend) - before.1,
@@ -595,23 +595,23 @@ mod tests {
     #[test]
     fn the_planted_fault_withholds_nothing() {
         let _planted = planted::on_this_thread(Bug::LeaseOff);
-        let (mut outlet, _lease, stats, _events) = outlet();
-        assert_eq!(outlet.begin(boottime()), None);
-        assert_eq!(fate(&mut outlet, &stats, &[0; 60]), ALLOWED);
+        let (mut tx_queue, _lease, stats, _events) = tx_queue();
+        assert_eq!(tx_queue.begin(boottime()), None);
+        assert_eq!(fate(&mut tx_queue, &stats, &[0; 60]), ALLOWED);
     }
 
     #[test]
     fn a_backup_may_only_ask() {
-        let (mut outlet, _lease, stats, _events) = outlet();
-        assert_eq!(outlet.begin(boottime()), None);
-        assert_eq!(fate(&mut outlet, &stats, &arp(1, 9)), ALLOWED, "request");
+        let (mut tx_queue, _lease, stats, _events) = tx_queue();
+        assert_eq!(tx_queue.begin(boottime()), None);
+        assert_eq!(fate(&mut tx_queue, &stats, &arp(1, 9)), ALLOWED, "request");
         assert_eq!(
-            fate(&mut outlet, &stats, &arp(1, 1)),
+            fate(&mut tx_queue, &stats, &arp(1, 1)),
             WITHHELD,
             "gratuitous"
         );
-        assert_eq!(fate(&mut outlet, &stats, &arp(2, 9)), WITHHELD, "reply");
-        assert_eq!(fate(&mut outlet, &stats, &[0; 60]), WITHHELD, "packet");
+        assert_eq!(fate(&mut tx_queue, &stats, &arp(2, 9)), WITHHELD, "reply");
+        assert_eq!(fate(&mut tx_queue, &stats, &[0; 60]), WITHHELD, "packet");
         let neighbour = |kind: u8| {
             let mut frame = vec![0; 86];
             frame[12..14].copy_from_slice(&[0x86, 0xdd]);
@@ -620,17 +620,17 @@ mod tests {
             frame
         };
         assert_eq!(
-            fate(&mut outlet, &stats, &neighbour(135)),
+            fate(&mut tx_queue, &stats, &neighbour(135)),
             ALLOWED,
             "solicitation"
         );
         assert_eq!(
-            fate(&mut outlet, &stats, &neighbour(136)),
+            fate(&mut tx_queue, &stats, &neighbour(136)),
             WITHHELD,
             "advertisement"
         );
         assert_eq!(
-            fate(&mut outlet, &stats, &neighbour(1)),
+            fate(&mut tx_queue, &stats, &neighbour(1)),
             WITHHELD,
             "ICMPv6 error"
         );
@@ -638,78 +638,78 @@ mod tests {
 
     #[test]
     fn a_backup_may_pass_a_packet_to_another_atm() {
-        let (mut outlet, _lease, stats, _events) = outlet();
-        assert_eq!(outlet.begin(boottime()), None);
-        outlet.relay(IfaceId::FIRST, &[0; 60], &[]);
-        outlet.flush();
+        let (mut tx_queue, _lease, stats, _events) = tx_queue();
+        assert_eq!(tx_queue.begin(boottime()), None);
+        tx_queue.relay(IfaceId::FIRST, &[0; 60], &[]);
+        tx_queue.flush();
         let counts =
             |stats: &Stats| [Count::NoPort, Count::WithheldAtSend].map(|count| stats.count(count));
         assert_eq!(counts(&stats), [1, 0]);
         // Nothing rides along with it.
-        outlet.relay(IfaceId::FIRST, &[0; 60], &[]);
-        outlet.transmit(IfaceId::FIRST, &[0; 60], &[]);
-        outlet.flush();
+        tx_queue.relay(IfaceId::FIRST, &[0; 60], &[]);
+        tx_queue.transmit(IfaceId::FIRST, &[0; 60], &[]);
+        tx_queue.flush();
         assert_eq!(counts(&stats), [1, 2]);
     }
 
     /// A way that takes nothing: what the lease covers ends as `DeliverFailed`.
     #[test]
     fn what_goes_to_the_own_stack_is_withheld_like_a_frame() {
-        let (mut outlet, lease, stats, _events) = outlet();
+        let (mut tx_queue, lease, stats, _events) = tx_queue();
         let counts = |stats: &Stats| {
             [Count::DeliverFailed, Count::WithheldAtSend].map(|count| stats.count(count))
         };
         lease.grant(Epoch(1), soon());
-        outlet.begin(boottime());
-        outlet.deliver(&[0x45; 60], &[]);
+        tx_queue.begin(boottime());
+        tx_queue.deliver(&[0x45; 60], &[]);
         assert_eq!(counts(&stats), [1, 0], "there is no way yet");
-        outlet.own_stack = Some(OwnStack::closed(1518));
-        outlet.deliver(&[0x45; 60], &[0; 1460]);
-        outlet.flush();
+        tx_queue.own_stack = Some(OwnStack::closed(1518));
+        tx_queue.deliver(&[0x45; 60], &[0; 1460]);
+        tx_queue.flush();
         assert_eq!(counts(&stats), [2, 0]);
-        outlet.deliver(&[0x45; 60], &[]);
+        tx_queue.deliver(&[0x45; 60], &[]);
         lease.revoke();
-        outlet.flush();
+        tx_queue.flush();
         assert_eq!(counts(&stats), [2, 1], "revoked after the decision");
-        assert_eq!(outlet.begin(boottime()), None);
-        outlet.deliver(&[0x45; 60], &[]);
-        outlet.relay(IfaceId::FIRST, &[0; 60], &[]);
-        outlet.flush();
+        assert_eq!(tx_queue.begin(boottime()), None);
+        tx_queue.deliver(&[0x45; 60], &[]);
+        tx_queue.relay(IfaceId::FIRST, &[0; 60], &[]);
+        tx_queue.flush();
         assert_eq!(counts(&stats), [2, 3], "and nothing rides along with it");
-        outlet.deliver(&[0x45; 1600], &[]);
+        tx_queue.deliver(&[0x45; 1600], &[]);
         assert_eq!(stats.count(Count::DeliverTooLong), 1);
     }
 
     #[test]
     fn a_full_batch_for_the_own_stack_is_sent_and_goes_on() {
-        let (mut outlet, lease, stats, _events) = outlet();
-        outlet.own_stack = Some(OwnStack::closed(1518));
+        let (mut tx_queue, lease, stats, _events) = tx_queue();
+        tx_queue.own_stack = Some(OwnStack::closed(1518));
         lease.grant(Epoch(1), soon());
-        outlet.begin(boottime());
+        tx_queue.begin(boottime());
         for _packet in 0..600 {
-            outlet.deliver(&[0x45; 60], &[]);
+            tx_queue.deliver(&[0x45; 60], &[]);
         }
-        outlet.flush();
+        tx_queue.flush();
         assert_eq!(stats.count(Count::DeliverFailed), 600);
     }
 
     #[test]
     fn what_the_lease_no_longer_covers_is_withheld() {
-        let (mut outlet, lease, stats, _events) = outlet();
+        let (mut tx_queue, lease, stats, _events) = tx_queue();
         lease.grant(Epoch(1), soon());
-        assert!(outlet.begin(boottime()).is_some());
-        assert_eq!(fate(&mut outlet, &stats, &[0; 60]), ALLOWED);
+        assert!(tx_queue.begin(boottime()).is_some());
+        assert_eq!(fate(&mut tx_queue, &stats, &[0; 60]), ALLOWED);
         lease.grant(Epoch(2), soon());
         assert_eq!(
-            fate(&mut outlet, &stats, &[0; 60]),
+            fate(&mut tx_queue, &stats, &[0; 60]),
             WITHHELD,
             "decided under another epoch"
         );
-        outlet.begin(boottime());
-        assert_eq!(fate(&mut outlet, &stats, &[0; 60]), ALLOWED);
+        tx_queue.begin(boottime());
+        assert_eq!(fate(&mut tx_queue, &stats, &[0; 60]), ALLOWED);
         lease.revoke();
         assert_eq!(
-            fate(&mut outlet, &stats, &[0; 60]),
+            fate(&mut tx_queue, &stats, &[0; 60]),
             WITHHELD,
             "revoked after the decision"
         );
@@ -717,40 +717,40 @@ mod tests {
 
     #[test]
     fn a_lease_that_runs_out_between_decision_and_send_withholds() {
-        let (mut outlet, lease, stats, _events) = outlet();
+        let (mut tx_queue, lease, stats, _events) = tx_queue();
         let until = boottime() + std::time::Duration::from_millis(5);
         lease.grant(Epoch(1), until);
-        outlet.begin(boottime());
+        tx_queue.begin(boottime());
         while boottime() < until {
             std::thread::sleep(std::time::Duration::from_millis(1));
         }
-        assert_eq!(fate(&mut outlet, &stats, &[0; 60]), WITHHELD);
+        assert_eq!(fate(&mut tx_queue, &stats, &[0; 60]), WITHHELD);
     }
 
     /// As after a failover on a starved machine: nobody would know who has the VIP now.
     #[test]
     fn a_withheld_announcement_is_told_to_the_engine() {
-        let (mut outlet, lease, stats, _events) = outlet();
+        let (mut tx_queue, lease, stats, _events) = tx_queue();
         lease.grant(Epoch(1), soon());
-        outlet.begin(boottime());
+        tx_queue.begin(boottime());
         lease.revoke();
-        assert_eq!(fate(&mut outlet, &stats, &[0; 60]), WITHHELD);
-        assert!(!outlet.announcement_withheld);
-        assert_eq!(fate(&mut outlet, &stats, &arp(1, 1)), WITHHELD);
-        assert!(outlet.announcement_withheld);
+        assert_eq!(fate(&mut tx_queue, &stats, &[0; 60]), WITHHELD);
+        assert!(!tx_queue.announcement_withheld);
+        assert_eq!(fate(&mut tx_queue, &stats, &arp(1, 1)), WITHHELD);
+        assert!(tx_queue.announcement_withheld);
     }
 
     #[test]
     fn a_relinquished_epoch_stays_silent_although_the_cell_holds_it() {
-        let (mut outlet, lease, stats, _events) = outlet();
+        let (mut tx_queue, lease, stats, _events) = tx_queue();
         lease.grant(Epoch(3), soon());
-        outlet.begin(boottime());
-        outlet.relinquish();
-        assert_eq!(fate(&mut outlet, &stats, &[0; 60]), WITHHELD);
-        assert_eq!(outlet.begin(boottime()), None);
+        tx_queue.begin(boottime());
+        tx_queue.relinquish();
+        assert_eq!(fate(&mut tx_queue, &stats, &[0; 60]), WITHHELD);
+        assert_eq!(tx_queue.begin(boottime()), None);
         lease.grant(Epoch(4), soon());
-        assert!(outlet.begin(boottime()).is_some());
-        assert_eq!(fate(&mut outlet, &stats, &[0; 60]), ALLOWED);
+        assert!(tx_queue.begin(boottime()).is_some());
+        assert_eq!(fate(&mut tx_queue, &stats, &[0; 60]), ALLOWED);
     }
 
     #[test]
@@ -775,15 +775,15 @@ mod tests {
 
     #[test]
     fn a_full_channel_is_a_refusal() {
-        let (mut outlet, _lease, stats, _events) = outlet();
+        let (mut tx_queue, _lease, stats, _events) = tx_queue();
         let key = ConnectionKey {
             client: std::net::Ipv4Addr::LOCALHOST.into(),
             port: 1,
             service: model::ids::VirtualServiceId(1),
             vip_port: 25,
         };
-        assert!(outlet.open(key, model::ids::ServerId(1).into()));
-        assert!(!outlet.close(key));
+        assert!(tx_queue.open(key, model::ids::ServerId(1).into()));
+        assert!(!tx_queue.close(key));
         assert_eq!(stats.count(Count::EventsFull), 1);
     }
 }

@@ -18,7 +18,7 @@ use super::packets;
 const EVENTS_MAX: usize = 64;
 
 #[derive(Debug)]
-pub(crate) struct Outlet {
+pub(crate) struct TxQueue {
     cell: Arc<LeaseCell>,
     /// The ownership this batch was decided under; `None`: no lease was held.
     authorised: Option<Epoch>,
@@ -35,7 +35,7 @@ pub(crate) struct Sent {
     pub(crate) frames: Vec<Vec<u8>>,
 }
 
-impl Outlet {
+impl TxQueue {
     pub(crate) fn new(cell: Arc<LeaseCell>) -> Self {
         Self {
             cell,
@@ -101,7 +101,7 @@ impl Outlet {
     }
 }
 
-impl Sink for Outlet {
+impl Sink for TxQueue {
     fn transmit(&mut self, _iface: IfaceId, head: &[u8], body: &[u8]) {
         self.staged.push([head, body].concat());
     }
