@@ -26,7 +26,7 @@ use tracing::{info, warn};
 
 use crate::clock::Clock;
 use crate::handle::IfaceConfig;
-use crate::local::cable::Cable;
+use crate::local::hairpin_tun::HairpinTun;
 use crate::network::{Addresses6, LinkState};
 use crate::offload::Offload;
 use crate::port::{self, Found, PortKind, ReceiveCounters, Receiver};
@@ -120,7 +120,7 @@ pub(crate) struct Engine {
     /// By interface.
     pub(crate) ports: Vec<OpenPort>,
     /// Where this host's own packets to VIPs come from.
-    pub(crate) cable: Option<Cable>,
+    pub(crate) hairpin_tun: Option<HairpinTun>,
     pub(crate) tx_queue: TxQueue,
     pub(crate) offload: Arc<Offload>,
     pub(crate) control: mpsc::Receiver<Control>,
@@ -246,10 +246,12 @@ impl Engine {
                 receiver.release();
             }
         }
-        if let Some(cable) = &mut self.cable {
-            cable.plug(lease.is_some_and(|lease| now < lease.until));
+        if let Some(hairpin_tun) = &mut self.hairpin_tun {
+            hairpin_tun.plug(lease.is_some_and(|lease| now < lease.until));
             for _ in 0..OWN_PER_BATCH_MAX {
-                let Some(frame) = cable.next() else { break };
+                let Some(frame) = hairpin_tun.next() else {
+                    break;
+                };
                 decide(IfaceId::FIRST, frame, Duration::ZERO);
             }
         }
@@ -354,8 +356,8 @@ impl Engine {
         {
             let bell = self.waker.as_fd();
             let sockets = self.ports.iter().map(|port| port.receiver.as_ref()?.fd());
-            let cable = self.cable.as_ref().and_then(Cable::fd);
-            let all = [Some(bell), cable].into_iter().chain(sockets.clone());
+            let hairpin_tun = self.hairpin_tun.as_ref().and_then(HairpinTun::fd);
+            let all = [Some(bell), hairpin_tun].into_iter().chain(sockets.clone());
             // Nothing is wanted of the bell in the place of one that is not there.
             let all = all.map(|fd| match fd {
                 Some(fd) => PollFd::from_borrowed_fd(fd, PollFlags::IN),
@@ -402,7 +404,7 @@ impl Engine {
             match message {
                 Control::Install(table) => {
                     if table.servers.iter().any(|server| server.here) {
-                        self.tx_queue.reach_own_stack();
+                        self.tx_queue.reach_local_delivery();
                     }
                     self.forwarder.install(*table, now);
                 }
@@ -457,9 +459,9 @@ impl Engine {
         let most = port.opener.expected.mtu;
         self.tx_queue.set_own(iface, mac);
         if iface == IfaceId::FIRST
-            && let Some(cable) = &mut self.cable
+            && let Some(hairpin_tun) = &mut self.hairpin_tun
         {
-            cable.mac = mac;
+            hairpin_tun.mac = mac;
         }
         let mtu = u16::try_from(mtu).map_or(most, |mtu| mtu.min(most));
         self.forwarder.set_link(iface, mac, mtu);

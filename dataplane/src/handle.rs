@@ -19,7 +19,7 @@ use crate::engine::{Answers, Arrived, Control, Ended, Engine, OpenPort, Opener, 
 use crate::events::{self, Events};
 use crate::fan_out::FanOut;
 use crate::lease_cell::LeaseCell;
-use crate::local::cable::Cable;
+use crate::local::hairpin_tun::HairpinTun;
 use crate::network::LinkState;
 use crate::offload::{Offload, OffloadMode};
 use crate::port::{self, InterfaceError, Port, PortKind};
@@ -149,9 +149,9 @@ pub fn start(config: EngineConfig, lease: Arc<LeaseCell>) -> Result<(Handle, Eve
     {
         offload.start(IfaceId(iface), &config.interface, found.link.index, &port.0);
     }
-    let cable = found.first().and_then(|first| {
-        let cable = Cable::open(&first.interface);
-        cable.map_err(|error| {
+    let hairpin_tun = found.first().and_then(|first| {
+        let hairpin_tun = HairpinTun::open(&first.interface);
+        hairpin_tun.map_err(|error| {
             info!(%error, "this host cannot use the VIPs while it is the active ATM: no TUN device");
         }).ok()
     });
@@ -159,7 +159,7 @@ pub fn start(config: EngineConfig, lease: Arc<LeaseCell>) -> Result<(Handle, Eve
     let name = format!("dp-{name}");
     let machine = Machine {
         ifaces,
-        cable,
+        hairpin_tun,
         offload,
         clock: Arc::new(SystemClock),
     };
@@ -229,7 +229,7 @@ pub fn start_stepped(
             .iter()
             .map(|(interface, port)| (interface.clone(), port::given(port)))
             .collect(),
-        cable: None,
+        hairpin_tun: None,
         offload: Arc::default(),
         clock,
     };
@@ -246,7 +246,7 @@ pub fn start_stepped(
 /// What an engine is put together around.
 struct Machine {
     ifaces: Vec<(Interface, (port::Receiver, port::Sender))>,
-    cable: Option<Cable>,
+    hairpin_tun: Option<HairpinTun>,
     offload: Arc<Offload>,
     clock: Arc<dyn Clock>,
 }
@@ -258,7 +258,7 @@ fn assemble(
 ) -> Result<Assembled, StartError> {
     let Machine {
         ifaces,
-        cable,
+        hairpin_tun,
         offload,
         clock,
     } = machine;
@@ -302,13 +302,13 @@ fn assemble(
             opener: Opener::new(wanted, config.port, interface),
         });
     }
-    if cable.is_some() {
+    if hairpin_tun.is_some() {
         tx_queue.keep_own();
     }
     let engine = Engine {
         forwarder,
         ports,
-        cable,
+        hairpin_tun,
         tx_queue,
         offload: Arc::clone(&offload),
         control: control_receiver,

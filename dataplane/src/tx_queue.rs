@@ -21,7 +21,7 @@ use crate::clock::Clock;
 use crate::events::{Event, EventSender};
 use crate::fan_out::FanOut;
 use crate::lease_cell::LeaseCell;
-use crate::local::own_stack::OwnStack;
+use crate::local::local_delivery::LocalDelivery;
 use crate::port::{Outbox, Push, Sender};
 use crate::stats::{Count, Stats};
 
@@ -39,7 +39,7 @@ pub(crate) struct TxQueue {
     /// The kernel's look at the lease, where there is one.
     pub(crate) gate: Option<Arc<Kernel>>,
     /// The way to the host's own stack, once the table has a server there or the host uses the VIPs.
-    own_stack: Option<OwnStack>,
+    local_delivery: Option<LocalDelivery>,
     /// This host uses the VIPs: a switch would not bring it what it is sent.
     keeps_own: bool,
     lease: Arc<LeaseCell>,
@@ -95,7 +95,7 @@ impl TxQueue {
             fan_out: None,
             lane: 0,
             gate: None,
-            own_stack: None,
+            local_delivery: None,
             keeps_own: false,
             lease,
             authorised: None,
@@ -147,13 +147,13 @@ impl TxQueue {
 
     /// A server of the table is this very host: opens the way to it, unless it is open. Where it cannot be opened, what is for it is
     /// thrown away and counted, and the next table tries again.
-    pub(crate) fn reach_own_stack(&mut self) {
-        if self.own_stack.is_some() {
+    pub(crate) fn reach_local_delivery(&mut self) {
+        if self.local_delivery.is_some() {
             return;
         }
         let longest = self.wires.iter().map(|wire| wire.frame_len_max).max();
-        match OwnStack::open(longest.unwrap_or_default(), self.gate.as_deref()) {
-            Ok(own_stack) => self.own_stack = Some(own_stack),
+        match LocalDelivery::open(longest.unwrap_or_default(), self.gate.as_deref()) {
+            Ok(local_delivery) => self.local_delivery = Some(local_delivery),
             Err(error) => {
                 warn!(%error, "this host's own server cannot be reached: no raw socket");
             }
@@ -162,7 +162,7 @@ impl TxQueue {
 
     /// Frames to our own addresses are for the host's own stack from now on.
     pub(crate) fn keep_own(&mut self) {
-        self.reach_own_stack();
+        self.reach_local_delivery();
         self.keeps_own = true;
     }
 
@@ -194,7 +194,7 @@ impl TxQueue {
             self.flush_wire(wire);
         }
         self.wires = wires;
-        self.flush_own_stack();
+        self.flush_local_delivery();
         self.staged = Staged::default();
     }
 
@@ -240,18 +240,18 @@ impl TxQueue {
     }
 
     /// The same for what goes to the host's own stack. Each packet is a system call, so each has a look at the lease of its own.
-    fn flush_own_stack(&mut self) {
-        let Some(own_stack) = &self.own_stack else {
+    fn flush_local_delivery(&mut self) {
+        let Some(local_delivery) = &self.local_delivery else {
             return;
         };
-        let staged = own_stack.outbox.len();
+        let staged = local_delivery.outbox.len();
         for index in 0..staged {
             let now = self.clock.now();
             if !self.tx_batch().covered(now) {
                 self.stats.add(Count::WithheldAtSend, staged - index);
                 break;
             }
-            let refused = match own_stack.send(index) {
+            let refused = match local_delivery.send(index) {
                 Ok(()) => {
                     self.stats.add(Count::Delivered, 1);
                     if let Some(epoch) = self.authorised {
@@ -268,8 +268,8 @@ impl TxQueue {
             };
             self.stats.add(count, 1);
         }
-        if let Some(own_stack) = &mut self.own_stack {
-            own_stack.outbox.clear();
+        if let Some(local_delivery) = &mut self.local_delivery {
+            local_delivery.outbox.clear();
         }
     }
 
@@ -431,12 +431,12 @@ impl Sink for TxQueue {
     }
 
     fn deliver(&mut self, head: &[u8], body: &[u8]) {
-        let own_stack = self.own_stack.as_mut();
-        let mut push = own_stack.map(|own_stack| own_stack.outbox.push(head, body));
+        let local_delivery = self.local_delivery.as_mut();
+        let mut push = local_delivery.map(|local_delivery| local_delivery.outbox.push(head, body));
         if push == Some(Push::Full) {
             self.flush();
-            let own_stack = self.own_stack.as_mut();
-            push = own_stack.map(|own_stack| own_stack.outbox.push(head, body));
+            let local_delivery = self.local_delivery.as_mut();
+            push = local_delivery.map(|local_delivery| local_delivery.outbox.push(head, body));
         }
         match push {
             Some(Push::Stored) => self.staged.permit = true,
@@ -654,7 +654,7 @@ mod tests {
 
     /// A way that takes nothing: what the lease covers ends as `DeliverFailed`.
     #[test]
-    fn what_goes_to_the_own_stack_is_withheld_like_a_frame() {
+    fn what_goes_to_the_local_delivery_is_withheld_like_a_frame() {
         let (mut tx_queue, lease, stats, _events) = tx_queue();
         let counts = |stats: &Stats| {
             [Count::DeliverFailed, Count::WithheldAtSend].map(|count| stats.count(count))
@@ -663,7 +663,7 @@ mod tests {
         tx_queue.begin(boottime());
         tx_queue.deliver(&[0x45; 60], &[]);
         assert_eq!(counts(&stats), [1, 0], "there is no way yet");
-        tx_queue.own_stack = Some(OwnStack::closed(1518));
+        tx_queue.local_delivery = Some(LocalDelivery::closed(1518));
         tx_queue.deliver(&[0x45; 60], &[0; 1460]);
         tx_queue.flush();
         assert_eq!(counts(&stats), [2, 0]);
@@ -681,9 +681,9 @@ mod tests {
     }
 
     #[test]
-    fn a_full_batch_for_the_own_stack_is_sent_and_goes_on() {
+    fn a_full_batch_for_the_local_delivery_is_sent_and_goes_on() {
         let (mut tx_queue, lease, stats, _events) = tx_queue();
-        tx_queue.own_stack = Some(OwnStack::closed(1518));
+        tx_queue.local_delivery = Some(LocalDelivery::closed(1518));
         lease.grant(Epoch(1), soon());
         tx_queue.begin(boottime());
         for _packet in 0..600 {

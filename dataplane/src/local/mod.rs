@@ -1,6 +1,6 @@
 //! Traffic between the engine and the host that it runs on.
 
-pub(crate) mod cable;
-pub(crate) mod own_stack;
+pub(crate) mod hairpin_tun;
+pub(crate) mod local_delivery;
 pub(crate) mod probe_path;
 pub(crate) mod tun;

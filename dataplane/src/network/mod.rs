@@ -2,9 +2,9 @@
 //! (rtnetlink(7)).
 //!
 //! Each request is for all objects of a kind, in the calling thread's network namespace. Only this
-//! module makes such requests. It changes nothing but what `detour` needs.
+//! module makes such requests. It changes nothing but what `hairpin_routes` needs.
 
-mod detour;
+mod hairpin_routes;
 mod message;
 mod table;
 
@@ -36,7 +36,7 @@ use rustix::net::{
 };
 use tracing::debug;
 
-pub use detour::{Detour, has_policies};
+pub use hairpin_routes::{HairpinRoutes, has_policies};
 pub use table::RouteTable;
 use table::{Full, ROUTES_MAX, Way};
 

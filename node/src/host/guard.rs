@@ -7,19 +7,19 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::sync::{Mutex, PoisonError};
 
-use dataplane::network::{Detour, source_towards};
+use dataplane::network::{HairpinRoutes, source_towards};
 use dataplane::{Guarded, SolicitedNodes, guard_table};
 use futures_util::future::{BoxFuture, join_all};
 use tracing::warn;
 
 use super::Guard;
-use super::detour::KeptDetour;
 use super::filter::Table;
+use super::hairpin_routes::KeptHairpinRoutes;
 
 /// The guards of the interfaces, and the way of the host's own packets.
 pub(super) struct KernelGuard {
     ifaces: Vec<GuardedIface>,
-    detour: KeptDetour,
+    hairpin_routes: KeptHairpinRoutes,
 }
 
 /// The guard on one interface, and its groups.
@@ -48,7 +48,7 @@ impl KernelGuard {
         });
         Self {
             ifaces: ifaces.collect(),
-            detour: KeptDetour::new(Detour::Engine, interfaces),
+            hairpin_routes: KeptHairpinRoutes::new(HairpinRoutes::Engine, interfaces),
         }
     }
 }
@@ -89,7 +89,7 @@ impl Guard for KernelGuard {
             for server in &mut guarded.nat_servers {
                 server.checked_from = source_towards(server.address).ok();
             }
-            self.detour.put(guarded.vips.clone()).await;
+            self.hairpin_routes.put(guarded.vips.clone()).await;
             join_all(self.ifaces.iter().map(|iface| iface.put(&guarded))).await;
         })
     }
@@ -99,14 +99,14 @@ impl Guard for KernelGuard {
             let tables = join_all(self.ifaces.iter().map(|iface| iface.table.keep()));
             tokio::select! {
                 _ = tables => {}
-                () = self.detour.keep() => {}
+                () = self.hairpin_routes.keep() => {}
             }
         })
     }
 
     fn remove(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            self.detour.put(Vec::new()).await;
+            self.hairpin_routes.put(Vec::new()).await;
             for iface in &self.ifaces {
                 if let Err(error) = iface.table.remove().await {
                     warn!(%error, "cannot remove the guard of the VIPs");

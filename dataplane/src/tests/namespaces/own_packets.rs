@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crate::network::Detour;
+use crate::network::HairpinRoutes;
 use crate::{PortKind, boottime};
 use conf::ForwardingMethod;
 use model::ids::Epoch;
@@ -42,8 +42,8 @@ impl Lab {
     }
 }
 
-fn keep(detour: Detour) {
-    detour
+fn keep(hairpin_routes: HairpinRoutes) {
+    hairpin_routes
         .keep(
             &["e0".to_owned()],
             &[IpAddr::from(VIP), VIP6.parse().unwrap()],
@@ -59,7 +59,7 @@ fn an_active_atm_uses_its_own_vip_and_a_backup_takes_the_wire() {
     let router = lab.on("atm", || {
         Router::start(PortKind::Ring, ForwardingMethod::Direct)
     });
-    lab.on("atm", || keep(Detour::Engine));
+    lab.on("atm", || keep(HairpinRoutes::Engine));
     assert!(lab.leads("atm", "e0"), "a backup asks for the active ATM");
     for epoch in [1, 2] {
         let until = boottime() + Duration::from_secs(60);
@@ -105,19 +105,19 @@ fn rules_stand_in_order_and_leave_nothing() {
     };
     let both = [expected(&local4, "icmp"), expected(&local6, "ipv6-icmp")];
     for order in [
-        [Detour::Engine, Detour::Network],
-        [Detour::Network, Detour::Engine],
+        [HairpinRoutes::Engine, HairpinRoutes::Network],
+        [HairpinRoutes::Network, HairpinRoutes::Engine],
     ] {
         lab.on("server", move || order.map(keep));
         let [first4, first6] = lab.rules("server").map(|rules| rules[..5].to_vec());
         assert_eq!([first4, first6], both, "{order:?}");
         let removed = lab.on("server", move || {
-            order.map(|detour| detour.remove().unwrap())
+            order.map(|hairpin_routes| hairpin_routes.remove().unwrap())
         });
         assert_eq!(removed, [true, true]);
         assert_eq!(lab.rules("server"), before, "{order:?}");
     }
-    let again = lab.on("server", || Detour::Engine.remove().unwrap());
+    let again = lab.on("server", || HairpinRoutes::Engine.remove().unwrap());
     assert!(!again, "there was nothing");
 
     // Killed after each step of putting a rule in place.
@@ -128,7 +128,7 @@ fn rules_stand_in_order_and_leave_nothing() {
         for step in rest {
             lab.rule("server", step);
         }
-        assert!(lab.on("server", || Detour::Network.remove().unwrap()));
+        assert!(lab.on("server", || HairpinRoutes::Network.remove().unwrap()));
         assert_eq!(lab.rules("server"), before, "{rest:?}");
     }
 }
@@ -142,7 +142,7 @@ fn a_server_meets_its_vip_outside_whatever_happens_to_the_link() {
     let host = lab.name("server");
     for state in ["up", "down", "up"] {
         ip(&["-n", &host, "link", "set", "e0", state]);
-        lab.on("server", || keep(Detour::Network));
+        lab.on("server", || keep(HairpinRoutes::Network));
         let device = if state == "up" { "e0" } else { "lo" };
         assert!(lab.leads("server", device), "{state}");
     }
@@ -150,7 +150,9 @@ fn a_server_meets_its_vip_outside_whatever_happens_to_the_link() {
     let expected = format!("{VIP} dev e0 proto static scope link src 10.9.0.3");
     assert_eq!(route.trim(), expected);
     lab.on("server", || {
-        Detour::Network.keep(&["e0".to_owned()], &[]).unwrap()
+        HairpinRoutes::Network
+            .keep(&["e0".to_owned()], &[])
+            .unwrap()
     });
     assert!(lab.leads("server", "lo"));
 }

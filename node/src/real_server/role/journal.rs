@@ -37,7 +37,7 @@ pub(super) struct Journal {
     pub(super) table: bool,
     /// Whether the host's own packets to the VIPs were led past its own addresses. Absent in the journals of earlier versions.
     #[serde(default)]
-    pub(super) detour: bool,
+    pub(super) hairpin_routes: bool,
 }
 
 /// Where the changes of a journal are.
@@ -85,7 +85,7 @@ impl Journal {
             tunnel_6in4: false,
             raised_loopback: false,
             table: false,
-            detour: false,
+            hairpin_routes: false,
         })
     }
 }
@@ -257,7 +257,7 @@ mod tests {
             tunnel_6in4: true,
             raised_loopback: true,
             table: true,
-            detour: true,
+            hairpin_routes: true,
             ..Journal::new(path).unwrap()
         }
     }

@@ -34,7 +34,7 @@ mod watch;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use dataplane::network::Detour;
+use dataplane::network::HairpinRoutes;
 use rustix::thread::CapabilitySet;
 use tracing::{info, warn};
 
@@ -42,8 +42,8 @@ pub use counters::Counters;
 pub use error::ServerRoleError;
 pub use model::server::{Method, TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4, VIPS_MAX};
 
-use crate::host::detour::KeptDetour;
 use crate::host::filter::Table;
+use crate::host::hairpin_routes::KeptHairpinRoutes;
 use host::Host;
 use journal::{Found, Journal, JournalFile};
 use model::server::nft::TABLE;
@@ -97,7 +97,7 @@ pub struct ServerRole {
     journal: Journal,
     tunnel: Tunnel,
     table: Table,
-    detour: KeptDetour,
+    hairpin_routes: KeptHairpinRoutes,
 }
 
 const LOOPBACK: &str = "lo";
@@ -126,7 +126,10 @@ pub async fn start(plan: Plan) -> Result<ServerRole, ServerRoleError> {
                 nat::advise(gateway).await;
             }
             let role = ServerRole {
-                detour: KeptDetour::new(Detour::Network, std::slice::from_ref(&plan.interface)),
+                hairpin_routes: KeptHairpinRoutes::new(
+                    HairpinRoutes::Network,
+                    std::slice::from_ref(&plan.interface),
+                ),
                 plan,
                 journal_file,
                 journal,
@@ -169,7 +172,7 @@ fn planned(
     journal.tunnel = tunnelled;
     journal.tunnel_6in4 = tunnelled && plan.address.is_ipv4() && plan.has_ipv6();
     journal.table = tunnelled;
-    journal.detour = true;
+    journal.hairpin_routes = true;
     journal.raised_loopback = !host.loopback.up;
     if tunnelled {
         host.mss(plan)?;
@@ -279,14 +282,14 @@ impl ServerRole {
         tokio::select! {
             gone = watch::watch(self) => gone,
             () = self.table.keep() => "the packet filter".to_owned(),
-            () = self.detour.keep() => "the way of this host's own packets".to_owned(),
+            () = self.hairpin_routes.keep() => "the way of this host's own packets".to_owned(),
         }
     }
 
     /// After the VIPs have changed: before, the kernel would not tell when they are there.
     async fn lead_own_packets(&self) {
-        if self.journal.detour {
-            self.detour.put(self.plan.vips.clone()).await;
+        if self.journal.hairpin_routes {
+            self.hairpin_routes.put(self.plan.vips.clone()).await;
         }
     }
 
@@ -301,12 +304,12 @@ impl ServerRole {
             journal,
             tunnel,
             table,
-            detour,
+            hairpin_routes,
             ..
         } = self;
         // Ends what may be repairing it.
-        if journal.detour {
-            detour.put(Vec::new()).await;
+        if journal.hairpin_routes {
+            hairpin_routes.put(Vec::new()).await;
         }
         // Joins a thread that may be in the middle of a batch.
         tokio::task::spawn_blocking(move || drop(tunnel))

@@ -1,6 +1,6 @@
 //! Takes back what a journal lists, also when only part of it was ever done.
 
-use dataplane::network::Detour;
+use dataplane::network::HairpinRoutes;
 use model::server::nft::TABLE;
 
 use super::host::network;
@@ -24,8 +24,8 @@ pub(super) async fn undo(journal: &Journal, table: &Table) -> Undone {
         Ok(netlink) => undone.links(journal, &netlink).await,
         Err(error) => undone.failures.push(error.to_string()),
     }
-    if journal.detour {
-        let removed = tokio::task::spawn_blocking(|| Detour::Network.remove()).await;
+    if journal.hairpin_routes {
+        let removed = tokio::task::spawn_blocking(|| HairpinRoutes::Network.remove()).await;
         let removed = removed.unwrap_or_else(|error| Err(error.into()));
         let removed = removed.map_err(|source| ServerRoleError::Netlink {
             action: "remove the rule for this host's own packets".to_owned(),

@@ -2,7 +2,7 @@
 //! frames out as the design says, and no checksum that came right leaves wrong.
 
 use super::ipv6::{CLIENT6, DIRECT6, DNS, FOUR_IN_SIX, SIX_IN_FOUR, SIX_IN_SIX, VIP6};
-use super::own_stack::{as_frame, table_here};
+use super::local_delivery::{as_frame, table_here};
 use super::*;
 use crate::testing::{FIN, Packet6, RST, neighbour};
 use crate::{Checksum, Gso};
@@ -259,8 +259,8 @@ fn run(all: &[Input], bytes: &[u8]) -> usize {
         transmitted += sent.len();
         for frame in &sent {
             // The way to the own stack has room for the outer header around a whole packet.
-            let to_own_stack = frame[..12] == [0; 12];
-            let room = if to_own_stack { 40 } else { 0 };
+            let to_local_delivery = frame[..12] == [0; 12];
+            let room = if to_local_delivery { 40 } else { 0 };
             assert!(
                 frame.len() <= 14 + usize::from(MTU) + room,
                 "{} bytes",

@@ -25,7 +25,7 @@ const QUEUED_MAX: usize = 1000;
 
 /// Our end.
 #[derive(Debug)]
-pub(crate) struct Cable {
+pub(crate) struct HairpinTun {
     tun: Tun,
     /// Ours on the first interface.
     pub(crate) mac: MacAddr,
@@ -34,7 +34,7 @@ pub(crate) struct Cable {
     frame: Box<[u8]>,
 }
 
-impl Cable {
+impl HairpinTun {
     /// Makes the device, not plugged in, in this thread's network namespace.
     pub(crate) fn open(interface: &Interface) -> io::Result<Self> {
         let tun = Tun::create(DEVICE)?;

@@ -22,11 +22,11 @@ use rtnetlink::packet_route::{AddressFamily, IpProtocol, RouteNetlinkMessage};
 use super::message::Parts;
 use super::table::masked;
 use super::{Link, Network, all_routes, ask, routes, tell};
-use crate::local::cable;
+use crate::local::hairpin_tun;
 
 /// Where the host's packets to VIPs go. Both may stand at once; the first one with a usable route counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Detour {
+pub enum HairpinRoutes {
     /// To the packet engine of this host, while it is active.
     Engine,
     /// Onto the network, where the active ATM answers for the VIPs.
@@ -53,12 +53,12 @@ struct Way {
 /// A rule that matters here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
-    Ours(Detour, Option<IpProtocol>),
+    Ours(HairpinRoutes, Option<IpProtocol>),
     /// To the table of the host's own addresses.
     Local,
 }
 
-impl Detour {
+impl HairpinRoutes {
     /// The number of its table.
     pub const fn table(self) -> u32 {
         match self {
@@ -82,7 +82,7 @@ impl Detour {
             Some(match self {
                 Self::Network => way,
                 Self::Engine => Way {
-                    link: network.link(cable::DEVICE)?.index,
+                    link: network.link(hairpin_tun::DEVICE)?.index,
                     router: None,
                     ..way
                 },
@@ -164,17 +164,17 @@ impl Detour {
     /// The rules there should be where there are these.
     fn order(self, found: &[Step], ipv6: bool, is_wanted: bool) -> Vec<Step> {
         let standing = found.iter().filter_map(|step| match step {
-            Step::Ours(detour, _) => Some(*detour),
+            Step::Ours(hairpin_routes, _) => Some(*hairpin_routes),
             Step::Local => None,
         });
-        let mut detours: BTreeSet<Self> = standing.collect();
-        detours.remove(&self);
+        let mut hairpin_routes: BTreeSet<Self> = standing.collect();
+        hairpin_routes.remove(&self);
         if is_wanted {
-            detours.insert(self);
+            hairpin_routes.insert(self);
         }
-        let ours = detours.into_iter().flat_map(|detour| {
-            let protocols = detour.protocols(ipv6).into_iter();
-            protocols.map(move |protocol| Step::Ours(detour, protocol))
+        let ours = hairpin_routes.into_iter().flat_map(|hairpin_routes| {
+            let protocols = hairpin_routes.protocols(ipv6).into_iter();
+            protocols.map(move |protocol| Step::Ours(hairpin_routes, protocol))
         });
         ours.chain([Step::Local]).collect()
     }
@@ -279,7 +279,7 @@ fn route_address(address: IpAddr) -> RouteAddress {
 pub fn has_policies() -> io::Result<bool> {
     // `default`, linux/rtnetlink.h.
     const LAST_TABLE: u32 = 253;
-    let ours = [Detour::Engine, Detour::Network].map(Detour::table);
+    let ours = [HairpinRoutes::Engine, HairpinRoutes::Network].map(HairpinRoutes::table);
     let mut any = false;
     for ipv6 in [false, true] {
         let mut question = RuleMessage::default();
@@ -353,11 +353,11 @@ impl Step {
                 );
             }
         }
-        let ours = [Detour::Engine, Detour::Network]
+        let ours = [HairpinRoutes::Engine, HairpinRoutes::Network]
             .into_iter()
-            .find(|detour| detour.table() == table);
+            .find(|hairpin_routes| hairpin_routes.table() == table);
         let step = match ours {
-            Some(detour) => Self::Ours(detour, protocol),
+            Some(hairpin_routes) => Self::Ours(hairpin_routes, protocol),
             None if table == LOCAL_TABLE && for_all => Self::Local,
             None => return None,
         };
@@ -375,12 +375,12 @@ impl Step {
         ];
         let table = match self {
             Self::Local => LOCAL_TABLE,
-            Self::Ours(detour, protocol) => {
+            Self::Ours(hairpin_routes, protocol) => {
                 let from_here = RuleAttribute::Iifname("lo".to_owned());
                 message.attributes.push(from_here);
                 let protocol = protocol.map(RuleAttribute::IpProtocol);
                 message.attributes.extend(protocol);
-                detour.table()
+                hairpin_routes.table()
             }
         };
         message.attributes.push(RuleAttribute::Table(table));

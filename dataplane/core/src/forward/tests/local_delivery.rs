@@ -59,7 +59,7 @@ fn outer6(inner: &[u8], next: u8) -> Vec<u8> {
 }
 
 #[test]
-fn every_tunnel_goes_to_the_own_stack_and_nothing_to_the_wire() {
+fn every_tunnel_goes_to_the_local_delivery_and_nothing_to_the_wire() {
     let six = |port| Packet6::tcp((CLIENT6, 1), (VIP6, port), SYN, b"");
     let four = |port| tcp(1, port, SYN, b"");
     let in_four = Packet::new(ATM_ADDRESS, ATM_ADDRESS, 41, six(SIX_IN_FOUR).bytes())

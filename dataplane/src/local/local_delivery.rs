@@ -20,14 +20,14 @@ const OUTER_LEN_MAX: usize = 40;
 
 /// Packets for the host's own stack until the end of the batch, and the sockets that take them.
 #[derive(Debug)]
-pub(crate) struct OwnStack {
+pub(crate) struct LocalDelivery {
     /// Packets, without Ethernet header.
     pub(crate) outbox: Outbox,
     v4: Result<OwnedFd, io::Error>,
     v6: Result<OwnedFd, io::Error>,
 }
 
-impl OwnStack {
+impl LocalDelivery {
     /// Opens the way, in this thread's network namespace. `frame_len_max` bounds what the interface brings. A family that the kernel
     /// does not have is told in the log, and each packet of it fails. Where `gate` can stand at the loopback interface it looks at these
     /// packets, too.
@@ -199,7 +199,7 @@ mod tests {
         .unwrap();
     }
 
-    fn send(way: &mut OwnStack, packet: &[u8]) -> io::Result<()> {
+    fn send(way: &mut LocalDelivery, packet: &[u8]) -> io::Result<()> {
         way.outbox.clear();
         assert_eq!(way.outbox.push(packet, &[]), Push::Stored);
         way.send(0)
@@ -208,7 +208,7 @@ mod tests {
     #[test]
     fn a_tunnel_packet_to_oneself_arrives_as_one_from_the_wire_would() {
         in_a_namespace(|| {
-            let mut way = OwnStack::open(1518, None).unwrap();
+            let mut way = LocalDelivery::open(1518, None).unwrap();
             let inner = [7; 100];
             let role = Role::new(AddressFamily::INET);
             send(&mut way, &in_v4(&inner)).unwrap();
@@ -231,7 +231,7 @@ mod tests {
     #[test]
     fn what_the_kernel_refuses_is_an_error_of_that_packet_alone() {
         in_a_namespace(|| {
-            let mut way = OwnStack::open(1518, None).unwrap();
+            let mut way = LocalDelivery::open(1518, None).unwrap();
             ip("link set lo mtu 1400");
             let refused = send(&mut way, &in_v4(&[7; 1400])).unwrap_err();
             assert_eq!(refused.raw_os_error(), Some(libc::EMSGSIZE), "{refused}");
@@ -251,7 +251,7 @@ mod tests {
                     return;
                 }
             };
-            let mut way = OwnStack::open(1518, Some(&gate)).unwrap();
+            let mut way = LocalDelivery::open(1518, Some(&gate)).unwrap();
             let role = Role::new(AddressFamily::INET);
             gate.set_deadline(boottime().as_nanos() + 60_000_000_000);
             send(&mut way, &in_v4(&[1; 60])).unwrap();

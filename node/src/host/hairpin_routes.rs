@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
-use dataplane::network::Detour;
+use dataplane::network::HairpinRoutes;
 use rtnetlink::MulticastGroup;
 use tokio::net::UnixDatagram;
 use tokio::time::Instant;
@@ -33,8 +33,8 @@ const GROUPS: [MulticastGroup; 7] = [
 
 /// One detour. It stays in the kernel when this value is dropped.
 #[derive(Debug)]
-pub(crate) struct KeptDetour {
-    detour: Detour,
+pub(crate) struct KeptHairpinRoutes {
+    hairpin_routes: HairpinRoutes,
     interfaces: Vec<String>,
     wanted: Arc<Mutex<Wanted>>,
     /// The kernel's reports, from before anything is led anywhere.
@@ -48,11 +48,11 @@ struct Wanted {
     failing: bool,
 }
 
-impl KeptDetour {
+impl KeptHairpinRoutes {
     /// For the VIPs on the networks of these interfaces, none of which is led anywhere yet.
-    pub(crate) fn new(detour: Detour, interfaces: &[String]) -> Self {
+    pub(crate) fn new(hairpin_routes: HairpinRoutes, interfaces: &[String]) -> Self {
         Self {
-            detour,
+            hairpin_routes,
             interfaces: interfaces.to_vec(),
             wanted: Arc::default(),
             changes: OnceLock::new(),
@@ -91,18 +91,20 @@ impl KeptDetour {
     /// Changes what is wanted, and brings it about. Once begun it goes on to its end, so nothing older comes after it.
     async fn run(&self, change: impl FnOnce(&mut Wanted) + Send + 'static) -> bool {
         let _from_now_on = self.changes();
-        let (detour, interfaces) = (self.detour, self.interfaces.clone());
+        let (hairpin_routes, interfaces) = (self.hairpin_routes, self.interfaces.clone());
         let wanted = Arc::clone(&self.wanted);
         let done = tokio::task::spawn_blocking(move || {
             let mut wanted = wanted.lock().unwrap_or_else(PoisonError::into_inner);
             change(&mut wanted);
-            let done = detour.keep(&interfaces, &wanted.vips);
+            let done = hairpin_routes.keep(&interfaces, &wanted.vips);
             let failed_before = std::mem::replace(&mut wanted.failing, done.is_err());
             match &done {
                 Err(error) if !failed_before => {
-                    warn!(%error, ?detour, "this host itself cannot use the VIPs as others do");
+                    warn!(%error, ?hairpin_routes, "this host itself cannot use the VIPs as others do");
                 }
-                Ok(()) if failed_before => info!(?detour, "this host can use the VIPs again"),
+                Ok(()) if failed_before => {
+                    info!(?hairpin_routes, "this host can use the VIPs again")
+                }
                 Ok(()) | Err(_) => {}
             }
             done.is_ok()
