@@ -208,7 +208,7 @@ chaos: tools
 	cargo build --workspace
 	$(CHAOS) run --time $(or $(TIME),10m) $(if $(SEED),--seed $(SEED))
 
-# Each known bug is planted and hunted until a checker finds it. BUGS='--bug no-wait-out --rung 2' for less.
+# Each known bug is planted and hunted until a checker finds it. BUGS='--bug no-lease-wait --rung 2' for less.
 bugs: tools hunters
 	cargo build --workspace $(BUILD)
 	$(CHAOS) bugs $(BUGS)

@@ -110,7 +110,7 @@ pub(crate) fn unix_ms(clock: &dyn dataplane::Clock) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use model::lease::wait_out;
+    use model::lease::lease_wait;
 
     #[test]
     fn a_lease_is_waited_out_before_the_first_election() {
@@ -127,7 +127,7 @@ mod tests {
                     .unwrap_or_else(|| panic!("{:?}", checked.diagnostics))
                     .atm_pool,
             );
-            assert!(wait_out(timing.lease) < timing.detection, "{timing:?}");
+            assert!(lease_wait(timing.lease) < timing.detection, "{timing:?}");
             // Whoever stands on suspicion comes before openraft's own timeouts.
             assert!(
                 timing.election_min + timing.election_max >= timing.detection + STANDING_MIN,

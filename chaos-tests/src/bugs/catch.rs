@@ -49,7 +49,7 @@ impl fmt::Display for Rung {
 const SIMULATED: [Bug; 8] = [
     Bug::LeaseOff,
     Bug::ClaimBeforeApply,
-    Bug::NoWaitOut,
+    Bug::NoLeaseWait,
     Bug::LateStamp,
     Bug::ConnectionNotReplicated,
     Bug::ExpiryByLocalClock,

@@ -132,7 +132,7 @@ impl Hunters {
 const fn faults_for(bug: Bug) -> &'static str {
     match bug {
         Bug::LogNotSynced => "power",
-        Bug::LeaseOff | Bug::NoWaitOut | Bug::LateStamp | Bug::StaleRead => "network,process",
+        Bug::LeaseOff | Bug::NoLeaseWait | Bug::LateStamp | Bug::StaleRead => "network,process",
         Bug::ClaimBeforeApply
         | Bug::ConnectionNotReplicated
         | Bug::ExpiryByLocalClock

@@ -4,7 +4,7 @@
 //! observation with holes proves nothing and is no success.
 
 mod availability;
-mod claim_gate;
+mod catch_up_barrier;
 mod connections;
 mod digests;
 mod epochs;
@@ -45,7 +45,7 @@ pub fn check_all(history: &History) -> Verdicts {
         single_owner::check(events),
         leases::check(events),
         epochs::check(events),
-        claim_gate::check(events),
+        catch_up_barrier::check(events),
         digests::check(events),
         connections,
         versions,

@@ -21,7 +21,7 @@ pub enum Checker {
     /// Epochs are unique, have one holder, and grow with the log and with time.
     Epochs,
     /// An epoch's first speech comes after its BeginEpoch was applied and the table held it (P3).
-    ClaimGate,
+    CatchUpBarrier,
     /// Same index, same state (P4).
     Digests,
     /// Every acknowledged connection keeps its server, on every ATM (P2, P8).
@@ -39,7 +39,7 @@ impl Checker {
             Self::SingleOwner => "one-voice",
             Self::Leases => "leases",
             Self::Epochs => "epochs",
-            Self::ClaimGate => "claim-gate",
+            Self::CatchUpBarrier => "catch-up-barrier",
             Self::Digests => "digests",
             Self::Connections => "connections",
             Self::Versions => "versions",

@@ -17,7 +17,7 @@ const STEPS: u64 = 5000;
 pub const BUGS: [Bug; 8] = [
     Bug::LeaseOff,
     Bug::ClaimBeforeApply,
-    Bug::NoWaitOut,
+    Bug::NoLeaseWait,
     Bug::LateStamp,
     Bug::ConnectionNotReplicated,
     Bug::ExpiryByLocalClock,

@@ -283,7 +283,7 @@ impl World {
             }
         };
         let atm = name(me);
-        self.report(Violation::ClaimGate { atm, epoch, what });
+        self.report(Violation::CatchUpBarrier { atm, epoch, what });
     }
 
     /// Every connection that must live stands in this ATM's state, with its server (P2).

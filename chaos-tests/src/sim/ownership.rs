@@ -96,9 +96,9 @@ impl World {
                 process.engine.tell(0, Control::Barrier);
                 self.wake_engine(me);
             }
-            Action::AskWaitOut { term, longest } => {
+            Action::AskLeaseWait { term, longest } => {
                 let until = process.keeper.wait_until(term, longest);
-                process.failover.done(Done::WaitOut(until), now);
+                process.failover.done(Done::LeaseWait(until), now);
             }
             Action::Begin {
                 term,

@@ -44,8 +44,8 @@ pub enum Violation {
         what: String,
     },
     /// P3.
-    #[error("{atm} begins epoch {epoch} before the claim gate: {what}")]
-    ClaimGate {
+    #[error("{atm} begins epoch {epoch} before the catch-up barrier: {what}")]
+    CatchUpBarrier {
         /// Who.
         atm: String,
         /// Its ownership.
@@ -104,7 +104,7 @@ impl Violation {
             Self::WithoutLease { .. } => "without-lease",
             Self::StaleFrame { .. } => "stale-frame",
             Self::ConnectionLost { .. } => "connection-lost",
-            Self::ClaimGate { .. } => "claim-gate",
+            Self::CatchUpBarrier { .. } => "catch-up-barrier",
             Self::Diverged { .. } => "diverged",
             Self::Invariant { .. } => "invariant",
             Self::Verdicts { .. } => "verdicts",

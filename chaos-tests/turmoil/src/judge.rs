@@ -33,7 +33,7 @@ pub(crate) const EPOCHS: &str = "epochs";
 /// Same index, other state (P4).
 pub(crate) const DIGESTS: &str = "digests";
 /// A lease before everything up to the beginning of its ownership was applied (P3).
-pub(crate) const CLAIM_GATE: &str = "claim-gate";
+pub(crate) const CATCH_UP_BARRIER: &str = "catch-up-barrier";
 /// A voice without a lease (P1).
 pub(crate) const VOICE: &str = "voice";
 /// A VIP that moves without the gateway, or the gateway without the VIP.

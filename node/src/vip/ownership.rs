@@ -217,8 +217,8 @@ impl FailoverDriver {
             Action::ProposeConfig => Some(Done::Answered(self.propose_first_config().await)),
             Action::Propose(control) => Some(Done::Answered(self.propose_step(control).await)),
             Action::Barrier => Some(Done::Reached(self.packets.engine().barrier().await.is_ok())),
-            Action::AskWaitOut { term, longest } => {
-                Some(Done::WaitOut(self.lease.wait_until(term, longest)))
+            Action::AskLeaseWait { term, longest } => {
+                Some(Done::LeaseWait(self.lease.wait_until(term, longest)))
             }
             Action::Begin {
                 term,

@@ -21,7 +21,7 @@ pub const CLOCK_RATE_ERROR_PERCENT: u32 = 5;
 
 /// How long a clock that may be fast must wait until a clock that may be slow has counted `lease`:
 /// `lease x (1 + e) / (1 - e)`.
-pub fn wait_out(lease: Duration) -> Duration {
+pub fn lease_wait(lease: Duration) -> Duration {
     // One nanosecond more makes up for the division's rounding.
     lease * (100 + CLOCK_RATE_ERROR_PERCENT) / (100 - CLOCK_RATE_ERROR_PERCENT)
         + Duration::from_nanos(1)
@@ -146,7 +146,7 @@ impl LeaseRules {
             .as_mut()
             .filter(|campaign| campaign.term == term)
         {
-            // No correction for the clock that measured the age: the factor of `wait_out` covers it (ADR-0001).
+            // No correction for the clock that measured the age: the factor of `lease_wait` covers it (ADR-0001).
             let at = now.saturating_sub(age);
             let grant = campaign.grants.entry(from).or_insert(at);
             *grant = (*grant).max(at);
@@ -189,7 +189,7 @@ impl LeaseRules {
             .leading
             .as_ref()
             .filter(|leading| leading.term == term)?;
-        if longest.is_zero() || planted::is(Bug::NoWaitOut) {
+        if longest.is_zero() || planted::is(Bug::NoLeaseWait) {
             return Some(leading.since);
         }
         let campaign = self
@@ -199,10 +199,10 @@ impl LeaseRules {
         let helped = campaign
             .filter(|campaign| self.is_quorum(|id| campaign.grants.contains_key(&id)))
             .and_then(|campaign| campaign.grants.values().copied().max());
-        Some(helped.unwrap_or(leading.since) + wait_out(longest))
+        Some(helped.unwrap_or(leading.since) + lease_wait(longest))
     }
 
-    /// Everything older has run out and the claim gate is passed: from now on acknowledged rounds of `term` extend the
+    /// Everything older has run out and the catch-up barrier is passed: from now on acknowledged rounds of `term` extend the
     /// lease of `epoch` by `length`.
     pub fn ownership_begun(&mut self, term: Term, epoch: Epoch, length: Duration) {
         if let Some(leading) = self.leading.as_mut().filter(|leading| leading.term == term) {
@@ -360,11 +360,14 @@ mod tests {
         rules.elected(6, ms(1650));
         assert_eq!(
             rules.wait_until(6, LEASE),
-            Some(ms(1650) + wait_out(LEASE)),
+            Some(ms(1650) + lease_wait(LEASE)),
             "no quorum of ages"
         );
         rules.grant_received(6, NodeId(3), Duration::ZERO, ms(1600));
-        assert_eq!(rules.wait_until(6, LEASE), Some(ms(1600) + wait_out(LEASE)));
+        assert_eq!(
+            rules.wait_until(6, LEASE),
+            Some(ms(1600) + lease_wait(LEASE))
+        );
         assert_eq!(rules.wait_until(6, Duration::ZERO), Some(ms(1650)));
         assert_eq!(rules.wait_until(7, LEASE), None);
     }
@@ -374,7 +377,10 @@ mod tests {
         let mut rules = LeaseRules::new(NodeId(2), Voters::new(), ms(1000));
         rules.campaign_started(6);
         rules.elected(6, ms(1650));
-        assert_eq!(rules.wait_until(6, LEASE), Some(ms(1650) + wait_out(LEASE)));
+        assert_eq!(
+            rules.wait_until(6, LEASE),
+            Some(ms(1650) + lease_wait(LEASE))
+        );
         rules.ownership_begun(6, Epoch(1), LEASE);
         assert_eq!(rules.lease(ms(1700)), None);
     }

@@ -71,8 +71,8 @@ pub enum Action {
     /// Wait until everything that was applied is in the packet path. Then [`Done::Reached`].
     Barrier,
     /// Ask the lease when every older one has run out; see [`LeaseRules::wait_until`](crate::lease::LeaseRules::wait_until).
-    /// Then [`Done::WaitOut`].
-    AskWaitOut {
+    /// Then [`Done::LeaseWait`].
+    AskLeaseWait {
         /// The term this process won.
         term: Term,
         /// The longest lease that may be left.
@@ -119,7 +119,7 @@ pub enum Done {
     /// The packet path has everything; `false`: it has ended.
     Reached(bool),
     /// The lease's answer; `None`: the term is over.
-    WaitOut(Option<Instant>),
+    LeaseWait(Option<Instant>),
     /// Nothing of the ownership will be sent any more.
     Silent,
     /// The member has the log; `false`: the deadline is over.
@@ -398,10 +398,10 @@ impl Failover {
             ClaimStep::Ask(begun) => {
                 claim.step = ClaimStep::AskUnderWay(begun);
                 let longest = begun.longest;
-                Action::AskWaitOut { term, longest }
+                Action::AskLeaseWait { term, longest }
             }
-            ClaimStep::WaitOut(_, until) if now < until => Action::Wait(until),
-            ClaimStep::WaitOut(Begun { epoch, .. }, _) => {
+            ClaimStep::LeaseWait(_, until) if now < until => Action::Wait(until),
+            ClaimStep::LeaseWait(Begun { epoch, .. }, _) => {
                 self.timeline.claimed = now;
                 let length = self.lease;
                 if claim.guessed {

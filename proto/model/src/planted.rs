@@ -18,7 +18,7 @@ pub enum Bug {
     /// A new leader speaks as soon as it is elected: before it has applied what was committed before it.
     ClaimBeforeApply,
     /// A new leader does not wait until older leases have run out.
-    NoWaitOut,
+    NoLeaseWait,
     /// A voter notes an append a while after it has arrived and been answered: its votes look older than they are.
     LateStamp,
     /// Votes and log entries are acknowledged before they are synced.
@@ -50,7 +50,7 @@ impl Bug {
     pub const ALL: [Self; 15] = [
         Self::LeaseOff,
         Self::ClaimBeforeApply,
-        Self::NoWaitOut,
+        Self::NoLeaseWait,
         Self::LateStamp,
         Self::LogNotSynced,
         Self::StaleRead,
@@ -71,7 +71,7 @@ impl Bug {
         match self {
             Self::LeaseOff => "lease-off",
             Self::ClaimBeforeApply => "claim-before-apply",
-            Self::NoWaitOut => "no-wait-out",
+            Self::NoLeaseWait => "no-lease-wait",
             Self::LateStamp => "late-stamp",
             Self::LogNotSynced => "log-not-synced",
             Self::StaleRead => "stale-read",

@@ -4,7 +4,7 @@
 //! opinion: a voter stands only when a quorum suspects the leader of the same term, itself among them, and of these the one
 //! with the longest log stands alone, so that no two candidates split the votes.
 //!
-//! Invariant: nothing here is needed for safety. Votes, lease and wait-out hold whoever stands whenever; what is decided here
+//! Invariant: nothing here is needed for safety. Votes, lease and lease-wait hold whoever stands whenever; what is decided here
 //! is only how soon a failover begins, and how rarely one begins that nobody needs.
 
 use std::cmp::Reverse;

@@ -26,7 +26,7 @@ const PHASES: [&str; 6] = [
     "detected and elected",
     "BeginEpoch",
     "table",
-    "wait-out",
+    "lease-wait",
     "announced",
     "first packet",
 ];

@@ -90,26 +90,26 @@ fn the_gate_holds_under(trouble: Trouble) {
 }
 
 #[test]
-fn the_claim_gate_holds_when_the_active_atm_is_killed() {
+fn the_catch_up_barrier_holds_when_the_active_atm_is_killed() {
     the_gate_holds_under(Trouble::Kill);
 }
 
 #[test]
-fn the_claim_gate_holds_when_the_active_atm_is_stopped() {
+fn the_catch_up_barrier_holds_when_the_active_atm_is_stopped() {
     the_gate_holds_under(Trouble::Stop);
 }
 
 #[test]
-fn the_claim_gate_holds_when_the_active_atm_is_cut_off_from_the_others() {
+fn the_catch_up_barrier_holds_when_the_active_atm_is_cut_off_from_the_others() {
     the_gate_holds_under(Trouble::CutPeers);
 }
 
 #[test]
-fn the_claim_gate_holds_when_the_active_atm_is_cut_off_from_everybody() {
+fn the_catch_up_barrier_holds_when_the_active_atm_is_cut_off_from_everybody() {
     the_gate_holds_under(Trouble::Cut);
 }
 
 #[test]
-fn the_claim_gate_holds_at_a_planned_switchover() {
+fn the_catch_up_barrier_holds_at_a_planned_switchover() {
     the_gate_holds_under(Trouble::Failover);
 }

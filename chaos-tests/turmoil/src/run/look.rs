@@ -8,7 +8,7 @@ use node::AtmView;
 use super::{Atm, RESTART_MS, World, mix};
 use crate::configuration::{self, GATEWAY, VIP};
 use crate::frames::{self, Seen};
-use crate::judge::{CLAIM_GATE, CONNECTIONS, IFACES_TOGETHER, VOICE};
+use crate::judge::{CATCH_UP_BARRIER, CONNECTIONS, IFACES_TOGETHER, VOICE};
 use crate::machine::IFACES;
 
 /// Every so many indexes the digest of a state is taken.
@@ -50,7 +50,7 @@ impl World<'_> {
                         index + 1,
                         lease.epoch.0
                     );
-                    self.judge.note(CLAIM_GATE, now, what);
+                    self.judge.note(CATCH_UP_BARRIER, now, what);
                 }
                 if lease.is_some() && self.pool.witness() == Some(index) {
                     let what = format!("atm{} is a witness and active", index + 1);

@@ -179,7 +179,7 @@ impl Scrape {
             ("election", ownership.leader_at_ns),
             ("commit", ownership.begun_at_ns),
             ("table", ownership.table_at_ns),
-            ("wait-out", ownership.claimed_at_ns),
+            ("lease-wait", ownership.claimed_at_ns),
             ("announcement", ownership.first_arp_at_ns),
         ] {
             if (1..=end).contains(&begin) {

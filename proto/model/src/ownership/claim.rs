@@ -43,7 +43,7 @@ pub(super) enum ClaimStep {
     BarrierUnderWay(Begun),
     Ask(Begun),
     AskUnderWay(Begun),
-    WaitOut(Begun, Instant),
+    LeaseWait(Begun, Instant),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,7 +80,7 @@ impl Claim {
             | ClaimStep::Begin
             | ClaimStep::Barrier(_)
             | ClaimStep::Ask(_)
-            | ClaimStep::WaitOut(..) => false,
+            | ClaimStep::LeaseWait(..) => false,
         }
     }
 
@@ -117,9 +117,9 @@ impl Claim {
                 self.step = ClaimStep::Ask(*begun);
                 true
             }
-            (ClaimStep::AskUnderWay(begun), Done::WaitOut(Some(until))) => {
+            (ClaimStep::AskUnderWay(begun), Done::LeaseWait(Some(until))) => {
                 timeline.wait_until = until;
-                self.step = ClaimStep::WaitOut(*begun, until);
+                self.step = ClaimStep::LeaseWait(*begun, until);
                 true
             }
             _ => false,

@@ -60,9 +60,9 @@ fn active() -> Failover {
     failover.done(Done::Reached(true), ms(6));
     assert!(matches!(
         failover.step(leading(TERM), ms(6)),
-        Action::AskWaitOut { .. }
+        Action::AskLeaseWait { .. }
     ));
-    failover.done(Done::WaitOut(Some(ms(10))), ms(6));
+    failover.done(Done::LeaseWait(Some(ms(10))), ms(6));
     assert!(matches!(
         failover.step(leading(TERM), ms(10)),
         Action::Begin { .. }
@@ -106,12 +106,12 @@ fn from_elected_to_speaking() {
     failover.done(begun(1, LEASE), ms(8));
     assert_eq!(failover.step(leading(TERM), ms(8)), Action::Barrier);
     failover.done(Done::Reached(true), ms(9));
-    let ask = Action::AskWaitOut {
+    let ask = Action::AskLeaseWait {
         term: TERM,
         longest: LEASE,
     };
     assert_eq!(failover.step(leading(TERM), ms(9)), ask);
-    failover.done(Done::WaitOut(Some(ms(100))), ms(9));
+    failover.done(Done::LeaseWait(Some(ms(100))), ms(9));
     assert_eq!(failover.step(leading(TERM), ms(10)), Action::Wait(ms(100)));
     assert_eq!(failover.step(leading(TERM), ms(99)), Action::Wait(ms(100)));
     assert_eq!(failover.active(), None);

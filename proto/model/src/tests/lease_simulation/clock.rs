@@ -54,7 +54,7 @@ impl Clock {
     }
 }
 
-/// The extremes often: that is where the factor of the wait-out is tight.
+/// The extremes often: that is where the factor of the lease-wait is tight.
 fn rate(chance: &mut Chance) -> u64 {
     match chance.below(3) {
         0 => MILLION - ERROR,

@@ -16,7 +16,7 @@ pub(crate) enum Planted {
     /// An append is stamped some time after Raft acknowledged it, so a vote can leave in between.
     LateStamp,
     /// The winner speaks as soon as its epoch has begun.
-    NoWaitOut,
+    NoLeaseWait,
     /// The winner waits for the lease itself, as if all clocks ran alike.
     NoClockFactor,
     /// Rounds of a later term extend what is left of an earlier ownership.
@@ -30,7 +30,7 @@ pub(crate) enum Planted {
     /// The rules go on with the voters there were when the process started.
     OldVoters,
     /// A winner waits, but speaks without having applied the beginning of its epoch.
-    NoClaimGate,
+    NoCatchUpBarrier,
     /// An ownership that ended in order is over for the log alone: the packet path keeps its lease.
     EndsWithoutSilence,
     /// Virtual hosts are spread over the ATMs without this rule.
@@ -51,5 +51,5 @@ pub(crate) enum Rule {
     HoldFirstPacket,
     FenceRecords,
     RecordOrder,
-    ClaimGate,
+    CatchUpBarrier,
 }

@@ -32,7 +32,7 @@ pub(crate) enum Violation {
     #[error(
         "process {process} may speak for term {term} with {applied} entries applied; {before} were committed before"
     )]
-    ClaimGate {
+    CatchUpBarrier {
         process: usize,
         term: Term,
         applied: usize,
@@ -148,7 +148,7 @@ impl Judge {
             .get(..applied)
             .is_some_and(|known| known.iter().any(|entry| entry.term == term));
         if applied < before || !begins {
-            return Err(Violation::ClaimGate {
+            return Err(Violation::CatchUpBarrier {
                 process,
                 term,
                 applied,

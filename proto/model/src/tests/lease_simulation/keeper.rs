@@ -100,7 +100,7 @@ impl Keeper {
         now: Instant,
     ) -> Option<Instant> {
         let until = self.rules.wait_until(term, longest)?;
-        if self.planted == Planted::NoWaitOut {
+        if self.planted == Planted::NoLeaseWait {
             return Some(now);
         }
         if self.planted == Planted::NoClockFactor {

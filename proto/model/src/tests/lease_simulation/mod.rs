@@ -78,7 +78,7 @@ fn several_active_atms_need_every_rule() {
         (Rule::HoldFirstPacket, "P2:"),
         (Rule::FenceRecords, "P2:"),
         (Rule::RecordOrder, "P2:"),
-        (Rule::ClaimGate, "P3:"),
+        (Rule::CatchUpBarrier, "P3:"),
     ] {
         let found = (1..=2_000).any(|seed| {
             let world = World::new(seed, group_of(seed, ALL), Planted::Without(rule), false);
@@ -139,9 +139,9 @@ fn must_find(planted: Planted, groups: &[Group], runs: u64) {
         println!("{planted:?}: seed {seed}: {violation}");
         let expected = match violation {
             Violation::SplitBrain { .. } | Violation::OldEpoch { .. } => {
-                planted != Planted::NoClaimGate
+                planted != Planted::NoCatchUpBarrier
             }
-            Violation::ClaimGate { .. } => planted == Planted::NoClaimGate,
+            Violation::CatchUpBarrier { .. } => planted == Planted::NoCatchUpBarrier,
             Violation::OtherResponse { .. }
             | Violation::OtherEntry { .. }
             | Violation::TwoHolders(_)
@@ -171,14 +171,14 @@ found! {
     start_left_out_of_the_age_is_found: NoStart, ALL, 20_000;
     a_vote_that_does_not_fence_is_found: NoFence, ALL, 20_000;
     a_late_stamp_is_found: LateStamp, ALL, 20_000;
-    no_wait_out_is_found: NoWaitOut, ALL, 20_000;
+    no_lease_wait_is_found: NoLeaseWait, ALL, 20_000;
     a_wait_without_the_clock_factor_is_found: NoClockFactor, ALL, 20_000;
     one_deadline_for_all_epochs_is_found: OneDeadline, ALL, 20_000;
     a_lease_from_receipt_is_found: CountsFromReceipt, ALL, 20_000;
     a_forgotten_older_lease_is_found: ForgetsOlderLease, ALL, 20_000;
     the_end_of_an_unbegun_ownership_is_found: EndsUnbegunOwnership, ALL, 20_000;
     voters_of_an_older_membership_are_found: OldVoters, MEMBERS, 20_000;
-    a_missing_claim_gate_is_found: NoClaimGate, ALL, 20_000;
+    a_missing_catch_up_barrier_is_found: NoCatchUpBarrier, ALL, 20_000;
     an_end_without_silence_is_found: EndsWithoutSilence, ALL, 20_000;
 }
 

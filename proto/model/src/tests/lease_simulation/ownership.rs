@@ -62,9 +62,9 @@ impl World {
                 Action::Deposed(_) => process.keeper.deposed(),
                 Action::Propose(control) => return self.propose(me, &control),
                 Action::Barrier => return self.in_a_while(me, Done::Reached(true)),
-                Action::AskWaitOut { term, longest } => {
+                Action::AskLeaseWait { term, longest } => {
                     let until = process.keeper.wait_until(term, longest, local);
-                    process.failover.done(Done::WaitOut(until), local);
+                    process.failover.done(Done::LeaseWait(until), local);
                 }
                 Action::Begin {
                     term,
@@ -125,7 +125,7 @@ impl World {
     fn propose(&mut self, me: usize, control: &Control) -> Result<(), Violation> {
         let process = &mut self.processes[me];
         let what = if let Control::BeginEpoch { lease, .. } = control {
-            if self.planted == Planted::NoClaimGate {
+            if self.planted == Planted::NoCatchUpBarrier {
                 let begun = Response::EpochBegun {
                     epoch: Epoch(process.latest().0 + 1),
                     longest_older_lease: Duration::from_millis(140),

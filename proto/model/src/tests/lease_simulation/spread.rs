@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::Instant;
-use crate::lease::wait_out;
+use crate::lease::lease_wait;
 
 use super::clock::MS;
 use super::event::{Event, Later, Message};
@@ -132,7 +132,7 @@ impl World {
         } else {
             Rule::Wait
         });
-        let skips_gate = !self.obeys(Rule::ClaimGate);
+        let skips_gate = !self.obeys(Rule::CatchUpBarrier);
         let falls_silent = self.obeys(Rule::SilenceBeforeRelease);
         let process = &mut self.processes[me];
         // Some of these leases outlast an election.
@@ -239,7 +239,7 @@ impl World {
             Step::Renew { sent, length } => {
                 view.free_at = now
                     + if allows_drift {
-                        wait_out(length)
+                        lease_wait(length)
                     } else {
                         length
                     };

@@ -15,7 +15,7 @@ use crate::history::{Event, Op, Ownership, Voice};
 pub(super) fn check(events: &[Event]) -> Verdict {
     let known = Known::among(events);
     if known.failover.is_empty() {
-        return Verdict::nothing(Checker::ClaimGate);
+        return Verdict::nothing(Checker::CatchUpBarrier);
     }
     let mut gate = Gate {
         known: &known,
@@ -62,7 +62,7 @@ pub(super) fn check(events: &[Event]) -> Verdict {
         gate.proved,
         gate.unproved
     );
-    gate.findings.verdict(Checker::ClaimGate, summary)
+    gate.findings.verdict(Checker::CatchUpBarrier, summary)
 }
 
 /// What is known of epochs.
@@ -248,7 +248,7 @@ mod tests {
 
     fn judge(ops: Vec<Op>) -> (Outcome, Vec<String>) {
         judged(
-            Checker::ClaimGate,
+            Checker::CatchUpBarrier,
             &History::default().facts((1..).zip(ops)),
         )
     }
