@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
-use super::gather::{Gather, WINDOW};
+use super::batcher::{Batcher, WINDOW};
 use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::raft::{Machine, Raft};
 
@@ -53,17 +53,17 @@ pub(crate) struct Replicator {
 impl Replicator {
     /// Runs until `stop`.
     pub(crate) async fn run(mut self, stop: CancellationToken) {
-        let mut gather = Gather::new(Instant::now());
+        let mut batcher = Batcher::new(Instant::now());
         let replicate = async {
             loop {
-                match gather.wanted() {
+                match batcher.wanted() {
                     1 => self.events.wait_for(1).await,
                     more => drop(timeout(WINDOW, self.events.wait_for(more)).await),
                 }
                 let events = self.events.take().take(BATCH_CHANGES_MAX);
                 let changes: Vec<_> = events.map(change).collect();
                 let opens = |change: &&_| matches!(change, ConnectionChange::Open(..));
-                gather.note(
+                batcher.note(
                     changes.len(),
                     changes.iter().filter(opens).count(),
                     Instant::now(),

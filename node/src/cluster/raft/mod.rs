@@ -3,6 +3,7 @@
 //! Invariant: its storage and network traits, entries and votes are named here only. Outside, `timing` makes its
 //! configuration, and ownership, bootstrap, API and app read its metrics and propose commands.
 
+mod coalescer;
 pub(crate) mod codec;
 mod log_store;
 mod machine;
@@ -10,7 +11,6 @@ mod network;
 pub(crate) mod plausible;
 mod snapshot_file;
 mod suspicion;
-mod thrift;
 mod unanswered;
 
 use std::fmt;

@@ -28,9 +28,9 @@ use proto::peer::v1::peer_service_client::PeerServiceClient;
 use tonic::Code;
 use tonic::transport::Channel;
 
+use super::coalescer::coalesced;
 use super::codec::{self, Address};
 use super::plausible::{self, Implausible};
-use super::thrift::thrifty;
 use super::unanswered::HeartbeatPause;
 use super::{Atm, Image, LogId, Machine, Snapshot, TypeConfig, Vote};
 use crate::cluster::lease::LeaseKeeper;
@@ -302,7 +302,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
             };
             let outgoing =
                 stream::iter([first])
-                    .chain(thrifty(input, is_spare))
+                    .chain(coalesced(input, is_spare))
                     .map(move |request| {
                         let last = request.entries.last().map(RaftEntry::log_id);
                         let round = Round {

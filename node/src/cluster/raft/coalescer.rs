@@ -36,28 +36,28 @@ type Append = AppendEntriesRequest<TypeConfig>;
 ///
 /// `is_spare` is asked when an entry that was sent to it has been committed. It says whether the
 /// follower has not answered yet, and may fall behind.
-pub(super) fn thrifty(
+pub(super) fn coalesced(
     appends: impl Stream<Item = Append> + Unpin,
     is_spare: impl Fn(LogId) -> bool,
 ) -> impl Stream<Item = Append> {
-    let state = (appends.fuse(), Thrift::default(), is_spare);
-    stream::unfold(state, |(mut appends, mut thrift, is_spare)| async {
+    let state = (appends.fuse(), AppendCoalescer::default(), is_spare);
+    stream::unfold(state, |(mut appends, mut coalescer, is_spare)| async {
         loop {
-            let next = match thrift.due {
+            let next = match coalescer.due {
                 None => Some(appends.next().await?),
                 Some(due) if due <= Instant::now() => None,
                 Some(due) => timeout_at(due, appends.next()).await.unwrap_or_default(),
             };
             match next {
-                Some(append) => thrift.hold(append, &is_spare),
-                None => return Some((thrift.release()?, (appends, thrift, is_spare))),
+                Some(append) => coalescer.hold(append, &is_spare),
+                None => return Some((coalescer.release()?, (appends, coalescer, is_spare))),
             }
         }
     })
 }
 
 #[derive(Default)]
-struct Thrift {
+struct AppendCoalescer {
     /// The appends that wait, joined into one, and when the first of them came.
     held: Option<(Append, Instant)>,
     held_bytes: usize,
@@ -70,7 +70,7 @@ struct Thrift {
     urgent: Option<LogId>,
 }
 
-impl Thrift {
+impl AppendCoalescer {
     fn hold(&mut self, mut append: Append, is_spare: impl Fn(LogId) -> bool) {
         let (now, commit) = (Instant::now(), append.leader_commit);
         if let Some(entry) = self.racing.take_if(|entry| Some(*entry) <= commit) {
@@ -181,13 +181,14 @@ mod tests {
             }
         });
         let mut sent = 0;
-        let left = thrifty(Box::pin(appends.chain(stream::pending())), |_| is_late).map(|append| {
-            assert_eq!(append.prev_log_id, Some(id(sent)));
-            sent += append.entries.len() as u64;
-            let entries = append.entries.iter().map(|entry| entry.log_id().index());
-            let commit = append.leader_commit.unwrap().index();
-            (begun.elapsed().as_millis(), entries.collect(), commit)
-        });
+        let left =
+            coalesced(Box::pin(appends.chain(stream::pending())), |_| is_late).map(|append| {
+                assert_eq!(append.prev_log_id, Some(id(sent)));
+                sent += append.entries.len() as u64;
+                let entries = append.entries.iter().map(|entry| entry.log_id().index());
+                let commit = append.leader_commit.unwrap().index();
+                (begun.elapsed().as_millis(), entries.collect(), commit)
+            });
         left.take_until(tokio::time::sleep(Duration::from_secs(1)))
             .collect()
             .await

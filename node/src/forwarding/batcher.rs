@@ -19,14 +19,14 @@ const BUSY: usize = 400;
 const PERIOD: Duration = Duration::from_secs(1);
 
 /// The state of that rule.
-pub(super) struct Gather {
+pub(super) struct Batcher {
     wanted: u16,
     period_began: Instant,
     /// Connections that were opened since.
     opened: usize,
 }
 
-impl Gather {
+impl Batcher {
     pub(super) const fn new(now: Instant) -> Self {
         Self {
             wanted: 1,
@@ -65,13 +65,13 @@ mod tests {
     const COMMIT: Duration = Duration::from_micros(500);
     const SECONDS: u32 = 10;
 
-    /// Returns how many connections and entries there are in a second. `gather` says how many
+    /// Returns how many connections and entries there are in a second. `batcher` says how many
     /// records an entry gets that waits for so many, and after what time.
-    fn run(gather: impl Fn(u16) -> (u16, Duration)) -> (u32, u32) {
+    fn run(batcher: impl Fn(u16) -> (u16, Duration)) -> (u32, u32) {
         let begun = Instant::now();
-        let (mut rule, mut now, mut counts) = (Gather::new(begun), begun, (0, 0));
+        let (mut rule, mut now, mut counts) = (Batcher::new(begun), begun, (0, 0));
         while now < begun + PERIOD * SECONDS {
-            let (records, waited) = gather(rule.wanted());
+            let (records, waited) = batcher(rule.wanted());
             now += waited;
             rule.note(records.into(), records.into(), now);
             counts = (counts.0 + u32::from(records), counts.1 + 1);
@@ -112,7 +112,7 @@ mod tests {
     #[test]
     fn when_the_load_ends_no_entry_waits_any_more() {
         let now = Instant::now();
-        let mut rule = Gather::new(now);
+        let mut rule = Batcher::new(now);
         rule.note(BUSY, BUSY, now);
         rule.note(2000, 2000, now);
         assert_eq!(rule.wanted(), 48);
