@@ -11,7 +11,7 @@ use conf::{Config, Diagnostic, PrefixLength, Severity};
 use futures_util::future::join_all;
 use model::command::Control;
 use model::ids::ConfigNumber;
-use model::members::Seat;
+use model::members::PeerAddr;
 use model::server::{Names, Resolved};
 use model::state::{ConfigVersion, State};
 use sha2::{Digest, Sha256};
@@ -228,7 +228,7 @@ pub(crate) fn peer_address(address: IpAddr, port: u16) -> String {
 }
 
 /// The ATMs of the version in force; none before there is one.
-pub(crate) fn seats(state: &State, port: u16) -> Vec<Seat> {
+pub(crate) fn peer_addrs(state: &State, port: u16) -> Vec<PeerAddr> {
     let Some(current) = state.current() else {
         return Vec::new();
     };
@@ -236,16 +236,16 @@ pub(crate) fn seats(state: &State, port: u16) -> Vec<Seat> {
         config: &current.config,
         hosts: &current.hosts,
     };
-    seats_of(resolved.atms(), port)
+    peer_addrs_of(resolved.atms(), port)
 }
 
 /// These ATMs, with their Peer services.
-pub(crate) fn seats_of(atms: Vec<(String, IpAddr)>, port: u16) -> Vec<Seat> {
-    let seat = |(name, address)| Seat {
+pub(crate) fn peer_addrs_of(atms: Vec<(String, IpAddr)>, port: u16) -> Vec<PeerAddr> {
+    let peer_addr = |(name, address)| PeerAddr {
         name,
         address: peer_address(address, port),
     };
-    atms.into_iter().map(seat).collect()
+    atms.into_iter().map(peer_addr).collect()
 }
 
 /// Looks every name up, all of them at once.

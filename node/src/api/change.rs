@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use model::command::{Command, Control, Refusal, Response as Outcome};
 use model::health::EventKind;
 use model::ids::ConfigNumber;
-use model::members::{Seat, changes};
+use model::members::{PeerAddr, changes};
 use model::state::Bar;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, RaftError};
@@ -20,10 +20,10 @@ use super::cluster::Cluster;
 use super::relay::CHANGE_TIMEOUT;
 use super::{convert, errors};
 use crate::cluster::notes;
-use crate::cluster::peer::myself::Asks;
-use crate::cluster::peer::others::Others;
+use crate::cluster::peer::local_node::Asks;
+use crate::cluster::peer::peers::Peers;
 use crate::cluster::peer::service::missing_programs;
-use crate::cluster_file::{ClusterFile, ClusterFileError, seats_of};
+use crate::cluster_file::{ClusterFile, ClusterFileError, peer_addrs_of};
 use crate::timing::{Timing, unix_ms};
 use crate::vip::ownership::{Switchover, SwitchoverError};
 
@@ -133,13 +133,13 @@ impl Cluster {
                 message.into(),
             ));
         }
-        let was_witness = |seat: &Seat| {
-            let bar = self.machine.read(|state| state.bars(&seat.name));
-            bar == Some(Bar::Witness) && !file.has_witness(&seat.name)
+        let was_witness = |peer_addr: &PeerAddr| {
+            let bar = self.machine.read(|state| state.bars(&peer_addr.name));
+            bar == Some(Bar::Witness) && !file.has_witness(&peer_addr.name)
         };
-        let all = seats_of(file.atms(), self.port).into_iter();
-        warnings.extend(all.filter(was_witness).map(|seat| {
-            let name = seat.name;
+        let all = peer_addrs_of(file.atms(), self.port).into_iter();
+        warnings.extend(all.filter(was_witness).map(|peer_addr| {
+            let name = peer_addr.name;
             let what =
                 format!("{name} is no witness any more: restart its atmd if it was started as one");
             convert::general_warning("witness-after-restart", what)
@@ -154,12 +154,12 @@ impl Cluster {
         let expected =
             (request.expected_version != 0).then_some(ConfigNumber(request.expected_version));
         let members = self.machine.members().into_values();
-        let before = members.map(|atm| Seat {
+        let before = members.map(|atm| PeerAddr {
             address: self.channels.find(&atm.name, &atm.address),
             name: atm.name,
         });
-        let before: Vec<Seat> = before.collect();
-        let after = seats_of(file.atms(), self.port);
+        let before: Vec<PeerAddr> = before.collect();
+        let after = peer_addrs_of(file.atms(), self.port);
         let members = changes(&before, &after);
         if !members.is_empty() && request.confirm_within_ms > 0 {
             let why = "a change of the ATMs cannot be reverted for certain: apply it on its own, with no time to confirm";
@@ -218,19 +218,25 @@ impl Cluster {
     }
 
     /// What may go wrong when the members of the group become others.
-    async fn risks(&self, before: &[Seat], after: &[Seat]) -> Vec<v1::Warning> {
+    async fn risks(&self, before: &[PeerAddr], after: &[PeerAddr]) -> Vec<v1::Warning> {
         let warning = |what| convert::general_warning("members", what);
         let mut found = Vec::new();
-        if let Some(under_way) = self.myself.condition.notices_about("members").first() {
+        if let Some(under_way) = self.local_node.condition.notices_about("members").first() {
             found.push(warning(format!(
                 "the last change of the members is not over ({under_way}); this one takes its place"
             )));
         }
-        let answers = self.others.hello(&self.myself, Asks::Nothing).await;
+        let answers = self.peers.hello(&self.local_node, Asks::Nothing).await;
         let silent = answers.iter().filter(|(_, answer)| answer.is_err());
         let silent: BTreeSet<&str> = silent.map(|(other, _)| other.name.as_str()).collect();
-        let stay: Vec<&Seat> = before.iter().filter(|seat| after.contains(seat)).collect();
-        let gone: Vec<&str> = stay.iter().map(|seat| seat.name.as_str()).collect();
+        let stay: Vec<&PeerAddr> = before
+            .iter()
+            .filter(|peer_addr| after.contains(peer_addr))
+            .collect();
+        let gone: Vec<&str> = stay
+            .iter()
+            .map(|peer_addr| peer_addr.name.as_str())
+            .collect();
         let gone: Vec<&str> = gone
             .into_iter()
             .filter(|name| silent.contains(name))
@@ -241,10 +247,10 @@ impl Cluster {
                 gone.join(", ")
             )));
         }
-        let renamed = after.iter().find_map(|seat| {
-            let mut same = before.iter().filter(|old| old.address == seat.address);
-            let old = same.find(|old| old.name != seat.name)?;
-            Some((&old.name, &seat.name))
+        let renamed = after.iter().find_map(|peer_addr| {
+            let mut same = before.iter().filter(|old| old.address == peer_addr.address);
+            let old = same.find(|old| old.name != peer_addr.name)?;
+            Some((&old.name, &peer_addr.name))
         });
         if let Some((old, new)) = renamed
             && (before.len() - 1) * 2 <= before.len()
@@ -254,9 +260,14 @@ impl Cluster {
                  let another ATM join before that, or keep the name"
             )));
         }
-        let coming = Others::new(self.channels.clone());
-        coming.are(after.iter().filter(|seat| !before.contains(seat)).cloned());
-        let answers = coming.hello(&self.myself, Asks::Nothing).await;
+        let coming = Peers::new(self.channels.clone());
+        coming.are(
+            after
+                .iter()
+                .filter(|peer_addr| !before.contains(peer_addr))
+                .cloned(),
+        );
+        let answers = coming.hello(&self.local_node, Asks::Nothing).await;
         let silent = answers.into_iter().filter(|(_, answer)| answer.is_err());
         found.extend(silent.map(|(other, _)| {
             warning(format!(
@@ -273,13 +284,16 @@ impl Cluster {
         if paths.is_empty() {
             return Vec::new();
         }
-        let others = self.others.now();
-        let asked = others.iter().map(|other| async {
+        let peers = self.peers.now();
+        let asked = peers.iter().map(|other| async {
             let missing = other.missing_programs(paths.clone()).await;
             (other.name.clone(), missing)
         });
         let mut found = join_all(asked).await;
-        found.push((self.myself.name.clone(), missing_programs(paths.clone())));
+        found.push((
+            self.local_node.name.clone(),
+            missing_programs(paths.clone()),
+        ));
         let warning = |path: &String| {
             let without = found.iter().filter(|(_, missing)| missing.contains(path));
             let without: Vec<&str> = without.map(|(atm, _)| atm.as_str()).collect();
@@ -313,12 +327,12 @@ impl Cluster {
             return Err(self.no_such_atm(&name));
         };
         // One that answers has its directory: it would lose its vote for nothing.
-        let other = self.others.named(&name);
+        let other = self.peers.named(&name);
         let hello = match &other {
-            Some(other) => other.hello(&self.myself, Asks::Nothing).await.ok(),
+            Some(other) => other.hello(&self.local_node, Asks::Nothing).await.ok(),
             None => None,
         };
-        if name == self.myself.name || hello.is_some_and(|hello| hello.node == node) {
+        if name == self.local_node.name || hello.is_some_and(|hello| hello.node == node) {
             return Err(Status::failed_precondition(format!(
                 "{name} is running with its data directory; stop it first"
             )));
@@ -367,7 +381,7 @@ impl Cluster {
         let Outcome::Noted(is_new) = outcome else {
             return Err(no_answer(outcome));
         };
-        let is_active = name == self.myself.name && !self.lease.left().is_zero();
+        let is_active = name == self.local_node.name && !self.lease.left().is_zero();
         if !request.enabled && is_active {
             // Whoever disables an ATM wants to restart it next. Its own watch may have begun
             // already.
@@ -390,9 +404,9 @@ impl Cluster {
     }
 
     fn no_such_atm(&self, name: &str) -> Status {
-        let others = self.others.now();
-        let others = others.iter().map(|other| other.name.as_str());
-        let all: Vec<&str> = others.chain([self.myself.name.as_str()]).collect();
+        let peers = self.peers.now();
+        let peers = peers.iter().map(|other| other.name.as_str());
+        let all: Vec<&str> = peers.chain([self.local_node.name.as_str()]).collect();
         Status::not_found(format!(
             "no ATM named {name} in the group (there are: {})",
             all.join(", ")
@@ -400,9 +414,9 @@ impl Cluster {
     }
 
     fn atm_name(&self, given: &str) -> String {
-        let others = self.others.now();
-        let others = others.iter().map(|other| other.name.as_str());
-        convert::whole_name(given, others.chain([self.myself.name.as_str()]))
+        let peers = self.peers.now();
+        let peers = peers.iter().map(|other| other.name.as_str());
+        convert::whole_name(given, peers.chain([self.local_node.name.as_str()]))
     }
 
     /// A text for the record of changes.
@@ -417,7 +431,8 @@ impl Cluster {
     /// Who gives an order, as the record of changes has it, with the comment.
     pub(super) fn by(&self, comment: &str) -> Result<String, Status> {
         let comment = self.comment("comment", comment)?;
-        let who = crate::cluster::rpc::access::who().unwrap_or_else(|| self.myself.name.clone());
+        let who =
+            crate::cluster::rpc::access::who().unwrap_or_else(|| self.local_node.name.clone());
         Ok(match comment {
             "" => who,
             comment => format!("{who} ({comment})"),

@@ -9,8 +9,8 @@ use tokio::sync::{mpsc, watch};
 
 use super::orders::EventFollowers;
 use crate::cluster::lease::LeaseKeeper;
-use crate::cluster::peer::myself::Myself;
-use crate::cluster::peer::others::Others;
+use crate::cluster::peer::local_node::LocalNode;
+use crate::cluster::peer::peers::Peers;
 use crate::cluster::raft::{Machine, Raft};
 use crate::cluster::rpc::access::Sessions;
 use crate::cluster::rpc::channels::Channels;
@@ -25,9 +25,9 @@ use crate::vip::ownership::{Switchover, Timeline};
 /// Everything the API looks at. One per process.
 pub(crate) struct Cluster {
     /// Who this ATM is.
-    pub(crate) myself: Arc<Myself>,
+    pub(crate) local_node: Arc<LocalNode>,
     /// The other ATMs.
-    pub(crate) others: Others,
+    pub(crate) peers: Peers,
     /// Port of every Peer service.
     pub(crate) port: u16,
     /// Consensus.
@@ -86,13 +86,13 @@ impl Cluster {
 
     /// Whether the state has this very start of this ATM. Until then it may be any older state.
     pub(crate) fn has_caught_up(&self) -> bool {
-        self.myself.is_registered()
+        self.local_node.is_registered()
     }
 
     /// Says why this ATM cannot serve clients, unless it is not meant to.
     pub(crate) fn fault(&self) -> Option<String> {
-        let bar = self.machine.read(|state| state.bars(&self.myself.name));
-        self.myself
+        let bar = self.machine.read(|state| state.bars(&self.local_node.name));
+        self.local_node
             .condition
             .unfit()
             .filter(|_| bar.is_none() && self.has_caught_up())

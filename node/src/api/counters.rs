@@ -112,7 +112,7 @@ impl Cluster {
                 && (request.server.is_empty() || row.server == request.server)
         };
         Ok(v1::GetCountersResponse {
-            atm: self.myself.name.clone(),
+            atm: self.local_node.name.clone(),
             counters,
             by_service: by_service.filter(wanted).collect(),
             by_interface: self.packets.by_interface(&snapshot.ifaces),

@@ -68,7 +68,7 @@ impl Cluster {
         }
         let mut answer = v1::ExplainServerResponse {
             server: name.clone(),
-            atm: self.myself.name.clone(),
+            atm: self.local_node.name.clone(),
             facts: whole.clone(),
             conclusions: Vec::new(),
         };

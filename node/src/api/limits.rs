@@ -25,7 +25,7 @@ impl Cluster {
             let timing = Timing::of(&state.current()?.config.atm_pool);
             Some(timing != self.timing || state.connections_max() > self.connections_max)
         })?;
-        let atm = &self.myself.name;
+        let atm = &self.local_node.name;
         (differs && self.has_caught_up()).then(|| {
             format!(
                 "{atm} still has the heartbeats or NumConnections of its start: restart its atmd"
@@ -56,10 +56,10 @@ impl Cluster {
                 limit.used > 0 && limit.used * 100 >= limit.capacity * WARN_PERCENT
             });
             let notices = scarce.map(|v1::Limit { name, setting, .. }| {
-                let atm = &self.myself.name;
+                let atm = &self.local_node.name;
                 format!("{atm} has used {WARN_PERCENT} % of its limit for {name}: make room with `{setting}`")
             });
-            self.myself
+            self.local_node
                 .condition
                 .notice("limits", notices.chain(self.needs_restart()).collect());
             self.limits.send_replace(limits);

@@ -75,7 +75,7 @@ impl Cluster {
             .await
             .map_err(|_ended| errors::try_again("this ATM is shutting down"))?;
         Ok(v1::GetDigestResponse {
-            atm: self.myself.name.clone(),
+            atm: self.local_node.name.clone(),
             applied_index,
             sha256: digest.to_vec().into(),
         })

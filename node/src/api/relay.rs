@@ -14,7 +14,7 @@ use tonic_types::StatusExt;
 
 use super::cluster::Cluster;
 use super::errors;
-use crate::cluster::peer::myself::Asks;
+use crate::cluster::peer::local_node::Asks;
 use crate::cluster::rpc::access::{self, RELAYED};
 use crate::cluster::rpc::channels;
 
@@ -107,7 +107,10 @@ async fn explained(cluster: &Cluster, status: Status) -> Status {
     if !matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded) {
         return status;
     }
-    let answers = cluster.others.hello(&cluster.myself, Asks::Nothing).await;
+    let answers = cluster
+        .peers
+        .hello(&cluster.local_node, Asks::Nothing)
+        .await;
     let silent = answers.iter().filter(|(_, answer)| answer.is_err());
     let Some(why) = no_majority(cluster, silent.map(|(other, _)| other.name.as_str())) else {
         return status;

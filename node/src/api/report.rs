@@ -22,7 +22,7 @@ impl Cluster {
             .to_string_lossy()
             .into_owned();
         v1::AtmReport {
-            name: self.myself.name.clone(),
+            name: self.local_node.name.clone(),
             error: String::new(),
             software: format!("atmd {}, Linux {kernel}", env!("CARGO_PKG_VERSION")),
             status: Some(self.status(None).await),
@@ -32,12 +32,12 @@ impl Cluster {
     }
 
     pub(super) async fn reports_of_others(&self) -> Vec<v1::AtmReport> {
-        let others = self
+        let peers = self
             .machine
             .members()
             .into_values()
-            .filter(|atm| atm.name != self.myself.name);
-        join_all(others.map(|atm| async move {
+            .filter(|atm| atm.name != self.local_node.name);
+        join_all(peers.map(|atm| async move {
             let report = self
                 .report_of(&atm)
                 .await

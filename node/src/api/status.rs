@@ -11,20 +11,20 @@ use proto::admin::v1;
 
 use super::cluster::Cluster;
 use super::{clients, convert};
-use crate::cluster::peer::myself::Asks;
+use crate::cluster::peer::local_node::Asks;
 use crate::cluster::raft::Atm;
-use crate::cluster_file::seats;
+use crate::cluster_file::peer_addrs;
 
 impl Cluster {
     /// The whole status. `asked_leader`: what hindered asking the leader, if it was to be asked.
     pub(crate) async fn status(&self, asked_leader: Option<String>) -> v1::GetStatusResponse {
-        let answers = self.others.hello(&self.myself, Asks::Nothing).await;
-        let others = answers.into_iter();
-        let others: Vec<_> = others
+        let answers = self.peers.hello(&self.local_node, Asks::Nothing).await;
+        let peers = answers.into_iter();
+        let peers: Vec<_> = peers
             .map(|(other, answer)| (other.name, other.address, answer.ok()))
             .collect();
-        let mut conflicts = self.conflicts.told_by(&self.myself.name);
-        let heard = others.iter().filter_map(|(_, _, hello)| hello.as_ref());
+        let mut conflicts = self.conflicts.told_by(&self.local_node.name);
+        let heard = peers.iter().filter_map(|(_, _, hello)| hello.as_ref());
         conflicts.extend(heard.flat_map(|hello| hello.conflicts.iter().cloned()));
         let (state, applied) = self.machine.state();
         let left = self.lease.left();
@@ -33,7 +33,7 @@ impl Cluster {
             super::relay::leadership(self),
             super::relay::Leadership::Mine
         );
-        let wanted = seats(&state, self.port);
+        let wanted = peer_addrs(&state, self.port);
         let (members, voters, last_log) = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow_watched();
@@ -47,28 +47,28 @@ impl Cluster {
         };
         let suspected = self.health.suspected();
         let announced = self.packets.announced().await;
-        let told = others.iter().filter_map(|(_, _, hello)| hello.as_ref());
+        let told = peers.iter().filter_map(|(_, _, hello)| hello.as_ref());
         let told = told.flat_map(|hello| hello.notices.iter().cloned());
         // Several ATMs may say the same of another.
-        let told: BTreeSet<String> = told.chain(self.myself.condition.notices()).collect();
+        let told: BTreeSet<String> = told.chain(self.local_node.condition.notices()).collect();
         let mut notices: Vec<String> = told.into_iter().collect();
         notices.extend(held_back(&state, &members));
         let are_as_wanted = members.len() == wanted.len()
             && members.iter().all(|(id, atm)| {
-                voters.contains(id) && wanted.iter().any(|seat| seat.name == atm.name)
+                voters.contains(id) && wanted.iter().any(|peer_addr| peer_addr.name == atm.name)
             });
         let members_change = if are_as_wanted {
             String::new()
         } else {
-            let told = self.myself.condition.notices_about("members");
+            let told = self.local_node.condition.notices_about("members");
             let told = told.into_iter().next();
             told.unwrap_or_else(|| "the next step is under way".to_owned())
         };
         let known: BTreeSet<&String> = members.iter().map(|(_, atm)| &atm.incarnation).collect();
-        let waiting = self.myself.waiting().into_iter();
+        let waiting = self.local_node.waiting().into_iter();
         let waiting = waiting.filter(|(_, incarnation)| !known.contains(incarnation));
         let waiting = waiting.map(|(name, _)| v1::AtmStatus {
-            address: others
+            address: peers
                 .iter()
                 .find(|(other, _, _)| *other == name)
                 .map_or_else(String::new, |(_, address, _)| address.clone()),
@@ -80,8 +80,8 @@ impl Cluster {
         let waiting: Vec<_> = waiting.collect();
         let atms = members.into_iter().map(|(node, atm)| {
             let address = self.channels.find(&atm.name, &atm.address);
-            let mine = atm.name == self.myself.name;
-            let hello = others
+            let mine = atm.name == self.local_node.name;
+            let hello = peers
                 .iter()
                 .find(|(name, _, _)| *name == atm.name)
                 .and_then(|(_, _, hello)| hello.as_ref())
@@ -140,7 +140,7 @@ impl Cluster {
                 unfit: match hello {
                     // It is not meant to.
                     _ if bar.is_some() => String::new(),
-                    _ if mine => self.myself.condition.unfit().unwrap_or_default(),
+                    _ if mine => self.local_node.condition.unfit().unwrap_or_default(),
                     Some(hello) => hello.unfit.clone(),
                     None => String::new(),
                 },
@@ -150,7 +150,7 @@ impl Cluster {
         let unfit = atms.iter().filter(|atm| !atm.unfit.is_empty());
         notices
             .extend(unfit.map(|atm| format!("{} cannot serve clients: {}", atm.name, atm.unfit)));
-        let silent = others.iter().filter(|(_, _, hello)| hello.is_none());
+        let silent = peers.iter().filter(|(_, _, hello)| hello.is_none());
         match super::relay::no_majority(self, silent.map(|(name, _, _)| name.as_str())) {
             Some(why) => notices.push(why),
             None => notices.extend(asked_leader),
@@ -159,9 +159,9 @@ impl Cluster {
             && !speaks
             && state
                 .ownership()
-                .is_some_and(|ownership| ownership.name == self.myself.name)
+                .is_some_and(|ownership| ownership.name == self.local_node.name)
         {
-            let name = &self.myself.name;
+            let name = &self.local_node.name;
             notices.push(format!("{name} was active and has lost the other ATMs: it is silent, and another ATM may be active"));
         }
         let snapshot = self.packets.engine().snapshot().await.ok();
@@ -182,8 +182,8 @@ impl Cluster {
             unconfirmed,
             revision: state.events().last(),
             limits: self.limits.borrow().clone(),
-            answered_by: self.myself.name.clone(),
-            active: speaks.then(|| self.myself.name.clone()),
+            answered_by: self.local_node.name.clone(),
+            active: speaks.then(|| self.local_node.name.clone()),
             epoch: state.ownership().map_or(0, |ownership| ownership.epoch.0),
             lease_left_ms: u64::try_from(left.as_millis()).unwrap_or(u64::MAX),
             config_version: state.config_number().0,

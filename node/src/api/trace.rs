@@ -32,7 +32,7 @@ impl Cluster {
             TraceError::TooMany => Status::resource_exhausted(error.to_string()),
             TraceError::Gone => errors::try_again(error.to_string()),
         })?;
-        let begun = Event::Begun(self.myself.name.clone());
+        let begun = Event::Begun(self.local_node.name.clone());
         let reader = Reader {
             trace,
             version: state.config_number(),

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::cluster::Cluster;
 use super::convert;
 use super::relay::{self, ASK_TIMEOUT, Client, Leader, Leadership};
-use crate::cluster_file::seats;
+use crate::cluster_file::peer_addrs;
 use crate::timing::unix_ms;
 
 const EVERY: Duration = Duration::from_secs(2);
@@ -67,9 +67,9 @@ impl Cluster {
         };
         // A leader refuses an ATM that has left, and one that it does not know yet.
         let is_known = self.machine.read(|state| {
-            seats(state, self.port)
+            peer_addrs(state, self.port)
                 .iter()
-                .any(|seat| seat.name == self.myself.name)
+                .any(|peer_addr| peer_addr.name == self.local_node.name)
                 && state
                     .ownership()
                     .is_some_and(|ownership| ownership.name == leader.name)

@@ -100,7 +100,7 @@ impl Notifier {
     /// Queues what is new, and starts what can run.
     fn look(&mut self, (state, words): (&'static str, String)) {
         let (events, config) = (self.news(), Arc::clone(&self.config));
-        let (atm, epoch) = (&self.cluster.myself.name, self.epoch.0);
+        let (atm, epoch) = (&self.cluster.local_node.name, self.epoch.0);
         let call = |state, text: String, event: Option<&Event>| {
             let arguments = ["INSTANCE", &config.atm_pool.name, state, "100"]
                 .map(str::to_owned)
@@ -147,7 +147,7 @@ impl Notifier {
             }
         }
         for (path, _) in before.keys() {
-            self.cluster.myself.condition.notice(path, [].into());
+            self.cluster.local_node.condition.notice(path, [].into());
         }
         // A line that comes back must not run beside its last run.
         let running = before.into_iter().filter(|(_, queue)| queue.is_running);
@@ -177,7 +177,7 @@ impl Notifier {
             (self.config, self.epoch) = (Arc::clone(&current.config), ownership.epoch);
             let was_reporter = std::mem::replace(
                 &mut self.is_reporter,
-                ownership.name == self.cluster.myself.name,
+                ownership.name == self.cluster.local_node.name,
             );
             let after = std::mem::replace(&mut self.seen, state.events().last());
             let from_ms = match (was_reporter, self.is_reporter) {
@@ -216,12 +216,12 @@ impl Notifier {
     }
 
     fn finish(&mut self, (program, ended): (Program, Ended)) {
-        let (myself, path) = (&self.cluster.myself, &program.0);
+        let (local_node, path) = (&self.cluster.local_node, &program.0);
         let failed = format!(
             "the Notify program {path} fails on {}: see the log there",
-            myself.name
+            local_node.name
         );
-        myself.condition.notice(
+        local_node.condition.notice(
             path,
             (!ended.is_healthy())
                 .then_some(failed)

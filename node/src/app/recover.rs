@@ -76,9 +76,9 @@ pub(super) async fn recover(
         (state.config_number(), connections, applied)
     });
     warn!(applied, "this ATM is the only member of a new group");
-    let others: Vec<String> = file.atms().into_iter().map(|(name, _)| name).collect();
-    let others = others.iter().filter(|other| *other != name);
-    let others: Vec<&str> = others.map(String::as_str).collect();
+    let peers: Vec<String> = file.atms().into_iter().map(|(name, _)| name).collect();
+    let peers = peers.iter().filter(|other| *other != name);
+    let peers: Vec<&str> = peers.map(String::as_str).collect();
     let not_asked = "This witness has no interface, so nobody has asked whether an old ATM still serves the clients.";
     let not_asked = (!can_ask).then(|| not_asked.to_owned());
     let said = [
@@ -90,7 +90,7 @@ pub(super) async fn recover(
         format!(
             "Start atmd here now. The other ATMs ({}) must stay off until their data directories are moved away; then start \
              them, and they join.",
-            others.join(", ")
+            peers.join(", ")
         ),
     ];
     Ok(said.into_iter().chain(not_asked).collect())

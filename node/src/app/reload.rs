@@ -15,7 +15,7 @@ use tonic::{Code, Request};
 use tracing::{info, warn};
 
 use crate::api::AdminService;
-use crate::cluster::peer::myself::Myself;
+use crate::cluster::peer::local_node::LocalNode;
 use crate::cluster::raft::Machine;
 
 /// Between two looks at the file.
@@ -30,7 +30,7 @@ pub(crate) struct Reload {
     /// Where a changed file is applied.
     pub(crate) admin: AdminService,
     /// Who tells operators.
-    pub(crate) myself: Arc<Myself>,
+    pub(crate) local_node: Arc<LocalNode>,
     /// Calls to read the file again.
     pub(crate) calls: mpsc::Receiver<()>,
 }
@@ -97,7 +97,7 @@ impl Reload {
 
     /// Tells operators whether the file says what is in force.
     fn compare(&self, basis: &mut Option<ConfigNumber>) {
-        let (path, name) = (self.path.display(), &self.myself.name);
+        let (path, name) = (self.path.display(), &self.local_node.name);
         let notice = match self.look() {
             None => None,
             Some((number, Says::TheSame)) => {
@@ -114,7 +114,7 @@ impl Reload {
                 "{path} on {name} cannot be read; version {number} stays in force"
             )),
         };
-        self.myself
+        self.local_node
             .condition
             .notice("file", notice.into_iter().collect());
     }
@@ -149,7 +149,7 @@ impl Reload {
         let request = v1::ApplyConfigRequest {
             source,
             expected_version: number.0,
-            comment: format!("reload on {}", self.myself.name),
+            comment: format!("reload on {}", self.local_node.name),
             ..Default::default()
         };
         match self.admin.apply_config(Request::new(request)).await {

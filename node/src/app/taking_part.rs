@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use model::ids::NodeId;
-use model::members::Seat;
+use model::members::PeerAddr;
 use openraft::async_runtime::WatchReceiver;
 use proto::admin::v1::admin_service_server::AdminServiceServer;
 use proto::peer::v1::peer_service_server::PeerServiceServer;
@@ -29,8 +29,8 @@ use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::members::Members;
 use crate::cluster::peer::bootstrap::{self, Beginning, BootstrapError, Founding};
 use crate::cluster::peer::identity::DataDir;
-use crate::cluster::peer::myself::{Myself, Start};
-use crate::cluster::peer::others::Others;
+use crate::cluster::peer::local_node::{LocalNode, Start};
+use crate::cluster::peer::peers::Peers;
 use crate::cluster::peer::service::{Consensus, PeerService};
 use crate::cluster::raft::{
     LogStore, Machine, Network, Raft, Suspecting, TOLD_MAX, WhyElected, seeded,
@@ -38,7 +38,7 @@ use crate::cluster::raft::{
 use crate::cluster::rpc::access::{Access, Budgets, Checked, Sessions};
 use crate::cluster::rpc::channels::{self, Channels, MESSAGE_MAX, NODE_MESSAGE_MAX};
 use crate::cluster_file::ClusterFile;
-use crate::cluster_file::seats_of;
+use crate::cluster_file::peer_addrs_of;
 use crate::forwarding::replicator::{Replicator, ReplicatorCounters};
 use crate::health::fitness::Fitness;
 use crate::health::{Health, HealthView, REPORTS_MAX};
@@ -62,25 +62,25 @@ pub(crate) async fn take_part(
     stop: CancellationToken,
 ) -> Result<(), Reason> {
     let port = prepared.settings.peer_listen.port();
-    let atms = seats_of(prepared.file.atms(), port);
+    let atms = peer_addrs_of(prepared.file.atms(), port);
     let channels = Channels::of(Arc::clone(&prepared.host), prepared.keyring.clone());
     channels.know(atms.iter().cloned());
-    let others = Others::new(channels.clone());
-    let is_other = |seat: &&Seat| seat.name != prepared.name;
-    others.are(atms.iter().filter(is_other).cloned());
+    let peers = Peers::new(channels.clone());
+    let is_other = |peer_addr: &&PeerAddr| peer_addr.name != prepared.name;
+    peers.are(atms.iter().filter(is_other).cloned());
     let incarnation = prepared.data.incarnation().to_owned();
     let start = Start {
         number: prepared.data.next_start(),
         mark: format!("{:016x}", prepared.host.random()),
     };
-    let myself = Arc::new(Myself::new(
+    let local_node = Arc::new(LocalNode::new(
         prepared.name.clone(),
         prepared.packets.ifaces(),
         prepared.file.digest(),
         incarnation,
         start,
     ));
-    let peer_service = PeerService::new(Arc::<Myself>::clone(&myself));
+    let peer_service = PeerService::new(Arc::<LocalNode>::clone(&local_node));
     let admin_service = AdminService::default();
     let plan_service = PlanService::default();
     let access = Arc::new(Access {
@@ -89,8 +89,8 @@ pub(crate) async fn take_part(
         file: prepared.file.clone(),
         machine: prepared.machine.clone(),
         keyring: prepared.keyring.clone(),
-        condition: Arc::clone(&myself.condition),
-        hearsay: Arc::clone(&myself.hearsay),
+        condition: Arc::clone(&local_node.condition),
+        hearsay: Arc::clone(&local_node.hearsay),
         budgets: Budgets::default(),
     });
     let trusted = prepared.settings.trust.iter().map(ToString::to_string);
@@ -100,7 +100,9 @@ pub(crate) async fn take_part(
         prepared.name
     );
     let open = (!trusted.is_empty()).then_some(open);
-    myself.condition.notice("trust", open.into_iter().collect());
+    local_node
+        .condition
+        .notice("trust", open.into_iter().collect());
     let (health, health_service) = tonic_health::server::health_reporter();
     health
         .set_service_status("", tonic_health::ServingStatus::NotServing)
@@ -122,7 +124,7 @@ pub(crate) async fn take_part(
     };
     tasks.spawn(Arc::new(web).run());
     tasks.spawn({
-        let (keyring, condition) = (prepared.keyring, Arc::clone(&myself.condition));
+        let (keyring, condition) = (prepared.keyring, Arc::clone(&local_node.condition));
         let (machine, stop) = (prepared.machine.clone(), stop.clone());
         async move {
             let tell = |why: Option<String>| condition.notice("keys", why.into_iter().collect());
@@ -155,12 +157,14 @@ pub(crate) async fn take_part(
     let beginning = async {
         match prepared.data.member().cloned() {
             Some(member) => {
-                let checked = myself.check_return(&member, &others, &prepared.store).await;
+                let checked = local_node
+                    .check_return(&member, &peers, &prepared.store)
+                    .await;
                 checked.map(|()| Beginning::Member(member))
             }
             None => {
                 let data = &mut prepared.data;
-                myself.find_group(&atms, &others, data, host).await
+                local_node.find_group(&atms, &peers, data, host).await
             }
         }
     };
@@ -204,7 +208,7 @@ pub(crate) async fn take_part(
     prepared
         .view
         .takes_part(raft.clone(), prepared.machine.clone());
-    myself.takes_part(
+    local_node.takes_part(
         (member.clone(), founders.clone()),
         raft.clone(),
         prepared.machine.clone(),
@@ -253,14 +257,14 @@ pub(crate) async fn take_part(
         prepared.machine.clone(),
         member.group(),
         prepared.packets.sends_from(),
-        Arc::clone(&myself.condition),
+        Arc::clone(&local_node.condition),
         Arc::clone(&clock),
     ));
     plan_service.start(Arc::clone(&servers));
     tasks.spawn(Arc::clone(&servers).run(stop.clone()));
     let fitness = Fitness {
-        myself: Arc::clone(&myself),
-        others: others.clone(),
+        local_node: Arc::clone(&local_node),
+        peers: peers.clone(),
         packets: Arc::clone(&prepared.packets),
         lease: lease.clone(),
         store: prepared.store.clone(),
@@ -271,7 +275,7 @@ pub(crate) async fn take_part(
         path: prepared.settings.cluster_config.clone(),
         machine: prepared.machine.clone(),
         admin: admin_service.clone(),
-        myself: Arc::clone(&myself),
+        local_node: Arc::clone(&local_node),
         calls: reloads,
     };
     let cluster = Arc::new(Cluster {
@@ -279,8 +283,8 @@ pub(crate) async fn take_part(
         traffic: Default::default(),
         limits: Default::default(),
         notified: Default::default(),
-        myself: Arc::clone(&myself),
-        others: others.clone(),
+        local_node: Arc::clone(&local_node),
+        peers: peers.clone(),
         port,
         raft: raft.clone(),
         machine: prepared.machine.clone(),
@@ -320,18 +324,18 @@ pub(crate) async fn take_part(
         store: prepared.store.clone(),
         timing,
         file: prepared.file,
-        myself: Arc::clone(&myself),
-        others: others.clone(),
+        local_node: Arc::clone(&local_node),
+        peers: peers.clone(),
         reason: reason.clone(),
         requests,
         timeline,
         clock: Arc::clone(&clock),
     };
     let members = Members {
-        myself: Arc::clone(&myself),
+        local_node: Arc::clone(&local_node),
         me,
         port,
-        others: others.clone(),
+        peers: peers.clone(),
         channels,
         raft: raft.clone(),
         machine: prepared.machine.clone(),
@@ -350,10 +354,10 @@ pub(crate) async fn take_part(
         counters: replicator,
     };
     let health = Health {
-        myself: Arc::clone(&myself),
+        local_node: Arc::clone(&local_node),
         me,
         group: member.group(),
-        others: others.clone(),
+        peers: peers.clone(),
         machine: prepared.machine.clone(),
         raft: raft.clone(),
         lease: failover_driver.lease.clone(),
@@ -384,12 +388,12 @@ pub(crate) async fn take_part(
     let founding = async {
         if !founders.is_empty() {
             let group = (member.group(), founders);
-            bootstrap::found(&myself, &others, &raft, atms.len(), group).await?;
+            bootstrap::found(&local_node, &peers, &raft, atms.len(), group).await?;
         }
         Ok::<_, BootstrapError>(())
     };
     let attend = async {
-        let attend = myself.attend(&member, &others, (&raft, &attending, &store));
+        let attend = local_node.attend(&member, &peers, (&raft, &attending, &store));
         match tokio::join!(founding, attend) {
             (Err(error), _) | (Ok(()), error) => error,
         }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use dataplane::Clock;
 use model::health::EventKind;
 use model::ids::NodeId;
-use model::members::{Member, Seat, Step, View};
+use model::members::{Member, PeerAddr, Step, View};
 use model::planted::{self, Bug};
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::Precondition;
@@ -23,11 +23,11 @@ use tracing::{debug, info, warn};
 use crate::cluster::condition::Need;
 use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::notes;
-use crate::cluster::peer::myself::{Asks, Myself};
-use crate::cluster::peer::others::Others;
+use crate::cluster::peer::local_node::{Asks, LocalNode};
+use crate::cluster::peer::peers::Peers;
 use crate::cluster::raft::{Atm, LogId, Machine, Metrics, Raft};
 use crate::cluster::rpc::channels::Channels;
-use crate::cluster_file::seats;
+use crate::cluster_file::peer_addrs;
 
 /// Between two looks at the members.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
@@ -42,13 +42,13 @@ const UNDER_WAY_MAX: u64 = 64;
 /// Follows the members of the group, and changes them while this ATM leads. One task.
 pub(crate) struct Members {
     /// Who this ATM is; it knows who waits.
-    pub(crate) myself: Arc<Myself>,
+    pub(crate) local_node: Arc<LocalNode>,
     /// Its number.
     pub(crate) me: NodeId,
     /// Port of every Peer service.
     pub(crate) port: u16,
     /// The other ATMs: kept up to date here.
-    pub(crate) others: Others,
+    pub(crate) peers: Peers,
     /// What finds them, also for consensus.
     pub(crate) channels: Channels,
     /// Consensus.
@@ -97,7 +97,7 @@ impl Members {
                     Some((view, at)) => self.step(&view, at).await,
                     None => None,
                 };
-                self.myself.note("members", notice);
+                self.local_node.note("members", notice);
             }
         };
         tokio::select! {
@@ -108,39 +108,41 @@ impl Members {
 
     /// The other ATMs are those of the version in force, and members that are about to leave.
     fn follow_others(&self) {
-        let wanted = self.machine.read(|state| seats(state, self.port));
+        let wanted = self.machine.read(|state| peer_addrs(state, self.port));
         let members = self.machine.members().into_iter();
         let members = members.filter(|(id, _)| *id != self.me.0);
-        let members = members.map(|(_, atm)| atm.seat());
-        let known: Vec<Seat> = wanted.iter().cloned().chain(members).collect();
+        let members = members.map(|(_, atm)| atm.peer_addr());
+        let known: Vec<PeerAddr> = wanted.iter().cloned().chain(members).collect();
         if !wanted.is_empty() {
             self.channels.know(known.iter().cloned());
         }
-        let others = known
+        let peers = known
             .into_iter()
-            .filter(|seat| seat.name != self.myself.name);
+            .filter(|peer_addr| peer_addr.name != self.local_node.name);
         // Before there is a version, or a member, the file says who they are.
-        let others: Vec<Seat> = others
-            .map(|seat| Seat {
-                address: self.channels.reach(&seat.name, &seat.address),
-                ..seat
+        let peers: Vec<PeerAddr> = peers
+            .map(|peer_addr| PeerAddr {
+                address: self.channels.reach(&peer_addr.name, &peer_addr.address),
+                ..peer_addr
             })
             .collect();
-        if !others.is_empty() || self.machine.read(|state| state.current().is_some()) {
-            self.others.are(others);
+        if !peers.is_empty() || self.machine.read(|state| state.current().is_some()) {
+            self.peers.are(peers);
         }
     }
 
     /// This ATM finds out whether it may be active.
     fn follow_orders(&self) {
         let (bar, wanted) = self.machine.read(|state| {
-            let bar = state.bars(&self.myself.name).map(|bar| bar.to_string());
-            (bar, seats(state, self.port))
+            let bar = state.bars(&self.local_node.name).map(|bar| bar.to_string());
+            (bar, peer_addrs(state, self.port))
         });
         let members = self.machine.members();
-        let seat = members.get(&self.me.0).map(Atm::seat);
-        let has_place = |seat: &Seat| wanted.iter().any(|wanted| wanted.name == seat.name);
-        let leaves = seat.is_some_and(|seat| !wanted.is_empty() && !has_place(&seat));
+        let peer_addr = members.get(&self.me.0).map(Atm::peer_addr);
+        let has_place =
+            |peer_addr: &PeerAddr| wanted.iter().any(|wanted| wanted.name == peer_addr.name);
+        let leaves =
+            peer_addr.is_some_and(|peer_addr| !wanted.is_empty() && !has_place(&peer_addr));
         let why = bar
             .or_else(|| leaves.then(|| "it leaves the group".to_owned()))
             .or_else(|| {
@@ -151,13 +153,13 @@ impl Members {
                 };
                 self.is_portless.then(|| why.to_owned())
             });
-        self.myself.condition.lacks(Need::Permission, why);
+        self.local_node.condition.lacks(Need::Permission, why);
     }
 
     /// What the planner wants to know, and the entry that the members come from. `None`: this ATM
     /// does not lead, or a step is under way.
     fn view(&self, metrics: &Metrics) -> Option<(View, Option<LogId>)> {
-        let wanted = self.machine.read(|state| seats(state, self.port));
+        let wanted = self.machine.read(|state| peer_addrs(state, self.port));
         let metrics = metrics.borrow_watched();
         let leads = metrics.state == ServerState::Leader && metrics.vote.is_committed();
         let membership = &metrics.membership_config;
@@ -180,19 +182,19 @@ impl Members {
             .nodes()
             .map(|(_, atm)| atm.incarnation.as_str())
             .collect();
-        let waiting = self.myself.waiting().into_iter();
+        let waiting = self.local_node.waiting().into_iter();
         let waiting = waiting.filter(|(_, incarnation)| !known.contains(incarnation.as_str()));
         let waiting: BTreeSet<String> = waiting.map(|(name, _)| name).collect();
         // One that has moved is the same member. If another data directory comes by its name, an
         // operator says that the old one is lost.
-        let seat = |atm: &Atm| {
-            let moved = wanted.iter().find(|seat| seat.name == atm.name);
-            moved.cloned().unwrap_or_else(|| atm.seat())
+        let peer_addr = |atm: &Atm| {
+            let moved = wanted.iter().find(|peer_addr| peer_addr.name == atm.name);
+            moved.cloned().unwrap_or_else(|| atm.peer_addr())
         };
         let members = membership.nodes().map(|(id, atm)| {
             let is_me = *id == self.me.0;
             let member = Member {
-                seat: seat(atm),
+                peer_addr: peer_addr(atm),
                 heard: is_me || heard(id).is_some(),
                 caught_up: is_me || matched(id).is_some_and(|at| at + UNDER_WAY_MAX >= last),
             };
@@ -213,20 +215,27 @@ impl Members {
     async fn step(&self, view: &View, at: Option<LogId>) -> Option<String> {
         let name = |id: &NodeId| {
             let member = view.members.get(id);
-            member.map_or_else(|| format!("node {id}"), |member| member.seat.name.clone())
+            member.map_or_else(
+                || format!("node {id}"),
+                |member| member.peer_addr.name.clone(),
+            )
         };
         let (changes, what, event): (Changes, String, Option<(EventKind, String)>) =
             match view.next() {
                 Step::Rest => return self.lost_directory(view),
                 Step::Wait(why) => return Some(why),
-                Step::Admit(seat) => {
-                    let incarnation = self.myself.waiting().remove(&seat.name)?;
+                Step::Admit(peer_addr) => {
+                    let incarnation = self.local_node.waiting().remove(&peer_addr.name)?;
                     let node = self.next_number(view);
                     let changes = ChangeMembers::AddNodes(BTreeMap::from([(
                         node.0,
-                        Atm::new(&seat, incarnation),
+                        Atm::new(&peer_addr, incarnation),
                     )]));
-                    (changes, format!("{seat} is let in as node {node}"), None)
+                    (
+                        changes,
+                        format!("{peer_addr} is let in as node {node}"),
+                        None,
+                    )
                 }
                 Step::Vote(next) => {
                     let before = view.voters.iter().flatten().copied().collect();
@@ -301,10 +310,10 @@ impl Members {
     /// Whether an ATM says itself that it has applied what this one had.
     async fn has_applied(&self, node: NodeId, name: &str) -> bool {
         let applied = self.machine.read_at(|_, applied| applied);
-        let Some(other) = self.others.named(name) else {
+        let Some(other) = self.peers.named(name) else {
             return false;
         };
-        let answer = other.hello(&self.myself, Asks::Nothing).await;
+        let answer = other.hello(&self.local_node, Asks::Nothing).await;
         // Another data directory may answer by its name.
         answer.is_ok_and(|answer| {
             answer.node == node.0 && answer.applied_index + UNDER_WAY_MAX >= applied
@@ -314,8 +323,8 @@ impl Members {
     /// Who waits with a new data directory while the group still counts on the old one.
     fn lost_directory(&self, view: &View) -> Option<String> {
         let mut silent = view.members.values().filter(|member| !member.heard);
-        let lost = silent.find(|member| view.waiting.contains(&member.seat.name))?;
-        let name = &lost.seat.name;
+        let lost = silent.find(|member| view.waiting.contains(&member.peer_addr.name))?;
+        let name = &lost.peer_addr.name;
         Some(format!(
             "{name} has come with another data directory: move the old one back or, if it is lost, run `atmctl atm forget {name}`"
         ))

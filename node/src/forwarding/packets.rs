@@ -37,7 +37,7 @@ pub(crate) struct Packets {
     /// Locked after `parts`, or alone, until the guard has it.
     silence: Mutex<Silence>,
     /// Apart from the rest: a failover does not wait for the kernel's packet filter to be changed.
-    others: Mutex<Others>,
+    others: Mutex<Peers>,
     routes: std::sync::Mutex<Option<Box<dyn Routes>>>,
 }
 
@@ -65,7 +65,7 @@ struct Silence {
 
 /// The other ATMs as the engine is to know them.
 #[derive(Default)]
-struct Others {
+struct Peers {
     /// The state they stand in, the addresses of this host, and the way to others.
     last: Option<(State, Vec<IpAddr>, NextHop)>,
     /// The latest ownership; it may be younger than the state's.
@@ -409,7 +409,7 @@ impl Packets {
         self.tell_others(&mut others).await;
     }
 
-    async fn tell_others(&self, others: &mut Others) {
+    async fn tell_others(&self, others: &mut Peers) {
         let Some((state, own, next_hop)) = &others.last else {
             return;
         };

@@ -14,8 +14,8 @@ use tracing::{info, warn};
 use super::HealthView;
 use crate::cluster::condition::Need;
 use crate::cluster::lease::LeaseKeeper;
-use crate::cluster::peer::myself::Myself;
-use crate::cluster::peer::others::Others;
+use crate::cluster::peer::local_node::LocalNode;
+use crate::cluster::peer::peers::Peers;
 use crate::cluster::raft::LogStore;
 use crate::forwarding::packets::Packets;
 use crate::vip::ownership::{Switchover, SwitchoverError};
@@ -36,9 +36,9 @@ const WRITE_MAX: Duration = Duration::from_secs(3);
 /// Watches whether this ATM can serve clients.
 pub(crate) struct Fitness {
     /// Who it is, and how.
-    pub(crate) myself: Arc<Myself>,
+    pub(crate) local_node: Arc<LocalNode>,
     /// Who could take over.
-    pub(crate) others: Others,
+    pub(crate) peers: Peers,
     /// Its interface.
     pub(crate) packets: Arc<Packets>,
     /// Its log.
@@ -61,10 +61,10 @@ impl Fitness {
             loop {
                 tick.tick().await;
                 self.look(&mut without_address).await;
-                if let Some(why) = self.myself.condition.unfit()
+                if let Some(why) = self.local_node.condition.unfit()
                     && !self.lease.left().is_zero()
                     && let suspected = self.health.suspected()
-                    && let Some(to) = self.myself.fit_successor(&self.others, &suspected).await
+                    && let Some(to) = self.local_node.fit_successor(&self.peers, &suspected).await
                 {
                     self.switchover(to, &why).await;
                     tokio::time::sleep(PAUSE).await;
@@ -78,7 +78,7 @@ impl Fitness {
     }
 
     async fn look(&self, without_address: &mut u32) {
-        let condition = &self.myself.condition;
+        let condition = &self.local_node.condition;
         let without = self.packets.without_link().await;
         let link = (!without.is_empty()).then(|| format!("{} has no carrier", without.join(", ")));
         let deaf = self.packets.deaf_interface();
@@ -97,7 +97,7 @@ impl Fitness {
             hangs.then(|| "the disk of its data_dir hangs".to_owned()),
         );
         let slow = self.packets.engine().offload_lack().into_iter();
-        let slow = slow.map(|why| format!("{} {why}", self.myself.name));
+        let slow = slow.map(|why| format!("{} {why}", self.local_node.name));
         condition.notice("offload", slow.collect());
     }
 

@@ -34,8 +34,8 @@ use tracing::{debug, info, warn};
 
 use crate::cluster::condition::Need;
 use crate::cluster::lease::LeaseKeeper;
-use crate::cluster::peer::myself::Myself;
-use crate::cluster::peer::others::Others;
+use crate::cluster::peer::local_node::LocalNode;
+use crate::cluster::peer::peers::Peers;
 use crate::cluster::raft::{Machine, Raft, WhyElected};
 use crate::forwarding::packets::Packets;
 use crate::real_server::plans::Servers;
@@ -137,13 +137,13 @@ impl HealthView {
 /// What health needs of this ATM.
 pub(crate) struct Health {
     /// Its name, and how it is.
-    pub(crate) myself: Arc<Myself>,
+    pub(crate) local_node: Arc<LocalNode>,
     /// Its node id.
     pub(crate) me: NodeId,
     /// The group's identity.
     pub(crate) group: Bytes,
     /// The other ATMs.
-    pub(crate) others: Others,
+    pub(crate) peers: Peers,
     /// The replicated state.
     pub(crate) machine: Machine,
     /// Where verdicts go.
@@ -290,7 +290,7 @@ async fn wait(future: &mut Option<BoxFuture<'static, ()>>) {
 impl Task {
     /// Checks what the version in force has checked.
     fn follow_the_version(&mut self) {
-        let name = &self.health.myself.name;
+        let name = &self.health.local_node.name;
         let targets = self.health.machine.read(|state| {
             // A witness may have no way to the servers, and needs none.
             let is_witness = state.bars(name) == Some(Bar::Witness);
@@ -359,12 +359,12 @@ impl Task {
         self.is_in_the_dark |= self.probes.sees_nothing() && now.duration_since(since) >= patience;
         let is_dark = self.probes.sees_nothing() && self.is_in_the_dark;
         let why = is_dark.then(|| "no server answers it".to_owned());
-        self.health.myself.condition.lacks(Need::Servers, why);
+        self.health.local_node.condition.lacks(Need::Servers, why);
         let mut reasons = BTreeMap::<&str, Vec<&Subject>>::new();
         for (subject, reason) in self.probes.unable() {
             reasons.entry(reason).or_default().push(subject);
         }
-        let name = &self.health.myself.name;
+        let name = &self.health.local_node.name;
         let lacks_path = self.probes.lacks_path().map(|why| {
             format!(
                 "{name} checks services at the servers' own addresses, not at virtual ones: {why}"
@@ -387,7 +387,7 @@ impl Task {
             let unable = reasons.into_iter().filter_map(sentence);
             unable.chain(lacks_path).collect()
         });
-        self.health.myself.condition.notice("checks", sentences);
+        self.health.local_node.condition.notice("checks", sentences);
     }
 
     fn name_of(&self, id: NodeId) -> String {
@@ -398,7 +398,7 @@ impl Task {
     }
 
     fn ownership_in_words(&self, epoch: Epoch) -> String {
-        let name = &self.health.myself.name;
+        let name = &self.health.local_node.name;
         match self.health.reason.get() {
             why if why.is_empty() => format!("{name}, epoch {epoch}"),
             why => format!("{name}, epoch {epoch}: {why}"),
@@ -410,7 +410,7 @@ impl Task {
         let Some((_, judge)) = &self.judging else {
             return;
         };
-        let atms = self.health.others.now().len() + 1;
+        let atms = self.health.peers.now().len() + 1;
         let judgement = judge.judge(&self.fresh_for, atms, self.health.clock.now());
         self.is_in_the_dark |= judgement.cut_off.contains(&self.health.me);
         self.health
@@ -530,7 +530,7 @@ impl Task {
         let Some((target, name)) = leader else {
             return;
         };
-        let Some(other) = self.health.others.named(&name) else {
+        let Some(other) = self.health.peers.named(&name) else {
             return;
         };
         self.scripts.forget_all_but(&self.live_runs());

@@ -41,7 +41,7 @@ pub(super) struct Scripts {
     /// Runs that this process began; with their ends, once they have one.
     mine: BTreeMap<u64, Option<String>>,
     /// What other ATMs said in this ownership.
-    others: BTreeMap<NodeId, BTreeMap<u64, Option<String>>>,
+    peers: BTreeMap<NodeId, BTreeMap<u64, Option<String>>>,
 }
 
 /// What the log is to be told next of a run.
@@ -65,13 +65,13 @@ pub(super) struct Here {
 impl Scripts {
     /// An ownership of this ATM begins: what others said before does not count.
     pub(super) fn begin_ownership(&mut self) {
-        self.others.clear();
+        self.peers.clear();
     }
 
     /// What another ATM says of the runs that it began.
     pub(super) fn hear(&mut self, from: NodeId, words: Vec<Word>) {
         let words = words.into_iter().map(|word| (word.run, word.ended));
-        self.others.insert(from, words.collect());
+        self.peers.insert(from, words.collect());
     }
 
     /// What this ATM says of the runs that it began.
@@ -136,7 +136,7 @@ impl Scripts {
             // Begun by this ATM, and it does not remember: it was restarted, or its start was not committed when it looked.
             return Some(Next::Begin);
         }
-        match self.others.get(&begun.node) {
+        match self.peers.get(&begun.node) {
             Some(words) => match words.get(&number) {
                 Some(word) => told(word),
                 // Restarted since, or it never got so far.

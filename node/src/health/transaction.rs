@@ -211,8 +211,8 @@ impl Checks {
         let method = target.method.as_str();
         let is_way_open = self.way_to(target, vip).is_some();
         let mut path = self.path.lock().unwrap_or_else(PoisonError::into_inner);
-        let others = path.worked.get(&kind(target, vip));
-        if is_way_open && others.is_some_and(|at| *at > since) {
+        let peers = path.worked.get(&kind(target, vip));
+        if is_way_open && peers.is_some_and(|at| *at > since) {
             path.lacking.remove(&vip);
             return Err(only_at_its_own(target, vip, why));
         }

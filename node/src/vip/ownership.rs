@@ -23,8 +23,8 @@ use tracing::{debug, info, trace, warn};
 
 use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::notes;
-use crate::cluster::peer::myself::Myself;
-use crate::cluster::peer::others::Others;
+use crate::cluster::peer::local_node::LocalNode;
+use crate::cluster::peer::peers::Peers;
 use crate::cluster::raft::{LogStore, Machine, Raft, RoleMetrics, WhyElected, voters};
 use crate::cluster_file::ClusterFile;
 use crate::forwarding::packets::Packets;
@@ -74,9 +74,9 @@ pub(crate) struct FailoverDriver {
     /// Becomes the first version, if there is none.
     pub(crate) file: ClusterFile,
     /// Who this is, and how; and who could serve clients instead.
-    pub(crate) myself: Arc<Myself>,
+    pub(crate) local_node: Arc<LocalNode>,
     /// The other ATMs.
-    pub(crate) others: Others,
+    pub(crate) peers: Peers,
     /// Why this ATM stands for election, and then why it is active.
     pub(crate) reason: WhyElected,
     /// Switchovers.
@@ -336,7 +336,7 @@ impl FailoverDriver {
     /// claim VIPs that nobody reaches through it. Where nobody else can, or takes over in time, it
     /// claims them all the same.
     async fn pass_on_if_unfit(&self, term: u64) {
-        if let Some(why) = self.myself.condition.unfit() {
+        if let Some(why) = self.local_node.condition.unfit() {
             self.pass_on(term, &why).await;
         }
     }
@@ -363,7 +363,7 @@ impl FailoverDriver {
 
     async fn pass_on(&self, term: u64, why: &str) {
         let nobody = BTreeSet::new();
-        let Some(to) = self.myself.fit_successor(&self.others, &nobody).await else {
+        let Some(to) = self.local_node.fit_successor(&self.peers, &nobody).await else {
             return;
         };
         let group = self.group(self.timing.election_max);

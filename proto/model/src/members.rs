@@ -16,21 +16,21 @@ use crate::planted::{self, Bug};
 
 /// An ATM of the configuration.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Seat {
+pub struct PeerAddr {
     /// Its name in AtmPool.
     pub name: String,
     /// Where its Peer service is.
     pub address: String,
 }
 
-impl Seat {
+impl PeerAddr {
     /// Whether both mean the same host: it has another name now, or another address.
     fn is_host_of(&self, other: &Self) -> bool {
         self.name == other.name || self.address == other.address
     }
 }
 
-impl fmt::Display for Seat {
+impl fmt::Display for PeerAddr {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} at {}", self.name, self.address)
     }
@@ -40,7 +40,7 @@ impl fmt::Display for Seat {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
     /// What it was let in as.
-    pub seat: Seat,
+    pub peer_addr: PeerAddr,
     /// It answers.
     pub heard: bool,
     /// It has the whole log, but for what is under way.
@@ -53,7 +53,7 @@ pub struct View {
     /// The leader.
     pub me: NodeId,
     /// The ATMs of the version in force, in its order.
-    pub wanted: Vec<Seat>,
+    pub wanted: Vec<PeerAddr>,
     /// All members, with a vote or without.
     pub members: BTreeMap<NodeId, Member>,
     /// Who votes; two sets while that is being changed.
@@ -70,7 +70,7 @@ pub enum Step {
     /// Nothing can be done before this has changed; for people.
     Wait(String),
     /// Let the ATM in that waits for this seat. It learns, and does not vote yet.
-    Admit(Seat),
+    Admit(PeerAddr),
     /// From now on these vote.
     Vote(BTreeSet<NodeId>),
     /// Finish a change of the voters that was left half done.
@@ -94,11 +94,17 @@ impl View {
         if let Some((id, _)) = gone {
             return Step::Drop(*id);
         }
-        let vacant = |seat: &&Seat| self.members.values().all(|member| member.seat != **seat);
-        let vacant: Vec<&Seat> = self.wanted.iter().filter(vacant).collect();
-        let admitted = vacant.iter().find(|seat| self.waiting.contains(&seat.name));
-        if let Some(seat) = admitted {
-            return Step::Admit((*seat).clone());
+        let vacant = |peer_addr: &&PeerAddr| {
+            self.members
+                .values()
+                .all(|member| member.peer_addr != **peer_addr)
+        };
+        let vacant: Vec<&PeerAddr> = self.wanted.iter().filter(vacant).collect();
+        let admitted = vacant
+            .iter()
+            .find(|peer_addr| self.waiting.contains(&peer_addr.name));
+        if let Some(peer_addr) = admitted {
+            return Step::Admit((*peer_addr).clone());
         }
         // One that is not wanted any more makes room for one that has just learned, if there is
         // one.
@@ -115,41 +121,48 @@ impl View {
             .iter()
             .find(|(_, one)| one.heard && (one.caught_up || planted::is(Bug::PromotedTooEarly)));
         if let Some((id, one)) = ready {
-            let same = leaving().find(|(_, old)| old.seat.is_host_of(&one.seat));
+            let same = leaving().find(|(_, old)| old.peer_addr.is_host_of(&one.peer_addr));
             let out = same.or_else(|| leaving().next()).map(|(id, _)| id);
             let mut next = voters.clone();
             next.insert(**id);
             next.retain(|id| Some(*id) != out);
             return self.vote(next);
         }
-        let expected: Vec<&Seat> = vacant
+        let expected: Vec<&PeerAddr> = vacant
             .iter()
             .copied()
-            .chain(learning.iter().map(|(_, one)| &one.seat))
+            .chain(learning.iter().map(|(_, one)| &one.peer_addr))
             .collect();
         // A host that has moved cannot come before its former self has gone. One after the other:
         // while one is on its way, the next one keeps its vote.
-        let is_known = |seat: &Seat| {
+        let is_known = |peer_addr: &PeerAddr| {
             let mut members = self.members.values();
-            members.any(|member| seat.is_host_of(&member.seat))
+            members.any(|member| peer_addr.is_host_of(&member.peer_addr))
         };
-        let is_one_away = vacant.iter().any(|seat| !is_known(seat));
+        let is_one_away = vacant.iter().any(|peer_addr| !is_known(peer_addr));
         let has_moved = |old: &Member| {
-            !old.heard && !is_one_away && vacant.iter().any(|seat| seat.is_host_of(&old.seat))
+            !old.heard
+                && !is_one_away
+                && vacant
+                    .iter()
+                    .any(|peer_addr| peer_addr.is_host_of(&old.peer_addr))
         };
         let out = leaving().find(|(_, old)| expected.is_empty() || has_moved(old));
         if let Some((out, _)) = out {
             return self.vote(voters.iter().copied().filter(|id| *id != out).collect());
         }
         if let Some((_, one)) = learning.iter().find(|(_, one)| one.heard) {
-            return Step::Wait(format!("{} learns what the group knows", one.seat.name));
+            return Step::Wait(format!(
+                "{} learns what the group knows",
+                one.peer_addr.name
+            ));
         }
-        if let Some(seat) = expected.first() {
-            return Step::Wait(format!("{seat} has not come yet: start its atmd"));
+        if let Some(peer_addr) = expected.first() {
+            return Step::Wait(format!("{peer_addr} has not come yet: start its atmd"));
         }
         match self.members.get(&self.me) {
             Some(me) if !self.is_wanted(me) => {
-                Step::Wait(format!("{} hands over before it leaves", me.seat.name))
+                Step::Wait(format!("{} hands over before it leaves", me.peer_addr.name))
             }
             Some(_) | None => Step::Rest,
         }
@@ -158,7 +171,7 @@ impl View {
     /// Whether the version in force has this member's ATM.
     #[must_use]
     pub fn is_wanted(&self, member: &Member) -> bool {
-        self.wanted.contains(&member.seat)
+        self.wanted.contains(&member.peer_addr)
     }
 
     /// A member that has lost its vote learns of it before it goes, if it can. One that never voted
@@ -168,7 +181,7 @@ impl View {
             return false;
         }
         if self.is_wanted(learner) {
-            return !learner.heard && self.waiting.contains(&learner.seat.name);
+            return !learner.heard && self.waiting.contains(&learner.peer_addr.name);
         }
         learner.caught_up || !learner.heard
     }
@@ -183,7 +196,7 @@ impl View {
             return Step::Vote(next);
         }
         let names = silent.iter().filter_map(|id| self.members.get(id));
-        let names: Vec<&str> = names.map(|member| member.seat.name.as_str()).collect();
+        let names: Vec<&str> = names.map(|member| member.peer_addr.name.as_str()).collect();
         Step::Wait(format!(
             "no majority would be left of the ATMs: {} cannot be reached",
             names.join(", ")
@@ -193,20 +206,25 @@ impl View {
 
 /// What another version makes of the members, a sentence for each.
 #[must_use]
-pub fn changes(before: &[Seat], after: &[Seat]) -> Vec<String> {
-    let leave = before.iter().filter(|seat| !after.contains(seat));
-    let join = after.iter().filter(|seat| !before.contains(seat));
-    let leave = leave.map(|seat| {
+pub fn changes(before: &[PeerAddr], after: &[PeerAddr]) -> Vec<String> {
+    let leave = before.iter().filter(|peer_addr| !after.contains(peer_addr));
+    let join = after.iter().filter(|peer_addr| !before.contains(peer_addr));
+    let leave = leave.map(|peer_addr| {
         let mut after = after.iter();
-        match after.find(|new| new.is_host_of(seat)) {
-            Some(new) if new.name == seat.name => format!("{seat} moves to {}", new.address),
-            Some(new) => format!("{seat} becomes {new}: it leaves, and joins again"),
-            None => format!("{seat} leaves"),
+        match after.find(|new| new.is_host_of(peer_addr)) {
+            Some(new) if new.name == peer_addr.name => {
+                format!("{peer_addr} moves to {}", new.address)
+            }
+            Some(new) => format!("{peer_addr} becomes {new}: it leaves, and joins again"),
+            None => format!("{peer_addr} leaves"),
         }
     });
-    let is_new = |seat: &&Seat| !before.iter().any(|old| old.is_host_of(seat));
+    let is_new = |peer_addr: &&PeerAddr| !before.iter().any(|old| old.is_host_of(peer_addr));
     leave
-        .chain(join.filter(is_new).map(|seat| format!("{seat} joins")))
+        .chain(
+            join.filter(is_new)
+                .map(|peer_addr| format!("{peer_addr} joins")),
+        )
         .collect()
 }
 
@@ -218,13 +236,13 @@ mod tests {
     /// learns), `2v-` (silent). A capital `M` behind marks one whose seat has another address than
     /// the configuration.
     fn view(wanted: &[u64], members: &str, waiting: &[u64]) -> View {
-        let seat = |id: u64, host: u64| Seat {
+        let peer_addr = |id: u64, host: u64| PeerAddr {
             name: format!("atm{id}"),
             address: format!("10.1.0.{host}:7410"),
         };
         let mut view = View {
             me: NodeId(1),
-            wanted: wanted.iter().map(|id| seat(*id, *id)).collect(),
+            wanted: wanted.iter().map(|id| peer_addr(*id, *id)).collect(),
             waiting: waiting.iter().map(|id| format!("atm{id}")).collect(),
             voters: vec![BTreeSet::new()],
             ..View::default()
@@ -237,7 +255,7 @@ mod tests {
             }
             let host = if signs.contains(&'M') { 30 + id } else { id };
             let member = Member {
-                seat: seat(id, host),
+                peer_addr: peer_addr(id, host),
                 heard: signs[2] != '-',
                 caught_up: signs[2] == '+',
             };

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use model::level::{Level, UnknownLevel};
-use model::members::Seat;
+use model::members::PeerAddr;
 use prost::bytes::Bytes;
 use proto::peer::v1;
 use proto::peer::v1::hello_response::Standing;
@@ -18,8 +18,8 @@ use tracing::info;
 
 use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::peer::identity::{DataDir, DataDirError, Member};
-use crate::cluster::peer::myself::{Asks, Myself};
-use crate::cluster::peer::others::{Other, Others};
+use crate::cluster::peer::local_node::{Asks, LocalNode};
+use crate::cluster::peer::peers::{Other, Peers};
 use crate::cluster::raft::{Atm, LogStore, Raft};
 
 /// Pause between two rounds of introductions.
@@ -102,12 +102,12 @@ pub(crate) enum Beginning {
     Founder(Member, BTreeMap<u64, Atm>),
 }
 
-impl Myself {
+impl LocalNode {
     /// A member asks once whether anything speaks against it; who is absent does not.
     pub(crate) async fn check_return(
         &self,
         member: &Member,
-        others: &Others,
+        peers: &Peers,
         store: &LogStore,
     ) -> Result<(), BootstrapError> {
         let asks = Asks::ToReturn(store.last_index());
@@ -116,7 +116,7 @@ impl Myself {
             node: member.node,
             ..self.introduction(asks)
         };
-        let replies = others.ask(&request).await;
+        let replies = peers.ask(&request).await;
         let is_unknown = is_unknown(member, &replies);
         for (other, reply) in replies {
             let Ok(reply) = reply else { continue };
@@ -166,8 +166,8 @@ impl Myself {
     /// the file, in its order.
     pub(crate) async fn find_group(
         &self,
-        atms: &[Seat],
-        others: &Others,
+        atms: &[PeerAddr],
+        peers: &Peers,
         data: &mut DataDir,
         host: impl Founding,
     ) -> Result<Beginning, BootstrapError> {
@@ -178,7 +178,7 @@ impl Myself {
             let mut founders = BTreeMap::from([(self.name.clone(), self.incarnation.clone())]);
             let mut missing = Vec::new();
             let mut has_group = false;
-            for (other, reply) in others.hello(self, Asks::ToTakePart).await {
+            for (other, reply) in peers.hello(self, Asks::ToTakePart).await {
                 let reply = match reply {
                     Ok(reply) => reply,
                     Err(status) => {
@@ -271,13 +271,13 @@ impl Myself {
     /// The group of these founders: names and data directories.
     fn found(
         &self,
-        atms: &[Seat],
+        atms: &[PeerAddr],
         founders: &BTreeMap<String, String>,
         random: impl Fn() -> u64,
     ) -> Beginning {
-        let members = (1..).zip(atms).filter_map(|(id, seat)| {
-            let incarnation = founders.get(&seat.name)?.clone();
-            Some((id, Atm::new(seat, incarnation)))
+        let members = (1..).zip(atms).filter_map(|(id, peer_addr)| {
+            let incarnation = founders.get(&peer_addr.name)?.clone();
+            Some((id, Atm::new(peer_addr, incarnation)))
         });
         let members: BTreeMap<u64, Atm> = members.collect();
         let me = members.iter().find(|(_, atm)| atm.name == self.name);
@@ -290,7 +290,7 @@ impl Myself {
     pub(crate) async fn attend(
         &self,
         member: &Member,
-        others: &Others,
+        peers: &Peers,
         (raft, lease, store): (&Raft, &LeaseKeeper, &LogStore),
     ) -> BootstrapError {
         let mut is_registered = false;
@@ -312,7 +312,7 @@ impl Myself {
                 self.register().await;
                 Asks::ToTakePart
             };
-            let replies = others.hello(self, asks).await;
+            let replies = peers.hello(self, asks).await;
             let is_unknown = is_unknown(member, &replies);
             for (other, reply) in replies {
                 let Ok(reply) = reply else { continue };
@@ -343,15 +343,15 @@ fn is_unknown(member: &Member, replies: &[(Other, Result<v1::HelloResponse, Stat
 /// Makes the group once a majority of all ATMs has joined it: two groups cannot both get there. One
 /// that does not is given up.
 pub(crate) async fn found(
-    myself: &Myself,
-    others: &Others,
+    local_node: &LocalNode,
+    peers: &Peers,
     raft: &Raft,
     atms: usize,
     (group, members): (Bytes, BTreeMap<u64, Atm>),
 ) -> Result<(), BootstrapError> {
     let begun = tokio::time::Instant::now();
     loop {
-        let answers = others.hello(myself, Asks::Nothing).await.into_iter();
+        let answers = peers.hello(local_node, Asks::Nothing).await.into_iter();
         let ready = answers.filter(|(_, reply)| {
             let reply = reply.as_ref();
             reply.is_ok_and(|reply| reply.group == group)

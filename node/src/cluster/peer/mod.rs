@@ -3,8 +3,8 @@
 mod arrivals;
 pub(crate) mod bootstrap;
 pub(crate) mod identity;
-pub(crate) mod myself;
-pub(crate) mod others;
+pub(crate) mod local_node;
+pub(crate) mod peers;
 pub(crate) mod service;
 #[cfg(test)]
 mod tests;

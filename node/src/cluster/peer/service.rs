@@ -22,7 +22,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::peer::arrivals::Arrivals;
-use crate::cluster::peer::myself::Introduction;
+use crate::cluster::peer::local_node::Introduction;
 use crate::cluster::raft::codec::{self, Malformed};
 use crate::cluster::raft::plausible::{self, Appends, Implausible, Known};
 use crate::cluster::raft::{APPEND_TIMEOUT, LogStore, Machine, Raft, Told, Vote, seeded};

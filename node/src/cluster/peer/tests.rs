@@ -24,7 +24,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use crate::cluster::lease::LeaseKeeper;
-use crate::cluster::peer::myself::{Myself, Start};
+use crate::cluster::peer::local_node::{LocalNode, Start};
 use crate::cluster::peer::service::{Consensus, PeerService};
 use crate::cluster::raft::{Atm, LogStore, Machine, Network, Raft, Unheard, Vote, seeded};
 use crate::cluster::rpc::channels::{self, Channels};
@@ -627,8 +627,8 @@ impl Member {
             number: 1,
             mark: String::new(),
         };
-        let myself = Myself::new(atm.name.clone(), vec![], [0; 32], String::new(), start);
-        let service = PeerService::new(Arc::new(myself));
+        let local_node = LocalNode::new(atm.name.clone(), vec![], [0; 32], String::new(), start);
+        let service = PeerService::new(Arc::new(local_node));
         let (suspicions, _) = mpsc::channel(1);
         let (reports, arrived) = mpsc::channel(100);
         let consensus = Consensus {

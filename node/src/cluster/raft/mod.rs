@@ -17,7 +17,7 @@ use std::fmt;
 
 use model::command::Response;
 use model::ids::NodeId;
-use model::members::Seat;
+use model::members::PeerAddr;
 use openraft_rt::deterministic_rng::DeterministicRng;
 
 pub(crate) use log_store::{LogStore, StoreError};
@@ -80,17 +80,17 @@ pub(crate) struct Atm {
 
 impl Atm {
     /// The ATM of this seat, with this data directory.
-    pub(crate) fn new(seat: &Seat, incarnation: String) -> Self {
+    pub(crate) fn new(peer_addr: &PeerAddr, incarnation: String) -> Self {
         Self {
-            name: seat.name.clone(),
-            address: seat.address.clone(),
+            name: peer_addr.name.clone(),
+            address: peer_addr.address.clone(),
             incarnation,
         }
     }
 
     /// What it was let in as.
-    pub(crate) fn seat(&self) -> Seat {
-        Seat {
+    pub(crate) fn peer_addr(&self) -> PeerAddr {
+        PeerAddr {
             name: self.name.clone(),
             address: self.address.clone(),
         }

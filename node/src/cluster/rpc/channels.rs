@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use model::members::Seat;
+use model::members::PeerAddr;
 use proto::admin::v1::admin_service_client::AdminServiceClient;
 use proto::peer::v1::peer_service_client::PeerServiceClient;
 use proto::server::v1::plan_service_client::PlanServiceClient;
@@ -63,10 +63,10 @@ impl Channels {
 
     /// The ATMs are at these Peer addresses: those of the version in force first, and then those of
     /// members.
-    pub(crate) fn know(&self, seats: impl IntoIterator<Item = Seat>) {
+    pub(crate) fn know(&self, peer_addrs: impl IntoIterator<Item = PeerAddr>) {
         let mut atms = self.atms();
         let mut before = std::mem::take(&mut *atms);
-        for Seat { name, address } in seats {
+        for PeerAddr { name, address } in peer_addrs {
             let answered = before.remove(&name).and_then(|places| places.answered);
             let places = atms.entry(name).or_default();
             places.answered = places.answered.take().or(answered);
@@ -184,27 +184,27 @@ mod tests {
     #[test]
     fn an_atm_is_where_it_answered_until_it_answers_elsewhere() {
         let channels = Channels::of(Arc::new(Linux), Keyring::default());
-        let seat = |address: &str| Seat {
+        let peer_addr = |address: &str| PeerAddr {
             name: "atm1".into(),
             address: address.into(),
         };
         let reach = || channels.reach("atm1", "given");
         assert_eq!(reach(), "given");
-        channels.know([seat("old"), seat("old")]);
+        channels.know([peer_addr("old"), peer_addr("old")]);
         assert_eq!(
             (reach(), channels.elsewhere("atm1", "old")),
             ("old".into(), None)
         );
         channels.answers_at("atm1", "old");
         // A version names the address to which it will move.
-        channels.know([seat("new"), seat("old")]);
+        channels.know([peer_addr("new"), peer_addr("old")]);
         assert_eq!(channels.find("atm1", "given"), "new");
         assert_eq!(reach(), "old");
         assert_eq!(channels.elsewhere("atm1", "old"), Some("new".into()));
         channels.answers_at("atm1", "new");
         assert_eq!(reach(), "new");
         // One where it cannot be any more does not count.
-        channels.know([seat("third")]);
+        channels.know([peer_addr("third")]);
         assert_eq!(reach(), "third");
     }
 }

@@ -5,14 +5,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use model::members::Seat;
+use model::members::PeerAddr;
 use proto::peer::v1;
 use proto::peer::v1::peer_service_client::PeerServiceClient;
 use tonic::Status;
 use tonic::transport::Channel;
 use tracing::warn;
 
-use crate::cluster::peer::myself::{Asks, Myself};
+use crate::cluster::peer::local_node::{Asks, LocalNode};
 use crate::cluster::rpc::channels::{Channels, peer_client};
 
 /// Another ATM answers an introduction within this, or counts as absent in this round.
@@ -33,12 +33,12 @@ pub(crate) type Answers = Vec<(Other, Result<v1::HelloResponse, Status>)>;
 
 /// All other ATMs. Clones show the same ones.
 #[derive(Clone)]
-pub(crate) struct Others {
+pub(crate) struct Peers {
     channels: Channels,
     list: Arc<Mutex<Arc<[Other]>>>,
 }
 
-impl Others {
+impl Peers {
     /// Nobody yet.
     pub(crate) fn new(channels: Channels) -> Self {
         let list = Arc::new(Mutex::new(Arc::from([])));
@@ -56,11 +56,11 @@ impl Others {
     }
 
     /// From now on they are these. Connections to those that stay are kept.
-    pub(crate) fn are(&self, seats: impl IntoIterator<Item = Seat>) {
+    pub(crate) fn are(&self, peer_addrs: impl IntoIterator<Item = PeerAddr>) {
         let before = self.now();
-        let mut others: Vec<Other> = Vec::new();
-        for Seat { name, address } in seats {
-            if others.iter().any(|other| other.name == name) {
+        let mut peers: Vec<Other> = Vec::new();
+        for PeerAddr { name, address } in peer_addrs {
+            if peers.iter().any(|other| other.name == name) {
                 continue;
             }
             let known = before
@@ -78,20 +78,20 @@ impl Others {
                     continue;
                 }
             };
-            others.push(other);
+            peers.push(other);
         }
-        *self.list.lock().unwrap_or_else(PoisonError::into_inner) = others.into();
+        *self.list.lock().unwrap_or_else(PoisonError::into_inner) = peers.into();
     }
 
     /// Introduces this ATM to all of them at once.
-    pub(crate) async fn hello(&self, myself: &Myself, asks: Asks) -> Answers {
-        self.ask(&myself.introduction(asks)).await
+    pub(crate) async fn hello(&self, local_node: &LocalNode, asks: Asks) -> Answers {
+        self.ask(&local_node.introduction(asks)).await
     }
 
     /// Sends an introduction to all of them at once.
     pub(crate) async fn ask(&self, request: &v1::HelloRequest) -> Answers {
-        let others = self.now();
-        let answers = others.iter().map(|other| async move {
+        let peers = self.now();
+        let answers = peers.iter().map(|other| async move {
             let answer = other.ask(request.clone()).await;
             let other = match (&answer, self.elsewhere(other)) {
                 (Err(_), Some(elsewhere)) => {
@@ -137,10 +137,10 @@ impl Other {
     /// Introduces this ATM to the other.
     pub(crate) async fn hello(
         &self,
-        myself: &Myself,
+        local_node: &LocalNode,
         asks: Asks,
     ) -> Result<v1::HelloResponse, Status> {
-        self.ask(myself.introduction(asks)).await
+        self.ask(local_node.introduction(asks)).await
     }
 
     async fn ask(&self, request: v1::HelloRequest) -> Result<v1::HelloResponse, Status> {

@@ -19,10 +19,10 @@ use crate::cluster::condition::Condition;
 use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::peer::bootstrap::SILENCE;
 use crate::cluster::peer::identity::Member;
-use crate::cluster::peer::others::{HELLO_TIMEOUT, Others};
+use crate::cluster::peer::peers::{HELLO_TIMEOUT, Peers};
 use crate::cluster::raft::{Atm, Machine, Raft};
 use crate::cluster::rpc::access::{Hearsay, Stranger};
-use crate::cluster_file::seats;
+use crate::cluster_file::peer_addrs;
 
 /// The version of this program.
 const SOFTWARE: &str = env!("CARGO_PKG_VERSION");
@@ -45,7 +45,7 @@ pub(crate) trait Introduction: Send + Sync + 'static {
 }
 
 /// Who this ATM is to the others.
-pub(crate) struct Myself {
+pub(crate) struct LocalNode {
     /// Its name in AtmPool.
     pub(crate) name: String,
     /// The interfaces by which it forwards.
@@ -122,7 +122,7 @@ struct TakingPart {
 /// Who else claims a virtual address, as this ATM hears it.
 pub(crate) type Heard = Arc<dyn Fn() -> Vec<v1::Conflict> + Send + Sync>;
 
-impl Myself {
+impl LocalNode {
     /// Before it takes part.
     pub(crate) fn new(
         name: String,
@@ -234,21 +234,21 @@ impl Myself {
     /// reached. Those in `suspected` may not know yet that they are not fit.
     pub(crate) async fn fit_successor(
         &self,
-        others: &Others,
+        peers: &Peers,
         suspected: &BTreeSet<NodeId>,
     ) -> Option<String> {
         let part = self.taking_part.get()?;
         // One that leaves the group may not know it yet.
         let stays = |name: &str| {
-            let wanted = part.machine.read(|state| seats(state, 0));
-            wanted.is_empty() || wanted.iter().any(|seat| seat.name == name)
+            let wanted = part.machine.read(|state| peer_addrs(state, 0));
+            wanted.is_empty() || wanted.iter().any(|peer_addr| peer_addr.name == name)
         };
         let voters: BTreeSet<u64> = {
             let metrics = part.raft.metrics();
             let metrics = metrics.borrow_watched();
             metrics.membership_config.voter_ids().collect()
         };
-        let answers = others.hello(self, Asks::Nothing).await.into_iter();
+        let answers = peers.hello(self, Asks::Nothing).await.into_iter();
         let answers = answers.filter_map(|(other, reply)| Some((other, reply.ok()?)));
         let fit = answers.filter(|(other, reply)| {
             voters.contains(&reply.node)
@@ -364,7 +364,7 @@ impl TakingPart {
     }
 }
 
-impl Introduction for Myself {
+impl Introduction for LocalNode {
     fn hello(
         &self,
         request: v1::HelloRequest,
