@@ -11,10 +11,10 @@ use super::orders::EventFollowers;
 use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::peer::local_node::LocalNode;
 use crate::cluster::peer::peers::Peers;
-use crate::cluster::raft::{Machine, Raft};
+use crate::cluster::raft::{Raft, StateMachine};
 use crate::cluster::rpc::access::Sessions;
 use crate::cluster::rpc::channels::Channels;
-use crate::forwarding::packets::Packets;
+use crate::forwarding::dataplane::Dataplane;
 use crate::forwarding::replicator::ReplicatorCounters;
 use crate::health::HealthView;
 use crate::real_server::plans::Servers;
@@ -33,11 +33,11 @@ pub(crate) struct Cluster {
     /// Consensus.
     pub(crate) raft: Raft,
     /// The replicated state.
-    pub(crate) machine: Machine,
+    pub(crate) machine: StateMachine,
     /// The lease.
     pub(crate) lease: LeaseKeeper,
     /// The packet path.
-    pub(crate) packets: Arc<Packets>,
+    pub(crate) packets: Arc<Dataplane>,
     /// Who else claims a VIP.
     pub(crate) conflicts: Conflicts,
     /// What is known of health beside the replicated state.

@@ -16,7 +16,7 @@ use tonic::Status;
 
 use super::cluster::Cluster;
 use super::{convert, errors};
-use crate::forwarding::packets::Way;
+use crate::forwarding::dataplane::Way;
 
 /// Between two looks at the counters.
 const LOOK: Duration = Duration::from_secs(1);
@@ -73,7 +73,7 @@ impl Cluster {
             conclusions: Vec::new(),
         };
         for service in names {
-            let packets = Packets::of(
+            let packets = Dataplane::of(
                 &state,
                 (*id, service),
                 &before.verdicts.tallied(),
@@ -218,7 +218,7 @@ fn about_server(
 fn about_offer(
     offer: &v1::ServerServiceStatus,
     is_checked: bool,
-    packets: &Packets,
+    packets: &Dataplane,
 ) -> Vec<v1::ServerFact> {
     let name = &offer.name;
     let order = about_order(name, offer.order.as_ref());
@@ -252,14 +252,14 @@ fn about_offer(
 
 /// What became of the frames of one service for one server.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Packets {
+struct Dataplane {
     forwarded: u64,
     in_last_second: u64,
     /// By the name of their end.
     dropped: Vec<(String, u64)>,
 }
 
-impl Packets {
+impl Dataplane {
     fn of(
         state: &State,
         (server, service): (ServerId, &str),
@@ -289,7 +289,7 @@ impl Packets {
     }
 }
 
-impl std::fmt::Display for Packets {
+impl std::fmt::Display for Dataplane {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let (all, last) = (self.forwarded, self.in_last_second);
         write!(f, "{all} forwarded, {last} of them in the last second")?;
@@ -348,7 +348,7 @@ mod tests {
             ..Default::default()
         };
         change(&mut offer);
-        about_offer(&offer, true, &Packets::default())
+        about_offer(&offer, true, &Dataplane::default())
     }
 
     #[test]

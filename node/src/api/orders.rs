@@ -15,7 +15,7 @@ use super::change::no_answer;
 use super::cluster::Cluster;
 use super::convert::{Loads, server_name, sum};
 use super::errors;
-use crate::cluster::raft::Glimpse;
+use crate::cluster::raft::StateWatch;
 use crate::timing::unix_ms;
 
 /// Clients that follow the events of one ATM: each is a connection and a task that every event wakes.
@@ -73,7 +73,7 @@ impl Cluster {
         let place = request.follow.then(|| self.event_followers.place());
         let place = place.transpose()?;
         let reader = Reader {
-            glimpses: self.machine.watch(),
+            state_watches: self.machine.watch(),
             after: request.after,
             first: true,
             place,
@@ -109,7 +109,7 @@ impl EventFollowers {
 /// Reads events as they are applied.
 struct Reader {
     cluster: Arc<Cluster>,
-    glimpses: tokio::sync::watch::Receiver<Glimpse>,
+    state_watches: tokio::sync::watch::Receiver<StateWatch>,
     after: u64,
     first: bool,
     /// Only who has one follows.
@@ -122,7 +122,9 @@ impl Reader {
         let after = self.after;
         if !std::mem::replace(&mut self.first, false) {
             self.place.as_ref()?;
-            let comes = self.glimpses.wait_for(|glimpse| glimpse.events > after);
+            let comes = self
+                .state_watches
+                .wait_for(|state_watch| state_watch.events > after);
             comes.await.ok()?;
         }
         let events: Vec<v1::Event> = self

@@ -44,9 +44,9 @@ impl Cluster {
 
     /// Reverts each version that nobody confirms, for as long as this is awaited.
     pub(crate) async fn revert_unconfirmed(self: Arc<Self>) {
-        let mut glimpses = self.machine.watch();
+        let mut state_watches = self.machine.watch();
         loop {
-            let version = glimpses.borrow_and_update().config;
+            let version = state_watches.borrow_and_update().config;
             let trial = || self.machine.read(|state| self.unconfirmed(state));
             let revert = async {
                 sleep(Duration::from_millis(
@@ -61,7 +61,7 @@ impl Cluster {
             };
             tokio::select! {
                 () = revert => {}
-                _ = glimpses.wait_for(|glimpse| glimpse.config != version) => {}
+                _ = state_watches.wait_for(|state_watch| state_watch.config != version) => {}
             }
         }
     }

@@ -18,9 +18,9 @@ use crate::app::failure::Reason;
 use crate::app::taking_part::take_part;
 use crate::app::view::AtmView;
 use crate::cluster::peer::identity::{self, DataDir};
-use crate::cluster::raft::{LogStore, Machine};
+use crate::cluster::raft::{LogStore, StateMachine};
 use crate::cluster_file::ClusterFile;
-use crate::forwarding::packets::Packets;
+use crate::forwarding::dataplane::Dataplane;
 use crate::host::Keyring;
 use crate::host::portless::Portless;
 use crate::host::{Host, Listener};
@@ -53,8 +53,8 @@ pub(crate) struct Prepared {
     pub(crate) view: AtmView,
     pub(crate) engine: Handle,
     pub(crate) events: dataplane::Events,
-    pub(crate) machine: Machine,
-    pub(crate) packets: Arc<Packets>,
+    pub(crate) machine: StateMachine,
+    pub(crate) packets: Arc<Dataplane>,
     pub(crate) conflicts: Conflicts,
 }
 
@@ -116,15 +116,15 @@ impl Prepared {
             limits,
         };
         let (engine, events) = host.start_engine(config, Arc::clone(&cell))?;
-        let packets = Arc::new(Packets::new(
+        let packets = Arc::new(Dataplane::new(
             engine.clone(),
             settings.interfaces.clone(),
             Arc::clone(&host),
         ));
         // Before the first table, which a snapshot brings at once.
         packets.look(own_address6(&file, name)).await;
-        let applied = Arc::<Packets>::clone(&packets);
-        let machine = Machine::open(data.path(), applied, Arc::clone(&host)).await?;
+        let applied = Arc::<Dataplane>::clone(&packets);
+        let machine = StateMachine::open(data.path(), applied, Arc::clone(&host)).await?;
         Ok(Self {
             settings: settings.clone(),
             conflicts: Conflicts::new(host.clock()),
@@ -203,7 +203,7 @@ pub(crate) struct AtmRole {
     switchovers: mpsc::Sender<Switchover>,
     reloads: mpsc::Sender<()>,
     engine: Handle,
-    packets: Arc<Packets>,
+    packets: Arc<Dataplane>,
     view: AtmView,
 }
 
@@ -286,7 +286,7 @@ impl AtmRole {
 
     /// Hands over if it is active, then falls silent and ends. What is left is the guard of its
     /// VIPs: it goes when nothing on this host could answer for them.
-    pub(crate) async fn shutdown(mut self) -> Arc<Packets> {
+    pub(crate) async fn shutdown(mut self) -> Arc<Dataplane> {
         let (answer, wait) = oneshot::channel();
         if self
             .switchovers

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::cluster::peer::identity::{self, DataDir};
-use crate::cluster::raft::{LogStore, Machine, Raft};
+use crate::cluster::raft::{LogStore, Raft, StateMachine};
 use crate::host::{self, Host, LogRoom};
 
 /// A larger table takes longer to write, so it is written less often.
@@ -26,23 +26,23 @@ const CATCH_UP_FACTOR: u64 = 8;
 pub(crate) async fn keep_house(
     raft: Raft,
     store: LogStore,
-    machine: Machine,
+    machine: StateMachine,
     data: Arc<Mutex<DataDir>>,
     host: Arc<dyn Host>,
     stop: CancellationToken,
 ) {
-    let mut glimpses = machine.watch();
+    let mut state_watches = machine.watch();
     let log_room = host.log_room();
     let mut saved = None;
     let mut tick = tokio::time::interval(Duration::from_secs(1));
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
-            changed = glimpses.changed() => if changed.is_err() { return },
+            changed = state_watches.changed() => if changed.is_err() { return },
             _ = tick.tick() => trim_log(&raft, &store, &machine, log_room).await,
         }
-        let glimpse = glimpses.borrow_and_update().clone();
-        let number = glimpse.config;
+        let state_watch = state_watches.borrow_and_update().clone();
+        let number = state_watch.config;
         let level = machine.read(State::level);
         let directory = {
             let mut data = data.lock().unwrap_or_else(PoisonError::into_inner);
@@ -61,7 +61,7 @@ pub(crate) async fn keep_house(
 }
 
 /// Bounds the log by its bytes. Only entries that a snapshot holds can go.
-async fn trim_log(raft: &Raft, store: &LogStore, machine: &Machine, room: LogRoom) {
+async fn trim_log(raft: &Raft, store: &LogStore, machine: &StateMachine, room: LogRoom) {
     let connections = machine.read(|state| state.connections().len() as u64);
     let limit = room.bytes.max(connections * LOG_BYTES_PER_CONNECTION);
     let metrics = raft.metrics().borrow_watched().clone();
@@ -87,7 +87,7 @@ async fn trim_log(raft: &Raft, store: &LogStore, machine: &Machine, room: LogRoo
 }
 
 /// Keeps the version in force for the next start. `false`: it has to be tried again.
-async fn keep_version(machine: &Machine, host: &dyn Host, directory: PathBuf) -> bool {
+async fn keep_version(machine: &StateMachine, host: &dyn Host, directory: PathBuf) -> bool {
     let found = machine.read(|state| {
         let (current, (_, version)) = (state.current()?, state.versions().last_key_value()?);
         let applied = Control::ApplyConfig {

@@ -62,7 +62,7 @@ struct Notifier {
 
 /// Runs until `stop`, and then tells the programs so.
 pub(super) async fn notify(cluster: Arc<Cluster>, config: Config, stop: CancellationToken) {
-    let mut glimpses = cluster.machine.watch();
+    let mut state_watches = cluster.machine.watch();
     let mut notifier = Notifier {
         started_ms: unix_ms(&*cluster.clock),
         cluster,
@@ -77,7 +77,7 @@ pub(super) async fn notify(cluster: Arc<Cluster>, config: Config, stop: Cancella
         notifier.look(notifier.state());
         tokio::select! {
             () = stop.cancelled() => break,
-            _ = glimpses.changed() => {}
+            _ = state_watches.changed() => {}
             () = sleep(EVERY), if !notifier.queues.is_empty() || notifier.seen == 0 => {}
             Some(Ok(ended)) = notifier.running.join_next() => notifier.finish(ended),
         }

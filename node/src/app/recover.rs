@@ -18,7 +18,7 @@ use tracing::warn;
 
 use super::failure::Reason;
 use crate::cluster::peer::identity::{self, DataDir, DataDirError, Member};
-use crate::cluster::raft::{LogStore, Machine, Unheard};
+use crate::cluster::raft::{LogStore, StateMachine, Unheard};
 use crate::cluster_file::ClusterFile;
 use crate::host::{self, Host};
 use crate::settings::Settings;
@@ -55,7 +55,7 @@ pub(super) async fn recover(
         return Err(Reason::NoInterface);
     }
     let store = LogStore::open(&*host, &data.log())?;
-    let machine = Machine::open(data.path(), Arc::new(Unheard), Arc::clone(&host)).await?;
+    let machine = StateMachine::open(data.path(), Arc::new(Unheard), Arc::clone(&host)).await?;
     let ended = |error: io::Error| Reason::ConsensusEnded(error.to_string());
     let group = [host.random().to_be_bytes(), host.random().to_be_bytes()].concat();
     let incarnation = data.incarnation().to_owned();

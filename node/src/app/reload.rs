@@ -16,7 +16,7 @@ use tracing::{info, warn};
 
 use crate::api::AdminService;
 use crate::cluster::peer::local_node::LocalNode;
-use crate::cluster::raft::Machine;
+use crate::cluster::raft::StateMachine;
 
 /// Between two looks at the file.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
@@ -26,7 +26,7 @@ pub(crate) struct Reload {
     /// The file.
     pub(crate) path: PathBuf,
     /// The replicated state.
-    pub(crate) machine: Machine,
+    pub(crate) machine: StateMachine,
     /// Where a changed file is applied.
     pub(crate) admin: AdminService,
     /// Who tells operators.
@@ -50,20 +50,20 @@ enum Says {
 impl Reload {
     /// Runs until `stop`.
     pub(crate) async fn run(mut self, stop: CancellationToken) {
-        let mut glimpses = self.machine.watch();
+        let mut state_watches = self.machine.watch();
         let mut look = tokio::time::interval(LOOK_EVERY);
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // The last version that the file was seen to say, and the last one it was compared with.
         let (mut basis, mut compared) = (None, None);
         loop {
-            let in_force = glimpses.borrow_and_update().config;
+            let in_force = state_watches.borrow_and_update().config;
             if compared != Some(in_force) {
                 self.compare(&mut basis);
                 compared = Some(in_force);
             }
             tokio::select! {
                 () = stop.cancelled() => return,
-                changed = glimpses.changed() => if changed.is_err() { return },
+                changed = state_watches.changed() => if changed.is_err() { return },
                 _ = look.tick() => compared = None,
                 Some(()) = self.calls.recv() => {
                     self.compare(&mut basis);

@@ -33,7 +33,7 @@ use crate::cluster::peer::local_node::{LocalNode, Start};
 use crate::cluster::peer::peers::Peers;
 use crate::cluster::peer::service::{Consensus, PeerService};
 use crate::cluster::raft::{
-    LogStore, Machine, Network, Raft, Suspecting, TOLD_MAX, WhyElected, seeded,
+    LogStore, Network, Raft, StateMachine, Suspecting, TOLD_MAX, WhyElected, seeded,
 };
 use crate::cluster::rpc::access::{Access, Budgets, Checked, Sessions};
 use crate::cluster::rpc::channels::{self, Channels, MESSAGE_MAX, NODE_MESSAGE_MAX};
@@ -90,7 +90,7 @@ pub(crate) async fn take_part(
         machine: prepared.machine.clone(),
         keyring: prepared.keyring.clone(),
         condition: Arc::clone(&local_node.condition),
-        hearsay: Arc::clone(&local_node.hearsay),
+        peer_hint: Arc::clone(&local_node.peer_hint),
         budgets: Budgets::default(),
     });
     let trusted = prepared.settings.trust.iter().map(ToString::to_string);
@@ -417,7 +417,7 @@ pub(crate) async fn take_part(
 }
 
 /// Has the keys count no more that the group has revoked, for as long as this is awaited.
-async fn revoke(keyring: &Keyring, machine: &Machine) {
+async fn revoke(keyring: &Keyring, machine: &StateMachine) {
     loop {
         machine.read(|state| keyring.revoke(state.revoked().keys()));
         tokio::time::sleep(REVOKED_EVERY).await;
@@ -488,7 +488,7 @@ async fn start_raft(
     config: openraft::Config,
     network: Network,
     store: LogStore,
-    machine: Machine,
+    machine: StateMachine,
     seed: u64,
 ) -> Result<Raft, Reason> {
     let ended = |error: &dyn fmt::Display| Reason::ConsensusEnded(error.to_string());

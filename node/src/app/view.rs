@@ -10,14 +10,14 @@ use model::state::State;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 
-use crate::cluster::raft::{Atm, Machine, Raft};
+use crate::cluster::raft::{Atm, Raft, StateMachine};
 
 /// A running ATM from outside. Clones see the same one.
 #[derive(Clone)]
 pub struct AtmView {
     lease: Arc<LeaseCell>,
     events: Option<EventSender>,
-    consensus: Arc<OnceLock<(Raft, Machine)>>,
+    consensus: Arc<OnceLock<(Raft, StateMachine)>>,
 }
 
 /// What Raft says of an ATM. It is not whether it is active: that is the lease.
@@ -55,7 +55,7 @@ impl AtmView {
     }
 
     /// From now on there is more to see.
-    pub(super) fn takes_part(&self, raft: Raft, machine: Machine) {
+    pub(super) fn takes_part(&self, raft: Raft, machine: StateMachine) {
         // There is one start in the life of a process.
         let _ = self.consensus.set((raft, machine));
     }

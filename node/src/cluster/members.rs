@@ -25,7 +25,7 @@ use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::notes;
 use crate::cluster::peer::local_node::{Asks, LocalNode};
 use crate::cluster::peer::peers::Peers;
-use crate::cluster::raft::{Atm, LogId, Machine, Metrics, Raft};
+use crate::cluster::raft::{Atm, LogId, Metrics, Raft, StateMachine};
 use crate::cluster::rpc::channels::Channels;
 use crate::cluster_file::peer_addrs;
 
@@ -56,7 +56,7 @@ pub(crate) struct Members {
     /// It knows whose disk answers.
     pub(crate) lease: LeaseKeeper,
     /// The replicated state.
-    pub(crate) machine: Machine,
+    pub(crate) machine: StateMachine,
     /// This ATM was started as a witness, without a packet port.
     pub(crate) is_portless: bool,
     /// Who has not answered for so long is silent.

@@ -7,7 +7,7 @@ use model::command::{Command, Control};
 use model::health::EventKind;
 use tracing::debug;
 
-use crate::cluster::raft::{Machine, Raft};
+use crate::cluster::raft::{Raft, StateMachine};
 use crate::timing::unix_ms;
 
 /// A note that is not committed by then is lost: nothing depends on it.
@@ -16,7 +16,7 @@ const NOTE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Writes something that happened into the log. Nobody waits for it.
 pub(crate) fn note(
     raft: &Raft,
-    machine: &Machine,
+    machine: &StateMachine,
     clock: &dyn Clock,
     kind: EventKind,
     text: String,

@@ -16,7 +16,7 @@ use tracing::debug;
 
 use super::batcher::{Batcher, WINDOW};
 use crate::cluster::lease::LeaseKeeper;
-use crate::cluster::raft::{Machine, Raft};
+use crate::cluster::raft::{Raft, StateMachine};
 
 /// An entry that is not committed by then never mattered: the held packet was given up before.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -41,7 +41,7 @@ pub(crate) struct Replicator {
     /// Where it goes.
     pub(crate) raft: Raft,
     /// Who knows what the group reads.
-    pub(crate) machine: Machine,
+    pub(crate) machine: StateMachine,
     /// Whose ownership it is.
     pub(crate) lease: LeaseKeeper,
     /// Who is told of refusals.

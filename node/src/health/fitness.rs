@@ -17,7 +17,7 @@ use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::peer::local_node::LocalNode;
 use crate::cluster::peer::peers::Peers;
 use crate::cluster::raft::LogStore;
-use crate::forwarding::packets::Packets;
+use crate::forwarding::dataplane::Dataplane;
 use crate::vip::ownership::{Switchover, SwitchoverError};
 
 /// How often this ATM looks at itself: a link that is gone is noticed as soon as an ATM that is.
@@ -40,7 +40,7 @@ pub(crate) struct Fitness {
     /// Who could take over.
     pub(crate) peers: Peers,
     /// Its interface.
-    pub(crate) packets: Arc<Packets>,
+    pub(crate) packets: Arc<Dataplane>,
     /// Its log.
     pub(crate) store: LogStore,
     /// Whether it is active.

@@ -36,8 +36,8 @@ use crate::cluster::condition::Need;
 use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::peer::local_node::LocalNode;
 use crate::cluster::peer::peers::Peers;
-use crate::cluster::raft::{Machine, Raft, WhyElected};
-use crate::forwarding::packets::Packets;
+use crate::cluster::raft::{Raft, StateMachine, WhyElected};
+use crate::forwarding::dataplane::Dataplane;
 use crate::real_server::plans::Servers;
 use crate::timing::unix_ms;
 use pace::Paced;
@@ -145,13 +145,13 @@ pub(crate) struct Health {
     /// The other ATMs.
     pub(crate) peers: Peers,
     /// The replicated state.
-    pub(crate) machine: Machine,
+    pub(crate) machine: StateMachine,
     /// Where verdicts go.
     pub(crate) raft: Raft,
     /// Whether this ATM is active.
     pub(crate) lease: LeaseKeeper,
     /// The way to servers.
-    pub(crate) packets: Arc<Packets>,
+    pub(crate) packets: Arc<Dataplane>,
     /// Reports of the others.
     pub(crate) arrived: mpsc::Receiver<v1::ReportHealthRequest>,
     /// Why this ATM became active.
@@ -209,7 +209,7 @@ struct Task {
 impl Health {
     /// Runs until `stop`.
     pub(crate) async fn run(self, stop: CancellationToken) {
-        let mut glimpses = self.machine.watch();
+        let mut state_watches = self.machine.watch();
         let now = tokio::time::Instant::now();
         let mut task = Task {
             probes: Probes::new(
@@ -238,8 +238,8 @@ impl Health {
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let (config, events) = {
-                let glimpse = glimpses.borrow_and_update();
-                (glimpse.config, glimpse.events)
+                let state_watch = state_watches.borrow_and_update();
+                (state_watch.config, state_watch.events)
             };
             if task.events != events {
                 task.events = events;
@@ -252,7 +252,7 @@ impl Health {
             task.act();
             tokio::select! {
                 () = stop.cancelled() => return,
-                changed = glimpses.changed() => if changed.is_err() { return },
+                changed = state_watches.changed() => if changed.is_err() { return },
                 _ = tick.tick() => {
                     task.tell_condition();
                     task.report.call();

@@ -15,7 +15,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::MissedTickBehavior;
 
 use super::transaction::{Checks, Past, Trouble, phase};
-use crate::forwarding::packets::Packets;
+use crate::forwarding::dataplane::Dataplane;
 
 /// Results that wait to be noted; a full channel makes checks wait.
 const RESULTS_MAX: usize = 256;
@@ -50,7 +50,7 @@ struct Found {
 }
 
 impl Probes {
-    pub(super) fn new(me: u64, packets: Arc<Packets>, clock: Arc<dyn Clock>) -> Self {
+    pub(super) fn new(me: u64, packets: Arc<Dataplane>, clock: Arc<dyn Clock>) -> Self {
         let (sender, results) = mpsc::channel(RESULTS_MAX);
         let own = packets.sends_from();
         Self {

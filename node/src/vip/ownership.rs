@@ -25,9 +25,9 @@ use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::notes;
 use crate::cluster::peer::local_node::LocalNode;
 use crate::cluster::peer::peers::Peers;
-use crate::cluster::raft::{LogStore, Machine, Raft, RoleMetrics, WhyElected, voters};
+use crate::cluster::raft::{LogStore, Raft, RoleMetrics, StateMachine, WhyElected, voters};
 use crate::cluster_file::ClusterFile;
-use crate::forwarding::packets::Packets;
+use crate::forwarding::dataplane::Dataplane;
 use crate::timing::{Timing, unix_ms};
 
 /// A proposal that is not committed by then is tried again while this ATM still leads.
@@ -62,11 +62,11 @@ pub(crate) struct FailoverDriver {
     /// Consensus.
     pub(crate) raft: Raft,
     /// The replicated state.
-    pub(crate) machine: Machine,
+    pub(crate) machine: StateMachine,
     /// The lease.
     pub(crate) lease: LeaseKeeper,
     /// The packet path.
-    pub(crate) packets: Arc<Packets>,
+    pub(crate) packets: Arc<Dataplane>,
     /// The log, watched for a stalled disk.
     pub(crate) store: LogStore,
     /// Intervals from the configuration.
@@ -118,7 +118,7 @@ impl FailoverDriver {
             is_stuck: false,
         };
         run.tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut glimpses = self.machine.watch();
+        let mut state_watches = self.machine.watch();
         while !stop.is_cancelled() {
             self.tell_silence(&mut run);
             let is_active = run.rules.active().is_some();
@@ -131,7 +131,7 @@ impl FailoverDriver {
                 tokio::select! {
                     () = stop.cancelled() => return,
                     changed = run.metrics.changed() => if changed.is_err() { return },
-                    changed = glimpses.changed() => if changed.is_err() { return },
+                    changed = state_watches.changed() => if changed.is_err() { return },
                     _ = run.tick.tick() => self.lease.refresh(),
                     Some(request) = self.requests.recv() => self.switchover(&mut run, request).await,
                 }
@@ -533,16 +533,16 @@ impl FailoverDriver {
 
     /// The first ownership after `epoch`, unless the deadline comes before.
     async fn later_ownership(&self, epoch: Epoch, deadline: Instant) -> Option<(Epoch, String)> {
-        let mut glimpses = self.machine.watch();
-        let taken = glimpses.wait_for(|glimpse| {
-            glimpse
+        let mut state_watches = self.machine.watch();
+        let taken = state_watches.wait_for(|state_watch| {
+            state_watch
                 .ownership
                 .as_ref()
                 .is_some_and(|ownership| ownership.epoch > epoch)
         });
         let left = deadline.saturating_since(self.clock.now());
-        let glimpse = tokio::time::timeout(left, taken).await.ok()?.ok()?;
-        let ownership = glimpse.ownership.as_ref()?;
+        let state_watch = tokio::time::timeout(left, taken).await.ok()?.ok()?;
+        let ownership = state_watch.ownership.as_ref()?;
         Some((ownership.epoch, ownership.name.clone()))
     }
 

@@ -320,7 +320,7 @@ impl LocalNode {
                     return error;
                 }
                 if reply.group == member.group() {
-                    self.hearsay.learn(reply.applied_index, &reply.members);
+                    self.peer_hint.learn(reply.applied_index, &reply.members);
                 }
             }
             // Its founder has gone before the group was made.

@@ -20,8 +20,8 @@ use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::peer::bootstrap::SILENCE;
 use crate::cluster::peer::identity::Member;
 use crate::cluster::peer::peers::{HELLO_TIMEOUT, Peers};
-use crate::cluster::raft::{Atm, Machine, Raft};
-use crate::cluster::rpc::access::{Hearsay, Stranger};
+use crate::cluster::raft::{Atm, Raft, StateMachine};
+use crate::cluster::rpc::access::{PeerHint, Stranger};
 use crate::cluster_file::peer_addrs;
 
 /// The version of this program.
@@ -59,7 +59,7 @@ pub(crate) struct LocalNode {
     /// How it is.
     pub(crate) condition: Arc<Condition>,
     /// The members that other ATMs have told it of.
-    pub(crate) hearsay: Arc<Hearsay>,
+    pub(crate) peer_hint: Arc<PeerHint>,
     /// ATMs that ask to be let in: by name, with their data directories.
     waiting: Mutex<BTreeMap<String, (String, tokio::time::Instant)>>,
     taking_part: OnceLock<TakingPart>,
@@ -114,7 +114,7 @@ struct TakingPart {
     /// With whom this ATM founds the group; empty: it does not.
     founders: BTreeMap<u64, Atm>,
     raft: Raft,
-    machine: Machine,
+    machine: StateMachine,
     lease: LeaseKeeper,
     conflicts: Heard,
 }
@@ -138,7 +138,7 @@ impl LocalNode {
             incarnation,
             start,
             condition: Arc::default(),
-            hearsay: Arc::default(),
+            peer_hint: Arc::default(),
             waiting: Mutex::default(),
             taking_part: OnceLock::new(),
         }
@@ -149,7 +149,7 @@ impl LocalNode {
         &self,
         (member, founders): (Member, BTreeMap<u64, Atm>),
         raft: Raft,
-        machine: Machine,
+        machine: StateMachine,
         lease: LeaseKeeper,
         conflicts: Heard,
     ) {

@@ -25,7 +25,7 @@ use crate::cluster::peer::arrivals::Arrivals;
 use crate::cluster::peer::local_node::Introduction;
 use crate::cluster::raft::codec::{self, Malformed};
 use crate::cluster::raft::plausible::{self, Appends, Implausible, Known};
-use crate::cluster::raft::{APPEND_TIMEOUT, LogStore, Machine, Raft, Told, Vote, seeded};
+use crate::cluster::raft::{APPEND_TIMEOUT, LogStore, Raft, StateMachine, Told, Vote, seeded};
 use crate::cluster::rpc::access::Stranger;
 use crate::host::{Caller, Visit};
 
@@ -63,7 +63,7 @@ pub(crate) struct Consensus {
     /// It knows whether the disk is busy.
     pub(crate) store: LogStore,
     /// It knows who has left the group.
-    pub(crate) machine: Machine,
+    pub(crate) machine: StateMachine,
     /// Whom suspicions of other ATMs are passed to.
     pub(crate) suspicions: mpsc::Sender<Told>,
     /// Whom their health reports are passed to.

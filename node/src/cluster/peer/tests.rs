@@ -26,7 +26,7 @@ use tonic::{Code, Status};
 use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::peer::local_node::{LocalNode, Start};
 use crate::cluster::peer::service::{Consensus, PeerService};
-use crate::cluster::raft::{Atm, LogStore, Machine, Network, Raft, Unheard, Vote, seeded};
+use crate::cluster::raft::{Atm, LogStore, Network, Raft, StateMachine, Unheard, Vote, seeded};
 use crate::cluster::rpc::channels::{self, Channels};
 use crate::host::{Caller, Keyring};
 use crate::host::{Connection, Host, Linux};
@@ -536,7 +536,7 @@ struct Member {
     id: u64,
     raft: Raft,
     consensus: Consensus,
-    machine: Machine,
+    machine: StateMachine,
     client: PeerServiceClient<Channel>,
     _reports: mpsc::Receiver<v1::ReportHealthRequest>,
     _serves: AbortOnDropHandle<()>,
@@ -609,7 +609,7 @@ impl Member {
         let lease = LeaseKeeper::new(NodeId(id), Arc::default(), host.clock());
         let store = LogStore::open(&*host, &directory.path().join("log")).unwrap();
         store.tell(lease.clone());
-        let machine = Machine::open(directory.path(), Arc::new(Unheard), Arc::clone(&host));
+        let machine = StateMachine::open(directory.path(), Arc::new(Unheard), Arc::clone(&host));
         let machine = machine.await.unwrap();
         let group = Bytes::from_static(GROUP);
         let network = Network::new(

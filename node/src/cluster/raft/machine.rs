@@ -70,7 +70,7 @@ impl Applied for Unheard {
 
 /// What changed last, for tasks that wait for it. Records of connections wake none of them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Glimpse {
+pub(crate) struct StateWatch {
     /// The version in force.
     pub(crate) config: ConfigNumber,
     /// The latest ownership.
@@ -81,7 +81,7 @@ pub(crate) struct Glimpse {
 
 /// The state machine. Clones share it.
 #[derive(Clone)]
-pub(crate) struct Machine {
+pub(crate) struct StateMachine {
     shared: Arc<Shared>,
 }
 
@@ -108,7 +108,7 @@ struct Shared {
     snapshot_path: PathBuf,
     /// openraft may install a snapshot while one is built. The older one must not be written last.
     writing: tokio::sync::Mutex<()>,
-    glimpse: watch::Sender<Glimpse>,
+    state_watch: watch::Sender<StateWatch>,
 }
 
 #[derive(Clone, Default)]
@@ -118,7 +118,7 @@ struct Core {
     membership: StoredMembership,
 }
 
-impl Machine {
+impl StateMachine {
     /// Starts from the snapshot in `directory`, or from nothing.
     pub(crate) async fn open(
         directory: &Path,
@@ -143,7 +143,7 @@ impl Machine {
                 host,
                 snapshot_path,
                 writing: Default::default(),
-                glimpse: watch::Sender::default(),
+                state_watch: watch::Sender::default(),
             }),
         };
         machine.switchover_all().await;
@@ -187,8 +187,8 @@ impl Machine {
     }
 
     /// What changed last.
-    pub(crate) fn watch(&self) -> watch::Receiver<Glimpse> {
-        self.shared.glimpse.subscribe()
+    pub(crate) fn watch(&self) -> watch::Receiver<StateWatch> {
+        self.shared.state_watch.subscribe()
     }
 
     fn core(&self) -> MutexGuard<'_, Core> {
@@ -264,17 +264,17 @@ impl Machine {
     }
 
     fn announce(&self) {
-        let glimpse = {
+        let state_watch = {
             let core = self.core();
-            Glimpse {
+            StateWatch {
                 config: core.state.config_number(),
                 ownership: core.state.ownership().cloned(),
                 events: core.state.events().last(),
             }
         };
-        self.shared.glimpse.send_if_modified(|last| {
-            let changed = *last != glimpse;
-            *last = glimpse;
+        self.shared.state_watch.send_if_modified(|last| {
+            let changed = *last != state_watch;
+            *last = state_watch;
             changed
         });
     }
@@ -336,7 +336,7 @@ impl Machine {
     }
 }
 
-impl RaftStateMachine<TypeConfig> for Machine {
+impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotData = Image;
     type SnapshotBuilder = Self;
 
@@ -395,7 +395,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
     }
 }
 
-impl RaftSnapshotBuilder<TypeConfig> for Machine {
+impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
     type SnapshotData = Image;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
@@ -498,7 +498,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let tables = Arc::new(Tables::default());
         let packets = Arc::clone(&tables);
-        let machine = Machine::open(directory.path(), packets, Arc::new(Linux));
+        let machine = StateMachine::open(directory.path(), packets, Arc::new(Linux));
         let machine = machine.await.unwrap();
         let text = "AtmPool a\nAddAtm 10.0.0.1\nEndAtmPool\n";
         let apply = Control::apply_text(text, BTreeMap::new(), None, "10.0.0.1").unwrap();

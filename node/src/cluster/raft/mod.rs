@@ -21,7 +21,7 @@ use model::members::PeerAddr;
 use openraft_rt::deterministic_rng::DeterministicRng;
 
 pub(crate) use log_store::{LogStore, StoreError};
-pub(crate) use machine::{Applied, Glimpse, Image, Machine, Unheard};
+pub(crate) use machine::{Applied, Image, StateMachine, StateWatch, Unheard};
 pub(crate) use network::{APPEND_TIMEOUT, Network, SNAPSHOT_TIMEOUT};
 pub(crate) use snapshot_file::SnapshotError;
 pub(crate) use suspicion::{Suspecting, TOLD_MAX, Told, WhyElected};
@@ -47,7 +47,7 @@ pub(crate) fn seeded<F: Future>(seed: u64, future: F) -> impl Future<Output = F:
 }
 
 /// The group's consensus, shared by everything in the process.
-pub(crate) type Raft = openraft::Raft<TypeConfig, Machine>;
+pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
 /// Follows what openraft says of itself.
 pub(crate) type Metrics =

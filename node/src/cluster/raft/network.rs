@@ -32,7 +32,7 @@ use super::coalescer::coalesced;
 use super::codec::{self, Address};
 use super::plausible::{self, Implausible};
 use super::unanswered::HeartbeatPause;
-use super::{Atm, Image, LogId, Machine, Snapshot, TypeConfig, Vote};
+use super::{Atm, Image, LogId, Snapshot, StateMachine, TypeConfig, Vote};
 use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::rpc::channels::{self, Channels};
 use crate::host::Host;
@@ -55,7 +55,7 @@ pub(crate) struct Network {
     me: NodeId,
     group: Bytes,
     lease: LeaseKeeper,
-    machine: Machine,
+    machine: StateMachine,
     channels: Channels,
     clock: Arc<dyn Clock>,
     pause: HeartbeatPause,
@@ -67,7 +67,7 @@ impl Network {
         me: NodeId,
         group: Bytes,
         lease: LeaseKeeper,
-        machine: Machine,
+        machine: StateMachine,
         channels: Channels,
         host: &Arc<dyn Host>,
     ) -> Self {

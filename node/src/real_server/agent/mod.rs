@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
 use crate::cluster_file::ClusterFile;
-use crate::forwarding::packets::Packets;
+use crate::forwarding::dataplane::Dataplane;
 use crate::host::Host;
 use crate::host::Keyring;
 use crate::real_server::role::{self, Method, Plan, ServerRole, ServerRoleError, Unpacking};
@@ -67,7 +67,7 @@ impl ServerNode {
         settings: &Settings,
         file: Option<&ClusterFile>,
         name: Option<&str>,
-        guard: Option<Arc<Packets>>,
+        guard: Option<Arc<Dataplane>>,
         host: Arc<dyn Host>,
         keyring: Keyring,
     ) -> Result<Self, ServerError> {
@@ -178,7 +178,7 @@ struct Node {
     state_dir: PathBuf,
     port: u16,
     given: Option<String>,
-    guard: Option<Arc<Packets>>,
+    guard: Option<Arc<Dataplane>>,
     memory: Memory,
     following: Following,
     /// Those of the file are followed as well: the ATMs of the last version may all have been replaced since.

@@ -30,7 +30,7 @@ use tracing::debug;
 use trust::Identity;
 
 use crate::cluster::condition::Condition;
-use crate::cluster::raft::Machine;
+use crate::cluster::raft::StateMachine;
 use crate::cluster::rpc::access::Stranger;
 use crate::host::{Caller, Visit};
 use crate::real_server::wire;
@@ -53,7 +53,7 @@ pub(crate) struct PlanService {
 
 /// The servers as this ATM hears them. One per process.
 pub(crate) struct Servers {
-    machine: Machine,
+    machine: StateMachine,
     group: Bytes,
     /// The addresses from which this ATM sends to servers.
     sends_from: Vec<IpAddr>,
@@ -292,7 +292,7 @@ impl Servers {
     /// The servers of a group, as an ATM with this state hears them that sends to them from these
     /// addresses.
     pub(crate) fn new(
-        machine: Machine,
+        machine: StateMachine,
         group: Bytes,
         sends_from: Vec<IpAddr>,
         condition: Arc<Condition>,
@@ -321,17 +321,17 @@ impl Servers {
     /// Tells all followers of each version, until `stop`. One task looks at the state for all of them: it changes with every
     /// entry of the log, and versions are rare.
     pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) {
-        let mut glimpses = self.machine.watch();
+        let mut state_watches = self.machine.watch();
         let mut tick = tokio::time::interval(REMNANTS_EVERY);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            let version = glimpses.borrow_and_update().config;
+            let version = state_watches.borrow_and_update().config;
             if version != self.version.borrow().version {
                 self.look();
             }
             tokio::select! {
                 () = stop.cancelled() => return,
-                changed = glimpses.changed() => if changed.is_err() { return },
+                changed = state_watches.changed() => if changed.is_err() { return },
                 _ = tick.tick() => self.look(),
             }
         }

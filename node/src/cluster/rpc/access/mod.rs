@@ -28,7 +28,7 @@ use tracing::info;
 use trust::Role;
 
 use crate::cluster::condition::Condition;
-use crate::cluster::raft::Machine;
+use crate::cluster::raft::StateMachine;
 use crate::cluster_file::ClusterFile;
 use crate::host::{Caller, Keyring, Visit};
 pub(crate) use budget::Budgets;
@@ -84,9 +84,9 @@ pub(crate) struct Stranger(pub(crate) String);
 /// The members of the group at some index, as another member tells them. An ATM that was away has
 /// to hear a leader that joined meanwhile, or it would never learn of it.
 #[derive(Default)]
-pub(crate) struct Hearsay(Mutex<(u64, Vec<SocketAddr>)>);
+pub(crate) struct PeerHint(Mutex<(u64, Vec<SocketAddr>)>);
 
-impl Hearsay {
+impl PeerHint {
     /// Keeps these Peer addresses, unless later ones are known.
     pub(crate) fn learn(&self, index: u64, members: &[String]) {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -111,9 +111,9 @@ pub(crate) struct Access {
     /// Says who the ATMs are until a version is in force.
     pub(crate) file: ClusterFile,
     /// Says it afterwards.
-    pub(crate) machine: Machine,
+    pub(crate) machine: StateMachine,
     /// Says it while this ATM is behind.
-    pub(crate) hearsay: Arc<Hearsay>,
+    pub(crate) peer_hint: Arc<PeerHint>,
     /// Whether everybody else has to show a certificate.
     pub(crate) keyring: Keyring,
     /// Operators are told who was refused.
@@ -244,7 +244,7 @@ impl Access {
             Role::Peer => {
                 self.is_atm(address, &self.name)
                     || self
-                        .hearsay
+                        .peer_hint
                         .has(address, self.machine.read_at(|_, applied| applied))
             }
             // An ATM's host may be a server, too, by another address.

@@ -27,7 +27,7 @@ use crate::cluster::raft::Applied;
 use crate::host::{Guard, Host, Routes, View};
 
 /// One engine, and the guard of its VIPs.
-pub(crate) struct Packets {
+pub(crate) struct Dataplane {
     host: Arc<dyn Host>,
     handle: Handle,
     /// Names of its interfaces, by interface.
@@ -108,7 +108,7 @@ pub(crate) enum Way {
     By(IpAddr),
 }
 
-impl Packets {
+impl Dataplane {
     /// The packet path of these interfaces.
     pub(crate) fn new(handle: Handle, interfaces: Vec<String>, host: Arc<dyn Host>) -> Self {
         let parts = Parts {
@@ -484,7 +484,7 @@ fn nat_servers(state: &State) -> Vec<NatServer> {
     found
 }
 
-impl Applied for Packets {
+impl Applied for Dataplane {
     fn connections(&self, changes: Vec<ConnectionChange>) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             if self.handle.commit(changes).await.is_err() {
@@ -601,8 +601,11 @@ mod tests {
                 };
                 let (handle, _events) =
                     dataplane::start(engine, Arc::new(LeaseCell::new())).unwrap();
-                let packets =
-                    Arc::new(Packets::new(handle, vec!["e0".to_owned()], Arc::new(Linux)));
+                let packets = Arc::new(Dataplane::new(
+                    handle,
+                    vec!["e0".to_owned()],
+                    Arc::new(Linux),
+                ));
                 packets.look(None).await;
                 let mut state = State::default();
                 apply(&mut state, &config("tunnel"));
