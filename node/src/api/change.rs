@@ -221,7 +221,7 @@ impl Cluster {
     async fn risks(&self, before: &[PeerAddr], after: &[PeerAddr]) -> Vec<v1::Warning> {
         let warning = |what| convert::general_warning("members", what);
         let mut found = Vec::new();
-        if let Some(under_way) = self.local_node.condition.notices_about("members").first() {
+        if let Some(under_way) = self.local_node.readiness.notices_about("members").first() {
             found.push(warning(format!(
                 "the last change of the members is not over ({under_way}); this one takes its place"
             )));

@@ -93,7 +93,7 @@ impl Cluster {
     pub(crate) fn fault(&self) -> Option<String> {
         let bar = self.machine.read(|state| state.bars(&self.local_node.name));
         self.local_node
-            .condition
+            .readiness
             .unfit()
             .filter(|_| bar.is_none() && self.has_caught_up())
     }

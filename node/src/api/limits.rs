@@ -60,7 +60,7 @@ impl Cluster {
                 format!("{atm} has used {WARN_PERCENT} % of its limit for {name}: make room with `{setting}`")
             });
             self.local_node
-                .condition
+                .readiness
                 .notice("limits", notices.chain(self.needs_restart()).collect());
             self.limits.send_replace(limits);
             tokio::time::sleep(EVERY).await;

@@ -50,7 +50,7 @@ impl Cluster {
         let told = peers.iter().filter_map(|(_, _, hello)| hello.as_ref());
         let told = told.flat_map(|hello| hello.notices.iter().cloned());
         // Several ATMs may say the same of another.
-        let told: BTreeSet<String> = told.chain(self.local_node.condition.notices()).collect();
+        let told: BTreeSet<String> = told.chain(self.local_node.readiness.notices()).collect();
         let mut notices: Vec<String> = told.into_iter().collect();
         notices.extend(held_back(&state, &members));
         let are_as_wanted = members.len() == wanted.len()
@@ -60,7 +60,7 @@ impl Cluster {
         let members_change = if are_as_wanted {
             String::new()
         } else {
-            let told = self.local_node.condition.notices_about("members");
+            let told = self.local_node.readiness.notices_about("members");
             let told = told.into_iter().next();
             told.unwrap_or_else(|| "the next step is under way".to_owned())
         };
@@ -140,7 +140,7 @@ impl Cluster {
                 unfit: match hello {
                     // It is not meant to.
                     _ if bar.is_some() => String::new(),
-                    _ if mine => self.local_node.condition.unfit().unwrap_or_default(),
+                    _ if mine => self.local_node.readiness.unfit().unwrap_or_default(),
                     Some(hello) => hello.unfit.clone(),
                     None => String::new(),
                 },

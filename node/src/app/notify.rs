@@ -147,7 +147,7 @@ impl Notifier {
             }
         }
         for (path, _) in before.keys() {
-            self.cluster.local_node.condition.notice(path, [].into());
+            self.cluster.local_node.readiness.notice(path, [].into());
         }
         // A line that comes back must not run beside its last run.
         let running = before.into_iter().filter(|(_, queue)| queue.is_running);
@@ -221,7 +221,7 @@ impl Notifier {
             "the Notify program {path} fails on {}: see the log there",
             local_node.name
         );
-        local_node.condition.notice(
+        local_node.readiness.notice(
             path,
             (!ended.is_healthy())
                 .then_some(failed)

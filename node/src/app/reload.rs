@@ -115,7 +115,7 @@ impl Reload {
             )),
         };
         self.local_node
-            .condition
+            .readiness
             .notice("file", notice.into_iter().collect());
     }
 

@@ -40,7 +40,7 @@ use crate::cluster::rpc::channels::{self, Channels, MESSAGE_MAX, NODE_MESSAGE_MA
 use crate::cluster_file::ClusterFile;
 use crate::cluster_file::peer_addrs_of;
 use crate::forwarding::replicator::{Replicator, ReplicatorCounters};
-use crate::health::fitness::Fitness;
+use crate::health::self_check::SelfCheck;
 use crate::health::{Health, HealthView, REPORTS_MAX};
 use crate::host::{Host, Keyring};
 use crate::real_server::plans::{PlanService, Servers};
@@ -89,7 +89,7 @@ pub(crate) async fn take_part(
         file: prepared.file.clone(),
         machine: prepared.machine.clone(),
         keyring: prepared.keyring.clone(),
-        condition: Arc::clone(&local_node.condition),
+        readiness: Arc::clone(&local_node.readiness),
         peer_hint: Arc::clone(&local_node.peer_hint),
         budgets: Budgets::default(),
     });
@@ -101,7 +101,7 @@ pub(crate) async fn take_part(
     );
     let open = (!trusted.is_empty()).then_some(open);
     local_node
-        .condition
+        .readiness
         .notice("trust", open.into_iter().collect());
     let (health, health_service) = tonic_health::server::health_reporter();
     health
@@ -124,10 +124,10 @@ pub(crate) async fn take_part(
     };
     tasks.spawn(Arc::new(web).run());
     tasks.spawn({
-        let (keyring, condition) = (prepared.keyring, Arc::clone(&local_node.condition));
+        let (keyring, readiness) = (prepared.keyring, Arc::clone(&local_node.readiness));
         let (machine, stop) = (prepared.machine.clone(), stop.clone());
         async move {
-            let tell = |why: Option<String>| condition.notice("keys", why.into_iter().collect());
+            let tell = |why: Option<String>| readiness.notice("keys", why.into_iter().collect());
             tokio::select! {
                 () = stop.cancelled() => {}
                 () = keyring.keep(tell) => {}
@@ -257,12 +257,12 @@ pub(crate) async fn take_part(
         prepared.machine.clone(),
         member.group(),
         prepared.packets.sends_from(),
-        Arc::clone(&local_node.condition),
+        Arc::clone(&local_node.readiness),
         Arc::clone(&clock),
     ));
     plan_service.start(Arc::clone(&servers));
     tasks.spawn(Arc::clone(&servers).run(stop.clone()));
-    let fitness = Fitness {
+    let self_check = SelfCheck {
         local_node: Arc::clone(&local_node),
         peers: peers.clone(),
         packets: Arc::clone(&prepared.packets),
@@ -373,7 +373,7 @@ pub(crate) async fn take_part(
     tasks.spawn(health.run(stop.clone()));
     tasks.spawn(failover_driver.run(stop.clone()));
     tasks.spawn(members.run(stop.clone()));
-    tasks.spawn(fitness.run(stop.clone()));
+    tasks.spawn(self_check.run(stop.clone()));
     tasks.spawn(reload.run(stop.clone()));
     tasks.spawn(replicate.run(stop.clone()));
     let data = Arc::new(Mutex::new(prepared.data));

@@ -20,12 +20,12 @@ use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
-use crate::cluster::condition::Need;
 use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::notes;
 use crate::cluster::peer::local_node::{Asks, LocalNode};
 use crate::cluster::peer::peers::Peers;
 use crate::cluster::raft::{Atm, LogId, Metrics, Raft, StateMachine};
+use crate::cluster::readiness::Need;
 use crate::cluster::rpc::channels::Channels;
 use crate::cluster_file::peer_addrs;
 
@@ -153,7 +153,7 @@ impl Members {
                 };
                 self.is_portless.then(|| why.to_owned())
             });
-        self.local_node.condition.lacks(Need::Permission, why);
+        self.local_node.readiness.lacks(Need::Permission, why);
     }
 
     /// What the planner wants to know, and the entry that the members come from. `None`: this ATM

@@ -3,12 +3,12 @@
 //! One task, and one more for each subject that is checked, each ping, agent and script that is under way. The active ATM proposes
 //! what a majority says and the log does not have; verdicts, and the scripts that follow from them, are replicated.
 
-pub(crate) mod fitness;
 mod pace;
 mod ping;
 mod probes;
 mod reports;
 mod scripts;
+pub(crate) mod self_check;
 mod transaction;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,11 +32,11 @@ use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
-use crate::cluster::condition::Need;
 use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::peer::local_node::LocalNode;
 use crate::cluster::peer::peers::Peers;
 use crate::cluster::raft::{Raft, StateMachine, WhyElected};
+use crate::cluster::readiness::Need;
 use crate::forwarding::dataplane::Dataplane;
 use crate::real_server::plans::Servers;
 use crate::timing::unix_ms;
@@ -254,7 +254,7 @@ impl Health {
                 () = stop.cancelled() => return,
                 changed = state_watches.changed() => if changed.is_err() { return },
                 _ = tick.tick() => {
-                    task.tell_condition();
+                    task.publish_readiness();
                     task.report.call();
                     task.judgement.call();
                     task.scripts_are_due = true;
@@ -343,7 +343,7 @@ impl Task {
 
     /// Tells what this ATM cannot check, one sentence for each reason, and whether it reaches any
     /// server.
-    fn tell_condition(&mut self) {
+    fn publish_readiness(&mut self) {
         let now = tokio::time::Instant::now();
         if !self.probes.sees_nothing() {
             (self.dark_since, self.is_in_the_dark) = (None, false);
@@ -359,7 +359,7 @@ impl Task {
         self.is_in_the_dark |= self.probes.sees_nothing() && now.duration_since(since) >= patience;
         let is_dark = self.probes.sees_nothing() && self.is_in_the_dark;
         let why = is_dark.then(|| "no server answers it".to_owned());
-        self.health.local_node.condition.lacks(Need::Servers, why);
+        self.health.local_node.readiness.lacks(Need::Servers, why);
         let mut reasons = BTreeMap::<&str, Vec<&Subject>>::new();
         for (subject, reason) in self.probes.unable() {
             reasons.entry(reason).or_default().push(subject);
@@ -387,7 +387,7 @@ impl Task {
             let unable = reasons.into_iter().filter_map(sentence);
             unable.chain(lacks_path).collect()
         });
-        self.health.local_node.condition.notice("checks", sentences);
+        self.health.local_node.readiness.notice("checks", sentences);
     }
 
     fn name_of(&self, id: NodeId) -> String {

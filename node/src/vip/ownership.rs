@@ -336,7 +336,7 @@ impl FailoverDriver {
     /// claim VIPs that nobody reaches through it. Where nobody else can, or takes over in time, it
     /// claims them all the same.
     async fn pass_on_if_unfit(&self, term: u64) {
-        if let Some(why) = self.local_node.condition.unfit() {
+        if let Some(why) = self.local_node.readiness.unfit() {
             self.pass_on(term, &why).await;
         }
     }

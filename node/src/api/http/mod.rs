@@ -98,16 +98,16 @@ impl Web {
 
     async fn listen(&self, setting: &str, address: SocketAddr) -> Option<TcpListener> {
         loop {
-            let (name, condition) = (&self.access.name, &self.access.condition);
+            let (name, readiness) = (&self.access.name, &self.access.readiness);
             match self.host.listen_web(address) {
                 Err(error) if error.kind() != io::ErrorKind::Unsupported => {
                     let why = format!(
                         "{name} cannot listen on {address} (see `{setting}` in atmd.toml): {error}"
                     );
-                    condition.notice(setting, [why].into());
+                    readiness.notice(setting, [why].into());
                 }
                 listener => {
-                    condition.notice(setting, [].into());
+                    readiness.notice(setting, [].into());
                     return listener.ok();
                 }
             }

@@ -15,12 +15,12 @@ use prost::bytes::Bytes;
 use proto::peer::v1;
 use tonic::Status;
 
-use crate::cluster::condition::Condition;
 use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::peer::bootstrap::SILENCE;
 use crate::cluster::peer::identity::Member;
 use crate::cluster::peer::peers::{HELLO_TIMEOUT, Peers};
 use crate::cluster::raft::{Atm, Raft, StateMachine};
+use crate::cluster::readiness::Readiness;
 use crate::cluster::rpc::access::{PeerHint, Stranger};
 use crate::cluster_file::peer_addrs;
 
@@ -57,7 +57,7 @@ pub(crate) struct LocalNode {
     /// This start of it.
     pub(crate) start: Start,
     /// How it is.
-    pub(crate) condition: Arc<Condition>,
+    pub(crate) readiness: Arc<Readiness>,
     /// The members that other ATMs have told it of.
     pub(crate) peer_hint: Arc<PeerHint>,
     /// ATMs that ask to be let in: by name, with their data directories.
@@ -137,7 +137,7 @@ impl LocalNode {
             digest,
             incarnation,
             start,
-            condition: Arc::default(),
+            readiness: Arc::default(),
             peer_hint: Arc::default(),
             waiting: Mutex::default(),
             taking_part: OnceLock::new(),
@@ -165,7 +165,7 @@ impl LocalNode {
 
     /// What operators should know of an ATM.
     pub(crate) fn note(&self, atm: &str, notice: Option<String>) {
-        self.condition.notice(atm, notice.into_iter().collect());
+        self.readiness.notice(atm, notice.into_iter().collect());
     }
 
     /// How it introduces itself.
@@ -375,7 +375,7 @@ impl Introduction for LocalNode {
             // Every server knows the group's identity. It tells a stranger how the group stands to
             // it, and changes nothing.
             let takes_part = request.asks_to_take_part && stranger.is_none();
-            let notices = stranger.is_none().then(|| self.condition.notices());
+            let notices = stranger.is_none().then(|| self.readiness.notices());
             if let Some(Stranger(keeps_out)) = stranger
                 && part.is_none_or(|part| part.member.group() != request.group)
             {
@@ -391,7 +391,7 @@ impl Introduction for LocalNode {
                 name: self.name.clone(),
                 digest: Bytes::copy_from_slice(&self.digest),
                 incarnation: self.incarnation.clone(),
-                unfit: self.condition.unfit().unwrap_or_default(),
+                unfit: self.readiness.unfit().unwrap_or_default(),
                 notices: notices.unwrap_or_default(),
                 ..Default::default()
             };

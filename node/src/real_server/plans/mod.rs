@@ -29,8 +29,8 @@ use tonic::{Request, Response, Status, Streaming};
 use tracing::debug;
 use trust::Identity;
 
-use crate::cluster::condition::Condition;
 use crate::cluster::raft::StateMachine;
+use crate::cluster::readiness::Readiness;
 use crate::cluster::rpc::access::Stranger;
 use crate::host::{Caller, Visit};
 use crate::real_server::wire;
@@ -62,7 +62,7 @@ pub(crate) struct Servers {
     /// By the server's own address: a host may have several `Server` lines. No more than the configuration has servers.
     told: Mutex<BTreeMap<IpAddr, Told>>,
     presence: Mutex<Presence>,
-    condition: Arc<Condition>,
+    readiness: Arc<Readiness>,
     clock: Arc<dyn Clock>,
 }
 
@@ -215,7 +215,7 @@ impl Follower {
             "server {name} shows the key of {}: run `atmctl pki issue --role server {name}`",
             self.names.given.as_deref().unwrap_or_default()
         );
-        self.servers.condition.refuses(address, &why);
+        self.servers.readiness.refuses(address, &why);
         Err(Status::permission_denied(why))
     }
 
@@ -295,7 +295,7 @@ impl Servers {
         machine: StateMachine,
         group: Bytes,
         sends_from: Vec<IpAddr>,
-        condition: Arc<Condition>,
+        readiness: Arc<Readiness>,
         clock: Arc<dyn Clock>,
     ) -> Self {
         Self {
@@ -313,7 +313,7 @@ impl Servers {
             }),
             told: Mutex::default(),
             presence: Mutex::default(),
-            condition,
+            readiness,
             clock,
         }
     }

@@ -27,8 +27,8 @@ use tonic::server::NamedService;
 use tracing::info;
 use trust::Role;
 
-use crate::cluster::condition::Condition;
 use crate::cluster::raft::StateMachine;
+use crate::cluster::readiness::Readiness;
 use crate::cluster_file::ClusterFile;
 use crate::host::{Caller, Keyring, Visit};
 pub(crate) use budget::Budgets;
@@ -117,7 +117,7 @@ pub(crate) struct Access {
     /// Whether everybody else has to show a certificate.
     pub(crate) keyring: Keyring,
     /// Operators are told who was refused.
-    pub(crate) condition: Arc<Condition>,
+    pub(crate) readiness: Arc<Readiness>,
     /// What is left to each caller.
     pub(crate) budgets: Budgets,
 }
@@ -233,7 +233,7 @@ impl Access {
     /// Counts a refusal and shows it to operators. Returns the reason.
     fn refuse(&self, address: IpAddr, why: String) -> String {
         count_refusal();
-        self.condition.refuses(address, &why);
+        self.readiness.refuses(address, &why);
         why
     }
 

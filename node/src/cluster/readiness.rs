@@ -32,7 +32,7 @@ pub(crate) enum Need {
 
 /// How this ATM is. Shared by everything that finds out something about it.
 #[derive(Debug, Default)]
-pub(crate) struct Condition(Mutex<Told>);
+pub(crate) struct Readiness(Mutex<Told>);
 
 #[derive(Debug, Default)]
 struct Told {
@@ -43,7 +43,7 @@ struct Told {
     refused: BTreeMap<IpAddr, (Instant, String)>,
 }
 
-impl Condition {
+impl Readiness {
     /// Why this ATM cannot serve clients; `None`: it can, as far as it knows.
     pub(crate) fn unfit(&self) -> Option<String> {
         self.told().lacks.values().next().cloned()
@@ -124,39 +124,39 @@ mod tests {
 
     #[test]
     fn an_atm_is_fit_when_nothing_is_missing() {
-        let condition = Condition::default();
-        condition.lacks(Need::Servers, Some("no server answers".to_owned()));
-        condition.lacks(Need::Link, Some("no cable".to_owned()));
-        assert_eq!(condition.unfit().as_deref(), Some("no cable"));
-        condition.lacks(Need::Link, None);
-        assert_eq!(condition.unfit().as_deref(), Some("no server answers"));
-        condition.lacks(Need::Servers, None);
-        assert_eq!(condition.unfit(), None);
+        let readiness = Readiness::default();
+        readiness.lacks(Need::Servers, Some("no server answers".to_owned()));
+        readiness.lacks(Need::Link, Some("no cable".to_owned()));
+        assert_eq!(readiness.unfit().as_deref(), Some("no cable"));
+        readiness.lacks(Need::Link, None);
+        assert_eq!(readiness.unfit().as_deref(), Some("no server answers"));
+        readiness.lacks(Need::Servers, None);
+        assert_eq!(readiness.unfit(), None);
     }
 
     #[test]
     fn notices_stay_until_the_same_source_has_others() {
-        let condition = Condition::default();
+        let readiness = Readiness::default();
         let say = |about, what: &[&str]| {
-            condition.notice(about, what.iter().map(|&what| what.to_owned()).collect());
+            readiness.notice(about, what.iter().map(|&what| what.to_owned()).collect());
         };
         say("file", &["it differs"]);
         say("checks", &["a", "b"]);
         say("checks", &["b"]);
-        assert_eq!(condition.notices(), ["b", "it differs"]);
+        assert_eq!(readiness.notices(), ["b", "it differs"]);
         say("checks", &[]);
         say("file", &[]);
-        assert!(condition.notices().is_empty());
+        assert!(readiness.notices().is_empty());
     }
 
     #[tokio::test(start_paused = true)]
     async fn who_was_refused_is_shown_for_a_while() {
-        let condition = Condition::default();
+        let readiness = Readiness::default();
         for host in 0..100 {
-            condition.refuses(IpAddr::from([10, 0, 0, host]), "why");
+            readiness.refuses(IpAddr::from([10, 0, 0, host]), "why");
         }
-        assert_eq!(condition.notices(), vec!["refused: why"; REFUSED_MAX]);
+        assert_eq!(readiness.notices(), vec!["refused: why"; REFUSED_MAX]);
         tokio::time::advance(REFUSED_FOR).await;
-        assert!(condition.notices().is_empty());
+        assert!(readiness.notices().is_empty());
     }
 }

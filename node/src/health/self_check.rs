@@ -12,11 +12,11 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use super::HealthView;
-use crate::cluster::condition::Need;
 use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::peer::local_node::LocalNode;
 use crate::cluster::peer::peers::Peers;
 use crate::cluster::raft::LogStore;
+use crate::cluster::readiness::Need;
 use crate::forwarding::dataplane::Dataplane;
 use crate::vip::ownership::{Switchover, SwitchoverError};
 
@@ -34,7 +34,7 @@ const LOOKS_WITHOUT_ADDRESS: u32 = 6;
 const WRITE_MAX: Duration = Duration::from_secs(3);
 
 /// Watches whether this ATM can serve clients.
-pub(crate) struct Fitness {
+pub(crate) struct SelfCheck {
     /// Who it is, and how.
     pub(crate) local_node: Arc<LocalNode>,
     /// Who could take over.
@@ -51,7 +51,7 @@ pub(crate) struct Fitness {
     pub(crate) switchovers: mpsc::Sender<Switchover>,
 }
 
-impl Fitness {
+impl SelfCheck {
     /// Runs until `stop`.
     pub(crate) async fn run(self, stop: CancellationToken) {
         let mut tick = tokio::time::interval(LOOK_EVERY);
@@ -61,7 +61,7 @@ impl Fitness {
             loop {
                 tick.tick().await;
                 self.look(&mut without_address).await;
-                if let Some(why) = self.local_node.condition.unfit()
+                if let Some(why) = self.local_node.readiness.unfit()
                     && !self.lease.left().is_zero()
                     && let suspected = self.health.suspected()
                     && let Some(to) = self.local_node.fit_successor(&self.peers, &suspected).await
@@ -78,7 +78,7 @@ impl Fitness {
     }
 
     async fn look(&self, without_address: &mut u32) {
-        let condition = &self.local_node.condition;
+        let readiness = &self.local_node.readiness;
         let without = self.packets.without_link().await;
         let link = (!without.is_empty()).then(|| format!("{} has no carrier", without.join(", ")));
         let deaf = self.packets.deaf_interface();
@@ -87,18 +87,18 @@ impl Fitness {
         *without_address = lost.map_or(0, |_| without_address.saturating_add(1));
         let lost = lost.filter(|_| *without_address > LOOKS_WITHOUT_ADDRESS);
         let lost = lost.map(|lost| format!("it has lost {lost}: restore that, or restart atmd"));
-        condition.lacks(Need::Link, link.or(lost).or(deaf));
+        readiness.lacks(Need::Link, link.or(lost).or(deaf));
         let port = (!self.packets.engine().stats().has_port())
             .then(|| "its interface is away, or set down".to_owned());
-        condition.lacks(Need::Port, port);
+        readiness.lacks(Need::Port, port);
         let hangs = self.store.busy_for() > WRITE_MAX;
-        condition.lacks(
+        readiness.lacks(
             Need::Disk,
             hangs.then(|| "the disk of its data_dir hangs".to_owned()),
         );
         let slow = self.packets.engine().offload_lack().into_iter();
         let slow = slow.map(|why| format!("{} {why}", self.local_node.name));
-        condition.notice("offload", slow.collect());
+        readiness.notice("offload", slow.collect());
     }
 
     async fn switchover(&self, to: String, why: &str) {
