@@ -62,9 +62,9 @@ struct Load {
 fn under_load(kind: PortKind) -> Load {
     let lab = Lab::new("the bench").unwrap();
     // The server's kernel is not part of it: what arrives ends at its interface.
-    let all = Guarded {
+    let all = FirewallSpec {
         vips: vec![SERVER.into()],
-        ..Guarded::default()
+        ..FirewallSpec::default()
     };
     lab.guard("server", &all);
     let router = lab.on("atm", move || Router::start(kind, ForwardingMethod::Tunnel));

@@ -10,7 +10,7 @@ mod clock;
 mod engine;
 mod events;
 mod fan_out;
-mod guard;
+mod firewall;
 mod handle;
 mod lease_cell;
 mod local;
@@ -32,7 +32,7 @@ pub use clock::{Clock, SystemClock, boottime};
 pub use dataplane_core::{IfaceId, MacAddr};
 pub use engine::{Ended, IfaceCounters, Snapshot};
 pub use events::{Event, EventSender, Events};
-pub use guard::{Guarded, NatServer, guard_table};
+pub use firewall::{FirewallSpec, NatServer, firewall_table};
 pub use handle::{
     EngineConfig, Gone, Handle, IfaceConfig, StartError, Stepper, start, start_stepped,
 };

@@ -239,7 +239,7 @@ impl AtmRole {
         tasks.spawn({
             let (packets, stop) = (Arc::clone(&packets), stop.clone());
             async move {
-                packets.watch_guard(stop).await;
+                packets.watch_firewall(stop).await;
                 Ok(())
             }
         });

@@ -11,7 +11,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, PoisonError};
 
 use conf::ForwardingMethod;
-use dataplane::{Guarded, Handle, IfaceCounters, NatServer, ProbePath};
+use dataplane::{FirewallSpec, Handle, IfaceCounters, NatServer, ProbePath};
 use dataplane_core::{
     ForwardingTable, Hop, IfaceId, Interface, NextHop, OtherAtms, Real, Replacement,
 };
@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::cluster::raft::Applied;
-use crate::host::{Guard, Host, Routes, View};
+use crate::host::{Host, HostFirewall, Routes, View};
 
 /// One engine, and the guard of its VIPs.
 pub(crate) struct Dataplane {
@@ -33,7 +33,7 @@ pub(crate) struct Dataplane {
     /// Names of its interfaces, by interface.
     interfaces: Vec<String>,
     parts: Mutex<Parts>,
-    guard: Box<dyn Guard>,
+    firewall: Box<dyn HostFirewall>,
     /// Locked after `parts`, or alone, until the guard has it.
     silence: Mutex<Silence>,
     /// Apart from the rest: a failover does not wait for the kernel's packet filter to be changed.
@@ -58,7 +58,7 @@ struct Parts {
 #[derive(Default)]
 struct Silence {
     /// What the forwarding table asks for.
-    guarded: Guarded,
+    guarded: FirewallSpec,
     /// VIPs that the server role has on this host, or is about to.
     served: Vec<IpAddr>,
 }
@@ -119,7 +119,7 @@ impl Dataplane {
             strange: BTreeSet::new(),
         };
         Self {
-            guard: host.guard(&interfaces),
+            firewall: host.firewall(&interfaces),
             host,
             handle,
             interfaces,
@@ -264,29 +264,30 @@ impl Dataplane {
     /// Keeps the kernel from the VIPs that the server role has on this host, whatever the table
     /// says: called before it gets them, and after it has let go of some.
     pub(crate) async fn guard_served(&self, vips: &[IpAddr]) {
-        self.guard(|silence| silence.served = vips.to_vec()).await;
+        self.firewall(|silence| silence.served = vips.to_vec())
+            .await;
     }
 
     /// Restores the guard, and the way of the host's own packets, whenever somebody else changes them, until `stop`.
-    pub(crate) async fn watch_guard(&self, stop: CancellationToken) {
+    pub(crate) async fn watch_firewall(&self, stop: CancellationToken) {
         tokio::select! {
             () = stop.cancelled() => {}
-            () = self.guard.keep() => {}
+            () = self.firewall.keep() => {}
         }
     }
 
     /// Takes the guard away: for an orderly end only, a kernel that nobody guards might answer for
     /// the VIP.
     pub(crate) async fn unguard(&self) {
-        self.guard.remove().await;
+        self.firewall.remove().await;
     }
 
-    async fn guard(&self, change: impl FnOnce(&mut Silence)) {
+    async fn firewall(&self, change: impl FnOnce(&mut Silence)) {
         let mut silence = self.silence.lock().await;
         change(&mut silence);
         let mut guarded = silence.guarded.clone();
         guarded.vips.extend(&silence.served);
-        self.guard.put(guarded).await;
+        self.firewall.put(guarded).await;
     }
 
     async fn take_state(&self, last: Last) {
@@ -360,7 +361,7 @@ impl Dataplane {
             services: table.services.len(),
             servers: table.servers.len(),
         };
-        let guarded = Guarded {
+        let guarded = FirewallSpec {
             vips: table.vips.clone(),
             nat_servers: last.nat_servers.clone(),
             outbound: callers(&table),
@@ -368,7 +369,7 @@ impl Dataplane {
             probes: last.probes,
         };
         self.take_others(last.state.clone(), own, next_hop).await;
-        self.guard(|silence| silence.guarded = guarded).await;
+        self.firewall(|silence| silence.guarded = guarded).await;
         if self.handle.install(table).await.is_err() {
             warn!("the engine has stopped; the table is not installed");
         }

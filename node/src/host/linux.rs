@@ -18,12 +18,12 @@ use tokio::runtime::Handle;
 use tonic::transport::{Channel, Endpoint};
 
 use super::Keyring;
-use super::guard::KernelGuard;
+use super::firewall::KernelFirewall;
 use super::listener::Door;
 use super::log_disk::Fjall;
 use super::routing::Follower;
 use super::socket::Socket;
-use super::{Guard, Host, Listener, LogDisk, Routes, connector};
+use super::{Host, HostFirewall, Listener, LogDisk, Routes, connector};
 use crate::rules::Rules;
 
 /// This machine.
@@ -111,8 +111,8 @@ impl Host for Linux {
         Ok(Box::new(Follower::open(interfaces, preferred6)?))
     }
 
-    fn guard(&self, interfaces: &[String]) -> Box<dyn Guard> {
-        Box::new(KernelGuard::new(interfaces))
+    fn firewall(&self, interfaces: &[String]) -> Box<dyn HostFirewall> {
+        Box::new(KernelFirewall::new(interfaces))
     }
 
     fn probe_path(&self, ifaces: &[IfaceEntry]) -> io::Result<ProbePath> {

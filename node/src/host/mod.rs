@@ -7,7 +7,7 @@ pub(crate) mod changes;
 mod connection;
 mod connector;
 pub(crate) mod filter;
-mod guard;
+mod firewall;
 pub(crate) mod hairpin_routes;
 mod keyring;
 mod linux;
@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use dataplane::network::Network;
 use dataplane::{
-    Clock, EngineConfig, Events, Guarded, Handle, LeaseCell, MacAddr, ProbePath, StartError,
+    Clock, EngineConfig, Events, FirewallSpec, Handle, LeaseCell, MacAddr, ProbePath, StartError,
 };
 use futures_util::future::BoxFuture;
 use model::state::IfaceEntry;
@@ -115,7 +115,7 @@ pub trait Host: Send + Sync {
     ) -> io::Result<Box<dyn Routes>>;
 
     /// The guard of these interfaces. It guards nothing yet.
-    fn guard(&self, interfaces: &[String]) -> Box<dyn Guard>;
+    fn firewall(&self, interfaces: &[String]) -> Box<dyn HostFirewall>;
 
     /// Leads checks to virtual addresses; see [`ProbePath::open`].
     fn probe_path(&self, _ifaces: &[IfaceEntry]) -> io::Result<ProbePath> {
@@ -156,9 +156,9 @@ pub trait Routes: Send {
 
 /// Keeps this host's own kernel silent about VIPs, and leads what the host itself sends to them to
 /// the active ATM. The guard stays when this value is dropped.
-pub trait Guard: Send + Sync {
+pub trait HostFirewall: Send + Sync {
     /// Guards these, and no longer what was guarded before. The log says what failed.
-    fn put(&self, guarded: Guarded) -> BoxFuture<'_, ()>;
+    fn put(&self, guarded: FirewallSpec) -> BoxFuture<'_, ()>;
 
     /// Restores the guard whenever somebody else changes it, for as long as this is awaited.
     fn keep(&self) -> BoxFuture<'_, ()>;

@@ -15,7 +15,7 @@ use tonic::transport::{Channel, Endpoint};
 use super::Keyring;
 use crate::rules::Rules;
 
-use super::{Guard, Host, IfaceView, Listener, LogDisk, LogRoom, Routes, Still, View};
+use super::{Host, HostFirewall, IfaceView, Listener, LogDisk, LogRoom, Routes, Still, View};
 
 /// The engine has tables to take in now and then, and no packets.
 const ENGINE_STEP: Duration = Duration::from_millis(20);
@@ -105,7 +105,7 @@ impl Host for Portless {
         Ok(Box::new(still()))
     }
 
-    fn guard(&self, _: &[String]) -> Box<dyn Guard> {
+    fn firewall(&self, _: &[String]) -> Box<dyn HostFirewall> {
         Box::new(still())
     }
 

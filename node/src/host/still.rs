@@ -2,10 +2,10 @@
 
 use std::future::{pending, ready};
 
-use dataplane::Guarded;
+use dataplane::FirewallSpec;
 use futures_util::future::BoxFuture;
 
-use super::{Guard, Routes, View};
+use super::{HostFirewall, Routes, View};
 
 /// Its routes and addresses are these for good, and there is nothing to guard.
 pub struct Still(pub View);
@@ -20,8 +20,8 @@ impl Routes for Still {
     }
 }
 
-impl Guard for Still {
-    fn put(&self, _: Guarded) -> BoxFuture<'_, ()> {
+impl HostFirewall for Still {
+    fn put(&self, _: FirewallSpec) -> BoxFuture<'_, ()> {
         Box::pin(ready(()))
     }
 

@@ -4,7 +4,7 @@ use std::fs;
 
 use chaos_tests::cluster::{Cluster, SETTLE_MAX, fast_configuration_on, wait_until};
 use chaos_tests::lab::{Lab, LabError, ready, skipped};
-use dataplane::guard_table;
+use dataplane::firewall_table;
 
 const CONNECTIONS: usize = 40;
 
@@ -98,7 +98,7 @@ fn unfit(cluster: &Cluster, atm: &str) -> Option<String> {
 
 /// The rules on an interface have dropped something for the kernel: they are in force.
 fn is_guarded(cluster: &Cluster, atm: &str, interface: &str) -> Result<(), String> {
-    let table = guard_table(interface);
+    let table = firewall_table(interface);
     let list = ["nft", "list", "table"].into_iter();
     let host = cluster.lab().host(atm).unwrap();
     let rules = host.said(list.chain(table.split(' '))).unwrap();

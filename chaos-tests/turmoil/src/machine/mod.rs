@@ -16,8 +16,8 @@ use dataplane::{EngineConfig, Events, Handle, LeaseCell, Port, StartError};
 use dataplane_core::Interface;
 use futures_util::future::BoxFuture;
 use node::{
-    App, AtmView, Guard, Host, IfaceView, Keyring, Listener, LogDisk, LogRoom, Routes, Rules,
-    Settings, Still, View,
+    App, AtmView, Host, HostFirewall, IfaceView, Keyring, Listener, LogDisk, LogRoom, Routes,
+    Rules, Settings, Still, View,
 };
 use tonic::transport::{Channel, Endpoint};
 
@@ -206,7 +206,7 @@ impl Host for Machine {
         Ok(Box::new(self.kernel()))
     }
 
-    fn guard(&self, _: &[String]) -> Box<dyn Guard> {
+    fn firewall(&self, _: &[String]) -> Box<dyn HostFirewall> {
         Box::new(self.kernel())
     }
 

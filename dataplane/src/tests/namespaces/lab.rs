@@ -10,7 +10,7 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use crate::{Event, Guarded, Handle, LeaseCell, OffloadMode, PortKind, boottime};
+use crate::{Event, FirewallSpec, Handle, LeaseCell, OffloadMode, PortKind, boottime};
 use conf::{ForwardingMethod, Protocol, Replication, Scheduler};
 use dataplane_core::{ForwardingTable, Limits, NextHop, Real, VirtualService};
 use model::Instant;
@@ -131,7 +131,7 @@ impl Lab {
     }
 
     /// Puts the guard in place on a host's interface.
-    pub(crate) fn guard(&self, host: &str, guarded: &Guarded) {
+    pub(crate) fn guard(&self, host: &str, guarded: &FirewallSpec) {
         self.nft(host, &guarded.ruleset("e0"));
     }
 

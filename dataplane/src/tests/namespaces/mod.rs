@@ -3,8 +3,8 @@
 mod decapsulate;
 mod failures;
 mod fan_out;
+mod firewall;
 mod forwarding;
-mod guard;
 mod lab;
 mod multicast;
 mod offload;

@@ -24,7 +24,7 @@ use crate::local::probe_path::PROBE_PORTS;
 
 /// What the kernel is kept from. Order and repetitions do not matter.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Guarded {
+pub struct FirewallSpec {
     /// Packets to these addresses.
     pub vips: Vec<IpAddr>,
     /// What these send to clients: the forwarder carries it on.
@@ -52,7 +52,7 @@ pub struct NatServer {
     pub checked_from: Option<IpAddr>,
 }
 
-impl Guarded {
+impl FirewallSpec {
     /// The nftables transaction that puts the guard on an interface in place of an earlier one: at
     /// no time is something unguarded that is in both.
     pub fn ruleset(&self, interface: &str) -> String {
@@ -119,7 +119,7 @@ impl Guarded {
                 );
             }
         }
-        let table = guard_table(interface);
+        let table = firewall_table(interface);
         format!(
             "table {table} {{}}\ndelete table {table}\ntable {table} {{\n  chain in {{\n    \
              type filter hook ingress device \"{interface}\" priority -500; policy accept;\n{rules}  }}\n}}\n"
@@ -129,7 +129,7 @@ impl Guarded {
 
 /// Family and name of the guard's table on an interface. Bytes that an nft identifier cannot have
 /// are written in hexadecimal.
-pub fn guard_table(interface: &str) -> String {
+pub fn firewall_table(interface: &str) -> String {
     let mut name = String::from("netdev atm_guard_");
     for byte in interface.bytes() {
         if byte.is_ascii_alphanumeric() || byte == b'_' {
@@ -153,15 +153,15 @@ fn set<T: Ord>(elements: impl Iterator<Item = T>, word: impl Fn(&T) -> String) -
 mod tests {
     use super::*;
 
-    fn guarded(vips: &[&str]) -> Guarded {
-        Guarded {
+    fn guarded(vips: &[&str]) -> FirewallSpec {
+        FirewallSpec {
             vips: vips.iter().map(|vip| vip.parse().unwrap()).collect(),
-            ..Guarded::default()
+            ..FirewallSpec::default()
         }
     }
 
     /// The rules of the chain, without counters and verdicts.
-    fn rules(guarded: &Guarded) -> Vec<String> {
+    fn rules(guarded: &FirewallSpec) -> Vec<String> {
         guarded
             .ruleset("e0")
             .lines()
@@ -184,7 +184,7 @@ mod tests {
             text.contains("ip daddr { 10.0.0.1, 10.0.0.2 } counter drop"),
             "{text}"
         );
-        assert_eq!(rules(&Guarded::default()), [""; 0]);
+        assert_eq!(rules(&FirewallSpec::default()), [""; 0]);
     }
 
     #[test]
@@ -197,7 +197,7 @@ mod tests {
             ]
         );
         assert_eq!(rules(&guarded(&["::1:2"])), ["ip6 daddr { ::1:2 }"]);
-        let probing = Guarded {
+        let probing = FirewallSpec {
             probes: true,
             ..guarded(&["10.0.0.1"])
         };
@@ -210,10 +210,10 @@ mod tests {
     #[test]
     fn what_servers_say_to_the_outside_is_dropped_and_what_they_say_to_this_host_is_not() {
         let addresses = |all: &[&str]| all.iter().map(|one| one.parse().unwrap()).collect();
-        let guarded = Guarded {
+        let guarded = FirewallSpec {
             outbound: addresses(&["172.16.0.11", "fd00::11"]),
             own: addresses(&["10.0.0.1", "172.16.0.240"]),
-            ..Guarded::default()
+            ..FirewallSpec::default()
         };
         assert_eq!(
             rules(&guarded),

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
-use crate::{Guarded, NatServer, guard_table};
+use crate::{FirewallSpec, NatServer, firewall_table};
 use conf::Protocol;
 
 use super::lab::{ATM, CLIENT, Lab, PORT, SERVER, VIP, ip, run};
@@ -65,9 +65,9 @@ fn the_guard_drops_ipv6_and_leaves_neighbour_discovery_alone() {
         })
     };
     assert!(reaches(3000), "without the guard the kernel answers");
-    let guarded = Guarded {
+    let guarded = FirewallSpec {
         vips: vec![vip.into()],
-        ..Guarded::default()
+        ..FirewallSpec::default()
     };
     lab.guard("atm", &guarded);
     ip(&["-n", &client, "neigh", "flush", "dev", "e0"]);
@@ -77,7 +77,7 @@ fn the_guard_drops_ipv6_and_leaves_neighbour_discovery_alone() {
         neighbours.contains("lladdr"),
         "the solicitation is not the guard's: {neighbours}"
     );
-    lab.nft("atm", &format!("delete table {}", guard_table("e0")));
+    lab.nft("atm", &format!("delete table {}", firewall_table("e0")));
     assert!(reaches(3000));
 }
 
@@ -130,14 +130,14 @@ fn answers_of_nat_servers_are_not_the_kernels() {
         checked_from: Some(own),
     };
     let (server6, atm6) = ("fd00:9::3".parse().unwrap(), "fd00:9::2".parse().unwrap());
-    let guarded = Guarded {
+    let guarded = FirewallSpec {
         nat_servers: vec![
             answers(SERVER.into(), Protocol::Udp, 53, ATM.into()),
             answers(SERVER.into(), Protocol::Tcp, 80, ATM.into()),
             answers(server6, Protocol::Udp, 53, atm6),
             answers(server6, Protocol::Tcp, 80, atm6),
         ],
-        ..Guarded::default()
+        ..FirewallSpec::default()
     };
     lab.guard("atm", &guarded);
     // Each in the order sent: what would come first and does not was dropped.
@@ -153,9 +153,9 @@ fn connect(limit: Duration) -> bool {
     TcpStream::connect_timeout(&SocketAddr::from((VIP, PORT)), limit).is_ok()
 }
 
-fn vips(vips: &[Ipv4Addr]) -> Guarded {
-    Guarded {
+fn vips(vips: &[Ipv4Addr]) -> FirewallSpec {
+    FirewallSpec {
         vips: vips.iter().copied().map(IpAddr::V4).collect(),
-        ..Guarded::default()
+        ..FirewallSpec::default()
     }
 }

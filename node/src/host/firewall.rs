@@ -8,22 +8,22 @@ use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::sync::{Mutex, PoisonError};
 
 use dataplane::network::{HairpinRoutes, source_towards};
-use dataplane::{Guarded, SolicitedNodes, guard_table};
+use dataplane::{FirewallSpec, SolicitedNodes, firewall_table};
 use futures_util::future::{BoxFuture, join_all};
 use tracing::warn;
 
-use super::Guard;
+use super::HostFirewall;
 use super::filter::Table;
 use super::hairpin_routes::KeptHairpinRoutes;
 
 /// The guards of the interfaces, and the way of the host's own packets.
-pub(super) struct KernelGuard {
-    ifaces: Vec<GuardedIface>,
+pub(super) struct KernelFirewall {
+    ifaces: Vec<FirewallIface>,
     hairpin_routes: KeptHairpinRoutes,
 }
 
 /// The guard on one interface, and its groups.
-struct GuardedIface {
+struct FirewallIface {
     interface: String,
     table: Table,
     groups: Mutex<Groups>,
@@ -35,12 +35,12 @@ struct Groups {
     failure: Option<String>,
 }
 
-impl KernelGuard {
+impl KernelFirewall {
     /// Guards nothing yet.
     pub(super) fn new(interfaces: &[String]) -> Self {
-        let ifaces = interfaces.iter().map(|interface| GuardedIface {
+        let ifaces = interfaces.iter().map(|interface| FirewallIface {
             interface: interface.clone(),
-            table: Table::new(&guard_table(interface), None),
+            table: Table::new(&firewall_table(interface), None),
             groups: Mutex::new(Groups {
                 joined: SolicitedNodes::new(interface),
                 failure: None,
@@ -53,8 +53,8 @@ impl KernelGuard {
     }
 }
 
-impl GuardedIface {
-    async fn put(&self, guarded: &Guarded) {
+impl FirewallIface {
+    async fn put(&self, guarded: &FirewallSpec) {
         self.join_groups(&guarded.vips);
         // The kernel drops the rules of an interface with it, and does not report that. A new one
         // makes another transaction.
@@ -81,8 +81,8 @@ impl GuardedIface {
     }
 }
 
-impl Guard for KernelGuard {
-    fn put(&self, mut guarded: Guarded) -> BoxFuture<'_, ()> {
+impl HostFirewall for KernelFirewall {
+    fn put(&self, mut guarded: FirewallSpec) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             // Health checks of servers behind NAT come from here. What these servers answer to
             // other addresses of this host is for connections through the engine.
