@@ -1,7 +1,7 @@
 //! What happened, counted. Only the forwarder writes; the engine copies.
 
-use crate::tally::{Tallied, Tally};
-use crate::{About, DropReason, ForwardingTable, Verdict};
+use crate::tally::{ServiceCount, ServiceCounters};
+use crate::{DropReason, FlowLabels, ForwardingTable, Verdict};
 
 /// Counters since the forwarder was made; they never wrap in practice (2^64) and are never reset.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -9,7 +9,7 @@ pub struct Counters {
     verdicts: [u64; Verdict::COUNT],
     held_dropped: [u64; Verdict::COUNT],
     events: [u64; Event::COUNT],
-    tally: Tally,
+    tally: ServiceCounters,
 }
 
 /// What is worth counting besides the verdicts.
@@ -117,7 +117,7 @@ impl Default for Counters {
             verdicts: [0; Verdict::COUNT],
             held_dropped: [0; Verdict::COUNT],
             events: [0; Event::COUNT],
-            tally: Tally::default(),
+            tally: ServiceCounters::default(),
         }
     }
 }
@@ -146,7 +146,7 @@ impl Counters {
 
     /// Frames of every virtual service and server in the table by verdict, and what became later of those that were
     /// [`Held`](Verdict::Held), in the order of these three.
-    pub fn tallied(&self) -> Vec<Tallied> {
+    pub fn tallied(&self) -> Vec<ServiceCount> {
         self.tally.rows()
     }
 
@@ -155,12 +155,12 @@ impl Counters {
         self.events[event as usize]
     }
 
-    pub(crate) fn count(&mut self, verdict: Verdict, about: About) {
+    pub(crate) fn count(&mut self, verdict: Verdict, about: FlowLabels) {
         self.verdicts[verdict.index()] += 1;
         self.tally.count(about, verdict);
     }
 
-    pub(crate) fn count_offloaded(&mut self, about: About, frames: u64) {
+    pub(crate) fn count_offloaded(&mut self, about: FlowLabels, frames: u64) {
         self.verdicts[Verdict::Transmit.index()] += frames;
         self.events[Event::Offloaded as usize] += frames;
         self.tally.add(about, Verdict::Transmit, false, frames);
@@ -171,13 +171,13 @@ impl Counters {
         self.tally.keep(table);
     }
 
-    pub(crate) fn count_held_dropped(&mut self, reason: DropReason, about: About) {
+    pub(crate) fn count_held_dropped(&mut self, reason: DropReason, about: FlowLabels) {
         let end = Verdict::Drop(reason);
         self.held_dropped[end.index()] += 1;
         self.tally.count_held(about, end);
     }
 
-    pub(crate) fn count_held_released(&mut self, about: About) {
+    pub(crate) fn count_held_released(&mut self, about: FlowLabels) {
         self.note(Event::HeldReleased);
         self.tally.count_held(about, Verdict::Transmit);
     }

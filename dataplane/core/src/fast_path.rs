@@ -16,9 +16,9 @@ use rustc_hash::FxHashMap;
 use crate::connections::Flow;
 use crate::packed::Interner;
 use crate::rewrite::nat::Translation;
-use crate::rewrite::{Route, Tunnel};
+use crate::rewrite::{Egress, Tunnel};
 use crate::wire::ipv4;
-use crate::{About, Counters, Ends, IfaceId, MacAddr};
+use crate::{Counters, FiveTuple, FlowLabels, IfaceId, MacAddr};
 
 /// Which packets a rule is for: `struct key` of the BPF program.
 pub type FlowKey = [u8; 40];
@@ -63,7 +63,7 @@ fn ports((flow, pin): Owner) -> [u16; 3] {
 }
 
 impl Given {
-    fn new(ends: &Ends, owner: Owner, generation: u32) -> Option<Self> {
+    fn new(ends: &FiveTuple, owner: Owner, generation: u32) -> Option<Self> {
         let end = |end: SocketAddr| {
             let port = ports(owner).iter().position(|port| *port == end.port())?;
             Some((Some(end.ip()).filter(|ip| *ip != owner.0.client()), port))
@@ -79,7 +79,7 @@ impl Given {
         let [source, destination] = self.ends.map(|(address, port)| {
             SocketAddr::new(address.unwrap_or(owner.0.client()), ports(owner)[port])
         });
-        key(&Ends {
+        key(&FiveTuple {
             protocol: self.protocol,
             source,
             destination,
@@ -91,7 +91,7 @@ impl Given {
 const BARRED: u32 = 1;
 
 /// Frames about this that come by one interface and leave by the other.
-type Counted = (About, IfaceId, IfaceId);
+type Counted = (FlowLabels, IfaceId, IfaceId);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Direction {
@@ -102,16 +102,16 @@ pub(crate) enum Direction {
 /// What the core did with a packet.
 pub(crate) struct FlowSpec {
     pub(crate) epoch: Epoch,
-    pub(crate) about: About,
+    pub(crate) about: FlowLabels,
     /// Its ends, its interface and our address there, as it came.
-    pub(crate) ends: Ends,
+    pub(crate) ends: FiveTuple,
     pub(crate) iface: IfaceId,
     pub(crate) ours: MacAddr,
     /// Who sent it, if the core has to see packets that anybody else sends.
     pub(crate) sender: Option<MacAddr>,
     /// The kernel cannot forward this packet, so it gets none of its flow: they would overtake.
     pub(crate) bars: bool,
-    pub(crate) route: Route,
+    pub(crate) route: Egress,
     pub(crate) translation: Option<Translation>,
 }
 
@@ -239,7 +239,7 @@ impl FastPath {
     /// Returns the counter for a rule. The last 256 count frames of any service and server.
     fn counter(&mut self, flow_spec: &FlowSpec) -> Option<u32> {
         let next = u32::try_from(self.counters.len()).ok()?;
-        for (about, spared) in [(flow_spec.about, 256), (About::default(), 0)] {
+        for (about, spared) in [(flow_spec.about, 256), (FlowLabels::default(), 0)] {
             let counted = (about, flow_spec.iface, flow_spec.route.iface);
             if let Some(counter) = self.counter_of.get(&counted) {
                 return Some(*counter);
@@ -254,11 +254,11 @@ impl FastPath {
     }
 }
 
-fn split(ends: &Ends) -> [(IpAddr, u16); 2] {
+fn split(ends: &FiveTuple) -> [(IpAddr, u16); 2] {
     [ends.source, ends.destination].map(|end| (end.ip(), end.port()))
 }
 
-fn key(ends: &Ends) -> FlowKey {
+fn key(ends: &FiveTuple) -> FlowKey {
     let protocol = match ends.protocol {
         Protocol::Tcp => ipv4::TCP,
         Protocol::Udp => ipv4::UDP,

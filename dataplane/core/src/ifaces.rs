@@ -34,7 +34,7 @@ impl From<IpAddr> for Hop {
 
 /// An Ethernet address, and the interface on whose network it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Station {
+pub(crate) struct L2Peer {
     pub(crate) mac: MacAddr,
     pub(crate) iface: IfaceId,
 }
@@ -132,8 +132,8 @@ impl Ifaces {
     }
 
     /// Ourselves, as the network of an interface sees us.
-    pub(crate) fn ours(&self, iface: IfaceId) -> Station {
-        Station {
+    pub(crate) fn ours(&self, iface: IfaceId) -> L2Peer {
+        L2Peer {
             mac: self.mac(iface),
             iface,
         }
@@ -157,7 +157,7 @@ impl Ifaces {
     }
 
     /// The way of a frame of ours to a station.
-    pub(crate) fn exit(&self, Station { mac, iface }: Station) -> Exit {
+    pub(crate) fn exit(&self, L2Peer { mac, iface }: L2Peer) -> Exit {
         Exit {
             iface,
             ours: self.mac(iface),

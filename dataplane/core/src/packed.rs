@@ -10,7 +10,7 @@ use std::num::NonZeroU32;
 use conf::Protocol;
 use rustc_hash::FxHashMap;
 
-use crate::Ends;
+use crate::FiveTuple;
 
 /// The ports, and the number of the rest.
 #[derive(Clone, Copy, Debug)]
@@ -29,7 +29,7 @@ pub(crate) struct Packer(Interner<Pattern>);
 impl Packer {
     /// Packs the ends of a connection of `client`. The caller releases them once.
     #[inline]
-    pub(crate) fn pack(&mut self, ends: &Ends, client: IpAddr) -> Packed {
+    pub(crate) fn pack(&mut self, ends: &FiveTuple, client: IpAddr) -> Packed {
         let both = [ends.source, ends.destination];
         let addresses = both.map(|end| Some(end.ip()).filter(|address| *address != client));
         Packed {
@@ -39,10 +39,10 @@ impl Packer {
     }
 
     #[inline]
-    pub(crate) fn unpack(&self, packed: Packed, client: IpAddr) -> Ends {
+    pub(crate) fn unpack(&self, packed: Packed, client: IpAddr) -> FiveTuple {
         let (protocol, addresses) = self.0.get(packed.pattern);
         let end = |at: usize| SocketAddr::new(addresses[at].unwrap_or(client), packed.ports[at]);
-        Ends {
+        FiveTuple {
             protocol,
             source: end(0),
             destination: end(1),
@@ -115,7 +115,7 @@ mod tests {
     #[test]
     fn a_pattern_lives_as_long_as_its_last_user() {
         let address = |last| IpAddr::from([10, 0, 0, last]);
-        let ends = |client, server| Ends {
+        let ends = |client, server| FiveTuple {
             protocol: Protocol::Tcp,
             source: (address(server), 80).into(),
             destination: (address(client), 4000).into(),

@@ -10,8 +10,8 @@ use model::planted::{self, Bug};
 
 use crate::counters::{Counters, Event};
 use crate::gate::TxPermit;
-use crate::ifaces::{Ifaces, Station};
-use crate::routes::Routes;
+use crate::ifaces::{Ifaces, L2Peer};
+use crate::service_table::ServiceTable;
 use crate::wire::arp::{Arp, Operation};
 use crate::wire::nd;
 use crate::{MacAddr, Sink};
@@ -93,7 +93,7 @@ impl Speaker {
     pub(crate) fn announce<S: Sink>(
         &mut self,
         ifaces: &Ifaces,
-        routes: &Routes,
+        routes: &ServiceTable,
         now: Instant,
         permit: &mut TxPermit<'_, S>,
         counters: &mut Counters,
@@ -149,7 +149,7 @@ impl Speaker {
 }
 
 /// Answers a request for a VIP (RFC 826), to the asker alone.
-pub(crate) fn answer<S: Sink>(ours: Station, request: &Arp, permit: &mut TxPermit<'_, S>) {
+pub(crate) fn answer<S: Sink>(ours: L2Peer, request: &Arp, permit: &mut TxPermit<'_, S>) {
     let reply = Arp {
         operation: Operation::Reply,
         sender_mac: ours.mac,
@@ -163,7 +163,7 @@ pub(crate) fn answer<S: Sink>(ours: Station, request: &Arp, permit: &mut TxPermi
 /// Answers a solicitation for a VIP (RFC 4861 §7.2.4), to the asker alone; who looks whether the address is free has no address
 /// yet, and is told with everybody (RFC 4862 §5.4.3 makes it give the address up). `router`: the address is a `Gateway`.
 pub(crate) fn advertise<S: Sink>(
-    ours: Station,
+    ours: L2Peer,
     vip: Ipv6Addr,
     router: bool,
     asker: Option<(MacAddr, Ipv6Addr)>,

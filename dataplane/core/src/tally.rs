@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use model::ids::{ServerId, VirtualServiceId};
 use rustc_hash::FxHashMap;
 
-use crate::{About, Event, ForwardingTable, Verdict};
+use crate::{Event, FlowLabels, ForwardingTable, Verdict};
 
 /// Rows at most, 16 bytes each: 1,000 servers of 8 services, each with 8 ends. A frame beyond is counted with all
 /// frames only.
@@ -18,15 +18,15 @@ const ROWS_MAX: usize = 65_536;
 /// A row is made when the first frame of its kind comes, and goes with its service or server; nothing is allocated for the
 /// frames after it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Tally {
+pub(crate) struct ServiceCounters {
     rows: FxHashMap<Row, u64>,
 }
 
 /// How many frames about one virtual service and server ended in one verdict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Tallied {
+pub struct ServiceCount {
     /// What they were about.
-    pub about: About,
+    pub about: FlowLabels,
     /// Their end.
     pub verdict: Verdict,
     /// They had been held, and this became of them later: sent, or thrown away.
@@ -35,7 +35,7 @@ pub struct Tallied {
     pub frames: u64,
 }
 
-impl Tallied {
+impl ServiceCount {
     /// The end's name in telemetry: that of the verdict, or of the counter of held frames that ended so.
     pub fn name(&self) -> Cow<'static, str> {
         match (self.held, self.verdict) {
@@ -57,7 +57,7 @@ const NUMBER_BITS: u32 = 17;
 const _: () = assert!(2 * Verdict::COUNT <= 1 << VERDICT_BITS);
 
 impl Row {
-    fn new(about: About, verdict: Verdict, held: bool) -> Self {
+    fn new(about: FlowLabels, verdict: Verdict, held: bool) -> Self {
         let number = |number: Option<u16>| number.map_or(0, |number| u64::from(number) + 1);
         let service = number(about.service.map(|service| service.0));
         let server = number(about.server.map(|server| server.0));
@@ -65,14 +65,14 @@ impl Row {
         Self((((service << NUMBER_BITS) | server) << VERDICT_BITS) | end as u64)
     }
 
-    fn about(self) -> About {
+    fn about(self) -> FlowLabels {
         let number = |shift: u32| {
             let number = (self.0 >> shift) & ((1 << NUMBER_BITS) - 1);
             number
                 .checked_sub(1)
                 .and_then(|number| u16::try_from(number).ok())
         };
-        About {
+        FlowLabels {
             service: number(VERDICT_BITS + NUMBER_BITS).map(VirtualServiceId),
             server: number(VERDICT_BITS).map(ServerId),
         }
@@ -86,21 +86,21 @@ impl Row {
     }
 }
 
-impl Tally {
+impl ServiceCounters {
     /// Counts one frame.
-    pub(crate) fn count(&mut self, about: About, verdict: Verdict) {
+    pub(crate) fn count(&mut self, about: FlowLabels, verdict: Verdict) {
         self.add(about, verdict, false, 1);
     }
 
     /// Counts what became of one frame that had been held.
-    pub(crate) fn count_held(&mut self, about: About, end: Verdict) {
+    pub(crate) fn count_held(&mut self, about: FlowLabels, end: Verdict) {
         self.add(about, end, true, 1);
     }
 
     /// Counts so many frames.
     #[inline]
-    pub(crate) fn add(&mut self, about: About, verdict: Verdict, held: bool, more: u64) {
-        if about == About::default() {
+    pub(crate) fn add(&mut self, about: FlowLabels, verdict: Verdict, held: bool, more: u64) {
+        if about == FlowLabels::default() {
             return;
         }
         let row = Row::new(about, verdict, held);
@@ -126,7 +126,7 @@ impl Tally {
     }
 
     /// Every row, by service, server and end.
-    pub(crate) fn rows(&self) -> Vec<Tallied> {
+    pub(crate) fn rows(&self) -> Vec<ServiceCount> {
         #[expect(clippy::disallowed_methods, reason = "sorted right after")]
         let mut rows: Vec<(Row, u64)> = self
             .rows
@@ -136,7 +136,7 @@ impl Tally {
         rows.sort_unstable();
         let tallied = |(row, frames): (Row, u64)| {
             let (verdict, held) = row.end()?;
-            Some(Tallied {
+            Some(ServiceCount {
                 about: row.about(),
                 verdict,
                 held,
@@ -152,8 +152,8 @@ mod tests {
     use super::*;
     use crate::DropReason;
 
-    fn about(service: Option<u16>, server: Option<u16>) -> About {
-        About {
+    fn about(service: Option<u16>, server: Option<u16>) -> FlowLabels {
+        FlowLabels {
             service: service.map(VirtualServiceId),
             server: server.map(ServerId),
         }
@@ -175,7 +175,7 @@ mod tests {
 
     #[test]
     fn rows_are_in_order_and_frames_about_nothing_have_none() {
-        let mut tally = Tally::default();
+        let mut tally = ServiceCounters::default();
         let full = Verdict::Drop(DropReason::TableFull);
         tally.count(about(Some(2), Some(1)), Verdict::Transmit);
         tally.count(about(Some(1), None), full);
@@ -204,7 +204,7 @@ mod tests {
 
     #[test]
     fn the_number_of_rows_is_bounded_and_full_stops_no_row_that_is_there() {
-        let mut tally = Tally::default();
+        let mut tally = ServiceCounters::default();
         let first = about(Some(0), Some(0));
         tally.count(first, Verdict::Transmit);
         for service in 0..=u16::MAX {

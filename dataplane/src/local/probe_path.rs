@@ -18,7 +18,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use conf::{ForwardingMethod, Protocol};
-use dataplane_core::{Ends, MacAddr, readdress};
+use dataplane_core::{FiveTuple, MacAddr, readdress};
 use model::state::IfaceEntry;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{
@@ -249,7 +249,7 @@ impl Carrier {
                 ways.crowded = Some(now);
                 return None;
             };
-            Some(Ends {
+            Some(FiveTuple {
                 source: SocketAddr::new(own, port),
                 destination: vip,
                 ..ends
@@ -275,7 +275,7 @@ impl Carrier {
         };
         let length = readdress(packet, |ends| {
             let (check, at) = self.flows.check(ends, Instant::now())?;
-            Some(Ends {
+            Some(FiveTuple {
                 source: at,
                 destination: check,
                 ..ends
@@ -417,20 +417,20 @@ struct Flows {
     /// By protocol, end at the VIP, and our port.
     flows: HashMap<(Protocol, SocketAddr, u16), Flow>,
     /// By the ends that the check sees.
-    ports: HashMap<Ends, u16>,
+    ports: HashMap<FiveTuple, u16>,
     next: u16,
     swept: Option<Instant>,
 }
 
 struct Flow {
     /// As the check sees it.
-    ends: Ends,
+    ends: FiveTuple,
     used: Instant,
 }
 
 impl Flows {
     /// The port from which the VIP is asked. `None`: all are taken.
-    fn port(&mut self, ends: Ends, vip: SocketAddr, now: Instant) -> Option<u16> {
+    fn port(&mut self, ends: FiveTuple, vip: SocketAddr, now: Instant) -> Option<u16> {
         if let Some(port) = self.ports.get(&ends).copied() {
             let flow = self.flows.get_mut(&(ends.protocol, vip, port))?;
             flow.used = now;
@@ -454,7 +454,7 @@ impl Flows {
     }
 
     /// Whom an answer is for, and where it asked.
-    fn check(&mut self, answer: Ends, now: Instant) -> Option<(SocketAddr, SocketAddr)> {
+    fn check(&mut self, answer: FiveTuple, now: Instant) -> Option<(SocketAddr, SocketAddr)> {
         let key = (answer.protocol, answer.source, answer.destination.port());
         let flow = self.flows.get_mut(&key)?;
         flow.used = now;
@@ -481,8 +481,8 @@ impl Flows {
 mod tests {
     use super::*;
 
-    fn ends(source: &str, destination: &str) -> Ends {
-        Ends {
+    fn ends(source: &str, destination: &str) -> FiveTuple {
+        FiveTuple {
             protocol: Protocol::Tcp,
             source: source.parse().unwrap(),
             destination: destination.parse().unwrap(),
@@ -519,7 +519,7 @@ mod tests {
         let ports = [first, second, first].map(|ends| flows.port(ends, vip, now).unwrap());
         assert_eq!(ports, [61_000, 61_001, 61_000]);
         for (ends, port) in [(first, 61_000), (second, 61_001)] {
-            let answer = Ends {
+            let answer = FiveTuple {
                 protocol: Protocol::Tcp,
                 source: vip,
                 destination: SocketAddr::new("10.0.0.1".parse().unwrap(), port),

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use dataplane_core::About;
+use dataplane_core::FlowLabels;
 use model::Prefix;
 use model::ids::VirtualServiceId;
 
@@ -21,7 +21,7 @@ pub struct TraceFilter {
 
 impl TraceFilter {
     /// Whether a frame between these ends, about this service, is one of those.
-    pub(super) fn passes(&self, ends: Option<(IpAddr, IpAddr)>, about: About) -> bool {
+    pub(super) fn passes(&self, ends: Option<(IpAddr, IpAddr)>, about: FlowLabels) -> bool {
         let either =
             |wanted: &dyn Fn(IpAddr) -> bool| ends.is_some_and(|(a, b)| wanted(a) || wanted(b));
         let of_service = about
@@ -61,11 +61,11 @@ mod tests {
             only_services: true,
             ..all.clone()
         };
-        let about = |service: u16| About {
+        let about = |service: u16| FlowLabels {
             service: Some(VirtualServiceId(service)),
             server: None,
         };
-        let none = About::default();
+        let none = FlowLabels::default();
         for (ends, about, expected) in [
             (Some((client, vip)), none, [true, true, false]),
             (Some((client, vip)), about(1), [true, true, true]),

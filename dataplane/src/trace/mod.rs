@@ -9,7 +9,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use dataplane_core::{About, Verdict};
+use dataplane_core::{FlowLabels, Verdict};
 use model::Instant;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
@@ -55,7 +55,7 @@ pub struct Decision {
     /// Its end; [`Verdict::Held`] is followed by another that is not told.
     pub verdict: Verdict,
     /// Which service and server it was about.
-    pub about: About,
+    pub about: FlowLabels,
     head: Head,
     /// Decisions that were lost right before this one.
     missed: u64,
@@ -147,7 +147,7 @@ impl Traces {
     }
 
     /// Tells everybody whose filter the frame passes.
-    pub(crate) fn tell(&self, frame: &Glimpse, at: Instant, verdict: Verdict, about: About) {
+    pub(crate) fn tell(&self, frame: &Glimpse, at: Instant, verdict: Verdict, about: FlowLabels) {
         for trace in &self.0 {
             if trace.filter.passes(frame.ends, about) {
                 trace.tell(frame, at, verdict, about);
@@ -157,7 +157,7 @@ impl Traces {
 }
 
 impl NewTrace {
-    fn tell(&self, frame: &Glimpse, at: Instant, verdict: Verdict, about: About) {
+    fn tell(&self, frame: &Glimpse, at: Instant, verdict: Verdict, about: FlowLabels) {
         match self.decisions.try_reserve() {
             Ok(room) => room.send(Decision {
                 at,
@@ -273,7 +273,12 @@ mod tests {
 
     fn pass(traces: &Traces, frame: &[u8]) {
         let glimpse = traces.glimpse(frame).unwrap();
-        traces.tell(&glimpse, Instant::BOOT, Verdict::Transmit, About::default());
+        traces.tell(
+            &glimpse,
+            Instant::BOOT,
+            Verdict::Transmit,
+            FlowLabels::default(),
+        );
     }
 
     fn read(trace: &mut Trace) -> Option<Traced> {
@@ -304,7 +309,7 @@ mod tests {
         long.resize(9000, 1);
         let glimpse = traces.glimpse(&long).unwrap();
         long.fill(0);
-        let service = About {
+        let service = FlowLabels {
             service: Some(model::ids::VirtualServiceId(3)),
             server: None,
         };

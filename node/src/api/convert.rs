@@ -5,7 +5,7 @@ use std::fmt::Display;
 use std::net::{IpAddr, SocketAddr};
 
 use conf::{Config, Diagnostic, Protocol, Replication, Scheduler};
-use dataplane_core::{About, Load, Tallied};
+use dataplane_core::{FlowLabels, Load, ServiceCount};
 use model::health::{HOST, Mode, OverrideKey};
 use model::ids::{ServerId, VirtualServiceId};
 use model::state::{ServerEntry, ServiceEntry, State};
@@ -129,13 +129,13 @@ impl Names {
     }
 
     /// The service that a frame was about; empty: none.
-    pub(super) fn service(&self, about: About) -> String {
+    pub(super) fn service(&self, about: FlowLabels) -> String {
         let known = |id| self.services.get(&id).map(|(name, _)| name);
         name(about.service, known)
     }
 
     /// The server that a frame was about; empty: none.
-    pub(super) fn server(&self, about: About) -> String {
+    pub(super) fn server(&self, about: FlowLabels) -> String {
         name(about.server, |id| self.servers.get(&id))
     }
 }
@@ -148,7 +148,7 @@ fn name<'a, I: Copy + Display>(id: Option<I>, known: impl Fn(I) -> Option<&'a St
 }
 
 /// How many frames about one virtual service and server ended in one verdict, or later, as they had been held.
-pub(super) fn service_counter(names: &Names, row: &Tallied) -> v1::ServiceCounter {
+pub(super) fn service_counter(names: &Names, row: &ServiceCount) -> v1::ServiceCounter {
     let service = row.about.service.and_then(|id| names.services.get(&id));
     v1::ServiceCounter {
         service: names.service(row.about),

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use conf::Agent;
-use dataplane_core::{MacAddr, Tallied, Verdict};
+use dataplane_core::{MacAddr, ServiceCount, Verdict};
 use model::ids::{ServerId, VirtualServiceId};
 use model::server::GONE;
 use model::state::State;
@@ -263,15 +263,15 @@ impl Dataplane {
     fn of(
         state: &State,
         (server, service): (ServerId, &str),
-        before: &[Tallied],
-        now: &[Tallied],
+        before: &[ServiceCount],
+        now: &[ServiceCount],
     ) -> Self {
-        let is_meant = |row: &&Tallied| {
+        let is_meant = |row: &&ServiceCount| {
             let entry = |id: VirtualServiceId| state.services().get(&id);
             let of = row.about.service.and_then(entry);
             row.about.server == Some(server) && of.is_some_and(|entry| entry.name == service)
         };
-        let forwarded = |rows: &[Tallied]| -> u64 {
+        let forwarded = |rows: &[ServiceCount]| -> u64 {
             let rows = rows.iter().filter(is_meant);
             let rows = rows.filter(|row| row.verdict == Verdict::Transmit);
             rows.map(|row| row.frames).sum()

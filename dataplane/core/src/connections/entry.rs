@@ -11,7 +11,7 @@ use model::ids::{ServerId, VirtualServiceId};
 use super::held::Place;
 use super::wheel::Queue;
 use crate::fast_path::Owner;
-use crate::ifaces::Station;
+use crate::ifaces::L2Peer;
 use crate::packed::Packed;
 
 /// How long first packets wait for their record. A client sends its SYN again after 1 s (RFC 6298
@@ -211,7 +211,7 @@ pub(crate) struct Entry {
     pub(super) peer: Option<Packed>,
     /// Where the client's last packet of this ownership came from, where the server's answers pass
     /// here.
-    pub(super) way_back: Option<Station>,
+    pub(super) way_back: Option<L2Peer>,
     pub(super) protocol: Protocol,
     pub(super) state: State,
     pub(crate) record: Record,

@@ -27,7 +27,7 @@ use model::ids::{ServerId, VirtualServiceId};
 use model::planted::{self, Bug};
 use rustc_hash::FxHashSet;
 
-use crate::ifaces::Station;
+use crate::ifaces::L2Peer;
 use crate::{DropReason, FastPath, FlowKey, Limits, Offload};
 use clients::Clients;
 pub(crate) use ends::Due;
@@ -370,7 +370,7 @@ impl Connections {
 
     /// Remembers where the client's packets come from, if the server's answers pass here.
     #[inline(always)]
-    pub(crate) fn came_from(&mut self, id: u32, from: Station) {
+    pub(crate) fn came_from(&mut self, id: u32, from: L2Peer) {
         if let Some(entry) = self.entries.get_mut(id as usize)
             && entry.peer.is_some()
             && entry.way_back != Some(from)
@@ -383,7 +383,7 @@ impl Connections {
     }
 
     /// Where the client's packets of this ownership came from.
-    pub(crate) fn way_back(&self, id: u32) -> Option<Station> {
+    pub(crate) fn way_back(&self, id: u32) -> Option<L2Peer> {
         self.get(id)?.way_back.filter(|_| !self.review.is_stale(id))
     }
 

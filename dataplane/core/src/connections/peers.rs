@@ -11,7 +11,7 @@ use hashbrown::HashTable;
 use hashbrown::hash_table::Entry::Vacant;
 
 use super::{Entry, index};
-use crate::Ends;
+use crate::FiveTuple;
 use crate::packed::Packer;
 
 /// The ends of a connection on its server's side.
@@ -61,7 +61,7 @@ impl Peers {
             return false;
         };
         place.insert(id);
-        let ends = Ends {
+        let ends = FiveTuple {
             protocol: peer.protocol,
             source: (peer.server, peer.server_port).into(),
             destination: (peer.peer, peer.peer_port).into(),

@@ -7,8 +7,8 @@ use std::net::IpAddr;
 use model::Instant;
 
 use super::fragments::Decision;
+use super::path::Piece;
 use super::segment::Segment;
-use super::way::Piece;
 use super::{Forwarder, Received, is_stale, protocol};
 use crate::connections::{Flow, Peer};
 use crate::fast_path::Direction;
@@ -195,7 +195,7 @@ impl Forwarder {
             Some(segment) => self.connections.heard(id, segment.resets(), now),
             None => {}
         }
-        let way = self.way_out(id, flow, pin, now)?;
+        let path = self.way_out(id, flow, pin, now)?;
         let piece = if segment.is_some() {
             Piece::WithHeader
         } else {
@@ -206,9 +206,9 @@ impl Forwarder {
             return self.time_exceeded(packet, frame, now, &mut permit);
         }
         if self.connections.fast_path.is_enabled() && piece == Piece::WithHeader {
-            self.offload_flow((id, Direction::ToClient), frame, packet, &way);
+            self.offload_flow((id, Direction::ToClient), frame, packet, &path);
         }
-        self.go(frame, packet, &way, piece, now, &mut permit)
+        self.transmit(frame, packet, &path, piece, now, &mut permit)
     }
 
     /// An error about what a client sent to a server behind NAT: it goes to the client, and quotes what the client knows.
@@ -238,7 +238,7 @@ impl Forwarder {
         quote: &Quote,
         packet: &mut Ip<&mut [u8]>,
         frame: Received,
-        route: rewrite::Route,
+        route: rewrite::Egress,
         translation: Option<(Translation, Translation)>,
         permit: &mut TxPermit<'_, S>,
     ) -> Result<Verdict, DropReason> {

@@ -7,7 +7,7 @@ use model::Instant;
 use super::Forwarder;
 use crate::counters::Event;
 use crate::group::Claimant;
-use crate::ifaces::Station;
+use crate::ifaces::L2Peer;
 use crate::{Conflict, DropReason, IfaceId, OtherAtms, Verdict};
 
 impl Forwarder {
@@ -32,7 +32,7 @@ impl Forwarder {
     }
 
     /// Somebody says in an ARP packet or a neighbour discovery message of any kind that this station has `address`.
-    pub(super) fn learn(&mut self, address: IpAddr, Station { mac, iface }: Station, now: Instant) {
+    pub(super) fn learn(&mut self, address: IpAddr, L2Peer { mac, iface }: L2Peer, now: Instant) {
         let side = self.ifaces.get_mut(iface);
         side.neighbours.learn(address, mac, now);
         if side.group.learn(address, mac, now) {
@@ -44,7 +44,7 @@ impl Forwarder {
     pub(super) fn foreign_claim(
         &mut self,
         vip: IpAddr,
-        by: Station,
+        by: L2Peer,
         now: Instant,
     ) -> Result<Verdict, DropReason> {
         self.watch_claim(vip, by, now);
@@ -58,12 +58,7 @@ impl Forwarder {
 
     /// Notes that somebody has `vip`, or is about to take it. While this ATM is the active one, everybody else's claim is a
     /// conflict. To a backup no ATM's is: which of them is the active one it may know a moment later than the wire does.
-    pub(super) fn watch_claim(
-        &mut self,
-        vip: IpAddr,
-        Station { mac, iface }: Station,
-        now: Instant,
-    ) {
+    pub(super) fn watch_claim(&mut self, vip: IpAddr, L2Peer { mac, iface }: L2Peer, now: Instant) {
         let active = self.gate.may_speak(now).is_ok();
         let group = &self.ifaces.get(iface).group;
         let claimant = group.owner(mac);

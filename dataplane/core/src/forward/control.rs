@@ -12,7 +12,7 @@ use crate::Lease;
 use crate::connections::{Connections, Due, Flow, Record};
 use crate::counters::Event;
 use crate::gate::{Change, TxPermit};
-use crate::routes::Routes;
+use crate::service_table::ServiceTable;
 use crate::{DropReason, ForwardingTable, IfaceId, MacAddr, Sink};
 
 impl Forwarder {
@@ -39,7 +39,7 @@ impl Forwarder {
         self.connections
             .count_clients(limited.map(|service| service.id));
         self.counters.keep(&table);
-        let routes = Routes::compile(table, &self.routes, &mut self.ifaces, now);
+        let routes = ServiceTable::compile(table, &self.routes, &mut self.ifaces, now);
         let vips_changed = !routes.has_vips_of(&self.routes);
         let peers_changed = !routes.has_peers_of(&self.routes);
         self.routes = routes;

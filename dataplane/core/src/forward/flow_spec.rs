@@ -2,12 +2,12 @@
 
 use std::net::SocketAddr;
 
+use super::path::Path;
 use super::segment::Segment;
-use super::way::Way;
 use super::{Forwarder, Received};
 use crate::fast_path::{Direction, FlowSpec};
 use crate::wire::ip::Ip;
-use crate::{Ends, FastPath, Gso};
+use crate::{FastPath, FiveTuple, Gso};
 
 impl Forwarder {
     /// Returns the rules for the kernel.
@@ -28,7 +28,7 @@ impl Forwarder {
         (id, direction): (u32, Direction),
         frame: Received,
         packet: &Ip<&mut [u8]>,
-        way: &Way,
+        path: &Path,
     ) -> Option<()> {
         let (flow, pin) = self
             .connections
@@ -46,8 +46,8 @@ impl Forwarder {
         let follows_routes =
             service.outbound || (direction == Direction::ToClient && way_back.is_none());
         let is_own =
-            self.ifaces.are_ours(way.route.next_hop?) || self.ifaces.are_ours(frame.link.source);
-        let may_learn = way.translation.is_some() || self.routes.has_callers();
+            self.ifaces.are_ours(path.route.next_hop?) || self.ifaces.are_ours(frame.link.source);
+        let may_learn = path.translation.is_some() || self.routes.has_callers();
         let was_relayed = may_learn && !self.came_directly(frame);
         if owner.id != service.id || follows_routes || is_own || was_relayed {
             return None;
@@ -56,7 +56,7 @@ impl Forwarder {
         let flow_spec = FlowSpec {
             epoch: self.gate.lease()?.epoch,
             about: self.about,
-            ends: Ends {
+            ends: FiveTuple {
                 protocol: segment.protocol,
                 source: SocketAddr::new(packet.source(), segment.source_port),
                 destination: SocketAddr::new(packet.destination(), segment.destination_port),
@@ -67,8 +67,8 @@ impl Forwarder {
                 .filter(|_| direction == Direction::ToServer)
                 .map(|back| back.mac),
             bars: packet.is_fragment() || matches!(frame.offload.gso, Gso::Udp { .. }),
-            route: way.route,
-            translation: way.translation,
+            route: path.route,
+            translation: path.translation,
         };
         self.fast_path().add(id, (flow, pin), direction, &flow_spec)
     }

@@ -3,9 +3,9 @@
 use model::Instant;
 use model::ids::ServerId;
 
+use super::path::{Path, Piece};
 use super::segment::Segment;
-use super::way::{Piece, Way};
-use super::{About, Forwarder, Received};
+use super::{FlowLabels, Forwarder, Received};
 use crate::connections::Flow;
 use crate::fragments::part::{Part, Place};
 use crate::fragments::{Key, Later};
@@ -55,8 +55,8 @@ impl Forwarder {
                     let decision = Decision { flow, server };
                     let early = self.fragments.first(key, decision, waits, now);
                     if !early.is_empty() {
-                        let way = self.way_of_part(decision);
-                        self.send_parts(early, flow, way, permit);
+                        let path = self.way_of_part(decision);
+                        self.send_parts(early, flow, path, permit);
                     }
                 }
                 Ok(verdict)
@@ -64,8 +64,8 @@ impl Forwarder {
             Place::Later => match self.fragments.later(key, packet.bytes(), now) {
                 Later::Follow(decision) => {
                     self.about.service = Some(decision.flow.service());
-                    let way = self.way_of_part(decision)?;
-                    self.follow(packet, &way, permit)
+                    let path = self.way_of_part(decision)?;
+                    self.follow(packet, &path, permit)
                 }
                 Later::Held => Ok(Verdict::Held),
                 Later::Full(_bound) => Err(DropReason::FragmentFull),
@@ -86,12 +86,12 @@ impl Forwarder {
             return;
         }
         let pin = self.connections.pin(id);
-        let way = pin.and_then(|pin| self.way_of_held(id, flow, pin, now));
-        self.send_parts(parts, flow, way, permit);
+        let path = pin.and_then(|pin| self.way_of_held(id, flow, pin, now));
+        self.send_parts(parts, flow, path, permit);
     }
 
     /// The connection's first packet will not leave, and with it nothing of its datagram.
-    pub(super) fn drop_parts(&mut self, flow: Flow, about: About, reason: DropReason) {
+    pub(super) fn drop_parts(&mut self, flow: Flow, about: FlowLabels, reason: DropReason) {
         for _part in self.fragments.release(|held| held.flow == flow) {
             self.counters.count_held_dropped(reason, about);
         }
@@ -100,7 +100,8 @@ impl Forwarder {
     /// Forgets every datagram: the end of a lease. Whose they are is not asked.
     pub(super) fn drop_all_parts(&mut self, reason: DropReason) {
         for _part in 0..self.fragments.clear() {
-            self.counters.count_held_dropped(reason, About::default());
+            self.counters
+                .count_held_dropped(reason, FlowLabels::default());
         }
         self.count_parts();
     }
@@ -113,7 +114,8 @@ impl Forwarder {
             (dropped.displaced, DropReason::FragmentDisplaced),
         ] {
             for _part in 0..count {
-                self.counters.count_held_dropped(reason, About::default());
+                self.counters
+                    .count_held_dropped(reason, FlowLabels::default());
             }
         }
     }
@@ -122,7 +124,7 @@ impl Forwarder {
         &mut self,
         parts: Vec<Box<[u8]>>,
         flow: Flow,
-        way: Result<Way, DropReason>,
+        path: Result<Path, DropReason>,
         permit: &mut TxPermit<'_, S>,
     ) {
         let about = self.about_flow(flow);
@@ -130,8 +132,8 @@ impl Forwarder {
             let sent = Ip::parse_mut(&mut part)
                 .map_err(DropReason::Malformed)
                 .and_then(|mut packet| {
-                    let way = way.as_ref().map_err(|reason| *reason)?;
-                    self.follow(&mut packet, way, permit)
+                    let path = path.as_ref().map_err(|reason| *reason)?;
+                    self.follow(&mut packet, path, permit)
                 });
             match sent {
                 Ok(_left) => self.counters.count_held_released(about),
@@ -141,7 +143,7 @@ impl Forwarder {
     }
 
     /// The way of a later fragment: that of its connection.
-    fn way_of_part(&mut self, Decision { flow, server }: Decision) -> Result<Way, DropReason> {
+    fn way_of_part(&mut self, Decision { flow, server }: Decision) -> Result<Path, DropReason> {
         let pin = match server {
             Some(server) => server.into(),
             None => {
@@ -149,23 +151,24 @@ impl Forwarder {
                 self.connections.pin(id.ok_or(DropReason::NoConnection)?)?
             }
         };
-        self.way(flow, pin)
+        self.path(flow, pin)
     }
 
     /// Sends a later fragment.
     fn follow<S: Sink>(
         &mut self,
         packet: &mut Ip<&mut [u8]>,
-        way: &Way,
+        path: &Path,
         permit: &mut TxPermit<'_, S>,
     ) -> Result<Verdict, DropReason> {
         let offload = Offload::default();
-        let plan = rewrite::plan(packet, offload, &way.route).map_err(|refusal| match refusal {
-            // The sender was told when the first did not fit; this one is no larger.
-            Refusal::TooBig => DropReason::PathTooNarrow,
-            Refusal::Drop(reason) => reason,
-        })?;
-        self.send(packet, plan, offload, way, Piece::Later, permit)?;
-        Ok(way.route.verdict())
+        let plan =
+            rewrite::plan(packet, offload, &path.route).map_err(|refusal| match refusal {
+                // The sender was told when the first did not fit; this one is no larger.
+                Refusal::TooBig => DropReason::PathTooNarrow,
+                Refusal::Drop(reason) => reason,
+            })?;
+        self.send(packet, plan, offload, path, Piece::Later, permit)?;
+        Ok(path.route.verdict())
     }
 }

@@ -4,8 +4,8 @@
 use model::Instant;
 use model::connections::Pin;
 
-use super::way::{Piece, Way};
-use super::{About, Forwarder};
+use super::path::{Path, Piece};
+use super::{FlowLabels, Forwarder};
 use crate::connections::Flow;
 use crate::frame::Offload;
 use crate::gate::TxPermit;
@@ -63,16 +63,16 @@ impl Forwarder {
             .get(id)
             .map(|entry| entry.flow)
             .ok_or(DropReason::NoConnection)?;
-        let way = self.way_of_held(id, flow, pin, now)?;
+        let path = self.way_of_held(id, flow, pin, now)?;
         let mut packet = Ip::parse_mut(bytes).map_err(DropReason::Malformed)?;
         // The server may be another than the one it was planned for, when an older record was
         // committed first.
         let plan =
-            rewrite::plan(&packet, offload, &way.route).map_err(|refusal| match refusal {
+            rewrite::plan(&packet, offload, &path.route).map_err(|refusal| match refusal {
                 rewrite::Refusal::TooBig => DropReason::PathTooNarrow,
                 rewrite::Refusal::Drop(reason) => reason,
             })?;
-        self.send(&mut packet, plan, offload, &way, Piece::WithHeader, permit)
+        self.send(&mut packet, plan, offload, &path, Piece::WithHeader, permit)
     }
 
     /// The way of what waited with a connection: from whoever opened it to the other.
@@ -82,11 +82,11 @@ impl Forwarder {
         flow: Flow,
         pin: Pin,
         now: Instant,
-    ) -> Result<Way, DropReason> {
+    ) -> Result<Path, DropReason> {
         if self.is_outbound(flow) {
             self.way_out(id, flow, pin, now)
         } else {
-            self.way(flow, pin)
+            self.path(flow, pin)
         }
     }
 
@@ -102,7 +102,7 @@ impl Forwarder {
     }
 
     /// Throws away what waits with a connection.
-    pub(super) fn drop_held_of(&mut self, id: u32, about: About, reason: DropReason) {
+    pub(super) fn drop_held_of(&mut self, id: u32, about: FlowLabels, reason: DropReason) {
         while self.connections.next_held(id, &mut self.scratch).is_some() {
             self.counters.count_held_dropped(reason, about);
         }
@@ -131,12 +131,12 @@ impl Forwarder {
     }
 
     /// The service and the server of a connection.
-    pub(super) fn about_flow(&self, flow: Flow) -> About {
+    pub(super) fn about_flow(&self, flow: Flow) -> FlowLabels {
         let entry = self
             .connections
             .find(flow)
             .and_then(|id| self.connections.get(id));
-        About {
+        FlowLabels {
             service: Some(flow.service()),
             server: entry.map(|entry| entry.pin.server),
         }

@@ -15,13 +15,13 @@ mod flow_spec;
 mod fragments;
 mod held;
 mod outbound;
+mod path;
 mod path_mtu;
 mod replacement;
 mod segment;
 mod straggler;
 #[cfg(test)]
 mod tests;
-mod way;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -38,11 +38,11 @@ use crate::counters::Counters;
 use crate::fragments::{Bounds, Fragments};
 use crate::frame::Offload;
 use crate::gate::{Gate, TxPermit};
-use crate::ifaces::{Ifaces, Side, Station};
+use crate::ifaces::{Ifaces, L2Peer, Side};
 use crate::limiter::Limiter;
 use crate::path_mtus::PathMtus;
 use crate::rewrite;
-use crate::routes::Routes;
+use crate::service_table::ServiceTable;
 use crate::speaker::{self, Speaker};
 use crate::wire::arp::{self, Arp, Operation};
 use crate::wire::ethernet::{self, Ethernet};
@@ -65,7 +65,7 @@ pub const FRAME_AGE_MAX: Duration = Duration::from_millis(100);
 
 /// Which virtual service and server a frame concerned, as far as its decision found out.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct About {
+pub struct FlowLabels {
     /// The virtual service it was for, or about.
     pub service: Option<VirtualServiceId>,
     /// The server it went to, would have gone to, or came from.
@@ -80,7 +80,7 @@ pub struct About {
 pub struct Forwarder {
     ifaces: Ifaces,
     gate: Gate,
-    routes: Routes,
+    routes: ServiceTable,
     connections: Connections,
     fragments: Fragments<fragments::Decision>,
     path_mtus: PathMtus,
@@ -99,7 +99,7 @@ pub struct Forwarder {
     next_port: u16,
     /// Where a held packet is changed on its way out.
     scratch: Vec<u8>,
-    about: About,
+    about: FlowLabels,
     counters: Counters,
 }
 
@@ -109,7 +109,7 @@ impl Forwarder {
         Self {
             ifaces: Ifaces::new(interface),
             gate: Gate::default(),
-            routes: Routes::default(),
+            routes: ServiceTable::default(),
             connections: Connections::new(&limits),
             fragments: Fragments::new(Bounds::default()),
             path_mtus: PathMtus::default(),
@@ -123,7 +123,7 @@ impl Forwarder {
             identification: 0,
             next_port: 0,
             scratch: Vec::new(),
-            about: About::default(),
+            about: FlowLabels::default(),
             counters: Counters::default(),
         }
     }
@@ -145,14 +145,14 @@ impl Forwarder {
         now: Instant,
         out: &mut impl Sink,
     ) -> Verdict {
-        self.about = About::default();
+        self.about = FlowLabels::default();
         let verdict = self.decide(iface, frame, waited, now, out);
         self.counters.count(verdict, self.about);
         verdict
     }
 
     /// What the frame of the last [`receive`](Self::receive) was about.
-    pub const fn about(&self) -> About {
+    pub const fn about(&self) -> FlowLabels {
         self.about
     }
 
@@ -282,7 +282,7 @@ impl Forwarder {
         // A VIP of another interface is nobody's business here.
         let claims = self.is_vip_on(iface, sender.into());
         let asks = self.is_vip_on(iface, target.into());
-        let by = |mac| Station { mac, iface };
+        let by = |mac| L2Peer { mac, iface };
         if !claims && !asks {
             if let Ok(arp) = Arp::parse(packet)
                 && !self.ifaces.are_ours(arp.sender_mac)
@@ -345,10 +345,10 @@ impl Forwarder {
             .find(|claimed| self.is_vip_on(iface, *claimed))
         {
             let mac = neighbour.link.unwrap_or(link.source);
-            return self.foreign_claim(vip, Station { mac, iface }, now);
+            return self.foreign_claim(vip, L2Peer { mac, iface }, now);
         }
         if let Some(mac) = neighbour.link {
-            self.learn(speaker.into(), Station { mac, iface }, now);
+            self.learn(speaker.into(), L2Peer { mac, iface }, now);
         } else if !asks {
             // Who was asked by unicast need not say its address again (RFC 4861 §7.2.4).
             let side = self.ifaces.get_mut(iface);
@@ -358,7 +358,7 @@ impl Forwarder {
         if asks && neighbour.source.is_unspecified() && concerns_vip {
             // Somebody wants to take the VIP (RFC 4862 §5.4.2).
             let mac = link.source;
-            self.watch_claim(neighbour.target.into(), Station { mac, iface }, now);
+            self.watch_claim(neighbour.target.into(), L2Peer { mac, iface }, now);
         }
         if !asks || !concerns_vip || !(self.is_to_us(iface, link) || link.destination.is_group()) {
             return Ok(Verdict::Host);
@@ -470,11 +470,11 @@ impl Forwarder {
             .connections
             .find(flow)
             .ok_or(DropReason::NoConnection)?;
-        let way = self.way(flow, self.connections.pin(id)?)?;
-        let translation = way
+        let path = self.path(flow, self.connections.pin(id)?)?;
+        let translation = path
             .translation
             .map(|to| (to.without_source(), to.reversed()));
-        self.send_error(quote, packet, frame, way.route, translation, permit)
+        self.send_error(quote, packet, frame, path.route, translation, permit)
     }
 
     /// RFC 1812 §5.3.7, RFC 4291 §2.5 and §2.7: sources that no host has. A VIP sends nothing to a VIP through us.
@@ -503,8 +503,8 @@ struct Received {
 
 impl Received {
     /// Who sent it, or passed it on.
-    fn sender(self) -> Station {
-        Station {
+    fn sender(self) -> L2Peer {
+        L2Peer {
             mac: self.link.source,
             iface: self.iface,
         }

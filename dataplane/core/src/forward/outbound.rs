@@ -9,14 +9,14 @@ use model::Instant;
 use model::connections::Pin;
 use model::ids::{ServerId, VirtualServiceId};
 
+use super::path::{PORT_MIN, PORT_TRIES_MAX, Path, Piece, TIME_WAIT, port_after};
 use super::segment::Segment;
-use super::way::{PORT_MIN, PORT_TRIES_MAX, Piece, TIME_WAIT, Way, port_after};
 use super::{Forwarder, Received, is_stale};
 use crate::connections::Flow;
 use crate::counters::Event;
 use crate::gate::TxPermit;
 use crate::rewrite::nat::Translation;
-use crate::rewrite::{self, Refusal, Route};
+use crate::rewrite::{self, Egress, Refusal};
 use crate::wire::ip::Ip;
 use crate::{DropReason, Sink, Verdict};
 
@@ -172,12 +172,12 @@ impl Forwarder {
         if packet.ttl() <= 1 {
             return self.time_exceeded(packet, frame, now, permit);
         }
-        let way = self.way_in(pin)?;
-        self.go(frame, packet, &way, Piece::WithHeader, now, permit)
+        let path = self.way_in(pin)?;
+        self.transmit(frame, packet, &path, Piece::WithHeader, now, permit)
     }
 
     /// The way of such an answer to the server, at its own address and port, whatever its method is.
-    pub(super) fn way_in(&mut self, pin: Pin) -> Result<Way, DropReason> {
+    pub(super) fn way_in(&mut self, pin: Pin) -> Result<Path, DropReason> {
         self.about.server = Some(pin.server);
         let server = self.routes.server(pin.server)?;
         let port = pin.source_port.ok_or(DropReason::NoConnection)?;
@@ -188,8 +188,8 @@ impl Forwarder {
             side.neighbours.want(neighbour);
             return Err(DropReason::NoNeighbour);
         };
-        Ok(Way {
-            route: Route {
+        Ok(Path {
+            route: Egress {
                 iface: server.iface,
                 source: side.interface.mac,
                 next_hop: Some(mac),
@@ -211,7 +211,7 @@ impl Forwarder {
         flow: Flow,
         pin: Pin,
         now: Instant,
-    ) -> Result<Way, DropReason> {
+    ) -> Result<Path, DropReason> {
         let translation = self.way_back(flow, pin)?;
         let way_back = self.connections.way_back(id);
         // Who was called may be silent for long while the routes change, so they come first.
@@ -220,7 +220,7 @@ impl Forwarder {
             _ => Err(DropReason::NoNeighbour),
         };
         let route = by_routes.or_else(|_| self.route_to_client(flow.client(), way_back, now))?;
-        Ok(Way {
+        Ok(Path {
             route,
             translation: Some(translation),
         })

@@ -7,14 +7,14 @@ use model::Instant;
 use model::ids::ServerId;
 use model::planted::{self, Bug};
 
-use super::way::Piece;
+use super::path::Piece;
 use super::{Forwarder, Received, protocol};
 use crate::connections::{Flow, Record, Sign};
 use crate::counters::Event;
 use crate::fast_path::Direction;
 use crate::gate::TxPermit;
 use crate::rewrite::{self, Refusal};
-use crate::routes::Service;
+use crate::service_table::Service;
 use crate::wire::ip::Ip;
 use crate::wire::tcp::{self, Tcp};
 use crate::wire::udp::Udp;
@@ -97,7 +97,7 @@ impl Forwarder {
     ) -> Result<Verdict, DropReason> {
         let flow = self.flow(packet, segment)?;
         let Some(id) = self.connections.find(flow) else {
-            return self.stranger(frame, packet, segment, flow, now, permit);
+            return self.new_flow(frame, packet, segment, flow, now, permit);
         };
         self.connections.inherit(id);
         let Ok(pin) = self.connections.pin(id) else {
@@ -119,7 +119,7 @@ impl Forwarder {
                 }
                 self.connections
                     .catch_up(id, now, |key| permit.last_use(key));
-                !self.keeps(id, service, pin.server, now)
+                !self.reuses_server(id, service, pin.server, now)
             }
             Protocol::Tcp => false,
             Protocol::Udp => service.per_packet || !service.is_healthy(pin.server),
@@ -133,23 +133,23 @@ impl Forwarder {
         if resets && !segment.resets() {
             return self.reset(id, packet, frame, now, permit);
         }
-        let way = self.way(flow, pin);
-        let way = way.as_ref().map_err(|reason| *reason)?;
-        self.learn_way_back(id, way, frame);
-        if way.translation.is_some() && packet.ttl() <= 1 {
+        let path = self.path(flow, pin);
+        let path = path.as_ref().map_err(|reason| *reason)?;
+        self.learn_way_back(id, path, frame);
+        if path.translation.is_some() && packet.ttl() <= 1 {
             return self.time_exceeded(packet, frame, now, permit);
         }
         if self.connections.fast_path.is_enabled() && !moves {
-            self.offload_flow((id, Direction::ToServer), frame, packet, way);
+            self.offload_flow((id, Direction::ToServer), frame, packet, path);
         }
-        self.go(frame, packet, way, Piece::WithHeader, now, permit)
+        self.transmit(frame, packet, path, Piece::WithHeader, now, permit)
     }
 
     /// Whether a SYN goes to the server of a known connection. A live one answers it, for the SYN
     /// may be forged (RFC 5961 §4); one that is over makes way for a new connection, which is
     /// shared out as any other if its server takes no more.
     #[cold]
-    fn keeps(&self, id: u32, service: &Service, server: ServerId, now: Instant) -> bool {
+    fn reuses_server(&self, id: u32, service: &Service, server: ServerId, now: Instant) -> bool {
         let entry = self.connections.get(id);
         if entry.is_some_and(|entry| entry.is_busy(now)) {
             return true;
@@ -201,7 +201,7 @@ impl Forwarder {
     }
 
     /// A packet that belongs to no known connection.
-    fn stranger<S: Sink>(
+    fn new_flow<S: Sink>(
         &mut self,
         frame: Received,
         packet: &mut Ip<&mut [u8]>,
@@ -263,8 +263,8 @@ impl Forwarder {
             return Err(DropReason::Martian);
         }
         let server = self.server_for(flow, now)?;
-        let way = self.way(flow, server.into())?;
-        self.go(frame, packet, &way, Piece::WithHeader, now, permit)
+        let path = self.path(flow, server.into())?;
+        self.transmit(frame, packet, &path, Piece::WithHeader, now, permit)
     }
 
     /// Ends connections that give way to a new one: two at most, so that a table that is too full
@@ -333,15 +333,15 @@ impl Forwarder {
             self.make_room(now, permit);
             self.connections.admit(hold)?;
         }
-        let way = self.way(flow, pin)?;
-        let plan = match rewrite::plan(packet, frame.offload, &way.route) {
+        let path = self.path(flow, pin)?;
+        let plan = match rewrite::plan(packet, frame.offload, &path.route) {
             Ok(plan) => plan,
             Err(Refusal::TooBig) => {
-                return self.too_big(packet, way.route.mtu, frame, now, permit);
+                return self.too_big(packet, path.route.mtu, frame, now, permit);
             }
             Err(Refusal::Drop(reason)) => return Err(reason),
         };
-        if way.translation.is_some() && packet.ttl() <= 1 {
+        if path.translation.is_some() && packet.ttl() <= 1 {
             return self.time_exceeded(packet, frame, now, permit);
         }
         if let Some(before) = before {
@@ -377,14 +377,21 @@ impl Forwarder {
             self.connections.open(flow, protocol, pin, record, now)
         };
         self.link(id);
-        self.learn_way_back(id, &way, frame);
+        self.learn_way_back(id, &path, frame);
         let sticky = &mut self.connections.sticky;
         sticky.set(flow, server, false, true, now);
         if hold {
             return Ok(Verdict::Held);
         }
-        self.send(packet, plan, frame.offload, &way, Piece::WithHeader, permit)?;
-        Ok(way.route.verdict())
+        self.send(
+            packet,
+            plan,
+            frame.offload,
+            &path,
+            Piece::WithHeader,
+            permit,
+        )?;
+        Ok(path.route.verdict())
     }
 
     /// The server of a new connection: the one its client belongs to, else whose turn it is.

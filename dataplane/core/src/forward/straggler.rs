@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use model::Instant;
 
-use super::way::{Piece, Way};
+use super::path::{Path, Piece};
 use super::{Forwarder, Received, is_stale};
-use crate::ifaces::Station;
-use crate::rewrite::{self, Refusal, Route};
+use crate::ifaces::L2Peer;
+use crate::rewrite::{self, Egress, Refusal};
 use crate::wire::ip::Ip;
 use crate::{DropReason, Sink, Verdict, gate};
 
@@ -56,14 +56,14 @@ impl Forwarder {
             return Err(silent);
         };
         let (iface, mtu) = (frame.iface, side.interface.mtu);
-        let exit = self.ifaces.exit(Station { mac, iface });
+        let exit = self.ifaces.exit(L2Peer { mac, iface });
         if is_stale(frame.waited) {
             return Err(DropReason::Stale);
         }
         if !self.relay_limit.take(now) {
             return Err(DropReason::RelayLimited);
         }
-        let route = Route {
+        let route = Egress {
             iface,
             source: exit.ours,
             next_hop: Some(exit.to),
@@ -78,12 +78,12 @@ impl Forwarder {
                 Refusal::Drop(reason) => reason,
             })?;
         gate::relay(exit, out, |permit| {
-            let way = Way {
+            let path = Path {
                 route,
                 translation: None,
             };
             let piece = Piece::WithHeader;
-            self.send(packet, plan, frame.offload, &way, piece, permit)
+            self.send(packet, plan, frame.offload, &path, piece, permit)
         })?;
         Ok(Verdict::Relayed)
     }

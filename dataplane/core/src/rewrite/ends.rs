@@ -11,7 +11,7 @@ use crate::wire::{ipv4, tcp, udp};
 
 /// Whom a whole TCP or UDP packet is from and for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Ends {
+pub struct FiveTuple {
     /// Its transport protocol.
     pub protocol: Protocol,
     /// From whom.
@@ -23,7 +23,10 @@ pub struct Ends {
 /// Writes over the ends of the packet that `bytes` begin with, as `change` says, and makes its
 /// transport checksum anew: it may be unfinished. Returns the packet's length. `None`, and nothing
 /// is changed, if this is no whole TCP or UDP packet or `change` has nothing for it.
-pub fn readdress(bytes: &mut [u8], change: impl FnOnce(Ends) -> Option<Ends>) -> Option<usize> {
+pub fn readdress(
+    bytes: &mut [u8],
+    change: impl FnOnce(FiveTuple) -> Option<FiveTuple>,
+) -> Option<usize> {
     let mut packet = Ip::parse_mut(bytes).ok()?;
     let (protocol, checksum_at) = match packet.protocol() {
         ipv4::TCP => (Protocol::Tcp, tcp::CHECKSUM_AT),
@@ -35,12 +38,12 @@ pub fn readdress(bytes: &mut [u8], change: impl FnOnce(Ends) -> Option<Ends>) ->
         return None;
     }
     let [a, b, c, d] = *packet.payload().first_chunk()?;
-    let ends = Ends {
+    let ends = FiveTuple {
         protocol,
         source: SocketAddr::new(packet.source(), u16::from_be_bytes([a, b])),
         destination: SocketAddr::new(packet.destination(), u16::from_be_bytes([c, d])),
     };
-    let Ends {
+    let FiveTuple {
         source,
         destination,
         ..
@@ -99,7 +102,7 @@ mod tests {
             let (source, destination) = (source.parse().unwrap(), destination.parse().unwrap());
             let len = readdress(&mut bytes, |ends| {
                 assert_eq!((ends.source.port(), ends.destination.port()), (12345, 53));
-                Some(Ends {
+                Some(FiveTuple {
                     source,
                     destination,
                     ..ends

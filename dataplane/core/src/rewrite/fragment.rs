@@ -2,7 +2,7 @@
 
 use std::ops::Deref;
 
-use super::{HEAD_MAX, Head, Route};
+use super::{Egress, HEAD_MAX, Head};
 use crate::Sink;
 use crate::gate::TxPermit;
 use crate::wire::ip::Ip;
@@ -26,7 +26,7 @@ pub(super) fn piece<B: Deref<Target = [u8]>>(packet: &Ipv4<B>, mtu: usize) -> Op
 pub(super) fn send<B: Deref<Target = [u8]>, S: Sink>(
     whole: &Ip<B>,
     packet: &Ipv4<B>,
-    route: &Route,
+    route: &Egress,
     identification: &mut u32,
     permit: &mut TxPermit<'_, S>,
 ) {

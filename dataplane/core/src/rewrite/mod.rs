@@ -37,7 +37,7 @@ const WHOLE_MAX: usize = ethernet::HEADER_LEN + ipv6::HEADER_LEN;
 
 /// The way to a server.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Route {
+pub(crate) struct Egress {
     pub(crate) iface: IfaceId,
     pub(crate) source: MacAddr,
     /// `None`: to the host's own stack, without an Ethernet header.
@@ -50,7 +50,7 @@ pub(crate) struct Route {
     pub(crate) outer_mtu: u16,
 }
 
-impl Route {
+impl Egress {
     /// What becomes of a packet that goes this way.
     pub(crate) const fn verdict(&self) -> Verdict {
         match self.next_hop {
@@ -135,7 +135,7 @@ pub(crate) enum Refusal {
 pub(crate) fn plan<B: Deref<Target = [u8]>>(
     packet: &Ip<B>,
     offload: Offload,
-    route: &Route,
+    route: &Egress,
 ) -> Result<Plan, Refusal> {
     partial_at(packet, offload.checksum)
         .map_err(|malformed| Refusal::Drop(DropReason::Malformed(malformed)))?;
@@ -252,7 +252,7 @@ fn partial_at<B: Deref<Target = [u8]>>(
 pub(crate) fn send<B: Deref<Target = [u8]>, S: Sink>(
     packet: &Ip<B>,
     plan: Plan,
-    route: &Route,
+    route: &Egress,
     identification: &mut u32,
     permit: &mut TxPermit<'_, S>,
 ) {
@@ -280,7 +280,7 @@ pub(crate) fn send_uncut<B: Deref<Target = [u8]>, S: Sink>(
     packet: &Ip<B>,
     size: usize,
     checksum: Checksum,
-    route: &Route,
+    route: &Egress,
     permit: &mut TxPermit<'_, S>,
 ) -> bool {
     let (Checksum::Partial { start, .. }, Ok(segment)) = (checksum, u16::try_from(size)) else {
@@ -323,7 +323,7 @@ impl<const MAX: usize> Head<MAX> {
     /// narrower a router must be able to cut it; nobody could tell the client. `inner_len`: bytes of this piece.
     fn begin<B: Deref<Target = [u8]>>(
         &mut self,
-        route: &Route,
+        route: &Egress,
         packet: &Ip<B>,
         inner_len: usize,
         dont_fragment: bool,

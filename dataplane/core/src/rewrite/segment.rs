@@ -3,7 +3,7 @@
 
 use std::ops::Deref;
 
-use super::{HEAD_MAX, Head, Route};
+use super::{Egress, HEAD_MAX, Head};
 use crate::Sink;
 use crate::gate::TxPermit;
 use crate::wire::ip::Ip;
@@ -14,7 +14,7 @@ use crate::wire::{ipv4, udp};
 pub(super) fn send<B: Deref<Target = [u8]>, S: Sink>(
     packet: &Ip<B>,
     size: usize,
-    route: &Route,
+    route: &Egress,
     identification: &mut u32,
     permit: &mut TxPermit<'_, S>,
 ) {

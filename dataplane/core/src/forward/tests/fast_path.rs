@@ -31,7 +31,7 @@ impl Rig {
 const WAYS: usize = 15;
 
 /// Returns a forwarder with one offloaded connection, and a frame of it.
-fn way(number: usize) -> (Rig, Vec<u8>) {
+fn path(number: usize) -> (Rig, Vec<u8>) {
     let four = |port| [SYN, ACK].map(|flags| tcp(1, port, flags, b"some data").frame(ROUTER, ATM));
     let six = |port| {
         [SYN, ACK].map(|flags| {
@@ -86,7 +86,7 @@ proptest! {
         if !Twin::is_there() {
             return Ok(());
         }
-        let (mut rig, mut frame) = way(number);
+        let (mut rig, mut frame) = path(number);
         rig.out.damaged = true;
         for (at, byte) in changes {
             let at = at % frame.len();
@@ -136,7 +136,7 @@ fn whatever_changes_the_way_of_a_connection_takes_it_from_the_kernel() {
         }),
     ];
     for (what, change) in changes.iter().filter(|_| Twin::is_there()) {
-        let (mut rig, frame) = way(0);
+        let (mut rig, frame) = path(0);
         let answer = nat::from_server((CLIENT, 1), NAT, ACK, b"!").frame(nat::SERVER_MAC, ATM);
         assert_eq!(rig.raw(&answer), Verdict::Transmit);
         assert!(rig.is_offloaded(&answer));
@@ -153,7 +153,7 @@ fn a_connection_lives_and_counts_while_only_the_kernel_sees_it() {
     if !Twin::is_there() {
         return;
     }
-    let (mut rig, frame) = way(0);
+    let (mut rig, frame) = path(0);
     for _ in 0..10 {
         rig.out.last_use = Some(rig.now);
         rig.neighbours_answer();
@@ -181,7 +181,7 @@ fn single_datagrams_do_not_overtake_those_that_come_in_one_frame() {
     if !Twin::is_there() {
         return;
     }
-    let (mut rig, single) = way(7);
+    let (mut rig, single) = path(7);
     let several = Packet::udp((CLIENT, 1), (VIP, DNS), &[7; 300]).frame(ROUTER, ATM);
     let offload = Offload {
         gso: crate::Gso::Udp { segment: 100 },
@@ -198,7 +198,7 @@ fn single_datagrams_do_not_overtake_those_that_come_in_one_frame() {
 #[test]
 fn no_rule_stays_behind_when_a_connection_ends_or_gets_another_source_port() {
     for number in (0..WAYS).filter(|_| Twin::is_there()) {
-        let (mut rig, frame) = way(number);
+        let (mut rig, frame) = path(number);
         rig.replace(Replacement::new(Default::default(), []));
         rig.forwarder.set_lease(None, rig.now, &mut rig.out);
         rig.forwarder.connections.forget_unrecorded();
@@ -207,7 +207,7 @@ fn no_rule_stays_behind_when_a_connection_ends_or_gets_another_source_port() {
         assert_eq!(rig.twin.rules.len(), 0, "way {number}");
     }
     if Twin::is_there() {
-        let (mut rig, frame) = way(1);
+        let (mut rig, frame) = path(1);
         let (_, mut pin) = rig.forwarder.connections.get(0).unwrap().owner();
         let port = pin.source_port.unwrap();
         let answer = nat::from_server((nat::SOURCE, port.get()), nat::FULL, ACK, b"!");

@@ -3,7 +3,7 @@
 use super::ipv6::{ATM6, CLIENT6, DIRECT6, FOUR_IN_SIX, SIX_IN_FOUR, SIX_IN_SIX, VIP6, table6};
 use super::*;
 use crate::testing::{FIN, Packet6};
-use crate::{Event, Gso, IfaceId, Tallied};
+use crate::{Event, Gso, IfaceId, ServiceCount};
 
 /// The table of both IP versions, with the tunnel's servers on this host and the others elsewhere.
 pub(super) fn table_here() -> ForwardingTable {
@@ -120,8 +120,8 @@ fn a_first_packet_waits_for_its_record_and_the_rest_of_the_connection_follows() 
         assert_eq!(delivered, [to_oneself(&packet, &delivered[0])]);
     }
     let about: Vec<_> = rig.counters().tallied();
-    let row = |verdict, held, frames| Tallied {
-        about: crate::About {
+    let row = |verdict, held, frames| ServiceCount {
+        about: crate::FlowLabels {
             service: Some(VirtualServiceId(1)),
             server: Some(ServerId(0)),
         },

@@ -472,7 +472,7 @@ fn answers_of_nat_servers_as_a_table() {
     let silent = drop(DropReason::NotActive);
     let quoted = Packet::tcp((CLIENT, 9), (SERVERS[2], NAT), ACK, b"").bytes();
     let error = |quote: &[u8]| Packet::icmp(SERVERS[2], CLIENT, 3, 3, [0; 4], quote);
-    let stranger = Packet::tcp((CLIENT, 10), (SERVERS[2], NAT), ACK, b"").bytes();
+    let new_flow = Packet::tcp((CLIENT, 10), (SERVERS[2], NAT), ACK, b"").bytes();
     let of = |packet: &Packet| packet.frame(SERVER_MACS[2], ATM);
     let cases = [
         ("an answer", of(&answer(b"data")), Verdict::Relayed),
@@ -497,7 +497,7 @@ fn answers_of_nat_servers_as_a_table() {
             of(&Packet::tcp((SERVERS[2], NAT), (ATM_ADDRESS, 10), ACK, b"")),
             Verdict::Host,
         ),
-        ("an error about none", of(&error(&stranger)), Verdict::Host),
+        ("an error about none", of(&error(&new_flow)), Verdict::Host),
         (
             "passed on by the active ATM",
             answer(b"").frame(ACTIVE, ATM),

@@ -1,11 +1,11 @@
 //! The verdicts of each virtual service and server.
 
 use super::*;
-use crate::Tallied;
+use crate::ServiceCount;
 
 /// What became of frames at once.
 fn tallied(rig: &Rig) -> Vec<(Option<u16>, Option<u16>, Verdict, u64)> {
-    let row = |row: &Tallied| {
+    let row = |row: &ServiceCount| {
         let service = row.about.service.map(|service| service.0);
         let server = row.about.server.map(|server| server.0);
         (service, server, row.verdict, row.frames)

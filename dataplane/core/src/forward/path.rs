@@ -13,10 +13,10 @@ use super::{Forwarder, Received};
 use crate::connections::{Flow, Peer};
 use crate::frame::Offload;
 use crate::gate::TxPermit;
-use crate::ifaces::Station;
+use crate::ifaces::L2Peer;
 use crate::rewrite::nat::{self, Translation};
-use crate::rewrite::{self, Plan, Refusal, Route, Tunnel};
-use crate::routes::Server;
+use crate::rewrite::{self, Egress, Plan, Refusal, Tunnel};
+use crate::service_table::Server;
 use crate::wire::ip::Ip;
 use crate::{DropReason, Hop, IfaceId, Interface, Sink, Verdict};
 
@@ -33,8 +33,8 @@ pub(super) const TIME_WAIT: Duration = Duration::from_secs(60);
 
 /// Where packets go, and what is written over their ends.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Way {
-    pub(super) route: Route,
+pub(super) struct Path {
+    pub(super) route: Egress,
     pub(super) translation: Option<Translation>,
 }
 
@@ -49,7 +49,7 @@ pub(super) enum Piece {
 
 impl Forwarder {
     /// The way of a connection from its client to its server.
-    pub(super) fn way(&mut self, flow: Flow, pin: Pin) -> Result<Way, DropReason> {
+    pub(super) fn path(&mut self, flow: Flow, pin: Pin) -> Result<Path, DropReason> {
         self.about.server = Some(pin.server);
         if pin.source_port.is_some() && self.is_outbound(flow) {
             return self.way_in(pin);
@@ -90,8 +90,8 @@ impl Forwarder {
             };
             (Some(mac), mtus)
         };
-        Ok(Way {
-            route: Route {
+        Ok(Path {
+            route: Egress {
                 iface,
                 source,
                 next_hop,
@@ -226,8 +226,8 @@ impl Forwarder {
 
     /// Remembers where a client's packets come from, if its server's answers pass here.
     #[inline(always)]
-    pub(super) fn learn_way_back(&mut self, id: u32, way: &Way, frame: Received) {
-        if (way.translation.is_some() || self.routes.has_callers()) && self.came_directly(frame) {
+    pub(super) fn learn_way_back(&mut self, id: u32, path: &Path, frame: Received) {
+        if (path.translation.is_some() || self.routes.has_callers()) && self.came_directly(frame) {
             self.connections.came_from(id, frame.sender());
         }
     }
@@ -236,19 +236,19 @@ impl Forwarder {
     pub(super) fn route_to_client(
         &mut self,
         client: IpAddr,
-        way_back: Option<Station>,
+        way_back: Option<L2Peer>,
         now: Instant,
-    ) -> Result<Route, DropReason> {
-        let station = match way_back {
-            Some(station) => Some(station),
+    ) -> Result<Egress, DropReason> {
+        let l2_peer = match way_back {
+            Some(l2_peer) => Some(l2_peer),
             None => match self.ifaces.with(client) {
                 Some(iface) => Some(self.ifaces.ours(iface)),
-                None => self.next_station(client, now),
+                None => self.next_l2_peer(client, now),
             },
         };
-        let Station { mac, iface } = station.ok_or(DropReason::NoNeighbour)?;
+        let L2Peer { mac, iface } = l2_peer.ok_or(DropReason::NoNeighbour)?;
         let interface = &self.ifaces.get(iface).interface;
-        Ok(Route {
+        Ok(Egress {
             iface,
             source: interface.mac,
             next_hop: Some(mac),
@@ -259,11 +259,11 @@ impl Forwarder {
     }
 
     /// The next hop to an address as the kernel's routes say; `None`: it has none, or is asked for.
-    fn next_station(&mut self, to: IpAddr, now: Instant) -> Option<Station> {
+    fn next_l2_peer(&mut self, to: IpAddr, now: Instant) -> Option<L2Peer> {
         let Hop { iface, address } = self.routes.next_hop.of(to)?;
         let neighbours = &mut self.ifaces.get_mut(iface).neighbours;
         let mac = neighbours.resolve(address, now)?;
-        Some(Station { mac, iface })
+        Some(L2Peer { mac, iface })
     }
 
     /// Whether a frame came from where the server is. Others may know its address.
@@ -308,21 +308,21 @@ impl Forwarder {
     }
 
     /// Sends a packet on its way, or tells its sender that it is too big.
-    pub(super) fn go<S: Sink>(
+    pub(super) fn transmit<S: Sink>(
         &mut self,
         frame: Received,
         packet: &mut Ip<&mut [u8]>,
-        way: &Way,
+        path: &Path,
         piece: Piece,
         now: Instant,
         permit: &mut TxPermit<'_, S>,
     ) -> Result<Verdict, DropReason> {
-        match rewrite::plan(packet, frame.offload, &way.route) {
+        match rewrite::plan(packet, frame.offload, &path.route) {
             Ok(plan) => {
-                self.send(packet, plan, frame.offload, way, piece, permit)?;
-                Ok(way.route.verdict())
+                self.send(packet, plan, frame.offload, path, piece, permit)?;
+                Ok(path.route.verdict())
             }
-            Err(Refusal::TooBig) => self.too_big(packet, way.route.mtu, frame, now, permit),
+            Err(Refusal::TooBig) => self.too_big(packet, path.route.mtu, frame, now, permit),
             Err(Refusal::Drop(reason)) => Err(reason),
         }
     }
@@ -335,11 +335,11 @@ impl Forwarder {
         packet: &mut Ip<&mut [u8]>,
         plan: Plan,
         offload: Offload,
-        way: &Way,
+        path: &Path,
         piece: Piece,
         permit: &mut TxPermit<'_, S>,
     ) -> Result<(), DropReason> {
-        if let Some(translation) = way.translation {
+        if let Some(translation) = path.translation {
             if !nat::decrement_ttl(packet) {
                 return Err(DropReason::TtlExpired);
             }
@@ -348,20 +348,20 @@ impl Forwarder {
                     Ip::V4(_) => V4_HEADERS,
                     Ip::V6(_) => V6_HEADERS,
                 };
-                let mss = way.route.mtu.saturating_sub(headers);
+                let mss = path.route.mtu.saturating_sub(headers);
                 nat::clamp_mss(packet, mss, offload.checksum);
             }
             let ports = piece == Piece::WithHeader;
             nat::translate(packet, translation, ports, offload.checksum);
         }
         if let Plan::Segments(size) = plan {
-            if rewrite::send_uncut(packet, size, offload.checksum, &way.route, permit) {
+            if rewrite::send_uncut(packet, size, offload.checksum, &path.route, permit) {
                 return Ok(());
             }
         } else {
             rewrite::finish(packet, offload)?;
         }
-        rewrite::send(packet, plan, &way.route, &mut self.identification, permit);
+        rewrite::send(packet, plan, &path.route, &mut self.identification, permit);
         Ok(())
     }
 }

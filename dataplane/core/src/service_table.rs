@@ -19,7 +19,7 @@ const FEW_PORTS: usize = 4;
 
 /// What the installed table says.
 #[derive(Debug, Default)]
-pub(crate) struct Routes {
+pub(crate) struct ServiceTable {
     pub(crate) applied_index: u64,
     pub(crate) vips: Vec<IpAddr>,
     pub(crate) arp_interval: Duration,
@@ -92,7 +92,7 @@ pub(crate) struct Server {
     pub(crate) calls: bool,
 }
 
-impl Routes {
+impl ServiceTable {
     /// Compiles a table; schedulers go on where those of `previous` were, interfaces keep the neighbours they know.
     pub(crate) fn compile(
         table: ForwardingTable,
