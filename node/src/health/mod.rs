@@ -21,7 +21,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use model::command::{Command, Control, Response};
 use model::health::judge::{Judge, REPORT_INTERVAL, Report};
-use model::health::{EventKind, HOST, ScriptStep, Subject};
+use model::health::{CheckTarget, EventKind, HOST, ScriptStep};
 use model::ids::{ConfigNumber, Epoch, NodeId};
 use model::state::Bar;
 use openraft::async_runtime::WatchReceiver;
@@ -70,9 +70,9 @@ pub(crate) struct Shown {
     suspected: BTreeSet<NodeId>,
     /// Why subjects are down by now, and since when for that reason: the log has the first one of
     /// each.
-    pub(crate) reasons: BTreeMap<Subject, (String, u64)>,
+    pub(crate) reasons: BTreeMap<CheckTarget, (String, u64)>,
     /// Subjects of which no ATM has a word.
-    pub(crate) unchecked: BTreeSet<Subject>,
+    pub(crate) unchecked: BTreeSet<CheckTarget>,
 }
 
 /// A reason without the number of ATMs that say so: another number is no other reason.
@@ -93,7 +93,7 @@ impl HealthView {
     }
 
     /// Notes what is down, and why.
-    fn note_reasons(&self, mut down: BTreeMap<Subject, String>, at_ms: u64) {
+    fn note_reasons(&self, mut down: BTreeMap<CheckTarget, String>, at_ms: u64) {
         let reasons = &mut self.lock().reasons;
         reasons.retain(|subject, (known, _)| match down.remove(subject) {
             Some(reason) if without_number(&reason) == without_number(known) => {
@@ -167,7 +167,7 @@ pub(crate) struct Health {
 /// What a proposal was about, so that it is not made twice at once.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum About {
-    Subject(Subject),
+    CheckTarget(CheckTarget),
     Run(u64),
     Ownership(Epoch),
     Blocks,
@@ -182,7 +182,7 @@ struct Task {
     probes: Probes,
     scripts: Scripts,
     /// Everything that is checked, and how long a report about it is fresh.
-    fresh_for: BTreeMap<Subject, Duration>,
+    fresh_for: BTreeMap<CheckTarget, Duration>,
     /// Since when no server answers this ATM.
     dark_since: Option<tokio::time::Instant>,
     /// No server has answered this ATM for long, or they answer others only.
@@ -196,7 +196,7 @@ struct Task {
     judging: Option<(Here, Judge)>,
     announced: Option<Epoch>,
     /// What was found when it was judged last, and for want of room is not proposed yet.
-    news: BTreeMap<Subject, (bool, String)>,
+    news: BTreeMap<CheckTarget, (bool, String)>,
     proposals: FuturesUnordered<Proposal>,
     proposed: BTreeSet<About>,
     /// The report under way.
@@ -360,7 +360,7 @@ impl Task {
         let is_dark = self.probes.sees_nothing() && self.is_in_the_dark;
         let why = is_dark.then(|| "no server answers it".to_owned());
         self.health.local_node.readiness.lacks(Need::Servers, why);
-        let mut reasons = BTreeMap::<&str, Vec<&Subject>>::new();
+        let mut reasons = BTreeMap::<&str, Vec<&CheckTarget>>::new();
         for (subject, reason) in self.probes.unable() {
             reasons.entry(reason).or_default().push(subject);
         }
@@ -371,7 +371,7 @@ impl Task {
             )
         });
         let sentences = self.health.machine.read(|state| {
-            let sentence = |(reason, subjects): (&str, Vec<&Subject>)| {
+            let sentence = |(reason, subjects): (&str, Vec<&CheckTarget>)| {
                 let first = subjects.first()?;
                 let server = &state.servers().get(&first.server)?.name;
                 let what = match first.service.as_str() {
@@ -433,7 +433,7 @@ impl Task {
         while self.proposals.len() < PROPOSALS_MAX
             && let Some((subject, (healthy, reason))) = self.news.pop_first()
         {
-            let about = About::Subject(subject.clone());
+            let about = About::CheckTarget(subject.clone());
             let verdict = Control::Verdict {
                 epoch: here.epoch,
                 subject,
@@ -602,7 +602,7 @@ impl Task {
             self.announced = Some(*epoch);
         }
         self.scripts_are_due = true;
-        if let About::Subject(_) = about {
+        if let About::CheckTarget(_) = about {
             // What was not accepted may still be true, and the reports may say something else by now.
             self.judgement.call();
         }

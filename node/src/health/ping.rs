@@ -8,7 +8,7 @@ use std::time::Duration;
 use surge_ping::{Client, Config, ICMP, PingIdentifier, PingSequence, SurgeError};
 use tracing::warn;
 
-use super::transaction::Trouble;
+use super::transaction::CheckError;
 
 /// About as much as ping(8) sends.
 const PAYLOAD: &[u8] = b"cluster router health check; an answer is all it asks";
@@ -22,9 +22,11 @@ pub(super) struct Pinger {
 
 impl Pinger {
     /// Whether `address` answers within `timeout`.
-    pub(super) async fn ping(&self, address: IpAddr, timeout: Duration) -> Result<(), Trouble> {
+    pub(super) async fn ping(&self, address: IpAddr, timeout: Duration) -> Result<(), CheckError> {
         let Some(client) = self.socket(address) else {
-            return Err(Trouble::Here("it may not ping (CAP_NET_RAW?)".to_owned()));
+            return Err(CheckError::Here(
+                "it may not ping (CAP_NET_RAW?)".to_owned(),
+            ));
         };
         // Answers are told apart by these, and by the address: one that comes after its time is not the next one's, and two `Server`
         // lines may have one address. A number comes again when the timeout of its last ping is long over.
@@ -36,12 +38,12 @@ impl Pinger {
             Ok(_answer) => Ok(()),
             Err(SurgeError::Timeout { .. }) => {
                 let why = format!("no answer to a ping in {timeout:?}");
-                Err(Trouble::There(why))
+                Err(CheckError::There(why))
             }
             Err(SurgeError::IOError(error)) if agents::is_of_this_host(&error) => {
-                Err(Trouble::Here(format!("ping: {error}")))
+                Err(CheckError::Here(format!("ping: {error}")))
             }
-            Err(error) => Err(Trouble::There(format!("ping: {error}"))),
+            Err(error) => Err(CheckError::There(format!("ping: {error}"))),
         }
     }
 
@@ -74,6 +76,6 @@ mod tests {
         let (one, other) = tokio::join!(ping(), ping());
         // Whoever may not open the socket has no word about either.
         assert_eq!(one, other);
-        assert!(!matches!(one, Err(Trouble::There(_))), "{one:?}");
+        assert!(!matches!(one, Err(CheckError::There(_))), "{one:?}");
     }
 }

@@ -7,14 +7,14 @@ use std::time::Duration;
 use dataplane::Clock;
 use model::Instant;
 use model::health::judge::{Report, Streak};
-use model::health::{Subject, Target};
+use model::health::{CheckTarget, Target};
 use model::ids::ServerId;
 use model::server::GONE;
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::MissedTickBehavior;
 
-use super::transaction::{Checks, Past, Trouble, phase};
+use super::transaction::{CheckError, Checks, Past, phase};
 use crate::forwarding::dataplane::Dataplane;
 
 /// Results that wait to be noted; a full channel makes checks wait.
@@ -22,10 +22,10 @@ const RESULTS_MAX: usize = 256;
 
 /// What one check found.
 pub(super) struct Result {
-    subject: Subject,
+    subject: CheckTarget,
     /// Of which this is a result: a subject that is checked another way now has another target.
     target: Target,
-    outcome: std::result::Result<(), Trouble>,
+    outcome: std::result::Result<(), CheckError>,
 }
 
 /// The tasks, and what they have found.
@@ -34,10 +34,10 @@ pub(super) struct Probes {
     /// Part of the seed of when checks come: those of several ATMs do not come together.
     me: u64,
     tasks: JoinSet<()>,
-    running: BTreeMap<Subject, (Target, AbortHandle)>,
-    found: BTreeMap<Subject, Found>,
+    running: BTreeMap<CheckTarget, (Target, AbortHandle)>,
+    found: BTreeMap<CheckTarget, Found>,
     /// What this ATM cannot check, and why.
-    unable: BTreeMap<Subject, String>,
+    unable: BTreeMap<CheckTarget, String>,
     sender: mpsc::Sender<Result>,
     results: mpsc::Receiver<Result>,
     clock: Arc<dyn Clock>,
@@ -67,7 +67,7 @@ impl Probes {
     }
 
     /// Checks these from now on. What is checked as before goes on as before.
-    pub(super) fn follow(&mut self, targets: &BTreeMap<Subject, Target>) {
+    pub(super) fn follow(&mut self, targets: &BTreeMap<CheckTarget, Target>) {
         let vips = targets.values().filter_map(|target| target.vip);
         self.checks.keep(&vips.collect());
         let (found, unable) = (&mut self.found, &mut self.unable);
@@ -118,9 +118,9 @@ impl Probes {
         }
         let outcome = match outcome {
             Ok(()) => Ok(()),
-            Err(Trouble::There(reason) | Trouble::Silent(reason)) => Err(reason),
+            Err(CheckError::There(reason) | CheckError::Silent(reason)) => Err(reason),
             // Its last word grows old, and then it has none.
-            Err(Trouble::Here(reason)) => {
+            Err(CheckError::Here(reason)) => {
                 self.unable.insert(subject, reason);
                 return false;
             }
@@ -155,14 +155,14 @@ impl Probes {
     }
 
     /// What this ATM cannot check, and why.
-    pub(super) fn unable(&self) -> &BTreeMap<Subject, String> {
+    pub(super) fn unable(&self) -> &BTreeMap<CheckTarget, String> {
         &self.unable
     }
 
     /// What this ATM says of everything that it has a word about. Of servers that are `gone` it knows without a check.
     pub(super) fn reports(&self, gone: &BTreeSet<ServerId>) -> Vec<Report> {
         let now = self.clock.now();
-        let word = |subject: &Subject| {
+        let word = |subject: &CheckTarget| {
             let found = self.found.get(subject);
             let passes = found.and_then(|found| found.streak.up());
             let (up, age, reason) = match (found, passes) {
@@ -189,7 +189,7 @@ impl Probes {
 /// Checks one subject until the task is aborted.
 async fn check_for_ever(
     checks: Checks,
-    subject: Subject,
+    subject: CheckTarget,
     target: Target,
     first: Duration,
     results: mpsc::Sender<Result>,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use model::health::judge::Report;
-use model::health::{Subject, TEXT_BYTES_MAX};
+use model::health::{CheckTarget, TEXT_BYTES_MAX};
 use model::ids::{ConfigNumber, NodeId, ServerId};
 use prost::bytes::Bytes;
 use proto::peer::v1;
@@ -59,7 +59,7 @@ pub(super) fn to_wire(
 pub(super) fn from_wire(report: v1::ReportHealthRequest) -> Arrived {
     let observations = report.observations.into_iter();
     let reports = observations.filter_map(|observation| {
-        let subject = Subject {
+        let subject = CheckTarget {
             server: ServerId(u16::try_from(observation.server).ok()?),
             service: observation.service,
             vip: match observation.vip.as_str() {
@@ -99,9 +99,9 @@ mod tests {
     #[test]
     fn what_is_sent_arrives() {
         let report = Report {
-            subject: Subject {
+            subject: CheckTarget {
                 vip: Some([10, 1, 0, 100].into()),
-                ..Subject::new(ServerId(7), "web")
+                ..CheckTarget::new(ServerId(7), "web")
             },
             up: false,
             age: Duration::from_millis(1_500),

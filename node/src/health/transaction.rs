@@ -112,7 +112,7 @@ pub(super) struct Past {
 
 /// Why a check did not pass.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Trouble {
+pub(super) enum CheckError {
     /// The service does not work, for this reason.
     There(String),
     /// The same, and nothing came from there, not even a refusal.
@@ -141,7 +141,7 @@ impl Checks {
     }
 
     /// Checks once. Waiting for a turn is not the server's time.
-    pub(super) async fn check(&self, target: &Target, past: &mut Past) -> Result<(), Trouble> {
+    pub(super) async fn check(&self, target: &Target, past: &mut Past) -> Result<(), CheckError> {
         let (time, begun) = (target.timeout, Instant::now());
         let is_slow = &mut past.is_slow;
         // A server on this host is not reached over the wire.
@@ -173,20 +173,20 @@ impl Checks {
                 self.came_back(target, vip);
                 Ok(())
             }
-            (Err(Trouble::There(why)), Ok(())) => {
+            (Err(CheckError::There(why)), Ok(())) => {
                 past.fails_since = None;
                 self.came_back(target, vip);
                 Err(only_at_its_own(target, vip, &why))
             }
-            (Err(Trouble::Silent(why)), Ok(())) => {
+            (Err(CheckError::Silent(why)), Ok(())) => {
                 let since = *past.fails_since.get_or_insert(begun);
                 self.silent_at_vip(target, vip, &why, since)
             }
-            (Err(Trouble::There(_) | Trouble::Silent(_)), own) => {
+            (Err(CheckError::There(_) | CheckError::Silent(_)), own) => {
                 past.fails_since = None;
                 own
             }
-            (Err(here @ Trouble::Here(_)), _) => Err(here),
+            (Err(here @ CheckError::Here(_)), _) => Err(here),
         }
     }
 
@@ -207,7 +207,7 @@ impl Checks {
         vip: IpAddr,
         why: &str,
         since: Instant,
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), CheckError> {
         let method = target.method.as_str();
         let is_way_open = self.way_to(target, vip).is_some();
         let mut path = self.path.lock().unwrap_or_else(PoisonError::into_inner);
@@ -292,7 +292,7 @@ impl Checks {
         vip: Option<(IpAddr, IpAddr)>,
         time: Duration,
         is_slow: &mut bool,
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), CheckError> {
         let (port, protocol) = match &target.check {
             // All pings share a socket.
             Check::Ping => return self.pinger.ping(target.address, time).await,
@@ -305,17 +305,18 @@ impl Checks {
                 if let Some(path) = login(&target.check) {
                     // Read each time: a new password needs no new configuration.
                     let found = Login::read(Path::new(path));
-                    let found = found
-                        .map_err(|error| Trouble::Here(format!("agent-login={path}: {error}")))?;
+                    let found = found.map_err(|error| {
+                        CheckError::Here(format!("agent-login={path}: {error}"))
+                    })?;
                     options.login = Some(found);
                 }
                 options.known_as = vip.map(|(vip, _)| vip);
                 let check = agents::check_within(agent, &at, &options, time);
                 let done = self.own.within(time, is_slow, check).await;
                 done.map_err(|failure| match failure.is_of_this_host() {
-                    true => Trouble::Here(failure.to_string()),
-                    false if failure.was_answered() => Trouble::There(failure.to_string()),
-                    false => Trouble::Silent(failure.to_string()),
+                    true => CheckError::Here(failure.to_string()),
+                    false if failure.was_answered() => CheckError::There(failure.to_string()),
+                    false => CheckError::Silent(failure.to_string()),
                 })
             }
             Means::Program(Program { path, user }) => {
@@ -325,10 +326,10 @@ impl Checks {
                 let ended = self.programs.within(time, is_slow, run).await;
                 match &ended {
                     _ if ended.is_healthy() => Ok(()),
-                    Ended::NotStarted(_) => Err(Trouble::Here(format!("{path} {ended}"))),
+                    Ended::NotStarted(_) => Err(CheckError::Here(format!("{path} {ended}"))),
                     Ended::Exited { .. } | Ended::Signalled { .. } | Ended::TimedOut { .. } => {
                         // What it has seen only the program knows.
-                        Err(Trouble::Silent(format!("{path}: {ended}")))
+                        Err(CheckError::Silent(format!("{path}: {ended}")))
                     }
                 }
             }
@@ -337,10 +338,10 @@ impl Checks {
 }
 
 /// The daemon works, and clients do not reach it.
-fn only_at_its_own(target: &Target, vip: IpAddr, why: &str) -> Trouble {
+fn only_at_its_own(target: &Target, vip: IpAddr, why: &str) -> CheckError {
     let method = target.method.as_str();
     let why = format!("answers at its own address, not at {vip} by {method}: {why}");
-    Trouble::There(why)
+    CheckError::There(why)
 }
 
 /// A service as agents and scripts are told of it.
@@ -596,7 +597,7 @@ mod tests {
             .check(&local(check, None), &mut Past::default())
             .await;
         assert!(
-            matches!(&outcome, Err(Trouble::Here(why)) if why.starts_with("agent-login=/does/not/exist: No such file")),
+            matches!(&outcome, Err(CheckError::Here(why)) if why.starts_with("agent-login=/does/not/exist: No such file")),
             "{outcome:?}"
         );
     }
@@ -610,7 +611,7 @@ mod tests {
             .check(&local(check, None), &mut Past::default())
             .await;
         assert!(
-            matches!(&outcome, Err(Trouble::Here(why)) if why.contains("/does/not/exist cannot be started")),
+            matches!(&outcome, Err(CheckError::Here(why)) if why.contains("/does/not/exist cannot be started")),
             "{outcome:?}"
         );
     }

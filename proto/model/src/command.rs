@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::Prefix;
 use crate::blocks::{BLOCKS_MAX, Block};
 use crate::connections::{BadRecord, CHANGE_LEN, ConnectionChange, ConnectionKey};
-use crate::health::{EventKind, Order, OverrideKey, ScriptStep, Subject};
+use crate::health::{CheckTarget, EventKind, Order, OverrideKey, ScriptStep};
 use crate::ids::{ConfigNumber, Epoch, NodeId};
 use crate::level::{Level, UnknownLevel};
 use crate::revoked::{REVOKED_MAX, Revoked};
@@ -107,7 +107,7 @@ pub enum Control {
         /// Its ownership.
         epoch: Epoch,
         /// What is judged.
-        subject: Subject,
+        subject: CheckTarget,
         /// Whether it passes its checks.
         healthy: bool,
         /// Milliseconds since 1970 by the proposer's wall clock.

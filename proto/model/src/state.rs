@@ -12,7 +12,7 @@ use crate::Prefix;
 use crate::blocks::Block;
 use crate::command::{Command, Control, Refusal, Response};
 use crate::connections::ConnectionTable;
-use crate::health::{EventKind, Health, Subject, Verdict};
+use crate::health::{CheckTarget, EventKind, Health, Verdict};
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::level::Level;
 use crate::numbering::{Numbered, keeps_number, renumber};
@@ -45,7 +45,7 @@ pub struct State {
     pub(crate) servers: BTreeMap<ServerId, ServerEntry>,
     pub(crate) services: BTreeMap<VirtualServiceId, ServiceEntry>,
     /// What fails its checks; only of what the configuration knows.
-    pub(crate) down: BTreeSet<Subject>,
+    pub(crate) down: BTreeSet<CheckTarget>,
     pub(crate) health: Health,
     pub(crate) blocks: BTreeMap<Prefix, Block>,
     pub(crate) revoked: BTreeMap<String, Revoked>,

@@ -17,13 +17,13 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Code, Status};
 use tonic_types::StatusExt;
 use tracing::info;
 use trust::{Keys, Role};
 
 use super::Web;
-use super::http::{self, Answer, Question, READ_MAX};
+use super::http::{self, READ_MAX, Request, Response};
 use crate::cluster::rpc::access::Session;
 use crate::host::{Caller, listener};
 
@@ -83,7 +83,7 @@ impl Web {
         .await;
     }
 
-    async fn answer(&self, question: Question, from: IpAddr, certified: Certified<'_>) -> Answer {
+    async fn answer(&self, question: Request, from: IpAddr, certified: Certified<'_>) -> Response {
         let path = question.uri().path().to_owned();
         if let Some((_, kind, text)) = FILES.iter().find(|(name, ..)| *name == path) {
             return http::answer(StatusCode::OK, kind, *text);
@@ -118,7 +118,7 @@ impl Web {
 
     async fn log_in(
         &self,
-        question: Question,
+        question: Request,
         from: IpAddr,
         certified: Certified<'_>,
     ) -> Result<String, Status> {
@@ -147,7 +147,7 @@ impl Web {
     }
 
     /// Another site can point its own name at this host (DNS rebinding).
-    fn is_own_host(&self, question: &Question) -> bool {
+    fn is_own_host(&self, question: &Request) -> bool {
         let host = question.headers().get(header::HOST);
         let host = host.and_then(|host| Authority::try_from(host.as_bytes()).ok());
         let host = host
@@ -161,7 +161,7 @@ impl Web {
         &self,
         session: &Session,
         method: &str,
-        question: Question,
+        question: Request,
     ) -> Result<String, Status> {
         let call = async {
             let most = if method == "ApplyConfig" {
@@ -181,7 +181,7 @@ impl Web {
                 "OrderServer" => print(admin.order_server(parse(body)?).await?),
                 "ListEvents" => {
                     let mut pages = admin.list_events(parse(body)?).await?.into_inner();
-                    print(Response::new(pages.next().await.transpose()?))
+                    print(tonic::Response::new(pages.next().await.transpose()?))
                 }
                 _ => Err(Status::unimplemented("the console has no such call")),
             }
@@ -200,7 +200,7 @@ fn no_session() -> Status {
     )
 }
 
-async fn body(question: Question, most: usize) -> Result<Bytes, Status> {
+async fn body(question: Request, most: usize) -> Result<Bytes, Status> {
     match timeout(READ_MAX, Limited::new(question.into_body(), most).collect()).await {
         Ok(Ok(body)) => Ok(body.to_bytes()),
         Ok(Err(_)) | Err(_) => Err(Status::invalid_argument(format!(
@@ -209,12 +209,12 @@ async fn body(question: Question, most: usize) -> Result<Bytes, Status> {
     }
 }
 
-fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<Request<T>, Status> {
-    let message = serde_json::from_slice(body).map(Request::new);
+fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<tonic::Request<T>, Status> {
+    let message = serde_json::from_slice(body).map(tonic::Request::new);
     message.map_err(|error| Status::invalid_argument(error.to_string()))
 }
 
-fn print(answer: Response<impl Serialize>) -> Result<String, Status> {
+fn print(answer: tonic::Response<impl Serialize>) -> Result<String, Status> {
     serde_json::to_string(answer.get_ref()).map_err(|error| Status::internal(error.to_string()))
 }
 

@@ -7,11 +7,11 @@ use std::pin::pin;
 use std::time::Duration;
 
 use http_body_util::Full;
+use hyper::StatusCode;
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{self, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
@@ -48,8 +48,8 @@ pub(super) const TEXT: &str = "text/plain; charset=utf-8";
 const POLICY: &str =
     "default-src 'self'; img-src 'self' data:; frame-ancestors 'none'; base-uri 'none'";
 
-pub(super) type Question = Request<Incoming>;
-pub(super) type Answer = Response<Full<Bytes>>;
+pub(super) type Request = hyper::Request<Incoming>;
+pub(super) type Response = hyper::Response<Full<Bytes>>;
 
 /// Runs `visit` for each connection that `rules` allow and that there is room for.
 pub(super) async fn accept<F>(
@@ -86,9 +86,9 @@ where
 }
 
 /// Answers the requests of one connection.
-pub(super) async fn serve<F: Future<Output = Answer>>(
+pub(super) async fn serve<F: Future<Output = Response>>(
     stream: impl AsyncRead + AsyncWrite + Unpin,
-    answer: impl Fn(Question) -> F,
+    answer: impl Fn(Request) -> F,
 ) {
     let service = service_fn(|question| {
         let answer = answer(question);
@@ -119,7 +119,7 @@ pub(super) async fn in_turn<T>(turn: &Mutex<Option<Instant>>, work: impl Future<
     done
 }
 
-pub(super) fn answer(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> Answer {
+pub(super) fn answer(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> Response {
     let mut answer = Response::new(Full::new(body.into()));
     *answer.status_mut() = status;
     let headers = [

@@ -24,7 +24,7 @@ use crate::cluster::rpc::access::{Access, Sessions};
 use crate::host::Host;
 use crate::rules::Rules;
 use crate::settings::Settings;
-use http::{Answer, Question};
+use http::{Request, Response};
 
 const METRICS_PORT: u16 = 9410;
 /// Where TurboLinux Cluster Server had its console.
@@ -130,7 +130,7 @@ impl Web {
         }
     }
 
-    async fn probe(&self, question: Question) -> Answer {
+    async fn probe(&self, question: Request) -> Response {
         let ok = |()| "ok\n".to_owned();
         let (kind, answer) = match question.uri().path() {
             "/metrics" => (

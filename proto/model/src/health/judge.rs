@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::{Subject, bounded};
+use super::{CheckTarget, bounded};
 use crate::Instant;
 use crate::ids::NodeId;
 
@@ -63,7 +63,7 @@ impl Streak {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
     /// What is meant.
-    pub subject: Subject,
+    pub subject: CheckTarget,
     /// Whether it passes the checks.
     pub up: bool,
     /// How long ago the last check of it ended.
@@ -86,14 +86,14 @@ struct Seen {
 #[derive(Clone, Debug)]
 pub struct Judge {
     began: Instant,
-    atms: BTreeMap<NodeId, BTreeMap<Subject, Seen>>,
+    atms: BTreeMap<NodeId, BTreeMap<CheckTarget, Seen>>,
 }
 
 /// What the reports come to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Judgement {
     /// Subjects of which a majority says the same, whether that is `up`, and why.
-    pub verdicts: BTreeMap<Subject, (bool, String)>,
+    pub verdicts: BTreeMap<CheckTarget, (bool, String)>,
     /// ATMs that see everything down while others see some of it up.
     pub suspected: BTreeSet<NodeId>,
     /// Those of them that have certainly lost their own way: each failed to reach what another ATM
@@ -101,7 +101,7 @@ pub struct Judgement {
     /// later that the first has come back.
     pub cut_off: BTreeSet<NodeId>,
     /// Subjects of which no ATM has a word, though each has had the time to check them.
-    pub unchecked: BTreeSet<Subject>,
+    pub unchecked: BTreeSet<CheckTarget>,
 }
 
 impl Judge {
@@ -142,14 +142,14 @@ impl Judge {
     #[must_use]
     pub fn judge(
         &self,
-        subjects: &BTreeMap<Subject, Duration>,
+        subjects: &BTreeMap<CheckTarget, Duration>,
         atms: usize,
         now: Instant,
     ) -> Judgement {
         if self.atms.len() * 2 <= atms && now < self.began + GRACE {
             return Judgement::default();
         }
-        let fresh: BTreeMap<NodeId, BTreeMap<&Subject, &Seen>> = self
+        let fresh: BTreeMap<NodeId, BTreeMap<&CheckTarget, &Seen>> = self
             .atms
             .iter()
             .map(|(atm, reports)| {
@@ -202,7 +202,7 @@ impl Judge {
 
 /// The ATMs that see everything down, while another one sees some of it up. What no ATM reaches proves
 /// nothing, and may be all that a new one has had the time to check.
-fn in_the_dark(fresh: &BTreeMap<NodeId, BTreeMap<&Subject, &Seen>>) -> BTreeSet<NodeId> {
+fn in_the_dark(fresh: &BTreeMap<NodeId, BTreeMap<&CheckTarget, &Seen>>) -> BTreeSet<NodeId> {
     let told = fresh.iter().filter(|(_, reports)| !reports.is_empty());
     let (dark, light): (Vec<_>, Vec<_>) =
         told.partition(|(_, reports)| reports.values().all(|seen| !seen.up));
@@ -210,7 +210,7 @@ fn in_the_dark(fresh: &BTreeMap<NodeId, BTreeMap<&Subject, &Seen>>) -> BTreeSet<
         return BTreeSet::new();
     }
     let dark = dark.into_iter();
-    let is_up = |subject: &&Subject| {
+    let is_up = |subject: &&CheckTarget| {
         let mut seen = light.iter().filter_map(|(_, reports)| reports.get(subject));
         seen.any(|seen| seen.up)
     };
@@ -220,8 +220,8 @@ fn in_the_dark(fresh: &BTreeMap<NodeId, BTreeMap<&Subject, &Seen>>) -> BTreeSet<
 }
 
 /// Whether `atm` failed to reach something that another ATM reached before and after.
-fn is_cut_off(fresh: &BTreeMap<NodeId, BTreeMap<&Subject, &Seen>>, atm: NodeId) -> bool {
-    let failed = |subject: &Subject| {
+fn is_cut_off(fresh: &BTreeMap<NodeId, BTreeMap<&CheckTarget, &Seen>>, atm: NodeId) -> bool {
+    let failed = |subject: &CheckTarget| {
         let seen = fresh.get(&atm)?.get(subject)?;
         (!seen.up).then_some(seen.at)
     };
@@ -237,8 +237,8 @@ mod tests {
 
     const FRESH: Duration = Duration::from_secs(10);
 
-    fn subject(number: u16) -> Subject {
-        Subject::new(ServerId(number), "web")
+    fn subject(number: u16) -> CheckTarget {
+        CheckTarget::new(ServerId(number), "web")
     }
 
     /// Reports of one ATM: `+` up, `-` down, `.` nothing, by subject.

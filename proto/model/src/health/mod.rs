@@ -23,12 +23,12 @@ pub(crate) use verdicts::Verdict;
 
 use crate::ids::ServerId;
 
-/// The service name that stands for a server itself, in a [`Subject`].
+/// The service name that stands for a server itself, in a [`CheckTarget`].
 pub const HOST: &str = "";
 
 /// What is checked and judged.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Subject {
+pub struct CheckTarget {
     /// The server.
     pub server: ServerId,
     /// The name of one of its services, or [`HOST`].
@@ -37,7 +37,7 @@ pub struct Subject {
     pub vip: Option<IpAddr>,
 }
 
-impl Subject {
+impl CheckTarget {
     /// The server itself, by [`HOST`], or a service at its own address.
     pub fn new(server: ServerId, service: impl Into<String>) -> Self {
         Self {
@@ -61,7 +61,7 @@ pub struct Finding {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Health {
     /// Why each subject that is down is; one from before reasons were kept has none.
-    pub(crate) findings: BTreeMap<Subject, Finding>,
+    pub(crate) findings: BTreeMap<CheckTarget, Finding>,
     /// What operators ordered.
     pub(crate) overrides: BTreeMap<OverrideKey, Override>,
     pub(crate) events: Events,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::{HOST, Subject};
+use super::{CheckTarget, HOST};
 use crate::ids::ServerId;
 use crate::state::State;
 use conf::{Agent, AgentOptions, CheckTls, ForwardingMethod, Program, Protocol, ServerPool};
@@ -63,13 +63,13 @@ impl Target {
 impl State {
     /// Everything that is checked.
     #[must_use]
-    pub fn targets(&self) -> BTreeMap<Subject, Target> {
+    pub fn targets(&self) -> BTreeMap<CheckTarget, Target> {
         let servers = self.servers.keys();
         servers.flat_map(|id| self.targets_of(*id)).collect()
     }
 
     /// What is checked of one server. One in several pools is checked as the first of them says.
-    pub(crate) fn targets_of(&self, id: ServerId) -> BTreeMap<Subject, Target> {
+    pub(crate) fn targets_of(&self, id: ServerId) -> BTreeMap<CheckTarget, Target> {
         let mut found = BTreeMap::new();
         let known = self.servers.get(&id).filter(|known| known.configured);
         let (Some(known), Some(current)) = (known, &self.current) else {
@@ -108,7 +108,7 @@ impl State {
                 rise: pool.rise,
                 fall: pool.fall,
             };
-            found.insert(Subject::new(id, HOST), target);
+            found.insert(CheckTarget::new(id, HOST), target);
         }
         let checked = config
             .services
@@ -145,7 +145,7 @@ impl State {
                 rise: pool.rise,
                 fall: pool.fall,
             };
-            let subject = Subject::new(id, &service.name);
+            let subject = CheckTarget::new(id, &service.name);
             if vips.is_empty() {
                 found.insert(subject, target);
                 continue;

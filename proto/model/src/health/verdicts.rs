@@ -3,20 +3,20 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use super::{EventKind, Events, Finding, HOST, Health, Mode, Subject, bounded};
+use super::{CheckTarget, EventKind, Events, Finding, HOST, Health, Mode, bounded};
 use crate::command::{Refusal, Response};
 use crate::ids::{Epoch, ServerId, VirtualServiceId};
 use crate::state::{ServiceEntry, State};
 use conf::{OnDown, ServerPool, Service};
 
 /// Whether a subject is asked at the address of this virtual service.
-fn is_at(subject: &Subject, service: &ServiceEntry) -> bool {
+fn is_at(subject: &CheckTarget, service: &ServiceEntry) -> bool {
     subject.vip.is_none_or(|vip| vip == service.vip)
 }
 
 /// A verdict of the active ATM.
 pub(crate) struct Verdict {
-    pub(crate) subject: Subject,
+    pub(crate) subject: CheckTarget,
     pub(crate) healthy: bool,
     pub(crate) at_ms: u64,
     pub(crate) reason: String,
@@ -29,19 +29,19 @@ impl State {
     }
 
     /// Whether a subject fails its checks.
-    pub fn is_down(&self, subject: &Subject) -> bool {
+    pub fn is_down(&self, subject: &CheckTarget) -> bool {
         self.down.contains(subject)
     }
 
     /// Where a server, by [`HOST`], or a service of it fails first, and why; `None`: nowhere.
-    pub fn finding(&self, server: ServerId, service: &str) -> Option<(&Subject, Finding)> {
+    pub fn finding(&self, server: ServerId, service: &str) -> Option<(&CheckTarget, Finding)> {
         let subject = self.failures(server, service).next()?;
         let finding = self.health.findings.get(subject).cloned();
         Some((subject, finding.unwrap_or_default()))
     }
 
     /// Seldom more than a few are down, and looking for them costs no allocation.
-    fn failures(&self, server: ServerId, service: &str) -> impl Iterator<Item = &Subject> {
+    fn failures(&self, server: ServerId, service: &str) -> impl Iterator<Item = &CheckTarget> {
         let down = self.down.iter();
         down.filter(move |down| down.server == server && down.service == service)
     }
@@ -272,7 +272,7 @@ impl State {
         Ok(Response::Health(true))
     }
 
-    fn set_down(&mut self, subject: Subject, down: bool) -> bool {
+    fn set_down(&mut self, subject: CheckTarget, down: bool) -> bool {
         if down {
             self.down.insert(subject)
         } else {

@@ -10,7 +10,7 @@ use super::{Malformed, Named, Stored, nanos, required, small};
 use crate::Prefix;
 use crate::blocks::Block;
 use crate::command::Control;
-use crate::health::{Order, OverrideKey, ScriptStep, Subject};
+use crate::health::{CheckTarget, Order, OverrideKey, ScriptStep};
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId};
 use crate::revoked::Revoked;
 use crate::state::{ConfigVersion, MemberEntry};
@@ -328,18 +328,18 @@ impl Stored for ConfigVersion {
     }
 }
 
-impl Stored for Subject {
-    type Form = store::Subject;
+impl Stored for CheckTarget {
+    type Form = store::CheckTarget;
 
-    fn to_form(&self) -> store::Subject {
-        store::Subject {
+    fn to_form(&self) -> store::CheckTarget {
+        store::CheckTarget {
             server: self.server.0.into(),
             service: self.service.clone(),
             vip: self.vip.map(super::to_bytes),
         }
     }
 
-    fn from_form(form: store::Subject) -> Result<Self, Malformed> {
+    fn from_form(form: store::CheckTarget) -> Result<Self, Malformed> {
         Ok(Self {
             server: ServerId(small(form.server, "server")?),
             service: form.service,

@@ -12,7 +12,7 @@ use super::{
     small, to_bytes,
 };
 use crate::health::{
-    Begun, Event, Events, Finding, Health, Mode, Override, OverrideKey, ScriptRun, Subject,
+    Begun, CheckTarget, Event, Events, Finding, Health, Mode, Override, OverrideKey, ScriptRun,
 };
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::level::Level;
@@ -109,7 +109,7 @@ impl Stored for State {
                 since_ms: found.since_ms,
                 reason: found.reason,
             };
-            Ok((required::<Subject>(found.subject, "subject")?, finding))
+            Ok((required::<CheckTarget>(found.subject, "subject")?, finding))
         });
         let mut state = Self {
             level: Level(small(form.format_level, "format_level")?),
@@ -126,7 +126,7 @@ impl Stored for State {
                 .collect(),
             servers: all(form.servers, server_from)?,
             services: all(form.services, service_from)?,
-            down: from_forms::<Subject>(form.down)?.into_iter().collect(),
+            down: from_forms::<CheckTarget>(form.down)?.into_iter().collect(),
             health: Health {
                 findings: findings.collect::<Result<_, Malformed>>()?,
                 overrides: all(form.overrides, given_from)?,

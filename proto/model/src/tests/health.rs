@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crate::command::{Command, Control, Refusal, Response};
-use crate::health::{EventKind, HOST, Mode, Order, OverrideKey, RUNS_MAX, ScriptStep, Subject};
+use crate::health::{CheckTarget, EventKind, HOST, Mode, Order, OverrideKey, RUNS_MAX, ScriptStep};
 use crate::ids::{Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::state::State;
 
@@ -62,11 +62,11 @@ fn verdict(state: &mut State, server: ServerId, service: &str, healthy: bool) ->
     let subjects = state.targets().into_keys();
     let mut subjects = subjects.filter(|subject| subject.server == server);
     let subject = subjects.find(|subject| subject.service == service);
-    let subject = subject.unwrap_or_else(|| Subject::new(server, service));
+    let subject = subject.unwrap_or_else(|| CheckTarget::new(server, service));
     verdict_of(state, subject, healthy)
 }
 
-fn verdict_of(state: &mut State, subject: Subject, healthy: bool) -> Response {
+fn verdict_of(state: &mut State, subject: CheckTarget, healthy: bool) -> Response {
     let epoch = state.ownership().unwrap().epoch;
     apply(
         state,
@@ -173,9 +173,9 @@ fn a_server_serves_the_vips_at_which_it_answers() {
         *found.unwrap().0
     };
     let (smtp4, smtp6) = (of(vip4, "smtp"), of(vip6, "smtp"));
-    let at = |vip: &str| Subject {
+    let at = |vip: &str| CheckTarget {
         vip: Some(vip.parse().unwrap()),
-        ..Subject::new(S1, "smtp")
+        ..CheckTarget::new(S1, "smtp")
     };
 
     verdict_of(&mut state, at(vip6), false);
@@ -201,7 +201,7 @@ fn a_server_serves_the_vips_at_which_it_answers() {
     assert!(state.is_down(&at("10.0.0.101")));
     let own = FILE.replace("tcp:25 mail", "tcp:25 mail check=server");
     config(&mut state, &own);
-    assert!(state.is_down(&Subject::new(S1, "smtp")));
+    assert!(state.is_down(&CheckTarget::new(S1, "smtp")));
 }
 
 #[test]
@@ -217,7 +217,7 @@ fn what_is_not_checked_gets_no_verdict() {
     }
     let late = Control::Verdict {
         epoch: Epoch(9),
-        subject: Subject::new(S1, "smtp"),
+        subject: CheckTarget::new(S1, "smtp"),
         healthy: false,
         at_ms: 0,
         reason: String::new(),
@@ -444,9 +444,9 @@ fn everything_is_checked_as_its_pool_says() {
         ]
     );
     let vip = Some([10, 0, 0, 100].into());
-    let smtp = &targets[&Subject {
+    let smtp = &targets[&CheckTarget {
         vip,
-        ..Subject::new(S1, "smtp")
+        ..CheckTarget::new(S1, "smtp")
     }];
     assert_eq!(
         (

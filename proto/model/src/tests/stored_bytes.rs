@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::blocks::Block;
 use crate::command::{Command, Control, Response};
 use crate::connections::{ConnectionChange, ConnectionKey, Pin};
-use crate::health::{EventKind, HOST, Order, OverrideKey, ScriptStep, Subject};
+use crate::health::{CheckTarget, EventKind, HOST, Order, OverrideKey, ScriptStep};
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::level::Level;
 use crate::revoked::Revoked;
@@ -103,9 +103,9 @@ fn commands() -> Vec<(&'static str, Command)> {
     };
     let verdict = |server, service: &str| Control::Verdict {
         epoch,
-        subject: Subject {
+        subject: CheckTarget {
             vip: (server == 3).then_some([10, 1, 0, 100].into()),
-            ..Subject::new(ServerId(server), service)
+            ..CheckTarget::new(ServerId(server), service)
         },
         healthy: false,
         at_ms: 1_000,

@@ -9,7 +9,7 @@ use crate::Prefix;
 use crate::blocks::Block;
 use crate::command::{Command, Control};
 use crate::connections::{ConnectionChange, ConnectionKey, Pin};
-use crate::health::{EventKind, HOST, Order, OverrideKey, ScriptStep, Subject};
+use crate::health::{CheckTarget, EventKind, HOST, Order, OverrideKey, ScriptStep};
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::level::Level;
 use crate::revoked::Revoked;
@@ -288,13 +288,13 @@ fn service_name(service: usize) -> String {
 }
 
 /// A service of a server at one of its addresses, or what is never checked.
-fn subject(state: &State, server: ServerId, service: &str, vip: usize) -> Subject {
+fn subject(state: &State, server: ServerId, service: &str, vip: usize) -> CheckTarget {
     let all = state.targets().into_keys();
     let mut found: Vec<_> = all
         .filter(|subject| subject.server == server && subject.service == service)
         .collect();
     match found.len() {
-        0 => Subject::new(server, service),
+        0 => CheckTarget::new(server, service),
         count => found.swap_remove(vip % count),
     }
 }
