@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use model::connections::{ConnectionKey, Pin};
+use model::connections::{Binding, ConnectionKey};
 use model::sticky::StickyKey;
 use tokio::sync::{Semaphore, mpsc};
 
@@ -11,7 +11,7 @@ use tokio::sync::{Semaphore, mpsc};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
     /// A connection is to be opened: replicate it and give it back with `commit` (or `refuse`).
-    Open(ConnectionKey, Pin),
+    Open(ConnectionKey, Binding),
     /// A connection is over: replicate that.
     Close(ConnectionKey),
     /// A sticky client's time is over: replicate that.

@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 use dataplane_bpf::{Kernel, TX_MARK};
 use dataplane_core::{FlowKey, IfaceId, Lease, MacAddr, Sink, Uncut};
 use model::Instant;
-use model::connections::{ConnectionKey, Pin};
+use model::connections::{Binding, ConnectionKey};
 use model::ids::Epoch;
 use model::planted::{self, Bug};
 use model::sticky::StickyKey;
@@ -449,8 +449,8 @@ impl Sink for TxQueue {
         self.gate.as_ref()?.last_use(key).map(Instant::from_nanos)
     }
 
-    fn open(&mut self, key: ConnectionKey, pin: Pin) -> bool {
-        self.tell(Event::Open(key, pin))
+    fn open(&mut self, key: ConnectionKey, binding: Binding) -> bool {
+        self.tell(Event::Open(key, binding))
     }
 
     fn close(&mut self, key: ConnectionKey) -> bool {

@@ -64,7 +64,7 @@ fn obey(orders: &UnixListener, atm: &AtmView) -> Option<()> {
 /// Asks for records like the first one of the table, from other clients. Returns how many a second
 /// were committed.
 fn load(atm: &AtmView, rate: u32, clients: &mut impl Iterator<Item = Ipv4Addr>) -> Option<f64> {
-    let (like, pin) = atm.state(|state, _| state.connections().iter().next())??;
+    let (like, binding) = atm.state(|state, _| state.connections().iter().next())??;
     let (mut events, begun) = (atm.events()?, Instant::now());
     let (mut asked, mut last) = (0, like);
     for (made, client) in (0..rate * SECONDS).zip(clients) {
@@ -75,7 +75,7 @@ fn load(atm: &AtmView, rate: u32, clients: &mut impl Iterator<Item = Ipv4Addr>) 
         let client = client.into();
         let key = ConnectionKey { client, ..like };
         // What finds no room is lost, and missing from the rate.
-        if events.send(Event::Open(key, pin)) {
+        if events.send(Event::Open(key, binding)) {
             (asked, last) = (asked + 1, key);
         }
     }

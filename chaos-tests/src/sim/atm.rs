@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use dataplane_core::{Forwarder, ForwardingTable, Interface, Limits, OtherAtms};
 use model::Instant;
-use model::connections::{ConnectionChange, ConnectionKey, ConnectionTable, Pin};
+use model::connections::{Binding, ConnectionChange, ConnectionKey, ConnectionTable};
 use model::ids::{Epoch, NodeId, ServerId};
 use model::lease::Term;
 use model::ownership::{Done, Failover};
@@ -234,17 +234,16 @@ impl Process {
 impl Machine {
     /// The sum over all connections of a state.
     pub(crate) fn sum(state: &State) -> u64 {
-        state
-            .connections()
-            .iter()
-            .fold(0, |sum, (key, pin)| sum.wrapping_add(weight(&key, pin)))
+        state.connections().iter().fold(0, |sum, (key, binding)| {
+            sum.wrapping_add(weight(&key, binding))
+        })
     }
 }
 
 /// What a connection adds to the sum.
-pub(crate) fn weight(key: &ConnectionKey, pin: Pin) -> u64 {
+pub(crate) fn weight(key: &ConnectionKey, binding: Binding) -> u64 {
     let mut digest = super::chance::Digest::default();
-    digest.add_bytes(&ConnectionChange::Open(*key, pin).encode());
+    digest.add_bytes(&ConnectionChange::Open(*key, binding).encode());
     digest.get()
 }
 

@@ -316,7 +316,7 @@ impl World {
             });
             let found = key
                 .and_then(|key| state.connections().get(&key))
-                .and_then(|pin| state.servers().get(&pin.server))
+                .and_then(|binding| state.servers().get(&binding.server))
                 .map(|entry| entry.address);
             let wanted =
                 server.map(|server| hosts::address(super::network::SERVER + server).into());

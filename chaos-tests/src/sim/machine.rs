@@ -236,7 +236,7 @@ impl Machine {
             keys.iter().enumerate().fold(0_u64, |sum, (place, key)| {
                 let twice = keys[..place].contains(key);
                 match state.connections().get(key).filter(|_| !twice) {
-                    Some(pin) => sum.wrapping_add(weight(key, pin)),
+                    Some(binding) => sum.wrapping_add(weight(key, binding)),
                     None => sum,
                 }
             })

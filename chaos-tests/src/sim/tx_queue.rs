@@ -7,7 +7,7 @@ use std::sync::Arc;
 use dataplane::LeaseCell;
 use dataplane_core::{IfaceId, Lease, Sink};
 use model::Instant;
-use model::connections::{ConnectionChange, ConnectionKey, Pin};
+use model::connections::{Binding, ConnectionChange, ConnectionKey};
 use model::ids::Epoch;
 use model::planted::{self, Bug};
 use model::sticky::StickyKey;
@@ -115,8 +115,8 @@ impl Sink for TxQueue {
         unreachable!("the table of a simulated ATM has no server that is this ATM");
     }
 
-    fn open(&mut self, key: ConnectionKey, pin: Pin) -> bool {
-        self.tell(ConnectionChange::Open(key, pin))
+    fn open(&mut self, key: ConnectionKey, binding: Binding) -> bool {
+        self.tell(ConnectionChange::Open(key, binding))
     }
 
     fn close(&mut self, key: ConnectionKey) -> bool {

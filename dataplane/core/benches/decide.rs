@@ -32,7 +32,7 @@ use dataplane_core::{
     Offload, Real, Sink, Verdict, VirtualService,
 };
 use model::Instant;
-use model::connections::{ConnectionChange, ConnectionKey, Pin};
+use model::connections::{Binding, ConnectionChange, ConnectionKey};
 use model::ids::{Epoch, ServerId, VirtualServiceId};
 use model::sticky::{StickyKey, StickyRules};
 
@@ -232,7 +232,7 @@ impl<'a> Bench<'a> {
         let records: Vec<_> = (0..size)
             .map(|i| {
                 let server = ServerId(u16::try_from(i % u32::from(SERVERS)).unwrap());
-                ConnectionChange::Open(key(way.client, i), Pin::from(server))
+                ConnectionChange::Open(key(way.client, i), Binding::from(server))
             })
             .collect();
         bench.forwarder.commit(&records, now, out);
@@ -339,7 +339,7 @@ impl Sink for Null {
         true
     }
 
-    fn open(&mut self, _key: ConnectionKey, _pin: Pin) -> bool {
+    fn open(&mut self, _key: ConnectionKey, _binding: Binding) -> bool {
         true
     }
 

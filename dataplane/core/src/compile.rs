@@ -150,7 +150,7 @@ mod tests {
     use std::num::NonZeroU16;
 
     use model::command::{Command, Control, Response};
-    use model::connections::{ConnectionChange, ConnectionKey, Pin};
+    use model::connections::{Binding, ConnectionChange, ConnectionKey};
     use model::ids::NodeId;
 
     use super::*;
@@ -331,7 +331,7 @@ mod tests {
                 vip_port: 4000,
             },
         );
-        let pin = Pin {
+        let binding = Binding {
             server,
             source_port: NonZeroU16::new(4000),
         };
@@ -346,7 +346,7 @@ mod tests {
             let table = ForwardingTable::compile(&kept, 7, NextHop::default(), |_| false);
             (applied, table.callers, table.gateways)
         };
-        let (applied, callers, gateways) = change(ConnectionChange::Open(key, pin));
+        let (applied, callers, gateways) = change(ConnectionChange::Open(key, binding));
         let gateway = IpAddr::from([10, 0, 0, 99]);
         assert_eq!(
             (callers, gateways),

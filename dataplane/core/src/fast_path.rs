@@ -9,7 +9,7 @@ use std::num::{NonZeroU16, NonZeroU32};
 
 use conf::Protocol;
 use model::Instant;
-use model::connections::Pin;
+use model::connections::Binding;
 use model::ids::Epoch;
 use rustc_hash::FxHashMap;
 
@@ -55,10 +55,10 @@ struct Given {
 }
 
 /// What a connection knows of its rules. They have to be removed before its pin changes.
-pub(crate) type Owner = (Flow, Pin);
+pub(crate) type Owner = (Flow, Binding);
 
-fn ports((flow, pin): Owner) -> [u16; 3] {
-    let source = pin.source_port.map_or(0, NonZeroU16::get);
+fn ports((flow, binding): Owner) -> [u16; 3] {
+    let source = binding.source_port.map_or(0, NonZeroU16::get);
     [flow.vip_port(), flow.port(), source]
 }
 

@@ -9,7 +9,7 @@
 use std::net::IpAddr;
 
 use model::Instant;
-use model::connections::{ConnectionKey, Pin};
+use model::connections::{Binding, ConnectionKey};
 use model::ids::Epoch;
 use model::lease::Lease;
 use model::planted::{self, Bug};
@@ -117,8 +117,8 @@ impl<S: Sink> TxPermit<'_, S> {
     }
 
     #[must_use]
-    pub(crate) fn open(&mut self, key: ConnectionKey, pin: Pin) -> bool {
-        self.out.open(key, pin)
+    pub(crate) fn open(&mut self, key: ConnectionKey, binding: Binding) -> bool {
+        self.out.open(key, binding)
     }
 
     #[must_use]
@@ -203,7 +203,7 @@ impl<S: Sink> Sink for ToAtm<'_, S> {
     /// The host's own stack is no other ATM.
     fn deliver(&mut self, _head: &[u8], _body: &[u8]) {}
 
-    fn open(&mut self, _key: ConnectionKey, _pin: Pin) -> bool {
+    fn open(&mut self, _key: ConnectionKey, _binding: Binding) -> bool {
         false
     }
 

@@ -1,7 +1,7 @@
 //! Where the core's output goes.
 
 use model::Instant;
-use model::connections::{ConnectionKey, Pin};
+use model::connections::{Binding, ConnectionKey};
 use model::sticky::StickyKey;
 
 use crate::{FlowKey, IfaceId, Uncut};
@@ -38,7 +38,7 @@ pub trait Sink {
     }
 
     /// Asks for a new connection to be replicated. `false`: the replicator has no room, the packet is refused.
-    fn open(&mut self, key: ConnectionKey, pin: Pin) -> bool;
+    fn open(&mut self, key: ConnectionKey, binding: Binding) -> bool;
 
     /// Asks for the end of a connection to be replicated. `false`: no room; the core asks again later.
     fn close(&mut self, key: ConnectionKey) -> bool;

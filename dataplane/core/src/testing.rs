@@ -4,7 +4,7 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
-use model::connections::{ConnectionKey, Pin};
+use model::connections::{Binding, ConnectionKey};
 use model::sticky::StickyKey;
 
 use crate::{Checksum, IfaceId, MacAddr, Offload, Sink};
@@ -34,7 +34,7 @@ pub struct Recorder {
     /// Frames passed to another ATM, likewise.
     pub relayed: Vec<Vec<u8>>,
     /// Connections to be opened.
-    pub opened: Vec<(ConnectionKey, Pin)>,
+    pub opened: Vec<(ConnectionKey, Binding)>,
     /// Connections to be closed.
     pub closed: Vec<ConnectionKey>,
     /// Sticky clients to be forgotten.
@@ -57,9 +57,9 @@ impl Sink for Recorder {
         self.relayed.push([head, body].concat());
     }
 
-    fn open(&mut self, key: ConnectionKey, pin: Pin) -> bool {
+    fn open(&mut self, key: ConnectionKey, binding: Binding) -> bool {
         if !self.full {
-            self.opened.push((key, pin));
+            self.opened.push((key, binding));
         }
         !self.full
     }

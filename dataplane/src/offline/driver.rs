@@ -11,7 +11,7 @@ use dataplane_core::{
 };
 use model::Instant;
 use model::command::{BATCH_CHANGES_MAX, Command, Response};
-use model::connections::{ConnectionChange, ConnectionKey, Pin};
+use model::connections::{Binding, ConnectionChange, ConnectionKey};
 use model::ids::{Epoch, ServerId};
 use model::state::State;
 use model::sticky::StickyKey;
@@ -423,8 +423,8 @@ impl Sink for Wire<'_, '_> {
         self.delivered += 1;
     }
 
-    fn open(&mut self, key: ConnectionKey, pin: Pin) -> bool {
-        self.changes.push(ConnectionChange::Open(key, pin));
+    fn open(&mut self, key: ConnectionKey, binding: Binding) -> bool {
+        self.changes.push(ConnectionChange::Open(key, binding));
         true
     }
 

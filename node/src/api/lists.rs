@@ -75,12 +75,12 @@ impl Cluster {
         let (service, server) = (request.service, &request.server);
         let wanted = Wanted::new(&state, (service, server), &request.client, request.limit)?;
         let all = state.connections().iter();
-        let found = all.filter(|(key, pin)| {
+        let found = all.filter(|(key, binding)| {
             let clients = wanted.clients;
             clients.is_none_or(|clients| clients.contains(key.client))
-                && wanted.offer(&state, key.service, pin.server)
+                && wanted.offer(&state, key.service, binding.server)
         });
-        let mut found: Vec<_> = found.map(|(key, pin)| (key, pin.server)).collect();
+        let mut found: Vec<_> = found.map(|(key, binding)| (key, binding.server)).collect();
         let total = found.len() as u64;
         let next_page_token = cut(
             &mut found,

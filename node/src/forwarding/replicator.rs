@@ -148,7 +148,7 @@ impl Replicator {
 
 fn change(event: Event) -> ConnectionChange {
     match event {
-        Event::Open(key, pin) => ConnectionChange::Open(key, pin),
+        Event::Open(key, binding) => ConnectionChange::Open(key, binding),
         Event::Close(key) => ConnectionChange::Close(key),
         Event::Unstick(key) => ConnectionChange::Unstick(key),
     }

@@ -1,7 +1,7 @@
 //! What records of connections do to the state.
 
 use crate::command::{Refusal, Response};
-use crate::connections::{ConnectionChange, ConnectionKey, Pin};
+use crate::connections::{Binding, ConnectionChange, ConnectionKey};
 use crate::ids::Epoch;
 use crate::source_ports::ServerTuple;
 use crate::state::{ServerEntry, State};
@@ -20,13 +20,13 @@ impl State {
         let mut not_stuck = 0_u32;
         for change in changes {
             match change {
-                ConnectionChange::Open(key, pin) => {
-                    if let Err(refusal) = self.open(key, pin) {
+                ConnectionChange::Open(key, binding) => {
+                    if let Err(refusal) = self.open(key, binding) {
                         refused.push((key, refusal));
                         continue;
                     }
                     accepted.push(change);
-                    if let Err(client) = self.stick(key, pin) {
+                    if let Err(client) = self.stick(key, binding) {
                         accepted.push(ConnectionChange::Unstick(client));
                         not_stuck += 1;
                     }
@@ -49,27 +49,27 @@ impl State {
         })
     }
 
-    fn open(&mut self, key: ConnectionKey, pin: Pin) -> Result<(), Refusal> {
+    fn open(&mut self, key: ConnectionKey, binding: Binding) -> Result<(), Refusal> {
         match self.connections.get(&key) {
-            Some(known) if known == pin => return Ok(()),
-            Some(known) if known.server == pin.server => return Err(Refusal::OtherSourcePort),
+            Some(known) if known == binding => return Ok(()),
+            Some(known) if known.server == binding.server => return Err(Refusal::OtherSourcePort),
             Some(_) => return Err(Refusal::OtherServer),
             None => {}
         }
-        let server = self.servers.get(&pin.server).ok_or(Refusal::Unknown)?;
+        let server = self.servers.get(&binding.server).ok_or(Refusal::Unknown)?;
         let service = self.services.get(&key.service).ok_or(Refusal::Unknown)?;
         if !service.had_port(key.vip_port) {
             return Err(Refusal::Unknown);
         }
         if !service.is_outbound() {
-            self.source_port_is_free(server, &key, pin)?;
-        } else if pin.source_port.is_none() {
+            self.source_port_is_free(server, &key, binding)?;
+        } else if binding.source_port.is_none() {
             return Err(Refusal::NoSourcePort);
         }
         if self.connections.len() >= self.connections_max() {
             return Err(Refusal::TableFull);
         }
-        self.insert_connection(key, pin);
+        self.insert_connection(key, binding);
         Ok(())
     }
 
@@ -78,13 +78,13 @@ impl State {
         &self,
         server: &ServerEntry,
         key: &ConnectionKey,
-        pin: Pin,
+        binding: Binding,
     ) -> Result<(), Refusal> {
-        match (server.source, pin.source_port) {
+        match (server.source, binding.source_port) {
             (None, None) => Ok(()),
             (None, Some(_)) => Err(Refusal::NeedlessSourcePort),
             (Some(_), None) => Err(Refusal::NoSourcePort),
-            (Some(_), Some(_)) => match self.server_tuple(key, pin) {
+            (Some(_), Some(_)) => match self.server_tuple(key, binding) {
                 Some(tuple) if self.source_ports.is_taken(&tuple) => Err(Refusal::SourcePortTaken),
                 Some(_) | None => Ok(()),
             },
@@ -92,16 +92,16 @@ impl State {
     }
 
     /// Adds a connection that is not in the table, whatever it says.
-    pub(crate) fn insert_connection(&mut self, key: ConnectionKey, pin: Pin) {
-        if let Some(tuple) = self.server_tuple(&key, pin) {
+    pub(crate) fn insert_connection(&mut self, key: ConnectionKey, binding: Binding) {
+        if let Some(tuple) = self.server_tuple(&key, binding) {
             self.source_ports.take(tuple);
         }
-        self.connections.insert(key, pin);
+        self.connections.insert(key, binding);
     }
 
     fn close(&mut self, key: &ConnectionKey) {
-        if let Some(pin) = self.connections.remove(key)
-            && let Some(tuple) = self.server_tuple(key, pin)
+        if let Some(binding) = self.connections.remove(key)
+            && let Some(tuple) = self.server_tuple(key, binding)
         {
             self.source_ports.give_back(&tuple);
         }
@@ -110,15 +110,15 @@ impl State {
     /// The connection as its server sees it; `None` without full NAT, and where the server opened it: then its key has the port that
     /// was given out. Neither server nor service change what they are
     /// while it lives, so it is the same at its end as at its beginning.
-    fn server_tuple(&self, key: &ConnectionKey, pin: Pin) -> Option<ServerTuple> {
-        let server = self.servers.get(&pin.server)?;
+    fn server_tuple(&self, key: &ConnectionKey, binding: Binding) -> Option<ServerTuple> {
+        let server = self.servers.get(&binding.server)?;
         let service = self.services.get(&key.service)?;
         if service.is_outbound() {
             return None;
         }
         Some(ServerTuple {
             source: server.source?,
-            source_port: pin.source_port?,
+            source_port: binding.source_port?,
             server: server.address,
             protocol: service.protocol,
             port: key.vip_port,
@@ -126,14 +126,14 @@ impl State {
     }
 
     /// Ties a sticky client to the server of its newest connection. Returns the client if it could not be tied.
-    fn stick(&mut self, key: ConnectionKey, pin: Pin) -> Result<(), StickyKey> {
+    fn stick(&mut self, key: ConnectionKey, binding: Binding) -> Result<(), StickyKey> {
         let Some(client) = self.sticky_rules.key(key.service, key.client) else {
             return Ok(());
         };
         let has_room =
             self.sticky.get(&client).is_some() || self.sticky.len() < self.connections_max();
-        if has_room && self.sticky_rules.allows(key.service, pin.server) {
-            self.sticky.set(client, pin.server);
+        if has_room && self.sticky_rules.allows(key.service, binding.server) {
+            self.sticky.set(client, binding.server);
             Ok(())
         } else {
             self.sticky.remove(&client);

@@ -32,7 +32,7 @@ impl ConnectionKey {
 
 /// What a connection is tied to while it lives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Pin {
+pub struct Binding {
     /// Its server.
     pub server: ServerId,
     /// The port it comes from in the server's eyes; only of servers with `source=` (full NAT), where the client's own
@@ -40,7 +40,7 @@ pub struct Pin {
     pub source_port: Option<NonZeroU16>,
 }
 
-impl From<ServerId> for Pin {
+impl From<ServerId> for Binding {
     fn from(server: ServerId) -> Self {
         Self {
             server,
@@ -53,7 +53,7 @@ impl From<ServerId> for Pin {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConnectionChange {
     /// The connection exists and belongs to this server; so does its client, if the service is sticky.
-    Open(ConnectionKey, Pin),
+    Open(ConnectionKey, Binding),
     /// The connection is over: closed, reset or idle for longer than ConnectionTimeout.
     Close(ConnectionKey),
     /// The client belongs to no server any more: `persist=` has passed since its last connection.
@@ -87,7 +87,7 @@ impl ConnectionChange {
     /// RFC 4291 §2.5.5.2), source port 2, port of the VIP 2. What a kind does not have is zero.
     pub fn encode(&self) -> [u8; CHANGE_LEN] {
         match self {
-            Self::Open(key, pin) => fields(OPEN, *pin, key),
+            Self::Open(key, binding) => fields(OPEN, *binding, key),
             Self::Close(key) => fields(CLOSE, ServerId(0).into(), key),
             Self::Unstick(key) => fields(UNSTICK, ServerId(0).into(), &portless(*key)),
         }
@@ -95,9 +95,9 @@ impl ConnectionChange {
 
     /// The inverse of [`encode`](Self::encode).
     pub fn decode(bytes: &[u8; CHANGE_LEN]) -> Result<Self, BadRecord> {
-        let (kind, pin, key) = parse(bytes);
+        let (kind, binding, key) = parse(bytes);
         match kind {
-            OPEN => Ok(Self::Open(key, pin)),
+            OPEN => Ok(Self::Open(key, binding)),
             CLOSE => Ok(Self::Close(key)),
             UNSTICK => Ok(Self::Unstick(sticky(key))),
             kind => Err(BadRecord(kind)),
@@ -107,46 +107,46 @@ impl ConnectionChange {
 
 /// One record of a snapshot.
 pub(crate) enum Entry {
-    Connection(ConnectionKey, Pin),
+    Connection(ConnectionKey, Binding),
     Sticky(StickyKey, ServerId),
 }
 
 impl Entry {
     pub(crate) fn encode(&self) -> [u8; CHANGE_LEN] {
         match self {
-            Self::Connection(key, pin) => fields(OPEN, *pin, key),
+            Self::Connection(key, binding) => fields(OPEN, *binding, key),
             Self::Sticky(key, server) => fields(STICK, (*server).into(), &portless(*key)),
         }
     }
 
     pub(crate) fn decode(bytes: &[u8; CHANGE_LEN]) -> Result<Self, BadRecord> {
-        let (kind, pin, key) = parse(bytes);
+        let (kind, binding, key) = parse(bytes);
         match kind {
-            OPEN => Ok(Self::Connection(key, pin)),
-            STICK => Ok(Self::Sticky(sticky(key), pin.server)),
+            OPEN => Ok(Self::Connection(key, binding)),
+            STICK => Ok(Self::Sticky(sticky(key), binding.server)),
             kind => Err(BadRecord(kind)),
         }
     }
 }
 
-fn fields(kind: u8, pin: Pin, key: &ConnectionKey) -> [u8; CHANGE_LEN] {
+fn fields(kind: u8, binding: Binding, key: &ConnectionKey) -> [u8; CHANGE_LEN] {
     let mut bytes = [0; CHANGE_LEN];
     bytes[0] = kind;
-    bytes[2..4].copy_from_slice(&pin.server.0.to_be_bytes());
+    bytes[2..4].copy_from_slice(&binding.server.0.to_be_bytes());
     bytes[4..6].copy_from_slice(&key.service.0.to_be_bytes());
     bytes[6..8].copy_from_slice(&key.port.to_be_bytes());
     bytes[8..24].copy_from_slice(&wide(key.client));
-    let port = pin.source_port.map_or(0, NonZeroU16::get);
+    let port = binding.source_port.map_or(0, NonZeroU16::get);
     bytes[24..26].copy_from_slice(&port.to_be_bytes());
     bytes[26..28].copy_from_slice(&key.vip_port.to_be_bytes());
     bytes
 }
 
-fn parse(bytes: &[u8; CHANGE_LEN]) -> (u8, Pin, ConnectionKey) {
+fn parse(bytes: &[u8; CHANGE_LEN]) -> (u8, Binding, ConnectionKey) {
     let word = |at: usize| u16::from_be_bytes([bytes[at], bytes[at + 1]]);
     let mut address = [0; 16];
     address.copy_from_slice(&bytes[8..24]);
-    let pin = Pin {
+    let binding = Binding {
         server: ServerId(word(2)),
         source_port: NonZeroU16::new(word(24)),
     };
@@ -156,7 +156,7 @@ fn parse(bytes: &[u8; CHANGE_LEN]) -> (u8, Pin, ConnectionKey) {
         service: VirtualServiceId(word(4)),
         vip_port: word(26),
     };
-    (bytes[0], pin, key)
+    (bytes[0], binding, key)
 }
 
 const fn portless(key: StickyKey) -> ConnectionKey {
@@ -187,8 +187,8 @@ pub(crate) const fn wide(address: IpAddr) -> [u8; 16] {
 #[derive(Clone, Debug, Default)]
 pub struct ConnectionTable {
     /// Those of IPv4 clients take half the room.
-    pins4: Sharded<Key4, Pin>,
-    pins6: Sharded<ConnectionKey, Pin>,
+    bindings4: Sharded<Key4, Binding>,
+    bindings6: Sharded<ConnectionKey, Binding>,
     /// Live connections by service and server; no zero entries.
     counts: BTreeMap<(VirtualServiceId, ServerId), u64>,
     /// Those of them that have a source port; no zero entries.
@@ -207,7 +207,7 @@ impl ConnectionTable {
 
     /// Number of connections.
     pub fn len(&self) -> usize {
-        self.pins4.len() + self.pins6.len()
+        self.bindings4.len() + self.bindings6.len()
     }
 
     /// Whether there is none.
@@ -216,23 +216,26 @@ impl ConnectionTable {
     }
 
     /// What a connection is tied to.
-    pub fn get(&self, key: &ConnectionKey) -> Option<Pin> {
+    pub fn get(&self, key: &ConnectionKey) -> Option<Binding> {
         match Key4::new(key) {
-            Some(key) => self.pins4.get(&key),
-            None => self.pins6.get(key),
+            Some(key) => self.bindings4.get(&key),
+            None => self.bindings6.get(key),
         }
     }
 
     /// All connections, in an order that depends on their keys alone.
-    pub fn iter(&self) -> impl Iterator<Item = (ConnectionKey, Pin)> + '_ {
-        self.pins4.shards().zip(self.pins6.shards()).flat_map(merge)
+    pub fn iter(&self) -> impl Iterator<Item = (ConnectionKey, Binding)> + '_ {
+        self.bindings4
+            .shards()
+            .zip(self.bindings6.shards())
+            .flat_map(merge)
     }
 
     /// As [`iter`](Self::iter), and frees the table on the way.
-    pub fn into_pins(self) -> impl Iterator<Item = (ConnectionKey, Pin)> {
-        self.pins4
+    pub fn into_bindings(self) -> impl Iterator<Item = (ConnectionKey, Binding)> {
+        self.bindings4
             .into_shards()
-            .zip(self.pins6.into_shards())
+            .zip(self.bindings6.into_shards())
             .flat_map(merge)
     }
 
@@ -247,41 +250,41 @@ impl ConnectionTable {
     }
 
     /// Adds a connection that is not in the table.
-    pub(crate) fn insert(&mut self, key: ConnectionKey, pin: Pin) {
+    pub(crate) fn insert(&mut self, key: ConnectionKey, binding: Binding) {
         let old = match Key4::new(&key) {
-            Some(key) => self.pins4.insert(key, pin),
-            None => self.pins6.insert(key, pin),
+            Some(key) => self.bindings4.insert(key, binding),
+            None => self.bindings6.insert(key, binding),
         };
         debug_assert_eq!(old, None, "a connection keeps its server");
-        let pair = (key.service, pin.server);
+        let pair = (key.service, binding.server);
         *self.counts.entry(pair).or_default() += 1;
-        if pin.source_port.is_some() {
+        if binding.source_port.is_some() {
             *self.with_source_port.entry(pair).or_default() += 1;
         }
     }
 
     /// Removes a connection; `None` when it was not there.
-    pub(crate) fn remove(&mut self, key: &ConnectionKey) -> Option<Pin> {
-        let pin = match Key4::new(key) {
-            Some(key) => self.pins4.remove(&key)?,
-            None => self.pins6.remove(key)?,
+    pub(crate) fn remove(&mut self, key: &ConnectionKey) -> Option<Binding> {
+        let binding = match Key4::new(key) {
+            Some(key) => self.bindings4.remove(&key)?,
+            None => self.bindings6.remove(key)?,
         };
-        let pair = (key.service, pin.server);
+        let pair = (key.service, binding.server);
         count_down(&mut self.counts, pair);
-        if pin.source_port.is_some() {
+        if binding.source_port.is_some() {
             count_down(&mut self.with_source_port, pair);
         }
-        Some(pin)
+        Some(binding)
     }
 }
 
-impl FromIterator<(ConnectionKey, Pin)> for ConnectionTable {
+impl FromIterator<(ConnectionKey, Binding)> for ConnectionTable {
     /// The first pin of a key counts.
-    fn from_iter<I: IntoIterator<Item = (ConnectionKey, Pin)>>(pins: I) -> Self {
+    fn from_iter<I: IntoIterator<Item = (ConnectionKey, Binding)>>(bindings: I) -> Self {
         let mut table = Self::default();
-        for (key, pin) in pins {
+        for (key, binding) in bindings {
             if table.get(&key).is_none() {
-                table.insert(key, pin);
+                table.insert(key, binding);
             }
         }
         table
@@ -290,7 +293,7 @@ impl FromIterator<(ConnectionKey, Pin)> for ConnectionTable {
 
 impl PartialEq for ConnectionTable {
     fn eq(&self, other: &Self) -> bool {
-        self.pins4 == other.pins4 && self.pins6 == other.pins6
+        self.bindings4 == other.bindings4 && self.bindings6 == other.bindings6
     }
 }
 
@@ -333,12 +336,12 @@ impl Key4 {
 /// Returns the connections of one shard in the order of their keys.
 fn merge(
     (four, six): (
-        impl IntoIterator<Item = (Key4, Pin)>,
-        impl IntoIterator<Item = (ConnectionKey, Pin)>,
+        impl IntoIterator<Item = (Key4, Binding)>,
+        impl IntoIterator<Item = (ConnectionKey, Binding)>,
     ),
-) -> impl Iterator<Item = (ConnectionKey, Pin)> {
+) -> impl Iterator<Item = (ConnectionKey, Binding)> {
     four.into_iter()
-        .map(|(key, pin)| (key.widen(), pin))
+        .map(|(key, binding)| (key.widen(), binding))
         .chain(six)
 }
 
@@ -373,7 +376,7 @@ mod tests {
     #[test]
     fn a_clone_does_not_see_later_changes() {
         let mut table = ConnectionTable::default();
-        let ported = Pin {
+        let ported = Binding {
             server: ServerId(2),
             source_port: NonZeroU16::new(7),
         };
@@ -396,11 +399,11 @@ mod tests {
 
     #[test]
     fn records_have_their_bytes() {
-        let pin = Pin {
+        let binding = Binding {
             server: ServerId(0x0102),
             source_port: NonZeroU16::new(0x0304),
         };
-        let opened = ConnectionChange::Open(key(0x9c40), pin).encode();
+        let opened = ConnectionChange::Open(key(0x9c40), binding).encode();
         let mut expected = [0; CHANGE_LEN];
         expected[..8].copy_from_slice(&[1, 0, 1, 2, 0, 1, 0x9c, 0x40]);
         expected[18..].copy_from_slice(&[0xff, 0xff, 192, 0, 2, 7, 3, 4, 0x56, 0x78]);

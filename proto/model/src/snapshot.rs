@@ -52,8 +52,8 @@ impl State {
         write(&head);
         let left_out = usize::from(planted::is(Bug::SnapshotMissingAnEntry));
         let carried = self.connections.len().saturating_sub(left_out);
-        for (key, pin) in self.connections.into_pins().take(carried) {
-            write(&Entry::Connection(key, pin).encode());
+        for (key, binding) in self.connections.into_bindings().take(carried) {
+            write(&Entry::Connection(key, binding).encode());
         }
         for (key, server) in self.sticky.iter() {
             write(&Entry::Sticky(key, server).encode());
@@ -91,8 +91,8 @@ impl State {
     ) -> Result<(), BadSnapshot> {
         for (position, entry) in entries.enumerate() {
             match entry? {
-                Entry::Connection(key, pin) if self.connections.get(&key).is_none() => {
-                    self.insert_connection(key, pin);
+                Entry::Connection(key, binding) if self.connections.get(&key).is_none() => {
+                    self.insert_connection(key, binding);
                 }
                 Entry::Sticky(key, server)
                     if self.sticky.get(&key).is_none()

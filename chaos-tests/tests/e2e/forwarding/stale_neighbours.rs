@@ -10,7 +10,7 @@ use chaos_tests::observer::{Kind, Observer, RawPort, Verdict, gratuitous_arp};
 use serde_json::Value;
 
 /// `host` takes `address` to be at the Ethernet address of the ATM `at`, whatever it hears.
-fn pin(cluster: &Cluster, host: &str, address: IpAddr, at: &str) {
+fn binding(cluster: &Cluster, host: &str, address: IpAddr, at: &str) {
     let mac = format_mac(cluster.lab().host(at).unwrap().mac());
     let pinned = format!("ip neigh replace {address} lladdr {mac} nud permanent dev eth0");
     let host = cluster.lab().host(host).unwrap();
@@ -45,7 +45,7 @@ fn a_client_with_a_stale_entry_goes_on_talking_after_a_failover() {
     }
     let cluster = Cluster::start().unwrap();
     let (before, _) = cluster.active().unwrap();
-    pin(&cluster, "client", cluster.vip().into(), &before);
+    binding(&cluster, "client", cluster.vip().into(), &before);
     let observer = Observer::start(cluster.lab()).unwrap();
     let after = switchover_and_talk(&cluster, &before);
 
@@ -86,7 +86,7 @@ fn a_nat_server_with_a_stale_entry_goes_on_answering_after_a_failover() {
         let cluster = Cluster::start_with(Lab::builder().conf(text)).unwrap();
         let (before, _) = cluster.active().unwrap();
         for server in ["serv1", "serv2"] {
-            pin(&cluster, server, gateway, &before);
+            binding(&cluster, server, gateway, &before);
         }
         eprintln!("{row}");
         // What servers answer comes to the former ATM.

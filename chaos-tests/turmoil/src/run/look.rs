@@ -173,8 +173,8 @@ impl World<'_> {
                     service,
                     vip_port: configuration::PORT,
                 };
-                let pin = state.connections().get(&key);
-                let known = pin.and_then(|pin| state.servers().get(&pin.server));
+                let binding = state.connections().get(&key);
+                let known = binding.and_then(|binding| state.servers().get(&binding.server));
                 let address = known.map(|known| known.address);
                 (address != Some(configuration::server(server).into())).then(|| {
                     format!(

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use conf::Protocol;
 use model::Instant;
-use model::connections::{ConnectionKey, Pin};
+use model::connections::{Binding, ConnectionKey};
 use model::ids::{ServerId, VirtualServiceId};
 
 use super::held::Place;
@@ -206,7 +206,7 @@ pub(crate) enum Sign {
 #[repr(align(64))]
 pub(crate) struct Entry {
     pub(crate) flow: Flow,
-    pub(crate) pin: Pin,
+    pub(crate) binding: Binding,
     /// How its server knows it, where the server's answers pass here.
     pub(super) peer: Option<Packed>,
     /// Where the client's last packet of this ownership came from, where the server's answers pass
@@ -228,12 +228,12 @@ const _: () = assert!(size_of::<Entry>() == 64, "one line of the cache");
 impl Entry {
     /// The service and the server that it needs.
     pub(super) const fn offer(&self) -> (VirtualServiceId, ServerId) {
-        (self.flow.service(), self.pin.server)
+        (self.flow.service(), self.binding.server)
     }
 
     /// What its rules in the kernel are made of.
     pub(crate) const fn owner(&self) -> Owner {
-        (self.flow, self.pin)
+        (self.flow, self.binding)
     }
 
     /// Its record is not committed, and its packets are held.
@@ -309,7 +309,7 @@ mod tests {
     fn entry(protocol: Protocol, state: State) -> Entry {
         Entry {
             flow: Flow::new([192, 0, 2, 1].into(), 1, VirtualServiceId(1), 1),
-            pin: ServerId(1).into(),
+            binding: ServerId(1).into(),
             peer: None,
             way_back: None,
             protocol,

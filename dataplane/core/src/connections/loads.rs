@@ -129,7 +129,7 @@ mod tests {
             let entry = connections.get(id).unwrap();
             assert_eq!(connections.find(entry.flow), Some(id));
             let service = entry.flow.service();
-            let load: &mut Load = loads.entry((service, entry.pin.server)).or_default();
+            let load: &mut Load = loads.entry((service, entry.binding.server)).or_default();
             if entry.state.is_live() {
                 load.live += 1;
                 *clients.entry(service.0).or_insert(0) += 1;

@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use conf::Protocol;
 use model::Instant;
-use model::connections::{ConnectionTable, Pin};
+use model::connections::{Binding, ConnectionTable};
 use model::ids::{ServerId, VirtualServiceId};
 use model::planted::{self, Bug};
 use rustc_hash::FxHashSet;
@@ -221,11 +221,11 @@ impl Connections {
         &mut self,
         flow: Flow,
         protocol: Protocol,
-        pin: Pin,
+        binding: Binding,
         record: Record,
         now: Instant,
     ) -> u32 {
-        self.insert(flow, protocol, pin, State::first(protocol), record, now)
+        self.insert(flow, protocol, binding, State::first(protocol), record, now)
     }
 
     /// A connection whose first packet waits. An error: there was no room for it after all.
@@ -233,11 +233,11 @@ impl Connections {
         &mut self,
         flow: Flow,
         protocol: Protocol,
-        pin: Pin,
+        binding: Binding,
         (packet, offload): (&[u8], Offload),
         now: Instant,
     ) -> Result<u32, DropReason> {
-        let id = self.insert(flow, protocol, pin, State::Pending, Record::Asked, now);
+        let id = self.insert(flow, protocol, binding, State::Pending, Record::Asked, now);
         let held = self.hold(id, packet, offload);
         if held.is_err() {
             self.remove(id);
@@ -273,7 +273,7 @@ impl Connections {
         &mut self,
         flow: Flow,
         protocol: Protocol,
-        pin: Pin,
+        binding: Binding,
         first_hand: bool,
         now: Instant,
     ) -> Option<u32> {
@@ -285,12 +285,12 @@ impl Connections {
         } else {
             State::Established
         };
-        Some(self.insert(flow, protocol, pin, state, Record::Committed, now))
+        Some(self.insert(flow, protocol, binding, state, Record::Committed, now))
     }
 
     /// The record of an entry was committed, with this server. A connection that waited for it goes
     /// to that server.
-    pub(crate) fn confirm(&mut self, id: u32, pin: Pin, now: Instant) {
+    pub(crate) fn confirm(&mut self, id: u32, binding: Binding, now: Instant) {
         let Some(entry) = self.entries.get_mut(id as usize) else {
             return;
         };
@@ -298,7 +298,7 @@ impl Connections {
         if entry.waits() {
             let first = State::first(entry.protocol);
             self.put(id, first, now);
-            self.set_pin(id, pin);
+            self.set_binding(id, binding);
         }
     }
 
@@ -319,12 +319,12 @@ impl Connections {
 
     /// A packet of a known connection: its server, unless it waits for its record. `touch` writes
     /// down what it said.
-    pub(crate) fn pin(&self, id: u32) -> Result<Pin, DropReason> {
+    pub(crate) fn binding(&self, id: u32) -> Result<Binding, DropReason> {
         let entry = self.get(id).ok_or(DropReason::NoConnection)?;
         if entry.waits() {
             Err(DropReason::AlreadyHeld)
         } else {
-            Ok(entry.pin)
+            Ok(entry.binding)
         }
     }
 
@@ -468,7 +468,7 @@ impl Connections {
             return;
         }
         debug_assert!(!entry.has_held(), "a held packet without an end");
-        let (flow, server, before) = (entry.flow, entry.pin.server, entry.state);
+        let (flow, server, before) = (entry.flow, entry.binding.server, entry.state);
         entry.state = State::Gone;
         self.peers.remove(id, entry);
         self.fast_path.remove(id, entry.owner());
@@ -479,9 +479,9 @@ impl Connections {
     }
 
     /// Gives an entry the server that a snapshot says.
-    pub(crate) fn assign(&mut self, id: u32, pin: Pin, now: Instant) {
-        self.confirm(id, pin, now);
-        self.set_pin(id, pin);
+    pub(crate) fn assign(&mut self, id: u32, binding: Binding, now: Instant) {
+        self.confirm(id, binding, now);
+        self.set_binding(id, binding);
     }
 
     /// Removes an entry that came from a record, unless a snapshot has it.
@@ -496,14 +496,14 @@ impl Connections {
         &mut self,
         flow: Flow,
         protocol: Protocol,
-        pin: Pin,
+        binding: Binding,
         state: State,
         record: Record,
         now: Instant,
     ) -> u32 {
         let entry = Entry {
             flow,
-            pin,
+            binding,
             peer: None,
             way_back: None,
             protocol,
@@ -539,7 +539,7 @@ impl Connections {
         };
         let before = std::mem::replace(&mut entry.state, state);
         entry.seen = seen;
-        let (flow, server, offer) = (entry.flow, entry.pin.server, entry.offer());
+        let (flow, server, offer) = (entry.flow, entry.binding.server, entry.offer());
         let queue = state.queue(entry.protocol);
         if before == State::Established && state != before {
             self.fast_path.withdraw(id, entry.owner());
@@ -577,17 +577,18 @@ impl Connections {
     }
 
     /// Only of an entry that is in the table.
-    fn set_pin(&mut self, id: u32, pin: Pin) {
+    fn set_binding(&mut self, id: u32, binding: Binding) {
         if let Some(entry) = self.entries.get_mut(id as usize) {
             let service = entry.flow.service();
-            let before = std::mem::replace(&mut entry.pin, pin);
+            let before = std::mem::replace(&mut entry.binding, binding);
             let state = entry.state;
-            if before != pin {
+            if before != binding {
                 self.fast_path.remove(id, (entry.flow, before));
             }
             self.loads
                 .change((service, before.server), state, State::Gone);
-            self.loads.change((service, pin.server), State::Gone, state);
+            self.loads
+                .change((service, binding.server), State::Gone, state);
         }
     }
 

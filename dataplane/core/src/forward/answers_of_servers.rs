@@ -35,7 +35,7 @@ impl Forwarder {
                 return None;
             };
             let id = self.quoted_peer(&quote)?;
-            if !self.is_from(self.connections.get(id)?.pin.server, frame) {
+            if !self.is_from(self.connections.get(id)?.binding.server, frame) {
                 return None;
             }
             let answered = self.error_of_server(id, &quote, frame, packet, now, out);
@@ -80,7 +80,7 @@ impl Forwarder {
         self.connections.inherit(id);
         let entry = self.connections.get(id)?;
         let flow = entry.flow;
-        if !self.is_from(entry.pin.server, frame) {
+        if !self.is_from(entry.binding.server, frame) {
             return None;
         }
         let answered = self.answer_of_server(id, segment, frame, packet, now, out);
@@ -182,7 +182,7 @@ impl Forwarder {
     ) -> Result<Verdict, DropReason> {
         let (flow, mut permit) = self.speak_for(id, frame, now, out)?;
         let outbound = self.is_outbound(flow);
-        let Ok(pin) = self.connections.pin(id) else {
+        let Ok(binding) = self.connections.binding(id) else {
             // With one it opened itself, what comes before its record waits as well.
             return if outbound {
                 self.hold(id, frame, packet)
@@ -195,7 +195,7 @@ impl Forwarder {
             Some(segment) => self.connections.heard(id, segment.resets(), now),
             None => {}
         }
-        let path = self.way_out(id, flow, pin, now)?;
+        let path = self.way_out(id, flow, binding, now)?;
         let piece = if segment.is_some() {
             Piece::WithHeader
         } else {
@@ -222,8 +222,8 @@ impl Forwarder {
         out: &mut S,
     ) -> Result<Verdict, DropReason> {
         let (flow, mut permit) = self.speak_for(id, frame, now, out)?;
-        let pin = self.connections.pin(id)?;
-        let answer = self.way_back(flow, pin)?;
+        let binding = self.connections.binding(id)?;
+        let answer = self.way_back(flow, binding)?;
         let way_back = self.connections.way_back(id);
         let route = self.route_to_client(flow.client(), way_back, now)?;
         // A router between here and the server may have an address that nobody takes packets from.
@@ -269,7 +269,7 @@ impl Forwarder {
         let entry = self.connections.get(id).ok_or(DropReason::NoConnection)?;
         let flow = entry.flow;
         self.about.service = Some(flow.service());
-        self.about.server = Some(entry.pin.server);
+        self.about.server = Some(entry.binding.server);
         let permit = self.gate.permit(now, out)?;
         if is_stale(frame.waited) {
             return Err(DropReason::Stale);

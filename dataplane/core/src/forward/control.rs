@@ -137,22 +137,24 @@ impl Forwarder {
             let flow = Flow::from_key(key);
             let known = self.connections.find_reviewed(flow);
             match (*change, known) {
-                (ConnectionChange::Open(_, pin), Some(id)) => {
-                    self.drop_stranger(id, flow, pin);
-                    self.connections.confirm(id, pin, now);
+                (ConnectionChange::Open(_, binding), Some(id)) => {
+                    self.drop_stranger(id, flow, binding);
+                    self.connections.confirm(id, binding, now);
                     self.link(id);
                     let entry = self.connections.get(id);
                     let is_open = entry.is_some_and(|entry| entry.is_open());
                     let sticky = &mut self.connections.sticky;
-                    sticky.set(flow, pin.server, true, is_open, now);
+                    sticky.set(flow, binding.server, true, is_open, now);
                     self.release(id, now, out);
                 }
-                (ConnectionChange::Open(_, pin), None) => {
+                (ConnectionChange::Open(_, binding), None) => {
                     let first_hand = self.gate.may_speak(now).is_ok();
                     let protocol = self.protocol_of(flow);
-                    let id = self.connections.adopt(flow, protocol, pin, first_hand, now);
+                    let id = self
+                        .connections
+                        .adopt(flow, protocol, binding, first_hand, now);
                     let sticky = &mut self.connections.sticky;
-                    sticky.set(flow, pin.server, true, id.is_some(), now);
+                    sticky.set(flow, binding.server, true, id.is_some(), now);
                     match id {
                         Some(id) => self.link(id),
                         None => self.counters.note(Event::RecordIgnored),
@@ -337,7 +339,7 @@ impl Forwarder {
         let Some(entry) = self.connections.get(id) else {
             return;
         };
-        let (flow, pin, record) = (entry.flow, entry.pin, entry.record);
+        let (flow, binding, record) = (entry.flow, entry.binding, entry.record);
         let lives = entry.is_open();
         if entry.waits() {
             // An older connection with the same key ended; this one has its own record on the way.
@@ -347,7 +349,7 @@ impl Forwarder {
             if record == Record::Asked {
                 return;
             }
-            if lives && permit.open(flow.key(), pin) {
+            if lives && permit.open(flow.key(), binding) {
                 self.counters.note(Event::ConnectionReopened);
                 self.connections.reopened(id);
                 return;

@@ -30,7 +30,7 @@ impl Forwarder {
         packet: &Ip<&mut [u8]>,
         path: &Path,
     ) -> Option<()> {
-        let (flow, pin) = self
+        let (flow, binding) = self
             .connections
             .get(id)
             .filter(|entry| entry.is_established())?
@@ -70,6 +70,7 @@ impl Forwarder {
             route: path.route,
             translation: path.translation,
         };
-        self.fast_path().add(id, (flow, pin), direction, &flow_spec)
+        self.fast_path()
+            .add(id, (flow, binding), direction, &flow_spec)
     }
 }

@@ -85,8 +85,8 @@ impl Forwarder {
         if parts.is_empty() {
             return;
         }
-        let pin = self.connections.pin(id);
-        let path = pin.and_then(|pin| self.way_of_held(id, flow, pin, now));
+        let binding = self.connections.binding(id);
+        let path = binding.and_then(|binding| self.way_of_held(id, flow, binding, now));
         self.send_parts(parts, flow, path, permit);
     }
 
@@ -144,14 +144,15 @@ impl Forwarder {
 
     /// The way of a later fragment: that of its connection.
     fn way_of_part(&mut self, Decision { flow, server }: Decision) -> Result<Path, DropReason> {
-        let pin = match server {
+        let binding = match server {
             Some(server) => server.into(),
             None => {
                 let id = self.connections.find(flow);
-                self.connections.pin(id.ok_or(DropReason::NoConnection)?)?
+                self.connections
+                    .binding(id.ok_or(DropReason::NoConnection)?)?
             }
         };
-        self.path(flow, pin)
+        self.path(flow, binding)
     }
 
     /// Sends a later fragment.

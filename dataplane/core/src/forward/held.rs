@@ -2,7 +2,7 @@
 //! what they were about.
 
 use model::Instant;
-use model::connections::Pin;
+use model::connections::Binding;
 
 use super::path::{Path, Piece};
 use super::{FlowLabels, Forwarder};
@@ -57,13 +57,13 @@ impl Forwarder {
         now: Instant,
         permit: &mut TxPermit<'_, S>,
     ) -> Result<(), DropReason> {
-        let pin = self.connections.pin(id)?;
+        let binding = self.connections.binding(id)?;
         let flow = self
             .connections
             .get(id)
             .map(|entry| entry.flow)
             .ok_or(DropReason::NoConnection)?;
-        let path = self.way_of_held(id, flow, pin, now)?;
+        let path = self.way_of_held(id, flow, binding, now)?;
         let mut packet = Ip::parse_mut(bytes).map_err(DropReason::Malformed)?;
         // The server may be another than the one it was planned for, when an older record was
         // committed first.
@@ -80,21 +80,21 @@ impl Forwarder {
         &mut self,
         id: u32,
         flow: Flow,
-        pin: Pin,
+        binding: Binding,
         now: Instant,
     ) -> Result<Path, DropReason> {
         if self.is_outbound(flow) {
-            self.way_out(id, flow, pin, now)
+            self.way_out(id, flow, binding, now)
         } else {
-            self.path(flow, pin)
+            self.path(flow, binding)
         }
     }
 
     /// What one server sent to the outside does not leave with the record of another's connection, which was given up and committed
     /// late. The server sends it again, and gets a port of its own.
-    pub(super) fn drop_stranger(&mut self, id: u32, flow: Flow, committed: Pin) {
+    pub(super) fn drop_stranger(&mut self, id: u32, flow: Flow, committed: Binding) {
         let entry = self.connections.get(id);
-        if entry.is_some_and(|entry| entry.waits() && entry.pin != committed)
+        if entry.is_some_and(|entry| entry.waits() && entry.binding != committed)
             && self.is_outbound(flow)
         {
             self.drop_held_of(id, self.about_flow(flow), DropReason::RecordRefused);
@@ -138,7 +138,7 @@ impl Forwarder {
             .and_then(|id| self.connections.get(id));
         FlowLabels {
             service: Some(flow.service()),
-            server: entry.map(|entry| entry.pin.server),
+            server: entry.map(|entry| entry.binding.server),
         }
     }
 }

@@ -470,7 +470,7 @@ impl Forwarder {
             .connections
             .find(flow)
             .ok_or(DropReason::NoConnection)?;
-        let path = self.path(flow, self.connections.pin(id)?)?;
+        let path = self.path(flow, self.connections.binding(id)?)?;
         let translation = path
             .translation
             .map(|to| (to.without_source(), to.reversed()));

@@ -6,7 +6,7 @@
 use std::num::NonZeroU16;
 
 use model::Instant;
-use model::connections::Pin;
+use model::connections::Binding;
 use model::ids::{ServerId, VirtualServiceId};
 
 use super::path::{PORT_MIN, PORT_TRIES_MAX, Path, Piece, TIME_WAIT, port_after};
@@ -75,7 +75,7 @@ impl Forwarder {
         {
             return self.too_big(packet, route.mtu, frame, now, &mut permit);
         }
-        let pin = Pin {
+        let binding = Binding {
             server,
             source_port: NonZeroU16::new(segment.source_port),
         };
@@ -91,7 +91,7 @@ impl Forwarder {
             self.counters.note(Event::ConnectionDisplaced);
         }
         // Its port must be nobody else's, so its record always comes first.
-        if !permit.open(flow.key(), pin) {
+        if !permit.open(flow.key(), binding) {
             return Err(DropReason::ReplicatorFull);
         }
         self.counters.note(Event::ConnectionOpened);
@@ -99,7 +99,7 @@ impl Forwarder {
         let protocol = segment.protocol;
         let id = self
             .connections
-            .open_held(flow, protocol, pin, first, now)?;
+            .open_held(flow, protocol, binding, first, now)?;
         self.link(id);
         Ok(Verdict::Held)
     }
@@ -164,7 +164,7 @@ impl Forwarder {
         permit: &mut TxPermit<'_, S>,
     ) -> Result<Verdict, DropReason> {
         let entry = self.connections.get(id).ok_or(DropReason::NoConnection)?;
-        let pin = entry.pin;
+        let binding = entry.binding;
         self.connections.heard(id, segment.resets(), now);
         if self.came_directly(frame) {
             self.connections.came_from(id, frame.sender());
@@ -172,15 +172,15 @@ impl Forwarder {
         if packet.ttl() <= 1 {
             return self.time_exceeded(packet, frame, now, permit);
         }
-        let path = self.way_in(pin)?;
+        let path = self.way_in(binding)?;
         self.transmit(frame, packet, &path, Piece::WithHeader, now, permit)
     }
 
     /// The way of such an answer to the server, at its own address and port, whatever its method is.
-    pub(super) fn way_in(&mut self, pin: Pin) -> Result<Path, DropReason> {
-        self.about.server = Some(pin.server);
-        let server = self.routes.server(pin.server)?;
-        let port = pin.source_port.ok_or(DropReason::NoConnection)?;
+    pub(super) fn way_in(&mut self, binding: Binding) -> Result<Path, DropReason> {
+        self.about.server = Some(binding.server);
+        let server = self.routes.server(binding.server)?;
+        let port = binding.source_port.ok_or(DropReason::NoConnection)?;
         let destination = (server.address, port.get());
         let neighbour = server.neighbour.ok_or(DropReason::NoNeighbour)?;
         let side = self.ifaces.get_mut(server.iface);
@@ -209,10 +209,10 @@ impl Forwarder {
         &mut self,
         id: u32,
         flow: Flow,
-        pin: Pin,
+        binding: Binding,
         now: Instant,
     ) -> Result<Path, DropReason> {
-        let translation = self.way_back(flow, pin)?;
+        let translation = self.way_back(flow, binding)?;
         let way_back = self.connections.way_back(id);
         // Who was called may be silent for long while the routes change, so they come first.
         let by_routes = match way_back {

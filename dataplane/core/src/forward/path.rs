@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use conf::ForwardingMethod;
 use model::Instant;
-use model::connections::Pin;
+use model::connections::Binding;
 use model::ids::ServerId;
 
 use super::{Forwarder, Received};
@@ -49,16 +49,16 @@ pub(super) enum Piece {
 
 impl Forwarder {
     /// The way of a connection from its client to its server.
-    pub(super) fn path(&mut self, flow: Flow, pin: Pin) -> Result<Path, DropReason> {
-        self.about.server = Some(pin.server);
-        if pin.source_port.is_some() && self.is_outbound(flow) {
-            return self.way_in(pin);
+    pub(super) fn path(&mut self, flow: Flow, binding: Binding) -> Result<Path, DropReason> {
+        self.about.server = Some(binding.server);
+        if binding.source_port.is_some() && self.is_outbound(flow) {
+            return self.way_in(binding);
         }
-        let server = self.routes.server(pin.server)?;
+        let server = self.routes.server(binding.server)?;
         let translation = if server.method == ForwardingMethod::Nat {
             let source = server
                 .source
-                .zip(pin.source_port)
+                .zip(binding.source_port)
                 .map(|(source, port)| (source, port.get()));
             Some(Translation {
                 source,
@@ -104,9 +104,9 @@ impl Forwarder {
     }
 
     /// What is written over what a server behind NAT sends: its client sees the VIP.
-    pub(super) fn way_back(&self, flow: Flow, pin: Pin) -> Result<Translation, DropReason> {
+    pub(super) fn way_back(&self, flow: Flow, binding: Binding) -> Result<Translation, DropReason> {
         let service = self.routes.service_of(flow.service())?;
-        let server = self.routes.server(pin.server)?;
+        let server = self.routes.server(binding.server)?;
         Ok(Translation {
             source: Some((service.vip, flow.vip_port())),
             destination: server.source.map(|_| (flow.client(), flow.port())),
@@ -114,8 +114,8 @@ impl Forwarder {
     }
 
     /// How the server of a connection knows it; `None` where answers do not pass here.
-    pub(super) fn peer(&self, flow: Flow, pin: Pin) -> Option<Peer> {
-        let server = self.routes.server(pin.server).ok()?;
+    pub(super) fn peer(&self, flow: Flow, binding: Binding) -> Option<Peer> {
+        let server = self.routes.server(binding.server).ok()?;
         let is_nat = server.method == ForwardingMethod::Nat;
         if !is_nat && !server.calls {
             return None;
@@ -125,13 +125,13 @@ impl Forwarder {
             return Some(Peer {
                 protocol: service.protocol,
                 server: server.address,
-                server_port: pin.source_port?.get(),
+                server_port: binding.source_port?.get(),
                 peer: flow.client(),
                 peer_port: flow.port(),
             });
         }
         let (peer, peer_port) = match server.source {
-            Some(source) => (source, pin.source_port?.get()),
+            Some(source) => (source, binding.source_port?.get()),
             None => (flow.client(), flow.port()),
         };
         Some(Peer {
@@ -147,42 +147,42 @@ impl Forwarder {
     /// A pin to this server for a new connection, and the connection that must end for it, if there
     /// is one: a server behind NAT can tell no two apart that reach it from one port. With full NAT
     /// each gets a port of its own.
-    pub(super) fn pin(
+    pub(super) fn binding(
         &mut self,
         flow: Flow,
         server: ServerId,
         now: Instant,
-    ) -> Result<(Pin, Option<u32>), DropReason> {
+    ) -> Result<(Binding, Option<u32>), DropReason> {
         let known = self.routes.server(server)?;
         if known.source.is_none() {
-            let pin = Pin::from(server);
-            return match self.same_peer(flow, pin) {
+            let binding = Binding::from(server);
+            return match self.same_peer(flow, binding) {
                 Some(id) if self.connections.may_go(id, now).is_none() => {
                     Err(DropReason::NatCollision)
                 }
-                taken => Ok((pin, taken)),
+                taken => Ok((binding, taken)),
             };
         }
         let mut longest = None;
         for step in 1..=PORT_TRIES_MAX {
             self.next_port = port_after(self.next_port, step);
-            let pin = Pin {
+            let binding = Binding {
                 server,
                 source_port: NonZeroU16::new(self.next_port),
             };
-            let Some(id) = self.same_peer(flow, pin) else {
-                return Ok((pin, None));
+            let Some(id) = self.same_peer(flow, binding) else {
+                return Ok((binding, None));
             };
             if let Some(silence) = self.connections.may_go(id, now) {
                 if silence >= TIME_WAIT {
-                    return Ok((pin, Some(id)));
+                    return Ok((binding, Some(id)));
                 }
-                longest = longest.max(Some((silence, pin.source_port, id)));
+                longest = longest.max(Some((silence, binding.source_port, id)));
             }
         }
         let (_, source_port, id) = longest.ok_or(DropReason::NatPortsExhausted)?;
         Ok((
-            Pin {
+            Binding {
                 server,
                 source_port,
             },
@@ -198,8 +198,8 @@ impl Forwarder {
     }
 
     /// The connection that has the ends at its server that one with this pin would have.
-    fn same_peer(&self, flow: Flow, pin: Pin) -> Option<u32> {
-        self.connections.find_peer(&self.peer(flow, pin)?)
+    fn same_peer(&self, flow: Flow, binding: Binding) -> Option<u32> {
+        self.connections.find_peer(&self.peer(flow, binding)?)
     }
 
     /// A new ownership begins with another port than the last: what its predecessor gave out last may be open at servers still.
@@ -211,14 +211,14 @@ impl Forwarder {
 
     /// Keeps the table of what servers know in step with a connection's pin.
     pub(super) fn link(&mut self, id: u32) {
-        let Some((flow, pin)) = self
+        let Some((flow, binding)) = self
             .connections
             .get(id)
-            .map(|entry| (entry.flow, entry.pin))
+            .map(|entry| (entry.flow, entry.binding))
         else {
             return;
         };
-        let peer = self.peer(flow, pin);
+        let peer = self.peer(flow, binding);
         if !self.connections.link(id, peer) {
             self.counters.note(crate::Event::NatCollision);
         }

@@ -1,7 +1,7 @@
 //! The tables of a snapshot take the place of the ones that came from records, in slices.
 
 use model::Instant;
-use model::connections::{ConnectionKey, ConnectionTable, Pin};
+use model::connections::{Binding, ConnectionKey, ConnectionTable};
 use model::ids::ServerId;
 use model::sticky::StickyKey;
 
@@ -16,7 +16,7 @@ const SLICE: usize = 256;
 /// The connections and sticky clients of a snapshot, on their way into a [`Forwarder`].
 pub struct Replacement {
     table: ConnectionTable,
-    connections: Box<dyn Iterator<Item = (ConnectionKey, Pin)> + Send>,
+    connections: Box<dyn Iterator<Item = (ConnectionKey, Binding)> + Send>,
     clients: Box<dyn Iterator<Item = (StickyKey, ServerId)> + Send>,
     step: usize,
     /// The entry at which this step goes on.
@@ -48,7 +48,7 @@ impl Replacement {
         clients: impl IntoIterator<Item = (StickyKey, ServerId), IntoIter: Send + 'static>,
     ) -> Self {
         Self {
-            connections: Box::new(table.clone().into_pins()),
+            connections: Box::new(table.clone().into_bindings()),
             table,
             clients: Box::new(clients.into_iter()),
             step: 0,
@@ -94,10 +94,10 @@ impl Forwarder {
             Step::ForgetClients => return table.sticky.forget_some(SLICE),
             Step::Connections => {
                 for _ in 0..SLICE {
-                    let Some((key, pin)) = with.connections.next() else {
+                    let Some((key, binding)) = with.connections.next() else {
                         return true;
                     };
-                    self.assign(&key, pin, now);
+                    self.assign(&key, binding, now);
                 }
                 return false;
             }
@@ -114,15 +114,15 @@ impl Forwarder {
         is_last
     }
 
-    fn assign(&mut self, key: &ConnectionKey, pin: Pin, now: Instant) {
+    fn assign(&mut self, key: &ConnectionKey, binding: Binding, now: Instant) {
         let flow = Flow::from_key(key);
         let id = if let Some(id) = self.connections.find(flow) {
             self.drop_held_of(id, self.about_flow(flow), DropReason::NotActive);
-            self.connections.assign(id, pin, now);
+            self.connections.assign(id, binding, now);
             Some(id)
         } else {
             let protocol = self.protocol_of(flow);
-            self.connections.adopt(flow, protocol, pin, false, now)
+            self.connections.adopt(flow, protocol, binding, false, now)
         };
         match id {
             Some(id) => self.link(id),

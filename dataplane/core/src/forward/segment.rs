@@ -100,7 +100,7 @@ impl Forwarder {
             return self.new_flow(frame, packet, segment, flow, now, permit);
         };
         self.connections.inherit(id);
-        let Ok(pin) = self.connections.pin(id) else {
+        let Ok(binding) = self.connections.binding(id) else {
             // Nobody outside answers what has not left.
             return if self.is_outbound(flow) {
                 Err(DropReason::NoConnection)
@@ -119,12 +119,12 @@ impl Forwarder {
                 }
                 self.connections
                     .catch_up(id, now, |key| permit.last_use(key));
-                !self.reuses_server(id, service, pin.server, now)
+                !self.reuses_server(id, service, binding.server, now)
             }
             Protocol::Tcp => false,
-            Protocol::Udp => service.per_packet || !service.is_healthy(pin.server),
+            Protocol::Udp => service.per_packet || !service.is_healthy(binding.server),
         };
-        let resets = segment.protocol == Protocol::Tcp && service.resets(pin.server);
+        let resets = segment.protocol == Protocol::Tcp && service.resets(binding.server);
         if moves && let Some(moved) = self.move_on(id, frame, packet, flow, now, permit) {
             return moved;
         }
@@ -133,7 +133,7 @@ impl Forwarder {
         if resets && !segment.resets() {
             return self.reset(id, packet, frame, now, permit);
         }
-        let path = self.path(flow, pin);
+        let path = self.path(flow, binding);
         let path = path.as_ref().map_err(|reason| *reason)?;
         self.learn_way_back(id, path, frame);
         if path.translation.is_some() && packet.ttl() <= 1 {
@@ -178,7 +178,7 @@ impl Forwarder {
         if entry.record == Record::Asked {
             return None;
         }
-        let before = entry.pin.server;
+        let before = entry.binding.server;
         match self.server_for(flow, now) {
             Ok(server) if server == before => None,
             Ok(server) => Some(self.open(frame, packet, flow, server, Some(id), now, permit)),
@@ -194,7 +194,7 @@ impl Forwarder {
         frame: Received,
         packet: &Ip<&mut [u8]>,
     ) -> Result<Verdict, DropReason> {
-        let server = self.connections.get(id).map(|entry| entry.pin.server);
+        let server = self.connections.get(id).map(|entry| entry.binding.server);
         self.about.server = server;
         let held = self.connections.hold(id, packet.bytes(), frame.offload);
         held.map(|()| Verdict::Held)
@@ -326,14 +326,14 @@ impl Forwarder {
         } else {
             service.replication
         };
-        let (pin, displaced) = self.pin(flow, server, now)?;
+        let (binding, displaced) = self.binding(flow, server, now)?;
         // The port of a full NAT connection must be nobody else's, so its record always comes first.
-        let hold = replication == Replication::Quorum || pin.source_port.is_some();
+        let hold = replication == Replication::Quorum || binding.source_port.is_some();
         if before.is_none() {
             self.make_room(now, permit);
             self.connections.admit(hold)?;
         }
-        let path = self.path(flow, pin)?;
+        let path = self.path(flow, binding)?;
         let plan = match rewrite::plan(packet, frame.offload, &path.route) {
             Ok(plan) => plan,
             Err(Refusal::TooBig) => {
@@ -360,21 +360,21 @@ impl Forwarder {
             self.counters.note(Event::ConnectionDisplaced);
         }
         let recorded = hold || replication != Replication::None;
-        if recorded && !permit.open(flow.key(), pin) {
+        if recorded && !permit.open(flow.key(), binding) {
             return Err(DropReason::ReplicatorFull);
         }
         self.counters.note(Event::ConnectionOpened);
         let id = if hold {
             let first = (packet.bytes(), frame.offload);
             self.connections
-                .open_held(flow, protocol, pin, first, now)?
+                .open_held(flow, protocol, binding, first, now)?
         } else {
             let record = if recorded {
                 Record::Asked
             } else {
                 Record::Local
             };
-            self.connections.open(flow, protocol, pin, record, now)
+            self.connections.open(flow, protocol, binding, record, now)
         };
         self.link(id);
         self.learn_way_back(id, &path, frame);

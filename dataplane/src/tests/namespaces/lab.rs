@@ -289,7 +289,7 @@ impl Router {
             block_on(async {
                 while let Some(event) = events.recv().await {
                     let change = match event {
-                        Event::Open(key, pin) => ConnectionChange::Open(key, pin),
+                        Event::Open(key, binding) => ConnectionChange::Open(key, binding),
                         Event::Close(key) => ConnectionChange::Close(key),
                         Event::Unstick(key) => ConnectionChange::Unstick(key),
                     };

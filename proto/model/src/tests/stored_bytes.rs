@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::blocks::Block;
 use crate::command::{Command, Control, Response};
-use crate::connections::{ConnectionChange, ConnectionKey, Pin};
+use crate::connections::{Binding, ConnectionChange, ConnectionKey};
 use crate::health::{CheckTarget, EventKind, HOST, Order, OverrideKey, ScriptStep};
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::level::Level;
@@ -137,7 +137,7 @@ fn commands() -> Vec<(&'static str, Command)> {
         service: VirtualServiceId(service),
         vip_port: 25,
     };
-    let pin = Pin {
+    let binding = Binding {
         server: ServerId(1),
         source_port: std::num::NonZeroU16::new(1024),
     };
@@ -219,7 +219,7 @@ fn commands() -> Vec<(&'static str, Command)> {
         .map(|(name, control)| (name, Command::Control(control)))
         .collect();
     let connections = vec![
-        ConnectionChange::Open(client("192.0.2.7", 40_000, 1), pin),
+        ConnectionChange::Open(client("192.0.2.7", 40_000, 1), binding),
         ConnectionChange::Open(client("2001:db8::7", 40_001, 1), ServerId(3).into()),
         ConnectionChange::Close(client("192.0.2.8", 9, 1)),
         ConnectionChange::Unstick(StickyKey {

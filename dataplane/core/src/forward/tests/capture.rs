@@ -10,7 +10,7 @@ use std::sync::{LazyLock, Mutex};
 use std::thread;
 
 use model::Instant;
-use model::connections::{ConnectionKey, Pin};
+use model::connections::{Binding, ConnectionKey};
 use model::sticky::StickyKey;
 use pcap_file::DataLink;
 use pcap_file::pcapng::PcapNgWriter;
@@ -84,8 +84,8 @@ impl Sink for Capture {
         self.last_use
     }
 
-    fn open(&mut self, key: ConnectionKey, pin: Pin) -> bool {
-        self.recorder.open(key, pin)
+    fn open(&mut self, key: ConnectionKey, binding: Binding) -> bool {
+        self.recorder.open(key, binding)
     }
 
     fn relay(&mut self, iface: IfaceId, head: &[u8], body: &[u8]) {

@@ -208,14 +208,14 @@ fn no_rule_stays_behind_when_a_connection_ends_or_gets_another_source_port() {
     }
     if Twin::is_there() {
         let (mut rig, frame) = path(1);
-        let (_, mut pin) = rig.forwarder.connections.get(0).unwrap().owner();
-        let port = pin.source_port.unwrap();
+        let (_, mut binding) = rig.forwarder.connections.get(0).unwrap().owner();
+        let port = binding.source_port.unwrap();
         let answer = nat::from_server((nat::SOURCE, port.get()), nat::FULL, ACK, b"!");
         let answer = answer.frame(nat::SERVER_MAC, ATM);
         assert_eq!(rig.raw(&answer), Verdict::Transmit);
         assert!(rig.is_offloaded(&answer));
-        pin.source_port = port.checked_add(1);
-        let moved = [(key(1, 70), pin)].into_iter().collect();
+        binding.source_port = port.checked_add(1);
+        let moved = [(key(1, 70), binding)].into_iter().collect();
         rig.replace(Replacement::new(moved, []));
         assert!(!rig.is_offloaded(&frame));
         assert_eq!((rig.forwarder.connections(), rig.twin.rules.len()), (1, 0));

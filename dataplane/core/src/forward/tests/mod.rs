@@ -326,7 +326,7 @@ impl Rig {
     fn record(&mut self) -> Vec<ConnectionKey> {
         let opened = std::mem::take(&mut self.out.opened).into_iter();
         let opened: Vec<_> = opened
-            .map(|(key, pin)| ConnectionChange::Open(key, pin))
+            .map(|(key, binding)| ConnectionChange::Open(key, binding))
             .collect();
         self.commit(&opened);
         let ended = std::mem::take(&mut self.out.closed);

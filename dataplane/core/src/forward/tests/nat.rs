@@ -2,7 +2,7 @@
 
 use std::num::NonZeroU16;
 
-use model::connections::Pin;
+use model::connections::Binding;
 
 use super::*;
 use crate::Event;
@@ -204,10 +204,10 @@ fn full_nat_gives_every_connection_a_port_of_its_own() {
     for client in [9, 10, 11] {
         let syn = tcp(client, FULL, SYN, b"");
         assert_eq!(rig.packet(&syn), Verdict::Held, "its record comes first");
-        let (_, pin) = *rig.out.opened.last().unwrap();
-        assert_eq!(pin.server, ServerId(3));
-        let port = pin.source_port.unwrap().get();
-        rig.commit(&[ConnectionChange::Open(key(client, 70), pin)]);
+        let (_, binding) = *rig.out.opened.last().unwrap();
+        assert_eq!(binding.server, ServerId(3));
+        let port = binding.source_port.unwrap().get();
+        rig.commit(&[ConnectionChange::Open(key(client, 70), binding)]);
         let to_server = Packet::tcp((SOURCE, port), (SERVER, FULL), SYN, b"");
         assert_eq!(rig.sent(), [onward(to_server, SERVER_MAC)]);
         ports.push(port);
@@ -267,11 +267,11 @@ fn a_successor_gives_out_no_port_twice() {
         |offset: u16| NonZeroU16::new(begin.wrapping_add(offset)).filter(|p| p.get() >= 1024);
     let changes: Vec<_> = (1..=20_u16)
         .filter_map(|offset| {
-            let pin = Pin {
+            let binding = Binding {
                 server: ServerId(3),
                 source_port: Some(taken(offset)?),
             };
-            Some(ConnectionChange::Open(key(5000 + offset, 70), pin))
+            Some(ConnectionChange::Open(key(5000 + offset, 70), binding))
         })
         .collect();
     rig.commit(&changes);
@@ -376,11 +376,11 @@ fn full_nat_leaves_a_row_of_taken_ports_behind() {
     let first = rig.forwarder.next_port;
     let taken: Vec<_> = (1..=3000)
         .map(|n| {
-            let pin = Pin {
+            let binding = Binding {
                 server: ServerId(3),
                 source_port: NonZeroU16::new(first + n),
             };
-            ConnectionChange::Open(key(n, 70), pin)
+            ConnectionChange::Open(key(n, 70), binding)
         })
         .collect();
     rig.commit(&taken);
@@ -407,13 +407,13 @@ fn the_gateway_and_the_source_are_spoken_for() {
 #[test]
 fn two_recorded_connections_that_a_server_cannot_tell_apart_are_counted() {
     let mut rig = rig();
-    let pin = Pin {
+    let binding = Binding {
         server: ServerId(3),
         source_port: NonZeroU16::new(5000),
     };
     rig.commit(&[
-        ConnectionChange::Open(key(9, 70), pin),
-        ConnectionChange::Open(key(10, 70), pin),
+        ConnectionChange::Open(key(9, 70), binding),
+        ConnectionChange::Open(key(10, 70), binding),
     ]);
     assert_eq!(rig.counters().event(Event::NatCollision), 1);
 }

@@ -2,7 +2,7 @@
 
 use std::num::NonZeroU16;
 
-use model::connections::Pin;
+use model::connections::Binding;
 
 use super::ifaces::{BACK, active, backup, behind, sent, two_networks};
 use super::*;
@@ -62,8 +62,8 @@ fn key_of(port: u16) -> ConnectionKey {
     }
 }
 
-fn pin(port: u16) -> Pin {
-    Pin {
+fn binding(port: u16) -> Binding {
+    Binding {
         server: ServerId(0),
         source_port: NonZeroU16::new(port),
     }
@@ -85,7 +85,7 @@ fn speaks(rig: &mut Rig, packet: &Packet) -> Verdict {
 fn a_server_calls_and_is_answered() {
     let mut rig = with_outbound(active());
     assert_eq!(speaks(&mut rig, &out_of(4000, SYN, b"")), Verdict::Held);
-    assert_eq!(rig.out.opened, [(key_of(4000), pin(4000))]);
+    assert_eq!(rig.out.opened, [(key_of(4000), binding(4000))]);
     router_answers(&mut rig);
     rig.record();
     let onward = |packet: Packet, from: MacAddr, to| packet.with(|p| p.ttl -= 1).frame(from, to);
@@ -121,13 +121,13 @@ fn no_two_have_one_port_to_the_same_end() {
     assert_eq!(speaks(&mut rig, &out_of(4000, SYN, b"")), Verdict::Held);
     rig.record();
     // As if another server had it: its connection is known here by its record.
-    rig.commit(&[ConnectionChange::Open(key_of(4001), pin(7))]);
+    rig.commit(&[ConnectionChange::Open(key_of(4001), binding(7))]);
     assert_eq!(speaks(&mut rig, &out_of(4001, SYN, b"")), Verdict::Held);
     let opened = std::mem::take(&mut rig.out.opened);
     let [(key, given)] = opened[..] else {
         panic!("{opened:?}")
     };
-    assert_eq!(given, pin(4001));
+    assert_eq!(given, binding(4001));
     assert!(![4000, 4001].contains(&key.vip_port) && key.vip_port >= 1024);
     // Nor one that a service has.
     assert_eq!(speaks(&mut rig, &out_of(5_300, SYN, b"")), Verdict::Held);
@@ -137,7 +137,7 @@ fn no_two_have_one_port_to_the_same_end() {
 #[test]
 fn a_successor_goes_on_with_it() {
     let mut rig = with_outbound(backup());
-    rig.commit(&[ConnectionChange::Open(key_of(4000), pin(4000))]);
+    rig.commit(&[ConnectionChange::Open(key_of(4000), binding(4000))]);
     rig.lease(1, at(3_600_000));
     sent(&mut rig);
     let answer = Packet::tcp((CLIENT, TO), (VIP, 4000), ACK, b"250 ok");
@@ -261,7 +261,7 @@ fn a_late_record_of_another_server_carries_nothing_of_this_one() {
     let mut rig = with_outbound(active());
     assert_eq!(speaks(&mut rig, &out_of(4000, SYN, b"")), Verdict::Held);
     router_answers(&mut rig);
-    let of_another = Pin {
+    let of_another = Binding {
         server: ServerId(2),
         source_port: NonZeroU16::new(5000),
     };

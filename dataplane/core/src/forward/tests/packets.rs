@@ -270,7 +270,12 @@ fn the_fewest_connections_per_weight_win() {
     for port in 11..=21 {
         assert_eq!(rig.packet(&tcp(port, ASYNC, SYN, b"")), Verdict::Transmit);
     }
-    let servers: Vec<u16> = rig.out.opened.iter().map(|(_, pin)| pin.server.0).collect();
+    let servers: Vec<u16> = rig
+        .out
+        .opened
+        .iter()
+        .map(|(_, binding)| binding.server.0)
+        .collect();
     assert_eq!(servers, [0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0]);
 }
 
@@ -284,7 +289,12 @@ fn new_connections_are_shared_out_by_weight() {
     for port in 1..=6 {
         assert_eq!(rig.packet(&tcp(port, ASYNC, SYN, b"")), Verdict::Transmit);
     }
-    let servers: Vec<u16> = rig.out.opened.iter().map(|(_, pin)| pin.server.0).collect();
+    let servers: Vec<u16> = rig
+        .out
+        .opened
+        .iter()
+        .map(|(_, binding)| binding.server.0)
+        .collect();
     assert_eq!(servers, [0, 1, 0, 0, 1, 0]);
 }
 

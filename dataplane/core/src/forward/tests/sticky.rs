@@ -54,11 +54,11 @@ fn rig() -> Rig {
 fn open(rig: &mut Rig, client: Ipv4Addr, port: u16) -> ServerId {
     let syn = Packet::tcp((client, port), (VIP, QUORUM), SYN, b"");
     assert_eq!(rig.packet(&syn), Verdict::Held);
-    let (key, pin) = *rig.out.opened.last().unwrap();
-    rig.commit(&[ConnectionChange::Open(key, pin)]);
+    let (key, binding) = *rig.out.opened.last().unwrap();
+    rig.commit(&[ConnectionChange::Open(key, binding)]);
     let ack = Packet::tcp((client, port), (VIP, QUORUM), ACK, b"");
     assert_eq!(rig.packet(&ack), Verdict::Transmit);
-    pin.server
+    binding.server
 }
 
 fn close(rig: &mut Rig, client: Ipv4Addr, port: u16) {
@@ -114,7 +114,12 @@ fn a_second_connection_before_the_first_is_recorded_goes_the_same_way() {
             Verdict::Held
         );
     }
-    let servers: Vec<_> = rig.out.opened.iter().map(|(_, pin)| pin.server).collect();
+    let servers: Vec<_> = rig
+        .out
+        .opened
+        .iter()
+        .map(|(_, binding)| binding.server)
+        .collect();
     assert_eq!(servers, [servers[0]; 3]);
 }
 
@@ -285,7 +290,7 @@ fn the_replicated_state_agrees() {
             .out
             .opened
             .drain(..)
-            .map(|(key, pin)| ConnectionChange::Open(key, pin))
+            .map(|(key, binding)| ConnectionChange::Open(key, binding))
             .collect();
         let epoch = Epoch(1);
         let Response::Connections { accepted, .. } =

@@ -92,10 +92,10 @@ fn a_router_on_the_way_to_a_server_is_heard_in_the_vips_name() {
     let mut rig = rig();
     assert_eq!(rig.packet(&tcp(9, NAT, SYN, b"")), Verdict::Transmit);
     assert_eq!(rig.packet(&tcp(9, FULL, SYN, b"")), Verdict::Held);
-    let (_, pin) = *rig.out.opened.last().unwrap();
-    rig.commit(&[ConnectionChange::Open(key(9, 70), pin)]);
+    let (_, binding) = *rig.out.opened.last().unwrap();
+    rig.commit(&[ConnectionChange::Open(key(9, 70), binding)]);
     rig.sent();
-    let port = pin.source_port.unwrap().get();
+    let port = binding.source_port.unwrap().get();
     let by =
         |from, to, quote: Packet| Packet::icmp(from, to, 3, 4, [0, 0, 5, 0], &quote.bytes()[..28]);
     let error = |to, quote| by(router, to, quote);
@@ -141,10 +141,10 @@ fn the_ttl_ends_here() {
     rig.sent();
     told(&mut rig, &last_hop(ACK));
     assert_eq!(rig.packet(&tcp(9, FULL, SYN, b"")), Verdict::Held);
-    let (key, pin) = rig.out.opened.pop().unwrap();
-    rig.commit(&[ConnectionChange::Open(key, pin)]);
+    let (key, binding) = rig.out.opened.pop().unwrap();
+    rig.commit(&[ConnectionChange::Open(key, binding)]);
     rig.sent();
-    let port = pin.source_port.unwrap().get();
+    let port = binding.source_port.unwrap().get();
     // The server is told by its gateway, or by the address that it answers to.
     for (to, from, service) in [((CLIENT, 9), GATEWAY, NAT), ((SOURCE, port), SOURCE, FULL)] {
         let answer = from_server(to, service, ACK, b"data").with(|p| p.ttl = 1);

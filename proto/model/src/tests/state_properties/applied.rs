@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::num::NonZeroU16;
 
 use crate::command::{Command, Control, Refusal, Response};
-use crate::connections::{ConnectionChange, ConnectionKey, Pin};
+use crate::connections::{Binding, ConnectionChange, ConnectionKey};
 use crate::health::HOST;
 use crate::ids::{ConfigNumber, Epoch, ServerId, VirtualServiceId};
 use crate::source_ports::ServerTuple;
@@ -164,15 +164,15 @@ type Route = (
 
 /// Where every connection's packets go: what must not change while it lives.
 fn routes(state: &State) -> BTreeMap<ConnectionKey, Route> {
-    let route = |(key, pin): (ConnectionKey, Pin)| {
-        let id = pin.server;
+    let route = |(key, binding): (ConnectionKey, Binding)| {
+        let id = binding.server;
         let (server, service) = (&state.servers()[&id], &state.services()[&key.service]);
         assert!(service.had_port(key.vip_port), "{key:?} of {service:?}");
         (
             key,
             (
                 (id, server.address, server.method),
-                (server.source, pin.source_port),
+                (server.source, binding.source_port),
                 (service.vip, service.protocol, key.vip_port),
             ),
         )
@@ -212,7 +212,10 @@ fn tables_are_bounded(before: &State, after: &State, response: &Response) -> Che
         return Ok(());
     }
     for (id, entry) in after.servers() {
-        let is_used = after.connections().iter().any(|(_, pin)| pin.server == *id);
+        let is_used = after
+            .connections()
+            .iter()
+            .any(|(_, binding)| binding.server == *id);
         prop_assert!(
             entry.configured || is_used,
             "server {} is kept for nothing",
@@ -236,21 +239,21 @@ fn tables_are_bounded(before: &State, after: &State, response: &Response) -> Che
 /// The servers tell their connections apart: no two have the same five-tuple, and a source port is where one is needed.
 fn no_port_is_given_out_twice(state: &State) -> Checked {
     let (mut taken, mut called) = (BTreeSet::new(), BTreeSet::new());
-    for (key, pin) in state.connections().iter() {
+    for (key, binding) in state.connections().iter() {
         let (server, service) = (
-            &state.servers()[&pin.server],
+            &state.servers()[&binding.server],
             &state.services()[&key.service],
         );
         if service.is_outbound() {
-            prop_assert!(pin.source_port.is_some());
+            prop_assert!(binding.source_port.is_some());
             // Nobody outside could tell two such connections apart.
             let end = (service.vip, key.vip_port, key.client, key.port);
             let outside = (service.protocol, end);
             prop_assert!(called.insert(outside), "{:?} is given out twice", outside);
             continue;
         }
-        prop_assert_eq!(server.source.is_some(), pin.source_port.is_some());
-        if let (Some(source), Some(source_port)) = (server.source, pin.source_port) {
+        prop_assert_eq!(server.source.is_some(), binding.source_port.is_some());
+        if let (Some(source), Some(source_port)) = (server.source, binding.source_port) {
             let tuple = ServerTuple {
                 source,
                 source_port,
@@ -281,9 +284,9 @@ fn clients_stick(before: &State, after: &State, response: &Response) -> Checked 
     {
         for change in accepted {
             match change {
-                ConnectionChange::Open(key, pin) => {
+                ConnectionChange::Open(key, binding) => {
                     if let Some(client) = after.sticky_key(key.service, key.client) {
-                        expected.insert(client, pin.server);
+                        expected.insert(client, binding.server);
                     }
                 }
                 ConnectionChange::Unstick(client) => {

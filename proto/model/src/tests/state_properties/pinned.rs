@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::num::NonZeroU16;
 
 use crate::command::{Command, Refusal, Response};
-use crate::connections::{ConnectionChange, ConnectionKey, Pin};
+use crate::connections::{Binding, ConnectionChange, ConnectionKey};
 use crate::ids::{Epoch, ServerId, VirtualServiceId};
 use crate::invariants::Violation;
 use crate::snapshot::BadSnapshot;
@@ -66,8 +66,8 @@ fn key(client: &str, port: u16) -> ConnectionKey {
     }
 }
 
-fn pin(server: u16, source_port: u16) -> Pin {
-    Pin {
+fn binding(server: u16, source_port: u16) -> Binding {
+    Binding {
         server: ServerId(server),
         source_port: NonZeroU16::new(source_port),
     }
@@ -100,8 +100,8 @@ fn apply(
     (accepted, refused, not_stuck)
 }
 
-fn open(state: &mut State, key: ConnectionKey, pin: Pin) -> Result<(), Refusal> {
-    let (_, refused, _) = apply(state, &[ConnectionChange::Open(key, pin)]);
+fn open(state: &mut State, key: ConnectionKey, binding: Binding) -> Result<(), Refusal> {
+    let (_, refused, _) = apply(state, &[ConnectionChange::Open(key, binding)]);
     refused.into_iter().next().map_or(Ok(()), Err)
 }
 
@@ -117,43 +117,55 @@ fn a_source_port_belongs_to_one_connection_of_a_server() {
         service: VirtualServiceId(2),
         ..key("192.0.2.9", 1)
     };
-    assert_eq!(open(&mut state, key("192.0.2.1", 1), pin(1, 7)), Ok(()));
-    for (key, pin, expected) in [
+    assert_eq!(open(&mut state, key("192.0.2.1", 1), binding(1, 7)), Ok(()));
+    for (key, binding, expected) in [
         // The same record again.
-        (key("192.0.2.1", 1), pin(1, 7), Ok(())),
+        (key("192.0.2.1", 1), binding(1, 7), Ok(())),
         (
             key("192.0.2.1", 1),
-            pin(1, 8),
+            binding(1, 8),
             Err(Refusal::OtherSourcePort),
         ),
-        (key("192.0.2.1", 1), pin(2, 7), Err(Refusal::OtherServer)),
+        (
+            key("192.0.2.1", 1),
+            binding(2, 7),
+            Err(Refusal::OtherServer),
+        ),
         (
             key("192.0.2.2", 1),
-            pin(1, 7),
+            binding(1, 7),
             Err(Refusal::SourcePortTaken),
         ),
         // Whatever VIP it came by, the server sees the same.
-        (other_vip, pin(1, 7), Err(Refusal::SourcePortTaken)),
-        (key("192.0.2.2", 1), pin(1, 0), Err(Refusal::NoSourcePort)),
+        (other_vip, binding(1, 7), Err(Refusal::SourcePortTaken)),
         (
             key("192.0.2.2", 1),
-            pin(3, 7),
+            binding(1, 0),
+            Err(Refusal::NoSourcePort),
+        ),
+        (
+            key("192.0.2.2", 1),
+            binding(3, 7),
             Err(Refusal::NeedlessSourcePort),
         ),
-        (key("192.0.2.2", 1), pin(9, 7), Err(Refusal::Unknown)),
+        (key("192.0.2.2", 1), binding(9, 7), Err(Refusal::Unknown)),
         // The address is shared, and what the servers see is not.
-        (key("192.0.2.2", 1), pin(2, 7), Ok(())),
-        (key("192.0.2.3", 1), pin(1, 8), Ok(())),
-        (key("192.0.2.4", 1), pin(3, 0), Ok(())),
+        (key("192.0.2.2", 1), binding(2, 7), Ok(())),
+        (key("192.0.2.3", 1), binding(1, 8), Ok(())),
+        (key("192.0.2.4", 1), binding(3, 0), Ok(())),
     ] {
-        assert_eq!(open(&mut state, key, pin), expected, "{key:?} {pin:?}");
+        assert_eq!(
+            open(&mut state, key, binding),
+            expected,
+            "{key:?} {binding:?}"
+        );
     }
     assert_eq!(
         (state.connections().len(), state.source_ports().len()),
         (4, 3)
     );
     close(&mut state, key("192.0.2.1", 1));
-    assert_eq!(open(&mut state, other_vip, pin(1, 7)), Ok(()));
+    assert_eq!(open(&mut state, other_vip, binding(1, 7)), Ok(()));
 }
 
 /// P8: the ports of connections that outlive their server's line are still theirs.
@@ -161,7 +173,7 @@ fn a_source_port_belongs_to_one_connection_of_a_server() {
 fn a_port_is_taken_for_as_long_as_its_connection_lives() {
     let vip = ["10.1.0.100"];
     let mut state = state(&text("", &ALL, &vip, 100));
-    assert_eq!(open(&mut state, key("192.0.2.1", 1), pin(1, 7)), Ok(()));
+    assert_eq!(open(&mut state, key("192.0.2.1", 1), binding(1, 7)), Ok(()));
     configure(&mut state, &text("", &["serv2/1"], &["10.1.0.101"], 100));
     assert!(!state.servers()[&ServerId(1)].configured);
     configure(&mut state, &text("", &ALL, &["10.1.0.101"], 100));
@@ -175,23 +187,23 @@ fn a_port_is_taken_for_as_long_as_its_connection_lives() {
         ..key("192.0.2.2", 1)
     };
     assert_eq!(
-        open(&mut state, newer, pin(1, 7)),
+        open(&mut state, newer, binding(1, 7)),
         Err(Refusal::SourcePortTaken)
     );
     let mut restored = State::decode(&state.encode()).unwrap();
     assert_eq!(
-        open(&mut restored, newer, pin(1, 7)),
+        open(&mut restored, newer, binding(1, 7)),
         Err(Refusal::SourcePortTaken)
     );
     close(&mut restored, key("192.0.2.1", 1));
-    assert_eq!(open(&mut restored, newer, pin(1, 7)), Ok(()));
+    assert_eq!(open(&mut restored, newer, binding(1, 7)), Ok(()));
 }
 
 #[test]
 fn another_source_address_is_another_server() {
     let all = text("", &ALL, &["10.1.0.100"], 100);
     let mut state = state(&all);
-    assert_eq!(open(&mut state, key("192.0.2.1", 1), pin(1, 7)), Ok(()));
+    assert_eq!(open(&mut state, key("192.0.2.1", 1), binding(1, 7)), Ok(()));
     configure(
         &mut state,
         &all.replace(
@@ -217,17 +229,17 @@ fn another_source_address_is_another_server() {
 #[test]
 fn a_snapshot_that_gives_a_port_out_twice_is_refused() {
     let mut state = state(&text("", &ALL, &["10.1.0.100"], 100));
-    assert_eq!(open(&mut state, key("192.0.2.1", 1), pin(1, 7)), Ok(()));
-    let with = |pin| {
-        let record = ConnectionChange::Open(key("192.0.2.2", 1), pin).encode();
+    assert_eq!(open(&mut state, key("192.0.2.1", 1), binding(1, 7)), Ok(()));
+    let with = |binding| {
+        let record = ConnectionChange::Open(key("192.0.2.2", 1), binding).encode();
         State::decode(&[state.encode(), record.to_vec()].concat())
     };
-    assert_eq!(with(pin(1, 8)).unwrap().source_ports().len(), 2);
-    for (pin, violation) in [
-        (pin(1, 7), Violation::SourcePortTwice),
-        (pin(1, 0), Violation::SourcePorts(ServerId(1))),
+    assert_eq!(with(binding(1, 8)).unwrap().source_ports().len(), 2);
+    for (binding, violation) in [
+        (binding(1, 7), Violation::SourcePortTwice),
+        (binding(1, 0), Violation::SourcePorts(ServerId(1))),
     ] {
-        match with(pin) {
+        match with(binding) {
             Err(BadSnapshot::Inconsistent(found)) => assert_eq!(found, [violation]),
             other => panic!("{other:?}"),
         }
@@ -238,13 +250,16 @@ fn a_snapshot_that_gives_a_port_out_twice_is_refused() {
 fn a_client_belongs_to_the_server_of_its_latest_connection() {
     let mut state = state(&text(" sticky mask=24", &ALL, &["10.1.0.100"], 100));
     let of = |state: &State, address| state.sticky().get(&client(address));
-    assert_eq!(open(&mut state, key("192.0.2.1", 1), pin(3, 0)), Ok(()));
+    assert_eq!(open(&mut state, key("192.0.2.1", 1), binding(3, 0)), Ok(()));
     assert_eq!(of(&state, "192.0.2.0"), Some(SERV3));
-    assert_eq!(open(&mut state, key("192.0.2.77", 2), pin(1, 7)), Ok(()));
+    assert_eq!(
+        open(&mut state, key("192.0.2.77", 2), binding(1, 7)),
+        Ok(())
+    );
     assert_eq!(of(&state, "192.0.2.0"), Some(ServerId(1)));
     // Refused connections say nothing, ends neither.
     assert_eq!(
-        open(&mut state, key("192.0.2.78", 2), pin(1, 7)),
+        open(&mut state, key("192.0.2.78", 2), binding(1, 7)),
         Err(Refusal::SourcePortTaken)
     );
     close(&mut state, key("192.0.2.77", 2));
@@ -314,8 +329,8 @@ fn clients_are_forgotten_with_what_they_belong_to() {
         ),
     ] {
         let mut state = state(&before);
-        assert_eq!(open(&mut state, key("192.0.2.1", 1), pin(1, 7)), Ok(()));
-        assert_eq!(open(&mut state, key("192.0.3.1", 1), pin(3, 0)), Ok(()));
+        assert_eq!(open(&mut state, key("192.0.2.1", 1), binding(1, 7)), Ok(()));
+        assert_eq!(open(&mut state, key("192.0.3.1", 1), binding(3, 0)), Ok(()));
         close(&mut state, key("192.0.2.1", 1));
         configure(&mut state, &after);
         assert_eq!(state.sticky().len(), left, "{name}");
@@ -330,10 +345,10 @@ fn clients_are_forgotten_with_what_they_belong_to() {
 fn nobody_sticks_to_a_server_that_has_left() {
     let vip = ["10.1.0.100"];
     let mut state = state(&text(" sticky", &ALL, &vip, 100));
-    assert_eq!(open(&mut state, key("192.0.2.1", 1), pin(1, 7)), Ok(()));
+    assert_eq!(open(&mut state, key("192.0.2.1", 1), binding(1, 7)), Ok(()));
     configure(&mut state, &text(" sticky", &["serv3/1"], &vip, 100));
-    assert_eq!(open(&mut state, key("192.0.2.1", 2), pin(3, 0)), Ok(()));
-    let late = ConnectionChange::Open(key("192.0.2.1", 3), pin(1, 8));
+    assert_eq!(open(&mut state, key("192.0.2.1", 2), binding(3, 0)), Ok(()));
+    let late = ConnectionChange::Open(key("192.0.2.1", 3), binding(1, 8));
     let unstuck = ConnectionChange::Unstick(client("192.0.2.1"));
     assert_eq!(apply(&mut state, &[late]), (vec![late, unstuck], vec![], 1));
     assert!(state.sticky().is_empty());
@@ -342,7 +357,7 @@ fn nobody_sticks_to_a_server_that_has_left() {
 #[test]
 fn a_snapshot_with_a_client_that_cannot_be_is_refused() {
     let mut state = state(&text(" sticky mask=24", &ALL, &["10.1.0.100"], 100));
-    assert_eq!(open(&mut state, key("192.0.2.1", 1), pin(3, 0)), Ok(()));
+    assert_eq!(open(&mut state, key("192.0.2.1", 1), binding(3, 0)), Ok(()));
     let bytes = state.encode();
     let (rest, record) = bytes.split_at(bytes.len() - 28);
     assert_eq!(record[..8], [4, 0, 0, 3, 0, 1, 0, 0]);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::Prefix;
 use crate::blocks::Block;
 use crate::command::{Command, Control};
-use crate::connections::{ConnectionChange, ConnectionKey, Pin};
+use crate::connections::{Binding, ConnectionChange, ConnectionKey};
 use crate::health::{CheckTarget, EventKind, HOST, Order, OverrideKey, ScriptStep};
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::level::Level;
@@ -382,13 +382,13 @@ pub(crate) fn change() -> impl Strategy<Value = ConnectionChange> {
                 vip_port,
             }
         });
-    let pin = (1..6_u16, option::of(1..4_u16)).prop_map(|(server, port)| Pin {
+    let binding = (1..6_u16, option::of(1..4_u16)).prop_map(|(server, port)| Binding {
         server: ServerId(server),
         source_port: port.and_then(NonZeroU16::new),
     });
     let unstuck = (service(), client()).prop_map(|(service, client)| StickyKey { service, client });
     prop_oneof![
-        12 => (key.clone(), pin).prop_map(|(key, pin)| ConnectionChange::Open(key, pin)),
+        12 => (key.clone(), binding).prop_map(|(key, binding)| ConnectionChange::Open(key, binding)),
         4 => key.prop_map(ConnectionChange::Close),
         1 => unstuck.prop_map(ConnectionChange::Unstick),
     ]
