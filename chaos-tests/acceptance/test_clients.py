@@ -101,7 +101,7 @@ class Client:
         self.assertEqual(self.proxy.calls["ListConnections"], 3)
 
     def test_a_lost_request_is_sent_again(self):
-        self.proxy.before["OrderServer", 1] = lose
+        self.proxy.before["SetServerState", 1] = lose
         self.drain(self.address)
         self.assertTrue(self.is_draining())
 
@@ -111,16 +111,16 @@ class Client:
             self.enable()
             lose(context)
 
-        self.proxy.after["OrderServer", 1] = interfere
+        self.proxy.after["SetServerState", 1] = interfere
         done = self.drain(self.address, check=False)
         self.assertRegex(done.stderr, "(?i)aborted.*revision")
-        self.assertEqual((done.returncode, self.proxy.calls["OrderServer"]), (1, 2))
+        self.assertEqual((done.returncode, self.proxy.calls["SetServerState"]), (1, 2))
         self.assertFalse(self.is_draining())
 
     def test_an_unknown_server_is_asked_for_once(self):
         done = self.drain(self.address, "serv9", check=False)
         self.assertRegex(done.stderr, "(?i)not_?found.*serv9")
-        self.assertEqual((done.returncode, self.proxy.calls["OrderServer"]), (1, 1))
+        self.assertEqual((done.returncode, self.proxy.calls["SetServerState"]), (1, 1))
 
 
 class Python(Client, unittest.TestCase):

@@ -279,7 +279,7 @@ pub(crate) struct Ordered {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Order {
+pub(crate) enum AdminState {
     /// Stop new connections, except those of sticky clients
     Drain {
         #[command(flatten)]
@@ -529,7 +529,7 @@ pub(crate) enum Server {
     /// Print the commands that make a host a server without atmd
     Setup(ServerSetup),
     #[command(flatten)]
-    Order(Order),
+    AdminState(AdminState),
 }
 
 #[derive(Debug, ClapArgs)]

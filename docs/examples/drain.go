@@ -28,13 +28,13 @@ func main() {
 	// Every attempt names the same revision, so none can undo what somebody orders in between.
 	cluster, err := admin.GetStatus(ctx, &pb.GetStatusRequest{})
 	check(err)
-	order := &pb.OrderServerRequest{
+	order := &pb.SetServerStateRequest{
 		Server:           server,
-		Action:           pb.OrderServerRequest_ACTION_DRAIN,
+		Action:           pb.SetServerStateRequest_ACTION_DRAIN,
 		ExpectedRevision: cluster.Revision,
 	}
 	for {
-		_, err = admin.OrderServer(ctx, order)
+		_, err = admin.SetServerState(ctx, order)
 		code := status.Code(err)
 		if ctx.Err() != nil || code != codes.Unavailable && code != codes.DeadlineExceeded {
 			break

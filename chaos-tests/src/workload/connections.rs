@@ -42,7 +42,7 @@ const FINISH_MAX: Duration = Duration::from_secs(90);
 
 /// The workload while it runs.
 pub(crate) struct Connections {
-    orders: Sender<Order>,
+    orders: Sender<AdminState>,
     keeper: Option<JoinHandle<()>>,
     counts: Arc<Counts>,
 }
@@ -54,7 +54,7 @@ pub(crate) struct Counts {
     pub(crate) broken: AtomicU64,
 }
 
-enum Order {
+enum AdminState {
     Burst,
     /// Opens and closes no more; acknowledged when none is half open or half closed.
     Settle(Sender<()>),
@@ -100,13 +100,13 @@ impl Connections {
     /// Opens some at once.
     pub(crate) fn burst(&self) {
         // Nobody takes orders any more only when the keeper is gone, and then the run has failed already.
-        let _ = self.orders.send(Order::Burst);
+        let _ = self.orders.send(AdminState::Burst);
     }
 
     /// Opens and closes no more, and returns when none is half open or half closed: no table changes by them from now on.
     pub(crate) fn settle(&self) {
         let (done, is_done) = channel();
-        if self.orders.send(Order::Settle(done)).is_ok() {
+        if self.orders.send(AdminState::Settle(done)).is_ok() {
             let _ = is_done.recv();
         }
     }
@@ -115,7 +115,7 @@ impl Connections {
 impl Drop for Connections {
     /// Closes everything and records what became of it.
     fn drop(&mut self) {
-        let _ = self.orders.send(Order::Finish);
+        let _ = self.orders.send(AdminState::Finish);
         if let Some(keeper) = self.keeper.take() {
             let _ = keeper.join();
         }
@@ -130,7 +130,7 @@ struct Keeper {
 }
 
 impl Keeper {
-    fn run(mut self, orders: &Receiver<Order>) {
+    fn run(mut self, orders: &Receiver<AdminState>) {
         let lasting = self.maker.open(LASTING);
         let mut due = Instant::now();
         let mut opens = true;
@@ -148,14 +148,14 @@ impl Keeper {
             let wait = if opens { wait } else { now + GROUP_INTERVAL };
             match orders.recv_timeout(wait.saturating_duration_since(Instant::now())) {
                 Err(RecvTimeoutError::Timeout) => {}
-                Ok(Order::Burst) if opens => self.begin(BURST),
-                Ok(Order::Burst) => {}
-                Ok(Order::Settle(done)) => {
+                Ok(AdminState::Burst) if opens => self.begin(BURST),
+                Ok(AdminState::Burst) => {}
+                Ok(AdminState::Settle(done)) => {
                     opens = false;
                     self.rest();
                     let _ = done.send(());
                 }
-                Ok(Order::Finish) | Err(RecvTimeoutError::Disconnected) => break,
+                Ok(AdminState::Finish) | Err(RecvTimeoutError::Disconnected) => break,
             }
         }
         self.end_all();

@@ -54,13 +54,13 @@ async fn order(global: &Global, name: &str, enabled: bool, why: &Why) -> Result<
         Effect::Changes,
         CHANGE_TIMEOUT,
         async |mut admin| {
-            let request = v1::OrderAtmRequest {
+            let request = v1::SetAtmStateRequest {
                 expected_revision: 0,
                 name: name.to_owned(),
                 enabled,
                 comment: why.comment(),
             };
-            Ok(admin.order_atm(request).await?.into_inner())
+            Ok(admin.set_atm_state(request).await?.into_inner())
         },
     );
     let reply = reply.await?;

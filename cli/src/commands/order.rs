@@ -1,22 +1,22 @@
 //! `atmctl server drain|enable|disable|weight`: orders about servers, which the configuration does not have.
 
 use proto::admin::v1;
-use proto::admin::v1::order_server_request::Action;
+use proto::admin::v1::set_server_state_request::Action;
 
 use super::CHANGE_TIMEOUT;
-use crate::args::{Format, Global, Order, Ordered, Weight};
+use crate::args::{AdminState, Format, Global, Ordered, Weight};
 use crate::client::{self, Effect};
 use crate::failure::Failure;
 use crate::json::Ordered as Done;
 use crate::output::{self, printable};
 
-pub(super) async fn run(global: &Global, order: &Order) -> Result<(), Failure> {
+pub(super) async fn run(global: &Global, order: &AdminState) -> Result<(), Failure> {
     let (whom, action, weight) = match order {
-        Order::Drain { whom, all: false } => (whom, Action::Drain, None),
-        Order::Drain { whom, all: true } => (whom, Action::DrainAll, None),
-        Order::Disable { whom } => (whom, Action::Disable, None),
-        Order::Enable { whom } => (whom, Action::Enable, None),
-        Order::Weight { whom, weight } => (whom, Action::Weight, weight.given()),
+        AdminState::Drain { whom, all: false } => (whom, Action::Drain, None),
+        AdminState::Drain { whom, all: true } => (whom, Action::DrainAll, None),
+        AdminState::Disable { whom } => (whom, Action::Disable, None),
+        AdminState::Enable { whom } => (whom, Action::Enable, None),
+        AdminState::Weight { whom, weight } => (whom, Action::Weight, weight.given()),
     };
     let Ordered { name, service, why } = whom;
     let reply = client::ask(
@@ -24,7 +24,7 @@ pub(super) async fn run(global: &Global, order: &Order) -> Result<(), Failure> {
         Effect::Changes,
         CHANGE_TIMEOUT,
         async |mut admin| {
-            let request = v1::OrderServerRequest {
+            let request = v1::SetServerStateRequest {
                 expected_revision: 0,
                 server: name.clone(),
                 service: service.clone().unwrap_or_default(),
@@ -32,7 +32,7 @@ pub(super) async fn run(global: &Global, order: &Order) -> Result<(), Failure> {
                 weight: weight.map(u32::from),
                 comment: why.comment(),
             };
-            Ok(admin.order_server(request).await?.into_inner())
+            Ok(admin.set_server_state(request).await?.into_inner())
         },
     );
     let reply = reply.await?;
@@ -50,24 +50,24 @@ pub(super) async fn run(global: &Global, order: &Order) -> Result<(), Failure> {
     }
 }
 
-fn sentence(done: &Done, order: &Order) -> String {
+fn sentence(done: &Done, order: &AdminState) -> String {
     let whom = match &done.service {
         Some(service) => format!("{} of {}", printable(service), printable(&done.server)),
         None => printable(&done.server).into_owned(),
     };
     let what = match order {
-        Order::Drain { all: false, .. } => {
+        AdminState::Drain { all: false, .. } => {
             "gets no new connections except those of its sticky clients".to_owned()
         }
-        Order::Drain { all: true, .. } | Order::Disable { .. } => {
+        AdminState::Drain { all: true, .. } | AdminState::Disable { .. } => {
             "gets no new connections".to_owned()
         }
-        Order::Enable { .. } => "gets new connections again, if it is healthy".to_owned(),
-        Order::Weight {
+        AdminState::Enable { .. } => "gets new connections again, if it is healthy".to_owned(),
+        AdminState::Weight {
             weight: Weight::Default,
             ..
         } => "has the weight of the configuration".to_owned(),
-        Order::Weight {
+        AdminState::Weight {
             weight: Weight::Given(weight),
             ..
         } => format!("has weight {weight}"),

@@ -19,7 +19,7 @@ pub(super) async fn run(global: &Global, command: &Server) -> Result<(), Failure
         Server::List => status::list_servers(global).await,
         Server::Explain { name, service } => explain(global, name, service.clone()).await,
         Server::Setup(arguments) => setup(global, arguments),
-        Server::Order(order) => order::run(global, order).await,
+        Server::AdminState(order) => order::run(global, order).await,
     }
 }
 

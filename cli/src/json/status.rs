@@ -156,7 +156,7 @@ pub(crate) struct Server {
     /// Why it answers no ping.
     pub(crate) down: Option<Finding>,
     /// About the whole server.
-    pub(crate) order: Option<Order>,
+    pub(crate) order: Option<AdminState>,
     /// What atmd on the server said last; `None`: nothing, as where there is none.
     pub(crate) report: Option<ServerReport>,
 }
@@ -188,7 +188,7 @@ pub(crate) struct ServerService {
     /// Why it fails its checks.
     pub(crate) down: Option<Finding>,
     /// About this service alone.
-    pub(crate) order: Option<Order>,
+    pub(crate) order: Option<AdminState>,
     pub(crate) mode: String,
     pub(crate) weight_configured: u32,
     pub(crate) fallback: bool,
@@ -208,7 +208,7 @@ pub(crate) struct Finding {
 
 /// An operator's order.
 #[derive(Debug, Serialize)]
-pub(crate) struct Order {
+pub(crate) struct AdminState {
     pub(crate) mode: Option<String>,
     pub(crate) weight: Option<u32>,
     pub(crate) by: String,
@@ -225,8 +225,8 @@ impl From<v1::Finding> for Finding {
     }
 }
 
-impl From<v1::Order> for Order {
-    fn from(order: v1::Order) -> Self {
+impl From<v1::AdminState> for AdminState {
+    fn from(order: v1::AdminState) -> Self {
         Self {
             mode: filled(order.mode),
             weight: order.weight,

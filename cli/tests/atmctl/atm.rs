@@ -65,7 +65,7 @@ fn an_atm_is_disabled_and_enabled() {
         ("enable", true, "atm2 may become active\n"),
     ] {
         let double = Double::start(Script {
-            ordered_atm: v1::OrderAtmResponse {
+            ordered_atm: v1::SetAtmStateResponse {
                 name: "atm2".into(),
                 unchanged: false,
             },
@@ -73,7 +73,7 @@ fn an_atm_is_disabled_and_enabled() {
         });
         let outcome = asking(&double, &["atm", order, "atm2", "--comment", "kernel"]).done();
         assert_eq!(outcome.stdout, sentence);
-        let asked = Asked::OrderAtm(v1::OrderAtmRequest {
+        let asked = Asked::SetAtmState(v1::SetAtmStateRequest {
             expected_revision: 0,
             name: "atm2".into(),
             enabled,

@@ -31,14 +31,14 @@ pub(crate) struct Script {
     pub(crate) failover: v1::FailoverResponse,
     pub(crate) forgotten: v1::ForgetAtmResponse,
     pub(crate) revoked: v1::RevokeKeyResponse,
-    pub(crate) ordered_atm: v1::OrderAtmResponse,
+    pub(crate) ordered_atm: v1::SetAtmStateResponse,
     pub(crate) shown: v1::GetConfigResponse,
     pub(crate) applied: v1::ApplyConfigResponse,
     pub(crate) counters: v1::GetCountersResponse,
     pub(crate) digest: v1::GetDigestResponse,
     pub(crate) traced: Vec<Event>,
     pub(crate) events: Vec<v1::ListEventsResponse>,
-    pub(crate) ordered: v1::OrderServerResponse,
+    pub(crate) ordered: v1::SetServerStateResponse,
     pub(crate) blocked: v1::BlockClientsResponse,
     pub(crate) unstuck: v1::ForgetClientsResponse,
     /// How the stream of decisions ends; without it, it does not.
@@ -64,14 +64,14 @@ pub(crate) enum Asked {
     Failover(v1::FailoverRequest),
     Forget(v1::ForgetAtmRequest),
     Revoke(v1::RevokeKeyRequest),
-    OrderAtm(v1::OrderAtmRequest),
+    SetAtmState(v1::SetAtmStateRequest),
     Show(v1::GetConfigRequest),
     Apply(v1::ApplyConfigRequest),
     Counters(v1::GetCountersRequest),
     Digest,
     Trace(v1::TraceRequest),
     Events(v1::ListEventsRequest),
-    Order(v1::OrderServerRequest),
+    AdminState(v1::SetServerStateRequest),
     Block(v1::BlockClientsRequest),
     Unstick(v1::ForgetClientsRequest),
 }
@@ -194,11 +194,11 @@ impl AdminService for Service {
         }))
     }
 
-    async fn order_server(
+    async fn set_server_state(
         &self,
-        request: Request<v1::OrderServerRequest>,
-    ) -> Result<Response<v1::OrderServerResponse>, Status> {
-        self.answer(request, Asked::Order, &self.script.ordered)
+        request: Request<v1::SetServerStateRequest>,
+    ) -> Result<Response<v1::SetServerStateResponse>, Status> {
+        self.answer(request, Asked::AdminState, &self.script.ordered)
             .await
     }
 
@@ -329,11 +329,11 @@ impl AdminService for Service {
             .await
     }
 
-    async fn order_atm(
+    async fn set_atm_state(
         &self,
-        request: Request<v1::OrderAtmRequest>,
-    ) -> Result<Response<v1::OrderAtmResponse>, Status> {
-        self.answer(request, Asked::OrderAtm, &self.script.ordered_atm)
+        request: Request<v1::SetAtmStateRequest>,
+    ) -> Result<Response<v1::SetAtmStateResponse>, Status> {
+        self.answer(request, Asked::SetAtmState, &self.script.ordered_atm)
             .await
     }
 

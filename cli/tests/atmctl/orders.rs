@@ -1,5 +1,5 @@
 use proto::admin::v1;
-use proto::admin::v1::order_server_request::Action;
+use proto::admin::v1::set_server_state_request::Action;
 use serde_json::json;
 use tonic::Code;
 
@@ -8,7 +8,7 @@ use crate::run::asking;
 
 fn double(changed: bool) -> Double {
     Double::start(Script {
-        ordered: v1::OrderServerResponse {
+        ordered: v1::SetServerStateResponse {
             changed,
             connections: 3,
             index: 77,
@@ -68,14 +68,14 @@ fn each_order_is_asked_for_and_said() {
         let arguments = [&["server"], arguments].concat();
         let outcome = asking(&double, &arguments).done();
         assert_eq!(outcome.stdout, said);
-        let request = v1::OrderServerRequest {
+        let request = v1::SetServerStateRequest {
             server: "serv1".into(),
             service: service.into(),
             action: action.into(),
             weight,
             ..Default::default()
         };
-        assert_eq!(double.asked(), [Asked::Order(request)]);
+        assert_eq!(double.asked(), [Asked::AdminState(request)]);
     }
 }
 

@@ -125,7 +125,7 @@ fn example() -> v1::GetStatusResponse {
                         ..Default::default()
                     },
                 ],
-                order: Some(v1::Order {
+                order: Some(v1::AdminState {
                     mode: "draining".into(),
                     weight: Some(10),
                     by: "atm2".into(),

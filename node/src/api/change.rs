@@ -358,17 +358,17 @@ impl Cluster {
         Ok(v1::ForgetAtmResponse { name, incarnation })
     }
 
-    pub(super) async fn order_atm(
+    pub(super) async fn set_atm_state(
         &self,
-        request: v1::OrderAtmRequest,
-    ) -> Result<v1::OrderAtmResponse, Status> {
-        let order = Control::OrderAtm {
+        request: v1::SetAtmStateRequest,
+    ) -> Result<v1::SetAtmStateResponse, Status> {
+        let order = Control::SetAtmState {
             name: self.atm_name(&request.name),
             enabled: request.enabled,
             by: self.by(&request.comment)?,
             at_ms: unix_ms(&*self.clock),
         };
-        let Control::OrderAtm { name, .. } = &order else {
+        let Control::SetAtmState { name, .. } = &order else {
             return Err(Status::internal(OTHER_ANSWER));
         };
         let name = name.clone();
@@ -387,7 +387,7 @@ impl Cluster {
             // already.
             let _done = self.failover(v1::FailoverRequest::default()).await;
         }
-        Ok(v1::OrderAtmResponse {
+        Ok(v1::SetAtmStateResponse {
             name,
             unchanged: !is_new,
         })

@@ -327,13 +327,13 @@ fn finding(state: &State, health: &Shown, server: ServerId, service: &str) -> Op
 }
 
 /// The order about exactly this server, or this service of it.
-fn order(state: &State, server: &str, service: &str) -> Option<v1::Order> {
+fn order(state: &State, server: &str, service: &str) -> Option<v1::AdminState> {
     let key = OverrideKey {
         server: server.to_owned(),
         service: service.to_owned(),
     };
     let present = state.overrides().get(&key)?;
-    Some(v1::Order {
+    Some(v1::AdminState {
         mode: present.mode.map_or("", mode_word).to_owned(),
         weight: present.weight.map(u32::from),
         by: present.by.clone(),

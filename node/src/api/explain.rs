@@ -134,7 +134,7 @@ fn is_checked(state: &State, name: &str) -> bool {
 }
 
 /// What an operator has ordered; `None`: nothing that matters here.
-fn about_order(service: &str, order: Option<&v1::Order>) -> Option<v1::ServerFact> {
+fn about_order(service: &str, order: Option<&v1::AdminState>) -> Option<v1::ServerFact> {
     let order = order?;
     let (effect, what) = match order.mode.as_str() {
         "disabled" | "draining-all" => (Effect::Hinders, "no new connections"),
@@ -361,7 +361,7 @@ mod tests {
                 ..Default::default()
             })
         };
-        let disabled = Some(v1::Order {
+        let disabled = Some(v1::AdminState {
             mode: "disabled".to_owned(),
             by: "atm2: new disk".to_owned(),
             ..Default::default()

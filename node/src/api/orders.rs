@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use futures_util::{Stream, StreamExt, stream};
 use model::command::{Control, Response as Outcome};
-use model::health::{Event, HOST, Order, OverrideKey};
+use model::health::{AdminState, Event, HOST, OverrideKey};
 use model::state::State;
 use proto::admin::v1;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -27,10 +27,10 @@ pub(super) type EventPages =
 
 impl Cluster {
     /// Puts an order into the log.
-    pub(super) async fn order_server(
+    pub(super) async fn set_server_state(
         &self,
-        request: v1::OrderServerRequest,
-    ) -> Result<v1::OrderServerResponse, Status> {
+        request: v1::SetServerStateRequest,
+    ) -> Result<v1::SetServerStateResponse, Status> {
         let order = order(&request)?;
         let by = self.by(&request.comment)?;
         let key = OverrideKey {
@@ -39,7 +39,7 @@ impl Cluster {
                 .read(|state| server_name(state, &request.server)),
             service: request.service,
         };
-        let order = Control::Order {
+        let order = Control::AdminState {
             key: key.clone(),
             order,
             by,
@@ -57,7 +57,7 @@ impl Cluster {
         let loads = snapshot.map(|snapshot| snapshot.loads).unwrap_or_default();
         let (connections, idle_connections) =
             self.machine.read(|state| connections(state, &loads, &key));
-        Ok(v1::OrderServerResponse {
+        Ok(v1::SetServerStateResponse {
             changed,
             connections,
             idle_connections,
@@ -141,8 +141,8 @@ impl Reader {
     }
 }
 
-fn order(request: &v1::OrderServerRequest) -> Result<Order, Status> {
-    use v1::order_server_request::Action;
+fn order(request: &v1::SetServerStateRequest) -> Result<AdminState, Status> {
+    use v1::set_server_state_request::Action;
     let refused = |field, why| Err(errors::invalid_field(field, why));
     if request.server.is_empty() {
         return refused("server", "a name is needed");
@@ -152,12 +152,12 @@ fn order(request: &v1::OrderServerRequest) -> Result<Order, Status> {
     }
     match request.action() {
         Action::Unspecified => refused("action", "one is needed"),
-        Action::Enable => Ok(Order::Enable),
-        Action::Drain => Ok(Order::Drain { sticky: true }),
-        Action::DrainAll => Ok(Order::Drain { sticky: false }),
-        Action::Disable => Ok(Order::Disable),
+        Action::Enable => Ok(AdminState::Enable),
+        Action::Drain => Ok(AdminState::Drain { sticky: true }),
+        Action::DrainAll => Ok(AdminState::Drain { sticky: false }),
+        Action::Disable => Ok(AdminState::Disable),
         Action::Weight => match request.weight.map(u16::try_from).transpose() {
-            Ok(weight) => Ok(Order::Weight(weight)),
+            Ok(weight) => Ok(AdminState::Weight(weight)),
             Err(_) => refused("weight", "from 0 to 65535"),
         },
     }

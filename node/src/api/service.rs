@@ -224,25 +224,27 @@ impl admin_service_server::AdminService for AdminService {
         audit.end(relay::at_leader(cluster, request, there, here).await)
     }
 
-    async fn order_atm(
+    async fn set_atm_state(
         &self,
-        request: Request<v1::OrderAtmRequest>,
-    ) -> Result<Response<v1::OrderAtmResponse>, Status> {
+        request: Request<v1::SetAtmStateRequest>,
+    ) -> Result<Response<v1::SetAtmStateResponse>, Status> {
         let cluster = self.cluster()?;
-        let there = |mut client: Client, request| async move { client.order_atm(request).await };
+        let there =
+            |mut client: Client, request| async move { client.set_atm_state(request).await };
         let audit = Audit::begin(&request);
-        let here = |message| cluster.order_atm(message);
+        let here = |message| cluster.set_atm_state(message);
         audit.end(relay::at_leader(cluster, request, there, here).await)
     }
 
-    async fn order_server(
+    async fn set_server_state(
         &self,
-        request: Request<v1::OrderServerRequest>,
-    ) -> Result<Response<v1::OrderServerResponse>, Status> {
+        request: Request<v1::SetServerStateRequest>,
+    ) -> Result<Response<v1::SetServerStateResponse>, Status> {
         let cluster = self.cluster()?;
-        let there = |mut client: Client, request| async move { client.order_server(request).await };
+        let there =
+            |mut client: Client, request| async move { client.set_server_state(request).await };
         let audit = Audit::begin(&request);
-        let here = |message| cluster.order_server(message);
+        let here = |message| cluster.set_server_state(message);
         audit.end(relay::at_leader(cluster, request, there, here).await)
     }
 

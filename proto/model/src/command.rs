@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::Prefix;
 use crate::blocks::{BLOCKS_MAX, Block};
 use crate::connections::{BadRecord, CHANGE_LEN, ConnectionChange, ConnectionKey};
-use crate::health::{CheckTarget, EventKind, Order, OverrideKey, ScriptStep};
+use crate::health::{AdminState, CheckTarget, EventKind, OverrideKey, ScriptStep};
 use crate::ids::{ConfigNumber, Epoch, NodeId};
 use crate::level::{Level, UnknownLevel};
 use crate::revoked::{REVOKED_MAX, Revoked};
@@ -92,7 +92,7 @@ pub enum Control {
         member: MemberEntry,
     },
     /// An operator lets an ATM become active, or does not.
-    OrderAtm {
+    SetAtmState {
         /// Its name in AtmPool.
         name: String,
         /// It may.
@@ -116,11 +116,11 @@ pub enum Control {
         reason: String,
     },
     /// An operator's order about a server.
-    Order {
+    AdminState {
         /// Whom it is about.
         key: OverrideKey,
         /// What is ordered.
-        order: Order,
+        order: AdminState,
         /// The ATM that took it.
         by: String,
         /// Milliseconds since 1970 by its wall clock.

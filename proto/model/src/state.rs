@@ -258,12 +258,12 @@ impl State {
             }) => self.begin_epoch(node, name, term, lease),
             Command::Control(Control::EndEpoch { epoch }) => self.end_epoch(epoch),
             Command::Control(Control::Register { node, member }) => self.register(node, member),
-            Command::Control(Control::OrderAtm {
+            Command::Control(Control::SetAtmState {
                 name,
                 enabled,
                 by,
                 at_ms,
-            }) => self.order_atm(name, enabled, by, at_ms),
+            }) => self.set_atm_state(name, enabled, by, at_ms),
             Command::Control(Control::Verdict {
                 epoch,
                 subject,
@@ -279,7 +279,7 @@ impl State {
                     reason,
                 },
             ),
-            Command::Control(Control::Order {
+            Command::Control(Control::AdminState {
                 key,
                 order,
                 by,
@@ -660,7 +660,7 @@ impl State {
         }
     }
 
-    fn order_atm(
+    fn set_atm_state(
         &mut self,
         name: String,
         enabled: bool,

@@ -178,7 +178,7 @@ impl Web {
                 "GetConfig" => print(admin.get_config(parse(body)?).await?),
                 "GetStatus" => print(admin.get_status(parse(body)?).await?),
                 "GetTraffic" => print(admin.get_traffic(parse(body)?).await?),
-                "OrderServer" => print(admin.order_server(parse(body)?).await?),
+                "SetServerState" => print(admin.set_server_state(parse(body)?).await?),
                 "ListEvents" => {
                     let mut pages = admin.list_events(parse(body)?).await?.into_inner();
                     print(tonic::Response::new(pages.next().await.transpose()?))

@@ -70,7 +70,7 @@ pub(crate) enum Implausible {
     Elected(u64),
     /// A log has no gaps, and its terms never fall.
     #[error("{after} cannot follow {before}")]
-    Order {
+    AdminState {
         /// The earlier one.
         before: At,
         /// The later one.
@@ -173,7 +173,7 @@ pub(crate) fn snapshot(known: &Known, vote: &Vote, meta: &SnapshotMeta) -> Resul
     if let Some(members_at) = *meta.last_membership.log_id()
         && (members_at.index() > last.index() || !can_be_in_one_log(members_at, last))
     {
-        return Err(Implausible::Order {
+        return Err(Implausible::AdminState {
             before: At(members_at),
             after: At(last),
         });
@@ -356,7 +356,7 @@ fn follows(last: Option<LogId>, at: LogId) -> Result<(), Implausible> {
         };
     };
     if last.index().checked_add(1) != Some(at.index()) || term(at) < term(last) {
-        return Err(Implausible::Order {
+        return Err(Implausible::AdminState {
             before: At(last),
             after: At(at),
         });

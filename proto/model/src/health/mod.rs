@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 pub use events::{EVENTS_MAX, Event, EventKind, Events, TEXT_BYTES_MAX};
-pub use overrides::{Mode, Order, Override, OverrideKey};
+pub use overrides::{AdminState, Mode, Override, OverrideKey};
 pub use scripts::{Begun, RUNS_MAX, ScriptRun, ScriptStep};
 pub use targets::{Check, Target};
 pub(crate) use verdicts::Verdict;

@@ -45,7 +45,7 @@ pub struct Override {
 
 /// An order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Order {
+pub enum AdminState {
     /// Ends [`Drain`](Self::Drain) and [`Disable`](Self::Disable).
     Enable,
     /// No new connections, see [`Mode::Draining`].
@@ -59,7 +59,7 @@ pub enum Order {
     Weight(Option<u16>),
 }
 
-impl Order {
+impl AdminState {
     fn words(self) -> String {
         match self {
             Self::Enable => "enable".to_owned(),
@@ -99,7 +99,7 @@ impl State {
     pub(crate) fn order(
         &mut self,
         key: OverrideKey,
-        order: Order,
+        order: AdminState,
         by: String,
         at_ms: u64,
     ) -> Result<Response, Refusal> {
@@ -110,7 +110,7 @@ impl State {
             }));
         }
         let before = self.health.overrides.clone();
-        if order == Order::Enable && key.service == HOST {
+        if order == AdminState::Enable && key.service == HOST {
             // Enabled is enabled: orders about single services of it end, too.
             for (other, present) in &mut self.health.overrides {
                 if other.server == key.server {
@@ -129,10 +129,10 @@ impl State {
                 .is_some_and(|present| present.mode.is_some());
             let present = self.health.overrides.entry(key.clone()).or_default();
             match order {
-                Order::Enable => present.mode = exception.then_some(Mode::Enabled),
-                Order::Drain { sticky } => present.mode = Some(Mode::Draining { sticky }),
-                Order::Disable => present.mode = Some(Mode::Disabled),
-                Order::Weight(weight) => present.weight = weight,
+                AdminState::Enable => present.mode = exception.then_some(Mode::Enabled),
+                AdminState::Drain { sticky } => present.mode = Some(Mode::Draining { sticky }),
+                AdminState::Disable => present.mode = Some(Mode::Disabled),
+                AdminState::Weight(weight) => present.weight = weight,
             }
             if self.health.overrides.get(&key) != before.get(&key)
                 && let Some(present) = self.health.overrides.get_mut(&key)

@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use store::command::Change;
-use store::give_order::Order as OrderForm;
+use store::give_order::Order as AdminStateForm;
 
 use super::{Malformed, Named, Stored, nanos, required, small};
 use crate::Prefix;
 use crate::blocks::Block;
 use crate::command::Control;
-use crate::health::{CheckTarget, Order, OverrideKey, ScriptStep};
+use crate::health::{AdminState, CheckTarget, OverrideKey, ScriptStep};
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId};
 use crate::revoked::Revoked;
 use crate::state::{ConfigVersion, MemberEntry};
@@ -66,12 +66,12 @@ impl Stored for Control {
                 node: node.0,
                 member: Some(member.to_form()),
             }),
-            Self::OrderAtm {
+            Self::SetAtmState {
                 name,
                 enabled,
                 by,
                 at_ms,
-            } => Change::OrderAtm(store::OrderAtm {
+            } => Change::SetAtmState(store::SetAtmState {
                 name,
                 enabled,
                 by,
@@ -90,7 +90,7 @@ impl Stored for Control {
                 at_ms,
                 reason,
             }),
-            Self::Order {
+            Self::AdminState {
                 key,
                 order,
                 by,
@@ -98,11 +98,11 @@ impl Stored for Control {
             } => Change::GiveOrder(store::GiveOrder {
                 target: Some(key.to_form()),
                 order: Some(match order {
-                    Order::Enable => OrderForm::Enable(true),
-                    Order::Drain { sticky } => OrderForm::Drain(sticky),
-                    Order::Disable => OrderForm::Disable(true),
-                    Order::Weight(Some(weight)) => OrderForm::Weight(weight.into()),
-                    Order::Weight(None) => OrderForm::WeightOfFile(true),
+                    AdminState::Enable => AdminStateForm::Enable(true),
+                    AdminState::Drain { sticky } => AdminStateForm::Drain(sticky),
+                    AdminState::Disable => AdminStateForm::Disable(true),
+                    AdminState::Weight(Some(weight)) => AdminStateForm::Weight(weight.into()),
+                    AdminState::Weight(None) => AdminStateForm::WeightOfFile(true),
                 }),
                 by,
                 at_ms,
@@ -168,7 +168,7 @@ impl Stored for Control {
                 node: NodeId(register.node),
                 member: required::<MemberEntry>(register.member, "member")?,
             },
-            Change::OrderAtm(order) => Self::OrderAtm {
+            Change::SetAtmState(order) => Self::SetAtmState {
                 name: order.name,
                 enabled: order.enabled,
                 by: order.by,
@@ -181,17 +181,19 @@ impl Stored for Control {
                 at_ms: verdict.at_ms,
                 reason: verdict.reason,
             },
-            Change::GiveOrder(given) => Self::Order {
+            Change::GiveOrder(given) => Self::AdminState {
                 key: required::<OverrideKey>(given.target, "target")?,
                 order: match given.order.ok_or(Malformed::Field("order"))? {
-                    OrderForm::Enable(true) => Order::Enable,
-                    OrderForm::Drain(sticky) => Order::Drain { sticky },
-                    OrderForm::Disable(true) => Order::Disable,
-                    OrderForm::Weight(weight) => Order::Weight(Some(small(weight, "weight")?)),
-                    OrderForm::WeightOfFile(true) => Order::Weight(None),
-                    OrderForm::Enable(false)
-                    | OrderForm::Disable(false)
-                    | OrderForm::WeightOfFile(false) => return Err(Malformed::Field("order")),
+                    AdminStateForm::Enable(true) => AdminState::Enable,
+                    AdminStateForm::Drain(sticky) => AdminState::Drain { sticky },
+                    AdminStateForm::Disable(true) => AdminState::Disable,
+                    AdminStateForm::Weight(weight) => {
+                        AdminState::Weight(Some(small(weight, "weight")?))
+                    }
+                    AdminStateForm::WeightOfFile(true) => AdminState::Weight(None),
+                    AdminStateForm::Enable(false)
+                    | AdminStateForm::Disable(false)
+                    | AdminStateForm::WeightOfFile(false) => return Err(Malformed::Field("order")),
                 },
                 by: given.by,
                 at_ms: given.at_ms,

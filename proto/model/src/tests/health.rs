@@ -5,7 +5,9 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crate::command::{Command, Control, Refusal, Response};
-use crate::health::{CheckTarget, EventKind, HOST, Mode, Order, OverrideKey, RUNS_MAX, ScriptStep};
+use crate::health::{
+    AdminState, CheckTarget, EventKind, HOST, Mode, OverrideKey, RUNS_MAX, ScriptStep,
+};
 use crate::ids::{Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::state::State;
 
@@ -80,10 +82,10 @@ fn verdict_of(state: &mut State, subject: CheckTarget, healthy: bool) -> Respons
     )
 }
 
-fn order(state: &mut State, server: &str, service: &str, order: Order) -> Response {
+fn order(state: &mut State, server: &str, service: &str, order: AdminState) -> Response {
     apply(
         state,
-        Control::Order {
+        Control::AdminState {
             key: OverrideKey {
                 server: server.to_owned(),
                 service: service.to_owned(),
@@ -250,9 +252,9 @@ fn the_sorry_server_serves_when_nobody_else_does() {
     let mut state = example();
     verdict(&mut state, S1, "smtp", false);
     assert_eq!(state.share(SMTP), [(S2, 1)]);
-    order(&mut state, "s2", HOST, Order::Drain { sticky: true });
+    order(&mut state, "s2", HOST, AdminState::Drain { sticky: true });
     assert_eq!(state.share(SMTP), [(S2, 0), (SORRY, 1)]);
-    order(&mut state, "s2", HOST, Order::Disable);
+    order(&mut state, "s2", HOST, AdminState::Disable);
     assert_eq!(state.share(SMTP), [(SORRY, 1)]);
     assert_eq!(
         verdict(&mut state, SORRY, "smtp", false),
@@ -267,7 +269,7 @@ fn the_sorry_server_serves_when_nobody_else_does() {
 #[test]
 fn a_server_that_takes_nobody_new_still_serves() {
     let mut state = example();
-    order(&mut state, "s1", HOST, Order::Disable);
+    order(&mut state, "s1", HOST, AdminState::Disable);
     assert_eq!(state.share(SMTP), [(S2, 1)]);
     assert_eq!(state.serving(SMTP), [S1, S2, SORRY]);
     verdict(&mut state, S1, "smtp", false);
@@ -283,27 +285,27 @@ fn a_server_that_takes_nobody_new_still_serves() {
 #[test]
 fn orders_are_about_servers_and_services_and_the_narrower_counts() {
     let mut state = example();
-    let drain = Order::Drain { sticky: true };
+    let drain = AdminState::Drain { sticky: true };
     assert_eq!(order(&mut state, "s1", HOST, drain), Response::Health(true));
     assert_eq!(
         order(&mut state, "s1", HOST, drain),
         Response::Health(false)
     );
     assert_eq!(state.share(SMTP), [(S1, 0), (S2, 1)]);
-    order(&mut state, "s1", "imap", Order::Enable);
+    order(&mut state, "s1", "imap", AdminState::Enable);
     assert_eq!(state.share(IMAP), [(S1, 1)]);
     assert_eq!(
         state.ordered("s1", "smtp").0,
         Mode::Draining { sticky: true }
     );
-    order(&mut state, "s1", "smtp", Order::Weight(Some(7)));
+    order(&mut state, "s1", "smtp", AdminState::Weight(Some(7)));
     assert_eq!(state.share(SMTP), [(S1, 0), (S2, 1)], "drained is drained");
-    order(&mut state, "s1", HOST, Order::Enable);
+    order(&mut state, "s1", HOST, AdminState::Enable);
     assert_eq!(state.share(SMTP), [(S1, 7), (S2, 1)]);
-    order(&mut state, "s1", "smtp", Order::Weight(None));
+    order(&mut state, "s1", "smtp", AdminState::Weight(None));
     assert_eq!(state.share(SMTP), [(S1, 2), (S2, 1)]);
     assert!(state.overrides().is_empty());
-    order(&mut state, "s2", HOST, Order::Drain { sticky: false });
+    order(&mut state, "s2", HOST, AdminState::Drain { sticky: false });
     assert_eq!(state.share(SMTP), [(S1, 2)], "sticky clients go, too");
 }
 
@@ -315,16 +317,16 @@ fn nobody_can_be_ordered_who_is_not_there() {
         ("s2", "imap", "s2 with service imap"),
         ("sorry", "imap", "sorry with service imap"),
     ] {
-        let response = order(&mut state, server, service, Order::Disable);
+        let response = order(&mut state, server, service, AdminState::Disable);
         let refusal = Refusal::UnknownServer(name.to_owned());
         assert_eq!(response, Response::Refused(refusal));
     }
     assert_eq!(
-        order(&mut state, "sorry", "smtp", Order::Disable),
+        order(&mut state, "sorry", "smtp", AdminState::Disable),
         Response::Health(true)
     );
     assert_eq!(
-        order(&mut state, "s2", "smtp", Order::Disable),
+        order(&mut state, "s2", "smtp", AdminState::Disable),
         Response::Health(true)
     );
     config(&mut state, &FILE.replace(" fallback=sorry", ""));

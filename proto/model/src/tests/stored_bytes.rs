@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::blocks::Block;
 use crate::command::{Command, Control, Response};
 use crate::connections::{Binding, ConnectionChange, ConnectionKey};
-use crate::health::{CheckTarget, EventKind, HOST, Order, OverrideKey, ScriptStep};
+use crate::health::{AdminState, CheckTarget, EventKind, HOST, OverrideKey, ScriptStep};
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::level::Level;
 use crate::revoked::Revoked;
@@ -111,7 +111,7 @@ fn commands() -> Vec<(&'static str, Command)> {
         at_ms: 1_000,
         reason: "refused".to_owned(),
     };
-    let order = |service: &str, order| Control::Order {
+    let order = |service: &str, order| Control::AdminState {
         key: OverrideKey {
             server: "here".to_owned(),
             service: service.to_owned(),
@@ -159,11 +159,11 @@ fn commands() -> Vec<(&'static str, Command)> {
         ("verdict", verdict(1, "app")),
         ("verdict", verdict(2, HOST)),
         ("verdict", verdict(3, "web")),
-        ("order", order(HOST, Order::Drain { sticky: true })),
-        ("order", order("web", Order::Enable)),
-        ("order", order("any", Order::Weight(Some(7)))),
-        ("order", order("any", Order::Weight(None))),
-        ("order", order("any", Order::Disable)),
+        ("order", order(HOST, AdminState::Drain { sticky: true })),
+        ("order", order("web", AdminState::Enable)),
+        ("order", order("any", AdminState::Weight(Some(7)))),
+        ("order", order("any", AdminState::Weight(None))),
+        ("order", order("any", AdminState::Disable)),
         ("script", script(1, ScriptStep::Begin)),
         (
             "block",
@@ -261,7 +261,7 @@ fn the_first_level_is_written_and_read_as_ever() {
             by: String::new(),
             at_ms: 9,
         },
-        Control::OrderAtm {
+        Control::SetAtmState {
             name: "atm2.my.org".to_owned(),
             enabled: true,
             by: "10.1.0.1".to_owned(),

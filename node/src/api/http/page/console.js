@@ -766,7 +766,7 @@ function askOrder(server, title, verb, fields, makeOrder) {
   const target = { server: server.name, expected_revision: state.status.revision };
   const services = [["", "All services"], ...server.services.map(({ name }) => [name, name])];
   ask(title, verb, [fields, choice("Service", "service", services)], async (values) => {
-    const answer = await change("OrderServer", { ...target, ...values, ...makeOrder(values) });
+    const answer = await change("SetServerState", { ...target, ...values, ...makeOrder(values) });
     const load = `${server.name} ${values.service} has ${plural(answer.connections, "connection")}`;
     return answer.changed ? `Done. ${load}.` : "It was so already.";
   });

@@ -28,8 +28,8 @@ const CALLS: [(&str, Role, &[&str]); 7] = [
             "BlockClients",
             "Failover",
             "ForgetClients",
-            "OrderAtm",
-            "OrderServer",
+            "SetAtmState",
+            "SetServerState",
         ],
     ),
     (

@@ -9,7 +9,7 @@ use crate::Prefix;
 use crate::blocks::Block;
 use crate::command::{Command, Control};
 use crate::connections::{Binding, ConnectionChange, ConnectionKey};
-use crate::health::{CheckTarget, EventKind, HOST, Order, OverrideKey, ScriptStep};
+use crate::health::{AdminState, CheckTarget, EventKind, HOST, OverrideKey, ScriptStep};
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::level::Level;
 use crate::revoked::Revoked;
@@ -53,10 +53,10 @@ pub(crate) enum Step {
         vip: usize,
         healthy: bool,
     },
-    Order {
+    AdminState {
         server: usize,
         service: usize,
-        order: Order,
+        order: AdminState,
     },
     Script {
         behind: u64,
@@ -235,14 +235,14 @@ impl Step {
                 at_ms: 7,
                 reason: "refused".into(),
             },
-            Self::Order {
+            Self::AdminState {
                 server,
                 service,
                 order,
             } => {
                 let names: Vec<_> = state.servers().values().map(|known| &known.name).collect();
                 let name = names.get(*server).map_or("banana", |name| name.as_str());
-                Control::Order {
+                Control::AdminState {
                     key: OverrideKey {
                         server: name.into(),
                         service: service_name(*service),
@@ -299,12 +299,12 @@ fn subject(state: &State, server: ServerId, service: &str, vip: usize) -> CheckT
     }
 }
 
-fn order() -> impl Strategy<Value = Order> {
+fn order() -> impl Strategy<Value = AdminState> {
     prop_oneof![
-        Just(Order::Enable),
-        any::<bool>().prop_map(|sticky| Order::Drain { sticky }),
-        Just(Order::Disable),
-        option::of(0..3_u16).prop_map(Order::Weight),
+        Just(AdminState::Enable),
+        any::<bool>().prop_map(|sticky| AdminState::Drain { sticky }),
+        Just(AdminState::Disable),
+        option::of(0..3_u16).prop_map(AdminState::Weight),
     ]
 }
 
@@ -408,7 +408,7 @@ pub(crate) fn step() -> impl Strategy<Value = Step> {
         4 => (late(), 1..6_u16, 0..=SERVICES.len(), 0..2_usize, any::<bool>())
             .prop_map(|(behind, server, service, vip, healthy)| Step::Verdict { behind, server, service, vip, healthy }),
         3 => (0..5_usize, 0..=SERVICES.len(), order())
-            .prop_map(|(server, service, order)| Step::Order { server, service, order }),
+            .prop_map(|(server, service, order)| Step::AdminState { server, service, order }),
         2 => (late(), 1..6_u64, script_step())
             .prop_map(|(behind, run, step)| Step::Script { behind, run, step }),
         1 => prop::sample::select(EventKind::ALL.to_vec()).prop_map(Step::Note),
