@@ -165,7 +165,11 @@ impl Cluster {
             let why = "a change of the ATMs cannot be reverted for certain: apply it on its own, with no time to confirm";
             return Err(Status::failed_precondition(why));
         }
-        if request.confirm_within_ms == 0 && self.machine.read(|state| state.trial().is_some()) {
+        if request.confirm_within_ms == 0
+            && self
+                .machine
+                .read(|state| state.confirmed_commit().is_some())
+        {
             let what = "the version in force is not confirmed; after this one, nothing is reverted";
             warnings.push(convert::general_warning("ends-trial", what.into()));
         }
@@ -176,7 +180,7 @@ impl Cluster {
             && *source == file.source
             && *hosts == file.hosts
  // Whoever applies it again wants it to stay, or wants more time.
- && self.machine.read(|state| state.trial().is_none())
+ && self.machine.read(|state| state.confirmed_commit().is_none())
             && expected.is_none_or(|expected| expected == *number)
         {
             return Ok(v1::ApplyConfigResponse {
@@ -202,7 +206,7 @@ impl Cluster {
         }
         let version = file
             .proposal(expected, &by, unix_ms(&*self.clock))
-            .on_trial(request.confirm_within_ms);
+            .awaiting_confirmation(request.confirm_within_ms);
         let late = "no quorum committed the version in time; it may still be committed: see atmctl config show";
         let (outcome, index) = self.commit(version, late).await?;
         let Outcome::Applied(number) = outcome else {

@@ -4,6 +4,7 @@ mod audit;
 mod change;
 mod clients;
 mod cluster;
+mod confirmed_commit;
 mod convert;
 mod counters;
 mod errors;
@@ -20,7 +21,6 @@ mod service;
 mod status;
 mod trace;
 mod traffic;
-mod trial;
 
 use tonic_reflection::server::{Builder, v1};
 

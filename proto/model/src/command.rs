@@ -58,7 +58,7 @@ pub enum Control {
         within_ms: u64,
     },
     /// Confirms or reverts a version on trial.
-    EndTrial {
+    EndConfirmedCommit {
         /// Refuse unless this is the current version.
         version: ConfigNumber,
         /// Who confirms it; `None`: its time is over.

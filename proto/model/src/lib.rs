@@ -8,6 +8,7 @@
 pub mod blocks;
 mod changes;
 pub mod command;
+pub mod confirmed_commit;
 pub mod connections;
 pub mod health;
 pub mod ids;
@@ -31,7 +32,6 @@ pub mod suspicion;
 #[cfg(test)]
 mod tests;
 mod time;
-pub mod trial;
 mod version;
 
 pub use prefix::{BadPrefix, Prefix};

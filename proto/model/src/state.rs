@@ -11,6 +11,7 @@ use std::time::Duration;
 use crate::Prefix;
 use crate::blocks::Block;
 use crate::command::{Command, Control, Refusal, Response};
+use crate::confirmed_commit::ConfirmedCommit;
 use crate::connections::ConnectionTable;
 use crate::health::{CheckTarget, EventKind, Health, Verdict};
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
@@ -19,7 +20,6 @@ use crate::numbering::{Numbered, keeps_number, renumber};
 use crate::revoked::Revoked;
 use crate::source_ports::SourcePorts;
 use crate::sticky::{StickyKey, StickyRule, StickyRules, StickyTable};
-use crate::trial::Trial;
 use crate::version::{offers, wanted_servers, wanted_services};
 use conf::{Config, ForwardingMethod, Host, Ports, Protocol, Service};
 
@@ -34,7 +34,7 @@ pub struct State {
     pub(crate) versions: BTreeMap<ConfigNumber, ConfigVersion>,
     /// What the latest version means. `None` before the first.
     pub(crate) current: Option<Current>,
-    pub(crate) trial: Option<Trial>,
+    pub(crate) confirmed_commit: Option<ConfirmedCommit>,
     pub(crate) ownership: Option<Ownership>,
     /// The greatest number that a member ever had.
     pub(crate) last_node: NodeId,
@@ -242,11 +242,11 @@ impl State {
                 expected,
                 within_ms,
             }) => self.try_config(version, config, expected, within_ms),
-            Command::Control(Control::EndTrial {
+            Command::Control(Control::EndConfirmedCommit {
                 version,
                 confirmed_by,
                 at_ms,
-            }) => self.end_trial(version, confirmed_by, at_ms),
+            }) => self.end_confirmed_commit(version, confirmed_by, at_ms),
             Command::Control(Control::AtRevision(expected, change)) => self
                 .check_revision(expected)
                 .map(|()| self.apply(Command::Control(*change))),
@@ -334,7 +334,7 @@ impl State {
         Self {
             level: self.level,
             versions: BTreeMap::new(),
-            trial: None,
+            confirmed_commit: None,
             connections: self.connections.counted(),
             current: self.current.clone(),
             ownership: self.ownership.clone(),
@@ -531,7 +531,7 @@ impl State {
         }
         let number = current.number;
         self.current = Some(current);
-        self.trial = None;
+        self.confirmed_commit = None;
         self.drop_stale_atm_orders();
         self.keep_down(failing);
         self.drop_stale_verdicts();

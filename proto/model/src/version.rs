@@ -13,7 +13,7 @@ use conf::{Diagnostic, Ports, Severity};
 impl Control {
     /// Has a new version reverted unless it is confirmed within so many milliseconds. With 0, it stays.
     #[must_use]
-    pub fn on_trial(self, within_ms: u64) -> Self {
+    pub fn awaiting_confirmation(self, within_ms: u64) -> Self {
         if within_ms > 0
             && let Self::ApplyConfig {
                 version,

@@ -27,7 +27,7 @@ use crate::cluster_file::ClusterFile;
 use crate::forwarding::dataplane::Dataplane;
 use crate::host::Host;
 use crate::host::Keyring;
-use crate::real_server::role::{self, Method, Plan, ServerRole, ServerRoleError, Unpacking};
+use crate::real_server::role::{self, Decapsulation, Method, Plan, ServerRole, ServerRoleError};
 use crate::settings::Settings;
 use follower::{Follower, Word, jittered};
 use load::Counting;
@@ -443,10 +443,10 @@ impl Node {
                 })
                 .collect(),
             leaving: false,
-            unpacks: self
+            decapsulates: self
                 .role
                 .as_ref()
-                .is_some_and(|role| role.unpacking() == Unpacking::Process),
+                .is_some_and(|role| role.decapsulation() == Decapsulation::Process),
         };
         self.reports.send_replace(report);
     }

@@ -15,7 +15,7 @@ use dataplane::Clock;
 use futures_util::{Stream, StreamExt, stream};
 use model::Instant;
 use model::ids::{ConfigNumber, ServerId};
-use model::server::{Names, NodePlan, Presence, Remnant, Resolved, ServerPart, remnants};
+use model::server::{Draining, Names, NodePlan, Presence, Resolved, ServerPart, draining};
 use model::state::{Current, ServerEntry, State};
 use prost::bytes::Bytes;
 use proto::admin::v1 as admin;
@@ -222,13 +222,13 @@ impl Follower {
     /// What the present version asks of the server. There is no version in a group that has just been made.
     fn plan(&mut self) -> Option<NodePlan> {
         let in_force = self.versions.borrow_and_update().clone();
-        let (current, remnants) = (in_force.current?, in_force.remnants);
+        let (current, draining) = (in_force.current?, in_force.draining);
         let leaving = in_force.leaving.to_vec();
         let plan = plan(
             &self.servers.group,
             &current,
             &self.names,
-            &remnants,
+            &draining,
             leaving,
         );
         let address = plan.part.as_ref().map(|part| part.address);
@@ -268,7 +268,7 @@ fn plan(
     group: &[u8],
     current: &Current,
     names: &Names,
-    remnants: &BTreeMap<IpAddr, Remnant>,
+    draining: &BTreeMap<IpAddr, Draining>,
     leaving: Vec<(String, IpAddr)>,
 ) -> NodePlan {
     let version = Resolved {
@@ -279,10 +279,10 @@ fn plan(
     NodePlan {
         group: group.to_vec(),
         version: current.number,
-        part: ServerPart::with_remnants(
+        part: ServerPart::with_draining(
             line.and_then(|line| ServerPart::of(&version, &line.name)),
             names,
-            remnants,
+            draining,
         ),
         atms: version.atms().into_iter().chain(leaving).collect(),
     }
@@ -308,7 +308,7 @@ impl Servers {
                 since: Instant::BOOT,
                 current: None,
                 by_tunnel: Arc::default(),
-                remnants: Arc::default(),
+                draining: Arc::default(),
                 leaving: Arc::from([]),
             }),
             told: Mutex::default(),
@@ -389,11 +389,11 @@ impl Servers {
     fn look(&self) {
         let (state, _) = self.machine.state();
         let version = state.config_number();
-        let left = remnants(&state);
+        let left = draining(&state);
         let leaving = self.leaving(&state);
         let changed = {
             let last = self.version.borrow();
-            last.version != version || *last.remnants != left || *last.leaving != leaving
+            last.version != version || *last.draining != left || *last.leaving != leaving
         };
         if !changed {
             return;
@@ -424,7 +424,7 @@ impl Servers {
             last.version = version;
             last.current = state.current().cloned();
             last.by_tunnel = Arc::new(by_tunnel);
-            last.remnants = Arc::new(left);
+            last.draining = Arc::new(left);
             last.leaving = leaving.into();
         });
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use model::Instant;
 use model::ids::{ConfigNumber, ServerId};
-use model::server::Remnant;
+use model::server::Draining;
 use model::state::Current;
 use proto::admin::v1 as admin;
 use proto::server::v1;
@@ -31,7 +31,7 @@ pub(super) struct InForce {
     pub(super) current: Option<Current>,
     /// The servers that it reaches by tunnel.
     pub(super) by_tunnel: Arc<BTreeMap<ServerId, IpAddr>>,
-    pub(super) remnants: Arc<BTreeMap<IpAddr, Remnant>>,
+    pub(super) draining: Arc<BTreeMap<IpAddr, Draining>>,
     /// ATMs that it does not have any more, and that are still members.
     pub(super) leaving: Arc<[(String, IpAddr)]>,
 }
@@ -62,7 +62,7 @@ impl Told {
 
     /// Whether it serves nobody by tunnel while its daemon is away, however that ends: its kernel does not unpack.
     pub(super) fn needs_daemon(&self) -> bool {
-        self.report.unpacks
+        self.report.decapsulates
     }
 }
 
@@ -194,7 +194,7 @@ mod tests {
                 since: at(since),
                 current: None,
                 by_tunnel: Arc::default(),
-                remnants: Arc::default(),
+                draining: Arc::default(),
                 leaving: Arc::from([]),
             };
             let said = notice("serv1", &told, GROUP, &in_force, at(now));

@@ -28,7 +28,7 @@ use super::{ServerRoleError, TUNNEL_DEVICE};
 
 /// The running thread. Dropping it ends the thread and, with it, the device.
 #[derive(Debug)]
-pub(super) struct Decapsulation {
+pub(super) struct Decapsulator {
     control: SyncSender<Filter>,
     stop: Arc<OwnedFd>,
     lanes: Arc<[Lane; 2]>,
@@ -54,7 +54,7 @@ const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(10);
 const VIRTIO_HEADER_LEN: usize = 10;
 const _: () = assert!(VIRTIO_HEADER_LEN <= HEADROOM);
 
-impl Decapsulation {
+impl Decapsulator {
     /// Starts unpacking into `tun` what `filter` accepts of the packets that come in the IP version of `address`.
     pub(super) fn start(
         tun: Tun,
@@ -65,7 +65,7 @@ impl Decapsulation {
             if source.kind() == io::ErrorKind::PermissionDenied {
                 ServerRoleError::NoPermission("CAP_NET_RAW")
             } else {
-                ServerRoleError::Decapsulation { source }
+                ServerRoleError::Decapsulator { source }
             }
         };
         let lane = |version| Lane::open(address, version).map_err(failed);
@@ -105,7 +105,7 @@ impl Decapsulation {
                 Err(TrySendError::Full(filter)) => filter,
                 Err(TrySendError::Disconnected(_)) => {
                     let source = io::Error::other("its thread has ended");
-                    return Err(ServerRoleError::Decapsulation { source });
+                    return Err(ServerRoleError::Decapsulator { source });
                 }
             };
             // The channel is only drained when packets come; the event makes the thread look.
@@ -128,7 +128,7 @@ const WAKE: u64 = 1;
 /// Added to the event: end. Greater than any sum of wakes.
 const STOP: u64 = 1 << 32;
 
-impl Drop for Decapsulation {
+impl Drop for Decapsulator {
     fn drop(&mut self) {
         let _ = rustix::io::write(&*self.stop, &STOP.to_ne_bytes());
         if let Some(thread) = self.thread.take() {

@@ -114,7 +114,7 @@ pub enum ServerRoleError {
     #[error(
         "cannot start unpacking the tunnel ({source}): see the limits of this process (`ulimit -a`)"
     )]
-    Decapsulation {
+    Decapsulator {
         /// What the kernel answered.
         source: io::Error,
     },
@@ -170,7 +170,7 @@ impl ServerRoleError {
             | Self::Busy(_)
             | Self::Sysctl { .. }
             | Self::Netlink { .. }
-            | Self::Decapsulation { .. }
+            | Self::Decapsulator { .. }
             | Self::Journal { .. }
             | Self::CorruptJournal { .. }
             | Self::Incomplete { .. } => false,
@@ -206,7 +206,7 @@ impl ServerRoleError {
             | Self::Busy(_)
             | Self::Netlink { .. }
             | Self::TunnelWithoutIpv6(_)
-            | Self::Decapsulation { .. }
+            | Self::Decapsulator { .. }
             | Self::Incomplete { .. } => UNAVAILABLE,
         }
     }

@@ -80,7 +80,7 @@ impl Plan {
 
 /// Who unpacks the tunnel.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Unpacking {
+pub enum Decapsulation {
     /// Nobody: the method is `direct` or `nat`.
     None,
     /// The kernel's tunnel devices.
@@ -143,7 +143,7 @@ pub async fn start(plan: Plan) -> Result<ServerRole, ServerRoleError> {
                 method,
                 ..
             } = &role.plan;
-            info!(interface, ?vips, ?method, unpacking = ?role.unpacking(), "in the server role");
+            info!(interface, ?vips, ?method, decapsulation = ?role.decapsulation(), "in the server role");
             Ok(role)
         }
         Err(error) => {
@@ -314,7 +314,7 @@ impl ServerRole {
         // Joins a thread that may be in the middle of a batch.
         tokio::task::spawn_blocking(move || drop(tunnel))
             .await
-            .map_err(|error| ServerRoleError::Decapsulation {
+            .map_err(|error| ServerRoleError::Decapsulator {
                 source: std::io::Error::other(error),
             })?;
         take_back(&journal_file, &journal, &table).await?;
@@ -330,11 +330,11 @@ impl ServerRole {
 
     /// Who unpacks the tunnel.
     #[must_use]
-    pub fn unpacking(&self) -> Unpacking {
+    pub fn decapsulation(&self) -> Decapsulation {
         match self.tunnel {
-            Tunnel::None => Unpacking::None,
-            Tunnel::Kernel(_) => Unpacking::Kernel,
-            Tunnel::Process(_) => Unpacking::Process,
+            Tunnel::None => Decapsulation::None,
+            Tunnel::Kernel(_) => Decapsulation::Kernel,
+            Tunnel::Process(_) => Decapsulation::Process,
         }
     }
 

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use dataplane::Tun;
 use model::server::nft::Devices;
 
-use super::decapsulate::Decapsulation;
+use super::decapsulate::Decapsulator;
 use super::host::Host;
 use super::netlink::{KernelTunnel, Netlink};
 use super::packet::Filter;
@@ -18,7 +18,7 @@ use crate::host::filter::Table;
 pub(super) enum Tunnel {
     None,
     Kernel(Devices),
-    Process(Decapsulation),
+    Process(Decapsulator),
 }
 
 /// Makes the devices of a plan ready, fills the role's table and begins to unpack.
@@ -44,7 +44,7 @@ pub(super) async fn open(
     Ok(match (tun, kernel) {
         (Some(tun), _) => {
             let filter = Filter::new(&plan.vips, &plan.atms);
-            Tunnel::Process(Decapsulation::start(tun, plan.address, filter)?)
+            Tunnel::Process(Decapsulator::start(tun, plan.address, filter)?)
         }
         (None, Some(devices)) => Tunnel::Kernel(devices),
         (None, None) => Tunnel::None,

@@ -14,7 +14,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 
 use node::real_server::role::{
-    Method, Plan, ServerRole, ServerRoleError, Unpacking, clean_up, start,
+    Decapsulation, Method, Plan, ServerRole, ServerRoleError, clean_up, start,
 };
 
 use lab::{CLIENT, Lab, SERVER, SERVER6, STANDING_VIP, STANDING_VIP6, VIP, VIP2, VIP6};
@@ -135,7 +135,7 @@ fn a_direct_server_has_its_vips_and_its_silence_and_nothing_else() {
         })
         .await
         .unwrap();
-        assert_eq!(role.unpacking(), Unpacking::None);
+        assert_eq!(role.decapsulation(), Decapsulation::None);
         let addresses = lab.show("ip", &["-o", "addr", "show", "dev", "lo"]);
         assert!(
             addresses.contains(&format!("{VIP}/32")) && addresses.contains(&format!("{VIP6}/128")),

@@ -4,7 +4,7 @@ use std::io::Write;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 
-use node::real_server::role::{Method, Plan, Unpacking, start};
+use node::real_server::role::{Decapsulation, Method, Plan, start};
 
 use super::lab::{CLIENT, CLIENT6, Lab, VIP};
 use super::plan;
@@ -43,7 +43,7 @@ fn said(lab: &Lab, gateway: IpAddr) -> String {
         })
         .await
         .unwrap();
-        assert_eq!(role.unpacking(), Unpacking::None);
+        assert_eq!(role.decapsulation(), Decapsulation::None);
         lab.assert_is(&before, "in the role");
         role.update(vec![VIP], vec![]).await.unwrap();
         lab.assert_is(&before, "with a VIP that is not for this host");

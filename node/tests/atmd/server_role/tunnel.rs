@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use node::real_server::role::{Method, Plan, ServerRole, Unpacking};
+use node::real_server::role::{Decapsulation, Method, Plan, ServerRole};
 use rustix::net::sockopt::{set_ip_tos, set_ipv6_tclass};
 
 use super::encapsulator::{Checksums, Encapsulator, Way};
@@ -47,7 +47,9 @@ fn a_client_reaches_the_vip_through_each_tunnel_and_the_answer_comes_directly() 
                 let Some(role) = start_or_skip(plan_to(&lab, server)).await else {
                     return;
                 };
-                if role.unpacking() == Unpacking::Kernel && checksums == Checksums::Unfinished {
+                if role.decapsulation() == Decapsulation::Kernel
+                    && checksums == Checksums::Unfinished
+                {
                     let _ = writeln!(
                         std::io::stderr(),
                         "skipped: the kernel's tunnel wants finished checksums"
@@ -189,7 +191,7 @@ fn packets_that_do_not_belong_are_counted_by_name_and_not_delivered() {
             let Some(mut role) = start_or_skip(only_v4).await else {
                 return;
             };
-            if role.unpacking() == Unpacking::Kernel {
+            if role.decapsulation() == Decapsulation::Kernel {
                 let _ = writeln!(
                     std::io::stderr(),
                     "skipped: the kernel unpacks, and nftables counts"
@@ -314,7 +316,7 @@ fn an_ipv6_vip_that_comes_later_serves_connections() {
         let Some(mut role) = start_or_skip(only_v4).await else {
             return;
         };
-        if role.unpacking() == Unpacking::Process {
+        if role.decapsulation() == Decapsulation::Process {
             role.update(vec![VIP, VIP6], vec![CLIENT]).await.unwrap();
             let combination = (SERVER, VIP6, 1420);
             tcp(&lab, &role, combination, Checksums::Finished, "later");

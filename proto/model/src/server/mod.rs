@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 pub use following::{Following, NodePlan};
 pub use names::{Names, Resolved};
 pub use numbers::*;
-pub use plan::{Remnant, ServerPart, remnants, same_version, senders};
+pub use plan::{Draining, ServerPart, draining, same_version, senders};
 pub use presence::{AWAY_MAX, GONE, Presence};
 pub use script::{Setup, SetupError};
 

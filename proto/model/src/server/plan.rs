@@ -89,7 +89,7 @@ impl ServerPart {
 /// What live connections need of a host although the version in force does not ask for it: a server, a service or a method
 /// that left the configuration stays for the connections that it has.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Remnant {
+pub struct Draining {
     /// The `Server` lines by which they reach it, of this version or of an earlier one.
     pub names: BTreeSet<String>,
     /// Their VIPs.
@@ -100,8 +100,8 @@ pub struct Remnant {
 
 /// Every remnant, by the address of its host. Within one version they only shrink: new connections go where it says.
 #[must_use]
-pub fn remnants(state: &State) -> BTreeMap<IpAddr, Remnant> {
-    let mut remnants: BTreeMap<IpAddr, Remnant> = BTreeMap::new();
+pub fn draining(state: &State) -> BTreeMap<IpAddr, Draining> {
+    let mut draining: BTreeMap<IpAddr, Draining> = BTreeMap::new();
     let offered: BTreeMap<VirtualServiceId, BTreeSet<String>> = state
         .services()
         .iter()
@@ -128,29 +128,29 @@ pub fn remnants(state: &State) -> BTreeMap<IpAddr, Remnant> {
         if *count == 0 || is_offered || by_own_address {
             continue;
         }
-        let remnant = remnants.entry(server.address).or_default();
-        remnant.names.insert(server.name.clone());
-        remnant.vips.insert(service.vip);
+        let draining = draining.entry(server.address).or_default();
+        draining.names.insert(server.name.clone());
+        draining.vips.insert(service.vip);
         let reached_by = state
             .current()
             .map(|current| current.reached_by(server.method, server.address));
-        remnant.tunnel |= reached_by == Some(ForwardingMethod::Tunnel);
+        draining.tunnel |= reached_by == Some(ForwardingMethod::Tunnel);
     }
-    remnants
+    draining
 }
 
 impl ServerPart {
     /// What the host that is called by one of `names` has to do: `part`, and what its live connections need besides.
     #[must_use]
-    pub fn with_remnants(
+    pub fn with_draining(
         part: Option<Self>,
         names: &Names,
-        remnants: &BTreeMap<IpAddr, Remnant>,
+        draining: &BTreeMap<IpAddr, Draining>,
     ) -> Option<Self> {
-        let (address, remnant) = match &part {
-            Some(part) => remnants.get_key_value(&part.address),
-            None => remnants.iter().find(|(address, remnant)| {
-                let mut lines = remnant.names.iter();
+        let (address, draining) = match &part {
+            Some(part) => draining.get_key_value(&part.address),
+            None => draining.iter().find(|(address, draining)| {
+                let mut lines = draining.names.iter();
                 lines.any(|line| names.given.as_ref() == Some(line))
                     || names.is(&Host::Address(**address), Some(**address))
             }),
@@ -158,22 +158,22 @@ impl ServerPart {
         .map_or((None, None), |(address, found)| {
             (Some(*address), Some(found))
         });
-        let (Some(address), Some(remnant)) = (address, remnant) else {
+        let (Some(address), Some(draining)) = (address, draining) else {
             return part;
         };
         let mut part = part.unwrap_or_else(|| Self {
-            name: remnant.names.first().cloned().unwrap_or_default(),
+            name: draining.names.first().cloned().unwrap_or_default(),
             address,
             vips: Vec::new(),
             method: Method::Direct,
             nat_gateway: None,
         });
-        part.vips.extend(&remnant.vips);
+        part.vips.extend(&draining.vips);
         part.vips.sort_unstable();
         part.vips.dedup();
         // A host in the role of the tunnel takes packets that come by its MAC address as well.
         part.method = match part.method {
-            _ if remnant.tunnel => Method::Tunnel,
+            _ if draining.tunnel => Method::Tunnel,
             Method::Tunnel => Method::Tunnel,
             Method::Direct | Method::Nat => Method::Direct,
         };
@@ -410,12 +410,12 @@ EndVirtualHost
             changes: vec![ConnectionChange::Open(key, sorry.into())],
         });
         assert_eq!(state.connections().len(), 1);
-        assert_eq!(remnants(&state), BTreeMap::new());
+        assert_eq!(draining(&state), BTreeMap::new());
         let applied = state.apply(version(
             with_fallback("tunnel").replace(" fallback=sorry", ""),
         ));
         assert_eq!(applied, Response::Applied(ConfigNumber(2)));
-        let left: Vec<_> = remnants(&state).into_keys().collect();
+        let left: Vec<_> = draining(&state).into_keys().collect();
         assert_eq!(left, addresses(&["10.1.0.19"]), "it is one no more");
     }
 
@@ -441,13 +441,13 @@ EndVirtualHost
 
     #[test]
     fn live_connections_keep_their_vips_and_their_tunnel() {
-        let remnants = |names: &[&str], vips: &[&str], tunnel| {
-            let remnant = Remnant {
+        let draining = |names: &[&str], vips: &[&str], tunnel| {
+            let draining = Draining {
                 names: names.iter().map(|name| (*name).to_owned()).collect(),
                 vips: addresses(vips).into_iter().collect(),
                 tunnel,
             };
-            BTreeMap::from([("10.1.0.11".parse().unwrap(), remnant)])
+            BTreeMap::from([("10.1.0.11".parse().unwrap(), draining)])
         };
         let part = |method, vips: &[&str]| ServerPart {
             name: "web1".to_owned(),
@@ -471,35 +471,35 @@ EndVirtualHost
             (
                 Some(part(direct, &both[..1])),
                 &by_name,
-                remnants(&["web1"], &both[..1], true),
+                draining(&["web1"], &both[..1], true),
                 Some(part(Method::Tunnel, &both[..1])),
             ),
             (
                 Some(part(direct, &both[..1])),
                 &by_name,
-                remnants(&["web1"], &both[1..], false),
+                draining(&["web1"], &both[1..], false),
                 Some(part(direct, &both)),
             ),
             (
                 Some(part(nat, &[])),
                 &by_name,
-                remnants(&["web1"], &both[..1], false),
+                draining(&["web1"], &both[..1], false),
                 Some(part(direct, &both[..1])),
             ),
             // A server that left, by its name and by its address.
             (
                 None,
                 &by_name,
-                remnants(&["web1"], &both, true),
+                draining(&["web1"], &both, true),
                 Some(part(Method::Tunnel, &both)),
             ),
             (
                 None,
                 &by_address,
-                remnants(&["web1"], &both, false),
+                draining(&["web1"], &both, false),
                 Some(part(direct, &both)),
             ),
-            (None, &by_name, remnants(&["web2"], &both, false), None),
+            (None, &by_name, draining(&["web2"], &both, false), None),
             (
                 Some(part(direct, &both)),
                 &by_name,
@@ -507,7 +507,7 @@ EndVirtualHost
                 Some(part(direct, &both)),
             ),
         ] {
-            assert_eq!(ServerPart::with_remnants(before, names, &left), after);
+            assert_eq!(ServerPart::with_draining(before, names, &left), after);
         }
     }
 }

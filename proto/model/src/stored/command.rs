@@ -35,11 +35,11 @@ impl Stored for Control {
                 apply: Some(stored_version(&version, &config, expected)),
                 within_ms,
             }),
-            Self::EndTrial {
+            Self::EndConfirmedCommit {
                 version,
                 confirmed_by,
                 at_ms,
-            } => Change::EndTrial(store::EndTrial {
+            } => Change::EndConfirmedCommit(store::EndConfirmedCommit {
                 version: version.0,
                 confirmed_by,
                 at_ms,
@@ -147,10 +147,11 @@ impl Stored for Control {
         }
         Ok(match form.change.ok_or(Malformed::Field("change"))? {
             Change::ApplyConfig(apply) => version_from(apply)?,
-            Change::TryConfig(trial) => {
-                version_from(trial.apply.unwrap_or_default())?.on_trial(trial.within_ms)
+            Change::TryConfig(confirmed_commit) => {
+                version_from(confirmed_commit.apply.unwrap_or_default())?
+                    .awaiting_confirmation(confirmed_commit.within_ms)
             }
-            Change::EndTrial(end) => Self::EndTrial {
+            Change::EndConfirmedCommit(end) => Self::EndConfirmedCommit {
                 version: ConfigNumber(end.version),
                 confirmed_by: end.confirmed_by,
                 at_ms: end.at_ms,

@@ -11,6 +11,7 @@ use super::{
     Malformed, Named, Stored, address, forms, from_forms, nanos, port_ranges, ports, required,
     small, to_bytes,
 };
+use crate::confirmed_commit::ConfirmedCommit;
 use crate::health::{
     Begun, CheckTarget, Event, Events, Finding, Health, Mode, Override, OverrideKey, ScriptRun,
 };
@@ -19,7 +20,6 @@ use crate::level::Level;
 use crate::state::{
     ConfigVersion, Current, IfaceEntry, MemberEntry, Ownership, ServerEntry, ServiceEntry, State,
 };
-use crate::trial::Trial;
 use conf::Config;
 
 impl Stored for State {
@@ -55,7 +55,7 @@ impl Stored for State {
                 })
                 .collect(),
             last_node: self.last_node.0,
-            trial: self.trial.as_ref().map(Stored::to_form),
+            confirmed_commit: self.confirmed_commit.as_ref().map(Stored::to_form),
             disabled_atms: self
                 .disabled_atms
                 .iter()
@@ -117,7 +117,10 @@ impl Stored for State {
             versions,
             ownership: form.ownership.map(Ownership::from_form).transpose()?,
             last_node: NodeId(form.last_node),
-            trial: form.trial.map(Trial::from_form).transpose()?,
+            confirmed_commit: form
+                .confirmed_commit
+                .map(ConfirmedCommit::from_form)
+                .transpose()?,
             members: members.collect::<Result<_, Malformed>>()?,
             disabled_atms: form
                 .disabled_atms
@@ -151,11 +154,11 @@ fn all<F, K: Ord, V>(
     forms.into_iter().map(from).collect()
 }
 
-impl Stored for Trial {
-    type Form = store::Trial;
+impl Stored for ConfirmedCommit {
+    type Form = store::ConfirmedCommit;
 
-    fn to_form(&self) -> store::Trial {
-        store::Trial {
+    fn to_form(&self) -> store::ConfirmedCommit {
+        store::ConfirmedCommit {
             until_ms: self.until_ms,
             reverts_to: self.reverts_to.0,
             version: Some(self.before.0.to_form()),
@@ -163,7 +166,7 @@ impl Stored for Trial {
         }
     }
 
-    fn from_form(form: store::Trial) -> Result<Self, Malformed> {
+    fn from_form(form: store::ConfirmedCommit) -> Result<Self, Malformed> {
         let config = Arc::new(required(form.config, "config")?);
         Ok(Self {
             until_ms: form.until_ms,

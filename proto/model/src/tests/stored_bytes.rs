@@ -142,7 +142,7 @@ fn commands() -> Vec<(&'static str, Command)> {
         source_port: std::num::NonZeroU16::new(1024),
     };
     let notify = format!("Notify /bin/tell events=all\n{CONFIG}");
-    let trial = Control::apply_text(notify, hosts(), None, "root").expect("it is valid");
+    let confirmed_commit = Control::apply_text(notify, hosts(), None, "root").expect("it is valid");
     let control = [
         ("apply-config", config),
         ("register", register(1, 1)),
@@ -196,16 +196,19 @@ fn commands() -> Vec<(&'static str, Command)> {
             "script",
             script(9, ScriptStep::End("exit status 0".to_owned())),
         ),
-        ("try-config", trial.clone().on_trial(60_000)),
+        (
+            "try-config",
+            confirmed_commit.clone().awaiting_confirmation(60_000),
+        ),
         (
             "end-trial",
-            Control::EndTrial {
+            Control::EndConfirmedCommit {
                 version: ConfigNumber(2),
                 confirmed_by: Some("root".to_owned()),
                 at_ms: 4_000,
             },
         ),
-        ("try-config", trial.on_trial(1_000)),
+        ("try-config", confirmed_commit.awaiting_confirmation(1_000)),
     ];
     let note = |kind| Control::Note {
         at_ms: 5_000,

@@ -10,7 +10,7 @@ use conf::Config;
 
 /// When the version in force is reverted, and to what.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Trial {
+pub struct ConfirmedCommit {
     /// Milliseconds since 1970, by the wall clock of the ATM that took the version.
     pub until_ms: u64,
     /// The last version that was not on trial.
@@ -21,8 +21,8 @@ pub struct Trial {
 
 impl State {
     /// Returns the trial of the version in force, if it is not confirmed yet.
-    pub const fn trial(&self) -> Option<&Trial> {
-        self.trial.as_ref()
+    pub const fn confirmed_commit(&self) -> Option<&ConfirmedCommit> {
+        self.confirmed_commit.as_ref()
     }
 
     pub(crate) fn try_config(
@@ -33,24 +33,27 @@ impl State {
         within_ms: u64,
     ) -> Result<Response, Refusal> {
         let until_ms = version.at_ms.saturating_add(within_ms);
-        let trial = self.trial.clone().or_else(|| {
+        let confirmed_commit = self.confirmed_commit.clone().or_else(|| {
             let current = self.current()?;
             let before = (
                 self.versions.get(&current.number)?.clone(),
                 Arc::clone(&current.config),
             );
-            Some(Trial {
+            Some(ConfirmedCommit {
                 until_ms,
                 reverts_to: current.number,
                 before,
             })
         });
         let applied = self.apply_config(version, config, expected)?;
-        self.trial = trial.map(|trial| Trial { until_ms, ..trial });
+        self.confirmed_commit = confirmed_commit.map(|confirmed_commit| ConfirmedCommit {
+            until_ms,
+            ..confirmed_commit
+        });
         Ok(applied)
     }
 
-    pub(crate) fn end_trial(
+    pub(crate) fn end_confirmed_commit(
         &mut self,
         expected: ConfigNumber,
         confirmed_by: Option<String>,
@@ -60,16 +63,16 @@ impl State {
         if expected != current {
             return Err(Refusal::OtherVersion { expected, current });
         }
-        let Some(Trial {
+        let Some(ConfirmedCommit {
             reverts_to,
             before: (version, config),
             ..
-        }) = self.trial.clone()
+        }) = self.confirmed_commit.clone()
         else {
             return Ok(Response::Noted(false));
         };
         let (response, kind, text) = if let Some(by) = confirmed_by {
-            self.trial = None;
+            self.confirmed_commit = None;
             (
                 Response::Noted(true),
                 EventKind::ConfigConfirmed,
@@ -113,11 +116,11 @@ mod tests {
             format!("AtmPool a\nAddAtm 10.0.0.1\nNumConnections {connections}\nEndAtmPool\n");
         Control::apply_text(text, [].into(), None, "test")
             .unwrap()
-            .on_trial(within_ms)
+            .awaiting_confirmation(within_ms)
     }
 
     fn end(version: u64, by: Option<&str>) -> Control {
-        Control::EndTrial {
+        Control::EndConfirmedCommit {
             version: ConfigNumber(version),
             confirmed_by: by.map(Into::into),
             at_ms: 9,
@@ -135,7 +138,10 @@ mod tests {
         ] {
             apply(state, change);
         }
-        assert_eq!((state.connections_max(), state.trial()), (2000, None));
+        assert_eq!(
+            (state.connections_max(), state.confirmed_commit()),
+            (2000, None)
+        );
         apply(state, version(3000, 5));
         apply(state, version(4000, 5));
         assert!(matches!(apply(state, end(3, None)), Response::Refused(_)));
@@ -147,7 +153,10 @@ mod tests {
             apply(state, end(4, Some("late"))),
             Response::Refused(_)
         ));
-        assert_eq!((state.connections_max(), state.trial()), (2000, None));
+        assert_eq!(
+            (state.connections_max(), state.confirmed_commit()),
+            (2000, None)
+        );
     }
 
     #[test]

@@ -23,7 +23,7 @@ impl Cluster {
         request: v1::ConfirmConfigRequest,
     ) -> Result<v1::ConfirmConfigResponse, Status> {
         let outcome = self
-            .end_trial(ConfigNumber(request.version), Some(self.by("")?))
+            .end_confirmed_commit(ConfigNumber(request.version), Some(self.by("")?))
             .await?;
         let Outcome::Noted(changed) = outcome else {
             return Err(no_answer(outcome));
@@ -32,13 +32,16 @@ impl Cluster {
     }
 
     pub(super) fn unconfirmed(&self, state: &State) -> Option<v1::Unconfirmed> {
-        let (trial, (number, version)) = (state.trial()?, state.versions().last_key_value()?);
+        let (confirmed_commit, (number, version)) = (
+            state.confirmed_commit()?,
+            state.versions().last_key_value()?,
+        );
         // A clock that is behind gives no version more than its whole time.
         let now = unix_ms(&*self.clock).max(version.at_ms);
         Some(v1::Unconfirmed {
             version: number.0,
-            reverts_to: trial.reverts_to.0,
-            left_ms: trial.until_ms.saturating_sub(now),
+            reverts_to: confirmed_commit.reverts_to.0,
+            left_ms: confirmed_commit.until_ms.saturating_sub(now),
         })
     }
 
@@ -47,14 +50,14 @@ impl Cluster {
         let mut state_watches = self.machine.watch();
         loop {
             let version = state_watches.borrow_and_update().config;
-            let trial = || self.machine.read(|state| self.unconfirmed(state));
+            let confirmed_commit = || self.machine.read(|state| self.unconfirmed(state));
             let revert = async {
                 sleep(Duration::from_millis(
-                    trial().map_or(0, |trial| trial.left_ms),
+                    confirmed_commit().map_or(0, |confirmed_commit| confirmed_commit.left_ms),
                 ))
                 .await;
-                while trial().is_some() {
-                    let _tried_again = self.end_trial(version, None).await;
+                while confirmed_commit().is_some() {
+                    let _tried_again = self.end_confirmed_commit(version, None).await;
                     sleep(RETRY).await;
                 }
                 std::future::pending().await
@@ -66,12 +69,12 @@ impl Cluster {
         }
     }
 
-    async fn end_trial(
+    async fn end_confirmed_commit(
         &self,
         version: ConfigNumber,
         confirmed_by: Option<String>,
     ) -> Result<Outcome, Status> {
-        let end = Control::EndTrial {
+        let end = Control::EndConfirmedCommit {
             version,
             confirmed_by,
             at_ms: unix_ms(&*self.clock),
