@@ -253,10 +253,10 @@ fn measure_trust(samples: &mut Samples) {
 
 /// Strikes the active ATM and brings it back. Returns how long a client got no answer, in ms.
 fn outage(rig: &Rig, trouble: Trouble) -> f64 {
-    let (blow, silence) = sockets::longest_silence(rig, || {
+    let (injected, silence) = sockets::longest_silence(rig, || {
         sleep(Duration::from_millis(200));
         rig.cluster.strike(trouble).unwrap()
     });
-    rig.cluster.mend(&blow).unwrap();
+    rig.cluster.heal(&injected).unwrap();
     silence.as_secs_f64() * 1e3
 }

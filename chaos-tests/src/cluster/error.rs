@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Duration;
 
-use crate::equipment::EquipmentError;
+use crate::injectors::InjectorError;
 use crate::lab::{LabError, with_causes};
 
 /// Why a step of a test could not be done; the text is what a failed test shows.
@@ -15,7 +15,7 @@ pub enum ClusterError {
         source: LabError,
     },
     #[error(transparent)]
-    Equipment(#[from] EquipmentError),
+    Injectors(#[from] InjectorError),
     #[error("not within {limit:?}: {what}; last seen: {last}")]
     Late {
         what: String,

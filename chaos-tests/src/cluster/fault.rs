@@ -32,7 +32,7 @@ pub enum Trouble {
 
 /// A fault that was applied and has had its effect: another ATM is active.
 #[derive(Clone, Debug)]
-pub struct Blow {
+pub struct InjectedFault {
     pub trouble: Trouble,
     /// When it was applied, in nanoseconds since 1970.
     pub struck_at: u64,
@@ -50,18 +50,18 @@ impl Cluster {
     ///
     /// A failover that came before the fault, for want of processor time, is none of it: then the fault is mended and tried
     /// again on the ATM that is active now.
-    pub fn strike(&self, trouble: Trouble) -> Result<Blow, ClusterError> {
+    pub fn strike(&self, trouble: Trouble) -> Result<InjectedFault, ClusterError> {
         let mut early = None;
         for _ in 0..ATTEMPTS_MAX {
-            let blow = self.strike_once(trouble)?;
-            let ownership = blow.status.ownership;
+            let injected = self.strike_once(trouble)?;
+            let ownership = injected.status.ownership;
             let elected_at =
                 ownership.map_or(0, |ownership| ownership.unix_ns(ownership.leader_at_ns));
-            if elected_at > blow.struck_at {
-                return Ok(blow);
+            if elected_at > injected.struck_at {
+                return Ok(injected);
             }
-            self.mend(&blow)?;
-            early = Some(blow);
+            self.heal(&injected)?;
+            early = Some(injected);
         }
         Err(ClusterError::Late {
             what: "a failover that the fault caused".to_owned(),
@@ -70,7 +70,7 @@ impl Cluster {
         })
     }
 
-    fn strike_once(&self, trouble: Trouble) -> Result<Blow, ClusterError> {
+    fn strike_once(&self, trouble: Trouble) -> Result<InjectedFault, ClusterError> {
         let (before, status) = self.active()?;
         let epoch = status.epoch;
         let struck_at = realtime_ns();
@@ -96,7 +96,7 @@ impl Cluster {
                 && status.active.as_ref().is_some_and(|active| *active != name)
         })?;
         let after = self.host_of(status.active.as_deref().unwrap_or_default())?;
-        Ok(Blow {
+        Ok(InjectedFault {
             trouble,
             struck_at,
             before,
@@ -134,21 +134,21 @@ impl Cluster {
     }
 
     /// Ends the fault, without waiting for anything.
-    pub fn resume(&self, blow: &Blow) -> Result<(), ClusterError> {
-        match blow.trouble {
-            Trouble::Kill => self.lab().fault(Fault::Restart, &blow.before)?,
-            Trouble::Stop => self.lab().fault(Fault::Cont, &blow.before)?,
-            Trouble::CutPeers | Trouble::Cut => self.lab().fault(Fault::Heal, &blow.before)?,
+    pub fn resume(&self, injected: &InjectedFault) -> Result<(), ClusterError> {
+        match injected.trouble {
+            Trouble::Kill => self.lab().fault(Fault::Restart, &injected.before)?,
+            Trouble::Stop => self.lab().fault(Fault::Cont, &injected.before)?,
+            Trouble::CutPeers | Trouble::Cut => self.lab().fault(Fault::Heal, &injected.before)?,
             Trouble::Failover => {}
         }
         Ok(())
     }
 
     /// Ends the fault and waits until the struck ATM is a backup that has caught up: the active one is not preempted.
-    pub fn mend(&self, blow: &Blow) -> Result<Status, ClusterError> {
-        self.resume(blow)?;
-        let name = self.name_of(&blow.before)?;
-        let survivors = self.others(&blow.before);
+    pub fn heal(&self, injected: &InjectedFault) -> Result<Status, ClusterError> {
+        self.resume(injected)?;
+        let name = self.name_of(&injected.before)?;
+        let survivors = self.others(&injected.before);
         let is_active = |status: &Status| status.active.is_some();
         let there = self.wait_for("an active ATM", &survivors, SETTLE_MAX, is_active)?;
         // With traffic there is always an entry on its way: what counts is what there was when it

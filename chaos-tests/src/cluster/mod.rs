@@ -15,7 +15,7 @@ pub use configuration::{
     fast_configuration, fast_configuration_on, steady_configuration, with_heartbeats,
 };
 pub use error::ClusterError;
-pub use fault::{Blow, SETTLE_MAX, Trouble};
+pub use fault::{InjectedFault, SETTLE_MAX, Trouble};
 pub use running::{Answer, Cluster, on_every_address};
 pub use status::{
     Applied, Atm, Finding, Ownership, Problem, Role, Server, ServerReport, ServerService, Status,

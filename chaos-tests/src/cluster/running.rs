@@ -16,7 +16,7 @@ use super::configuration::{fast_configuration, steady_configuration};
 use super::error::ClusterError;
 use super::status::{Atm, Status};
 use super::wait::wait_until;
-use crate::equipment::Equipment;
+use crate::injectors::Injectors;
 use crate::lab::{ATMD, Builder, LINES_PORT, Lab, LabError, has_ipv6, program};
 use crate::lines::{Server, ServerArgs};
 
@@ -62,17 +62,17 @@ impl Cluster {
         daemon: &Path,
         env: &[(String, String)],
     ) -> Result<Self, ClusterError> {
-        Self::start_equipped(builder, daemon, env, &Equipment::default())
+        Self::start_with_injectors(builder, daemon, env, &Injectors::default())
     }
 
     /// As [`Self::start_running`], with what faults of the ATMs' resources need.
-    pub fn start_equipped(
+    pub fn start_with_injectors(
         builder: Builder,
         daemon: &Path,
         env: &[(String, String)],
-        equipment: &Equipment,
+        injectors: &Injectors,
     ) -> Result<Self, ClusterError> {
-        let cluster = Self::begin(builder, daemon, env, equipment, |_| Ok(()))?;
+        let cluster = Self::begin(builder, daemon, env, injectors, |_| Ok(()))?;
         cluster.wait_until_whole(START_MAX)?;
         Ok(cluster)
     }
@@ -91,7 +91,7 @@ impl Cluster {
         daemon: &Path,
         prepare: impl FnOnce(&Lab) -> Result<(), LabError>,
     ) -> Result<Self, ClusterError> {
-        let cluster = Self::begin(builder, daemon, &[], &Equipment::default(), prepare)?;
+        let cluster = Self::begin(builder, daemon, &[], &Injectors::default(), prepare)?;
         cluster.wait_until_whole(START_MAX)?;
         Ok(cluster)
     }
@@ -100,7 +100,7 @@ impl Cluster {
         builder: Builder,
         daemon: &Path,
         env: &[(String, String)],
-        equipment: &Equipment,
+        injectors: &Injectors,
         prepare: impl FnOnce(&Lab) -> Result<(), LabError>,
     ) -> Result<Self, ClusterError> {
         let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
@@ -127,7 +127,7 @@ impl Cluster {
         {
             let (daemon, config) = (daemon.to_string_lossy(), host.dir().join("atmd.toml"));
             let mut argv = if host.is_atm() {
-                equipment.install(&lab, host.name())?
+                injectors.install(&lab, host.name())?
             } else {
                 Vec::new()
             };

@@ -10,7 +10,7 @@ use super::senders::Senders;
 use super::servers_fail::mail_flows;
 use super::stage::Stage;
 use super::traffic::Traffic;
-use crate::cluster::{Blow, ClusterError, SETTLE_MAX, Trouble, wait_until};
+use crate::cluster::{ClusterError, InjectedFault, SETTLE_MAX, Trouble, wait_until};
 
 /// First client packet through the next ATM, after the fault. A single run on a busy machine:
 /// elections wait for disks and for the processor.
@@ -42,17 +42,17 @@ pub(super) fn act(
 ) -> Result<(), ClusterError> {
     for (number, (trouble, case, outage_max)) in (1..).zip(FAULTS) {
         stage.begin("the active ATM fails", case);
-        let blow = stage.cluster.strike(trouble)?;
+        let injected = stage.cluster.strike(trouble)?;
         if traffic.is_some() {
-            failover(stage, &blow, case, outage_max)?;
+            failover(stage, &injected, case, outage_max)?;
         }
         if let Some((senders, _)) = mail {
             mail_flows(stage, senders)?;
         }
 
-        stage.say(&format!("{} comes back", blow.before));
+        stage.say(&format!("{} comes back", injected.before));
         let begun = Instant::now();
-        stage.cluster.mend(&blow)?;
+        stage.cluster.heal(&injected)?;
         stage.row(
             "the old one is a backup again after",
             format!("{} ms", begun.elapsed().as_millis()),
@@ -63,17 +63,20 @@ pub(super) fn act(
             announced(stage, sessions, number)?;
         }
         if let Some(traffic) = traffic {
-            traffic.goes_on(stage, blow.struck_at, SILENCE_MAX);
+            traffic.goes_on(stage, injected.struck_at, SILENCE_MAX);
         }
         let (active, status) = stage.cluster.active()?;
         stage.row(
             "still active then",
             active,
             "the same ownership",
-            status.epoch == blow.status.epoch,
+            status.epoch == injected.status.epoch,
         );
         stage.single_owner();
-        stage.done(&format!("{} took over from {}", blow.after, blow.before));
+        stage.done(&format!(
+            "{} took over from {}",
+            injected.after, injected.before
+        ));
     }
     Ok(())
 }
@@ -81,19 +84,24 @@ pub(super) fn act(
 /// What the observer heard, and what the next ATM says of itself.
 fn failover(
     stage: &mut Stage<'_>,
-    blow: &Blow,
+    injected: &InjectedFault,
     case: &str,
     outage_max: f64,
 ) -> Result<(), ClusterError> {
-    let (cluster, since) = (stage.cluster, blow.struck_at);
-    let old = cluster.lab().host(&blow.before)?.mac();
+    let (cluster, since) = (stage.cluster, injected.struck_at);
+    let old = cluster.lab().host(&injected.before)?.mac();
     let heard = wait_until("a packet through the next ATM", SETTLE_MAX, || {
         Heard::among(&stage.heard(), old, since).ok_or_else(|| "none".to_owned())
     })?;
-    let status = cluster.wait_for("its own account", &[&blow.after], SETTLE_MAX, |status| {
-        let ownership = status.ownership.as_ref();
-        ownership.is_some_and(|ownership| ownership.first_arp_at_ns > 0)
-    })?;
+    let status = cluster.wait_for(
+        "its own account",
+        &[&injected.after],
+        SETTLE_MAX,
+        |status| {
+            let ownership = status.ownership.as_ref();
+            ownership.is_some_and(|ownership| ownership.first_arp_at_ns > 0)
+        },
+    )?;
     let first = ms(since, heard.first_new);
     stage.row(
         "another ATM forwards after",
@@ -110,8 +118,8 @@ fn failover(
     );
     stage.outcome.failovers.push(Failover {
         cause: case.to_owned(),
-        from: blow.before.clone(),
-        to: blow.after.clone(),
+        from: injected.before.clone(),
+        to: injected.after.clone(),
         milestones: heard.milestones(status.ownership.as_ref(), since),
     });
     Ok(())

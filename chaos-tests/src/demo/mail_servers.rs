@@ -235,7 +235,7 @@ impl<'a> MailServers<'a> {
     }
 
     /// Gives it back; the services greet when this returns.
-    pub(super) fn mend(
+    pub(super) fn heal(
         &self,
         name: &str,
         loss: Loss,

@@ -64,7 +64,7 @@ pub(super) fn act(
         mail_flows(stage, senders)?;
 
         stage.say("it comes back");
-        servers.mend(name, loss, services)?;
+        servers.heal(name, loss, services)?;
         let begun = Instant::now();
         in_rotation(stage, name, services, true)?;
         in_time(stage, "gets them again after its return", begun);

@@ -290,7 +290,7 @@ pub fn none_lost(rig: &Rig, trouble: Trouble) -> Result<Option<String>, String> 
     }
     let mut sessions = Sessions::open(rig, SESSION_MAX)?;
     sessions.exchange(SESSION_MAX)?;
-    let blow = cluster.strike(trouble).map_err(text)?;
+    let injected = cluster.strike(trouble).map_err(text)?;
     for flow in &mut flows {
         flow.exchange(SMALL_BYTES, SETTLE_MAX)?;
     }
@@ -300,7 +300,7 @@ pub fn none_lost(rig: &Rig, trouble: Trouble) -> Result<Option<String>, String> 
         .map_err(text)?;
     // A new connection is taken as well.
     all_servers_serve(rig)?;
-    cluster.mend(&blow).map_err(text)?;
+    cluster.heal(&injected).map_err(text)?;
     let report = lines.finish(SETTLE_MAX);
     if report.is_unbroken() {
         Ok(None)

@@ -1,13 +1,13 @@
 //! Faults of one host's clocks: a rate that is wrong, a jump as after a suspend, a wall clock that steps. The machine's own
 //! clocks are never touched.
 //!
-//! The daemons need `faulty_clock` of [`crate::equipment::Equipment`]; without it each fault says so by name.
+//! The daemons need `faulty_clock` of [`crate::injectors::Injectors`]; without it each fault says so by name.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::equipment::clock_page;
+use crate::injectors::clock_page;
 
 use super::error::NemesisError;
 use super::scene::Scene;

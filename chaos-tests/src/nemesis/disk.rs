@@ -1,13 +1,13 @@
 //! Faults of a disk: syncs that are slow, hang, fail or lie; writes that fail or are torn; a disk that is full or read-only.
 //!
-//! The daemons need [`crate::equipment::Equipment::for_disk_faults`]; without it each fault says so by name.
+//! The daemons need [`crate::injectors::Injectors::for_disk_faults`]; without it each fault says so by name.
 
 use std::time::Duration;
 
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
-use crate::equipment::{Class, Disk, Effect, Mode, disk_page};
+use crate::injectors::{Class, Disk, Effect, Mode, disk_page};
 
 use crate::lab::ATMD;
 

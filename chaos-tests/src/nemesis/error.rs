@@ -1,7 +1,7 @@
 //! Why a fault could not strike, or not be undone.
 
 use crate::cluster::ClusterError;
-use crate::equipment::EquipmentError;
+use crate::injectors::InjectorError;
 use crate::lab::LabError;
 
 use super::target::TargetError;
@@ -14,7 +14,7 @@ pub enum NemesisError {
     #[error(transparent)]
     Cluster(#[from] ClusterError),
     #[error(transparent)]
-    Equipment(#[from] EquipmentError),
+    Injectors(#[from] InjectorError),
     #[error(transparent)]
     Target(#[from] TargetError),
     #[error("{0} needs a running cluster")]

@@ -1,6 +1,6 @@
 //! Restores a lab whatever was done to it.
 
-use crate::equipment;
+use crate::injectors;
 use crate::lab::{ATMD, Condition, Lab, LabError, Signal};
 
 use super::scene::Scene;
@@ -25,7 +25,7 @@ pub fn heal_all(scene: &Scene<'_>) -> Healed {
     }
     for host in lab.hosts() {
         // Before the daemon is started, which would only end once more on a bad disk.
-        if let Err(error) = equipment::mend(lab, host.name()) {
+        if let Err(error) = injectors::heal(lab, host.name()) {
             healed.failed.push(error.to_string());
         }
         match revive(lab, host.name()) {

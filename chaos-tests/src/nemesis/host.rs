@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use crate::equipment::HOLDER;
+use crate::injectors::HOLDER;
 use crate::lab::{Frames, Impairment, ROGUE_NAME, Signal, format_mac};
 use crate::observer::{RawPort, gratuitous_arp};
 use crate::worker::Worker;

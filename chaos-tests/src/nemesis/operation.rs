@@ -11,7 +11,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::{Cluster, SETTLE_MAX, Status};
-use crate::equipment::Disk;
+use crate::injectors::Disk;
 use crate::lab::{ATMD, Signal, with_note};
 
 use super::error::NemesisError;

@@ -1,12 +1,12 @@
 //! Power cuts: the daemon is gone at once, and its disk forgets what was not synced.
 //!
-//! The daemons need [`crate::equipment::Equipment::for_disk_faults`]; without it each fault says so by name.
+//! The daemons need [`crate::injectors::Injectors::for_disk_faults`]; without it each fault says so by name.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::equipment::{Class, Disk, Effect, EquipmentError, Mode, Tail, disk_page};
+use crate::injectors::{Class, Disk, Effect, InjectorError, Mode, Tail, disk_page};
 use crate::lab::{ATMD, Condition, LabError, Signal};
 
 use super::error::NemesisError;
@@ -69,7 +69,7 @@ impl Strike for PowerFault {
             match disk_page(scene.lab(), host) {
                 // Nothing hangs any more.
                 Ok(page) => page.forget_hanging()?,
-                Err(EquipmentError::NotEquipped { .. }) => {}
+                Err(InjectorError::NoInjectors { .. }) => {}
                 Err(error) => return Err(error.into()),
             }
         }

@@ -3,7 +3,7 @@
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use serde::{Deserialize, Serialize};
 
-use crate::equipment::{Busy, Controller, EquipmentError, Group, set_idle};
+use crate::injectors::{Busy, Controller, Group, InjectorError, set_idle};
 use crate::lab::{ATMD, Condition};
 
 use super::error::NemesisError;
@@ -59,7 +59,7 @@ impl Strike for ResourceFault {
             match self {
                 Self::Cpu { thousandths } => {
                     match limit_cpu(&group, pid, u32::from(*thousandths), undo) {
-                        Err(EquipmentError::Unavailable { .. }) => starve(pid, undo)?,
+                        Err(InjectorError::Unavailable { .. }) => starve(pid, undo)?,
                         done => done?,
                     }
                 }
@@ -83,12 +83,7 @@ impl Strike for ResourceFault {
     }
 }
 
-fn limit_cpu(
-    name: &str,
-    pid: u32,
-    thousandths: u32,
-    undo: &mut Undo,
-) -> Result<(), EquipmentError> {
+fn limit_cpu(name: &str, pid: u32, thousandths: u32, undo: &mut Undo) -> Result<(), InjectorError> {
     let group = Group::of(Controller::Cpu, name, pid)?;
     group.limit_cpu(thousandths)?;
     release(group, undo);
@@ -119,7 +114,7 @@ fn starve(pid: u32, undo: &mut Undo) -> Result<(), NemesisError> {
         busy.take();
         // One that was killed meanwhile needs no time.
         match set_idle(pid, false) {
-            Ok(()) | Err(EquipmentError::Command { .. }) => Ok(()),
+            Ok(()) | Err(InjectorError::Command { .. }) => Ok(()),
             Err(error) => Err(error.into()),
         }
     });
@@ -159,7 +154,7 @@ fn limit_memory(name: &str, pid: u32, more: u64, undo: &mut Undo) -> Result<(), 
             release(group, undo);
             Ok(())
         }
-        Err(EquipmentError::Unavailable { .. }) => {
+        Err(InjectorError::Unavailable { .. }) => {
             let process = i32::try_from(pid).ok().and_then(Pid::from_raw);
             let limit = |bytes| Rlimit {
                 current: bytes,

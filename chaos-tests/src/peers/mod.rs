@@ -160,8 +160,8 @@ fn measure(
         let trial = match rig.take().map_or_else(|| Rig::start(contender), Ok) {
             Ok(ready) => {
                 let trial = trial::run(&ready, contender, strike, delay, &mut victim);
-                let mended = victim.map_or(Ok(()), |victim| ready.mend(&victim));
-                match mended {
+                let healed = victim.map_or(Ok(()), |victim| ready.heal(&victim));
+                match healed {
                     Ok(()) => *rig = Some(ready),
                     // The next trial has a new one.
                     Err(error) => println!("{}: cannot be mended: {error}", contender.name),

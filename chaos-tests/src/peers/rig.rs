@@ -85,7 +85,7 @@ impl Rig {
     }
 
     /// Undoes whatever was done to `victim`, until the contender is as it was at the beginning.
-    pub(super) fn mend(&self, victim: &str) -> Result<(), PeersError> {
+    pub(super) fn heal(&self, victim: &str) -> Result<(), PeersError> {
         self.relieve(victim)?;
         let cluster = match self {
             Self::Ours(cluster) => cluster,

@@ -22,8 +22,8 @@ pub use judge::{HISTORY_FILE, Judgement, PICTURE_FILE, SCHEDULE_FILE, check, jud
 pub use options::{Faults, Options, UnknownFault};
 
 use crate::cluster::{Cluster, fast_configuration};
-use crate::equipment::Equipment;
 use crate::history::{Op, Recorder};
+use crate::injectors::Injectors;
 use crate::lab::{ATMD, Lab, program};
 use crate::nemesis::{Family, Schedule};
 use crate::workload::{self, LOG_FILTER, Workloads};
@@ -108,16 +108,16 @@ fn start(options: &Options, schedule: &Schedule, families: &[Family]) -> Result<
     if schedule.needs_switch() {
         builder = builder.switch(schedule.seed);
     }
-    let mut equipment = Equipment::default();
+    let mut injectors = Injectors::default();
     if families.contains(&Family::Disk) || families.contains(&Family::Power) {
-        equipment = Equipment::for_disk_faults();
+        injectors = Injectors::for_disk_faults();
     }
-    equipment.faulty_clock = families.contains(&Family::Clock);
+    injectors.faulty_clock = families.contains(&Family::Clock);
     let (daemon, env) = match &options.daemon {
         Some((daemon, env)) => (daemon.clone(), env.clone()),
         None => (program(ATMD)?, Vec::new()),
     };
-    let cluster = Cluster::start_equipped(builder, &daemon, &env, &equipment)?;
+    let cluster = Cluster::start_with_injectors(builder, &daemon, &env, &injectors)?;
     for host in cluster.lab().hosts().iter().filter(|host| !host.is_atm()) {
         host.in_netns(|| {
             for (path, value) in TCP {

@@ -144,7 +144,7 @@ impl World {
     }
 
     /// The checks find every server well.
-    pub(crate) fn mend_health(&mut self) {
+    pub(crate) fn heal_health(&mut self) {
         self.operate(|world, me| {
             let state = &world.atms[me].process.as_ref()?.machine.state;
             let ill = state

@@ -118,7 +118,7 @@ impl World {
                 }
             }
             if !self.quiet {
-                self.mend_health();
+                self.heal_health();
             }
             match reached(self) {
                 Ok(()) => return,

@@ -18,9 +18,9 @@ fn the_tutorials_heartbeats_take_over_as_well() {
     // The lab's own configuration has them: 1 s, 3 lost.
     let cluster = Cluster::start_with(Lab::builder()).unwrap();
     let lines = cluster.lines(40).unwrap();
-    let blow = cluster.strike(Trouble::Kill).unwrap();
+    let injected = cluster.strike(Trouble::Kill).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-    cluster.mend(&blow).unwrap();
+    cluster.heal(&injected).unwrap();
     let report = lines.finish(SETTLE_MAX);
     assert!(report.is_unbroken(), "{report:#?}");
     println!(

@@ -8,7 +8,8 @@ use std::net::{IpAddr, TcpStream};
 use std::time::Duration;
 
 use chaos_tests::cluster::{
-    Blow, Cluster, ClusterError, OPEN_MAX, SETTLE_MAX, Trouble, on_every_address, wait_until,
+    Cluster, ClusterError, InjectedFault, OPEN_MAX, SETTLE_MAX, Trouble, on_every_address,
+    wait_until,
 };
 use chaos_tests::lab::{
     LINES_PORT, Lab, format_mac, has_ipv6, ready, require_decapsulation, skipped,
@@ -207,9 +208,9 @@ impl Rig {
     }
 
     /// Waits until the server on the host that was struck gets new connections, or none.
-    fn until_served(&self, blow: &Blow, served: bool) {
-        let own = format!("on-{}", blow.before);
-        let others = self.cluster.others(&blow.before);
+    fn until_served(&self, injected: &InjectedFault, served: bool) {
+        let own = format!("on-{}", injected.before);
+        let others = self.cluster.others(&injected.before);
         let what = format!("{own} is served: {served}");
         let waited = self.cluster.wait_for(&what, &others, SERVED_MAX, |status| {
             let service = status.server(&own).unwrap().service("lines").unwrap();
@@ -343,26 +344,26 @@ fn a_killed_atm_keeps_the_connections_of_its_own_server() {
         Ok(())
     })
     .unwrap();
-    let blow = cluster.strike(Trouble::Kill).unwrap();
+    let injected = cluster.strike(Trouble::Kill).unwrap();
     cluster
-        .wait_until_flow(&lines, Some(&blow.before), SETTLE_MAX)
+        .wait_until_flow(&lines, Some(&injected.before), SETTLE_MAX)
         .unwrap();
     if cluster
-        .log(&blow.before)
+        .log(&injected.before)
         .unwrap()
         .contains("unpacking=Process")
     {
-        rig.until_served(&blow, false);
+        rig.until_served(&injected, false);
         let report = cluster.lines(LINES_MISSED).unwrap().finish(SETTLE_MAX);
         assert!(report.is_unbroken(), "{report:#?}");
         let mut servers = report.per_connection.iter();
         assert!(
-            servers.all(|line| line.server.as_ref() != Some(&blow.before)),
+            servers.all(|line| line.server.as_ref() != Some(&injected.before)),
             "{report:#?}"
         );
     }
-    cluster.mend(&blow).unwrap();
-    rig.until_served(&blow, true);
+    cluster.heal(&injected).unwrap();
+    rig.until_served(&injected, true);
     cluster
         .wait_until_all_flow(&lines, REPEATED_WITHIN)
         .unwrap();

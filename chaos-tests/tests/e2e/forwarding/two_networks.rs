@@ -30,9 +30,9 @@ fn single_owner_on_both_sides(networks: usize, trouble: Trouble) {
     let lines = cluster.lines(CONNECTIONS).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
 
-    let blow = cluster.strike(trouble).unwrap();
+    let injected = cluster.strike(trouble).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-    cluster.mend(&blow).unwrap();
+    cluster.heal(&injected).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
 
     drop(prober);
@@ -40,7 +40,7 @@ fn single_owner_on_both_sides(networks: usize, trouble: Trouble) {
     let heard = voices(&observation.events);
     assert_eq!(observation.verdict(), Verdict::SingleOwner, "{heard:#?}");
     // The gateway went with the virtual address, and never alone.
-    let new = cluster.lab().host(&blow.after).unwrap().mac();
+    let new = cluster.lab().host(&injected.after).unwrap().mac();
     let claimed = |address| {
         heard
             .iter()
@@ -294,11 +294,11 @@ fn servers_reach_the_outside_in_the_name_of_the_virtual_address() {
         talk(&seen, &mut inside, "before");
         pairs.push((seen, inside));
     }
-    let blow = cluster.strike(Trouble::Kill).unwrap();
+    let injected = cluster.strike(Trouble::Kill).unwrap();
     for (seen, inside) in &mut pairs {
         talk(seen, inside, "after the loss of the active ATM");
     }
-    cluster.mend(&blow).unwrap();
+    cluster.heal(&injected).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
     let report = lines.finish(SETTLE_MAX);
     assert!(report.is_unbroken(), "{report:#?}");

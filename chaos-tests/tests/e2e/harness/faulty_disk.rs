@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use chaos_tests::equipment::{Class, DiskPage, Effect, Mode, Tail, control, lose_unsynced};
+use chaos_tests::injectors::{Class, DiskPage, Effect, Mode, Tail, control, lose_unsynced};
 use chaos_tests::lab::program;
 
 const LIMIT: Duration = Duration::from_secs(10);
@@ -101,7 +101,7 @@ fn a_sync_is_slow_hangs_or_fails_as_long_as_it_is_said() {
     scene.page.set(&effect(Mode::Hang)).unwrap();
     let mut hanging = scene.dd("data/a", SYNC);
     drop(hanging.stdin.take());
-    let is_hanging = |count: chaos_tests::equipment::Count| count.hanging == 1;
+    let is_hanging = |count: chaos_tests::injectors::Count| count.hanging == 1;
     scene
         .page
         .wait(Class::Sync, "it hangs", LIMIT, is_hanging)

@@ -6,8 +6,8 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration, wait_until};
-use chaos_tests::equipment::{
-    ClockPage, Controller, Equipment, EquipmentError, Group, clock_control, clock_page, set_idle,
+use chaos_tests::injectors::{
+    ClockPage, Controller, Group, InjectorError, Injectors, clock_control, clock_page, set_idle,
 };
 use chaos_tests::lab::{ATMD, Lab, program, ready, skipped};
 use chaos_tests::nemesis::{ClockFault, Fault, FaultId, ResourceFault, Scene, Target, What};
@@ -51,7 +51,7 @@ impl Drop for Running {
 fn group(controller: Controller, name: &str, of: &Running) -> Option<Group> {
     match Group::of(controller, &format!("test-{name}"), of.0.id()) {
         Ok(group) => Some(group),
-        Err(error @ EquipmentError::Unavailable { .. }) => {
+        Err(error @ InjectorError::Unavailable { .. }) => {
             skipped(error);
             None
         }
@@ -213,13 +213,13 @@ fn wrong_clocks_and_pauses_break_no_connection() {
     if !ready() {
         return;
     }
-    let equipment = Equipment {
+    let injectors = Injectors {
         faulty_clock: true,
-        ..Equipment::default()
+        ..Injectors::default()
     };
     let builder = Lab::builder().conf(steady_configuration(3, 3).unwrap());
     let cluster =
-        Cluster::start_equipped(builder, &program(ATMD).unwrap(), &[], &equipment).unwrap();
+        Cluster::start_with_injectors(builder, &program(ATMD).unwrap(), &[], &injectors).unwrap();
     let (active, _) = cluster.active().unwrap();
     let page = clock_page(cluster.lab(), &active).unwrap();
     if page.replaces_all().unwrap() != Some(true) {

@@ -45,9 +45,9 @@ fn a_failover_after_kill_takes_at_most_600_ms_at_the_median() {
         cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
         let observer = Observer::start(cluster.lab()).unwrap();
         let killed = realtime_ns();
-        let blow = cluster.strike(Trouble::Kill).unwrap();
+        let injected = cluster.strike(Trouble::Kill).unwrap();
         cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-        let mac = cluster.lab().host(&blow.after).unwrap().mac();
+        let mac = cluster.lab().host(&injected.after).unwrap().mac();
         let events = observer.stop().events;
         let first = events
             .iter()
@@ -57,7 +57,7 @@ fn a_failover_after_kill_takes_at_most_600_ms_at_the_median() {
             .iter()
             .find(|e| e.source == mac && e.kind == Kind::GratuitousArp)
             .unwrap();
-        let ownership = blow.status.ownership.unwrap();
+        let ownership = injected.status.ownership.unwrap();
         let told = [
             ownership.leader_at_ns,
             ownership.begun_at_ns,
@@ -72,7 +72,7 @@ fn a_failover_after_kill_takes_at_most_600_ms_at_the_median() {
             before = end;
         }
         totals.push(ms(first.at - killed));
-        cluster.mend(&blow).unwrap();
+        cluster.heal(&injected).unwrap();
     }
     drop(churn);
     let report = lines.finish(SETTLE_MAX);

@@ -27,10 +27,10 @@ fn a_refused_connection_is_an_election_at_once_and_a_stopped_process_is_none() {
     let cluster = Cluster::start_with(Lab::builder().conf(conf)).unwrap();
     let elected_after = |trouble| {
         let struck = realtime_ns();
-        let blow = cluster.strike(trouble).unwrap();
-        let ownership = blow.status.ownership.unwrap();
+        let injected = cluster.strike(trouble).unwrap();
+        let ownership = injected.status.ownership.unwrap();
         let elected = ownership.unix_ns(ownership.leader_at_ns);
-        cluster.mend(&blow).unwrap();
+        cluster.heal(&injected).unwrap();
         Duration::from_nanos(elected.saturating_sub(struck))
     };
     let killed = elected_after(Trouble::Kill);

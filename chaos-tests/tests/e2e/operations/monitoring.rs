@@ -100,9 +100,9 @@ fn a_notify_program_hears_of_roles_and_events_while_another_one_hangs() {
     is_told(&active, "MASTER");
     run(&cluster, &active, "atmctl server disable serv1");
     is_told(&active, "EVENT");
-    let blow = cluster.strike(Trouble::Kill).unwrap();
-    is_told(&blow.after, "MASTER");
-    cluster.mend(&blow).unwrap();
+    let injected = cluster.strike(Trouble::Kill).unwrap();
+    is_told(&injected.after, "MASTER");
+    cluster.heal(&injected).unwrap();
     is_told(&active, "BACKUP");
     cluster.end(&active).unwrap();
     is_told(&active, "STOP");

@@ -432,15 +432,15 @@ fn a_server_whose_daemon_is_gone_gets_no_new_connections_until_it_is_back() {
     );
 
     // Another active ATM has missed it as well, and says so when it judges.
-    let blow = cluster.strike(Trouble::Kill).unwrap();
+    let injected = cluster.strike(Trouble::Kill).unwrap();
     let judged = Instant::now() + JUDGED_WITHIN;
     while Instant::now() < judged {
-        let status = cluster.status(&blow.after).unwrap();
+        let status = cluster.status(&injected.after).unwrap();
         assert!(!served(&status).unwrap().healthy, "{status:#?}");
     }
     let report = cluster.lines(6).unwrap().finish(SETTLE_MAX);
     assert!(report.is_unbroken(), "{report:#?}");
-    cluster.mend(&blow).unwrap();
+    cluster.heal(&injected).unwrap();
 
     // What was open there waits, and goes on.
     lab.fault(Fault::Restart, host).unwrap();

@@ -23,9 +23,9 @@ fn single_owner_under(trouble: Trouble) {
     let churn = cluster.churn(100, 10).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
 
-    let blow = cluster.strike(trouble).unwrap();
+    let injected = cluster.strike(trouble).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-    cluster.mend(&blow).unwrap();
+    cluster.heal(&injected).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
 
     drop(churn);
@@ -38,7 +38,7 @@ fn single_owner_under(trouble: Trouble) {
     // It proves something only if both ATMs spoke, in this order, and were asked and given packets. A failover for want of
     // processor time in between breaks no promise.
     let mac = |host: &str| cluster.lab().host(host).unwrap().mac();
-    let speakers = [mac(&blow.before), mac(&blow.after)];
+    let speakers = [mac(&injected.before), mac(&injected.after)];
     let first = |speaker| heard.iter().position(|voice| voice.mac == speaker);
     let last = |speaker| heard.iter().rposition(|voice| voice.mac == speaker);
     assert!(

@@ -26,9 +26,9 @@ fn split_brain_under(trouble: Trouble) {
     let prober = Prober::start(cluster.lab(), cluster.vip(), PROBE_INTERVAL).unwrap();
     let lines = cluster.lines(20).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-    let blow = cluster.strike(trouble).unwrap();
+    let injected = cluster.strike(trouble).unwrap();
     if trouble == Trouble::Stop {
-        cluster.resume(&blow).unwrap();
+        cluster.resume(&injected).unwrap();
     }
     // Found while it happens, or the wait says what was heard instead.
     wait_until("two voices", SETTLE_MAX, || {
@@ -45,7 +45,7 @@ fn split_brain_under(trouble: Trouble) {
         panic!("{verdict:?}")
     };
     let mac = |host: &str| cluster.lab().host(host).unwrap().mac();
-    let pair = [mac(&blow.before), mac(&blow.after)];
+    let pair = [mac(&injected.before), mac(&injected.after)];
     assert!(
         found
             .iter()

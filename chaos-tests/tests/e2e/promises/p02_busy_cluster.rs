@@ -1,7 +1,7 @@
 //! P2 and P8 where entries wait for more records, and one backup gets them late (ADR-0025).
 
 use chaos_tests::cluster::{Cluster, SETTLE_MAX, Trouble, fast_configuration, wait_until};
-use chaos_tests::equipment::Equipment;
+use chaos_tests::injectors::Injectors;
 use chaos_tests::lab::{ATMD, Fault, Lab, program, ready};
 use chaos_tests::lines::Churn;
 use chaos_tests::nemesis::{self, DiskFault, FaultId, Scene, Target, What};
@@ -12,12 +12,12 @@ const LINES: u64 = 4;
 
 /// Runs `trouble` while connections come and go. It gets a function that waits for more of them.
 fn nothing_is_lost(configuration: String, trouble: impl FnOnce(&Cluster, &dyn Fn())) {
-    let equipment = Equipment {
+    let injectors = Injectors {
         faulty_disk: true,
-        ..Equipment::default()
+        ..Injectors::default()
     };
     let (lab, atmd) = (Lab::builder().conf(configuration), program(ATMD).unwrap());
-    let cluster = Cluster::start_equipped(lab, &atmd, &[], &equipment).unwrap();
+    let cluster = Cluster::start_with_injectors(lab, &atmd, &[], &injectors).unwrap();
     let churn = cluster.churn(OPENINGS, LINES).unwrap();
     wait_for_more(&churn);
     trouble(&cluster, &|| wait_for_more(&churn));
@@ -99,9 +99,9 @@ fn either_backup_takes_over() {
             })
             .unwrap();
             go_on();
-            let blow = cluster.strike(Trouble::Kill).unwrap();
+            let injected = cluster.strike(Trouble::Kill).unwrap();
             go_on();
-            cluster.mend(&blow).unwrap();
+            cluster.heal(&injected).unwrap();
         }
     });
 }
@@ -115,8 +115,8 @@ fn a_backup_takes_over_beside_a_witness() {
     let with_witness = configuration.replace("AddAtm 10.1.0.3\n", "AddAtm 10.1.0.3 witness\n");
     assert_ne!(with_witness, configuration);
     nothing_is_lost(with_witness, |cluster, go_on| {
-        let blow = cluster.strike(Trouble::Kill).unwrap();
+        let injected = cluster.strike(Trouble::Kill).unwrap();
         go_on();
-        cluster.mend(&blow).unwrap();
+        cluster.heal(&injected).unwrap();
     });
 }

@@ -37,9 +37,9 @@ fn nothing_is_lost_under(trouble: Trouble) {
 
     let churn = cluster.churn(OPENINGS, LINES).unwrap();
     wait_for_openings(&churn, CHURNED);
-    let blow = cluster.strike(trouble).unwrap();
+    let injected = cluster.strike(trouble).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-    cluster.mend(&blow).unwrap();
+    cluster.heal(&injected).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
     wait_for_openings(&churn, churn.snapshot().opened + CHURNED);
 
@@ -52,7 +52,7 @@ fn nothing_is_lost_under(trouble: Trouble) {
     assert_eq!(broken, (0, 0, 0), "{churned:?}");
     assert_eq!(churned.talks_ok, churned.opened, "{churned:?}");
 
-    let after = cluster.connections(&blow.after).unwrap();
+    let after = cluster.connections(&injected.after).unwrap();
     for (client, server) in &before {
         assert_eq!(after.get(client), Some(server), "{client}");
     }

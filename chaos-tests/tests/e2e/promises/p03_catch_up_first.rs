@@ -28,8 +28,8 @@ fn the_gate_holds_under(trouble: Trouble) {
     let atms = cluster.atms();
     let unknown_before: BTreeMap<_, _> = atms.iter().map(|h| (h.clone(), unknown(h))).collect();
 
-    let blow = cluster.strike(trouble).unwrap();
-    let ownership = blow.status.ownership.unwrap();
+    let injected = cluster.strike(trouble).unwrap();
+    let ownership = injected.status.ownership.unwrap();
     let told = [
         ownership.begun_at_ns,
         ownership.table_at_ns,
@@ -38,13 +38,13 @@ fn the_gate_holds_under(trouble: Trouble) {
     ];
     let [begun, table, waited, claimed] = told.map(|at| ownership.unix_ns(at));
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-    let unknown_after = unknown(&blow.after);
+    let unknown_after = unknown(&injected.after);
     assert!(lines.snapshot().is_unbroken(), "{:#?}", lines.snapshot());
     drop(prober);
     let observation = observer.stop();
 
     // The order of the gate, as the new active ATM tells it.
-    assert_eq!(ownership.epoch, blow.status.epoch);
+    assert_eq!(ownership.epoch, injected.status.epoch);
     assert!(
         ownership.leader_at_ns > 0 && ownership.leader_at_ns <= ownership.begun_at_ns,
         "{ownership:?}"
@@ -59,7 +59,7 @@ fn the_gate_holds_under(trouble: Trouble) {
     );
 
     // The same as the wire tells it: not one frame, of whatever kind, before the lease began.
-    let mac = cluster.lab().host(&blow.after).unwrap().mac();
+    let mac = cluster.lab().host(&injected.after).unwrap().mac();
     let heard = voices(&observation.events);
     let voice = heard.iter().rfind(|voice| voice.mac == mac).unwrap();
     assert!(
@@ -79,11 +79,11 @@ fn the_gate_holds_under(trouble: Trouble) {
         let forwarded = events.filter(|e| e.source == source && e.kind == Kind::Tunnelled);
         forwarded.filter_map(|e| e.flow).collect()
     };
-    let old = flows(cluster.lab().host(&blow.before).unwrap().mac());
+    let old = flows(cluster.lab().host(&injected.before).unwrap().mac());
     assert_eq!(old.len(), CONNECTIONS);
     assert_eq!(flows(mac), old, "all of them, and no other");
     assert_eq!(
-        unknown_before.get(&blow.after),
+        unknown_before.get(&injected.after),
         Some(&unknown_after),
         "packets of unknown connections"
     );

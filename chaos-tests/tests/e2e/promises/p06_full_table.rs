@@ -111,7 +111,7 @@ fn crowd(places: u32, waiting: usize, count: u64, rate: u32, new: usize) {
     assert!(idle.wait_open(OPEN_MAX * 4), "{:#?}", idle.snapshot());
     assert_eq!(come_and_go(&cluster, count, rate), 0);
 
-    let blow = cluster.strike(Trouble::Kill).unwrap();
+    let injected = cluster.strike(Trouble::Kill).unwrap();
     let begun = Instant::now();
     let options = Options::new(new, SILENCE);
     let arrivals = Client::open(options, cluster.connector().unwrap()).unwrap();
@@ -122,7 +122,7 @@ fn crowd(places: u32, waiting: usize, count: u64, rate: u32, new: usize) {
     );
     eprintln!("{new} new clients connected in {:?}", begun.elapsed());
     assert_eq!(come_and_go(&cluster, count / 10, rate), 0);
-    cluster.mend(&blow).unwrap();
+    cluster.heal(&injected).unwrap();
     for clients in [idle, arrivals] {
         let report = clients.finish(SETTLE_MAX);
         assert!(report.is_unbroken(), "{report:#?}");

@@ -8,20 +8,20 @@ use std::path::Path;
 use chaos_tests::cluster::{
     Applied, Cluster, SETTLE_MAX, fast_configuration, steady_configuration, wait_until,
 };
-use chaos_tests::equipment::{Class, Count, Disk, DiskKind, Equipment, disk_page};
+use chaos_tests::injectors::{Class, Count, Disk, DiskKind, Injectors, disk_page};
 use chaos_tests::lab::{ATMD, Condition, Lab, program, ready};
 use chaos_tests::nemesis::{
     DiskFault, Fault, FaultId, PowerFault, Scene, Target, Undo, What, heal_all,
 };
 
 /// A cluster whose ATMs have disks that can fail.
-fn cluster(equipment: &Equipment) -> Cluster {
-    cluster_of(fast_configuration(3, 3).unwrap(), equipment)
+fn cluster(injectors: &Injectors) -> Cluster {
+    cluster_of(fast_configuration(3, 3).unwrap(), injectors)
 }
 
-fn cluster_of(text: String, equipment: &Equipment) -> Cluster {
+fn cluster_of(text: String, injectors: &Injectors) -> Cluster {
     let builder = Lab::builder().conf(text);
-    Cluster::start_equipped(builder, &program(ATMD).unwrap(), &[], equipment).unwrap()
+    Cluster::start_with_injectors(builder, &program(ATMD).unwrap(), &[], injectors).unwrap()
 }
 
 /// Begins a fault; returns whom it struck, and its end.
@@ -44,7 +44,7 @@ fn an_active_atm_whose_disk_hangs_falls_silent_and_another_takes_over() {
     if !ready() {
         return;
     }
-    let cluster = cluster(&Equipment::for_disk_faults());
+    let cluster = cluster(&Injectors::for_disk_faults());
     let scene = Scene::of(&cluster);
     let lines = cluster.lines(20).unwrap();
     let (active, before) = cluster.active().unwrap();
@@ -125,9 +125,9 @@ fn slow_disks_at_all_backups_depose_nobody() {
     if !ready() {
         return;
     }
-    let cluster = cluster(&Equipment {
+    let cluster = cluster(&Injectors {
         disk: DiskKind::Memory { mib: 80 },
-        ..Equipment::for_disk_faults()
+        ..Injectors::for_disk_faults()
     });
     let scene = Scene::of(&cluster);
     let slow = What::Disk(DiskFault::SlowSync {
@@ -158,12 +158,12 @@ fn a_backup_whose_disk_is_full_says_so_and_comes_back() {
     if !ready() {
         return;
     }
-    let equipment = Equipment {
+    let injectors = Injectors {
         disk: DiskKind::Memory { mib: 80 },
         faulty_disk: true,
-        ..Equipment::default()
+        ..Injectors::default()
     };
-    let cluster = cluster_of(steady_configuration(3, 3).unwrap(), &equipment);
+    let cluster = cluster_of(steady_configuration(3, 3).unwrap(), &injectors);
     let scene = Scene::of(&cluster);
     let lines = cluster.lines(20).unwrap();
     let (active, before) = cluster.active().unwrap();
@@ -210,9 +210,9 @@ fn a_power_cut_of_one_or_of_all_loses_nothing_that_was_acknowledged() {
     if !ready() {
         return;
     }
-    let equipment = Equipment::for_disk_faults();
-    let _ = writeln!(std::io::stderr(), "power cuts of {:?}", equipment.disk);
-    let cluster = cluster(&equipment);
+    let injectors = Injectors::for_disk_faults();
+    let _ = writeln!(std::io::stderr(), "power cuts of {:?}", injectors.disk);
+    let cluster = cluster(&injectors);
     let scene = Scene::of(&cluster);
     let lines = cluster.lines(30).unwrap();
     let mut epoch = 0;
@@ -257,26 +257,26 @@ fn what_was_not_synced_is_gone_after_a_power_cut_and_what_was_is_there() {
     if !ready() {
         return;
     }
-    for equipment in [
-        Equipment::for_disk_faults(),
-        Equipment {
+    for injectors in [
+        Injectors::for_disk_faults(),
+        Injectors {
             disk: DiskKind::Directory,
             faulty_disk: true,
             keep_unsynced: true,
             faulty_clock: false,
         },
     ] {
-        let cluster = cluster(&equipment);
+        let cluster = cluster(&injectors);
         let host = cluster.others(&cluster.active().unwrap().0).remove(0);
         let disk = Disk::at(cluster.lab(), &host).unwrap();
         cluster.lab().kill(&host, ATMD).unwrap();
-        if equipment.disk != DiskKind::Directory {
+        if injectors.disk != DiskKind::Directory {
             let data = disk.data().unwrap();
             write(&data.join("synced"), "here", true);
             write(&data.join("unsynced"), "gone", false);
         }
-        disk.cut_power(chaos_tests::equipment::Tail::Lost).unwrap();
-        if equipment.disk != DiskKind::Directory {
+        disk.cut_power(chaos_tests::injectors::Tail::Lost).unwrap();
+        if injectors.disk != DiskKind::Directory {
             let data = disk.data().unwrap();
             assert_eq!(fs::read_to_string(data.join("synced")).unwrap(), "here");
             let gone = fs::read_to_string(data.join("unsynced")).unwrap_or_default();

@@ -278,7 +278,7 @@ fn orders_take_servers_out_of_rotation_and_outlast_a_failover() {
         "how many are left"
     );
     assert_eq!(scene.servers_of_new(4), names(&["serv2"]));
-    let blow = scene.cluster.strike(Trouble::Kill).unwrap();
+    let injected = scene.cluster.strike(Trouble::Kill).unwrap();
     scene
         .cluster
         .wait_until_all_flow(&lasting, SETTLE_MAX)
@@ -288,7 +288,7 @@ fn orders_take_servers_out_of_rotation_and_outlast_a_failover() {
         names(&["serv2"]),
         "after a failover"
     );
-    scene.cluster.mend(&blow).unwrap();
+    scene.cluster.heal(&injected).unwrap();
     scene.order(&["enable", "serv1"]);
     scene.order(&["weight", "serv2", "0", "--service", LINES]);
     assert_eq!(scene.servers_of_new(4), names(&["serv1"]));
@@ -311,7 +311,7 @@ fn a_blocked_client_stays_out_across_a_failover_until_its_time_is_over() {
     let lasting = scene.cluster.lines(2).unwrap();
     let began = Instant::now();
     scene.atmctl(&["client", "block", "10.1.0.200", "--for", "5s"]);
-    let blow = scene.cluster.strike(Trouble::Kill).unwrap();
+    let injected = scene.cluster.strike(Trouble::Kill).unwrap();
     let (active, _) = scene.cluster.active().unwrap();
     let dropped = || scene.cluster.counter(&active, "client-blocked").unwrap() > 0;
     eventually("a packet is dropped", SETTLE_MAX, dropped).unwrap();
@@ -324,7 +324,7 @@ fn a_blocked_client_stays_out_across_a_failover_until_its_time_is_over() {
     for kind in ["clients-blocked", "clients-unblocked"] {
         assert!(kinds.iter().any(|told| told == kind), "{kind}: {kinds:?}");
     }
-    scene.cluster.mend(&blow).unwrap();
+    scene.cluster.heal(&injected).unwrap();
     assert!(lasting.finish(SETTLE_MAX).is_unbroken());
 }
 
@@ -473,7 +473,7 @@ fn a_script_whose_atm_died_runs_again_and_says_so() {
     };
     assert_eq!(ran(1).len(), 1);
     fs::remove_file(scene.dir.path().join("linger")).unwrap();
-    let blow = scene.cluster.strike(Trouble::Kill).unwrap();
+    let injected = scene.cluster.strike(Trouble::Kill).unwrap();
     assert_eq!(ran(2).len(), 2);
     let again = wait_until("the events say so", SETTLE_MAX, || {
         let events = scene.events();
@@ -484,5 +484,5 @@ fn a_script_whose_atm_died_runs_again_and_says_so() {
         }
     });
     assert!(again.unwrap().contains("nobody can know"));
-    scene.cluster.mend(&blow).unwrap();
+    scene.cluster.heal(&injected).unwrap();
 }

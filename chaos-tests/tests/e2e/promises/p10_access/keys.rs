@@ -331,8 +331,8 @@ fn floods_stop_neither_clients_nor_a_failover() {
     })
     .unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-    let blow = cluster.strike(Trouble::Stop).unwrap();
-    cluster.mend(&blow).unwrap();
+    let injected = cluster.strike(Trouble::Stop).unwrap();
+    cluster.heal(&injected).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
     drop(flood);
 

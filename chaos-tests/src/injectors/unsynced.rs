@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
-use super::error::EquipmentError;
+use super::error::InjectorError;
 
 /// Files below a data directory at most: far more than any log has, and an end to a loop of links.
 const FILES_MAX: usize = 100_000;
@@ -34,11 +34,11 @@ struct Written {
 /// Takes back every write below `data` that was not synced, by the records in `undo`, and forgets the records.
 ///
 /// The process that wrote is dead. Returns how many writes were taken back, whole or in part.
-pub fn lose_unsynced(undo: &Path, data: &Path, tail: Tail) -> Result<usize, EquipmentError> {
+pub fn lose_unsynced(undo: &Path, data: &Path, tail: Tail) -> Result<usize, InjectorError> {
     let mut files = BTreeMap::new();
-    find(data, &mut files).map_err(EquipmentError::io(format!("read {}", data.display())))?;
+    find(data, &mut files).map_err(InjectorError::io(format!("read {}", data.display())))?;
     let entries = fs::read_dir(undo);
-    let entries = entries.map_err(EquipmentError::io(format!("read {}", undo.display())))?;
+    let entries = entries.map_err(InjectorError::io(format!("read {}", undo.display())))?;
     let mut taken = 0;
     for entry in entries.flatten() {
         let journal = entry.path();
@@ -46,7 +46,7 @@ pub fn lose_unsynced(undo: &Path, data: &Path, tail: Tail) -> Result<usize, Equi
             .file_name()
             .to_str()
             .and_then(|name| name.parse().ok());
-        let cannot = || EquipmentError::io(format!("take back what {} says", journal.display()));
+        let cannot = || InjectorError::io(format!("take back what {} says", journal.display()));
         // A file that was removed has nothing left to lose.
         if let Some(path) = inode.and_then(|inode: u64| files.get(&inode)) {
             let bytes = fs::read(&journal).map_err(cannot())?;

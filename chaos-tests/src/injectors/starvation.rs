@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 use super::disk::run;
-use super::error::EquipmentError;
+use super::error::InjectorError;
 use crate::lab::tool;
 use crate::worker::Worker;
 
@@ -21,9 +21,9 @@ pub struct Busy {
 
 impl Busy {
     /// Keeps every processor busy that this process may use.
-    pub fn start() -> Result<Self, EquipmentError> {
+    pub fn start() -> Result<Self, InjectorError> {
         let allowed = sched_getaffinity(None)
-            .map_err(|errno| EquipmentError::io("ask for the processors")(errno.into()))?;
+            .map_err(|errno| InjectorError::io("ask for the processors")(errno.into()))?;
         let spin = |cpu: usize| {
             Worker::start(&format!("busy-{cpu}"), move |stop| {
                 let mut only = CpuSet::new();
@@ -38,15 +38,15 @@ impl Busy {
         let processors = (0..CpuSet::MAX_CPU).filter(|cpu| allowed.is_set(*cpu));
         let workers: io::Result<_> = processors.take(THREADS_MAX).map(spin).collect();
         Ok(Self {
-            _workers: workers.map_err(EquipmentError::io("start a busy thread"))?,
+            _workers: workers.map_err(InjectorError::io("start a busy thread"))?,
         })
     }
 }
 
 /// Lets all threads of a process run only when nobody else wants to (SCHED_IDLE), or like everybody.
-pub fn set_idle(pid: u32, idle: bool) -> Result<(), EquipmentError> {
+pub fn set_idle(pid: u32, idle: bool) -> Result<(), InjectorError> {
     if run(tool("chrt").arg("--version")).is_err() {
-        return Err(EquipmentError::Unavailable {
+        return Err(InjectorError::Unavailable {
             what: "another scheduling policy for a process",
             why: "no chrt command; install the package util-linux".to_owned(),
         });

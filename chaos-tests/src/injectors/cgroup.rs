@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::error::EquipmentError;
+use super::error::InjectorError;
 
 /// Begins the name of every group of a lab.
 const NAME: &str = "atm-lab-";
@@ -63,20 +63,20 @@ pub struct Group {
 }
 
 /// Whether groups of this controller can be made.
-pub fn group_available(controller: Controller) -> Result<(), EquipmentError> {
+pub fn group_available(controller: Controller) -> Result<(), InjectorError> {
     Group::make(controller, &format!("probe{}", std::process::id())).map(drop)
 }
 
 impl Group {
     /// Makes the group `name` of a lab and moves the process `pid` into it, with all of its threads.
-    pub fn of(controller: Controller, name: &str, pid: u32) -> Result<Self, EquipmentError> {
+    pub fn of(controller: Controller, name: &str, pid: u32) -> Result<Self, InjectorError> {
         let group = Self::make(controller, name)?;
         group.write("cgroup.procs", &pid.to_string())?;
         Ok(group)
     }
 
-    fn make(controller: Controller, name: &str) -> Result<Self, EquipmentError> {
-        let unavailable = |why: String| EquipmentError::Unavailable {
+    fn make(controller: Controller, name: &str) -> Result<Self, InjectorError> {
+        let unavailable = |why: String| InjectorError::Unavailable {
             what: controller.what(),
             why,
         };
@@ -110,7 +110,7 @@ impl Group {
     }
 
     /// Gives it so many thousandths of one processor, at least 10.
-    pub fn limit_cpu(&self, thousandths: u32) -> Result<(), EquipmentError> {
+    pub fn limit_cpu(&self, thousandths: u32) -> Result<(), InjectorError> {
         let quota = PERIOD_US * u64::from(thousandths.max(10)) / 1000;
         match &self.hierarchy {
             Hierarchy::One(_) => {
@@ -122,14 +122,14 @@ impl Group {
     }
 
     /// How often it wanted more processor time than it had.
-    pub fn throttled(&self) -> Result<u64, EquipmentError> {
+    pub fn throttled(&self) -> Result<u64, InjectorError> {
         let text = self.read("cpu.stat")?;
         let line = text.lines().find_map(|l| l.strip_prefix("nr_throttled "));
         Ok(line.and_then(|number| number.parse().ok()).unwrap_or(0))
     }
 
     /// Lets it have so much memory, which the kernel enforces by reclaiming, then by killing.
-    pub fn limit_memory(&self, bytes: u64) -> Result<(), EquipmentError> {
+    pub fn limit_memory(&self, bytes: u64) -> Result<(), InjectorError> {
         match &self.hierarchy {
             Hierarchy::One(_) => self.write("memory.limit_in_bytes", &bytes.to_string()),
             Hierarchy::Two(_) => {
@@ -141,7 +141,7 @@ impl Group {
     }
 
     /// How often the limit of memory stood in its way.
-    pub fn memory_refusals(&self) -> Result<u64, EquipmentError> {
+    pub fn memory_refusals(&self) -> Result<u64, InjectorError> {
         let number = |text: &str| text.trim().parse().unwrap_or(0);
         match &self.hierarchy {
             Hierarchy::One(_) => self.read("memory.failcnt").map(|text| number(&text)),
@@ -154,7 +154,7 @@ impl Group {
     }
 
     /// Stops every process in it, without a signal that they could see; returns once they stand still.
-    pub fn freeze(&self) -> Result<(), EquipmentError> {
+    pub fn freeze(&self) -> Result<(), InjectorError> {
         let (file, frozen) = match &self.hierarchy {
             Hierarchy::One(_) => {
                 self.write("freezer.state", "FROZEN")?;
@@ -168,7 +168,7 @@ impl Group {
         let by = Instant::now() + FREEZE_MAX;
         while !self.read(file)?.lines().any(|line| line == frozen) {
             if Instant::now() >= by {
-                return Err(EquipmentError::Late {
+                return Err(InjectorError::Late {
                     what: format!("{} frozen", self.dir.display()),
                     limit_ms: FREEZE_MAX.as_millis(),
                 });
@@ -178,15 +178,15 @@ impl Group {
         Ok(())
     }
 
-    fn write(&self, file: &str, text: &str) -> Result<(), EquipmentError> {
+    fn write(&self, file: &str, text: &str) -> Result<(), InjectorError> {
         let path = self.dir.join(file);
-        let what = EquipmentError::io(format!("write {text} to {}", path.display()));
+        let what = InjectorError::io(format!("write {text} to {}", path.display()));
         fs::write(&path, text).map_err(what)
     }
 
-    fn read(&self, file: &str) -> Result<String, EquipmentError> {
+    fn read(&self, file: &str) -> Result<String, InjectorError> {
         let path = self.dir.join(file);
-        fs::read_to_string(&path).map_err(EquipmentError::io(format!("read {}", path.display())))
+        fs::read_to_string(&path).map_err(InjectorError::io(format!("read {}", path.display())))
     }
 }
 

@@ -6,11 +6,11 @@ use crate::lab::LabError;
 
 /// A resource of a host that cannot be had, or not be changed.
 #[derive(Debug, thiserror::Error)]
-pub enum EquipmentError {
+pub enum InjectorError {
     #[error("{what} is not available here: {why}")]
     Unavailable { what: &'static str, why: String },
     #[error("{host} was started without {what}; the cluster needs it among its equipment")]
-    NotEquipped { host: String, what: &'static str },
+    NoInjectors { host: String, what: &'static str },
     #[error(transparent)]
     Lab(#[from] LabError),
     #[error("cannot {what}: {source}")]
@@ -25,7 +25,7 @@ pub enum EquipmentError {
     Late { what: String, limit_ms: u128 },
 }
 
-impl EquipmentError {
+impl InjectorError {
     /// Wraps an [`io::Error`] for `map_err`; `what` reads after "cannot".
     pub(crate) fn io(what: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
         let what = what.into();

@@ -5,7 +5,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::control::{Class, MAGIC, Mode, NAME, NAME_MAX, PAGE, SEED, word};
-use super::error::EquipmentError;
+use super::error::InjectorError;
 use super::raw_page::RawPage;
 
 /// Between two looks at a count.
@@ -69,17 +69,17 @@ pub struct Count {
 
 impl DiskPage {
     /// Makes a page on which every operation passes.
-    pub fn create(path: &Path) -> Result<Self, EquipmentError> {
+    pub fn create(path: &Path) -> Result<Self, InjectorError> {
         RawPage::create(path, MAGIC, PAGE).map(Self)
     }
 
     /// The page that somebody made.
-    pub fn open(path: &Path) -> Result<Self, EquipmentError> {
+    pub fn open(path: &Path) -> Result<Self, InjectorError> {
         RawPage::open(path).map(Self)
     }
 
     /// Begins a fault; what was in force for its class ends. The name and the seed are one for all classes.
-    pub fn set(&self, effect: &Effect) -> Result<(), EquipmentError> {
+    pub fn set(&self, effect: &Effect) -> Result<(), InjectorError> {
         let mut name = [0_u8; NAME_MAX];
         let text = effect.name.as_bytes();
         let len = text.len().min(NAME_MAX - 1);
@@ -104,26 +104,26 @@ impl DiskPage {
     }
 
     /// Lets every operation of this class pass; what hangs goes on.
-    pub fn clear(&self, class: Class) -> Result<(), EquipmentError> {
+    pub fn clear(&self, class: Class) -> Result<(), InjectorError> {
         self.0.write(class.word(word::MODE), Mode::Pass as u64)
     }
 
     /// Lets everything pass.
-    pub fn clear_all(&self) -> Result<(), EquipmentError> {
+    pub fn clear_all(&self) -> Result<(), InjectorError> {
         Class::ALL
             .into_iter()
             .try_for_each(|class| self.clear(class))
     }
 
     /// A process that was killed hangs no more.
-    pub fn forget_hanging(&self) -> Result<(), EquipmentError> {
+    pub fn forget_hanging(&self) -> Result<(), InjectorError> {
         Class::ALL
             .into_iter()
             .try_for_each(|class| self.0.write(class.word(word::HANGING), 0))
     }
 
     /// What was counted.
-    pub fn count(&self, class: Class) -> Result<Count, EquipmentError> {
+    pub fn count(&self, class: Class) -> Result<Count, InjectorError> {
         Ok(Count {
             seen: self.0.read(class.word(word::SEEN))?,
             struck: self.0.read(class.word(word::STRUCK))?,
@@ -138,7 +138,7 @@ impl DiskPage {
         what: &str,
         limit: Duration,
         holds: impl Fn(Count) -> bool,
-    ) -> Result<Count, EquipmentError> {
+    ) -> Result<Count, InjectorError> {
         let by = Instant::now() + limit;
         loop {
             let count = self.count(class)?;
@@ -146,7 +146,7 @@ impl DiskPage {
                 return Ok(count);
             }
             if Instant::now() >= by {
-                return Err(EquipmentError::Late {
+                return Err(InjectorError::Late {
                     what: format!("{what}; counted {count:?}"),
                     limit_ms: limit.as_millis(),
                 });

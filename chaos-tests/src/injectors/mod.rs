@@ -3,7 +3,7 @@
 //!
 //! Nothing here is kept in memory: all of it lies in the host's directory (`HOST/equipment/`) or belongs to processes of the
 //! lab, so faults find it from the name of the host alone, and it goes with the lab. What a machine does not have is named as
-//! [`EquipmentError::Unavailable`].
+//! [`InjectorError::Unavailable`].
 
 mod cgroup;
 mod clock;
@@ -27,7 +27,7 @@ pub use cgroup::{Controller, Group, group_available};
 pub use clock::{ClockPage, RATE_MAX};
 pub use control::{Class, Mode};
 pub use disk::{Disk, DiskKind, HOLDER, image_available};
-pub use error::EquipmentError;
+pub use error::InjectorError;
 pub use page::{Count, DiskPage, Effect};
 pub use starvation::{Busy, set_idle};
 pub use unsynced::{Tail, lose_unsynced};
@@ -52,7 +52,7 @@ const WITHOUT_GATE: [&str; 4] = [
 /// What the daemon of a host is started with.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Equipment {
+pub struct Injectors {
     /// What its data directory is.
     pub disk: DiskKind,
     /// The library between it and its disk.
@@ -63,7 +63,7 @@ pub struct Equipment {
     pub faulty_clock: bool,
 }
 
-impl Equipment {
+impl Injectors {
     /// What every fault of a disk needs: an image where this machine can mount one, else records of unsynced writes.
     pub fn for_disk_faults() -> Self {
         let image = image_available().is_ok();
@@ -80,11 +80,11 @@ impl Equipment {
     }
 
     /// Puts it in place for `host`, whose daemon does not run yet. The result stands in front of the daemon's command line.
-    pub fn install(&self, lab: &Lab, host: &str) -> Result<Vec<String>, EquipmentError> {
+    pub fn install(&self, lab: &Lab, host: &str) -> Result<Vec<String>, InjectorError> {
         let place = lab.host(host)?;
-        let dir = equipment_dir(&place);
+        let dir = injectors_dir(&place);
         let make = |dir: &PathBuf| {
-            let what = EquipmentError::io(format!("create {}", dir.display()));
+            let what = InjectorError::io(format!("create {}", dir.display()));
             fs::create_dir_all(dir).map_err(what)
         };
         make(&dir)?;
@@ -126,10 +126,10 @@ impl Equipment {
 }
 
 /// The page of the library between the daemon of `host` and its disk.
-pub fn disk_page(lab: &Lab, host: &str) -> Result<DiskPage, EquipmentError> {
+pub fn disk_page(lab: &Lab, host: &str) -> Result<DiskPage, InjectorError> {
     let path = page_file(&lab.host(host)?);
     if !path.is_file() {
-        return Err(EquipmentError::NotEquipped {
+        return Err(InjectorError::NoInjectors {
             host: host.to_owned(),
             what: "the library between it and its disk",
         });
@@ -138,10 +138,10 @@ pub fn disk_page(lab: &Lab, host: &str) -> Result<DiskPage, EquipmentError> {
 }
 
 /// The clocks of the daemon of `host`.
-pub fn clock_page(lab: &Lab, host: &str) -> Result<ClockPage, EquipmentError> {
+pub fn clock_page(lab: &Lab, host: &str) -> Result<ClockPage, InjectorError> {
     let path = clock_file(&lab.host(host)?);
     if !path.is_file() {
-        return Err(EquipmentError::NotEquipped {
+        return Err(InjectorError::NoInjectors {
             host: host.to_owned(),
             what: "clocks of its own",
         });
@@ -150,7 +150,7 @@ pub fn clock_page(lab: &Lab, host: &str) -> Result<ClockPage, EquipmentError> {
 }
 
 /// Ends every fault of the disk and the clocks of `host`, whoever began it; no error where it has none of either.
-pub fn mend(lab: &Lab, host: &str) -> Result<(), EquipmentError> {
+pub fn heal(lab: &Lab, host: &str) -> Result<(), InjectorError> {
     let place = lab.host(host)?;
     if page_file(&place).is_file() {
         disk_page(lab, host)?.clear_all()?;
@@ -159,24 +159,24 @@ pub fn mend(lab: &Lab, host: &str) -> Result<(), EquipmentError> {
         clock_page(lab, host)?.set_rate(0)?;
     }
     match Disk::at(lab, host)?.make_room() {
-        Err(EquipmentError::NotEquipped { .. }) => Ok(()),
+        Err(InjectorError::NoInjectors { .. }) => Ok(()),
         other => other,
     }
 }
 
 /// Where a host's equipment lies.
-fn equipment_dir(host: &Host<'_>) -> PathBuf {
+fn injectors_dir(host: &Host<'_>) -> PathBuf {
     host.dir().join("equipment")
 }
 
 fn page_file(host: &Host<'_>) -> PathBuf {
-    equipment_dir(host).join("disk-page")
+    injectors_dir(host).join("disk-page")
 }
 
 fn clock_file(host: &Host<'_>) -> PathBuf {
-    equipment_dir(host).join("clock-page")
+    injectors_dir(host).join("clock-page")
 }
 
 fn undo_dir(host: &Host<'_>) -> PathBuf {
-    equipment_dir(host).join("unsynced")
+    injectors_dir(host).join("unsynced")
 }

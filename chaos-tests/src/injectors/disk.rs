@@ -16,9 +16,9 @@ use std::time::{Duration, Instant};
 use rustix::fs::{FallocateFlags, statvfs, syncfs};
 use serde::{Deserialize, Serialize};
 
-use super::error::EquipmentError;
+use super::error::InjectorError;
 use super::unsynced::{Tail, lose_unsynced};
-use super::{equipment_dir, undo_dir};
+use super::{injectors_dir, undo_dir};
 use crate::lab::{ATMD, Condition, Lab, LabError, Privileges, available, tool};
 
 /// Name of the process that holds a file system.
@@ -66,18 +66,16 @@ impl<'a> Disk<'a> {
         lab: &'a Lab,
         host: &str,
         kind: DiskKind,
-    ) -> Result<Vec<String>, EquipmentError> {
+    ) -> Result<Vec<String>, InjectorError> {
         let disk = Self::at(lab, host)?;
-        fs::create_dir_all(&disk.data).map_err(EquipmentError::io(format!(
-            "create {}",
-            disk.data.display()
-        )))?;
+        fs::create_dir_all(&disk.data)
+            .map_err(InjectorError::io(format!("create {}", disk.data.display())))?;
         let script = match kind {
             DiskKind::Directory => return Ok(Vec::new()),
             DiskKind::Memory { mib } => {
                 let bytes = u64::from(mib.max(1)) << 20;
                 fs::write(disk.size_file(), bytes.to_string())
-                    .map_err(EquipmentError::io("write the size of a disk"))?;
+                    .map_err(InjectorError::io("write the size of a disk"))?;
                 format!("mount -t tmpfs -o size={}m tmpfs \"$1\"", mib.max(1))
             }
             DiskKind::Image { mib } => {
@@ -96,18 +94,18 @@ impl<'a> Disk<'a> {
     }
 
     /// The disk of `host`.
-    pub fn at(lab: &'a Lab, host: &str) -> Result<Self, EquipmentError> {
+    pub fn at(lab: &'a Lab, host: &str) -> Result<Self, InjectorError> {
         let place = lab.host(host)?;
         Ok(Self {
             lab,
             host: host.to_owned(),
-            dir: equipment_dir(&place),
+            dir: injectors_dir(&place),
             data: place.dir().join("data"),
         })
     }
 
     /// The data directory as the harness reaches it; valid until the next power cut.
-    pub fn data(&self) -> Result<PathBuf, EquipmentError> {
+    pub fn data(&self) -> Result<PathBuf, InjectorError> {
         if !self.is_mounted() {
             return Ok(self.data.clone());
         }
@@ -118,19 +116,19 @@ impl<'a> Disk<'a> {
     }
 
     /// Bytes that can still be written.
-    pub fn free_bytes(&self) -> Result<u64, EquipmentError> {
+    pub fn free_bytes(&self) -> Result<u64, InjectorError> {
         let data = self.data()?;
         let stat = statvfs(&data).map_err(|e| e.into());
-        let stat = stat.map_err(EquipmentError::io(format!("ask {}", data.display())))?;
+        let stat = stat.map_err(InjectorError::io(format!("ask {}", data.display())))?;
         Ok(stat.f_bfree.saturating_mul(stat.f_frsize))
     }
 
     /// Leaves only `left` bytes to be written: a file system in memory is made smaller, an image is filled.
-    pub fn fill(&self, left: u64) -> Result<(), EquipmentError> {
+    pub fn fill(&self, left: u64) -> Result<(), InjectorError> {
         let data = self.data()?;
         if self.is_memory() {
             let stat = statvfs(&data).map_err(|e| e.into());
-            let stat = stat.map_err(EquipmentError::io(format!("ask {}", data.display())))?;
+            let stat = stat.map_err(InjectorError::io(format!("ask {}", data.display())))?;
             let used = stat.f_blocks.saturating_sub(stat.f_bfree);
             return self.resize(used.saturating_mul(stat.f_frsize).saturating_add(left));
         }
@@ -145,11 +143,11 @@ impl<'a> Disk<'a> {
             }
             Ok(())
         };
-        fill().map_err(EquipmentError::io(format!("fill {}", data.display())))
+        fill().map_err(InjectorError::io(format!("fill {}", data.display())))
     }
 
     /// Undoes [`Self::fill`]; no error where nothing was filled.
-    pub fn make_room(&self) -> Result<(), EquipmentError> {
+    pub fn make_room(&self) -> Result<(), InjectorError> {
         if self.is_memory() {
             let size = fs::read_to_string(self.size_file());
             let size = size.ok().and_then(|text| text.parse().ok());
@@ -158,7 +156,7 @@ impl<'a> Disk<'a> {
         self.mounted()?;
         let path = self.data()?.join(FILLER);
         match fs::remove_file(&path) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(EquipmentError::io(
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(InjectorError::io(
                 format!("remove {}", path.display()),
             )(error)),
             _ => Ok(()),
@@ -166,7 +164,7 @@ impl<'a> Disk<'a> {
     }
 
     /// The size of a file system in memory, from now on. One that is smaller than what it holds is refused by the kernel.
-    fn resize(&self, bytes: u64) -> Result<(), EquipmentError> {
+    fn resize(&self, bytes: u64) -> Result<(), InjectorError> {
         let pid = self.lab.record().process(&self.host, HOLDER)?.identity.pid;
         let mut command = tool("nsenter");
         command
@@ -177,9 +175,9 @@ impl<'a> Disk<'a> {
     }
 
     /// What a power cut leaves of the disk of a daemon that is dead; it can be started again afterwards.
-    pub fn cut_power(&self, tail: Tail) -> Result<(), EquipmentError> {
+    pub fn cut_power(&self, tail: Tail) -> Result<(), InjectorError> {
         if self.lab.condition(&self.host, ATMD)? != Condition::Dead {
-            return Err(EquipmentError::Late {
+            return Err(InjectorError::Late {
                 what: format!("the end of {ATMD} on {}", self.host),
                 limit_ms: 0,
             });
@@ -189,7 +187,7 @@ impl<'a> Disk<'a> {
             return lose_unsynced(&undo, &self.data()?, tail).map(drop);
         }
         if !self.image().is_file() {
-            return Err(EquipmentError::NotEquipped {
+            return Err(InjectorError::NoInjectors {
                 host: self.host.clone(),
                 what: "a disk image, or records of unsynced writes",
             });
@@ -198,13 +196,13 @@ impl<'a> Disk<'a> {
             // What a killed process left half written is written back, as the kernel may do at any moment.
             let data = self.data()?;
             let file = fs::File::open(&data).and_then(|dir| syncfs(&dir).map_err(Into::into));
-            file.map_err(EquipmentError::io(format!("sync {}", data.display())))?;
+            file.map_err(InjectorError::io(format!("sync {}", data.display())))?;
         }
         let copy = self.dir.join("disk.img.copy");
         self.copy_image(&copy)?;
         // The old file system writes the rest into the old image, which nobody can name any more.
         fs::rename(&copy, self.image())
-            .map_err(EquipmentError::io(format!("rename {}", copy.display())))?;
+            .map_err(InjectorError::io(format!("rename {}", copy.display())))?;
         match self.lab.kill(&self.host, HOLDER) {
             Ok(()) | Err(LabError::NotRunning { .. }) => {}
             Err(error) => return Err(error.into()),
@@ -212,7 +210,7 @@ impl<'a> Disk<'a> {
         self.hold(&self.image_script())
     }
 
-    fn copy_image(&self, copy: &Path) -> Result<(), EquipmentError> {
+    fn copy_image(&self, copy: &Path) -> Result<(), InjectorError> {
         for _ in 0..COPIES_MAX {
             run(Command::new("cp")
                 .args(["--sparse=always", "--reflink=never"])
@@ -222,17 +220,17 @@ impl<'a> Disk<'a> {
                 return Ok(());
             }
         }
-        Err(EquipmentError::Late {
+        Err(InjectorError::Late {
             what: format!("{} at rest", self.image().display()),
             limit_ms: 0,
         })
     }
 
-    fn make_image(&self, mib: u32) -> Result<(), EquipmentError> {
+    fn make_image(&self, mib: u32) -> Result<(), InjectorError> {
         let image = self.image();
         fs::File::create(&image)
             .and_then(|file| file.set_len(u64::from(mib) << 20))
-            .map_err(EquipmentError::io(format!("create {}", image.display())))?;
+            .map_err(InjectorError::io(format!("create {}", image.display())))?;
         // A small journal, and nothing that the kernel would still have to do in the background.
         run(tool("mkfs.ext4")
             .args(["-q", "-F", "-m", "0", "-J", "size=4"])
@@ -245,7 +243,7 @@ impl<'a> Disk<'a> {
     }
 
     /// Starts the process that holds what `script` mounts at `$1`, and waits until it is mounted.
-    fn hold(&self, script: &str) -> Result<(), EquipmentError> {
+    fn hold(&self, script: &str) -> Result<(), InjectorError> {
         let ready = self.dir.join("disk-ready");
         let _ = fs::remove_file(&ready);
         let script = format!("{script} && : > \"$3\" && exec sleep infinity");
@@ -258,23 +256,23 @@ impl<'a> Disk<'a> {
             let dead = self.lab.condition(&self.host, HOLDER)? == Condition::Dead;
             if dead || Instant::now() >= by {
                 let log = self.lab.host(&self.host)?.log(HOLDER);
-                return Err(EquipmentError::Command {
+                return Err(InjectorError::Command {
                     command: script,
                     said: fs::read_to_string(log).unwrap_or_default(),
                 });
             }
             thread::sleep(Duration::from_millis(2));
         }
-        fs::write(self.holder_file(), process.identity.pid.to_string()).map_err(EquipmentError::io(
+        fs::write(self.holder_file(), process.identity.pid.to_string()).map_err(InjectorError::io(
             format!("write {}", self.holder_file().display()),
         ))
     }
 
-    fn mounted(&self) -> Result<(), EquipmentError> {
+    fn mounted(&self) -> Result<(), InjectorError> {
         if self.is_mounted() {
             return Ok(());
         }
-        Err(EquipmentError::NotEquipped {
+        Err(InjectorError::NoInjectors {
             host: self.host.clone(),
             what: "a disk of its own",
         })
@@ -303,8 +301,8 @@ impl<'a> Disk<'a> {
 }
 
 /// Whether disk images can be mounted.
-pub fn image_available() -> Result<(), EquipmentError> {
-    let unavailable = |why: String| EquipmentError::Unavailable {
+pub fn image_available() -> Result<(), InjectorError> {
+    let unavailable = |why: String| InjectorError::Unavailable {
         what: "a disk image that loses what was not synced",
         why,
     };
@@ -320,15 +318,15 @@ pub fn image_available() -> Result<(), EquipmentError> {
         .map_err(|error| unavailable(format!("no loop device: {error}")))
 }
 
-pub(super) fn run(command: &mut Command) -> Result<(), EquipmentError> {
+pub(super) fn run(command: &mut Command) -> Result<(), InjectorError> {
     let line = format!("{command:?}");
     let output = command
         .output()
-        .map_err(EquipmentError::io(format!("run {line}")))?;
+        .map_err(InjectorError::io(format!("run {line}")))?;
     if output.status.success() {
         return Ok(());
     }
-    Err(EquipmentError::Command {
+    Err(InjectorError::Command {
         command: line,
         said: String::from_utf8_lossy(&output.stderr).trim().to_owned(),
     })

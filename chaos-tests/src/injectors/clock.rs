@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::clock_control::{Clock, FAKED, IN_FORCE, MAGIC, PAGE, REPLACED, index, word};
-use super::error::EquipmentError;
+use super::error::InjectorError;
 use super::raw_page::RawPage;
 use crate::clock::{boottime_ns, monotonic_ns, realtime_ns};
 
@@ -34,18 +34,18 @@ impl Setting {
 
 impl ClockPage {
     /// Makes a page on which every clock is the machine's.
-    pub fn create(path: &Path) -> Result<Self, EquipmentError> {
+    pub fn create(path: &Path) -> Result<Self, InjectorError> {
         RawPage::create(path, MAGIC, PAGE).map(Self)
     }
 
     /// The page that somebody made.
-    pub fn open(path: &Path) -> Result<Self, EquipmentError> {
+    pub fn open(path: &Path) -> Result<Self, InjectorError> {
         RawPage::open(path).map(Self)
     }
 
     /// Has CLOCK_MONOTONIC and CLOCK_BOOTTIME run `rate` millionths faster (slower: below 0) from now on, without a jump; at
     /// most [`RATE_MAX`] either way.
-    pub fn set_rate(&self, rate: i64) -> Result<(), EquipmentError> {
+    pub fn set_rate(&self, rate: i64) -> Result<(), InjectorError> {
         let rate = rate.clamp(-RATE_MAX, RATE_MAX);
         self.change(|clock, now, setting| match clock {
             Clock::Realtime => setting,
@@ -59,7 +59,7 @@ impl ClockPage {
 
     /// Has CLOCK_BOOTTIME jump ahead, and CLOCK_REALTIME with it, as after a suspend of this length. It stays ahead: no
     /// kernel lets that clock run backwards.
-    pub fn suspend(&self, by: Duration) -> Result<(), EquipmentError> {
+    pub fn suspend(&self, by: Duration) -> Result<(), InjectorError> {
         let by = i64::try_from(by.as_nanos()).unwrap_or(i64::MAX);
         self.change(|clock, now, setting| match clock {
             Clock::Monotonic => setting,
@@ -72,7 +72,7 @@ impl ClockPage {
     }
 
     /// Has CLOCK_REALTIME step by so many ms, either way, as an operator or a time server would.
-    pub fn step_wall(&self, ms: i64) -> Result<(), EquipmentError> {
+    pub fn step_wall(&self, ms: i64) -> Result<(), InjectorError> {
         self.change(|clock, now, setting| match clock {
             Clock::Realtime => Setting {
                 since: now,
@@ -86,7 +86,7 @@ impl ClockPage {
     }
 
     /// Whether the process reads CLOCK_BOOTTIME here, whatever way it takes; `None` before it has started.
-    pub fn replaces_all(&self) -> Result<Option<bool>, EquipmentError> {
+    pub fn replaces_all(&self) -> Result<Option<bool>, InjectorError> {
         Ok(match self.0.read(REPLACED)? {
             0 => None,
             replaced => Some(replaced == 1),
@@ -94,12 +94,12 @@ impl ClockPage {
     }
 
     /// How often the process was told another time than the machine's.
-    pub fn faked(&self) -> Result<u64, EquipmentError> {
+    pub fn faked(&self) -> Result<u64, InjectorError> {
         self.0.read(FAKED)
     }
 
     /// Writes the setting that is not in force, then puts it in force.
-    fn change(&self, next: impl Fn(Clock, u64, Setting) -> Setting) -> Result<(), EquipmentError> {
+    fn change(&self, next: impl Fn(Clock, u64, Setting) -> Setting) -> Result<(), InjectorError> {
         let in_force = self.0.read(IN_FORCE)?;
         let other = 1 - in_force.min(1);
         for clock in Clock::ALL {
