@@ -1,10 +1,5 @@
 //! Everything that tests the cluster as a whole: a lab of network namespaces, faults, observers, workloads, checkers.
 
-#![expect(
-    missing_docs,
-    reason = "where the name of a field or the message of an error says all there is to say"
-)]
-
 pub mod bugs;
 pub mod chance;
 pub mod checkers;
