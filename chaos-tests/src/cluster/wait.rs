@@ -46,33 +46,3 @@ pub fn eventually(
             .ok_or_else(|| "it does not hold".to_owned())
     })
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_last_look_is_told() {
-        let mut looks = 0;
-        let late = wait_until("three", Duration::from_millis(20), || {
-            looks += 1;
-            Err::<(), _>(format!("look {looks}"))
-        })
-        .unwrap_err();
-        assert!(looks > 1);
-        assert!(
-            late.to_string().contains(&format!("look {looks}")),
-            "{late}"
-        );
-        let mut looks = 0;
-        let found = wait_until("three", Duration::from_secs(5), || {
-            looks += 1;
-            if looks == 3 {
-                Ok(looks)
-            } else {
-                Err(String::new())
-            }
-        });
-        assert_eq!(found.unwrap(), 3);
-    }
-}

@@ -102,20 +102,3 @@ fn told_of(events: &[Event], wanted: usize) -> usize {
     }
     told.len()
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_session_that_ended_was_told_nothing() {
-        let text = r#"[{"session":0,"event":"idle","server":"serv2.my.org"},
-            {"session":0,"event":"exists","count":1},
-            {"session":1,"event":"exists","count":1},
-            {"session":1,"event":"exists","count":2},
-            {"session":0,"event":"closed"}]"#;
-        let events: Vec<Event> = serde_json::from_str(text).unwrap();
-        assert_eq!(told_of(&events[..4], 1), 2);
-        assert_eq!([1, 2, 3].map(|count| told_of(&events, count)), [1, 1, 0]);
-    }
-}

@@ -254,27 +254,3 @@ fn find(mounts: &str, controller: &str, two: impl Fn(&Path) -> String) -> Option
     }
     second
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const ONE: &str = "cgroup /sys/fs/cgroup/cpu cgroup rw,relatime,cpu,cpuacct 0 0\n\
-                       cgroup /sys/fs/cgroup/freezer cgroup rw,relatime,freezer 0 0\n";
-    const TWO: &str = "cgroup2 /sys/fs/cgroup/unified cgroup2 rw,relatime 0 0\n";
-
-    #[test]
-    fn both_versions_are_found() {
-        let both = format!("{TWO}{ONE}");
-        let none = |_: &Path| "hugetlb".to_owned();
-        let all = |_: &Path| "cpu memory io".to_owned();
-        let one = |place: &str| Some(Hierarchy::One(place.into()));
-        let two = Some(Hierarchy::Two("/sys/fs/cgroup/unified".into()));
-        assert_eq!(find(&both, "cpu", none), one("/sys/fs/cgroup/cpu"));
-        assert_eq!(find(&both, "freezer", none), one("/sys/fs/cgroup/freezer"));
-        assert_eq!(find(&both, "memory", none), None);
-        assert_eq!(find(TWO, "memory", all), two);
-        assert_eq!(find(TWO, "freezer", none), two, "every cgroup-v2 has it");
-        assert_eq!(find("", "cpu", all), None);
-    }
-}

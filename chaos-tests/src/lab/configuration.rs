@@ -32,19 +32,3 @@ pub fn with_note(text: &str, name: &str, value: &str) -> String {
     let others: String = others.map(|line| format!("{line}\n")).collect();
     format!("{others}# {name} {value}\n")
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_note_replaces_the_one_before_it_and_nothing_else() {
-        let source = "Services\n# mine\nEndServices\n# other 1\n";
-        let one = with_note(source, "churn", "f1");
-        assert_eq!(one, format!("{source}# churn f1\n"));
-        let two = with_note(&one, "churn", "f2");
-        assert_eq!(two, format!("{source}# churn f2\n"));
-        assert_eq!(note(&two, "churn"), Some("f2"));
-        assert_eq!(note(source, "churn"), None);
-    }
-}

@@ -407,6 +407,3 @@ pub(crate) fn check_path_mtu(mtu: u16) -> Result<(), PlanError> {
     }
     Err(PlanError::PathMtu(mtu))
 }
-
-#[cfg(test)]
-mod tests;

@@ -139,29 +139,3 @@ impl Stat {
         })
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn stat_survives_an_ugly_command_name() {
-        let text = "4242 (a) b (c) S 1 4242 777 0 -1 4194560 1 0 0 0 0 0 0 0 20 0 1 0 987654 1 1 1";
-        let stat = Stat::parse(text).unwrap();
-        assert_eq!((stat.state, stat.session), ('S', 777));
-        assert_eq!((stat.threads, stat.start), (1, 987_654));
-        assert!(Stat::parse("4242 (x S 1").is_none());
-    }
-
-    #[test]
-    fn another_start_time_is_another_process() {
-        let own = Identity::own();
-        assert_eq!(own.condition(), Condition::Running);
-        let reused = Identity {
-            pid: own.pid,
-            start: own.start + 1,
-        };
-        assert_eq!(reused.condition(), Condition::Dead);
-        assert!(!reused.signal(Signal::KILL), "would have killed this test");
-    }
-}

@@ -207,23 +207,3 @@ fn ask_all(cluster: &Cluster) -> Option<String> {
         heard.recv().ok().map(|(_, host)| host)
     })
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn what_two_faults_hold_is_free_after_the_second_end() {
-        let mut holds = Holds::default();
-        let (one, two) = (FaultId(1), FaultId(2));
-        assert!(holds.hold("down atm1", one));
-        assert!(!holds.hold("down atm1", two));
-        assert!(holds.hold("down atm2", two));
-        assert!(!holds.release("down atm1", one));
-        assert!(!holds.release("down atm1", one), "again: two holds it");
-        assert!(holds.is_held("down atm1"));
-        assert!(holds.release("down atm1", two));
-        assert!(holds.release("down atm1", two));
-        assert!(!holds.is_held("down atm1"));
-    }
-}

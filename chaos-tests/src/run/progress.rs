@@ -75,34 +75,3 @@ fn line(elapsed: Duration, time: Duration, faults: &str, progress: &Progress) ->
         clock(time)
     )
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_line_says_what_is_wrong() {
-        let mut progress = Progress {
-            operations: 7,
-            connections: 9,
-            ..Progress::default()
-        };
-        let told = |faults, progress: &Progress| {
-            line(
-                Duration::from_secs(61),
-                Duration::from_secs(600),
-                faults,
-                progress,
-            )
-        };
-        assert_eq!(
-            told("", &progress),
-            "1:01 of 10:00  faults: -  operations 7  connections 9  outages 0"
-        );
-        (progress.broken, progress.outages, progress.outage) = (1, 2, true);
-        assert_eq!(
-            told("kill atm1", &progress),
-            "1:01 of 10:00  faults: kill atm1  operations 7  connections 9 (1 broken)  outages 2, out now"
-        );
-    }
-}

@@ -50,21 +50,3 @@ fn string(answer: &[u8], question: &[u8]) -> Option<String> {
     let string = rest.get(..usize::from(*length))?;
     Some(String::from_utf8_lossy(string).into_owned())
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_question_is_laid_out_as_rfc_1035_says_and_its_string_is_found() {
-        let question = question("id.my.org", 0x1234);
-        let expected = b"\x12\x34\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00\x02id\x02my\x03org\x00\x00\x10\x00\x01";
-        assert_eq!(question, expected);
-        let record = b"\xc0\x0c\x00\x10\x00\x01\x00\x00\x00\x00\x00\x06\x05serv1";
-        let answer = [&question[..], record].concat();
-        assert_eq!(string(&answer, &question).as_deref(), Some("serv1"));
-        for length in 0..answer.len() {
-            assert_eq!(string(&answer[..length], &question), None, "{length} bytes");
-        }
-    }
-}

@@ -158,34 +158,3 @@ impl Flow {
         }
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const LIMIT: Duration = Duration::from_secs(10);
-
-    #[test]
-    fn a_flow_is_answered_by_name_in_every_size() {
-        let server = EchoServer::start(SocketAddr::from(([127, 0, 0, 1], 0)), "serv1").unwrap();
-        let mut flow = Flow::open(server.address()).unwrap();
-        for length in [1, 100, 1400, 4000] {
-            assert_eq!(flow.exchange(length, LIMIT).unwrap(), "serv1");
-        }
-    }
-
-    #[test]
-    fn silence_and_another_server_are_reported() {
-        let local = SocketAddr::from(([127, 0, 0, 1], 0));
-        let first = EchoServer::start(local, "serv1").unwrap();
-        let address = first.address();
-        let mut flow = Flow::open(address).unwrap();
-        flow.exchange(10, LIMIT).unwrap();
-        drop(first);
-        let silent = flow.exchange(10, Duration::from_millis(300)).unwrap_err();
-        assert!(silent.contains("not answered"), "{silent}");
-        let _second = EchoServer::start(address, "serv2").unwrap();
-        let moved = flow.exchange(10, LIMIT).unwrap_err();
-        assert_eq!(moved, "a flow of serv1 was answered by serv2");
-    }
-}

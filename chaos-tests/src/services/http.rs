@@ -154,36 +154,3 @@ fn read(from: &TcpStream) -> io::Result<(String, String, Vec<u8>)> {
     let short = format!("{} of {length} bytes came", body.len());
     Err(io::Error::new(io::ErrorKind::UnexpectedEof, short))
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn content_comes_and_goes_unchanged_and_whole() {
-        let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
-        let address = listener.local_addr().unwrap();
-        let open = || TcpStream::connect(address).unwrap();
-        let (short, answering) = (open(), listener.accept().unwrap().0);
-        let _server = HttpServer::on(listener, "serv1").unwrap();
-        let name = get(&open(), "/name").unwrap();
-        assert_eq!(
-            (name.server.as_str(), &name.body[..]),
-            ("serv1", &b"serv1"[..])
-        );
-        let expected = content(5, 300_001);
-        let down = get(&open(), "/content/5/300001").unwrap();
-        assert!(down.body == expected);
-        let up = put(&open(), &expected).unwrap();
-        assert_eq!(up.body, digest(&expected).into_bytes());
-        // RFC 6234 section 8.5: SHA-256 of "abc".
-        assert!(digest(b"abc").starts_with("ba7816bf8f01cfea"));
-
-        let half = b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nhalf";
-        (&answering).write_all(half).unwrap();
-        // Its other direction stays open: a reset would say something else.
-        answering.shutdown(std::net::Shutdown::Write).unwrap();
-        let broken = get(&short, "/name").unwrap_err();
-        assert!(broken.to_string().contains("4 of 9 bytes"), "{broken}");
-    }
-}

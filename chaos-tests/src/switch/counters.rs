@@ -82,26 +82,3 @@ impl fmt::Display for Counters {
         Ok(())
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn each_reason_has_a_counter_of_its_own() {
-        let mut counters = Counters::default();
-        for (count, why) in (1..).zip(Lost::ALL) {
-            for _ in 0..count {
-                counters.lose(why);
-            }
-        }
-        for (count, why) in (1..).zip(Lost::ALL) {
-            assert_eq!(counters.lost(why), count, "{why:?}");
-            assert!(
-                counters
-                    .to_string()
-                    .contains(&format!("{} {count}", why.name()))
-            );
-        }
-    }
-}

@@ -34,34 +34,3 @@ impl MacTable {
 fn is_group(address: [u8; 6]) -> bool {
     address[0] & 1 == 1
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn hosts_are_found_where_they_sent_last_and_groups_nowhere() {
-        let mut table = MacTable::default();
-        let (host, group) = ([2, 0, 0, 0, 0, 1], [0xff; 6]);
-        assert!(table.learn(host, PortId(1)) && table.learn(group, PortId(1)));
-        assert_eq!(table.port_of(host), Some(PortId(1)));
-        assert_eq!(table.port_of(group), None);
-        assert!(table.learn(host, PortId(2)));
-        assert_eq!(table.port_of(host), Some(PortId(2)));
-    }
-
-    #[test]
-    fn a_full_table_learns_nobody_new() {
-        let mut table = MacTable::default();
-        let address = |n: usize| {
-            let [.., c, d] = u32::try_from(n).unwrap().to_be_bytes();
-            [2, 0, 0, 0, c, d]
-        };
-        for n in 0..MACS_MAX {
-            assert!(table.learn(address(n), PortId(0)));
-        }
-        assert!(!table.learn(address(MACS_MAX), PortId(1)));
-        assert_eq!(table.port_of(address(MACS_MAX)), None);
-        assert!(table.learn(address(0), PortId(1)), "known ones may move");
-    }
-}

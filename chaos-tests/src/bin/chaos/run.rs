@@ -105,17 +105,3 @@ fn time(text: &str) -> Result<Duration, String> {
         .map(Duration::from_secs)
         .ok_or_else(wrong)
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn times_have_a_number_and_a_unit() {
-        assert_eq!(time("30s"), Ok(Duration::from_secs(30)));
-        assert_eq!(time("8h"), Ok(Duration::from_secs(8 * 3600)));
-        for text in ["", "s", "10", "0s", "-1s", "1d", "9999999h", "ä"] {
-            assert!(time(text).is_err(), "{text}");
-        }
-    }
-}

@@ -12,6 +12,7 @@ mod p07_config_is_a_transaction;
 mod p08_members;
 mod p09_bad_input;
 mod p10_access;
+mod p11_clock_faults;
 mod p11_disk_faults;
 mod p11_everyday_faults;
 mod p12_health;

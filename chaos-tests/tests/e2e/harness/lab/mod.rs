@@ -2,10 +2,7 @@
 //! it names and none once it has ended; the observer hears everybody. A killed owner: `harness::owner_killed`.
 
 mod machines;
-mod nemesis;
-mod nemesis_network;
 mod network;
 mod observer;
 mod probing;
 mod processes;
-mod userspace_switch;

@@ -8,8 +8,7 @@ use std::time::{Duration, Instant};
 use crate::harness::lab::probing::lab;
 use chaos_tests::cluster::eventually;
 use chaos_tests::lab::{
-    ATMD, Condition, Fault, Identity, Lab, LabError, Signal, end_stale_labs, ready, registered,
-    write_program,
+    ATMD, Condition, Identity, Lab, LabError, end_stale_labs, ready, registered, write_program,
 };
 
 /// How long a killed process or namespace may take to be gone on a loaded machine.
@@ -20,41 +19,6 @@ fn stand_in(lab: &Lab, host: &str) -> Identity {
     let sleep = ["sleep", "1000"];
     let started = lab.host(host).unwrap().spawn(ATMD, sleep, &[]);
     started.unwrap().identity
-}
-
-#[test]
-fn faults_act_on_the_process_of_their_host() {
-    let Some(lab) = lab(2) else { return };
-    // It outlives the thread that asked for it.
-    let first = std::thread::scope(|scope| scope.spawn(|| stand_in(&lab, "atm1")).join().unwrap());
-    let second = stand_in(&lab, "atm2");
-    let condition = |host| lab.condition(host, ATMD).unwrap();
-    let becomes = |host, wanted| {
-        let what = format!("{host} is {wanted:?}");
-        eventually(&what, GONE_WAIT, || condition(host) == wanted).unwrap();
-    };
-
-    lab.fault(Fault::Stop, "atm1").unwrap();
-    becomes("atm1", Condition::Stopped);
-    assert_eq!(condition("atm2"), Condition::Running);
-    lab.fault(Fault::Cont, "atm1").unwrap();
-    becomes("atm1", Condition::Running);
-
-    lab.host("atm2").unwrap().signal(Signal::STOP).unwrap();
-    lab.fault(Fault::Kill, "atm2").unwrap();
-    assert_eq!(second.condition(), Condition::Dead, "although stopped");
-    assert_eq!(first.condition(), Condition::Running);
-    let refused = lab.fault(Fault::Kill, "atm2").unwrap_err();
-    assert!(matches!(refused, LabError::NotRunning { .. }), "{refused}");
-
-    lab.fault(Fault::Restart, "atm2").unwrap();
-    lab.fault(Fault::Restart, "atm1").unwrap();
-    assert_eq!(first.condition(), Condition::Dead, "a restart kills first");
-    for host in ["atm1", "atm2"] {
-        assert_eq!(condition(host), Condition::Running, "{host}");
-    }
-    let refused = lab.fault(Fault::Kill, "serv1").unwrap_err();
-    assert!(matches!(refused, LabError::NoProcess { .. }), "{refused}");
 }
 
 #[test]

@@ -1,0 +1,52 @@
+//! P11: wrong clocks and CPU starvation on the active ATM break no connection.
+
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration};
+use chaos_tests::injectors::{Injectors, clock_page};
+use chaos_tests::lab::{ATMD, Lab, program, ready, skipped};
+use chaos_tests::nemesis::{ClockFault, Fault, FaultId, ResourceFault, Scene, Target, What};
+
+#[test]
+fn wrong_clocks_and_pauses_break_no_connection() {
+    if !ready() {
+        return;
+    }
+    let injectors = Injectors {
+        faulty_clock: true,
+        ..Injectors::default()
+    };
+    let builder = Lab::builder().conf(steady_configuration(3, 3).unwrap());
+    let cluster =
+        Cluster::start_with_injectors(builder, &program(ATMD).unwrap(), &[], &injectors).unwrap();
+    let (active, _) = cluster.active().unwrap();
+    let page = clock_page(cluster.lab(), &active).unwrap();
+    if page.replaces_all().unwrap() != Some(true) {
+        skipped("the vDSO cannot be changed");
+        return;
+    }
+    let scene = Scene::of(&cluster);
+    let lines = cluster.lines(20).unwrap();
+    let under = |fault| {
+        let fault = Fault::new(Target::Active, fault);
+        let (_, mut undo) = scene.strike(FaultId(1), &fault).unwrap();
+        cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+        undo.run(&scene).unwrap();
+        cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    };
+    let (before, status) = cluster.active().unwrap();
+    for ms in [3_600_000, -3_600_000] {
+        under(What::Clock(ClockFault::Wall { ms }));
+    }
+    let (after, now) = cluster.active().unwrap();
+    assert_eq!(
+        (after, now.epoch),
+        (before, status.epoch),
+        "a wall clock that steps is nobody's business"
+    );
+    for millionths in [50_000, -50_000] {
+        under(What::Clock(ClockFault::Rate { millionths }));
+    }
+    under(What::Clock(ClockFault::Suspend { ms: 5_000 }));
+    under(What::Resource(ResourceFault::Starve));
+    let report = lines.finish(SETTLE_MAX);
+    assert!(report.is_unbroken(), "{report:#?}");
+}
