@@ -215,7 +215,7 @@ bugs: tools hunters
 
 # The programs with the planted bugs: examples, so that they never stand beside the sound ones.
 hunters:
-	cargo build --workspace --examples --features node/planted,chaos-tests/planted,sim-node/planted
+	cargo build --workspace --examples --features node/planted,sim-node/planted
 
 # What Debian 12 with Rust, gcc and make may lack: the lab's and the daemon's ip and nft, and sysctl for the commands that
 # `atmctl server setup` prints. With ethtool, tests make a veth behave like a wire.

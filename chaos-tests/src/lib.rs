@@ -17,7 +17,6 @@ pub mod observer;
 pub mod peers;
 pub mod run;
 pub mod services;
-pub mod sim;
 mod svg;
 pub mod switch;
 mod worker;

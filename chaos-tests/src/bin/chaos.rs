@@ -1,4 +1,4 @@
-//! `chaos`: tries to break the cluster's promises, in a lab of network namespaces or in a simulation, and judges what it saw.
+//! `chaos`: tries to break the cluster's promises, in a lab of network namespaces, and judges what it saw.
 
 #[path = "chaos/bench_failover.rs"]
 mod bench_failover;
@@ -36,8 +36,6 @@ Exit codes:
 
 #[derive(Subcommand)]
 enum Command {
-    /// Simulate whole clusters from a seed, in one thread (rung 1).
-    Sim(chaos_tests::sim::cli::Args),
     /// Measure failovers beside keepalived, conntrackd and ucarp.
     BenchFailover(bench_failover::Args),
     /// Run real daemons in a lab, break them in every way, and judge what they did (rung 3).
@@ -52,7 +50,6 @@ enum Command {
 
 fn main() -> ExitCode {
     match Arguments::parse().command {
-        Command::Sim(args) => args.run(),
         Command::BenchFailover(args) => bench_failover::main(&args),
         Command::Run(args) => run::main(&args),
         Command::Replay(args) => replay::main(&args),

@@ -10,8 +10,6 @@ use super::catch::Catch;
 use crate::lab::program;
 use crate::run::{self, Faults, Interrupt, Options, RunError};
 
-/// The simulator with the feature `planted`, an example beside the programs.
-const SIMULATOR: &str = "examples/hunt-planted";
 /// The simulated node library with the feature `planted`, likewise.
 const NODE: &str = "examples/sim-node-planted";
 /// The daemon with the feature `planted`, likewise.
@@ -39,7 +37,6 @@ pub enum HuntError {
 /// Where the hunters are.
 #[derive(Clone, Debug)]
 pub struct Hunters {
-    simulator: PathBuf,
     node: PathBuf,
     daemon: PathBuf,
     reports: PathBuf,
@@ -55,17 +52,11 @@ impl Hunters {
         })?;
         let beside = atmd.parent().unwrap_or(Path::new("."));
         Ok(Self {
-            simulator: beside.join(SIMULATOR),
             node: beside.join(NODE),
             daemon: beside.join(DAEMON),
             reports,
             interrupt,
         })
-    }
-
-    /// Rung 1.
-    pub(super) fn simulate(&self, bug: Bug, seeds: u64) -> Result<Catch, HuntError> {
-        ask(&self.simulator, &[bug.name(), &seeds.to_string()])
     }
 
     /// Rung 2.

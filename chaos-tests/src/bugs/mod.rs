@@ -16,8 +16,6 @@ use model::planted::Bug;
 pub struct Bounds {
     /// Which rungs are tried, from cheap to dear.
     pub rungs: Vec<Rung>,
-    /// Seeds of the simulator; each is 5,000 steps.
-    pub simulator_seeds: u64,
     /// Seeds of the real node library; each is 20 simulated seconds of faults.
     pub node_seeds: u64,
     /// Runs in the lab; each is half a minute of faults.
@@ -28,7 +26,6 @@ impl Default for Bounds {
     fn default() -> Self {
         Self {
             rungs: Rung::ALL.to_vec(),
-            simulator_seeds: 3_000,
             node_seeds: 100,
             lab_runs: 6,
         }
@@ -44,12 +41,8 @@ pub fn hunt(
 ) -> Result<Vec<Catch>, HuntError> {
     let mut tried = Vec::new();
     for rung in &bounds.rungs {
-        if !rung.runs_the_code_of(bug) {
-            continue;
-        }
         tell(&format!("{bug}: {rung}"));
         let catch = match rung {
-            Rung::Simulator => hunters.simulate(bug, bounds.simulator_seeds)?,
             Rung::Node => hunters.simulate_node(bug, bounds.node_seeds)?,
             Rung::Lab => hunters.run_lab(bug, bounds.lab_runs)?,
         };

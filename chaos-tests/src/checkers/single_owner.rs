@@ -107,7 +107,7 @@ fn quick_failover(t_ns: u64, found: &SplitBrain, leases: &[&Lease]) -> bool {
     })
 }
 
-/// Voices of one observation never overlap, by their making; those of several, or of a simulator, may.
+/// Voices of one observation never overlap, by their making; those of several may.
 fn overlapping(mut voices: Vec<&Voice>, findings: &mut Findings) {
     voices.sort_by_key(|voice| (voice.first_ns, voice.last_ns));
     let mut latest: BTreeMap<Ipv4Addr, &Voice> = BTreeMap::new();

@@ -18,9 +18,6 @@ pub(crate) struct Args {
     /// Only this rung; may be given more than once
     #[arg(long = "rung", value_name = "N", value_enum)]
     rungs: Vec<Rung>,
-    /// Seeds of the simulator for each bug
-    #[arg(long, value_name = "N", default_value_t = Bounds::default().simulator_seeds)]
-    simulator_seeds: u64,
     /// Seeds of the simulated node library for each bug
     #[arg(long, value_name = "N", default_value_t = Bounds::default().node_seeds)]
     node_seeds: u64,
@@ -61,7 +58,6 @@ fn hunt_all(args: &Args) -> Result<Vec<Catch>, HuntError> {
     })?;
     let hunters = Hunters::find(args.reports.clone(), interrupt)?;
     let mut bounds = Bounds {
-        simulator_seeds: args.simulator_seeds,
         node_seeds: args.node_seeds,
         lab_runs: args.lab_runs,
         ..Bounds::default()

@@ -4,4 +4,3 @@ mod bench_failover;
 mod lab;
 mod lines;
 mod owner_killed;
-mod sim_seeds;
