@@ -1,7 +1,6 @@
 //! Everything that tests the cluster as a whole: a lab of network namespaces, faults, observers, workloads, checkers.
 
 pub mod bugs;
-pub mod chance;
 pub mod checkers;
 pub mod clock;
 pub mod cluster;

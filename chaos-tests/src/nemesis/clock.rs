@@ -5,6 +5,8 @@
 
 use std::time::Duration;
 
+use rand::prelude::*;
+use rand_pcg::Pcg64;
 use serde::{Deserialize, Serialize};
 
 use crate::injectors::clock_page;
@@ -12,7 +14,6 @@ use crate::injectors::clock_page;
 use super::error::NemesisError;
 use super::scene::Scene;
 use super::strike::{Bounds, Draw, Drawn, Harm, Place, Strike, Undo};
-use crate::chance::Chance;
 
 /// What happens to the clocks that a daemon sees.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -74,22 +75,30 @@ impl Strike for ClockFault {
 }
 
 impl Draw for ClockFault {
-    fn draw(chance: &mut Chance, bounds: &Bounds) -> Drawn<Self> {
-        let target = bounds.some_atm(chance);
-        let (fault, lasts_ms) = match chance.below(10) {
+    fn draw(rng: &mut Pcg64, bounds: &Bounds) -> Drawn<Self> {
+        let target = bounds.some_atm(rng);
+        let (fault, lasts_ms) = match rng.random_range(0..10_u32) {
             0..5 => {
-                let size = i32::try_from(chance.between(1_000, 50_000)).unwrap_or(50_000);
-                let millionths = if chance.percent(50) { size } else { -size };
-                (Self::Rate { millionths }, chance.between(1_000, 10_000))
+                let size = rng.random_range(1_000..=50_000);
+                let millionths = if rng.random_ratio(50, 100) {
+                    size
+                } else {
+                    -size
+                };
+                (Self::Rate { millionths }, rng.random_range(1_000..=10_000))
             }
             5..7 => {
-                let ms = u32::try_from(chance.between(1, bounds.lease_ms * 20)).unwrap_or(1_000);
+                let ms = u32::try_from(rng.random_range(1..=bounds.lease_ms * 20)).unwrap_or(1_000);
                 (Self::Suspend { ms }, 0)
             }
             7.. => {
-                let size = i64::try_from(chance.between(1, 7_200_000)).unwrap_or(1_000);
-                let ms = if chance.percent(50) { size } else { -size };
-                (Self::Wall { ms }, chance.between(500, 5_000))
+                let size = rng.random_range(1..=7_200_000);
+                let ms = if rng.random_ratio(50, 100) {
+                    size
+                } else {
+                    -size
+                };
+                (Self::Wall { ms }, rng.random_range(500..=5_000))
             }
         };
         (target, fault, lasts_ms)

@@ -4,6 +4,8 @@
 
 use std::time::Duration;
 
+use rand::prelude::*;
+use rand_pcg::Pcg64;
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
@@ -15,7 +17,6 @@ use super::error::NemesisError;
 use super::process::{bring_up, keep_down};
 use super::scene::Scene;
 use super::strike::{Bounds, Draw, Drawn, Harm, Place, Strike, Undo};
-use crate::chance::Chance;
 
 /// What happens to the disk under a data directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -136,26 +137,25 @@ fn fill(scene: &Scene<'_>, host: &str, left: u64, undo: &mut Undo) -> Result<(),
 }
 
 impl Draw for DiskFault {
-    fn draw(chance: &mut Chance, bounds: &Bounds) -> Drawn<Self> {
-        let target = bounds.some_atm(chance);
-        let lasts_ms = chance.between(500, 5_000);
-        let small = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
-        let fault = match chance.below(10) {
+    fn draw(rng: &mut Pcg64, bounds: &Bounds) -> Drawn<Self> {
+        let target = bounds.some_atm(rng);
+        let lasts_ms = rng.random_range(500..=5_000);
+        let fault = match rng.random_range(0..10_u32) {
             // From what a loaded disk does every day to what gives up the lease.
             0..4 => Self::SlowSync {
-                ms: small(chance.between(5, 800)),
-                jitter_ms: small(chance.between(0, 100)),
+                ms: rng.random_range(5..=800),
+                jitter_ms: rng.random_range(0..=100),
             },
             4 => Self::HangSync,
             5 => Self::StuckLog,
             6 => Self::FailSync,
             7 => Self::Full {
-                left_kib: small(chance.between(0, 64)),
+                left_kib: rng.random_range(0..=64),
             },
             8 => Self::TornWrite {
-                keep: u16::try_from(chance.between(0, 1000)).unwrap_or(500),
+                keep: rng.random_range(0..=1000),
             },
-            9 if chance.percent(50) => Self::ReadOnly,
+            9 if rng.random_ratio(50, 100) => Self::ReadOnly,
             9.. => Self::FailWrite,
         };
         (target, fault, lasts_ms)

@@ -1,5 +1,6 @@
 //! Every fault there is, by family.
 
+use rand_pcg::Pcg64;
 use serde::{Deserialize, Serialize};
 
 use super::clock::ClockFault;
@@ -12,7 +13,6 @@ use super::process::ProcessFault;
 use super::resource::ResourceFault;
 use super::strike::{Bounds, Draw, Strike};
 use super::target::Target;
-use crate::chance::Chance;
 
 /// A fault with all of its parameters.
 ///
@@ -137,20 +137,20 @@ impl Fault {
     }
 
     /// A fault of `family` that makes sense within `bounds`, and how many ms it should last.
-    pub fn draw(family: Family, chance: &mut Chance, bounds: &Bounds) -> (Self, u64) {
-        fn of<F: Draw>(chance: &mut Chance, bounds: &Bounds, what: fn(F) -> What) -> (Fault, u64) {
-            let (target, fault, lasts_ms) = F::draw(chance, bounds);
+    pub fn draw(family: Family, rng: &mut Pcg64, bounds: &Bounds) -> (Self, u64) {
+        fn of<F: Draw>(rng: &mut Pcg64, bounds: &Bounds, what: fn(F) -> What) -> (Fault, u64) {
+            let (target, fault, lasts_ms) = F::draw(rng, bounds);
             (Fault::new(target, what(fault)), lasts_ms)
         }
         match family {
-            Family::Process => of(chance, bounds, What::Process),
-            Family::Network => of(chance, bounds, What::Network),
-            Family::Host => of(chance, bounds, What::Host),
-            Family::Operation => of(chance, bounds, What::Operation),
-            Family::Disk => of(chance, bounds, What::Disk),
-            Family::Power => of(chance, bounds, What::Power),
-            Family::Resource => of(chance, bounds, What::Resource),
-            Family::Clock => of(chance, bounds, What::Clock),
+            Family::Process => of(rng, bounds, What::Process),
+            Family::Network => of(rng, bounds, What::Network),
+            Family::Host => of(rng, bounds, What::Host),
+            Family::Operation => of(rng, bounds, What::Operation),
+            Family::Disk => of(rng, bounds, What::Disk),
+            Family::Power => of(rng, bounds, What::Power),
+            Family::Resource => of(rng, bounds, What::Resource),
+            Family::Clock => of(rng, bounds, What::Clock),
         }
     }
 }

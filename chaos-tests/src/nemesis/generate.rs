@@ -4,10 +4,12 @@
 //! the calm after it the cluster has to recover. Never are more ATMs without power or memory than it promises to survive,
 //! the time that an ATM needs to come back counted in.
 
+use rand::prelude::*;
+use rand_pcg::Pcg64;
+
 use super::fault::{Family, Fault};
 use super::schedule::{STEPS_MAX, Schedule};
 use super::strike::{Bounds, Harm};
-use crate::chance::Chance;
 
 /// Nothing happens at first: workloads get going.
 const START_MS: u64 = 1_000;
@@ -34,19 +36,19 @@ const REJOIN_MS: u64 = 10_000;
 ///
 /// It is empty if `length_ms` is too short for a fault or `families` is empty.
 pub fn generate(seed: u64, families: &[Family], bounds: &Bounds, length_ms: u64) -> Schedule {
-    let mut chance = Chance::new(seed);
+    let mut rng = Pcg64::seed_from_u64(seed);
     let mut schedule = Schedule::new(seed, length_ms);
     let mut planned: Vec<Planned> = Vec::new();
     let mut now = START_MS;
     while now < length_ms {
-        let storm_end = now + chance.between(STORM_MS.0, STORM_MS.1);
-        let calm = chance.between(CALM_MS.0, CALM_MS.1);
+        let storm_end = now + rng.random_range(STORM_MS.0..=STORM_MS.1);
+        let calm = rng.random_range(CALM_MS.0..=CALM_MS.1);
         let storm_end = storm_end.min(length_ms.saturating_sub(calm));
         while now < storm_end && schedule.steps.len() + 2 <= STEPS_MAX {
-            let Some(&family) = chance.pick(families) else {
+            let Some(&family) = families.choose(&mut rng) else {
                 return schedule;
             };
-            let (fault, lasts_ms) = Fault::draw(family, &mut chance, bounds);
+            let (fault, lasts_ms) = Fault::draw(family, &mut rng, bounds);
             let until = (now + lasts_ms).min(storm_end);
             let candidate = Planned::new(&fault, now, until, bounds);
             if candidate.fits(&planned, bounds) {
@@ -54,7 +56,7 @@ pub fn generate(seed: u64, families: &[Family], bounds: &Bounds, length_ms: u64)
                 planned.push(candidate);
             }
             planned.retain(|other| other.gone_ms > now);
-            now += chance.between(GAP_MS.0, GAP_MS.1);
+            now += rng.random_range(GAP_MS.0..=GAP_MS.1);
         }
         now = now.max(storm_end) + calm;
     }
@@ -139,7 +141,7 @@ mod tests {
     fn bounds(seed: u64) -> Bounds {
         let sizes = [1, 2, 3, 5, 7];
         Bounds {
-            atms: *Chance::new(seed).pick(&sizes).unwrap(),
+            atms: *sizes.choose(&mut Pcg64::seed_from_u64(seed)).unwrap(),
             servers: 3,
             lease_ms: 135,
             switch: seed.is_multiple_of(2),

@@ -7,6 +7,8 @@ use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use rand::prelude::*;
+use rand_pcg::Pcg64;
 use serde::{Deserialize, Serialize};
 
 use crate::injectors::HOLDER;
@@ -20,7 +22,6 @@ use super::process::take_down;
 use super::scene::Scene;
 use super::strike::{Bounds, Draw, Drawn, Harm, Place, Strike, Undo};
 use super::target::Target;
-use crate::chance::Chance;
 
 /// What happens to hosts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -137,28 +138,28 @@ impl Strike for HostFault {
 }
 
 impl Draw for HostFault {
-    fn draw(chance: &mut Chance, bounds: &Bounds) -> Drawn<Self> {
-        let (atm, server) = (bounds.some_atm(chance), bounds.some_server(chance));
-        let either = if chance.percent(70) {
+    fn draw(rng: &mut Pcg64, bounds: &Bounds) -> Drawn<Self> {
+        let (atm, server) = (bounds.some_atm(rng), bounds.some_server(rng));
+        let either = if rng.random_ratio(70, 100) {
             atm.clone()
         } else {
             server
         };
-        let lasts_ms = chance.between(bounds.lease_ms, 6_000);
-        let (target, fault) = match chance.below(12) {
+        let lasts_ms = rng.random_range(bounds.lease_ms..=6_000);
+        let (target, fault) = match rng.random_range(0..12_u32) {
             9 | 10 => (atm, Self::ClientsCut),
-            11 => return (bounds.some_server(chance), Self::VipsTaken, 0),
+            11 => return (bounds.some_server(rng), Self::VipsTaken, 0),
             0 | 1 => (either, Self::LinkDown),
             2 => (either, Self::SilentCut),
             3 | 4 => (either, Self::Crash),
             5 => {
-                let bytes = u16::try_from(chance.between(576, 1_480)).unwrap_or(576);
+                let bytes = rng.random_range(576..=1_480);
                 (either, Self::SmallMtu { bytes })
             }
             6 if bounds.rogue => {
                 let fault = Self::Rogue {
-                    announce_every_ms: u32::try_from(chance.between(50, 1_000)).unwrap_or(50),
-                    answers: chance.percent(50),
+                    announce_every_ms: rng.random_range(50..=1_000),
+                    answers: rng.random_ratio(50, 100),
                 };
                 (Target::Host(ROGUE_NAME.to_owned()), fault)
             }

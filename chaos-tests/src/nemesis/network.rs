@@ -1,5 +1,7 @@
 //! Faults of the network between hosts: cuts of every shape, losses, copies, delays.
 
+use rand::prelude::*;
+use rand_pcg::Pcg64;
 use serde::{Deserialize, Serialize};
 
 use crate::lab::{DUPLICATE_PPM_MAX, Effect, Frames, Impairment, PPM};
@@ -7,7 +9,6 @@ use crate::lab::{DUPLICATE_PPM_MAX, Effect, Frames, Impairment, PPM};
 use super::error::NemesisError;
 use super::strike::{Bounds, Draw, Drawn, Harm, Place, Strike, Undo};
 use super::target::Target;
-use crate::chance::Chance;
 
 /// What happens to frames.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -166,29 +167,29 @@ impl Disturbance {
         }
     }
 
-    fn draw(chance: &mut Chance, bounds: &Bounds) -> Self {
+    fn draw(rng: &mut Pcg64, bounds: &Bounds) -> Self {
         let percent = |n: u64| u32::try_from(n * 10_000).unwrap_or(PPM);
         let ms = |n: u64| u32::try_from(n * 1_000).unwrap_or(u32::MAX);
         let mut how = Self::default();
-        let kinds = if bounds.switch { 6 } else { 2 };
-        match chance.below(kinds) {
-            0 => how.drop_ppm = percent(chance.between(1, 60)),
-            1 => how.duplicate_ppm = percent(chance.between(1, 40)),
-            2 => how.delay_us = ms(chance.between(1, bounds.lease_ms * 3 / 2)),
+        let kinds: u32 = if bounds.switch { 6 } else { 2 };
+        match rng.random_range(0..kinds) {
+            0 => how.drop_ppm = percent(rng.random_range(1..=60)),
+            1 => how.duplicate_ppm = percent(rng.random_range(1..=40)),
+            2 => how.delay_us = ms(rng.random_range(1..=bounds.lease_ms * 3 / 2)),
             3 => {
-                how.delay_us = ms(chance.between(1, bounds.lease_ms / 2));
-                how.jitter_us = ms(chance.between(1, bounds.lease_ms));
+                how.delay_us = ms(rng.random_range(1..=bounds.lease_ms / 2));
+                how.jitter_us = ms(rng.random_range(1..=bounds.lease_ms));
             }
             4 => {
-                how.reorder_ppm = percent(chance.between(1, 50));
-                how.reorder_us = ms(chance.between(1, 50));
+                how.reorder_ppm = percent(rng.random_range(1..=50));
+                how.reorder_us = ms(rng.random_range(1..=50));
             }
             5.. => {
-                how.drop_ppm = percent(chance.between(0, 20));
-                how.duplicate_ppm = percent(chance.between(0, 20));
-                how.jitter_us = ms(chance.between(0, 30));
-                how.reorder_ppm = percent(chance.between(1, 20));
-                how.reorder_us = ms(chance.between(1, 20));
+                how.drop_ppm = percent(rng.random_range(0..=20));
+                how.duplicate_ppm = percent(rng.random_range(0..=20));
+                how.jitter_us = ms(rng.random_range(0..=30));
+                how.reorder_ppm = percent(rng.random_range(1..=20));
+                how.reorder_us = ms(rng.random_range(1..=20));
             }
         }
         how
@@ -196,33 +197,37 @@ impl Disturbance {
 }
 
 impl Draw for NetworkFault {
-    fn draw(chance: &mut Chance, bounds: &Bounds) -> Drawn<Self> {
+    fn draw(rng: &mut Pcg64, bounds: &Bounds) -> Drawn<Self> {
         use Target::{
             Active, ActiveMinority, AllAtms, BackupMajority, Majority, Minority, NonAtms, OtherAtms,
         };
         let cut = |from, to, both_ways| (from, Self::Cut { to, both_ways });
-        let (target, fault) = match chance.below(14) {
+        let (target, fault) = match rng.random_range(0..14_u32) {
             0 => cut(Minority, Majority, true),
             1 | 2 => cut(ActiveMinority, BackupMajority, true),
             3 => cut(Active, OtherAtms, false),
             4 => cut(OtherAtms, Active, false),
             5 => cut(Active, OtherAtms, true),
             6 => cut(Active, NonAtms, true),
-            7 => cut(bounds.some_atm(chance), bounds.some_server(chance), true),
-            8 => (bounds.some_atm(chance), Self::Bridge),
+            7 => cut(bounds.some_atm(rng), bounds.some_server(rng), true),
+            8 => (bounds.some_atm(rng), Self::Bridge),
             9 => (AllAtms, Self::Shatter),
             10 | 11 => {
-                let to = if chance.percent(50) { AllAtms } else { NonAtms };
-                let how = Disturbance::draw(chance, bounds);
+                let to = if rng.random_ratio(50, 100) {
+                    AllAtms
+                } else {
+                    NonAtms
+                };
+                let how = Disturbance::draw(rng, bounds);
                 (AllAtms, Self::Disturb { to, how })
             }
             12 => {
-                let (target, to) = (bounds.some_atm(chance), OtherAtms);
-                let how = Disturbance::draw(chance, bounds);
+                let (target, to) = (bounds.some_atm(rng), OtherAtms);
+                let how = Disturbance::draw(rng, bounds);
                 (target, Self::Disturb { to, how })
             }
             13.. => (NonAtms, Self::LostAnnouncements),
         };
-        (target, fault, chance.between(bounds.lease_ms, 8_000))
+        (target, fault, rng.random_range(bounds.lease_ms..=8_000))
     }
 }

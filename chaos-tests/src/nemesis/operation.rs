@@ -8,6 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
+use rand::prelude::*;
+use rand_pcg::Pcg64;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::{Cluster, SETTLE_MAX, Status};
@@ -18,7 +20,6 @@ use super::error::NemesisError;
 use super::process::{take_down, wait_until_back};
 use super::strike::{Bounds, Draw, Drawn, Harm, Place, Strike, Undo};
 use super::target::Target;
-use crate::chance::Chance;
 
 /// Most changes of one fault: it cannot be stopped while it makes them.
 pub const CHANGES_MAX: u32 = 50;
@@ -79,22 +80,21 @@ impl Strike for OperationFault {
 }
 
 impl Draw for OperationFault {
-    fn draw(chance: &mut Chance, bounds: &Bounds) -> Drawn<Self> {
-        match chance.below(8) {
+    fn draw(rng: &mut Pcg64, bounds: &Bounds) -> Drawn<Self> {
+        match rng.random_range(0..8_u32) {
             0..3 => (Target::Active, Self::Failover { to: None }, 0),
             3 if bounds.atms > 1 => {
                 let to = Some(Target::Backup(1));
                 (Target::Active, Self::Failover { to }, 0)
             }
             6 if bounds.down_max() > 0 => {
-                let target = bounds.some_atm(chance);
-                (target, Self::LostDirectory, chance.between(500, 4_000))
+                let target = bounds.some_atm(rng);
+                (target, Self::LostDirectory, rng.random_range(500..=4_000))
             }
             3.. => {
-                let small = |n: u64| u32::try_from(n).unwrap_or(1);
                 let fault = Self::ConfigChurn {
-                    changes: small(chance.between(1, 10)),
-                    every_ms: small(chance.between(10, 300)),
+                    changes: rng.random_range(1..=10),
+                    every_ms: rng.random_range(10..=300),
                 };
                 (Target::Active, fault, 0)
             }

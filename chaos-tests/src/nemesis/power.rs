@@ -4,6 +4,8 @@
 
 use std::time::Duration;
 
+use rand::prelude::*;
+use rand_pcg::Pcg64;
 use serde::{Deserialize, Serialize};
 
 use crate::injectors::{Class, Disk, Effect, InjectorError, Mode, Tail, disk_page};
@@ -14,7 +16,6 @@ use super::process::take_down;
 use super::scene::Scene;
 use super::strike::{Bounds, Draw, Drawn, Harm, Place, Strike, Undo};
 use super::target::Target;
-use crate::chance::Chance;
 
 /// How long a torn power cut waits for the daemon to write something; then it comes between two writes.
 const WRITE_MAX: Duration = Duration::from_secs(3);
@@ -102,16 +103,16 @@ fn tear(scene: &Scene<'_>, hosts: &[String], keep: u64) -> Result<(), NemesisErr
 }
 
 impl Draw for PowerFault {
-    fn draw(chance: &mut Chance, bounds: &Bounds) -> Drawn<Self> {
-        let target = match chance.below(10) {
+    fn draw(rng: &mut Pcg64, bounds: &Bounds) -> Drawn<Self> {
+        let target = match rng.random_range(0..10_u32) {
             0..2 => Target::AllAtms,
             2..4 => Target::ActiveMinority,
-            _ => bounds.some_atm(chance),
+            _ => bounds.some_atm(rng),
         };
-        let lasts_ms = chance.between(100, 4_000);
-        let fault = if chance.percent(30) {
+        let lasts_ms = rng.random_range(100..=4_000);
+        let fault = if rng.random_ratio(30, 100) {
             Self::Torn {
-                keep: u16::try_from(chance.between(0, 1000)).unwrap_or(500),
+                keep: rng.random_range(0..=1000),
             }
         } else {
             Self::Cut

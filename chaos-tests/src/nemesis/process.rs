@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use rand::prelude::*;
+use rand_pcg::Pcg64;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::wait_until;
@@ -12,7 +14,6 @@ use super::scene::Scene;
 use super::schedule::FaultId;
 use super::strike::{Bounds, Draw, Drawn, Harm, Place, Strike, Undo};
 use super::target::Target;
-use crate::chance::Chance;
 
 /// How long a rolling restart waits for an ATM to be back among the others before it goes on to the next.
 const BACK_MAX: Duration = Duration::from_secs(20);
@@ -79,22 +80,22 @@ impl Strike for ProcessFault {
 }
 
 impl Draw for ProcessFault {
-    fn draw(chance: &mut Chance, bounds: &Bounds) -> Drawn<Self> {
-        let target = bounds.some_atm(chance);
-        match chance.below(10) {
-            0..3 => (target, Self::Kill, chance.between(500, 5_000)),
-            3 => (target, Self::Terminate, chance.between(500, 5_000)),
+    fn draw(rng: &mut Pcg64, bounds: &Bounds) -> Drawn<Self> {
+        let target = bounds.some_atm(rng);
+        match rng.random_range(0..10_u32) {
+            0..3 => (target, Self::Kill, rng.random_range(500..=5_000)),
+            3 => (target, Self::Terminate, rng.random_range(500..=5_000)),
             // Shorter than the lease: nothing must happen.
             4..6 => {
-                let short = chance.between(1, bounds.lease_ms * 8 / 10);
+                let short = rng.random_range(1..=bounds.lease_ms * 8 / 10);
                 (target, Self::Stop, short)
             }
             6..8 => {
-                let long = chance.between(bounds.lease_ms, bounds.lease_ms * 20);
+                let long = rng.random_range(bounds.lease_ms..=bounds.lease_ms * 20);
                 (target, Self::Stop, long)
             }
-            8 if chance.percent(50) => (Target::AllAtms, Self::Restart, 0),
-            9 if chance.percent(30) => (Target::AllAtms, Self::RollingRestart, 0),
+            8 if rng.random_ratio(50, 100) => (Target::AllAtms, Self::Restart, 0),
+            9 if rng.random_ratio(30, 100) => (Target::AllAtms, Self::RollingRestart, 0),
             8.. => (target, Self::Restart, 0),
         }
     }

@@ -1,5 +1,7 @@
 //! Faults of a host's processor and memory, by control groups of either version or what stands in for them.
 
+use rand::prelude::*;
+use rand_pcg::Pcg64;
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use serde::{Deserialize, Serialize};
 
@@ -9,7 +11,6 @@ use crate::lab::{ATMD, Condition};
 use super::error::NemesisError;
 use super::process::{bring_up, keep_down};
 use super::strike::{Bounds, Draw, Drawn, Harm, Place, Strike, Undo};
-use crate::chance::Chance;
 
 /// What a daemon has too little of.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -175,22 +176,22 @@ fn limit_memory(name: &str, pid: u32, more: u64, undo: &mut Undo) -> Result<(), 
 }
 
 impl Draw for ResourceFault {
-    fn draw(chance: &mut Chance, bounds: &Bounds) -> Drawn<Self> {
-        let target = bounds.some_atm(chance);
-        let lasts_ms = chance.between(500, 5_000);
-        match chance.below(11) {
+    fn draw(rng: &mut Pcg64, bounds: &Bounds) -> Drawn<Self> {
+        let target = bounds.some_atm(rng);
+        let lasts_ms = rng.random_range(500..=5_000);
+        match rng.random_range(0..11_u32) {
             10 => (target, Self::Descriptors, lasts_ms),
             0..4 => {
-                let thousandths = u16::try_from(chance.between(10, 300)).unwrap_or(100);
+                let thousandths = rng.random_range(10..=300);
                 (target, Self::Cpu { thousandths }, lasts_ms)
             }
             4..6 => (target, Self::Starve, lasts_ms),
             6..9 => {
-                let lasts_ms = chance.between(1, bounds.lease_ms * 10);
+                let lasts_ms = rng.random_range(1..=bounds.lease_ms * 10);
                 (target, Self::Freeze, lasts_ms)
             }
             9 | 11.. => {
-                let more_kib = u32::try_from(chance.between(0, 4096)).unwrap_or(1024);
+                let more_kib = rng.random_range(0..=4096);
                 (target, Self::Memory { more_kib }, lasts_ms)
             }
         }

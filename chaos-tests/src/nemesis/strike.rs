@@ -1,12 +1,14 @@
 //! What every fault can do: say whom it strikes and what harm it does, begin, and leave behind how it is undone.
 
+use rand::prelude::*;
+use rand_pcg::Pcg64;
+
 use crate::lab::{Lab, ROGUE_NAME};
 
 use super::error::NemesisError;
 use super::scene::Scene;
 use super::schedule::FaultId;
 use super::target::{Resolved, Target, minority_of};
-use crate::chance::Chance;
 
 /// What can be made to happen to hosts.
 pub trait Strike {
@@ -27,7 +29,7 @@ pub trait Strike {
 /// A family that faults can be drawn from.
 pub trait Draw: Sized {
     /// A fault that makes sense within `bounds`.
-    fn draw(chance: &mut Chance, bounds: &Bounds) -> Drawn<Self>;
+    fn draw(rng: &mut Pcg64, bounds: &Bounds) -> Drawn<Self>;
 }
 
 /// Whom to strike, how, and for how many ms. 0: what it does is done at once.
@@ -66,19 +68,19 @@ impl Bounds {
     }
 
     /// One backup, or the only ATM.
-    pub fn some_atm(&self, chance: &mut Chance) -> Target {
+    pub fn some_atm(&self, rng: &mut Pcg64) -> Target {
         let backups = u64::try_from(self.atms.saturating_sub(1)).unwrap_or(0);
         // The active ATM is what clients notice; half of the faults are its.
-        if backups == 0 || chance.percent(50) {
+        if backups == 0 || rng.random_ratio(50, 100) {
             return Target::Active;
         }
-        Target::Backup(u16::try_from(chance.between(1, backups)).unwrap_or(1))
+        Target::Backup(u16::try_from(rng.random_range(1..=backups)).unwrap_or(1))
     }
 
     /// One server.
-    pub fn some_server(&self, chance: &mut Chance) -> Target {
+    pub fn some_server(&self, rng: &mut Pcg64) -> Target {
         let servers = u64::try_from(self.servers).unwrap_or(1).max(1);
-        Target::Server(u16::try_from(chance.between(1, servers)).unwrap_or(1))
+        Target::Server(u16::try_from(rng.random_range(1..=servers)).unwrap_or(1))
     }
 }
 

@@ -22,11 +22,12 @@ use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use clap::ValueEnum as _;
+use rand::prelude::*;
+use rand_pcg::Pcg64;
 
 pub use contender::{CONTENDERS, Contender, Strike};
 pub use trial::{Talk, Trial};
 
-use crate::chance::Chance;
 use crate::clock::realtime_ns;
 use crate::cluster::ClusterError;
 use crate::lab::LabError;
@@ -93,7 +94,7 @@ pub fn run(args: &BenchArgs) -> Result<ExitCode, PeersError> {
     let path = args.dir.join(TRIALS_FILE);
     fs::create_dir_all(&args.dir).map_err(file("create", &args.dir))?;
     let mut trials = read(&path)?;
-    let mut chance = Chance::new(realtime_ns());
+    let mut rng = Pcg64::seed_from_u64(realtime_ns());
     let mut contenders = or_all(&args.contenders, CONTENDERS.iter().collect());
     let mut skipped = String::new();
     contenders.retain(|contender| {
@@ -106,7 +107,7 @@ pub fn run(args: &BenchArgs) -> Result<ExitCode, PeersError> {
     });
     let mut failed = 0;
     for round in 0..args.trials {
-        chance.shuffle(&mut contenders);
+        contenders.shuffle(&mut rng);
         for contender in &contenders {
             let mut strikes = or_all(&args.faults, Strike::value_variants().to_vec());
             strikes.retain(|strike| {
@@ -115,10 +116,10 @@ pub fn run(args: &BenchArgs) -> Result<ExitCode, PeersError> {
                 };
                 trials.iter().filter(same).count() <= round
             });
-            chance.shuffle(&mut strikes);
+            strikes.shuffle(&mut rng);
             let mut rig = None;
             for strike in strikes {
-                match measure(&mut rig, contender, strike, &mut chance) {
+                match measure(&mut rig, contender, strike, &mut rng) {
                     Some(trial) => {
                         add(&path, &trial)?;
                         trials.push(trial);
@@ -152,10 +153,10 @@ fn measure(
     rig: &mut Option<Rig>,
     contender: &'static Contender,
     strike: Strike,
-    chance: &mut Chance,
+    rng: &mut Pcg64,
 ) -> Option<Trial> {
     for void in 0..ATTEMPTS_MAX {
-        let delay = Duration::from_micros(chance.below(contender.beat_ms * 1000));
+        let delay = Duration::from_micros(rng.random_range(0..contender.beat_ms * 1000));
         let mut victim = None;
         let trial = match rig.take().map_or_else(|| Rig::start(contender), Ok) {
             Ok(ready) => {

@@ -13,9 +13,10 @@ use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::Duration;
 
+use rand::prelude::*;
+use rand_pcg::Pcg64;
 use sha2::{Digest as _, Sha256};
 
-use crate::chance::Chance;
 use crate::worker::Worker;
 
 /// A connection on which nothing moves for so long is given up: longer than a failover and the back-off of TCP after it.
@@ -29,9 +30,9 @@ const LOOK: Duration = Duration::from_millis(5);
 
 /// Bytes that both ends can make for themselves; whatever is lost, repeated or swapped changes them.
 pub fn content(seed: u64, bytes: usize) -> Vec<u8> {
-    let mut chance = Chance::new(seed);
-    let words = std::iter::repeat_with(|| chance.bits().to_le_bytes());
-    words.flatten().take(bytes).collect()
+    let mut content = vec![0; bytes];
+    Pcg64::seed_from_u64(seed).fill_bytes(&mut content);
+    content
 }
 
 /// SHA-256 in hexadecimal digits.

@@ -5,8 +5,10 @@
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
 
-use crate::chance::Chance;
-use crate::lab::{Effect, Frames};
+use rand::prelude::*;
+use rand_pcg::Pcg64;
+
+use crate::lab::{Effect, Frames, PPM};
 
 use super::counters::{Counters, Lost};
 use super::frame::Frame;
@@ -39,7 +41,7 @@ pub struct Core {
 #[derive(Debug)]
 struct Way {
     effects: Vec<(Frames, Effect)>,
-    chance: Chance,
+    rng: Pcg64,
     /// When the last frame that kept the order leaves, in ns.
     last_due: u64,
 }
@@ -62,14 +64,13 @@ struct Queued {
 impl Core {
     /// A switch with `ports` ports.
     pub fn new(ports: usize, seed: u64) -> Self {
-        let root = Chance::new(seed);
+        let mut root = Pcg64::seed_from_u64(seed);
         Self {
             macs: MacTable::default(),
-            ways: (0..)
-                .take(ports * ports)
-                .map(|way| Way {
+            ways: (0..ports * ports)
+                .map(|_| Way {
                     effects: Vec::new(),
-                    chance: root.branch(way),
+                    rng: Pcg64::from_rng(&mut root),
                     last_due: 0,
                 })
                 .collect(),
@@ -119,11 +120,11 @@ impl Core {
             .iter()
             .filter(|(frames, _)| frame.is_one_of(*frames))
             .fold(Effect::default(), |sum, (_, effect)| sum.and(*effect));
-        if way.chance.per_million(effect.drop_ppm) {
+        if way.rng.random_ratio(effect.drop_ppm.min(PPM), PPM) {
             self.counters.lose(Lost::Impaired);
             return;
         }
-        let copies = 1 + u32::from(way.chance.per_million(effect.duplicate_ppm));
+        let copies = 1 + u32::from(way.rng.random_ratio(effect.duplicate_ppm.min(PPM), PPM));
         for _ in 0..copies {
             let due = way.due(effect, now);
             self.sequence += 1;
@@ -184,9 +185,9 @@ impl Core {
 impl Way {
     fn due(&mut self, effect: Effect, now: u64) -> u64 {
         let ns = |us: u32| u64::from(us) * 1_000;
-        let late = ns(effect.delay_us) + self.chance.below(ns(effect.jitter_us) + 1);
+        let late = ns(effect.delay_us) + self.rng.random_range(0..=ns(effect.jitter_us));
         let due = now + late;
-        if self.chance.per_million(effect.reorder_ppm) {
+        if self.rng.random_ratio(effect.reorder_ppm.min(PPM), PPM) {
             return due.max(self.last_due) + ns(effect.reorder_us);
         }
         self.last_due = self.last_due.max(due);

@@ -8,6 +8,9 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use rand::prelude::*;
+use rand_pcg::Pcg64;
+
 use super::asking::{Atm, Task, run_inside, runtime};
 use super::connections::Connections;
 use super::leases::Leases;
@@ -16,7 +19,6 @@ use super::pace::Pace;
 use super::probe::{Probed, Probes};
 use super::versions::{self, Shared};
 use super::voice::Voices;
-use crate::chance::Chance;
 use crate::history::{Kind, Op, Probe, Recorder};
 use crate::lab::{LINES_PORT, Lab, LabError, in_namespace};
 use crate::worker::{Worker, lock};
@@ -83,7 +85,7 @@ pub struct Workloads {
 impl Workloads {
     /// Starts all of them on `lab`, whose cluster serves `lines` and whose ATMs tell of their leases.
     pub fn start(lab: &Lab, recorder: &Recorder, options: &Options) -> Result<Self, LabError> {
-        let mut chance = Chance::new(options.seed);
+        let mut rng = Pcg64::seed_from_u64(options.seed);
         let hosts: Vec<_> = lab
             .hosts()
             .into_iter()
@@ -113,14 +115,14 @@ impl Workloads {
             }
         };
         let probes = Probes::start(&client, service, options.probe_interval, hear)?;
-        let connections = Connections::start(&client, service, recorder.clone(), chance.bits())
+        let connections = Connections::start(&client, service, recorder.clone(), rng.next_u64())
             .map_err(LabError::io("start the connections"))?;
 
         let shared = Shared::new(recorder.clone());
         let mut clients = Vec::new();
         for (host, namespace, socket) in &hosts {
             let (shared, host, socket) = (shared.clone(), host.clone(), socket.clone());
-            let paces = [(); 3].map(|()| Pace::new(chance.bits(), options.pace));
+            let paces = [(); 3].map(|()| Pace::new(rng.next_u64(), options.pace));
             let tasks = move || tasks(&shared, &host, &socket, paces);
             clients.push(run_inside(namespace, tasks)?);
         }

@@ -10,7 +10,9 @@ use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use crate::chance::Chance;
+use rand::prelude::*;
+use rand_pcg::Pcg64;
+
 use crate::history::{Flow, Link, Op, Recorder};
 use crate::lab::enter;
 use crate::lines::{Client, ConnectionReport, Options};
@@ -79,7 +81,7 @@ impl Connections {
                 groups: 0,
                 counts: Arc::clone(&counts),
             },
-            chance: Chance::new(seed),
+            rng: Pcg64::seed_from_u64(seed),
             live: Vec::new(),
             ending: Vec::new(),
         };
@@ -124,7 +126,7 @@ impl Drop for Connections {
 
 struct Keeper {
     maker: Maker,
-    chance: Chance,
+    rng: Pcg64,
     live: Vec<(Instant, Group)>,
     ending: Vec<JoinHandle<()>>,
 }
@@ -165,7 +167,7 @@ impl Keeper {
     }
 
     fn begin(&mut self, count: usize) {
-        let life = LIFE_MS.start + self.chance.below(LIFE_MS.end - LIFE_MS.start);
+        let life = self.rng.random_range(LIFE_MS);
         let until = Instant::now() + Duration::from_millis(life);
         if let Some(group) = self.maker.open(count) {
             self.live.push((until, group));

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use crate::chance::Chance;
+use rand::prelude::*;
+use rand_pcg::Pcg64;
 
 /// A client's own chance and rhythm.
 #[derive(Clone, Debug)]
 pub(crate) struct Pace {
-    chance: Chance,
+    rng: Pcg64,
     mean: Duration,
 }
 
@@ -15,19 +16,19 @@ impl Pace {
     /// One operation every `mean` or so.
     pub(crate) fn new(seed: u64, mean: Duration) -> Self {
         Self {
-            chance: Chance::new(seed),
+            rng: Pcg64::seed_from_u64(seed),
             mean,
         }
     }
 
     /// Waits between half of the mean and one and a half of it.
     pub(crate) async fn wait(&mut self) {
-        let permille = u32::try_from(500 + self.chance.below(1000)).unwrap_or(1000);
+        let permille = self.rng.random_range(500..1500);
         tokio::time::sleep(self.mean * permille / 1000).await;
     }
 
     /// True once in `n` times.
     pub(crate) fn one_in(&mut self, n: u64) -> bool {
-        self.chance.below(n) == 0
+        self.rng.random_range(0..n) == 0
     }
 }
