@@ -7,9 +7,9 @@ use std::ops::{Deref, DerefMut};
 use crate::Sink;
 use crate::gate::TxPermit;
 use crate::ifaces::Exit;
-use crate::wire::ethernet::{self, Ethernet};
-use crate::wire::ip::Ip;
-use crate::wire::{checksum, icmp, ipv4, ipv6, tcp};
+use dataplane_wire::ethernet::{self, Ethernet};
+use dataplane_wire::ip::Ip;
+use dataplane_wire::{checksum, icmp, ipv4, ipv6, tcp};
 
 /// TTL of what we send ourselves (RFC 1700; RFC 8200 leaves it to us).
 const TTL: u8 = 64;

@@ -17,8 +17,8 @@ use crate::connections::Flow;
 use crate::packed::Interner;
 use crate::rewrite::nat::Translation;
 use crate::rewrite::{Egress, Tunnel};
-use crate::wire::ipv4;
 use crate::{Counters, FiveTuple, FlowLabels, IfaceId, MacAddr};
+use dataplane_wire::ipv4;
 
 /// Which packets a rule is for: `struct key` of the BPF program.
 pub type FlowKey = [u8; 40];

@@ -1,30 +1,5 @@
 //! A received Ethernet frame and what the sender's stack left undone in it.
 
-use std::fmt;
-
-/// An Ethernet address.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct MacAddr(pub [u8; 6]);
-
-impl MacAddr {
-    /// ff:ff:ff:ff:ff:ff
-    pub const BROADCAST: Self = Self([0xff; 6]);
-    /// 00:00:00:00:00:00
-    pub const ZERO: Self = Self([0; 6]);
-
-    /// Broadcast or multicast: the first bit on the wire is set (IEEE 802-2014 §8.2.2).
-    pub const fn is_group(self) -> bool {
-        self.0[0] & 1 != 0
-    }
-}
-
-impl fmt::Display for MacAddr {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let [a, b, c, d, e, g] = self.0;
-        write!(f, "{a:02x}:{b:02x}:{c:02x}:{d:02x}:{e:02x}:{g:02x}")
-    }
-}
-
 /// A frame as a port received it, from the Ethernet header on (a VLAN tag, if any, in place).
 #[derive(Debug)]
 pub struct Frame<'a> {

@@ -16,9 +16,9 @@ use model::planted::{self, Bug};
 use model::sticky::StickyKey;
 
 use crate::ifaces::Exit;
-use crate::wire::arp::{Arp, Operation};
-use crate::wire::{ethernet, nd, word};
 use crate::{DropReason, FlowKey, IfaceId, Interface, MacAddr, Sink, Uncut};
+use dataplane_wire::arp::{Arp, Operation};
+use dataplane_wire::{ethernet, nd, word};
 
 /// What changed when a lease was set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -33,14 +33,16 @@ mod tally;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 mod verdict;
-mod wire;
+#[cfg(test)]
+mod wire_tests;
 
 pub use conflicts::Conflict;
 pub use connections::{Load, Progress};
 pub use counters::{Counters, Event};
+pub use dataplane_wire::{MacAddr, Malformed};
 pub use fast_path::{FastPath, FlowEntry, FlowKey};
 pub use forward::{FRAME_AGE_MAX, FlowLabels, Forwarder, Replacement};
-pub use frame::{Checksum, Frame, Gso, MacAddr, Offload, Uncut};
+pub use frame::{Checksum, Frame, Gso, Offload, Uncut};
 pub use group::{Claimant, OtherAtms};
 pub use ifaces::{Hop, IfaceId};
 pub use model::lease::Lease;
@@ -48,4 +50,4 @@ pub use rewrite::ends::{FiveTuple, readdress};
 pub use sink::Sink;
 pub use table::{ForwardingTable, Interface, Limits, NextHop, Real, VirtualService};
 pub use tally::ServiceCount;
-pub use verdict::{DropReason, Malformed, Verdict};
+pub use verdict::{DropReason, Verdict};

@@ -8,7 +8,7 @@ use std::time::Duration;
 use model::Instant;
 use rustc_hash::FxHashMap;
 
-use crate::wire::ipv6;
+use dataplane_wire::ipv6;
 
 /// How long what a router told is believed: then a larger packet tries the path again (RFC 1191 §6.3, RFC 8201 §4).
 const LIFETIME: Duration = Duration::from_secs(600);

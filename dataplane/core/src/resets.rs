@@ -8,10 +8,10 @@ use std::ops::Deref;
 use crate::answers::{Envelope, Head};
 use crate::gate::TxPermit;
 use crate::ifaces::Exit;
-use crate::wire::ip::Ip;
-use crate::wire::ipv4;
-use crate::wire::tcp::{self, Tcp};
 use crate::{Malformed, Sink};
+use dataplane_wire::ip::Ip;
+use dataplane_wire::ipv4;
+use dataplane_wire::tcp::{self, Tcp};
 
 /// Answers a client's segment with a reset, by `exit`. The caller sees to it that the segment is none itself: nobody answers those.
 pub(crate) fn reset<B: Deref<Target = [u8]>, S: Sink>(

@@ -12,9 +12,9 @@ use crate::counters::{Counters, Event};
 use crate::gate::TxPermit;
 use crate::ifaces::{Ifaces, L2Peer};
 use crate::service_table::ServiceTable;
-use crate::wire::arp::{Arp, Operation};
-use crate::wire::nd;
 use crate::{MacAddr, Sink};
+use dataplane_wire::arp::{Arp, Operation};
+use dataplane_wire::nd;
 
 /// When the announcements of a failover are sent, counted from its start: at once; again while the switch still
 /// learns; and twice more for who lost the first ones.

@@ -1,5 +1,7 @@
 //! What became of a frame. Each received frame ends in exactly one verdict, and each verdict is exactly one counter (P5).
 
+use crate::Malformed;
+
 /// The end of one received frame.
 #[must_use]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -107,27 +109,6 @@ pub enum DropReason {
     ForeignClaim,
 }
 
-/// How a frame contradicts itself.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Malformed {
-    /// Shorter than its headers.
-    Truncated,
-    /// IP version field.
-    Version,
-    /// IP or TCP header length field.
-    HeaderLength,
-    /// IP total length field.
-    TotalLength,
-    /// IP header checksum.
-    Checksum,
-    /// ARP fields.
-    Arp,
-    /// A neighbour solicitation or advertisement that RFC 4861 forbids to believe.
-    NeighbourDiscovery,
-    /// The offload description points outside the frame.
-    Offload,
-}
-
 impl Verdict {
     /// Why, in one short sentence for an operator: without a capital at its begin and a full stop at its end.
     pub const fn why(self) -> &'static str {
@@ -191,21 +172,6 @@ impl DropReason {
             Self::Martian => "a source address that no client can have",
             Self::ClientBlocked => "an operator has blocked the client",
             Self::ForeignClaim => "another Ethernet address claims the VIP",
-        }
-    }
-}
-
-impl Malformed {
-    const fn why(self) -> &'static str {
-        match self {
-            Self::Truncated => "shorter than its headers say",
-            Self::Version => "the IP version is not that of its Ethernet type",
-            Self::HeaderLength => "an impossible header length",
-            Self::TotalLength => "an impossible IP length",
-            Self::Checksum => "the checksum of the IP header is wrong",
-            Self::Arp => "ARP with impossible fields",
-            Self::NeighbourDiscovery => "neighbour discovery with impossible fields",
-            Self::Offload => "an unfinished checksum or segment points outside the frame",
         }
     }
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 use cargo_metadata::{DependencyKind, Metadata, MetadataCommand, Package};
 
 /// Dependencies inside the workspace. A crate that is not listed here has no place in the layers yet.
-const ALLOWED: [(&str, &[&str]); 16] = [
+const ALLOWED: [(&str, &[&str]); 17] = [
     ("faulty-disk", &[]),
     ("faulty-clock", &[]),
     ("agents", &[]),
@@ -17,7 +17,8 @@ const ALLOWED: [(&str, &[&str]); 16] = [
     ("conf", &[]),
     ("model", &["conf", "store"]),
     ("proto", &[]),
-    ("dataplane-core", &["conf", "model"]),
+    ("dataplane-wire", &[]),
+    ("dataplane-core", &["conf", "model", "dataplane-wire"]),
     ("dataplane-bpf", &[]),
     (
         "dataplane",
@@ -213,7 +214,12 @@ fn versions_stand_in_the_workspace_only() {
 #[test]
 fn pure_crates_forbid_clocks_and_hash_order_by_lint() {
     let root = metadata().workspace_root;
-    for directory in ["proto/conf", "proto/model", "dataplane/core"] {
+    for directory in [
+        "proto/conf",
+        "proto/model",
+        "dataplane/wire",
+        "dataplane/core",
+    ] {
         let text = fs::read_to_string(root.join(directory).join("clippy.toml")).unwrap();
         for method in [
             "std::time::Instant::now",

@@ -12,14 +12,14 @@ use super::segment::Segment;
 use super::{Forwarder, Received, is_stale, protocol};
 use crate::connections::{Flow, Peer};
 use crate::fast_path::Direction;
-use crate::fragments::part::Place;
+use crate::fragments::part::{Part, Place};
 use crate::fragments::{Key, Later};
 use crate::gate::TxPermit;
 use crate::rewrite::nat::{self, Translation};
 use crate::rewrite::{self, Refusal};
-use crate::wire::icmp::{self, Icmp, Quote};
-use crate::wire::ip::Ip;
 use crate::{DropReason, Sink, Verdict};
+use dataplane_wire::icmp::{self, Icmp, Quote};
+use dataplane_wire::ip::Ip;
 
 impl Forwarder {
     /// A packet from a server behind NAT, or to a source address of full NAT; `None`: it is of no connection.
@@ -41,7 +41,7 @@ impl Forwarder {
             let answered = self.error_of_server(id, &quote, frame, packet, now, out);
             return Some(self.or_pass_on(answered, frame, packet, now, out));
         }
-        let part = packet.part();
+        let part = Part::locate(packet);
         let (id, segment) = match part.map(|(key, part)| (key, part.place())) {
             Some((_, Err(_suspect))) => return None,
             Some((key, Ok(Place::Later))) => {

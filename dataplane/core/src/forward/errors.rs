@@ -13,9 +13,9 @@ use crate::answers::{self, Problem};
 use crate::counters::Event;
 use crate::gate::TxPermit;
 use crate::ifaces::Exit;
-use crate::wire::ip::Ip;
-use crate::wire::ipv6;
 use crate::{DropReason, Sink, Verdict, resets};
+use dataplane_wire::ip::Ip;
+use dataplane_wire::ipv6;
 
 /// All of them together: the sustained rate is 100 a second, for a router must limit its errors (RFC 1812 §4.3.2.8);
 /// the burst lets as many clients learn an MTU at once.

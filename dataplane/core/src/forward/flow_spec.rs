@@ -6,8 +6,8 @@ use super::path::Path;
 use super::segment::Segment;
 use super::{Forwarder, Received};
 use crate::fast_path::{Direction, FlowSpec};
-use crate::wire::ip::Ip;
 use crate::{FastPath, FiveTuple, Gso};
+use dataplane_wire::ip::Ip;
 
 impl Forwarder {
     /// Returns the rules for the kernel.

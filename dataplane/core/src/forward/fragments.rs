@@ -12,9 +12,9 @@ use crate::fragments::{Key, Later};
 use crate::frame::Offload;
 use crate::gate::TxPermit;
 use crate::rewrite::{self, Refusal};
-use crate::wire::icmp;
-use crate::wire::ip::Ip;
 use crate::{DropReason, Sink, Verdict};
+use dataplane_wire::icmp;
+use dataplane_wire::ip::Ip;
 
 /// Where the parts of a datagram go.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

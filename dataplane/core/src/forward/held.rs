@@ -10,8 +10,8 @@ use crate::connections::Flow;
 use crate::frame::Offload;
 use crate::gate::TxPermit;
 use crate::rewrite;
-use crate::wire::ip::Ip;
 use crate::{DropReason, Sink};
+use dataplane_wire::ip::Ip;
 
 impl Forwarder {
     /// Sends what waited with a connection whose record is committed, in the order in which it

@@ -35,6 +35,7 @@ use model::planted::{self, Bug};
 use crate::conflicts::Conflicts;
 use crate::connections::{Connections, Flow, Load, Progress};
 use crate::counters::Counters;
+use crate::fragments::part::Part;
 use crate::fragments::{Bounds, Fragments};
 use crate::frame::Offload;
 use crate::gate::{Gate, TxPermit};
@@ -44,17 +45,17 @@ use crate::path_mtus::PathMtus;
 use crate::rewrite;
 use crate::service_table::ServiceTable;
 use crate::speaker::{self, Speaker};
-use crate::wire::arp::{self, Arp, Operation};
-use crate::wire::ethernet::{self, Ethernet};
-use crate::wire::icmp::{self, Icmp, Quote};
-use crate::wire::ip::Ip;
-use crate::wire::ipv4;
-use crate::wire::ipv6::{self, Ipv6};
-use crate::wire::nd::{self, Neighbour};
 use crate::{
     DropReason, FlowKey, Frame, IfaceId, Interface, Limits, MacAddr, Sink, Verdict, answers,
 };
 use conf::Protocol;
+use dataplane_wire::arp::{self, Arp, Operation};
+use dataplane_wire::ethernet::{self, Ethernet};
+use dataplane_wire::icmp::{self, Icmp, Quote};
+use dataplane_wire::ip::Ip;
+use dataplane_wire::ipv4;
+use dataplane_wire::ipv6::{self, Ipv6};
+use dataplane_wire::nd::{self, Neighbour};
 pub use replacement::Replacement;
 use segment::Segment;
 
@@ -415,7 +416,7 @@ impl Forwarder {
         {
             return Err(DropReason::SourceRoute);
         }
-        if let Some(part) = packet.part() {
+        if let Some(part) = Part::locate(packet) {
             let verdict = self.fragment(frame, packet, part, now, permit);
             self.count_parts();
             return verdict;

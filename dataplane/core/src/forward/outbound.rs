@@ -17,8 +17,8 @@ use crate::counters::Event;
 use crate::gate::TxPermit;
 use crate::rewrite::nat::Translation;
 use crate::rewrite::{self, Egress, Refusal};
-use crate::wire::ip::Ip;
 use crate::{DropReason, Sink, Verdict};
+use dataplane_wire::ip::Ip;
 
 impl Forwarder {
     /// Whether a server opened this connection to the outside.

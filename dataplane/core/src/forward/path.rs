@@ -17,8 +17,8 @@ use crate::ifaces::L2Peer;
 use crate::rewrite::nat::{self, Translation};
 use crate::rewrite::{self, Egress, Plan, Refusal, Tunnel};
 use crate::service_table::Server;
-use crate::wire::ip::Ip;
 use crate::{DropReason, Hop, IfaceId, Interface, Sink, Verdict};
+use dataplane_wire::ip::Ip;
 
 /// Headers of IPv4 and TCP, of IPv6 and TCP: what an MSS does not count (RFC 9293 §3.7.1).
 const V4_HEADERS: u16 = 40;

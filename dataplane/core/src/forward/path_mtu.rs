@@ -9,9 +9,9 @@ use model::Instant;
 
 use super::Forwarder;
 use crate::Event;
-use crate::wire::icmp::{self, TooBig};
-use crate::wire::ip::Ip;
-use crate::wire::{ipv4, ipv6};
+use dataplane_wire::icmp::{self, TooBig};
+use dataplane_wire::ip::Ip;
+use dataplane_wire::{ipv4, ipv6};
 
 /// How often a smaller path MTU voids the rules of the fast path: anybody can forge such a message.
 pub(super) const NARROWING_INTERVAL: Duration = Duration::from_secs(10);

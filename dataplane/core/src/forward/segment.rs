@@ -15,10 +15,10 @@ use crate::fast_path::Direction;
 use crate::gate::TxPermit;
 use crate::rewrite::{self, Refusal};
 use crate::service_table::Service;
-use crate::wire::ip::Ip;
-use crate::wire::tcp::{self, Tcp};
-use crate::wire::udp::Udp;
 use crate::{DropReason, Sink, Verdict, resets};
+use dataplane_wire::ip::Ip;
+use dataplane_wire::tcp::{self, Tcp};
+use dataplane_wire::udp::Udp;
 
 /// What the transport header says that matters here.
 #[derive(Clone, Copy, Debug)]

@@ -11,8 +11,8 @@ use super::path::{Path, Piece};
 use super::{Forwarder, Received, is_stale};
 use crate::ifaces::L2Peer;
 use crate::rewrite::{self, Egress, Refusal};
-use crate::wire::ip::Ip;
 use crate::{DropReason, Sink, Verdict, gate};
+use dataplane_wire::ip::Ip;
 
 /// Frames passed on: 100,000 a second, what a router with a stale entry may bring of all clients, and a fraction of what an
 /// engine forwards; the burst is that of 10 ms.

@@ -1,5 +1,12 @@
 //! What a fragment's header says of its place, and whether it may be believed.
 
+use std::ops::Deref;
+
+use dataplane_wire::ip::Ip;
+use dataplane_wire::ipv6;
+
+use super::Key;
+
 /// Offsets count units of 8 bytes (RFC 791 §3.1, RFC 8200 §4.5).
 const UNIT: usize = 8;
 /// The most that a length field can say of a whole datagram.
@@ -54,6 +61,41 @@ pub(crate) enum Suspect {
 }
 
 impl Part {
+    /// Its place in its datagram, and which one that is; `None` if it is whole.
+    pub(crate) fn locate<B: Deref<Target = [u8]>>(packet: &Ip<B>) -> Option<(Key, Self)> {
+        match packet {
+            Ip::V4(packet) => packet.is_fragment().then(|| {
+                let protocol = packet.protocol();
+                let (source, destination) = (packet.source(), packet.destination());
+                let part = Self {
+                    protocol,
+                    offset: packet.fragment_offset() >> 3,
+                    more: packet.more_fragments() != 0,
+                    len: packet.payload().len(),
+                    header_len: packet.header().len(),
+                };
+                let id = packet.identification();
+                (Key::ipv4(source, destination, id, protocol), part)
+            }),
+            Ip::V6(packet) => packet.fragment().map(|fragment| {
+                /// The fragment header (RFC 8200 §4.5), which is not counted.
+                const NOT_COUNTED: usize = ipv6::HEADER_LEN + 8;
+                let part = Self {
+                    protocol: packet.protocol(),
+                    offset: fragment.offset >> 3,
+                    more: fragment.more,
+                    len: packet.bytes().len() - fragment.data_at,
+                    header_len: fragment.data_at.saturating_sub(NOT_COUNTED),
+                };
+                let (source, destination) = (packet.source(), packet.destination());
+                (
+                    Key::ipv6(source, destination, fragment.identification),
+                    part,
+                )
+            }),
+        }
+    }
+
     /// What it is, or why it has to be dropped.
     ///
     /// The decision of a director is made by the first 8 bytes of UDP and ICMP and the first 20 of TCP. A first fragment must

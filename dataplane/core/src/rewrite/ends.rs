@@ -6,8 +6,8 @@ use conf::Protocol;
 
 use super::nat::{Translation, translate};
 use crate::frame::Checksum;
-use crate::wire::ip::Ip;
-use crate::wire::{ipv4, tcp, udp};
+use dataplane_wire::ip::Ip;
+use dataplane_wire::{ipv4, tcp, udp};
 
 /// Whom a whole TCP or UDP packet is from and for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -69,7 +69,7 @@ pub fn readdress(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::checksum::Sum;
+    use dataplane_wire::checksum::Sum;
 
     /// A UDP datagram with a checksum that nobody has made yet.
     fn datagram(v6: bool) -> Vec<u8> {

@@ -5,8 +5,8 @@ use std::ops::Deref;
 use super::{Egress, HEAD_MAX, Head};
 use crate::Sink;
 use crate::gate::TxPermit;
-use crate::wire::ip::Ip;
-use crate::wire::ipv4::{self, Ipv4};
+use dataplane_wire::ip::Ip;
+use dataplane_wire::ipv4::{self, Ipv4};
 
 /// Fragment offsets count units of 8 bytes.
 const UNIT: usize = 8;

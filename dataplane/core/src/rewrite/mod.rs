@@ -13,12 +13,12 @@ use std::ops::{Deref, DerefMut};
 
 use crate::frame::{Checksum, Gso, Offload, Uncut};
 use crate::gate::TxPermit;
-use crate::wire::checksum::Sum;
-use crate::wire::ethernet::{self, Ethernet};
-use crate::wire::ip::Ip;
-use crate::wire::tcp::{self, Tcp};
-use crate::wire::{ipv4, ipv6, udp};
 use crate::{DropReason, IfaceId, MacAddr, Malformed, Sink, Verdict};
+use dataplane_wire::checksum::Sum;
+use dataplane_wire::ethernet::{self, Ethernet};
+use dataplane_wire::ip::Ip;
+use dataplane_wire::tcp::{self, Tcp};
+use dataplane_wire::{ipv4, ipv6, udp};
 
 /// TTL of the outer header (RFC 1700's default; the way to a server is short).
 const TTL: u8 = 64;

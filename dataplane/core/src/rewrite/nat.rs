@@ -5,10 +5,10 @@
 use std::net::IpAddr;
 
 use crate::frame::Checksum;
-use crate::wire::checksum::Sum;
-use crate::wire::icmp::Quote;
-use crate::wire::ip::Ip;
-use crate::wire::{icmp, ipv4, tcp, udp};
+use dataplane_wire::checksum::Sum;
+use dataplane_wire::icmp::Quote;
+use dataplane_wire::ip::Ip;
+use dataplane_wire::{icmp, ipv4, tcp, udp};
 
 /// What is written over the ends of a packet; `None` stays as it is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

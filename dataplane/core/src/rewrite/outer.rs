@@ -3,8 +3,8 @@
 
 use super::{HEAD_MAX, Head, Tunnel};
 use crate::gate::TxPermit;
-use crate::wire::{ethernet, ipv4, ipv6};
 use crate::{IfaceId, Sink};
+use dataplane_wire::{ethernet, ipv4, ipv6};
 
 /// The longest head of a fragment: that of the whole, and a fragment header.
 const FRAGMENT_HEAD_MAX: usize = HEAD_MAX + ipv6::FRAGMENT_LEN;

@@ -6,9 +6,9 @@ use std::ops::Deref;
 use super::{Egress, HEAD_MAX, Head};
 use crate::Sink;
 use crate::gate::TxPermit;
-use crate::wire::ip::Ip;
-use crate::wire::tcp::{self, Tcp};
-use crate::wire::{ipv4, udp};
+use dataplane_wire::ip::Ip;
+use dataplane_wire::tcp::{self, Tcp};
+use dataplane_wire::{ipv4, udp};
 
 /// Sends the segments: addresses and options repeated, lengths, identification, sequence numbers and checksums of each its own.
 pub(super) fn send<B: Deref<Target = [u8]>, S: Sink>(
@@ -86,7 +86,7 @@ fn set_length<B: Deref<Target = [u8]>>(packet: &Ip<B>, ip: &mut [u8], len: usize
             ipv4::seal(ip);
         }
         Ip::V6(_) => {
-            let payload_len = len - crate::wire::ipv6::HEADER_LEN;
+            let payload_len = len - dataplane_wire::ipv6::HEADER_LEN;
             ip[4..6].copy_from_slice(&length(payload_len).to_be_bytes());
         }
     }

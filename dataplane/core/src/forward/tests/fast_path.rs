@@ -93,7 +93,7 @@ proptest! {
             frame[at] = byte;
         }
         if is_sealed && frame[12] == 8 {
-            crate::wire::ipv4::seal(&mut frame[14..34]);
+            dataplane_wire::ipv4::seal(&mut frame[14..34]);
         }
         frame.resize(len.unwrap_or(frame.len()), 0);
         let _compared = rig.raw(&frame);

@@ -6,7 +6,7 @@ use super::ipv6::{ATM6, CLIENT6, FOUR_IN_SIX, SERVER6, SIX_IN_FOUR, SIX_IN_SIX, 
 use super::*;
 use crate::Event;
 use crate::testing::Packet6;
-use crate::wire::ip::Ip;
+use dataplane_wire::ip::Ip;
 
 const HOP: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 254);
 const HOP6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 0xfe);

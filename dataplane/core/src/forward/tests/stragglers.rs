@@ -312,7 +312,7 @@ fn claims_as_a_table() {
             (FOREIGN, MacAddr([0x33, 0x33, 0, 0, 0, 1])),
             kind,
             flags,
-            (source, crate::wire::nd::ALL_NODES),
+            (source, dataplane_wire::nd::ALL_NODES),
             target,
             link,
         )

@@ -11,8 +11,8 @@ use std::sync::{LazyLock, Mutex};
 use dataplane_bpf::Kernel;
 use model::Instant;
 
-use crate::wire::ipv4;
 use crate::{FastPath, FlowKey, Forwarder, IfaceId};
+use dataplane_wire::ipv4;
 
 /// Kernels that no test uses: loading one takes long. `None`: there is no BPF here.
 static SPARE: LazyLock<Option<Mutex<Vec<Kernel>>>> = LazyLock::new(|| {

@@ -3,13 +3,13 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::Deref;
 
-use super::checksum::Sum;
-use super::ip::Ip;
-use super::{ipv4, ipv6, word};
 use crate::Malformed;
+use crate::checksum::Sum;
+use crate::ip::Ip;
+use crate::{ipv4, ipv6, word};
 
 /// Type, code, checksum, and four bytes whose meaning depends on the type.
-pub(crate) const HEADER_LEN: usize = 8;
+pub const HEADER_LEN: usize = 8;
 
 const ECHO_REPLY: u8 = 0;
 const ECHO_REQUEST: u8 = 8;
@@ -30,7 +30,7 @@ const V6_FIRST_INFORMATIONAL: u8 = 128;
 
 /// What a message means to us.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Icmp {
+pub enum Icmp {
     EchoRequest,
     /// An error about a packet that somebody sent; the quote says which.
     Error(Quote),
@@ -39,23 +39,23 @@ pub(crate) enum Icmp {
 
 /// The packet an error quotes: only the header and the first eight bytes are sure to be there (RFC 792).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Quote {
-    pub(crate) source: IpAddr,
-    pub(crate) destination: IpAddr,
+pub struct Quote {
+    pub source: IpAddr,
+    pub destination: IpAddr,
     /// 0 for a later fragment, which has no ports.
-    pub(crate) protocol: u8,
-    pub(crate) source_port: u16,
-    pub(crate) destination_port: u16,
+    pub protocol: u8,
+    pub source_port: u16,
+    pub destination_port: u16,
     /// Where its transport header begins, counted from the beginning of the message; eight bytes of it are there.
-    pub(crate) transport_at: usize,
+    pub transport_at: usize,
 }
 
 /// What a router says of a packet that was too large for its next link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct TooBig {
+pub struct TooBig {
     /// What fits, in bytes of the quoted packet.
-    pub(crate) mtu: u16,
-    pub(crate) quote: Quote,
+    pub mtu: u16,
+    pub quote: Quote,
 }
 
 /// Sizes of packets that links carry (RFC 1191 §7.1): of these one is guessed where a router does not say what fits.
@@ -66,7 +66,7 @@ const DONT_FRAGMENT: u16 = 0x4000;
 impl TooBig {
     /// Reads fragmentation-needed (RFC 1191 §4) and packet-too-big (RFC 4443 §3.2). `None`: it is another message, it is damaged, or it
     /// contradicts itself, as what fits was not too large and what may be cut is cut.
-    pub(crate) fn parse<B: Deref<Target = [u8]>>(packet: &Ip<B>) -> Option<Self> {
+    pub fn parse<B: Deref<Target = [u8]>>(packet: &Ip<B>) -> Option<Self> {
         let Ok(Icmp::Error(quote)) = Icmp::parse(packet) else {
             return None;
         };
@@ -104,7 +104,7 @@ impl TooBig {
 }
 
 /// The protocol number of the ICMP that goes with a packet's version.
-pub(crate) const fn protocol<B>(packet: &Ip<B>) -> u8 {
+pub const fn protocol<B>(packet: &Ip<B>) -> u8 {
     match packet {
         Ip::V4(_) => ipv4::ICMP,
         Ip::V6(_) => ipv6::ICMPV6,
@@ -112,7 +112,7 @@ pub(crate) const fn protocol<B>(packet: &Ip<B>) -> u8 {
 }
 
 /// Whether a packet from this address may be one of its version's ICMP, before anything else of it is believed.
-pub(crate) fn may_be(source: IpAddr, packet: &[u8]) -> bool {
+pub fn may_be(source: IpAddr, packet: &[u8]) -> bool {
     match source {
         IpAddr::V4(_) => packet.get(9) == Some(&ipv4::ICMP),
         IpAddr::V6(_) => ipv6::next_header(packet) == Some(ipv6::ICMPV6),
@@ -120,7 +120,7 @@ pub(crate) fn may_be(source: IpAddr, packet: &[u8]) -> bool {
 }
 
 /// The type of an echo's reply.
-pub(crate) const fn echo_reply<B>(packet: &Ip<B>) -> u8 {
+pub const fn echo_reply<B>(packet: &Ip<B>) -> u8 {
     match packet {
         Ip::V4(_) => ECHO_REPLY,
         Ip::V6(_) => V6_ECHO_REPLY,
@@ -129,7 +129,7 @@ pub(crate) const fn echo_reply<B>(packet: &Ip<B>) -> u8 {
 
 impl Icmp {
     /// Reads the message of a packet of its version's ICMP; a quote too short to name a connection is malformed.
-    pub(crate) fn parse<B: Deref<Target = [u8]>>(packet: &Ip<B>) -> Result<Self, Malformed> {
+    pub fn parse<B: Deref<Target = [u8]>>(packet: &Ip<B>) -> Result<Self, Malformed> {
         let (header, rest) = packet
             .payload()
             .split_first_chunk::<HEADER_LEN>()
@@ -203,7 +203,7 @@ impl Quote {
 }
 
 /// The header of fragmentation-needed (RFC 1191 §4) over `quote`, checksum included.
-pub(crate) fn fragmentation_needed(next_hop_mtu: u16, quote: &[u8]) -> [u8; HEADER_LEN] {
+pub fn fragmentation_needed(next_hop_mtu: u16, quote: &[u8]) -> [u8; HEADER_LEN] {
     let [high, low] = next_hop_mtu.to_be_bytes();
     let header = [
         DESTINATION_UNREACHABLE,
@@ -219,26 +219,26 @@ pub(crate) fn fragmentation_needed(next_hop_mtu: u16, quote: &[u8]) -> [u8; HEAD
 }
 
 /// The header of packet-too-big (RFC 4443 §3.2) over `quote`; `pseudo_header` is that of the packet it will be in.
-pub(crate) fn packet_too_big(mtu: u16, quote: &[u8], pseudo_header: Sum) -> [u8; HEADER_LEN] {
+pub fn packet_too_big(mtu: u16, quote: &[u8], pseudo_header: Sum) -> [u8; HEADER_LEN] {
     let [high, low] = mtu.to_be_bytes();
     let header = [V6_PACKET_TOO_BIG, 0, 0, 0, 0, 0, high, low];
     sealed(header, pseudo_header.bytes(quote))
 }
 
 /// The header of time-exceeded in transit (RFC 792) over `quote`.
-pub(crate) fn time_exceeded(quote: &[u8]) -> [u8; HEADER_LEN] {
+pub fn time_exceeded(quote: &[u8]) -> [u8; HEADER_LEN] {
     let header = [TIME_EXCEEDED, 0, 0, 0, 0, 0, 0, 0];
     sealed(header, Sum::default().bytes(quote))
 }
 
 /// The header of port-unreachable (RFC 792) over `quote`.
-pub(crate) fn port_unreachable(quote: &[u8]) -> [u8; HEADER_LEN] {
+pub fn port_unreachable(quote: &[u8]) -> [u8; HEADER_LEN] {
     let header = [DESTINATION_UNREACHABLE, PORT_UNREACHABLE, 0, 0, 0, 0, 0, 0];
     sealed(header, Sum::default().bytes(quote))
 }
 
 /// The same for IPv6 (RFC 4443 §3.1); `pseudo_header` is that of the packet it will be in.
-pub(crate) fn port_unreachable6(quote: &[u8], pseudo_header: Sum) -> [u8; HEADER_LEN] {
+pub fn port_unreachable6(quote: &[u8], pseudo_header: Sum) -> [u8; HEADER_LEN] {
     let header = [
         V6_DESTINATION_UNREACHABLE,
         V6_PORT_UNREACHABLE,
@@ -253,7 +253,7 @@ pub(crate) fn port_unreachable6(quote: &[u8], pseudo_header: Sum) -> [u8; HEADER
 }
 
 /// Time-exceeded for IPv6 (RFC 4443 §3.3); `pseudo_header` is that of the packet it will be in.
-pub(crate) fn hop_limit_exceeded(quote: &[u8], pseudo_header: Sum) -> [u8; HEADER_LEN] {
+pub fn hop_limit_exceeded(quote: &[u8], pseudo_header: Sum) -> [u8; HEADER_LEN] {
     let header = [V6_TIME_EXCEEDED, 0, 0, 0, 0, 0, 0, 0];
     sealed(header, pseudo_header.bytes(quote))
 }

@@ -1,14 +1,14 @@
 //! Every parser on bytes from anywhere: none panics, and what a parser proved is true. IPv4 and IPv6 have their own, beside them.
 
-use super::arp::{self, Arp};
-use super::icmp::{Icmp, Quote, TooBig};
-use super::ip::Ip;
-use super::ipv6::{self, Ipv6};
-use super::nd::{self, Neighbour};
-use super::tcp::{self, Tcp};
-use super::udp::{self, Udp};
 use crate::MacAddr;
-use crate::fragments::part::Place;
+use crate::fragments::part::{Part, Place};
+use dataplane_wire::arp::{self, Arp};
+use dataplane_wire::icmp::{Icmp, Quote, TooBig};
+use dataplane_wire::ip::Ip;
+use dataplane_wire::ipv6::{self, Ipv6};
+use dataplane_wire::nd::{self, Neighbour};
+use dataplane_wire::tcp::{self, Tcp};
+use dataplane_wire::udp::{self, Udp};
 
 #[test]
 fn arp_never_panics_and_is_written_as_it_was_read() {
@@ -112,8 +112,8 @@ fn check(ip: &Ip<&[u8]>, len: usize) {
     assert_eq!(ip.header().len() + ip.payload().len(), ip.len());
     let _ = (ip.source(), ip.destination(), ip.tos(), ip.ttl());
     let _ = (ip.dont_fragment(), ip.pseudo_header(0), ip.as_payload());
-    assert_eq!(ip.part().is_some(), ip.is_fragment());
-    if let Some((_key, part)) = ip.part() {
+    assert_eq!(Part::locate(ip).is_some(), ip.is_fragment());
+    if let Some((_key, part)) = Part::locate(ip) {
         assert!(part.len <= ip.len());
         match part.place() {
             Ok(Place::First) => assert!(part.more && part.len >= 8),

@@ -1,0 +1,74 @@
+//! Ethernet II framing.
+
+use std::fmt;
+
+/// An Ethernet address.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct MacAddr(pub [u8; 6]);
+
+impl MacAddr {
+    /// ff:ff:ff:ff:ff:ff
+    pub const BROADCAST: Self = Self([0xff; 6]);
+    /// 00:00:00:00:00:00
+    pub const ZERO: Self = Self([0; 6]);
+
+    /// Broadcast or multicast: the first bit on the wire is set (IEEE 802-2014 §8.2.2).
+    pub const fn is_group(self) -> bool {
+        self.0[0] & 1 != 0
+    }
+}
+
+impl fmt::Display for MacAddr {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let [a, b, c, d, e, g] = self.0;
+        write!(f, "{a:02x}:{b:02x}:{c:02x}:{d:02x}:{e:02x}:{g:02x}")
+    }
+}
+
+/// Two addresses and the type.
+pub const HEADER_LEN: usize = 14;
+/// IPv4 (RFC 894).
+pub const IPV4: u16 = 0x0800;
+/// IPv6 (RFC 2464).
+pub const IPV6: u16 = 0x86dd;
+/// ARP (RFC 826).
+pub const ARP: u16 = 0x0806;
+
+/// A header as it came.
+#[derive(Clone, Copy, Debug)]
+pub struct Ethernet {
+    pub destination: MacAddr,
+    pub source: MacAddr,
+    pub ethertype: u16,
+}
+
+impl Ethernet {
+    /// Splits a frame into its header and what follows; `None` when it is shorter than the header.
+    #[inline]
+    pub fn split(frame: &mut [u8]) -> Option<(Self, &mut [u8])> {
+        let (header, rest) = frame.split_first_chunk_mut::<HEADER_LEN>()?;
+        let [d0, d1, d2, d3, d4, d5, s0, s1, s2, s3, s4, s5, t0, t1] = *header;
+        let header = Self {
+            destination: MacAddr([d0, d1, d2, d3, d4, d5]),
+            source: MacAddr([s0, s1, s2, s3, s4, s5]),
+            ethertype: u16::from_be_bytes([t0, t1]),
+        };
+        Some((header, rest))
+    }
+
+    /// The header's bytes.
+    #[inline]
+    pub fn bytes(self) -> [u8; HEADER_LEN] {
+        let mut bytes = [0; HEADER_LEN];
+        self.write(&mut bytes);
+        bytes
+    }
+
+    /// Writes the header's bytes where they belong.
+    #[inline]
+    pub fn write(self, bytes: &mut [u8; HEADER_LEN]) {
+        bytes[..6].copy_from_slice(&self.destination.0);
+        bytes[6..12].copy_from_slice(&self.source.0);
+        bytes[12..].copy_from_slice(&self.ethertype.to_be_bytes());
+    }
+}
