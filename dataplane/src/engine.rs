@@ -230,7 +230,7 @@ impl Engine {
                 .forwarder
                 .receive(iface, frame, waited, now, &mut self.tx_queue);
             if let Some(glimpse) = glimpse {
-                let about = self.forwarder.about();
+                let about = self.forwarder.labels();
                 self.traces.tell(&glimpse, now, verdict, about);
             }
         };

@@ -29,7 +29,7 @@ use conf::{ForwardingMethod, Protocol, Replication, Scheduler};
 use dataplane_core::testing::{ACK, Packet, Packet6, SYN, arp, neighbour};
 use dataplane_core::{
     Forwarder, ForwardingTable, Frame, IfaceId, Interface, Lease, Limits, MacAddr, NextHop,
-    Offload, Real, Sink, Verdict, VirtualService,
+    Offload, RealServer, Sink, Verdict, VirtualService,
 };
 use model::Instant;
 use model::connections::{Binding, ConnectionChange, ConnectionKey};
@@ -355,7 +355,7 @@ fn table(way: &Way, connections_max: usize) -> ForwardingTable {
     };
     let servers = (0..SERVERS).map(|server| {
         let address = server_address(way.server, server);
-        Real {
+        RealServer {
             id: ServerId(server.into()),
             address,
             next_hop: Some(address.into()),
@@ -370,7 +370,7 @@ fn table(way: &Way, connections_max: usize) -> ForwardingTable {
         sticky: StickyRules::default(),
         vip_ifaces: Vec::new(),
         atms: vec![],
-        callers: vec![],
+        snat_servers: vec![],
         vips: vec![vip],
         silent_vips: vec![],
         gateways: vec![],

@@ -7,7 +7,7 @@ use conf::{ForwardingMethod, Ports};
 use model::ids::ServerId;
 use model::state::{ServiceEntry, State};
 
-use crate::{ForwardingTable, IfaceId, NextHop, Real, VirtualService};
+use crate::{ForwardingTable, IfaceId, NextHop, RealServer, VirtualService};
 
 impl ForwardingTable {
     /// What the replicated state at `index` means for the packet path of this ATM. `next_hop` says where frames to an address
@@ -69,17 +69,17 @@ impl ForwardingTable {
         }
         let servers = state.servers().iter().map(|(id, entry)| {
             let here = ours(entry.address);
-            Real {
+            RealServer {
                 id: *id,
                 address: entry.address,
                 // Nobody asks the wire for an address of his own: the question would be a claim (RFC 5227 §1.1).
-                next_hop: next_hop.of(entry.address).filter(|_| !here),
+                next_hop: next_hop.lookup(entry.address).filter(|_| !here),
                 here,
                 method: current.reached_by(entry.method, entry.address),
                 source: entry.source,
             }
         });
-        let servers: Vec<Real> = servers.collect();
+        let servers: Vec<RealServer> = servers.collect();
         vips.extend(servers.iter().filter_map(|server| server.source));
         let outbound = services.iter().filter(|service| service.outbound);
         let live = state.connections().counts().keys();
@@ -87,13 +87,13 @@ impl ForwardingTable {
             let service = state.services().get(service);
             service.is_some_and(ServiceEntry::is_outbound)
         });
-        let callers: BTreeSet<ServerId> = outbound
+        let snat_servers: BTreeSet<ServerId> = outbound
             .flat_map(|service| service.offering.iter().copied())
             .chain(live.map(|(_, server)| *server))
             .collect();
-        let needs_gateway = |server: &Real| {
+        let needs_gateway = |server: &RealServer| {
             let by_nat = server.method == ForwardingMethod::Nat && server.source.is_none();
-            by_nat || callers.contains(&server.id)
+            by_nat || snat_servers.contains(&server.id)
         };
         // A gateway is where its servers are: a link-local one may be on any network.
         let gateways: BTreeMap<IpAddr, Option<IfaceId>> = match &current.config.nat {
@@ -109,7 +109,7 @@ impl ForwardingTable {
         };
         vips.extend(gateways.keys());
         let vip_ifaces = vips.iter().filter_map(|vip| {
-            let next_hop = next_hop.of(*vip)?;
+            let next_hop = next_hop.lookup(*vip)?;
             (next_hop.address == *vip).then_some((*vip, next_hop.iface))
         });
         let gateway_ifaces = gateways
@@ -126,7 +126,7 @@ impl ForwardingTable {
         Self {
             applied_index: index,
             atms: atms.into_iter().collect(),
-            callers: callers.into_iter().collect(),
+            snat_servers: snat_servers.into_iter().collect(),
             vip_ifaces: vip_ifaces.chain(gateway_ifaces).collect(),
             next_hop,
             sticky: state.sticky_rules().clone(),
@@ -344,16 +344,16 @@ mod tests {
             state.apply(Command::Control(config.unwrap()));
             let kept = state.for_forwarding();
             let table = ForwardingTable::compile(&kept, 7, NextHop::default(), |_| false);
-            (applied, table.callers, table.gateways)
+            (applied, table.snat_servers, table.gateways)
         };
-        let (applied, callers, gateways) = change(ConnectionChange::Open(key, binding));
+        let (applied, snat_servers, gateways) = change(ConnectionChange::Open(key, binding));
         let gateway = IpAddr::from([10, 0, 0, 99]);
         assert_eq!(
-            (callers, gateways),
+            (snat_servers, gateways),
             (vec![server], vec![gateway]),
             "{applied:?}"
         );
-        let (applied, callers, gateways) = change(ConnectionChange::Close(key));
-        assert_eq!((callers, gateways), (vec![], vec![]), "{applied:?}");
+        let (applied, snat_servers, gateways) = change(ConnectionChange::Close(key));
+        assert_eq!((snat_servers, gateways), (vec![], vec![]), "{applied:?}");
     }
 }

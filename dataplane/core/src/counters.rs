@@ -146,7 +146,7 @@ impl Counters {
 
     /// Frames of every virtual service and server in the table by verdict, and what became later of those that were
     /// [`Held`](Verdict::Held), in the order of these three.
-    pub fn tallied(&self) -> Vec<ServiceCount> {
+    pub fn by_service(&self) -> Vec<ServiceCount> {
         self.tally.rows()
     }
 
@@ -155,15 +155,15 @@ impl Counters {
         self.events[event as usize]
     }
 
-    pub(crate) fn count(&mut self, verdict: Verdict, about: FlowLabels) {
+    pub(crate) fn count(&mut self, verdict: Verdict, labels: FlowLabels) {
         self.verdicts[verdict.index()] += 1;
-        self.tally.count(about, verdict);
+        self.tally.count(labels, verdict);
     }
 
-    pub(crate) fn count_offloaded(&mut self, about: FlowLabels, frames: u64) {
+    pub(crate) fn count_offloaded(&mut self, labels: FlowLabels, frames: u64) {
         self.verdicts[Verdict::Transmit.index()] += frames;
         self.events[Event::Offloaded as usize] += frames;
-        self.tally.add(about, Verdict::Transmit, false, frames);
+        self.tally.add(labels, Verdict::Transmit, false, frames);
     }
 
     /// Services and servers that are not in this table are not told apart any more.
@@ -171,15 +171,15 @@ impl Counters {
         self.tally.keep(table);
     }
 
-    pub(crate) fn count_held_dropped(&mut self, reason: DropReason, about: FlowLabels) {
+    pub(crate) fn count_held_dropped(&mut self, reason: DropReason, labels: FlowLabels) {
         let end = Verdict::Drop(reason);
         self.held_dropped[end.index()] += 1;
-        self.tally.count_held(about, end);
+        self.tally.count_held(labels, end);
     }
 
-    pub(crate) fn count_held_released(&mut self, about: FlowLabels) {
+    pub(crate) fn count_held_released(&mut self, labels: FlowLabels) {
         self.note(Event::HeldReleased);
-        self.tally.count_held(about, Verdict::Transmit);
+        self.tally.count_held(labels, Verdict::Transmit);
     }
 
     pub(crate) const fn note(&mut self, event: Event) {

@@ -102,7 +102,7 @@ pub(crate) enum Direction {
 /// What the core did with a packet.
 pub(crate) struct FlowSpec {
     pub(crate) epoch: Epoch,
-    pub(crate) about: FlowLabels,
+    pub(crate) labels: FlowLabels,
     /// Its ends, its interface and our address there, as it came.
     pub(crate) ends: FiveTuple,
     pub(crate) iface: IfaceId,
@@ -219,11 +219,11 @@ impl FastPath {
 
     /// Adds what the kernel has forwarded since the last call to the forwarder's counters.
     pub(crate) fn count(&mut self, read: impl Fn(u32) -> u64, counters: &mut Counters) {
-        for (counter, ((about, ..), frames)) in (0..).zip(&mut self.counters) {
+        for (counter, ((labels, ..), frames)) in (0..).zip(&mut self.counters) {
             let more = read(counter).saturating_sub(*frames);
             if more > 0 {
                 *frames += more;
-                counters.count_offloaded(*about, more);
+                counters.count_offloaded(*labels, more);
             }
         }
     }
@@ -239,8 +239,8 @@ impl FastPath {
     /// Returns the counter for a rule. The last 256 count frames of any service and server.
     fn counter(&mut self, flow_spec: &FlowSpec) -> Option<u32> {
         let next = u32::try_from(self.counters.len()).ok()?;
-        for (about, spared) in [(flow_spec.about, 256), (FlowLabels::default(), 0)] {
-            let counted = (about, flow_spec.iface, flow_spec.route.iface);
+        for (labels, spared) in [(flow_spec.labels, 256), (FlowLabels::default(), 0)] {
+            let counted = (labels, flow_spec.iface, flow_spec.route.iface);
             if let Some(counter) = self.counter_of.get(&counted) {
                 return Some(*counter);
             }

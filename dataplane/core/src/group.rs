@@ -47,7 +47,7 @@ pub(crate) struct Group {
 impl OtherAtms {
     /// The ATMs of a state besides the one whose addresses are `ours`. `is_here`: whether an address is on the interface's own
     /// network. A witness is left out: it has no traffic. `ownership` may be younger than the state's own.
-    pub fn of(
+    pub fn from_state(
         state: &State,
         ownership: Option<&Ownership>,
         ours: impl Fn(IpAddr) -> bool,
@@ -312,7 +312,8 @@ mod tests {
             Control::apply_text(source, BTreeMap::new(), None, "10.0.0.1").unwrap(),
         ));
         let ours = |address| address == IpAddr::from([10, 0, 0, 3]);
-        let others = |state: &State| OtherAtms::of(state, state.ownership(), ours, |_| true);
+        let others =
+            |state: &State| OtherAtms::from_state(state, state.ownership(), ours, |_| true);
         let mut expected = OtherAtms {
             here: vec![A, B],
             elsewhere: false,
@@ -336,7 +337,8 @@ mod tests {
         assert_eq!(others(&state), expected, "it fell silent in order");
         let _begun = state.apply(begin(3, "10.0.0.3", 2));
         assert_eq!(others(&state), expected, "this ATM is no other");
-        let elsewhere = OtherAtms::of(&state, state.ownership(), ours, |address| address == A);
+        let elsewhere =
+            OtherAtms::from_state(&state, state.ownership(), ours, |address| address == A);
         assert_eq!((elsewhere.here, elsewhere.elsewhere), (vec![A], true));
     }
 }

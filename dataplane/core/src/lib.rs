@@ -48,6 +48,6 @@ pub use ifaces::{Hop, IfaceId};
 pub use model::lease::Lease;
 pub use rewrite::ends::{FiveTuple, readdress};
 pub use sink::Sink;
-pub use table::{ForwardingTable, Interface, Limits, NextHop, Real, VirtualService};
+pub use table::{ForwardingTable, Interface, Limits, NextHop, RealServer, VirtualService};
 pub use tally::ServiceCount;
 pub use verdict::{DropReason, Verdict};

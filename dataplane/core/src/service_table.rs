@@ -12,7 +12,7 @@ use rustc_hash::{FxHashMap, FxHashSet};
 use crate::blocked::Blocked;
 use crate::ifaces::Ifaces;
 use crate::scheduler::{Picker, Tables};
-use crate::{DropReason, ForwardingTable, Hop, IfaceId, NextHop, Real};
+use crate::{DropReason, ForwardingTable, Hop, IfaceId, NextHop, RealServer};
 
 /// A range of ports that is no longer than this is as many single ones: they are found faster.
 const FEW_PORTS: usize = 4;
@@ -34,7 +34,7 @@ pub(crate) struct ServiceTable {
     behind_nat: FxHashSet<Address>,
     /// The ports of their services, by address and protocol.
     answering: FxHashMap<End, Ports>,
-    has_callers: bool,
+    has_snat_servers: bool,
     /// Addresses of this and the other ATMs.
     atms: FxHashSet<Address>,
     /// By server address and protocol: who opens connections to the outside, and in which service they stand.
@@ -174,7 +174,7 @@ impl ServiceTable {
             for id in &service.offering {
                 let server = table.servers.iter().find(|server| server.id == *id);
                 let here = server.filter(|it| it.address.is_ipv4() == service.vip.is_ipv4());
-                if let Some(Real { address, .. }) = here {
+                if let Some(RealServer { address, .. }) = here {
                     let end = End::new(*address, service.protocol, 0);
                     outbound.insert(end, (*id, service.id));
                 }
@@ -196,7 +196,7 @@ impl ServiceTable {
             }
         }
         for server in &table.servers {
-            if table.callers.contains(&server.id) {
+            if table.snat_servers.contains(&server.id) {
                 behind_nat.insert(server.address.into());
                 if server.method != ForwardingMethod::Nat {
                     // It answers clients in the VIP's name, and its gateway is here.
@@ -225,7 +225,7 @@ impl ServiceTable {
             servers_at,
             behind_nat,
             answering,
-            has_callers: !table.callers.is_empty(),
+            has_snat_servers: !table.snat_servers.is_empty(),
             atms: table.atms.into_iter().map(Address::from).collect(),
             outbound,
             tunnel_ends,
@@ -235,7 +235,7 @@ impl ServiceTable {
                 .servers
                 .into_iter()
                 .map(|server| {
-                    let Real {
+                    let RealServer {
                         id,
                         address,
                         next_hop,
@@ -252,7 +252,7 @@ impl ServiceTable {
                             ifaces.get(iface).neighbours.position(address)
                         }),
                         here,
-                        calls: table.callers.contains(&id),
+                        calls: table.snat_servers.contains(&id),
                     }
                 })
                 .collect(),
@@ -377,8 +377,8 @@ impl ServiceTable {
     }
 
     /// Whether what other servers than those behind NAT send to others may pass here.
-    pub(crate) const fn has_callers(&self) -> bool {
-        self.has_callers
+    pub(crate) const fn has_snat_servers(&self) -> bool {
+        self.has_snat_servers
     }
 
     /// Whether any server is behind NAT.

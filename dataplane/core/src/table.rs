@@ -81,7 +81,7 @@ pub struct ForwardingTable {
     /// Addresses of this and the other ATMs: what servers send there is not for the outside.
     pub atms: Vec<IpAddr>,
     /// Servers that reach the outside through here, also those that no longer may while connections live that did.
-    pub callers: Vec<ServerId>,
+    pub snat_servers: Vec<ServerId>,
     /// Where packets to a client go, where answers pass here.
     pub next_hop: NextHop,
     /// Which clients keep their server.
@@ -91,7 +91,7 @@ pub struct ForwardingTable {
     /// Virtual services; also those no longer configured while connections live on them (they have no `share`).
     pub services: Vec<VirtualService>,
     /// Servers; also those no longer configured while connections live on them.
-    pub servers: Vec<Real>,
+    pub servers: Vec<RealServer>,
     /// `NumConnections`.
     pub connections_max: usize,
     /// Idle time after which an established connection is closed (`ConnectionTimeout`).
@@ -111,7 +111,7 @@ impl NextHop {
     }
 
     /// The next hop towards an address.
-    pub fn of(&self, address: IpAddr) -> Option<Hop> {
+    pub fn lookup(&self, address: IpAddr) -> Option<Hop> {
         (self.0)(address)
     }
 }
@@ -167,7 +167,7 @@ pub struct VirtualService {
 
 /// A real server.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Real {
+pub struct RealServer {
     /// Its number in the replicated records.
     pub id: ServerId,
     /// Its address.

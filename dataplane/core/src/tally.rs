@@ -26,7 +26,7 @@ pub(crate) struct ServiceCounters {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ServiceCount {
     /// What they were about.
-    pub about: FlowLabels,
+    pub labels: FlowLabels,
     /// Their end.
     pub verdict: Verdict,
     /// They had been held, and this became of them later: sent, or thrown away.
@@ -57,15 +57,15 @@ const NUMBER_BITS: u32 = 17;
 const _: () = assert!(2 * Verdict::COUNT <= 1 << VERDICT_BITS);
 
 impl Row {
-    fn new(about: FlowLabels, verdict: Verdict, held: bool) -> Self {
+    fn new(labels: FlowLabels, verdict: Verdict, held: bool) -> Self {
         let number = |number: Option<u16>| number.map_or(0, |number| u64::from(number) + 1);
-        let service = number(about.service.map(|service| service.0));
-        let server = number(about.server.map(|server| server.0));
+        let service = number(labels.service.map(|service| service.0));
+        let server = number(labels.server.map(|server| server.0));
         let end = verdict.index() + if held { Verdict::COUNT } else { 0 };
         Self((((service << NUMBER_BITS) | server) << VERDICT_BITS) | end as u64)
     }
 
-    fn about(self) -> FlowLabels {
+    fn labels(self) -> FlowLabels {
         let number = |shift: u32| {
             let number = (self.0 >> shift) & ((1 << NUMBER_BITS) - 1);
             number
@@ -88,22 +88,22 @@ impl Row {
 
 impl ServiceCounters {
     /// Counts one frame.
-    pub(crate) fn count(&mut self, about: FlowLabels, verdict: Verdict) {
-        self.add(about, verdict, false, 1);
+    pub(crate) fn count(&mut self, labels: FlowLabels, verdict: Verdict) {
+        self.add(labels, verdict, false, 1);
     }
 
     /// Counts what became of one frame that had been held.
-    pub(crate) fn count_held(&mut self, about: FlowLabels, end: Verdict) {
-        self.add(about, end, true, 1);
+    pub(crate) fn count_held(&mut self, labels: FlowLabels, end: Verdict) {
+        self.add(labels, end, true, 1);
     }
 
     /// Counts so many frames.
     #[inline]
-    pub(crate) fn add(&mut self, about: FlowLabels, verdict: Verdict, held: bool, more: u64) {
-        if about == FlowLabels::default() {
+    pub(crate) fn add(&mut self, labels: FlowLabels, verdict: Verdict, held: bool, more: u64) {
+        if labels == FlowLabels::default() {
             return;
         }
-        let row = Row::new(about, verdict, held);
+        let row = Row::new(labels, verdict, held);
         if let Some(frames) = self.rows.get_mut(&row) {
             *frames += more;
         } else if self.rows.len() < ROWS_MAX {
@@ -119,9 +119,9 @@ impl ServiceCounters {
         let services: BTreeSet<_> = table.services.iter().map(|service| service.id).collect();
         let servers: BTreeSet<_> = table.servers.iter().map(|server| server.id).collect();
         self.rows.retain(|row, _| {
-            let about = row.about();
-            about.service.is_none_or(|id| services.contains(&id))
-                && about.server.is_none_or(|id| servers.contains(&id))
+            let labels = row.labels();
+            labels.service.is_none_or(|id| services.contains(&id))
+                && labels.server.is_none_or(|id| servers.contains(&id))
         });
     }
 
@@ -134,16 +134,16 @@ impl ServiceCounters {
             .map(|(row, frames)| (*row, *frames))
             .collect();
         rows.sort_unstable();
-        let tallied = |(row, frames): (Row, u64)| {
+        let by_service = |(row, frames): (Row, u64)| {
             let (verdict, held) = row.end()?;
             Some(ServiceCount {
-                about: row.about(),
+                labels: row.labels(),
                 verdict,
                 held,
                 frames,
             })
         };
-        rows.into_iter().filter_map(tallied).collect()
+        rows.into_iter().filter_map(by_service).collect()
     }
 }
 
@@ -152,7 +152,7 @@ mod tests {
     use super::*;
     use crate::DropReason;
 
-    fn about(service: Option<u16>, server: Option<u16>) -> FlowLabels {
+    fn labels(service: Option<u16>, server: Option<u16>) -> FlowLabels {
         FlowLabels {
             service: service.map(VirtualServiceId),
             server: server.map(ServerId),
@@ -165,8 +165,8 @@ mod tests {
         for service in numbers {
             for server in numbers {
                 for (verdict, held) in Verdict::ALL.map(|v| [(v, false), (v, true)]).concat() {
-                    let row = Row::new(about(service, server), verdict, held);
-                    assert_eq!(row.about(), about(service, server));
+                    let row = Row::new(labels(service, server), verdict, held);
+                    assert_eq!(row.labels(), labels(service, server));
                     assert_eq!(row.end(), Some((verdict, held)));
                 }
             }
@@ -177,27 +177,27 @@ mod tests {
     fn rows_are_in_order_and_frames_about_nothing_have_none() {
         let mut tally = ServiceCounters::default();
         let full = Verdict::Drop(DropReason::TableFull);
-        tally.count(about(Some(2), Some(1)), Verdict::Transmit);
-        tally.count(about(Some(1), None), full);
-        tally.count(about(None, None), Verdict::Host);
-        tally.count(about(Some(2), Some(1)), Verdict::Transmit);
-        tally.count(about(Some(2), Some(1)), Verdict::Held);
-        tally.count_held(about(Some(2), Some(1)), Verdict::Transmit);
-        tally.count_held(about(None, None), Verdict::Transmit);
-        tally.count_held(about(Some(1), None), full);
+        tally.count(labels(Some(2), Some(1)), Verdict::Transmit);
+        tally.count(labels(Some(1), None), full);
+        tally.count(labels(None, None), Verdict::Host);
+        tally.count(labels(Some(2), Some(1)), Verdict::Transmit);
+        tally.count(labels(Some(2), Some(1)), Verdict::Held);
+        tally.count_held(labels(Some(2), Some(1)), Verdict::Transmit);
+        tally.count_held(labels(None, None), Verdict::Transmit);
+        tally.count_held(labels(Some(1), None), full);
         let all = tally.rows();
         let rows: Vec<_> = all
             .iter()
-            .map(|row| (row.about, row.name(), row.frames))
+            .map(|row| (row.labels, row.name(), row.frames))
             .collect();
         assert_eq!(
             rows,
             [
-                (about(Some(1), None), "table-full".into(), 1),
-                (about(Some(1), None), "held-table-full".into(), 1),
-                (about(Some(2), Some(1)), "transmit".into(), 2),
-                (about(Some(2), Some(1)), "held".into(), 1),
-                (about(Some(2), Some(1)), "held-released".into(), 1),
+                (labels(Some(1), None), "table-full".into(), 1),
+                (labels(Some(1), None), "held-table-full".into(), 1),
+                (labels(Some(2), Some(1)), "transmit".into(), 2),
+                (labels(Some(2), Some(1)), "held".into(), 1),
+                (labels(Some(2), Some(1)), "held-released".into(), 1),
             ]
         );
     }
@@ -205,10 +205,10 @@ mod tests {
     #[test]
     fn the_number_of_rows_is_bounded_and_full_stops_no_row_that_is_there() {
         let mut tally = ServiceCounters::default();
-        let first = about(Some(0), Some(0));
+        let first = labels(Some(0), Some(0));
         tally.count(first, Verdict::Transmit);
         for service in 0..=u16::MAX {
-            tally.count(about(Some(service), None), Verdict::Transmit);
+            tally.count(labels(Some(service), None), Verdict::Transmit);
         }
         tally.count(first, Verdict::Transmit);
         assert_eq!(tally.rows.len(), ROWS_MAX);

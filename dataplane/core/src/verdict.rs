@@ -13,7 +13,7 @@ pub enum Verdict {
     /// Kept until its connection's record is committed.
     Held,
     /// Answered in place: an ARP request or a neighbour solicitation for a VIP, or an echo request to it.
-    Answered,
+    Replied,
     /// Too big for the way to the server: the sender was told with fragmentation-needed (RFC 1191) or packet-too-big (RFC 4443).
     FragmentationNeeded,
     /// Its TTL or hop limit ends here, between a client and a server behind NAT: the sender was told (RFC 792, RFC 4443 §3.3).
@@ -116,7 +116,7 @@ impl Verdict {
             Self::Transmit => "sent on to the other end of its connection",
             Self::Deliver => "given to this host's own stack: its server is the active ATM itself",
             Self::Held => "waits for the record of its connection, or for the first fragment",
-            Self::Answered => "a request to the VIP itself was answered",
+            Self::Replied => "a request to the VIP itself was answered",
             Self::FragmentationNeeded => {
                 "too big for the path to the server, and the sender was told the MTU that fits"
             }
@@ -230,7 +230,7 @@ verdicts! {
     Transmit "transmit"
     Deliver "deliver"
     Held "held"
-    Answered "answered"
+    Replied "answered"
     FragmentationNeeded "fragmentation-needed"
     TimeExceeded "time-exceeded"
     Reset "reset"

@@ -212,7 +212,7 @@ impl Offline {
         let verdict = self
             .forwarder
             .receive(iface, whole(bytes), Duration::ZERO, now, &mut wire);
-        let about = self.forwarder.about();
+        let about = self.forwarder.labels();
         if verdict == Verdict::Held {
             // The next hop of a connection to the outside is asked for while the record is on its way.
             self.forwarder.handle_timeout(now, &mut wire);
@@ -228,7 +228,7 @@ impl Offline {
                 .map_or(Outcome::Decided(verdict), Outcome::HeldDropped),
             Verdict::Transmit
             | Verdict::Deliver
-            | Verdict::Answered
+            | Verdict::Replied
             | Verdict::FragmentationNeeded
             | Verdict::TimeExceeded
             | Verdict::Reset
@@ -337,7 +337,7 @@ impl Offline {
             Verdict::Transmit
             | Verdict::Deliver
             | Verdict::Held
-            | Verdict::Answered
+            | Verdict::Replied
             | Verdict::FragmentationNeeded
             | Verdict::TimeExceeded
             | Verdict::Reset

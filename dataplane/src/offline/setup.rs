@@ -327,7 +327,7 @@ mod tests {
         ] {
             let address: IpAddr = address.parse().unwrap();
             let iface = IfaceId(iface);
-            assert_eq!(next_hop.of(address), Some(Hop { iface, address }));
+            assert_eq!(next_hop.lookup(address), Some(Hop { iface, address }));
         }
     }
 

@@ -149,11 +149,11 @@ fn name<'a, I: Copy + Display>(id: Option<I>, known: impl Fn(I) -> Option<&'a St
 
 /// How many frames about one virtual service and server ended in one verdict, or later, as they had been held.
 pub(super) fn service_counter(names: &Names, row: &ServiceCount) -> v1::ServiceCounter {
-    let service = row.about.service.and_then(|id| names.services.get(&id));
+    let service = row.labels.service.and_then(|id| names.services.get(&id));
     v1::ServiceCounter {
-        service: names.service(row.about),
+        service: names.service(row.labels),
         vip: service.map_or_else(String::new, |(_, vip)| vip.to_string()),
-        server: names.server(row.about),
+        server: names.server(row.labels),
         verdict: row.name().into(),
         value: row.frames,
     }

@@ -103,10 +103,8 @@ impl Cluster {
         ));
         counters.push(counter("engine-pending".into(), snapshot.pending as u64));
         let names = convert::Names::of(&state);
-        let tallied = verdicts.tallied();
-        let by_service = tallied
-            .iter()
-            .map(|row| convert::service_counter(&names, row));
+        let rows = verdicts.by_service();
+        let by_service = rows.iter().map(|row| convert::service_counter(&names, row));
         let wanted = |row: &v1::ServiceCounter| {
             (request.service.is_empty() || row.service == request.service)
                 && (request.server.is_empty() || row.server == request.server)

@@ -76,8 +76,8 @@ impl Cluster {
             let packets = Dataplane::of(
                 &state,
                 (*id, service),
-                &before.verdicts.tallied(),
-                &now.verdicts.tallied(),
+                &before.verdicts.by_service(),
+                &now.verdicts.by_service(),
             );
             let offer = server.services.iter().find(|offer| offer.name == service);
             let facts = match offer {
@@ -268,8 +268,8 @@ impl Dataplane {
     ) -> Self {
         let is_meant = |row: &&ServiceCount| {
             let entry = |id: VirtualServiceId| state.services().get(&id);
-            let of = row.about.service.and_then(entry);
-            row.about.server == Some(server) && of.is_some_and(|entry| entry.name == service)
+            let of = row.labels.service.and_then(entry);
+            row.labels.server == Some(server) && of.is_some_and(|entry| entry.name == service)
         };
         let forwarded = |rows: &[ServiceCount]| -> u64 {
             let rows = rows.iter().filter(is_meant);

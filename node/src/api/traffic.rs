@@ -120,7 +120,7 @@ impl Cluster {
         let mut sent = BTreeMap::new();
         for (at, counters) in [before, &now.verdicts].into_iter().enumerate() {
             for row in counters
-                .tallied()
+                .by_service()
                 .iter()
                 .map(|row| convert::service_counter(&names, row))
             {

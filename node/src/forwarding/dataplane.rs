@@ -13,7 +13,7 @@ use std::sync::{Arc, PoisonError};
 use conf::ForwardingMethod;
 use dataplane::{FirewallSpec, Handle, IfaceCounters, NatServer, ProbePath};
 use dataplane_core::{
-    ForwardingTable, Hop, IfaceId, Interface, NextHop, OtherAtms, Real, Replacement,
+    ForwardingTable, Hop, IfaceId, Interface, NextHop, OtherAtms, RealServer, Replacement,
 };
 use futures_util::future::BoxFuture;
 use model::connections::ConnectionChange;
@@ -364,7 +364,7 @@ impl Dataplane {
         let guarded = FirewallSpec {
             vips: table.vips.clone(),
             nat_servers: last.nat_servers.clone(),
-            outbound: callers(&table),
+            outbound: snat_servers(&table),
             own: table.atms.clone(),
             probes: last.probes,
         };
@@ -416,8 +416,8 @@ impl Dataplane {
         };
         for iface in (0..).map(IfaceId).take(self.interfaces.len().max(1)) {
             let ours = |address| self.is_ours(own, address);
-            let is_here = |address| next_hop.of(address) == Some(Hop { iface, address });
-            let now = OtherAtms::of(state, others.ownership.as_ref(), ours, is_here);
+            let is_here = |address| next_hop.lookup(address) == Some(Hop { iface, address });
+            let now = OtherAtms::from_state(state, others.ownership.as_ref(), ours, is_here);
             if others.told.get(&iface) == Some(&now) {
                 continue;
             }
@@ -449,10 +449,10 @@ struct Sizes {
 
 /// The addresses from which servers talk to others through here: their own, and the VIPs where
 /// they have them.
-fn callers(table: &ForwardingTable) -> Vec<IpAddr> {
+fn snat_servers(table: &ForwardingTable) -> Vec<IpAddr> {
     let servers = table.servers.iter();
-    let calling = servers.filter(|server| table.callers.contains(&server.id));
-    let has_vips = |server: &&Real| server.method != ForwardingMethod::Nat;
+    let calling = servers.filter(|server| table.snat_servers.contains(&server.id));
+    let has_vips = |server: &&RealServer| server.method != ForwardingMethod::Nat;
     let vips = calling.clone().find(has_vips).map(|_| &table.vips);
     let own = calling.map(|server| server.address);
     own.chain(vips.into_iter().flatten().copied()).collect()

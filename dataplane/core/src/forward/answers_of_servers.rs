@@ -89,15 +89,15 @@ impl Forwarder {
             (part, segment, &answered)
         {
             for mut part in self.fragments.first(key, flow.into(), false, now) {
-                let about = self.about_flow(flow);
+                let labels = self.flow_labels(flow);
                 let sent = Ip::parse_mut(&mut part)
                     .map_err(DropReason::Malformed)
                     .and_then(|mut part| {
                         self.answer_of_server(id, None, frame, &mut part, now, out)
                     });
                 match sent {
-                    Ok(_sent) => self.counters.count_held_released(about),
-                    Err(reason) => self.counters.count_held_dropped(reason, about),
+                    Ok(_sent) => self.counters.count_held_released(labels),
+                    Err(reason) => self.counters.count_held_dropped(reason, labels),
                 }
             }
         }
@@ -268,8 +268,8 @@ impl Forwarder {
     ) -> Result<(Flow, TxPermit<'a, S>), DropReason> {
         let entry = self.connections.get(id).ok_or(DropReason::NoConnection)?;
         let flow = entry.flow;
-        self.about.service = Some(flow.service());
-        self.about.server = Some(entry.binding.server);
+        self.labels.service = Some(flow.service());
+        self.labels.server = Some(entry.binding.server);
         let permit = self.gate.permit(now, out)?;
         if is_stale(frame.waited) {
             return Err(DropReason::Stale);

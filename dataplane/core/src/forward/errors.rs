@@ -104,7 +104,7 @@ impl Forwarder {
         now: Instant,
         permit: &mut TxPermit<'_, S>,
     ) {
-        let silent = match self.about.service {
+        let silent = match self.labels.service {
             Some(service) => self
                 .routes
                 .service_of(service)

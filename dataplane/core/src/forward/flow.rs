@@ -26,7 +26,7 @@ impl Forwarder {
             flow = self.former_flow(client, vip, protocol, flow);
         }
         let flow = flow?;
-        self.about.service = Some(flow.service());
+        self.labels.service = Some(flow.service());
         Ok(flow)
     }
 

@@ -47,7 +47,7 @@ impl Forwarder {
             service.outbound || (direction == Direction::ToClient && way_back.is_none());
         let is_own =
             self.ifaces.are_ours(path.route.next_hop?) || self.ifaces.are_ours(frame.link.source);
-        let may_learn = path.translation.is_some() || self.routes.has_callers();
+        let may_learn = path.translation.is_some() || self.routes.has_snat_servers();
         let was_relayed = may_learn && !self.came_directly(frame);
         if owner.id != service.id || follows_routes || is_own || was_relayed {
             return None;
@@ -55,7 +55,7 @@ impl Forwarder {
         let segment = Segment::of(packet).ok()?;
         let flow_spec = FlowSpec {
             epoch: self.gate.lease()?.epoch,
-            about: self.about,
+            labels: self.labels,
             ends: FiveTuple {
                 protocol: segment.protocol,
                 source: SocketAddr::new(packet.source(), segment.source_port),

@@ -51,7 +51,7 @@ impl Forwarder {
                 let waits = verdict == Verdict::Held;
                 if waits || matches!(verdict, Verdict::Transmit | Verdict::Deliver) {
                     let service = self.routes.service_of(flow.service())?;
-                    let server = self.about.server.filter(|_| service.per_packet);
+                    let server = self.labels.server.filter(|_| service.per_packet);
                     let decision = Decision { flow, server };
                     let early = self.fragments.first(key, decision, waits, now);
                     if !early.is_empty() {
@@ -63,7 +63,7 @@ impl Forwarder {
             }
             Place::Later => match self.fragments.later(key, packet.bytes(), now) {
                 Later::Follow(decision) => {
-                    self.about.service = Some(decision.flow.service());
+                    self.labels.service = Some(decision.flow.service());
                     let path = self.way_of_part(decision)?;
                     self.follow(packet, &path, permit)
                 }
@@ -91,9 +91,9 @@ impl Forwarder {
     }
 
     /// The connection's first packet will not leave, and with it nothing of its datagram.
-    pub(super) fn drop_parts(&mut self, flow: Flow, about: FlowLabels, reason: DropReason) {
+    pub(super) fn drop_parts(&mut self, flow: Flow, labels: FlowLabels, reason: DropReason) {
         for _part in self.fragments.release(|held| held.flow == flow) {
-            self.counters.count_held_dropped(reason, about);
+            self.counters.count_held_dropped(reason, labels);
         }
     }
 
@@ -127,7 +127,7 @@ impl Forwarder {
         path: Result<Path, DropReason>,
         permit: &mut TxPermit<'_, S>,
     ) {
-        let about = self.about_flow(flow);
+        let labels = self.flow_labels(flow);
         for mut part in parts {
             let sent = Ip::parse_mut(&mut part)
                 .map_err(DropReason::Malformed)
@@ -136,8 +136,8 @@ impl Forwarder {
                     self.follow(&mut packet, path, permit)
                 });
             match sent {
-                Ok(_left) => self.counters.count_held_released(about),
-                Err(reason) => self.counters.count_held_dropped(reason, about),
+                Ok(_left) => self.counters.count_held_released(labels),
+                Err(reason) => self.counters.count_held_dropped(reason, labels),
             }
         }
     }

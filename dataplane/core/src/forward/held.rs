@@ -25,7 +25,7 @@ impl Forwarder {
         else {
             return;
         };
-        let about = self.about_flow(flow);
+        let labels = self.flow_labels(flow);
         let mut failed = None;
         let mut packet = std::mem::take(&mut self.scratch);
         while let Some(offload) = self.connections.next_held(id, &mut packet) {
@@ -35,9 +35,9 @@ impl Forwarder {
                 Ok(())
             });
             match sent {
-                Ok(()) => self.counters.count_held_released(about),
+                Ok(()) => self.counters.count_held_released(labels),
                 Err(reason) => {
-                    self.counters.count_held_dropped(reason, about);
+                    self.counters.count_held_dropped(reason, labels);
                     failed = Some(reason);
                 }
             }
@@ -45,7 +45,7 @@ impl Forwarder {
         self.scratch = packet;
         match (failed, self.gate.permit(now, out)) {
             (None, Ok(mut permit)) => self.release_parts(id, flow, now, &mut permit),
-            (Some(reason), _) | (None, Err(reason)) => self.drop_parts(flow, about, reason),
+            (Some(reason), _) | (None, Err(reason)) => self.drop_parts(flow, labels, reason),
         }
     }
 
@@ -97,14 +97,14 @@ impl Forwarder {
         if entry.is_some_and(|entry| entry.waits() && entry.binding != committed)
             && self.is_outbound(flow)
         {
-            self.drop_held_of(id, self.about_flow(flow), DropReason::RecordRefused);
+            self.drop_held_of(id, self.flow_labels(flow), DropReason::RecordRefused);
         }
     }
 
     /// Throws away what waits with a connection.
-    pub(super) fn drop_held_of(&mut self, id: u32, about: FlowLabels, reason: DropReason) {
+    pub(super) fn drop_held_of(&mut self, id: u32, labels: FlowLabels, reason: DropReason) {
         while self.connections.next_held(id, &mut self.scratch).is_some() {
-            self.counters.count_held_dropped(reason, about);
+            self.counters.count_held_dropped(reason, labels);
         }
     }
 
@@ -124,14 +124,14 @@ impl Forwarder {
         let Some(flow) = self.connections.get(id).map(|entry| entry.flow) else {
             return;
         };
-        let about = self.about_flow(flow);
-        self.drop_held_of(id, about, reason);
+        let labels = self.flow_labels(flow);
+        self.drop_held_of(id, labels, reason);
         self.connections.remove(id);
-        self.drop_parts(flow, about, reason);
+        self.drop_parts(flow, labels, reason);
     }
 
     /// The service and the server of a connection.
-    pub(super) fn about_flow(&self, flow: Flow) -> FlowLabels {
+    pub(super) fn flow_labels(&self, flow: Flow) -> FlowLabels {
         let entry = self
             .connections
             .find(flow)

@@ -100,7 +100,7 @@ pub struct Forwarder {
     next_port: u16,
     /// Where a held packet is changed on its way out.
     scratch: Vec<u8>,
-    about: FlowLabels,
+    labels: FlowLabels,
     counters: Counters,
 }
 
@@ -124,7 +124,7 @@ impl Forwarder {
             identification: 0,
             next_port: 0,
             scratch: Vec::new(),
-            about: FlowLabels::default(),
+            labels: FlowLabels::default(),
             counters: Counters::default(),
         }
     }
@@ -146,15 +146,15 @@ impl Forwarder {
         now: Instant,
         out: &mut impl Sink,
     ) -> Verdict {
-        self.about = FlowLabels::default();
+        self.labels = FlowLabels::default();
         let verdict = self.decide(iface, frame, waited, now, out);
-        self.counters.count(verdict, self.about);
+        self.counters.count(verdict, self.labels);
         verdict
     }
 
     /// What the frame of the last [`receive`](Self::receive) was about.
-    pub const fn about(&self) -> FlowLabels {
-        self.about
+    pub const fn labels(&self) -> FlowLabels {
+        self.labels
     }
 
     /// What happened so far.
@@ -312,7 +312,7 @@ impl Forwarder {
             return Err(DropReason::Stale);
         }
         speaker::answer(self.ifaces.ours(iface), &arp, &mut permit);
-        Ok(Verdict::Answered)
+        Ok(Verdict::Replied)
     }
 
     /// A neighbour solicitation or advertisement: ARP's part in IPv6.
@@ -376,7 +376,7 @@ impl Forwarder {
         let (ours, target) = (self.ifaces.ours(iface), neighbour.target);
         let router = self.routes.is_gateway(target.into());
         speaker::advertise(ours, target, router, asker, &mut permit);
-        Ok(Verdict::Answered)
+        Ok(Verdict::Replied)
     }
 
     /// Whether this is a VIP that is announced by this interface.
@@ -445,7 +445,7 @@ impl Forwarder {
                 let exit = self.back_to(packet.source(), frame, now);
                 let exit = exit.ok_or(DropReason::NoNeighbour)?;
                 answers::echo(packet, exit, &mut self.identification, permit);
-                Ok(Verdict::Answered)
+                Ok(Verdict::Replied)
             }
             Icmp::Error(quote) => self.icmp_error(&quote, packet, frame, permit),
             Icmp::Other => Err(DropReason::UnsupportedIcmp),

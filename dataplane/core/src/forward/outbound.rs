@@ -41,8 +41,8 @@ impl Forwarder {
         if self.routes.is_vip(to) || self.is_of_atm(to) || !self.is_from(server, frame) {
             return None;
         }
-        self.about.service = Some(service);
-        self.about.server = Some(server);
+        self.labels.service = Some(service);
+        self.labels.server = Some(server);
         Some(self.call(frame, packet, segment, (server, service), now, out))
     }
 
@@ -178,7 +178,7 @@ impl Forwarder {
 
     /// The way of such an answer to the server, at its own address and port, whatever its method is.
     pub(super) fn way_in(&mut self, binding: Binding) -> Result<Path, DropReason> {
-        self.about.server = Some(binding.server);
+        self.labels.server = Some(binding.server);
         let server = self.routes.server(binding.server)?;
         let port = binding.source_port.ok_or(DropReason::NoConnection)?;
         let destination = (server.address, port.get());

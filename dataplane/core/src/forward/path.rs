@@ -50,7 +50,7 @@ pub(super) enum Piece {
 impl Forwarder {
     /// The way of a connection from its client to its server.
     pub(super) fn path(&mut self, flow: Flow, binding: Binding) -> Result<Path, DropReason> {
-        self.about.server = Some(binding.server);
+        self.labels.server = Some(binding.server);
         if binding.source_port.is_some() && self.is_outbound(flow) {
             return self.way_in(binding);
         }
@@ -227,7 +227,9 @@ impl Forwarder {
     /// Remembers where a client's packets come from, if its server's answers pass here.
     #[inline(always)]
     pub(super) fn learn_way_back(&mut self, id: u32, path: &Path, frame: Received) {
-        if (path.translation.is_some() || self.routes.has_callers()) && self.came_directly(frame) {
+        if (path.translation.is_some() || self.routes.has_snat_servers())
+            && self.came_directly(frame)
+        {
             self.connections.came_from(id, frame.sender());
         }
     }
@@ -260,7 +262,7 @@ impl Forwarder {
 
     /// The next hop to an address as the kernel's routes say; `None`: it has none, or is asked for.
     fn next_l2_peer(&mut self, to: IpAddr, now: Instant) -> Option<L2Peer> {
-        let Hop { iface, address } = self.routes.next_hop.of(to)?;
+        let Hop { iface, address } = self.routes.next_hop.lookup(to)?;
         let neighbours = &mut self.ifaces.get_mut(iface).neighbours;
         let mac = neighbours.resolve(address, now)?;
         Some(L2Peer { mac, iface })
@@ -287,7 +289,7 @@ impl Forwarder {
         if !self.ifaces.are_several() || !self.came_directly(frame) {
             return false;
         }
-        let hop = self.routes.next_hop.of(source);
+        let hop = self.routes.next_hop.lookup(source);
         hop.is_some_and(|hop| hop.iface != frame.iface && hop.address == source)
     }
 

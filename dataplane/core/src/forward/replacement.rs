@@ -117,7 +117,7 @@ impl Forwarder {
     fn assign(&mut self, key: &ConnectionKey, binding: Binding, now: Instant) {
         let flow = Flow::from_key(key);
         let id = if let Some(id) = self.connections.find(flow) {
-            self.drop_held_of(id, self.about_flow(flow), DropReason::NotActive);
+            self.drop_held_of(id, self.flow_labels(flow), DropReason::NotActive);
             self.connections.assign(id, binding, now);
             Some(id)
         } else {

@@ -195,7 +195,7 @@ impl Forwarder {
         packet: &Ip<&mut [u8]>,
     ) -> Result<Verdict, DropReason> {
         let server = self.connections.get(id).map(|entry| entry.binding.server);
-        self.about.server = server;
+        self.labels.server = server;
         let held = self.connections.hold(id, packet.bytes(), frame.offload);
         held.map(|()| Verdict::Held)
     }

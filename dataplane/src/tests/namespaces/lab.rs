@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use crate::{Event, FirewallSpec, Handle, LeaseCell, OffloadMode, PortKind, boottime};
 use conf::{ForwardingMethod, Protocol, Replication, Scheduler};
-use dataplane_core::{ForwardingTable, Limits, NextHop, Real, VirtualService};
+use dataplane_core::{ForwardingTable, Limits, NextHop, RealServer, VirtualService};
 use model::Instant;
 use model::connections::ConnectionChange;
 use model::ids::{ServerId, VirtualServiceId};
@@ -320,7 +320,7 @@ pub(crate) fn table(method: ForwardingMethod) -> ForwardingTable {
         sticky: StickyRules::default(),
         vip_ifaces: vec![],
         atms: vec![],
-        callers: vec![],
+        snat_servers: vec![],
         vips: vec![VIP.into()],
         silent_vips: vec![],
         gateways: vec![],
@@ -342,7 +342,7 @@ pub(crate) fn table(method: ForwardingMethod) -> ForwardingTable {
             offering: vec![server],
             serving: vec![server],
         }],
-        servers: vec![Real {
+        servers: vec![RealServer {
             id: server,
             address: SERVER.into(),
             next_hop: Some(IpAddr::from(SERVER).into()),

@@ -34,19 +34,19 @@ fn arp_as_a_table() {
         (
             "who has the VIP",
             from_router(1, all, ASKER, VIP),
-            Verdict::Answered,
+            Verdict::Replied,
             vec![answer.clone()],
         ),
         (
             "asked of us alone",
             from_router(1, ATM, ASKER, VIP),
-            Verdict::Answered,
+            Verdict::Replied,
             vec![answer],
         ),
         (
             "a probe (RFC 5227)",
             from_router(1, all, Ipv4Addr::UNSPECIFIED, VIP),
-            Verdict::Answered,
+            Verdict::Replied,
             vec![probe_answer],
         ),
         (
@@ -250,7 +250,7 @@ fn next_hops_are_asked_for_at_once_also_on_a_backup() {
     let hops: Vec<Ipv4Addr> = (0..150).map(|n| Ipv4Addr::new(10, 1, 1, n)).collect();
     table.servers = (0..)
         .zip(&hops)
-        .map(|(id, &address)| Real {
+        .map(|(id, &address)| RealServer {
             id: ServerId(id),
             address: address.into(),
             next_hop: Some(IpAddr::from(address).into()),

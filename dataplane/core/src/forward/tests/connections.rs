@@ -436,14 +436,14 @@ fn who_sends_udp_leaves_a_server_that_takes_it_no_more() {
     install(&mut rig, 4, 1);
     assert_eq!(rig.packet(&datagram(1)), Verdict::Transmit);
     assert_eq!(
-        rig.forwarder.about().server,
+        rig.forwarder.labels().server,
         Some(ServerId(0)),
         "its record is under way"
     );
     let open = |server: u16| ConnectionChange::Open(key(1, 53), ServerId(server).into());
     rig.commit(&[open(0)]);
     assert_eq!(rig.packet(&datagram(1)), Verdict::Transmit);
-    assert_eq!(rig.forwarder.about().server, Some(ServerId(1)));
+    assert_eq!(rig.forwarder.labels().server, Some(ServerId(1)));
     assert_eq!(rig.counters().event(Event::ConnectionMoved), 1);
     assert_eq!(rig.out.closed, [key(1, 53)]);
     // The old end comes before the new beginning, and ends nothing.
@@ -474,7 +474,7 @@ fn datagrams_of_a_per_packet_service_take_turns_and_no_place() {
         };
         for part in [part(0, 1, 0), part(5, 0, 40)] {
             assert_eq!(rig.packet(&part), Verdict::Transmit);
-            servers.push(rig.forwarder.about().server.unwrap().0);
+            servers.push(rig.forwarder.labels().server.unwrap().0);
         }
     }
     assert_eq!(
@@ -573,11 +573,11 @@ fn a_new_connection_from_old_ports_is_shared_out_if_its_server_takes_no_more() {
         if last == ACK {
             // This one may have been on its way for long.
             assert_eq!(rig.packet(&tcp(1, QUORUM, SYN, b"")), Verdict::Transmit);
-            assert_eq!(rig.forwarder.about().server, Some(ServerId(0)));
+            assert_eq!(rig.forwarder.labels().server, Some(ServerId(0)));
         }
         rig.sleep(Duration::from_millis(500));
         let _passed = rig.packet(&tcp(1, QUORUM, SYN, b""));
-        let found = rig.forwarder.about().server;
+        let found = rig.forwarder.labels().server;
         assert_eq!(found, Some(ServerId(server)), "{last} {weight:?} {serves}");
         assert_eq!(rig.out.closed.len(), usize::from(server));
     }

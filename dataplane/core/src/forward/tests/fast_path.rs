@@ -166,7 +166,7 @@ fn a_connection_lives_and_counts_while_only_the_kernel_sees_it() {
     }
     assert_eq!(rig.counters().event(Event::Offloaded), 7);
     assert_eq!(rig.counters().verdict(Verdict::Transmit), 2 + 7);
-    assert_eq!(rig.counters().tallied()[0].frames, 2 + 7);
+    assert_eq!(rig.counters().by_service()[0].frames, 2 + 7);
 
     rig.lease(2, at(100_000_000));
     for _ in 0..5 {

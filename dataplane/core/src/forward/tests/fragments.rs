@@ -78,7 +78,7 @@ fn the_others_follow_the_first() {
         assert_eq!(rig.packet(piece), Verdict::Transmit);
     }
     arrived(&rig.sent(), &pieces.iter().collect::<Vec<_>>());
-    assert_eq!(rig.forwarder.about().service, Some(VirtualServiceId(51)));
+    assert_eq!(rig.forwarder.labels().service, Some(VirtualServiceId(51)));
 }
 
 #[test]

@@ -295,7 +295,7 @@ fn receive(rig: &mut Rig, input: &Input, story: &mut Story) -> (usize, bool) {
             (frames_max(input) + held, right && !story.held_damaged)
         }
         // An echo is the asker's own bytes; what else is answered is ours.
-        Verdict::Answered => (1, right),
+        Verdict::Replied => (1, right),
         Verdict::FragmentationNeeded | Verdict::TimeExceeded | Verdict::Reset => (1, true),
         Verdict::Held => {
             story.held += frames_max(input);

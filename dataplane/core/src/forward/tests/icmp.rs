@@ -28,7 +28,7 @@ fn an_echo_request_is_answered_with_its_own_bytes() {
         Packet::icmp(CLIENT, VIP, 8, 0, [1, 2, 3, 4], b"an odd number").with(|p| p.tos = 0x28);
     let mut frame = ask.frame(ROUTER, ATM);
     frame.resize(60, 0xee);
-    assert_eq!(rig.raw(&frame), Verdict::Answered);
+    assert_eq!(rig.raw(&frame), Verdict::Replied);
     let sent = rig.sent();
     let id = u16::from_be_bytes([sent[0][18], sent[0][19]]);
     let answer = Packet::icmp(VIP, CLIENT, 0, 0, [1, 2, 3, 4], b"an odd number")
@@ -41,7 +41,7 @@ fn damage_is_not_hidden_by_the_answer() {
     let mut rig = Rig::active();
     rig.out.damaged = true;
     let ask = Packet::icmp(CLIENT, VIP, 8, 0, [0; 4], b"data").with(|p| p.payload[9] ^= 0x10);
-    assert_eq!(rig.packet(&ask), Verdict::Answered);
+    assert_eq!(rig.packet(&ask), Verdict::Replied);
     assert_ne!(crate::testing::sum(&rig.sent()[0][34..]), 0xffff);
 }
 

@@ -57,7 +57,7 @@ pub(super) fn table6() -> ForwardingTable {
         (10, ForwardingMethod::Tunnel),
         (11, ForwardingMethod::Direct),
     ] {
-        table.servers.push(Real {
+        table.servers.push(RealServer {
             id: ServerId(id),
             address: SERVER6.into(),
             next_hop: Some(IpAddr::from(SERVER6).into()),
@@ -209,7 +209,7 @@ fn udp_goes_to_one_server() {
 fn echo_and_errors() {
     let mut rig = Rig::active6();
     let ask = Packet6::icmp(CLIENT6, VIP6, 128, 0, [1, 2, 3, 4], b"an odd number");
-    assert_eq!(rig.raw(&ask.frame(ROUTER, ATM)), Verdict::Answered);
+    assert_eq!(rig.raw(&ask.frame(ROUTER, ATM)), Verdict::Replied);
     let answer =
         Packet6::icmp(VIP6, CLIENT6, 129, 0, [1, 2, 3, 4], b"an odd number").with(|p| p.hops = 64);
     assert_eq!(rig.sent(), [answer.frame(ATM, ROUTER)]);
@@ -364,7 +364,7 @@ fn solicitations_for_the_vip_are_answered_by_who_holds_the_lease() {
         ),
     ] {
         let mut rig = Rig::active6();
-        assert_eq!(rig.raw(frame), Verdict::Answered, "{name}");
+        assert_eq!(rig.raw(frame), Verdict::Replied, "{name}");
         assert_eq!(rig.sent(), std::slice::from_ref(answer), "{name}");
         assert_eq!(
             rig.frame(frame, Offload::default(), Duration::from_millis(101)),
@@ -499,7 +499,7 @@ fn the_gateway_of_ipv6_is_advertised_as_a_router_by_who_holds_the_lease() {
         let announcement = neighbour(everybody, 136, flags, to, address, Some(ATM));
         assert!(said.contains(&announcement), "{address}");
     }
-    assert_eq!(rig.raw(&question), Verdict::Answered);
+    assert_eq!(rig.raw(&question), Verdict::Replied);
     let answer = neighbour(
         (ATM, ROUTER),
         136,

@@ -47,7 +47,7 @@ fn the_deadline_is_the_first_instant_of_silence() {
         rig.lease(1, now + Duration::from_nanos(1));
         assert!(matches!(
             rig.raw(&frame),
-            Verdict::Transmit | Verdict::Answered
+            Verdict::Transmit | Verdict::Replied
         ));
         assert_eq!(rig.sent().len(), 1);
         rig.lease(1, now);
@@ -68,7 +68,7 @@ fn the_planted_fault_speaks_after_the_deadline() {
         rig.forwarder.set_lease(None, now, &mut rig.out);
         assert!(matches!(
             rig.raw(&frame),
-            Verdict::Transmit | Verdict::Answered
+            Verdict::Transmit | Verdict::Replied
         ));
         assert_eq!(rig.sent().len(), 1);
     }
@@ -88,7 +88,7 @@ fn what_waited_too_long_is_thrown_away() {
         assert!(rig.sent().is_empty());
         assert!(matches!(
             rig.frame(&frame, Offload::default(), FRAME_AGE_MAX),
-            Verdict::Transmit | Verdict::Answered
+            Verdict::Transmit | Verdict::Replied
         ));
     }
 }

@@ -119,9 +119,9 @@ fn a_first_packet_waits_for_its_record_and_the_rest_of_the_connection_follows() 
         let delivered = rig.delivered();
         assert_eq!(delivered, [to_oneself(&packet, &delivered[0])]);
     }
-    let about: Vec<_> = rig.counters().tallied();
+    let labels: Vec<_> = rig.counters().by_service();
     let row = |verdict, held, frames| ServiceCount {
-        about: crate::FlowLabels {
+        labels: crate::FlowLabels {
             service: Some(VirtualServiceId(1)),
             server: Some(ServerId(0)),
         },
@@ -134,8 +134,11 @@ fn a_first_packet_waits_for_its_record_and_the_rest_of_the_connection_follows() 
         row(Verdict::Deliver, false, 2),
         row(Verdict::Held, false, 1),
     ];
-    assert_eq!(about.len(), expected.len(), "{about:?}");
-    assert!(expected.iter().all(|row| about.contains(row)), "{about:?}");
+    assert_eq!(labels.len(), expected.len(), "{labels:?}");
+    assert!(
+        expected.iter().all(|row| labels.contains(row)),
+        "{labels:?}"
+    );
     assert!(rig.sent().is_empty());
 }
 

@@ -41,7 +41,7 @@ use model::sticky::StickyRules;
 use crate::testing::{ACK, Packet, SYN, arp};
 use crate::{
     Counters, DropReason, Forwarder, ForwardingTable, Frame, IfaceId, Interface, Lease, Limits,
-    MacAddr, NextHop, Offload, Real, Replacement, Verdict, VirtualService,
+    MacAddr, NextHop, Offload, RealServer, Replacement, Verdict, VirtualService,
 };
 use capture::Capture;
 use twin::Twin;
@@ -113,7 +113,7 @@ fn table() -> ForwardingTable {
         offering: share.iter().map(|&(server, _)| ServerId(server)).collect(),
         serving: share.iter().map(|&(server, _)| ServerId(server)).collect(),
     };
-    let real = |id: u16, method| Real {
+    let real = |id: u16, method| RealServer {
         id: ServerId(id),
         address: SERVERS[usize::from(id)].into(),
         next_hop: Some(IpAddr::from(SERVERS[usize::from(id)]).into()),
@@ -128,7 +128,7 @@ fn table() -> ForwardingTable {
         vips: vec![VIP.into()],
         vip_ifaces: vec![],
         atms: vec![],
-        callers: vec![],
+        snat_servers: vec![],
         silent_vips: vec![],
         gateways: vec![],
         blocked: vec![],

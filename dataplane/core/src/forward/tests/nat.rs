@@ -43,7 +43,7 @@ pub(super) fn nat_table() -> ForwardingTable {
             serving: vec![ServerId(server)],
         });
     }
-    table.servers.push(Real {
+    table.servers.push(RealServer {
         id: ServerId(3),
         address: SERVER.into(),
         next_hop: Some(IpAddr::from(SERVER).into()),
@@ -88,9 +88,9 @@ fn a_connection_by_nat_in_both_directions() {
         assert_eq!(rig.raw(&answer.frame(SERVER_MAC, ATM)), Verdict::Transmit);
         // The way the client's packets came.
         assert_eq!(rig.sent(), [onward(to_client(flags, data), ROUTER)]);
-        let about = rig.forwarder.about();
-        assert_eq!(about.service, Some(VirtualServiceId(5)));
-        assert_eq!(about.server, Some(ServerId(2)));
+        let labels = rig.forwarder.labels();
+        assert_eq!(labels.service, Some(VirtualServiceId(5)));
+        assert_eq!(labels.server, Some(ServerId(2)));
     }
     rig.sleep(Duration::from_secs(242));
     assert_eq!(rig.forwarder.connections(), 0, "the server's RST ended it");
@@ -251,7 +251,7 @@ fn a_successor_gives_out_no_port_twice() {
         offering: vec![ServerId(3)],
         serving: vec![ServerId(3)],
     });
-    nat.servers.push(Real {
+    nat.servers.push(RealServer {
         id: ServerId(3),
         address: SERVER.into(),
         next_hop: Some(IpAddr::from(SERVER).into()),
@@ -398,7 +398,7 @@ fn the_gateway_and_the_source_are_spoken_for() {
             asker,
             (MacAddr::ZERO, address),
         );
-        assert_eq!(rig.raw(&question), Verdict::Answered);
+        assert_eq!(rig.raw(&question), Verdict::Replied);
         let answer = arp((ATM, SERVER_MAC), 2, (ATM, address), asker);
         assert_eq!(rig.sent(), [answer]);
     }

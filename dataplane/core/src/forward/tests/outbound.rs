@@ -17,7 +17,7 @@ const OTHER_ATM: Ipv4Addr = Ipv4Addr::new(192, 168, 7, 2);
 fn table() -> ForwardingTable {
     let mut table = two_networks();
     table.applied_index = 2;
-    table.callers = vec![ServerId(0)];
+    table.snat_servers = vec![ServerId(0)];
     table.atms = vec![OTHER_ATM.into()];
     for (id, protocol) in [(SERVICE, Protocol::Tcp), (SERVICE + 1, Protocol::Udp)] {
         table.services.push(VirtualService {

@@ -9,7 +9,7 @@ fn a_server_that_uses_its_own_service_gets_another_server_if_there_is_one() {
     let mut rig = Rig::active();
     let from = |host: Ipv4Addr, port| Packet::tcp((host, port), (VIP, UNREPLICATED), SYN, b"");
     assert_eq!(rig.packet(&from(SERVERS[0], 1)), Verdict::Transmit);
-    assert_eq!(rig.forwarder.about().server, Some(ServerId(0)), "alone");
+    assert_eq!(rig.forwarder.labels().server, Some(ServerId(0)), "alone");
     for (round, scheduler) in [
         (1, Scheduler::Wrr),
         (2, Scheduler::Wlc),
@@ -23,7 +23,7 @@ fn a_server_that_uses_its_own_service_gets_another_server_if_there_is_one() {
         for port in round * 100..round * 100 + 8 {
             for (own, other) in [(0, 1), (1, 0)] {
                 assert_eq!(rig.packet(&from(SERVERS[own], port)), Verdict::Transmit);
-                let server = rig.forwarder.about().server;
+                let server = rig.forwarder.labels().server;
                 assert_eq!(server, Some(ServerId(other)), "{scheduler:?}");
             }
         }

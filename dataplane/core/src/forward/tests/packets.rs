@@ -215,7 +215,7 @@ fn the_verdict_of_single_frames() {
 fn no_scheduler_moves_a_connection_when_servers_come_and_go() {
     let send = |rig: &mut Rig, port, flags| {
         assert_eq!(rig.packet(&tcp(port, ASYNC, flags, b"")), Verdict::Transmit);
-        rig.forwarder.about().server
+        rig.forwarder.labels().server
     };
     for scheduler in [
         Scheduler::Wrr,

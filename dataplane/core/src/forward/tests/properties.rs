@@ -254,7 +254,7 @@ fn run(steps: Vec<Step>) -> Result<(), TestCaseError> {
                 let spoke = matches!(
                     verdict,
                     Verdict::Transmit
-                        | Verdict::Answered
+                        | Verdict::Replied
                         | Verdict::FragmentationNeeded
                         | Verdict::TimeExceeded
                         | Verdict::Reset
@@ -366,7 +366,7 @@ fn run(steps: Vec<Step>) -> Result<(), TestCaseError> {
                 Verdict::Transmit
                 | Verdict::Deliver
                 | Verdict::Held
-                | Verdict::Answered
+                | Verdict::Replied
                 | Verdict::FragmentationNeeded
                 | Verdict::TimeExceeded
                 | Verdict::Reset

@@ -115,7 +115,7 @@ fn a_client_whose_packet_was_passed_on_is_told_by_the_way_of_the_kernel() {
     rig.sent();
     assert_eq!(rig.raw(&relayed), drop(DropReason::NoService));
     let ping = Packet::icmp(CLIENT, VIP, 8, 0, [0; 4], b"ping");
-    assert_eq!(rig.raw(&ping.frame(OTHER_ATM, ATM)), Verdict::Answered);
+    assert_eq!(rig.raw(&ping.frame(OTHER_ATM, ATM)), Verdict::Replied);
     let sent = rig.sent();
     assert_eq!(sent.len(), 2);
     assert!(sent.iter().all(|frame| frame[..6] == ROUTER.0));

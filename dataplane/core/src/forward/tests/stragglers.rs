@@ -376,7 +376,7 @@ fn claims_as_a_table() {
             let verdict = rig.raw(&frame);
             match (active, in_use) {
                 (true, true) => assert_eq!(verdict, drop(DropReason::ForeignClaim), "{name}"),
-                (true, false) => assert_eq!(verdict, Verdict::Answered, "{name}"),
+                (true, false) => assert_eq!(verdict, Verdict::Replied, "{name}"),
                 (false, true) => assert_eq!(verdict, Verdict::Host, "{name}"),
                 (false, false) => assert_eq!(verdict, drop(DropReason::NotActive), "{name}"),
             }

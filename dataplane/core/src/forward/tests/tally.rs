@@ -4,13 +4,13 @@ use super::*;
 use crate::ServiceCount;
 
 /// What became of frames at once.
-fn tallied(rig: &Rig) -> Vec<(Option<u16>, Option<u16>, Verdict, u64)> {
+fn by_service(rig: &Rig) -> Vec<(Option<u16>, Option<u16>, Verdict, u64)> {
     let row = |row: &ServiceCount| {
-        let service = row.about.service.map(|service| service.0);
-        let server = row.about.server.map(|server| server.0);
+        let service = row.labels.service.map(|service| service.0);
+        let server = row.labels.server.map(|server| server.0);
         (service, server, row.verdict, row.frames)
     };
-    let all = rig.counters().tallied();
+    let all = rig.counters().by_service();
     all.iter().filter(|row| !row.held).map(row).collect()
 }
 
@@ -30,7 +30,7 @@ fn every_verdict_is_counted_with_its_service_and_server() {
     let stray = tcp(4005, QUORUM, ACK, b"");
     assert_eq!(rig.packet(&stray), drop(DropReason::NoConnection));
 
-    let rows = tallied(&rig);
+    let rows = by_service(&rig);
     for expected in [
         (Some(1), Some(0), Verdict::Transmit, 1),
         (Some(1), Some(0), Verdict::Held, 1),
@@ -54,10 +54,10 @@ fn the_rows_of_a_verdict_sum_to_its_counter() {
             let _counted = rig.packet(&tcp(port, to, ACK, b"more"));
         }
     }
-    let rows = rig.counters().tallied();
+    let rows = rig.counters().by_service();
     for verdict in Verdict::ALL {
         // Only ARP and what came before the lease was about no service.
-        if matches!(verdict, Verdict::Host | Verdict::Answered) {
+        if matches!(verdict, Verdict::Host | Verdict::Replied) {
             continue;
         }
         let sum: u64 = rows
@@ -84,7 +84,7 @@ fn what_the_table_drops_is_not_told_apart_any_more() {
     table.servers.retain(|server| server.id.0 != 1);
     rig.forwarder.install(table, rig.now);
     assert_eq!(
-        tallied(&rig),
+        by_service(&rig),
         [
             (Some(1), Some(0), Verdict::Transmit, 1),
             (Some(1), Some(0), Verdict::Held, 1),
@@ -106,14 +106,14 @@ fn what_became_of_held_frames_is_told_by_service_and_server() {
     rig.sleep(Duration::from_millis(1_100));
     assert_eq!(rig.packet(&tcp(5, QUORUM, SYN, b"")), Verdict::Held);
     rig.forwarder.set_lease(None, rig.now, &mut rig.out);
-    let tallied = rig.counters().tallied();
-    let rows: Vec<_> = tallied
+    let by_service = rig.counters().by_service();
+    let rows: Vec<_> = by_service
         .iter()
         .filter(|row| row.held)
         .map(|row| {
-            let server = row.about.server.unwrap();
+            let server = row.labels.server.unwrap();
             (
-                row.about.service.unwrap().0,
+                row.labels.service.unwrap().0,
                 server.0,
                 row.name(),
                 row.frames,
@@ -134,20 +134,20 @@ fn what_became_of_held_frames_is_told_by_service_and_server() {
 #[test]
 fn what_a_frame_was_about_is_known_as_far_as_its_decision_went() {
     let mut rig = Rig::active();
-    let about = |rig: &Rig| {
-        let about = rig.forwarder.about();
-        (about.service.map(|id| id.0), about.server.map(|id| id.0))
+    let labels = |rig: &Rig| {
+        let labels = rig.forwarder.labels();
+        (labels.service.map(|id| id.0), labels.server.map(|id| id.0))
     };
     assert_eq!(rig.packet(&tcp(1, DIRECT, SYN, b"")), Verdict::Transmit);
-    assert_eq!(about(&rig), (Some(4), Some(1)));
+    assert_eq!(labels(&rig), (Some(4), Some(1)));
     assert_eq!(
         rig.packet(&tcp(1, EMPTY, SYN, b"")),
         drop(DropReason::NoServer)
     );
-    assert_eq!(about(&rig), (Some(6), None));
+    assert_eq!(labels(&rig), (Some(6), None));
     assert_eq!(
         rig.packet(&tcp(1, 9, SYN, b"")),
         drop(DropReason::NoService)
     );
-    assert_eq!(about(&rig), (None, None));
+    assert_eq!(labels(&rig), (None, None));
 }

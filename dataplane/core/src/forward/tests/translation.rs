@@ -306,7 +306,7 @@ fn ipv6_by_nat() {
         offering: vec![ServerId(9)],
         serving: vec![ServerId(9)],
     });
-    table.servers.push(Real {
+    table.servers.push(RealServer {
         id: ServerId(9),
         address: server.into(),
         next_hop: Some(IpAddr::from(server).into()),
