@@ -186,8 +186,8 @@ fn what_is_not_forwarded_is_named() {
             (1, "no-connection", None, 1),
             (2, "no-service", None, 1),
             (3, "host", None, 0),
-            (4, "answered", None, 1),
-            (5, "answered", None, 1),
+            (4, "replied", None, 1),
+            (5, "replied", None, 1),
             (6, "malformed-checksum", None, 0),
             (7, "host", None, 0),
         ]

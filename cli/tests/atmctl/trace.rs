@@ -39,7 +39,7 @@ fn question() -> v1::TracedFrame {
         source: "10.0.0.1".into(),
         destination: "10.0.0.100".into(),
         protocol: "arp".into(),
-        verdict: "answered".into(),
+        verdict: "replied".into(),
         why: "a request to the VIP itself was answered".into(),
         ..v1::TracedFrame::default()
     }
@@ -68,7 +68,7 @@ fn one_line_for_each_decision() {
 TIME             WHAT                                                      VERDICT               SERVICE       SERVER        WHY
 22:13:20.123456  192.0.2.7:40000 > 10.0.0.100:80 tcp [SYN] len 0           transmit              web           serv1         sent to the server of its connection
 -                12 decisions left out: they came too fast
-22:13:20.124456  arp who-has 10.0.0.100 tell 10.0.0.1                      answered              -             -             a request to the VIP itself was answered
+22:13:20.124456  arp who-has 10.0.0.100 tell 10.0.0.1                      replied               -             -             a request to the VIP itself was answered
 "
     );
     assert_eq!(outcome.stderr, "decisions of atm1; Ctrl-C ends\n");
@@ -110,7 +110,7 @@ fn one_object_for_each_decision() {
             json!({
                 "at_unix_ns": AT + 1_000_000, "summary": "arp who-has 10.0.0.100 tell 10.0.0.1", "length": 42,
                 "source": "10.0.0.1", "source_port": null, "destination": "10.0.0.100", "destination_port": null,
-                "protocol": "arp", "flags": null, "verdict": "answered", "service": null, "server": null,
+                "protocol": "arp", "flags": null, "verdict": "replied", "service": null, "server": null,
                 "why": "a request to the VIP itself was answered",
             }),
         ]

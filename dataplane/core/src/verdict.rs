@@ -230,7 +230,7 @@ verdicts! {
     Transmit "transmit"
     Deliver "deliver"
     Held "held"
-    Replied "answered"
+    Replied "replied"
     FragmentationNeeded "fragmentation-needed"
     TimeExceeded "time-exceeded"
     Reset "reset"

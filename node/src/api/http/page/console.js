@@ -518,7 +518,7 @@ function mapLine(from, to, total) {
 
 // The verdicts of frames that were served. All others are reasons for dropping one.
 const FORWARDED = ["transmit", "deliver", "relayed", "held-released"];
-const ANSWERED = ["answered", "reset", "fragmentation-needed", "time-exceeded"];
+const REPLIED = ["replied", "reset", "fragmentation-needed", "time-exceeded"];
 // These frames count under another verdict too, or are not the cluster's.
 const NOT_PLOTTED = ["offloaded", "held", "host"];
 
@@ -528,13 +528,13 @@ function verdictSeries() {
   for (const [name, rate] of state.samples.flatMap((sample) => Object.entries(sample.verdicts))) {
     if (rate > 0) totals.set(name, (totals.get(name) ?? 0) + rate);
   }
-  [...FORWARDED, ...ANSWERED, ...NOT_PLOTTED].forEach((name) => totals.delete(name));
+  [...FORWARDED, ...REPLIED, ...NOT_PLOTTED].forEach((name) => totals.delete(name));
   const [first, second, ...rest] = [...totals.keys()].sort((a, b) => totals.get(b) - totals.get(a));
   const series = (name, tone, verdicts) =>
     ({ name, tone, read: (sample) => sum(verdicts.map((v) => sample.verdicts[v] ?? 0)) });
   return [
     series("forwarded", "accent", FORWARDED),
-    series("answered", "teal", ANSWERED),
+    series("replied", "teal", REPLIED),
     first && series(`dropped: ${first}`, "bad", [first]),
     second && series(`dropped: ${second}`, "warn", [second]),
     rest.length > 0 && series("dropped: other", "violet", rest),
