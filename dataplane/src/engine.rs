@@ -216,14 +216,9 @@ impl Engine {
         let lease = self.tx_queue.begin(now);
         self.forwarder.set_lease(lease, now, &mut self.tx_queue);
         self.take_control(now, answers);
-        if self.tx_queue.fan_out.is_some() {
-            // No other lane may overtake an announcement, or a packet that was held.
-            self.tx_queue.flush();
-        }
         self.traces.drop_ended();
         self.watch_ifaces(now);
         let mut decide = |iface, frame: Frame<'_>, waited| {
-            self.tx_queue.choose_lane(frame.bytes);
             // The core may change the bytes.
             let glimpse = self.traces.glimpse(frame.bytes);
             let verdict = self

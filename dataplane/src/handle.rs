@@ -17,7 +17,6 @@ use tracing::info;
 use crate::clock::{Clock, SystemClock};
 use crate::engine::{Answers, Arrived, Control, Ended, Engine, OpenPort, Opener, Snapshot};
 use crate::events::{self, Events};
-use crate::fan_out::FanOut;
 use crate::lease_cell::LeaseCell;
 use crate::local::hairpin_tun::HairpinTun;
 use crate::network::LinkState;
@@ -43,8 +42,6 @@ pub struct EngineConfig {
     pub port: PortKind,
     /// Who forwards established connections.
     pub offload: OffloadMode,
-    /// How many threads send, with the engine's own. Only the ring uses more than one.
-    pub threads: u8,
     /// Bounds of the forwarder.
     pub limits: Limits,
 }
@@ -282,9 +279,6 @@ fn assemble(
     );
     if let Some(gate) = &offload.kernel {
         lease.guard_with(Arc::clone(gate));
-    }
-    if config.threads > 1 {
-        tx_queue.fan_out = Some(FanOut::start(usize::from(config.threads) - 1)?);
     }
     tx_queue.gate = offload.kernel.clone();
     if offload.fast_path().is_some() {

@@ -9,7 +9,6 @@
 mod clock;
 mod engine;
 mod events;
-mod fan_out;
 mod firewall;
 mod handle;
 mod lease_cell;

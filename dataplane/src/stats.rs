@@ -55,13 +55,11 @@ pub enum Count {
     Batches,
     /// The kernel had no room for a rule: the engine goes on forwarding that connection.
     OffloadFull,
-    /// Frames that the engine gave to other threads to send.
-    FannedOut,
 }
 
 impl Count {
     /// All of them, each at its place.
-    pub const ALL: [Self; 18] = [
+    pub const ALL: [Self; 17] = [
         Self::Sent,
         Self::WithheldAtSend,
         Self::NoBuffers,
@@ -79,7 +77,6 @@ impl Count {
         Self::EventsFull,
         Self::Batches,
         Self::OffloadFull,
-        Self::FannedOut,
     ];
 
     /// The name in telemetry: kebab-case, never given to another.
@@ -102,7 +99,6 @@ impl Count {
             Self::EventsFull => "events-full",
             Self::Batches => "batches",
             Self::OffloadFull => "offload-full",
-            Self::FannedOut => "fanned-out",
         }
     }
 }

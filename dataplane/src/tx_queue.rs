@@ -4,8 +4,7 @@
 //! no longer covers at that moment is thrown away and counted, never kept for later.
 
 use std::io;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use dataplane_bpf::{Kernel, TX_MARK};
 use dataplane_core::{FlowKey, IfaceId, Lease, MacAddr, Sink, Uncut};
@@ -19,23 +18,15 @@ use tracing::warn;
 
 use crate::clock::Clock;
 use crate::events::{Event, EventSender};
-use crate::fan_out::FanOut;
 use crate::lease_cell::LeaseCell;
 use crate::local::local_delivery::LocalDelivery;
 use crate::port::{Outbox, Push, Sender};
 use crate::stats::{Count, Stats};
 
-/// The engine sends fewer frames than this sooner than another thread wakes up.
-const FAN_OUT_FRAMES_MIN: usize = 16;
-
 /// The core's [`Sink`].
 pub(crate) struct TxQueue {
     /// By interface.
     wires: Vec<Wire>,
-    /// Further threads that send. It is set before the first interface is added.
-    pub(crate) fan_out: Option<FanOut>,
-    /// Where frames are staged now.
-    lane: usize,
     /// The kernel's look at the lease, where there is one.
     pub(crate) gate: Option<Arc<Kernel>>,
     /// The way to the host's own stack, once the table has a server there or the host uses the VIPs.
@@ -62,8 +53,7 @@ struct Wire {
     marked: bool,
     /// The error that closed the port, for the engine to see after a flush.
     fault: Option<io::Error>,
-    /// By lane.
-    outboxes: Vec<Outbox>,
+    outbox: Outbox,
     /// Frames that the kernel took.
     sent: u64,
     /// Our own Ethernet address.
@@ -92,8 +82,6 @@ impl TxQueue {
     ) -> Self {
         Self {
             wires: Vec::new(),
-            fan_out: None,
-            lane: 0,
             gate: None,
             local_delivery: None,
             keeps_own: false,
@@ -113,10 +101,7 @@ impl TxQueue {
         self.wires.push(Wire {
             sender: Some(sender),
             own,
-            ..Wire::closed(
-                frame_len_max,
-                self.fan_out.as_ref().map_or(1, FanOut::lanes),
-            )
+            ..Wire::closed(frame_len_max)
         });
     }
 
@@ -198,45 +183,62 @@ impl TxQueue {
         self.staged = Staged::default();
     }
 
-    /// Stages what follows in the lane of this received frame.
-    pub(crate) fn choose_lane(&mut self, frame: &[u8]) {
-        if let Some(fan_out) = &self.fan_out {
-            self.lane = fan_out.lane(frame);
-        }
-    }
-
+    /// Sends or discards the frames that are staged for one interface.
     fn flush_wire(&mut self, wire: &mut Wire) {
         self.mark(wire);
-        let (tx_batch, outboxes) = (self.tx_batch(), &wire.outboxes);
-        let frames = || outboxes.iter().map(Outbox::len);
-        let (all, most) = (frames().sum::<usize>(), frames().max().unwrap_or(0));
-        match (&self.fan_out, &mut wire.sender) {
-            (Some(fan_out), Some(Sender::Ring(ring))) if all - most >= FAN_OUT_FRAMES_MIN => {
-                fan_out.run(&|lane| {
-                    tx_batch.send(&outboxes[lane], |outbox, from| {
-                        Some(ring.send(outbox, from))
-                    })
-                });
-                self.stats.add(Count::FannedOut, all - outboxes[0].len());
+        let mut next = 0;
+        while next < wire.outbox.len() {
+            let left = wire.outbox.len() - next;
+            let now = self.clock.now();
+            if !self.covered(now) {
+                self.stats.add(Count::WithheldAtSend, left);
+                self.announcement_withheld |= self.staged.gratuitous;
+                break;
             }
-            (_, sender) => {
-                for outbox in outboxes {
-                    tx_batch.send(outbox, |outbox, from| {
-                        Some(sender.as_mut()?.send(outbox, from))
-                    });
+            let Some(sender) = &mut wire.sender else {
+                self.stats.add(Count::NoPort, left);
+                break;
+            };
+            match sender.send(&wire.outbox, next) {
+                Ok(sent) => {
+                    // A port never reports zero frames sent; a loop that cannot end must not hang on that.
+                    next += sent.max(1);
+                    wire.sent += sent as u64;
+                    self.stats.add(Count::Sent, sent);
+                    if let Some(epoch) = self.authorised {
+                        let Staged {
+                            forwarded,
+                            gratuitous,
+                            ..
+                        } = self.staged;
+                        self.stats.note_send(epoch, now, forwarded, gratuitous);
+                    }
                 }
+                Err(error) => match Errno::from_io_error(&error) {
+                    // The kernel reports an error only for the first frame of a send: that one is lost, the next may pass.
+                    Some(Errno::NOBUFS) => {
+                        self.stats.add(Count::NoBuffers, 1);
+                        next += 1;
+                    }
+                    Some(Errno::MSGSIZE) => {
+                        self.stats.add(Count::FrameTooLong, 1);
+                        next += 1;
+                    }
+                    Some(Errno::INTR) => {}
+                    _ if error.kind() == io::ErrorKind::WouldBlock => {
+                        // Waiting would make the frames older than the lease that covers them.
+                        self.stats.add(Count::SendBufferFull, left);
+                        break;
+                    }
+                    _ => {
+                        self.stats.add(Count::SendFailed, left);
+                        wire.fault = Some(error);
+                        break;
+                    }
+                },
             }
         }
-        let TxBatch {
-            sent,
-            withheld,
-            fault,
-            ..
-        } = tx_batch;
-        self.announcement_withheld |= withheld.into_inner() && self.staged.gratuitous;
-        wire.sent += sent.into_inner();
-        wire.fault = fault.into_inner().or(wire.fault.take());
-        wire.outboxes.iter_mut().for_each(Outbox::clear);
+        wire.outbox.clear();
     }
 
     /// The same for what goes to the host's own stack. Each packet is a system call, so each has a look at the lease of its own.
@@ -247,7 +249,7 @@ impl TxQueue {
         let staged = local_delivery.outbox.len();
         for index in 0..staged {
             let now = self.clock.now();
-            if !self.tx_batch().covered(now) {
+            if !self.covered(now) {
                 self.stats.add(Count::WithheldAtSend, staged - index);
                 break;
             }
@@ -279,102 +281,12 @@ impl TxQueue {
         let Some(sender) = wire.sender.as_ref() else {
             return;
         };
-        if self.gate.is_none()
-            || wire.marked == permit
-            || wire.outboxes.iter().all(|outbox| outbox.len() == 0)
-        {
+        if self.gate.is_none() || wire.marked == permit || wire.outbox.len() == 0 {
             return;
         }
         match sender.set_mark(if permit { TX_MARK } else { 0 }) {
             Ok(()) => wire.marked = permit,
             Err(error) => wire.fault = Some(error),
-        }
-    }
-
-    fn tx_batch(&self) -> TxBatch<'_> {
-        TxBatch {
-            lease: &self.lease,
-            authorised: self.authorised,
-            staged: self.staged,
-            stats: &self.stats,
-            clock: &*self.clock,
-            sent: AtomicU64::new(0),
-            withheld: AtomicBool::new(false),
-            fault: OnceLock::new(),
-        }
-    }
-}
-
-/// What the threads share while they send the frames of one interface.
-struct TxBatch<'a> {
-    lease: &'a LeaseCell,
-    authorised: Option<Epoch>,
-    staged: Staged,
-    stats: &'a Stats,
-    clock: &'a dyn Clock,
-    sent: AtomicU64,
-    withheld: AtomicBool,
-    fault: OnceLock<io::Error>,
-}
-
-impl TxBatch<'_> {
-    /// Sends or throws away the frames of one lane. `port` returns `None` if it is closed.
-    fn send(
-        &self,
-        outbox: &Outbox,
-        mut port: impl FnMut(&Outbox, usize) -> Option<io::Result<usize>>,
-    ) {
-        let mut next = 0;
-        while next < outbox.len() {
-            let left = outbox.len() - next;
-            let now = self.clock.now();
-            if !self.covered(now) {
-                self.stats.add(Count::WithheldAtSend, left);
-                self.withheld.store(true, Ordering::Relaxed);
-                break;
-            }
-            let Some(result) = port(outbox, next) else {
-                self.stats.add(Count::NoPort, left);
-                break;
-            };
-            match result {
-                Ok(sent) => {
-                    // A port never reports zero frames sent; a loop that cannot end must not hang on that.
-                    next += sent.max(1);
-                    self.sent.fetch_add(sent as u64, Ordering::Relaxed);
-                    self.stats.add(Count::Sent, sent);
-                    if let Some(epoch) = self.authorised {
-                        self.stats.note_send(
-                            epoch,
-                            now,
-                            self.staged.forwarded,
-                            self.staged.gratuitous,
-                        );
-                    }
-                }
-                Err(error) => match Errno::from_io_error(&error) {
-                    // The kernel reports an error only for the first frame of a send: that one is lost, the next may pass.
-                    Some(Errno::NOBUFS) => {
-                        self.stats.add(Count::NoBuffers, 1);
-                        next += 1;
-                    }
-                    Some(Errno::MSGSIZE) => {
-                        self.stats.add(Count::FrameTooLong, 1);
-                        next += 1;
-                    }
-                    Some(Errno::INTR) => {}
-                    _ if error.kind() == io::ErrorKind::WouldBlock => {
-                        // Waiting would make the frames older than the lease that covers them.
-                        self.stats.add(Count::SendBufferFull, left);
-                        break;
-                    }
-                    _ => {
-                        self.stats.add(Count::SendFailed, left);
-                        self.fault.get_or_init(|| error);
-                        break;
-                    }
-                },
-            }
         }
     }
 
@@ -416,10 +328,10 @@ impl Sink for TxQueue {
         if !self.wires.get(at).is_some_and(has_device) {
             return false;
         }
-        let mut push = self.wires[at].outboxes[self.lane].push_uncut(head, body, uncut);
+        let mut push = self.wires[at].outbox.push_uncut(head, body, uncut);
         if push == Push::Full {
             self.flush();
-            push = self.wires[at].outboxes[self.lane].push_uncut(head, body, uncut);
+            push = self.wires[at].outbox.push_uncut(head, body, uncut);
         }
         self.staged.note(head, body);
         push == Push::Stored
@@ -482,9 +394,7 @@ impl TxQueue {
     fn push(&mut self, iface: IfaceId, head: &[u8], body: &[u8]) -> Push {
         let wire = self.wires.get_mut(usize::from(iface.0));
         // The core names no interface that there is not.
-        wire.map_or(Push::TooLong, |wire| {
-            wire.outboxes[self.lane].push(head, body)
-        })
+        wire.map_or(Push::TooLong, |wire| wire.outbox.push(head, body))
     }
 
     fn tell(&mut self, event: Event) -> bool {
@@ -496,12 +406,12 @@ impl TxQueue {
 
 impl Wire {
     /// Without a port.
-    fn closed(frame_len_max: usize, lanes: usize) -> Self {
+    fn closed(frame_len_max: usize) -> Self {
         Self {
             sender: None,
             marked: false,
             fault: None,
-            outboxes: (0..lanes).map(|_| Outbox::new(frame_len_max)).collect(),
+            outbox: Outbox::new(frame_len_max),
             sent: 0,
             own: MacAddr::ZERO,
             frame_len_max,
@@ -566,7 +476,7 @@ mod tests {
         let (events, receiver) = queue(1);
         let clock = Arc::new(SystemClock);
         let mut tx_queue = TxQueue::new(Arc::clone(&lease), events, Arc::clone(&stats), clock);
-        tx_queue.wires.push(Wire::closed(1518, 1));
+        tx_queue.wires.push(Wire::closed(1518));
         (tx_queue, lease, stats, receiver)
     }
 

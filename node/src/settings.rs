@@ -36,8 +36,6 @@ pub struct Settings {
     /// Who forwards the packets of established connections.
     #[serde(default, with = "Offload")]
     pub offload: OffloadMode,
-    /// How many threads send packets; one if it is not set.
-    pub threads: Option<std::num::NonZeroU8>,
     /// Where the other ATMs reach this one. Its port is used for all ATMs.
     #[serde(default = "default_peer_listen")]
     pub peer_listen: SocketAddr,

@@ -30,22 +30,6 @@ fn merged_sender(rig: &Rig) -> impl Fn() {
     }
 }
 
-pub(crate) fn threads(samples: &mut Samples) {
-    for threads in [1, 2] {
-        let rig = Rig::start_with(&format!("offload = \"off\"\nthreads = {threads}\n"), true);
-        let send = merged_sender(&rig);
-        let flows = Flows::none(&rig, TUNNEL);
-        let (before, begun) = (flows.arrived(), Instant::now());
-        send();
-        let rate = (flows.arrived() - before) / begun.elapsed().as_secs_f64();
-        samples.add(
-            "Packets a second from user space",
-            &format!("threads = {threads}"),
-            rate,
-        );
-    }
-}
-
 /// Floods the kernel's path and user space together.
 pub(crate) fn saturation(samples: &mut Samples) {
     const MINUTES: u64 = 10;

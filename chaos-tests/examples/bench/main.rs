@@ -67,8 +67,6 @@ enum Part {
     Million,
     /// How long the core keeps packets waiting with a million connections
     Calls,
-    /// User space with one thread and with two
-    Threads,
     /// Processor time of a small packet beside IPVS
     Ipvs,
     /// Memory while millions of connections come and go, measured once
@@ -110,7 +108,6 @@ fn main() -> ExitCode {
             (Part::Replicator, table::replicator),
             (Part::Million, table::million),
             (Part::Calls, table::calls),
-            (Part::Threads, load::threads),
             (Part::Trust, measure_trust),
         ] {
             if wants(part) {

@@ -101,7 +101,6 @@ impl Prepared {
         let address = own_address(&file, name, &host.addresses());
         let interfaces = settings.interfaces.iter();
         let config = EngineConfig {
-            threads: settings.threads.map_or(1, Into::into),
             ifaces: interfaces
                 .map(|interface| IfaceConfig {
                     interface: interface.clone(),

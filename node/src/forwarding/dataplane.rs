@@ -591,7 +591,6 @@ mod tests {
             let cable = cable();
             block_on(async {
                 let engine = EngineConfig {
-                    threads: 1,
                     offload: dataplane::OffloadMode::Auto,
                     ifaces: vec!["e0".into()],
                     port: PortKind::Ring,

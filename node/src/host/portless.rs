@@ -159,7 +159,6 @@ mod tests {
             ifaces: Vec::new(),
             port: PortKind::Ring,
             offload: OffloadMode::Off,
-            threads: 1,
             limits: Limits {
                 pending_max: 1,
                 connections_max: 50_000,

@@ -221,7 +221,6 @@ fn without_the_capability_it_says_so() {
 
 fn config(interface: &str) -> EngineConfig {
     EngineConfig {
-        threads: 1,
         offload: crate::OffloadMode::Auto,
         ifaces: vec![interface.into()],
         port: PortKind::Ring,

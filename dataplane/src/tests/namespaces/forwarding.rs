@@ -87,7 +87,6 @@ fn the_last_handle_ends_the_engine() {
     lab.on("atm", move || {
         let lease = std::sync::Arc::new(crate::LeaseCell::new());
         let config = crate::EngineConfig {
-            threads: 1,
             offload: crate::OffloadMode::Auto,
             ifaces: vec!["e0".into()],
             port: PortKind::Ring,

@@ -261,18 +261,8 @@ impl Router {
         method: ForwardingMethod,
         offload: OffloadMode,
     ) -> Self {
-        Self::start_threads(kind, method, offload, 1)
-    }
-
-    pub(crate) fn start_threads(
-        kind: PortKind,
-        method: ForwardingMethod,
-        offload: OffloadMode,
-        threads: u8,
-    ) -> Self {
         let lease = Arc::new(LeaseCell::new());
         let config = crate::EngineConfig {
-            threads,
             offload,
             ifaces: vec!["e0".into()],
             port: kind,

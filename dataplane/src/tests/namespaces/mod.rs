@@ -2,7 +2,6 @@
 
 mod decapsulate;
 mod failures;
-mod fan_out;
 mod firewall;
 mod forwarding;
 mod lab;
