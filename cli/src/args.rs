@@ -9,8 +9,8 @@ use std::time::Duration;
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::{Args as ClapArgs, Parser, Subcommand, ValueEnum, ValueHint};
 use clap_complete::Shell;
-use dataplane::MacAddr;
-use dataplane::offline::Own;
+use dataplane_core::MacAddr;
+use dataplane_replay::Own;
 use model::{BadPrefix, Prefix};
 use trust::Role;
 

@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use dataplane::offline::CaptureError;
+use dataplane_replay::CaptureError;
 
 use crate::endpoint::Endpoint;
 use crate::output;

@@ -15,11 +15,9 @@ mod lease_cell;
 mod local;
 mod multicast;
 pub mod network;
-pub mod offline;
 mod offload;
 mod port;
 mod stats;
-mod summary;
 #[cfg(test)]
 mod tests;
 mod trace;
@@ -42,6 +40,5 @@ pub use multicast::{GroupError, SolicitedNodes, solicited_node};
 pub use offload::OffloadMode;
 pub use port::{InterfaceError, Port, PortKind, ReceiveCounters, UnknownPort};
 pub use stats::{Count, Stats};
-pub use summary::Summary;
 pub use trace::{Decision, TRACES_MAX, Trace, TraceError, TraceFilter, Traced};
 pub use who_has::who_has;

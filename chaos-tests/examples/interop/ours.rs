@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use dataplane::IfaceId;
-use dataplane::offline::{Captured, Offline, Setup};
+use dataplane_replay::{Captured, Offline, Setup};
 
 use crate::cases::Case;
 use crate::traffic::{FIRST_FRAME, FRAME_INTERVAL};

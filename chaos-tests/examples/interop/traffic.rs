@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io::{self, BufWriter};
 use std::path::Path;
 
-use dataplane::offline::{CaptureWriter, Resolution};
+use dataplane_replay::{CaptureWriter, Resolution};
 use serde::{Deserialize, Serialize};
 
 /// Between the frames of a capture, nanoseconds, so that their order can be seen.

@@ -28,6 +28,7 @@ mod scheduler;
 mod service_table;
 mod sink;
 mod speaker;
+pub mod summary;
 mod table;
 mod tally;
 #[cfg(any(test, feature = "testing"))]

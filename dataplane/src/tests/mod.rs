@@ -2,4 +2,3 @@
 
 mod counters_docs;
 mod namespaces;
-mod offline;

@@ -9,13 +9,13 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use dataplane_core::summary::{self, Summary};
 use dataplane_core::{FlowLabels, Verdict};
 use model::Instant;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
 
 pub use self::filter::TraceFilter;
-use crate::summary::{self, Summary};
 use crate::wake;
 
 /// Traces at a time: each costs every frame a comparison, and nobody reads more.

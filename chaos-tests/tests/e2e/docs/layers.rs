@@ -20,6 +20,7 @@ const ALLOWED: [(&str, &[&str]); 17] = [
     ("dataplane-wire", &[]),
     ("dataplane-core", &["conf", "model", "dataplane-wire"]),
     ("dataplane-bpf", &[]),
+    ("dataplane-replay", &["dataplane-core", "conf", "model"]),
     (
         "dataplane",
         &["dataplane-bpf", "dataplane-core", "conf", "model"],
@@ -38,7 +39,15 @@ const ALLOWED: [(&str, &[&str]); 17] = [
     ),
     (
         "cli",
-        &["proto", "conf", "model", "dataplane", "trust", "import"],
+        &[
+            "proto",
+            "conf",
+            "model",
+            "dataplane-core",
+            "dataplane-replay",
+            "trust",
+            "import",
+        ],
     ),
     (
         "chaos-tests",
@@ -67,7 +76,7 @@ const ALLOWED: [(&str, &[&str]); 17] = [
 ];
 
 /// What a crate never reaches, directly or through others.
-const FORBIDDEN: [(&str, &[&str]); 3] = [
+const FORBIDDEN: [(&str, &[&str]); 4] = [
     (
         "model",
         &[
@@ -79,6 +88,7 @@ const FORBIDDEN: [(&str, &[&str]); 3] = [
         &["tokio", "openraft", "tonic", "pnet", "rustix", "rand"],
     ),
     ("dataplane", &["openraft", "tonic"]),
+    ("cli", &["aya", "rtnetlink", "pnet", "openraft"]),
 ];
 
 #[test]

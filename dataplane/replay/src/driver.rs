@@ -5,6 +5,7 @@ use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use dataplane_core::summary::Summary;
 use dataplane_core::{
     DropReason, Forwarder, ForwardingTable, Frame, IfaceId, Lease, Limits, MacAddr, Offload, Sink,
     Verdict,
@@ -16,11 +17,10 @@ use model::ids::{Epoch, ServerId};
 use model::state::State;
 use model::sticky::StickyKey;
 
-use super::capture::Captured;
-use super::network::Network;
-use super::setup::{self, Setup, SetupError};
-use super::vlan;
-use crate::Summary;
+use crate::capture::Captured;
+use crate::network::Network;
+use crate::setup::{self, Setup, SetupError};
+use crate::vlan;
 
 /// How long before the first frame the ATM gets its table, so that all next hops are known by then: they are asked
 /// for at 6,400 a second, and a table has at most 65,535.

@@ -4,7 +4,7 @@
 use std::fmt::Write;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use dataplane_core::MacAddr;
+use crate::MacAddr;
 
 /// Extension headers that are looked behind: more than any sane packet has.
 const EXTENSIONS_MAX: usize = 8;
@@ -172,7 +172,7 @@ impl Summary {
 
 /// Between whom a frame is: source and destination of its packet. An ARP packet or a neighbour solicitation or
 /// advertisement is to the address it asks for or tells of. Costs a few loads: for every frame while somebody looks.
-pub(crate) fn ends(frame: &[u8]) -> Option<(IpAddr, IpAddr)> {
+pub fn ends(frame: &[u8]) -> Option<(IpAddr, IpAddr)> {
     let mut at = 12;
     // No sane frame has more than two VLAN tags (IEEE 802.1ad).
     for _tag in 0..3 {

@@ -13,7 +13,7 @@ const VLAN: u16 = 0x0fff;
 
 /// What an interface gets of a frame that comes in below it; `None`: it is another interface's. `vlan`: the interface is that of a VLAN
 /// (`eth0.5`); without one it is the one below, which gets what has no tag or a mere priority.
-pub(super) fn received(frame: &mut [u8], vlan: Option<u16>) -> Option<&mut [u8]> {
+pub(crate) fn received(frame: &mut [u8], vlan: Option<u16>) -> Option<&mut [u8]> {
     let Some((kind, tag)) = tag(frame) else {
         return vlan.is_none().then_some(frame);
     };
@@ -29,7 +29,7 @@ pub(super) fn received(frame: &mut [u8], vlan: Option<u16>) -> Option<&mut [u8]>
 }
 
 /// What goes out below the interface for a frame that it sends.
-pub(super) fn sent(frame: &[u8], vlan: Option<u16>) -> Cow<'_, [u8]> {
+pub(crate) fn sent(frame: &[u8], vlan: Option<u16>) -> Cow<'_, [u8]> {
     let (Some(vlan), Some((addresses, rest))) = (vlan, frame.split_at_checked(ADDRESSES)) else {
         return Cow::Borrowed(frame);
     };

@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::offline::{Capture, CaptureWriter, Offline, Resolution, Setup};
-use crate::{IfaceId, Summary};
+use dataplane_core::IfaceId;
+use dataplane_core::summary::Summary;
+
+use crate::{Capture, CaptureWriter, Offline, Resolution, Setup};
 
 const CONF: &str = "\
 Services

@@ -20,18 +20,18 @@ const HOP_LIMIT: u8 = 255;
 
 /// Which Ethernet address each host has.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Network {
+pub(crate) struct Network {
     given: BTreeMap<IpAddr, MacAddr>,
 }
 
 impl Network {
     /// All hosts follow the rule of [`mac`](Self::mac) but those that are `given`.
-    pub(super) const fn new(given: BTreeMap<IpAddr, MacAddr>) -> Self {
+    pub(crate) const fn new(given: BTreeMap<IpAddr, MacAddr>) -> Self {
         Self { given }
     }
 
     /// 02:00 (locally administered), then the IPv4 address or the last four bytes of the IPv6 address.
-    pub(super) fn mac(&self, host: IpAddr) -> MacAddr {
+    pub(crate) fn mac(&self, host: IpAddr) -> MacAddr {
         if let Some(mac) = self.given.get(&host) {
             return *mac;
         }
@@ -47,7 +47,7 @@ impl Network {
 
     /// The answer of the host that `frame` asks for; `None`: it is no question. An announcement is none, and neither is
     /// the question whether an address is taken.
-    pub(super) fn answer(&self, frame: &[u8]) -> Option<Vec<u8>> {
+    pub(crate) fn answer(&self, frame: &[u8]) -> Option<Vec<u8>> {
         let (header, packet) = frame.split_first_chunk::<14>()?;
         let asker = MacAddr(*header[6..].first_chunk()?);
         match [header[12], header[13]] {
@@ -58,7 +58,7 @@ impl Network {
     }
 
     /// Whether somebody is asked for its Ethernet address.
-    pub(super) fn is_question(frame: &[u8]) -> bool {
+    pub(crate) fn is_question(frame: &[u8]) -> bool {
         Self::default().answer(frame).is_some()
     }
 

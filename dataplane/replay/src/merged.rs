@@ -4,7 +4,7 @@ use std::io::Read;
 
 use dataplane_core::IfaceId;
 
-use super::capture::{Capture, CaptureError, Captured, Resolution};
+use crate::capture::{Capture, CaptureError, Captured, Resolution};
 
 /// One capture for each interface. Keeps one frame of each in memory.
 #[derive(Debug)]

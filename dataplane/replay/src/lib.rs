@@ -9,6 +9,8 @@ mod driver;
 mod merged;
 mod network;
 mod setup;
+#[cfg(test)]
+mod tests;
 mod vlan;
 
 pub use capture::{Capture, CaptureError, CaptureWriter, Captured, Resolution};

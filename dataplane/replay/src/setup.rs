@@ -14,7 +14,7 @@ use model::command::{Command, Control, Refusal, Response};
 use model::ids::{Epoch, NodeId};
 use model::state::State;
 
-use super::network::Network;
+use crate::network::Network;
 
 /// MTU of Ethernet (RFC 894).
 const MTU: u16 = 1500;
@@ -106,7 +106,7 @@ pub enum SetupError {
 }
 
 /// The state of a cluster of one that has taken the configuration and made its ATM the active one.
-pub(super) fn replicated(
+pub(crate) fn replicated(
     source: String,
     hosts: BTreeMap<String, IpAddr>,
 ) -> Result<(State, Epoch), SetupError> {
@@ -139,15 +139,15 @@ pub(super) fn replicated(
 }
 
 /// An interface of the ATM.
-pub(super) struct Side {
-    pub(super) interface: Interface,
+pub(crate) struct Side {
+    pub(crate) interface: Interface,
     /// The address that gives the Ethernet address.
-    pub(super) own: IpAddr,
+    pub(crate) own: IpAddr,
     networks: Vec<Prefix>,
 }
 
 /// The interfaces of the ATM, with its own addresses there.
-pub(super) fn sides(
+pub(crate) fn sides(
     interfaces: &[String],
     own: &[Own],
     mtu: Option<u16>,
@@ -244,7 +244,7 @@ fn side(
 
 /// By which interface an address is reached: that whose network it is in; for a VIP, that which the configuration names; else the
 /// first. Servers behind a router are taken to be their own next hops: there is no routing table to ask.
-pub(super) fn next_hop(interfaces: &[String], sides: &[Side], state: &State) -> NextHop {
+pub(crate) fn next_hop(interfaces: &[String], sides: &[Side], state: &State) -> NextHop {
     let mut places = Vec::new();
     for (iface, side) in (0..).map(IfaceId).zip(sides) {
         places.extend(side.networks.iter().map(|network| (*network, iface)));
@@ -266,7 +266,7 @@ pub(super) fn next_hop(interfaces: &[String], sides: &[Side], state: &State) -> 
     })
 }
 
-pub(super) fn is_virtual(state: &State, address: IpAddr) -> bool {
+pub(crate) fn is_virtual(state: &State, address: IpAddr) -> bool {
     state.services().values().any(|entry| entry.vip == address)
 }
 
