@@ -182,10 +182,9 @@ bench: tools clang
 	cargo build --release --workspace --bin atmd --bin atmctl --example bench --example atmd-loaded
 	$(or $(CARGO_TARGET_DIR),target)/release/examples/bench $(or $(BENCH),--write docs/PERFORMANCE.md)
 
-# One decision, then both packet ports. make bench-engine JSON=decide.json writes the first table as JSON, too.
-bench-engine: tools
+# The time of one forwarding decision. JSON=decide.json also writes the table as JSON.
+bench-engine:
 	cargo bench -p dataplane-core --features testing --bench decide -- $(if $(JSON),--json $(abspath $(JSON)))
-	cargo bench -p dataplane --bench forward
 
 # Failover beside keepalived, conntrackd and ucarp; goes on where it was interrupted. BENCH='--trials 5 --time-limit 30m'
 bench-failover: tools peers
