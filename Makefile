@@ -18,7 +18,7 @@ DEB_VERSION = 3.7.0
 DEB_DIR = $(abspath $(or $(CARGO_TARGET_DIR),target))/cargo-deb-$(DEB_VERSION)
 # What the core's tests emit.
 CAPTURES = $(abspath $(or $(CARGO_TARGET_DIR),target))/captures
-# What .ci/debian-kernel needs.
+# What chaos-tests/guest/run needs.
 QEMU = qemu-system-x86_64:qemu-system-x86 busybox:busybox-static depmod:kmod
 SEED ?= 1
 SEEDS ?= 100
@@ -199,7 +199,7 @@ interop: tools kernel
 # What depends on the kernel, under Debian's own in qemu: filters without tcx, VLANs, bonds and IPIP.
 debian-kernel: tools build
 	$(call install,$(QEMU))
-	.ci/debian-kernel "$$(cargo test --workspace --no-run --test namespaces --test kinds_of_ifaces --test failover_restart 2>&1 | \
+	chaos-tests/guest/run "$$(cargo test --workspace --no-run --test namespaces --test kinds_of_ifaces --test failover_restart 2>&1 | \
 	  sed -n 's/.*Executable.*(\(.*\))/\1/p' | grep . || echo false)"
 
 # Ten minutes of every kind of fault, mixed, then the judgement. For another time or seed: make chaos TIME=8h SEED=4711

@@ -19,7 +19,7 @@ pub(crate) fn compare(rounds: u8, samples: &mut Samples) {
     let bench = std::env::current_exe().unwrap().display().to_string();
     // Its default of 4096 buckets is too small for so many flows.
     let script = format!("modprobe ip_vs conn_tab_bits=20; {bench} --in-guest --rounds {rounds}");
-    let output = Command::new(".ci/debian-kernel")
+    let output = Command::new("chaos-tests/guest/run")
         .arg(script)
         .output()
         .unwrap();
