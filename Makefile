@@ -196,6 +196,13 @@ interop: tools kernel
 	cargo build --workspace --bins --example interop
 	$(INTEROP) || [ $$? = 69 ]
 
+# Records again what Debian's IPVS does with the frames of tests/e2e/forwarding/ipvs.rs.
+IPVS_FIXTURES = chaos-tests/tests/e2e/forwarding/ipvs
+.PHONY: ipvs-fixtures
+ipvs-fixtures: tools
+	$(call install,$(QEMU) ipvsadm:ipvsadm $(PYTHON_LIB)/scapy:python3-scapy)
+	chaos-tests/guest/run '/usr/bin/python3 chaos-tests/guest/record_ipvs.py $(IPVS_FIXTURES)' $(IPVS_FIXTURES)
+
 # What depends on the kernel, under Debian's own in qemu: filters without tcx, VLANs, bonds and IPIP.
 debian-kernel: tools build
 	$(call install,$(QEMU))

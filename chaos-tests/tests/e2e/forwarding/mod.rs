@@ -4,6 +4,7 @@ mod atm_is_server;
 mod failover;
 mod hairpin;
 mod interface_kinds;
+mod ipvs;
 mod methods;
 mod path_mtu;
 mod stale_neighbours;
