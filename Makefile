@@ -3,7 +3,6 @@
 LAB = $(or $(CARGO_TARGET_DIR),target)/debug/lab
 CHAOS = $(or $(CARGO_TARGET_DIR),target)/debug/chaos
 SIM_NODE = $(or $(CARGO_TARGET_DIR),target)/debug/sim-node
-INTEROP = $(or $(CARGO_TARGET_DIR),target)/debug/examples/interop
 
 # Checks the contracts in proto/.
 BUF_VERSION = 1.76.0
@@ -23,7 +22,7 @@ QEMU = qemu-system-x86_64:qemu-system-x86 busybox:busybox-static depmod:kmod
 SEED ?= 1
 SEEDS ?= 100
 
-.PHONY: demo build test gate lint bpf bpf-check clang deny contracts release-api buf instructions fresh bench bench-engine bench-failover chaos bugs hunters sim-node tools peers dns ftp mail-packages interop kernel debian-kernel
+.PHONY: demo build test gate lint bpf bpf-check clang deny contracts release-api buf instructions fresh bench bench-engine bench-failover chaos bugs hunters sim-node tools peers dns ftp mail-packages debian-kernel
 
 # Installs the missing ones of PROGRAM:PACKAGE pairs as root; says so where it may not or cannot.
 define install
@@ -191,11 +190,6 @@ bench-failover: tools peers
 	cargo build --workspace --bins
 	$(CHAOS) bench-failover --write-docs $(BENCH)
 
-# A kernel that is not ours: IPVS beside us, and servers whose kernel opens our tunnels. Skipped where it cannot be had.
-interop: tools kernel
-	cargo build --workspace --bins --example interop
-	$(INTEROP) || [ $$? = 69 ]
-
 # Records again what Debian's IPVS does with the frames of tests/e2e/forwarding/ipvs.rs.
 IPVS_FIXTURES = chaos-tests/tests/e2e/forwarding/ipvs
 .PHONY: ipvs-fixtures
@@ -245,7 +239,3 @@ mail-packages:
 # The routers to compare with. What cannot be had is skipped, by name.
 peers:
 	$(call install,keepalived:keepalived ucarp:ucarp conntrackd:conntrackd conntrack:conntrack)
-
-# user-mode-linux and what is run in it. `interop` says what it lacks.
-kernel:
-	$(call install,linux.uml:user-mode-linux modprobe:kmod ipvsadm:ipvsadm)

@@ -12,7 +12,7 @@ use super::record::{Record, boot_id, registered};
 
 /// How long killed processes may take to go: SIGKILL ends one as soon as it leaves the kernel, and the first process of a machine ends
 /// last of all that ran there. Where one of them was the last that used a mounted NFS, it takes the client's leave of the NFS server
-/// with it: some 50 s in user-mode-linux.
+/// with it: about 50 s.
 const DEATH_WAIT: Duration = Duration::from_secs(180);
 
 /// Between two looks at dying processes.
