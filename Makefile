@@ -17,12 +17,12 @@ DEB_VERSION = 3.7.0
 DEB_DIR = $(abspath $(or $(CARGO_TARGET_DIR),target))/cargo-deb-$(DEB_VERSION)
 # What the core's tests emit.
 CAPTURES = $(abspath $(or $(CARGO_TARGET_DIR),target))/captures
-# What chaos-tests/guest/run needs.
+# The packages that chaos-tests/guest/run needs.
 QEMU = qemu-system-x86_64:qemu-system-x86 busybox:busybox-static depmod:kmod
 SEED ?= 1
 SEEDS ?= 100
 
-.PHONY: demo build test gate lint bpf bpf-check clang deny contracts release-api buf instructions fresh bench bench-engine bench-failover chaos bugs hunters sim-node tools peers dns ftp mail-packages debian-kernel
+.PHONY: demo build test gate lint bpf bpf-check clang deny contracts release-api buf instructions fresh bench bench-engine bench-failover chaos bugs hunters sim-node tools peers dns ftp mail-packages test-guest
 
 # Installs the missing ones of PROGRAM:PACKAGE pairs as root; says so where it may not or cannot.
 define install
@@ -197,11 +197,14 @@ ipvs-fixtures: tools
 	$(call install,$(QEMU) ipvsadm:ipvsadm $(PYTHON_LIB)/scapy:python3-scapy)
 	chaos-tests/guest/run '/usr/bin/python3 chaos-tests/guest/record_ipvs.py $(IPVS_FIXTURES)' $(IPVS_FIXTURES)
 
-# What depends on the kernel, under Debian's own in qemu: filters without tcx, VLANs, bonds and IPIP.
-debian-kernel: tools build
-	$(call install,$(QEMU))
-	chaos-tests/guest/run "$$(cargo test --workspace --no-run --test namespaces --test kinds_of_ifaces --test failover_restart 2>&1 | \
-	  sed -n 's/.*Executable.*(\(.*\))/\1/p' | grep . || echo false)"
+# The tests that depend on the kernel, under Debian's own in qemu: filters without tcx, VLANs, bonds,
+# tunnel devices, and the mail tutorial with NFS. GUEST_TESTS=FILTER runs others.
+GUEST_TESTS ?= dataplane:: interface_kinds:: operations::restart:: the_kernel_of_a_server_decapsulates \
+  the_printed_commands_open_the_kernels_tunnel an_atm_becomes_a_server_as_well
+test-guest: tools mail-packages build
+	$(call install,$(QEMU) exportfs:nfs-kernel-server)
+	e2e=$$(cargo test --workspace --no-run --test e2e 2>&1 | sed -n 's/.*Executable.*(\(.*\))/\1/p' | grep .) && \
+	  chaos-tests/guest/run "modprobe -a nfsd nfsv4; $$e2e --include-ignored --test-threads 1 $(GUEST_TESTS)"
 
 # Ten minutes of every kind of fault, mixed, then the judgement. For another time or seed: make chaos TIME=8h SEED=4711
 chaos: tools

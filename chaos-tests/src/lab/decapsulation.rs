@@ -23,7 +23,8 @@ pub fn require_decapsulation() -> Result<(), NoDecapsulation> {
     }
 }
 
-fn kernel_has_ipip() -> bool {
+/// Returns whether the kernel can create IPIP devices.
+pub fn kernel_has_ipip() -> bool {
     // A namespace of its own: the attempt leaves nothing behind.
     Command::new("unshare")
         .args(["-n", "ip", "link", "add", "probe", "type", "ipip"])

@@ -38,7 +38,7 @@ mod testing;
 
 pub use builder::Builder;
 pub use configuration::{note, read_configuration, with_note};
-pub use decapsulation::{NoDecapsulation, require_decapsulation};
+pub use decapsulation::{NoDecapsulation, kernel_has_ipip, require_decapsulation};
 pub use default_conf::{ATMS_MAX, LINES_PORT, NETWORKS_MAX, SERVERS_MAX, default_configuration};
 pub use error::{LabError, PlanError, with_causes};
 pub use fault::Fault;

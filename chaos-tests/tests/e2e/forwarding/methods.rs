@@ -3,9 +3,10 @@
 //! connection. Rows and checks are in `chaos_tests::forwarding`; one cluster runs at a time.
 
 use chaos_tests::forwarding::{
-    CONVERSATION, DNS, FALL_SILENT, FTP, HTTP, LIFE, Method, Path, Scenario, UDP, run,
+    CONVERSATION, Check, DNS, FALL_SILENT, FTP, HTTP, LIFE, Method, Path, Rig, Scenario, UDP, Vips,
+    run,
 };
-use chaos_tests::lab::ready;
+use chaos_tests::lab::{kernel_has_ipip, ready, skipped};
 
 fn alone(method: Method) -> impl Fn(&Scenario) -> bool {
     move |row| row.path == Path::Flat && row.servers == [method, method]
@@ -61,4 +62,49 @@ fn servers_on_a_network_of_their_own_serve_every_client() {
 #[test]
 fn servers_behind_a_router_serve_every_client() {
     holds(|row| row.path == Path::ServerRouter);
+}
+
+/// Linux is the second opinion on our encapsulation, for IPv4 and IPv6 in IPv4 and IPv6.
+#[test]
+fn the_kernel_of_a_server_decapsulates_every_tunnel() {
+    if !ready() {
+        return;
+    }
+    if !kernel_has_ipip() {
+        return skipped("this kernel has no ipip devices: make test-guest");
+    }
+    let counted: (&str, Check) = ("kernel devices", kernel_devices_received_packets);
+    let wanted = |row: &Scenario| alone(Method::Tunnel)(row) && row.vips != Vips::Both;
+    run(wanted, &[HTTP[0], HTTP[1], counted]);
+}
+
+fn kernel_devices_received_packets(rig: &Rig) -> Result<Option<String>, String> {
+    for host in rig
+        .cluster()
+        .lab()
+        .hosts()
+        .iter()
+        .filter(|host| host.is_server())
+    {
+        let links = host
+            .said(["ip", "-json", "-details", "-statistics", "link"])
+            .unwrap();
+        let is_busy_tunnel = |link: &serde_json::Value| {
+            matches!(
+                link["linkinfo"]["info_kind"].as_str(),
+                Some("ipip" | "sit" | "ip6tnl")
+            ) && link["stats64"]["rx"]["packets"].as_u64() > Some(0)
+        };
+        if !serde_json::from_str::<Vec<_>>(&links)
+            .unwrap()
+            .iter()
+            .any(is_busy_tunnel)
+        {
+            return Err(format!(
+                "no tunnel of {} received a packet: {links}",
+                host.name()
+            ));
+        }
+    }
+    Ok(None)
 }

@@ -66,6 +66,10 @@ fn play_mail(part: Option<&str>) {
     if can_play() {
         let lab = machines::start(part).unwrap();
         play(&lab, &blocks(MAIL).unwrap(), part);
+        // An NFS client that outlives its server takes a minute to unmount.
+        for client in ["atm1", "serv1", "serv2", "serv3"] {
+            lab.power_off(client).unwrap();
+        }
     }
 }
 

@@ -26,6 +26,18 @@ start() {
         postfix start </dev/null >/var/log/postfix.start 2>&1
         return
     fi
+    if [ "$unit" = nfs-kernel-server ]; then
+        # NFSv4 serves the path from / down to each export, and cannot serve this machine's overlay.
+        mkdir -p /run/nfs-root/srv/mail
+        mount --bind /srv/mail /run/nfs-root/srv/mail
+        printf '[exports]\nrootdir = /run/nfs-root\n' >/etc/nfs.conf
+        mount -t nfsd nfsd /proc/fs/nfsd
+        exportfs -r
+        rpc.mountd --no-nfs-version 3 </dev/null >/var/log/mountd.start 2>&1
+        # No file can be opened during the grace period, which is 90 s by default.
+        rpc.nfsd --no-nfs-version 3 --grace-time 10 --lease-time 10
+        return
+    fi
     command=$(sed -n 's/^ExecStart=//p' "$file")
     # shellcheck disable=SC2086 # words, as systemd has them
     setsid $command </dev/null >>"/var/log/$unit.stand-in.log" 2>&1 &
