@@ -7,7 +7,7 @@ use std::path::Path;
 use cargo_metadata::{DependencyKind, Metadata, MetadataCommand, Package};
 
 /// Dependencies inside the workspace. A crate that is not listed here has no place in the layers yet.
-const ALLOWED: [(&str, &[&str]); 17] = [
+const ALLOWED: &[(&str, &[&str])] = &[
     ("faulty-disk", &[]),
     ("faulty-clock", &[]),
     ("agents", &[]),
@@ -94,7 +94,7 @@ const FORBIDDEN: [(&str, &[&str]); 4] = [
 #[test]
 fn crates_depend_only_downwards() {
     let metadata = metadata();
-    let allowed: BTreeMap<_, _> = ALLOWED.into_iter().collect();
+    let allowed: BTreeMap<_, _> = ALLOWED.iter().copied().collect();
     let members: BTreeSet<&str> = metadata
         .workspace_packages()
         .iter()
