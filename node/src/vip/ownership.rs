@@ -1,4 +1,4 @@
-//! The hands of [`model::ownership`]: follows Raft, does what the rules say next, and tells them what came of it.
+//! The hands of [`model::failover`]: follows Raft, does what the rules say next, and tells them what came of it.
 //!
 //! Invariant: nothing is decided here. One step at a time: the next is asked for when the last is done.
 
@@ -9,10 +9,10 @@ use std::time::Duration;
 use dataplane::Clock;
 use model::Instant;
 use model::command::{Command, Control, Response};
+use model::failover::{Action, Done, Failover as Rules, Member, Seen, Why};
+pub(crate) use model::failover::{SwitchedOver, SwitchoverError, Timeline};
 use model::health::EventKind;
 use model::ids::{ConfigNumber, Epoch, NodeId};
-use model::ownership::{Action, Done, Failover as Rules, Member, Seen, Why};
-pub(crate) use model::ownership::{SwitchedOver, SwitchoverError, Timeline};
 use model::planted::{self, Bug};
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Instant as _, ServerState};

@@ -1,7 +1,7 @@
 //! Tests that span several modules.
 
+mod failover_rules;
 mod health;
 mod lease_simulation;
-mod ownership_rules;
 mod state_properties;
 mod stored_bytes;

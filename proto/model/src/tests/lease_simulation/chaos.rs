@@ -1,7 +1,7 @@
 //! What goes wrong, and what operators do meanwhile.
 
 use crate::Instant;
-use crate::ownership::Member;
+use crate::failover::Member;
 
 use super::clock::{MS, True};
 use super::event::{Event, Message};

@@ -5,8 +5,8 @@ use std::collections::BinaryHeap;
 use std::time::Duration;
 
 use crate::Instant;
+use crate::failover::Done;
 use crate::lease::Term;
-use crate::ownership::Done;
 
 use super::clock::True;
 use super::raft::{Append, Set, VoteRequest, What};

@@ -1,12 +1,12 @@
-//! From winning to speaking, and from speaking to silence: the hands of [`crate::ownership`], as the daemon's tasks are.
+//! From winning to speaking, and from speaking to silence: the hands of [`crate::failover`], as the daemon's tasks are.
 
 use std::time::Duration;
 
 use crate::Instant;
 use crate::command::{Control, Response};
+use crate::failover::{Action, Done};
 use crate::ids::Epoch;
 use crate::lease::Term;
-use crate::ownership::{Action, Done};
 
 use super::clock::{MS, True};
 use super::event::{Event, Later, Message};

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use crate::Instant;
 use crate::command::Response;
+use crate::failover::{Failover, Seen};
 use crate::ids::Epoch;
 use crate::lease::Term;
-use crate::ownership::{Failover, Seen};
 use crate::state::State;
 
 use super::chance::Chance;

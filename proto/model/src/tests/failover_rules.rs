@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use crate::Instant;
 use crate::command::{Control, Refusal, Response};
+use crate::failover::{Action, Done, Failover, Member, Seen, SwitchoverError, Why};
 use crate::ids::{Epoch, NodeId};
-use crate::ownership::{Action, Done, Failover, Member, Seen, SwitchoverError, Why};
 
 const LEASE: Duration = Duration::from_millis(270);
 const TERM: u64 = 7;
