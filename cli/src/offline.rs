@@ -47,7 +47,7 @@ pub(crate) fn check_with_hosts(
     Ok((file, needed))
 }
 
-fn check_by_itself(path: &Path) -> Result<(Checked, conf::Checked), Failure> {
+fn check_by_itself(path: &Path) -> Result<(Checked, conf::CheckedFile), Failure> {
     let bytes = read(path).map_err(|source| Failure::File {
         path: path.to_owned(),
         source,

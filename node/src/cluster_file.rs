@@ -100,7 +100,7 @@ impl ClusterFile {
     async fn finish(
         name: &str,
         source: String,
-        checked: conf::Checked,
+        checked: conf::CheckedFile,
     ) -> Result<(Self, Vec<Diagnostic>), ClusterFileError> {
         let invalid = |errors: Vec<Diagnostic>, source: &str| {
             let rendered = conf::render(&errors, name, source, false);
@@ -193,7 +193,7 @@ impl ClusterFile {
             let address = self.address(host);
             address.is_some_and(|address| own.addresses.contains(&address))
         };
-        let atm = atms().find(|host| own.is(host, self.address(host)));
+        let atm = atms().find(|host| own.matches(host, self.address(host)));
         let servers = || self.config.servers.iter();
         let server = own.server(&self.resolved());
         let (atm, server) = match (atm, server) {
@@ -219,7 +219,7 @@ pub(crate) struct Part {
 
 /// By what a host may be called; `given` is the name in atmd.toml.
 pub(crate) fn own_names(host: &dyn Host, given: Option<&str>) -> Names {
-    Names::of_host(given, &host.name(), host.addresses())
+    Names::from_host(given, &host.name(), host.addresses())
 }
 
 /// Where an ATM's Peer service is.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 
-use model::server::{Method, Names, Resolved, ServerPart, Setup, senders};
+use model::server::{Method, Names, Resolved, ServerPart, SetupScript, senders};
 use proto::admin::v1;
 
 use super::{CHANGE_TIMEOUT, order, status};
@@ -95,7 +95,7 @@ fn setup(global: &Global, arguments: &ServerSetup) -> Result<(), Failure> {
         Method::Tunnel => senders(&known, part.address).unwrap_or_default(),
         Method::Direct | Method::Nat => Vec::new(),
     };
-    let setup = Setup {
+    let setup = SetupScript {
         part: &part,
         senders: &accepted,
         interface: &arguments.interface,
@@ -120,7 +120,7 @@ fn part(file: &Resolved<'_>, given: Option<&str>) -> Result<ServerPart, Failure>
     let names = names(given);
     let found = names
         .server(file)
-        .and_then(|line| ServerPart::of(file, &line.name));
+        .and_then(|line| ServerPart::from_config(file, &line.name));
     found.ok_or_else(|| {
         let servers = file.config.servers.iter();
         let servers: Vec<&str> = servers.map(|server| server.name.as_str()).collect();
@@ -138,5 +138,5 @@ fn part(file: &Resolved<'_>, given: Option<&str>) -> Result<ServerPart, Failure>
 /// What a host is called where atmd would not be told. Its addresses are left out: the commands are often for another host.
 fn names(given: Option<&str>) -> Names {
     let host = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-    Names::of_host(given, host.trim(), Vec::new())
+    Names::from_host(given, host.trim(), Vec::new())
 }

@@ -7,8 +7,8 @@ use futures_util::future::join_all;
 use model::command::{Command, Control, Refusal, Response as Outcome};
 use model::health::EventKind;
 use model::ids::ConfigNumber;
-use model::members::{PeerAddr, changes};
-use model::state::Bar;
+use model::members::{PeerAddr, describe_changes};
+use model::state::Ineligibility;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, RaftError};
 use openraft::raft::Precondition;
@@ -90,7 +90,7 @@ impl Cluster {
                     | SwitchoverError::AlreadyActive(_)
                     | SwitchoverError::Unreachable(_)
                     | SwitchoverError::Behind(..)
-                    | SwitchoverError::Barred(..)
+                    | SwitchoverError::Ineligible(..)
                     | SwitchoverError::NoSuccessor => Code::FailedPrecondition,
                     SwitchoverError::Lost(_) | SwitchoverError::NotCommitted(_) => Code::Aborted,
                 },
@@ -134,8 +134,10 @@ impl Cluster {
             ));
         }
         let was_witness = |peer_addr: &PeerAddr| {
-            let bar = self.machine.read(|state| state.bars(&peer_addr.name));
-            bar == Some(Bar::Witness) && !file.has_witness(&peer_addr.name)
+            let bar = self
+                .machine
+                .read(|state| state.ineligibility(&peer_addr.name));
+            bar == Some(Ineligibility::Witness) && !file.has_witness(&peer_addr.name)
         };
         let all = peer_addrs_of(file.atms(), self.port).into_iter();
         warnings.extend(all.filter(was_witness).map(|peer_addr| {
@@ -160,7 +162,7 @@ impl Cluster {
         });
         let before: Vec<PeerAddr> = before.collect();
         let after = peer_addrs_of(file.atms(), self.port);
-        let members = changes(&before, &after);
+        let members = describe_changes(&before, &after);
         if !members.is_empty() && request.confirm_within_ms > 0 {
             let why = "a change of the ATMs cannot be reverted for certain: apply it on its own, with no time to confirm";
             return Err(Status::failed_precondition(why));

@@ -91,7 +91,9 @@ impl Cluster {
 
     /// Says why this ATM cannot serve clients, unless it is not meant to.
     pub(crate) fn fault(&self) -> Option<String> {
-        let bar = self.machine.read(|state| state.bars(&self.local_node.name));
+        let bar = self
+            .machine
+            .read(|state| state.ineligibility(&self.local_node.name));
         self.local_node
             .readiness
             .unfit()

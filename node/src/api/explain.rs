@@ -8,7 +8,7 @@ use std::time::Duration;
 use conf::Agent;
 use dataplane_core::{MacAddr, ServiceCount, Verdict};
 use model::ids::{ServerId, VirtualServiceId};
-use model::server::GONE;
+use model::server::AGENT_GONE_REASON;
 use model::state::State;
 use proto::admin::v1;
 use proto::admin::v1::server_fact::Effect;
@@ -184,9 +184,11 @@ fn about_server(
             ),
         });
     }
-    let is_gone = |down: &v1::Finding| down.reason.starts_with(GONE);
+    let is_gone = |down: &v1::Finding| down.reason.starts_with(AGENT_GONE_REASON);
     let (effect, text) = match &server.report {
-        _ if server.down.as_ref().is_some_and(is_gone) => (Effect::Hinders, GONE.to_owned()),
+        _ if server.down.as_ref().is_some_and(is_gone) => {
+            (Effect::Hinders, AGENT_GONE_REASON.to_owned())
+        }
         None => (
             Effect::None,
             "none on the server reports; see `atmctl server setup`".to_owned(),

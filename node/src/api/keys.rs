@@ -1,7 +1,7 @@
 //! Keys that do not count any more.
 
 use model::command::{Control, Response as Outcome};
-use model::revoked::Revoked;
+use model::revoked::RevokedKey;
 use proto::admin::v1;
 use tonic::Status;
 
@@ -22,8 +22,8 @@ impl Cluster {
             let why = "1 to 40 hexadecimal digits, as `atmctl pki show` prints them";
             return Err(errors::invalid_field("serial", why));
         };
-        let key = Revoked {
-            whose: self.comment("whose", &request.whose)?.to_owned(),
+        let key = RevokedKey {
+            holder: self.comment("whose", &request.whose)?.to_owned(),
             until_ms: match request.until_unix_ms {
                 0 => u64::MAX,
                 until_ms => until_ms,

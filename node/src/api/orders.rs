@@ -41,7 +41,7 @@ impl Cluster {
         };
         let order = Control::AdminState {
             key: key.clone(),
-            order,
+            admin_state: order,
             by,
             at_ms: unix_ms(&*self.clock),
         };

@@ -5,7 +5,7 @@ use std::sync::PoisonError;
 
 use dataplane_core::IfaceId;
 use model::ids::NodeId;
-use model::state::{Bar, State};
+use model::state::{Ineligibility, State};
 use openraft::async_runtime::WatchReceiver;
 use proto::admin::v1;
 
@@ -93,10 +93,10 @@ impl Cluster {
             } else {
                 hello.map_or(0, |hello| hello.applied_index)
             };
-            let bar = state.bars(&atm.name);
+            let bar = state.ineligibility(&atm.name);
             let role = match (mine, reachable) {
                 (_, true) if !voters.contains(&node) => v1::atm_status::Role::Joining,
-                (_, true) if bar == Some(Bar::Witness) => v1::atm_status::Role::Witness,
+                (_, true) if bar == Some(Ineligibility::Witness) => v1::atm_status::Role::Witness,
                 (true, _) if speaks => v1::atm_status::Role::Active,
                 (true, _) if leads => v1::atm_status::Role::Claiming,
                 // Only the leader knows that the others are backups; another ATM knows it of itself alone.
@@ -134,8 +134,8 @@ impl Cluster {
                 address,
                 suspected: suspected.contains(&NodeId(node)),
                 disabled: match &bar {
-                    Some(Bar::Disabled(by)) => by.clone(),
-                    Some(Bar::Witness) | None => String::new(),
+                    Some(Ineligibility::Disabled(by)) => by.clone(),
+                    Some(Ineligibility::Witness) | None => String::new(),
                 },
                 unfit: match hello {
                     // It is not meant to.

@@ -11,7 +11,7 @@ use std::time::Duration;
 use dataplane::Clock;
 use model::health::EventKind;
 use model::ids::NodeId;
-use model::members::{Member, PeerAddr, Step, View};
+use model::members::{MemberStatus, MembershipStep, MembershipView, PeerAddr};
 use model::planted::{self, Bug};
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::Precondition;
@@ -134,7 +134,9 @@ impl Members {
     /// This ATM finds out whether it may be active.
     fn follow_orders(&self) {
         let (bar, wanted) = self.machine.read(|state| {
-            let bar = state.bars(&self.local_node.name).map(|bar| bar.to_string());
+            let bar = state
+                .ineligibility(&self.local_node.name)
+                .map(|bar| bar.to_string());
             (bar, peer_addrs(state, self.port))
         });
         let members = self.machine.members();
@@ -158,7 +160,7 @@ impl Members {
 
     /// What the planner wants to know, and the entry that the members come from. `None`: this ATM
     /// does not lead, or a step is under way.
-    fn view(&self, metrics: &Metrics) -> Option<(View, Option<LogId>)> {
+    fn view(&self, metrics: &Metrics) -> Option<(MembershipView, Option<LogId>)> {
         let wanted = self.machine.read(|state| peer_addrs(state, self.port));
         let metrics = metrics.borrow_watched();
         let leads = metrics.state == ServerState::Leader && metrics.vote.is_committed();
@@ -193,15 +195,15 @@ impl Members {
         };
         let members = membership.nodes().map(|(id, atm)| {
             let is_me = *id == self.me.0;
-            let member = Member {
+            let member = MemberStatus {
                 peer_addr: peer_addr(atm),
-                heard: is_me || heard(id).is_some(),
+                reachable: is_me || heard(id).is_some(),
                 caught_up: is_me || matched(id).is_some_and(|at| at + UNDER_WAY_MAX >= last),
             };
             (NodeId(*id), member)
         });
         let members = members.collect();
-        let view = View {
+        let view = MembershipView {
             me: self.me,
             wanted,
             members,
@@ -212,7 +214,7 @@ impl Members {
     }
 
     /// Takes the next step. Returns what operators should know of it.
-    async fn step(&self, view: &View, at: Option<LogId>) -> Option<String> {
+    async fn step(&self, view: &MembershipView, at: Option<LogId>) -> Option<String> {
         let name = |id: &NodeId| {
             let member = view.members.get(id);
             member.map_or_else(
@@ -221,10 +223,10 @@ impl Members {
             )
         };
         let (changes, what, event): (Changes, String, Option<(EventKind, String)>) =
-            match view.next() {
-                Step::Rest => return self.lost_directory(view),
-                Step::Wait(why) => return Some(why),
-                Step::Admit(peer_addr) => {
+            match view.next_step() {
+                MembershipStep::Idle => return self.lost_directory(view),
+                MembershipStep::Wait(why) => return Some(why),
+                MembershipStep::Admit(peer_addr) => {
                     let incarnation = self.local_node.waiting().remove(&peer_addr.name)?;
                     let node = self.next_number(view);
                     let changes = ChangeMembers::AddNodes(BTreeMap::from([(
@@ -237,7 +239,7 @@ impl Members {
                         None,
                     )
                 }
-                Step::Vote(next) => {
+                MembershipStep::SetVoters(next) => {
                     let before = view.voters.iter().flatten().copied().collect();
                     let new = next.difference(&before).next().copied();
                     if let Some(new) = new
@@ -255,7 +257,7 @@ impl Members {
                     let changes = ChangeMembers::ReplaceAllVoters(ids);
                     (changes, what.join(", "), event)
                 }
-                Step::Finish => {
+                MembershipStep::Finish => {
                     let changes = ChangeMembers::AddVoterIds(BTreeSet::new());
                     (
                         changes,
@@ -263,7 +265,7 @@ impl Members {
                         None,
                     )
                 }
-                Step::Drop(id) => {
+                MembershipStep::Remove(id) => {
                     let event = Some((EventKind::AtmLeft, name(&id)));
                     let changes = ChangeMembers::RemoveNodes(BTreeSet::from([id.0]));
                     (changes, format!("{} has left", name(&id)), event)
@@ -297,7 +299,7 @@ impl Members {
     }
 
     /// A number that no member ever had.
-    fn next_number(&self, view: &View) -> NodeId {
+    fn next_number(&self, view: &MembershipView) -> NodeId {
         if planted::is(Bug::NumberReused) {
             let free = |id: &NodeId| !view.members.contains_key(id);
             return (1..).map(NodeId).find(free).unwrap_or_default();
@@ -321,8 +323,8 @@ impl Members {
     }
 
     /// Who waits with a new data directory while the group still counts on the old one.
-    fn lost_directory(&self, view: &View) -> Option<String> {
-        let mut silent = view.members.values().filter(|member| !member.heard);
+    fn lost_directory(&self, view: &MembershipView) -> Option<String> {
+        let mut silent = view.members.values().filter(|member| !member.reachable);
         let lost = silent.find(|member| view.waiting.contains(&member.peer_addr.name))?;
         let name = &lost.peer_addr.name;
         Some(format!(

@@ -23,7 +23,7 @@ use model::command::{Command, Control, Response};
 use model::health::judge::{Judge, REPORT_INTERVAL, Report};
 use model::health::{CheckTarget, EventKind, HOST, ScriptStep};
 use model::ids::{ConfigNumber, Epoch, NodeId};
-use model::state::Bar;
+use model::state::Ineligibility;
 use openraft::async_runtime::WatchReceiver;
 use prost::bytes::Bytes;
 use proto::peer::v1;
@@ -293,7 +293,7 @@ impl Task {
         let name = &self.health.local_node.name;
         let targets = self.health.machine.read(|state| {
             // A witness may have no way to the servers, and needs none.
-            let is_witness = state.bars(name) == Some(Bar::Witness);
+            let is_witness = state.ineligibility(name) == Some(Ineligibility::Witness);
             if is_witness {
                 BTreeMap::new()
             } else {

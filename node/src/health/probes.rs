@@ -9,7 +9,7 @@ use model::Instant;
 use model::health::judge::{Report, Streak};
 use model::health::{CheckTarget, Target};
 use model::ids::ServerId;
-use model::server::GONE;
+use model::server::AGENT_GONE_REASON;
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::MissedTickBehavior;
@@ -169,7 +169,9 @@ impl Probes {
                 (Some(found), Some(false)) => {
                     (false, now.saturating_since(found.at), found.reason.clone())
                 }
-                _ if gone.contains(&subject.server) => (false, Duration::ZERO, GONE.to_owned()),
+                _ if gone.contains(&subject.server) => {
+                    (false, Duration::ZERO, AGENT_GONE_REASON.to_owned())
+                }
                 (Some(found), Some(true)) => {
                     (true, now.saturating_since(found.at), found.reason.clone())
                 }

@@ -330,7 +330,7 @@ mod tests {
     use std::time::Instant;
 
     use model::server::Mss;
-    use model::server::nft::{Devices, Guard, Rules, ruleset};
+    use model::server::nft::{Devices, ServerRules, TunnelFilter, ruleset};
 
     use super::*;
     use crate::host::routing::tests::{Host, block_on, run};
@@ -495,12 +495,12 @@ mod tests {
         let vips: Vec<IpAddr> = ["10.1.0.101", "10.1.0.100", "2001:db8::100"]
             .map(|vip| vip.parse().unwrap())
             .into();
-        let put = |vips: &[IpAddr], kernel_tunnel: Option<Guard<'_>>| {
+        let put = |vips: &[IpAddr], kernel_tunnel: Option<TunnelFilter<'_>>| {
             let mss = Mss {
                 v4: 1440,
                 v6: Some(1420),
             };
-            nft(&ruleset(&Rules {
+            nft(&ruleset(&ServerRules {
                 vips,
                 mss,
                 kernel_tunnel,
@@ -517,12 +517,12 @@ mod tests {
                 let atm = [atm.parse().unwrap()];
                 put(
                     &vips,
-                    Some(Guard {
+                    Some(TunnelFilter {
                         atms: &atm,
                         devices,
                     }),
                 );
-                put(&vips, Some(Guard { atms: &[], devices }));
+                put(&vips, Some(TunnelFilter { atms: &[], devices }));
             }
         });
     }

@@ -9,7 +9,9 @@ use std::time::Duration;
 use dataplane::Clock;
 use model::Instant;
 use model::command::{Command, Control, Response};
-use model::failover::{Action, Done, Failover as Rules, Member, Seen, Why};
+use model::failover::{
+    Action, ActionResult, Failover as Rules, Observation, StopReason, SuccessorCandidate,
+};
 pub(crate) use model::failover::{SwitchedOver, SwitchoverError, Timeline};
 use model::health::EventKind;
 use model::ids::{ConfigNumber, Epoch, NodeId};
@@ -127,7 +129,7 @@ impl FailoverDriver {
                 self.pass_on_if_barred(&mut run).await;
             }
             let action = run.rules.step(seen, self.clock.now());
-            if action == Action::Rest {
+            if action == Action::Idle {
                 tokio::select! {
                     () = stop.cancelled() => return,
                     changed = run.metrics.changed() => if changed.is_err() { return },
@@ -136,7 +138,7 @@ impl FailoverDriver {
                     Some(request) = self.requests.recv() => self.switchover(&mut run, request).await,
                 }
             } else if let Some(done) = self.act(action, &mut run).await {
-                run.rules.done(done, self.clock.now());
+                run.rules.complete(done, self.clock.now());
             }
         }
     }
@@ -153,7 +155,7 @@ impl FailoverDriver {
     }
 
     /// Tells the lease who votes, and finds what the rules want to know.
-    fn observe(&self, metrics: &RoleMetrics, is_active: bool) -> Seen {
+    fn observe(&self, metrics: &RoleMetrics, is_active: bool) -> Observation {
         let metrics = metrics.borrow_watched();
         let membership = &metrics.membership_config;
         let at = membership.log_id().map_or(0, |id| id.index());
@@ -167,7 +169,7 @@ impl FailoverDriver {
         let leads = metrics.state == ServerState::Leader && metrics.vote.is_committed();
         // One that is active hands over in order; one that is not never begins.
         let may_lead = is_active || self.bar().is_none();
-        Seen {
+        Observation {
             leading: (leads && may_lead).then_some(metrics.vote.leader_id().term),
             disk_stalled: self.store.busy_for() > self.timing.disk_patience(),
             configured,
@@ -180,14 +182,14 @@ impl FailoverDriver {
         if planted::is(Bug::WitnessClaims) {
             return None;
         }
-        let bar = self.machine.read(|state| state.bars(&self.name));
+        let bar = self.machine.read(|state| state.ineligibility(&self.name));
         bar.map(|bar| bar.to_string())
     }
 
     /// Does one thing, however long it takes.
-    async fn act(&self, action: Action, run: &mut Run) -> Option<Done> {
+    async fn act(&self, action: Action, run: &mut Run) -> Option<ActionResult> {
         match action {
-            Action::Rest => None,
+            Action::Idle => None,
             Action::Wait(until) => {
                 let timeline = run.rules.timeline();
                 if timeline.wait_until == until {
@@ -214,12 +216,18 @@ impl FailoverDriver {
                 self.reason.set(String::new());
                 None
             }
-            Action::ProposeConfig => Some(Done::Answered(self.propose_first_config().await)),
-            Action::Propose(control) => Some(Done::Answered(self.propose_step(control).await)),
-            Action::Barrier => Some(Done::Reached(self.packets.engine().barrier().await.is_ok())),
-            Action::AskLeaseWait { term, longest } => {
-                Some(Done::LeaseWait(self.lease.wait_until(term, longest)))
+            Action::ProposeConfig => {
+                Some(ActionResult::Proposed(self.propose_first_config().await))
             }
+            Action::Propose(control) => {
+                Some(ActionResult::Proposed(self.propose_step(control).await))
+            }
+            Action::Barrier => Some(ActionResult::BarrierPassed(
+                self.packets.engine().barrier().await.is_ok(),
+            )),
+            Action::QueryLeaseWait { term, longest } => Some(ActionResult::LeaseWait(
+                self.lease.wait_until(term, longest),
+            )),
             Action::Begin {
                 term,
                 epoch,
@@ -240,15 +248,15 @@ impl FailoverDriver {
                 );
                 None
             }
-            Action::FallSilent(why) => {
+            Action::StopForwarding(why) => {
                 match why {
-                    Why::DiskStalled => warn!("the disk has stalled; falling silent"),
-                    Why::Asked => info!("falling silent to hand over"),
+                    StopReason::DiskStalled => warn!("the disk has stalled; falling silent"),
+                    StopReason::Requested => info!("falling silent to hand over"),
                 }
                 self.lease.ownership_ended();
                 // An engine that has ended says nothing either.
                 let _ = self.packets.engine().relinquish().await;
-                Some(Done::Silent)
+                Some(ActionResult::Stopped)
             }
             Action::FindSuccessor => {
                 let group = self.group(self.timing.election_max);
@@ -269,19 +277,19 @@ impl FailoverDriver {
                     let kind = EventKind::SwitchedOver;
                     notes::note(&self.raft, &self.machine, &*self.clock, kind, text);
                 }
-                Some(Done::CaughtUp(caught_up))
+                Some(ActionResult::CaughtUp(caught_up))
             }
             Action::Transfer(member) => {
                 info!(to = self.name_of(member), "handing over");
                 let begun = self.raft.trigger().transfer_leader(member.0).await;
-                Some(Done::Transferred(
+                Some(ActionResult::Transferred(
                     begun.map_err(|error| error.to_string()).map(|_| ()),
                 ))
             }
-            Action::AwaitSuccessor(epoch, deadline) => {
-                Some(Done::Successor(self.later_ownership(epoch, deadline).await))
-            }
-            Action::Answer(outcome) => {
+            Action::AwaitSuccessor(epoch, deadline) => Some(ActionResult::Successor(
+                self.later_ownership(epoch, deadline).await,
+            )),
+            Action::Respond(outcome) => {
                 if run.rules.active().is_none() {
                     self.reason.set(String::new());
                 }
@@ -404,7 +412,7 @@ impl FailoverDriver {
     async fn switchover(&self, run: &mut Run, request: Switchover) {
         let asked = tokio::time::Instant::now();
         let answers = async {
-            let is_silent = |member: &Member| member.id != self.me && !member.heard;
+            let is_silent = |member: &SuccessorCandidate| member.id != self.me && !member.reachable;
             while self.group(asked.elapsed()).iter().any(is_silent) {
                 tokio::time::sleep(self.timing.heartbeat / 4).await;
             }
@@ -464,7 +472,7 @@ impl FailoverDriver {
 
     /// The members of the group, and who of them acknowledged a heartbeat that is younger than
     /// this.
-    fn group(&self, within: Duration) -> Vec<Member> {
+    fn group(&self, within: Duration) -> Vec<SuccessorCandidate> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let matched = |id: &u64| {
@@ -485,19 +493,19 @@ impl FailoverDriver {
         };
         let voters: BTreeSet<u64> = metrics.membership_config.voter_ids().collect();
         let bar = |id: &u64, name: &str| {
-            let bar = self.machine.read(|state| state.bars(name));
+            let bar = self.machine.read(|state| state.ineligibility(name));
             let learns = (!voters.contains(id)).then(|| "it does not vote yet".to_owned());
             bar.map(|bar| bar.to_string()).or(learns)
         };
         metrics
             .membership_config
             .nodes()
-            .map(|(id, atm)| Member {
+            .map(|(id, atm)| SuccessorCandidate {
                 id: NodeId(*id),
                 name: atm.name.clone(),
-                heard: heard(id),
+                reachable: heard(id),
                 matched: matched(id),
-                bar: bar(id, &atm.name),
+                ineligible: bar(id, &atm.name),
             })
             .collect()
     }

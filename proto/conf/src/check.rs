@@ -17,37 +17,37 @@ use super::code::Code;
 use super::diagnostic::{Diagnostic, Finding, LineIndex};
 use super::findings::Findings;
 use super::keywords::{BlockKind, Directive};
-use super::lex::{FILE_BYTES_MAX, Word, span_of};
-use super::parse::{self, Block, Statement, Tree};
-use super::places::{Places, Subject};
+use super::lex::{FILE_BYTES_MAX, Token, span_of};
+use super::parse::{self, ParsedBlock, ParsedStatement, Tree};
+use super::places::{ConfigPath, SourceMap};
 use super::print::print;
 use super::types::{AtmPool, Config, Host};
-use super::values::{self, Complaint};
+use super::values::{self, ValueError};
 use super::{references, resolve};
 
 /// What became of a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Checked {
+pub struct CheckedFile {
     /// The configuration; `None` exactly if a diagnostic is an error.
     pub config: Option<Config>,
     /// Every problem, in the order of the file.
     pub diagnostics: Vec<Diagnostic>,
     /// Where the parts of the configuration stand.
-    pub places: Places,
+    pub places: SourceMap,
 }
 
 /// Checks a whole file. `file_name` is only repeated in the diagnostics.
 ///
 /// What depends on the addresses of host names is checked as far as addresses are written in the file;
-/// [`Checked::check_resolved`] does the rest.
+/// [`CheckedFile::check_resolved`] does the rest.
 #[must_use]
-pub fn check(file_name: &str, source: &str) -> Checked {
+pub fn check(file_name: &str, source: &str) -> CheckedFile {
     check_after(Findings::default(), file_name, source)
 }
 
 /// Like [`check`], for bytes that may not be UTF-8. Positions and spans are those of [`String::from_utf8_lossy`].
 #[must_use]
-pub fn check_bytes(file_name: &str, bytes: &[u8]) -> Checked {
+pub fn check_bytes(file_name: &str, bytes: &[u8]) -> CheckedFile {
     let mut findings = Findings::default();
     // What is too large is refused by its size alone, before it is copied.
     let bytes = bytes.get(..FILE_BYTES_MAX + 1).unwrap_or(bytes);
@@ -71,12 +71,12 @@ pub fn check_bytes(file_name: &str, bytes: &[u8]) -> Checked {
     check_after(findings, file_name, &String::from_utf8_lossy(bytes))
 }
 
-fn check_after(mut findings: Findings, file_name: &str, source: &str) -> Checked {
+fn check_after(mut findings: Findings, file_name: &str, source: &str) -> CheckedFile {
     let tree = parse::parse(source, &mut findings);
     let mut checker = Checker {
         findings,
         draft: empty(),
-        places: Places::default(),
+        places: SourceMap::default(),
         atm_pool: None,
         declared: BTreeMap::new(),
     };
@@ -87,9 +87,10 @@ fn check_after(mut findings: Findings, file_name: &str, source: &str) -> Checked
         places,
         ..
     } = checker;
-    let at_place = |finding: Finding<Subject>| finding.moved(|subject| places.span(subject));
+    let at_place =
+        |finding: Finding<ConfigPath>| finding.map_location(|subject| places.span(subject));
     references::check(&draft, &mut |finding| findings.push(at_place(finding)));
-    resolve::check_places(&draft, &BTreeMap::new(), &mut |finding| {
+    resolve::check_addresses(&draft, &BTreeMap::new(), &mut |finding| {
         findings.push(at_place(finding))
     });
 
@@ -111,14 +112,14 @@ fn check_after(mut findings: Findings, file_name: &str, source: &str) -> Checked
         .into_iter()
         .map(|finding| index.diagnostic(file_name, finding))
         .collect();
-    Checked {
+    CheckedFile {
         config,
         diagnostics,
         places,
     }
 }
 
-impl Checked {
+impl CheckedFile {
     /// [`Config::problems`], each at its place in `source`, the text that was checked. What the check said already is
     /// not said again.
     #[must_use]
@@ -134,7 +135,7 @@ impl Checked {
         let index = LineIndex::new(source);
         let mut findings = Findings::default();
         for problem in config.problems(hosts) {
-            findings.push(problem.moved(|subject| self.places.span(subject)));
+            findings.push(problem.map_location(|subject| self.places.span(subject)));
         }
         findings
             .into_sorted()
@@ -166,14 +167,14 @@ fn no_host() -> Host {
 
 /// What has a name of its own.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Kind {
+enum NameKind {
     Agent,
     Service,
     Server,
     ServerPool,
 }
 
-impl Kind {
+impl NameKind {
     const fn word(self) -> &'static str {
         match self {
             Self::Agent => "agent",
@@ -184,15 +185,15 @@ impl Kind {
     }
 }
 
-type Singles<'t, 'a> = BTreeMap<Directive, &'t Statement<'a>>;
+type Singles<'t, 'a> = BTreeMap<Directive, &'t ParsedStatement<'a>>;
 
 struct Checker<'a> {
     findings: Findings,
     draft: Config,
-    places: Places,
+    places: SourceMap,
     /// The line that begins the `AtmPool` block.
     atm_pool: Option<Range<usize>>,
-    declared: BTreeMap<(Kind, &'a str), Range<usize>>,
+    declared: BTreeMap<(NameKind, &'a str), Range<usize>>,
 }
 
 impl<'a> Checker<'a> {
@@ -231,7 +232,7 @@ impl<'a> Checker<'a> {
     }
 
     /// The lines that may stand once, by their directive; of several the first counts.
-    fn singles<'t>(&mut self, statements: &'t [Statement<'a>]) -> Singles<'t, 'a> {
+    fn singles<'t>(&mut self, statements: &'t [ParsedStatement<'a>]) -> Singles<'t, 'a> {
         let mut singles = Singles::new();
         for statement in statements
             .iter()
@@ -257,18 +258,18 @@ impl<'a> Checker<'a> {
         &mut self,
         singles: &Singles<'_, 'a>,
         directive: Directive,
-    ) -> Option<Word<'a>> {
+    ) -> Option<Token<'a>> {
         let statement = singles.get(&directive)?;
         self.only_argument(statement)
     }
 
-    fn only_argument(&mut self, statement: &Statement<'a>) -> Option<Word<'a>> {
+    fn only_argument(&mut self, statement: &ParsedStatement<'a>) -> Option<Token<'a>> {
         self.count(statement, 1, 1);
         statement.arguments.first().copied()
     }
 
     /// Complains unless a line has `least` to `most` arguments.
-    fn count(&mut self, statement: &Statement<'a>, least: usize, most: usize) {
+    fn count(&mut self, statement: &ParsedStatement<'a>, least: usize, most: usize) {
         let (name, usage) = (statement.directive.name(), statement.directive.usage());
         self.count_words(
             name,
@@ -281,21 +282,21 @@ impl<'a> Checker<'a> {
     }
 
     /// The one argument of the line that begins a block.
-    fn block_argument(&mut self, block: &Block<'a>) -> Option<Word<'a>> {
+    fn block_argument(&mut self, block: &ParsedBlock<'a>) -> Option<Token<'a>> {
         let (name, usage) = (block.kind.begin(), block.kind.usage());
         self.count_words(name, usage, block.span(), &block.arguments, 1, 1);
         block.arguments.first().copied()
     }
 
     /// The argument of the line that begins a block which takes options.
-    fn optioned_block_argument(&mut self, block: &Block<'a>) -> Option<Word<'a>> {
+    fn optioned_block_argument(&mut self, block: &ParsedBlock<'a>) -> Option<Token<'a>> {
         let (name, usage) = (block.kind.begin(), block.kind.usage());
         let most = usize::MAX;
         self.count_words(name, usage, block.span(), &block.arguments, 1, most);
         block.arguments.first().copied()
     }
 
-    fn no_block_argument(&mut self, block: &Block<'a>) {
+    fn no_block_argument(&mut self, block: &ParsedBlock<'a>) {
         let (name, usage) = (block.kind.begin(), block.kind.usage());
         self.count_words(name, usage, block.span(), &block.arguments, 0, 0);
     }
@@ -305,7 +306,7 @@ impl<'a> Checker<'a> {
         name: &str,
         usage: &str,
         line: Range<usize>,
-        words: &[Word<'a>],
+        words: &[Token<'a>],
         least: usize,
         most: usize,
     ) {
@@ -340,13 +341,11 @@ impl<'a> Checker<'a> {
     }
 
     /// The value, or `None` after a complaint about the word.
-    fn accept<T>(&mut self, word: Word<'a>, value: Result<T, Complaint>) -> Option<T> {
+    fn accept<T>(&mut self, word: Token<'a>, value: Result<T, ValueError>) -> Option<T> {
         value
-            .map_err(|complaint| {
-                self.findings.push(
-                    Finding::error(complaint.code, word.span(), complaint.message)
-                        .help(complaint.help),
-                );
+            .map_err(|error| {
+                self.findings
+                    .push(Finding::error(error.code, word.span(), error.message).help(error.help));
             })
             .ok()
     }
@@ -384,13 +383,13 @@ impl<'a> Checker<'a> {
         }
     }
 
-    fn host(&mut self, word: Option<Word<'a>>) -> Host {
+    fn host(&mut self, word: Option<Token<'a>>) -> Host {
         word.and_then(|word| self.accept(word, values::host(word.text)))
             .unwrap_or_else(no_host)
     }
 
     /// Whether the name is new; complains if it is not, or is no name.
-    fn declare(&mut self, kind: Kind, word: Word<'a>) -> bool {
+    fn declare(&mut self, kind: NameKind, word: Token<'a>) -> bool {
         self.accept(word, values::name(word.text));
         let span = word.span();
         let Some(first) = self.declared.get(&(kind, word.text)) else {

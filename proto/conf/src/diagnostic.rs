@@ -81,7 +81,7 @@ impl<P> Finding<P> {
     }
 
     /// The same finding at other places.
-    pub(super) fn moved<Q>(self, place: impl Fn(P) -> Q) -> Finding<Q> {
+    pub(super) fn map_location<Q>(self, place: impl Fn(P) -> Q) -> Finding<Q> {
         Finding {
             severity: self.severity,
             code: self.code,

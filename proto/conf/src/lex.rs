@@ -18,40 +18,40 @@ const BYTE_ORDER_MARK: char = '\u{feff}';
 
 /// A run of characters between blanks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Word<'a> {
+pub(super) struct Token<'a> {
     pub(super) text: &'a str,
     pub(super) start: usize,
 }
 
-impl<'a> Word<'a> {
+impl<'a> Token<'a> {
     pub(super) fn span(self) -> Range<usize> {
         self.start..self.start + self.text.len()
     }
 
     /// Splits at the first `separator`: what stands before it and after it.
-    pub(super) fn split(self, separator: char) -> Option<(Word<'a>, Word<'a>)> {
+    pub(super) fn split(self, separator: char) -> Option<(Token<'a>, Token<'a>)> {
         let (before, after) = self.text.split_once(separator)?;
         let start = self.start + before.len() + separator.len_utf8();
         Some((
-            Word {
+            Token {
                 text: before,
                 ..self
             },
-            Word { text: after, start },
+            Token { text: after, start },
         ))
     }
 }
 
 /// From the first to the last of some words of one line.
-pub(super) fn span_of(words: &[Word<'_>]) -> Option<Range<usize>> {
+pub(super) fn span_of(words: &[Token<'_>]) -> Option<Range<usize>> {
     Some(words.first()?.span().start..words.last()?.span().end)
 }
 
 /// A line that says something: one word or more.
-pub(super) type Line<'a> = Vec<Word<'a>>;
+pub(super) type TokenLine<'a> = Vec<Token<'a>>;
 
 /// The lines that are neither blank nor comment. A file that is too large has none.
-pub(super) fn lines<'a>(source: &'a str, findings: &mut Findings) -> Vec<Line<'a>> {
+pub(super) fn lines<'a>(source: &'a str, findings: &mut Findings) -> Vec<TokenLine<'a>> {
     if source.len() > FILE_BYTES_MAX {
         let message = format!(
             "the file has {} bytes; at most {FILE_BYTES_MAX} are read",
@@ -74,7 +74,7 @@ pub(super) fn lines<'a>(source: &'a str, findings: &mut Findings) -> Vec<Line<'a
     lines
 }
 
-fn line<'a>(text: &'a str, start: usize, findings: &mut Findings) -> Line<'a> {
+fn line<'a>(text: &'a str, start: usize, findings: &mut Findings) -> TokenLine<'a> {
     if text.len() > LINE_BYTES_MAX {
         let cut = start + text.floor_char_boundary(LINE_BYTES_MAX);
         let message = format!(
@@ -85,7 +85,7 @@ fn line<'a>(text: &'a str, start: usize, findings: &mut Findings) -> Line<'a> {
             Finding::error(Code::LineTooLong, cut..start + text.len(), message)
                 .help("a block may repeat its lines: split an `AddServer` line in two"),
         );
-        return Line::new();
+        return TokenLine::new();
     }
     let (text, start) = match text.strip_prefix(BYTE_ORDER_MARK) {
         Some(rest) if start == 0 => (rest, BYTE_ORDER_MARK.len_utf8()),
@@ -103,19 +103,19 @@ fn line<'a>(text: &'a str, start: usize, findings: &mut Findings) -> Line<'a> {
                 .help("remove it; words are separated by spaces or tabs, lines by line feeds"),
         );
     }
-    let said = text.split('#').next().unwrap_or_default();
-    let mut words = Line::new();
+    let content = text.split('#').next().unwrap_or_default();
+    let mut words = TokenLine::new();
     let mut from = 0;
-    for piece in said.split(is_blank) {
+    for piece in content.split(is_blank) {
         if !piece.is_empty() {
-            words.push(Word {
+            words.push(Token {
                 text: piece,
                 start: start + from,
             });
         }
         // The blank after the piece may be a control character of two bytes (U+0085).
         from += piece.len();
-        from += said
+        from += content
             .get(from..)
             .and_then(|rest| rest.chars().next())
             .map_or(0, char::len_utf8);
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn words_know_where_they_stand() {
+    fn tokens_have_byte_offsets() {
         let cases = [
             ("", Vec::<Vec<(&str, usize)>>::new()),
             ("# only a comment\n \t \n", vec![]),

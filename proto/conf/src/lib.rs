@@ -30,14 +30,14 @@ mod types;
 mod values;
 
 pub use bounds::*;
-pub use check::{Checked, check, check_bytes};
+pub use check::{CheckedFile, check, check_bytes};
 pub use code::Code;
 pub use diagnostic::{Diagnostic, Finding, Related, Severity};
 pub use event_kind::EventKind;
 pub use keywords::{keywords, options};
 pub use lex::{FILE_BYTES_MAX, LINE_BYTES_MAX};
 pub use nat::{Nat, Network6, Outbound};
-pub use places::{Places, Subject};
+pub use places::{ConfigPath, SourceMap};
 pub use ports::Ports;
 pub use print::print;
 pub use render::render;

@@ -54,7 +54,7 @@ pub struct Network6 {
 impl Network6 {
     /// The network of that length that an address is in; one of more than 128 bits is the address alone.
     #[must_use]
-    pub const fn of(address: Ipv6Addr, length: u8) -> Self {
+    pub const fn new(address: Ipv6Addr, length: u8) -> Self {
         let length = if length > 128 { 128 } else { length };
         let mask = match u128::MAX.checked_shl(128 - length as u32) {
             Some(bits) => bits,
@@ -81,7 +81,7 @@ impl Network6 {
     /// Whether an address is in it.
     #[must_use]
     pub fn contains(self, address: Ipv6Addr) -> bool {
-        Self::of(address, self.length) == self
+        Self::new(address, self.length) == self
     }
 }
 
@@ -115,7 +115,7 @@ mod tests {
                 false,
             ),
         ] {
-            let network = Network6::of(address, length);
+            let network = Network6::new(address, length);
             assert_eq!(network.to_string(), shown);
             assert_eq!(
                 network.contains(other.parse().unwrap()),

@@ -6,17 +6,17 @@ use super::code::Code;
 use super::diagnostic::Finding;
 use super::findings::{Findings, suggest};
 use super::keywords::{self, BlockKind, Directive, Keyword};
-use super::lex::{self, Line, Word, span_of};
+use super::lex::{self, Token, TokenLine, span_of};
 
 /// A line in the place where it belongs.
 #[derive(Clone, Debug)]
-pub(super) struct Statement<'a> {
+pub(super) struct ParsedStatement<'a> {
     pub(super) directive: Directive,
-    pub(super) keyword: Word<'a>,
-    pub(super) arguments: Vec<Word<'a>>,
+    pub(super) keyword: Token<'a>,
+    pub(super) arguments: Vec<Token<'a>>,
 }
 
-impl Statement<'_> {
+impl ParsedStatement<'_> {
     pub(super) fn span(&self) -> Range<usize> {
         whole_line(self.keyword, &self.arguments)
     }
@@ -24,14 +24,14 @@ impl Statement<'_> {
 
 /// A block, closed or not.
 #[derive(Clone, Debug)]
-pub(super) struct Block<'a> {
+pub(super) struct ParsedBlock<'a> {
     pub(super) kind: BlockKind,
-    pub(super) keyword: Word<'a>,
-    pub(super) arguments: Vec<Word<'a>>,
-    pub(super) statements: Vec<Statement<'a>>,
+    pub(super) keyword: Token<'a>,
+    pub(super) arguments: Vec<Token<'a>>,
+    pub(super) statements: Vec<ParsedStatement<'a>>,
 }
 
-impl Block<'_> {
+impl ParsedBlock<'_> {
     /// The line that begins it.
     pub(super) fn span(&self) -> Range<usize> {
         whole_line(self.keyword, &self.arguments)
@@ -41,14 +41,14 @@ impl Block<'_> {
 /// A file. Invariant: every statement stands where [`Directive::home`] says.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Tree<'a> {
-    pub(super) statements: Vec<Statement<'a>>,
-    pub(super) blocks: Vec<Block<'a>>,
+    pub(super) statements: Vec<ParsedStatement<'a>>,
+    pub(super) blocks: Vec<ParsedBlock<'a>>,
 }
 
 /// Reads the whole file, whatever is wrong with it.
 pub(super) fn parse<'a>(source: &'a str, findings: &mut Findings) -> Tree<'a> {
     let lines = lex::lines(source, findings);
-    let mut parser = Parser {
+    let mut parser = TreeBuilder {
         tree: Tree::default(),
         open: None,
         findings,
@@ -59,21 +59,21 @@ pub(super) fn parse<'a>(source: &'a str, findings: &mut Findings) -> Tree<'a> {
     parser.finish()
 }
 
-struct Parser<'a, 'f> {
+struct TreeBuilder<'a, 'f> {
     tree: Tree<'a>,
-    open: Option<Block<'a>>,
+    open: Option<ParsedBlock<'a>>,
     findings: &'f mut Findings,
 }
 
-impl<'a> Parser<'a, '_> {
-    fn line(&mut self, line: Line<'a>) {
+impl<'a> TreeBuilder<'a, '_> {
+    fn line(&mut self, line: TokenLine<'a>) {
         let mut words = line.into_iter();
         let Some(keyword) = words.next() else { return };
-        let arguments: Vec<Word<'a>> = words.collect();
+        let arguments: Vec<Token<'a>> = words.collect();
         match keywords::find(keyword.text) {
             Some(Keyword::Begin(kind)) => self.begin(kind, keyword, arguments),
             Some(Keyword::End(kind)) => self.end(kind, keyword, &arguments),
-            Some(Keyword::Directive(directive)) => self.statement(Statement {
+            Some(Keyword::Directive(directive)) => self.statement(ParsedStatement {
                 directive,
                 keyword,
                 arguments,
@@ -82,7 +82,7 @@ impl<'a> Parser<'a, '_> {
         }
     }
 
-    fn begin(&mut self, kind: BlockKind, keyword: Word<'a>, arguments: Vec<Word<'a>>) {
+    fn begin(&mut self, kind: BlockKind, keyword: Token<'a>, arguments: Vec<Token<'a>>) {
         if let Some(open) = self.open.take() {
             let end = open.kind.end();
             let message = format!(
@@ -98,7 +98,7 @@ impl<'a> Parser<'a, '_> {
             );
             self.tree.blocks.push(open);
         }
-        self.open = Some(Block {
+        self.open = Some(ParsedBlock {
             kind,
             keyword,
             arguments,
@@ -106,7 +106,7 @@ impl<'a> Parser<'a, '_> {
         });
     }
 
-    fn end(&mut self, kind: BlockKind, keyword: Word<'a>, arguments: &[Word<'a>]) {
+    fn end(&mut self, kind: BlockKind, keyword: Token<'a>, arguments: &[Token<'a>]) {
         if let Some(extra) = span_of(arguments) {
             let message = format!("`{}` stands alone on its line", kind.end());
             self.findings
@@ -137,7 +137,7 @@ impl<'a> Parser<'a, '_> {
         self.tree.blocks.push(open);
     }
 
-    fn statement(&mut self, statement: Statement<'a>) {
+    fn statement(&mut self, statement: ParsedStatement<'a>) {
         let home = statement.directive.home();
         let here = self.open.as_ref().map(|block| block.kind);
         if home != here {
@@ -150,7 +150,7 @@ impl<'a> Parser<'a, '_> {
         }
     }
 
-    fn misplaced(&mut self, statement: &Statement<'a>, home: Option<BlockKind>) {
+    fn misplaced(&mut self, statement: &ParsedStatement<'a>, home: Option<BlockKind>) {
         let name = statement.directive.name();
         let message = match home {
             Some(kind) => format!("`{name}` belongs in a `{}` block", kind.begin()),
@@ -174,7 +174,7 @@ impl<'a> Parser<'a, '_> {
         self.findings.push(finding);
     }
 
-    fn unknown(&mut self, keyword: Word<'a>) {
+    fn unknown(&mut self, keyword: Token<'a>) {
         let message = format!("unknown keyword `{}`", keyword.text);
         let finding = Finding::error(Code::UnknownKeyword, keyword.span(), message)
             .label("not a keyword")
@@ -210,7 +210,7 @@ impl<'a> Parser<'a, '_> {
     }
 }
 
-fn whole_line(keyword: Word<'_>, arguments: &[Word<'_>]) -> Range<usize> {
+fn whole_line(keyword: Token<'_>, arguments: &[Token<'_>]) -> Range<usize> {
     keyword.start
         ..arguments
             .last()

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use super::code::Code;
 use super::diagnostic::Finding;
-use super::places::Subject;
+use super::places::ConfigPath;
 use super::types::{Config, ForwardingMethod, Protocol, Service};
 
 /// Reports every `per-packet` that is not possible.
-pub(super) fn check(config: &Config, report: &mut (dyn FnMut(Finding<Subject>) + '_)) {
+pub(super) fn check(config: &Config, report: &mut (dyn FnMut(Finding<ConfigPath>) + '_)) {
     let services = config.services.iter().enumerate();
     let per_packet: BTreeMap<&str, usize> = services
         .filter(|(_, service)| service.per_packet)
@@ -30,11 +30,11 @@ pub(super) fn check(config: &Config, report: &mut (dyn FnMut(Finding<Subject>) +
             report(
                 Finding::error(Code::PerPacketNotPossible, subject, message)
                     .related(
-                        Subject::ServicePerPacket(*at),
+                        ConfigPath::ServicePerPacket(*at),
                         "the service has no connections",
                     )
                     .related(
-                        Subject::ServerMethod(*server_at),
+                        ConfigPath::ServerMethod(*server_at),
                         "answers need a connection",
                     )
                     .help("reach the server by `tunnel` or `direct`, or remove `per-packet`"),
@@ -44,13 +44,13 @@ pub(super) fn check(config: &Config, report: &mut (dyn FnMut(Finding<Subject>) +
     for (p, pool) in config.server_pools.iter().enumerate() {
         for (s, added) in pool.servers.iter().enumerate() {
             for (o, offer) in added.offers.iter().enumerate() {
-                unreachable(&added.server, &offer.service, Subject::Offer(p, s, o));
+                unreachable(&added.server, &offer.service, ConfigPath::Offer(p, s, o));
             }
         }
     }
     for (i, service) in config.services.iter().enumerate() {
         if let Some(fallback) = &service.fallback {
-            unreachable(fallback, &service.name, Subject::ServiceFallback(i));
+            unreachable(fallback, &service.name, ConfigPath::ServiceFallback(i));
         }
     }
     for (i, service) in config.services.iter().enumerate() {
@@ -60,7 +60,7 @@ pub(super) fn check(config: &Config, report: &mut (dyn FnMut(Finding<Subject>) +
             report(
                 Finding::error(
                     Code::PerPacketNotPossible,
-                    Subject::ServicePerPacket(i),
+                    ConfigPath::ServicePerPacket(i),
                     message,
                 )
                 .help("remove the word: all packets of a TCP connection go to one server"),

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 /// A part of a [`Config`](super::Config), by its indices there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Subject {
+pub enum ConfigPath {
     /// The file as a whole.
     File,
     /// `nat`.
@@ -55,20 +55,20 @@ type Span = Range<usize>;
 
 /// Spans of the parts of one configuration, in the file it was read from.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Places {
+pub struct SourceMap {
     pub(super) nat: Span,
     pub(super) outbound: Vec<Span>,
     pub(super) user_checks: Vec<Span>,
-    pub(super) services: Vec<ServicePlaces>,
-    pub(super) servers: Vec<ServerPlaces>,
-    pub(super) server_pools: Vec<PoolPlaces>,
+    pub(super) services: Vec<ServiceSpans>,
+    pub(super) servers: Vec<ServerSpans>,
+    pub(super) server_pools: Vec<PoolSpans>,
     pub(super) atm_pool: Span,
     pub(super) atms: Vec<Span>,
-    pub(super) virtual_hosts: Vec<VirtualHostPlaces>,
+    pub(super) virtual_hosts: Vec<VirtualHostSpans>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct ServicePlaces {
+pub(super) struct ServiceSpans {
     pub(super) name: Span,
     pub(super) agent: Span,
     pub(super) tls: Span,
@@ -77,7 +77,7 @@ pub(super) struct ServicePlaces {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct ServerPlaces {
+pub(super) struct ServerSpans {
     pub(super) name: Span,
     pub(super) host: Span,
     pub(super) method: Span,
@@ -85,58 +85,58 @@ pub(super) struct ServerPlaces {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct PoolPlaces {
+pub(super) struct PoolSpans {
     pub(super) name: Span,
-    pub(super) servers: Vec<AddServerPlaces>,
+    pub(super) servers: Vec<AddServerSpans>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct AddServerPlaces {
+pub(super) struct AddServerSpans {
     pub(super) server: Span,
     pub(super) offers: Vec<Span>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct VirtualHostPlaces {
+pub(super) struct VirtualHostSpans {
     pub(super) host: Span,
     pub(super) addresses: Vec<Span>,
     pub(super) atm_pool: Span,
     pub(super) server_pools: Vec<Span>,
 }
 
-impl Places {
+impl SourceMap {
     /// Bytes of the text of a part; empty, at the beginning of the file, for what the file does not have.
     #[must_use]
-    pub fn span(&self, subject: Subject) -> Range<usize> {
+    pub fn span(&self, subject: ConfigPath) -> Range<usize> {
         self.find(subject).cloned().unwrap_or_default()
     }
 
-    fn find(&self, subject: Subject) -> Option<&Span> {
+    fn find(&self, subject: ConfigPath) -> Option<&Span> {
         let add_server =
             |pool: usize, server: usize| self.server_pools.get(pool)?.servers.get(server);
         match subject {
-            Subject::File => None,
-            Subject::Nat => Some(&self.nat),
-            Subject::Outbound(i) => self.outbound.get(i),
-            Subject::UserCheck(i) => self.user_checks.get(i),
-            Subject::Service(i) => Some(&self.services.get(i)?.name),
-            Subject::ServiceAgent(i) => Some(&self.services.get(i)?.agent),
-            Subject::ServiceTls(i) => Some(&self.services.get(i)?.tls),
-            Subject::ServiceFallback(i) => Some(&self.services.get(i)?.fallback),
-            Subject::ServicePerPacket(i) => Some(&self.services.get(i)?.per_packet),
-            Subject::Server(i) => Some(&self.servers.get(i)?.name),
-            Subject::ServerHost(i) => Some(&self.servers.get(i)?.host),
-            Subject::ServerMethod(i) => Some(&self.servers.get(i)?.method),
-            Subject::ServerSource(i) => Some(&self.servers.get(i)?.source),
-            Subject::ServerPool(i) => Some(&self.server_pools.get(i)?.name),
-            Subject::AddServer(pool, server) => Some(&add_server(pool, server)?.server),
-            Subject::Offer(pool, server, offer) => add_server(pool, server)?.offers.get(offer),
-            Subject::AtmPool => Some(&self.atm_pool),
-            Subject::Atm(i) => self.atms.get(i),
-            Subject::VirtualHost(i) => Some(&self.virtual_hosts.get(i)?.host),
-            Subject::Address(host, i) => self.virtual_hosts.get(host)?.addresses.get(i),
-            Subject::AddAtmPool(i) => Some(&self.virtual_hosts.get(i)?.atm_pool),
-            Subject::AddServerPool(host, i) => self.virtual_hosts.get(host)?.server_pools.get(i),
+            ConfigPath::File => None,
+            ConfigPath::Nat => Some(&self.nat),
+            ConfigPath::Outbound(i) => self.outbound.get(i),
+            ConfigPath::UserCheck(i) => self.user_checks.get(i),
+            ConfigPath::Service(i) => Some(&self.services.get(i)?.name),
+            ConfigPath::ServiceAgent(i) => Some(&self.services.get(i)?.agent),
+            ConfigPath::ServiceTls(i) => Some(&self.services.get(i)?.tls),
+            ConfigPath::ServiceFallback(i) => Some(&self.services.get(i)?.fallback),
+            ConfigPath::ServicePerPacket(i) => Some(&self.services.get(i)?.per_packet),
+            ConfigPath::Server(i) => Some(&self.servers.get(i)?.name),
+            ConfigPath::ServerHost(i) => Some(&self.servers.get(i)?.host),
+            ConfigPath::ServerMethod(i) => Some(&self.servers.get(i)?.method),
+            ConfigPath::ServerSource(i) => Some(&self.servers.get(i)?.source),
+            ConfigPath::ServerPool(i) => Some(&self.server_pools.get(i)?.name),
+            ConfigPath::AddServer(pool, server) => Some(&add_server(pool, server)?.server),
+            ConfigPath::Offer(pool, server, offer) => add_server(pool, server)?.offers.get(offer),
+            ConfigPath::AtmPool => Some(&self.atm_pool),
+            ConfigPath::Atm(i) => self.atms.get(i),
+            ConfigPath::VirtualHost(i) => Some(&self.virtual_hosts.get(i)?.host),
+            ConfigPath::Address(host, i) => self.virtual_hosts.get(host)?.addresses.get(i),
+            ConfigPath::AddAtmPool(i) => Some(&self.virtual_hosts.get(i)?.atm_pool),
+            ConfigPath::AddServerPool(host, i) => self.virtual_hosts.get(host)?.server_pools.get(i),
         }
     }
 }

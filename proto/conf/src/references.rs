@@ -8,14 +8,14 @@ use super::diagnostic::Finding;
 use super::findings::suggest;
 use super::nat::Nat;
 use super::per_packet;
-use super::places::Subject;
+use super::places::ConfigPath;
 use super::types::{AddServer, Agent, CheckTls, Config, ForwardingMethod, Protocol, Service};
 
-type Report<'r> = dyn FnMut(Finding<Subject>) + 'r;
+type ProblemSink<'r> = dyn FnMut(Finding<ConfigPath>) + 'r;
 
 /// Reports every reference without its target and every part without its use.
-pub(super) fn check(config: &Config, report: &mut Report<'_>) {
-    let names = Names {
+pub(super) fn check(config: &Config, report: &mut ProblemSink<'_>) {
+    let names = DeclaredNames {
         suggestions_left: Cell::new(SUGGESTIONS_MAX),
         agents: config
             .user_checks
@@ -47,7 +47,7 @@ pub(super) fn check(config: &Config, report: &mut Report<'_>) {
     sizes(config, report);
 }
 
-struct Names<'c> {
+struct DeclaredNames<'c> {
     /// A hostile file could have as many unknown names as lines, and looking for each of them takes its time.
     suggestions_left: Cell<usize>,
     agents: BTreeSet<&'c str>,
@@ -59,7 +59,7 @@ struct Names<'c> {
 /// As many as are reported.
 const SUGGESTIONS_MAX: usize = 200;
 
-impl Names<'_> {
+impl DeclaredNames<'_> {
     fn suggest<'n>(
         &self,
         word: &str,
@@ -71,11 +71,11 @@ impl Names<'_> {
     }
 }
 
-fn agents(config: &Config, names: &Names<'_>, report: &mut Report<'_>) {
+fn agents(config: &Config, names: &DeclaredNames<'_>, report: &mut ProblemSink<'_>) {
     let mut used = BTreeSet::new();
     for (i, service) in config.services.iter().enumerate() {
         if !names.agents.contains(service.agent.name()) {
-            what_ours_cannot(i, service, report);
+            check_built_in_agent(i, service, report);
         }
         let Agent::User(name) = &service.agent else {
             continue;
@@ -94,7 +94,7 @@ fn agents(config: &Config, names: &Names<'_>, report: &mut Report<'_>) {
         report(
             Finding::error(
                 Code::UnknownAgent,
-                Subject::ServiceAgent(i),
+                ConfigPath::ServiceAgent(i),
                 format!("no agent is named `{name}`"),
             )
             .help(format!(
@@ -108,7 +108,7 @@ fn agents(config: &Config, names: &Names<'_>, report: &mut Report<'_>) {
             report(
                 Finding::warning(
                     Code::AgentNotUsed,
-                    Subject::UserCheck(i),
+                    ConfigPath::UserCheck(i),
                     format!("no service uses the agent `{}`", agent.name),
                 )
                 .help("name it as the third argument of a `Service` line"),
@@ -120,7 +120,7 @@ fn agents(config: &Config, names: &Names<'_>, report: &mut Report<'_>) {
 /// Agents of ours that fail every check of a service, whatever its servers do.
 ///
 /// Warnings: a file of the original may have such a service, and a version that was committed stays one that can be read.
-fn what_ours_cannot(i: usize, service: &Service, report: &mut Report<'_>) {
+fn check_built_in_agent(i: usize, service: &Service, report: &mut ProblemSink<'_>) {
     let agent = &service.agent;
     if service.protocol == Protocol::Udp && agent.is_tcp_only() {
         let message = format!(
@@ -129,7 +129,7 @@ fn what_ours_cannot(i: usize, service: &Service, report: &mut Report<'_>) {
             service.name
         );
         report(
-            Finding::warning(Code::TcpOnlyAgent, Subject::ServiceAgent(i), message)
+            Finding::warning(Code::TcpOnlyAgent, ConfigPath::ServiceAgent(i), message)
                 .help("write `none`, or a `UserCheck` with a program that knows the service"),
         );
         return;
@@ -138,7 +138,8 @@ fn what_ours_cannot(i: usize, service: &Service, report: &mut Report<'_>) {
     if matches!(agent, Agent::Connect | Agent::None) {
         return;
     }
-    let ours = matches!(agent, Agent::Http) || Agent::KNOWN_PROGRAMS.contains(&agent.name());
+    let built_in_agent =
+        matches!(agent, Agent::Http) || Agent::KNOWN_PROGRAMS.contains(&agent.name());
     let (why, help) = match (service.tls, service.protocol) {
         (Some(CheckTls::Implicit | CheckTls::StartTls), Protocol::Udp) => {
             ("there is no TLS over UDP", "remove the option")
@@ -149,16 +150,16 @@ fn what_ours_cannot(i: usize, service: &Service, report: &mut Report<'_>) {
         ),
         (Some(_) | None, _) => return,
     };
-    if ours {
+    if built_in_agent {
         let message = format!(
             "`tls=` with the agent `{}`: {why}, and every check fails",
             agent.name()
         );
-        report(Finding::warning(Code::TlsNotSpoken, Subject::ServiceTls(i), message).help(help));
+        report(Finding::warning(Code::TlsNotSpoken, ConfigPath::ServiceTls(i), message).help(help));
     }
 }
 
-fn server_pools(config: &Config, names: &Names<'_>, report: &mut Report<'_>) {
+fn server_pools(config: &Config, names: &DeclaredNames<'_>, report: &mut ProblemSink<'_>) {
     let mut offered = BTreeSet::new();
     let mut added = BTreeSet::new();
     for (p, pool) in config.server_pools.iter().enumerate() {
@@ -166,7 +167,7 @@ fn server_pools(config: &Config, names: &Names<'_>, report: &mut Report<'_>) {
             report(
                 Finding::warning(
                     Code::EmptyPool,
-                    Subject::ServerPool(p),
+                    ConfigPath::ServerPool(p),
                     format!("the pool `{}` has no servers", pool.name),
                 )
                 .help("add `AddServer <server> <service>/<weight>`"),
@@ -177,7 +178,7 @@ fn server_pools(config: &Config, names: &Names<'_>, report: &mut Report<'_>) {
             if !names.servers.contains(server.server.as_str()) {
                 let message = format!("no server is named `{}`", server.server);
                 report(
-                    Finding::error(Code::UnknownServer, Subject::AddServer(p, s), message)
+                    Finding::error(Code::UnknownServer, ConfigPath::AddServer(p, s), message)
                         .help("declare it with a `Server` line in the `Servers` block")
                         .did_you_mean(names.suggest(&server.server, names.servers.iter().copied())),
                 );
@@ -187,7 +188,7 @@ fn server_pools(config: &Config, names: &Names<'_>, report: &mut Report<'_>) {
                 if !names.services.contains(offer.service.as_str()) {
                     let message = format!("no service is named `{}`", offer.service);
                     report(
-                        Finding::error(Code::UnknownService, Subject::Offer(p, s, o), message)
+                        Finding::error(Code::UnknownService, ConfigPath::Offer(p, s, o), message)
                             .help("declare it with a `Service` line in the `Services` block")
                             .did_you_mean(
                                 names.suggest(&offer.service, names.services.iter().copied()),
@@ -203,7 +204,7 @@ fn server_pools(config: &Config, names: &Names<'_>, report: &mut Report<'_>) {
             report(
                 Finding::warning(
                     Code::ServiceNotOffered,
-                    Subject::Service(i),
+                    ConfigPath::Service(i),
                     format!("no server offers `{}`", service.name),
                 )
                 .help("name it in an `AddServer` line, or remove it"),
@@ -215,7 +216,7 @@ fn server_pools(config: &Config, names: &Names<'_>, report: &mut Report<'_>) {
             report(
                 Finding::warning(
                     Code::ServerNotInPool,
-                    Subject::Server(i),
+                    ConfigPath::Server(i),
                     format!("no pool has the server `{}`", server.name),
                 )
                 .help("add it with an `AddServer` line, or remove it"),
@@ -227,9 +228,9 @@ fn server_pools(config: &Config, names: &Names<'_>, report: &mut Report<'_>) {
 /// A fallback is a server; `used` gets all of them.
 fn fallbacks<'c>(
     config: &'c Config,
-    names: &Names<'_>,
+    names: &DeclaredNames<'_>,
     used: &mut BTreeSet<&'c str>,
-    report: &mut Report<'_>,
+    report: &mut ProblemSink<'_>,
 ) {
     for (i, service) in config.services.iter().enumerate() {
         let Some(fallback) = service.fallback.as_deref() else {
@@ -239,7 +240,7 @@ fn fallbacks<'c>(
         if !names.servers.contains(fallback) {
             let message = format!("no server is named `{fallback}`");
             report(
-                Finding::error(Code::UnknownServer, Subject::ServiceFallback(i), message)
+                Finding::error(Code::UnknownServer, ConfigPath::ServiceFallback(i), message)
                     .help("declare it with a `Server` line in the `Servers` block")
                     .did_you_mean(names.suggest(fallback, names.servers.iter().copied())),
             );
@@ -254,7 +255,7 @@ fn fallbacks<'c>(
             report(
                 Finding::warning(
                     Code::OptionWithoutEffect,
-                    Subject::ServiceFallback(i),
+                    ConfigPath::ServiceFallback(i),
                     message,
                 )
                 .help("name a server that may serve when no other can"),
@@ -263,7 +264,7 @@ fn fallbacks<'c>(
     }
 }
 
-fn virtual_hosts(config: &Config, names: &Names<'_>, report: &mut Report<'_>) {
+fn virtual_hosts(config: &Config, names: &DeclaredNames<'_>, report: &mut ProblemSink<'_>) {
     let mut used = BTreeSet::new();
     let atm_pool = config.atm_pool.name.as_str();
     for (h, host) in config.virtual_hosts.iter().enumerate() {
@@ -271,8 +272,8 @@ fn virtual_hosts(config: &Config, names: &Names<'_>, report: &mut Report<'_>) {
         if host.atm_pool != atm_pool && !host.atm_pool.is_empty() && !atm_pool.is_empty() {
             let message = format!("no ATM pool is named `{}`", host.atm_pool);
             report(
-                Finding::error(Code::UnknownPool, Subject::AddAtmPool(h), message)
-                    .related(Subject::AtmPool, "the ATM pool of this file")
+                Finding::error(Code::UnknownPool, ConfigPath::AddAtmPool(h), message)
+                    .related(ConfigPath::AtmPool, "the ATM pool of this file")
                     .help(format!("write `AddAtmPool {atm_pool}`")),
             );
         }
@@ -282,7 +283,7 @@ fn virtual_hosts(config: &Config, names: &Names<'_>, report: &mut Report<'_>) {
             if !names.pools.contains(pool.as_str()) {
                 let message = format!("no server pool is named `{pool}`");
                 report(
-                    Finding::error(Code::UnknownPool, Subject::AddServerPool(h, p), message)
+                    Finding::error(Code::UnknownPool, ConfigPath::AddServerPool(h, p), message)
                         .help("declare it with a `ServerPool` block")
                         .did_you_mean(names.suggest(pool, names.pools.iter().copied())),
                 );
@@ -291,11 +292,11 @@ fn virtual_hosts(config: &Config, names: &Names<'_>, report: &mut Report<'_>) {
                 report(
                     Finding::error(
                         Code::DuplicateName,
-                        Subject::AddServerPool(h, p),
+                        ConfigPath::AddServerPool(h, p),
                         format!("the pool `{pool}` is added twice"),
                     )
                     .label("again here")
-                    .related(Subject::AddServerPool(h, first), "first added here")
+                    .related(ConfigPath::AddServerPool(h, first), "first added here")
                     .help("remove one of the two lines"),
                 );
             }
@@ -305,7 +306,7 @@ fn virtual_hosts(config: &Config, names: &Names<'_>, report: &mut Report<'_>) {
         if !used.contains(pool.name.as_str()) && !config.virtual_hosts.is_empty() {
             let message = format!("no virtual host uses the pool `{}`", pool.name);
             report(
-                Finding::warning(Code::PoolNotUsed, Subject::ServerPool(i), message)
+                Finding::warning(Code::PoolNotUsed, ConfigPath::ServerPool(i), message)
                     .help("name it in an `AddServerPool` line, or remove it"),
             );
         }
@@ -314,7 +315,7 @@ fn virtual_hosts(config: &Config, names: &Names<'_>, report: &mut Report<'_>) {
         report(
             Finding::warning(
                 Code::NoVirtualHost,
-                Subject::File,
+                ConfigPath::File,
                 "the file has no `VirtualHost` block",
             )
             .help("without one there is no virtual address, and nothing is forwarded"),
@@ -323,7 +324,7 @@ fn virtual_hosts(config: &Config, names: &Names<'_>, report: &mut Report<'_>) {
 }
 
 /// Servers of `Outbound` lines exist, and each leaves by one address.
-fn outbound(config: &Config, names: &Names<'_>, report: &mut Report<'_>) {
+fn outbound(config: &Config, names: &DeclaredNames<'_>, report: &mut ProblemSink<'_>) {
     let lines = config.nat.iter().flat_map(|nat| &nat.outbound).enumerate();
     let mut given = BTreeMap::new();
     for (i, line) in lines {
@@ -331,7 +332,7 @@ fn outbound(config: &Config, names: &Names<'_>, report: &mut Report<'_>) {
             if !names.servers.contains(server.as_str()) {
                 let message = format!("no server is named `{server}`");
                 report(
-                    Finding::error(Code::UnknownServer, Subject::Outbound(i), message)
+                    Finding::error(Code::UnknownServer, ConfigPath::Outbound(i), message)
                         .help("declare it with a `Server` line in the `Servers` block")
                         .did_you_mean(names.suggest(server, names.servers.iter().copied())),
                 );
@@ -340,8 +341,8 @@ fn outbound(config: &Config, names: &Names<'_>, report: &mut Report<'_>) {
             if let Some(first) = first {
                 let message = format!("`{server}` has two `Outbound` lines for one IP version");
                 report(
-                    Finding::error(Code::DuplicateName, Subject::Outbound(i), message)
-                        .related(Subject::Outbound(first), "the first one is here")
+                    Finding::error(Code::DuplicateName, ConfigPath::Outbound(i), message)
+                        .related(ConfigPath::Outbound(first), "the first one is here")
                         .help("a server leaves by one address; remove it from one of the lines"),
                 );
             }
@@ -349,14 +350,14 @@ fn outbound(config: &Config, names: &Names<'_>, report: &mut Report<'_>) {
     }
 }
 
-fn nat(config: &Config, report: &mut Report<'_>) {
+fn nat(config: &Config, report: &mut ProblemSink<'_>) {
     for (i, server) in config.servers.iter().enumerate() {
         if server.source.is_some() && server.method != ForwardingMethod::Nat {
             let method = server.method.as_str();
             let message = format!("`source=` is for method `nat`, not for `{method}`");
             report(
-                Finding::error(Code::SourceWithoutNat, Subject::ServerSource(i), message)
-                    .related(Subject::ServerMethod(i), "the method is given here")
+                Finding::error(Code::SourceWithoutNat, ConfigPath::ServerSource(i), message)
+                    .related(ConfigPath::ServerMethod(i), "the method is given here")
                     .help("remove the option, or write `nat`: the other methods keep the client's address"),
             );
         }
@@ -379,20 +380,20 @@ fn nat(config: &Config, report: &mut Report<'_>) {
         );
         let mut finding = Finding::error(
             Code::NatWithoutGateway,
-            Subject::ServerMethod(i),
+            ConfigPath::ServerMethod(i),
             message,
         )
         .help(
             "add `Gateway <ip>` to the `NAT` block: answers must come back through the active ATM; or add `source=<address>`",
         );
         if config.nat.is_some() {
-            finding = finding.related(Subject::Nat, "no `Gateway` in this block");
+            finding = finding.related(ConfigPath::Nat, "no `Gateway` in this block");
         }
         report(finding);
     }
 }
 
-fn sizes(config: &Config, report: &mut Report<'_>) {
+fn sizes(config: &Config, report: &mut ProblemSink<'_>) {
     let pool = &config.atm_pool;
     let within =
         |limit: u32, have: usize| usize::try_from(limit).map_or(true, |limit| have <= limit);
@@ -406,11 +407,11 @@ fn sizes(config: &Config, report: &mut Report<'_>) {
         report(
             Finding::error(
                 Code::TooManyServices,
-                Subject::Service(first_beyond(pool.num_services)),
+                ConfigPath::Service(first_beyond(pool.num_services)),
                 message,
             )
             .label("one too many")
-            .related(Subject::AtmPool, "the limit is set for this pool")
+            .related(ConfigPath::AtmPool, "the limit is set for this pool")
             .help(format!(
                 "write `NumServices {}` in the `AtmPool` block",
                 config.services.len()
@@ -426,11 +427,11 @@ fn sizes(config: &Config, report: &mut Report<'_>) {
         report(
             Finding::error(
                 Code::TooManyServers,
-                Subject::Server(first_beyond(pool.num_servers)),
+                ConfigPath::Server(first_beyond(pool.num_servers)),
                 message,
             )
             .label("one too many")
-            .related(Subject::AtmPool, "the limit is set for this pool")
+            .related(ConfigPath::AtmPool, "the limit is set for this pool")
             .help(format!(
                 "write `NumServers {}` in the `AtmPool` block",
                 config.servers.len()

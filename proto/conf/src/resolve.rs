@@ -12,18 +12,18 @@ use super::bounds::{VIRTUAL_ADDRESSES_MAX, VIRTUAL_SERVICES_MAX};
 use super::check::check;
 use super::code::Code;
 use super::diagnostic::{Diagnostic, Finding};
-use super::places::Subject;
+use super::places::ConfigPath;
 use super::print::print;
 use super::types::{Config, ForwardingMethod, Host, Protocol};
 use super::values;
-use view::{Offered, Place, View};
+use view::{HostKey, Offered, ResolvedView};
 
 /// A problem in a configuration, at the part of it that is at fault.
-pub type Problem = Finding<Subject>;
+pub type Problem = Finding<ConfigPath>;
 
 impl Config {
     /// [`Config::problems`], with positions in [`print(self)`](super::print). Where the text is at hand that the
-    /// configuration was read from, [`Checked::check_resolved`](super::Checked::check_resolved) has better ones.
+    /// configuration was read from, [`CheckedFile::check_resolved`](super::Checked::check_resolved) has better ones.
     /// Warnings that [`check`](super::check) gives without `hosts` are left out.
     #[must_use]
     pub fn check_resolved(&self, hosts: &BTreeMap<String, IpAddr>) -> Vec<Diagnostic> {
@@ -47,7 +47,7 @@ impl Config {
         let mut report = |problem| problems.push(problem);
         unresolved(self, hosts, &mut report);
         unusable(self, hosts, &mut report);
-        check_places(self, hosts, &mut report);
+        check_addresses(self, hosts, &mut report);
         problems
     }
 }
@@ -55,12 +55,12 @@ impl Config {
 /// What the canonical text is called in its diagnostics.
 const CANONICAL_FILE_NAME: &str = "clusterserver.conf";
 
-type Report<'r> = dyn FnMut(Problem) + 'r;
+type ProblemSink<'r> = dyn FnMut(Problem) + 'r;
 type Hosts = BTreeMap<String, IpAddr>;
 
 /// Checks as far as `hosts` reaches; names that are not there are told apart by themselves.
-pub(super) fn check_places(config: &Config, hosts: &Hosts, report: &mut Report<'_>) {
-    let view = View::new(config, hosts);
+pub(super) fn check_addresses(config: &Config, hosts: &Hosts, report: &mut ProblemSink<'_>) {
+    let view = ResolvedView::new(config, hosts);
     atms(&view, report);
     networks(&view, report);
     nat::check(&view, report);
@@ -75,26 +75,26 @@ pub(super) fn check_places(config: &Config, hosts: &Hosts, report: &mut Report<'
     }
 }
 
-fn hosts_of(config: &Config) -> impl Iterator<Item = (&Host, Subject)> {
+fn hosts_of(config: &Config) -> impl Iterator<Item = (&Host, ConfigPath)> {
     let atms = config
         .atm_pool
         .atms
         .iter()
         .enumerate()
-        .map(|(i, atm)| (&atm.host, Subject::Atm(i)));
+        .map(|(i, atm)| (&atm.host, ConfigPath::Atm(i)));
     let servers = config
         .servers
         .iter()
         .enumerate()
-        .map(|(i, server)| (&server.host, Subject::ServerHost(i)));
+        .map(|(i, server)| (&server.host, ConfigPath::ServerHost(i)));
     let virtual_hosts = config.virtual_hosts.iter().enumerate();
     let virtual_hosts = virtual_hosts
         .filter(|(_, host)| host.addresses.is_empty())
-        .map(|(i, host)| (&host.host, Subject::VirtualHost(i)));
+        .map(|(i, host)| (&host.host, ConfigPath::VirtualHost(i)));
     atms.chain(servers).chain(virtual_hosts)
 }
 
-fn unresolved(config: &Config, hosts: &Hosts, report: &mut Report<'_>) {
+fn unresolved(config: &Config, hosts: &Hosts, report: &mut ProblemSink<'_>) {
     for (host, subject) in hosts_of(config) {
         if let Some(name) = host.name().filter(|name| !hosts.contains_key(*name)) {
             report(
@@ -110,46 +110,46 @@ fn unresolved(config: &Config, hosts: &Hosts, report: &mut Report<'_>) {
 }
 
 /// An address that a name has is held to the same rules as one that is written.
-fn unusable(config: &Config, hosts: &Hosts, report: &mut Report<'_>) {
+fn unusable(config: &Config, hosts: &Hosts, report: &mut ProblemSink<'_>) {
     for (host, subject) in hosts_of(config) {
         let Some((name, address)) = host.name().and_then(|name| Some((name, hosts.get(name)?)))
         else {
             continue;
         };
         let mut usable = values::unicast(*address);
-        if matches!(subject, Subject::VirtualHost(_)) {
+        if matches!(subject, ConfigPath::VirtualHost(_)) {
             usable = usable.and_then(values::virtual_address);
         }
-        if let Err(complaint) = usable {
-            let message = format!("{}, and it is what `{name}` stands for", complaint.message);
-            report(Finding::error(complaint.code, subject, message).help(complaint.help));
+        if let Err(error) = usable {
+            let message = format!("{}, and it is what `{name}` stands for", error.message);
+            report(Finding::error(error.code, subject, message).help(error.help));
         }
     }
 }
 
-fn atms(view: &View<'_>, report: &mut Report<'_>) {
+fn atms(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
     let mut seen = BTreeMap::new();
     for (i, place) in view.atms.iter().enumerate() {
         // Two ATMs with one name are reported where names are.
-        let Some(address) = place.and_then(Place::address) else {
+        let Some(address) = place.and_then(HostKey::address) else {
             continue;
         };
         if let Some(first) = seen.insert(address, i) {
             report(
                 Finding::error(
                     Code::DuplicateAddress,
-                    Subject::Atm(i),
+                    ConfigPath::Atm(i),
                     format!("two ATMs have the address {address}"),
                 )
-                .related(Subject::Atm(first), "this one too")
+                .related(ConfigPath::Atm(first), "this one too")
                 .help("each ATM needs an address of its own"),
             );
         }
     }
 }
 
-fn networks(view: &View<'_>, report: &mut Report<'_>) {
-    let v4 = |place: &Option<Place<'_>>| match place.and_then(Place::address) {
+fn networks(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
+    let v4 = |place: &Option<HostKey<'_>>| match place.and_then(HostKey::address) {
         Some(IpAddr::V4(address)) => Some(address),
         Some(IpAddr::V6(_)) | None => None,
     };
@@ -167,8 +167,8 @@ fn networks(view: &View<'_>, report: &mut Report<'_>) {
                     mask.0
                 );
                 report(
-                    Finding::warning(Code::OutsideNetwork, Subject::Atm(i), message)
-                        .related(Subject::Atm(first), "the first ATM")
+                    Finding::warning(Code::OutsideNetwork, ConfigPath::Atm(i), message)
+                        .related(ConfigPath::Atm(first), "the first ATM")
                         .help("a virtual address can only move between ATMs on one network; check `NetworkMask`"),
                 );
             }
@@ -177,13 +177,13 @@ fn networks(view: &View<'_>, report: &mut Report<'_>) {
 }
 
 /// Whether there are few enough to go on.
-fn virtual_addresses(view: &View<'_>, report: &mut Report<'_>) -> bool {
+fn virtual_addresses(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) -> bool {
     let mut own = BTreeMap::new();
     for (i, server) in view.servers.iter().enumerate() {
-        own.extend(server.map(|place| (place, (Subject::ServerHost(i), "a server"))));
+        own.extend(server.map(|place| (place, (ConfigPath::ServerHost(i), "a server"))));
     }
     for (i, atm) in view.atms.iter().enumerate() {
-        own.extend(atm.map(|place| (place, (Subject::Atm(i), "an ATM"))));
+        own.extend(atm.map(|place| (place, (ConfigPath::Atm(i), "an ATM"))));
     }
     for vips in &view.vips {
         let mut seen = BTreeMap::new();
@@ -225,9 +225,9 @@ fn virtual_addresses(view: &View<'_>, report: &mut Report<'_>) -> bool {
     false
 }
 
-fn overlaps(view: &View<'_>, report: &mut Report<'_>) {
+fn overlaps(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
     // By the last port of each range: those that were taken do not overlap.
-    let mut taken: BTreeMap<(Place<'_>, Protocol, u16), (u16, usize, &Offered)> = BTreeMap::new();
+    let mut taken: BTreeMap<(HostKey<'_>, Protocol, u16), (u16, usize, &Offered)> = BTreeMap::new();
     let mut virtual_services = 0;
     for (h, vips) in view.vips.iter().enumerate() {
         let services: BTreeMap<usize, &Offered> = view
@@ -276,7 +276,7 @@ fn overlaps(view: &View<'_>, report: &mut Report<'_>) {
                     let message = format!("two virtual hosts serve {protocol} {port} of {vip}");
                     report(
                         Finding::error(Code::ServiceOverlap, *subject, message)
-                            .related(Subject::VirtualHost(other), "this one too")
+                            .related(ConfigPath::VirtualHost(other), "this one too")
                             .help(
                                 "give one of them another address, or make them one virtual host",
                             ),
@@ -300,11 +300,11 @@ fn overlaps(view: &View<'_>, report: &mut Report<'_>) {
     }
 }
 
-fn families(view: &View<'_>, host: usize, report: &mut Report<'_>) {
+fn families(view: &ResolvedView<'_>, host: usize, report: &mut ProblemSink<'_>) {
     let vips = view.vips.get(host).map_or(&[][..], Vec::as_slice);
     let mut reported = BTreeSet::new();
     for offered in view.offers_of(host) {
-        let Some((Place::Address(server), method, name)) = view.server(offered) else {
+        let Some((HostKey::Address(server), method, name)) = view.server(offered) else {
             continue;
         };
         if method == ForwardingMethod::Tunnel {
@@ -330,7 +330,7 @@ fn families(view: &View<'_>, host: usize, report: &mut Report<'_>) {
     }
 }
 
-fn offers(view: &View<'_>, report: &mut Report<'_>) {
+fn offers(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
     // Virtual hosts with the same pools have the same problems, which are said once.
     let distinct: BTreeMap<&BTreeSet<usize>, usize> = view
         .pools

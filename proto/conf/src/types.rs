@@ -240,7 +240,7 @@ impl Agent {
 }
 
 /// Where ours are installed: what bears the name of one of them anywhere else is somebody's own.
-const PROGRAM_PLACES: [&str; 4] = [
+const PROGRAM_DIRS: [&str; 4] = [
     "/usr/bin/",
     "/usr/sbin/",
     "/usr/local/bin/",
@@ -250,7 +250,7 @@ const PROGRAM_PLACES: [&str; 4] = [
 /// Whether a built-in agent does the work of a program. The program itself need not be there.
 #[must_use]
 pub fn is_built_in_program(path: &str) -> bool {
-    let mut places = PROGRAM_PLACES.iter();
+    let mut places = PROGRAM_DIRS.iter();
     places.any(|place| path.strip_prefix(place).is_some_and(is_known_program))
 }
 

@@ -17,13 +17,13 @@ pub const PATH_BYTES_MAX: usize = 4000;
 
 /// Why a word is not the value it should be.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Complaint {
+pub(super) struct ValueError {
     pub(super) code: Code,
     pub(super) message: String,
     pub(super) help: String,
 }
 
-impl Complaint {
+impl ValueError {
     pub(super) fn new(code: Code, message: impl Into<String>, help: impl Into<String>) -> Self {
         Self {
             code,
@@ -34,10 +34,10 @@ impl Complaint {
 }
 
 /// A name of a service, server, pool or agent.
-pub(super) fn name(word: &str) -> Result<String, Complaint> {
-    let complaint = |message| Complaint::new(Code::BadName, message, NAME_HELP);
+pub(super) fn name(word: &str) -> Result<String, ValueError> {
+    let error = |message| ValueError::new(Code::BadName, message, NAME_HELP);
     if word.len() > NAME_BYTES_MAX {
-        return Err(complaint(format!(
+        return Err(error(format!(
             "a name has at most {NAME_BYTES_MAX} characters, this one has {}",
             word.len()
         )));
@@ -46,12 +46,12 @@ pub(super) fn name(word: &str) -> Result<String, Complaint> {
         .chars()
         .find(|c| !(c.is_ascii_alphanumeric() || NAME_PUNCTUATION.contains(*c)))
     {
-        return Err(complaint(format!(
+        return Err(error(format!(
             "`{word}` is not a name: `{bad}` is not allowed in names"
         )));
     }
     if !word.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '_') {
-        return Err(complaint(format!(
+        return Err(error(format!(
             "`{word}` is not a name: it must begin with a letter, a digit or `_`"
         )));
     }
@@ -59,25 +59,25 @@ pub(super) fn name(word: &str) -> Result<String, Complaint> {
 }
 
 /// The name of a network interface: Linux allows 15 characters (IFNAMSIZ, linux/if.h).
-pub(super) fn interface(word: &str) -> Result<String, Complaint> {
+pub(super) fn interface(word: &str) -> Result<String, ValueError> {
     const INTERFACE_BYTES_MAX: usize = 15;
     if word.len() > INTERFACE_BYTES_MAX {
         let message = format!("`{word}` is longer than the name of an interface can be");
         let help = "`ip link` shows the interfaces of an ATM";
-        return Err(Complaint::new(Code::BadName, message, help));
+        return Err(ValueError::new(Code::BadName, message, help));
     }
     name(word)
 }
 
 /// Kinds of events, with commas between them.
-pub(super) fn event_kinds(word: &str) -> Result<Vec<String>, Complaint> {
+pub(super) fn event_kinds(word: &str) -> Result<Vec<String>, ValueError> {
     let known = EventKind::ALL.map(EventKind::as_str);
     if let Some(bad) = word
         .split(',')
         .find(|kind| *kind != "all" && !known.contains(kind))
     {
         let help = format!("write `all`, or some of {}", known.join(", "));
-        return Err(Complaint::new(
+        return Err(ValueError::new(
             Code::BadName,
             format!("`{bad}` is no kind of event"),
             help,
@@ -90,10 +90,10 @@ const NAME_PUNCTUATION: &str = "_-.+";
 const NAME_HELP: &str = "names are made of ASCII letters, digits, `_`, `-`, `.` and `+`";
 
 /// The path of a program.
-pub(super) fn path(word: &str) -> Result<String, Complaint> {
+pub(super) fn path(word: &str) -> Result<String, ValueError> {
     if !word.starts_with('/') || word.ends_with('/') {
         let message = format!("`{word}` is not the path of a program");
-        return Err(Complaint::new(
+        return Err(ValueError::new(
             Code::BadPath,
             message,
             "give the whole path, for instance `/usr/bin/smtpAgent`",
@@ -101,7 +101,7 @@ pub(super) fn path(word: &str) -> Result<String, Complaint> {
     }
     if word.len() > PATH_BYTES_MAX {
         let message = format!("the path has {} bytes", word.len());
-        return Err(Complaint::new(
+        return Err(ValueError::new(
             Code::BadPath,
             message,
             format!("a path has at most {PATH_BYTES_MAX} bytes"),
@@ -115,14 +115,14 @@ pub(super) fn number(
     what: &str,
     word: &str,
     bounds: RangeInclusive<u32>,
-) -> Result<u32, Complaint> {
+) -> Result<u32, ValueError> {
     digits(word)
         .and_then(|n| u32::try_from(n).ok())
         .filter(|n| bounds.contains(n))
         .ok_or_else(|| {
             let (low, high) = (bounds.start(), bounds.end());
             let help = format!("a whole number from {low} to {high}");
-            Complaint::new(
+            ValueError::new(
                 Code::BadNumber,
                 format!("`{word}` is not a valid value of `{what}`"),
                 help,
@@ -131,20 +131,20 @@ pub(super) fn number(
 }
 
 /// A weight.
-pub(super) fn weight(word: &str) -> Result<u16, Complaint> {
+pub(super) fn weight(word: &str) -> Result<u16, ValueError> {
     digits(word).and_then(|n| u16::try_from(n).ok()).ok_or_else(|| {
         let help = "a whole number from 0 to 65535; the higher, the more connections, and 0 takes no new ones";
-        Complaint::new(Code::BadWeight, format!("`{word}` is not a weight"), help)
+        ValueError::new(Code::BadWeight, format!("`{word}` is not a weight"), help)
     })
 }
 
 /// A port.
-pub(super) fn port(word: &str) -> Result<u16, Complaint> {
+pub(super) fn port(word: &str) -> Result<u16, ValueError> {
     digits(word)
         .and_then(|n| u16::try_from(n).ok())
         .filter(|port| *port > 0)
         .ok_or_else(|| {
-            Complaint::new(
+            ValueError::new(
                 Code::BadPort,
                 format!("`{word}` is not a port"),
                 "a whole number from 1 to 65535",
@@ -153,15 +153,15 @@ pub(super) fn port(word: &str) -> Result<u16, Complaint> {
 }
 
 /// Ports and ranges of ports, as in `20,21,30000-30100`.
-pub(super) fn ports(word: &str) -> Result<Ports, Complaint> {
-    let complaint = |message| {
+pub(super) fn ports(word: &str) -> Result<Ports, ValueError> {
+    let error = |message| {
         let help = "ports and ranges without blanks, as in `20,21,30000-30100`";
-        Complaint::new(Code::BadPort, message, help)
+        ValueError::new(Code::BadPort, message, help)
     };
     let mut ranges = Vec::new();
     for part in word.split(',') {
         if part.is_empty() && word.contains(',') {
-            return Err(complaint(format!("`{word}` has a comma without a port")));
+            return Err(error(format!("`{word}` has a comma without a port")));
         }
         let range = match part.split_once('-') {
             Some((first, last)) => port(first)?..=port(last)?,
@@ -171,7 +171,7 @@ pub(super) fn ports(word: &str) -> Result<Ports, Complaint> {
             }
         };
         if range.is_empty() {
-            return Err(complaint(format!("`{part}` ends before it begins")));
+            return Err(error(format!("`{part}` ends before it begins")));
         }
         ranges.push(range);
     }
@@ -179,7 +179,7 @@ pub(super) fn ports(word: &str) -> Result<Ports, Complaint> {
     if ports.ranges().count() > PORT_RANGES_MAX {
         let message = format!("a service has at most {PORT_RANGES_MAX} ports and ranges of ports");
         let help = "write a range, or make them several services";
-        return Err(Complaint::new(Code::BadPort, message, help));
+        return Err(ValueError::new(Code::BadPort, message, help));
     }
     Ok(ports)
 }
@@ -196,8 +196,8 @@ pub(super) fn duration(
     what: &str,
     word: &str,
     bounds: RangeInclusive<Duration>,
-) -> Result<Duration, Complaint> {
-    let complaint = |message: String| {
+) -> Result<Duration, ValueError> {
+    let error = |message: String| {
         let (low, high) = (
             print_duration(*bounds.start()),
             print_duration(*bounds.end()),
@@ -205,7 +205,7 @@ pub(super) fn duration(
         let help = format!(
             "from `{low}` to `{high}`: a whole number with `ms`, `s`, `m` or `h`; a bare number is seconds"
         );
-        Complaint::new(Code::BadDuration, message, help)
+        ValueError::new(Code::BadDuration, message, help)
     };
     let unit_at = word
         .find(|c: char| !c.is_ascii_digit())
@@ -216,17 +216,17 @@ pub(super) fn duration(
         "" | "s" => 1_000,
         "m" => 60_000,
         "h" => 3_600_000,
-        _ => return Err(complaint(format!("`{word}` is not a duration"))),
+        _ => return Err(error(format!("`{word}` is not a duration"))),
     };
     if number.is_empty() {
-        return Err(complaint(format!("`{word}` is not a duration")));
+        return Err(error(format!("`{word}` is not a duration")));
     }
     // A number too large for u64 is out of bounds as well.
     let value = digits(number)
         .and_then(|n| n.checked_mul(milliseconds))
         .map_or(Duration::MAX, Duration::from_millis);
     if value.is_zero() {
-        return Err(complaint(format!("`{what}` cannot be zero")));
+        return Err(error(format!("`{what}` cannot be zero")));
     }
     if !bounds.contains(&value) {
         let which = if value < *bounds.start() {
@@ -234,7 +234,7 @@ pub(super) fn duration(
         } else {
             "long"
         };
-        return Err(complaint(format!("`{word}` is too {which} for `{what}`")));
+        return Err(error(format!("`{word}` is too {which} for `{what}`")));
     }
     Ok(value)
 }
@@ -251,10 +251,10 @@ pub(super) fn print_duration(duration: Duration) -> String {
 }
 
 /// An address that one host can have.
-pub(super) fn address(word: &str) -> Result<IpAddr, Complaint> {
+pub(super) fn address(word: &str) -> Result<IpAddr, ValueError> {
     let address = word.parse().map_err(|_| {
         let help = "four numbers from 0 to 255 as in `10.1.0.100`, or IPv6 as in `2001:db8::1`";
-        Complaint::new(
+        ValueError::new(
             Code::BadAddress,
             format!("`{word}` is not an IP address"),
             help,
@@ -263,7 +263,7 @@ pub(super) fn address(word: &str) -> Result<IpAddr, Complaint> {
     unicast(address)
 }
 
-pub(super) fn unicast(address: IpAddr) -> Result<IpAddr, Complaint> {
+pub(super) fn unicast(address: IpAddr) -> Result<IpAddr, ValueError> {
     let kind = if address.is_unspecified() {
         "the unspecified address"
     } else if address.is_multicast() {
@@ -275,7 +275,7 @@ pub(super) fn unicast(address: IpAddr) -> Result<IpAddr, Complaint> {
     } else {
         return Ok(address);
     };
-    Err(Complaint::new(
+    Err(ValueError::new(
         Code::BadAddress,
         format!("`{address}` is {kind}"),
         "give the unicast address of one host",
@@ -283,10 +283,10 @@ pub(super) fn unicast(address: IpAddr) -> Result<IpAddr, Complaint> {
 }
 
 /// An address that may be virtual.
-pub(super) fn virtual_address(address: IpAddr) -> Result<IpAddr, Complaint> {
+pub(super) fn virtual_address(address: IpAddr) -> Result<IpAddr, ValueError> {
     if address.is_loopback() {
         let message = format!("`{address}` is a loopback address");
-        return Err(Complaint::new(
+        return Err(ValueError::new(
             Code::BadAddress,
             message,
             "clients must be able to reach a virtual address",
@@ -296,26 +296,26 @@ pub(super) fn virtual_address(address: IpAddr) -> Result<IpAddr, Complaint> {
 }
 
 /// An address that packets to a server may come from, or that it has as its gateway.
-pub(super) fn source_address(word: &str) -> Result<IpAddr, Complaint> {
+pub(super) fn source_address(word: &str) -> Result<IpAddr, ValueError> {
     let address = address(word)?;
     if address.is_loopback() {
         let message = format!("`{address}` is a loopback address");
         let help = "servers send their answers there; give an address that is nobody else's";
-        return Err(Complaint::new(Code::BadAddress, message, help));
+        return Err(ValueError::new(Code::BadAddress, message, help));
     }
     Ok(address)
 }
 
 /// An address or a name (RFC 1123 §2.1; `_` is let through, since resolvers do).
-pub(super) fn host(word: &str) -> Result<Host, Complaint> {
+pub(super) fn host(word: &str) -> Result<Host, ValueError> {
     let unrooted = word.strip_suffix('.').unwrap_or(word);
     if word.contains(':') || looks_like_ipv4(unrooted) {
         return address(unrooted).map(Host::Address);
     }
-    let complaint = |message| {
+    let error = |message| {
         let help =
             "an IP address, or a host name of letters, digits, `-` and dots as in `serv1.my.org`";
-        Complaint::new(Code::BadHost, message, help)
+        ValueError::new(Code::BadHost, message, help)
     };
     let name = unrooted.to_ascii_lowercase();
     if name.len() > HOST_BYTES_MAX {
@@ -323,7 +323,7 @@ pub(super) fn host(word: &str) -> Result<Host, Complaint> {
             "the host name has {} characters; at most {HOST_BYTES_MAX} are allowed",
             name.len()
         );
-        return Err(complaint(message));
+        return Err(error(message));
     }
     for label in name.split('.') {
         let plain = label
@@ -335,7 +335,7 @@ pub(super) fn host(word: &str) -> Result<Host, Complaint> {
             || label.starts_with('-')
             || label.ends_with('-')
         {
-            return Err(complaint(format!(
+            return Err(error(format!(
                 "`{word}` is neither a host name nor an address"
             )));
         }
@@ -356,17 +356,17 @@ fn looks_like_ipv4(word: &str) -> bool {
 }
 
 /// `255.255.255.0`, `/24` or `24`.
-pub(super) fn mask(word: &str) -> Result<PrefixLength, Complaint> {
-    let complaint = |message| {
+pub(super) fn mask(word: &str) -> Result<PrefixLength, ValueError> {
+    let error = |message| {
         let help = "a mask as in `255.255.255.0`, or a prefix length from 0 to 32 as in `/24`";
-        Complaint::new(Code::BadMask, message, help)
+        ValueError::new(Code::BadMask, message, help)
     };
     if let Ok(dotted) = word.parse::<Ipv4Addr>() {
         let bits = dotted.to_bits();
         let ones = bits.leading_ones();
         return match u8::try_from(ones) {
             Ok(length) if ones == bits.count_ones() => Ok(PrefixLength(length)),
-            _ => Err(complaint(format!(
+            _ => Err(error(format!(
                 "`{word}` is not a mask: its one bits are not all at the front"
             ))),
         };
@@ -375,23 +375,23 @@ pub(super) fn mask(word: &str) -> Result<PrefixLength, Complaint> {
         .and_then(|length| u8::try_from(length).ok())
         .filter(|length| *length <= 32)
         .map(PrefixLength)
-        .ok_or_else(|| complaint(format!("`{word}` is not a network mask")))
+        .ok_or_else(|| error(format!("`{word}` is not a network mask")))
 }
 
 /// The length of an IPv6 prefix, `/64` or `64`.
-pub(super) fn prefix6(word: &str) -> Result<u8, Complaint> {
+pub(super) fn prefix6(word: &str) -> Result<u8, ValueError> {
     digits(word.strip_prefix('/').unwrap_or(word))
         .and_then(|length| u8::try_from(length).ok())
         .filter(|length| *length <= 128)
         .ok_or_else(|| {
             let help = "a prefix length from 0 to 128 as in `/64`: IPv6 has no other masks";
             let message = format!("`{word}` is not the prefix length of an IPv6 network");
-            Complaint::new(Code::BadMask, message, help)
+            ValueError::new(Code::BadMask, message, help)
         })
 }
 
 /// How much of a client's address is sticky.
-pub(super) fn client_mask(word: &str) -> Result<u8, Complaint> {
+pub(super) fn client_mask(word: &str) -> Result<u8, ValueError> {
     let length = match word.parse::<Ipv4Addr>() {
         Ok(_) => mask(word).ok().map(|mask| mask.0),
         Err(_) => digits(word.strip_prefix('/').unwrap_or(word))
@@ -399,12 +399,12 @@ pub(super) fn client_mask(word: &str) -> Result<u8, Complaint> {
     };
     length.filter(|length| (1..=128).contains(length)).ok_or_else(|| {
         let help = "a prefix length from 1 to 128 as in `mask=24`; of an IPv4 address at most 32 bits count";
-        Complaint::new(Code::BadOptionValue, format!("`{word}` is not a valid value of `mask=`"), help)
+        ValueError::new(Code::BadOptionValue, format!("`{word}` is not a valid value of `mask=`"), help)
     })
 }
 
 /// A path of HTTP, as it stands in a request (RFC 9112, section 3.2.1).
-pub(super) fn http_path(word: &str) -> Result<(), Complaint> {
+pub(super) fn http_path(word: &str) -> Result<(), ValueError> {
     let is_path = word.starts_with('/') && word.bytes().all(|byte| byte.is_ascii_graphic());
     let help =
         "it begins with / and has only printable ASCII without blanks; write others as in %20";
@@ -414,7 +414,7 @@ pub(super) fn http_path(word: &str) -> Result<(), Complaint> {
 }
 
 /// A file on the ATMs.
-pub(super) fn login(word: &str) -> Result<(), Complaint> {
+pub(super) fn login(word: &str) -> Result<(), ValueError> {
     let is_path = word.starts_with('/') && !word.ends_with('/');
     let help = "the whole path of a file that has NAME:PASSWORD, as in `agent-login=/etc/clusterserver/check.login`";
     is_path
@@ -423,7 +423,7 @@ pub(super) fn login(word: &str) -> Result<(), Complaint> {
 }
 
 /// A name that TLS can ask for: no address (RFC 6066, section 3).
-pub(super) fn server_name(word: &str) -> Result<(), Complaint> {
+pub(super) fn server_name(word: &str) -> Result<(), ValueError> {
     let is_label = |label: &str| {
         let fits =
             (1..=63).contains(&label.len()) && !label.starts_with('-') && !label.ends_with('-');
@@ -440,7 +440,7 @@ pub(super) fn server_name(word: &str) -> Result<(), Complaint> {
 }
 
 /// Statuses of HTTP: classes and single ones.
-pub(super) fn statuses(word: &str) -> Result<(), Complaint> {
+pub(super) fn statuses(word: &str) -> Result<(), ValueError> {
     /// As many as an agent takes.
     const STATUSES_MAX: usize = 16;
     let is_status = |status: &str| match status.as_bytes() {
@@ -454,9 +454,9 @@ pub(super) fn statuses(word: &str) -> Result<(), Complaint> {
         .ok_or_else(|| bad_value(word, "expect=", help))
 }
 
-fn bad_value(word: &str, option: &str, help: &str) -> Complaint {
+fn bad_value(word: &str, option: &str, help: &str) -> ValueError {
     let message = format!("`{word}` is not a valid value of `{option}`");
-    Complaint::new(Code::BadOptionValue, message, help)
+    ValueError::new(Code::BadOptionValue, message, help)
 }
 
 #[cfg(test)]
@@ -464,7 +464,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_agents_are_told_is_checked() {
+    fn agent_options_are_validated() {
         for (check, good, bad) in [
             (http_path as fn(&str) -> _, "/health?a=1", "health"),
             (http_path, "/", "/a b"),
@@ -483,8 +483,7 @@ mod tests {
     #[test]
     fn durations() {
         let bounds = Duration::from_millis(10)..=HOUR;
-        let parse =
-            |word: &str| duration("X", word, bounds.clone()).map_err(|complaint| complaint.message);
+        let parse = |word: &str| duration("X", word, bounds.clone()).map_err(|error| error.message);
         for (word, milliseconds) in [
             ("1", 1_000),
             ("30s", 30_000),

@@ -40,7 +40,7 @@ impl State {
         let before = self.blocks.insert(clients, block);
         let changed = before.is_none_or(|before| before.until_ms != until_ms);
         if changed {
-            self.tell(at_ms, EventKind::ClientsBlocked, text);
+            self.add_event(at_ms, EventKind::ClientsBlocked, text);
         }
         Ok(Response::Health(changed))
     }
@@ -59,7 +59,7 @@ impl State {
         let ended = self.end_blocks(|blocked, _| clients.covers(blocked));
         if !ended.is_empty() {
             let text = format!("by {by}: {}", ended.join(" "));
-            self.tell(at_ms, EventKind::ClientsUnblocked, text);
+            self.add_event(at_ms, EventKind::ClientsUnblocked, text);
         }
         Ok(Response::Health(!ended.is_empty()))
     }
@@ -69,7 +69,7 @@ impl State {
         let ended = self.end_blocks(|_, block| block.until_ms <= at_ms);
         if !ended.is_empty() {
             let text = format!("the time is over: {}", ended.join(" "));
-            self.tell(at_ms, EventKind::ClientsUnblocked, text);
+            self.add_event(at_ms, EventKind::ClientsUnblocked, text);
         }
         Response::Health(!ended.is_empty())
     }
@@ -81,7 +81,7 @@ impl State {
         ended.map(|(clients, _)| clients.to_string()).collect()
     }
 
-    fn tell(&mut self, at_ms: u64, kind: EventKind, text: String) {
+    fn add_event(&mut self, at_ms: u64, kind: EventKind, text: String) {
         self.health.events.add(at_ms, kind, ("", ""), text);
     }
 }
@@ -107,7 +107,7 @@ mod tests {
     const UNCHANGED: Response = Response::Health(false);
 
     #[test]
-    fn the_latest_order_about_a_network_counts_and_time_ends_it() {
+    fn the_latest_block_of_a_network_wins_and_expires() {
         let mut state = State::default();
         assert_eq!(block(&mut state, "192.0.2.0/24", 9_000), Ok(CHANGED));
         assert_eq!(block(&mut state, "192.0.2.9/24", 9_000), Ok(UNCHANGED));
@@ -118,8 +118,8 @@ mod tests {
         assert_eq!(state.end_old_blocks(5_000), UNCHANGED);
         let left: Vec<_> = state.blocks().keys().copied().collect();
         assert_eq!(left, [network("2001:db8::/32")]);
-        let told = state.events().since(0);
-        let told: Vec<_> = told
+        let events = state.events().since(0);
+        let events: Vec<_> = events
             .map(|event| (event.kind, event.text.as_str()))
             .collect();
         let expected = [
@@ -131,11 +131,11 @@ mod tests {
                 "the time is over: 192.0.2.0/24",
             ),
         ];
-        assert_eq!(told, expected);
+        assert_eq!(events, expected);
     }
 
     #[test]
-    fn who_is_let_in_is_not_kept_out_by_another_block() {
+    fn unblocking_leaves_no_overlapping_block() {
         let mut state = State::default();
         for clients in ["192.0.2.0/24", "192.0.2.7", "192.0.3.0/24"] {
             assert_eq!(block(&mut state, clients, 9_000), Ok(CHANGED));
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn so_many_networks_are_blocked_and_no_more() {
+    fn the_number_of_blocks_is_bounded() {
         let mut state = State::default();
         for number in 0..BLOCKS_MAX {
             let [high, low] = u16::try_from(number).unwrap().to_be_bytes();

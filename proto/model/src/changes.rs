@@ -62,7 +62,7 @@ impl State {
             return Err(Refusal::Unknown);
         }
         if !service.is_outbound() {
-            self.source_port_is_free(server, &key, binding)?;
+            self.check_source_port(server, &key, binding)?;
         } else if binding.source_port.is_none() {
             return Err(Refusal::NoSourcePort);
         }
@@ -74,7 +74,7 @@ impl State {
     }
 
     /// No port is given out twice, and none that is not needed.
-    fn source_port_is_free(
+    fn check_source_port(
         &self,
         server: &ServerEntry,
         key: &ConnectionKey,
@@ -103,7 +103,7 @@ impl State {
         if let Some(binding) = self.connections.remove(key)
             && let Some(tuple) = self.server_tuple(key, binding)
         {
-            self.source_ports.give_back(&tuple);
+            self.source_ports.release(&tuple);
         }
     }
 

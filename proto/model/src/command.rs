@@ -12,7 +12,7 @@ use crate::connections::{BadRecord, CHANGE_LEN, ConnectionChange, ConnectionKey}
 use crate::health::{AdminState, CheckTarget, EventKind, OverrideKey, ScriptStep};
 use crate::ids::{ConfigNumber, Epoch, NodeId};
 use crate::level::{Level, UnknownLevel};
-use crate::revoked::{REVOKED_MAX, Revoked};
+use crate::revoked::{REVOKED_MAX, RevokedKey};
 use crate::state::{ConfigVersion, MemberEntry};
 use crate::stored::{Malformed, Stored};
 use conf::Config;
@@ -120,7 +120,7 @@ pub enum Control {
         /// Whom it is about.
         key: OverrideKey,
         /// What is ordered.
-        order: AdminState,
+        admin_state: AdminState,
         /// The ATM that took it.
         by: String,
         /// Milliseconds since 1970 by its wall clock.
@@ -163,7 +163,7 @@ pub enum Control {
         /// Its serial number, in hexadecimal.
         serial: String,
         /// Whose it is, and who revokes it.
-        key: Revoked,
+        key: RevokedKey,
     },
     /// Something that happened, for the record of events only.
     Note {

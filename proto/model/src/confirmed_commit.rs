@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn trials_in_a_row_revert_to_the_last_confirmed_version() {
+    fn consecutive_unconfirmed_versions_revert_to_the_last_confirmed_one() {
         let state = &mut State::default();
         for change in [
             version(1000, 0),

@@ -106,12 +106,12 @@ impl ConnectionChange {
 }
 
 /// One record of a snapshot.
-pub(crate) enum Entry {
+pub(crate) enum SnapshotRecord {
     Connection(ConnectionKey, Binding),
     Sticky(StickyKey, ServerId),
 }
 
-impl Entry {
+impl SnapshotRecord {
     pub(crate) fn encode(&self) -> [u8; CHANGE_LEN] {
         match self {
             Self::Connection(key, binding) => fields(OPEN, *binding, key),
@@ -135,7 +135,7 @@ fn fields(kind: u8, binding: Binding, key: &ConnectionKey) -> [u8; CHANGE_LEN] {
     bytes[2..4].copy_from_slice(&binding.server.0.to_be_bytes());
     bytes[4..6].copy_from_slice(&key.service.0.to_be_bytes());
     bytes[6..8].copy_from_slice(&key.port.to_be_bytes());
-    bytes[8..24].copy_from_slice(&wide(key.client));
+    bytes[8..24].copy_from_slice(&to_ipv6_bytes(key.client));
     let port = binding.source_port.map_or(0, NonZeroU16::get);
     bytes[24..26].copy_from_slice(&port.to_be_bytes());
     bytes[26..28].copy_from_slice(&key.vip_port.to_be_bytes());
@@ -176,7 +176,7 @@ const fn sticky(key: ConnectionKey) -> StickyKey {
 }
 
 /// The 16 bytes of an address in records and in hashes.
-pub(crate) const fn wide(address: IpAddr) -> [u8; 16] {
+pub(crate) const fn to_ipv6_bytes(address: IpAddr) -> [u8; 16] {
     match address {
         IpAddr::V4(v4) => v4.to_ipv6_mapped().octets(),
         IpAddr::V6(v6) => v6.octets(),
@@ -197,7 +197,7 @@ pub struct ConnectionTable {
 
 impl ConnectionTable {
     /// How many there are by service and server, without the connections themselves.
-    pub(crate) fn counted(&self) -> Self {
+    pub(crate) fn counts_only(&self) -> Self {
         Self {
             counts: self.counts.clone(),
             with_source_port: self.with_source_port.clone(),
@@ -356,7 +356,7 @@ impl ShardKey for ConnectionKey {
         hash.bytes(&self.service.0.to_be_bytes())
             .bytes(&self.port.to_be_bytes())
             .bytes(&self.vip_port.to_be_bytes())
-            .bytes(&wide(self.client))
+            .bytes(&to_ipv6_bytes(self.client))
     }
 }
 
@@ -420,9 +420,12 @@ mod tests {
 
     #[test]
     fn only_snapshots_have_sticky_records_and_only_logs_have_ends() {
-        let stuck = Entry::Sticky(sticky(key(0)), ServerId(1)).encode();
+        let stuck = SnapshotRecord::Sticky(sticky(key(0)), ServerId(1)).encode();
         assert_eq!(ConnectionChange::decode(&stuck), Err(BadRecord(STICK)));
         let closed = ConnectionChange::Close(key(1)).encode();
-        assert_eq!(Entry::decode(&closed).err(), Some(BadRecord(CLOSE)));
+        assert_eq!(
+            SnapshotRecord::decode(&closed).err(),
+            Some(BadRecord(CLOSE))
+        );
     }
 }

@@ -1,7 +1,7 @@
 //! From winning an election to speaking for the VIP, and from speaking to silence: every decision, and nothing that waits.
 //!
-//! One [`Failover`] per process. Its shell asks [`step`](Ownerships::step) what is to be done, does it, and says with
-//! [`done`](Ownerships::done) what came of it. One thing at a time: while something is under way there is nothing else to do.
+//! One [`Failover`] per process. Its shell asks [`step`](Failover::step) what is to be done, does it, and says with
+//! [`complete`](Failover::complete) what came of it. One thing at a time: while something is under way there is nothing else to do.
 //!
 //! Invariant: the lease begins only after (1) BeginEpoch is committed in our term, (2) the packet path has everything up to
 //! it, (3) every older lease has run out. Ending in order: silent first, acknowledged by the engine, then EndEpoch.
@@ -17,9 +17,9 @@ use crate::command::{Control, Response};
 use crate::ids::{Epoch, NodeId};
 use crate::lease::Term;
 use crate::planted::{self, Bug};
-use claim::{Begun, Claim, ClaimStep, RETRY, SEEK_AFTER};
-pub use switchover::{CATCH_UP_TIMEOUT, Member, SwitchedOver, SwitchoverError};
-use switchover::{Switchover, SwitchoverStep, Under};
+use claim::{Claim, ClaimStep, CommittedEpoch, RETRY_DELAY, YIELD_DELAY};
+pub use switchover::{CATCH_UP_TIMEOUT, SuccessorCandidate, SwitchedOver, SwitchoverError};
+use switchover::{Progress, SwitchoverState, SwitchoverStep};
 
 /// When what happened in the latest ownership, by this host's boot-time clock; `BOOT`: not yet.
 #[derive(Clone, Copy, Debug, Default)]
@@ -42,7 +42,7 @@ pub struct Timeline {
 
 /// What the process sees of itself when it asks for the next step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Seen {
+pub struct Observation {
     /// The term this process leads, with its vote committed; `None`: it follows.
     pub leading: Option<Term>,
     /// A sync of the log takes longer than is tolerable.
@@ -57,22 +57,22 @@ pub struct Seen {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Nothing, until something is seen that was not before, or a switchover is asked for.
-    Rest,
+    Idle,
     /// Nothing before this instant; then ask again.
     Wait(Instant),
     /// Tell the lease that this process leads this term.
     Elected(Term),
     /// Tell the lease that this process does not lead any more; what is left of it may be used up.
     Deposed(Epoch),
-    /// Propose the first configuration. Then [`Done::Answered`].
+    /// Propose the first configuration. Then [`ActionResult::Proposed`].
     ProposeConfig,
-    /// Propose this. Then [`Done::Answered`].
+    /// Propose this. Then [`ActionResult::Proposed`].
     Propose(Control),
-    /// Wait until everything that was applied is in the packet path. Then [`Done::Reached`].
+    /// Wait until everything that was applied is in the packet path. Then [`ActionResult::BarrierPassed`].
     Barrier,
     /// Ask the lease when every older one has run out; see [`LeaseRules::wait_until`](crate::lease::LeaseRules::wait_until).
-    /// Then [`Done::LeaseWait`].
-    AskLeaseWait {
+    /// Then [`ActionResult::LeaseWait`].
+    QueryLeaseWait {
         /// The term this process won.
         term: Term,
         /// The longest lease that may be left.
@@ -87,41 +87,41 @@ pub enum Action {
         /// How long its lease lasts after each acknowledged round.
         length: Duration,
     },
-    /// End the lease at once, and wait until the packet path will send nothing of it. Then [`Done::Silent`].
-    FallSilent(Why),
-    /// Call [`switchover`](Ownerships::switchover) with nobody in particular: the disk has stalled. It
+    /// End the lease at once, and wait until the packet path will send nothing of it. Then [`ActionResult::Stopped`].
+    StopForwarding(StopReason),
+    /// Call [`switchover`](Failover::switchover) with nobody in particular: the disk has stalled. It
     /// comes again while nobody is found: whoever leads keeps the others from claiming.
     FindSuccessor,
-    /// Wait until this member has the whole log, or the deadline. Then [`Done::CaughtUp`].
+    /// Wait until this member has the whole log, or the deadline. Then [`ActionResult::CaughtUp`].
     CatchUp(NodeId, Instant),
-    /// Have this member elected. Then [`Done::Transferred`].
+    /// Have this member elected. Then [`ActionResult::Transferred`].
     Transfer(NodeId),
-    /// Wait for an ownership later than this, or the deadline. Then [`Done::Successor`].
+    /// Wait for an ownership later than this, or the deadline. Then [`ActionResult::Successor`].
     AwaitSuccessor(Epoch, Instant),
     /// Answer the switchover that was asked for.
-    Answer(Result<SwitchedOver, SwitchoverError>),
+    Respond(Result<SwitchedOver, SwitchoverError>),
 }
 
 /// Why an ownership ends in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Why {
+pub enum StopReason {
     /// A switchover was asked for.
-    Asked,
+    Requested,
     /// The disk has stalled.
     DiskStalled,
 }
 
 /// What came of an [`Action`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Done {
+pub enum ActionResult {
     /// The proposal was applied, or why it may not have been.
-    Answered(Result<Response, String>),
+    Proposed(Result<Response, String>),
     /// The packet path has everything; `false`: it has ended.
-    Reached(bool),
+    BarrierPassed(bool),
     /// The lease's answer; `None`: the term is over.
     LeaseWait(Option<Instant>),
     /// Nothing of the ownership will be sent any more.
-    Silent,
+    Stopped,
     /// The member has the log; `false`: the deadline is over.
     CaughtUp(bool),
     /// The transfer was begun, or why not.
@@ -147,16 +147,16 @@ enum Stage {
     /// A claim was given up: the next begins when something new is seen.
     GaveUp,
     Claiming(Claim),
-    Active(Held),
+    Active(OwnedEpoch),
     /// The disk stalled; silent, or about to be.
-    Stalled(Held, Under),
-    SwitchingOver(Switchover),
+    Stalled(OwnedEpoch, Progress),
+    SwitchingOver(SwitchoverState),
     /// The switchover's outcome is to be told. Then the ownership goes on that it left untouched.
-    Told(Result<SwitchedOver, SwitchoverError>, Option<Held>),
+    Responding(Result<SwitchedOver, SwitchoverError>, Option<OwnedEpoch>),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Held {
+struct OwnedEpoch {
     term: Term,
     epoch: Epoch,
 }
@@ -186,13 +186,13 @@ impl Failover {
     /// The ownership in which this process speaks, as far as it knows.
     pub fn active(&self) -> Option<Epoch> {
         match &self.stage {
-            Stage::Active(held) => Some(held.epoch),
+            Stage::Active(owned) => Some(owned.epoch),
             Stage::Backup
             | Stage::GaveUp
             | Stage::Claiming(_)
             | Stage::Stalled(..)
             | Stage::SwitchingOver(_)
-            | Stage::Told(..) => None,
+            | Stage::Responding(..) => None,
         }
     }
 
@@ -202,30 +202,30 @@ impl Failover {
     }
 
     /// What is to be done next.
-    pub fn step(&mut self, seen: Seen, now: Instant) -> Action {
-        if let Some(held) = self.held_now()
-            && seen.leading != Some(held.term)
+    pub fn step(&mut self, observed: Observation, now: Instant) -> Action {
+        if let Some(owned) = self.owned_epoch()
+            && observed.leading != Some(owned.term)
         {
             self.stage = Stage::Backup;
-            return Action::Deposed(held.epoch);
+            return Action::Deposed(owned.epoch);
         }
         if let Stage::Claiming(claim) = &self.stage
-            && !claim.is_under_way()
-            && seen.leading != Some(claim.term)
+            && !claim.is_in_flight()
+            && observed.leading != Some(claim.term)
         {
             self.stage = Stage::Backup;
         }
         match &mut self.stage {
             Stage::GaveUp => {
                 self.stage = Stage::Backup;
-                Action::Rest
+                Action::Idle
             }
-            Stage::Backup => match seen.leading {
-                None => Action::Rest,
+            Stage::Backup => match observed.leading {
+                None => Action::Idle,
                 Some(term) => {
-                    let mut claim = Claim::of(term);
+                    let mut claim = Claim::new(term);
                     if planted::is(Bug::ClaimBeforeApply) {
-                        claim.guess(Epoch(seen.latest.0 + 1), self.lease);
+                        claim.guess_epoch(Epoch(observed.latest.0 + 1), self.lease);
                     }
                     self.stage = Stage::Claiming(claim);
                     self.timeline = Timeline {
@@ -235,78 +235,82 @@ impl Failover {
                     Action::Elected(term)
                 }
             },
-            Stage::Claiming(_) => self.claim(seen, now),
-            Stage::Active(held) if seen.disk_stalled => {
-                self.stage = Stage::Stalled(*held, Under::Way);
-                Action::FallSilent(Why::DiskStalled)
+            Stage::Claiming(_) => self.claim(observed, now),
+            Stage::Active(owned) if observed.disk_stalled => {
+                self.stage = Stage::Stalled(*owned, Progress::InFlight);
+                Action::StopForwarding(StopReason::DiskStalled)
             }
-            Stage::Active(_) => Action::Rest,
-            Stage::Stalled(_, under) => match under {
-                Under::Done => Action::FindSuccessor,
-                Under::Due | Under::Way => Action::Rest,
+            Stage::Active(_) => Action::Idle,
+            Stage::Stalled(_, progress) => match progress {
+                Progress::Finished => Action::FindSuccessor,
+                Progress::NotStarted | Progress::InFlight => Action::Idle,
             },
             Stage::SwitchingOver(switchover) => switchover.next(),
-            Stage::Told(outcome, untouched) => {
+            Stage::Responding(outcome, resumable) => {
                 let outcome = outcome.clone();
-                self.stage = untouched.map_or(Stage::Backup, Stage::Active);
-                Action::Answer(outcome)
+                self.stage = resumable.map_or(Stage::Backup, Stage::Active);
+                Action::Respond(outcome)
             }
         }
     }
 
     /// What came of the action that is under way.
-    pub fn done(&mut self, done: Done, now: Instant) {
+    pub fn complete(&mut self, result: ActionResult, now: Instant) {
         match &mut self.stage {
             Stage::Claiming(claim) => {
-                let kept = claim.done(done, now, &mut self.timeline);
+                let kept = claim.complete(result, now, &mut self.timeline);
                 if !kept {
                     self.stage = Stage::GaveUp;
                 }
             }
-            Stage::Stalled(_, under) => *under = Under::Done,
+            Stage::Stalled(_, progress) => *progress = Progress::Finished,
             Stage::SwitchingOver(switchover) => {
-                if let Some(outcome) = switchover.done(done, now, &self.name) {
-                    self.stage = Stage::Told(outcome, switchover.untouched());
+                if let Some(outcome) = switchover.complete(result, now, &self.name) {
+                    self.stage = Stage::Responding(outcome, switchover.resumable());
                 }
             }
-            Stage::Backup | Stage::GaveUp | Stage::Active(_) | Stage::Told(..) => {}
+            Stage::Backup | Stage::GaveUp | Stage::Active(_) | Stage::Responding(..) => {}
         }
     }
 
     /// Begins a switchover to the named ATM, or to the one that was heard and has most of the log (the first in the group's
-    /// order of equals). [`Action::Answer`] comes when it is over. An error changes nothing, but where the disk has stalled.
+    /// order of equals). [`Action::Respond`] comes when it is over. An error changes nothing, but where the disk has stalled.
     pub fn switchover(
         &mut self,
         to: Option<String>,
-        group: &[Member],
+        group: &[SuccessorCandidate],
         now: Instant,
     ) -> Result<(), SwitchoverError> {
-        let (held, stalled, step) = match &mut self.stage {
-            Stage::Active(held) => (*held, false, SwitchoverStep::CatchUp),
-            Stage::Stalled(held, _) => (*held, true, SwitchoverStep::CatchUp),
-            Stage::Claiming(claim) if claim.seeks.is_some() => {
-                let epoch = claim.seeks.take().unwrap_or_default();
+        let (owned, stalled, step) = match &mut self.stage {
+            Stage::Active(owned) => (*owned, false, SwitchoverStep::CatchUp),
+            Stage::Stalled(owned, _) => (*owned, true, SwitchoverStep::CatchUp),
+            Stage::Claiming(claim) if claim.yield_after.is_some() => {
+                let epoch = claim.yield_after.take().unwrap_or_default();
                 let term = claim.term;
                 // The latest ownership may be somebody else's, who still speaks: it is not ours to end.
-                (Held { term, epoch }, true, SwitchoverStep::CatchUpAgain)
+                (
+                    OwnedEpoch { term, epoch },
+                    true,
+                    SwitchoverStep::CatchUpAgain,
+                )
             }
             Stage::Backup
             | Stage::GaveUp
             | Stage::Claiming(_)
             | Stage::SwitchingOver(_)
-            | Stage::Told(..) => return Err(SwitchoverError::NotActive),
+            | Stage::Responding(..) => return Err(SwitchoverError::NotActive),
         };
         match self.successor(to, group) {
             Ok(successor) => {
-                self.stage = Stage::SwitchingOver(Switchover {
-                    held,
+                self.stage = Stage::SwitchingOver(SwitchoverState {
+                    owned,
                     stalled,
                     to: successor.id,
                     name: successor.name.clone(),
-                    asked: now,
-                    silent: now,
+                    requested_at: now,
+                    stopped_at: now,
                     step,
-                    under: Under::Due,
+                    progress: Progress::NotStarted,
                 });
                 Ok(())
             }
@@ -323,8 +327,8 @@ impl Failover {
     fn successor<'a>(
         &self,
         to: Option<String>,
-        group: &'a [Member],
-    ) -> Result<&'a Member, SwitchoverError> {
+        group: &'a [SuccessorCandidate],
+    ) -> Result<&'a SuccessorCandidate, SwitchoverError> {
         let mut others = group.iter().filter(|member| member.id != self.me);
         if let Some(to) = to {
             if to == self.name {
@@ -332,58 +336,59 @@ impl Failover {
             }
             let all: Vec<&str> = group.iter().map(|member| member.name.as_str()).collect();
             return match others.find(|member| member.name == to) {
-                Some(Member { bar: Some(why), .. }) => {
-                    Err(SwitchoverError::Barred(to, why.clone()))
-                }
-                Some(member) if member.heard => Ok(member),
+                Some(SuccessorCandidate {
+                    ineligible: Some(why),
+                    ..
+                }) => Err(SwitchoverError::Ineligible(to, why.clone())),
+                Some(member) if member.reachable => Ok(member),
                 Some(_) => Err(SwitchoverError::Unreachable(to)),
                 None => Err(SwitchoverError::Unknown(to, all.join(", "))),
             };
         }
         others
-            .filter(|member| member.heard && member.bar.is_none())
+            .filter(|member| member.reachable && member.ineligible.is_none())
             .max_by_key(|member| (member.matched, Reverse(member.id)))
             .ok_or(SwitchoverError::NoSuccessor)
     }
 
-    fn held_now(&self) -> Option<Held> {
+    fn owned_epoch(&self) -> Option<OwnedEpoch> {
         match &self.stage {
-            Stage::Active(held) => Some(*held),
+            Stage::Active(owned) => Some(*owned),
             Stage::Backup
             | Stage::GaveUp
             | Stage::Claiming(_)
             | Stage::Stalled(..)
             | Stage::SwitchingOver(_)
-            | Stage::Told(..) => None,
+            | Stage::Responding(..) => None,
         }
     }
 
-    fn claim(&mut self, seen: Seen, now: Instant) -> Action {
+    fn claim(&mut self, observed: Observation, now: Instant) -> Action {
         let Stage::Claiming(claim) = &mut self.stage else {
-            return Action::Rest;
+            return Action::Idle;
         };
-        if claim.is_under_way() {
-            return Action::Rest;
+        if claim.is_in_flight() {
+            return Action::Idle;
         }
-        if now < claim.pause {
-            return Action::Wait(claim.pause);
+        if now < claim.retry_at {
+            return Action::Wait(claim.retry_at);
         }
         let term = claim.term;
         match claim.step {
-            ClaimStep::Config if seen.disk_stalled => {
-                if now < *claim.stalled.get_or_insert(now) + SEEK_AFTER {
-                    return Action::Wait(now + RETRY);
+            ClaimStep::Config if observed.disk_stalled => {
+                if now < *claim.stalled_since.get_or_insert(now) + YIELD_DELAY {
+                    return Action::Wait(now + RETRY_DELAY);
                 }
-                claim.stalled = None;
-                claim.seeks = Some(seen.latest);
+                claim.stalled_since = None;
+                claim.yield_after = Some(observed.latest);
                 Action::FindSuccessor
             }
-            ClaimStep::Config if !seen.configured => {
-                claim.step = ClaimStep::ConfigUnderWay;
+            ClaimStep::Config if !observed.configured => {
+                claim.step = ClaimStep::ConfigInFlight;
                 Action::ProposeConfig
             }
             ClaimStep::Config | ClaimStep::Begin => {
-                claim.step = ClaimStep::BeginUnderWay;
+                claim.step = ClaimStep::BeginInFlight;
                 Action::Propose(Control::BeginEpoch {
                     node: self.me,
                     name: self.name.clone(),
@@ -392,22 +397,22 @@ impl Failover {
                 })
             }
             ClaimStep::Barrier(begun) => {
-                claim.step = ClaimStep::BarrierUnderWay(begun);
+                claim.step = ClaimStep::BarrierInFlight(begun);
                 Action::Barrier
             }
-            ClaimStep::Ask(begun) => {
-                claim.step = ClaimStep::AskUnderWay(begun);
+            ClaimStep::Query(begun) => {
+                claim.step = ClaimStep::QueryInFlight(begun);
                 let longest = begun.longest;
-                Action::AskLeaseWait { term, longest }
+                Action::QueryLeaseWait { term, longest }
             }
             ClaimStep::LeaseWait(_, until) if now < until => Action::Wait(until),
-            ClaimStep::LeaseWait(Begun { epoch, .. }, _) => {
+            ClaimStep::LeaseWait(CommittedEpoch { epoch, .. }, _) => {
                 self.timeline.claimed = now;
                 let length = self.lease;
                 if claim.guessed {
-                    *claim = Claim::of(term);
+                    *claim = Claim::new(term);
                 } else {
-                    self.stage = Stage::Active(Held { term, epoch });
+                    self.stage = Stage::Active(OwnedEpoch { term, epoch });
                 }
                 Action::Begin {
                     term,
@@ -415,10 +420,10 @@ impl Failover {
                     length,
                 }
             }
-            ClaimStep::ConfigUnderWay
-            | ClaimStep::BeginUnderWay
-            | ClaimStep::BarrierUnderWay(_)
-            | ClaimStep::AskUnderWay(_) => Action::Rest,
+            ClaimStep::ConfigInFlight
+            | ClaimStep::BeginInFlight
+            | ClaimStep::BarrierInFlight(_)
+            | ClaimStep::QueryInFlight(_) => Action::Idle,
         }
     }
 }

@@ -70,11 +70,11 @@ struct Leading {
     since: Instant,
     /// For each other voter: when the youngest round it acknowledged was sent.
     rounds: BTreeMap<NodeId, Instant>,
-    ownership: Option<Ownership>,
+    ownership: Option<ActiveEpoch>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Ownership {
+struct ActiveEpoch {
     epoch: Epoch,
     length: Duration,
 }
@@ -113,7 +113,7 @@ impl LeaseRules {
     /// returns the age to be sent with the vote: the time since this process last helped any lease along.
     pub fn vote_granted(&mut self, term: Term, now: Instant) -> Duration {
         self.raise_fence(term);
-        now.saturating_since(self.last_helped())
+        now.saturating_since(self.last_supported())
     }
 
     /// Whether this process has given its age with a vote for a later term, to itself or another.
@@ -131,7 +131,7 @@ impl LeaseRules {
             return;
         }
         self.raise_fence(term);
-        let own = self.last_helped();
+        let own = self.last_supported();
         self.campaign = Some(Campaign {
             term,
             grants: BTreeMap::from([(self.me, own)]),
@@ -196,17 +196,17 @@ impl LeaseRules {
             .campaign
             .as_ref()
             .filter(|campaign| campaign.term == term);
-        let helped = campaign
+        let supported = campaign
             .filter(|campaign| self.is_quorum(|id| campaign.grants.contains_key(&id)))
             .and_then(|campaign| campaign.grants.values().copied().max());
-        Some(helped.unwrap_or(leading.since) + lease_wait(longest))
+        Some(supported.unwrap_or(leading.since) + lease_wait(longest))
     }
 
     /// Everything older has run out and the catch-up barrier is passed: from now on acknowledged rounds of `term` extend the
     /// lease of `epoch` by `length`.
     pub fn ownership_begun(&mut self, term: Term, epoch: Epoch, length: Duration) {
         if let Some(leading) = self.leading.as_mut().filter(|leading| leading.term == term) {
-            leading.ownership = Some(Ownership { epoch, length });
+            leading.ownership = Some(ActiveEpoch { epoch, length });
         }
     }
 
@@ -270,7 +270,7 @@ impl LeaseRules {
     }
 
     /// The latest instant at which this process helped any lease along, or may have without knowing.
-    fn last_helped(&self) -> Instant {
+    fn last_supported(&self) -> Instant {
         self.started
             .max(self.last_append.unwrap_or(Instant::BOOT))
             .max(self.last_extended.unwrap_or(Instant::BOOT))

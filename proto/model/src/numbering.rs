@@ -10,16 +10,16 @@ use crate::state::{ServerEntry, ServiceEntry};
 pub(crate) trait Numbered: Clone {
     const WHAT: &'static str;
     /// The two are the same thing, in two versions.
-    fn same(&self, other: &Self) -> bool;
+    fn is_same(&self, other: &Self) -> bool;
     fn is_configured(&self) -> bool;
     fn retire(&mut self);
     /// Takes over what connections still need of the version before, which may have none.
-    fn succeed(&mut self, _before: &Self, _in_use: bool) {}
+    fn inherit(&mut self, _before: &Self, _in_use: bool) {}
 }
 
 impl Numbered for ServerEntry {
     const WHAT: &'static str = "server";
-    fn same(&self, other: &Self) -> bool {
+    fn is_same(&self, other: &Self) -> bool {
         (&self.name, self.address, self.method, self.source)
             == (&other.name, other.address, other.method, other.source)
     }
@@ -34,12 +34,12 @@ impl Numbered for ServerEntry {
 impl Numbered for ServiceEntry {
     const WHAT: &'static str = "virtual service";
     /// It may get ports and lose others.
-    fn same(&self, other: &Self) -> bool {
+    fn is_same(&self, other: &Self) -> bool {
         (self.vip, self.protocol, self.is_outbound())
             == (other.vip, other.protocol, other.is_outbound())
             && !self.ports.common(&other.ports).is_empty()
     }
-    fn succeed(&mut self, before: &Self, in_use: bool) {
+    fn inherit(&mut self, before: &Self, in_use: bool) {
         let mut had = before.ports.clone();
         if in_use {
             had = had.with(&before.former_ports);
@@ -73,7 +73,7 @@ pub(crate) fn keeps_number<I: Ord, T: Numbered>(
     id: I,
 ) -> bool {
     match (before.get(&id), after.get(&id)) {
-        (Some(before), Some(after)) => before.same(after),
+        (Some(before), Some(after)) => before.is_same(after),
         (Some(_) | None, Some(_) | None) => false,
     }
 }
@@ -94,11 +94,11 @@ where
     let mut new = Vec::new();
     for mut entry in wanted {
         let free = old.iter().filter(|(id, _)| !next.contains_key(*id));
-        let known = free.filter(|(_, known)| known.same(&entry));
+        let known = free.filter(|(_, known)| known.is_same(&entry));
         // One that left earlier may have had a port of one that is still there.
         match known.min_by_key(|(_, known)| !known.is_configured()) {
             Some((id, known)) => {
-                entry.succeed(known, in_use(*id));
+                entry.inherit(known, in_use(*id));
                 next.insert(*id, entry);
             }
             None => new.push(entry),

@@ -40,7 +40,7 @@ impl Prefix {
             IpAddr::V4(_) | IpAddr::V6(_) => (address, length),
         };
         Self {
-            address: leading(address, length),
+            address: mask_address(address, length),
             length: length.min(bits(address)),
         }
     }
@@ -75,7 +75,8 @@ impl Prefix {
     /// Whether an address is in it.
     #[must_use]
     pub fn contains(self, address: IpAddr) -> bool {
-        address.is_ipv4() == self.address.is_ipv4() && leading(address, self.length) == self.address
+        address.is_ipv4() == self.address.is_ipv4()
+            && mask_address(address, self.length) == self.address
     }
 
     /// Whether all addresses of another one are in it.
@@ -86,7 +87,7 @@ impl Prefix {
 }
 
 /// An address with all but its first `length` bits set to zero.
-pub(crate) fn leading(address: IpAddr, length: u8) -> IpAddr {
+pub(crate) fn mask_address(address: IpAddr, length: u8) -> IpAddr {
     let rest = u32::from(bits(address).saturating_sub(length));
     match address {
         IpAddr::V4(v4) => {

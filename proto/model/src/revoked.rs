@@ -12,9 +12,9 @@ pub const REVOKED_MAX: usize = 4096;
 
 /// A revoked key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Revoked {
+pub struct RevokedKey {
     /// Whose it was, for people.
-    pub whose: String,
+    pub holder: String,
     /// When it ends in any case: milliseconds since 1970.
     pub until_ms: u64,
     /// Who revoked it.
@@ -25,13 +25,13 @@ pub struct Revoked {
 
 impl State {
     /// Revoked keys by their serial numbers, in hexadecimal.
-    pub fn revoked(&self) -> &BTreeMap<String, Revoked> {
+    pub fn revoked(&self) -> &BTreeMap<String, RevokedKey> {
         &self.revoked
     }
 
     /// Revokes a key for good. Expired keys are forgotten only to make room: a clock that is
     /// ahead must not bring them back.
-    pub(crate) fn revoke(&mut self, serial: String, key: Revoked) -> Result<Response, Refusal> {
+    pub(crate) fn revoke(&mut self, serial: String, key: RevokedKey) -> Result<Response, Refusal> {
         if self.revoked.contains_key(&serial) {
             return Ok(Response::Health(false));
         }
@@ -41,7 +41,7 @@ impl State {
         if self.revoked.len() >= REVOKED_MAX {
             return Err(Refusal::TooManyRevoked);
         }
-        let text = format!("{serial} of {}, by {}", key.whose, key.by);
+        let text = format!("{serial} of {}, by {}", key.holder, key.by);
         let events = &mut self.health.events;
         events.add(key.at_ms, EventKind::KeyRevoked, ("", ""), text);
         self.revoked.insert(serial, key);
@@ -57,8 +57,8 @@ mod tests {
     fn a_key_stays_revoked_until_it_has_expired_and_room_is_needed() {
         let mut state = State::default();
         let mut revoke = |serial: &str, at_ms, until_ms| {
-            let key = Revoked {
-                whose: "eve (admin)".to_owned(),
+            let key = RevokedKey {
+                holder: "eve (admin)".to_owned(),
                 until_ms,
                 by: "root at atm1".to_owned(),
                 at_ms,

@@ -5,7 +5,7 @@
 
 use sha2::{Digest, Sha256};
 
-use crate::connections::{BadRecord, CHANGE_LEN, Entry};
+use crate::connections::{BadRecord, CHANGE_LEN, SnapshotRecord};
 use crate::invariants::Violation;
 use crate::level::{Level, UnknownLevel};
 use crate::planted::{self, Bug};
@@ -53,10 +53,10 @@ impl State {
         let left_out = usize::from(planted::is(Bug::SnapshotMissingAnEntry));
         let carried = self.connections.len().saturating_sub(left_out);
         for (key, binding) in self.connections.into_bindings().take(carried) {
-            write(&Entry::Connection(key, binding).encode());
+            write(&SnapshotRecord::Connection(key, binding).encode());
         }
         for (key, server) in self.sticky.iter() {
-            write(&Entry::Sticky(key, server).encode());
+            write(&SnapshotRecord::Sticky(key, server).encode());
         }
     }
 
@@ -73,7 +73,7 @@ impl State {
             return Err(Malformed::Field("format_level").into());
         }
         let (records, odd) = records.as_chunks::<CHANGE_LEN>();
-        state.take_entries(records.iter().map(Entry::decode))?;
+        state.load_records(records.iter().map(SnapshotRecord::decode))?;
         if !odd.is_empty() {
             return Err(truncated());
         }
@@ -85,22 +85,24 @@ impl State {
         }
     }
 
-    fn take_entries(
+    fn load_records(
         &mut self,
-        entries: impl Iterator<Item = Result<Entry, BadRecord>>,
+        entries: impl Iterator<Item = Result<SnapshotRecord, BadRecord>>,
     ) -> Result<(), BadSnapshot> {
         for (position, entry) in entries.enumerate() {
             match entry? {
-                Entry::Connection(key, binding) if self.connections.get(&key).is_none() => {
+                SnapshotRecord::Connection(key, binding)
+                    if self.connections.get(&key).is_none() =>
+                {
                     self.insert_connection(key, binding);
                 }
-                Entry::Sticky(key, server)
+                SnapshotRecord::Sticky(key, server)
                     if self.sticky.get(&key).is_none()
                         && self.sticky_key(key.service, key.client) == Some(key) =>
                 {
                     self.sticky.set(key, server);
                 }
-                Entry::Connection(..) | Entry::Sticky(..) => {
+                SnapshotRecord::Connection(..) | SnapshotRecord::Sticky(..) => {
                     return Err(BadSnapshot::Misplaced(position));
                 }
             }

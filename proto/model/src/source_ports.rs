@@ -6,7 +6,7 @@
 use std::net::IpAddr;
 use std::num::NonZeroU16;
 
-use crate::connections::wide;
+use crate::connections::to_ipv6_bytes;
 use crate::sharded::{Fnv, ShardKey, Sharded};
 use conf::Protocol;
 
@@ -29,8 +29,8 @@ impl ShardKey for ServerTuple {
     fn feed(&self, hash: Fnv) -> Fnv {
         hash.bytes(&self.source_port.get().to_be_bytes())
             .bytes(&self.port.to_be_bytes())
-            .bytes(&wide(self.server))
-            .bytes(&wide(self.source))
+            .bytes(&to_ipv6_bytes(self.server))
+            .bytes(&to_ipv6_bytes(self.source))
     }
 }
 
@@ -60,7 +60,7 @@ impl SourcePorts {
         self.taken.insert(tuple, ());
     }
 
-    pub(crate) fn give_back(&mut self, tuple: &ServerTuple) {
+    pub(crate) fn release(&mut self, tuple: &ServerTuple) {
         self.taken.remove(tuple);
     }
 }

@@ -17,7 +17,7 @@ use crate::health::{CheckTarget, EventKind, Health, Verdict};
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::level::Level;
 use crate::numbering::{Numbered, keeps_number, renumber};
-use crate::revoked::Revoked;
+use crate::revoked::RevokedKey;
 use crate::source_ports::SourcePorts;
 use crate::sticky::{StickyKey, StickyRule, StickyRules, StickyTable};
 use crate::version::{offers, wanted_servers, wanted_services};
@@ -48,7 +48,7 @@ pub struct State {
     pub(crate) down: BTreeSet<CheckTarget>,
     pub(crate) health: Health,
     pub(crate) blocks: BTreeMap<Prefix, Block>,
-    pub(crate) revoked: BTreeMap<String, Revoked>,
+    pub(crate) revoked: BTreeMap<String, RevokedKey>,
     pub(crate) connections: ConnectionTable,
     /// Derived from the connections.
     pub(crate) source_ports: SourcePorts,
@@ -98,14 +98,14 @@ pub struct IfaceEntry {
 
 /// Why an ATM must not become active.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Bar {
+pub enum Ineligibility {
     /// The configuration says so.
     Witness,
     /// An operator says so: this one.
     Disabled(String),
 }
 
-impl fmt::Display for Bar {
+impl fmt::Display for Ineligibility {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Witness => f.write_str("it is a witness"),
@@ -281,10 +281,10 @@ impl State {
             ),
             Command::Control(Control::AdminState {
                 key,
-                order,
+                admin_state,
                 by,
                 at_ms,
-            }) => self.order(key, order, by, at_ms),
+            }) => self.order(key, admin_state, by, at_ms),
             Command::Control(Control::Script {
                 epoch,
                 run,
@@ -335,7 +335,7 @@ impl State {
             level: self.level,
             versions: BTreeMap::new(),
             confirmed_commit: None,
-            connections: self.connections.counted(),
+            connections: self.connections.counts_only(),
             current: self.current.clone(),
             ownership: self.ownership.clone(),
             last_node: self.last_node,
@@ -392,18 +392,19 @@ impl State {
     /// election, so none that may become active falls behind one that may not.
     pub fn may_lag(&self, name: &str) -> bool {
         let mut atms = self.current.iter().flat_map(|it| &it.config.atm_pool.atms);
-        (self.disabled_atms.is_empty() && !atms.any(|atm| atm.witness)) || self.bars(name).is_some()
+        (self.disabled_atms.is_empty() && !atms.any(|atm| atm.witness))
+            || self.ineligibility(name).is_some()
     }
 
     /// Why an ATM of the configuration must not become active; `None`: it may.
-    pub fn bars(&self, name: &str) -> Option<Bar> {
+    pub fn ineligibility(&self, name: &str) -> Option<Ineligibility> {
         let atms = &self.current.as_ref()?.config.atm_pool.atms;
         let atm = atms.iter().find(|atm| atm.host.to_string() == name)?;
         if atm.witness {
-            return Some(Bar::Witness);
+            return Some(Ineligibility::Witness);
         }
         let by = self.disabled_atms.get(name)?;
-        Some(Bar::Disabled(by.clone()))
+        Some(Ineligibility::Disabled(by.clone()))
     }
 
     /// The format level of the group.
@@ -470,7 +471,7 @@ impl State {
         let mut places: BTreeMap<ServerId, usize> = BTreeMap::new();
         for (server, weight) in offers(current, &entry.virtual_host, &entry.name) {
             let known = ids.get(server.name.as_str());
-            let Some((id, _)) = known.filter(|(_, known)| known.same(&server)) else {
+            let Some((id, _)) = known.filter(|(_, known)| known.is_same(&server)) else {
                 continue;
             };
             let place = *places.entry(*id).or_insert(share.len());
@@ -532,7 +533,7 @@ impl State {
         let number = current.number;
         self.current = Some(current);
         self.confirmed_commit = None;
-        self.drop_stale_atm_orders();
+        self.drop_stale_disabled_atms();
         self.keep_down(failing);
         self.drop_stale_verdicts();
         self.drop_stale_orders();
@@ -675,14 +676,14 @@ impl State {
         if !names.contains(&name) {
             return Err(Refusal::UnknownAtm(name));
         }
-        if self.bars(&name) == Some(Bar::Witness) {
+        if self.ineligibility(&name) == Some(Ineligibility::Witness) {
             return Err(Refusal::Witness(name));
         }
         if self.disabled_atms.contains_key(&name) != enabled {
             return Ok(Response::Noted(false));
         }
         let mut others = names.iter().filter(|other| **other != name);
-        if !enabled && !others.any(|other| self.bars(other).is_none()) {
+        if !enabled && !others.any(|other| self.ineligibility(other).is_none()) {
             return Err(Refusal::LastAtm(name));
         }
         let order = if enabled { "enabled" } else { "disabled" };
@@ -699,12 +700,12 @@ impl State {
 
     /// Orders end with their ATM, and all of them where a new version would leave nobody to become
     /// active.
-    fn drop_stale_atm_orders(&mut self) {
+    fn drop_stale_disabled_atms(&mut self) {
         let Some(current) = &self.current else { return };
         let atms = &current.config.atm_pool.atms;
         let names: Vec<String> = atms.iter().map(|atm| atm.host.to_string()).collect();
         self.disabled_atms.retain(|name, _| names.contains(name));
-        if names.iter().all(|name| self.bars(name).is_some()) {
+        if names.iter().all(|name| self.ineligibility(name).is_some()) {
             self.disabled_atms.clear();
         }
     }

@@ -9,9 +9,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::connections::{count_down, wide};
+use crate::connections::{count_down, to_ipv6_bytes};
 use crate::ids::{ServerId, VirtualServiceId};
-use crate::prefix::{Prefix, leading};
+use crate::prefix::{Prefix, mask_address};
 use crate::sharded::{Fnv, ShardKey, Sharded};
 use conf::{PERSIST_DEFAULT, Service};
 
@@ -34,7 +34,7 @@ impl StickyKey {
 impl ShardKey for StickyKey {
     fn feed(&self, hash: Fnv) -> Fnv {
         hash.bytes(&self.service.0.to_be_bytes())
-            .bytes(&wide(self.client))
+            .bytes(&to_ipv6_bytes(self.client))
     }
 }
 
@@ -45,14 +45,14 @@ pub struct ClientMask(u8);
 impl ClientMask {
     /// The mask of a service; by default the whole address counts.
     #[must_use]
-    pub fn of(service: &Service) -> Self {
+    pub fn for_service(service: &Service) -> Self {
         Self(service.mask.unwrap_or(128))
     }
 
     /// The address with the bits that do not count set to zero. An IPv4 address in IPv6 form is taken for what it is.
     #[must_use]
     pub fn apply(self, client: IpAddr) -> IpAddr {
-        leading(client.to_canonical(), self.0)
+        mask_address(client.to_canonical(), self.0)
     }
 }
 
@@ -70,7 +70,7 @@ pub struct StickyRule {
 impl StickyRule {
     pub(crate) fn new(service: &Service, servers: BTreeSet<ServerId>) -> Self {
         Self {
-            mask: ClientMask::of(service),
+            mask: ClientMask::for_service(service),
             persist: service.persist.unwrap_or(PERSIST_DEFAULT),
             servers,
         }

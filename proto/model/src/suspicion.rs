@@ -17,7 +17,7 @@ use crate::lease::{Term, Voters};
 
 /// A voter stands no more often than this on suspicion. A leader that is suspected again and again, for whatever reason,
 /// costs one election in this time; the ordinary election timeout has no such bound and remains.
-pub const STAND_PAUSE: Duration = Duration::from_secs(1);
+pub const CAMPAIGN_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// The end of a voter's log: longer logs compare greater.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -30,27 +30,27 @@ pub struct LogEnd {
 
 /// What one voter knows of suspicions against the leader it follows.
 #[derive(Clone, Debug)]
-pub struct Suspicions {
+pub struct FailureDetector {
     me: NodeId,
     /// What another voter said counts for so long; it says it again while it holds.
     validity: Duration,
     voters: Voters,
     /// Term of the leader that is followed.
     followed: Option<Term>,
-    mine: Option<LogEnd>,
-    others: BTreeMap<NodeId, Told>,
-    stood: Option<Instant>,
+    own: Option<LogEnd>,
+    others: BTreeMap<NodeId, PeerSuspicion>,
+    last_campaign: Option<Instant>,
 }
 
 /// What another voter said last.
 #[derive(Clone, Copy, Debug)]
-struct Told {
+struct PeerSuspicion {
     term: Term,
     log: LogEnd,
     at: Instant,
 }
 
-impl Suspicions {
+impl FailureDetector {
     /// A voter that follows nobody yet.
     pub fn new(me: NodeId, validity: Duration) -> Self {
         Self {
@@ -58,9 +58,9 @@ impl Suspicions {
             validity,
             voters: Voters::new(),
             followed: None,
-            mine: None,
+            own: None,
             others: BTreeMap::new(),
-            stood: None,
+            last_campaign: None,
         }
     }
 
@@ -68,7 +68,7 @@ impl Suspicions {
     pub fn follow(&mut self, leader: Option<Term>, voters: Voters) {
         if self.followed != leader {
             self.followed = leader;
-            self.mine = None;
+            self.own = None;
         }
         self.others
             .retain(|id, _| voters.iter().any(|set| set.contains(id)));
@@ -76,51 +76,56 @@ impl Suspicions {
     }
 
     /// This voter, whose log ends here, suspects the leader; or `None`: it has heard from it.
-    pub fn set_mine(&mut self, log: Option<LogEnd>) {
-        self.mine = log;
+    pub fn set_own_suspicion(&mut self, log: Option<LogEnd>) {
+        self.own = log;
     }
 
     /// Whether this voter suspects the leader.
-    pub fn is_mine(&self) -> bool {
-        self.mine.is_some()
+    pub fn suspects_leader(&self) -> bool {
+        self.own.is_some()
     }
 
     /// Another voter suspects the leader of this term. Bounded: one entry for each voter.
-    pub fn told(&mut self, from: NodeId, term: Term, log: LogEnd, now: Instant) {
+    pub fn record_suspicion(&mut self, from: NodeId, term: Term, log: LogEnd, now: Instant) {
         if from != self.me && self.is_voter(from) {
-            self.others.insert(from, Told { term, log, at: now });
+            self.others
+                .insert(from, PeerSuspicion { term, log, at: now });
         }
     }
 
-    /// Whether this voter stands for election now. Having said so, it does not say so again for [`STAND_PAUSE`].
-    pub fn stands(&mut self, now: Instant) -> bool {
+    /// Whether this voter stands for election now. Having said so, it does not say so again for [`CAMPAIGN_INTERVAL_MIN`].
+    pub fn try_campaign(&mut self, now: Instant) -> bool {
         let due = self
-            .stood
-            .is_none_or(|stood| now.saturating_since(stood) >= STAND_PAUSE);
-        let stands = due && self.candidate(now) == Some(self.me);
-        if stands {
-            self.stood = Some(now);
+            .last_campaign
+            .is_none_or(|at| now.saturating_since(at) >= CAMPAIGN_INTERVAL_MIN);
+        let campaigns = due && self.candidate(now) == Some(self.me);
+        if campaigns {
+            self.last_campaign = Some(now);
         }
-        stands
+        campaigns
     }
 
     /// The voters that suspect the leader, as far as this one has heard, and where their logs end.
     pub fn suspecting(&self, now: Instant) -> BTreeMap<NodeId, LogEnd> {
-        let counts = |told: &Told| {
-            Some(told.term) == self.followed && now.saturating_since(told.at) < self.validity
+        let is_current = |suspicion: &PeerSuspicion| {
+            Some(suspicion.term) == self.followed
+                && now.saturating_since(suspicion.at) < self.validity
         };
-        let others = self.others.iter().filter(|(_, told)| counts(told));
-        let mine = self.mine.map(|log| (self.me, log));
+        let others = self
+            .others
+            .iter()
+            .filter(|(_, suspicion)| is_current(suspicion));
+        let own = self.own.map(|log| (self.me, log));
         others
-            .map(|(id, told)| (*id, told.log))
-            .chain(mine)
+            .map(|(id, suspicion)| (*id, suspicion.log))
+            .chain(own)
             .collect()
     }
 
     /// The voter that ought to stand: of a quorum that suspects the leader the one with the longest log, and of equals the
     /// one with the lowest number. `None`: there is no such quorum, or this voter is not of it.
     fn candidate(&self, now: Instant) -> Option<NodeId> {
-        self.followed.and(self.mine)?;
+        self.followed.and(self.own)?;
         let suspecting = self.suspecting(now);
         let quorum = self.is_voter(self.me)
             && self.voters.iter().all(|set| {
@@ -158,40 +163,40 @@ mod tests {
     }
 
     /// Voter `me` of `n`, which follows the leader of term 7.
-    fn voter(me: u64, n: u64) -> Suspicions {
-        let mut rules = Suspicions::new(NodeId(me), VALIDITY);
+    fn voter(me: u64, n: u64) -> FailureDetector {
+        let mut rules = FailureDetector::new(NodeId(me), VALIDITY);
         rules.follow(Some(7), voters(n));
         rules
     }
 
     #[test]
-    fn one_opinion_is_not_enough() {
+    fn one_suspicion_is_not_enough() {
         let mut rules = voter(2, 3);
-        rules.set_mine(Some(log(5)));
-        assert!(!rules.stands(ms(0)), "alone");
-        rules.told(NodeId(3), 7, log(5), ms(1));
-        assert!(rules.stands(ms(1)), "with another");
+        rules.set_own_suspicion(Some(log(5)));
+        assert!(!rules.try_campaign(ms(0)), "alone");
+        rules.record_suspicion(NodeId(3), 7, log(5), ms(1));
+        assert!(rules.try_campaign(ms(1)), "with another");
     }
 
     #[test]
-    fn the_opinion_of_others_alone_moves_nobody() {
+    fn a_voter_campaigns_only_if_it_suspects_the_leader_itself() {
         let mut rules = voter(2, 5);
         for other in [3, 4, 5] {
-            rules.told(NodeId(other), 7, log(5), ms(0));
+            rules.record_suspicion(NodeId(other), 7, log(5), ms(0));
         }
-        assert!(!rules.stands(ms(0)), "this voter hears the leader");
+        assert!(!rules.try_campaign(ms(0)), "this voter hears the leader");
     }
 
     #[test]
-    fn the_longest_log_stands_and_of_equals_the_lowest_number() {
-        for (mine, others, who) in [(5, 5, 2), (5, 6, 3), (6, 5, 2)] {
+    fn the_longest_log_campaigns_and_the_lowest_id_breaks_ties() {
+        for (own, others, who) in [(5, 5, 2), (5, 6, 3), (6, 5, 2)] {
             let (mut two, mut three) = (voter(2, 3), voter(3, 3));
-            two.set_mine(Some(log(mine)));
-            three.set_mine(Some(log(others)));
-            two.told(NodeId(3), 7, log(others), ms(0));
-            three.told(NodeId(2), 7, log(mine), ms(0));
-            let stand = (two.stands(ms(0)), three.stands(ms(0)));
-            assert_eq!(stand, (who == 2, who == 3), "{mine} {others}");
+            two.set_own_suspicion(Some(log(own)));
+            three.set_own_suspicion(Some(log(others)));
+            two.record_suspicion(NodeId(3), 7, log(others), ms(0));
+            three.record_suspicion(NodeId(2), 7, log(own), ms(0));
+            let stand = (two.try_campaign(ms(0)), three.try_campaign(ms(0)));
+            assert_eq!(stand, (who == 2, who == 3), "{own} {others}");
         }
         assert!(
             LogEnd { term: 4, index: 1 } > log(9),
@@ -200,28 +205,28 @@ mod tests {
     }
 
     #[test]
-    fn what_was_said_long_ago_or_of_another_leader_does_not_count() {
+    fn expired_suspicions_and_those_of_other_terms_are_ignored() {
         let mut rules = voter(2, 3);
-        rules.set_mine(Some(log(5)));
-        rules.told(NodeId(3), 6, log(5), ms(0));
-        assert!(!rules.stands(ms(0)), "of the leader before");
-        rules.told(NodeId(3), 7, log(5), ms(0));
-        assert!(!rules.stands(ms(40)), "expired");
-        rules.told(NodeId(3), 7, log(5), ms(40));
+        rules.set_own_suspicion(Some(log(5)));
+        rules.record_suspicion(NodeId(3), 6, log(5), ms(0));
+        assert!(!rules.try_campaign(ms(0)), "of the leader before");
+        rules.record_suspicion(NodeId(3), 7, log(5), ms(0));
+        assert!(!rules.try_campaign(ms(40)), "expired");
+        rules.record_suspicion(NodeId(3), 7, log(5), ms(40));
         rules.follow(Some(8), voters(3));
-        assert!(!rules.stands(ms(41)), "a new leader is not suspected");
+        assert!(!rules.try_campaign(ms(41)), "a new leader is not suspected");
         rules.follow(None, voters(3));
-        rules.set_mine(Some(log(5)));
-        assert!(!rules.stands(ms(42)), "there is no leader to suspect");
+        rules.set_own_suspicion(Some(log(5)));
+        assert!(!rules.try_campaign(ms(42)), "there is no leader to suspect");
     }
 
     #[test]
-    fn a_voter_that_hears_the_leader_again_does_not_stand() {
+    fn a_voter_that_hears_the_leader_again_does_not_campaign() {
         let mut rules = voter(2, 3);
-        rules.set_mine(Some(log(5)));
-        rules.set_mine(None);
-        rules.told(NodeId(3), 7, log(5), ms(0));
-        assert!(!rules.stands(ms(0)));
+        rules.set_own_suspicion(Some(log(5)));
+        rules.set_own_suspicion(None);
+        rules.record_suspicion(NodeId(3), 7, log(5), ms(0));
+        assert!(!rules.try_campaign(ms(0)));
     }
 
     #[test]
@@ -230,49 +235,49 @@ mod tests {
         let mut elections = 0;
         for at in 0..5_000 {
             rules.follow(Some(7 + at), voters(3));
-            rules.set_mine(Some(log(5)));
-            rules.told(NodeId(3), 7 + at, log(5), ms(at));
-            elections += u32::from(rules.stands(ms(at)));
+            rules.set_own_suspicion(Some(log(5)));
+            rules.record_suspicion(NodeId(3), 7 + at, log(5), ms(at));
+            elections += u32::from(rules.try_campaign(ms(at)));
         }
         assert_eq!(elections, 5);
     }
 
     #[test]
-    fn a_quorum_is_one_of_both_sets_and_strangers_are_none_of_it() {
+    fn a_quorum_needs_both_voter_sets_and_ignores_non_voters() {
         let set = |ids: &[u64]| ids.iter().copied().map(NodeId).collect::<BTreeSet<_>>();
-        let mut rules = Suspicions::new(NodeId(2), VALIDITY);
+        let mut rules = FailureDetector::new(NodeId(2), VALIDITY);
         rules.follow(Some(7), vec![set(&[1, 2, 3]), set(&[1, 4, 5])]);
-        rules.set_mine(Some(log(5)));
-        rules.told(NodeId(3), 7, log(5), ms(0));
-        rules.told(NodeId(9), 7, log(5), ms(0));
-        assert!(!rules.stands(ms(0)), "nobody of the second set");
-        rules.told(NodeId(4), 7, log(4), ms(0));
-        rules.told(NodeId(5), 7, log(4), ms(0));
-        assert!(rules.stands(ms(0)));
+        rules.set_own_suspicion(Some(log(5)));
+        rules.record_suspicion(NodeId(3), 7, log(5), ms(0));
+        rules.record_suspicion(NodeId(9), 7, log(5), ms(0));
+        assert!(!rules.try_campaign(ms(0)), "nobody of the second set");
+        rules.record_suspicion(NodeId(4), 7, log(4), ms(0));
+        rules.record_suspicion(NodeId(5), 7, log(4), ms(0));
+        assert!(rules.try_campaign(ms(0)));
 
-        let mut stranger = Suspicions::new(NodeId(9), VALIDITY);
-        stranger.follow(Some(7), voters(3));
-        stranger.set_mine(Some(log(9)));
-        stranger.told(NodeId(2), 7, log(5), ms(0));
-        stranger.told(NodeId(3), 7, log(5), ms(0));
-        assert!(!stranger.stands(ms(0)), "no voter");
+        let mut outsider = FailureDetector::new(NodeId(9), VALIDITY);
+        outsider.follow(Some(7), voters(3));
+        outsider.set_own_suspicion(Some(log(9)));
+        outsider.record_suspicion(NodeId(2), 7, log(5), ms(0));
+        outsider.record_suspicion(NodeId(3), 7, log(5), ms(0));
+        assert!(!outsider.try_campaign(ms(0)), "no voter");
     }
 
     /// Two backups of three, an active ATM that died: whatever is lost or late, at most one of them stands.
     #[test]
-    fn at_most_one_of_two_stands() {
-        for (mine, others) in (0..8).flat_map(|a| (0..8).map(move |b| (a, b))) {
+    fn at_most_one_of_two_campaigns() {
+        for (own, others) in (0..8).flat_map(|a| (0..8).map(move |b| (a, b))) {
             let (mut two, mut three) = (voter(2, 3), voter(3, 3));
-            two.set_mine(Some(log(mine)));
-            three.set_mine(Some(log(others)));
+            two.set_own_suspicion(Some(log(own)));
+            three.set_own_suspicion(Some(log(others)));
             let mut stood = 0;
             for at in 0..8 {
-                two.told(NodeId(3), 7, log(others), ms(at));
-                stood += u32::from(two.stands(ms(at)));
-                three.told(NodeId(2), 7, log(mine), ms(at));
-                stood += u32::from(three.stands(ms(at)));
+                two.record_suspicion(NodeId(3), 7, log(others), ms(at));
+                stood += u32::from(two.try_campaign(ms(at)));
+                three.record_suspicion(NodeId(2), 7, log(own), ms(at));
+                stood += u32::from(three.try_campaign(ms(at)));
             }
-            assert_eq!(stood, 1, "{mine} {others}");
+            assert_eq!(stood, 1, "{own} {others}");
         }
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use dataplane::Clock;
 use model::Instant;
 use model::ids::NodeId;
-use model::suspicion::{LogEnd, Suspicions};
+use model::suspicion::{FailureDetector, LogEnd};
 use openraft::async_runtime::WatchReceiver;
 use openraft::metrics::RaftServerMetrics;
 use openraft::raft::TransferLeaderRequest;
@@ -132,7 +132,7 @@ impl Suspecting {
     pub(crate) async fn run(mut self, stop: CancellationToken) {
         let mut metrics = self.raft.server_metrics();
         let resend = self.timing.heartbeat.min(RESEND_MAX);
-        let mut rules = Suspicions::new(self.me, 3 * resend);
+        let mut rules = FailureDetector::new(self.me, 3 * resend);
         let mut leader: Option<Leader> = None;
         let mut peers: BTreeMap<u64, Peer> = BTreeMap::new();
         let mut sending = JoinSet::new();
@@ -146,7 +146,7 @@ impl Suspecting {
                     if wake.tell {
                         self.tell(leader, &peers, &mut sending, resend);
                     }
-                    if rules.stands(wake.now) {
+                    if rules.try_campaign(wake.now) {
                         let suspecting = rules.suspecting(wake.now).into_keys().collect();
                         self.stand(leader, suspecting).await;
                     }
@@ -158,7 +158,7 @@ impl Suspecting {
                 () = stop.cancelled() => return,
                 changed = metrics.changed() => if changed.is_err() { return },
                 Some(told) = self.told.recv() => {
-                    rules.told(told.from, told.term, told.log, self.clock.now());
+                    rules.record_suspicion(told.from, told.term, told.log, self.clock.now());
                 }
                 Some((id, at)) = refused.recv() => {
                     if let Some(leader) = leader.as_mut().filter(|leader| leader.id == id) {
@@ -175,7 +175,7 @@ impl Suspecting {
     fn observe(
         &self,
         metrics: &ServerMetrics,
-        rules: &mut Suspicions,
+        rules: &mut FailureDetector,
         leader: &mut Option<Leader>,
     ) {
         let metrics = metrics.borrow_watched();
@@ -241,7 +241,7 @@ impl Suspecting {
     }
 
     /// Decides whether this ATM suspects the leader, and marks that the others are to be told now.
-    fn consider(&self, leader: &mut Leader, rules: &mut Suspicions, resend: Duration) -> Wake {
+    fn consider(&self, leader: &mut Leader, rules: &mut FailureDetector, resend: Duration) -> Wake {
         let now = self.clock.now();
         let heard = self
             .lease
@@ -251,7 +251,7 @@ impl Suspecting {
         let refused = leader.refused.is_some_and(|at| at >= heard);
         let silence = now.saturating_since(heard);
         if !refused && silence < self.timing.detection {
-            rules.set_mine(None);
+            rules.set_own_suspicion(None);
             leader.told = None;
             return Wake {
                 now,
@@ -259,7 +259,7 @@ impl Suspecting {
                 tell: false,
             };
         }
-        if !rules.is_mine() {
+        if !rules.suspects_leader() {
             info!(
                 leader = self.name_of(leader.id),
                 refused,
@@ -267,7 +267,7 @@ impl Suspecting {
                 "the leader is suspected"
             );
         }
-        rules.set_mine(Some(self.log_end()));
+        rules.set_own_suspicion(Some(self.log_end()));
         match leader.told {
             Some(at) if now.saturating_since(at) < resend => Wake {
                 now,

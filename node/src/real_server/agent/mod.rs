@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use model::ids::ConfigNumber;
-use model::server::{Following, NodePlan, ServerPart, same_version, senders};
+use model::server::{NodePlan, PlanSelector, ServerPart, same_version, senders};
 use proto::server::v1;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinHandle, JoinSet};
@@ -73,7 +73,7 @@ impl ServerNode {
     ) -> Result<Self, ServerError> {
         let file_atms = file.map(ClusterFile::atms).unwrap_or_default();
         let part = file.zip(name);
-        let part = part.and_then(|(file, name)| ServerPart::of(&file.resolved(), name));
+        let part = part.and_then(|(file, name)| ServerPart::from_config(&file.resolved(), name));
         let said = part.map(|part| NodePlan {
             group: Vec::new(),
             version: ConfigNumber(0),
@@ -103,7 +103,7 @@ impl ServerNode {
             },
             guard,
             memory,
-            following: Following::new(last.or(said).ok_or(ServerError::NoPart)?),
+            following: PlanSelector::new(last.or(said).ok_or(ServerError::NoPart)?),
             file_atms,
             role: None,
             in_force: None,
@@ -119,7 +119,7 @@ impl ServerNode {
         };
         if let Err(error) = node.change().await {
             // Of a remembered version the ATMs may have a newer one, in which the reason is gone.
-            if node.following.kept().version.0 == 0 || !error.is_of_the_configuration() {
+            if node.following.current().version.0 == 0 || !error.is_of_the_configuration() {
                 return Err(error.into());
             }
             node.failed(&error);
@@ -180,7 +180,7 @@ struct Node {
     given: Option<String>,
     guard: Option<Arc<Dataplane>>,
     memory: Memory,
-    following: Following,
+    following: PlanSelector,
     /// Those of the file are followed as well: the ATMs of the last version may all have been replaced since.
     file_atms: Vec<(String, IpAddr)>,
     role: Option<ServerRole>,
@@ -245,11 +245,11 @@ impl Node {
             Word::Said(from, plan, sends_from) => {
                 let is_new = self.is_new_sender(from, &sends_from);
                 self.senders.insert(from, sends_from);
-                self.following.heard(from, plan) || is_new
+                self.following.receive(from, plan) || is_new
             }
-            Word::Lost(from) => self.following.lost(from),
+            Word::Lost(from) => self.following.disconnect(from),
         };
-        let strange = self.following.strangers();
+        let strange = self.following.foreign_atms();
         if strange != self.strange && !strange.is_empty() {
             warn!(atms = ?strange, "ATMs of another group answer this server; it follows the group that has more ATMs");
         }
@@ -259,7 +259,7 @@ impl Node {
 
     /// Whether the tunnel may come from an address that it is not accepted from yet.
     fn is_new_sender(&self, atm: IpAddr, sends_from: &[IpAddr]) -> bool {
-        let Some(part) = &self.following.kept().part else {
+        let Some(part) = &self.following.current().part else {
             return false;
         };
         let known = self.senders.get(&atm).map_or(&[][..], Vec::as_slice);
@@ -273,7 +273,7 @@ impl Node {
     async fn obey(&mut self) {
         // Each further turn is without an ATM that was followed before it.
         while self.follow_all() {}
-        let kept = self.following.kept().clone();
+        let kept = self.following.current().clone();
         if kept.version.0 > 0 {
             self.memory.keep(kept.clone()).await;
         }
@@ -303,7 +303,7 @@ impl Node {
     /// Changes the host to what the version that is followed asks of it. VIPs that stay are touched only where the way the
     /// packets come changes.
     async fn change(&mut self) -> Result<(), ServerRoleError> {
-        let kept = self.following.kept().clone();
+        let kept = self.following.current().clone();
         let standing = self.role.as_ref().map_or(&[][..], ServerRole::vips);
         let standing = standing.to_vec();
         match &kept.part {
@@ -377,7 +377,7 @@ impl Node {
 
     fn failed(&mut self, why: &ServerRoleError) {
         error!(
-            version = self.following.kept().version.0, error = %why, retry_s = RETRY_AFTER.as_secs(),
+            version = self.following.current().version.0, error = %why, retry_s = RETRY_AFTER.as_secs(),
             "the version is not in force on this server"
         );
         self.error = why.to_string();
@@ -386,7 +386,7 @@ impl Node {
     /// Begins to follow the ATMs of the version and of the file, and ends following all others. Returns whether another word is
     /// followed without those.
     fn follow_all(&mut self) -> bool {
-        let kept = self.following.kept().atms.iter();
+        let kept = self.following.current().atms.iter();
         let atms: Vec<IpAddr> = kept
             .chain(&self.file_atms)
             .map(|(_, address)| *address)
@@ -399,7 +399,7 @@ impl Node {
                 follower.abort();
             }
             self.senders.remove(&atm);
-            changed |= self.following.lost(atm);
+            changed |= self.following.disconnect(atm);
         }
         for atm in atms {
             if self.followed.contains_key(&atm) {
@@ -409,7 +409,12 @@ impl Node {
                 host: Arc::clone(&self.host),
                 keyring: self.keyring.clone(),
                 atm,
-                own: self.following.kept().part.as_ref().map(|part| part.address),
+                own: self
+                    .following
+                    .current()
+                    .part
+                    .as_ref()
+                    .map(|part| part.address),
                 port: self.port,
                 given: self.given.clone(),
                 reports: self.reports.subscribe(),
@@ -422,7 +427,7 @@ impl Node {
     }
 
     async fn report(&mut self) {
-        let vips = match &self.following.kept().part {
+        let vips = match &self.following.current().part {
             Some(part) if self.role.is_some() => part.vips.clone(),
             Some(_) | None => Vec::new(),
         };

@@ -238,7 +238,7 @@ impl Follower {
             }
             self.address = address;
             if let Some(address) = address {
-                self.servers.presence().came(address);
+                self.servers.presence().connected(address);
             }
             self.note();
         }
@@ -258,7 +258,7 @@ impl Drop for Follower {
         if let Some(address) = self.address {
             self.servers
                 .presence()
-                .left(address, self.servers.clock.now());
+                .disconnected(address, self.servers.clock.now());
         }
     }
 }
@@ -280,7 +280,7 @@ fn plan(
         group: group.to_vec(),
         version: current.number,
         part: ServerPart::with_draining(
-            line.and_then(|line| ServerPart::of(&version, &line.name)),
+            line.and_then(|line| ServerPart::from_config(&version, &line.name)),
             names,
             draining,
         ),
@@ -370,7 +370,7 @@ impl Servers {
     /// keys that were issued together expire together: that must not take all servers out.
     fn spare(&self, names: &Names) {
         if let Some((_, address)) = self.find(names) {
-            self.presence().said(address, false);
+            self.presence().reported(address, false);
         }
     }
 
@@ -407,7 +407,7 @@ impl Servers {
         // One that left the configuration is forgotten at once, and so can be put in again as a server without a daemon.
         let configured = state.servers().values().filter(|server| server.configured);
         let configured = configured.map(|server| server.address).collect();
-        self.presence().keep(&configured);
+        self.presence().retain(&configured);
         let is_by_tunnel = |server: &ServerEntry| {
             let method = |current: &Current| current.reached_by(server.method, server.address);
             server.configured && state.current().map(method) == Some(ForwardingMethod::Tunnel)
@@ -485,7 +485,7 @@ impl Servers {
     }
 
     fn note(&self, address: IpAddr, told: &Told) {
-        self.presence().said(address, told.needs_daemon());
+        self.presence().reported(address, told.needs_daemon());
         if told.is_leaving() {
             self.told().remove(&address);
         } else {

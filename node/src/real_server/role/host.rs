@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use dataplane::network::{Link, Network};
-use model::server::nft::{Devices, Guard, Rules, TABLE, ruleset};
+use model::server::nft::{Devices, ServerRules, TABLE, TunnelFilter, ruleset};
 use model::server::{Mss, can_be_vip};
 
 use super::{
@@ -117,10 +117,10 @@ impl Host {
         plan: &Plan,
         kernel: Option<Devices>,
     ) -> Result<(), ServerRoleError> {
-        let rules = Rules {
+        let rules = ServerRules {
             vips: &plan.vips,
             mss: self.mss(plan)?,
-            kernel_tunnel: kernel.map(|devices| Guard {
+            kernel_tunnel: kernel.map(|devices| TunnelFilter {
                 atms: &plan.atms,
                 devices,
             }),

@@ -8,23 +8,23 @@ use super::super::findings::suggest;
 use super::super::keywords::{
     Directive, NOTIFY_OPTIONS, PROGRAM_OPTIONS, SERVER_OPTIONS, SERVICE_OPTIONS,
 };
-use super::super::lex::Word;
-use super::super::parse::{Block, Statement};
-use super::super::places::{ServerPlaces, ServicePlaces};
+use super::super::lex::Token;
+use super::super::parse::{ParsedBlock, ParsedStatement};
+use super::super::places::{ServerSpans, ServiceSpans};
 use super::super::ports::Ports;
 use super::super::types::{
     Agent, ForwardingMethod, Notify, OnDown, Program, Protocol, Server, Service, UserCheck,
     is_built_in_program,
 };
-use super::super::values::{self, Complaint};
+use super::super::values::{self, ValueError};
 use super::options::listed;
-use super::{Checker, Kind, Singles};
+use super::{Checker, NameKind, Singles};
 
 /// Each is a process at every failover.
 const NOTIFY_MAX: usize = 16;
 
 impl<'a> Checker<'a> {
-    pub(super) fn duplicate_block(&mut self, block: &Block<'a>, first: Range<usize>) {
+    pub(super) fn duplicate_block(&mut self, block: &ParsedBlock<'a>, first: Range<usize>) {
         let message = format!("there are two `{}` blocks", block.kind.begin());
         self.findings.push(
             Finding::error(Code::DuplicateBlock, block.span(), message)
@@ -34,7 +34,7 @@ impl<'a> Checker<'a> {
         );
     }
 
-    pub(super) fn user_check(&mut self, block: &Block<'a>) {
+    pub(super) fn user_check(&mut self, block: &ParsedBlock<'a>) {
         let name = self.block_argument(block);
         let singles = self.singles(&block.statements);
         let (check, up, down) = (
@@ -61,7 +61,7 @@ impl<'a> Checker<'a> {
                     "give your agent another name, or remove the block to use the built-in one",
                 ),
             );
-        } else if self.declare(Kind::Agent, name) {
+        } else if self.declare(NameKind::Agent, name) {
             self.places.user_checks.push(name.span());
             self.draft.user_checks.push(UserCheck {
                 name: name.text.to_owned(),
@@ -99,7 +99,7 @@ impl<'a> Checker<'a> {
         Some(Program { path, user: user? })
     }
 
-    pub(super) fn notify(&mut self, statement: &Statement<'a>) -> Option<Notify> {
+    pub(super) fn notify(&mut self, statement: &ParsedStatement<'a>) -> Option<Notify> {
         self.count(statement, 1, usize::MAX);
         let (path, options) = statement.arguments.split_first()?;
         let options = self.options("Notify", NOTIFY_OPTIONS, options);
@@ -126,14 +126,14 @@ impl<'a> Checker<'a> {
         })
     }
 
-    pub(super) fn services(&mut self, block: &Block<'a>) {
+    pub(super) fn services(&mut self, block: &ParsedBlock<'a>) {
         self.no_block_argument(block);
         for statement in &block.statements {
             self.service(statement);
         }
     }
 
-    fn service(&mut self, statement: &Statement<'a>) {
+    fn service(&mut self, statement: &ParsedStatement<'a>) {
         self.count(statement, 3, usize::MAX);
         let mut words = statement.arguments.iter().copied();
         let (name, ports, agent) = (words.next(), words.next(), words.next());
@@ -182,11 +182,11 @@ impl<'a> Checker<'a> {
             );
         }
         let Some(name) = name else { return };
-        if !self.declare(Kind::Service, name) {
+        if !self.declare(NameKind::Service, name) {
             return;
         }
-        let agent_span = agent.map_or(name.span(), Word::span);
-        self.places.services.push(ServicePlaces {
+        let agent_span = agent.map_or(name.span(), Token::span);
+        self.places.services.push(ServiceSpans {
             name: name.span(),
             agent: agent_span,
             tls: options.get("tls=").unwrap_or(&name).span(),
@@ -196,7 +196,7 @@ impl<'a> Checker<'a> {
         let agent = agent.map_or(Agent::None, |word| {
             Agent::built_in(word.text).unwrap_or_else(|| Agent::User(word.text.to_owned()))
         });
-        let says_nothing = matches!(agent, Agent::Connect | Agent::None);
+        let sends_nothing = matches!(agent, Agent::Connect | Agent::None);
         let is_http = match &agent {
             Agent::Http => true,
             Agent::User(name) => name == "httpAgent",
@@ -205,17 +205,17 @@ impl<'a> Checker<'a> {
         for (option, useless, help) in [
             (
                 "tls=",
-                says_nothing,
+                sends_nothing,
                 "it says nothing that could be encrypted; remove the option",
             ),
             (
                 "server-name=",
-                says_nothing,
+                sends_nothing,
                 "it asks for no name; remove the option",
             ),
             (
                 "agent-login=",
-                says_nothing || agent == Agent::User("dnsAgent".to_owned()),
+                sends_nothing || agent == Agent::User("dnsAgent".to_owned()),
                 "it does not log in; remove the option",
             ),
             (
@@ -268,7 +268,7 @@ impl<'a> Checker<'a> {
         });
     }
 
-    fn protocol_and_ports(&mut self, word: Word<'a>) -> Option<(Protocol, Ports)> {
+    fn protocol_and_ports(&mut self, word: Token<'a>) -> Option<(Protocol, Ports)> {
         let protocol = word.split(':').and_then(|(protocol, ports)| {
             let (_, protocol) = Protocol::NAMES
                 .iter()
@@ -278,7 +278,7 @@ impl<'a> Checker<'a> {
         let Some((protocol, ports)) = protocol else {
             let message = format!("`{}` is neither `tcp:<ports>` nor `udp:<ports>`", word.text);
             let help = "for instance `tcp:25`";
-            return self.accept(word, Err(Complaint::new(Code::BadPort, message, help)));
+            return self.accept(word, Err(ValueError::new(Code::BadPort, message, help)));
         };
         // An empty word has no text to underline.
         let at = if ports.text.is_empty() { word } else { ports };
@@ -286,14 +286,14 @@ impl<'a> Checker<'a> {
             .map(|ports| (protocol, ports))
     }
 
-    pub(super) fn servers(&mut self, block: &Block<'a>) {
+    pub(super) fn servers(&mut self, block: &ParsedBlock<'a>) {
         self.no_block_argument(block);
         for statement in &block.statements {
             self.server(statement);
         }
     }
 
-    fn server(&mut self, statement: &Statement<'a>) {
+    fn server(&mut self, statement: &ParsedStatement<'a>) {
         self.count(statement, 3, usize::MAX);
         let mut words = statement.arguments.iter().copied();
         let (name, host_word, method_word) = (words.next(), words.next(), words.next());
@@ -306,8 +306,8 @@ impl<'a> Checker<'a> {
         let method = method_word.map_or(ForwardingMethod::Tunnel, |word| self.method(word));
         let source = self.source(&options);
         let Some(name) = name else { return };
-        if self.declare(Kind::Server, name) {
-            self.places.servers.push(ServerPlaces {
+        if self.declare(NameKind::Server, name) {
+            self.places.servers.push(ServerSpans {
                 name: name.span(),
                 host: host_word.unwrap_or(name).span(),
                 method: method_word.unwrap_or(name).span(),
@@ -324,7 +324,7 @@ impl<'a> Checker<'a> {
         }
     }
 
-    fn method(&mut self, word: Word<'a>) -> ForwardingMethod {
+    fn method(&mut self, word: Token<'a>) -> ForwardingMethod {
         let names = || ForwardingMethod::NAMES.iter().map(|(name, _)| *name);
         if let Some((_, method)) = ForwardingMethod::NAMES
             .iter()

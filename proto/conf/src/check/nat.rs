@@ -9,19 +9,19 @@ use super::super::code::Code;
 use super::super::diagnostic::Finding;
 use super::super::keywords::Directive;
 use super::super::nat::{Nat, Network6, Outbound};
-use super::super::parse::{Block, Statement};
-use super::super::values::{self, Complaint};
+use super::super::parse::{ParsedBlock, ParsedStatement};
+use super::super::values::{self, ValueError};
 use super::Checker;
 
 /// Which lines gave a directive in an IP version.
-type Given = BTreeMap<(Directive, &'static str), Range<usize>>;
+type FirstLines = BTreeMap<(Directive, &'static str), Range<usize>>;
 
 impl<'a> Checker<'a> {
-    pub(super) fn nat(&mut self, block: &Block<'a>, first: &mut Option<Range<usize>>) {
+    pub(super) fn nat(&mut self, block: &ParsedBlock<'a>, first: &mut Option<Range<usize>>) {
         self.no_block_argument(block);
         let mut nat = Nat::default();
         // The line that gave a directive in each IP version; of several the first counts.
-        let mut given = Given::new();
+        let mut given = FirstLines::new();
         let mut places = Vec::new();
         for statement in &block.statements {
             if statement.directive == Directive::Subnet {
@@ -43,7 +43,7 @@ impl<'a> Checker<'a> {
     }
 
     /// Returns where it stands, if it is one.
-    fn outbound(&mut self, statement: &Statement<'a>, nat: &mut Nat) -> Option<Range<usize>> {
+    fn outbound(&mut self, statement: &ParsedStatement<'a>, nat: &mut Nat) -> Option<Range<usize>> {
         self.count(statement, 3, usize::MAX);
         let [servers @ .., from, address] = &statement.arguments[..] else {
             return None;
@@ -69,7 +69,7 @@ impl<'a> Checker<'a> {
         Some(statement.span())
     }
 
-    fn gateway(&mut self, statement: &Statement<'a>, given: &mut Given, nat: &mut Nat) {
+    fn gateway(&mut self, statement: &ParsedStatement<'a>, given: &mut FirstLines, nat: &mut Nat) {
         let Some(word) = self.only_argument(statement) else {
             return;
         };
@@ -91,7 +91,12 @@ impl<'a> Checker<'a> {
     }
 
     /// Complains of a second line of its IP version.
-    fn is_first(&mut self, line: &Statement<'a>, address: IpAddr, given: &mut Given) -> bool {
+    fn is_first(
+        &mut self,
+        line: &ParsedStatement<'a>,
+        address: IpAddr,
+        given: &mut FirstLines,
+    ) -> bool {
         let version = if address.is_ipv4() { "IPv4" } else { "IPv6" };
         let first = match given.entry((line.directive, version)) {
             Entry::Vacant(free) => {
@@ -110,7 +115,7 @@ impl<'a> Checker<'a> {
         false
     }
 
-    fn subnet(&mut self, statement: &Statement<'a>, given: &mut Given, nat: &mut Nat) {
+    fn subnet(&mut self, statement: &ParsedStatement<'a>, given: &mut FirstLines, nat: &mut Nat) {
         let first = statement.arguments.first().copied();
         let (network, mask) = match first.and_then(|word| word.split('/')) {
             Some((network, mask)) => {
@@ -129,7 +134,7 @@ impl<'a> Checker<'a> {
             network,
             network.text.parse::<IpAddr>().map_err(|_| {
                 let message = format!("`{}` is not a network", network.text);
-                Complaint::new(
+                ValueError::new(
                     Code::BadAddress,
                     message,
                     "an address as in `Subnet 10.1.0.0 255.255.255.0` or `Subnet 2001:db8::/64`",
@@ -141,7 +146,7 @@ impl<'a> Checker<'a> {
                 let Some(length) = self.accept(mask, values::prefix6(mask.text)) else {
                     return;
                 };
-                let subnet = Network6::of(address, length);
+                let subnet = Network6::new(address, length);
                 nat.subnet6.get_or_insert(subnet);
                 (IpAddr::V6(subnet.address()), length)
             }

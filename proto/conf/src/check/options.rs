@@ -11,13 +11,13 @@ use super::super::bounds::{
 use super::super::code::Code;
 use super::super::diagnostic::Finding;
 use super::super::findings::suggest;
-use super::super::lex::Word;
+use super::super::lex::Token;
 use super::super::types::{AgentOptions, CheckTls, OnDown, Replication, Scheduler};
-use super::super::values::{self, Complaint};
+use super::super::values::{self, ValueError};
 use super::Checker;
 
 /// The options of one line: each key once, with the place of its value.
-pub(super) type Options<'a> = BTreeMap<&'static str, Word<'a>>;
+pub(super) type LineOptions<'a> = BTreeMap<&'static str, Token<'a>>;
 
 impl<'a> Checker<'a> {
     /// Sorts the words after the arguments. A key of `known` that ends with `=` takes a value.
@@ -25,9 +25,9 @@ impl<'a> Checker<'a> {
         &mut self,
         what: &str,
         known: &[&'static str],
-        words: &[Word<'a>],
-    ) -> Options<'a> {
-        let mut options = Options::new();
+        words: &[Token<'a>],
+    ) -> LineOptions<'a> {
+        let mut options = LineOptions::new();
         for word in words {
             let (key, value) = word
                 .split('=')
@@ -54,8 +54,8 @@ impl<'a> Checker<'a> {
         &mut self,
         what: &str,
         known: &[&'static str],
-        word: Word<'a>,
-        key: Word<'a>,
+        word: Token<'a>,
+        key: Token<'a>,
     ) {
         let bare = known.iter().map(|option| option.trim_end_matches('='));
         let suggestion = suggest(key.text, bare)
@@ -85,29 +85,29 @@ impl<'a> Checker<'a> {
         );
     }
 
-    pub(super) fn scheduler(&mut self, options: &Options<'a>) -> Scheduler {
+    pub(super) fn scheduler(&mut self, options: &LineOptions<'a>) -> Scheduler {
         self.choice("scheduler=", options, &Scheduler::NAMES)
     }
 
-    pub(super) fn replication(&mut self, options: &Options<'a>) -> Replication {
+    pub(super) fn replication(&mut self, options: &LineOptions<'a>) -> Replication {
         self.choice("replication=", options, &Replication::NAMES)
     }
 
-    pub(super) fn on_down(&mut self, options: &Options<'a>) -> OnDown {
+    pub(super) fn on_down(&mut self, options: &LineOptions<'a>) -> OnDown {
         self.choice("on-down=", options, &OnDown::NAMES)
     }
 
     /// Whether it is `reject=silent`.
-    pub(super) fn silent(&mut self, options: &Options<'a>) -> bool {
+    pub(super) fn silent(&mut self, options: &LineOptions<'a>) -> bool {
         self.choice("reject=", options, &[("answer", false), ("silent", true)])
     }
 
-    pub(super) fn tls(&mut self, options: &Options<'a>) -> Option<CheckTls> {
+    pub(super) fn tls(&mut self, options: &LineOptions<'a>) -> Option<CheckTls> {
         self.chosen("tls=", options, &CheckTls::NAMES)
     }
 
     /// `rise=` or `fall=`.
-    pub(super) fn in_a_row(&mut self, option: &'static str, options: &Options<'a>) -> u32 {
+    pub(super) fn rise_or_fall(&mut self, option: &'static str, options: &LineOptions<'a>) -> u32 {
         let given = options.get(option).copied().and_then(|word| {
             self.accept(word, values::number(option, word.text, 1..=RISE_FALL_MAX))
         });
@@ -117,7 +117,7 @@ impl<'a> Checker<'a> {
     fn choice<T: Copy + Default>(
         &mut self,
         option: &str,
-        options: &Options<'a>,
+        options: &LineOptions<'a>,
         names: &[(&str, T)],
     ) -> T {
         self.chosen(option, options, names).unwrap_or_default()
@@ -127,7 +127,7 @@ impl<'a> Checker<'a> {
     fn chosen<T: Copy>(
         &mut self,
         option: &str,
-        options: &Options<'a>,
+        options: &LineOptions<'a>,
         names: &[(&str, T)],
     ) -> Option<T> {
         let word = options.get(option)?;
@@ -147,7 +147,7 @@ impl<'a> Checker<'a> {
         None
     }
 
-    pub(super) fn persist(&mut self, options: &Options<'a>) -> Option<Duration> {
+    pub(super) fn persist(&mut self, options: &LineOptions<'a>) -> Option<Duration> {
         let word = *options.get("persist=")?;
         self.accept(
             word,
@@ -155,14 +155,14 @@ impl<'a> Checker<'a> {
         )
     }
 
-    pub(super) fn check_port(&mut self, options: &Options<'a>) -> Option<u16> {
+    pub(super) fn check_port(&mut self, options: &LineOptions<'a>) -> Option<u16> {
         let word = *options.get("check-port=")?;
         self.accept(word, values::port(word.text))
     }
 
-    pub(super) fn agent_options(&mut self, options: &Options<'a>) -> AgentOptions {
+    pub(super) fn agent_options(&mut self, options: &LineOptions<'a>) -> AgentOptions {
         let at_vip = self.chosen("check=", options, &[("server", false), ("vip", true)]);
-        let mut given = |option: &str, check: fn(&str) -> Result<(), Complaint>| {
+        let mut given = |option: &str, check: fn(&str) -> Result<(), ValueError>| {
             let word = *options.get(option)?;
             let checked = check(word.text).map(|()| word.text.to_owned());
             self.accept(word, checked)
@@ -176,7 +176,7 @@ impl<'a> Checker<'a> {
         }
     }
 
-    pub(super) fn max_per_client(&mut self, options: &Options<'a>) -> Option<u32> {
+    pub(super) fn max_per_client(&mut self, options: &LineOptions<'a>) -> Option<u32> {
         let word = *options.get("max-per-client=")?;
         self.accept(
             word,
@@ -184,12 +184,12 @@ impl<'a> Checker<'a> {
         )
     }
 
-    pub(super) fn source(&mut self, options: &Options<'a>) -> Option<IpAddr> {
+    pub(super) fn source(&mut self, options: &LineOptions<'a>) -> Option<IpAddr> {
         let word = *options.get("source=")?;
         self.accept(word, values::source_address(word.text))
     }
 
-    pub(super) fn client_mask(&mut self, options: &Options<'a>) -> Option<u8> {
+    pub(super) fn client_mask(&mut self, options: &LineOptions<'a>) -> Option<u8> {
         let word = *options.get("mask=")?;
         self.accept(word, values::client_mask(word.text))
     }

@@ -13,17 +13,17 @@ use super::super::bounds::{
 use super::super::code::Code;
 use super::super::diagnostic::Finding;
 use super::super::keywords::{ATM_OPTIONS, Directive, POOL_OPTIONS, VIRTUAL_HOST_OPTIONS};
-use super::super::lex::Word;
-use super::super::parse::{Block, Statement};
-use super::super::places::{AddServerPlaces, PoolPlaces, VirtualHostPlaces};
+use super::super::lex::Token;
+use super::super::parse::{ParsedBlock, ParsedStatement};
+use super::super::places::{AddServerSpans, PoolSpans, VirtualHostSpans};
 use super::super::types::{AddAtm, AddServer, AtmPool, Host, Offer, ServerPool, VirtualHost};
-use super::super::values::{self, Complaint, print_duration};
-use super::{Checker, Kind, Singles};
+use super::super::values::{self, ValueError, print_duration};
+use super::{Checker, NameKind, Singles};
 
 /// A pool while its `AddServer` lines are read.
-struct Adding<'a> {
+struct PoolBuilder<'a> {
     pool: ServerPool,
-    places: PoolPlaces,
+    places: PoolSpans,
     /// Index in the pool, by name.
     servers: BTreeMap<&'a str, usize>,
     /// By server and service.
@@ -31,14 +31,14 @@ struct Adding<'a> {
 }
 
 impl<'a> Checker<'a> {
-    pub(super) fn server_pool(&mut self, block: &Block<'a>) {
+    pub(super) fn server_pool(&mut self, block: &ParsedBlock<'a>) {
         let name = self.optioned_block_argument(block);
         let options = block.arguments.get(1..).unwrap_or_default();
         let options = self.options("ServerPool", POOL_OPTIONS, options);
         let singles = self.singles(&block.statements);
         let mut pool = ServerPool::named(name.map_or("", |word| word.text));
-        pool.rise = self.in_a_row("rise=", &options);
-        pool.fall = self.in_a_row("fall=", &options);
+        pool.rise = self.rise_or_fall("rise=", &options);
+        pool.fall = self.rise_or_fall("fall=", &options);
         let server = [
             Directive::CheckServerTimeout,
             Directive::CheckServerFrequency,
@@ -47,10 +47,10 @@ impl<'a> Checker<'a> {
         [pool.check_server_timeout, pool.check_server_frequency] =
             self.check_times(&singles, server);
         [pool.check_port_timeout, pool.check_port_frequency] = self.check_times(&singles, port);
-        let mut adding = Adding {
+        let mut builder = PoolBuilder {
             pool,
-            places: PoolPlaces {
-                name: name.map_or(block.span(), Word::span),
+            places: PoolSpans {
+                name: name.map_or(block.span(), Token::span),
                 servers: Vec::new(),
             },
             servers: BTreeMap::new(),
@@ -61,11 +61,11 @@ impl<'a> Checker<'a> {
             .iter()
             .filter(|statement| statement.directive == Directive::AddServer)
         {
-            self.add_server(statement, &mut adding);
+            self.add_server(statement, &mut builder);
         }
-        let Adding { pool, places, .. } = adding;
+        let PoolBuilder { pool, places, .. } = builder;
         let Some(name) = name else { return };
-        if self.declare(Kind::ServerPool, name) {
+        if self.declare(NameKind::ServerPool, name) {
             self.places.server_pools.push(places);
             self.draft.server_pools.push(pool);
         }
@@ -113,25 +113,25 @@ impl<'a> Checker<'a> {
     }
 
     /// Several lines of one server are as good as one.
-    fn add_server(&mut self, statement: &Statement<'a>, adding: &mut Adding<'a>) {
+    fn add_server(&mut self, statement: &ParsedStatement<'a>, builder: &mut PoolBuilder<'a>) {
         self.count(statement, 2, usize::MAX);
         let Some((server, offers)) = statement.arguments.split_first() else {
             return;
         };
-        let index = *adding.servers.entry(server.text).or_insert_with(|| {
-            adding.pool.servers.push(AddServer {
+        let index = *builder.servers.entry(server.text).or_insert_with(|| {
+            builder.pool.servers.push(AddServer {
                 server: server.text.to_owned(),
                 offers: Vec::new(),
             });
-            adding.places.servers.push(AddServerPlaces {
+            builder.places.servers.push(AddServerSpans {
                 server: server.span(),
                 offers: Vec::new(),
             });
-            adding.pool.servers.len() - 1
+            builder.pool.servers.len() - 1
         });
         for word in offers {
             let (service, weight) = self.offer(*word);
-            if let Some(first) = adding.offers.get(&(server.text, service.text)) {
+            if let Some(first) = builder.offers.get(&(server.text, service.text)) {
                 let message = format!(
                     "`{}` offers `{}` twice in this pool",
                     server.text, service.text
@@ -144,7 +144,7 @@ impl<'a> Checker<'a> {
                 );
                 continue;
             }
-            adding
+            builder
                 .offers
                 .insert((server.text, service.text), word.span());
             let at = if service.text.is_empty() {
@@ -153,8 +153,8 @@ impl<'a> Checker<'a> {
                 service.span()
             };
             if let (Some(added), Some(places)) = (
-                adding.pool.servers.get_mut(index),
-                adding.places.servers.get_mut(index),
+                builder.pool.servers.get_mut(index),
+                builder.places.servers.get_mut(index),
             ) {
                 added.offers.push(Offer {
                     service: service.text.to_owned(),
@@ -166,14 +166,14 @@ impl<'a> Checker<'a> {
     }
 
     /// `<service>/<weight>`. A weight that is wrong is taken for 0, so that the service still counts as offered.
-    fn offer(&mut self, word: Word<'a>) -> (Word<'a>, u16) {
+    fn offer(&mut self, word: Token<'a>) -> (Token<'a>, u16) {
         let Some((service, weight)) = word.split('/') else {
             let message = format!("`{}` has no weight", word.text);
             let help = format!(
                 "write `{}/1`; a server with weight 2 gets twice the connections",
                 word.text
             );
-            self.accept::<()>(word, Err(Complaint::new(Code::BadWeight, message, help)));
+            self.accept::<()>(word, Err(ValueError::new(Code::BadWeight, message, help)));
             return (word, 0);
         };
         // An empty weight has no text to underline.
@@ -182,7 +182,7 @@ impl<'a> Checker<'a> {
         (service, weight.unwrap_or_default())
     }
 
-    pub(super) fn atm_pool(&mut self, block: &Block<'a>) {
+    pub(super) fn atm_pool(&mut self, block: &ParsedBlock<'a>) {
         let name = self.block_argument(block);
         if let Some(name) = name {
             self.accept(name, values::name(name.text));
@@ -241,12 +241,12 @@ impl<'a> Checker<'a> {
             return;
         }
         self.atm_pool = Some(block.span());
-        self.places.atm_pool = name.map_or(block.span(), Word::span);
+        self.places.atm_pool = name.map_or(block.span(), Token::span);
         self.places.atms = atms;
         self.draft.atm_pool = pool;
     }
 
-    fn add_atms(&mut self, block: &Block<'a>, pool: &mut AtmPool) -> Vec<Range<usize>> {
+    fn add_atms(&mut self, block: &ParsedBlock<'a>, pool: &mut AtmPool) -> Vec<Range<usize>> {
         let mut places: Vec<Range<usize>> = Vec::new();
         let mut seen: BTreeMap<Host, Range<usize>> = BTreeMap::new();
         let lines = block
@@ -293,7 +293,7 @@ impl<'a> Checker<'a> {
         places
     }
 
-    fn number_of_atms(&mut self, block: &Block<'a>, pool: &AtmPool, places: &[Range<usize>]) {
+    fn number_of_atms(&mut self, block: &ParsedBlock<'a>, pool: &AtmPool, places: &[Range<usize>]) {
         if pool.atms.is_empty() {
             self.findings.push(
                 Finding::error(Code::MissingDirective, block.span(), "`AtmPool` has no ATM")
@@ -337,11 +337,11 @@ impl<'a> Checker<'a> {
         }
     }
 
-    pub(super) fn virtual_host(&mut self, block: &Block<'a>) {
+    pub(super) fn virtual_host(&mut self, block: &ParsedBlock<'a>) {
         let host_word = self.optioned_block_argument(block);
         let options = block.arguments.get(1..).unwrap_or_default();
         let options = self.options("VirtualHost", VIRTUAL_HOST_OPTIONS, options);
-        let at = host_word.map_or(block.span(), Word::span);
+        let at = host_word.map_or(block.span(), Token::span);
         let host = self.host(host_word);
         if let (Some(word), Host::Address(address)) = (host_word, &host) {
             self.accept(word, values::virtual_address(*address));
@@ -356,10 +356,10 @@ impl<'a> Checker<'a> {
             atm_pool: pool.map_or("", |word| word.text).to_owned(),
             server_pools: Vec::new(),
         };
-        let mut places = VirtualHostPlaces {
+        let mut places = VirtualHostSpans {
             host: at,
             addresses: Vec::new(),
-            atm_pool: pool.map_or(block.span(), Word::span),
+            atm_pool: pool.map_or(block.span(), Token::span),
             server_pools: Vec::new(),
         };
         for statement in &block.statements {
@@ -397,9 +397,9 @@ impl<'a> Checker<'a> {
 
     fn address(
         &mut self,
-        statement: &Statement<'a>,
+        statement: &ParsedStatement<'a>,
         host: &mut VirtualHost,
-        places: &mut VirtualHostPlaces,
+        places: &mut VirtualHostSpans,
     ) {
         let (word, device) = match &statement.arguments[..] {
             [word, dev, device] if dev.text == "dev" => (*word, Some(*device)),
@@ -419,9 +419,9 @@ impl<'a> Checker<'a> {
 
     fn add_server_pool(
         &mut self,
-        statement: &Statement<'a>,
+        statement: &ParsedStatement<'a>,
         host: &mut VirtualHost,
-        places: &mut VirtualHostPlaces,
+        places: &mut VirtualHostSpans,
     ) {
         let Some(word) = self.only_argument(statement) else {
             return;

@@ -5,35 +5,35 @@ use std::net::IpAddr;
 use super::super::code::Code;
 use super::super::diagnostic::Finding;
 use super::super::nat::Nat;
-use super::super::places::Subject;
+use super::super::places::ConfigPath;
 use super::super::types::ForwardingMethod;
-use super::Report;
-use super::view::{Place, View};
+use super::ProblemSink;
+use super::view::{HostKey, ResolvedView};
 
-pub(super) fn check(view: &View<'_>, report: &mut Report<'_>) {
+pub(super) fn check(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
     let Some(nat) = &view.config.nat else { return };
     owners(view, nat, report);
     outbound(view, nat, report);
     for (i, server) in view.config.servers.iter().enumerate() {
         let needs_gateway = server.method == ForwardingMethod::Nat && server.source.is_none();
         let address = view.servers.get(i).copied().flatten();
-        let Some(address) = address.and_then(Place::address).filter(|_| needs_gateway) else {
+        let Some(address) = address.and_then(HostKey::address).filter(|_| needs_gateway) else {
             continue;
         };
         // Where there is none at all it is known without addresses, and told there.
         if nat.gateways().next().is_some() && nat.gateway_of(address).is_none() {
             let message = format!("no `Gateway` has the IP version of the server {address}");
             report(
-                Finding::error(Code::NatWithoutGateway, Subject::ServerHost(i), message)
-                    .related(Subject::Nat, "the gateway in this block is of the other version")
+                Finding::error(Code::NatWithoutGateway, ConfigPath::ServerHost(i), message)
+                    .related(ConfigPath::Nat, "the gateway in this block is of the other version")
                     .help("add a second `Gateway` line to the `NAT` block: answers must come back through the active ATM; or add `source=<address>`"),
             );
         }
         if let Some(subnet) = outside(nat, address) {
             let message = format!("the server {address} is outside the subnet {subnet}");
             report(
-                Finding::warning(Code::OutsideSubnet, Subject::ServerHost(i), message)
-                    .related(Subject::Nat, "the subnet is given in this block")
+                Finding::warning(Code::OutsideSubnet, ConfigPath::ServerHost(i), message)
+                    .related(ConfigPath::Nat, "the subnet is given in this block")
                     .help("its answers may not come back through the gateway"),
             );
         }
@@ -41,7 +41,7 @@ pub(super) fn check(view: &View<'_>, report: &mut Report<'_>) {
 }
 
 /// Servers leave by a virtual address, and reach it by a gateway of its IP version.
-fn outbound(view: &View<'_>, nat: &Nat, report: &mut Report<'_>) {
+fn outbound(view: &ResolvedView<'_>, nat: &Nat, report: &mut ProblemSink<'_>) {
     for (i, line) in nat.outbound.iter().enumerate() {
         let from = line.from;
         let mut vips = view.vips.iter().flatten();
@@ -49,15 +49,15 @@ fn outbound(view: &View<'_>, nat: &Nat, report: &mut Report<'_>) {
         if !vips.any(|(place, _)| place.address().is_none_or(|vip| vip == from)) {
             let message = format!("{from} is no virtual address");
             report(
-                Finding::error(Code::OutboundFrom, Subject::Outbound(i), message)
+                Finding::error(Code::OutboundFrom, ConfigPath::Outbound(i), message)
                     .help("name an address of a `VirtualHost`: the active ATM has it, and answers come there"),
             );
         }
         if nat.gateway_of(from).is_none() {
             let message = format!("no `Gateway` has the IP version of {from}");
             report(
-                Finding::error(Code::NatWithoutGateway, Subject::Outbound(i), message)
-                    .related(Subject::Nat, "it has to stand in this block")
+                Finding::error(Code::NatWithoutGateway, ConfigPath::Outbound(i), message)
+                    .related(ConfigPath::Nat, "it has to stand in this block")
                     .help("add a `Gateway` line: the servers need it as their default gateway"),
             );
         }
@@ -79,20 +79,20 @@ fn outside(nat: &Nat, address: IpAddr) -> Option<String> {
 }
 
 /// The active ATM has the gateways: with one that is somebody's own it would take that one's packets, or claim its own address.
-fn owners(view: &View<'_>, nat: &Nat, report: &mut Report<'_>) {
+fn owners(view: &ResolvedView<'_>, nat: &Nat, report: &mut ProblemSink<'_>) {
     let servers = view.servers.iter().enumerate();
-    let servers = servers.map(|(i, place)| (place, Subject::ServerHost(i), "a server"));
+    let servers = servers.map(|(i, place)| (place, ConfigPath::ServerHost(i), "a server"));
     let atms = view.atms.iter().enumerate();
-    let atms = atms.map(|(i, place)| (place, Subject::Atm(i), "an ATM"));
+    let atms = atms.map(|(i, place)| (place, ConfigPath::Atm(i), "an ATM"));
     let owned: Vec<_> = servers.chain(atms).collect();
     for gateway in nat.gateways() {
         let owner = owned
             .iter()
-            .find(|(place, _, _)| place.and_then(Place::address) == Some(gateway));
+            .find(|(place, _, _)| place.and_then(HostKey::address) == Some(gateway));
         if let Some((_, subject, what)) = owner {
             let message = format!("the gateway {gateway} is the address of {what}");
             report(
-                Finding::error(Code::AddressConflict, Subject::Nat, message)
+                Finding::error(Code::AddressConflict, ConfigPath::Nat, message)
                     .related(*subject, format!("{what} has it"))
                     .help("the gateway moves with the active ATM; give it an address of its own"),
             );

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use super::super::code::Code;
 use super::super::diagnostic::Finding;
-use super::super::places::Subject;
-use super::Report;
-use super::view::View;
+use super::super::places::ConfigPath;
+use super::ProblemSink;
+use super::view::ResolvedView;
 
-pub(super) fn check(view: &View<'_>, report: &mut Report<'_>) {
+pub(super) fn check(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
     let atms = view.atms.iter().enumerate();
     let atms: BTreeMap<_, _> = atms.filter_map(|(i, place)| Some(((*place)?, i))).collect();
     for (i, server) in view.config.servers.iter().enumerate() {
@@ -16,7 +16,7 @@ pub(super) fn check(view: &View<'_>, report: &mut Report<'_>) {
         let Some(atm) = place.and_then(|place| atms.get(&place)) else {
             continue;
         };
-        let (subject, atm) = (Subject::ServerMethod(i), Subject::Atm(*atm));
+        let (subject, atm) = (ConfigPath::ServerMethod(i), ConfigPath::Atm(*atm));
         // Without its address: what is said here is said again, in the same words, when names have theirs.
         let name = &server.name;
         match server.method.towards_atm() {

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::super::bounds::SOURCE_ADDRESSES_MAX;
 use super::super::code::Code;
 use super::super::diagnostic::Finding;
-use super::super::places::Subject;
-use super::Report;
-use super::view::{Place, View};
+use super::super::places::ConfigPath;
+use super::ProblemSink;
+use super::view::{HostKey, ResolvedView};
 
-pub(super) fn check(view: &View<'_>, report: &mut Report<'_>) {
+pub(super) fn check(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
     let sources = view.config.servers.iter().enumerate();
     let sources: Vec<_> = sources
         .filter_map(|(i, server)| Some((i, server.source?)))
@@ -20,8 +20,8 @@ pub(super) fn check(view: &View<'_>, report: &mut Report<'_>) {
     let owners = owners(view);
     let mut distinct = BTreeSet::new();
     for (i, source) in sources {
-        let subject = Subject::ServerSource(i);
-        if let Some((owner, what)) = owners.get(&Place::Address(source)) {
+        let subject = ConfigPath::ServerSource(i);
+        if let Some((owner, what)) = owners.get(&HostKey::Address(source)) {
             let message = format!("the source address {source} is the address of {what}");
             report(
                 Finding::error(Code::AddressConflict, subject, message)
@@ -30,13 +30,13 @@ pub(super) fn check(view: &View<'_>, report: &mut Report<'_>) {
             );
         }
         let server = view.servers.get(i).copied().flatten();
-        if let Some(server) = server.and_then(Place::address)
+        if let Some(server) = server.and_then(HostKey::address)
             && server.is_ipv4() != source.is_ipv4()
         {
             let message = format!("the server {server} cannot get packets from {source}");
             report(
                 Finding::error(Code::MixedFamilies, subject, message)
-                    .related(Subject::ServerHost(i), "the server")
+                    .related(ConfigPath::ServerHost(i), "the server")
                     .help("give a source address of the server's IP version"),
             );
         }
@@ -53,14 +53,14 @@ pub(super) fn check(view: &View<'_>, report: &mut Report<'_>) {
 }
 
 /// Whose each address is; of several owners the last that is named here.
-fn owners<'c>(view: &View<'c>) -> BTreeMap<Place<'c>, (Subject, &'static str)> {
+fn owners<'c>(view: &ResolvedView<'c>) -> BTreeMap<HostKey<'c>, (ConfigPath, &'static str)> {
     let servers = view.servers.iter().enumerate();
     let servers = servers.filter_map(|(i, place)| {
-        let subject = Subject::ServerHost(i);
+        let subject = ConfigPath::ServerHost(i);
         Some(((*place)?, (subject, "a server")))
     });
     let atms = view.atms.iter().enumerate();
-    let atms = atms.filter_map(|(i, place)| Some(((*place)?, (Subject::Atm(i), "an ATM"))));
+    let atms = atms.filter_map(|(i, place)| Some(((*place)?, (ConfigPath::Atm(i), "an ATM"))));
     let vips = view.vips.iter().flatten();
     let vips = vips.map(|(place, subject)| (*place, (*subject, "a virtual host")));
     servers.chain(atms).chain(vips).collect()

@@ -4,18 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 
-use super::super::places::Subject;
+use super::super::places::ConfigPath;
 use super::super::types::{Config, ForwardingMethod, Host, Service};
 use super::Hosts;
 
 /// What a host is known by: its address, or its name while that has none.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Place<'c> {
+pub(super) enum HostKey<'c> {
     Address(IpAddr),
     Name(&'c str),
 }
 
-impl fmt::Display for Place<'_> {
+impl fmt::Display for HostKey<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Address(address) => address.fmt(f),
@@ -24,7 +24,7 @@ impl fmt::Display for Place<'_> {
     }
 }
 
-impl Place<'_> {
+impl HostKey<'_> {
     pub(super) fn address(self) -> Option<IpAddr> {
         match self {
             Self::Address(address) => Some(address),
@@ -34,12 +34,12 @@ impl Place<'_> {
 }
 
 /// A configuration with its hosts looked up and its names resolved to indices, once.
-pub(super) struct View<'c> {
+pub(super) struct ResolvedView<'c> {
     pub(super) config: &'c Config,
-    pub(super) atms: Vec<Option<Place<'c>>>,
-    pub(super) servers: Vec<Option<Place<'c>>>,
+    pub(super) atms: Vec<Option<HostKey<'c>>>,
+    pub(super) servers: Vec<Option<HostKey<'c>>>,
     /// Virtual addresses of each virtual host.
-    pub(super) vips: Vec<Vec<(Place<'c>, Subject)>>,
+    pub(super) vips: Vec<Vec<(HostKey<'c>, ConfigPath)>>,
     /// Known server pools of each virtual host, ascending.
     pub(super) pools: Vec<BTreeSet<usize>>,
     /// What each server pool offers.
@@ -51,20 +51,20 @@ pub(super) struct View<'c> {
 pub(super) struct Offered {
     pub(super) server: usize,
     pub(super) service: usize,
-    pub(super) add_server: Subject,
-    pub(super) offer: Subject,
+    pub(super) add_server: ConfigPath,
+    pub(super) offer: ConfigPath,
 }
 
-impl<'c> View<'c> {
+impl<'c> ResolvedView<'c> {
     pub(super) fn new(config: &'c Config, hosts: &Hosts) -> Self {
         let place = |host: &'c Host| match host {
-            Host::Address(address) => Some(Place::Address(*address)),
+            Host::Address(address) => Some(HostKey::Address(*address)),
             // The stand-in for a host that is wrong.
             Host::Name(name) if name.is_empty() => None,
             Host::Name(name) => Some(
                 hosts
                     .get(name)
-                    .map_or(Place::Name(name), |address| Place::Address(*address)),
+                    .map_or(HostKey::Name(name), |address| HostKey::Address(*address)),
             ),
         };
         let server_index = index(config.servers.iter().map(|server| server.name.as_str()));
@@ -74,12 +74,12 @@ impl<'c> View<'c> {
             if host.addresses.is_empty() {
                 return place(&host.host)
                     .into_iter()
-                    .map(|vip| (vip, Subject::VirtualHost(h)))
+                    .map(|vip| (vip, ConfigPath::VirtualHost(h)))
                     .collect();
             }
             let addresses = host.addresses.iter().enumerate();
             addresses
-                .map(|(a, address)| (Place::Address(*address), Subject::Address(h, a)))
+                .map(|(a, address)| (HostKey::Address(*address), ConfigPath::Address(h, a)))
                 .collect()
         });
         let offers = config.server_pools.iter().enumerate().map(|(p, pool)| {
@@ -92,7 +92,8 @@ impl<'c> View<'c> {
                     let Some(&service) = service_index.get(offer.service.as_str()) else {
                         continue;
                     };
-                    let (add_server, offer) = (Subject::AddServer(p, s), Subject::Offer(p, s, o));
+                    let (add_server, offer) =
+                        (ConfigPath::AddServer(p, s), ConfigPath::Offer(p, s, o));
                     offers.push(Offered {
                         server,
                         service,
@@ -141,7 +142,7 @@ impl<'c> View<'c> {
     pub(super) fn server(
         &self,
         offered: &Offered,
-    ) -> Option<(Place<'c>, ForwardingMethod, &'c str)> {
+    ) -> Option<(HostKey<'c>, ForwardingMethod, &'c str)> {
         let server = self.config.servers.get(offered.server)?;
         let place = self.servers.get(offered.server).copied().flatten()?;
         Some((place, server.method, &server.name))

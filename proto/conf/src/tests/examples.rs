@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crate::{Agent, Checked, Code, Config, ForwardingMethod, Host, Severity, check, print};
+use crate::{Agent, CheckedFile, Code, Config, ForwardingMethod, Host, Severity, check, print};
 
 const TUTORIAL: &str = include_str!("data/tutorial.conf");
 const TUTORIAL_EXAMPLE: &str = include_str!("../../../../docs/examples/tutorial.conf");
 const THREE_ATMS: &str = include_str!("../../../../docs/examples/three-atms.conf");
 
-fn valid_with_telnet_warning(name: &str, source: &str) -> (Config, Checked) {
+fn valid_with_telnet_warning(name: &str, source: &str) -> (Config, CheckedFile) {
     let checked = check(name, source);
     let problems: Vec<_> = checked
         .diagnostics

@@ -6,7 +6,7 @@ const MISTAKES: &str = include_str!("data/mistakes.conf");
 const RENDERED: &str = include_str!("data/mistakes.txt");
 
 #[test]
-fn mistakes_are_shown_with_their_place_and_a_way_out() {
+fn errors_are_shown_with_location_and_help() {
     let checked = check("mistakes.conf", MISTAKES);
     let rendered = render(&checked.diagnostics, "mistakes.conf", MISTAKES, false);
     assert!(

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use crate::{
-    AddAtm, AddServer, Agent, AgentOptions, AtmPool, CheckTls, Checked, Code, Config,
+    AddAtm, AddServer, Agent, AgentOptions, AtmPool, CheckTls, CheckedFile, Code, Config,
     ForwardingMethod, Host, Nat, Network6, Offer, OnDown, Outbound, PrefixLength, Program,
     Protocol, Replication, Scheduler, Server, ServerPool, Service, Severity, UserCheck,
     VirtualHost, check, check_bytes, print, render,
@@ -174,7 +174,7 @@ prop_compose! {
             let length = PrefixLength(length);
             (length.network(Ipv4Addr::from_bits(address)), length)
         };
-        let network6 = |(address, length)| Network6::of(Ipv6Addr::from_bits(address), length);
+        let network6 = |(address, length)| Network6::new(Ipv6Addr::from_bits(address), length);
         let nat = nat.map(|(subnet, subnet6, [gateway, gateway6])| Nat {
             subnet: subnet.map(network),
             subnet6: subnet6.map(network6),
@@ -322,7 +322,7 @@ fn mutated(mutations: &[(usize, usize, Vec<u8>)]) -> Vec<u8> {
 }
 
 /// What holds of every file: no configuration without an error named, and every place can be shown.
-fn sound(bytes: &[u8]) -> Checked {
+fn sound(bytes: &[u8]) -> CheckedFile {
     let checked = check_bytes("any", bytes);
     let errors = checked
         .diagnostics
@@ -390,7 +390,7 @@ proptest! {
     }
 
     #[test]
-    fn no_change_of_the_tutorials_file_is_too_much(mutations in vec(mutation(), 0..12)) {
+    fn mutations_of_the_tutorial_file_do_not_panic(mutations in vec(mutation(), 0..12)) {
         sound(&mutated(&mutations));
     }
 
@@ -405,7 +405,7 @@ proptest! {
 
 /// Bytes that a coverage-guided fuzzer may drive; without one they are random.
 #[test]
-fn no_bytes_are_too_much() {
+fn arbitrary_bytes_do_not_panic() {
     bolero::check!().for_each(|bytes: &[u8]| {
         sound(bytes);
         let at = bytes.first().map_or(0, |first| usize::from(*first) * 7);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Action, Done, Held, Why};
+use super::{Action, ActionResult, OwnedEpoch, StopReason};
 use crate::Instant;
 use crate::command::{Control, Response};
 use crate::ids::{Epoch, NodeId};
@@ -35,7 +35,7 @@ pub enum SwitchoverError {
     NoSuccessor,
     /// It must not become active.
     #[error("{0} cannot take over: {1}")]
-    Barred(String, String),
+    Ineligible(String, String),
     /// It did not acknowledge a heartbeat.
     #[error("{0} does not answer; nothing was changed")]
     Unreachable(String),
@@ -65,121 +65,129 @@ pub struct SwitchedOver {
 
 /// A member of the group, as a switchover sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Member {
+pub struct SuccessorCandidate {
     /// Its number.
     pub id: NodeId,
     /// Its name.
     pub name: String,
     /// It acknowledged a heartbeat within the election timeout.
-    pub heard: bool,
+    pub reachable: bool,
     /// The last entry it is known to have; `None`: nothing is known.
     pub matched: Option<u64>,
     /// Why it must not become active; `None`: it may.
-    pub bar: Option<String>,
+    pub ineligible: Option<String>,
 }
 
 /// Whether the action of a stage was given out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Under {
-    Due,
-    Way,
-    Done,
+pub(super) enum Progress {
+    NotStarted,
+    InFlight,
+    Finished,
 }
 
 #[derive(Debug)]
-pub(super) struct Switchover {
-    pub(super) held: Held,
+pub(super) struct SwitchoverState {
+    pub(super) owned: OwnedEpoch,
     /// The disk has stalled: silent from the beginning.
     pub(super) stalled: bool,
     pub(super) to: NodeId,
     pub(super) name: String,
-    pub(super) asked: Instant,
+    pub(super) requested_at: Instant,
     /// When the packet path fell silent.
-    pub(super) silent: Instant,
+    pub(super) stopped_at: Instant,
     pub(super) step: SwitchoverStep,
-    pub(super) under: Under,
+    pub(super) progress: Progress,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SwitchoverStep {
     CatchUp,
-    Silence,
+    Stop,
     End,
     CatchUpAgain,
     Transfer,
     Await,
 }
 
-impl Switchover {
+impl SwitchoverState {
     pub(super) fn next(&mut self) -> Action {
-        if self.under != Under::Due {
-            return Action::Rest;
+        if self.progress != Progress::NotStarted {
+            return Action::Idle;
         }
-        self.under = Under::Way;
-        let epoch = self.held.epoch;
+        self.progress = Progress::InFlight;
+        let epoch = self.owned.epoch;
         match self.step {
-            SwitchoverStep::CatchUp => Action::CatchUp(self.to, self.asked + CATCH_UP_TIMEOUT),
-            SwitchoverStep::Silence => Action::FallSilent(Why::Asked),
+            SwitchoverStep::CatchUp => {
+                Action::CatchUp(self.to, self.requested_at + CATCH_UP_TIMEOUT)
+            }
+            SwitchoverStep::Stop => Action::StopForwarding(StopReason::Requested),
             SwitchoverStep::End => Action::Propose(Control::EndEpoch { epoch }),
             SwitchoverStep::CatchUpAgain => {
-                Action::CatchUp(self.to, self.silent + LAST_ENTRY_TIMEOUT)
+                Action::CatchUp(self.to, self.stopped_at + LAST_ENTRY_TIMEOUT)
             }
             SwitchoverStep::Transfer => Action::Transfer(self.to),
-            SwitchoverStep::Await => Action::AwaitSuccessor(epoch, self.silent + SUCCESSOR_TIMEOUT),
+            SwitchoverStep::Await => {
+                Action::AwaitSuccessor(epoch, self.stopped_at + SUCCESSOR_TIMEOUT)
+            }
         }
     }
 
     /// The ownership that goes on if this is over now.
-    pub(super) fn untouched(&self) -> Option<Held> {
-        (self.step == SwitchoverStep::CatchUp && !self.stalled).then_some(self.held)
+    pub(super) fn resumable(&self) -> Option<OwnedEpoch> {
+        (self.step == SwitchoverStep::CatchUp && !self.stalled).then_some(self.owned)
     }
 
     /// `Some`: it is over.
-    pub(super) fn done(
+    pub(super) fn complete(
         &mut self,
-        done: Done,
+        result: ActionResult,
         now: Instant,
         from: &str,
     ) -> Option<Result<SwitchedOver, SwitchoverError>> {
-        self.under = Under::Due;
+        self.progress = Progress::NotStarted;
         let not_committed = |what: String| Some(Err(SwitchoverError::NotCommitted(what)));
-        self.step = match (self.step, done) {
-            (SwitchoverStep::CatchUp, Done::CaughtUp(true)) => SwitchoverStep::Silence,
-            (SwitchoverStep::CatchUp, Done::CaughtUp(false)) => {
+        self.step = match (self.step, result) {
+            (SwitchoverStep::CatchUp, ActionResult::CaughtUp(true)) => SwitchoverStep::Stop,
+            (SwitchoverStep::CatchUp, ActionResult::CaughtUp(false)) => {
                 let name = std::mem::take(&mut self.name);
                 return Some(Err(SwitchoverError::Behind(name, CATCH_UP_TIMEOUT)));
             }
-            (SwitchoverStep::Silence, Done::Silent) => {
-                self.silent = now;
+            (SwitchoverStep::Stop, ActionResult::Stopped) => {
+                self.stopped_at = now;
                 SwitchoverStep::End
             }
-            (SwitchoverStep::End, Done::Answered(Ok(Response::EpochEnded))) => {
+            (SwitchoverStep::End, ActionResult::Proposed(Ok(Response::EpochEnded))) => {
                 SwitchoverStep::CatchUpAgain
             }
-            (SwitchoverStep::End, Done::Answered(Ok(other))) => {
+            (SwitchoverStep::End, ActionResult::Proposed(Ok(other))) => {
                 return not_committed(format!("{other:?}"));
             }
-            (SwitchoverStep::End, Done::Answered(Err(error))) => return not_committed(error),
-            (SwitchoverStep::CatchUpAgain, Done::CaughtUp(true)) => SwitchoverStep::Transfer,
-            (SwitchoverStep::Transfer, Done::Transferred(Ok(()))) => SwitchoverStep::Await,
-            (SwitchoverStep::Transfer, Done::Transferred(Err(error))) => {
+            (SwitchoverStep::End, ActionResult::Proposed(Err(error))) => {
                 return not_committed(error);
             }
-            (SwitchoverStep::Await, Done::Successor(Some((epoch, to)))) => {
+            (SwitchoverStep::CatchUpAgain, ActionResult::CaughtUp(true)) => {
+                SwitchoverStep::Transfer
+            }
+            (SwitchoverStep::Transfer, ActionResult::Transferred(Ok(()))) => SwitchoverStep::Await,
+            (SwitchoverStep::Transfer, ActionResult::Transferred(Err(error))) => {
+                return not_committed(error);
+            }
+            (SwitchoverStep::Await, ActionResult::Successor(Some((epoch, to)))) => {
                 return Some(Ok(SwitchedOver {
                     from: from.to_owned(),
                     to,
                     epoch,
-                    elapsed: now.saturating_since(self.asked),
+                    elapsed: now.saturating_since(self.requested_at),
                 }));
             }
-            (SwitchoverStep::CatchUpAgain, Done::CaughtUp(false))
-            | (SwitchoverStep::Await, Done::Successor(None)) => {
+            (SwitchoverStep::CatchUpAgain, ActionResult::CaughtUp(false))
+            | (SwitchoverStep::Await, ActionResult::Successor(None)) => {
                 return Some(Err(SwitchoverError::Lost(std::mem::take(&mut self.name))));
             }
             (step, _) => {
                 // An answer to something else: what is under way stays so.
-                self.under = Under::Way;
+                self.progress = Progress::InFlight;
                 step
             }
         };

@@ -41,64 +41,64 @@ impl NodePlan {
 
 /// The word that is followed, and what each ATM said last.
 #[derive(Clone, Debug)]
-pub struct Following {
-    kept: NodePlan,
-    heard: BTreeMap<IpAddr, NodePlan>,
+pub struct PlanSelector {
+    current: NodePlan,
+    received: BTreeMap<IpAddr, NodePlan>,
 }
 
-impl Following {
-    /// Begins with `kept`, until an ATM says something newer.
+impl PlanSelector {
+    /// Begins with `current`, until an ATM says something newer.
     #[must_use]
-    pub fn new(kept: NodePlan) -> Self {
+    pub fn new(current: NodePlan) -> Self {
         Self {
-            kept,
-            heard: BTreeMap::new(),
+            current,
+            received: BTreeMap::new(),
         }
     }
 
     /// What is followed.
     #[must_use]
-    pub fn kept(&self) -> &NodePlan {
-        &self.kept
+    pub fn current(&self) -> &NodePlan {
+        &self.current
     }
 
     /// The ATM at `from` says `plan`. Returns whether another word is followed from now on.
-    pub fn heard(&mut self, from: IpAddr, plan: NodePlan) -> bool {
-        self.heard.insert(from, plan);
-        self.settle()
+    pub fn receive(&mut self, from: IpAddr, plan: NodePlan) -> bool {
+        self.received.insert(from, plan);
+        self.reselect()
     }
 
     /// The ATM at `from` cannot be heard any more. What it said last stays in force, unless the other ATMs are of another group.
-    pub fn lost(&mut self, from: IpAddr) -> bool {
-        self.heard.remove(&from);
-        self.settle()
+    pub fn disconnect(&mut self, from: IpAddr) -> bool {
+        self.received.remove(&from);
+        self.reselect()
     }
 
     /// The ATMs that can be heard and speak for another group than the one that is followed.
     #[must_use]
-    pub fn strangers(&self) -> Vec<IpAddr> {
-        let heard = self.heard.iter();
-        let strangers = heard.filter(|(_, plan)| plan.group != self.kept.group);
-        strangers.map(|(from, _)| *from).collect()
+    pub fn foreign_atms(&self) -> Vec<IpAddr> {
+        let received = self.received.iter();
+        let foreign_atms = received.filter(|(_, plan)| plan.group != self.current.group);
+        foreign_atms.map(|(from, _)| *from).collect()
     }
 
-    fn settle(&mut self) -> bool {
-        let voices = |group: &[u8]| {
-            let heard = self.heard.values();
-            heard.filter(|plan| plan.group == group).count()
+    fn reselect(&mut self) -> bool {
+        let votes = |group: &[u8]| {
+            let received = self.received.values();
+            received.filter(|plan| plan.group == group).count()
         };
         // Of equally many the group that is followed; of two others the one of the lower address, whichever came first.
-        let mut group = self.kept.group.as_slice();
-        for plan in self.heard.values() {
-            if voices(&plan.group) > voices(group) {
+        let mut group = self.current.group.as_slice();
+        for plan in self.received.values() {
+            if votes(&plan.group) > votes(group) {
                 group = &plan.group;
             }
         }
-        let of_group = self.heard.values().filter(|plan| plan.group == group);
-        let newest = of_group.max_by_key(|plan| plan.rank());
+        let in_group = self.received.values().filter(|plan| plan.group == group);
+        let newest = in_group.max_by_key(|plan| plan.rank());
         match newest {
-            Some(plan) if plan.group != self.kept.group || plan.rank() > self.kept.rank() => {
-                self.kept = plan.clone();
+            Some(plan) if plan.group != self.current.group || plan.rank() > self.current.rank() => {
+                self.current = plan.clone();
                 true
             }
             Some(_) | None => false,
@@ -123,36 +123,39 @@ mod tests {
         [10, 1, 0, n].into()
     }
 
-    fn followed(following: &Following) -> (u8, u64) {
-        let kept = following.kept();
-        (kept.group.first().copied().unwrap_or(0), kept.version.0)
+    fn followed(selector: &PlanSelector) -> (u8, u64) {
+        let current = selector.current();
+        (
+            current.group.first().copied().unwrap_or(0),
+            current.version.0,
+        )
     }
 
     #[test]
     fn the_highest_version_is_followed_and_never_an_older_one() {
-        let mut following = Following::new(plan(1, 3));
-        assert!(!following.heard(atm(1), plan(1, 3)), "ties are the same");
-        assert!(!following.heard(atm(2), plan(1, 2)), "one that is behind");
-        assert!(following.heard(atm(3), plan(1, 5)));
-        assert!(!following.heard(atm(1), plan(1, 4)));
-        assert!(!following.lost(atm(3)), "what it said stays in force");
-        assert_eq!(followed(&following), (1, 5));
-        assert!(following.heard(atm(2), plan(1, 6)));
+        let mut selector = PlanSelector::new(plan(1, 3));
+        assert!(!selector.receive(atm(1), plan(1, 3)), "ties are the same");
+        assert!(!selector.receive(atm(2), plan(1, 2)), "one that is behind");
+        assert!(selector.receive(atm(3), plan(1, 5)));
+        assert!(!selector.receive(atm(1), plan(1, 4)));
+        assert!(!selector.disconnect(atm(3)), "what it said stays in force");
+        assert_eq!(followed(&selector), (1, 5));
+        assert!(selector.receive(atm(2), plan(1, 6)));
     }
 
     #[test]
-    fn a_file_is_followed_until_anybody_says_something() {
+    fn the_local_file_applies_until_an_atm_sends_a_plan() {
         let file = NodePlan {
             group: vec![],
             ..plan(0, 0)
         };
-        let mut following = Following::new(file);
-        assert!(following.heard(atm(1), plan(1, 1)));
-        assert_eq!(followed(&following), (1, 1));
+        let mut selector = PlanSelector::new(file);
+        assert!(selector.receive(atm(1), plan(1, 1)));
+        assert_eq!(followed(&selector), (1, 1));
     }
 
     #[test]
-    fn what_old_connections_need_goes_with_them() {
+    fn a_plan_shrinks_as_connections_drain() {
         let asking = |method, vips: u8| NodePlan {
             part: Some(ServerPart {
                 name: "serv1".to_owned(),
@@ -163,39 +166,39 @@ mod tests {
             }),
             ..plan(1, 5)
         };
-        let mut following = Following::new(asking(Method::Tunnel, 2));
-        assert!(!following.heard(atm(1), asking(Method::Tunnel, 2)));
-        assert!(following.heard(atm(1), asking(Method::Tunnel, 1)));
+        let mut selector = PlanSelector::new(asking(Method::Tunnel, 2));
+        assert!(!selector.receive(atm(1), asking(Method::Tunnel, 2)));
+        assert!(selector.receive(atm(1), asking(Method::Tunnel, 1)));
         assert!(
-            !following.heard(atm(2), asking(Method::Tunnel, 2)),
+            !selector.receive(atm(2), asking(Method::Tunnel, 2)),
             "behind"
         );
-        assert!(following.heard(atm(2), asking(Method::Direct, 1)));
-        assert!(following.heard(atm(1), plan(1, 5)));
+        assert!(selector.receive(atm(2), asking(Method::Direct, 1)));
+        assert!(selector.receive(atm(1), plan(1, 5)));
         // A higher version may ask for anything.
         let higher = NodePlan {
             version: ConfigNumber(6),
             ..asking(Method::Tunnel, 3)
         };
-        assert!(following.heard(atm(1), higher.clone()));
-        assert_eq!(following.kept(), &higher);
+        assert!(selector.receive(atm(1), higher.clone()));
+        assert_eq!(selector.current(), &higher);
     }
 
     #[test]
-    fn another_group_is_followed_where_more_atms_speak_for_it() {
+    fn the_group_with_more_connected_atms_wins() {
         // A group made anew, with versions from 1 again, while one ATM of the old one still runs.
-        let mut following = Following::new(plan(1, 9));
-        assert!(!following.heard(atm(1), plan(1, 9)));
-        assert!(!following.heard(atm(2), plan(2, 1)), "as many");
-        assert_eq!(following.strangers(), [atm(2)]);
-        assert!(following.heard(atm(3), plan(2, 1)));
-        assert_eq!(followed(&following), (2, 1));
-        assert_eq!(following.strangers(), [atm(1)]);
+        let mut selector = PlanSelector::new(plan(1, 9));
+        assert!(!selector.receive(atm(1), plan(1, 9)));
+        assert!(!selector.receive(atm(2), plan(2, 1)), "as many");
+        assert_eq!(selector.foreign_atms(), [atm(2)]);
+        assert!(selector.receive(atm(3), plan(2, 1)));
+        assert_eq!(followed(&selector), (2, 1));
+        assert_eq!(selector.foreign_atms(), [atm(1)]);
         // One ATM alone, when nobody of the old group answers.
-        let mut following = Following::new(plan(1, 9));
-        following.heard(atm(1), plan(1, 9));
-        following.heard(atm(2), plan(2, 1));
-        assert!(following.lost(atm(1)));
-        assert_eq!(followed(&following), (2, 1));
+        let mut selector = PlanSelector::new(plan(1, 9));
+        selector.receive(atm(1), plan(1, 9));
+        selector.receive(atm(2), plan(2, 1));
+        assert!(selector.disconnect(atm(1)));
+        assert_eq!(followed(&selector), (2, 1));
     }
 }

@@ -11,12 +11,12 @@ mod script;
 
 use serde::{Deserialize, Serialize};
 
-pub use following::{Following, NodePlan};
+pub use following::{NodePlan, PlanSelector};
 pub use names::{Names, Resolved};
 pub use numbers::*;
 pub use plan::{Draining, ServerPart, draining, same_version, senders};
-pub use presence::{AWAY_MAX, GONE, Presence};
-pub use script::{Setup, SetupError};
+pub use presence::{AGENT_GONE_REASON, AWAY_MAX, Presence};
+pub use script::{SetupScript, SetupScriptError};
 
 /// How packets reach a server.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, Serialize, Deserialize)]

@@ -45,7 +45,7 @@ pub struct Names {
 impl Names {
     /// Of a host that the system calls `host_name`; `given` is what its owner calls it.
     #[must_use]
-    pub fn of_host(given: Option<&str>, host_name: &str, addresses: Vec<IpAddr>) -> Self {
+    pub fn from_host(given: Option<&str>, host_name: &str, addresses: Vec<IpAddr>) -> Self {
         let whole = host_name.to_lowercase();
         let short = whole.split_once('.').map(|(short, _)| short.to_owned());
         Self {
@@ -57,7 +57,7 @@ impl Names {
 
     /// Whether this host is the one that is written as `host` and has `address`.
     #[must_use]
-    pub fn is(&self, host: &Host, address: Option<IpAddr>) -> bool {
+    pub fn matches(&self, host: &Host, address: Option<IpAddr>) -> bool {
         let written = host.to_string();
         match &self.given {
             Some(given) => {
@@ -76,7 +76,8 @@ impl Names {
     pub fn server<'c>(&self, file: &Resolved<'c>) -> Option<&'c Server> {
         let given = self.given.as_deref();
         file.config.servers.iter().find(|server| {
-            given == Some(server.name.as_str()) || self.is(&server.host, file.address(&server.host))
+            given == Some(server.name.as_str())
+                || self.matches(&server.host, file.address(&server.host))
         })
     }
 }
@@ -111,7 +112,7 @@ EndVirtualHost
 
     #[test]
     fn a_host_name_counts_whole_and_short_and_once() {
-        let names = |host_name| Names::of_host(None, host_name, Vec::new()).host_names;
+        let names = |host_name| Names::from_host(None, host_name, Vec::new()).host_names;
         assert_eq!(names("Web1.Example.com"), ["web1.example.com", "web1"]);
         assert_eq!(names("web1"), ["web1"]);
     }

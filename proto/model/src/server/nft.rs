@@ -9,18 +9,18 @@ pub const TABLE: &str = "inet atm_server";
 
 /// What the table does.
 #[derive(Clone, Debug)]
-pub struct Rules<'a> {
+pub struct ServerRules<'a> {
     /// The addresses of this server's answers, of both IP versions.
     pub vips: &'a [IpAddr],
     /// What their segments are cut to.
     pub mss: Mss,
     /// Set where the kernel unpacks the tunnel: then the table checks what our own decapsulation would check.
-    pub kernel_tunnel: Option<Guard<'a>>,
+    pub kernel_tunnel: Option<TunnelFilter<'a>>,
 }
 
 /// Who may send to the kernel's tunnel devices.
 #[derive(Clone, Copy, Debug)]
-pub struct Guard<'a> {
+pub struct TunnelFilter<'a> {
     /// The senders that are accepted, all of the outer IP version; empty for any.
     pub atms: &'a [IpAddr],
     /// The devices that are ours.
@@ -63,7 +63,7 @@ impl Devices {
 
 /// The text of the transaction. The first two lines make the table empty whether or not it is there.
 #[must_use]
-pub fn ruleset(rules: &Rules<'_>) -> String {
+pub fn ruleset(rules: &ServerRules<'_>) -> String {
     let (v4, v6): (Vec<IpAddr>, Vec<IpAddr>) = rules.vips.iter().partition(|vip| vip.is_ipv4());
     let mut text = format!("table {TABLE}\ndelete table {TABLE}\ntable {TABLE} {{\n");
     text += &set("vips", "ipv4_addr", &v4);
@@ -134,10 +134,10 @@ mod tests {
     };
 
     fn guarded(atms: &[&str], devices: Devices) -> String {
-        ruleset(&Rules {
+        ruleset(&ServerRules {
             vips: &vips(),
             mss: BOTH,
-            kernel_tunnel: Some(Guard {
+            kernel_tunnel: Some(TunnelFilter {
                 atms: &addresses(atms),
                 devices,
             }),
@@ -146,7 +146,7 @@ mod tests {
 
     #[test]
     fn a_tunnel_server_clamps_what_it_announces_in_both_versions() {
-        let text = ruleset(&Rules {
+        let text = ruleset(&ServerRules {
             vips: &vips(),
             mss: BOTH,
             kernel_tunnel: None,
@@ -160,7 +160,7 @@ mod tests {
              maxseg size set 1440\n    ip6 saddr @vips6 tcp flags & syn == syn tcp option maxseg size > 1420 \
              tcp option maxseg size set 1420\n  }\n}\n"
         );
-        let only_v4 = ruleset(&Rules {
+        let only_v4 = ruleset(&ServerRules {
             vips: &vips(),
             mss: Mss { v4: 1440, v6: None },
             kernel_tunnel: None,

@@ -32,7 +32,7 @@ impl ServerPart {
     /// address in common. Only the VIPs of services that reach it by `tunnel` or `direct` are to stand on it: with any
     /// other on its `lo` it would speak to itself where it is a client.
     #[must_use]
-    pub fn of(file: &Resolved<'_>, name: &str) -> Option<Self> {
+    pub fn from_config(file: &Resolved<'_>, name: &str) -> Option<Self> {
         let named = file
             .config
             .servers
@@ -152,7 +152,7 @@ impl ServerPart {
             None => draining.iter().find(|(address, draining)| {
                 let mut lines = draining.names.iter();
                 lines.any(|line| names.given.as_ref() == Some(line))
-                    || names.is(&Host::Address(**address), Some(**address))
+                    || names.matches(&Host::Address(**address), Some(**address))
             }),
         }
         .map_or((None, None), |(address, found)| {
@@ -293,7 +293,7 @@ EndVirtualHost
     fn part(config: &Config, name: &str) -> Option<ServerPart> {
         let hosts = BTreeMap::new();
         let hosts = &hosts;
-        ServerPart::of(&Resolved { config, hosts }, name)
+        ServerPart::from_config(&Resolved { config, hosts }, name)
     }
 
     fn addresses(of: &[&str]) -> Vec<IpAddr> {
@@ -363,7 +363,7 @@ EndVirtualHost
     }
 
     #[test]
-    fn a_fallback_gets_the_vips_of_the_services_whose_place_it_takes() {
+    fn a_fallback_gets_the_vips_of_its_services() {
         for (method, vips) in [
             ("tunnel", &["10.1.0.100"][..]),
             ("direct", &["10.1.0.100"]),
@@ -375,7 +375,7 @@ EndVirtualHost
     }
 
     #[test]
-    fn connections_of_a_fallback_are_no_remnants_while_it_is_one() {
+    fn connections_to_a_configured_fallback_are_not_draining() {
         let mut state = State::default();
         let version = |source| {
             Command::Control(

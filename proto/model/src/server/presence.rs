@@ -17,39 +17,39 @@ use crate::Instant;
 pub const AWAY_MAX: Duration = Duration::from_secs(12);
 
 /// Why a host that is gone is down, for people.
-pub const GONE: &str =
+pub const AGENT_GONE_REASON: &str =
     "its atmd is not heard any more, and nothing else unpacks the tunnel there: start it";
 
 /// The daemons of servers: whether they are there, and are needed.
 #[derive(Clone, Debug, Default)]
 pub struct Presence {
-    hosts: BTreeMap<IpAddr, Host>,
+    hosts: BTreeMap<IpAddr, AgentState>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Host {
+struct AgentState {
     /// Connections of its daemon: while one breaks the next may be there already.
     connections: usize,
     /// The host serves nobody without its daemon.
-    needs_it: bool,
+    needs_agent: bool,
     /// Since when the daemon is away.
-    away: Option<Instant>,
+    away_since: Option<Instant>,
 }
 
 impl Presence {
     /// The daemon of the server at `address` has connected.
-    pub fn came(&mut self, address: IpAddr) {
+    pub fn connected(&mut self, address: IpAddr) {
         let host = self.hosts.entry(address).or_default();
         host.connections += 1;
-        host.away = None;
+        host.away_since = None;
     }
 
-    /// The daemon said how it is, over a connection that is open. `needs_it`: without it the host serves nobody.
-    pub fn said(&mut self, address: IpAddr, needs_it: bool) {
+    /// The daemon said how it is, over a connection that is open. `needs_agent`: without it the host serves nobody.
+    pub fn reported(&mut self, address: IpAddr, needs_agent: bool) {
         // It may have been forgotten meanwhile, with a version that did not have it.
         let host = self.hosts.entry(address).or_default();
-        host.needs_it = needs_it;
-        host.away = None;
+        host.needs_agent = needs_agent;
+        host.away_since = None;
     }
 
     /// The daemon's connection goes on, and its host has another address, or is no server any more.
@@ -63,17 +63,17 @@ impl Presence {
     }
 
     /// A connection of the daemon has ended.
-    pub fn left(&mut self, address: IpAddr, now: Instant) {
+    pub fn disconnected(&mut self, address: IpAddr, now: Instant) {
         if let Some(host) = self.hosts.get_mut(&address) {
             host.connections = host.connections.saturating_sub(1);
             if host.connections == 0 {
-                host.away = Some(now);
+                host.away_since = Some(now);
             }
         }
     }
 
     /// Forgets all but the servers at these addresses.
-    pub fn keep(&mut self, known: &BTreeSet<IpAddr>) {
+    pub fn retain(&mut self, known: &BTreeSet<IpAddr>) {
         self.hosts.retain(|address, _| known.contains(address));
     }
 
@@ -82,7 +82,7 @@ impl Presence {
     pub fn gone(&self, now: Instant) -> BTreeSet<IpAddr> {
         let hosts = self.hosts.iter();
         let gone = hosts.filter(|(_, host)| {
-            host.needs_it && host.away.is_some_and(|since| now > since + AWAY_MAX)
+            host.needs_agent && host.away_since.is_some_and(|since| now > since + AWAY_MAX)
         });
         gone.map(|(address, _)| *address).collect()
     }
@@ -98,28 +98,28 @@ mod tests {
 
     /// What a daemon does, second by second: `+` connects, `u` says that it unpacks, `k` that the kernel does, `x` a
     /// connection ends, `m` its host moves away, `f` all is forgotten, `.` nothing. Then whether the host is gone, `after` the last of it.
-    fn is_gone(deeds: &str, after: u64) -> bool {
+    fn is_gone(events: &str, after: u64) -> bool {
         let host = "10.1.0.1".parse().unwrap();
         let mut presence = Presence::default();
-        for (second, deed) in (0..).zip(deeds.chars()) {
-            match deed {
-                '+' => presence.came(host),
-                'u' => presence.said(host, true),
-                'k' => presence.said(host, false),
-                'x' => presence.left(host, at(second)),
+        for (second, event) in (0..).zip(events.chars()) {
+            match event {
+                '+' => presence.connected(host),
+                'u' => presence.reported(host, true),
+                'k' => presence.reported(host, false),
+                'x' => presence.disconnected(host, at(second)),
                 'm' => presence.moved(host),
-                'f' => presence.keep(&BTreeSet::new()),
+                'f' => presence.retain(&BTreeSet::new()),
                 _ => {}
             }
         }
-        let end = u64::try_from(deeds.len()).unwrap() - 1;
+        let end = u64::try_from(events.len()).unwrap() - 1;
         presence.gone(at(end + after)).contains(&host)
     }
 
     #[test]
     fn a_host_is_gone_when_the_daemon_that_it_needs_is_away_for_long() {
         let long = AWAY_MAX.as_secs() + 1;
-        for (what, deeds, after, expected) in [
+        for (what, events, after, expected) in [
             ("killed", "+ux", long, true),
             ("not for long yet", "+ux", long - 1, false),
             ("the kernel unpacks on", "+kx", long, false),
@@ -146,7 +146,7 @@ mod tests {
                 false,
             ),
         ] {
-            assert_eq!(is_gone(deeds, after), expected, "{what}");
+            assert_eq!(is_gone(events, after), expected, "{what}");
         }
     }
 
@@ -154,10 +154,10 @@ mod tests {
     fn what_left_the_configuration_is_forgotten() {
         let host = "10.1.0.1".parse().unwrap();
         let mut presence = Presence::default();
-        presence.came(host);
-        presence.said(host, true);
-        presence.keep(&BTreeSet::new());
-        presence.left(host, at(0));
+        presence.connected(host);
+        presence.reported(host, true);
+        presence.retain(&BTreeSet::new());
+        presence.disconnected(host, at(0));
         assert_eq!(presence.gone(at(100)), BTreeSet::new());
     }
 }

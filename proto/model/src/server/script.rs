@@ -5,7 +5,7 @@
 use std::fmt::Write as _;
 use std::net::IpAddr;
 
-use super::nft::{self, Devices, Guard, Rules};
+use super::nft::{self, Devices, ServerRules, TunnelFilter};
 use super::{
     ARP_ANNOUNCE, ARP_IGNORE, ARP_IGNORE_SILENT, Method, ServerPart, TUNNEL_DEVICE,
     TUNNEL_DEVICE_6IN4, TUNNEL_IPV6, VIPS_MAX, can_be_vip, mss, tunnel_mtu,
@@ -16,7 +16,7 @@ const SAVED: &str = "/run/atm-server.sysctl";
 
 /// What the commands are made from.
 #[derive(Clone, Debug)]
-pub struct Setup<'a> {
+pub struct SetupScript<'a> {
     /// What the configuration asks of the host.
     pub part: &'a ServerPart,
     /// The addresses that the tunnel may come from; empty: any.
@@ -29,7 +29,7 @@ pub struct Setup<'a> {
 
 /// Why there are no commands.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum SetupError {
+pub enum SetupScriptError {
     /// It would be more than a word to the shell.
     #[error("{0:?} is not the name of an interface as `ip link` shows it")]
     Interface(String),
@@ -49,12 +49,12 @@ pub enum SetupError {
     TooManyVips(usize),
 }
 
-impl Setup<'_> {
+impl SetupScript<'_> {
     /// The commands that make a host the server.
     ///
     /// # Errors
-    /// Every [`SetupError`]: what the daemon would refuse, too.
-    pub fn commands(&self) -> Result<String, SetupError> {
+    /// Every [`SetupScriptError`]: what the daemon would refuse, too.
+    pub fn commands(&self) -> Result<String, SetupScriptError> {
         let ruleset = self.checked_ruleset()?;
         let mut text = self.title("becomes the server");
         if self.part.method == Method::Nat {
@@ -67,7 +67,7 @@ impl Setup<'_> {
         );
         text += &self.gateway();
         text += &self.save();
-        text += &self.silence();
+        text += &self.suppress_arp();
         if let Some(ruleset) = &ruleset {
             text += REVERSE_PATH;
             text += &self.tunnel(ruleset);
@@ -90,7 +90,7 @@ impl Setup<'_> {
     ///
     /// # Errors
     /// As there.
-    pub fn undo(&self) -> Result<String, SetupError> {
+    pub fn undo(&self) -> Result<String, SetupScriptError> {
         let tunnelled = self.checked_ruleset()?.is_some();
         let mut text = self.title("is no longer the server");
         if self.part.method == Method::Nat {
@@ -110,7 +110,7 @@ impl Setup<'_> {
                 _ = writeln!(text, "ip link del {device} 2> /dev/null || true");
             }
             let table = nft::TABLE;
-            text += &here(&format!("table {table}\ndelete table {table}\n"));
+            text += &nft_heredoc(&format!("table {table}\ndelete table {table}\n"));
         }
         _ = write!(
             text,
@@ -121,27 +121,27 @@ impl Setup<'_> {
     }
 
     /// The nft table of a tunnel, and every refusal.
-    fn checked_ruleset(&self) -> Result<Option<String>, SetupError> {
+    fn checked_ruleset(&self) -> Result<Option<String>, SetupScriptError> {
         if !is_plain(self.interface) {
-            return Err(SetupError::Interface(self.interface.to_owned()));
+            return Err(SetupScriptError::Interface(self.interface.to_owned()));
         }
         let part = self.part;
         if part.vips.len() > VIPS_MAX {
-            return Err(SetupError::TooManyVips(part.vips.len()));
+            return Err(SetupScriptError::TooManyVips(part.vips.len()));
         }
         if let Some(vip) = part.vips.iter().find(|vip| !can_be_vip(**vip)) {
-            return Err(SetupError::NotUnicast(*vip));
+            return Err(SetupScriptError::NotUnicast(*vip));
         }
         if part.method != Method::Tunnel {
             return Ok(None);
         }
         let mtu = self.mtu;
         let mss = mss(mtu, part.address, self.has_ipv6())
-            .map_err(|needed| SetupError::Mtu { mtu, needed })?;
-        Ok(Some(nft::ruleset(&Rules {
+            .map_err(|needed| SetupScriptError::Mtu { mtu, needed })?;
+        Ok(Some(nft::ruleset(&ServerRules {
             vips: &part.vips,
             mss,
-            kernel_tunnel: Some(Guard {
+            kernel_tunnel: Some(TunnelFilter {
                 atms: self.senders,
                 devices: Devices::needed(part.address, self.has_ipv6()),
             }),
@@ -200,7 +200,7 @@ impl Setup<'_> {
         )
     }
 
-    fn silence(&self) -> String {
+    fn suppress_arp(&self) -> String {
         let silent = ARP_IGNORE_SILENT.map(|value| value.to_string()).join("|");
         format!(
             "\n# No ARP for the VIPs: the ATMs speak for them.\n\
@@ -238,7 +238,7 @@ impl Setup<'_> {
         } else {
             "from ATMs to VIPs only.\n"
         };
-        text += &here(ruleset);
+        text += &nft_heredoc(ruleset);
         for (device, _) in self.devices() {
             _ = writeln!(text, "ip link set {device} up");
         }
@@ -265,7 +265,7 @@ done
 sysctl -w net/ipv4/conf/all/rp_filter=0
 ";
 
-fn here(transaction: &str) -> String {
+fn nft_heredoc(transaction: &str) -> String {
     format!("nft -f - << 'END'\n{transaction}END\n")
 }
 
@@ -291,8 +291,8 @@ mod tests {
         }
     }
 
-    fn setup<'a>(part: &'a ServerPart, senders: &'a [IpAddr]) -> Setup<'a> {
-        Setup {
+    fn setup<'a>(part: &'a ServerPart, senders: &'a [IpAddr]) -> SetupScript<'a> {
+        SetupScript {
             part,
             senders,
             interface: "eth0",
@@ -397,13 +397,13 @@ mod tests {
     #[test]
     fn what_the_daemon_refuses_is_refused() {
         let small = part("10.1.0.11", Method::Tunnel, &["10.1.0.100"]);
-        let refused = Setup {
+        let refused = SetupScript {
             mtu: 100,
             ..setup(&small, &[])
         };
         assert_eq!(
             refused.commands(),
-            Err(SetupError::Mtu {
+            Err(SetupScriptError::Mtu {
                 mtu: 100,
                 needed: 576
             })
@@ -411,7 +411,7 @@ mod tests {
         let loopback = part("10.1.0.11", Method::Direct, &["127.0.0.1"]);
         assert!(matches!(
             setup(&loopback, &[]).commands(),
-            Err(SetupError::NotUnicast(_))
+            Err(SetupScriptError::NotUnicast(_))
         ));
         let direct = part("10.1.0.11", Method::Direct, &["10.1.0.100"]);
         for interface in [
@@ -422,12 +422,12 @@ mod tests {
             "a b",
             "-r",
         ] {
-            let named = Setup {
+            let named = SetupScript {
                 interface,
                 ..setup(&direct, &[])
             };
             assert!(
-                matches!(named.undo(), Err(SetupError::Interface(_))),
+                matches!(named.undo(), Err(SetupScriptError::Interface(_))),
                 "{interface:?}"
             );
         }

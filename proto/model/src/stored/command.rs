@@ -4,15 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use store::command::Change;
-use store::give_order::Order as AdminStateForm;
+use store::set_admin_state::AdminState as AdminStateForm;
 
-use super::{Malformed, Named, Stored, nanos, required, small};
+use super::{Malformed, Named, Stored, nanos, narrow, required};
 use crate::Prefix;
 use crate::blocks::Block;
 use crate::command::Control;
 use crate::health::{AdminState, CheckTarget, OverrideKey, ScriptStep};
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId};
-use crate::revoked::Revoked;
+use crate::revoked::RevokedKey;
 use crate::state::{ConfigVersion, MemberEntry};
 use conf::Config;
 
@@ -92,12 +92,12 @@ impl Stored for Control {
             }),
             Self::AdminState {
                 key,
-                order,
+                admin_state,
                 by,
                 at_ms,
-            } => Change::GiveOrder(store::GiveOrder {
+            } => Change::SetAdminState(store::SetAdminState {
                 target: Some(key.to_form()),
-                order: Some(match order {
+                admin_state: Some(match admin_state {
                     AdminState::Enable => AdminStateForm::Enable(true),
                     AdminState::Drain { sticky } => AdminStateForm::Drain(sticky),
                     AdminState::Disable => AdminStateForm::Disable(true),
@@ -169,11 +169,11 @@ impl Stored for Control {
                 node: NodeId(register.node),
                 member: required::<MemberEntry>(register.member, "member")?,
             },
-            Change::SetAtmState(order) => Self::SetAtmState {
-                name: order.name,
-                enabled: order.enabled,
-                by: order.by,
-                at_ms: order.at_ms,
+            Change::SetAtmState(set) => Self::SetAtmState {
+                name: set.name,
+                enabled: set.enabled,
+                by: set.by,
+                at_ms: set.at_ms,
             },
             Change::Verdict(verdict) => Self::Verdict {
                 epoch: Epoch(verdict.epoch),
@@ -182,19 +182,21 @@ impl Stored for Control {
                 at_ms: verdict.at_ms,
                 reason: verdict.reason,
             },
-            Change::GiveOrder(given) => Self::AdminState {
+            Change::SetAdminState(given) => Self::AdminState {
                 key: required::<OverrideKey>(given.target, "target")?,
-                order: match given.order.ok_or(Malformed::Field("order"))? {
+                admin_state: match given.admin_state.ok_or(Malformed::Field("admin_state"))? {
                     AdminStateForm::Enable(true) => AdminState::Enable,
                     AdminStateForm::Drain(sticky) => AdminState::Drain { sticky },
                     AdminStateForm::Disable(true) => AdminState::Disable,
                     AdminStateForm::Weight(weight) => {
-                        AdminState::Weight(Some(small(weight, "weight")?))
+                        AdminState::Weight(Some(narrow(weight, "weight")?))
                     }
                     AdminStateForm::WeightOfFile(true) => AdminState::Weight(None),
                     AdminStateForm::Enable(false)
                     | AdminStateForm::Disable(false)
-                    | AdminStateForm::WeightOfFile(false) => return Err(Malformed::Field("order")),
+                    | AdminStateForm::WeightOfFile(false) => {
+                        return Err(Malformed::Field("admin_state"));
+                    }
                 },
                 by: given.by,
                 at_ms: given.at_ms,
@@ -266,19 +268,19 @@ pub(super) fn block_from(form: store::Block) -> Result<(Prefix, Block), Malforme
     Ok((required(form.clients, "clients")?, block))
 }
 
-pub(super) fn stored_revoked((serial, key): (&String, &Revoked)) -> store::Revoked {
-    store::Revoked {
+pub(super) fn stored_revoked((serial, key): (&String, &RevokedKey)) -> store::RevokedKey {
+    store::RevokedKey {
         serial: serial.clone(),
-        whose: key.whose.clone(),
+        holder: key.holder.clone(),
         until_ms: key.until_ms,
         by: key.by.clone(),
         at_ms: key.at_ms,
     }
 }
 
-pub(super) fn revoked_from(form: store::Revoked) -> Result<(String, Revoked), Malformed> {
-    let key = Revoked {
-        whose: form.whose,
+pub(super) fn revoked_from(form: store::RevokedKey) -> Result<(String, RevokedKey), Malformed> {
+    let key = RevokedKey {
+        holder: form.holder,
         until_ms: form.until_ms,
         by: form.by,
         at_ms: form.at_ms,
@@ -298,7 +300,7 @@ impl Stored for Prefix {
 
     fn from_form(form: store::Network) -> Result<Self, Malformed> {
         let address = super::address(&form.address)?;
-        Ok(Self::new(address, small(form.length, "length")?))
+        Ok(Self::new(address, narrow(form.length, "length")?))
     }
 }
 
@@ -344,7 +346,7 @@ impl Stored for CheckTarget {
 
     fn from_form(form: store::CheckTarget) -> Result<Self, Malformed> {
         Ok(Self {
-            server: ServerId(small(form.server, "server")?),
+            server: ServerId(narrow(form.server, "server")?),
             service: form.service,
             vip: form.vip.as_deref().map(super::address).transpose()?,
         })

@@ -4,8 +4,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::{
-    Malformed, Named, Stored, address, address4, address6, forms, from_forms, millis, port_ranges,
-    ports, required, small, to_bytes,
+    Malformed, Named, Stored, address, address4, address6, forms, from_forms, millis, narrow,
+    port_ranges, ports, required, to_bytes,
 };
 use conf::{
     AddAtm, AddServer, Agent, AgentOptions, AtmPool, Config, Host, Nat, Network6, Notify, Offer,
@@ -60,7 +60,7 @@ impl Stored for Config {
 }
 
 fn prefix(length: u32, most: u8) -> Result<u8, Malformed> {
-    small(length, "prefix length").and_then(|length| {
+    narrow(length, "prefix length").and_then(|length| {
         if length <= most {
             Ok(length)
         } else {
@@ -109,7 +109,7 @@ impl Stored for Nat {
             ))
         });
         let subnet6 = form.subnet6.map(|network| {
-            Ok::<_, Malformed>(Network6::of(
+            Ok::<_, Malformed>(Network6::new(
                 address6(&network.address)?,
                 prefix(network.length, 128)?,
             ))
@@ -288,7 +288,7 @@ impl Stored for Service {
             tls: form.tls.map(Named::from_number).transpose()?,
             check_port: form
                 .check_port
-                .map(|port| small(port, "check_port"))
+                .map(|port| narrow(port, "check_port"))
                 .transpose()?,
             per_packet: form.per_packet,
             agent_options: AgentOptions {
@@ -374,7 +374,7 @@ impl Stored for AddServer {
         let offers = form.offers.into_iter().map(|offer| {
             Ok(Offer {
                 service: offer.service,
-                weight: small(offer.weight, "weight")?,
+                weight: narrow(offer.weight, "weight")?,
             })
         });
         Ok(Self {

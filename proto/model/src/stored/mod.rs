@@ -64,7 +64,7 @@ fn required<T: Stored>(form: Option<T::Form>, field: &'static str) -> Result<T, 
 }
 
 /// Numbers that are smaller in the model than on the wire.
-fn small<T: TryFrom<u32>>(value: u32, field: &'static str) -> Result<T, Malformed> {
+fn narrow<T: TryFrom<u32>>(value: u32, field: &'static str) -> Result<T, Malformed> {
     T::try_from(value).map_err(|_| Malformed::Field(field))
 }
 
@@ -78,7 +78,7 @@ fn port_ranges(ports: &Ports) -> Vec<store::PortRange> {
 
 fn ports(ranges: Vec<store::PortRange>) -> Result<Ports, Malformed> {
     let range = |range: store::PortRange| {
-        Ok(small(range.first, "first port")?..=small(range.last, "last port")?)
+        Ok(narrow(range.first, "first port")?..=narrow(range.last, "last port")?)
     };
     ranges.into_iter().map(range).collect()
 }

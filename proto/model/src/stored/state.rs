@@ -8,8 +8,8 @@ use store::r#override::Mode as ModeForm;
 
 use super::command::{block_from, revoked_from, stored_block, stored_revoked};
 use super::{
-    Malformed, Named, Stored, address, forms, from_forms, nanos, port_ranges, ports, required,
-    small, to_bytes,
+    Malformed, Named, Stored, address, forms, from_forms, nanos, narrow, port_ranges, ports,
+    required, to_bytes,
 };
 use crate::confirmed_commit::ConfirmedCommit;
 use crate::health::{
@@ -75,7 +75,7 @@ impl Stored for State {
                     reason: finding.reason.clone(),
                 })
                 .collect(),
-            overrides: overrides.iter().map(given).collect(),
+            overrides: overrides.iter().map(override_to_form).collect(),
             last_event: events.last(),
             events: events.since(0).map(Stored::to_form).collect(),
             next_run: *next_run,
@@ -112,7 +112,7 @@ impl Stored for State {
             Ok((required::<CheckTarget>(found.subject, "subject")?, finding))
         });
         let mut state = Self {
-            level: Level(small(form.format_level, "format_level")?),
+            level: Level(narrow(form.format_level, "format_level")?),
             current,
             versions,
             ownership: form.ownership.map(Ownership::from_form).transpose()?,
@@ -132,7 +132,7 @@ impl Stored for State {
             down: from_forms::<CheckTarget>(form.down)?.into_iter().collect(),
             health: Health {
                 findings: findings.collect::<Result<_, Malformed>>()?,
-                overrides: all(form.overrides, given_from)?,
+                overrides: all(form.overrides, override_from_form)?,
                 events: Events::restored(form.last_event, from_forms(form.events)?),
                 runs: all(form.runs, run_from)?,
                 next_run: form.next_run,
@@ -195,7 +195,7 @@ impl Stored for MemberEntry {
             starts: form.starts,
             start: form.start,
             software: form.software,
-            reads: Level(small(form.format_level, "format_level")?),
+            reads: Level(narrow(form.format_level, "format_level")?),
             name: form.name,
             ifaces: from_forms(form.ifaces)?,
         })
@@ -268,7 +268,7 @@ fn server_from(form: store::Server) -> Result<(ServerId, ServerEntry), Malformed
         source: form.source.as_deref().map(address).transpose()?,
         configured: form.configured,
     };
-    Ok((ServerId(small(form.id, "id")?), entry))
+    Ok((ServerId(narrow(form.id, "id")?), entry))
 }
 
 fn service((id, entry): (&VirtualServiceId, &ServiceEntry)) -> store::Service {
@@ -294,10 +294,10 @@ fn service_from(form: store::Service) -> Result<(VirtualServiceId, ServiceEntry)
         virtual_host: form.virtual_host,
         configured: form.configured,
     };
-    Ok((VirtualServiceId(small(form.id, "id")?), entry))
+    Ok((VirtualServiceId(narrow(form.id, "id")?), entry))
 }
 
-fn given((key, order): (&OverrideKey, &Override)) -> store::Override {
+fn override_to_form((key, order): (&OverrideKey, &Override)) -> store::Override {
     store::Override {
         target: Some(key.to_form()),
         mode: order.mode.map(|mode| match mode {
@@ -311,7 +311,7 @@ fn given((key, order): (&OverrideKey, &Override)) -> store::Override {
     }
 }
 
-fn given_from(form: store::Override) -> Result<(OverrideKey, Override), Malformed> {
+fn override_from_form(form: store::Override) -> Result<(OverrideKey, Override), Malformed> {
     let mode = form.mode.map(|mode| match mode {
         ModeForm::Enabled(true) => Ok(Mode::Enabled),
         ModeForm::Draining(sticky) => Ok(Mode::Draining { sticky }),
@@ -322,7 +322,7 @@ fn given_from(form: store::Override) -> Result<(OverrideKey, Override), Malforme
         mode: mode.transpose()?,
         weight: form
             .weight
-            .map(|weight| small(weight, "weight"))
+            .map(|weight| narrow(weight, "weight"))
             .transpose()?,
         by: form.by,
         at_ms: form.at_ms,
@@ -380,7 +380,7 @@ fn run_from(form: store::ScriptRun) -> Result<(u64, ScriptRun), Malformed> {
         server: form.server,
         service: form.service,
         address: address(&form.address)?,
-        port: small(form.port, "port")?,
+        port: narrow(form.port, "port")?,
         protocol: Named::from_number(form.protocol)?,
         begun: form.begun.map(|begun| Begun {
             epoch: Epoch(begun.epoch),

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use crate::Instant;
 use crate::command::{Control, Refusal, Response};
-use crate::failover::{Action, Done, Failover, Member, Seen, SwitchoverError, Why};
+use crate::failover::{
+    Action, ActionResult, Failover, Observation, StopReason, SuccessorCandidate, SwitchoverError,
+};
 use crate::ids::{Epoch, NodeId};
 
 const LEASE: Duration = Duration::from_millis(270);
@@ -14,8 +16,8 @@ fn ms(ms: u64) -> Instant {
     Instant::from_nanos(ms * 1_000_000)
 }
 
-fn leading(term: u64) -> Seen {
-    Seen {
+fn leading(term: u64) -> Observation {
+    Observation {
         leading: Some(term),
         disk_stalled: false,
         configured: true,
@@ -23,15 +25,15 @@ fn leading(term: u64) -> Seen {
     }
 }
 
-fn following() -> Seen {
-    Seen {
+fn following() -> Observation {
+    Observation {
         leading: None,
         ..leading(0)
     }
 }
 
-fn begun(epoch: u64, longest: Duration) -> Done {
-    Done::Answered(Ok(Response::EpochBegun {
+fn begun(epoch: u64, longest: Duration) -> ActionResult {
+    ActionResult::Proposed(Ok(Response::EpochBegun {
         epoch: Epoch(epoch),
         longest_older_lease: longest,
     }))
@@ -55,14 +57,14 @@ fn active() -> Failover {
     let mut failover = failover();
     assert_eq!(failover.step(leading(TERM), ms(1)), Action::Elected(TERM));
     assert_eq!(failover.step(leading(TERM), ms(1)), begin());
-    failover.done(begun(3, Duration::ZERO), ms(5));
+    failover.complete(begun(3, Duration::ZERO), ms(5));
     assert_eq!(failover.step(leading(TERM), ms(5)), Action::Barrier);
-    failover.done(Done::Reached(true), ms(6));
+    failover.complete(ActionResult::BarrierPassed(true), ms(6));
     assert!(matches!(
         failover.step(leading(TERM), ms(6)),
-        Action::AskLeaseWait { .. }
+        Action::QueryLeaseWait { .. }
     ));
-    failover.done(Done::LeaseWait(Some(ms(10))), ms(6));
+    failover.complete(ActionResult::LeaseWait(Some(ms(10))), ms(6));
     assert!(matches!(
         failover.step(leading(TERM), ms(10)),
         Action::Begin { .. }
@@ -70,23 +72,23 @@ fn active() -> Failover {
     failover
 }
 
-fn group(heard: [bool; 3], matched: [u64; 3]) -> Vec<Member> {
+fn group(reachable: [bool; 3], matched: [u64; 3]) -> Vec<SuccessorCandidate> {
     (0..3)
-        .map(|at| Member {
+        .map(|at| SuccessorCandidate {
             id: NodeId(1 + at as u64),
             name: format!("atm{}", at + 1),
-            heard: heard[at],
+            reachable: reachable[at],
             matched: Some(matched[at]),
-            bar: None,
+            ineligible: None,
         })
         .collect()
 }
 
 #[test]
-fn from_elected_to_speaking() {
+fn from_election_to_forwarding() {
     let mut failover = failover();
-    assert_eq!(failover.step(following(), ms(0)), Action::Rest);
-    let bare = Seen {
+    assert_eq!(failover.step(following(), ms(0)), Action::Idle);
+    let bare = Observation {
         configured: false,
         ..leading(TERM)
     };
@@ -94,24 +96,24 @@ fn from_elected_to_speaking() {
     assert_eq!(failover.step(bare, ms(1)), Action::ProposeConfig);
     assert_eq!(
         failover.step(bare, ms(2)),
-        Action::Rest,
+        Action::Idle,
         "one thing at a time"
     );
-    failover.done(
-        Done::Answered(Ok(Response::Applied(crate::ids::ConfigNumber(1)))),
+    failover.complete(
+        ActionResult::Proposed(Ok(Response::Applied(crate::ids::ConfigNumber(1)))),
         ms(3),
     );
     assert_eq!(failover.step(leading(TERM), ms(3)), Action::Wait(ms(5)));
     assert_eq!(failover.step(leading(TERM), ms(5)), begin());
-    failover.done(begun(1, LEASE), ms(8));
+    failover.complete(begun(1, LEASE), ms(8));
     assert_eq!(failover.step(leading(TERM), ms(8)), Action::Barrier);
-    failover.done(Done::Reached(true), ms(9));
-    let ask = Action::AskLeaseWait {
+    failover.complete(ActionResult::BarrierPassed(true), ms(9));
+    let ask = Action::QueryLeaseWait {
         term: TERM,
         longest: LEASE,
     };
     assert_eq!(failover.step(leading(TERM), ms(9)), ask);
-    failover.done(Done::LeaseWait(Some(ms(100))), ms(9));
+    failover.complete(ActionResult::LeaseWait(Some(ms(100))), ms(9));
     assert_eq!(failover.step(leading(TERM), ms(10)), Action::Wait(ms(100)));
     assert_eq!(failover.step(leading(TERM), ms(99)), Action::Wait(ms(100)));
     assert_eq!(failover.active(), None);
@@ -122,7 +124,7 @@ fn from_elected_to_speaking() {
     };
     assert_eq!(failover.step(leading(TERM), ms(100)), speaks);
     assert_eq!(failover.active(), Some(Epoch(1)));
-    assert_eq!(failover.step(leading(TERM), ms(101)), Action::Rest);
+    assert_eq!(failover.step(leading(TERM), ms(101)), Action::Idle);
     let timeline = failover.timeline();
     assert_eq!(
         [
@@ -137,12 +139,12 @@ fn from_elected_to_speaking() {
 }
 
 #[test]
-fn a_term_that_is_lost_on_the_way_never_speaks() {
+fn a_term_lost_during_the_claim_never_forwards() {
     let mut failover = failover();
     assert_eq!(failover.step(leading(TERM), ms(1)), Action::Elected(TERM));
     assert_eq!(failover.step(leading(TERM), ms(1)), begin());
-    failover.done(begun(1, LEASE), ms(2));
-    assert_eq!(failover.step(following(), ms(3)), Action::Rest);
+    failover.complete(begun(1, LEASE), ms(2));
+    assert_eq!(failover.step(following(), ms(3)), Action::Idle);
     assert_eq!(
         failover.step(leading(TERM + 2), ms(4)),
         Action::Elected(TERM + 2)
@@ -150,13 +152,13 @@ fn a_term_that_is_lost_on_the_way_never_speaks() {
 }
 
 #[test]
-fn a_lost_ownership_is_told_once() {
+fn a_lost_ownership_is_reported_once() {
     let mut failover = active();
     assert_eq!(
         failover.step(following(), ms(20)),
         Action::Deposed(Epoch(3))
     );
-    assert_eq!(failover.step(following(), ms(20)), Action::Rest);
+    assert_eq!(failover.step(following(), ms(20)), Action::Idle);
     let mut failover = active();
     let next = leading(TERM + 1);
     assert_eq!(failover.step(next, ms(20)), Action::Deposed(Epoch(3)));
@@ -168,11 +170,11 @@ fn what_is_refused_is_tried_again_after_a_second_and_what_was_not_committed_at_o
     let mut failover = failover();
     assert_eq!(failover.step(leading(TERM), ms(1)), Action::Elected(TERM));
     assert_eq!(failover.step(leading(TERM), ms(1)), begin());
-    failover.done(Done::Answered(Err("no quorum".to_owned())), ms(10));
+    failover.complete(ActionResult::Proposed(Err("no quorum".to_owned())), ms(10));
     assert_eq!(failover.step(leading(TERM), ms(10)), Action::Wait(ms(12)));
     assert_eq!(failover.step(leading(TERM), ms(12)), begin());
     let refused = Response::Refused(Refusal::Unknown);
-    failover.done(Done::Answered(Ok(refused)), ms(20));
+    failover.complete(ActionResult::Proposed(Ok(refused)), ms(20));
     assert_eq!(failover.step(leading(TERM), ms(20)), Action::Wait(ms(1020)));
     assert_eq!(failover.step(leading(TERM), ms(1020)), begin());
 }
@@ -182,15 +184,15 @@ fn an_engine_that_ended_gives_the_claim_up_without_a_spin() {
     let mut failover = failover();
     assert_eq!(failover.step(leading(TERM), ms(1)), Action::Elected(TERM));
     assert_eq!(failover.step(leading(TERM), ms(1)), begin());
-    failover.done(begun(1, LEASE), ms(2));
+    failover.complete(begun(1, LEASE), ms(2));
     assert_eq!(failover.step(leading(TERM), ms(2)), Action::Barrier);
-    failover.done(Done::Reached(false), ms(3));
-    assert_eq!(failover.step(leading(TERM), ms(3)), Action::Rest);
+    failover.complete(ActionResult::BarrierPassed(false), ms(3));
+    assert_eq!(failover.step(leading(TERM), ms(3)), Action::Idle);
     assert_eq!(failover.step(leading(TERM), ms(4)), Action::Elected(TERM));
 }
 
 #[test]
-fn an_orderly_end_is_silence_then_its_entry_then_the_transfer() {
+fn a_switchover_stops_forwarding_then_ends_the_epoch_then_transfers() {
     let mut failover = active();
     let group = group([true, true, true], [9, 8, 9]);
     assert_eq!(failover.switchover(None, &group, ms(1000)), Ok(()));
@@ -198,42 +200,48 @@ fn an_orderly_end_is_silence_then_its_entry_then_the_transfer() {
     let catch_up = |deadline| Action::CatchUp(NodeId(3), ms(deadline));
     let first = failover.step(see, ms(1000));
     assert_eq!(first, catch_up(6000), "most of the log");
-    assert_eq!(failover.step(see, ms(1001)), Action::Rest);
-    failover.done(Done::CaughtUp(true), ms(1002));
-    assert_eq!(failover.step(see, ms(1002)), Action::FallSilent(Why::Asked));
-    failover.done(Done::Silent, ms(1003));
+    assert_eq!(failover.step(see, ms(1001)), Action::Idle);
+    failover.complete(ActionResult::CaughtUp(true), ms(1002));
+    assert_eq!(
+        failover.step(see, ms(1002)),
+        Action::StopForwarding(StopReason::Requested)
+    );
+    failover.complete(ActionResult::Stopped, ms(1003));
     let end = Control::EndEpoch { epoch: Epoch(3) };
     assert_eq!(failover.step(see, ms(1003)), Action::Propose(end));
-    failover.done(Done::Answered(Ok(Response::EpochEnded)), ms(1004));
+    failover.complete(ActionResult::Proposed(Ok(Response::EpochEnded)), ms(1004));
     assert_eq!(failover.step(see, ms(1004)), catch_up(2003));
-    failover.done(Done::CaughtUp(true), ms(1005));
+    failover.complete(ActionResult::CaughtUp(true), ms(1005));
     assert_eq!(failover.step(see, ms(1005)), Action::Transfer(NodeId(3)));
-    failover.done(Done::Transferred(Ok(())), ms(1005));
+    failover.complete(ActionResult::Transferred(Ok(())), ms(1005));
     assert_eq!(
         failover.step(see, ms(1005)),
         Action::AwaitSuccessor(Epoch(3), ms(6003))
     );
     // Raft's news are not waited for: the successor's ownership is what counts.
-    assert_eq!(failover.step(following(), ms(1006)), Action::Rest);
+    assert_eq!(failover.step(following(), ms(1006)), Action::Idle);
     let taken = Some((Epoch(4), "atm3".to_owned()));
-    failover.done(Done::Successor(taken), ms(1010));
-    let Action::Answer(Ok(done)) = failover.step(following(), ms(1010)) else {
+    failover.complete(ActionResult::Successor(taken), ms(1010));
+    let Action::Respond(Ok(done)) = failover.step(following(), ms(1010)) else {
         panic!("no answer");
     };
     assert_eq!((done.from.as_str(), done.to.as_str()), ("atm1", "atm3"));
     assert_eq!(done.elapsed, Duration::from_millis(10));
-    assert_eq!(failover.step(following(), ms(1011)), Action::Rest);
+    assert_eq!(failover.step(following(), ms(1011)), Action::Idle);
 }
 
 #[test]
 fn a_successor_that_is_lost_on_the_way_leaves_the_lead_here() {
-    let ended = || Done::Answered(Ok(Response::EpochEnded));
-    let until_the_transfer = vec![Done::CaughtUp(true), Done::Silent, ended()];
+    let ended = || ActionResult::Proposed(Ok(Response::EpochEnded));
+    let until_the_transfer = vec![ActionResult::CaughtUp(true), ActionResult::Stopped, ended()];
     let mut until_its_ownership = until_the_transfer.clone();
-    until_its_ownership.extend([Done::CaughtUp(true), Done::Transferred(Ok(()))]);
+    until_its_ownership.extend([
+        ActionResult::CaughtUp(true),
+        ActionResult::Transferred(Ok(())),
+    ]);
     for (before, lost) in [
-        (until_the_transfer, Done::CaughtUp(false)),
-        (until_its_ownership, Done::Successor(None)),
+        (until_the_transfer, ActionResult::CaughtUp(false)),
+        (until_its_ownership, ActionResult::Successor(None)),
     ] {
         let mut failover = active();
         let group = group([true, true, true], [9, 9, 9]);
@@ -241,11 +249,11 @@ fn a_successor_that_is_lost_on_the_way_leaves_the_lead_here() {
         assert_eq!(failover.switchover(to, &group, ms(1000)), Ok(()));
         let see = leading(TERM);
         for done in before.into_iter().chain([lost]) {
-            assert_ne!(failover.step(see, ms(1000)), Action::Rest);
-            failover.done(done, ms(1000));
+            assert_ne!(failover.step(see, ms(1000)), Action::Idle);
+            failover.complete(done, ms(1000));
         }
         let lost = SwitchoverError::Lost("atm2".to_owned());
-        assert_eq!(failover.step(see, ms(6000)), Action::Answer(Err(lost)));
+        assert_eq!(failover.step(see, ms(6000)), Action::Respond(Err(lost)));
         assert_eq!(failover.step(see, ms(6000)), Action::Elected(TERM));
     }
 }
@@ -261,13 +269,13 @@ fn a_successor_that_does_not_catch_up_changes_nothing() {
         failover.step(see, ms(1000)),
         Action::CatchUp(NodeId(3), _)
     ));
-    failover.done(Done::CaughtUp(false), ms(6000));
+    failover.complete(ActionResult::CaughtUp(false), ms(6000));
     assert!(matches!(
         failover.step(see, ms(6000)),
-        Action::Answer(Err(SwitchoverError::Behind(name, _))) if name == "atm3"
+        Action::Respond(Err(SwitchoverError::Behind(name, _))) if name == "atm3"
     ));
     assert_eq!(failover.active(), Some(Epoch(3)));
-    assert_eq!(failover.step(see, ms(6000)), Action::Rest);
+    assert_eq!(failover.step(see, ms(6000)), Action::Idle);
     assert_eq!(
         failover.step(following(), ms(6001)),
         Action::Deposed(Epoch(3)),
@@ -276,13 +284,13 @@ fn a_successor_that_does_not_catch_up_changes_nothing() {
 }
 
 #[test]
-fn a_switchover_that_cannot_be_changes_nothing() {
+fn an_impossible_switchover_changes_nothing() {
     let all = group([true, true, true], [9, 9, 9]);
-    let refused = |to: Option<&str>, group: &[Member]| {
+    let refused = |to: Option<&str>, group: &[SuccessorCandidate]| {
         let mut failover = active();
         let outcome = failover.switchover(to.map(str::to_owned), group, ms(1000));
         assert_eq!(failover.active(), Some(Epoch(3)));
-        assert_eq!(failover.step(leading(TERM), ms(1000)), Action::Rest);
+        assert_eq!(failover.step(leading(TERM), ms(1000)), Action::Idle);
         outcome.unwrap_err()
     };
     assert!(matches!(
@@ -306,21 +314,21 @@ fn a_switchover_that_cannot_be_changes_nothing() {
 }
 
 #[test]
-fn a_stalled_disk_silences_first_and_hands_over_then() {
-    let stalled = Seen {
+fn a_stalled_disk_stops_forwarding_and_then_switches_over() {
+    let stalled = Observation {
         disk_stalled: true,
         ..leading(TERM)
     };
     let mut failover = active();
-    let silence = Action::FallSilent(Why::DiskStalled);
+    let silence = Action::StopForwarding(StopReason::DiskStalled);
     assert_eq!(failover.step(stalled, ms(20)), silence);
     assert_eq!(failover.active(), None);
-    failover.done(Done::Silent, ms(21));
+    failover.complete(ActionResult::Stopped, ms(21));
     assert_eq!(failover.step(stalled, ms(21)), Action::FindSuccessor);
     let nobody = group([true, false, false], [9, 9, 9]);
     let refused = failover.switchover(None, &nobody, ms(21));
     assert_eq!(refused, Err(SwitchoverError::NoSuccessor));
-    assert_eq!(failover.step(stalled, ms(22)), Action::Rest);
+    assert_eq!(failover.step(stalled, ms(22)), Action::Idle);
     // The next claim waits for the disk, and a successor is looked for meanwhile.
     assert_eq!(failover.step(stalled, ms(23)), Action::Elected(TERM));
     assert_eq!(failover.step(stalled, ms(23)), Action::Wait(ms(25)));
@@ -332,7 +340,7 @@ fn a_stalled_disk_silences_first_and_hands_over_then() {
 
 #[test]
 fn an_elected_atm_whose_disk_has_stalled_passes_the_claim_on_and_ends_no_ownership() {
-    let stalled = Seen {
+    let stalled = Observation {
         disk_stalled: true,
         latest: Epoch(4),
         ..leading(TERM)
@@ -346,9 +354,9 @@ fn an_elected_atm_whose_disk_has_stalled_passes_the_claim_on_and_ends_no_ownersh
     let to = NodeId(3);
     let step = failover.step(stalled, ms(101));
     assert_eq!(step, Action::CatchUp(to, ms(1100)));
-    failover.done(Done::CaughtUp(true), ms(102));
+    failover.complete(ActionResult::CaughtUp(true), ms(102));
     assert_eq!(failover.step(stalled, ms(102)), Action::Transfer(to));
-    failover.done(Done::Transferred(Ok(())), ms(103));
+    failover.complete(ActionResult::Transferred(Ok(())), ms(103));
     assert_eq!(
         failover.step(stalled, ms(103)),
         Action::AwaitSuccessor(Epoch(4), ms(5100))

@@ -90,7 +90,7 @@ fn order(state: &mut State, server: &str, service: &str, order: AdminState) -> R
                 server: server.to_owned(),
                 service: service.to_owned(),
             },
-            order,
+            admin_state: order,
             by: "10.0.0.2".to_owned(),
             at_ms: 2_000,
         },
@@ -248,7 +248,7 @@ fn verdicts_end_with_what_is_checked() {
 }
 
 #[test]
-fn the_sorry_server_serves_when_nobody_else_does() {
+fn the_fallback_serves_when_no_other_server_does() {
     let mut state = example();
     verdict(&mut state, S1, "smtp", false);
     assert_eq!(state.share(SMTP), [(S2, 1)]);
@@ -267,7 +267,7 @@ fn the_sorry_server_serves_when_nobody_else_does() {
 
 /// A connection stays where it is while its server passes the checks, whoever takes new ones.
 #[test]
-fn a_server_that_takes_nobody_new_still_serves() {
+fn a_draining_server_keeps_its_connections() {
     let mut state = example();
     order(&mut state, "s1", HOST, AdminState::Disable);
     assert_eq!(state.share(SMTP), [(S2, 1)]);
@@ -283,7 +283,7 @@ fn a_server_that_takes_nobody_new_still_serves() {
 }
 
 #[test]
-fn orders_are_about_servers_and_services_and_the_narrower_counts() {
+fn the_admin_state_of_a_service_overrides_that_of_its_server() {
     let mut state = example();
     let drain = AdminState::Drain { sticky: true };
     assert_eq!(order(&mut state, "s1", HOST, drain), Response::Health(true));
@@ -310,7 +310,7 @@ fn orders_are_about_servers_and_services_and_the_narrower_counts() {
 }
 
 #[test]
-fn nobody_can_be_ordered_who_is_not_there() {
+fn the_admin_state_of_an_unknown_server_is_refused() {
     let mut state = example();
     for (server, service, name) in [
         ("s9", HOST, "s9"),

@@ -12,7 +12,7 @@ use crate::connections::{Binding, ConnectionChange, ConnectionKey};
 use crate::health::{AdminState, CheckTarget, EventKind, HOST, OverrideKey, ScriptStep};
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::level::Level;
-use crate::revoked::Revoked;
+use crate::revoked::RevokedKey;
 use crate::state::{IfaceEntry, MemberEntry, State};
 use crate::sticky::StickyKey;
 
@@ -116,7 +116,7 @@ fn commands() -> Vec<(&'static str, Command)> {
             server: "here".to_owned(),
             service: service.to_owned(),
         },
-        order,
+        admin_state: order,
         by: "10.1.0.1".to_owned(),
         at_ms: 2_000,
     };
@@ -184,8 +184,8 @@ fn commands() -> Vec<(&'static str, Command)> {
             "revoke",
             Control::Revoke {
                 serial: "0a1b".to_owned(),
-                key: Revoked {
-                    whose: "eve (admin)".to_owned(),
+                key: RevokedKey {
+                    holder: "eve (admin)".to_owned(),
                     until_ms: 9_000,
                     by: "root at atm1".to_owned(),
                     at_ms: 4_000,

@@ -7,7 +7,7 @@ mod cases;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 
-use crate::{Checked, Code, Diagnostic, Severity, check, check_bytes, print};
+use crate::{CheckedFile, Code, Diagnostic, Severity, check, check_bytes, print};
 
 /// Valid, without a warning. Each case replaces one piece of it.
 const BASE: &str = "\
@@ -101,7 +101,7 @@ fn positions_agree(diagnostic: &Diagnostic, source: &str) {
     }
 }
 
-fn config_iff_no_error(checked: &Checked) {
+fn config_iff_no_error(checked: &CheckedFile) {
     let errors = checked
         .diagnostics
         .iter()
@@ -138,7 +138,7 @@ fn every_code_has_a_case() {
     );
 }
 
-fn codes(checked: &Checked) -> Vec<Code> {
+fn codes(checked: &CheckedFile) -> Vec<Code> {
     checked.diagnostics.iter().map(|found| found.code).collect()
 }
 
@@ -154,14 +154,14 @@ fn an_empty_file_is_told_what_it_needs() {
 
 /// A file of the original may have such a service: it stays a valid one.
 #[test]
-fn a_user_check_takes_the_place_of_an_agent_of_ours() {
+fn a_user_check_overrides_a_built_in_agent() {
     let source = |check: &str| {
         let udp = BASE.replacen("tcp:143 imapAgent", "udp:143 imapAgent", 1);
         udp.replacen("EndUserCheck\n", &format!("EndUserCheck\n{check}"), 1)
     };
-    let ours = check("ours", &source(""));
-    assert_eq!(codes(&ours), [Code::TcpOnlyAgent]);
-    assert!(ours.config.is_some());
+    let built_in_agent = check("ours", &source(""));
+    assert_eq!(codes(&built_in_agent), [Code::TcpOnlyAgent]);
+    assert!(built_in_agent.config.is_some());
     let theirs = source("UserCheck imapAgent\n  Check /opt/imapAgent\nEndUserCheck\n");
     assert_eq!(codes(&check("theirs", &theirs)), []);
 }

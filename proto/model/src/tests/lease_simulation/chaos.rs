@@ -1,7 +1,7 @@
 //! What goes wrong, and what operators do meanwhile.
 
 use crate::Instant;
-use crate::failover::Member;
+use crate::failover::SuccessorCandidate;
 
 use super::clock::{MS, True};
 use super::event::{Event, Message};
@@ -75,12 +75,12 @@ impl World {
         let Some(me) = self.running(|process| process.failover.active().is_some()) else {
             return Ok(());
         };
-        let members = (0..self.processes.len()).map(|it| Member {
+        let members = (0..self.processes.len()).map(|it| SuccessorCandidate {
             id: node_id(it),
             name: it.to_string(),
-            heard: true,
+            reachable: true,
             matched: None,
-            bar: None,
+            ineligible: None,
         });
         let members: Vec<_> = members.collect();
         let to = self.chance.index(members.len()).to_string();

@@ -5,7 +5,7 @@ use std::collections::BinaryHeap;
 use std::time::Duration;
 
 use crate::Instant;
-use crate::failover::Done;
+use crate::failover::ActionResult;
 use crate::lease::Term;
 
 use super::clock::True;
@@ -58,7 +58,7 @@ pub(crate) enum Later {
     /// The tasks see what Raft's role is by now.
     Notice,
     /// What the rules of the ownership asked for is done.
-    Done(Done),
+    Done(ActionResult),
     /// What they wait for may be over.
     Wake,
     /// Heartbeat or election timer.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::Instant;
 use crate::command::{Control, Response};
-use crate::failover::{Action, Done};
+use crate::failover::{Action, ActionResult};
 use crate::ids::Epoch;
 use crate::lease::Term;
 
@@ -53,7 +53,7 @@ impl World {
             let process = &mut self.processes[me];
             let local = process.now(self.now);
             match process.failover.step(process.seen(), local) {
-                Action::Rest => return Ok(()),
+                Action::Idle => return Ok(()),
                 Action::Wait(until) => {
                     self.wake_at(me, until);
                     return Ok(());
@@ -61,10 +61,12 @@ impl World {
                 Action::Elected(term) => process.keeper.elected(term, local),
                 Action::Deposed(_) => process.keeper.deposed(),
                 Action::Propose(control) => return self.propose(me, &control),
-                Action::Barrier => return self.in_a_while(me, Done::Reached(true)),
-                Action::AskLeaseWait { term, longest } => {
+                Action::Barrier => return self.in_a_while(me, ActionResult::BarrierPassed(true)),
+                Action::QueryLeaseWait { term, longest } => {
                     let until = process.keeper.wait_until(term, longest, local);
-                    process.failover.done(Done::LeaseWait(until), local);
+                    process
+                        .failover
+                        .complete(ActionResult::LeaseWait(until), local);
                 }
                 Action::Begin {
                     term,
@@ -76,13 +78,15 @@ impl World {
                     self.tell(|_| format!("{me} may speak in epoch {epoch}, term {term}"));
                     self.check_voice(me)?;
                 }
-                Action::FallSilent(_) => {
+                Action::StopForwarding(_) => {
                     process.keeper.ownership_ended();
-                    return self.in_a_while(me, Done::Silent);
+                    return self.in_a_while(me, ActionResult::Stopped);
                 }
-                Action::CatchUp(..) => return self.in_a_while(me, Done::CaughtUp(true)),
+                Action::CatchUp(..) => return self.in_a_while(me, ActionResult::CaughtUp(true)),
                 Action::Transfer(to) => {
-                    process.failover.done(Done::Transferred(Ok(())), local);
+                    process
+                        .failover
+                        .complete(ActionResult::Transferred(Ok(())), local);
                     let to = (0..self.processes.len()).find(|it| node_id(*it) == to);
                     if let Some(to) = to {
                         self.send(me, to, None, Message::Stand);
@@ -93,7 +97,7 @@ impl World {
                     self.wake_at(me, deadline);
                     return self.look_for_successor(me);
                 }
-                Action::Answer(outcome) => {
+                Action::Respond(outcome) => {
                     self.tell(|_| format!("{me} has handed over: {outcome:?}"));
                 }
                 Action::ProposeConfig | Action::FindSuccessor => {
@@ -105,19 +109,19 @@ impl World {
     }
 
     /// What was awaited has come.
-    pub(crate) fn done(&mut self, me: usize, done: Done) -> Result<(), Violation> {
+    pub(crate) fn done(&mut self, me: usize, done: ActionResult) -> Result<(), Violation> {
         let process = &mut self.processes[me];
         process.awaited = Awaited::Nothing;
-        process.failover.done(done, process.now(self.now));
+        process.failover.complete(done, process.now(self.now));
         self.go_on(me)
     }
 
     /// What was proposed may be committed later all the same.
     pub(crate) fn not_committed(&mut self, me: usize) -> Result<(), Violation> {
-        self.done(me, Done::Answered(Err("nobody knows".to_owned())))
+        self.done(me, ActionResult::Proposed(Err("nobody knows".to_owned())))
     }
 
-    fn in_a_while(&mut self, me: usize, done: Done) -> Result<(), Violation> {
+    fn in_a_while(&mut self, me: usize, done: ActionResult) -> Result<(), Violation> {
         self.processes[me].awaited = Awaited::Time;
         self.soon(me, Later::Done(done))
     }
@@ -130,7 +134,7 @@ impl World {
                     epoch: Epoch(process.latest().0 + 1),
                     longest_older_lease: Duration::from_millis(140),
                 };
-                return self.done(me, Done::Answered(Ok(begun)));
+                return self.done(me, ActionResult::Proposed(Ok(begun)));
             }
             What::Begin {
                 by: me,
@@ -155,7 +159,7 @@ impl World {
         let process = &self.processes[me];
         match process.awaited {
             Awaited::Successor(_, deadline) if process.now(self.now) >= deadline => {
-                self.done(me, Done::Successor(None))
+                self.done(me, ActionResult::Successor(None))
             }
             Awaited::Successor(_, deadline) => {
                 // The clock has changed its rate since.
@@ -182,7 +186,7 @@ impl World {
         let latest = self.processes[me].latest();
         match self.processes[me].awaited {
             Awaited::Successor(epoch, _) if latest > epoch => {
-                self.done(me, Done::Successor(Some((latest, String::new()))))
+                self.done(me, ActionResult::Successor(Some((latest, String::new()))))
             }
             Awaited::Nothing | Awaited::Time | Awaited::Entry { .. } | Awaited::Successor(..) => {
                 Ok(())
@@ -243,7 +247,7 @@ impl World {
         }
         let term = entry.term;
         if self.processes[me].awaited == (Awaited::Entry { term, index }) {
-            self.done(me, Done::Answered(Ok(response)))?;
+            self.done(me, ActionResult::Proposed(Ok(response)))?;
         }
         self.look_for_successor(me)?;
         if matches!(entry.what, What::Members(members) if !members.is_joint() && !members.contains(me))

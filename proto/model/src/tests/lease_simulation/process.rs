@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::Instant;
 use crate::command::Response;
-use crate::failover::{Failover, Seen};
+use crate::failover::{Failover, Observation};
 use crate::ids::Epoch;
 use crate::lease::Term;
 use crate::state::State;
@@ -137,8 +137,8 @@ impl Process {
     }
 
     /// What the tasks see of it.
-    pub(crate) fn seen(&self) -> Seen {
-        Seen {
+    pub(crate) fn seen(&self) -> Observation {
+        Observation {
             leading: self.told,
             disk_stalled: false,
             configured: true,

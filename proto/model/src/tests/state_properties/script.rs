@@ -12,7 +12,7 @@ use crate::connections::{Binding, ConnectionChange, ConnectionKey};
 use crate::health::{AdminState, CheckTarget, EventKind, HOST, OverrideKey, ScriptStep};
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::level::Level;
-use crate::revoked::Revoked;
+use crate::revoked::RevokedKey;
 use crate::state::{MemberEntry, State};
 use crate::sticky::StickyKey;
 use proptest::collection::vec;
@@ -247,7 +247,7 @@ impl Step {
                         server: name.into(),
                         service: service_name(*service),
                     },
-                    order: *order,
+                    admin_state: *order,
                     by: "atm1".into(),
                     at_ms: 8,
                 }
@@ -330,7 +330,7 @@ fn block() -> impl Strategy<Value = Control> {
         1 => clients().prop_map(move |clients| Control::Unblock { clients, by: by(), at_ms: 9 }),
         1 => (8..20_u64).prop_map(|at_ms| Control::EndBlocks { at_ms }),
         1 => ("[0-9a-f]{1,2}", 8..20_u64, 8..20_u64).prop_map(move |(serial, until_ms, at_ms)| {
-            let key = Revoked { whose: "eve".to_owned(), until_ms, by: by(), at_ms };
+            let key = RevokedKey { holder: "eve".to_owned(), until_ms, by: by(), at_ms };
             Control::Revoke { serial, key }
         }),
     ]
