@@ -4,39 +4,42 @@ use std::time::Duration;
 
 use crate::lab::{LabError, default_configuration, read_configuration};
 
-/// Text of a configuration with `atms` ATMs and `servers` servers that takes over in a fraction of a second:
-/// HeartBeatDelay 50 ms, MaxLostHeartbeats 3.
-pub fn fast_configuration(atms: usize, servers: usize) -> Result<String, LabError> {
-    with_heartbeats(atms, servers, Duration::from_millis(50), 3)
+/// HeartBeatDelay and MaxLostHeartbeats that outlast the pauses of a busy machine, and so let
+/// several clusters run side by side.
+const STEADY: (Duration, u32) = (Duration::from_millis(200), 5);
+
+/// Returns a configuration that fails over after a second of silence. Most tests use this one.
+pub fn steady_configuration(atms: usize, servers: usize) -> Result<String, LabError> {
+    steady_configuration_on(1, atms, servers)
 }
 
-/// The same for a lab with so many networks.
-pub fn fast_configuration_on(
+/// Returns [`steady_configuration`] for a lab with `networks` networks.
+pub fn steady_configuration_on(
     networks: usize,
     atms: usize,
     servers: usize,
 ) -> Result<String, LabError> {
     let text = default_configuration(atms, servers, networks)?;
-    quickened(&text, Duration::from_millis(50), 3)
+    set_heartbeats(&text, STEADY.0, STEADY.1)
 }
 
-/// Like [`fast_configuration`], but it takes over after a second, for tests in which the active ATM
-/// has to stay. A busy virtual machine stands still for 100 ms now and then.
-pub fn steady_configuration(atms: usize, servers: usize) -> Result<String, LabError> {
-    with_heartbeats(atms, servers, Duration::from_millis(200), 5)
+/// Returns a configuration that fails over after three heartbeats of 50 ms. Any pause of a busy
+/// machine is then a failover, so a test that uses it must tolerate extra failovers.
+pub fn fast_configuration(atms: usize, servers: usize) -> Result<String, LabError> {
+    with_heartbeats(atms, servers, Duration::from_millis(50), 3)
 }
 
-/// The same with this HeartBeatDelay and MaxLostHeartbeats.
+/// Returns a configuration with the given HeartBeatDelay and MaxLostHeartbeats.
 pub fn with_heartbeats(
     atms: usize,
     servers: usize,
     delay: Duration,
     lost_max: u32,
 ) -> Result<String, LabError> {
-    quickened(&default_configuration(atms, servers, 1)?, delay, lost_max)
+    set_heartbeats(&default_configuration(atms, servers, 1)?, delay, lost_max)
 }
 
-fn quickened(text: &str, delay: Duration, lost_max: u32) -> Result<String, LabError> {
+fn set_heartbeats(text: &str, delay: Duration, lost_max: u32) -> Result<String, LabError> {
     let mut config = read_configuration("generated", text)?;
     config.atm_pool.heartbeat_delay = delay;
     config.atm_pool.max_lost_heartbeats = lost_max;

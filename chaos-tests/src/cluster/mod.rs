@@ -12,7 +12,7 @@ mod traffic;
 mod wait;
 
 pub use configuration::{
-    fast_configuration, fast_configuration_on, steady_configuration, with_heartbeats,
+    fast_configuration, steady_configuration, steady_configuration_on, with_heartbeats,
 };
 pub use error::ClusterError;
 pub use fault::{InjectedFault, SETTLE_MAX, Trouble};

@@ -6,13 +6,12 @@ use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use super::configuration::{fast_configuration, steady_configuration};
+use super::configuration::steady_configuration;
 use super::error::ClusterError;
 use super::status::{Atm, Status};
 use super::wait::wait_until;
@@ -32,23 +31,13 @@ pub struct Cluster {
     _servers: Vec<Server>,
     lab: Lab,
     pub(super) atmctl: PathBuf,
-    /// Last, so that the next cluster starts when this one is gone.
-    _turn: MutexGuard<'static, ()>,
 }
 
-/// One cluster at a time in one process: two of them with heartbeats of 50 ms on two processors depose one another's ATMs.
-static TURN: Mutex<()> = Mutex::new(());
-
 impl Cluster {
-    /// Three ATMs, three servers and a client with [`fast_configuration`], once one ATM is active and the others have caught up.
+    /// Three ATMs, three servers and a client with [`steady_configuration`], once one ATM is active and the others have caught up.
     pub fn start() -> Result<Self, ClusterError> {
-        let text = fast_configuration(3, 3)?;
+        let text = steady_configuration(3, 3)?;
         Self::start_with(Lab::builder().conf(text))
-    }
-
-    /// As [`Self::start`], with [`steady_configuration`].
-    pub fn start_steady() -> Result<Self, ClusterError> {
-        Self::start_with(Lab::builder().conf(steady_configuration(3, 3)?))
     }
 
     /// As [`Self::start`], of another lab; it gets a client and daemons in any case.
@@ -103,7 +92,6 @@ impl Cluster {
         injectors: &Injectors,
         prepare: impl FnOnce(&Lab) -> Result<(), LabError>,
     ) -> Result<Self, ClusterError> {
-        let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
         // Looked for before anything is made.
         let atmctl = program("atmctl")?;
         let lab = builder.client().without_daemons().start()?;
@@ -139,7 +127,6 @@ impl Cluster {
             lab,
             atmctl,
             _servers: servers,
-            _turn: turn,
         })
     }
 

@@ -98,7 +98,7 @@ pub fn configuration(scenario: &Scenario) -> String {
     let timeout = CONNECTION_TIMEOUT.as_secs();
     let _ = write!(
         text,
-        " HeartBeatDelay 50ms\n MaxLostHeartbeats 8\n ConnectionTimeout {timeout}\nEndAtmPool\n"
+        " HeartBeatDelay 200ms\n MaxLostHeartbeats 5\n ConnectionTimeout {timeout}\nEndAtmPool\n"
     );
     text += "VirtualHost vip\n";
     let families = match scenario.vips {

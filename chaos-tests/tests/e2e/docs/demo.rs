@@ -4,7 +4,6 @@
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use chaos_tests::demo::{DemoArgs, Output, Screen, play};
@@ -13,15 +12,11 @@ use chaos_tests::lab::{Identity, Record, Signal, ready, registered, skipped};
 /// From the signal to the end: killing processes, removing namespaces.
 const END_MAX: Duration = Duration::from_secs(10);
 
-/// One demo at a time: two clusters on two processors depose one another's ATMs.
-static TURN: Mutex<()> = Mutex::new(());
-
 #[test]
 fn three_computers_that_are_atm_and_server_at_once_lose_nothing() {
     if !ready() {
         return;
     }
-    let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
     let dir = tempfile::tempdir().unwrap();
     let args = DemoArgs {
         combined: true,
@@ -44,7 +39,6 @@ fn ctrl_c_tears_everything_down() {
     if !ready() {
         return;
     }
-    let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
     let dir = tempfile::tempdir().unwrap();
     let mut demo = Command::new(env!("CARGO_BIN_EXE_lab"))
         .args(["demo", "--dir"])

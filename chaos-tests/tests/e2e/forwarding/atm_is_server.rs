@@ -84,7 +84,7 @@ fn configuration(layout: &Layout) -> String {
         writeln!(text, " AddAtm 10.1.0.{atm}").unwrap();
     }
     // How soon a failover comes is no matter here: hosts that do everything at once are loaded.
-    text += " HeartBeatDelay 100ms\n MaxLostHeartbeats 5\nEndAtmPool\nVirtualHost vip\n";
+    text += " HeartBeatDelay 200ms\n MaxLostHeartbeats 5\nEndAtmPool\nVirtualHost vip\n";
     for vip in layout.vips {
         writeln!(text, " Address {vip}").unwrap();
     }

@@ -58,7 +58,7 @@ fn configuration(at: fn(Ipv4Addr) -> IpAddr) -> String {
     }
     let vip = at(VIP);
     text + &format!(
-        " HeartBeatDelay 100ms\n MaxLostHeartbeats 5\nEndAtmPool\nVirtualHost vip\n Address {vip}\n AddAtmPool ATMs\n \
+        " HeartBeatDelay 200ms\n MaxLostHeartbeats 5\nEndAtmPool\nVirtualHost vip\n Address {vip}\n AddAtmPool ATMs\n \
          AddServerPool pool\nEndVirtualHost\n"
     )
 }

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, fast_configuration_on, wait_until};
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration_on, wait_until};
 use chaos_tests::lab::{Lab, LabError, ready, skipped};
 use dataplane::firewall_table;
 
@@ -114,7 +114,7 @@ fn a_iface_may_be_of_any_kind_and_be_made_anew() {
         return;
     }
     let mut ifaces = Vec::new();
-    let text = fast_configuration_on(2, KINDS.len(), 3).unwrap();
+    let text = steady_configuration_on(2, KINDS.len(), 3).unwrap();
     let cluster = Cluster::start_prepared(Lab::builder().conf(text).networks(2), |lab| {
         for (number, kind) in (1..).zip(&KINDS) {
             let atm = format!("atm{number}");

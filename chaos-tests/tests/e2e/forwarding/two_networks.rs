@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, Trouble, fast_configuration_on, wait_until};
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, Trouble, steady_configuration_on, wait_until};
 use chaos_tests::forwarding::{Family, Path, Rig, SCENARIOS, none_lost};
 use chaos_tests::lab::{Lab, has_ipv6, ready};
 use chaos_tests::observer::{Observer, Prober, Verdict, voices};
@@ -15,7 +15,7 @@ const CONNECTIONS: usize = 40;
 
 /// With so many networks for each of three ATMs.
 fn cluster(networks: usize) -> Cluster {
-    let text = fast_configuration_on(networks, 3, 3).unwrap();
+    let text = steady_configuration_on(networks, 3, 3).unwrap();
     Cluster::start_with(Lab::builder().conf(text).networks(networks)).unwrap()
 }
 
@@ -260,7 +260,7 @@ fn servers_reach_the_outside_in_the_name_of_the_virtual_address() {
     if !ready() {
         return;
     }
-    let text = fast_configuration_on(2, 3, 4).unwrap();
+    let text = steady_configuration_on(2, 3, 4).unwrap();
     let line = "  Gateway 172.16.0.1\n";
     let text = text.replace(
         line,

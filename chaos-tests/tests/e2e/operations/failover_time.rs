@@ -5,7 +5,8 @@
 use std::time::{Duration, Instant};
 
 use chaos_tests::clock::realtime_ns;
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, Trouble, wait_until};
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, Trouble, fast_configuration, wait_until};
+use chaos_tests::lab::Lab;
 use chaos_tests::lab::ready;
 use chaos_tests::observer::{Kind, Observer};
 
@@ -36,7 +37,8 @@ fn a_failover_after_kill_takes_at_most_600_ms_at_the_median() {
     if !ready() {
         return;
     }
-    let cluster = Cluster::start().unwrap();
+    let cluster =
+        Cluster::start_with(Lab::builder().conf(fast_configuration(3, 3).unwrap())).unwrap();
     let lines = cluster.lines(40).unwrap();
     let churn = cluster.churn(OPENINGS, 1).unwrap();
     let mut totals = Vec::new();
@@ -93,7 +95,8 @@ fn a_connect_takes_at_most_5_ms_at_the_median() {
     if !ready() {
         return;
     }
-    let cluster = Cluster::start().unwrap();
+    let cluster =
+        Cluster::start_with(Lab::builder().conf(fast_configuration(3, 3).unwrap())).unwrap();
     // A busy machine slows some series down, and a timer in the product all of them.
     wait_until("a series of quick connects", 3 * SETTLE_MAX, || {
         let median = median_connect_ms(&cluster);

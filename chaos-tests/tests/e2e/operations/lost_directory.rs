@@ -17,7 +17,7 @@ fn a_directory_lost_soon_after_the_founding_does_not_stop_the_leader() {
     if !ready() {
         return;
     }
-    let cluster = Cluster::start_steady().unwrap();
+    let cluster = Cluster::start().unwrap();
     let (active, before) = cluster.active().unwrap();
     let lost = cluster.others(&active).remove(0);
     let name = cluster.name_of(&lost).unwrap();
@@ -45,7 +45,7 @@ fn a_forgotten_directory_is_replaced_and_the_atm_votes_again() {
     if !ready() {
         return;
     }
-    let cluster = Cluster::start_steady().unwrap();
+    let cluster = Cluster::start().unwrap();
     let (active, before) = cluster.active().unwrap();
     let lost = cluster.others(&active).remove(0);
     let name = cluster.name_of(&lost).unwrap();

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use chaos_tests::cluster::{Applied, Cluster, SETTLE_MAX, fast_configuration, wait_until};
+use chaos_tests::cluster::{Applied, Cluster, SETTLE_MAX, steady_configuration, wait_until};
 use chaos_tests::lab::{Fault, OBSERVER_INTERFACE, Signal, ready};
 
 #[test]
@@ -13,7 +13,7 @@ fn nothing_committed_is_lost_when_all_atms_are_killed_at_once() {
     let cluster = Cluster::start().unwrap();
     let lines = cluster.lines(40).unwrap();
     let (active, status) = cluster.active().unwrap();
-    let second = fast_configuration(3, 3).unwrap();
+    let second = steady_configuration(3, 3).unwrap();
     let second = format!("# the second version\n{second}");
     let answer = cluster.apply(&active, &second, &[]).unwrap();
     let applied: Applied = answer.json().unwrap();
@@ -59,7 +59,7 @@ fn an_atm_that_missed_much_catches_up_and_preempts_nobody() {
     if !ready() {
         return;
     }
-    let cluster = Cluster::start_steady().unwrap();
+    let cluster = Cluster::start().unwrap();
     let (active, status) = cluster.active().unwrap();
     let absent = cluster.others(&active).remove(0);
     cluster.lab().fault(Fault::Kill, &absent).unwrap();

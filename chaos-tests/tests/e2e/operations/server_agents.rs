@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use chaos_tests::cluster::{
-    Applied, Cluster, SETTLE_MAX, ServerReport, Status, Trouble, fast_configuration, wait_until,
+    Applied, Cluster, SETTLE_MAX, ServerReport, Status, Trouble, steady_configuration, wait_until,
 };
 use chaos_tests::lab::{ATMD, Fault, LINES_PORT, Lab, program, read_configuration, ready, skipped};
 use conf::print;
@@ -29,7 +29,7 @@ const REPEATED_WITHIN: Duration = Duration::from_secs(150);
 
 /// Three ATMs and three servers, and closed connections that are soon forgotten.
 fn configuration() -> String {
-    let text = fast_configuration(3, 3).unwrap();
+    let text = steady_configuration(3, 3).unwrap();
     let mut config = read_configuration("fast", &text).unwrap();
     config.atm_pool.connection_timeout = Duration::from_secs(5);
     print(&config)
@@ -268,7 +268,7 @@ fn a_fallback_that_is_in_no_pool_serves_its_first_client() {
     if !ready() {
         return;
     }
-    let (host, text) = ("serv3", fast_configuration(3, 3).unwrap());
+    let (host, text) = ("serv3", steady_configuration(3, 3).unwrap());
     let mut config = read_configuration("generated", &text).unwrap();
     for service in config.services.iter_mut().filter(|s| s.name == "lines") {
         service.fallback = Some(host.to_owned());
@@ -386,7 +386,7 @@ fn a_server_whose_daemon_is_gone_gets_no_new_connections_until_it_is_back() {
         return;
     }
     let host = "serv1";
-    let cluster = Cluster::start_with(Lab::builder().conf(fast_configuration(3, 3).unwrap()));
+    let cluster = Cluster::start_with(Lab::builder().conf(steady_configuration(3, 3).unwrap()));
     let cluster = cluster.unwrap();
     let lab = cluster.lab();
     until_vip(&cluster, host, &cluster.vip().to_string(), true);
@@ -454,7 +454,7 @@ fn a_server_whose_daemon_is_gone_gets_no_new_connections_until_it_is_back() {
 
 /// Runs what `atmctl server setup` prints on the only server, which has no daemon, and then the way back.
 fn by_printed_commands(method: &str) {
-    let text = fast_configuration(1, 1)
+    let text = steady_configuration(1, 1)
         .unwrap()
         .replace(" tunnel", &format!(" {method}"));
     let cluster = Cluster::start_with(Lab::builder().conf(text)).unwrap();

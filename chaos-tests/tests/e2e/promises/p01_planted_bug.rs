@@ -4,7 +4,7 @@ use crate::planted;
 
 use std::time::Duration;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, Trouble, fast_configuration, wait_until};
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, Trouble, steady_configuration, wait_until};
 use chaos_tests::lab::{Lab, ready};
 use chaos_tests::observer::{Observer, Prober, Verdict, overlaps};
 
@@ -15,7 +15,7 @@ fn split_brain_under(trouble: Trouble) {
         return;
     }
     let daemon = planted::daemon();
-    let builder = Lab::builder().conf(fast_configuration(3, 3).unwrap());
+    let builder = Lab::builder().conf(steady_configuration(3, 3).unwrap());
     let cluster = Cluster::start_running(
         builder,
         &daemon,

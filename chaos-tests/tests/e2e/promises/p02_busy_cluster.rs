@@ -1,6 +1,6 @@
 //! P2 and P8 where entries wait for more records, and one backup gets them late (ADR-0025).
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, Trouble, fast_configuration, wait_until};
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, Trouble, steady_configuration, wait_until};
 use chaos_tests::injectors::Injectors;
 use chaos_tests::lab::{ATMD, Fault, Lab, program, ready};
 use chaos_tests::lines::Churn;
@@ -46,7 +46,7 @@ fn either_backup_may_stop_or_slow_down() {
     if !ready() {
         return;
     }
-    nothing_is_lost(fast_configuration(3, 3).unwrap(), |cluster, go_on| {
+    nothing_is_lost(steady_configuration(3, 3).unwrap(), |cluster, go_on| {
         wait_until("a check that finds no ATM behind", SETTLE_MAX, || {
             let said = cluster
                 .atmctl("atm1", &["status", "--check"])
@@ -78,7 +78,7 @@ fn either_backup_takes_over() {
     if !ready() {
         return;
     }
-    nothing_is_lost(fast_configuration(3, 3).unwrap(), |cluster, go_on| {
+    nothing_is_lost(steady_configuration(3, 3).unwrap(), |cluster, go_on| {
         for _ in 0..2 {
             // A backup with a slow disk is the one that the leader lets fall behind.
             let (active, _) = cluster.active().unwrap();
@@ -111,7 +111,7 @@ fn a_backup_takes_over_beside_a_witness() {
     if !ready() {
         return;
     }
-    let configuration = fast_configuration(3, 3).unwrap();
+    let configuration = steady_configuration(3, 3).unwrap();
     let with_witness = configuration.replace("AddAtm 10.1.0.3\n", "AddAtm 10.1.0.3 witness\n");
     assert_ne!(with_witness, configuration);
     nothing_is_lost(with_witness, |cluster, go_on| {

@@ -4,7 +4,7 @@ use crate::planted;
 
 use std::fs;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, fast_configuration, wait_until};
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration, wait_until};
 use chaos_tests::lab::{Signal, program, ready};
 use serde_json::Value;
 
@@ -108,7 +108,7 @@ fn the_group_writes_a_new_format_once_its_last_atm_reads_it() {
     }
     // Something that is written at the new level, and read by all.
     let file = cluster.lab().dir().join("second.conf");
-    let second = format!("# second\n{}", fast_configuration(3, 3).unwrap());
+    let second = format!("# second\n{}", steady_configuration(3, 3).unwrap());
     fs::write(&file, second).unwrap();
     let args = ["config", "apply", file.to_str().unwrap()];
     said(&cluster, &backups[0], &args, |applied| {

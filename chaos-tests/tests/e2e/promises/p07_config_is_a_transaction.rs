@@ -1,6 +1,8 @@
 //! P7 and P8: a configuration is committed at one index on all ATMs or rejected whole, and live connections stay untouched.
 
-use chaos_tests::cluster::{Answer, Applied, Cluster, SETTLE_MAX, fast_configuration, wait_until};
+use chaos_tests::cluster::{
+    Answer, Applied, Cluster, SETTLE_MAX, steady_configuration, wait_until,
+};
 use chaos_tests::lab::{Lab, ready};
 use proto::admin::v1;
 use proto::admin::v1::admin_service_client::AdminServiceClient;
@@ -55,7 +57,7 @@ fn a_version_is_in_force_everywhere_and_live_connections_stay_where_they_are() {
         return;
     }
     // Four servers exist; the first version knows three of them.
-    let four = fast_configuration(3, 4).unwrap();
+    let four = steady_configuration(3, 4).unwrap();
     let cluster = Cluster::start_with(Lab::builder().conf(four.clone())).unwrap();
     let (active, status) = cluster.active().unwrap();
     let three = without(&four, "serv4");
@@ -110,7 +112,7 @@ fn what_is_refused_changes_nothing() {
     let cluster = Cluster::start().unwrap();
     let (active, status) = cluster.active().unwrap();
     let backup = cluster.others(&active).remove(0);
-    let sound = fast_configuration(3, 3).unwrap();
+    let sound = steady_configuration(3, 3).unwrap();
     let before = shown(&cluster, &active);
 
     // Every problem at once, each at its place.

@@ -6,17 +6,17 @@ use std::fs;
 use std::thread;
 use std::time::Duration;
 
-use chaos_tests::cluster::{Cluster, Role, SETTLE_MAX, Status, fast_configuration, wait_until};
+use chaos_tests::cluster::{Cluster, Role, SETTLE_MAX, Status, steady_configuration, wait_until};
 use chaos_tests::lab::{ATMD, Fault, Lab, program, ready};
 use chaos_tests::observer::{Observer, Prober, Verdict, voices};
 
 const CONNECTIONS: usize = 300;
 const PROBE_INTERVAL: Duration = Duration::from_millis(2);
 
-/// `fast_configuration` with these ATMs only, in this order; a `w` behind the number makes a
+/// `steady_configuration` with these ATMs only, in this order; a `w` behind the number makes a
 /// witness.
 fn with(atms: &[&str]) -> String {
-    let all = fast_configuration(7, 3).unwrap();
+    let all = steady_configuration(7, 3).unwrap();
     let mut lines: Vec<String> = Vec::new();
     for line in all.lines() {
         if !line.trim_start().starts_with("AddAtm 10") {
@@ -67,7 +67,7 @@ fn the_group_grows_shrinks_and_is_replaced_without_a_lost_line() {
         return;
     }
     // All hosts have a file with all of them: who is not in the group waits to be let in.
-    let text = fast_configuration(7, 3).unwrap();
+    let text = steady_configuration(7, 3).unwrap();
     let cluster = Cluster::start_with(Lab::builder().conf(text)).unwrap();
     become_these(&cluster, &["1"]);
     let observer = Observer::start(cluster.lab()).unwrap();
@@ -224,7 +224,7 @@ fn who_has_left_founds_no_second_group_and_who_is_to_leave_serves_until_others_c
     if !ready() {
         return;
     }
-    let cluster = Cluster::start_steady().unwrap();
+    let cluster = Cluster::start().unwrap();
     let lines = cluster.lines(20).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
     // Nobody is there of those that are wanted now.

@@ -6,7 +6,7 @@ use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, fast_configuration, wait_until};
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration, wait_until};
 use chaos_tests::lab::{ATMD, Condition, Fault, Lab, PEER_PORT, program, ready};
 
 /// sysexits.h.
@@ -36,7 +36,7 @@ impl Bench {
             return None;
         }
         let lab = Lab::builder()
-            .conf(fast_configuration(atms, 1).unwrap())
+            .conf(steady_configuration(atms, 1).unwrap())
             .client()
             .without_daemons();
         Some(Self {
@@ -397,7 +397,7 @@ fn a_known_member_that_lost_its_data_directory_waits_and_says_why() {
     if !ready() {
         return;
     }
-    let cluster = Cluster::start_steady().unwrap();
+    let cluster = Cluster::start().unwrap();
     // The group, the first configuration, an ownership, and then each member's directory are committed.
     let hosts = cluster.atms();
     cluster

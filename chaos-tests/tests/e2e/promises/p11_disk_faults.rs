@@ -5,9 +5,7 @@ use std::fs;
 use std::io::Write as _;
 use std::path::Path;
 
-use chaos_tests::cluster::{
-    Applied, Cluster, SETTLE_MAX, fast_configuration, steady_configuration, wait_until,
-};
+use chaos_tests::cluster::{Applied, Cluster, SETTLE_MAX, steady_configuration, wait_until};
 use chaos_tests::injectors::{Class, Count, Disk, DiskKind, Injectors, disk_page};
 use chaos_tests::lab::{ATMD, Condition, Lab, program, ready};
 use chaos_tests::nemesis::{
@@ -16,7 +14,7 @@ use chaos_tests::nemesis::{
 
 /// A cluster whose ATMs have disks that can fail.
 fn cluster(injectors: &Injectors) -> Cluster {
-    cluster_of(fast_configuration(3, 3).unwrap(), injectors)
+    cluster_of(steady_configuration(3, 3).unwrap(), injectors)
 }
 
 fn cluster_of(text: String, injectors: &Injectors) -> Cluster {
@@ -141,7 +139,7 @@ fn slow_disks_at_all_backups_depose_nobody() {
         let active = cluster.active().unwrap().0;
         let number = numbers.next().unwrap();
         let (_, mut undo) = begin(&scene, number, Target::BackupMajority, slow.clone());
-        let text = format!("# {number}\n{}", fast_configuration(3, 3).unwrap());
+        let text = format!("# {number}\n{}", steady_configuration(3, 3).unwrap());
         let answer = cluster.apply(&active, &text, &[]).unwrap();
         undo.run(&scene).unwrap();
         let after = cluster.wait_until_whole(SETTLE_MAX).unwrap();

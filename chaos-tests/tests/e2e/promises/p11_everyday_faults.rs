@@ -4,9 +4,7 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use chaos_tests::cluster::{
-    Cluster, SETTLE_MAX, ServerService, fast_configuration, steady_configuration, wait_until,
-};
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, ServerService, steady_configuration, wait_until};
 use chaos_tests::lab::{Fault, Lab, Signal, read_configuration, ready};
 use conf::ForwardingMethod;
 use serde_json::Value;
@@ -89,7 +87,7 @@ fn a_successor_counts_no_connection_that_has_ended() {
     if !ready() {
         return;
     }
-    let cluster = Cluster::start_steady().unwrap();
+    let cluster = Cluster::start().unwrap();
     let lines = cluster.lines(20).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
     let (active, before) = cluster.active().unwrap();
@@ -136,7 +134,7 @@ fn a_server_whose_vip_nobody_reaches_is_down() {
     if !ready() {
         return;
     }
-    let text = fast_configuration(3, 4).unwrap();
+    let text = steady_configuration(3, 4).unwrap();
     let mut config = read_configuration("generated", &text).unwrap();
     for pool in &mut config.server_pools {
         pool.check_port_frequency = SOON;

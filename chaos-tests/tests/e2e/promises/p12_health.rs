@@ -10,7 +10,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use chaos_tests::cluster::{
-    Cluster, SETTLE_MAX, ServerService, Status, Trouble, eventually, fast_configuration, wait_until,
+    Cluster, SETTLE_MAX, ServerService, Status, Trouble, eventually, steady_configuration,
+    wait_until,
 };
 use chaos_tests::lab::{LINES_PORT, Lab, read_configuration, ready, skipped, write_program};
 use conf::{Agent, OnDown, Program, UserCheck, print};
@@ -58,7 +59,7 @@ impl Scene {
         script(&at("up"), &format!("echo up $* >> {here}/ran"));
         let down = format!("echo down $* >> {here}/ran; [ ! -e {here}/linger ] || sleep 600");
         script(&at("down"), &down);
-        let text = fast_configuration(3, 3).unwrap();
+        let text = steady_configuration(3, 3).unwrap();
         let mut config = read_configuration("generated", &text).unwrap();
         let program = |name, user: &str| Program {
             path: at(name).display().to_string(),

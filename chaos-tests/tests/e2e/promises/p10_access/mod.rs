@@ -5,7 +5,7 @@ mod keys;
 use std::fs;
 use std::path::Path;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, fast_configuration, wait_until};
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration, wait_until};
 use chaos_tests::lab::{Fault, Host, Lab, PEER_PORT, program, ready};
 use futures_util::stream;
 use proto::admin::v1 as admin;
@@ -85,7 +85,7 @@ fn a_host_that_nobody_named_and_a_user_without_rights_are_refused() {
     if !ready() {
         return;
     }
-    let cluster = Cluster::start_steady().unwrap();
+    let cluster = Cluster::start().unwrap();
     let (active, before) = cluster.active().unwrap();
     let atm = cluster.lab().host(&active).unwrap();
     let client = cluster.lab().host("client").unwrap();
@@ -176,7 +176,7 @@ fn a_running_cluster_gets_its_first_keys_and_then_demands_them() {
         return;
     }
     // A verdict of a check would change the digest.
-    let text = fast_configuration(3, 3)
+    let text = steady_configuration(3, 3)
         .unwrap()
         .replace(" connect", " none");
     let cluster = Cluster::start_with(Lab::builder().conf(&text)).unwrap();
@@ -309,7 +309,7 @@ fn a_server_whose_routes_choose_another_address_is_heard() {
     }
     let script =
         "ip address add 10.1.0.77/32 dev eth0; ip route add 10.1.0.0/29 dev eth0 src 10.1.0.77";
-    let lab = Lab::builder().conf(fast_configuration(1, 1).unwrap());
+    let lab = Lab::builder().conf(steady_configuration(1, 1).unwrap());
     let cluster = Cluster::start_prepared(lab, |lab| {
         lab.host("serv1")?.said(["sh", "-ec", script]).map(drop)
     });
