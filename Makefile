@@ -22,6 +22,7 @@ QEMU = qemu-system-x86_64:qemu-system-x86 busybox:busybox-static depmod:kmod
 SEED ?= 1
 SEEDS ?= 100
 
+.PHONY: check test-full test-slow test-capture test-offload-off
 .PHONY: demo build test gate lint bpf bpf-check clang deny contracts release-api buf instructions fresh bench bench-engine bench-failover chaos bugs hunters sim-node tools peers dns ftp mail-packages test-guest
 
 # Installs the missing ones of PROGRAM:PACKAGE pairs as root; says so where it may not or cannot.
@@ -39,31 +40,61 @@ define install
 	fi
 endef
 
-# The tutorial's clustered mail server and 100 connections, while everything fails.
-# KEEP=1 leaves it up, with its console. DEMO='--output json' or other options of `lab demo`.
+# The tutorial's mail cluster under a series of faults. KEEP=1 leaves it up, with its console.
+# DEMO='--output json' passes other options to `lab demo`.
+#
+# Cargo enables other features of the dependencies as soon as it builds a test. Naming the smallest
+# test program here selects those features, so that `make test` reuses all of this build.
 demo: tools mail-packages
-	cargo build --workspace $(BUILD)
+	cargo build --workspace --bin atmd --bin atmctl --bin atm-agent --bin lab --test translate
 	$(LAB) demo --dir target/demo $(if $(KEEP),--keep) $(DEMO)
 
-# With tests, libraries have other features than without: BUILD=--all-targets has other targets use what this one has built.
 build:
-	cargo build --workspace --all-targets
+	cargo build --workspace --lib --bins --tests
 
+# Most end-to-end tests wait for heartbeats and timeouts, so several of them share a CPU.
+TEST_THREADS ?= $(shell echo $$((2 * $$(nproc))))
+CARGO_TEST = RUST_TEST_THREADS=$(TEST_THREADS) .ci/run-tests cargo test --workspace --no-fail-fast
+
+# Run this before each commit. It needs no root.
+check:
+	cargo fmt --all --check
+	cargo clippy --workspace --all-targets -- -D warnings
+	$(CARGO_TEST) --lib --bins --test atmctl --test atmd --test agents --test translate
+
+# All tests but the slow ones. ONLY=p01 runs those with "p01" in their name.
 test: tools dns ftp mail-packages build
-	ATM_PCAP_DIR=$(CAPTURES) cargo test --workspace
+	$(CARGO_TEST) --tests -- $(ONLY)
+
+# Everything, also after a part has failed. It needs root.
+FULL = test test-slow test-capture test-offload-off test-pnet bugs instructions test-guest acceptance
+test-full:
+	@failed=; for part in $(FULL); do $(MAKE) $$part || failed="$$failed $$part"; done; \
+	  [ -z "$$failed" ] || { echo "failed:$$failed"; exit 1; }
+
+# Slow tests load the machine or use short heartbeats, so they run one at a time. Functions named
+# child_* are processes that other tests start.
+test-slow: TEST_THREADS = 1
+test-slow: tools dns ftp mail-packages build
+	$(CARGO_TEST) --tests -- --ignored --skip child_ $(ONLY)
+
+# tshark checks every frame that the tests of the forwarding core emit.
+test-capture:
+	$(call install,tshark:tshark)
+	ATM_PCAP_DIR=$(CAPTURES) $(CARGO_TEST) --lib
 	dataplane/core/judge-capture $(CAPTURES)/dataplane-core.pcapng
 
 # The promises and the forwarding scenarios again, with every packet in user space.
-.PHONY: test-offload-off
 test-offload-off: tools dns ftp build
-	ATM_OFFLOAD=off cargo test --workspace --no-fail-fast --test e2e -- promises:: forwarding::
+	ATM_OFFLOAD=off $(CARGO_TEST) --test e2e -- promises:: forwarding::
 
 # The real node library on a simulated network, disk and clock: SEEDS seeds from SEED on, until one breaks a promise.
 sim-node:
 	cargo build --workspace --bins
 	$(SIM_NODE) run --seed $(SEED) --seeds $(SEEDS)
 
-lint: bpf-check contracts instructions deny
+# Static checks of everything: Rust, its documentation, BPF, the API and the dependencies.
+lint: bpf-check contracts deny
 	cargo fmt --all --check
 	cargo clippy --workspace --all-targets -- -D warnings
 	RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps

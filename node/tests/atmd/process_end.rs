@@ -88,7 +88,7 @@ fn a_refused_start_has_its_exit_code_without_a_log() {
     }
 }
 
-/// This program once more, as the process that [`takes_orders`]. It is killed after a minute, so nobody waits for ever.
+/// This program once more, as the process that [`child_process`]. It is killed after a minute, so nobody waits for ever.
 struct Process {
     child: Child,
     answers: io::Lines<BufReader<ChildStdout>>,
@@ -103,7 +103,7 @@ impl Process {
                 "--ignored",
                 "--exact",
                 "--nocapture",
-                "process_end::takes_orders",
+                "process_end::child_process",
             ])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -128,7 +128,7 @@ impl Process {
 
 #[test]
 #[ignore = "the process that the other tests start"]
-fn takes_orders() {
+fn child_process() {
     let settings = toml::from_str("interface = 'none'").unwrap();
     let code = node::run_process(|| {
         node::init_telemetry(&settings);

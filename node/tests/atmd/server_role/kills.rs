@@ -122,7 +122,7 @@ fn in_the_server(lab: &Lab) -> Command {
     command
 }
 
-/// Lets `command` execute this very program as the process that [`plays_the_role`].
+/// Lets `command` execute this very program as the process that [`child_server_role`].
 fn role_in_a_child(mut command: Command, lab: &Lab) -> Killable {
     command.arg(std::env::current_exe().unwrap());
     command
@@ -130,7 +130,7 @@ fn role_in_a_child(mut command: Command, lab: &Lab) -> Killable {
             "--ignored",
             "--exact",
             "--nocapture",
-            "server_role::kills::plays_the_role",
+            "server_role::kills::child_server_role",
         ])
         .env(STATE, lab.state.path().join("state"));
     let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
@@ -167,7 +167,7 @@ impl Drop for Killable {
 
 #[test]
 #[ignore = "the process that the other tests start in a namespace and kill"]
-fn plays_the_role() {
+fn child_server_role() {
     let Some(state_dir) = std::env::var_os(STATE) else {
         let _ = writeln!(std::io::stderr(), "skipped: not started by a test");
         return;
