@@ -116,7 +116,7 @@ fn every_warning_and_error_of_the_log_is_explained() {
 #[test]
 fn every_relative_link_leads_somewhere() {
     let mut pages = find_files(&root().join("docs"), "md");
-    pages.extend(["README.md", "SECURITY.md"].map(|name| root().join(name)));
+    pages.extend(["README.md", "CONTRIBUTING.md", "SECURITY.md"].map(|name| root().join(name)));
     let mut broken = Vec::new();
     for page in pages {
         for rest in read_prose(&page).split("](").skip(1) {
