@@ -338,7 +338,7 @@ class Console(unittest.TestCase):
         page.photograph("unconfirmed")
         page.click("#unconfirmed", "Confirm")
         page.expect("#toast", "is confirmed")
-        self.assertIsNone(self.lab.status()["unconfirmed"])
+        self.assertIsNone(self.lab.status()["pending_confirmation"])
         self.assertEqual(self.offer("serv1")["weight"], 5)
         page.click("#versions", "Load")
         page.expect(".diff .good", "smtp/2")

@@ -54,9 +54,9 @@ impl Cluster {
         let mut early = None;
         for _ in 0..ATTEMPTS_MAX {
             let injected = self.strike_once(trouble)?;
-            let ownership = injected.status.ownership;
+            let ownership = injected.status.last_failover;
             let elected_at =
-                ownership.map_or(0, |ownership| ownership.unix_ns(ownership.leader_at_ns));
+                ownership.map_or(0, |ownership| ownership.unix_ns(ownership.elected_at_ns));
             if elected_at > injected.struck_at {
                 return Ok(injected);
             }
@@ -91,7 +91,7 @@ impl Cluster {
         let status = self.wait_for("another active ATM", &survivors, SETTLE_MAX, |status| {
             status.epoch > epoch
                 && status
-                    .ownership
+                    .last_failover
                     .is_some_and(|ownership| ownership.epoch == status.epoch)
                 && status.active.as_ref().is_some_and(|active| *active != name)
         })?;

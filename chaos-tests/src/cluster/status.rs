@@ -20,16 +20,16 @@ pub struct Status {
     /// Connections in the replicated table.
     pub connections: u64,
     /// Connections a crash right now would lose.
-    pub replication_debt: u64,
+    pub unreplicated_connections: u64,
     pub atms: Vec<Atm>,
     pub virtual_hosts: Vec<VirtualHost>,
     pub servers: Vec<Server>,
     /// What an operator should know.
     pub notices: Vec<String>,
     /// What is missing until the ATMs are those of the configuration.
-    pub members_change: Option<String>,
+    pub membership_change: Option<String>,
     /// The timeline of the failover, told by the active ATM.
-    pub ownership: Option<Ownership>,
+    pub last_failover: Option<FailoverTimeline>,
 }
 
 impl Status {
@@ -70,7 +70,7 @@ pub struct Atm {
     /// Whether it alone sees every server down.
     pub suspected: bool,
     /// Why it cannot serve clients.
-    pub unfit: Option<String>,
+    pub fault: Option<String>,
 }
 
 /// What an ATM is.
@@ -103,7 +103,7 @@ pub struct Server {
     pub name: String,
     pub services: Vec<ServerService>,
     /// Why it answers no ping.
-    pub down: Option<Finding>,
+    pub down: Option<CheckFailure>,
     /// What atmd on it said last.
     pub report: Option<ServerReport>,
 }
@@ -138,26 +138,26 @@ pub struct ServerService {
     pub healthy: bool,
     pub connections: u64,
     /// Why it fails its checks.
-    pub down: Option<Finding>,
+    pub down: Option<CheckFailure>,
     /// What an operator ordered, as one word.
     pub mode: String,
 }
 
 /// Why something is down.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub struct Finding {
+pub struct CheckFailure {
     /// What a failed check said, and to how many ATMs.
     pub reason: String,
 }
 
 /// When what happened in the latest ownership: nanoseconds of the boot-time clock, 0 for not yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
-pub struct Ownership {
+pub struct FailoverTimeline {
     pub epoch: u64,
     /// Last message of the leader before.
-    pub last_heard_at_ns: u64,
-    pub leader_at_ns: u64,
-    pub begun_at_ns: u64,
+    pub last_contact_at_ns: u64,
+    pub elected_at_ns: u64,
+    pub committed_at_ns: u64,
     /// The packet path has everything up to it.
     pub table_at_ns: u64,
     /// Every older lease has run out.
@@ -173,7 +173,7 @@ pub struct Ownership {
     now_unix_ns: u64,
 }
 
-impl Ownership {
+impl FailoverTimeline {
     /// `instant` in nanoseconds since 1970. It may be later than the answer: a wait that has not ended.
     pub fn unix_ns(&self, instant: u64) -> u64 {
         (self.now_unix_ns + instant).saturating_sub(self.now_ns)

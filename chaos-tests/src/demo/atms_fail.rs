@@ -98,7 +98,7 @@ fn failover(
         &[&injected.after],
         SETTLE_MAX,
         |status| {
-            let ownership = status.ownership.as_ref();
+            let ownership = status.last_failover.as_ref();
             ownership.is_some_and(|ownership| ownership.first_arp_at_ns > 0)
         },
     )?;
@@ -120,7 +120,7 @@ fn failover(
         cause: case.to_owned(),
         from: injected.before.clone(),
         to: injected.after.clone(),
-        milestones: heard.milestones(status.ownership.as_ref(), since),
+        milestones: heard.milestones(status.last_failover.as_ref(), since),
     });
     Ok(())
 }

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use crate::cluster::Ownership;
+use crate::cluster::FailoverTimeline;
 use crate::observer::{Event, Kind, Mac};
 
 /// One failover by phase.
@@ -70,8 +70,12 @@ impl Heard {
 
     /// Every milestone that is known, in milliseconds after `since`; without `ownership` only what was
     /// heard.
-    pub(super) fn milestones(&self, ownership: Option<&Ownership>, since: u64) -> Vec<Milestone> {
-        let atm = |name, instant: fn(&Ownership) -> u64| {
+    pub(super) fn milestones(
+        &self,
+        ownership: Option<&FailoverTimeline>,
+        since: u64,
+    ) -> Vec<Milestone> {
+        let atm = |name, instant: fn(&FailoverTimeline) -> u64| {
             // 0: not yet.
             let known = ownership.filter(|ownership| instant(ownership) > 0);
             let at = known.map(|ownership| ownership.unix_ns(instant(ownership)));
@@ -79,9 +83,9 @@ impl Heard {
         };
         let all = [
             ("last packet through the old ATM", "wire", self.last_old),
-            atm("last message from the old leader", |t| t.last_heard_at_ns),
-            atm("new leader elected", |t| t.leader_at_ns),
-            atm("new ownership committed", |t| t.begun_at_ns),
+            atm("last message from the old leader", |t| t.last_contact_at_ns),
+            atm("new leader elected", |t| t.elected_at_ns),
+            atm("new ownership committed", |t| t.committed_at_ns),
             atm("connection table installed", |t| t.table_at_ns),
             atm("last older lease expired", |t| t.wait_until_ns),
             atm("lease claimed", |t| t.claimed_at_ns),

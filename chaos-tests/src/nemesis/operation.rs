@@ -172,7 +172,7 @@ fn lose_directory(host: &str, place: &Place<'_>, undo: &mut Undo) -> Result<(), 
     let scene = place.scene;
     let cluster = scene.cluster("lost-directory")?;
     // While another ATM has no vote yet, this directory is not a minority.
-    let all_vote = |status: &Status| status.active.is_some() && status.members_change.is_none();
+    let all_vote = |status: &Status| status.active.is_some() && status.membership_change.is_none();
     let settled = cluster.wait_for(
         "a vote for every ATM",
         &cluster.others(host),

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use super::PeersError;
 use super::contender::{Contender, Kind, Strike};
 use super::pair::Pair;
-use crate::cluster::{Cluster, Ownership, SETTLE_MAX, with_heartbeats};
+use crate::cluster::{Cluster, FailoverTimeline, SETTLE_MAX, with_heartbeats};
 use crate::lab::{ATMD, Condition, Fault, Lab, Privileges, Signal, available, tool_path};
 
 /// ATMs and servers of this product's labs.
@@ -75,12 +75,12 @@ impl Rig {
     }
 
     /// How this product's new active ATM came to speak, told by itself; `None` for the others, and if it cannot be asked.
-    pub(super) fn ownership(&self, victim: &str) -> Option<Ownership> {
+    pub(super) fn ownership(&self, victim: &str) -> Option<FailoverTimeline> {
         let Self::Ours(cluster) = self else {
             return None;
         };
         let asked = cluster.others(victim).into_iter();
-        let failover = asked.filter_map(|host| cluster.status(&host).ok()?.ownership);
+        let failover = asked.filter_map(|host| cluster.status(&host).ok()?.last_failover);
         failover.max_by_key(|ownership| ownership.epoch)
     }
 

@@ -129,8 +129,8 @@ pub(super) fn run(
     let (split_brain_ns, split_brain_to_the_end) = split_brain(&events, relieved.unwrap_or(ended));
     let steps = rig.ownership(struck_host).map(|ownership| {
         let steps = [
-            ownership.leader_at_ns,
-            ownership.begun_at_ns,
+            ownership.elected_at_ns,
+            ownership.committed_at_ns,
             ownership.table_at_ns,
             ownership.claimed_at_ns,
             ownership.first_arp_at_ns,

@@ -96,7 +96,7 @@ fn missing(status: &Status, state: Awaited) -> Option<String> {
 
 /// What is wrong with ATMs of the group, and what the group lacks.
 fn atms(status: &Status) -> Vec<String> {
-    let trouble = |atm: &crate::json::Atm| match (&atm.unfit, atm.reachable, atm.lag) {
+    let trouble = |atm: &crate::json::Atm| match (&atm.fault, atm.reachable, atm.lag) {
         (_, false, _) => Some(format!("{} cannot be reached", atm.name)),
         (Some(why), true, _) => Some(format!("{} cannot serve clients: {why}", atm.name)),
         (None, true, 0) => None,
@@ -104,7 +104,7 @@ fn atms(status: &Status) -> Vec<String> {
     };
     let members = status.atms.iter().filter(|atm| atm.role != Role::Joining);
     let troubles = members.filter_map(trouble);
-    troubles.chain(status.members_change.clone()).collect()
+    troubles.chain(status.membership_change.clone()).collect()
 }
 
 /// Critical: some clients are not served. Warning: something else is not as it should be.

@@ -63,7 +63,7 @@ pub(super) async fn run(global: &Global, command: &Config) -> Result<(), Failure
 }
 
 async fn confirm(global: &Global, version: Option<u64>) -> Result<(), Failure> {
-    let waiting = super::status::ask(global).await?.unconfirmed;
+    let waiting = super::status::ask(global).await?.pending_confirmation;
     let Some(version) = version.or(waiting.map(|waiting| waiting.version)) else {
         let why = "no version waits for a confirmation; `atmctl config history` tells whether one was reverted";
         return Err(Failure::Refused(why.to_owned()));
@@ -360,7 +360,7 @@ async fn follow_members(global: &Global, version: u64) -> Result<(), Failure> {
         // Between two leaders nobody answers.
         let status = super::status::ask(global).await.ok();
         let status = status.filter(|status| status.config_version >= version);
-        let change = status.map(|status| status.members_change);
+        let change = status.map(|status| status.membership_change);
         if change.is_some() {
             heard = Instant::now();
         }

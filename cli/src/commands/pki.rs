@@ -134,7 +134,7 @@ async fn revoke(global: &Global, key: &Path, comment: String) -> Result<(), Fail
             Some(v1::RevokeKeyRequest {
                 expected_revision: 0,
                 serial: issued.serial,
-                whose: who.to_string(),
+                subject: who.to_string(),
                 until_unix_ms: u64::try_from(until).unwrap_or(u64::MAX),
                 comment: String::new(),
             })
@@ -147,7 +147,7 @@ async fn revoke(global: &Global, key: &Path, comment: String) -> Result<(), Fail
         let neither = || Failure::Usage(format!("{key} is neither a file nor a serial number"));
         v1::RevokeKeyRequest {
             serial: parse_serial(&key).ok_or_else(neither)?,
-            whose: "somebody".to_owned(),
+            subject: "somebody".to_owned(),
             ..Default::default()
         }
     };
@@ -167,7 +167,7 @@ async fn revoke(global: &Global, key: &Path, comment: String) -> Result<(), Fail
         Format::Json => output::print_json(&revoked),
         Format::Table if reply.changed => output::print(&format!(
             "the key {} of {} is revoked\n",
-            request.serial, request.whose
+            request.serial, request.subject
         )),
         Format::Table => output::print("unchanged: it was revoked already\n"),
     }

@@ -41,11 +41,11 @@ async fn explain(global: &Global, name: &str, service: Option<String>) -> Result
         let (effect, tone) = match fact.effect {
             FactEffect::None => ("-", Tone::Plain),
             FactEffect::Limits => ("limits", Tone::Doubtful),
-            FactEffect::Hinders => ("hinders", Tone::Bad),
+            FactEffect::Blocks => ("blocks", Tone::Bad),
         };
         table.push([
             fact.service.as_deref().unwrap_or("-").into(),
-            (&fact.what).into(),
+            (&fact.topic).into(),
             Cell::new(effect, tone),
             (&fact.text).into(),
         ]);

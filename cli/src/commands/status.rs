@@ -104,7 +104,7 @@ fn summary(status: &Status, color: bool) -> String {
             format!("version {}", status.config_version).into(),
         ),
         ("Connections:", connections),
-        ("Replication debt:", status.replication_debt.into()),
+        ("Unreplicated:", status.unreplicated_connections.into()),
         ("Answered by:", (&status.answered_by).into()),
     ];
     lines
@@ -124,7 +124,7 @@ fn atms(status: &Status) -> Table<6> {
     ]);
     for atm in &status.atms {
         let (role, tone) = match atm.role {
-            Role::Backup if atm.disabled.is_some() => ("disabled", Tone::Doubtful),
+            Role::Backup if atm.disabled_by.is_some() => ("disabled", Tone::Doubtful),
             Role::Active => ("active", Tone::Good),
             Role::Backup => ("backup", Tone::Plain),
             Role::Claiming => ("claiming", Tone::Doubtful),
@@ -137,8 +137,8 @@ fn atms(status: &Status) -> Table<6> {
             Cell::new(role, tone),
             atm.applied_index.into(),
             atm.lag.into(),
-            match (atm.reachable, &atm.unfit) {
-                (true, Some(_)) => Cell::new("unfit", Tone::Bad),
+            match (atm.reachable, &atm.fault) {
+                (true, Some(_)) => Cell::new("fault", Tone::Bad),
                 (true, None) if atm.suspected => Cell::new("suspected", Tone::Bad),
                 (reachable, _) => yes_or_no(reachable),
             },
@@ -301,7 +301,8 @@ fn orders(status: &Status) -> Table<6> {
         Column::Left("BY"),
     ]);
     for server in &status.servers {
-        for (service, order) in of_all(server, &server.order, |service| &service.order) {
+        for (service, order) in of_all(server, &server.admin_state, |service| &service.admin_state)
+        {
             let weight = order.weight.map(|weight| weight.to_string());
             table.push([
                 Cell::new(&server.name, Tone::Doubtful),
@@ -379,7 +380,7 @@ fn conflicts(status: &Status) -> Table<7> {
             ago(conflict.first_ms_ago).as_str().into(),
             ago(conflict.last_ms_ago).as_str().into(),
             conflict.claims.into(),
-            (&conflict.heard_by).into(),
+            (&conflict.reported_by).into(),
         ]);
     }
     table

@@ -168,7 +168,7 @@ fn atms(status: &v1::GetStatusResponse) -> Vec<Line<'static>> {
             .to_lowercase()
             .replace("unspecified", "");
         let trouble = if atm.reachable {
-            &atm.unfit
+            &atm.fault
         } else {
             "unreachable"
         };

@@ -25,7 +25,7 @@ pub(super) async fn run(global: &Global, arguments: &Trace) -> Result<(), Failur
         };
         let mut replies = admin.trace(request).await?.into_inner();
         match replies.message().await?.and_then(|reply| reply.event) {
-            Some(Event::Begun(atm)) => Ok((replies, atm)),
+            Some(Event::Started(atm)) => Ok((replies, atm)),
             Some(Event::Frame(_) | Event::Missed(_)) | None => {
                 Err(Status::unavailable("the trace ended before it began"))
             }
@@ -79,7 +79,7 @@ impl Report {
                 }
                 Some(Event::Missed(missed)) => self.missed(missed)?,
                 // Something that a later version tells.
-                Some(Event::Begun(_)) | None => true,
+                Some(Event::Started(_)) | None => true,
             };
             if self.left == Some(0) || !listening {
                 return Ok(());
@@ -105,7 +105,7 @@ impl Report {
             &printable(&frame.verdict),
             &printable(frame.service.as_deref().unwrap_or("-")),
             &printable(frame.server.as_deref().unwrap_or("-")),
-            &printable(&frame.why),
+            &printable(&frame.reason),
         ]))
     }
 

@@ -221,7 +221,7 @@ pub(crate) struct Explained {
 pub(crate) struct ServerFact {
     /// Absent: about the whole server.
     pub(crate) service: Option<String>,
-    pub(crate) what: String,
+    pub(crate) topic: String,
     pub(crate) effect: FactEffect,
     pub(crate) text: String,
 }
@@ -232,7 +232,7 @@ pub(crate) struct ServerFact {
 pub(crate) enum FactEffect {
     None,
     Limits,
-    Hinders,
+    Blocks,
 }
 
 impl From<v1::ExplainServerResponse> for Explained {
@@ -242,10 +242,10 @@ impl From<v1::ExplainServerResponse> for Explained {
             effect: match fact.effect() {
                 Effect::Unspecified | Effect::None => FactEffect::None,
                 Effect::Limits => FactEffect::Limits,
-                Effect::Hinders => FactEffect::Hinders,
+                Effect::Blocks => FactEffect::Blocks,
             },
             service: filled(fact.service),
-            what: fact.what,
+            topic: fact.topic,
             text: fact.text,
         };
         Self {
@@ -400,7 +400,7 @@ pub(crate) struct TracedFrame {
     pub(crate) verdict: String,
     pub(crate) service: Option<String>,
     pub(crate) server: Option<String>,
-    pub(crate) why: String,
+    pub(crate) reason: String,
 }
 
 /// Decisions of `trace` that are not told, events of `events` that are not kept any more.
@@ -594,7 +594,7 @@ impl From<v1::TracedFrame> for TracedFrame {
             verdict: frame.verdict,
             service: filled(frame.service),
             server: filled(frame.server),
-            why: frame.why,
+            reason: frame.reason,
         }
     }
 }

@@ -26,19 +26,19 @@ pub(crate) struct Status {
     pub(crate) idle_connections: u64,
     pub(crate) connections_max: u64,
     /// Connections that a crash of the active ATM right now would lose.
-    pub(crate) replication_debt: u64,
+    pub(crate) unreplicated_connections: u64,
     pub(crate) atms: Vec<Atm>,
     pub(crate) virtual_hosts: Vec<VirtualHost>,
     pub(crate) servers: Vec<Server>,
     pub(crate) notices: Vec<String>,
-    pub(crate) ownership: Option<Ownership>,
+    pub(crate) last_failover: Option<FailoverTimeline>,
     pub(crate) conflicts: Vec<Conflict>,
     pub(crate) blocked: Vec<BlockedClients>,
     /// What is missing until the ATMs are those of the configuration.
-    pub(crate) members_change: Option<String>,
+    pub(crate) membership_change: Option<String>,
     pub(crate) revision: u64,
     pub(crate) limits: Vec<v1::Limit>,
-    pub(crate) unconfirmed: Option<v1::Unconfirmed>,
+    pub(crate) pending_confirmation: Option<v1::PendingConfirmation>,
 }
 
 /// Clients that are kept out.
@@ -64,7 +64,7 @@ pub(crate) struct Conflict {
     /// How often it was heard.
     pub(crate) claims: u64,
     /// The ATM that heard it.
-    pub(crate) heard_by: String,
+    pub(crate) reported_by: String,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -89,9 +89,9 @@ pub(crate) struct Atm {
     /// It alone sees every server down.
     pub(crate) suspected: bool,
     /// Why it cannot serve clients.
-    pub(crate) unfit: Option<String>,
+    pub(crate) fault: Option<String>,
     /// Who said that it must not become active.
-    pub(crate) disabled: Option<String>,
+    pub(crate) disabled_by: Option<String>,
     /// The version of its atmd; null: the group has not heard yet.
     pub(crate) software: Option<String>,
     /// The newest stored format that it reads; null: the group has not heard yet.
@@ -154,9 +154,9 @@ pub(crate) struct Server {
     pub(crate) method: String,
     pub(crate) services: Vec<ServerService>,
     /// Why it answers no ping.
-    pub(crate) down: Option<Finding>,
+    pub(crate) down: Option<CheckFailure>,
     /// About the whole server.
-    pub(crate) order: Option<AdminState>,
+    pub(crate) admin_state: Option<AdminState>,
     /// What atmd on the server said last; `None`: nothing, as where there is none.
     pub(crate) report: Option<ServerReport>,
 }
@@ -186,9 +186,9 @@ pub(crate) struct ServerService {
     pub(crate) connections: u64,
     pub(crate) idle_connections: u64,
     /// Why it fails its checks.
-    pub(crate) down: Option<Finding>,
+    pub(crate) down: Option<CheckFailure>,
     /// About this service alone.
-    pub(crate) order: Option<AdminState>,
+    pub(crate) admin_state: Option<AdminState>,
     pub(crate) mode: String,
     pub(crate) weight_configured: u32,
     pub(crate) fallback: bool,
@@ -198,7 +198,7 @@ pub(crate) struct ServerService {
 
 /// Why something is down.
 #[derive(Debug, Serialize)]
-pub(crate) struct Finding {
+pub(crate) struct CheckFailure {
     pub(crate) since_unix_ms: u64,
     /// The latest.
     pub(crate) reason: String,
@@ -215,8 +215,8 @@ pub(crate) struct AdminState {
     pub(crate) at_unix_ms: u64,
 }
 
-impl From<v1::Finding> for Finding {
-    fn from(finding: v1::Finding) -> Self {
+impl From<v1::CheckFailure> for CheckFailure {
+    fn from(finding: v1::CheckFailure) -> Self {
         Self {
             since_unix_ms: finding.since_unix_ms,
             reason: finding.reason,
@@ -238,11 +238,11 @@ impl From<v1::AdminState> for AdminState {
 
 /// Instants in nanoseconds of the active ATM's boot-time clock; 0: not yet.
 #[derive(Debug, Serialize)]
-pub(crate) struct Ownership {
+pub(crate) struct FailoverTimeline {
     pub(crate) epoch: u64,
-    pub(crate) last_heard_at_ns: u64,
-    pub(crate) leader_at_ns: u64,
-    pub(crate) begun_at_ns: u64,
+    pub(crate) last_contact_at_ns: u64,
+    pub(crate) elected_at_ns: u64,
+    pub(crate) committed_at_ns: u64,
     pub(crate) table_at_ns: u64,
     pub(crate) wait_until_ns: u64,
     pub(crate) claimed_at_ns: u64,
@@ -265,18 +265,18 @@ impl From<v1::GetStatusResponse> for Status {
             connections: reply.connections,
             idle_connections: reply.idle_connections,
             connections_max: reply.connections_max,
-            replication_debt: reply.replication_debt,
+            unreplicated_connections: reply.unreplicated_connections,
             atms: converted(reply.atms),
             virtual_hosts: converted(reply.virtual_hosts),
             servers: converted(reply.servers),
             notices: reply.notices,
-            ownership: reply.ownership.map(Ownership::from),
+            last_failover: reply.last_failover.map(FailoverTimeline::from),
             conflicts: converted(reply.conflicts),
             blocked: converted(reply.blocked),
             revision: reply.revision,
             limits: reply.limits,
-            unconfirmed: reply.unconfirmed,
-            members_change: Some(reply.members_change).filter(|what| !what.is_empty()),
+            pending_confirmation: reply.pending_confirmation,
+            membership_change: Some(reply.membership_change).filter(|what| !what.is_empty()),
         }
     }
 }
@@ -306,7 +306,7 @@ impl From<v1::Conflict> for Conflict {
             first_ms_ago: conflict.first_ms_ago,
             last_ms_ago: conflict.last_ms_ago,
             claims: conflict.claims,
-            heard_by: conflict.heard_by,
+            reported_by: conflict.reported_by,
         }
     }
 }
@@ -322,8 +322,8 @@ impl From<v1::AtmStatus> for Atm {
             lag: atm.lag,
             reachable: atm.reachable,
             suspected: atm.suspected,
-            unfit: Some(atm.unfit).filter(|why| !why.is_empty()),
-            disabled: Some(atm.disabled).filter(|by| !by.is_empty()),
+            fault: Some(atm.fault).filter(|why| !why.is_empty()),
+            disabled_by: Some(atm.disabled_by).filter(|by| !by.is_empty()),
             software: Some(atm.software).filter(|software| !software.is_empty()),
             format_level: Some(atm.format_level).filter(|level| *level != 0),
             interfaces: atm.interfaces.into_iter().map(IfaceId::from).collect(),
@@ -392,7 +392,7 @@ impl From<v1::ServerStatus> for Server {
             method: server.method,
             services: converted(server.services),
             down: server.down.map(Into::into),
-            order: server.order.map(Into::into),
+            admin_state: server.admin_state.map(Into::into),
             report: server.report.map(ServerReport::from),
         }
     }
@@ -424,7 +424,7 @@ impl From<v1::ServerServiceStatus> for ServerService {
             connections: service.connections,
             idle_connections: service.idle_connections,
             down: service.down.map(Into::into),
-            order: service.order.map(Into::into),
+            admin_state: service.admin_state.map(Into::into),
             mode: service.mode,
             weight_configured: service.weight_configured,
             fallback: service.fallback,
@@ -433,13 +433,13 @@ impl From<v1::ServerServiceStatus> for ServerService {
     }
 }
 
-impl From<v1::Ownership> for Ownership {
-    fn from(ownership: v1::Ownership) -> Self {
+impl From<v1::FailoverTimeline> for FailoverTimeline {
+    fn from(ownership: v1::FailoverTimeline) -> Self {
         Self {
             epoch: ownership.epoch,
-            last_heard_at_ns: ownership.last_heard_at_ns,
-            leader_at_ns: ownership.leader_at_ns,
-            begun_at_ns: ownership.begun_at_ns,
+            last_contact_at_ns: ownership.last_contact_at_ns,
+            elected_at_ns: ownership.elected_at_ns,
+            committed_at_ns: ownership.committed_at_ns,
             table_at_ns: ownership.table_at_ns,
             wait_until_ns: ownership.wait_until_ns,
             claimed_at_ns: ownership.claimed_at_ns,

@@ -124,7 +124,7 @@ fn what_decides_about_a_server_and_the_conclusion() {
     use v1::server_fact::Effect;
     let fact = |service: &str, what: &str, effect: Effect, text: &str| v1::ServerFact {
         service: service.into(),
-        what: what.into(),
+        topic: what.into(),
         effect: effect.into(),
         text: text.into(),
     };
@@ -134,7 +134,7 @@ fn what_decides_about_a_server_and_the_conclusion() {
             atm: "atm2".into(),
             facts: vec![
                 fact("", "ping", Effect::None, "10.1.0.11 answers"),
-                fact("web", "check", Effect::Hinders, "refused"),
+                fact("web", "check", Effect::Blocks, "refused"),
             ],
             conclusions: vec!["serv1 gets no new connections of web: check: refused".into()],
         },
@@ -144,9 +144,9 @@ fn what_decides_about_a_server_and_the_conclusion() {
     assert_eq!(
         outcome.stdout,
         "\
-SERVICE  WHAT   EFFECT   WHY
--        ping   -        10.1.0.11 answers
-web      check  hinders  refused
+SERVICE  WHAT   EFFECT  WHY
+-        ping   -       10.1.0.11 answers
+web      check  blocks  refused
 
 serv1 gets no new connections of web: check: refused
 "
@@ -166,6 +166,6 @@ serv1 gets no new connections of web: check: refused
     let json = asking(&double, &["server", "explain", "serv1", "-ojson"]).done();
     assert_eq!(
         json.json()["facts"][0],
-        json!({"service": null, "what": "ping", "effect": "none", "text": "10.1.0.11 answers"})
+        json!({"service": null, "topic": "ping", "effect": "none", "text": "10.1.0.11 answers"})
     );
 }

@@ -25,7 +25,7 @@ fn atm(name: &str, node: u64, role: i32, applied_index: u64, reachable: bool) ->
         node,
         address: format!("10.0.0.{node}"),
         suspected: node == 4,
-        unfit: if node == 5 {
+        fault: if node == 5 {
             "no carrier".into()
         } else {
             String::new()
@@ -40,7 +40,7 @@ fn atm(name: &str, node: u64, role: i32, applied_index: u64, reachable: bool) ->
         } else {
             vec![iface("eth0", &["10.0.0.9"], &[])]
         },
-        disabled: if node == 2 {
+        disabled_by: if node == 2 {
             "atm1 (kernel)".into()
         } else {
             String::new()
@@ -50,10 +50,10 @@ fn atm(name: &str, node: u64, role: i32, applied_index: u64, reachable: bool) ->
 
 fn example() -> v1::GetStatusResponse {
     v1::GetStatusResponse {
-        members_change: "atm6 learns".into(),
+        membership_change: "atm6 learns".into(),
         revision: 7,
         limits: Vec::new(),
-        unconfirmed: None,
+        pending_confirmation: None,
         answered_by: "atm2".into(),
         active: Some("atm1".into()),
         epoch: 7,
@@ -117,7 +117,7 @@ fn example() -> v1::GetStatusResponse {
                         connections: 0,
                         mode: "draining".into(),
                         weight_configured: 1,
-                        down: Some(v1::Finding {
+                        down: Some(v1::CheckFailure {
                             since_unix_ms: 1_700_000_000_123,
                             reason: "connection refused (2 of 3 ATMs)".into(),
                             changed_unix_ms: 1_700_000_060_000,
@@ -125,7 +125,7 @@ fn example() -> v1::GetStatusResponse {
                         ..Default::default()
                     },
                 ],
-                order: Some(v1::AdminState {
+                admin_state: Some(v1::AdminState {
                     mode: "draining".into(),
                     weight: Some(10),
                     by: "atm2".into(),
@@ -154,12 +154,12 @@ fn example() -> v1::GetStatusResponse {
         connections: 12,
         idle_connections: 3,
         connections_max: 100_000,
-        replication_debt: 2,
+        unreplicated_connections: 2,
         notices: vec!["atm3 has \x1b[2Janother file".into()],
-        ownership: Some(v1::Ownership {
+        last_failover: Some(v1::FailoverTimeline {
             epoch: 7,
-            leader_at_ns: 1,
-            begun_at_ns: 2,
+            elected_at_ns: 1,
+            committed_at_ns: 2,
             table_at_ns: 3,
             wait_until_ns: 4,
             claimed_at_ns: 5,
@@ -167,7 +167,7 @@ fn example() -> v1::GetStatusResponse {
             first_forward_at_ns: 0,
             now_ns: 8,
             now_unix_ns: 9,
-            last_heard_at_ns: 10,
+            last_contact_at_ns: 10,
         }),
         conflicts: vec![
             v1::Conflict {
@@ -178,7 +178,7 @@ fn example() -> v1::GetStatusResponse {
                 first_ms_ago: 200_000,
                 last_ms_ago: 4_000,
                 claims: 17,
-                heard_by: "atm1".into(),
+                reported_by: "atm1".into(),
             },
             v1::Conflict {
                 vip: "10.0.0.101".into(),
@@ -188,7 +188,7 @@ fn example() -> v1::GetStatusResponse {
                 first_ms_ago: 1_000,
                 last_ms_ago: 1_000,
                 claims: 1,
-                heard_by: "atm2".into(),
+                reported_by: "atm2".into(),
             },
         ],
         blocked: vec![v1::BlockedClients {
@@ -219,7 +219,7 @@ Epoch:            7
 Lease left:       143 ms
 Configuration:    version 3
 Connections:      12 of 100000, and 3 idle
-Replication debt: 2
+Unreplicated:     2
 Answered by:      atm2
 
 ATM   ROLE      APPLIED   LAG  REACHABLE  ADDRESS
@@ -227,7 +227,7 @@ atm1  active       1200     0  yes        10.0.0.1
 atm2  disabled     1199     1  yes        10.0.0.2
 atm3  witness         0  1200  no         10.0.0.3
 atm4  claiming     1200     0  suspected  10.0.0.4
-atm5  unknown      1200     0  unfit      10.0.0.5
+atm5  unknown      1200     0  fault      10.0.0.5
 
 ATM   INTERFACE  ADDRESSES             ANNOUNCES
 atm1  eth0       10.0.0.1              10.0.0.100
@@ -302,22 +302,22 @@ fn the_json() {
             "connections": 12,
             "idle_connections": 3,
             "connections_max": 100_000,
-            "replication_debt": 2,
+            "unreplicated_connections": 2,
             "atms": [
                 {"name": "atm1", "node": 1, "address": "10.0.0.1", "role": "active",
-                 "applied_index": 1200, "lag": 0, "reachable": true, "suspected": false, "unfit": null, "disabled": null,
+                 "applied_index": 1200, "lag": 0, "reachable": true, "suspected": false, "fault": null, "disabled_by": null,
                  "software": "0.1.0", "format_level": 1, "interfaces": several},
                 {"name": "atm2", "node": 2, "address": "10.0.0.2", "role": "backup",
-                 "applied_index": 1199, "lag": 1, "reachable": true, "suspected": false, "unfit": null, "disabled": "atm1 (kernel)",
+                 "applied_index": 1199, "lag": 1, "reachable": true, "suspected": false, "fault": null, "disabled_by": "atm1 (kernel)",
                  "software": "0.1.0", "format_level": 1, "interfaces": one},
                 {"name": "atm3", "node": 3, "address": "10.0.0.3", "role": "witness",
-                 "applied_index": 0, "lag": 1200, "reachable": false, "suspected": false, "unfit": null, "disabled": null,
+                 "applied_index": 0, "lag": 1200, "reachable": false, "suspected": false, "fault": null, "disabled_by": null,
                  "software": "0.1.0", "format_level": 1, "interfaces": one},
                 {"name": "atm4", "node": 4, "address": "10.0.0.4", "role": "claiming",
-                 "applied_index": 1200, "lag": 0, "reachable": true, "suspected": true, "unfit": null, "disabled": null,
+                 "applied_index": 1200, "lag": 0, "reachable": true, "suspected": true, "fault": null, "disabled_by": null,
                  "software": "0.1.0", "format_level": 1, "interfaces": one},
                 {"name": "atm5", "node": 5, "address": "10.0.0.5", "role": "unknown",
-                 "applied_index": 1200, "lag": 0, "reachable": true, "suspected": false, "unfit": "no carrier", "disabled": null,
+                 "applied_index": 1200, "lag": 0, "reachable": true, "suspected": false, "fault": "no carrier", "disabled_by": null,
                  "software": "0.1.0", "format_level": 1, "interfaces": one},
             ],
             "virtual_hosts": [
@@ -331,37 +331,37 @@ fn the_json() {
             ],
             "servers": [
                 {"name": "serv1", "address": "10.0.0.11", "method": "tunnel", "services": [
-                    {"name": "smtp", "healthy": true, "weight": 10, "connections": 12, "idle_connections": 3, "down": null, "order": null,
+                    {"name": "smtp", "healthy": true, "weight": 10, "connections": 12, "idle_connections": 3, "down": null, "admin_state": null,
                      "mode": "draining", "weight_configured": 2, "fallback": false, "unchecked": false},
-                    {"name": "imap", "healthy": false, "weight": 1, "connections": 0, "idle_connections": 0, "order": null,
+                    {"name": "imap", "healthy": false, "weight": 1, "connections": 0, "idle_connections": 0, "admin_state": null,
                      "down": {"since_unix_ms": 1_700_000_000_123_u64, "reason": "connection refused (2 of 3 ATMs)",
                               "changed_unix_ms": 1_700_000_060_000_u64},
                      "mode": "draining", "weight_configured": 1, "fallback": false, "unchecked": false},
                  ], "down": null,
-                 "order": {"mode": "draining", "weight": 10, "by": "atm2", "at_unix_ms": 1_700_000_000_000_u64},
+                 "admin_state": {"mode": "draining", "weight": 10, "by": "atm2", "at_unix_ms": 1_700_000_000_000_u64},
                  "report": {
                     "age_ms": 2_100, "stale": false, "config_version": 3, "error": null,
                     "load_1m": 0.4249, "connections": 11, "counters": {"delivered": 99},
                 }},
                 {"name": "idle", "address": "10.0.0.12", "method": "direct", "services": [], "down": null,
-                 "order": null, "report": null},
+                 "admin_state": null, "report": null},
             ],
             "notices": ["atm3 has \u{1b}[2Janother file"],
-            "ownership": {
-                "epoch": 7, "leader_at_ns": 1, "begun_at_ns": 2, "table_at_ns": 3,
+            "last_failover": {
+                "epoch": 7, "elected_at_ns": 1, "committed_at_ns": 2, "table_at_ns": 3,
                 "wait_until_ns": 4, "claimed_at_ns": 5, "first_arp_at_ns": 6,
-                "first_forward_at_ns": 0, "now_ns": 8, "now_unix_ns": 9, "last_heard_at_ns": 10,
+                "first_forward_at_ns": 0, "now_ns": 8, "now_unix_ns": 9, "last_contact_at_ns": 10,
             },
             "conflicts": [
                 {"vip": "10.0.0.100", "mac": "02:00:00:00:09:09", "claimant": "foreign", "atm": null,
-                 "first_ms_ago": 200_000, "last_ms_ago": 4_000, "claims": 17, "heard_by": "atm1"},
+                 "first_ms_ago": 200_000, "last_ms_ago": 4_000, "claims": 17, "reported_by": "atm1"},
                 {"vip": "10.0.0.101", "mac": "02:00:00:00:00:02", "claimant": "atm", "atm": "10.0.0.2",
-                 "first_ms_ago": 1_000, "last_ms_ago": 1_000, "claims": 1, "heard_by": "atm2"},
+                 "first_ms_ago": 1_000, "last_ms_ago": 1_000, "claims": 1, "reported_by": "atm2"},
             ],
-            "members_change": "atm6 learns",
+            "membership_change": "atm6 learns",
             "revision": 7,
             "limits": [],
-            "unconfirmed": null,
+            "pending_confirmation": null,
             "blocked": [
                 {"clients": "203.0.113.0/24", "until_unix_ms": 1_700_000_000_000_u64, "by": "atm2",
                  "at_unix_ms": 1_699_999_999_000_u64},
@@ -411,7 +411,7 @@ fn the_json_of_a_cluster_without_an_active_atm_has_nulls() {
         .done()
         .json();
     assert_eq!(
-        (&json["active"], &json["ownership"]),
+        (&json["active"], &json["last_failover"]),
         (&json!(null), &json!(null))
     );
     assert_eq!((&json["atms"], &json["notices"]), (&json!([]), &json!([])));
@@ -500,14 +500,14 @@ fn well() -> v1::GetStatusResponse {
     status.atms.iter_mut().for_each(|atm| atm.lag = 0);
     status.servers[0].services.truncate(1);
     status.conflicts.clear();
-    status.members_change.clear();
+    status.membership_change.clear();
     status
 }
 
 #[test]
 fn a_monitor_gets_one_line_and_its_exit_code() {
     let mut unfit = well();
-    unfit.atms[1].unfit = "no carrier".into();
+    unfit.atms[1].fault = "no carrier".into();
     let mut dead = well();
     dead.servers[0].services[0].healthy = false;
     dead.virtual_hosts[0].services[0].servers_up = 0;

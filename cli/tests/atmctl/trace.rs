@@ -27,7 +27,7 @@ fn segment() -> v1::TracedFrame {
         verdict: "transmit".into(),
         service: "web".into(),
         server: "serv1".into(),
-        why: "sent to the server of its connection".into(),
+        reason: "sent to the server of its connection".into(),
     }
 }
 
@@ -40,7 +40,7 @@ fn question() -> v1::TracedFrame {
         destination: "10.0.0.100".into(),
         protocol: "arp".into(),
         verdict: "replied".into(),
-        why: "a request to the VIP itself was answered".into(),
+        reason: "a request to the VIP itself was answered".into(),
         ..v1::TracedFrame::default()
     }
 }
@@ -48,7 +48,7 @@ fn question() -> v1::TracedFrame {
 fn example() -> Script {
     Script {
         traced: vec![
-            Event::Begun("atm1".into()),
+            Event::Started("atm1".into()),
             Event::Frame(Box::new(segment())),
             Event::Missed(12),
             Event::Frame(Box::new(question())),
@@ -104,14 +104,14 @@ fn one_object_for_each_decision() {
                 "at_unix_ns": AT, "summary": "192.0.2.7:40000 > 10.0.0.100:80 tcp [SYN] len 0", "length": 74,
                 "source": "192.0.2.7", "source_port": 40000, "destination": "10.0.0.100", "destination_port": 80,
                 "protocol": "tcp", "flags": "SYN", "verdict": "transmit", "service": "web", "server": "serv1",
-                "why": "sent to the server of its connection",
+                "reason": "sent to the server of its connection",
             }),
             json!({"missed": 12}),
             json!({
                 "at_unix_ns": AT + 1_000_000, "summary": "arp who-has 10.0.0.100 tell 10.0.0.1", "length": 42,
                 "source": "10.0.0.1", "source_port": null, "destination": "10.0.0.100", "destination_port": null,
                 "protocol": "arp", "flags": null, "verdict": "replied", "service": null, "server": null,
-                "why": "a request to the VIP itself was answered",
+                "reason": "a request to the VIP itself was answered",
             }),
         ]
     );
@@ -216,7 +216,7 @@ fn an_atm_that_stops_ends_the_trace_with_an_error() {
 #[test]
 fn a_reader_that_goes_away_ends_it() {
     let double = Double::start(Script {
-        traced: [Event::Begun("atm1".into())]
+        traced: [Event::Started("atm1".into())]
             .into_iter()
             .chain(std::iter::repeat_n(
                 Event::Frame(Box::new(segment())),

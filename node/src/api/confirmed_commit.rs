@@ -31,14 +31,14 @@ impl Cluster {
         Ok(v1::ConfirmConfigResponse { changed })
     }
 
-    pub(super) fn unconfirmed(&self, state: &State) -> Option<v1::Unconfirmed> {
+    pub(super) fn unconfirmed(&self, state: &State) -> Option<v1::PendingConfirmation> {
         let (confirmed_commit, (number, version)) = (
             state.confirmed_commit()?,
             state.versions().last_key_value()?,
         );
         // A clock that is behind gives no version more than its whole time.
         let now = unix_ms(&*self.clock).max(version.at_ms);
-        Some(v1::Unconfirmed {
+        Some(v1::PendingConfirmation {
             version: number.0,
             reverts_to: confirmed_commit.reverts_to.0,
             left_ms: confirmed_commit.until_ms.saturating_sub(now),

@@ -55,7 +55,7 @@ pub(super) fn conflict(told: peer::Conflict) -> v1::Conflict {
         first_ms_ago: told.first_ms_ago,
         last_ms_ago: told.last_ms_ago,
         claims: told.claims,
-        heard_by: told.heard_by,
+        reported_by: told.reported_by,
     }
 }
 
@@ -289,7 +289,7 @@ pub(super) fn servers(state: &State, loads: &Loads, health: &Shown) -> Vec<v1::S
                     connections,
                     idle_connections,
                     down: finding(state, health, *id, &service.name),
-                    order: order(state, &entry.name, &service.name),
+                    admin_state: order(state, &entry.name, &service.name),
                     mode: mode_word(mode).into(),
                     weight_configured: configured.into(),
                     fallback,
@@ -303,14 +303,19 @@ pub(super) fn servers(state: &State, loads: &Loads, health: &Shown) -> Vec<v1::S
             method: method(entry.method).into(),
             services,
             down: finding(state, health, *id, HOST),
-            order: order(state, &entry.name, HOST),
+            admin_state: order(state, &entry.name, HOST),
             report: None,
         }
     };
     state.servers().iter().map(server_status).collect()
 }
 
-fn finding(state: &State, health: &Shown, server: ServerId, service: &str) -> Option<v1::Finding> {
+fn finding(
+    state: &State,
+    health: &Shown,
+    server: ServerId,
+    service: &str,
+) -> Option<v1::CheckFailure> {
     let (subject, found) = state.finding(server, service)?;
     let (reason, changed_ms) = match health.reasons.get(subject).cloned() {
         Some((latest, _)) if without_number(&latest) == without_number(&found.reason) => {
@@ -319,7 +324,7 @@ fn finding(state: &State, health: &Shown, server: ServerId, service: &str) -> Op
         Some(other) => other,
         None => (found.reason, 0),
     };
-    Some(v1::Finding {
+    Some(v1::CheckFailure {
         since_unix_ms: found.since_ms,
         reason,
         changed_unix_ms: changed_ms,

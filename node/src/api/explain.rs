@@ -85,7 +85,7 @@ impl Cluster {
                 None => vec![fact(
                     service,
                     "weight",
-                    Effect::Hinders,
+                    Effect::Blocks,
                     "no AddServer line of a ServerPool that a VirtualHost uses offers it",
                 )],
             };
@@ -111,7 +111,7 @@ impl Cluster {
 fn fact(service: &str, what: &str, effect: Effect, text: impl Into<String>) -> v1::ServerFact {
     v1::ServerFact {
         service: service.to_owned(),
-        what: what.to_owned(),
+        topic: what.to_owned(),
         effect: effect.into(),
         text: text.into(),
     }
@@ -137,15 +137,15 @@ fn is_checked(state: &State, name: &str) -> bool {
 fn about_order(service: &str, order: Option<&v1::AdminState>) -> Option<v1::ServerFact> {
     let order = order?;
     let (effect, what) = match order.mode.as_str() {
-        "disabled" | "draining-all" => (Effect::Hinders, "no new connections"),
+        "disabled" | "draining-all" => (Effect::Blocks, "no new connections"),
         "draining" => (
-            Effect::Hinders,
+            Effect::Blocks,
             "no new connections but those of its sticky clients",
         ),
         _ => return None,
     };
     let text = format!("{what}, ordered by {}", order.by);
-    Some(fact(service, "order", effect, text))
+    Some(fact(service, "admin-state", effect, text))
 }
 
 fn about_server(
@@ -159,7 +159,7 @@ fn about_server(
     let (effect, text) = match way {
         Way::Here => (Effect::None, "it is this ATM's own host".to_owned()),
         Way::Nowhere => (
-            Effect::Hinders,
+            Effect::Blocks,
             format!("the kernel of this ATM has no route to {address}"),
         ),
         Way::By(next_hop) if next_hop == address => {
@@ -179,15 +179,15 @@ fn about_server(
             None => fact(
                 "",
                 "neighbour",
-                Effect::Hinders,
+                Effect::Blocks,
                 format!("nobody in the ATM's network says that it has {next_hop}"),
             ),
         });
     }
-    let is_gone = |down: &v1::Finding| down.reason.starts_with(AGENT_GONE_REASON);
+    let is_gone = |down: &v1::CheckFailure| down.reason.starts_with(AGENT_GONE_REASON);
     let (effect, text) = match &server.report {
         _ if server.down.as_ref().is_some_and(is_gone) => {
-            (Effect::Hinders, AGENT_GONE_REASON.to_owned())
+            (Effect::Blocks, AGENT_GONE_REASON.to_owned())
         }
         None => (
             Effect::None,
@@ -197,7 +197,7 @@ fn about_server(
             Effect::Limits,
             format!("silent for {} s", report.age_ms / 1000),
         ),
-        Some(report) if !report.error.is_empty() => (Effect::Hinders, report.error.clone()),
+        Some(report) if !report.error.is_empty() => (Effect::Blocks, report.error.clone()),
         Some(report) if report.from_file => {
             (Effect::Limits, "it does what its own file says".to_owned())
         }
@@ -208,12 +208,12 @@ fn about_server(
     };
     facts.push(fact("", "atmd", effect, text));
     let (effect, text) = match &server.down {
-        Some(down) if !is_gone(down) => (Effect::Hinders, down.reason.clone()),
+        Some(down) if !is_gone(down) => (Effect::Blocks, down.reason.clone()),
         _ if is_pinged => (Effect::None, "not found to be down".to_owned()),
         _ => (Effect::None, "not asked for (`noping`)".to_owned()),
     };
     facts.push(fact("", "ping", effect, text));
-    facts.extend(about_order("", server.order.as_ref()));
+    facts.extend(about_order("", server.admin_state.as_ref()));
     facts
 }
 
@@ -223,7 +223,7 @@ fn about_offer(
     packets: &Dataplane,
 ) -> Vec<v1::ServerFact> {
     let name = &offer.name;
-    let order = about_order(name, offer.order.as_ref());
+    let order = about_order(name, offer.admin_state.as_ref());
     let mut facts: Vec<_> = order.into_iter().collect();
     let (effect, text) = match (offer.weight, offer.fallback) {
         (_, true) => (
@@ -231,7 +231,7 @@ fn about_offer(
             "`fallback=`: only while no other server is up".to_owned(),
         ),
         (0, _) => (
-            Effect::Hinders,
+            Effect::Blocks,
             "0: only clients that belong to it".to_owned(),
         ),
         (weight, _) => (Effect::None, weight.to_string()),
@@ -239,7 +239,7 @@ fn about_offer(
     facts.push(fact(name, "weight", effect, text));
     let (effect, text) = match &offer.down {
         Some(down) if offer.healthy => (Effect::Limits, down.reason.clone()),
-        Some(down) => (Effect::Hinders, down.reason.clone()),
+        Some(down) => (Effect::Blocks, down.reason.clone()),
         None if offer.unchecked => (
             Effect::Limits,
             "no ATM has a word about it: see the notices in `atmctl status`".to_owned(),
@@ -313,11 +313,11 @@ fn conclusion<'f>(
     let all = |effect| {
         let meant = facts.iter().filter(|fact| fact.effect() == effect);
         let why: Vec<_> = meant
-            .map(|fact| format!("{}: {}", fact.what, fact.text))
+            .map(|fact| format!("{}: {}", fact.topic, fact.text))
             .collect();
         (!why.is_empty()).then(|| why.join("; "))
     };
-    match (is_chosen, all(Effect::Hinders), all(Effect::Limits)) {
+    match (is_chosen, all(Effect::Blocks), all(Effect::Limits)) {
         (true, None, None) => format!("{server} gets new connections of {service}"),
         (true, None, Some(limit)) => {
             format!("{server} gets new connections of {service}, but see {limit}")
@@ -358,7 +358,7 @@ mod tests {
         let (there, mac) = (Way::By([10, 1, 0, 11].into()), Some(MacAddr([2; 6])));
         let well = v1::ServerStatus::default();
         let finding = |reason: &str| {
-            Some(v1::Finding {
+            Some(v1::CheckFailure {
                 reason: reason.to_owned(),
                 ..Default::default()
             })
@@ -389,11 +389,11 @@ mod tests {
                     whole(&well, there, mac),
                     offered(|offer| {
                         (offer.healthy, offer.down) = (false, finding("refused"));
-                        offer.order = disabled;
+                        offer.admin_state = disabled;
                     }),
                 ],
                 false,
-                "serv1 gets no new connections of web: order: no new connections, ordered by atm2: new disk; check: refused",
+                "serv1 gets no new connections of web: admin-state: no new connections, ordered by atm2: new disk; check: refused",
             ),
             (
                 [

@@ -23,7 +23,7 @@ impl Cluster {
             return Err(errors::invalid_field("serial", why));
         };
         let key = RevokedKey {
-            holder: self.comment("whose", &request.whose)?.to_owned(),
+            holder: self.comment("subject", &request.subject)?.to_owned(),
             until_ms: match request.until_unix_ms {
                 0 => u64::MAX,
                 until_ms => until_ms,

@@ -57,7 +57,7 @@ impl Cluster {
             && members.iter().all(|(id, atm)| {
                 voters.contains(id) && wanted.iter().any(|peer_addr| peer_addr.name == atm.name)
             });
-        let members_change = if are_as_wanted {
+        let membership_change = if are_as_wanted {
             String::new()
         } else {
             let told = self.local_node.readiness.notices_about("members");
@@ -133,23 +133,23 @@ impl Cluster {
                 node,
                 address,
                 suspected: suspected.contains(&NodeId(node)),
-                disabled: match &bar {
+                disabled_by: match &bar {
                     Some(Ineligibility::Disabled(by)) => by.clone(),
                     Some(Ineligibility::Witness) | None => String::new(),
                 },
-                unfit: match hello {
+                fault: match hello {
                     // It is not meant to.
                     _ if bar.is_some() => String::new(),
                     _ if mine => self.local_node.readiness.unfit().unwrap_or_default(),
-                    Some(hello) => hello.unfit.clone(),
+                    Some(hello) => hello.fault.clone(),
                     None => String::new(),
                 },
             }
         });
         let atms: Vec<_> = atms.chain(waiting).collect();
-        let unfit = atms.iter().filter(|atm| !atm.unfit.is_empty());
+        let unfit = atms.iter().filter(|atm| !atm.fault.is_empty());
         notices
-            .extend(unfit.map(|atm| format!("{} cannot serve clients: {}", atm.name, atm.unfit)));
+            .extend(unfit.map(|atm| format!("{} cannot serve clients: {}", atm.name, atm.fault)));
         let silent = peers.iter().filter(|(_, _, hello)| hello.is_none());
         match super::relay::no_majority(self, silent.map(|(name, _, _)| name.as_str())) {
             Some(why) => notices.push(why),
@@ -174,12 +174,12 @@ impl Cluster {
         let mut servers = convert::servers(&state, &loads, &self.health.shown());
         notices.extend(self.servers.tell(&mut servers));
         let unconfirmed = self.unconfirmed(&state);
-        notices.extend(unconfirmed.map(|v1::Unconfirmed { version, reverts_to, left_ms }| {
+        notices.extend(unconfirmed.map(|v1::PendingConfirmation { version, reverts_to, left_ms }| {
             let left = left_ms.div_ceil(1000);
             format!("version {version} reverts to {reverts_to} in {left} s, unless you run `atmctl config confirm`")
         }));
         v1::GetStatusResponse {
-            unconfirmed,
+            pending_confirmation: unconfirmed,
             revision: state.events().last(),
             limits: self.limits.borrow().clone(),
             answered_by: self.local_node.name.clone(),
@@ -194,28 +194,28 @@ impl Cluster {
             connections,
             idle_connections,
             connections_max: state.connections_max() as u64,
-            replication_debt: if speaks {
+            unreplicated_connections: if speaks {
                 known.saturating_sub(committed)
             } else {
                 0
             },
             notices,
-            ownership: speaks.then(|| self.timeline()),
+            last_failover: speaks.then(|| self.timeline()),
             conflicts: conflicts.into_iter().map(convert::conflict).collect(),
             format_level: state.level().0.into(),
             blocked: clients::blocked(&state),
-            members_change,
+            membership_change,
         }
     }
 
-    fn timeline(&self) -> v1::Ownership {
+    fn timeline(&self) -> v1::FailoverTimeline {
         let timeline = *self.timeline.lock().unwrap_or_else(PoisonError::into_inner);
         let stats = self.packets.engine().stats();
         let nanos = |at: Option<model::Instant>| at.map_or(0, model::Instant::as_nanos);
-        v1::Ownership {
+        v1::FailoverTimeline {
             epoch: timeline.epoch.0,
-            leader_at_ns: timeline.leader.as_nanos(),
-            begun_at_ns: timeline.begun.as_nanos(),
+            elected_at_ns: timeline.leader.as_nanos(),
+            committed_at_ns: timeline.begun.as_nanos(),
             table_at_ns: timeline.table.as_nanos(),
             wait_until_ns: timeline.wait_until.as_nanos(),
             claimed_at_ns: timeline.claimed.as_nanos(),
@@ -223,7 +223,7 @@ impl Cluster {
             first_forward_at_ns: nanos(stats.first_transmit_of_epoch_at()),
             now_ns: self.clock.now().as_nanos(),
             now_unix_ns: u64::try_from(self.clock.since_1970().as_nanos()).unwrap_or(u64::MAX),
-            last_heard_at_ns: timeline.last_heard.as_nanos(),
+            last_contact_at_ns: timeline.last_heard.as_nanos(),
         }
     }
 }

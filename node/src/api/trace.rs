@@ -32,7 +32,7 @@ impl Cluster {
             TraceError::TooMany => Status::resource_exhausted(error.to_string()),
             TraceError::Gone => errors::try_again(error.to_string()),
         })?;
-        let begun = Event::Begun(self.local_node.name.clone());
+        let begun = Event::Started(self.local_node.name.clone());
         let reader = Reader {
             trace,
             version: state.config_number(),
@@ -138,7 +138,7 @@ fn frame(names: &Names, decision: &Decision, clock: &dyn Clock) -> v1::TracedFra
         verdict: decision.verdict.name().into(),
         service: names.service(decision.about),
         server: names.server(decision.about),
-        why: decision.verdict.why().into(),
+        reason: decision.verdict.why().into(),
     }
 }
 

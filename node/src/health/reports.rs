@@ -40,7 +40,7 @@ pub(super) fn to_wire(
             reason: report.reason,
         }
     });
-    let scripts = scripts.into_iter().map(|word| v1::ScriptWord {
+    let scripts = scripts.into_iter().map(|word| v1::ScriptStatus {
         run: word.run,
         ended: word.ended,
     });

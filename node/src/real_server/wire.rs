@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use model::ids::ConfigNumber;
 use model::server::{Method, Names, NodePlan, ServerPart, VIPS_MAX};
 use proto::server::v1;
-use v1::part::Method as Wire;
+use v1::server_config::Method as Wire;
 
 /// Host names of a report that are looked at: a host has its whole one and the short one.
 const HOST_NAMES_MAX: usize = 4;
@@ -31,7 +31,7 @@ pub(crate) enum Malformed {
         text: String,
     },
     /// A method of another version of atmd.
-    #[error("part.method: {0} is none that this version knows")]
+    #[error("server.method: {0} is none that this version knows")]
     Method(i32),
     /// More than there can be.
     #[error("{field}: {count} are too many; the most is {max}")]
@@ -46,19 +46,19 @@ pub(crate) enum Malformed {
 }
 
 /// By what a host may be called, for a report.
-pub(crate) fn names_to(names: &Names) -> v1::Names {
-    v1::Names {
-        given: names.given.clone().unwrap_or_default(),
+pub(crate) fn names_to(names: &Names) -> v1::ServerNames {
+    v1::ServerNames {
+        configured: names.given.clone().unwrap_or_default(),
         host_names: names.host_names.clone(),
         addresses: names.addresses.iter().map(IpAddr::to_string).collect(),
     }
 }
 
 /// The same from a report.
-pub(crate) fn names_from(names: v1::Names) -> Result<Names, Malformed> {
+pub(crate) fn names_from(names: v1::ServerNames) -> Result<Names, Malformed> {
     at_most("names.host_names", names.host_names.len(), HOST_NAMES_MAX)?;
     Ok(Names {
-        given: Some(names.given).filter(|given| !given.is_empty()),
+        given: Some(names.configured).filter(|given| !given.is_empty()),
         host_names: names.host_names,
         addresses: addresses("names.addresses", &names.addresses, ADDRESSES_MAX)?,
     })
@@ -73,25 +73,25 @@ pub(crate) fn plan_to(plan: &NodePlan, sends_from: &[IpAddr]) -> v1::FollowRespo
     v1::FollowResponse {
         group: plan.group.clone().into(),
         config_version: plan.version.0,
-        part: plan.part.as_ref().map(part_to),
+        server: plan.part.as_ref().map(part_to),
         atms: plan.atms.iter().map(atm).collect(),
-        sends_from: sends_from.iter().map(IpAddr::to_string).collect(),
+        source_addresses: sends_from.iter().map(IpAddr::to_string).collect(),
     }
 }
 
 /// The addresses from which the ATM that sent a plan sends its packets.
 pub(crate) fn sends_from(plan: &v1::FollowResponse) -> Result<Vec<IpAddr>, Malformed> {
-    addresses("sends_from", &plan.sends_from, SENDS_FROM_MAX)
+    addresses("source_addresses", &plan.source_addresses, SENDS_FROM_MAX)
 }
 
-fn part_to(part: &ServerPart) -> v1::Part {
+fn part_to(part: &ServerPart) -> v1::ServerConfig {
     let method = match part.method {
         Method::Tunnel => Wire::Tunnel,
         Method::Direct => Wire::Direct,
         Method::Nat => Wire::Nat,
     };
     let gateway = part.nat_gateway.map(|gateway| gateway.to_string());
-    v1::Part {
+    v1::ServerConfig {
         name: part.name.clone(),
         address: part.address.to_string(),
         method: method.into(),
@@ -110,12 +110,12 @@ pub(crate) fn plan_from(plan: v1::FollowResponse) -> Result<NodePlan, Malformed>
     Ok(NodePlan {
         group: plan.group.to_vec(),
         version: ConfigNumber(plan.config_version),
-        part: plan.part.map(part_from).transpose()?,
+        part: plan.server.map(part_from).transpose()?,
         atms: atms.collect::<Result<_, Malformed>>()?,
     })
 }
 
-fn part_from(part: v1::Part) -> Result<ServerPart, Malformed> {
+fn part_from(part: v1::ServerConfig) -> Result<ServerPart, Malformed> {
     let method = match Wire::try_from(part.method) {
         Ok(Wire::Tunnel) => Method::Tunnel,
         Ok(Wire::Direct) => Method::Direct,
@@ -123,11 +123,11 @@ fn part_from(part: v1::Part) -> Result<ServerPart, Malformed> {
         Ok(Wire::Unspecified) | Err(_) => return Err(Malformed::Method(part.method)),
     };
     let gateway = Some(part.nat_gateway).filter(|gateway| !gateway.is_empty());
-    let gateway = gateway.map(|text| address("part.nat_gateway", &text));
+    let gateway = gateway.map(|text| address("server.nat_gateway", &text));
     Ok(ServerPart {
         name: part.name,
-        address: address("part.address", &part.address)?,
-        vips: addresses("part.vips", &part.vips, VIPS_MAX)?,
+        address: address("server.address", &part.address)?,
+        vips: addresses("server.vips", &part.vips, VIPS_MAX)?,
         method,
         nat_gateway: gateway.transpose()?,
     })
@@ -199,12 +199,12 @@ mod tests {
     #[test]
     fn what_makes_no_sense_is_named() {
         let mut wrong = plan_to(&plan(), &[]);
-        wrong.part.as_mut().unwrap().method = 9;
+        wrong.server.as_mut().unwrap().method = 9;
         assert_eq!(plan_from(wrong), Err(Malformed::Method(9)));
         let mut wrong = plan_to(&plan(), &[]);
-        wrong.part.as_mut().unwrap().vips[0] = "10.1.0".to_owned();
+        wrong.server.as_mut().unwrap().vips[0] = "10.1.0".to_owned();
         let error = plan_from(wrong).unwrap_err().to_string();
-        assert_eq!(error, "part.vips: \"10.1.0\" is not an IP address");
+        assert_eq!(error, "server.vips: \"10.1.0\" is not an IP address");
         let mut wrong = plan_to(&plan(), &[]);
         wrong.atms = vec![wrong.atms[0].clone(); 8];
         assert!(matches!(

@@ -115,7 +115,7 @@ fn who(claimant: Claimant) -> String {
     }
 }
 
-fn convert(conflict: &Conflict, now: Instant, heard_by: &str) -> v1::Conflict {
+fn convert(conflict: &Conflict, now: Instant, reported_by: &str) -> v1::Conflict {
     use v1::conflict::Claimant as Told;
     let ago =
         |then: Instant| u64::try_from(now.saturating_since(then).as_millis()).unwrap_or(u64::MAX);
@@ -132,7 +132,7 @@ fn convert(conflict: &Conflict, now: Instant, heard_by: &str) -> v1::Conflict {
         first_ms_ago: ago(conflict.first),
         last_ms_ago: ago(conflict.last),
         claims: conflict.claims,
-        heard_by: heard_by.to_owned(),
+        reported_by: reported_by.to_owned(),
     }
 }
 
@@ -177,7 +177,7 @@ mod tests {
         let told = convert(&conflict(1, 10, 40), now, "atm2");
         assert_eq!((told.first_ms_ago, told.last_ms_ago), (40_000, 10_000));
         assert_eq!(
-            (told.mac.as_str(), told.heard_by.as_str()),
+            (told.mac.as_str(), told.reported_by.as_str()),
             ("02:00:00:00:00:01", "atm2")
         );
     }

@@ -59,10 +59,10 @@ fn a_failover_after_kill_takes_at_most_600_ms_at_the_median() {
             .iter()
             .find(|e| e.source == mac && e.kind == Kind::GratuitousArp)
             .unwrap();
-        let ownership = injected.status.ownership.unwrap();
+        let ownership = injected.status.last_failover.unwrap();
         let told = [
-            ownership.leader_at_ns,
-            ownership.begun_at_ns,
+            ownership.elected_at_ns,
+            ownership.committed_at_ns,
             ownership.table_at_ns,
             ownership.claimed_at_ns,
         ];

@@ -28,8 +28,8 @@ fn a_refused_connection_is_an_election_at_once_and_a_stopped_process_is_none() {
     let elected_after = |trouble| {
         let struck = realtime_ns();
         let injected = cluster.strike(trouble).unwrap();
-        let ownership = injected.status.ownership.unwrap();
-        let elected = ownership.unix_ns(ownership.leader_at_ns);
+        let ownership = injected.status.last_failover.unwrap();
+        let elected = ownership.unix_ns(ownership.elected_at_ns);
         cluster.heal(&injected).unwrap();
         Duration::from_nanos(elected.saturating_sub(struck))
     };

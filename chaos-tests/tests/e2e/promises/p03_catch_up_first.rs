@@ -29,9 +29,9 @@ fn the_gate_holds_under(trouble: Trouble) {
     let unknown_before: BTreeMap<_, _> = atms.iter().map(|h| (h.clone(), unknown(h))).collect();
 
     let injected = cluster.strike(trouble).unwrap();
-    let ownership = injected.status.ownership.unwrap();
+    let ownership = injected.status.last_failover.unwrap();
     let told = [
-        ownership.begun_at_ns,
+        ownership.committed_at_ns,
         ownership.table_at_ns,
         ownership.wait_until_ns,
         ownership.claimed_at_ns,
@@ -46,7 +46,7 @@ fn the_gate_holds_under(trouble: Trouble) {
     // The order of the gate, as the new active ATM tells it.
     assert_eq!(ownership.epoch, injected.status.epoch);
     assert!(
-        ownership.leader_at_ns > 0 && ownership.leader_at_ns <= ownership.begun_at_ns,
+        ownership.elected_at_ns > 0 && ownership.elected_at_ns <= ownership.committed_at_ns,
         "{ownership:?}"
     );
     assert!(

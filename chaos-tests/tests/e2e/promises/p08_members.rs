@@ -55,7 +55,7 @@ fn become_these(cluster: &Cluster, atms: &[&str]) -> Status {
             |status| {
                 let members = status.atms.iter().filter(|atm| atm.role != Role::Joining);
                 let members: BTreeSet<String> = members.map(|atm| atm.name.clone()).collect();
-                status.active.is_some() && members == wanted && status.members_change.is_none()
+                status.active.is_some() && members == wanted && status.membership_change.is_none()
             },
         )
         .unwrap()
@@ -211,7 +211,7 @@ fn the_last_atm_of_three_makes_a_new_group_that_the_others_join() {
     }
     cluster
         .wait_for("all are back", &[&last], SETTLE_MAX, |status| {
-            let is_whole = status.all_caught_up() && status.members_change.is_none();
+            let is_whole = status.all_caught_up() && status.membership_change.is_none();
             is_whole && status.atms.len() == 3 && status.epoch > before.epoch
         })
         .unwrap();

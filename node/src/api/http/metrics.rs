@@ -58,9 +58,9 @@ impl Web {
             scrape.cluster(&status);
             scrape.servers(cluster, &status);
             status
-                .ownership
+                .last_failover
                 .iter()
-                .for_each(|ownership| scrape.failover(ownership));
+                .for_each(|timeline| scrape.failover(timeline));
         }
         // A thousand servers take longer than a heartbeat can wait.
         let text = crate::host::blocking(&*self.host, || scrape.encode()).await;
@@ -71,7 +71,7 @@ impl Web {
 
 impl Scrape {
     fn process(&mut self, cluster: &Cluster) {
-        self.add("atm_fit", &[], cluster.fault().is_none());
+        self.add("atm_self_check_ok", &[], cluster.fault().is_none());
         self.add_time("atm_lease_remaining_seconds", &[], cluster.lease.left());
         self.add_time(
             "atm_leader_silence_max_seconds",
@@ -107,10 +107,13 @@ impl Scrape {
             ("atm_config_version", status.config_version),
             (
                 "atm_config_unconfirmed",
-                status.unconfirmed.is_some().into(),
+                status.pending_confirmation.is_some().into(),
             ),
             ("atm_raft_applied_index", status.applied_index),
-            ("atm_replication_debt_connections", status.replication_debt),
+            (
+                "atm_unreplicated_connections",
+                status.unreplicated_connections,
+            ),
             ("atm_vip_conflicts", status.conflicts.len() as u64),
             ("atm_notices", status.notices.len() as u64),
         ] {
@@ -173,14 +176,14 @@ impl Scrape {
         }
     }
 
-    fn failover(&mut self, ownership: &v1::Ownership) {
-        let mut begin = ownership.last_heard_at_ns;
+    fn failover(&mut self, timeline: &v1::FailoverTimeline) {
+        let mut begin = timeline.last_contact_at_ns;
         for (phase, end) in [
-            ("election", ownership.leader_at_ns),
-            ("commit", ownership.begun_at_ns),
-            ("table", ownership.table_at_ns),
-            ("lease-wait", ownership.claimed_at_ns),
-            ("announcement", ownership.first_arp_at_ns),
+            ("election", timeline.elected_at_ns),
+            ("commit", timeline.committed_at_ns),
+            ("table", timeline.table_at_ns),
+            ("lease-wait", timeline.claimed_at_ns),
+            ("announcement", timeline.first_arp_at_ns),
         ] {
             if (1..=end).contains(&begin) {
                 self.add_time(

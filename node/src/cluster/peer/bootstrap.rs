@@ -12,7 +12,7 @@ use model::level::{Level, UnknownLevel};
 use model::members::PeerAddr;
 use prost::bytes::Bytes;
 use proto::peer::v1;
-use proto::peer::v1::hello_response::Standing;
+use proto::peer::v1::hello_response::MemberStatus;
 use tonic::Status;
 use tracing::info;
 
@@ -152,13 +152,13 @@ impl LocalNode {
             });
         }
         check_level(other, reply)?;
-        match reply.standing() {
-            Standing::Left => Err(BootstrapError::Left),
-            Standing::OldCopy => Err(BootstrapError::OldCopy {
+        match reply.member_status() {
+            MemberStatus::Removed => Err(BootstrapError::Left),
+            MemberStatus::StaleData => Err(BootstrapError::OldCopy {
                 peer,
                 name: self.name.clone(),
             }),
-            Standing::Unspecified => Ok(()),
+            MemberStatus::Unspecified => Ok(()),
         }
     }
 
@@ -192,22 +192,25 @@ impl LocalNode {
                     if reply.leader != 0 {
                         data.note_group()?;
                     }
-                    if reply.your_node != 0 {
+                    if reply.caller_node != 0 {
                         let level = Level(u8::try_from(reply.format_level).unwrap_or(u8::MAX));
-                        let member = Member::new(reply.your_node, &reply.group, level);
+                        let member = Member::new(reply.caller_node, &reply.group, level);
                         return Ok(Beginning::Member(member));
                     }
                     has_group = true;
-                    missing.push(format!("{} has a group: {}", other.name, reply.keeps_out));
+                    missing.push(format!(
+                        "{} has a group: {}",
+                        other.name, reply.join_refusal
+                    ));
                     continue;
                 }
                 // It does not know this host, and says little.
-                if !reply.keeps_out.is_empty() {
+                if !reply.join_refusal.is_empty() {
                     if reply.leader != 0 {
                         data.note_group()?;
                     }
                     has_group |= reply.node != 0;
-                    missing.push(format!("{} says: {}", other.name, reply.keeps_out));
+                    missing.push(format!("{} says: {}", other.name, reply.join_refusal));
                     continue;
                 }
                 let is_same = reply.digest[..] == self.digest;
@@ -334,7 +337,7 @@ impl LocalNode {
 /// Whether a majority, ourselves included, does not know this member. Who does not answer in time may.
 fn is_unknown(member: &Member, replies: &[(Other, Result<v1::HelloResponse, Status>)]) -> bool {
     let nodes = replies.iter().filter_map(|(_, reply)| reply.as_ref().ok());
-    let nodes = nodes.map(|reply| reply.your_node);
+    let nodes = nodes.map(|reply| reply.caller_node);
     let strangers = 1 + nodes.clone().filter(|node| *node != member.node).count();
     let is_known = nodes.clone().any(|node| node == member.node);
     !is_known && strangers > replies.len().div_ceil(2)

@@ -85,19 +85,19 @@ pub(crate) enum Asks {
     ToReturn(u64),
 }
 
-fn iface_to(iface: &IfaceEntry) -> v1::Iface {
+fn iface_to(iface: &IfaceEntry) -> v1::Interface {
     let addresses = iface.addresses.iter().map(|address| match address {
         IpAddr::V4(v4) => v4.octets().to_vec(),
         IpAddr::V6(v6) => v6.octets().to_vec(),
     });
-    v1::Iface {
+    v1::Interface {
         interface: iface.interface.clone(),
         addresses: addresses.map(Bytes::from).collect(),
     }
 }
 
 /// What is no address is left out.
-fn iface_from(iface: v1::Iface) -> IfaceEntry {
+fn iface_from(iface: v1::Interface) -> IfaceEntry {
     let addresses = iface.addresses.iter().filter_map(|bytes| {
         let v4 = <[u8; 4]>::try_from(&bytes[..]).map(IpAddr::from);
         v4.or_else(|_| <[u8; 16]>::try_from(&bytes[..]).map(IpAddr::from))
@@ -177,16 +177,16 @@ impl LocalNode {
             incarnation: self.incarnation.clone(),
             software: SOFTWARE.into(),
             format_level: Level::newest().0.into(),
-            asks_to_take_part: asks == Asks::ToTakePart,
-            returns_with: match asks {
+            join: asks == Asks::ToTakePart,
+            last_log_index: match asks {
                 Asks::ToReturn(index) => Some(index),
                 Asks::Nothing | Asks::ToTakePart => None,
             },
             group: member.map(Member::group).unwrap_or_default(),
             node: member.map_or(0, |member| member.node),
-            starts: self.start.number,
-            start: self.start.mark.clone(),
-            ifaces: self.ifaces.iter().map(iface_to).collect(),
+            start_count: self.start.number,
+            start_id: self.start.mark.clone(),
+            interfaces: self.ifaces.iter().map(iface_to).collect(),
         }
     }
 
@@ -253,7 +253,7 @@ impl LocalNode {
         let fit = answers.filter(|(other, reply)| {
             voters.contains(&reply.node)
                 && stays(&other.name)
-                && reply.unfit.is_empty()
+                && reply.fault.is_empty()
                 && !suspected.contains(&NodeId(reply.node))
         });
         let best = fit.max_by_key(|(_, reply)| reply.applied_index);
@@ -311,19 +311,19 @@ impl TakingPart {
     }
 
     /// How the group stands to one that says it is a member.
-    fn standing(&self, request: &v1::HelloRequest) -> v1::hello_response::Standing {
-        use v1::hello_response::Standing;
+    fn standing(&self, request: &v1::HelloRequest) -> v1::hello_response::MemberStatus {
+        use v1::hello_response::MemberStatus;
         if request.group != self.member.group() || request.node == 0 {
-            return Standing::Unspecified;
+            return MemberStatus::Unspecified;
         }
         if self.machine.has_left(request.node) {
-            return Standing::Left;
+            return MemberStatus::Removed;
         }
         let node = NodeId(request.node);
         let is_older = self
             .machine
-            .read(|state| state.is_old_copy(node, request.starts, &request.start));
-        let is_shorter = request.returns_with.is_some_and(|end| {
+            .read(|state| state.is_old_copy(node, request.start_count, &request.start_id));
+        let is_shorter = request.last_log_index.is_some_and(|end| {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow_watched();
             let replication = metrics.replication.as_ref();
@@ -331,9 +331,9 @@ impl TakingPart {
             had.is_some_and(|had| had.index() > end)
         });
         if is_older || is_shorter {
-            return Standing::OldCopy;
+            return MemberStatus::StaleData;
         }
-        Standing::Unspecified
+        MemberStatus::Unspecified
     }
 
     /// Why an ATM of this name is not let in yet, for its operator.
@@ -374,7 +374,7 @@ impl Introduction for LocalNode {
             let part = self.taking_part.get();
             // Every server knows the group's identity. It tells a stranger how the group stands to
             // it, and changes nothing.
-            let takes_part = request.asks_to_take_part && stranger.is_none();
+            let takes_part = request.join && stranger.is_none();
             let notices = stranger.is_none().then(|| self.readiness.notices());
             if let Some(Stranger(keeps_out)) = stranger
                 && part.is_none_or(|part| part.member.group() != request.group)
@@ -383,7 +383,7 @@ impl Introduction for LocalNode {
                     name: self.name.clone(),
                     node: part.map_or(0, |part| part.member.node),
                     leader: part.map_or(0, TakingPart::living_leader),
-                    keeps_out,
+                    join_refusal: keeps_out,
                     ..Default::default()
                 });
             }
@@ -391,14 +391,14 @@ impl Introduction for LocalNode {
                 name: self.name.clone(),
                 digest: Bytes::copy_from_slice(&self.digest),
                 incarnation: self.incarnation.clone(),
-                unfit: self.readiness.unfit().unwrap_or_default(),
+                fault: self.readiness.unfit().unwrap_or_default(),
                 notices: notices.unwrap_or_default(),
                 ..Default::default()
             };
             let Some(part) = self.taking_part.get() else {
                 // Only members count their starts. A new group must not count on this directory.
                 if self.start.number > 1 {
-                    reply.keeps_out = "it is returning to its group".to_owned();
+                    reply.join_refusal = "it is returning to its group".to_owned();
                 }
                 return Ok(reply);
             };
@@ -406,15 +406,15 @@ impl Introduction for LocalNode {
             reply.group = part.member.group();
             reply.conflicts = (part.conflicts)();
             reply.leader = part.living_leader();
-            reply.standing = part.standing(&request).into();
-            reply.your_node = part.node_of(&request.incarnation);
+            reply.member_status = part.standing(&request).into();
+            reply.caller_node = part.node_of(&request.incarnation);
             let members = part.machine.members();
             reply.members = members.values().map(|atm| atm.address.clone()).collect();
             let is_itself = members
                 .get(&request.node)
                 .is_some_and(|atm| atm.name == request.name);
-            if takes_part && reply.your_node == 0 {
-                reply.keeps_out = part.keeps_out(&request.name);
+            if takes_part && reply.caller_node == 0 {
+                reply.join_refusal = part.keeps_out(&request.name);
                 let asked = (request.incarnation, tokio::time::Instant::now());
                 let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
                 waiting.retain(|_, (_, at)| at.elapsed() < WAITS_FOR);
@@ -428,15 +428,15 @@ impl Introduction for LocalNode {
                     }
                     None => drop(waiting.insert(request.name, asked)),
                 }
-            } else if takes_part && request.node == reply.your_node && is_itself {
-                let node = NodeId(reply.your_node);
+            } else if takes_part && request.node == reply.caller_node && is_itself {
+                let node = NodeId(reply.caller_node);
                 let member = MemberEntry {
-                    starts: request.starts,
-                    start: request.start,
+                    starts: request.start_count,
+                    start: request.start_id,
                     software: request.software,
                     reads: Level(u8::try_from(request.format_level).unwrap_or(u8::MAX)),
                     name: request.name,
-                    ifaces: request.ifaces.into_iter().map(iface_from).collect(),
+                    ifaces: request.interfaces.into_iter().map(iface_from).collect(),
                 };
                 // One that cannot hear of it asks again and again, and the log must not grow with
                 // that.

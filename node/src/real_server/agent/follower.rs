@@ -137,7 +137,7 @@ impl Follower {
 /// The reports as they change, the present one first, with the names.
 fn outgoing(
     reports: watch::Receiver<v1::FollowRequest>,
-    names: v1::Names,
+    names: v1::ServerNames,
 ) -> impl Stream<Item = v1::FollowRequest> {
     stream::unfold((reports, Some(names)), |(mut reports, names)| async move {
         if names.is_none() {

@@ -225,9 +225,9 @@ fn without_keys_the_identity_of_the_group_makes_nobody_an_atm() {
         group: known.group,
         node: known.node,
         format_level: known.format_level,
-        starts: 99,
-        asks_to_take_part: true,
-        ifaces: vec![peer::Iface {
+        start_count: 99,
+        join: true,
+        interfaces: vec![peer::Interface {
             interface: "eth0".to_owned(),
             addresses: vec![own.to_vec().into()],
         }],

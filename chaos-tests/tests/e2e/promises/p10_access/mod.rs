@@ -45,8 +45,8 @@ fn attack(from: &Host<'_>, atm: &Host<'_>, text: &str) -> Vec<(&'static str, Sta
             ..Default::default()
         };
         let follow = server::FollowRequest {
-            names: Some(server::Names {
-                given: "serv1".to_owned(),
+            names: Some(server::ServerNames {
+                configured: "serv1".to_owned(),
                 ..Default::default()
             }),
             leaving: true,

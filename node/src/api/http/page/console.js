@@ -248,8 +248,8 @@ const FEEDS = {
   async status() {
     state.status = await call("GetStatus");
     state.statusAt = Date.now();
-    const { ownership } = state.status;
-    if (ownership) state.clockOffset = ownership.now_unix_ns / 1e6 - Date.now();
+    const timeline = state.status.last_failover;
+    if (timeline) state.clockOffset = timeline.now_unix_ns / 1e6 - Date.now();
   },
   async traffic() {
     const after_unix_ms = state.samples.at(-1)?.at_unix_ms ?? 0;
@@ -296,18 +296,18 @@ const leaseHolder = () => (state.status.lease_left_ms > 0 ? state.status.active 
 function judgeAtm(atm) {
   const role = ATM_ROLES[atm.role] ?? "unknown";
   if (!atm.reachable) return condition("unreachable", "bad");
-  if (atm.unfit) return condition("unfit", "bad", atm.unfit);
+  if (atm.fault) return condition("fault", "bad", atm.fault);
   if (atm.name === leaseHolder()) return condition("active", "accent");
   if (role === "active") return condition("no lease", "bad");
   if (atm.suspected) return condition("suspected", "warn", "It alone sees every server down.");
-  if (atm.disabled) return condition("disabled", "warn", `by ${atm.disabled}`);
+  if (atm.disabled_by) return condition("disabled", "warn", `by ${atm.disabled_by}`);
   return condition(role, ["backup", "witness"].includes(role) ? "plain" : "warn");
 }
 
 /** Judges one service of one server. */
 function judgeOffer(server, offer) {
   const reason = (server.down ?? offer.down)?.reason;
-  const order = offer.order?.mode ? offer.order : server.order;
+  const order = offer.admin_state?.mode ? offer.admin_state : server.admin_state;
   if (!offer.healthy) return condition("down", "bad", reason);
   if (offer.down) return condition("partly down", "bad", reason);
   if (offer.mode !== "enabled") return condition(offer.mode, "warn", order && `by ${order.by}`);
@@ -407,14 +407,14 @@ function renderOverview() {
       { name: "new a second", tone: "teal", read: (sample) => sample.opened_per_second },
     ]),
     plot("verdicts", "Verdicts a second", verdictSeries()),
-    takeoverCard(),
+    failoverCard(),
     card("latest", "Latest events", el("a", { href: "#events" }, "All events"),
       eventList(state.events.slice(-4))));
 }
 
 function renderNotices() {
-  const { notices, members_change } = state.status;
-  const all = [...new Set([...notices, members_change])].filter(Boolean);
+  const { notices, membership_change } = state.status;
+  const all = [...new Set([...notices, membership_change])].filter(Boolean);
   const markCommands = (text) => text.split("`").map((part, i) => i % 2 ? el("code", part) : part);
   $("#notices").hidden = all.length === 0;
   show("#notices summary", plural(all.length, "notice"));
@@ -433,7 +433,7 @@ function headline() {
 }
 
 function summary() {
-  const { atms, servers, connections, replication_debt } = state.status;
+  const { atms, servers, connections, unreplicated_connections } = state.status;
   const { word, tone, reason } = headline();
   const figure = (name, value) => el("div", el("dt.note", name), el("dd", value));
   const share = (all) => {
@@ -446,7 +446,7 @@ function summary() {
       figure("ATMs up", share(atms.map(judgeAtm))),
       figure("Servers up", share(servers.map(judgeServer))),
       figure("Connections", formatCount(connections)),
-      figure("Not yet replicated", formatCount(replication_debt))),
+      figure("Not yet replicated", formatCount(unreplicated_connections))),
     actionButton("operator", "Hand over", askSwitchover, { enabled: successors().length > 0 }),
   ];
 }
@@ -582,36 +582,36 @@ function splitAtGaps(samples) {
   return runs;
 }
 
-// Each phase, and the field of Ownership that says when it ended.
+// Each phase, and the field of FailoverTimeline that says when it ended.
 const PHASES = [
-  ["Silence and election", "leader_at_ns"],
-  ["Commit the ownership", "begun_at_ns"],
+  ["Silence and election", "elected_at_ns"],
+  ["Commit the new epoch", "committed_at_ns"],
   ["Load the table", "table_at_ns"],
   ["Wait out older leases", "wait_until_ns"],
   ["Take the lease", "claimed_at_ns"],
   ["Announce the VIPs", "first_arp_at_ns"],
 ];
 
-function takeoverCard() {
-  const { ownership } = state.status;
-  if (!ownership?.leader_at_ns) return card("failover", "Last failover", null, note("Not known."));
-  const start = Math.min(ownership.last_heard_at_ns || Infinity, ownership.leader_at_ns);
-  const end = Math.max(...PHASES.map(([, field]) => ownership[field]));
+function failoverCard() {
+  const timeline = state.status.last_failover;
+  if (!timeline?.elected_at_ns) return card("failover", "Last failover", null, note("Not known."));
+  const start = Math.min(timeline.last_contact_at_ns || Infinity, timeline.elected_at_ns);
+  const end = Math.max(...PHASES.map(([, field]) => timeline[field]));
   const between = (from, to) => formatDuration(Math.max(0, to - from) / 1e6);
   let reached = start;
   const phases = PHASES.map(([name, field]) => {
     const from = reached;
-    reached = Math.max(reached, ownership[field]);
+    reached = Math.max(reached, timeline[field]);
     return el("li", el("span", name),
-      strip(start, end, ownership[field] ? [{ from, to: reached, tone: "accent" }] : []),
-      el("span.note", ownership[field] ? between(from, reached) : "–"));
+      strip(start, end, timeline[field] ? [{ from, to: reached, tone: "accent" }] : []),
+      el("span.note", timeline[field] ? between(from, reached) : "–"));
   });
-  const began = formatTime((ownership.now_unix_ns - (ownership.now_ns - start)) / 1e6);
-  const took = ownership.first_arp_at_ns ? `took ${between(start, end)}` : "under way";
-  return card("failover", "Last failover", note(`epoch ${ownership.epoch} · ${began} · ${took}`),
+  const began = formatTime((timeline.now_unix_ns - (timeline.now_ns - start)) / 1e6);
+  const took = timeline.first_arp_at_ns ? `took ${between(start, end)}` : "under way";
+  return card("failover", "Last failover", note(`epoch ${timeline.epoch} · ${began} · ${took}`),
     el("ol.phases", phases),
-    note(ownership.first_forward_at_ns
-      ? `The first packet was forwarded after ${between(start, ownership.first_forward_at_ns)}.`
+    note(timeline.first_forward_at_ns
+      ? `The first packet was forwarded after ${between(start, timeline.first_forward_at_ns)}.`
       : "No packet has been forwarded yet."));
 }
 
@@ -814,8 +814,8 @@ function askSwitchover() {
 async function explainServer({ name }) {
   const body = el("div.stack", { "aria-live": "polite" }, note("Counting packets…"));
   openDialog(`Does ${name} get connections?`, body, el("div.row", closeButton("Close")));
-  const draw = ({ service, what, effect, text }) => el("li",
-    el("span.kind", badge({ word: what, tone: EFFECT_TONES[effect] })),
+  const draw = ({ service, topic, effect, text }) => el("li",
+    el("span.kind", badge({ word: topic, tone: EFFECT_TONES[effect] })),
     el("p", service && el("strong", `${service} `), text));
   try {
     const { conclusions, facts } = await call("ExplainServer", { server: name });
@@ -1008,7 +1008,7 @@ function render() {
 
   document.title = `${headline().word} · ATM console`;
   document.body.classList.toggle("stale", isStale());
-  show("#unconfirmed", status.unconfirmed && unconfirmedBanner(status.unconfirmed));
+  show("#unconfirmed", status.pending_confirmation && unconfirmedBanner(status.pending_confirmation));
   show("#failures", !isStale() && Object.entries(state.failures).map(failureBanner));
   const current = Object.keys(VIEWS).find((view) => location.hash === `#${view}`) ?? "overview";
   $("nav").hidden = false;
