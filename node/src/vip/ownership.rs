@@ -274,7 +274,7 @@ impl FailoverDriver {
                 if caught_up && !run.why.is_empty() {
                     let (to, why) = (self.name_of(member), std::mem::take(&mut run.why));
                     let text = format!("{} to {to}: {why}", self.name);
-                    let kind = EventKind::SwitchedOver;
+                    let kind = EventKind::Switchover;
                     notes::note(&self.raft, &self.machine, &*self.clock, kind, text);
                 }
                 Some(ActionResult::CaughtUp(caught_up))

@@ -14,15 +14,15 @@ pub enum EventKind {
     /// It passes them again.
     ServiceUp,
     /// An operator's order about a server or service.
-    Ordered,
+    AdminStateSet,
     /// An order ended by itself: the configuration has its server or service no more.
-    OrderDropped,
+    AdminStateCleared,
     /// A script begins to run.
-    ScriptBegun,
+    ScriptStarted,
     /// It ended.
     ScriptEnded,
     /// Nobody can know whether it ran before the failover: it runs again.
-    ScriptAgain,
+    ScriptRestarted,
     /// It does not run: too many others wait.
     ScriptRefused,
     /// An ATM became active.
@@ -34,7 +34,7 @@ pub enum EventKind {
     /// A version of the configuration came into force.
     ConfigApplied,
     /// The active ATM hands over.
-    SwitchedOver,
+    Switchover,
     /// The data directory of an ATM was given up.
     AtmForgotten,
     /// An ATM votes from now on.
@@ -42,7 +42,7 @@ pub enum EventKind {
     /// An ATM belongs to the group no more.
     AtmLeft,
     /// An operator lets an ATM become active, or does not.
-    AtmOrdered,
+    AtmStateSet,
     /// An administrator revoked a key.
     KeyRevoked,
     /// An operator untied sticky clients from their servers.
@@ -60,21 +60,21 @@ impl EventKind {
         Self::ServerUp,
         Self::ServiceDown,
         Self::ServiceUp,
-        Self::Ordered,
-        Self::OrderDropped,
-        Self::ScriptBegun,
+        Self::AdminStateSet,
+        Self::AdminStateCleared,
+        Self::ScriptStarted,
         Self::ScriptEnded,
-        Self::ScriptAgain,
+        Self::ScriptRestarted,
         Self::ScriptRefused,
         Self::Active,
         Self::ClientsBlocked,
         Self::ClientsUnblocked,
         Self::ConfigApplied,
-        Self::SwitchedOver,
+        Self::Switchover,
         Self::AtmForgotten,
         Self::AtmJoined,
         Self::AtmLeft,
-        Self::AtmOrdered,
+        Self::AtmStateSet,
         Self::KeyRevoked,
         Self::ClientsForgotten,
         Self::ConfigConfirmed,
@@ -89,21 +89,21 @@ impl EventKind {
             Self::ServerUp => "server-up",
             Self::ServiceDown => "service-down",
             Self::ServiceUp => "service-up",
-            Self::Ordered => "ordered",
-            Self::OrderDropped => "order-dropped",
-            Self::ScriptBegun => "script-begun",
+            Self::AdminStateSet => "admin-state-set",
+            Self::AdminStateCleared => "admin-state-cleared",
+            Self::ScriptStarted => "script-started",
             Self::ScriptEnded => "script-ended",
-            Self::ScriptAgain => "script-again",
+            Self::ScriptRestarted => "script-restarted",
             Self::ScriptRefused => "script-refused",
             Self::Active => "active",
             Self::ClientsBlocked => "clients-blocked",
             Self::ClientsUnblocked => "clients-unblocked",
             Self::ConfigApplied => "config-applied",
-            Self::SwitchedOver => "switched-over",
+            Self::Switchover => "switchover",
             Self::AtmForgotten => "atm-forgotten",
             Self::AtmJoined => "atm-joined",
             Self::AtmLeft => "atm-left",
-            Self::AtmOrdered => "atm-ordered",
+            Self::AtmStateSet => "atm-state-set",
             Self::KeyRevoked => "key-revoked",
             Self::ClientsForgotten => "clients-forgotten",
             Self::ConfigConfirmed => "config-confirmed",

@@ -688,7 +688,7 @@ impl State {
         }
         let order = if enabled { "enabled" } else { "disabled" };
         let text = format!("{name} {order}, by {by}");
-        let kind = EventKind::AtmOrdered;
+        let kind = EventKind::AtmStateSet;
         self.health.events.add(at_ms, kind, ("", ""), text);
         if enabled {
             self.disabled_atms.remove(&name);

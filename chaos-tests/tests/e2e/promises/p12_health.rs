@@ -297,7 +297,10 @@ fn orders_take_servers_out_of_rotation_and_outlast_a_failover() {
     assert_eq!(scene.servers_of_new(6), names(&["serv1", "serv2"]));
     let kinds: Vec<String> = scene.events().into_iter().map(|event| event.kind).collect();
     assert_eq!(
-        kinds.iter().filter(|kind| *kind == "ordered").count(),
+        kinds
+            .iter()
+            .filter(|kind| *kind == "admin-state-set")
+            .count(),
         4,
         "{kinds:?}"
     );
@@ -478,7 +481,9 @@ fn a_script_whose_atm_died_runs_again_and_says_so() {
     assert_eq!(ran(2).len(), 2);
     let again = wait_until("the events say so", SETTLE_MAX, || {
         let events = scene.events();
-        let mut again = events.iter().filter(|event| event.kind == "script-again");
+        let mut again = events
+            .iter()
+            .filter(|event| event.kind == "script-restarted");
         match again.next() {
             Some(event) => Ok(event.text.clone()),
             None => Err(format!("{events:#?}")),

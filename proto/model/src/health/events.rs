@@ -53,13 +53,13 @@ impl Events {
     pub fn last_order(&self) -> u64 {
         use EventKind as Kind;
         const ORDERS: [Kind; 8] = [
-            Kind::Ordered,
+            Kind::AdminStateSet,
             Kind::ClientsBlocked,
             Kind::ClientsUnblocked,
             Kind::ClientsForgotten,
             Kind::ConfigApplied,
             Kind::AtmForgotten,
-            Kind::AtmOrdered,
+            Kind::AtmStateSet,
             Kind::KeyRevoked,
         ];
         let last = self.kept.iter().rfind(|event| ORDERS.contains(&event.kind));

@@ -150,7 +150,7 @@ impl State {
             let about = (key.server.as_str(), key.service.as_str());
             self.health
                 .events
-                .add(at_ms, EventKind::Ordered, about, text);
+                .add(at_ms, EventKind::AdminStateSet, about, text);
         }
         Ok(Response::Health(changed))
     }
@@ -171,7 +171,7 @@ impl State {
             let text = format!("version {number} no longer has it");
             self.health
                 .events
-                .add(0, EventKind::OrderDropped, about, text);
+                .add(0, EventKind::AdminStateCleared, about, text);
         }
     }
 

@@ -91,10 +91,10 @@ impl State {
             ScriptStep::Begin => {
                 let before = run.begun.replace(Begun { epoch, node });
                 match before {
-                    None => (EventKind::ScriptBegun, format!("{what} on {name}")),
+                    None => (EventKind::ScriptStarted, format!("{what} on {name}")),
                     Some(before) if before.epoch == epoch => return Ok(Response::Noted(false)),
                     Some(before) => (
-                        EventKind::ScriptAgain,
+                        EventKind::ScriptRestarted,
                         format!(
                             "{what} on {name}: nobody can know whether it ran in epoch {}",
                             before.epoch

@@ -149,7 +149,7 @@ named! {
     OnDown = Keep Reset;
     CheckTls = None Implicit StartTls;
     ForwardingMethod = Direct Tunnel Nat;
-    EventKind = ServerDown ServerUp ServiceDown ServiceUp Ordered OrderDropped ScriptBegun ScriptEnded ScriptAgain
-        ScriptRefused Active ClientsBlocked ClientsUnblocked ConfigApplied SwitchedOver AtmForgotten
-        AtmJoined AtmLeft AtmOrdered KeyRevoked ClientsForgotten ConfigConfirmed ConfigReverted;
+    EventKind = ServerDown ServerUp ServiceDown ServiceUp AdminStateSet AdminStateCleared ScriptStarted ScriptEnded ScriptRestarted
+        ScriptRefused Active ClientsBlocked ClientsUnblocked ConfigApplied Switchover AtmForgotten
+        AtmJoined AtmLeft AtmStateSet KeyRevoked ClientsForgotten ConfigConfirmed ConfigReverted;
 }

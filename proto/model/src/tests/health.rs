@@ -334,7 +334,7 @@ fn the_admin_state_of_an_unknown_server_is_refused() {
     let last = state.events().since(0).last().unwrap();
     assert_eq!(
         (last.kind, last.server.as_str()),
-        (EventKind::OrderDropped, "sorry")
+        (EventKind::AdminStateCleared, "sorry")
     );
 }
 
@@ -402,9 +402,9 @@ fn a_script_that_may_have_run_runs_again_and_says_so() {
     let events: Vec<_> = state.events().since(3).collect();
     let kinds: Vec<_> = events.iter().map(|event| event.kind).collect();
     let expected = [
-        EventKind::ScriptBegun,
-        EventKind::ScriptAgain,
-        EventKind::ScriptBegun,
+        EventKind::ScriptStarted,
+        EventKind::ScriptRestarted,
+        EventKind::ScriptStarted,
     ];
     assert_eq!(kinds, expected);
     assert!(

@@ -711,7 +711,7 @@ function eventTone(kind) {
   if (kind.endsWith("-down")) return "bad";
   if (kind === "config-reverted") return "warn";
   if (kind.endsWith("-up")) return "good";
-  return ["active", "switched-over"].includes(kind) ? "accent" : "plain";
+  return ["active", "switchover"].includes(kind) ? "accent" : "plain";
 }
 
 function eventList(events) {
