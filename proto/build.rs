@@ -1,8 +1,24 @@
-//! Compiles the contracts without a protoc on the machine.
+//! Compiles the `.proto` files with protox, so the build needs no `protoc`.
 
 use std::error::Error;
 use std::path::Path;
 use std::{env, fs};
+
+const ADMIN: &str = ".atm.admin.v1";
+
+/// Every enum field of the public API: message, field, the message's Rust module, and enum.
+/// prost stores an enum as an `i32`, so serde would otherwise write its number.
+const ENUM_FIELDS: [(&str, &str, &str, &str); 4] = [
+    ("AtmStatus", "role", "atm_status", "Role"),
+    ("Conflict", "claimant", "conflict", "Claimant"),
+    ("ServerFact", "effect", "server_fact", "Effect"),
+    (
+        "SetServerStateRequest",
+        "action",
+        "set_server_state_request",
+        "Action",
+    ),
+];
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=atm");
@@ -14,23 +30,36 @@ fn main() -> Result<(), Box<dyn Error>> {
         ],
         ["."],
     )?;
-    tonic_prost_build::configure()
+    let mut builder = tonic_prost_build::configure()
         .bytes(".")
         .btree_map(".")
-        // The console and `atmctl report` have the public messages as JSON.
-        .type_attribute(
-            ".atm.admin.v1",
-            "#[derive(serde::Serialize, serde::Deserialize)]",
-        )
-        .message_attribute(".atm.admin.v1", "#[serde(default, deny_unknown_fields)]")
-        .field_attribute("GetDigestResponse.sha256", "#[serde(skip)]")
-        // Ten times as large as its siblings.
+        // This variant is ten times as large as the others.
         .boxed(".atm.admin.v1.TraceResponse.event.frame")
-        .compile_fds(files)?;
+        // The JSON form of the public API; see src/json.rs.
+        .type_attribute(ADMIN, "#[derive(serde::Serialize, serde::Deserialize)]")
+        .message_attribute(ADMIN, "#[serde(default, deny_unknown_fields)]")
+        .enum_attribute(ADMIN, r#"#[serde(rename_all = "kebab-case")]"#)
+        .field_attribute(
+            format!("{ADMIN}.GetDigestResponse.sha256"),
+            r#"#[serde(serialize_with = "crate::json::hex", skip_deserializing)]"#,
+        );
+    for (message, field, module, name) in ENUM_FIELDS {
+        let unspecified = format!("{}_UNSPECIFIED", field.to_uppercase());
+        builder = builder
+            .field_attribute(
+                format!("{ADMIN}.{message}.{field}"),
+                format!(r#"#[serde(with = "crate::json::ByName::<{module}::{name}>")]"#),
+            )
+            .field_attribute(
+                format!("{ADMIN}.{message}.{name}.{unspecified}"),
+                r#"#[serde(rename = "unknown")]"#,
+            );
+    }
+    builder.compile_fds(files)?;
     describe_public_api()
 }
 
-/// Writes what the public API tells clients of itself (gRPC server reflection).
+/// Writes the descriptor set of the public API, for gRPC server reflection.
 fn describe_public_api() -> Result<(), Box<dyn Error>> {
     let mut compiler = protox::Compiler::new(["."])?;
     compiler

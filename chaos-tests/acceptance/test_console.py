@@ -245,7 +245,7 @@ class Console(unittest.TestCase):
                     seen.update(page.texts(".bar button, #summary button"))
                 self.assertEqual(seen, buttons)
                 self.assertEqual(page.find("#source").get_property("readOnly"), role != "admin")
-                order = self.post("SetServerState", {"server": "serv1", "action": 1})
+                order = self.post("SetServerState", {"server": "serv1", "action": "enable"})
                 self.assertEqual((order, self.post("ApplyConfig", {"source": CONF})), statuses)
 
     def test_overview_shows_the_traffic(self):

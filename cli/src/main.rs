@@ -9,7 +9,6 @@ mod commands;
 mod endpoint;
 mod failure;
 mod hosts;
-mod json;
 mod offline;
 mod output;
 mod table;

@@ -8,9 +8,11 @@ use std::ops::Range;
 use std::path::Path;
 
 use conf::{Code, Config, Diagnostic, FILE_BYTES_MAX, Severity};
+use proto::admin::v1;
+use serde::Serialize;
+use tonic_types::FieldViolation;
 
 use crate::failure::Failure;
-use crate::json::Problem;
 use crate::output::printable;
 
 /// A configuration file and what is wrong with it.
@@ -164,6 +166,72 @@ fn word_at(source: &str, line: usize, column: usize) -> Option<Range<usize>> {
     let start = line.as_ptr().addr() - source.as_ptr().addr() + column;
     let length = rest.find(char::is_whitespace).unwrap_or(rest.len());
     Some(start..start + length)
+}
+
+/// One element of `config check`, and of the problems of `config apply`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub(crate) struct Problem {
+    /// `error` or `warning`.
+    pub(crate) severity: Severity,
+    /// Its stable name.
+    pub(crate) code: String,
+    pub(crate) file: String,
+    /// From 1; `None`: it has no place in the file.
+    pub(crate) line: Option<u64>,
+    /// From 1, in characters.
+    pub(crate) column: Option<u64>,
+    pub(crate) message: String,
+    pub(crate) hint: Option<String>,
+}
+
+impl Problem {
+    /// A warning of the cluster about `file`.
+    pub(crate) fn from_warning(warning: v1::Warning, file: &str) -> Self {
+        let from_1 = |number: u32| (number > 0).then(|| u64::from(number));
+        Self {
+            severity: Severity::Warning,
+            file: file.to_owned(),
+            line: from_1(warning.line),
+            column: from_1(warning.column),
+            code: warning.code,
+            message: warning.message,
+            hint: Some(warning.hint).filter(|hint| !hint.is_empty()),
+        }
+    }
+
+    /// An error that the cluster found in `file`; `admin.proto` says how it is written.
+    pub(crate) fn from_violation(violation: FieldViolation, file: &str) -> Self {
+        let mut place = violation.field.split(':').skip(1).map(str::parse);
+        let mut number = || place.next()?.ok();
+        let (line, column) = (number(), number());
+        let (message, hint) = match violation.description.split_once('\n') {
+            Some((message, hint)) => (message.to_owned(), Some(hint.to_owned())),
+            None => (violation.description, None),
+        };
+        Self {
+            severity: Severity::Error,
+            code: violation.reason.to_lowercase().replace('_', "-"),
+            file: file.to_owned(),
+            line,
+            column,
+            message,
+            hint,
+        }
+    }
+}
+
+impl From<&Diagnostic> for Problem {
+    fn from(found: &Diagnostic) -> Self {
+        Self {
+            severity: found.severity,
+            code: found.code.to_string(),
+            file: found.file.clone(),
+            line: u64::try_from(found.line).ok(),
+            column: u64::try_from(found.column).ok(),
+            message: found.message.clone(),
+            hint: found.help.clone(),
+        }
+    }
 }
 
 fn sentence(problem: &Problem) -> String {

@@ -66,6 +66,11 @@ pub(crate) fn printable(text: &str) -> Cow<'_, str> {
     }
 }
 
+/// Returns `text`, or a dash if it is empty, so that every row of a table has all its columns.
+pub(crate) fn or_dash(text: &str) -> &str {
+    if text.is_empty() { "-" } else { text }
+}
+
 impl Color {
     /// Whether stdout gets colours.
     pub(crate) fn on_stdout(self) -> bool {

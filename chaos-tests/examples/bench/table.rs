@@ -201,7 +201,7 @@ fn join(rig: &Rig, host: &str) -> f64 {
     );
     cluster.lab().fault(Fault::Restart, host).unwrap();
     let has_them = |status: &Status| {
-        status.membership_change.is_none()
+        status.membership_change.is_empty()
             && status
                 .atm(&name)
                 .is_some_and(|atm| atm.applied_index > index)

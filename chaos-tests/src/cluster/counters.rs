@@ -1,22 +1,15 @@
 //! The counters of one ATM's packet path.
 
-use std::collections::BTreeMap;
-
-use serde::Deserialize;
+use proto::admin::v1::GetCountersResponse;
 
 use super::error::ClusterError;
 use super::running::Cluster;
-
-#[derive(Deserialize)]
-struct Counters {
-    counters: BTreeMap<String, u64>,
-}
 
 impl Cluster {
     /// Value of the counter `name` of the ATM on `host`.
     pub fn counter(&self, host: &str, name: &str) -> Result<u64, ClusterError> {
         let answer = self.atmctl(host, &["counters"])?;
-        let counters: Counters = answer.json()?;
+        let counters: GetCountersResponse = answer.json()?;
         counters
             .counters
             .get(name)

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::error::ClusterError;
 use super::running::Cluster;
-use super::status::{Atm, Status};
+use super::status::{AtmStatus, Status};
 use super::wait::wait_until;
 use crate::clock::realtime_ns;
 use crate::lab::{ATMD, Condition, Fault, Signal};
@@ -153,7 +153,7 @@ impl Cluster {
         let there = self.wait_for("an active ATM", &survivors, SETTLE_MAX, is_active)?;
         // With traffic there is always an entry on its way: what counts is what there was when it
         // came back.
-        let has_it = |atm: &Atm| atm.reachable && atm.applied_index >= there.applied_index;
+        let has_it = |atm: &AtmStatus| atm.reachable && atm.applied_index >= there.applied_index;
         let what = "the struck ATM back as a backup that has caught up";
         self.wait_for(what, &survivors, SETTLE_MAX, |status| {
             is_active(status)

@@ -18,8 +18,7 @@ pub use error::ClusterError;
 pub use fault::{InjectedFault, SETTLE_MAX, Trouble};
 pub use running::{Answer, Cluster, on_every_address};
 pub use status::{
-    Applied, Atm, CheckFailure, FailoverTimeline, Problem, Role, Server, ServerReport,
-    ServerService, Status, VirtualHost,
+    Applied, AtmStatus, FailoverTimeline, Problem, Role, ServerReport, ServerService, Status,
 };
 pub use traffic::{LINES_INTERVAL, OPEN_MAX};
 pub use wait::{eventually, wait_until};

@@ -8,12 +8,12 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use serde::Deserialize;
+use proto::admin::v1::ListConnectionsResponse;
 use serde::de::DeserializeOwned;
 
 use super::configuration::steady_configuration;
 use super::error::ClusterError;
-use super::status::{Atm, Status};
+use super::status::{AtmStatus, Status};
 use super::wait::wait_until;
 use crate::injectors::Injectors;
 use crate::lab::{ATMD, Builder, LINES_PORT, Lab, LabError, has_ipv6, program};
@@ -274,7 +274,7 @@ impl Cluster {
         what: &str,
         hosts: &[String],
         limit: Duration,
-        is_meant: impl Fn(&Atm) -> bool,
+        is_meant: impl Fn(&AtmStatus) -> bool,
     ) -> Result<Status, ClusterError> {
         let ends = RefCell::new(BTreeMap::new());
         self.wait_for(what, hosts, limit, |status| {
@@ -315,16 +315,8 @@ impl Cluster {
 
     /// The server of every connection that the ATM on `host` knows of, by the client's address and port.
     pub fn connections(&self, host: &str) -> Result<BTreeMap<String, String>, ClusterError> {
-        #[derive(Deserialize)]
-        struct List {
-            connections: Vec<Connection>,
-        }
-        #[derive(Deserialize)]
-        struct Connection {
-            client: String,
-            server: String,
-        }
-        let list: List = self.atmctl(host, &["connections", "--local"])?.json()?;
+        let list: ListConnectionsResponse =
+            self.atmctl(host, &["connections", "--local"])?.json()?;
         Ok(list
             .connections
             .into_iter()

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
+use proto::admin::v1::GetConfigResponse;
 use rand::prelude::*;
 use rand_pcg::Pcg64;
 use serde::{Deserialize, Serialize};
@@ -150,12 +151,7 @@ fn churn(
 
 /// Applies the version in force with another comment, if it still is in force then.
 fn change_comment(cluster: &Cluster, host: &str, mark: &str) -> Result<(), NemesisError> {
-    #[derive(Deserialize)]
-    struct Shown {
-        version: u64,
-        source: String,
-    }
-    let shown: Shown = cluster.atmctl(host, &["config", "show"])?.json()?;
+    let shown: GetConfigResponse = cluster.atmctl(host, &["config", "show"])?.json()?;
     let text = with_note(&shown.source, "churn", mark);
     let version = shown.version.to_string();
     let answer = cluster.apply(host, &text, &["--expect-version", &version])?;
@@ -172,7 +168,7 @@ fn lose_directory(host: &str, place: &Place<'_>, undo: &mut Undo) -> Result<(), 
     let scene = place.scene;
     let cluster = scene.cluster("lost-directory")?;
     // While another ATM has no vote yet, this directory is not a minority.
-    let all_vote = |status: &Status| status.active.is_some() && status.membership_change.is_none();
+    let all_vote = |status: &Status| status.active.is_some() && status.membership_change.is_empty();
     let settled = cluster.wait_for(
         "a vote for every ATM",
         &cluster.others(host),

@@ -6,7 +6,6 @@ use super::{CHANGE_TIMEOUT, status};
 use crate::args::{Atm, Format, Global, Why};
 use crate::client::{self, Effect};
 use crate::failure::Failure;
-use crate::json::{Forgotten, OrderedAtm};
 use crate::output;
 
 pub(super) async fn run(global: &Global, command: &Atm) -> Result<(), Failure> {
@@ -30,18 +29,18 @@ pub(super) async fn run(global: &Global, command: &Atm) -> Result<(), Failure> {
             Ok(reply.into_inner())
         },
     );
-    let done = Forgotten::from(reply.await?);
+    let done = reply.await?;
     match global.output {
         Format::Json => output::print_json(&done),
         Format::Table => {
             let name = output::printable(&done.name);
-            output::print(&match &done.incarnation {
-                Some(known) => format!(
+            output::print(&match done.incarnation.as_str() {
+                "" => format!(
+                    "no data directory of {name} was known; it may start with an empty one\n"
+                ),
+                known => format!(
                     "data directory {} of {name} is forgotten; start {name} with an empty one\n",
                     output::printable(known)
-                ),
-                None => format!(
-                    "no data directory of {name} was known; it may start with an empty one\n"
                 ),
             })
         }
@@ -63,12 +62,7 @@ async fn order(global: &Global, name: &str, enabled: bool, why: &Why) -> Result<
             Ok(admin.set_atm_state(request).await?.into_inner())
         },
     );
-    let reply = reply.await?;
-    let done = OrderedAtm {
-        name: reply.name,
-        enabled,
-        changed: !reply.unchanged,
-    };
+    let done = reply.await?;
     match global.output {
         Format::Json => output::print_json(&done),
         Format::Table => {
@@ -77,7 +71,7 @@ async fn order(global: &Global, name: &str, enabled: bool, why: &Why) -> Result<
                 true => "may become active",
                 false => "does not become active; if it is, it hands over",
             };
-            let before = if done.changed { "" } else { ", as before" };
+            let before = if done.unchanged { ", as before" } else { "" };
             output::print(&format!("{name} {what}{before}\n"))
         }
     }

@@ -3,10 +3,13 @@
 
 use std::time::{Duration, Instant};
 
+use proto::admin::v1::atm_status::Role;
+use proto::admin::v1::{AtmStatus, GetStatusResponse};
+use serde::Serialize;
+
 use super::status;
 use crate::args::{Awaited, Format, Global};
 use crate::failure::Failure;
-use crate::json::{Checked, Role, Severity, Status};
 use crate::output::{self, printable};
 
 /// Between two looks.
@@ -14,6 +17,43 @@ const PAUSE: Duration = Duration::from_millis(500);
 
 /// An ATM of a busy cluster gets each entry within 25 ms (ADR-0025).
 const CATCH_UP: Duration = Duration::from_millis(100);
+
+/// `status --check`.
+#[derive(Debug, Serialize)]
+struct Checked {
+    state: Severity,
+    why: String,
+}
+
+/// How bad it is, as monitoring plugins say.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Severity {
+    Ok,
+    Warning,
+    Critical,
+    Unknown,
+}
+
+impl Severity {
+    fn word(self) -> &'static str {
+        match self {
+            Self::Ok => "OK",
+            Self::Warning => "WARNING",
+            Self::Critical => "CRITICAL",
+            Self::Unknown => "UNKNOWN",
+        }
+    }
+
+    fn code(self) -> u8 {
+        match self {
+            Self::Ok => 0,
+            Self::Warning => 1,
+            Self::Critical => 2,
+            Self::Unknown => 3,
+        }
+    }
+}
 
 pub(super) async fn run(global: &Global) -> Result<(), Failure> {
     let checked = match look(global).await {
@@ -31,7 +71,7 @@ pub(super) async fn run(global: &Global) -> Result<(), Failure> {
 }
 
 /// Returns the status. Entries that are only on their way to an ATM do not count as its lag.
-async fn look(global: &Global) -> Result<Status, Failure> {
+async fn look(global: &Global) -> Result<GetStatusResponse, Failure> {
     let first = status::ask(global).await?;
     let behind = first.atms.iter().filter(|atm| atm.lag > 0);
     let Some(end) = behind
@@ -76,7 +116,7 @@ pub(super) async fn wait(global: &Global, state: Awaited, time: Duration) -> Res
 }
 
 /// What is missing to this state.
-fn missing(status: &Status, state: Awaited) -> Option<String> {
+fn missing(status: &GetStatusResponse, state: Awaited) -> Option<String> {
     let nobody = || {
         let away = atms(status).into_iter();
         let why: Vec<String> = std::iter::once("no ATM is active".to_owned())
@@ -95,20 +135,22 @@ fn missing(status: &Status, state: Awaited) -> Option<String> {
 }
 
 /// What is wrong with ATMs of the group, and what the group lacks.
-fn atms(status: &Status) -> Vec<String> {
-    let trouble = |atm: &crate::json::Atm| match (&atm.fault, atm.reachable, atm.lag) {
+fn atms(status: &GetStatusResponse) -> Vec<String> {
+    let trouble = |atm: &AtmStatus| match (atm.fault.as_str(), atm.reachable, atm.lag) {
         (_, false, _) => Some(format!("{} cannot be reached", atm.name)),
-        (Some(why), true, _) => Some(format!("{} cannot serve clients: {why}", atm.name)),
-        (None, true, 0) => None,
-        (None, true, lag) => Some(format!("{} is {lag} entries behind", atm.name)),
+
+        ("", true, 0) => None,
+        ("", true, lag) => Some(format!("{} is {lag} entries behind", atm.name)),
+        (fault, true, _) => Some(format!("{} cannot serve clients: {fault}", atm.name)),
     };
-    let members = status.atms.iter().filter(|atm| atm.role != Role::Joining);
+    let members = status.atms.iter().filter(|atm| atm.role() != Role::Joining);
     let troubles = members.filter_map(trouble);
-    troubles.chain(status.membership_change.clone()).collect()
+    let change = Some(status.membership_change.clone()).filter(|change| !change.is_empty());
+    troubles.chain(change).collect()
 }
 
 /// Critical: some clients are not served. Warning: something else is not as it should be.
-fn checked(status: &Status) -> Checked {
+fn checked(status: &GetStatusResponse) -> Checked {
     let mut critical = Vec::new();
     if status.active.is_none() {
         critical.push("no ATM is active".to_owned());

@@ -2,12 +2,11 @@
 
 use proto::admin::v1;
 
+use super::CHANGE_TIMEOUT;
 use super::events::time;
-use super::{CHANGE_TIMEOUT, READ_TIMEOUT};
 use crate::args::{Client, Format, Global};
 use crate::client::{self, Effect};
 use crate::failure::Failure;
-use crate::json::{BlockOrder, Blocked, BlockedClients, ForgottenClients};
 use crate::output::{self, printable};
 use crate::table::{Cell, Column, Table, Tone};
 
@@ -42,15 +41,15 @@ pub(super) async fn run(global: &Global, command: &Client) -> Result<(), Failure
         CHANGE_TIMEOUT,
         async |mut admin| Ok(admin.block_clients(request.clone()).await?.into_inner()),
     );
-    let done = BlockOrder::from(reply.await?);
+    let done = reply.await?;
     match global.output {
         Format::Json => output::print_json(&done),
         Format::Table => {
             let clients = printable(&done.clients);
             output::print(&match (done.until_unix_ms, done.changed) {
-                (Some(until), _) => format!("{clients} is blocked until {}\n", time(until)),
-                (None, true) => format!("{clients} is no longer blocked\n"),
-                (None, false) => format!("{clients} was not blocked\n"),
+                (0, true) => format!("{clients} is no longer blocked\n"),
+                (0, false) => format!("{clients} was not blocked\n"),
+                (until, _) => format!("{clients} is blocked until {}\n", time(until)),
             })
         }
     }
@@ -70,10 +69,10 @@ async fn forget(global: &Global, clients: String, service: Option<String>) -> Re
             Ok(admin.forget_clients(request).await?.into_inner())
         },
     );
-    let forgotten = reply.await?.forgotten;
+    let reply = reply.await?;
     match global.output {
-        Format::Json => output::print_json(&ForgottenClients { clients, forgotten }),
-        Format::Table => output::print(&match forgotten {
+        Format::Json => output::print_json(&reply),
+        Format::Table => output::print(&match reply.forgotten {
             0 => format!("no sticky client in {clients}\n"),
             1 => "1 sticky client forgotten\n".to_owned(),
             several => format!("{several} sticky clients forgotten\n"),
@@ -82,23 +81,16 @@ async fn forget(global: &Global, clients: String, service: Option<String>) -> Re
 }
 
 async fn list(global: &Global) -> Result<(), Failure> {
-    let reply = client::ask(global, Effect::Reads, READ_TIMEOUT, async |mut admin| {
-        let reply = admin.get_status(v1::GetStatusRequest {}).await?;
-        Ok(reply.into_inner().blocked)
-    });
-    let blocked = reply.await?.into_iter().map(BlockedClients::from);
-    let blocked = Blocked {
-        blocked: blocked.collect(),
-    };
+    let blocked = super::status::ask(global).await?.blocked;
     match global.output {
         Format::Json => output::print_json(&blocked),
-        Format::Table if blocked.blocked.is_empty() => output::print("nobody is blocked\n"),
-        Format::Table => output::print(&table(&blocked.blocked).render(global.color.on_stdout())),
+        Format::Table if blocked.is_empty() => output::print("nobody is blocked\n"),
+        Format::Table => output::print(&table(&blocked).render(global.color.on_stdout())),
     }
 }
 
 /// Who is kept out, and until when.
-pub(super) fn table(blocked: &[BlockedClients]) -> Table<4> {
+pub(super) fn table(blocked: &[v1::BlockedClients]) -> Table<4> {
     let mut table = Table::new([
         Column::Left("BLOCKED"),
         Column::Left("UNTIL"),

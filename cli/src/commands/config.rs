@@ -4,6 +4,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use proto::admin::v1;
+use serde::Serialize;
+use serde_json::json;
 use similar::TextDiff;
 use tonic::Status;
 use tonic_types::{FieldViolation, StatusExt};
@@ -13,10 +15,7 @@ use super::{CHANGE_TIMEOUT, READ_TIMEOUT};
 use crate::args::{Config, Format, Global};
 use crate::client::{self, Effect};
 use crate::failure::Failure;
-use crate::json::{
-    Applied, AppliedVersion, Configuration, Difference, Exported, ExportedVersion, Problem,
-};
-use crate::offline;
+use crate::offline::{self, Problem};
 use crate::output::{self, printable};
 use crate::table::{Column, Table};
 
@@ -26,6 +25,19 @@ const MEMBERS_EVERY: Duration = Duration::from_millis(500);
 
 /// What the cluster says where only the operator can go on.
 const START_IT: &str = "start its atmd";
+
+/// `config apply`.
+#[derive(Debug, Serialize)]
+struct Applied {
+    /// `None`: refused.
+    version: Option<u64>,
+    /// Raft index at which it was committed; `None`: nothing was committed.
+    index: Option<u64>,
+    unchanged: bool,
+    /// What becomes of the ATMs.
+    members: Vec<String>,
+    problems: Vec<Problem>,
+}
 
 pub(super) async fn run(global: &Global, command: &Config) -> Result<(), Failure> {
     match command {
@@ -80,16 +92,13 @@ async fn confirm(global: &Global, version: Option<u64>) -> Result<(), Failure> {
     );
     let changed = reply.await?.into_inner().changed;
     match global.output {
-        Format::Json => {
-            output::print_json(&serde_json::json!({ "version": version, "changed": changed }))
-        }
+        Format::Json => output::print_json(&json!({ "version": version, "changed": changed })),
         Format::Table => output::print(&format!("version {version} stays in force\n")),
     }
 }
 
 async fn history(global: &Global, local: bool) -> Result<(), Failure> {
-    let versions = ask(global, 0, local).await?.history.into_iter();
-    let versions: Vec<AppliedVersion> = versions.map(AppliedVersion::from).collect();
+    let versions = ask(global, 0, local).await?.history;
     if global.output == Format::Json {
         return output::print_json(&versions);
     }
@@ -99,10 +108,9 @@ async fn history(global: &Global, local: bool) -> Result<(), Failure> {
         Column::Left("BY"),
     ]);
     for version in &versions {
-        let at = version.applied_at_unix_ms.unwrap_or_default();
         table.push([
             version.version.into(),
-            time(at).as_str().into(),
+            time(version.applied_at_unix_ms).as_str().into(),
             (&version.applied_by).into(),
         ]);
     }
@@ -114,22 +122,22 @@ async fn export(global: &Global) -> Result<(), Failure> {
     let latest = ask(global, 0, true).await?;
     let mut versions = Vec::new();
     for known in latest.history {
-        let shown = Configuration::from(ask(global, known.version, true).await?);
-        versions.push(ExportedVersion {
-            version: shown.version,
-            applied_by: shown.applied_by,
-            applied_at_unix_ms: AppliedVersion::from(known).applied_at_unix_ms,
-            hosts: shown.hosts,
-            source: shown.source,
-        });
+        let shown = ask(global, known.version, true).await?;
+        versions.push(json!({
+            "version": shown.version,
+            "applied_by": shown.applied_by,
+            "applied_at_unix_ms": known.applied_at_unix_ms,
+            "hosts": shown.hosts,
+            "source": shown.source,
+        }));
     }
     let status = super::status::ask(global).await?;
-    output::print_json(&Exported {
-        versions,
-        atms: status.atms,
-        servers: status.servers,
-        blocked: status.blocked,
-    })
+    output::print_json(&json!({
+        "versions": versions,
+        "atms": status.atms,
+        "servers": status.servers,
+        "blocked": status.blocked,
+    }))
 }
 
 /// What a version changed of the one before it, or what another version or a file would change of
@@ -168,7 +176,7 @@ async fn diff(global: &Global, what: &[String], local: bool) -> Result<(), Failu
     let mut difference = difference.unified_diff();
     let difference = difference.header(&before.0, &after.0).to_string();
     match global.output {
-        Format::Json => output::print_json(&Difference { difference }),
+        Format::Json => output::print_json(&json!({ "difference": difference })),
         Format::Table => output::print(&difference),
     }
 }
@@ -224,7 +232,7 @@ async fn show(
     local: bool,
 ) -> Result<(), Failure> {
     let shown = ask(global, version.unwrap_or_default(), local).await?;
-    let shown = Configuration::from(shown);
+
     match global.output {
         Format::Json => output::print_json(&shown),
         Format::Table => {
@@ -244,7 +252,7 @@ async fn show(
 }
 
 /// The addresses as comments, so that what is printed stays a valid configuration.
-fn addresses(shown: &Configuration) -> String {
+fn addresses(shown: &v1::GetConfigResponse) -> String {
     let line_end = if shown.source.is_empty() || shown.source.ends_with('\n') {
         ""
     } else {
@@ -365,13 +373,13 @@ async fn follow_members(global: &Global, version: u64) -> Result<(), Failure> {
             heard = Instant::now();
         }
         let what = match change {
-            Some(None) => {
+            Some(change) if change.is_empty() => {
                 output::say(format_args!(
                     "members: the ATMs are those of the configuration"
                 ));
                 return Ok(());
             }
-            Some(Some(what)) => what,
+            Some(change) => change,
             None => "the ATMs elect a leader".to_owned(),
         };
         if said != what {

@@ -8,8 +8,7 @@ use super::status::ago;
 use crate::args::{CONNECTIONS_MAX, Filter, Format, Global};
 use crate::client::{self, Effect};
 use crate::failure::Failure;
-use crate::json::{Connection, Connections, StickyClient, StickyClients};
-use crate::output;
+use crate::output::{self, or_dash};
 use crate::table::{Column, Table};
 
 pub(super) async fn run(global: &Global, filter: &Filter, local: bool) -> Result<(), Failure> {
@@ -23,11 +22,9 @@ pub(super) async fn run(global: &Global, filter: &Filter, local: bool) -> Result
             local,
         };
         let pages = admin.list_connections(request).await?.into_inner();
-        collect(pages, filter, |page| (page.total, page.connections)).await
+        collect(pages, filter, |page| &mut page.connections).await
     });
-    let (total, connections) = found.await?;
-    let connections = connections.into_iter().map(Connection::from).collect();
-    let found = Connections { total, connections };
+    let found = found.await?;
     match global.output {
         Format::Json => output::print_json(&found),
         Format::Table => show(global, &table(&found), found.connections.len(), found.total),
@@ -45,24 +42,17 @@ pub(super) async fn sticky(global: &Global, filter: &Filter) -> Result<(), Failu
             client: clients(filter),
         };
         let pages = admin.list_sticky_clients(request).await?.into_inner();
-        collect(pages, filter, |page| (page.total, page.clients)).await
+        collect(pages, filter, |page| &mut page.clients).await
     });
-    let (total, clients) = found.await?;
-    let clients: Vec<_> = clients.into_iter().map(StickyClient::from).collect();
+    let found = found.await?;
     if global.output == Format::Json {
-        return output::print_json(&StickyClients { total, clients });
+        return output::print_json(&found);
     }
     let mut table = Table::new(["CLIENT", "VIP", "SERVICE", "SERVER"].map(Column::Left));
-    for sticky in &clients {
-        let StickyClient {
-            client,
-            vip,
-            service,
-            server,
-        } = sticky;
-        table.push([client, vip, service, server].map(Into::into));
+    for sticky in &found.clients {
+        table.push([&sticky.client, &sticky.vip, &sticky.service, &sticky.server].map(Into::into));
     }
-    show(global, &table, clients.len(), total)
+    show(global, &table, found.clients.len(), found.total)
 }
 
 fn show<const COLUMNS: usize>(
@@ -81,28 +71,27 @@ fn clients(filter: &Filter) -> String {
     clients.unwrap_or_default()
 }
 
-/// Puts pages together, up to the limit, whatever comes. `parts`: the total that a page tells, and
-/// its entries.
-async fn collect<P, T>(
+/// Merges all pages into one response of at most `--limit` entries, even if the ATM sends more.
+async fn collect<P: Default, T>(
     mut pages: Streaming<P>,
     filter: &Filter,
-    parts: impl Fn(P) -> (u64, Vec<T>),
-) -> Result<(u64, Vec<T>), Status> {
+    entries: impl Fn(&mut P) -> &mut Vec<T>,
+) -> Result<P, Status> {
     let limit = filter.limit.unwrap_or(CONNECTIONS_MAX);
     let limit = usize::try_from(limit).unwrap_or(usize::MAX);
-    let (mut total, mut found) = (0, Vec::new());
+    let (mut last, mut found) = (P::default(), Vec::new());
     while found.len() < limit
         && let Some(page) = pages.message().await?
     {
-        let (now, entries) = parts(page);
-        total = now;
-        let room = limit - found.len();
-        found.extend(entries.into_iter().take(room));
+        last = page;
+        found.append(entries(&mut last));
     }
-    Ok((total, found))
+    found.truncate(limit);
+    *entries(&mut last) = found;
+    Ok(last)
 }
 
-fn table(found: &Connections) -> Table<8> {
+fn table(found: &v1::ListConnectionsResponse) -> Table<8> {
     let mut table = Table::new([
         Column::Left("PROTOCOL"),
         Column::Left("CLIENT"),
@@ -113,15 +102,19 @@ fn table(found: &Connections) -> Table<8> {
         Column::Right("IDLE"),
         Column::Right("AGE"),
     ]);
-    let time = |ms: Option<u64>| ms.map_or_else(|| "-".to_owned(), ago);
     for connection in &found.connections {
+        // Without a state, the active ATM was not asked and the times are unknown.
+        let time = |ms| match connection.state.is_empty() {
+            true => "-".to_owned(),
+            false => ago(ms),
+        };
         table.push([
             (&connection.protocol).into(),
             (&connection.client).into(),
             (&connection.vip).into(),
             (&connection.service).into(),
             (&connection.server).into(),
-            connection.state.as_deref().unwrap_or("-").into(),
+            or_dash(&connection.state).into(),
             time(connection.idle_ms).into(),
             time(connection.age_ms).into(),
         ]);

@@ -10,8 +10,7 @@ use super::READ_TIMEOUT;
 use crate::args::{Counters as Filter, Format, Global};
 use crate::client::{self, Effect};
 use crate::failure::Failure;
-use crate::json::Counters;
-use crate::output;
+use crate::output::{self, or_dash};
 use crate::table::{Column, Table};
 
 /// Between two looks of `--watch`.
@@ -87,21 +86,24 @@ async fn watch(global: &Global, filter: &Filter) -> Result<(), Failure> {
 }
 
 /// What can grow: of one service or server, or the general counters.
-fn series(counters: &Counters, filter: &Filter) -> BTreeMap<String, u64> {
+fn series(counters: &v1::GetCountersResponse, filter: &Filter) -> BTreeMap<String, u64> {
     if filter.service.is_none() && filter.server.is_none() {
         let all = counters.counters.iter();
         let sums = all.filter(|(name, _)| !name.contains("-max"));
         return sums.map(|(name, value)| (name.clone(), *value)).collect();
     }
     let rows = counters.by_service.iter().map(|row| {
-        let whom = [&row.service, &row.vip, &row.server].into_iter().flatten();
-        let name: Vec<&str> = whom.chain([&row.verdict]).map(String::as_str).collect();
+        let labels = [&row.service, &row.vip, &row.server, &row.verdict].map(String::as_str);
+        let name: Vec<&str> = labels
+            .into_iter()
+            .filter(|label| !label.is_empty())
+            .collect();
         (name.join(" "), row.value)
     });
     rows.collect()
 }
 
-async fn ask(global: &Global, filter: &Filter) -> Result<Counters, Failure> {
+async fn ask(global: &Global, filter: &Filter) -> Result<v1::GetCountersResponse, Failure> {
     let reply = client::ask(global, Effect::Reads, READ_TIMEOUT, async |mut admin| {
         let request = v1::GetCountersRequest {
             service: filter.service.clone().unwrap_or_default(),
@@ -110,10 +112,10 @@ async fn ask(global: &Global, filter: &Filter) -> Result<Counters, Failure> {
         let reply = admin.get_counters(request).await?;
         Ok(reply.into_inner())
     });
-    Ok(Counters::from(reply.await?))
+    reply.await
 }
 
-fn in_all(counters: &Counters, all: bool) -> Table<2> {
+fn in_all(counters: &v1::GetCountersResponse, all: bool) -> Table<2> {
     let mut table = Table::new([Column::Left("COUNTER"), Column::Right("VALUE")]);
     let shown = counters.counters.iter();
     for (name, value) in shown.filter(|(_, value)| all || **value > 0) {
@@ -122,7 +124,7 @@ fn in_all(counters: &Counters, all: bool) -> Table<2> {
     table
 }
 
-fn by_interface(counters: &Counters) -> Table<4> {
+fn by_interface(counters: &v1::GetCountersResponse) -> Table<4> {
     let mut table = Table::new([
         Column::Left("INTERFACE"),
         Column::Right("RECEIVED"),
@@ -140,7 +142,7 @@ fn by_interface(counters: &Counters) -> Table<4> {
     table
 }
 
-fn by_service(counters: &Counters) -> Table<5> {
+fn by_service(counters: &v1::GetCountersResponse) -> Table<5> {
     let mut table = Table::new([
         Column::Left("SERVICE"),
         Column::Left("VIP"),
@@ -149,11 +151,10 @@ fn by_service(counters: &Counters) -> Table<5> {
         Column::Right("VALUE"),
     ]);
     for row in &counters.by_service {
-        let name = |name: &Option<String>| name.clone().unwrap_or_else(|| "-".to_owned()).into();
         table.push([
-            name(&row.service),
-            name(&row.vip),
-            name(&row.server),
+            or_dash(&row.service).into(),
+            or_dash(&row.vip).into(),
+            or_dash(&row.server).into(),
             (&row.verdict).into(),
             row.value.into(),
         ]);

@@ -6,7 +6,6 @@ use super::READ_TIMEOUT;
 use crate::args::{Format, Global};
 use crate::client::{self, Effect};
 use crate::failure::Failure;
-use crate::json::Digest;
 use crate::output::{self, printable};
 
 pub(super) async fn run(global: &Global) -> Result<(), Failure> {
@@ -16,11 +15,11 @@ pub(super) async fn run(global: &Global) -> Result<(), Failure> {
             .await?
             .into_inner())
     });
-    let digest = Digest::from(reply.await?);
+    let digest = reply.await?;
     match global.output {
         Format::Json => output::print_json(&digest),
         Format::Table => output::print(&format!(
-            "{} index {} sha256 {}\n",
+            "{} index {} sha256 {:x}\n",
             printable(&digest.atm),
             digest.applied_index,
             digest.sha256

@@ -3,6 +3,7 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use proto::admin::v1;
+use serde_json::json;
 use tonic::{Status, Streaming};
 
 use super::READ_TIMEOUT;
@@ -10,8 +11,7 @@ use crate::args::{Events, Format, Global};
 use crate::client::{self, Admin, Effect};
 use crate::endpoint::Endpoint;
 use crate::failure::Failure;
-use crate::json::{Event, Missed};
-use crate::output::{self, printable};
+use crate::output::{self, or_dash, printable};
 
 pub(super) async fn run(global: &Global, arguments: &Events) -> Result<(), Failure> {
     let mut report = Report {
@@ -100,7 +100,7 @@ impl Report {
         if page.missed > 0 {
             let missed = page.missed;
             let listening = match self.format {
-                Format::Json => output::print_line_json(&Missed { missed })?,
+                Format::Json => output::print_line_json(&json!({ "missed": missed }))?,
                 Format::Table => {
                     output::print_line(&format!("-  {missed} events are no longer kept"))?
                 }
@@ -110,14 +110,14 @@ impl Report {
             }
         }
         for event in page.events {
-            if !self.event(&Event::from(event))? {
+            if !self.event(&event)? {
                 return Ok(false);
             }
         }
         Ok(true)
     }
 
-    fn event(&mut self, event: &Event) -> Result<bool, Failure> {
+    fn event(&mut self, event: &v1::Event) -> Result<bool, Failure> {
         let Format::Table = self.format else {
             return output::print_line_json(event);
         };
@@ -132,8 +132,8 @@ impl Report {
             &event.number.to_string(),
             &time(event.at_unix_ms),
             &printable(&event.kind),
-            &printable(event.server.as_deref().unwrap_or("-")),
-            &printable(event.service.as_deref().unwrap_or("-")),
+            &printable(or_dash(&event.server)),
+            &printable(or_dash(&event.service)),
             &printable(&event.text),
         ]))
     }

@@ -14,7 +14,6 @@ use dataplane_replay::{
 
 use crate::args::{Explain, Format, Global, Recording};
 use crate::failure::Failure;
-use crate::json::Frame;
 use crate::output::{self, printable};
 use crate::{hosts, offline};
 
@@ -209,6 +208,20 @@ fn is_same(one: &Path, other: &Path) -> bool {
         (Ok(one), Ok(other)) => one == other,
         _ => false,
     }
+}
+
+/// One frame of `explain`.
+#[derive(Debug, serde::Serialize)]
+struct Frame<'a> {
+    /// From 1.
+    index: u64,
+    verdict: &'a str,
+    server: Option<&'a str>,
+    reason: &'a str,
+    emitted: u64,
+    /// Where it came in, and where what was sent because of it went out.
+    in_interface: Option<&'a str>,
+    out_interface: Option<&'a str>,
 }
 
 /// What is said: a line for each frame, then the sums.

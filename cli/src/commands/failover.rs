@@ -6,7 +6,6 @@ use super::CHANGE_TIMEOUT;
 use crate::args::{Format, Global};
 use crate::client::{self, Effect};
 use crate::failure::Failure;
-use crate::json::Failover;
 use crate::output;
 
 pub(super) async fn run(global: &Global, request: &v1::FailoverRequest) -> Result<(), Failure> {
@@ -19,7 +18,7 @@ pub(super) async fn run(global: &Global, request: &v1::FailoverRequest) -> Resul
             Ok(reply.into_inner())
         },
     );
-    let done = Failover::from(reply.await?);
+    let done = reply.await?;
     match global.output {
         Format::Json => output::print_json(&done),
         Format::Table => {

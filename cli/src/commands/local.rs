@@ -5,14 +5,13 @@ use clap_complete::Shell;
 
 use crate::args::{Args, Format, Global};
 use crate::failure::Failure;
-use crate::json::Version;
 use crate::output;
 
 pub(super) fn version(global: &Global) -> Result<(), Failure> {
     let version = env!("CARGO_PKG_VERSION");
     match global.output {
         Format::Table => output::print(&format!("atmctl {version}\n")),
-        Format::Json => output::print_json(&Version { version }),
+        Format::Json => output::print_json(&serde_json::json!({ "version": version })),
     }
 }
 

@@ -7,7 +7,6 @@ use super::CHANGE_TIMEOUT;
 use crate::args::{AdminState, Format, Global, Ordered, Weight};
 use crate::client::{self, Effect};
 use crate::failure::Failure;
-use crate::json::Ordered as Done;
 use crate::output::{self, printable};
 
 pub(super) async fn run(global: &Global, order: &AdminState) -> Result<(), Failure> {
@@ -35,25 +34,17 @@ pub(super) async fn run(global: &Global, order: &AdminState) -> Result<(), Failu
             Ok(admin.set_server_state(request).await?.into_inner())
         },
     );
-    let reply = reply.await?;
-    let done = Done {
-        server: name.clone(),
-        service: service.clone(),
-        changed: reply.changed,
-        connections: reply.connections,
-        idle_connections: reply.idle_connections,
-        index: reply.index,
-    };
+    let done = reply.await?;
     match global.output {
         Format::Json => output::print_json(&done),
-        Format::Table => output::print(&sentence(&done, order)),
+        Format::Table => output::print(&sentence(whom, &done, order)),
     }
 }
 
-fn sentence(done: &Done, order: &AdminState) -> String {
-    let whom = match &done.service {
-        Some(service) => format!("{} of {}", printable(service), printable(&done.server)),
-        None => printable(&done.server).into_owned(),
+fn sentence(whom: &Ordered, done: &v1::SetServerStateResponse, order: &AdminState) -> String {
+    let whom = match &whom.service {
+        Some(service) => format!("{} of {}", printable(service), printable(&whom.name)),
+        None => printable(&whom.name).into_owned(),
     };
     let what = match order {
         AdminState::Drain { all: false, .. } => {

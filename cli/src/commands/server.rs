@@ -5,12 +5,13 @@ use std::fs;
 
 use model::server::{Method, Names, Resolved, ServerPart, SetupScript, senders};
 use proto::admin::v1;
+use proto::admin::v1::server_fact::Effect as FactEffect;
+use serde_json::json;
 
 use super::{CHANGE_TIMEOUT, order, status};
 use crate::args::{Format, Global, Server, ServerSetup};
 use crate::client::{self, Effect};
 use crate::failure::Failure;
-use crate::json::{Explained, FactEffect, ServerCommands};
 use crate::table::{Cell, Column, Table, Tone};
 use crate::{hosts, offline, output};
 
@@ -32,19 +33,19 @@ async fn explain(global: &Global, name: &str, service: Option<String>) -> Result
         };
         Ok(admin.explain_server(request).await?.into_inner())
     });
-    let explained = Explained::from(reply.await?);
+    let explained = reply.await?;
     if global.output == Format::Json {
         return output::print_json(&explained);
     }
     let mut table = Table::new(["SERVICE", "WHAT", "EFFECT", "WHY"].map(Column::Left));
     for fact in &explained.facts {
-        let (effect, tone) = match fact.effect {
-            FactEffect::None => ("-", Tone::Plain),
+        let (effect, tone) = match fact.effect() {
+            FactEffect::None | FactEffect::Unspecified => ("-", Tone::Plain),
             FactEffect::Limits => ("limits", Tone::Doubtful),
             FactEffect::Blocks => ("blocks", Tone::Bad),
         };
         table.push([
-            fact.service.as_deref().unwrap_or("-").into(),
+            output::or_dash(&fact.service).into(),
             (&fact.topic).into(),
             Cell::new(effect, tone),
             (&fact.text).into(),
@@ -109,10 +110,7 @@ fn setup(global: &Global, arguments: &ServerSetup) -> Result<(), Failure> {
     let commands = commands.map_err(|error| Failure::Usage(error.to_string()))?;
     match global.output {
         Format::Table => output::print(&commands),
-        Format::Json => output::print_json(&ServerCommands {
-            server: part.name,
-            commands,
-        }),
+        Format::Json => output::print_json(&json!({ "server": part.name, "commands": commands })),
     }
 }
 

@@ -1,23 +1,24 @@
 //! `atmctl status`: who is active, and how everything is.
 
 use proto::admin::v1;
+use proto::admin::v1::atm_status::Role;
+use proto::admin::v1::conflict::Claimant;
 
 use super::events::time;
 use super::{READ_TIMEOUT, clients};
 use crate::args::{Format, Global};
 use crate::client::{self, Effect};
 use crate::failure::Failure;
-use crate::json::{Claimant, Role, Server, ServerService, Status};
 use crate::output;
 use crate::table::{Cell, Column, Table, Tone};
 
 /// Asks for the whole status.
-pub(super) async fn ask(global: &Global) -> Result<Status, Failure> {
+pub(super) async fn ask(global: &Global) -> Result<v1::GetStatusResponse, Failure> {
     let reply = client::ask(global, Effect::Reads, READ_TIMEOUT, async |mut admin| {
         let reply = admin.get_status(v1::GetStatusRequest {}).await?;
         Ok(reply.into_inner())
     });
-    Ok(Status::from(reply.await?))
+    reply.await
 }
 
 /// `atmctl atm list`.
@@ -46,7 +47,7 @@ pub(super) async fn run(global: &Global) -> Result<(), Failure> {
     }
 }
 
-fn sections(status: &Status, color: bool) -> String {
+fn sections(status: &v1::GetStatusResponse, color: bool) -> String {
     let mut text = summary(status, color);
     let (atms, hosts, servers) = (atms(status), virtual_hosts(status), servers(status));
     append(&mut text, &atms, color);
@@ -75,7 +76,7 @@ fn append<const COLUMNS: usize>(text: &mut String, table: &Table<COLUMNS>, color
     }
 }
 
-fn summary(status: &Status, color: bool) -> String {
+fn summary(status: &v1::GetStatusResponse, color: bool) -> String {
     let active = match &status.active {
         Some(name) => Cell::new(name, Tone::Good),
         None => Cell::new("none", Tone::Bad),
@@ -113,7 +114,7 @@ fn summary(status: &Status, color: bool) -> String {
         .collect()
 }
 
-fn atms(status: &Status) -> Table<6> {
+fn atms(status: &v1::GetStatusResponse) -> Table<6> {
     let mut table = Table::new([
         Column::Left("ATM"),
         Column::Left("ROLE"),
@@ -123,24 +124,24 @@ fn atms(status: &Status) -> Table<6> {
         Column::Left("ADDRESS"),
     ]);
     for atm in &status.atms {
-        let (role, tone) = match atm.role {
-            Role::Backup if atm.disabled_by.is_some() => ("disabled", Tone::Doubtful),
+        let (role, tone) = match atm.role() {
+            Role::Backup if !atm.disabled_by.is_empty() => ("disabled", Tone::Doubtful),
             Role::Active => ("active", Tone::Good),
             Role::Backup => ("backup", Tone::Plain),
             Role::Claiming => ("claiming", Tone::Doubtful),
             Role::Witness => ("witness", Tone::Plain),
             Role::Joining => ("joining", Tone::Doubtful),
-            Role::Unknown => ("unknown", Tone::Doubtful),
+            Role::Unspecified => ("unknown", Tone::Doubtful),
         };
         table.push([
             (&atm.name).into(),
             Cell::new(role, tone),
             atm.applied_index.into(),
             atm.lag.into(),
-            match (atm.reachable, &atm.fault) {
-                (true, Some(_)) => Cell::new("fault", Tone::Bad),
-                (true, None) if atm.suspected => Cell::new("suspected", Tone::Bad),
-                (reachable, _) => yes_or_no(reachable),
+            match atm.reachable {
+                true if !atm.fault.is_empty() => Cell::new("fault", Tone::Bad),
+                true if atm.suspected => Cell::new("suspected", Tone::Bad),
+                reachable => yes_or_no(reachable),
             },
             (&atm.address).into(),
         ]);
@@ -149,7 +150,7 @@ fn atms(status: &Status) -> Table<6> {
 }
 
 /// The interfaces of ATMs that have several; who has one needs no table for it.
-fn interfaces(status: &Status) -> Table<4> {
+fn interfaces(status: &v1::GetStatusResponse) -> Table<4> {
     let mut table = Table::new([
         Column::Left("ATM"),
         Column::Left("INTERFACE"),
@@ -173,7 +174,7 @@ fn interfaces(status: &Status) -> Table<4> {
     table
 }
 
-fn virtual_hosts(status: &Status) -> Table<8> {
+fn virtual_hosts(status: &v1::GetStatusResponse) -> Table<8> {
     let mut table = Table::new([
         Column::Left("VIRTUAL HOST"),
         Column::Left("ADDRESS"),
@@ -206,7 +207,7 @@ fn virtual_hosts(status: &Status) -> Table<8> {
     table
 }
 
-fn servers(status: &Status) -> Table<8> {
+fn servers(status: &v1::GetStatusResponse) -> Table<8> {
     let mut table = Table::new([
         Column::Left("SERVER"),
         Column::Left("ADDRESS"),
@@ -240,7 +241,7 @@ fn servers(status: &Status) -> Table<8> {
 }
 
 /// Whether a service of a server takes new connections, in a word.
-fn state(service: &ServerService) -> Cell {
+fn state(service: &v1::ServerServiceStatus) -> Cell {
     match (service.healthy, service.mode.as_str(), service.fallback) {
         (false, ..) => Cell::new("down", Tone::Bad),
         _ if service.down.is_some() => Cell::new("partly", Tone::Bad),
@@ -253,7 +254,7 @@ fn state(service: &ServerService) -> Cell {
 }
 
 /// What is down, since when and why.
-fn down(status: &Status) -> Table<4> {
+fn down(status: &v1::GetStatusResponse) -> Table<4> {
     let mut table = Table::new([
         Column::Left("DOWN"),
         Column::Left("SERVICE"),
@@ -267,8 +268,8 @@ fn down(status: &Status) -> Table<4> {
                 service.into(),
                 time(down.since_unix_ms).as_str().into(),
                 match down.changed_unix_ms {
-                    Some(at) => format!("{} (since {})", down.reason, time(at)).into(),
-                    None => (&down.reason).into(),
+                    0 => (&down.reason).into(),
+                    at => format!("{} (since {})", down.reason, time(at)).into(),
                 },
             ]);
         }
@@ -278,9 +279,9 @@ fn down(status: &Status) -> Table<4> {
 
 /// What is said of the whole server, and then of single services, with their names.
 fn of_all<'s, T: 's>(
-    server: &'s Server,
+    server: &'s v1::ServerStatus,
     whole: &'s Option<T>,
-    of: impl Fn(&'s ServerService) -> &'s Option<T>,
+    of: impl Fn(&'s v1::ServerServiceStatus) -> &'s Option<T>,
 ) -> impl Iterator<Item = (&'s str, &'s T)> {
     let whole = whole.iter().map(|said| (ABSENT, said));
     let services = server.services.iter();
@@ -291,7 +292,7 @@ fn of_all<'s, T: 's>(
 }
 
 /// What operators have ordered, beside the configuration.
-fn orders(status: &Status) -> Table<6> {
+fn orders(status: &v1::GetStatusResponse) -> Table<6> {
     let mut table = Table::new([
         Column::Left("ORDERED"),
         Column::Left("SERVICE"),
@@ -307,7 +308,7 @@ fn orders(status: &Status) -> Table<6> {
             table.push([
                 Cell::new(&server.name, Tone::Doubtful),
                 service.into(),
-                order.mode.as_deref().unwrap_or(ABSENT).into(),
+                output::or_dash(&order.mode).into(),
                 weight.as_deref().unwrap_or(ABSENT).into(),
                 time(order.at_unix_ms).as_str().into(),
                 (&order.by).into(),
@@ -318,7 +319,7 @@ fn orders(status: &Status) -> Table<6> {
 }
 
 /// What servers say of themselves. Servers without atmd are as good as any: they say nothing.
-fn reports(status: &Status) -> Table<6> {
+fn reports(status: &v1::GetStatusResponse) -> Table<6> {
     let mut table = Table::new([
         Column::Left("REPORT-OF"),
         Column::Left("REPORTED"),
@@ -333,14 +334,14 @@ fn reports(status: &Status) -> Table<6> {
             table.push([(&server.name).into(), "no-report".into(), a, b, c, d]);
             continue;
         };
-        let version = report.config_version;
-        let state = match (report.stale, &report.error) {
+        let version = (!report.from_file).then_some(report.config_version);
+        let state = match (report.stale, report.error.is_empty()) {
             (true, _) => Cell::new("silent", Tone::Doubtful),
-            (false, Some(_)) => Cell::new("failed", Tone::Bad),
-            (false, None) if version == Some(status.config_version) => {
+            (false, false) => Cell::new("failed", Tone::Bad),
+            (false, true) if version == Some(status.config_version) => {
                 Cell::new("in-force", Tone::Plain)
             }
-            (false, None) => Cell::new("other-version", Tone::Doubtful),
+            (false, true) => Cell::new("other-version", Tone::Doubtful),
         };
         table.push([
             (&server.name).into(),
@@ -356,7 +357,7 @@ fn reports(status: &Status) -> Table<6> {
     table
 }
 
-fn conflicts(status: &Status) -> Table<7> {
+fn conflicts(status: &v1::GetStatusResponse) -> Table<7> {
     let mut table = Table::new([
         Column::Left("CLAIMED"),
         Column::Left("BY"),
@@ -367,11 +368,11 @@ fn conflicts(status: &Status) -> Table<7> {
         Column::Left("HEARD-BY"),
     ]);
     for conflict in &status.conflicts {
-        let who = match (conflict.claimant, &conflict.atm) {
-            (Claimant::Atm, Some(address)) => format!("atm:{address}"),
-            (Claimant::Atm, None) => "atm".to_owned(),
+        let who = match (conflict.claimant(), conflict.atm.as_str()) {
+            (Claimant::Atm, "") => "atm".to_owned(),
+            (Claimant::Atm, address) => format!("atm:{address}"),
             (Claimant::Foreign, _) => "foreign-host".to_owned(),
-            (Claimant::Unknown, _) => "atm-or-foreign-host".to_owned(),
+            (Claimant::Unspecified, _) => "atm-or-foreign-host".to_owned(),
         };
         table.push([
             Cell::new(&conflict.vip, Tone::Bad),

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use proto::admin::v1;
 use proto::admin::v1::trace_response::Event;
+use serde_json::json;
 use tonic::{Status, Streaming};
 
 use super::READ_TIMEOUT;
@@ -11,8 +12,7 @@ use crate::args::{Format, Global, Trace};
 use crate::client;
 use crate::endpoint::Endpoint;
 use crate::failure::Failure;
-use crate::json::{Missed, TracedFrame};
-use crate::output::{self, printable};
+use crate::output::{self, or_dash, printable};
 
 pub(super) async fn run(global: &Global, arguments: &Trace) -> Result<(), Failure> {
     let begun = client::follow(global, READ_TIMEOUT, async |mut admin| {
@@ -73,7 +73,7 @@ impl Report {
             };
             let listening = match reply.event {
                 Some(Event::Frame(frame)) => {
-                    let listening = self.frame(TracedFrame::from(*frame))?;
+                    let listening = self.frame(&frame)?;
                     self.left = self.left.map(|left| left - 1);
                     listening
                 }
@@ -88,9 +88,9 @@ impl Report {
     }
 
     /// `false`: nobody listens any more.
-    fn frame(&mut self, frame: TracedFrame) -> Result<bool, Failure> {
+    fn frame(&mut self, frame: &v1::TracedFrame) -> Result<bool, Failure> {
         let Format::Table = self.format else {
-            return output::print_line_json(&frame);
+            return output::print_line_json(frame);
         };
         if !self.headed {
             self.headed = true;
@@ -103,8 +103,8 @@ impl Report {
             &time_of_day(frame.at_unix_ns),
             &printable(&frame.summary),
             &printable(&frame.verdict),
-            &printable(frame.service.as_deref().unwrap_or("-")),
-            &printable(frame.server.as_deref().unwrap_or("-")),
+            &printable(or_dash(&frame.service)),
+            &printable(or_dash(&frame.server)),
             &printable(&frame.reason),
         ]))
     }
@@ -112,7 +112,7 @@ impl Report {
     /// `false`: nobody listens any more.
     fn missed(&self, missed: u64) -> Result<bool, Failure> {
         match self.format {
-            Format::Json => output::print_line_json(&Missed { missed }),
+            Format::Json => output::print_line_json(&json!({ "missed": missed })),
             Format::Table => output::print_line(&format!(
                 "{:<15}  {missed} decisions left out: they came too fast",
                 "-"

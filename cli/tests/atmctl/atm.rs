@@ -37,7 +37,7 @@ fn the_sentence() {
 #[test]
 fn the_json() {
     let outcome = asking(&example(""), &["atm", "forget", "atm2", "--output", "json"]).done();
-    assert_eq!(outcome.json(), json!({"name": "atm2", "incarnation": null}));
+    assert_eq!(outcome.json(), json!({"name": "atm2", "incarnation": ""}));
 }
 
 #[test]
@@ -81,7 +81,7 @@ fn an_atm_is_disabled_and_enabled() {
         });
         assert_eq!(double.asked(), [asked]);
         let outcome = asking(&double, &["atm", order, "atm2", "--output", "json"]).done();
-        let expected = json!({"name": "atm2", "enabled": enabled, "changed": true});
+        let expected = json!({"name": "atm2", "unchanged": false});
         assert_eq!(outcome.json(), expected);
     }
 }

@@ -80,15 +80,15 @@ fn in_json_as_well() {
     let unblock = ["client", "unblock", "203.0.113.0/24", "--output", "json"];
     assert_eq!(
         asking(&double, &unblock).done().json(),
-        json!({"clients": "203.0.113.0/24", "changed": true, "until_unix_ms": null, "index": 77})
+        json!({"clients": "203.0.113.0/24", "changed": true, "until_unix_ms": 0, "index": 77})
     );
     let list = asking(&double, &["client", "blocked", "--output", "json"]).done();
     assert_eq!(
         list.json(),
-        json!({"blocked": [{
+        json!([{
             "clients": "203.0.113.0/24", "until_unix_ms": 1_700_000_000_000_u64, "by": "atm2",
             "at_unix_ms": 1_699_999_999_000_u64,
-        }]})
+        }])
     );
 }
 
@@ -134,7 +134,7 @@ fn sticky_clients_are_forgotten() {
         let json = [&arguments[..], &["--output", "json"]].concat();
         assert_eq!(
             asking(&double, &json).done().json(),
-            json!({"clients": "203.0.113.0/24", "forgotten": forgotten})
+            json!({"forgotten": forgotten})
         );
     }
 }

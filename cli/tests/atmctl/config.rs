@@ -271,6 +271,7 @@ fn showing_as_json() {
             "versions": [1, 2, 3],
             "hosts": [{"name": "mail.example", "address": "10.0.0.11"}],
             "source": GOOD,
+            "history": [],
         })
     );
 }

@@ -67,13 +67,14 @@ fn the_json() {
         outcome.json(),
         json!({
             "total": 5,
+            "next_page_token": "",
             "connections": [
                 {"protocol": "tcp", "client": "192.0.2.1:40000", "vip": "10.0.0.100:25",
                  "service": "smtp", "server": "serv1",
                  "state": "established", "idle_ms": 1_500, "age_ms": 3_720_000},
                 {"protocol": "tcp", "client": "[2001:db8::1]:40001", "vip": "10.0.0.100:25",
                  "service": "submission", "server": "serv1",
-                 "state": null, "idle_ms": null, "age_ms": null},
+                 "state": "", "idle_ms": 0, "age_ms": 0},
             ],
         })
     );

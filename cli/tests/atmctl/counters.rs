@@ -16,18 +16,16 @@ fn by_service(vip: &str, server: &str, verdict: &str, value: u64) -> v1::Service
 }
 
 fn example(rows: Vec<v1::ServiceCounter>) -> Double {
-    let counter = |name: &str, value| v1::Counter {
-        name: name.into(),
-        value,
-    };
+    let counter = |name: &str, value| (name.to_owned(), value);
     Double::start(Script {
         counters: v1::GetCountersResponse {
             atm: "atm1".into(),
-            counters: vec![
+            counters: [
                 counter("transmit", 18_446_744_073_709_551_615),
                 counter("drop_lease_expired", 7),
                 counter("never", 0),
-            ],
+            ]
+            .into(),
             by_interface: if rows.is_empty() {
                 Vec::new()
             } else {
@@ -127,9 +125,9 @@ fn the_json() {
             "by_service": [
                 {"service": "web", "vip": "10.0.0.100:80", "server": "serv1",
                  "verdict": "transmit", "value": 12},
-                {"service": "web", "vip": "10.0.0.100:80", "server": null,
+                {"service": "web", "vip": "10.0.0.100:80", "server": "",
                  "verdict": "no-connection", "value": 3},
-                {"service": null, "vip": null, "server": "serv1",
+                {"service": "", "vip": "", "server": "serv1",
                  "verdict": "no-neighbour", "value": 1},
             ],
         })

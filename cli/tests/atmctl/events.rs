@@ -66,8 +66,8 @@ fn a_json_object_for_each() {
     assert_eq!(lines[0], json!({"missed": 2}));
     assert_eq!(
         lines[2],
-        json!({"number": 5, "at_unix_ms": 1_700_000_000_005_u64, "kind": "active", "server": null,
-               "service": null, "text": "atm2, epoch 3"})
+        json!({"number": 5, "at_unix_ms": 1_700_000_000_005_u64, "kind": "active", "server": "",
+               "service": "", "text": "atm2, epoch 3"})
     );
 }
 

@@ -91,7 +91,7 @@ fn what_was_so_already_is_said() {
     let json = asking(&double, &["server", "drain", "serv1", "--output", "json"]).done();
     assert_eq!(
         json.json(),
-        json!({"server": "serv1", "service": null, "changed": false, "connections": 3, "idle_connections": 2, "index": 77})
+        json!({"changed": false, "connections": 3, "idle_connections": 2, "index": 77})
     );
 }
 
@@ -166,6 +166,6 @@ serv1 gets no new connections of web: check: refused
     let json = asking(&double, &["server", "explain", "serv1", "-ojson"]).done();
     assert_eq!(
         json.json()["facts"][0],
-        json!({"service": null, "topic": "ping", "effect": "none", "text": "10.1.0.11 answers"})
+        json!({"service": "", "topic": "ping", "effect": "none", "text": "10.1.0.11 answers"})
     );
 }

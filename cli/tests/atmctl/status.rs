@@ -136,10 +136,7 @@ fn example() -> v1::GetStatusResponse {
                     config_version: 3,
                     load_1m: Some(0.4249),
                     connections: Some(11),
-                    counters: vec![v1::Counter {
-                        name: "delivered".into(),
-                        value: 99,
-                    }],
+                    counters: [("delivered".into(), 99)].into(),
                     ..v1::ServerReport::default()
                 }),
                 ..Default::default()
@@ -281,93 +278,30 @@ fn the_table_of_a_cluster_without_an_active_atm() {
 }
 
 #[test]
-fn the_json() {
-    let double = double(example());
-    let outcome = asking(&double, &["status", "--output", "json"]).done();
-    let one = json!([{"interface": "eth0", "addresses": ["10.0.0.9"], "virtual_addresses": []}]);
-    let several = json!([
-        {"interface": "eth0", "addresses": ["10.0.0.1"], "virtual_addresses": ["10.0.0.100"]},
-        {"interface": "eth1", "addresses": ["172.16.0.241", "fd00::1"], "virtual_addresses": []},
-    ]);
+fn the_json_is_the_api_message_with_enums_by_name() {
+    let json = asking(&double(example()), &["status", "--output", "json"])
+        .done()
+        .json();
+    let column = |list: &str, field: &str| -> Value {
+        let rows = json[list].as_array().unwrap().iter();
+        rows.map(|row| row[field].clone()).collect()
+    };
+    let roles = json!(["active", "backup", "witness", "claiming", "unknown"]);
+    assert_eq!(column("atms", "role"), roles);
     assert_eq!(
-        outcome.json(),
-        json!({
-            "answered_by": "atm2",
-            "active": "atm1",
-            "epoch": 7,
-            "lease_left_ms": 143,
-            "config_version": 3,
-            "applied_index": 1199,
-            "format_level": 1,
-            "connections": 12,
-            "idle_connections": 3,
-            "connections_max": 100_000,
-            "unreplicated_connections": 2,
-            "atms": [
-                {"name": "atm1", "node": 1, "address": "10.0.0.1", "role": "active",
-                 "applied_index": 1200, "lag": 0, "reachable": true, "suspected": false, "fault": null, "disabled_by": null,
-                 "software": "0.1.0", "format_level": 1, "interfaces": several},
-                {"name": "atm2", "node": 2, "address": "10.0.0.2", "role": "backup",
-                 "applied_index": 1199, "lag": 1, "reachable": true, "suspected": false, "fault": null, "disabled_by": "atm1 (kernel)",
-                 "software": "0.1.0", "format_level": 1, "interfaces": one},
-                {"name": "atm3", "node": 3, "address": "10.0.0.3", "role": "witness",
-                 "applied_index": 0, "lag": 1200, "reachable": false, "suspected": false, "fault": null, "disabled_by": null,
-                 "software": "0.1.0", "format_level": 1, "interfaces": one},
-                {"name": "atm4", "node": 4, "address": "10.0.0.4", "role": "claiming",
-                 "applied_index": 1200, "lag": 0, "reachable": true, "suspected": true, "fault": null, "disabled_by": null,
-                 "software": "0.1.0", "format_level": 1, "interfaces": one},
-                {"name": "atm5", "node": 5, "address": "10.0.0.5", "role": "unknown",
-                 "applied_index": 1200, "lag": 0, "reachable": true, "suspected": false, "fault": "no carrier", "disabled_by": null,
-                 "software": "0.1.0", "format_level": 1, "interfaces": one},
-            ],
-            "virtual_hosts": [
-                {"name": "mail", "addresses": ["10.0.0.100", "fd00::100"], "services": [
-                    {"name": "smtp", "protocol": "tcp", "port": 25, "ports": "25,587", "connections": 12,
-                     "idle_connections": 3,
-                     "scheduler": "wrr", "replication": "quorum", "fallback": "idle", "on_down": "reset",
-                     "per_packet": true, "vip": "10.0.0.100", "servers_up": 1},
-                ]},
-                {"name": "empty", "addresses": ["10.0.0.101"], "services": []},
-            ],
-            "servers": [
-                {"name": "serv1", "address": "10.0.0.11", "method": "tunnel", "services": [
-                    {"name": "smtp", "healthy": true, "weight": 10, "connections": 12, "idle_connections": 3, "down": null, "admin_state": null,
-                     "mode": "draining", "weight_configured": 2, "fallback": false, "unchecked": false},
-                    {"name": "imap", "healthy": false, "weight": 1, "connections": 0, "idle_connections": 0, "admin_state": null,
-                     "down": {"since_unix_ms": 1_700_000_000_123_u64, "reason": "connection refused (2 of 3 ATMs)",
-                              "changed_unix_ms": 1_700_000_060_000_u64},
-                     "mode": "draining", "weight_configured": 1, "fallback": false, "unchecked": false},
-                 ], "down": null,
-                 "admin_state": {"mode": "draining", "weight": 10, "by": "atm2", "at_unix_ms": 1_700_000_000_000_u64},
-                 "report": {
-                    "age_ms": 2_100, "stale": false, "config_version": 3, "error": null,
-                    "load_1m": 0.4249, "connections": 11, "counters": {"delivered": 99},
-                }},
-                {"name": "idle", "address": "10.0.0.12", "method": "direct", "services": [], "down": null,
-                 "admin_state": null, "report": null},
-            ],
-            "notices": ["atm3 has \u{1b}[2Janother file"],
-            "last_failover": {
-                "epoch": 7, "elected_at_ns": 1, "committed_at_ns": 2, "table_at_ns": 3,
-                "wait_until_ns": 4, "claimed_at_ns": 5, "first_arp_at_ns": 6,
-                "first_forward_at_ns": 0, "now_ns": 8, "now_unix_ns": 9, "last_contact_at_ns": 10,
-            },
-            "conflicts": [
-                {"vip": "10.0.0.100", "mac": "02:00:00:00:09:09", "claimant": "foreign", "atm": null,
-                 "first_ms_ago": 200_000, "last_ms_ago": 4_000, "claims": 17, "reported_by": "atm1"},
-                {"vip": "10.0.0.101", "mac": "02:00:00:00:00:02", "claimant": "atm", "atm": "10.0.0.2",
-                 "first_ms_ago": 1_000, "last_ms_ago": 1_000, "claims": 1, "reported_by": "atm2"},
-            ],
-            "membership_change": "atm6 learns",
-            "revision": 7,
-            "limits": [],
-            "pending_confirmation": null,
-            "blocked": [
-                {"clients": "203.0.113.0/24", "until_unix_ms": 1_700_000_000_000_u64, "by": "atm2",
-                 "at_unix_ms": 1_699_999_999_000_u64},
-            ],
-        })
+        column("atms", "fault"),
+        json!(["", "", "", "", "no carrier"])
     );
+    assert_eq!(column("conflicts", "claimant"), json!(["foreign", "atm"]));
+    assert_eq!(
+        json["servers"][0]["report"]["counters"],
+        json!({"delivered": 99})
+    );
+    assert_eq!(json["servers"][1]["report"], json!(null));
+
+    let mut expected = example();
+    expected.atms[4].set_role(Role::Unspecified);
+    assert_eq!(serde_json::from_value(json).ok(), Some(expected));
 }
 
 #[test]
@@ -477,7 +411,7 @@ fresh      0s        file        -            -  other-version
         .done()
         .json();
     assert_eq!(json["servers"][1]["report"]["error"], json!("no room"));
-    assert_eq!(json["servers"][3]["report"]["config_version"], json!(null));
+    assert_eq!(json["servers"][3]["report"]["from_file"], json!(true));
 }
 
 #[test]

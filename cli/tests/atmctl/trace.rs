@@ -109,8 +109,8 @@ fn one_object_for_each_decision() {
             json!({"missed": 12}),
             json!({
                 "at_unix_ns": AT + 1_000_000, "summary": "arp who-has 10.0.0.100 tell 10.0.0.1", "length": 42,
-                "source": "10.0.0.1", "source_port": null, "destination": "10.0.0.100", "destination_port": null,
-                "protocol": "arp", "flags": null, "verdict": "replied", "service": null, "server": null,
+                "source": "10.0.0.1", "source_port": 0, "destination": "10.0.0.100", "destination_port": 0,
+                "protocol": "arp", "flags": "", "verdict": "replied", "service": "", "server": "",
                 "reason": "a request to the VIP itself was answered",
             }),
         ]

@@ -23,9 +23,9 @@ impl Cluster {
             .snapshot()
             .await
             .map_err(|error| errors::try_again(error.to_string()))?;
-        let counter = |name: String, value: u64| v1::Counter { name, value };
+        let counter = |name: String, value: u64| (name, value);
         let verdicts = &snapshot.verdicts;
-        let mut counters: Vec<v1::Counter> = Verdict::ALL
+        let mut counters: Vec<_> = Verdict::ALL
             .iter()
             .map(|verdict| counter(verdict.name().into(), verdicts.verdict(*verdict)))
             .collect();
@@ -111,7 +111,7 @@ impl Cluster {
         };
         Ok(v1::GetCountersResponse {
             atm: self.local_node.name.clone(),
-            counters,
+            counters: counters.into_iter().collect(),
             by_service: by_service.filter(wanted).collect(),
             by_interface: self.packets.by_interface(&snapshot.ifaces),
         })

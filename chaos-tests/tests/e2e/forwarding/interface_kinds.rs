@@ -93,7 +93,7 @@ impl Kind {
 fn unfit(cluster: &Cluster, atm: &str) -> Option<String> {
     let (_, status) = cluster.active().unwrap();
     let name = cluster.name_of(atm).unwrap();
-    status.atm(&name).unwrap().fault.clone()
+    Some(status.atm(&name).unwrap().fault.clone()).filter(|fault| !fault.is_empty())
 }
 
 /// The rules on an interface have dropped something for the kernel: they are in force.

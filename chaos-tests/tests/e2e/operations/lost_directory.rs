@@ -59,7 +59,7 @@ fn a_forgotten_directory_is_replaced_and_the_atm_votes_again() {
     cluster.lab().fault(Fault::Restart, &lost).unwrap();
     let joined = cluster
         .wait_for("the group is whole", &[&active], SETTLE_MAX, |status| {
-            status.all_caught_up() && status.membership_change.is_none()
+            status.all_caught_up() && status.membership_change.is_empty()
         })
         .unwrap();
     assert_eq!((joined.active, joined.epoch), (before.active, before.epoch));

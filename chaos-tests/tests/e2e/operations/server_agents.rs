@@ -151,8 +151,8 @@ fn servers_follow_each_version_and_connections_go_on() {
             "a report with load and connections",
             |report| {
                 report.is_some_and(|report| {
-                    report.config_version == Some(1)
-                        && report.error.is_none()
+                    report.config_version == 1
+                        && report.error.is_empty()
                         && report.load_1m.is_some()
                         && report.connections == Some(10)
                 })
@@ -164,7 +164,7 @@ fn servers_follow_each_version_and_connections_go_on() {
     for host in servers {
         until_vip(&cluster, host, SECOND, true);
         until_report(&cluster, host, "the version in force", |report| {
-            report.is_some_and(|report| report.config_version == Some(version))
+            report.is_some_and(|report| report.config_version == version)
         });
     }
     let second: IpAddr = SECOND.parse().unwrap();
@@ -177,7 +177,7 @@ fn servers_follow_each_version_and_connections_go_on() {
     let tunnelled = |host: &str| show(&cluster, host, &["ip", "-o", "link"]).contains("atmtun0");
     for host in servers {
         until_report(&cluster, host, "the other method in force", |report| {
-            report.is_some_and(|report| report.config_version == Some(version))
+            report.is_some_and(|report| report.config_version == version)
         });
         assert!(tunnelled(host), "{host} has no tunnel for what is open");
     }
@@ -222,7 +222,7 @@ fn a_server_and_a_vip_that_leave_stay_for_what_is_open() {
     let version = apply(&cluster, &without(&text, "serv3"));
     for host in ["serv1", "serv2"] {
         until_report(&cluster, host, "the version in force", |report| {
-            report.is_some_and(|report| report.config_version == Some(version))
+            report.is_some_and(|report| report.config_version == version)
         });
     }
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
@@ -246,9 +246,7 @@ fn a_vip_that_leaves_stays_on_its_servers_until_its_last_connection_ends() {
     let version = apply(&cluster, &without_first(&text));
     for host in servers {
         until_report(&cluster, host, "the version in force", |report| {
-            report.is_some_and(|report| {
-                report.config_version == Some(version) && report.error.is_none()
-            })
+            report.is_some_and(|report| report.config_version == version && report.error.is_empty())
         });
     }
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
@@ -289,7 +287,7 @@ fn a_fallback_that_is_in_no_pool_serves_its_first_client() {
     assert_eq!(report.per_connection[0].server.as_deref(), Some(host));
     // One that was asked for more with its first connection would wait for the next version.
     until_report(&cluster, host, "the version in force", |report| {
-        report.is_some_and(|report| report.config_version == Some(1) && report.error.is_none())
+        report.is_some_and(|report| report.config_version == 1 && report.error.is_empty())
     });
 }
 
@@ -309,7 +307,7 @@ fn a_server_that_left_the_version_gives_its_vips_back_and_goes_on_following() {
     let version = apply(&cluster, &text);
     until_vip(&cluster, "serv3", &first, true);
     until_report(&cluster, "serv3", "the version in force", |report| {
-        report.is_some_and(|report| report.config_version == Some(version))
+        report.is_some_and(|report| report.config_version == version)
     });
 
     // One that ends in order says so, and is a server without a daemon from then on.

@@ -53,9 +53,9 @@ fn become_these(cluster: &Cluster, atms: &[&str]) -> Status {
             &hosts,
             SETTLE_MAX,
             |status| {
-                let members = status.atms.iter().filter(|atm| atm.role != Role::Joining);
+                let members = status.atms.iter().filter(|atm| atm.role() != Role::Joining);
                 let members: BTreeSet<String> = members.map(|atm| atm.name.clone()).collect();
-                status.active.is_some() && members == wanted && status.membership_change.is_none()
+                status.active.is_some() && members == wanted && status.membership_change.is_empty()
             },
         )
         .unwrap()
@@ -139,7 +139,7 @@ fn two_atms_and_a_witness_survive_the_loss_of_either_and_the_witness_never_speak
     cluster.wait_until_whole(SETTLE_MAX).unwrap();
     for _ in 0..2 {
         let (active, before) = cluster.active().unwrap();
-        assert_eq!(before.atm("10.1.0.3").unwrap().role, Role::Witness);
+        assert_eq!(before.atm("10.1.0.3").unwrap().role(), Role::Witness);
         cluster.lab().fault(Fault::Kill, &active).unwrap();
         cluster
             .wait_for(
@@ -211,7 +211,7 @@ fn the_last_atm_of_three_makes_a_new_group_that_the_others_join() {
     }
     cluster
         .wait_for("all are back", &[&last], SETTLE_MAX, |status| {
-            let is_whole = status.all_caught_up() && status.membership_change.is_none();
+            let is_whole = status.all_caught_up() && status.membership_change.is_empty();
             is_whole && status.atms.len() == 3 && status.epoch > before.epoch
         })
         .unwrap();

@@ -36,7 +36,7 @@ fn an_atm_that_has_lost_its_clients_hands_over_to_one_that_has_not() {
         .wait_for("another one is active", &others, SETTLE_MAX, |status| {
             let active = status.active.as_ref();
             active.is_some_and(|active| *active != name)
-                && status.atm(&name).unwrap().fault.is_some()
+                && !status.atm(&name).unwrap().fault.is_empty()
         })
         .unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
@@ -47,7 +47,12 @@ fn an_atm_that_has_lost_its_clients_hands_over_to_one_that_has_not() {
     cluster.lab().fault(Fault::CutClients, second).unwrap();
     cluster
         .wait_for("two are unfit", &others, SETTLE_MAX, |status| {
-            status.atms.iter().filter(|atm| atm.fault.is_some()).count() == 2
+            status
+                .atms
+                .iter()
+                .filter(|atm| !atm.fault.is_empty())
+                .count()
+                == 2
         })
         .unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
@@ -62,7 +67,7 @@ fn an_atm_that_has_lost_its_clients_hands_over_to_one_that_has_not() {
     }
     let all_are_unfit = || {
         cluster.wait_for("all are unfit", &others, SETTLE_MAX, |status| {
-            status.active.is_some() && status.atms.iter().all(|atm| atm.fault.is_some())
+            status.active.is_some() && status.atms.iter().all(|atm| !atm.fault.is_empty())
         })
     };
     let epoch = all_are_unfit().unwrap().epoch;
@@ -73,7 +78,7 @@ fn an_atm_that_has_lost_its_clients_hands_over_to_one_that_has_not() {
     cluster.lab().heal_network().unwrap();
     cluster
         .wait_for("all are fit", &others, SETTLE_MAX, |status| {
-            status.atms.iter().all(|atm| atm.fault.is_none())
+            status.atms.iter().all(|atm| atm.fault.is_empty())
         })
         .unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();

@@ -15,7 +15,7 @@ use chaos_tests::cluster::{
 };
 use chaos_tests::lab::{LINES_PORT, Lab, read_configuration, ready, skipped, write_program};
 use conf::{Agent, OnDown, Program, UserCheck, print};
-use serde::Deserialize;
+use proto::admin::v1::Event;
 
 /// Between two checks, and the time of one.
 const FREQUENCY: Duration = Duration::from_millis(300);
@@ -157,14 +157,6 @@ fn script(path: &Path, text: &str) {
     write_program(path, format!("#!/bin/sh\n{text}\n").as_bytes()).unwrap();
 }
 
-#[derive(Debug, Deserialize)]
-struct Event {
-    kind: String,
-    server: Option<String>,
-    service: Option<String>,
-    text: String,
-}
-
 /// The service `lines` of a server.
 fn lines_of<'a>(status: &'a Status, server: &str) -> &'a ServerService {
     status.server(server).unwrap().service(LINES).unwrap()
@@ -242,8 +234,8 @@ fn a_service_that_fails_gets_no_new_connections_and_comes_back() {
     let down = events.iter().find(|event| event.kind == "service-down");
     let down = down.unwrap();
     assert_eq!(
-        (down.server.as_deref(), down.service.as_deref()),
-        (Some("serv1"), Some(LINES))
+        (down.server.as_str(), down.service.as_str()),
+        ("serv1", LINES)
     );
     let report = lasting.finish(SETTLE_MAX);
     assert!(report.is_unbroken(), "established ones stay: {report:#?}");

@@ -202,7 +202,7 @@ impl Scrape {
             "engine-connections",
             "engine-pending",
         ];
-        for v1::Counter { name, value } in &all.counters {
+        for (name, value) in &all.counters {
             if Verdict::ALL.iter().any(|verdict| verdict.name() == name) {
                 self.add("atm_frames_total", &[("verdict", name)], *value);
             } else if !GAUGES.contains(&name.as_str()) {

@@ -81,10 +81,10 @@ fn bounded(mut report: v1::FollowRequest) -> v1::FollowRequest {
 /// For status.
 pub(super) fn seen(told: &Told, now: Instant) -> admin::ServerReport {
     let (age, report) = (now.saturating_since(told.at), &told.report);
-    let counters = report.counters.iter().map(|counter| admin::Counter {
-        name: counter.name.clone(),
-        value: counter.value,
-    });
+    let counters = report
+        .counters
+        .iter()
+        .map(|counter| (counter.name.clone(), counter.value));
     admin::ServerReport {
         age_ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
         stale: age > STALE_AFTER,

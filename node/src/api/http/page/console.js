@@ -16,10 +16,7 @@ const DIFF_CELLS_MAX = 4_000_000;
 
 const ROLES = ["viewer", "operator", "admin"];
 
-// The enums of admin.proto.
-const ATM_ROLES = ["unknown", "active", "backup", "claiming", "witness", "joining"];
-const EFFECT_TONES = ["plain", "good", "warn", "bad"];
-const ACTION = { enable: 1, drain: 2, drainAll: 3, disable: 4, weight: 5 };
+const EFFECT_TONES = { none: "good", limits: "warn", blocks: "bad" };
 
 const state = {
   session: JSON.parse(sessionStorage.getItem("session")),
@@ -294,7 +291,7 @@ const condition = (word, tone, reason = "") => ({ word, tone, reason });
 const leaseHolder = () => (state.status.lease_left_ms > 0 ? state.status.active : null);
 
 function judgeAtm(atm) {
-  const role = ATM_ROLES[atm.role] ?? "unknown";
+  const { role } = atm;
   if (!atm.reachable) return condition("unreachable", "bad");
   if (atm.fault) return condition("fault", "bad", atm.fault);
   if (atm.name === leaseHolder()) return condition("active", "accent");
@@ -776,23 +773,23 @@ function askDrain(server) {
   askOrder(server, `Drain ${server.name}`, "Drain", [
     note("Open connections go on."),
     choice("New connections", "action", [
-      [ACTION.drain, "Only from its sticky clients"],
-      [ACTION.drainAll, "None: sticky clients move too"],
-      [ACTION.disable, "None: mark it as disabled"],
+      ["drain", "Only from its sticky clients"],
+      ["drain-all", "None: sticky clients move too"],
+      ["disable", "None: mark it as disabled"],
     ]),
-  ], ({ action }) => ({ action: Number(action) }));
+  ], ({ action }) => ({ action }));
 }
 
 function askEnable(server) {
   askOrder(server, `Enable ${server.name}`, "Enable",
-    note("It gets new connections while it passes its checks."), () => ({ action: ACTION.enable }));
+    note("It gets new connections while it passes its checks."), () => ({ action: "enable" }));
 }
 
 function askWeight(server) {
   const input = el("input", { name: "weight", type: "number", min: 0, max: 65535 });
   askOrder(server, `Weight of ${server.name}`, "Set weight",
     el("label", "Weight (empty: as in the file)", input),
-    ({ weight }) => ({ action: ACTION.weight, weight: weight === "" ? null : Number(weight) }));
+    ({ weight }) => ({ action: "weight", weight: weight === "" ? null : Number(weight) }));
 }
 
 function successors() {
@@ -815,7 +812,7 @@ async function explainServer({ name }) {
   const body = el("div.stack", { "aria-live": "polite" }, note("Counting packets…"));
   openDialog(`Does ${name} get connections?`, body, el("div.row", closeButton("Close")));
   const draw = ({ service, topic, effect, text }) => el("li",
-    el("span.kind", badge({ word: topic, tone: EFFECT_TONES[effect] })),
+    el("span.kind", badge({ word: topic, tone: EFFECT_TONES[effect] ?? "plain" })),
     el("p", service && el("strong", `${service} `), text));
   try {
     const { conclusions, facts } = await call("ExplainServer", { server: name });
