@@ -26,12 +26,19 @@ use crate::output;
 /// An ATM that answers does so at once; this only bounds the wait for one that does not, name resolution included.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The default for `--timeout` if a command only reads.
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The default for `--timeout` if a command changes the cluster. A switchover, for example, first
+/// waits for the successor to catch up.
+pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
+
 /// The largest single answer: the status of 1000 servers with 100 services each has some 4 MiB.
 const MESSAGE_BYTES_MAX: usize = 16 << 20;
 
 /// What asking twice would do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Effect {
+enum Effect {
     /// Nothing: another ATM may be asked the same.
     Reads,
     /// Something, perhaps again: once a request is sent, its fate is the answer.
@@ -54,26 +61,55 @@ impl Interceptor for Deadline {
     }
 }
 
-/// Asks the endpoints in order until one answers, each within its `timeout_default` or what the operator said.
-pub(crate) async fn ask<T>(
+/// Makes a call that only reads. Tries the endpoints in order until one responds.
+pub(crate) async fn read<T>(
     global: &Global,
-    effect: Effect,
+    call: impl AsyncFn(Admin) -> Result<T, Status>,
+) -> Result<T, Failure> {
+    read_within(global, READ_TIMEOUT, call).await
+}
+
+/// Like [`read`], with another default for `--timeout`.
+pub(crate) async fn read_within<T>(
+    global: &Global,
     timeout_default: Duration,
     call: impl AsyncFn(Admin) -> Result<T, Status>,
 ) -> Result<T, Failure> {
     let timeout = global.timeout_or(timeout_default);
-    let (answer, _) = ask_in_turn(global, effect, timeout, Deadline(Some(timeout)), call).await?;
-    Ok(answer)
+    let asked = ask_in_turn(
+        global,
+        Effect::Reads,
+        timeout,
+        Deadline(Some(timeout)),
+        call,
+    );
+    Ok(asked.await?.0)
 }
 
-/// Asks for a stream like [`ask`], for reading: `call` returns when it has begun, and only this has to happen in time. Also
-/// returns who answers.
+/// Makes a call that changes the cluster. Tries the next endpoint only if the call certainly had
+/// no effect.
+pub(crate) async fn change<T>(
+    global: &Global,
+    call: impl AsyncFn(Admin) -> Result<T, Status>,
+) -> Result<T, Failure> {
+    let timeout = global.timeout_or(CHANGE_TIMEOUT);
+    let asked = ask_in_turn(
+        global,
+        Effect::Changes,
+        timeout,
+        Deadline(Some(timeout)),
+        call,
+    );
+    Ok(asked.await?.0)
+}
+
+/// Opens a stream, and returns it with the endpoint that serves it. The timeout applies only to
+/// `call`, which must return once the stream has started.
 pub(crate) async fn follow<T>(
     global: &Global,
-    timeout_default: Duration,
     call: impl AsyncFn(Admin) -> Result<T, Status>,
 ) -> Result<(T, Endpoint), Failure> {
-    let timeout = global.timeout_or(timeout_default);
+    let timeout = global.timeout_or(READ_TIMEOUT);
     ask_in_turn(global, Effect::Reads, timeout, Deadline(None), call).await
 }
 

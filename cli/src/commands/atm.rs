@@ -2,9 +2,9 @@
 
 use proto::admin::v1;
 
-use super::{CHANGE_TIMEOUT, status};
+use super::status;
 use crate::args::{Atm, Format, Global, Why};
-use crate::client::{self, Effect};
+use crate::client;
 use crate::failure::Failure;
 use crate::output;
 
@@ -15,20 +15,14 @@ pub(super) async fn run(global: &Global, command: &Atm) -> Result<(), Failure> {
         Atm::Enable { name, why } => return order(global, name, true, why).await,
         Atm::Forget { name, why } => (name, why),
     };
-    let reply = client::ask(
-        global,
-        Effect::Changes,
-        CHANGE_TIMEOUT,
-        async |mut admin| {
-            let request = v1::ForgetAtmRequest {
-                expected_revision: 0,
-                name: name.clone(),
-                comment: why.comment(),
-            };
-            let reply = admin.forget_atm(request).await?;
-            Ok(reply.into_inner())
-        },
-    );
+    let reply = client::change(global, async |mut admin| {
+        let request = v1::ForgetAtmRequest {
+            expected_revision: 0,
+            name: name.clone(),
+            comment: why.comment(),
+        };
+        Ok(admin.forget_atm(request).await?.into_inner())
+    });
     let done = reply.await?;
     match global.output {
         Format::Json => output::print_json(&done),
@@ -48,20 +42,15 @@ pub(super) async fn run(global: &Global, command: &Atm) -> Result<(), Failure> {
 }
 
 async fn order(global: &Global, name: &str, enabled: bool, why: &Why) -> Result<(), Failure> {
-    let reply = client::ask(
-        global,
-        Effect::Changes,
-        CHANGE_TIMEOUT,
-        async |mut admin| {
-            let request = v1::SetAtmStateRequest {
-                expected_revision: 0,
-                name: name.to_owned(),
-                enabled,
-                comment: why.comment(),
-            };
-            Ok(admin.set_atm_state(request).await?.into_inner())
-        },
-    );
+    let reply = client::change(global, async |mut admin| {
+        let request = v1::SetAtmStateRequest {
+            expected_revision: 0,
+            name: name.to_owned(),
+            enabled,
+            comment: why.comment(),
+        };
+        Ok(admin.set_atm_state(request).await?.into_inner())
+    });
     let done = reply.await?;
     match global.output {
         Format::Json => output::print_json(&done),

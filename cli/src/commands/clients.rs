@@ -2,10 +2,9 @@
 
 use proto::admin::v1;
 
-use super::CHANGE_TIMEOUT;
 use super::events::time;
 use crate::args::{Client, Format, Global};
-use crate::client::{self, Effect};
+use crate::client;
 use crate::failure::Failure;
 use crate::output::{self, printable};
 use crate::table::{Cell, Column, Table, Tone};
@@ -35,12 +34,9 @@ pub(super) async fn run(global: &Global, command: &Client) -> Result<(), Failure
             return forget(global, clients.to_string(), service.clone()).await;
         }
     };
-    let reply = client::ask(
-        global,
-        Effect::Changes,
-        CHANGE_TIMEOUT,
-        async |mut admin| Ok(admin.block_clients(request.clone()).await?.into_inner()),
-    );
+    let reply = client::change(global, async |mut admin| {
+        Ok(admin.block_clients(request.clone()).await?.into_inner())
+    });
     let done = reply.await?;
     match global.output {
         Format::Json => output::print_json(&done),
@@ -56,19 +52,14 @@ pub(super) async fn run(global: &Global, command: &Client) -> Result<(), Failure
 }
 
 async fn forget(global: &Global, clients: String, service: Option<String>) -> Result<(), Failure> {
-    let reply = client::ask(
-        global,
-        Effect::Changes,
-        CHANGE_TIMEOUT,
-        async |mut admin| {
-            let request = v1::ForgetClientsRequest {
-                expected_revision: 0,
-                clients: clients.clone(),
-                service: service.clone().unwrap_or_default(),
-            };
-            Ok(admin.forget_clients(request).await?.into_inner())
-        },
-    );
+    let reply = client::change(global, async |mut admin| {
+        let request = v1::ForgetClientsRequest {
+            expected_revision: 0,
+            clients: clients.clone(),
+            service: service.clone().unwrap_or_default(),
+        };
+        Ok(admin.forget_clients(request).await?.into_inner())
+    });
     let reply = reply.await?;
     match global.output {
         Format::Json => output::print_json(&reply),

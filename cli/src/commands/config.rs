@@ -11,9 +11,8 @@ use tonic::Status;
 use tonic_types::{FieldViolation, StatusExt};
 
 use super::events::time;
-use super::{CHANGE_TIMEOUT, READ_TIMEOUT};
 use crate::args::{Config, Format, Global};
-use crate::client::{self, Effect};
+use crate::client;
 use crate::failure::Failure;
 use crate::offline::{self, Problem};
 use crate::output::{self, printable};
@@ -80,16 +79,11 @@ async fn confirm(global: &Global, version: Option<u64>) -> Result<(), Failure> {
         let why = "no version waits for a confirmation; `atmctl config history` tells whether one was reverted";
         return Err(Failure::Refused(why.to_owned()));
     };
-    let reply = client::ask(
-        global,
-        Effect::Changes,
-        CHANGE_TIMEOUT,
-        async |mut admin| {
-            admin
-                .confirm_config(v1::ConfirmConfigRequest { version })
-                .await
-        },
-    );
+    let reply = client::change(global, async |mut admin| {
+        admin
+            .confirm_config(v1::ConfirmConfigRequest { version })
+            .await
+    });
     let changed = reply.await?.into_inner().changed;
     match global.output {
         Format::Json => output::print_json(&json!({ "version": version, "changed": changed })),
@@ -182,10 +176,9 @@ async fn diff(global: &Global, what: &[String], local: bool) -> Result<(), Failu
 }
 
 async fn ask(global: &Global, version: u64, local: bool) -> Result<v1::GetConfigResponse, Failure> {
-    client::ask(global, Effect::Reads, READ_TIMEOUT, async |mut admin| {
+    client::read(global, async |mut admin| {
         let request = v1::GetConfigRequest { version, local };
-        let reply = admin.get_config(request).await?;
-        Ok(reply.into_inner())
+        Ok(admin.get_config(request).await?.into_inner())
     })
     .await
 }
@@ -290,15 +283,12 @@ async fn apply(
         source: checked.source.clone(),
         ..request
     };
-    let reply = client::ask(
-        global,
-        Effect::Changes,
-        CHANGE_TIMEOUT,
-        async |mut admin| match admin.apply_config(request.clone()).await {
+    let reply = client::change(global, async |mut admin| {
+        match admin.apply_config(request.clone()).await {
             Ok(reply) => Ok(Ok(reply.into_inner())),
             Err(status) => errors_in_file(&status).map(Err).ok_or(status),
-        },
-    );
+        }
+    });
     let reply = match reply.await? {
         Ok(reply) => reply,
         Err(errors) => {

@@ -3,16 +3,15 @@
 use proto::admin::v1;
 use tonic::{Status, Streaming};
 
-use super::READ_TIMEOUT;
 use super::status::ago;
 use crate::args::{CONNECTIONS_MAX, Filter, Format, Global};
-use crate::client::{self, Effect};
+use crate::client;
 use crate::failure::Failure;
 use crate::output::{self, or_dash};
 use crate::table::{Column, Table};
 
 pub(super) async fn run(global: &Global, filter: &Filter, local: bool) -> Result<(), Failure> {
-    let found = client::ask(global, Effect::Reads, READ_TIMEOUT, async |mut admin| {
+    let found = client::read(global, async |mut admin| {
         let request = v1::ListConnectionsRequest {
             page_token: String::new(),
             service: filter.service.clone().unwrap_or_default(),
@@ -33,7 +32,7 @@ pub(super) async fn run(global: &Global, filter: &Filter, local: bool) -> Result
 
 /// `atmctl client sticky`.
 pub(super) async fn sticky(global: &Global, filter: &Filter) -> Result<(), Failure> {
-    let found = client::ask(global, Effect::Reads, READ_TIMEOUT, async |mut admin| {
+    let found = client::read(global, async |mut admin| {
         let request = v1::ListStickyClientsRequest {
             page_token: String::new(),
             service: filter.service.clone().unwrap_or_default(),

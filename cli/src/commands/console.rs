@@ -2,14 +2,13 @@
 
 use proto::admin::v1;
 
-use super::READ_TIMEOUT;
 use crate::args::{Format, Global};
-use crate::client::{self, Effect};
+use crate::client;
 use crate::failure::Failure;
 use crate::output::{self, printable};
 
 pub(super) async fn run(global: &Global) -> Result<(), Failure> {
-    let reply = client::ask(global, Effect::Reads, READ_TIMEOUT, async |mut admin| {
+    let reply = client::read(global, async |mut admin| {
         admin.open_console(v1::OpenConsoleRequest {}).await
     });
     let reply = reply.await?.into_inner();

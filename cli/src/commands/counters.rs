@@ -6,9 +6,8 @@ use std::time::Duration;
 
 use proto::admin::v1;
 
-use super::READ_TIMEOUT;
 use crate::args::{Counters as Filter, Format, Global};
-use crate::client::{self, Effect};
+use crate::client;
 use crate::failure::Failure;
 use crate::output::{self, or_dash};
 use crate::table::{Column, Table};
@@ -104,13 +103,12 @@ fn series(counters: &v1::GetCountersResponse, filter: &Filter) -> BTreeMap<Strin
 }
 
 async fn ask(global: &Global, filter: &Filter) -> Result<v1::GetCountersResponse, Failure> {
-    let reply = client::ask(global, Effect::Reads, READ_TIMEOUT, async |mut admin| {
+    let reply = client::read(global, async |mut admin| {
         let request = v1::GetCountersRequest {
             service: filter.service.clone().unwrap_or_default(),
             server: filter.server.clone().unwrap_or_default(),
         };
-        let reply = admin.get_counters(request).await?;
-        Ok(reply.into_inner())
+        Ok(admin.get_counters(request).await?.into_inner())
     });
     reply.await
 }

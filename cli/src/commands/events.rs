@@ -6,9 +6,8 @@ use proto::admin::v1;
 use serde_json::json;
 use tonic::{Status, Streaming};
 
-use super::READ_TIMEOUT;
 use crate::args::{Events, Format, Global};
-use crate::client::{self, Admin, Effect};
+use crate::client::{self, Admin};
 use crate::endpoint::Endpoint;
 use crate::failure::Failure;
 use crate::output::{self, or_dash, printable};
@@ -19,9 +18,7 @@ pub(super) async fn run(global: &Global, arguments: &Events) -> Result<(), Failu
         headed: false,
     };
     if !arguments.follow {
-        let kept = client::ask(global, Effect::Reads, READ_TIMEOUT, async |admin| {
-            collect(admin, arguments).await
-        });
+        let kept = client::read(global, async |admin| collect(admin, arguments).await);
         for page in kept.await? {
             if !report.page(page)? {
                 break;
@@ -29,7 +26,7 @@ pub(super) async fn run(global: &Global, arguments: &Events) -> Result<(), Failu
         }
         return Ok(());
     }
-    let begun = client::follow(global, READ_TIMEOUT, async |admin| {
+    let begun = client::follow(global, async |admin| {
         let mut pages = ask(admin, arguments).await?;
         // The first page comes at once.
         let first = pages.message().await?.unwrap_or_default();

@@ -2,22 +2,15 @@
 
 use proto::admin::v1;
 
-use super::CHANGE_TIMEOUT;
 use crate::args::{Format, Global};
-use crate::client::{self, Effect};
+use crate::client;
 use crate::failure::Failure;
 use crate::output;
 
 pub(super) async fn run(global: &Global, request: &v1::FailoverRequest) -> Result<(), Failure> {
-    let reply = client::ask(
-        global,
-        Effect::Changes,
-        CHANGE_TIMEOUT,
-        async |mut admin| {
-            let reply = admin.failover(request.clone()).await?;
-            Ok(reply.into_inner())
-        },
-    );
+    let reply = client::change(global, async |mut admin| {
+        Ok(admin.failover(request.clone()).await?.into_inner())
+    });
     let done = reply.await?;
     match global.output {
         Format::Json => output::print_json(&done),

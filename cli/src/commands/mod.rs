@@ -21,18 +21,10 @@ mod status;
 mod top;
 mod trace;
 
-use std::time::Duration;
-
 use proto::admin::v1;
 
 use crate::args::{Args, Command};
 use crate::failure::Failure;
-
-/// For what an ATM knows, or asks the leader.
-const READ_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// For what the cluster has to agree on; a switchover lets the successor catch up first.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Runs the command of `args`.
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {

@@ -3,9 +3,8 @@
 use proto::admin::v1;
 use proto::admin::v1::set_server_state_request::Action;
 
-use super::CHANGE_TIMEOUT;
 use crate::args::{AdminState, Format, Global, Ordered, Weight};
-use crate::client::{self, Effect};
+use crate::client;
 use crate::failure::Failure;
 use crate::output::{self, printable};
 
@@ -18,22 +17,17 @@ pub(super) async fn run(global: &Global, order: &AdminState) -> Result<(), Failu
         AdminState::Weight { whom, weight } => (whom, Action::Weight, weight.given()),
     };
     let Ordered { name, service, why } = whom;
-    let reply = client::ask(
-        global,
-        Effect::Changes,
-        CHANGE_TIMEOUT,
-        async |mut admin| {
-            let request = v1::SetServerStateRequest {
-                expected_revision: 0,
-                server: name.clone(),
-                service: service.clone().unwrap_or_default(),
-                action: action.into(),
-                weight: weight.map(u32::from),
-                comment: why.comment(),
-            };
-            Ok(admin.set_server_state(request).await?.into_inner())
-        },
-    );
+    let reply = client::change(global, async |mut admin| {
+        let request = v1::SetServerStateRequest {
+            expected_revision: 0,
+            server: name.clone(),
+            service: service.clone().unwrap_or_default(),
+            action: action.into(),
+            weight: weight.map(u32::from),
+            comment: why.comment(),
+        };
+        Ok(admin.set_server_state(request).await?.into_inner())
+    });
     let done = reply.await?;
     match global.output {
         Format::Json => output::print_json(&done),

@@ -8,9 +8,8 @@ use proto::admin::v1;
 use serde::Serialize;
 use trust::{Authority, Identity, Issued, KeyError, Role, parse_serial};
 
-use super::CHANGE_TIMEOUT;
 use crate::args::{Format, Global, Pki};
-use crate::client::{self, Effect};
+use crate::client;
 use crate::failure::Failure;
 use crate::output;
 use crate::table::{Cell, Column, Table, Tone};
@@ -152,12 +151,9 @@ async fn revoke(global: &Global, key: &Path, comment: String) -> Result<(), Fail
         }
     };
     let request = v1::RevokeKeyRequest { comment, ..request };
-    let reply = client::ask(
-        global,
-        Effect::Changes,
-        CHANGE_TIMEOUT,
-        async |mut admin| admin.revoke_key(request.clone()).await,
-    );
+    let reply = client::change(global, async |mut admin| {
+        admin.revoke_key(request.clone()).await
+    });
     let reply = reply.await?.into_inner();
     let revoked = Revoked {
         serial: request.serial.clone(),

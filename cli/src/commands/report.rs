@@ -9,9 +9,8 @@ use std::time::UNIX_EPOCH;
 use proto::admin::v1;
 use serde_json::{json, to_vec_pretty};
 
-use super::CHANGE_TIMEOUT;
 use crate::args::{Format, Global};
-use crate::client::{self, Effect};
+use crate::client::{self, CHANGE_TIMEOUT};
 use crate::failure::Failure;
 use crate::output::{self, printable};
 
@@ -22,7 +21,7 @@ pub(super) async fn run(global: &Global, path: &Path) -> Result<(), Failure> {
             "{path} exists already: choose another name, or remove it"
         )));
     }
-    let asked = client::ask(global, Effect::Reads, CHANGE_TIMEOUT, async |mut admin| {
+    let asked = client::read_within(global, CHANGE_TIMEOUT, async |mut admin| {
         let atms = admin
             .get_report(v1::GetReportRequest {})
             .await?

@@ -5,12 +5,12 @@ use std::fs;
 
 use model::server::{Method, Names, Resolved, ServerPart, SetupScript, senders};
 use proto::admin::v1;
-use proto::admin::v1::server_fact::Effect as FactEffect;
+use proto::admin::v1::server_fact::Effect;
 use serde_json::json;
 
-use super::{CHANGE_TIMEOUT, order, status};
+use super::{order, status};
 use crate::args::{Format, Global, Server, ServerSetup};
-use crate::client::{self, Effect};
+use crate::client::{self, CHANGE_TIMEOUT};
 use crate::failure::Failure;
 use crate::table::{Cell, Column, Table, Tone};
 use crate::{hosts, offline, output};
@@ -26,7 +26,7 @@ pub(super) async fn run(global: &Global, command: &Server) -> Result<(), Failure
 
 /// Prints what decides whether a server gets new connections.
 async fn explain(global: &Global, name: &str, service: Option<String>) -> Result<(), Failure> {
-    let reply = client::ask(global, Effect::Reads, CHANGE_TIMEOUT, async |mut admin| {
+    let reply = client::read_within(global, CHANGE_TIMEOUT, async |mut admin| {
         let request = v1::ExplainServerRequest {
             server: name.to_owned(),
             service: service.clone().unwrap_or_default(),
@@ -40,9 +40,9 @@ async fn explain(global: &Global, name: &str, service: Option<String>) -> Result
     let mut table = Table::new(["SERVICE", "WHAT", "EFFECT", "WHY"].map(Column::Left));
     for fact in &explained.facts {
         let (effect, tone) = match fact.effect() {
-            FactEffect::None | FactEffect::Unspecified => ("-", Tone::Plain),
-            FactEffect::Limits => ("limits", Tone::Doubtful),
-            FactEffect::Blocks => ("blocks", Tone::Bad),
+            Effect::None | Effect::Unspecified => ("-", Tone::Plain),
+            Effect::Limits => ("limits", Tone::Doubtful),
+            Effect::Blocks => ("blocks", Tone::Bad),
         };
         table.push([
             output::or_dash(&fact.service).into(),

@@ -4,19 +4,21 @@ use proto::admin::v1;
 use proto::admin::v1::atm_status::Role;
 use proto::admin::v1::conflict::Claimant;
 
+use super::clients;
 use super::events::time;
-use super::{READ_TIMEOUT, clients};
 use crate::args::{Format, Global};
-use crate::client::{self, Effect};
+use crate::client;
 use crate::failure::Failure;
 use crate::output;
 use crate::table::{Cell, Column, Table, Tone};
 
 /// Asks for the whole status.
 pub(super) async fn ask(global: &Global) -> Result<v1::GetStatusResponse, Failure> {
-    let reply = client::ask(global, Effect::Reads, READ_TIMEOUT, async |mut admin| {
-        let reply = admin.get_status(v1::GetStatusRequest {}).await?;
-        Ok(reply.into_inner())
+    let reply = client::read(global, async |mut admin| {
+        Ok(admin
+            .get_status(v1::GetStatusRequest {})
+            .await?
+            .into_inner())
     });
     reply.await
 }

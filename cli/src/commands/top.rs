@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::args::Global;
-use crate::client::{self, Effect};
+use crate::client;
 use crate::failure::Failure;
 use crate::output::printable;
 
@@ -52,7 +52,7 @@ pub(super) async fn run(global: &Global) -> Result<(), Failure> {
 }
 
 async fn ask(global: &Global) -> View {
-    client::ask(global, Effect::Reads, ANSWER_MAX, async |mut admin| {
+    client::read_within(global, ANSWER_MAX, async |mut admin| {
         let status = admin.get_status(v1::GetStatusRequest {}).await?;
         let traffic = admin.get_traffic(v1::GetTrafficRequest::default()).await?;
         Ok((status.into_inner(), traffic.into_inner()))

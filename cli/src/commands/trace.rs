@@ -7,7 +7,6 @@ use proto::admin::v1::trace_response::Event;
 use serde_json::json;
 use tonic::{Status, Streaming};
 
-use super::READ_TIMEOUT;
 use crate::args::{Format, Global, Trace};
 use crate::client;
 use crate::endpoint::Endpoint;
@@ -15,7 +14,7 @@ use crate::failure::Failure;
 use crate::output::{self, or_dash, printable};
 
 pub(super) async fn run(global: &Global, arguments: &Trace) -> Result<(), Failure> {
-    let begun = client::follow(global, READ_TIMEOUT, async |mut admin| {
+    let begun = client::follow(global, async |mut admin| {
         let client = arguments.client.map(|client| client.to_string());
         let request = v1::TraceRequest {
             vip: arguments.vip.to_string(),
