@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::builder::{OsStringValueParser, TypedValueParser};
-use clap::{Args as ClapArgs, Parser, Subcommand, ValueEnum, ValueHint};
+use clap::{Args, Parser, Subcommand, ValueEnum, ValueHint};
 use clap_complete::Shell;
 use dataplane_core::MacAddr;
 use dataplane_replay::Own;
@@ -19,11 +19,11 @@ use crate::endpoint::Endpoint;
 /// Manage a cluster of ATMs.
 #[derive(Debug, Parser)]
 #[command(name = "atmctl", version, propagate_version = false, after_help = EXIT_CODES)]
-pub(crate) struct Args {
+pub(crate) struct Cli {
     #[command(flatten)]
     pub(crate) global: Global,
     #[command(subcommand)]
-    pub(crate) command: Command,
+    pub(crate) command: CliCommand,
 }
 
 const EXIT_CODES: &str = "\
@@ -35,7 +35,7 @@ Exit codes, except of `status --check`:
   74  the result could not be written";
 
 /// What holds for every command.
-#[derive(Debug, ClapArgs)]
+#[derive(Debug, Args)]
 pub(crate) struct Global {
     /// An ATM, by its host or by the path of its socket on this one; several, separated by commas,
     /// are tried in order
@@ -89,7 +89,7 @@ pub(crate) enum Color {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Command {
+pub(crate) enum CliCommand {
     /// Show who is active, and how ATMs, virtual hosts and servers are
     Status {
         /// Print one line, and exit with 0 (OK), 1 (warning), 2 (critical) or 3 (unknown), as
@@ -100,7 +100,7 @@ pub(crate) enum Command {
     /// Wait until the cluster is in a state
     Wait {
         /// What to wait for
-        state: Awaited,
+        state: WaitCondition,
         /// For how long, such as 90s or 15m
         #[arg(long = "for", value_name = "TIME", default_value = "1m", value_parser = humantime::parse_duration, allow_hyphen_values = true)]
         time: Duration,
@@ -108,7 +108,7 @@ pub(crate) enum Command {
     /// List the connections: who is on which server, and how far each connection is
     Connections {
         #[command(flatten)]
-        filter: Filter,
+        filter: ListFilter,
         /// Ask only this ATM, which may be behind
         #[arg(long)]
         local: bool,
@@ -123,24 +123,24 @@ pub(crate) enum Command {
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..), allow_negative_numbers = true)]
         epoch: Option<u64>,
         #[command(flatten)]
-        why: Why,
+        comment: Comment,
     },
     /// Manage a single ATM
     #[command(subcommand)]
-    Atm(Atm),
+    Atm(AtmCommand),
     /// Take servers out of rotation, put them back, or set them up
     #[command(subcommand)]
-    Server(Server),
+    Server(ServerCommand),
     /// Keep clients out for a time, and let them in again
     #[command(subcommand)]
-    Client(Client),
+    Client(ClientCommand),
     /// Check, show and apply configurations
     #[command(subcommand)]
-    Config(Config),
+    Config(ConfigCommand),
     /// Show what became of frames: the counters of the ATM that answers
-    Counters(Counters),
+    Counters(CountersArgs),
     /// Show decisions on single frames, live, until Ctrl-C
-    Trace(Trace),
+    Trace(TraceArgs),
     /// Show the digest of the replicated state; it is the same on all ATMs at the same index
     Digest,
     /// Print a link that opens the console in a browser, once, with your role
@@ -154,12 +154,12 @@ pub(crate) enum Command {
         file: PathBuf,
     },
     /// Show what happened: servers, services, scripts, and which ATM became active
-    Events(Events),
+    Events(EventsArgs),
     /// Show what an active ATM would do with each frame of a capture
-    Explain(Explain),
+    Explain(ExplainArgs),
     /// Make the keys of a cluster, of its servers and of people
     #[command(subcommand)]
-    Pki(Pki),
+    Pki(PkiCommand),
     /// Print the version of atmctl
     Version,
     /// Print the completions for a shell
@@ -172,7 +172,7 @@ pub(crate) enum Command {
 
 /// A state of the cluster that can be waited for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Awaited {
+pub(crate) enum WaitCondition {
     /// An ATM is active
     Active,
     /// An ATM is active, and all others have caught up and can serve clients
@@ -182,25 +182,25 @@ pub(crate) enum Awaited {
 }
 
 /// An operator's reason.
-#[derive(Clone, Debug, Default, ClapArgs)]
-pub(crate) struct Why {
+#[derive(Clone, Debug, Default, Args)]
+pub(crate) struct Comment {
     /// Why, for those who read the events
-    #[arg(long, value_name = "TEXT")]
-    comment: Option<String>,
+    #[arg(long = "comment", value_name = "TEXT")]
+    text: Option<String>,
 }
 
-impl Why {
+impl Comment {
     /// The comment; empty: none.
-    pub(crate) fn comment(&self) -> String {
-        self.comment.clone().unwrap_or_default()
+    pub(crate) fn text(&self) -> String {
+        self.text.clone().unwrap_or_default()
     }
 }
 
 /// What is kept of an answer, some 200 bytes each: more than anybody can use of a list.
 pub(crate) const CONNECTIONS_MAX: u64 = 1_000_000;
 
-#[derive(Debug, ClapArgs)]
-pub(crate) struct Filter {
+#[derive(Debug, Args)]
+pub(crate) struct ListFilter {
     /// Only those of this service
     #[arg(long, value_name = "NAME")]
     pub(crate) service: Option<String>,
@@ -215,8 +215,8 @@ pub(crate) struct Filter {
     pub(crate) limit: Option<u64>,
 }
 
-#[derive(Debug, ClapArgs)]
-pub(crate) struct Counters {
+#[derive(Debug, Args)]
+pub(crate) struct CountersArgs {
     /// Only frames about this service
     #[arg(long, value_name = "NAME")]
     pub(crate) service: Option<String>,
@@ -231,8 +231,8 @@ pub(crate) struct Counters {
     pub(crate) watch: bool,
 }
 
-#[derive(Debug, ClapArgs)]
-pub(crate) struct Trace {
+#[derive(Debug, Args)]
+pub(crate) struct TraceArgs {
     /// The virtual address
     #[arg(long, value_name = "ADDRESS")]
     pub(crate) vip: IpAddr,
@@ -250,8 +250,8 @@ pub(crate) struct Trace {
     pub(crate) local: bool,
 }
 
-#[derive(Debug, ClapArgs)]
-pub(crate) struct Events {
+#[derive(Debug, Args)]
+pub(crate) struct EventsArgs {
     /// Continue with new events until Ctrl-C
     #[arg(long, short)]
     pub(crate) follow: bool,
@@ -266,8 +266,8 @@ pub(crate) struct Events {
 }
 
 /// Whom an order is about.
-#[derive(Debug, ClapArgs)]
-pub(crate) struct Ordered {
+#[derive(Debug, Args)]
+pub(crate) struct ServerSelector {
     /// The server, as the configuration names it
     #[arg(value_name = "SERVER")]
     pub(crate) name: String,
@@ -275,15 +275,15 @@ pub(crate) struct Ordered {
     #[arg(long, value_name = "NAME")]
     pub(crate) service: Option<String>,
     #[command(flatten)]
-    pub(crate) why: Why,
+    pub(crate) comment: Comment,
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum AdminState {
+pub(crate) enum AdminStateCommand {
     /// Stop new connections, except those of sticky clients
     Drain {
         #[command(flatten)]
-        whom: Ordered,
+        target: ServerSelector,
         /// Send sticky clients elsewhere, too
         #[arg(long)]
         all: bool,
@@ -291,17 +291,17 @@ pub(crate) enum AdminState {
     /// Stop all new connections
     Disable {
         #[command(flatten)]
-        whom: Ordered,
+        target: ServerSelector,
     },
     /// End `drain` and `disable`
     Enable {
         #[command(flatten)]
-        whom: Ordered,
+        target: ServerSelector,
     },
     /// Set the share of new connections
     Weight {
         #[command(flatten)]
-        whom: Ordered,
+        target: ServerSelector,
         /// 0 to 65535, or `default` for the weight in the configuration
         #[arg(value_name = "WEIGHT", value_parser = parse_weight, allow_negative_numbers = true)]
         weight: Weight,
@@ -327,7 +327,7 @@ impl Weight {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Client {
+pub(crate) enum ClientCommand {
     /// Drop every packet of these clients to a virtual address
     Block {
         /// An address or a network, such as 203.0.113.0/24
@@ -340,7 +340,7 @@ pub(crate) enum Client {
         #[arg(long)]
         wide: bool,
         #[command(flatten)]
-        why: Why,
+        comment: Comment,
     },
     /// Let these clients in again
     Unblock {
@@ -348,12 +348,12 @@ pub(crate) enum Client {
         #[arg(value_name = "ADDRESS[/PREFIX]")]
         clients: Prefix,
         #[command(flatten)]
-        why: Why,
+        comment: Comment,
     },
     /// List who is blocked
     Blocked,
     /// List sticky clients, and the server that each belongs to
-    Sticky(Filter),
+    Sticky(ListFilter),
     /// Let sticky clients go to any server with their next connection
     Forget {
         /// An address or a network, such as 203.0.113.0/24
@@ -365,14 +365,14 @@ pub(crate) enum Client {
     },
 }
 
-#[derive(Debug, ClapArgs)]
-pub(crate) struct Explain {
+#[derive(Debug, Args)]
+pub(crate) struct ExplainArgs {
     /// The configuration file; - is stdin
     #[arg(long, value_name = "FILE")]
     pub(crate) conf: PathBuf,
     /// The capture, pcap or pcapng of an Ethernet interface; - is stdin. Once for each interface of the ATM, with its name
-    #[arg(long, value_name = "[INTERFACE=]FILE", required = true, value_hint = ValueHint::FilePath, value_parser = OsStringValueParser::new().map(Recording::from))]
-    pub(crate) pcap: Vec<Recording>,
+    #[arg(long, value_name = "[INTERFACE=]FILE", required = true, value_hint = ValueHint::FilePath, value_parser = OsStringValueParser::new().map(CaptureFile::from))]
+    pub(crate) pcap: Vec<CaptureFile>,
     /// Write the frames that would be sent, as pcap
     #[arg(long, value_name = "FILE")]
     pub(crate) write: Option<PathBuf>,
@@ -395,12 +395,12 @@ pub(crate) struct Explain {
 
 /// A capture, and the interface of the ATM that it was made on.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Recording {
+pub(crate) struct CaptureFile {
     pub(crate) interface: Option<String>,
     pub(crate) path: PathBuf,
 }
 
-impl From<OsString> for Recording {
+impl From<OsString> for CaptureFile {
     /// `eth0=in.pcap`, or a path alone. No interface has a slash in its name, so `./a=b.pcap` is a path.
     fn from(text: OsString) -> Self {
         let mut parts = text.as_bytes().splitn(2, |byte| *byte == b'=');
@@ -420,7 +420,7 @@ impl From<OsString> for Recording {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Atm {
+pub(crate) enum AtmCommand {
     /// List the ATMs, as `status` does
     List,
     /// Let an ATM join again whose data directory is lost
@@ -428,26 +428,26 @@ pub(crate) enum Atm {
         /// The ATM, as its AddAtm line writes it; stop it first
         name: String,
         #[command(flatten)]
-        why: Why,
+        comment: Comment,
     },
     /// Keep an ATM from becoming active: it votes and stores, and can be restarted at any time
     Disable {
         /// The ATM, as its AddAtm line writes it
         name: String,
         #[command(flatten)]
-        why: Why,
+        comment: Comment,
     },
     /// End `disable`
     Enable {
         /// The ATM, as its AddAtm line writes it
         name: String,
         #[command(flatten)]
-        why: Why,
+        comment: Comment,
     },
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Pki {
+pub(crate) enum PkiCommand {
     /// Make the authority of a new cluster
     Init {
         /// Where to write it; it must not exist
@@ -503,7 +503,7 @@ pub(crate) enum Pki {
         #[arg(value_name = "FILE|SERIAL", value_hint = ValueHint::FilePath)]
         revoked: PathBuf,
         #[command(flatten)]
-        why: Why,
+        comment: Comment,
     },
     /// Show whose keys these are, and until when they are valid
     Show {
@@ -514,7 +514,7 @@ pub(crate) enum Pki {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Server {
+pub(crate) enum ServerCommand {
     /// List the servers, as `status` does
     List,
     /// Show why a server gets new connections, or none
@@ -529,10 +529,10 @@ pub(crate) enum Server {
     /// Print the commands that make a host a server without atmd
     Setup(ServerSetup),
     #[command(flatten)]
-    AdminState(AdminState),
+    AdminState(AdminStateCommand),
 }
 
-#[derive(Debug, ClapArgs)]
+#[derive(Debug, Args)]
 pub(crate) struct ServerSetup {
     /// Confirm that the commands are printed, not run
     #[arg(long, required = true)]
@@ -562,7 +562,7 @@ pub(crate) struct ServerSetup {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Config {
+pub(crate) enum ConfigCommand {
     /// Check a file without asking the cluster
     Check {
         /// The configuration file; - is stdin
@@ -602,7 +602,7 @@ pub(crate) enum Config {
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
-        why: Why,
+        comment: Comment,
     },
     /// Keep a version that was applied with --confirm-within
     Confirm {
@@ -711,7 +711,7 @@ mod tests {
 
     #[test]
     fn the_definition_is_sound() {
-        Args::command().debug_assert();
+        Cli::command().debug_assert();
     }
 
     #[test]
@@ -738,9 +738,9 @@ mod tests {
             ("=b", None, "=b"),
             ("-", None, "-"),
         ] {
-            let recording = Recording::from(OsString::from(text));
-            assert_eq!(recording.interface.as_deref(), interface, "{text}");
-            assert_eq!(recording.path, PathBuf::from(path), "{text}");
+            let capture = CaptureFile::from(OsString::from(text));
+            assert_eq!(capture.interface.as_deref(), interface, "{text}");
+            assert_eq!(capture.path, PathBuf::from(path), "{text}");
         }
     }
 
@@ -791,7 +791,7 @@ mod tests {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/man/atmctl.md");
         let manual = std::fs::read_to_string(path).unwrap();
         let mut missing = Vec::new();
-        let mut pending = vec![(String::from("atmctl"), Args::command())];
+        let mut pending = vec![(String::from("atmctl"), Cli::command())];
         while let Some((path, command)) = pending.pop() {
             for argument in command.get_arguments() {
                 missing.extend(

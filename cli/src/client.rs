@@ -20,7 +20,7 @@ use trust::{Keys, Role};
 
 use crate::args::Global;
 use crate::endpoint::Endpoint;
-use crate::failure::Failure;
+use crate::error::CliError;
 use crate::output;
 
 /// An ATM that answers does so at once; this only bounds the wait for one that does not, name resolution included.
@@ -38,11 +38,11 @@ const MESSAGE_BYTES_MAX: usize = 16 << 20;
 
 /// What asking twice would do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Effect {
+enum CallKind {
     /// Nothing: another ATM may be asked the same.
-    Reads,
+    Read,
     /// Something, perhaps again: once a request is sent, its fate is the answer.
-    Changes,
+    Change,
 }
 
 /// A connected ATM. Each of its calls carries the deadline, so that the ATM too knows when to give up.
@@ -65,7 +65,7 @@ impl Interceptor for Deadline {
 pub(crate) async fn read<T>(
     global: &Global,
     call: impl AsyncFn(Admin) -> Result<T, Status>,
-) -> Result<T, Failure> {
+) -> Result<T, CliError> {
     read_within(global, READ_TIMEOUT, call).await
 }
 
@@ -74,16 +74,16 @@ pub(crate) async fn read_within<T>(
     global: &Global,
     timeout_default: Duration,
     call: impl AsyncFn(Admin) -> Result<T, Status>,
-) -> Result<T, Failure> {
+) -> Result<T, CliError> {
     let timeout = global.timeout_or(timeout_default);
-    let asked = ask_in_turn(
+    let attempt = try_endpoints(
         global,
-        Effect::Reads,
+        CallKind::Read,
         timeout,
         Deadline(Some(timeout)),
         call,
     );
-    Ok(asked.await?.0)
+    Ok(attempt.await?.0)
 }
 
 /// Makes a call that changes the cluster. Tries the next endpoint only if the call certainly had
@@ -91,16 +91,16 @@ pub(crate) async fn read_within<T>(
 pub(crate) async fn change<T>(
     global: &Global,
     call: impl AsyncFn(Admin) -> Result<T, Status>,
-) -> Result<T, Failure> {
+) -> Result<T, CliError> {
     let timeout = global.timeout_or(CHANGE_TIMEOUT);
-    let asked = ask_in_turn(
+    let attempt = try_endpoints(
         global,
-        Effect::Changes,
+        CallKind::Change,
         timeout,
         Deadline(Some(timeout)),
         call,
     );
-    Ok(asked.await?.0)
+    Ok(attempt.await?.0)
 }
 
 /// Opens a stream, and returns it with the endpoint that serves it. The timeout applies only to
@@ -108,90 +108,90 @@ pub(crate) async fn change<T>(
 pub(crate) async fn follow<T>(
     global: &Global,
     call: impl AsyncFn(Admin) -> Result<T, Status>,
-) -> Result<(T, Endpoint), Failure> {
+) -> Result<(T, Endpoint), CliError> {
     let timeout = global.timeout_or(READ_TIMEOUT);
-    ask_in_turn(global, Effect::Reads, timeout, Deadline(None), call).await
+    try_endpoints(global, CallKind::Read, timeout, Deadline(None), call).await
 }
 
 /// What it means that a stream of `endpoint` that had begun has ended like this.
-pub(crate) fn broken(endpoint: &Endpoint, status: &Status) -> Failure {
+pub(crate) fn broken(endpoint: &Endpoint, status: &Status) -> CliError {
     // It has no deadline that could have passed.
-    let (meaning, why) = meaning(status, Duration::ZERO);
-    failure(endpoint, Effect::Reads, meaning, why)
+    let (class, why) = classify(status, Duration::ZERO);
+    failure(endpoint, CallKind::Read, class, why)
 }
 
-async fn ask_in_turn<T>(
+async fn try_endpoints<T>(
     global: &Global,
-    effect: Effect,
+    kind: CallKind,
     timeout: Duration,
     deadline: Deadline,
     call: impl AsyncFn(Admin) -> Result<T, Status>,
-) -> Result<(T, Endpoint), Failure> {
+) -> Result<(T, Endpoint), CliError> {
     let keys = keys(global)?;
     let mut endpoints = global.endpoints.iter().peekable();
     while let Some(endpoint) = endpoints.next() {
-        let asked = ask_one(
+        let attempt = try_endpoint(
             (endpoint, keys.as_ref()),
-            effect,
+            kind,
             timeout,
             deadline.clone(),
             &call,
         );
-        let failure = match asked.await {
-            Ok(answer) => return Ok((answer, endpoint.clone())),
+        let failure = match attempt.await {
+            Ok(response) => return Ok((response, endpoint.clone())),
             Err(failure) => failure,
         };
         match (&failure, endpoints.peek()) {
-            (Failure::Unreachable { why, .. } | Failure::Unavailable { why, .. }, Some(next)) => {
+            (CliError::Unreachable { why, .. } | CliError::Unavailable { why, .. }, Some(next)) => {
                 let why = output::printable(why);
-                output::say(format_args!(
+                output::log(format_args!(
                     "no answer from {endpoint}: {why}; trying {next}"
                 ));
             }
             _ => return Err(failure),
         }
     }
-    Err(Failure::Refused("no endpoint is given".to_owned()))
+    Err(CliError::Refused("no endpoint is given".to_owned()))
 }
 
 /// Those that the operator named.
-fn keys(global: &Global) -> Result<Option<Keys>, Failure> {
+fn keys(global: &Global) -> Result<Option<Keys>, CliError> {
     let read = |path: &PathBuf| {
         // Who has the authority may do everything.
         Keys::read(path, Role::Admin, "authority")
-            .map_err(|error| Failure::Usage(format!("--key: {}", error.in_file(path))))
+            .map_err(|error| CliError::Usage(format!("--key: {}", error.in_file(path))))
     };
     global.key.as_ref().map(read).transpose()
 }
 
-async fn ask_one<T>(
+async fn try_endpoint<T>(
     (endpoint, keys): (&Endpoint, Option<&Keys>),
-    effect: Effect,
+    kind: CallKind,
     timeout: Duration,
     deadline: Deadline,
     call: impl AsyncFn(Admin) -> Result<T, Status>,
-) -> Result<T, Failure> {
+) -> Result<T, CliError> {
     let channel = connect(endpoint, keys, timeout).await?;
     let admin = AdminServiceClient::with_interceptor(channel, deadline)
         .max_decoding_message_size(MESSAGE_BYTES_MAX);
-    let (unanswered, why) = match tokio::time::timeout(timeout, call(admin)).await {
-        Ok(Ok(answer)) => return Ok(answer),
-        Ok(Err(status)) => meaning(&status, timeout),
-        Err(_) => (Meaning::Silence, too_late(timeout)),
+    let (class, why) = match tokio::time::timeout(timeout, call(admin)).await {
+        Ok(Ok(response)) => return Ok(response),
+        Ok(Err(status)) => classify(&status, timeout),
+        Err(_) => (StatusClass::NoResponse, timeout_message(timeout)),
     };
-    Err(failure(endpoint, effect, unanswered, why))
+    Err(failure(endpoint, kind, class, why))
 }
 
-fn failure(endpoint: &Endpoint, effect: Effect, meaning: Meaning, why: String) -> Failure {
+fn failure(endpoint: &Endpoint, kind: CallKind, class: StatusClass, why: String) -> CliError {
     let endpoint = endpoint.clone();
-    match (meaning, effect) {
-        (Meaning::Refusal, _) => Failure::Refused(why),
-        (Meaning::Silence, Effect::Reads) => Failure::Unreachable { endpoint, why },
-        (Meaning::NothingDone, _) | (Meaning::CannotServe, Effect::Reads) => {
-            Failure::Unavailable { endpoint, why }
+    match (class, kind) {
+        (StatusClass::Refused, _) => CliError::Refused(why),
+        (StatusClass::NoResponse, CallKind::Read) => CliError::Unreachable { endpoint, why },
+        (StatusClass::Retryable, _) | (StatusClass::Unavailable, CallKind::Read) => {
+            CliError::Unavailable { endpoint, why }
         }
-        (Meaning::Silence | Meaning::CannotServe, Effect::Changes) => {
-            Failure::Unknown { endpoint, why }
+        (StatusClass::NoResponse | StatusClass::Unavailable, CallKind::Change) => {
+            CliError::Unknown { endpoint, why }
         }
     }
 }
@@ -200,8 +200,8 @@ async fn connect(
     endpoint: &Endpoint,
     keys: Option<&Keys>,
     timeout: Duration,
-) -> Result<Channel, Failure> {
-    let unreachable = |why| Failure::Unreachable {
+) -> Result<Channel, CliError> {
+    let unreachable = |why| CliError::Unreachable {
         endpoint: endpoint.clone(),
         why,
     };
@@ -254,43 +254,43 @@ fn is_elapsed(error: &(dyn Error + 'static)) -> bool {
 
 /// What kind of answer a status is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Meaning {
+enum StatusClass {
     /// The cluster heard it and said no.
-    Refusal,
+    Refused,
     /// This ATM answered that it cannot: the leader is gone, too late.
-    CannotServe,
+    Unavailable,
     /// The same, and it promises that nothing was done: another ATM may be asked.
-    NothingDone,
+    Retryable,
     /// No ATM answered.
-    Silence,
+    NoResponse,
 }
 
-fn meaning(status: &Status, timeout: Duration) -> (Meaning, String) {
+fn classify(status: &Status, timeout: Duration) -> (StatusClass, String) {
     /// How `tonic` words a deadline that passed, on either side.
     const EXPIRED: &str = "Timeout expired";
-    let words = || match status.message() {
+    let message = || match status.message() {
         "" => status.code().to_string(),
         message => message.to_owned(),
     };
     match status.code() {
         Code::Cancelled | Code::DeadlineExceeded if status.message() == EXPIRED => {
-            (Meaning::Silence, too_late(timeout))
+            (StatusClass::NoResponse, timeout_message(timeout))
         }
         // How `tonic` words an answer that is HTTP/2 but not gRPC.
         _ if status.message().starts_with("grpc-status header missing") => {
-            (Meaning::Silence, "it does not speak gRPC".to_owned())
+            (StatusClass::NoResponse, "it does not speak gRPC".to_owned())
         }
         // Only statuses that did not come from the other side have a source.
-        _ if status.source().is_some() => (Meaning::Silence, root_cause(status)),
+        _ if status.source().is_some() => (StatusClass::NoResponse, root_cause(status)),
         Code::Unavailable if status.get_details_retry_info().is_some() => {
-            (Meaning::NothingDone, words())
+            (StatusClass::Retryable, message())
         }
         Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded => {
-            (Meaning::CannotServe, words())
+            (StatusClass::Unavailable, message())
         }
         Code::Unimplemented => (
-            Meaning::Refusal,
-            format!("that ATM does not know this command ({})", words()),
+            StatusClass::Refused,
+            format!("that ATM does not know this command ({})", message()),
         ),
         Code::Ok
         | Code::Unknown
@@ -304,11 +304,11 @@ fn meaning(status: &Status, timeout: Duration) -> (Meaning, String) {
         | Code::OutOfRange
         | Code::Internal
         | Code::DataLoss
-        | Code::Unauthenticated => (Meaning::Refusal, words()),
+        | Code::Unauthenticated => (StatusClass::Refused, message()),
     }
 }
 
-fn too_late(timeout: Duration) -> String {
+fn timeout_message(timeout: Duration) -> String {
     format!("no answer within {timeout:?}")
 }
 

@@ -6,15 +6,15 @@ use std::io::Read;
 use std::net::IpAddr;
 use std::path::Path;
 
-use crate::failure::Failure;
+use crate::error::CliError;
 
 /// A thousand servers have some 50 KB of names; a file of more than this is another one.
 const FILE_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
 /// Reads a file: names in lower case, each with its first IPv4 address, or with its first IPv6 address if it has no other, as the
 /// ATM that applies a configuration resolves them.
-pub(crate) fn read(path: &Path) -> Result<BTreeMap<String, IpAddr>, Failure> {
-    let fail = |line, why| Failure::Hosts {
+pub(crate) fn read(path: &Path) -> Result<BTreeMap<String, IpAddr>, CliError> {
+    let fail = |line, why| CliError::Hosts {
         path: path.to_owned(),
         line,
         why,
@@ -22,7 +22,7 @@ pub(crate) fn read(path: &Path) -> Result<BTreeMap<String, IpAddr>, Failure> {
     let mut bytes = Vec::new();
     File::open(path)
         .and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes))
-        .map_err(|source| Failure::File {
+        .map_err(|source| CliError::File {
             path: path.to_owned(),
             source,
         })?;

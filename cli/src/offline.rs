@@ -12,11 +12,11 @@ use proto::admin::v1;
 use serde::Serialize;
 use tonic_types::FieldViolation;
 
-use crate::failure::Failure;
+use crate::error::CliError;
 use crate::output::printable;
 
 /// A configuration file and what is wrong with it.
-pub(crate) struct Checked {
+pub(crate) struct CheckedFile {
     /// What to call the file.
     pub(crate) name: String,
     /// Its text; exactly that of the file if there is no error.
@@ -27,7 +27,7 @@ pub(crate) struct Checked {
 }
 
 /// Reads and checks `path`; `-` is stdin.
-pub(crate) fn check(path: &Path) -> Result<Checked, Failure> {
+pub(crate) fn check(path: &Path) -> Result<CheckedFile, CliError> {
     Ok(check_by_itself(path)?.0)
 }
 
@@ -35,7 +35,7 @@ pub(crate) fn check(path: &Path) -> Result<Checked, Failure> {
 pub(crate) fn check_with_hosts(
     path: &Path,
     hosts: &BTreeMap<String, IpAddr>,
-) -> Result<(Checked, BTreeMap<String, IpAddr>), Failure> {
+) -> Result<(CheckedFile, BTreeMap<String, IpAddr>), CliError> {
     let (mut file, checked) = check_by_itself(path)?;
     let needed = checked.config.as_ref().map(|config| {
         let names = config.host_names().into_iter();
@@ -49,8 +49,8 @@ pub(crate) fn check_with_hosts(
     Ok((file, needed))
 }
 
-fn check_by_itself(path: &Path) -> Result<(Checked, conf::CheckedFile), Failure> {
-    let bytes = read(path).map_err(|source| Failure::File {
+fn check_by_itself(path: &Path) -> Result<(CheckedFile, conf::CheckedFile), CliError> {
+    let bytes = read(path).map_err(|source| CliError::File {
         path: path.to_owned(),
         source,
     })?;
@@ -60,7 +60,7 @@ fn check_by_itself(path: &Path) -> Result<(Checked, conf::CheckedFile), Failure>
         printable(&path.to_string_lossy()).into_owned()
     };
     let checked = conf::check_bytes(&name, &bytes);
-    let file = Checked {
+    let file = CheckedFile {
         diagnostics: checked.diagnostics.clone(),
         config: checked.config.clone(),
         source: String::from_utf8_lossy(&bytes).into_owned(),
@@ -86,7 +86,7 @@ fn read(path: &Path) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-impl Checked {
+impl CheckedFile {
     /// Whether no cluster would take it.
     pub(crate) fn has_errors(&self) -> bool {
         let mut severities = self.diagnostics.iter().map(|found| found.severity);
@@ -94,8 +94,8 @@ impl Checked {
     }
 
     /// Every problem, in the order of the file.
-    pub(crate) fn problems(&self) -> Vec<Problem> {
-        self.diagnostics.iter().map(Problem::from).collect()
+    pub(crate) fn problems(&self) -> Vec<ConfigProblem> {
+        self.diagnostics.iter().map(ConfigProblem::from).collect()
     }
 
     /// Every problem, drawn over the text; empty when there are none.
@@ -104,10 +104,10 @@ impl Checked {
     }
 
     /// Draws those of `problems`, found by the cluster, that were not found here.
-    pub(crate) fn render_further(&self, problems: &[Problem], color: bool) -> String {
+    pub(crate) fn render_further(&self, problems: &[ConfigProblem], color: bool) -> String {
         let known = self.problems();
-        let is_known = |problem: &Problem| {
-            let same = |other: &Problem| {
+        let is_known = |problem: &ConfigProblem| {
+            let same = |other: &ConfigProblem| {
                 (&other.code, other.line, other.column)
                     == (&problem.code, problem.line, problem.column)
             };
@@ -118,7 +118,7 @@ impl Checked {
         for problem in problems.iter().filter(|problem| !is_known(problem)) {
             match self.place(problem) {
                 Some(diagnostic) => placed.push(diagnostic),
-                None => text.push_str(&sentence(problem)),
+                None => text.push_str(&format_problem(problem)),
             }
         }
         text + &self.draw(&placed, color)
@@ -137,7 +137,7 @@ impl Checked {
     }
 
     /// A problem of the cluster as one of our own; `None` if it has no place in the file or is of a kind unknown here.
-    fn place(&self, problem: &Problem) -> Option<Diagnostic> {
+    fn place(&self, problem: &ConfigProblem) -> Option<Diagnostic> {
         let code = Code::ALL
             .iter()
             .find(|code| code.as_str() == problem.code)?;
@@ -170,7 +170,7 @@ fn word_at(source: &str, line: usize, column: usize) -> Option<Range<usize>> {
 
 /// One element of `config check`, and of the problems of `config apply`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(crate) struct Problem {
+pub(crate) struct ConfigProblem {
     /// `error` or `warning`.
     pub(crate) severity: Severity,
     /// Its stable name.
@@ -184,7 +184,7 @@ pub(crate) struct Problem {
     pub(crate) hint: Option<String>,
 }
 
-impl Problem {
+impl ConfigProblem {
     /// A warning of the cluster about `file`.
     pub(crate) fn from_warning(warning: v1::Warning, file: &str) -> Self {
         let from_1 = |number: u32| (number > 0).then(|| u64::from(number));
@@ -220,7 +220,7 @@ impl Problem {
     }
 }
 
-impl From<&Diagnostic> for Problem {
+impl From<&Diagnostic> for ConfigProblem {
     fn from(found: &Diagnostic) -> Self {
         Self {
             severity: found.severity,
@@ -234,7 +234,7 @@ impl From<&Diagnostic> for Problem {
     }
 }
 
-fn sentence(problem: &Problem) -> String {
+fn format_problem(problem: &ConfigProblem) -> String {
     let severity = match problem.severity {
         Severity::Error => "error",
         Severity::Warning => "warning",

@@ -7,53 +7,53 @@ use std::io::{self, IsTerminal, Write};
 use serde::Serialize;
 
 use crate::args::Color;
-use crate::failure::Failure;
+use crate::error::CliError;
 
 /// Writes a result to stdout as it is.
-pub(crate) fn print(text: &str) -> Result<(), Failure> {
+pub(crate) fn print(text: &str) -> Result<(), CliError> {
     let mut stdout = io::stdout().lock();
     match stdout
         .write_all(text.as_bytes())
         .and_then(|()| stdout.flush())
     {
-        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(Failure::Output(error)),
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(CliError::Output(error)),
         _ => Ok(()),
     }
 }
 
 /// Writes a result to stdout as one line of JSON.
-pub(crate) fn print_json(value: &impl Serialize) -> Result<(), Failure> {
+pub(crate) fn print_json(value: &impl Serialize) -> Result<(), CliError> {
     let mut text = json(value)?;
     text.push('\n');
     print(&text)
 }
 
-fn json(value: &impl Serialize) -> Result<String, Failure> {
-    serde_json::to_string(value).map_err(|error| Failure::Output(io::Error::other(error)))
+fn json(value: &impl Serialize) -> Result<String, CliError> {
+    serde_json::to_string(value).map_err(|error| CliError::Output(io::Error::other(error)))
 }
 
 /// Writes one line of a result that goes on to stdout, at once. `false`: nobody listens any more.
-pub(crate) fn print_line(line: &str) -> Result<bool, Failure> {
+pub(crate) fn print_line(line: &str) -> Result<bool, CliError> {
     let mut stdout = io::stdout().lock();
     match writeln!(stdout, "{line}").and_then(|()| stdout.flush()) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(false),
-        Err(error) => Err(Failure::Output(error)),
+        Err(error) => Err(CliError::Output(error)),
     }
 }
 
 /// The same, as JSON.
-pub(crate) fn print_line_json(value: &impl Serialize) -> Result<bool, Failure> {
+pub(crate) fn print_line_json(value: &impl Serialize) -> Result<bool, CliError> {
     print_line(&json(value)?)
 }
 
 /// Writes one line to stderr; where nobody listens there is nobody to tell.
-pub(crate) fn say(message: fmt::Arguments<'_>) {
+pub(crate) fn log(message: fmt::Arguments<'_>) {
     let _ = writeln!(io::stderr().lock(), "{message}");
 }
 
 /// Writes to stderr text that has its own line ends.
-pub(crate) fn say_verbatim(text: &str) {
+pub(crate) fn log_verbatim(text: &str) {
     let _ = io::stderr().lock().write_all(text.as_bytes());
 }
 

@@ -27,7 +27,7 @@ pub(crate) struct Cell {
 pub(crate) enum Tone {
     Plain,
     Good,
-    Doubtful,
+    Warning,
     Bad,
 }
 
@@ -136,7 +136,7 @@ impl Tone {
         match self {
             Self::Plain => Style::new(),
             Self::Good => AnsiColor::Green.on_default(),
-            Self::Doubtful => AnsiColor::Yellow.on_default(),
+            Self::Warning => AnsiColor::Yellow.on_default(),
             Self::Bad => AnsiColor::Red.on_default().bold(),
         }
     }

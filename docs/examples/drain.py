@@ -10,10 +10,10 @@ channel = grpc.insecure_channel(sys.argv[1], [("grpc.default_authority", "atm")]
 admin, server = pb_grpc.AdminServiceStub(channel), sys.argv[2]
 # Every attempt names the same revision, so none can undo what somebody orders in between.
 revision = admin.GetStatus(pb.GetStatusRequest(), timeout=5).revision
-order = pb.SetServerStateRequest(server=server, action="ACTION_DRAIN", expected_revision=revision)
+drain = pb.SetServerStateRequest(server=server, action="ACTION_DRAIN", expected_revision=revision)
 for attempts_left in reversed(range(10)):
     try:
-        admin.SetServerState(order, timeout=15)
+        admin.SetServerState(drain, timeout=15)
         break
     except grpc.RpcError as error:
         if not attempts_left or error.code().name not in ("UNAVAILABLE", "DEADLINE_EXCEEDED"):

@@ -7,8 +7,8 @@ const DAY_MS: u128 = 86_400_000;
 
 /// How a server is checked.
 #[derive(Clone, PartialEq)]
-pub(crate) struct Check {
-    pub(crate) agent: Agent,
+pub(crate) struct HealthCheck {
+    pub(crate) agent: CheckAgent,
     /// For the `Service` line.
     pub(crate) options: Vec<String>,
     pub(crate) every_ms: u128,
@@ -17,7 +17,7 @@ pub(crate) struct Check {
 }
 
 #[derive(Clone, PartialEq)]
-pub(crate) enum Agent {
+pub(crate) enum CheckAgent {
     BuiltIn(&'static str),
     /// The arguments of a `Check` line.
     Program(String),
@@ -31,7 +31,7 @@ pub(crate) fn translate(
     real: &Statement,
     port: u16,
     udp: bool,
-) -> Option<Check> {
+) -> Option<HealthCheck> {
     let kinds = match udp {
         true => [
             "MISC_CHECK",
@@ -53,23 +53,23 @@ pub(crate) fn translate(
     let mut options = Vec::new();
     let (agent, retries) = match kind {
         "MISC_CHECK" => (translate_program(checker), 0),
-        "PING_CHECK" => (Agent::BuiltIn("none"), 1),
+        "PING_CHECK" => (CheckAgent::BuiltIn("none"), 1),
         "DNS_CHECK" => {
             checker.remark("Changed: dnsAgent asks for `localhost`, and fails if that is refused.");
-            (Agent::BuiltIn("dnsAgent"), 3)
+            (CheckAgent::BuiltIn("dnsAgent"), 3)
         }
         _ if udp => {
             checker.remark("Left out: only a program of your own can check a UDP service by TCP.");
-            (Agent::Missing, 1)
+            (CheckAgent::Missing, 1)
         }
-        "TCP_CHECK" => (Agent::BuiltIn("connect"), 1),
-        "SMTP_CHECK" => (Agent::BuiltIn("smtpAgent"), 1),
+        "TCP_CHECK" => (CheckAgent::BuiltIn("connect"), 1),
+        "SMTP_CHECK" => (CheckAgent::BuiltIn("smtpAgent"), 1),
         _ => {
             options = translate_url(scopes);
-            (Agent::BuiltIn("http"), 1)
+            (CheckAgent::BuiltIn("http"), 1)
         }
     };
-    if matches!(agent, Agent::BuiltIn(name) if name != "none") {
+    if matches!(agent, CheckAgent::BuiltIn(name) if name != "none") {
         checker.get("connect_ip", |word| (word == real.word(1)).then_some(()));
         let own = number(1, 65535)(real.word(2));
         let checked = checker
@@ -100,7 +100,7 @@ pub(crate) fn translate(
         _ => inherit(&scopes, "connect_timeout", millis(10, DAY_MS)).unwrap_or(5000),
     };
     let fall = 1 + inherit(&scopes, "retry|nb_get_retry", number(0, 99)).unwrap_or(retries);
-    Some(Check {
+    Some(HealthCheck {
         agent,
         options,
         every_ms,
@@ -109,21 +109,21 @@ pub(crate) fn translate(
     })
 }
 
-fn translate_program(checker: &Statement) -> Agent {
+fn translate_program(checker: &Statement) -> CheckAgent {
     let Some(command) = checker.find("misc_path") else {
-        return Agent::Missing;
+        return CheckAgent::Missing;
     };
     let Some(path) = parse_path(command.word(1)).filter(|_| command.words.len() == 2) else {
         command.remark("Left out: a Check is an absolute path, without arguments of its own.");
-        return Agent::Missing;
+        return CheckAgent::Missing;
     };
     command.remark(
         "Changed: a Check gets ADDRESS PORT SOCKTYPE as arguments, must exit with 0 or 1, and \
          runs as nobody unless it has user=.",
     );
     match checker.get("user", parse_name) {
-        Some(user) => Agent::Program(format!("{path} user={user}")),
-        None => Agent::Program(path),
+        Some(user) => CheckAgent::Program(format!("{path} user={user}")),
+        None => CheckAgent::Program(path),
     }
 }
 

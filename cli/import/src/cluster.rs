@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use crate::comments::{self, TODO, ask};
-use crate::service::{Farm, Host, to_bits};
+use crate::comments::{self, TODO, todo_comment};
+use crate::service::{Farm, VirtualHostKey, to_bits};
 use crate::statement::{Statement, format_millis, inherit, millis, number, parse_name, parse_path};
 use crate::{Error, Imported};
 
@@ -18,7 +18,7 @@ const NO_SERVICE: &str = "
 ";
 
 /// An address that VRRP moves.
-struct Floating<'a> {
+struct VrrpAddress<'a> {
     address: IpAddr,
     prefix: Option<u32>,
     line: &'a Statement,
@@ -72,7 +72,7 @@ pub(crate) fn translate(root: &Statement) -> Result<Imported, Error> {
     })
 }
 
-fn find_floating<'a>(instances: &[&'a Statement]) -> Result<Vec<Floating<'a>>, Error> {
+fn find_floating<'a>(instances: &[&'a Statement]) -> Result<Vec<VrrpAddress<'a>>, Error> {
     let keywords = "virtual_ipaddress|virtual_ipaddress_excluded";
     let lists = instances
         .iter()
@@ -84,7 +84,7 @@ fn find_floating<'a>(instances: &[&'a Statement]) -> Result<Vec<Floating<'a>>, E
         if !word.starts_with('@') && word != "include" {
             let (address, prefix) = word.split_once('/').unwrap_or((word, ""));
             let address = line.parse_address(address)?;
-            floating.push(Floating {
+            floating.push(VrrpAddress {
                 address,
                 prefix: number(1, to_bits(address).1)(prefix),
                 line,
@@ -165,7 +165,7 @@ fn write_atms(pool: &str, instances: &[&Statement], farm: &Farm) -> String {
     }
     let mut lines: String = atms.iter().map(|atm| format!("  AddAtm {atm}\n")).collect();
     for index in atms.len()..3 {
-        lines += &ask(match index {
+        lines += &todo_comment(match index {
             2 => "A majority needs a third host. Add `witness` if it should only vote.",
             _ => "Write the own address of a load balancer.",
         });
@@ -175,7 +175,7 @@ fn write_atms(pool: &str, instances: &[&Statement], farm: &Farm) -> String {
 }
 
 /// The gateway is the one VRRP address without a service in the network of all `nat` servers.
-fn write_nat(farm: &Farm, floating: &[Floating<'_>]) -> String {
+fn write_nat(farm: &Farm, floating: &[VrrpAddress<'_>]) -> String {
     let mut lines = String::new();
     for (version, width) in [("IPv4", 32), ("IPv6", 128)] {
         let nat = farm.servers.keys().filter(|(_, method)| *method == "nat");
@@ -183,13 +183,16 @@ fn write_nat(farm: &Farm, floating: &[Floating<'_>]) -> String {
             .map(|(address, _)| to_bits(*address))
             .filter(|bits| bits.1 == width)
             .collect();
-        let fits = |one: &&Floating<'_>| {
+        let fits = |one: &&VrrpAddress<'_>| {
             let (bits, width) = to_bits(one.address);
             let covers = |prefix: u32| {
                 nat.iter()
                     .all(|server| (server.0 ^ bits) >> (width - prefix) == 0)
             };
-            one.prefix.is_some_and(covers) && !farm.hosts.contains_key(&Host::Address(one.address))
+            one.prefix.is_some_and(covers)
+                && !farm
+                    .hosts
+                    .contains_key(&VirtualHostKey::Address(one.address))
         };
         match floating.iter().filter(fits).collect::<Vec<_>>().as_slice() {
             _ if nat.is_empty() => {}
@@ -200,7 +203,7 @@ fn write_nat(farm: &Farm, floating: &[Floating<'_>]) -> String {
                 lines += &format!("  Gateway {}\n", only.address);
             }
             _ => {
-                lines += &ask(&format!(
+                lines += &todo_comment(&format!(
                     "Write the nat servers' {version} gateway. No host may own it."
                 ));
                 lines += "  Gateway <address>\n";
@@ -214,8 +217,9 @@ fn write_servers(farm: &Farm) -> String {
     let mut lines = String::new();
     for ((address, method), server) in &farm.servers {
         let mut host = address.to_string();
-        if address.is_loopback() || farm.hosts.contains_key(&Host::Address(*address)) {
-            lines += &ask("Write the host's own address, at which the other hosts reach it.");
+        if address.is_loopback() || farm.hosts.contains_key(&VirtualHostKey::Address(*address)) {
+            lines +=
+                &todo_comment("Write the host's own address, at which the other hosts reach it.");
             host = "<address>".to_owned();
         }
         let ping = if server.ping { "" } else { " noping" };
@@ -224,15 +228,15 @@ fn write_servers(farm: &Farm) -> String {
     write_block("Servers", &lines)
 }
 
-fn write_hosts(atms: &str, farm: &Farm, floating: &[Floating<'_>]) -> String {
+fn write_hosts(atms: &str, farm: &Farm, floating: &[VrrpAddress<'_>]) -> String {
     let mut text = String::new();
     for (host, pools) in &farm.hosts {
         match host {
-            Host::Mark(mark) => {
-                let todo = ask(&format!("Write the address that gets mark {mark}."));
+            VirtualHostKey::Mark(mark) => {
+                let todo = todo_comment(&format!("Write the address that gets mark {mark}."));
                 text += &format!("\nVirtualHost fwmark-{mark}\n{todo}  Address <address>\n");
             }
-            Host::Address(address) => {
+            VirtualHostKey::Address(address) => {
                 text += &format!("\nVirtualHost {address}\n");
                 let mut device = None;
                 for one in floating.iter().filter(|one| one.address == *address) {

@@ -75,7 +75,7 @@ const REASONS: &[(&str, &str)] = &[
 ];
 
 /// Returns the comment that stands above a line with a gap.
-pub(crate) fn ask(request: &str) -> String {
+pub(crate) fn todo_comment(request: &str) -> String {
     format!("  {TODO} {request}\n")
 }
 

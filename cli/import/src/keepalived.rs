@@ -16,7 +16,7 @@ const INCLUDES: [&str; 6] = [
 ];
 
 #[derive(Default)]
-struct Parser {
+struct KeepalivedParser {
     /// The innermost open block, and those around it.
     current: Statement,
     outer: Vec<Statement>,
@@ -26,7 +26,7 @@ struct Parser {
 }
 
 pub(crate) fn parse(file: &Path, text: &str) -> Result<Statement, Error> {
-    let mut parser = Parser::default();
+    let mut parser = KeepalivedParser::default();
     parser.read_file(file, text, 0)?;
     if !parser.outer.is_empty() {
         return Err(Error::at(&parser.current.place, "this block has no `}`"));
@@ -35,7 +35,7 @@ pub(crate) fn parse(file: &Path, text: &str) -> Result<Statement, Error> {
     Ok(parser.current)
 }
 
-impl Parser {
+impl KeepalivedParser {
     fn read_file(&mut self, file: &Path, text: &str, depth: usize) -> Result<(), Error> {
         self.bytes += text.len();
         for (index, line) in text.lines().enumerate() {

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use crate::Error;
-use crate::checker::{self, Agent, Check};
-use crate::comments::ask;
+use crate::checker::{self, CheckAgent, HealthCheck};
+use crate::comments::todo_comment;
 use crate::statement::{Statement, format_millis, inherit, number, parse_switch};
 
 /// As many as a configuration may have.
@@ -22,28 +22,28 @@ pub(crate) struct Farm {
     pub(crate) services: String,
     pub(crate) pools: String,
     /// By address and method.
-    pub(crate) servers: BTreeMap<(IpAddr, &'static str), Server>,
+    pub(crate) servers: BTreeMap<(IpAddr, &'static str), RealServer>,
     /// The pools at each place.
-    pub(crate) hosts: BTreeMap<Host, Vec<String>>,
+    pub(crate) hosts: BTreeMap<VirtualHostKey, Vec<String>>,
     names: BTreeMap<String, usize>,
     offers: usize,
 }
 
-pub(crate) struct Server {
+pub(crate) struct RealServer {
     pub(crate) name: String,
     pub(crate) ping: bool,
 }
 
 /// Where clients reach a service.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Host {
+pub(crate) enum VirtualHostKey {
     Address(IpAddr),
     /// Only the firewall knows the address.
     Mark(u32),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Ports {
+enum PortKey {
     /// 0 stands for all.
     Number(u16),
     Mark(u32),
@@ -80,17 +80,17 @@ impl Farm {
         &mut self,
         service: &Statement,
         protocol: &str,
-        ports: Ports,
+        ports: PortKey,
     ) -> Result<String, Error> {
         let (name, listen, port) = match ports {
-            Ports::Number(0) => (format!("{protocol}-all"), format!("{protocol}:1-65535"), 0),
-            Ports::Number(port) => (
+            PortKey::Number(0) => (format!("{protocol}-all"), format!("{protocol}:1-65535"), 0),
+            PortKey::Number(port) => (
                 format!("{protocol}-{port}"),
                 format!("{protocol}:{port}"),
                 port,
             ),
-            Ports::Mark(mark) => {
-                self.services += &ask(&format!(
+            PortKey::Mark(mark) => {
+                self.services += &todo_comment(&format!(
                     "Write the protocol and ports that get mark {mark}."
                 ));
                 (format!("fwmark-{mark}"), "<protocol:ports>".to_owned(), 0)
@@ -107,7 +107,7 @@ impl Farm {
             (nat, ping) = (nat || method == "nat", ping || server.ping);
             let (own, mut offer) = (real.take_port(2)?, format!("{name}/{weight}"));
             if method == "nat" && own != 0 && own != port {
-                pool += &ask(&format!(
+                pool += &todo_comment(&format!(
                     "Make the server listen on the service's port, not {own}. Then remove < and >."
                 ));
                 offer = format!("<{offer}>");
@@ -136,12 +136,12 @@ impl Farm {
         Ok(name)
     }
 
-    fn add_agent(&mut self, service: &str, agent: Agent) -> String {
+    fn add_agent(&mut self, service: &str, agent: CheckAgent) -> String {
         let line = match agent {
-            Agent::BuiltIn(name) => return name.to_owned(),
-            Agent::Program(program) => format!("  Check {program}"),
-            Agent::Missing => {
-                ask("Name a program that takes ADDRESS PORT SOCKTYPE and runs your check.")
+            CheckAgent::BuiltIn(name) => return name.to_owned(),
+            CheckAgent::Program(program) => format!("  Check {program}"),
+            CheckAgent::Missing => {
+                todo_comment("Name a program that takes ADDRESS PORT SOCKTYPE and runs your check.")
                     + "  Check <program>"
             }
         };
@@ -170,14 +170,14 @@ impl Farm {
         )))
     }
 
-    fn add_server(&mut self, address: IpAddr, method: &'static str) -> &mut Server {
+    fn add_server(&mut self, address: IpAddr, method: &'static str) -> &mut RealServer {
         let name = match self.servers.get(&(address, method)) {
             Some(known) => known.name.clone(),
             None => self.make_unique(format!("rs-{address}").replace(':', "_")),
         };
         self.servers
             .entry((address, method))
-            .or_insert(Server { name, ping: false })
+            .or_insert(RealServer { name, ping: false })
     }
 
     fn make_unique(&mut self, name: String) -> String {
@@ -192,7 +192,7 @@ impl Farm {
 }
 
 /// keepalived has checks for each server, but a service has one for all.
-fn choose_check(service: &Statement, port: u16, udp: bool) -> Option<Check> {
+fn choose_check(service: &Statement, port: u16, udp: bool) -> Option<HealthCheck> {
     let reals = service.list("real_server");
     let checks: Vec<_> = reals
         .iter()
@@ -278,7 +278,7 @@ fn parse_mask(word: &str) -> Option<u32> {
 fn find_hosts(
     root: &Statement,
     service: &Statement,
-) -> Result<BTreeMap<Ports, BTreeSet<Host>>, Error> {
+) -> Result<BTreeMap<PortKey, BTreeSet<VirtualHostKey>>, Error> {
     let (mut lines, mut first) = (std::slice::from_ref(service), 1);
     if service.word(1) == "group" {
         let (name, groups) = (service.take(2), root.list("virtual_server_group"));
@@ -297,23 +297,23 @@ fn find_hosts(
             "its group has more than 4096 lines",
         ));
     }
-    let mut found: BTreeMap<Ports, BTreeSet<Host>> = BTreeMap::new();
+    let mut found: BTreeMap<PortKey, BTreeSet<VirtualHostKey>> = BTreeMap::new();
     for line in lines.iter().filter(|line| !line.word(0).starts_with('@')) {
         if line.word(first) == "fwmark" {
             let mark = line.take(first + 1).parse::<u32>();
             let mark = mark.map_err(|_| Error::at(&line.place, "the mark is not a number"))?;
             found
-                .entry(Ports::Mark(mark))
+                .entry(PortKey::Mark(mark))
                 .or_default()
-                .insert(Host::Mark(mark));
+                .insert(VirtualHostKey::Mark(mark));
         } else {
             let hosts = found
-                .entry(Ports::Number(line.take_port(first + 1)?))
+                .entry(PortKey::Number(line.take_port(first + 1)?))
                 .or_default();
             hosts.extend(
                 expand_range(line, line.word(first))?
                     .into_iter()
-                    .map(Host::Address),
+                    .map(VirtualHostKey::Address),
             );
         }
     }

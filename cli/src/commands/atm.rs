@@ -3,23 +3,27 @@
 use proto::admin::v1;
 
 use super::status;
-use crate::args::{Atm, Format, Global, Why};
+use crate::args::{AtmCommand, Comment, Format, Global};
 use crate::client;
-use crate::failure::Failure;
+use crate::error::CliError;
 use crate::output;
 
-pub(super) async fn run(global: &Global, command: &Atm) -> Result<(), Failure> {
-    let (name, why) = match command {
-        Atm::List => return status::list_atms(global).await,
-        Atm::Disable { name, why } => return order(global, name, false, why).await,
-        Atm::Enable { name, why } => return order(global, name, true, why).await,
-        Atm::Forget { name, why } => (name, why),
+pub(super) async fn run(global: &Global, command: &AtmCommand) -> Result<(), CliError> {
+    let (name, comment) = match command {
+        AtmCommand::List => return status::list_atms(global).await,
+        AtmCommand::Disable { name, comment } => {
+            return set_state(global, name, false, comment).await;
+        }
+        AtmCommand::Enable { name, comment } => {
+            return set_state(global, name, true, comment).await;
+        }
+        AtmCommand::Forget { name, comment } => (name, comment),
     };
     let reply = client::change(global, async |mut admin| {
         let request = v1::ForgetAtmRequest {
             expected_revision: 0,
             name: name.clone(),
-            comment: why.comment(),
+            comment: comment.text(),
         };
         Ok(admin.forget_atm(request).await?.into_inner())
     });
@@ -41,13 +45,18 @@ pub(super) async fn run(global: &Global, command: &Atm) -> Result<(), Failure> {
     }
 }
 
-async fn order(global: &Global, name: &str, enabled: bool, why: &Why) -> Result<(), Failure> {
+async fn set_state(
+    global: &Global,
+    name: &str,
+    enabled: bool,
+    comment: &Comment,
+) -> Result<(), CliError> {
     let reply = client::change(global, async |mut admin| {
         let request = v1::SetAtmStateRequest {
             expected_revision: 0,
             name: name.to_owned(),
             enabled,
-            comment: why.comment(),
+            comment: comment.text(),
         };
         Ok(admin.set_atm_state(request).await?.into_inner())
     });

@@ -8,35 +8,35 @@ use proto::admin::v1::{AtmStatus, GetStatusResponse};
 use serde::Serialize;
 
 use super::status;
-use crate::args::{Awaited, Format, Global};
-use crate::failure::Failure;
+use crate::args::{Format, Global, WaitCondition};
+use crate::error::CliError;
 use crate::output::{self, printable};
 
 /// Between two looks.
-const PAUSE: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// An ATM of a busy cluster gets each entry within 25 ms (ADR-0025).
 const CATCH_UP: Duration = Duration::from_millis(100);
 
 /// `status --check`.
 #[derive(Debug, Serialize)]
-struct Checked {
-    state: Severity,
+struct Assessment {
+    state: PluginState,
     why: String,
 }
 
 /// How bad it is, as monitoring plugins say.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-enum Severity {
+enum PluginState {
     Ok,
     Warning,
     Critical,
     Unknown,
 }
 
-impl Severity {
-    fn word(self) -> &'static str {
+impl PluginState {
+    fn label(self) -> &'static str {
         match self {
             Self::Ok => "OK",
             Self::Warning => "WARNING",
@@ -55,24 +55,24 @@ impl Severity {
     }
 }
 
-pub(super) async fn run(global: &Global) -> Result<(), Failure> {
-    let checked = match look(global).await {
-        Ok(status) => checked(&status),
-        Err(failure) => Checked {
-            state: Severity::Unknown,
+pub(super) async fn run(global: &Global) -> Result<(), CliError> {
+    let assessment = match fetch_status(global).await {
+        Ok(status) => assess(&status),
+        Err(failure) => Assessment {
+            state: PluginState::Unknown,
             why: failure.to_string(),
         },
     };
-    show(global, &checked)?;
-    match checked.state.code() {
+    show(global, &assessment)?;
+    match assessment.state.code() {
         0 => Ok(()),
-        code => Err(Failure::Checked(code)),
+        code => Err(CliError::Checked(code)),
     }
 }
 
 /// Returns the status. Entries that are only on their way to an ATM do not count as its lag.
-async fn look(global: &Global) -> Result<GetStatusResponse, Failure> {
-    let first = status::ask(global).await?;
+async fn fetch_status(global: &Global) -> Result<GetStatusResponse, CliError> {
+    let first = status::fetch(global).await?;
     let behind = first.atms.iter().filter(|atm| atm.lag > 0);
     let Some(end) = behind
         .map(|atm| atm.applied_index.saturating_add(atm.lag))
@@ -81,62 +81,66 @@ async fn look(global: &Global) -> Result<GetStatusResponse, Failure> {
         return Ok(first);
     };
     tokio::time::sleep(CATCH_UP).await;
-    let mut second = status::ask(global).await?;
+    let mut second = status::fetch(global).await?;
     for atm in &mut second.atms {
         atm.lag = atm.lag.min(end.saturating_sub(atm.applied_index));
     }
     Ok(second)
 }
 
-fn show(global: &Global, checked: &Checked) -> Result<(), Failure> {
+fn show(global: &Global, assessment: &Assessment) -> Result<(), CliError> {
     match global.output {
-        Format::Json => output::print_json(checked),
+        Format::Json => output::print_json(assessment),
         Format::Table => {
-            let word = checked.state.word();
-            output::print(&format!("{word}: {}\n", printable(&checked.why)))
+            let label = assessment.state.label();
+            output::print(&format!("{label}: {}\n", printable(&assessment.why)))
         }
     }
 }
 
-pub(super) async fn wait(global: &Global, state: Awaited, time: Duration) -> Result<(), Failure> {
+pub(super) async fn wait(
+    global: &Global,
+    state: WaitCondition,
+    time: Duration,
+) -> Result<(), CliError> {
     let end = Instant::now() + time;
     loop {
-        let why = match look(global).await {
-            Ok(status) => match missing(&status, state) {
-                None => return show(global, &checked(&status)),
+        let why = match fetch_status(global).await {
+            Ok(status) => match unmet_condition(&status, state) {
+                None => return show(global, &assess(&status)),
                 Some(why) => why,
             },
             Err(failure) => failure.to_string(),
         };
-        if Instant::now() + PAUSE > end {
-            return Err(Failure::NotYet { time, why });
+        if Instant::now() + POLL_INTERVAL > end {
+            return Err(CliError::NotYet { time, why });
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// What is missing to this state.
-fn missing(status: &GetStatusResponse, state: Awaited) -> Option<String> {
-    let nobody = || {
-        let away = atms(status).into_iter();
+fn unmet_condition(status: &GetStatusResponse, state: WaitCondition) -> Option<String> {
+    let no_active_atm = || {
+        let away = atm_problems(status).into_iter();
         let why: Vec<String> = std::iter::once("no ATM is active".to_owned())
             .chain(away)
             .collect();
         why.join("; ")
     };
     match state {
-        Awaited::Active => status.active.is_none().then(nobody),
-        Awaited::Whole if status.active.is_none() => Some(nobody()),
-        Awaited::Whole => atms(status).into_iter().next(),
-        Awaited::Ok => Some(checked(status))
-            .filter(|checked| checked.state != Severity::Ok)
-            .map(|checked| checked.why),
+        WaitCondition::Active => status.active.is_none().then(no_active_atm),
+        WaitCondition::Whole if status.active.is_none() => Some(no_active_atm()),
+        WaitCondition::Whole => atm_problems(status).into_iter().next(),
+        WaitCondition::Ok => Some(assess(status))
+            .filter(|assessment| assessment.state != PluginState::Ok)
+            .map(|assessment| assessment.why),
     }
 }
 
 /// What is wrong with ATMs of the group, and what the group lacks.
-fn atms(status: &GetStatusResponse) -> Vec<String> {
-    let trouble = |atm: &AtmStatus| match (atm.fault.as_str(), atm.reachable, atm.lag) {
+fn atm_problems(status: &GetStatusResponse) -> Vec<String> {
+    let problem = |atm: &AtmStatus| match (atm.fault.as_str(), atm.reachable, atm.lag) {
         (_, false, _) => Some(format!("{} cannot be reached", atm.name)),
 
         ("", true, 0) => None,
@@ -144,13 +148,13 @@ fn atms(status: &GetStatusResponse) -> Vec<String> {
         (fault, true, _) => Some(format!("{} cannot serve clients: {fault}", atm.name)),
     };
     let members = status.atms.iter().filter(|atm| atm.role() != Role::Joining);
-    let troubles = members.filter_map(trouble);
+    let problems = members.filter_map(problem);
     let change = Some(status.membership_change.clone()).filter(|change| !change.is_empty());
-    troubles.chain(change).collect()
+    problems.chain(change).collect()
 }
 
 /// Critical: some clients are not served. Warning: something else is not as it should be.
-fn checked(status: &GetStatusResponse) -> Checked {
+fn assess(status: &GetStatusResponse) -> Assessment {
     let mut critical = Vec::new();
     if status.active.is_none() {
         critical.push("no ATM is active".to_owned());
@@ -167,7 +171,7 @@ fn checked(status: &GetStatusResponse) -> Checked {
     unserved.sort_unstable();
     unserved.dedup();
     critical.extend(unserved);
-    let mut warnings = atms(status);
+    let mut warnings = atm_problems(status);
     let down = status.servers.iter().flat_map(|server| {
         let services = server.services.iter();
         let down = services.filter(|offer| !offer.healthy || offer.down.is_some());
@@ -198,16 +202,16 @@ fn checked(status: &GetStatusResponse) -> Checked {
     let claimed = status.conflicts.iter();
     warnings.extend(claimed.map(|claim| format!("{} is claimed by another host", claim.vip)));
     let state = match (critical.is_empty(), warnings.is_empty()) {
-        (false, _) => Severity::Critical,
-        (true, false) => Severity::Warning,
-        (true, true) => Severity::Ok,
+        (false, _) => PluginState::Critical,
+        (true, false) => PluginState::Warning,
+        (true, true) => PluginState::Ok,
     };
     let active = status.active.as_ref().map(|name| {
         let (atms, servers) = (status.atms.len(), status.servers.len());
         format!("{name} is active ({atms} ATMs, {servers} servers)")
     });
     let found: Vec<String> = critical.into_iter().chain(warnings).chain(active).collect();
-    Checked {
+    Assessment {
         state,
         why: found.join("; "),
     }

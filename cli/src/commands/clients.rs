@@ -2,35 +2,35 @@
 
 use proto::admin::v1;
 
-use super::events::time;
-use crate::args::{Client, Format, Global};
+use super::events::format_time;
+use crate::args::{ClientCommand, Format, Global};
 use crate::client;
-use crate::failure::Failure;
+use crate::error::CliError;
 use crate::output::{self, printable};
 use crate::table::{Cell, Column, Table, Tone};
 
-pub(super) async fn run(global: &Global, command: &Client) -> Result<(), Failure> {
+pub(super) async fn run(global: &Global, command: &ClientCommand) -> Result<(), CliError> {
     let request = match command {
-        Client::Block {
+        ClientCommand::Block {
             clients,
             time,
             wide,
-            why,
+            comment,
         } => v1::BlockClientsRequest {
             expected_revision: 0,
             clients: clients.to_string(),
             for_ms: u64::try_from(time.as_millis()).unwrap_or(u64::MAX),
             wide: *wide,
-            comment: why.comment(),
+            comment: comment.text(),
         },
-        Client::Unblock { clients, why } => v1::BlockClientsRequest {
+        ClientCommand::Unblock { clients, comment } => v1::BlockClientsRequest {
             clients: clients.to_string(),
-            comment: why.comment(),
+            comment: comment.text(),
             ..v1::BlockClientsRequest::default()
         },
-        Client::Blocked => return list(global).await,
-        Client::Sticky(filter) => return super::connections::sticky(global, filter).await,
-        Client::Forget { clients, service } => {
+        ClientCommand::Blocked => return list(global).await,
+        ClientCommand::Sticky(filter) => return super::connections::sticky(global, filter).await,
+        ClientCommand::Forget { clients, service } => {
             return forget(global, clients.to_string(), service.clone()).await;
         }
     };
@@ -45,13 +45,13 @@ pub(super) async fn run(global: &Global, command: &Client) -> Result<(), Failure
             output::print(&match (done.until_unix_ms, done.changed) {
                 (0, true) => format!("{clients} is no longer blocked\n"),
                 (0, false) => format!("{clients} was not blocked\n"),
-                (until, _) => format!("{clients} is blocked until {}\n", time(until)),
+                (until, _) => format!("{clients} is blocked until {}\n", format_time(until)),
             })
         }
     }
 }
 
-async fn forget(global: &Global, clients: String, service: Option<String>) -> Result<(), Failure> {
+async fn forget(global: &Global, clients: String, service: Option<String>) -> Result<(), CliError> {
     let reply = client::change(global, async |mut admin| {
         let request = v1::ForgetClientsRequest {
             expected_revision: 0,
@@ -71,8 +71,8 @@ async fn forget(global: &Global, clients: String, service: Option<String>) -> Re
     }
 }
 
-async fn list(global: &Global) -> Result<(), Failure> {
-    let blocked = super::status::ask(global).await?.blocked;
+async fn list(global: &Global) -> Result<(), CliError> {
+    let blocked = super::status::fetch(global).await?.blocked;
     match global.output {
         Format::Json => output::print_json(&blocked),
         Format::Table if blocked.is_empty() => output::print("nobody is blocked\n"),
@@ -90,9 +90,9 @@ pub(super) fn table(blocked: &[v1::BlockedClients]) -> Table<4> {
     ]);
     for block in blocked {
         table.push([
-            Cell::new(&block.clients, Tone::Doubtful),
-            time(block.until_unix_ms).as_str().into(),
-            time(block.at_unix_ms).as_str().into(),
+            Cell::new(&block.clients, Tone::Warning),
+            format_time(block.until_unix_ms).as_str().into(),
+            format_time(block.at_unix_ms).as_str().into(),
             (&block.by).into(),
         ]);
     }

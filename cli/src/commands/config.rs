@@ -10,24 +10,24 @@ use similar::TextDiff;
 use tonic::Status;
 use tonic_types::{FieldViolation, StatusExt};
 
-use super::events::time;
-use crate::args::{Config, Format, Global};
+use super::events::format_time;
+use crate::args::{ConfigCommand, Format, Global};
 use crate::client;
-use crate::failure::Failure;
-use crate::offline::{self, Problem};
+use crate::error::CliError;
+use crate::offline::{self, ConfigProblem};
 use crate::output::{self, printable};
 use crate::table::{Column, Table};
 
 /// A change of the members is followed for so long at most, and looked at so often.
-const MEMBERS_MAX: Duration = Duration::from_secs(60);
-const MEMBERS_EVERY: Duration = Duration::from_millis(500);
+const MEMBERSHIP_WAIT_MAX: Duration = Duration::from_secs(60);
+const MEMBERSHIP_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// What the cluster says where only the operator can go on.
-const START_IT: &str = "start its atmd";
+const NEEDS_OPERATOR: &str = "start its atmd";
 
 /// `config apply`.
 #[derive(Debug, Serialize)]
-struct Applied {
+struct ApplyResult {
     /// `None`: refused.
     version: Option<u64>,
     /// Raft index at which it was committed; `None`: nothing was committed.
@@ -35,29 +35,29 @@ struct Applied {
     unchanged: bool,
     /// What becomes of the ATMs.
     members: Vec<String>,
-    problems: Vec<Problem>,
+    problems: Vec<ConfigProblem>,
 }
 
-pub(super) async fn run(global: &Global, command: &Config) -> Result<(), Failure> {
+pub(super) async fn run(global: &Global, command: &ConfigCommand) -> Result<(), CliError> {
     match command {
-        Config::Check { file } => check(global, file),
-        Config::Import { from, file } => super::import::run(global, *from, file),
-        Config::Show {
+        ConfigCommand::Check { file } => check(global, file),
+        ConfigCommand::Import { from, file } => super::import::run(global, *from, file),
+        ConfigCommand::Show {
             version,
             resolved,
             local,
         } => show(global, *version, *resolved, *local).await,
-        Config::Apply {
+        ConfigCommand::Apply {
             file,
             expect_version,
             confirm_within,
             dry_run,
-            why,
+            comment,
         } => {
             let request = v1::ApplyConfigRequest {
                 source: String::new(),
                 expected_version: expect_version.unwrap_or_default(),
-                comment: why.comment(),
+                comment: comment.text(),
                 dry_run: *dry_run,
                 // `0s` is too short, and must not mean never.
                 confirm_within_ms: confirm_within.map_or(0, |time| {
@@ -66,18 +66,18 @@ pub(super) async fn run(global: &Global, command: &Config) -> Result<(), Failure
             };
             apply(global, file, request).await
         }
-        Config::Confirm { number } => confirm(global, *number).await,
-        Config::Export => export(global).await,
-        Config::History { local } => history(global, *local).await,
-        Config::Diff { what, local } => diff(global, what, *local).await,
+        ConfigCommand::Confirm { number } => confirm(global, *number).await,
+        ConfigCommand::Export => export(global).await,
+        ConfigCommand::History { local } => history(global, *local).await,
+        ConfigCommand::Diff { what, local } => diff(global, what, *local).await,
     }
 }
 
-async fn confirm(global: &Global, version: Option<u64>) -> Result<(), Failure> {
-    let waiting = super::status::ask(global).await?.pending_confirmation;
+async fn confirm(global: &Global, version: Option<u64>) -> Result<(), CliError> {
+    let waiting = super::status::fetch(global).await?.pending_confirmation;
     let Some(version) = version.or(waiting.map(|waiting| waiting.version)) else {
         let why = "no version waits for a confirmation; `atmctl config history` tells whether one was reverted";
-        return Err(Failure::Refused(why.to_owned()));
+        return Err(CliError::Refused(why.to_owned()));
     };
     let reply = client::change(global, async |mut admin| {
         admin
@@ -91,8 +91,8 @@ async fn confirm(global: &Global, version: Option<u64>) -> Result<(), Failure> {
     }
 }
 
-async fn history(global: &Global, local: bool) -> Result<(), Failure> {
-    let versions = ask(global, 0, local).await?.history;
+async fn history(global: &Global, local: bool) -> Result<(), CliError> {
+    let versions = fetch(global, 0, local).await?.history;
     if global.output == Format::Json {
         return output::print_json(&versions);
     }
@@ -104,7 +104,7 @@ async fn history(global: &Global, local: bool) -> Result<(), Failure> {
     for version in &versions {
         table.push([
             version.version.into(),
-            time(version.applied_at_unix_ms).as_str().into(),
+            format_time(version.applied_at_unix_ms).as_str().into(),
             (&version.applied_by).into(),
         ]);
     }
@@ -112,11 +112,11 @@ async fn history(global: &Global, local: bool) -> Result<(), Failure> {
 }
 
 /// What is left of the cluster on one ATM, for people who have to build it again.
-async fn export(global: &Global) -> Result<(), Failure> {
-    let latest = ask(global, 0, true).await?;
+async fn export(global: &Global) -> Result<(), CliError> {
+    let latest = fetch(global, 0, true).await?;
     let mut versions = Vec::new();
     for known in latest.history {
-        let shown = ask(global, known.version, true).await?;
+        let shown = fetch(global, known.version, true).await?;
         versions.push(json!({
             "version": shown.version,
             "applied_by": shown.applied_by,
@@ -125,7 +125,7 @@ async fn export(global: &Global) -> Result<(), Failure> {
             "source": shown.source,
         }));
     }
-    let status = super::status::ask(global).await?;
+    let status = super::status::fetch(global).await?;
     output::print_json(&json!({
         "versions": versions,
         "atms": status.atms,
@@ -136,21 +136,21 @@ async fn export(global: &Global) -> Result<(), Failure> {
 
 /// What a version changed of the one before it, or what another version or a file would change of
 /// it.
-async fn diff(global: &Global, what: &[String], local: bool) -> Result<(), Failure> {
+async fn diff(global: &Global, what: &[String], local: bool) -> Result<(), CliError> {
     let number = |text: &String| text.parse().ok().filter(|version| *version > 0);
     let (version, other) = match what {
         [] => (0, None),
         [one] => number(one).map_or((0, Some(one)), |version| (version, None)),
         [version, other] => match number(version) {
             Some(version) => (version, Some(other)),
-            None => return Err(Failure::Usage(format!("{version} is not a version"))),
+            None => return Err(CliError::Usage(format!("{version} is not a version"))),
         },
-        _ => return Err(Failure::Usage("too many versions and files".to_owned())),
+        _ => return Err(CliError::Usage("too many versions and files".to_owned())),
     };
     let text = |shown: v1::GetConfigResponse| (format!("version {}", shown.version), shown.source);
-    let shown = ask(global, version, local).await?;
+    let shown = fetch(global, version, local).await?;
     let (before, after) = match other.map(|other| (other, number(other))) {
-        Some((_, Some(other))) => (text(shown), text(ask(global, other, local).await?)),
+        Some((_, Some(other))) => (text(shown), text(fetch(global, other, local).await?)),
         Some((file, None)) => {
             let checked = offline::check(Path::new(file))?;
             (text(shown), (checked.name, checked.source))
@@ -161,9 +161,9 @@ async fn diff(global: &Global, what: &[String], local: bool) -> Result<(), Failu
             let Some(earlier) = earlier.copied() else {
                 let first = shown.version;
                 let why = format!("version {first} is the first that is kept");
-                return Err(Failure::Refused(why));
+                return Err(CliError::Refused(why));
             };
-            (text(ask(global, earlier, local).await?), text(shown))
+            (text(fetch(global, earlier, local).await?), text(shown))
         }
     };
     let difference = TextDiff::from_lines(&before.1, &after.1);
@@ -175,7 +175,11 @@ async fn diff(global: &Global, what: &[String], local: bool) -> Result<(), Failu
     }
 }
 
-async fn ask(global: &Global, version: u64, local: bool) -> Result<v1::GetConfigResponse, Failure> {
+async fn fetch(
+    global: &Global,
+    version: u64,
+    local: bool,
+) -> Result<v1::GetConfigResponse, CliError> {
     client::read(global, async |mut admin| {
         let request = v1::GetConfigRequest { version, local };
         Ok(admin.get_config(request).await?.into_inner())
@@ -183,11 +187,11 @@ async fn ask(global: &Global, version: u64, local: bool) -> Result<v1::GetConfig
     .await
 }
 
-fn check(global: &Global, file: &Path) -> Result<(), Failure> {
+fn check(global: &Global, file: &Path) -> Result<(), CliError> {
     let checked = offline::check(file)?;
     let programs = checked.config.iter().flat_map(|config| config.programs());
     for program in programs.filter(|program| !Path::new(program).is_file()) {
-        output::say(format_args!(
+        output::log(format_args!(
             "note: {} is not on this host; every ATM needs it",
             printable(program)
         ));
@@ -209,11 +213,11 @@ fn check(global: &Global, file: &Path) -> Result<(), Failure> {
             .lines()
             .filter_map(|line| line.split_whitespace().next());
         if words.any(|word| ["vrrp_instance", "virtual_server"].contains(&word)) {
-            output::say(format_args!(
+            output::log(format_args!(
                 "note: translate this file with `atmctl config import --from keepalived`"
             ));
         }
-        return Err(Failure::Invalid { file: checked.name });
+        return Err(CliError::Invalid { file: checked.name });
     }
     Ok(())
 }
@@ -223,13 +227,13 @@ async fn show(
     version: Option<u64>,
     resolved: bool,
     local: bool,
-) -> Result<(), Failure> {
-    let shown = ask(global, version.unwrap_or_default(), local).await?;
+) -> Result<(), CliError> {
+    let shown = fetch(global, version.unwrap_or_default(), local).await?;
 
     match global.output {
         Format::Json => output::print_json(&shown),
         Format::Table => {
-            output::say(format_args!(
+            output::log(format_args!(
                 "version {}, applied by {}; versions that can be shown: {}",
                 shown.version,
                 printable(&shown.applied_by),
@@ -268,15 +272,15 @@ async fn apply(
     global: &Global,
     file: &Path,
     request: v1::ApplyConfigRequest,
-) -> Result<(), Failure> {
+) -> Result<(), CliError> {
     let checked = offline::check(file)?;
     let color = global.color.on_stderr();
-    output::say_verbatim(&checked.render(color));
+    output::log_verbatim(&checked.render(color));
     if checked.has_errors() {
         if global.output == Format::Json {
             output::print_json(&refused(checked.problems()))?;
         }
-        return Err(Failure::Invalid { file: checked.name });
+        return Err(CliError::Invalid { file: checked.name });
     }
 
     let request = v1::ApplyConfigRequest {
@@ -293,24 +297,24 @@ async fn apply(
         Ok(reply) => reply,
         Err(errors) => {
             let errors = errors.into_iter();
-            let errors = errors.map(|error| Problem::from_violation(error, &checked.name));
+            let errors = errors.map(|error| ConfigProblem::from_violation(error, &checked.name));
             let errors: Vec<_> = errors.collect();
-            output::say_verbatim(&checked.render_further(&errors, color));
+            output::log_verbatim(&checked.render_further(&errors, color));
             if global.output == Format::Json {
                 let all = checked.problems().into_iter().chain(errors);
                 output::print_json(&refused(all.collect()))?;
             }
             let file = checked.name;
-            return Err(Failure::Refused(format!("the cluster refuses {file}")));
+            return Err(CliError::Refused(format!("the cluster refuses {file}")));
         }
     };
     let warnings = reply.warnings.into_iter();
     let problems: Vec<_> = warnings
-        .map(|warning| Problem::from_warning(warning, &checked.name))
+        .map(|warning| ConfigProblem::from_warning(warning, &checked.name))
         .collect();
-    output::say_verbatim(&checked.render_further(&problems, color));
+    output::log_verbatim(&checked.render_further(&problems, color));
     let is_new = !reply.unchanged && !request.dry_run;
-    let applied = Applied {
+    let applied = ApplyResult {
         version: (!request.dry_run || reply.unchanged).then_some(reply.version),
         index: is_new.then_some(reply.index),
         unchanged: reply.unchanged,
@@ -318,11 +322,11 @@ async fn apply(
         problems,
     };
     for member in &applied.members {
-        output::say(format_args!("members: {}", printable(member)));
+        output::log(format_args!("members: {}", printable(member)));
     }
     if is_new && request.confirm_within_ms > 0 {
         let time = humantime::format_duration(Duration::from_millis(request.confirm_within_ms));
-        output::say(format_args!(
+        output::log(format_args!(
             "run `atmctl config confirm` within {time}, or the change is reverted"
         ));
     } else if is_new && !applied.members.is_empty() {
@@ -345,26 +349,26 @@ async fn apply(
 }
 
 /// A failover does not take longer.
-const SILENT_MAX: Duration = Duration::from_secs(5);
+const NO_RESPONSE_MAX: Duration = Duration::from_secs(5);
 
 /// Says how far the ATMs are on their way to what this version names, until they are there. An ATM
 /// that has not come yet is not waited for.
-async fn follow_members(global: &Global, version: u64) -> Result<(), Failure> {
-    let end = Instant::now() + MEMBERS_MAX;
-    let (mut said, mut heard) = (String::new(), Instant::now());
+async fn follow_members(global: &Global, version: u64) -> Result<(), CliError> {
+    let end = Instant::now() + MEMBERSHIP_WAIT_MAX;
+    let (mut shown, mut last_response) = (String::new(), Instant::now());
     loop {
         // The leader looks at the members now and then.
-        tokio::time::sleep(MEMBERS_EVERY).await;
+        tokio::time::sleep(MEMBERSHIP_POLL_INTERVAL).await;
         // Between two leaders nobody answers.
-        let status = super::status::ask(global).await.ok();
+        let status = super::status::fetch(global).await.ok();
         let status = status.filter(|status| status.config_version >= version);
         let change = status.map(|status| status.membership_change);
         if change.is_some() {
-            heard = Instant::now();
+            last_response = Instant::now();
         }
         let what = match change {
             Some(change) if change.is_empty() => {
-                output::say(format_args!(
+                output::log(format_args!(
                     "members: the ATMs are those of the configuration"
                 ));
                 return Ok(());
@@ -372,14 +376,14 @@ async fn follow_members(global: &Global, version: u64) -> Result<(), Failure> {
             Some(change) => change,
             None => "the ATMs elect a leader".to_owned(),
         };
-        if said != what {
-            output::say(format_args!("members: {}", printable(&what)));
-            said = what;
+        if shown != what {
+            output::log(format_args!("members: {}", printable(&what)));
+            shown = what;
         }
         // One that has left the group itself hears no more of it.
-        let is_silent = heard.elapsed() > SILENT_MAX;
-        if is_silent || Instant::now() > end || said.contains(START_IT) {
-            output::say(format_args!(
+        let is_silent = last_response.elapsed() > NO_RESPONSE_MAX;
+        if is_silent || Instant::now() > end || shown.contains(NEEDS_OPERATOR) {
+            output::log(format_args!(
                 "members: the ATMs go on with it; `atmctl status` shows how far they are"
             ));
             return Ok(());
@@ -393,8 +397,8 @@ fn errors_in_file(status: &Status) -> Option<Vec<FieldViolation>> {
     Some(details.field_violations)
 }
 
-fn refused(problems: Vec<Problem>) -> Applied {
-    Applied {
+fn refused(problems: Vec<ConfigProblem>) -> ApplyResult {
+    ApplyResult {
         version: None,
         index: None,
         unchanged: false,

@@ -3,14 +3,14 @@
 use proto::admin::v1;
 use tonic::{Status, Streaming};
 
-use super::status::ago;
-use crate::args::{CONNECTIONS_MAX, Filter, Format, Global};
+use super::status::format_age;
+use crate::args::{CONNECTIONS_MAX, Format, Global, ListFilter};
 use crate::client;
-use crate::failure::Failure;
+use crate::error::CliError;
 use crate::output::{self, or_dash};
 use crate::table::{Column, Table};
 
-pub(super) async fn run(global: &Global, filter: &Filter, local: bool) -> Result<(), Failure> {
+pub(super) async fn run(global: &Global, filter: &ListFilter, local: bool) -> Result<(), CliError> {
     let found = client::read(global, async |mut admin| {
         let request = v1::ListConnectionsRequest {
             page_token: String::new(),
@@ -31,7 +31,7 @@ pub(super) async fn run(global: &Global, filter: &Filter, local: bool) -> Result
 }
 
 /// `atmctl client sticky`.
-pub(super) async fn sticky(global: &Global, filter: &Filter) -> Result<(), Failure> {
+pub(super) async fn sticky(global: &Global, filter: &ListFilter) -> Result<(), CliError> {
     let found = client::read(global, async |mut admin| {
         let request = v1::ListStickyClientsRequest {
             page_token: String::new(),
@@ -59,13 +59,13 @@ fn show<const COLUMNS: usize>(
     table: &Table<COLUMNS>,
     shown: usize,
     total: u64,
-) -> Result<(), Failure> {
+) -> Result<(), CliError> {
     output::print(&table.render(global.color.on_stdout()))?;
-    output::say(format_args!("{shown} shown, {total} in all"));
+    output::log(format_args!("{shown} shown, {total} in all"));
     Ok(())
 }
 
-fn clients(filter: &Filter) -> String {
+fn clients(filter: &ListFilter) -> String {
     let clients = filter.client.map(|client| client.to_string());
     clients.unwrap_or_default()
 }
@@ -73,7 +73,7 @@ fn clients(filter: &Filter) -> String {
 /// Merges all pages into one response of at most `--limit` entries, even if the ATM sends more.
 async fn collect<P: Default, T>(
     mut pages: Streaming<P>,
-    filter: &Filter,
+    filter: &ListFilter,
     entries: impl Fn(&mut P) -> &mut Vec<T>,
 ) -> Result<P, Status> {
     let limit = filter.limit.unwrap_or(CONNECTIONS_MAX);
@@ -105,7 +105,7 @@ fn table(found: &v1::ListConnectionsResponse) -> Table<8> {
         // Without a state, the active ATM was not asked and the times are unknown.
         let time = |ms| match connection.state.is_empty() {
             true => "-".to_owned(),
-            false => ago(ms),
+            false => format_age(ms),
         };
         table.push([
             (&connection.protocol).into(),

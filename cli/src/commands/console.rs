@@ -4,10 +4,10 @@ use proto::admin::v1;
 
 use crate::args::{Format, Global};
 use crate::client;
-use crate::failure::Failure;
+use crate::error::CliError;
 use crate::output::{self, printable};
 
-pub(super) async fn run(global: &Global) -> Result<(), Failure> {
+pub(super) async fn run(global: &Global) -> Result<(), CliError> {
     let reply = client::read(global, async |mut admin| {
         admin.open_console(v1::OpenConsoleRequest {}).await
     });
@@ -15,7 +15,7 @@ pub(super) async fn run(global: &Global) -> Result<(), Failure> {
     if global.output == Format::Json {
         return output::print_json(&reply);
     }
-    output::say(format_args!(
+    output::log(format_args!(
         "The link works once, within five minutes. The browser will not know the certificate.\n\
          Its SHA-256 is {}.",
         printable(&reply.fingerprint)

@@ -6,20 +6,20 @@ use std::time::Duration;
 
 use proto::admin::v1;
 
-use crate::args::{Counters as Filter, Format, Global};
+use crate::args::{CountersArgs, Format, Global};
 use crate::client;
-use crate::failure::Failure;
+use crate::error::CliError;
 use crate::output::{self, or_dash};
 use crate::table::{Column, Table};
 
 /// Between two looks of `--watch`.
 const WATCH_EVERY: Duration = Duration::from_secs(2);
 
-pub(super) async fn run(global: &Global, filter: &Filter) -> Result<(), Failure> {
+pub(super) async fn run(global: &Global, filter: &CountersArgs) -> Result<(), CliError> {
     if filter.watch {
         return watch(global, filter).await;
     }
-    let counters = ask(global, filter).await?;
+    let counters = fetch(global, filter).await?;
     match global.output {
         Format::Json => output::print_json(&counters),
         Format::Table => {
@@ -28,7 +28,7 @@ pub(super) async fn run(global: &Global, filter: &Filter) -> Result<(), Failure>
             let mut text = String::new();
             // They are about all services and servers.
             if !filtered {
-                text.push_str(&in_all(&counters, filter.all).render(color));
+                text.push_str(&totals(&counters, filter.all).render(color));
                 let by_interface = by_interface(&counters);
                 if !by_interface.is_empty() {
                     text.push('\n');
@@ -42,7 +42,7 @@ pub(super) async fn run(global: &Global, filter: &Filter) -> Result<(), Failure>
                 }
                 text.push_str(&by_service.render(color));
             }
-            output::say(format_args!(
+            output::log(format_args!(
                 "counters of {}",
                 output::printable(&counters.atm)
             ));
@@ -52,12 +52,12 @@ pub(super) async fn run(global: &Global, filter: &Filter) -> Result<(), Failure>
 }
 
 /// What has grown since the last look, with how much it grew in a second.
-async fn watch(global: &Global, filter: &Filter) -> Result<(), Failure> {
-    let mut last = ask(global, filter).await?;
-    output::say(format_args!("counters of {}", output::printable(&last.atm)));
+async fn watch(global: &Global, filter: &CountersArgs) -> Result<(), CliError> {
+    let mut last = fetch(global, filter).await?;
+    output::log(format_args!("counters of {}", output::printable(&last.atm)));
     loop {
         tokio::time::sleep(WATCH_EVERY).await;
-        let now = ask(global, filter).await?;
+        let now = fetch(global, filter).await?;
         let mut table = Table::new([
             Column::Left("COUNTER"),
             Column::Right("VALUE"),
@@ -85,7 +85,7 @@ async fn watch(global: &Global, filter: &Filter) -> Result<(), Failure> {
 }
 
 /// What can grow: of one service or server, or the general counters.
-fn series(counters: &v1::GetCountersResponse, filter: &Filter) -> BTreeMap<String, u64> {
+fn series(counters: &v1::GetCountersResponse, filter: &CountersArgs) -> BTreeMap<String, u64> {
     if filter.service.is_none() && filter.server.is_none() {
         let all = counters.counters.iter();
         let sums = all.filter(|(name, _)| !name.contains("-max"));
@@ -102,7 +102,10 @@ fn series(counters: &v1::GetCountersResponse, filter: &Filter) -> BTreeMap<Strin
     rows.collect()
 }
 
-async fn ask(global: &Global, filter: &Filter) -> Result<v1::GetCountersResponse, Failure> {
+async fn fetch(
+    global: &Global,
+    filter: &CountersArgs,
+) -> Result<v1::GetCountersResponse, CliError> {
     let reply = client::read(global, async |mut admin| {
         let request = v1::GetCountersRequest {
             service: filter.service.clone().unwrap_or_default(),
@@ -113,7 +116,7 @@ async fn ask(global: &Global, filter: &Filter) -> Result<v1::GetCountersResponse
     reply.await
 }
 
-fn in_all(counters: &v1::GetCountersResponse, all: bool) -> Table<2> {
+fn totals(counters: &v1::GetCountersResponse, all: bool) -> Table<2> {
     let mut table = Table::new([Column::Left("COUNTER"), Column::Right("VALUE")]);
     let shown = counters.counters.iter();
     for (name, value) in shown.filter(|(_, value)| all || **value > 0) {

@@ -4,10 +4,10 @@ use proto::admin::v1;
 
 use crate::args::{Format, Global};
 use crate::client;
-use crate::failure::Failure;
+use crate::error::CliError;
 use crate::output::{self, printable};
 
-pub(super) async fn run(global: &Global) -> Result<(), Failure> {
+pub(super) async fn run(global: &Global) -> Result<(), CliError> {
     let reply = client::read(global, async |mut admin| {
         Ok(admin
             .get_digest(v1::GetDigestRequest {})

@@ -6,45 +6,45 @@ use proto::admin::v1;
 use serde_json::json;
 use tonic::{Status, Streaming};
 
-use crate::args::{Events, Format, Global};
+use crate::args::{EventsArgs, Format, Global};
 use crate::client::{self, Admin};
 use crate::endpoint::Endpoint;
-use crate::failure::Failure;
+use crate::error::CliError;
 use crate::output::{self, or_dash, printable};
 
-pub(super) async fn run(global: &Global, arguments: &Events) -> Result<(), Failure> {
-    let mut report = Report {
+pub(super) async fn run(global: &Global, arguments: &EventsArgs) -> Result<(), CliError> {
+    let mut printer = EventPrinter {
         format: global.output,
-        headed: false,
+        header_printed: false,
     };
     if !arguments.follow {
         let kept = client::read(global, async |admin| collect(admin, arguments).await);
         for page in kept.await? {
-            if !report.page(page)? {
+            if !printer.page(page)? {
                 break;
             }
         }
         return Ok(());
     }
-    let begun = client::follow(global, async |admin| {
-        let mut pages = ask(admin, arguments).await?;
+    let started = client::follow(global, async |admin| {
+        let mut pages = open_stream(admin, arguments).await?;
         // The first page comes at once.
         let first = pages.message().await?.unwrap_or_default();
         Ok((pages, first))
     });
-    let ((pages, first), endpoint) = begun.await?;
-    if !report.page(first)? {
+    let ((pages, first), endpoint) = started.await?;
+    if !printer.page(first)? {
         return Ok(());
     }
     tokio::select! {
-        interrupted = tokio::signal::ctrl_c() => interrupted.map_err(Failure::Runtime),
-        end = report.follow(pages, &endpoint) => end,
+        interrupted = tokio::signal::ctrl_c() => interrupted.map_err(CliError::Runtime),
+        end = printer.follow(pages, &endpoint) => end,
     }
 }
 
-async fn ask(
+async fn open_stream(
     mut admin: Admin,
-    arguments: &Events,
+    arguments: &EventsArgs,
 ) -> Result<Streaming<v1::ListEventsResponse>, Status> {
     let request = v1::ListEventsRequest {
         after: arguments.after,
@@ -54,8 +54,11 @@ async fn ask(
 }
 
 /// All pages up to the end, of which an ATM that is not followed has few.
-async fn collect(admin: Admin, arguments: &Events) -> Result<Vec<v1::ListEventsResponse>, Status> {
-    let mut pages = ask(admin, arguments).await?;
+async fn collect(
+    admin: Admin,
+    arguments: &EventsArgs,
+) -> Result<Vec<v1::ListEventsResponse>, Status> {
+    let mut pages = open_stream(admin, arguments).await?;
     let mut kept = Vec::new();
     while let Some(page) = pages.message().await? {
         kept.push(page);
@@ -63,17 +66,17 @@ async fn collect(admin: Admin, arguments: &Events) -> Result<Vec<v1::ListEventsR
     Ok(kept)
 }
 
-struct Report {
+struct EventPrinter {
     format: Format,
-    headed: bool,
+    header_printed: bool,
 }
 
-impl Report {
+impl EventPrinter {
     async fn follow(
         &mut self,
         mut pages: Streaming<v1::ListEventsResponse>,
         endpoint: &Endpoint,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), CliError> {
         loop {
             let page = pages.message().await;
             match page.map_err(|status| client::broken(endpoint, &status))? {
@@ -83,7 +86,7 @@ impl Report {
                     }
                 }
                 None => {
-                    return Err(Failure::Unavailable {
+                    return Err(CliError::Unavailable {
                         endpoint: endpoint.clone(),
                         why: "it is shutting down".to_owned(),
                     });
@@ -93,7 +96,7 @@ impl Report {
     }
 
     /// `false`: nobody listens any more.
-    fn page(&mut self, page: v1::ListEventsResponse) -> Result<bool, Failure> {
+    fn page(&mut self, page: v1::ListEventsResponse) -> Result<bool, CliError> {
         if page.missed > 0 {
             let missed = page.missed;
             let listening = match self.format {
@@ -114,12 +117,12 @@ impl Report {
         Ok(true)
     }
 
-    fn event(&mut self, event: &v1::Event) -> Result<bool, Failure> {
+    fn event(&mut self, event: &v1::Event) -> Result<bool, CliError> {
         let Format::Table = self.format else {
             return output::print_line_json(event);
         };
-        if !self.headed {
-            self.headed = true;
+        if !self.header_printed {
+            self.header_printed = true;
             let titles = ["NUMBER", "TIME", "EVENT", "SERVER", "SERVICE", "TEXT"];
             if !output::print_line(&row(titles))? {
                 return Ok(false);
@@ -127,7 +130,7 @@ impl Report {
         }
         output::print_line(&row([
             &event.number.to_string(),
-            &time(event.at_unix_ms),
+            &format_time(event.at_unix_ms),
             &printable(&event.kind),
             &printable(or_dash(&event.server)),
             &printable(or_dash(&event.service)),
@@ -142,7 +145,7 @@ fn row([number, time, kind, server, service, text]: [&str; 6]) -> String {
 }
 
 /// Date and time as in the logs of atmd (RFC 3339, UTC), to the millisecond.
-pub(crate) fn time(unix_ms: u64) -> String {
+pub(crate) fn format_time(unix_ms: u64) -> String {
     /// The end of the year 9999, beyond which RFC 3339 cannot write.
     const MS_END: u64 = 253_402_300_800_000;
     if unix_ms == 0 || unix_ms >= MS_END {
@@ -158,8 +161,8 @@ mod tests {
 
     #[test]
     fn a_time_that_is_not_known_is_a_dash() {
-        assert_eq!(time(0), "-");
-        assert_eq!(time(u64::MAX), "-");
-        assert_eq!(time(1_700_000_000_123), "2023-11-14T22:13:20.123Z");
+        assert_eq!(format_time(0), "-");
+        assert_eq!(format_time(u64::MAX), "-");
+        assert_eq!(format_time(1_700_000_000_123), "2023-11-14T22:13:20.123Z");
     }
 }

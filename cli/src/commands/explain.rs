@@ -12,26 +12,26 @@ use dataplane_replay::{
     Capture, CaptureError, CaptureWriter, Captured, Captures, Explained, Offline, Setup, SetupError,
 };
 
-use crate::args::{Explain, Format, Global, Recording};
-use crate::failure::Failure;
+use crate::args::{CaptureFile, ExplainArgs, Format, Global};
+use crate::error::CliError;
 use crate::output::{self, printable};
 use crate::{hosts, offline};
 
-pub(super) fn run(global: &Global, arguments: &Explain) -> Result<(), Failure> {
-    let inputs = arguments.pcap.iter().map(|recording| &recording.path);
+pub(super) fn run(global: &Global, arguments: &ExplainArgs) -> Result<(), CliError> {
+    let inputs = arguments.pcap.iter().map(|capture| &capture.path);
     let inputs = inputs.chain([&arguments.conf]);
     if inputs.filter(|path| offline::is_stdin(path)).count() > 1 {
         let why = "only one of --conf and --pcap can be stdin: give a file for the others";
-        return Err(Failure::Usage(why.to_owned()));
+        return Err(CliError::Usage(why.to_owned()));
     }
     let interfaces = interfaces(&arguments.pcap)?;
     let mut atm = atm(global, arguments, &interfaces)?;
-    let captures = arguments.pcap.iter().map(|Recording { path, .. }| {
+    let captures = arguments.pcap.iter().map(|CaptureFile { path, .. }| {
         Capture::new(open(path)?).map_err(|source| unreadable(path, source))
     });
     let mut captures = Captures::new(captures.collect::<Result<_, _>>()?);
-    let mut sent = Sent::create(arguments.write.as_deref(), &arguments.pcap)?;
-    let mut report = Report::new(global.output, interfaces);
+    let mut sent = OutputCapture::create(arguments.write.as_deref(), &arguments.pcap)?;
+    let mut printer = FramePrinter::new(global.output, interfaces);
     let mut bytes = Vec::new();
     // What could be explained is said before what could not be read.
     let end = loop {
@@ -45,38 +45,38 @@ pub(super) fn run(global: &Global, arguments: &Explain) -> Result<(), Failure> {
         };
         // The core may change the bytes.
         let summary = Summary::of(&bytes);
-        report.heard(&atm, iface, &summary);
+        printer.note_destination(&atm, iface, &summary);
         sent.begin(&captures)?;
         let explained = atm
             .frame(iface, captured, &mut bytes, &mut |time, frame| {
                 sent.frame(time, frame)
             })
             .map_err(|source| sent.failed(source))?;
-        if !report.frame(iface, captured, &summary, &explained)? {
+        if !printer.frame(iface, captured, &summary, &explained)? {
             break Ok(());
         }
     };
     sent.begin(&captures)?;
     sent.finish()?;
-    report.finish(&atm, sent.count)?;
+    printer.finish(&atm, sent.count)?;
     end
 }
 
 /// Names of the interfaces that the captures were made on; none: there is one capture, and nobody named its interface.
-fn interfaces(recordings: &[Recording]) -> Result<Vec<String>, Failure> {
+fn interfaces(captures: &[CaptureFile]) -> Result<Vec<String>, CliError> {
     let mut names = Vec::new();
-    for Recording { interface, path } in recordings {
+    for CaptureFile { interface, path } in captures {
         let path = path.display();
         let Some(name) = interface else {
-            if recordings.len() == 1 {
+            if captures.len() == 1 {
                 break;
             }
-            return Err(Failure::Usage(format!(
+            return Err(CliError::Usage(format!(
                 "--pcap {path}: of several captures, each needs the name of its interface, as in --pcap eth0={path}"
             )));
         };
         if names.contains(name) {
-            return Err(Failure::Usage(format!(
+            return Err(CliError::Usage(format!(
                 "--pcap {name}={path}: {name} has a capture already: name another interface, or join the files with mergecap"
             )));
         }
@@ -85,21 +85,25 @@ fn interfaces(recordings: &[Recording]) -> Result<Vec<String>, Failure> {
     Ok(names)
 }
 
-fn unreadable(path: &Path, source: CaptureError) -> Failure {
+fn unreadable(path: &Path, source: CaptureError) -> CliError {
     let path = path.to_owned();
-    Failure::Capture { path, source }
+    CliError::Capture { path, source }
 }
 
 /// The ATM that the options describe.
-fn atm(global: &Global, arguments: &Explain, interfaces: &[String]) -> Result<Offline, Failure> {
+fn atm(
+    global: &Global,
+    arguments: &ExplainArgs,
+    interfaces: &[String],
+) -> Result<Offline, CliError> {
     let known = match &arguments.hosts {
         Some(path) => hosts::read(path)?,
         None => BTreeMap::new(),
     };
     let (checked, hosts) = offline::check_with_hosts(&arguments.conf, &known)?;
-    output::say_verbatim(&checked.render(global.color.on_stderr()));
+    output::log_verbatim(&checked.render(global.color.on_stderr()));
     if checked.has_errors() {
-        return Err(Failure::Invalid { file: checked.name });
+        return Err(CliError::Invalid { file: checked.name });
     }
     let mut neighbours = BTreeMap::new();
     for (ip, mac) in &arguments.neigh {
@@ -107,7 +111,7 @@ fn atm(global: &Global, arguments: &Explain, interfaces: &[String]) -> Result<Of
             .insert(*ip, *mac)
             .is_some_and(|other| other != *mac)
         {
-            return Err(Failure::Usage(format!(
+            return Err(CliError::Usage(format!(
                 "--neigh: {ip} has two Ethernet addresses"
             )));
         }
@@ -122,22 +126,22 @@ fn atm(global: &Global, arguments: &Explain, interfaces: &[String]) -> Result<Of
         vlan: arguments.vlan,
     };
     Offline::new(setup).map_err(|error| match error {
-        SetupError::Invalid(..) => Failure::Refused(error.to_string()),
-        SetupError::Refused(refusal) => Failure::Refused(refusal.to_string()),
-        SetupError::TooMany(_) => Failure::Usage(format!("--pcap: {error}")),
+        SetupError::Invalid(..) => CliError::Refused(error.to_string()),
+        SetupError::Refused(refusal) => CliError::Refused(refusal.to_string()),
+        SetupError::TooMany(_) => CliError::Usage(format!("--pcap: {error}")),
         SetupError::NoOwn
         | SetupError::NoOwnOn(_)
         | SetupError::UnknownInterface(..)
         | SetupError::TwoOwn(..)
-        | SetupError::OwnIsVirtual(_) => Failure::Usage(format!("--own: {error}")),
+        | SetupError::OwnIsVirtual(_) => CliError::Usage(format!("--own: {error}")),
     })
 }
 
-fn open(path: &Path) -> Result<Box<dyn Read>, Failure> {
+fn open(path: &Path) -> Result<Box<dyn Read>, CliError> {
     if offline::is_stdin(path) {
         return Ok(Box::new(BufReader::new(io::stdin())));
     }
-    let file = File::open(path).map_err(|source| Failure::File {
+    let file = File::open(path).map_err(|source| CliError::File {
         path: path.to_owned(),
         source,
     })?;
@@ -145,7 +149,7 @@ fn open(path: &Path) -> Result<Box<dyn Read>, Failure> {
 }
 
 /// The frames that would be sent.
-struct Sent {
+struct OutputCapture {
     /// Where they are kept; nowhere without `--write`.
     path: Option<PathBuf>,
     file: Option<File>,
@@ -153,8 +157,8 @@ struct Sent {
     count: u64,
 }
 
-impl Sent {
-    fn create(path: Option<&Path>, inputs: &[Recording]) -> Result<Self, Failure> {
+impl OutputCapture {
+    fn create(path: Option<&Path>, inputs: &[CaptureFile]) -> Result<Self, CliError> {
         let mut sent = Self {
             path: path.map(Path::to_owned),
             file: None,
@@ -164,7 +168,7 @@ impl Sent {
         if let Some(path) = path {
             if inputs.iter().any(|input| is_same(path, &input.path)) {
                 let why = "--write would overwrite a capture that is read";
-                return Err(Failure::Usage(why.to_owned()));
+                return Err(CliError::Usage(why.to_owned()));
             }
             sent.file = Some(File::create(path).map_err(|source| sent.failed(source))?);
         }
@@ -172,7 +176,7 @@ impl Sent {
     }
 
     /// Begins the file, with the resolution of `captures`, unless that is done.
-    fn begin(&mut self, captures: &Captures<Box<dyn Read>>) -> Result<(), Failure> {
+    fn begin(&mut self, captures: &Captures<Box<dyn Read>>) -> Result<(), CliError> {
         if let Some(file) = self.file.take() {
             let writer = CaptureWriter::new(BufWriter::new(file), captures.resolution());
             self.writer = Some(writer.map_err(|source| self.failed(source))?);
@@ -188,16 +192,16 @@ impl Sent {
         }
     }
 
-    fn finish(&mut self) -> Result<(), Failure> {
+    fn finish(&mut self) -> Result<(), CliError> {
         match &mut self.writer {
             Some(writer) => writer.flush().map_err(|source| self.failed(source)),
             None => Ok(()),
         }
     }
 
-    fn failed(&self, source: io::Error) -> Failure {
+    fn failed(&self, source: io::Error) -> CliError {
         let path = self.path.clone().unwrap_or_default();
-        Failure::Write { path, source }
+        CliError::Write { path, source }
     }
 }
 
@@ -212,7 +216,7 @@ fn is_same(one: &Path, other: &Path) -> bool {
 
 /// One frame of `explain`.
 #[derive(Debug, serde::Serialize)]
-struct Frame<'a> {
+struct FrameJson<'a> {
     /// From 1.
     index: u64,
     verdict: &'a str,
@@ -225,7 +229,7 @@ struct Frame<'a> {
 }
 
 /// What is said: a line for each frame, then the sums.
-struct Report {
+struct FramePrinter {
     format: Format,
     out: BufWriter<io::StdoutLock<'static>>,
     first: Option<u64>,
@@ -235,19 +239,19 @@ struct Report {
     /// Names of the interfaces; none: there is one without a name.
     interfaces: Vec<String>,
     /// Whom the frames of each were sent to.
-    heard: BTreeMap<IfaceId, Heard>,
+    destinations: BTreeMap<IfaceId, Destinations>,
 }
 
 /// Whom the frames of a capture were sent to.
 #[derive(Default)]
-struct Heard {
+struct Destinations {
     /// One was sent to the ATM.
     addressed: bool,
     /// The first Ethernet address other than the ATM's that a frame was sent to which the ATM should have got.
     elsewhere: Option<MacAddr>,
 }
 
-impl Report {
+impl FramePrinter {
     fn new(format: Format, interfaces: Vec<String>) -> Self {
         Self {
             format,
@@ -256,20 +260,20 @@ impl Report {
             totals: BTreeMap::new(),
             emitted: 0,
             interfaces,
-            heard: BTreeMap::new(),
+            destinations: BTreeMap::new(),
         }
     }
 
     /// Notes whom a frame was sent to.
-    fn heard(&mut self, atm: &Offline, iface: IfaceId, summary: &Summary) {
+    fn note_destination(&mut self, atm: &Offline, iface: IfaceId, summary: &Summary) {
         let Some(mac) = summary.link_destination.filter(|mac| !mac.is_group()) else {
             return;
         };
-        let heard = self.heard.entry(iface).or_default();
+        let destinations = self.destinations.entry(iface).or_default();
         if mac == atm.own(iface).1 {
-            heard.addressed = true;
+            destinations.addressed = true;
         } else if atm.should_get(iface, summary) {
-            heard.elsewhere.get_or_insert(mac);
+            destinations.elsewhere.get_or_insert(mac);
         }
     }
 
@@ -280,7 +284,7 @@ impl Report {
         captured: Captured,
         summary: &Summary,
         explained: &Explained<'_>,
-    ) -> Result<bool, Failure> {
+    ) -> Result<bool, CliError> {
         let outcome = explained.outcome;
         let (verdict, reason) = (outcome.name(), outcome.why());
         *self.totals.entry(verdict).or_default() += 1;
@@ -291,37 +295,39 @@ impl Report {
                 .get(usize::from(iface.0))
                 .map(String::as_str)
         };
-        let (came, went) = (name(iface), explained.out.and_then(name));
+        let (ingress, egress) = (name(iface), explained.out.and_then(name));
         let line = match self.format {
             Format::Json => {
-                let frame = Frame {
+                let frame = FrameJson {
                     index,
                     verdict,
                     server: explained.server,
                     reason,
                     emitted: explained.emitted,
-                    in_interface: came,
-                    out_interface: went,
+                    in_interface: ingress,
+                    out_interface: egress,
                 };
                 serde_json::to_string(&frame)
-                    .map_err(|error| Failure::Output(io::Error::other(error)))?
+                    .map_err(|error| CliError::Output(io::Error::other(error)))?
             }
             Format::Table => {
                 let heading = self.first.is_none();
                 let time = seconds(captured.time, *self.first.get_or_insert(captured.time));
                 let server = printable(explained.server.unwrap_or("-"));
-                let way = came.map(|came| way(&printable(came), &printable(went.unwrap_or("-"))));
+                let interface_columns = ingress.map(|ingress| {
+                    interface_columns(&printable(ingress), &printable(egress.unwrap_or("-")))
+                });
                 let row = row(
                     &index.to_string(),
                     &time,
-                    &way.unwrap_or_default(),
+                    &interface_columns.unwrap_or_default(),
                     &summary.text,
                     verdict,
                     &server,
                     reason,
                 );
                 if heading {
-                    let head = row_of_titles(came.is_some());
+                    let head = header_row(ingress.is_some());
                     format!("{head}\n{row}")
                 } else {
                     row
@@ -331,7 +337,7 @@ impl Report {
         self.line(&line)
     }
 
-    fn finish(&mut self, atm: &Offline, sent: u64) -> Result<(), Failure> {
+    fn finish(&mut self, atm: &Offline, sent: u64) -> Result<(), CliError> {
         if self.format == Format::Table {
             let frames: u64 = self.totals.values().sum();
             let mut text = "\nFRAMES  VERDICT".to_owned();
@@ -346,10 +352,10 @@ impl Report {
             self.line(&text)?;
         }
         self.written(Write::flush)?;
-        for (iface, heard) in &self.heard {
-            if let Some(elsewhere) = heard.elsewhere.filter(|_| !heard.addressed) {
+        for (iface, destinations) in &self.destinations {
+            if let Some(elsewhere) = destinations.elsewhere.filter(|_| !destinations.addressed) {
                 let (own, mac) = atm.own(*iface);
-                output::say(format_args!(
+                output::log(format_args!(
                     "note: no frame was sent to the ATM ({mac}), but frames that it should get were sent to {elsewhere}: \
                      if that is the ATM of the capture, say so with --neigh {own}={elsewhere}"
                 ));
@@ -358,47 +364,57 @@ impl Report {
         Ok(())
     }
 
-    fn line(&mut self, line: &str) -> Result<bool, Failure> {
+    fn line(&mut self, line: &str) -> Result<bool, CliError> {
         self.written(|out| writeln!(out, "{line}"))
     }
 
     fn written(
         &mut self,
         write: impl FnOnce(&mut BufWriter<io::StdoutLock<'static>>) -> io::Result<()>,
-    ) -> Result<bool, Failure> {
+    ) -> Result<bool, CliError> {
         match write(&mut self.out) {
             Ok(()) => Ok(true),
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(false),
-            Err(error) => Err(Failure::Output(error)),
+            Err(error) => Err(CliError::Output(error)),
         }
     }
 }
 
-fn row_of_titles(has_way: bool) -> String {
-    let way = if has_way {
-        way("IN", "OUT")
+fn header_row(has_interfaces: bool) -> String {
+    let interface_columns = if has_interfaces {
+        interface_columns("IN", "OUT")
     } else {
         String::new()
     };
-    row("FRAME", "TIME", &way, "WHAT", "VERDICT", "SERVER", "WHY")
+    row(
+        "FRAME",
+        "TIME",
+        &interface_columns,
+        "WHAT",
+        "VERDICT",
+        "SERVER",
+        "WHY",
+    )
 }
 
 /// The columns for where a frame came in and went out, if the interfaces have names.
-fn way(came: &str, went: &str) -> String {
-    format!("{came:<8}  {went:<8}  ")
+fn interface_columns(ingress: &str, egress: &str) -> String {
+    format!("{ingress:<8}  {egress:<8}  ")
 }
 
 /// Columns of fixed width, since a capture may be longer than memory; a long cell pushes the rest aside.
 fn row(
     index: &str,
     time: &str,
-    way: &str,
+    interface_columns: &str,
     what: &str,
     verdict: &str,
     server: &str,
     why: &str,
 ) -> String {
-    format!("{index:>6}  {time:>12}  {way}{what:<56}  {verdict:<20}  {server:<12}  {why}")
+    format!(
+        "{index:>6}  {time:>12}  {interface_columns}{what:<56}  {verdict:<20}  {server:<12}  {why}"
+    )
 }
 
 /// Seconds since the first frame, to the microsecond.

@@ -4,10 +4,10 @@ use proto::admin::v1;
 
 use crate::args::{Format, Global};
 use crate::client;
-use crate::failure::Failure;
+use crate::error::CliError;
 use crate::output;
 
-pub(super) async fn run(global: &Global, request: &v1::FailoverRequest) -> Result<(), Failure> {
+pub(super) async fn run(global: &Global, request: &v1::FailoverRequest) -> Result<(), CliError> {
     let reply = client::change(global, async |mut admin| {
         Ok(admin.failover(request.clone()).await?.into_inner())
     });

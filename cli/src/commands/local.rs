@@ -3,11 +3,11 @@
 use clap::CommandFactory;
 use clap_complete::Shell;
 
-use crate::args::{Args, Format, Global};
-use crate::failure::Failure;
+use crate::args::{Cli, Format, Global};
+use crate::error::CliError;
 use crate::output;
 
-pub(super) fn version(global: &Global) -> Result<(), Failure> {
+pub(super) fn version(global: &Global) -> Result<(), CliError> {
     let version = env!("CARGO_PKG_VERSION");
     match global.output {
         Format::Table => output::print(&format!("atmctl {version}\n")),
@@ -15,8 +15,8 @@ pub(super) fn version(global: &Global) -> Result<(), Failure> {
     }
 }
 
-pub(super) fn completions(shell: Shell) -> Result<(), Failure> {
+pub(super) fn completions(shell: Shell) -> Result<(), CliError> {
     let mut script = Vec::new();
-    clap_complete::generate(shell, &mut Args::command(), "atmctl", &mut script);
+    clap_complete::generate(shell, &mut Cli::command(), "atmctl", &mut script);
     output::print(&String::from_utf8_lossy(&script))
 }

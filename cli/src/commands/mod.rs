@@ -1,5 +1,6 @@
 //! The commands: each asks, and shows the answer as a table or as JSON.
 
+mod admin_state;
 mod atm;
 mod check;
 mod clients;
@@ -13,7 +14,6 @@ mod explain;
 mod failover;
 mod import;
 mod local;
-mod order;
 mod pki;
 mod report;
 mod server;
@@ -23,39 +23,39 @@ mod trace;
 
 use proto::admin::v1;
 
-use crate::args::{Args, Command};
-use crate::failure::Failure;
+use crate::args::{Cli, CliCommand};
+use crate::error::CliError;
 
 /// Runs the command of `args`.
-pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
+pub(crate) async fn run(args: &Cli) -> Result<(), CliError> {
     let global = &args.global;
     match &args.command {
-        Command::Status { check: false } => status::run(global).await,
-        Command::Status { check: true } => check::run(global).await,
-        Command::Wait { state, time } => check::wait(global, *state, *time).await,
-        Command::Connections { filter, local } => connections::run(global, filter, *local).await,
-        Command::Failover { to, epoch, why } => {
+        CliCommand::Status { check: false } => status::run(global).await,
+        CliCommand::Status { check: true } => check::run(global).await,
+        CliCommand::Wait { state, time } => check::wait(global, *state, *time).await,
+        CliCommand::Connections { filter, local } => connections::run(global, filter, *local).await,
+        CliCommand::Failover { to, epoch, comment } => {
             let request = v1::FailoverRequest {
                 to: to.clone().unwrap_or_default(),
                 epoch: epoch.unwrap_or_default(),
-                comment: why.comment(),
+                comment: comment.text(),
             };
             failover::run(global, &request).await
         }
-        Command::Atm(command) => atm::run(global, command).await,
-        Command::Server(command) => server::run(global, command).await,
-        Command::Client(command) => clients::run(global, command).await,
-        Command::Config(command) => config::run(global, command).await,
-        Command::Counters(filter) => counters::run(global, filter).await,
-        Command::Trace(arguments) => trace::run(global, arguments).await,
-        Command::Console => console::run(global).await,
-        Command::Top => top::run(global).await,
-        Command::Report { file } => report::run(global, file).await,
-        Command::Digest => digest::run(global).await,
-        Command::Events(arguments) => events::run(global, arguments).await,
-        Command::Explain(arguments) => explain::run(global, arguments),
-        Command::Pki(command) => pki::run(global, command).await,
-        Command::Version => local::version(global),
-        Command::Completions { shell } => local::completions(*shell),
+        CliCommand::Atm(command) => atm::run(global, command).await,
+        CliCommand::Server(command) => server::run(global, command).await,
+        CliCommand::Client(command) => clients::run(global, command).await,
+        CliCommand::Config(command) => config::run(global, command).await,
+        CliCommand::Counters(filter) => counters::run(global, filter).await,
+        CliCommand::Trace(arguments) => trace::run(global, arguments).await,
+        CliCommand::Console => console::run(global).await,
+        CliCommand::Top => top::run(global).await,
+        CliCommand::Report { file } => report::run(global, file).await,
+        CliCommand::Digest => digest::run(global).await,
+        CliCommand::Events(arguments) => events::run(global, arguments).await,
+        CliCommand::Explain(arguments) => explain::run(global, arguments),
+        CliCommand::Pki(command) => pki::run(global, command).await,
+        CliCommand::Version => local::version(global),
+        CliCommand::Completions { shell } => local::completions(*shell),
     }
 }

@@ -8,37 +8,37 @@ use proto::admin::v1;
 use serde::Serialize;
 use trust::{Authority, Identity, Issued, KeyError, Role, parse_serial};
 
-use crate::args::{Format, Global, Pki};
+use crate::args::{Format, Global, PkiCommand};
 use crate::client;
-use crate::failure::Failure;
+use crate::error::CliError;
 use crate::output;
 use crate::table::{Cell, Column, Table, Tone};
 
 /// A file of keys that cannot be used, or not be made.
-fn failed(path: &Path, error: &KeyError) -> Failure {
+fn failed(path: &Path, error: &KeyError) -> CliError {
     if let KeyError::File { source, .. } = error
         && source.kind() == io::ErrorKind::AlreadyExists
     {
-        return Failure::Usage(format!(
+        return CliError::Usage(format!(
             "{} exists already: choose another name, or remove it",
             path.display()
         ));
     }
-    Failure::Usage(error.in_file(path))
+    CliError::Usage(error.in_file(path))
 }
 
-pub(super) async fn run(global: &Global, command: &Pki) -> Result<(), Failure> {
+pub(super) async fn run(global: &Global, command: &PkiCommand) -> Result<(), CliError> {
     match command {
-        Pki::Init { file } => {
+        PkiCommand::Init { file } => {
             let made = Authority::create().and_then(|authority| authority.write(file));
             made.map_err(|error| failed(file, &error))?;
-            output::say(format_args!(
+            output::log(format_args!(
                 "{} is a new authority: each ATM of its cluster needs it as /etc/clusterserver/cluster.key, and nobody else",
                 file.display()
             ));
             Ok(())
         }
-        Pki::Issue {
+        PkiCommand::Issue {
             name,
             role,
             days,
@@ -46,14 +46,14 @@ pub(super) async fn run(global: &Global, command: &Pki) -> Result<(), Failure> {
             out,
             p12,
         } => {
-            let who = Identity::new(*role, name).map_err(|bad| Failure::Usage(bad.to_string()))?;
+            let who = Identity::new(*role, name).map_err(|bad| CliError::Usage(bad.to_string()))?;
             if *p12 && *role < Role::Viewer {
-                return Err(Failure::Usage(
+                return Err(CliError::Usage(
                     "--p12 is for people: viewer, operator or admin".to_owned(),
                 ));
             }
             let issuer = Authority::read(authority).map_err(|error| {
-                Failure::Usage(format!("{} (see --authority)", error.in_file(authority)))
+                CliError::Usage(format!("{} (see --authority)", error.in_file(authority)))
             })?;
             let valid = Duration::from_hours(24) * *days;
             let ending = if *p12 { "p12" } else { "key" };
@@ -68,10 +68,10 @@ pub(super) async fn run(global: &Global, command: &Pki) -> Result<(), Failure> {
             }
             let issued = issuer.issue_to(out, &who, valid);
             issued.map_err(|error| failed(out, &error))?;
-            output::say(format_args!("{} is the key of {who}", out.display()));
+            output::log(format_args!("{} is the key of {who}", out.display()));
             Ok(())
         }
-        Pki::Renew {
+        PkiCommand::Renew {
             file,
             days,
             authority,
@@ -79,12 +79,12 @@ pub(super) async fn run(global: &Global, command: &Pki) -> Result<(), Failure> {
             let issuer = Authority::read(authority).map_err(|error| failed(authority, &error))?;
             let old = issuer.renew(file, Duration::from_hours(24) * *days);
             let old = old.map_err(|error| failed(file, &error))?.serial;
-            output::say(format_args!(
+            output::log(format_args!(
                 "the old key works until it expires, or until `atmctl pki revoke {old}`"
             ));
             show(global, std::slice::from_ref(file))
         }
-        Pki::Accept {
+        PkiCommand::Accept {
             other,
             authority,
             out,
@@ -93,15 +93,15 @@ pub(super) async fn run(global: &Global, command: &Pki) -> Result<(), Failure> {
             let both = read(authority)?.and_believes(&read(other)?);
             both.write(out).map_err(|error| failed(out, &error))
         }
-        Pki::Revoke { revoked, why } => revoke(global, revoked, why.comment()).await,
-        Pki::Show { files } => show(global, files),
+        PkiCommand::Revoke { revoked, comment } => revoke(global, revoked, comment.text()).await,
+        PkiCommand::Show { files } => show(global, files),
     }
 }
 
-fn write_for_browser(global: &Global, file: &Path, pem: &str) -> Result<(), Failure> {
+fn write_for_browser(global: &Global, file: &Path, pem: &str) -> Result<(), CliError> {
     let mut random = [0; 16];
     getrandom::fill(&mut random)
-        .map_err(|error| Failure::Runtime(io::Error::other(error.to_string())))?;
+        .map_err(|error| CliError::Runtime(io::Error::other(error.to_string())))?;
     let password = format!("{:032x}", u128::from_be_bytes(random));
     let serial = trust::write_p12(file, pem, &password)
         .map_err(|error| failed(file, &error))?
@@ -112,16 +112,16 @@ fn write_for_browser(global: &Global, file: &Path, pem: &str) -> Result<(), Fail
             &serde_json::json!({ "file": file, "serial": serial, "password": password }),
         );
     }
-    output::say(format_args!(
+    output::log(format_args!(
         "keep this command, which revokes it: atmctl pki revoke {serial}"
     ));
-    output::say(format_args!(
+    output::log(format_args!(
         "import {file} into the browser, with this password:"
     ));
     output::print(&format!("{password}\n"))
 }
 
-async fn revoke(global: &Global, key: &Path, comment: String) -> Result<(), Failure> {
+async fn revoke(global: &Global, key: &Path, comment: String) -> Result<(), CliError> {
     let request = if key.exists() {
         let certificates = Issued::all_in(key).map_err(|error| failed(key, &error))?;
         let mut owned = certificates.into_iter().filter_map(|issued| {
@@ -139,11 +139,11 @@ async fn revoke(global: &Global, key: &Path, comment: String) -> Result<(), Fail
             })
         });
         let authority =
-            || Failure::Usage(format!("{} is an authority: make a new one", key.display()));
+            || CliError::Usage(format!("{} is an authority: make a new one", key.display()));
         owned.next().ok_or_else(authority)?
     } else {
         let key = key.to_string_lossy();
-        let neither = || Failure::Usage(format!("{key} is neither a file nor a serial number"));
+        let neither = || CliError::Usage(format!("{key} is neither a file nor a serial number"));
         v1::RevokeKeyRequest {
             serial: parse_serial(&key).ok_or_else(neither)?,
             subject: "somebody".to_owned(),
@@ -155,7 +155,7 @@ async fn revoke(global: &Global, key: &Path, comment: String) -> Result<(), Fail
         admin.revoke_key(request.clone()).await
     });
     let reply = reply.await?.into_inner();
-    let revoked = Revoked {
+    let revoked = RevocationJson {
         serial: request.serial.clone(),
         changed: reply.changed,
     };
@@ -171,14 +171,14 @@ async fn revoke(global: &Global, key: &Path, comment: String) -> Result<(), Fail
 
 /// What became of a revocation, as `--output json` shows it.
 #[derive(Serialize)]
-struct Revoked {
+struct RevocationJson {
     serial: String,
     changed: bool,
 }
 
 /// A certificate, as `--output json` shows it.
 #[derive(Serialize)]
-struct Shown {
+struct CertificateJson {
     file: String,
     /// `authority` for one that issues others.
     role: String,
@@ -189,7 +189,7 @@ struct Shown {
     valid: bool,
 }
 
-impl Shown {
+impl CertificateJson {
     fn new(path: &Path, issued: Issued) -> Self {
         let now = SystemTime::now();
         let day = |time| humantime::format_rfc3339_seconds(time).to_string();
@@ -208,14 +208,14 @@ impl Shown {
     }
 }
 
-fn show(global: &Global, files: &[PathBuf]) -> Result<(), Failure> {
+fn show(global: &Global, files: &[PathBuf]) -> Result<(), CliError> {
     let mut rows = Vec::new();
     for path in files {
         let certificates = Issued::all_in(path).map_err(|error| failed(path, &error))?;
         rows.extend(
             certificates
                 .into_iter()
-                .map(|issued| Shown::new(path, issued)),
+                .map(|issued| CertificateJson::new(path, issued)),
         );
     }
     if global.output == Format::Json {

@@ -11,13 +11,13 @@ use serde_json::{json, to_vec_pretty};
 
 use crate::args::{Format, Global};
 use crate::client::{self, CHANGE_TIMEOUT};
-use crate::failure::Failure;
+use crate::error::CliError;
 use crate::output::{self, printable};
 
-pub(super) async fn run(global: &Global, path: &Path) -> Result<(), Failure> {
+pub(super) async fn run(global: &Global, path: &Path) -> Result<(), CliError> {
     if path.exists() {
         let path = path.display();
-        return Err(Failure::Usage(format!(
+        return Err(CliError::Usage(format!(
             "{path} exists already: choose another name, or remove it"
         )));
     }
@@ -41,14 +41,14 @@ pub(super) async fn run(global: &Global, path: &Path) -> Result<(), Failure> {
         .open(path);
     let written = file
         .and_then(|file| write(file, &atms, &events).inspect_err(|_| drop(fs::remove_file(path))));
-    written.map_err(|source| Failure::Write {
+    written.map_err(|source| CliError::Write {
         path: path.to_owned(),
         source,
     })?;
     let mut missing = Vec::new();
     for atm in atms.iter().filter(|atm| !atm.error.is_empty()) {
         let (name, why) = (printable(&atm.name), printable(&atm.error));
-        output::say(format_args!(
+        output::log(format_args!(
             "{name} is missing ({why}): add its `journalctl -u atmd`"
         ));
         missing.push(name);

@@ -8,24 +8,24 @@ use proto::admin::v1;
 use proto::admin::v1::server_fact::Effect;
 use serde_json::json;
 
-use super::{order, status};
-use crate::args::{Format, Global, Server, ServerSetup};
+use super::{admin_state, status};
+use crate::args::{Format, Global, ServerCommand, ServerSetup};
 use crate::client::{self, CHANGE_TIMEOUT};
-use crate::failure::Failure;
+use crate::error::CliError;
 use crate::table::{Cell, Column, Table, Tone};
 use crate::{hosts, offline, output};
 
-pub(super) async fn run(global: &Global, command: &Server) -> Result<(), Failure> {
+pub(super) async fn run(global: &Global, command: &ServerCommand) -> Result<(), CliError> {
     match command {
-        Server::List => status::list_servers(global).await,
-        Server::Explain { name, service } => explain(global, name, service.clone()).await,
-        Server::Setup(arguments) => setup(global, arguments),
-        Server::AdminState(order) => order::run(global, order).await,
+        ServerCommand::List => status::list_servers(global).await,
+        ServerCommand::Explain { name, service } => explain(global, name, service.clone()).await,
+        ServerCommand::Setup(arguments) => setup(global, arguments),
+        ServerCommand::AdminState(command) => admin_state::run(global, command).await,
     }
 }
 
 /// Prints what decides whether a server gets new connections.
-async fn explain(global: &Global, name: &str, service: Option<String>) -> Result<(), Failure> {
+async fn explain(global: &Global, name: &str, service: Option<String>) -> Result<(), CliError> {
     let reply = client::read_within(global, CHANGE_TIMEOUT, async |mut admin| {
         let request = v1::ExplainServerRequest {
             server: name.to_owned(),
@@ -41,7 +41,7 @@ async fn explain(global: &Global, name: &str, service: Option<String>) -> Result
     for fact in &explained.facts {
         let (effect, tone) = match fact.effect() {
             Effect::None | Effect::Unspecified => ("-", Tone::Plain),
-            Effect::Limits => ("limits", Tone::Doubtful),
+            Effect::Limits => ("limits", Tone::Warning),
             Effect::Blocks => ("blocks", Tone::Bad),
         };
         table.push([
@@ -56,7 +56,7 @@ async fn explain(global: &Global, name: &str, service: Option<String>) -> Result
     for conclusion in &explained.conclusions {
         text.push_str(&format!("{}\n", output::printable(conclusion)));
     }
-    output::say(format_args!(
+    output::log(format_args!(
         "as {} sees it",
         output::printable(&explained.atm)
     ));
@@ -64,15 +64,15 @@ async fn explain(global: &Global, name: &str, service: Option<String>) -> Result
 }
 
 /// Prints what `atmd` would do on a server, as commands.
-fn setup(global: &Global, arguments: &ServerSetup) -> Result<(), Failure> {
+fn setup(global: &Global, arguments: &ServerSetup) -> Result<(), CliError> {
     let known = match &arguments.hosts {
         Some(path) => hosts::read(path)?,
         None => BTreeMap::new(),
     };
     let (checked, hosts) = offline::check_with_hosts(&arguments.conf, &known)?;
-    output::say_verbatim(&checked.render(global.color.on_stderr()));
+    output::log_verbatim(&checked.render(global.color.on_stderr()));
     let Some(config) = checked.config.as_ref().filter(|_| !checked.has_errors()) else {
-        return Err(Failure::Invalid { file: checked.name });
+        return Err(CliError::Invalid { file: checked.name });
     };
     let file = Resolved {
         config,
@@ -84,7 +84,7 @@ fn setup(global: &Global, arguments: &ServerSetup) -> Result<(), Failure> {
         .into_iter()
         .find(|(_, address)| *address == part.address)
     {
-        return Err(Failure::Usage(format!(
+        return Err(CliError::Usage(format!(
             "{} is also the ATM {atm}: atmd runs there, and makes it a server too",
             part.name
         )));
@@ -107,14 +107,14 @@ fn setup(global: &Global, arguments: &ServerSetup) -> Result<(), Failure> {
     } else {
         setup.commands()
     };
-    let commands = commands.map_err(|error| Failure::Usage(error.to_string()))?;
+    let commands = commands.map_err(|error| CliError::Usage(error.to_string()))?;
     match global.output {
         Format::Table => output::print(&commands),
         Format::Json => output::print_json(&json!({ "server": part.name, "commands": commands })),
     }
 }
 
-fn part(file: &Resolved<'_>, given: Option<&str>) -> Result<ServerPart, Failure> {
+fn part(file: &Resolved<'_>, given: Option<&str>) -> Result<ServerPart, CliError> {
     let names = names(given);
     let found = names
         .server(file)
@@ -126,7 +126,7 @@ fn part(file: &Resolved<'_>, given: Option<&str>) -> Result<ServerPart, Failure>
             || format!("this host ({})", names.host_names.join(", ")),
             |given| format!("{given:?}"),
         );
-        Failure::Usage(format!(
+        CliError::Usage(format!(
             "{who} is not a server in the configuration; choose one with --name: {}",
             servers.join(", ")
         ))

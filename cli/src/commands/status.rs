@@ -5,15 +5,15 @@ use proto::admin::v1::atm_status::Role;
 use proto::admin::v1::conflict::Claimant;
 
 use super::clients;
-use super::events::time;
+use super::events::format_time;
 use crate::args::{Format, Global};
 use crate::client;
-use crate::failure::Failure;
+use crate::error::CliError;
 use crate::output;
 use crate::table::{Cell, Column, Table, Tone};
 
 /// Asks for the whole status.
-pub(super) async fn ask(global: &Global) -> Result<v1::GetStatusResponse, Failure> {
+pub(super) async fn fetch(global: &Global) -> Result<v1::GetStatusResponse, CliError> {
     let reply = client::read(global, async |mut admin| {
         Ok(admin
             .get_status(v1::GetStatusRequest {})
@@ -24,8 +24,8 @@ pub(super) async fn ask(global: &Global) -> Result<v1::GetStatusResponse, Failur
 }
 
 /// `atmctl atm list`.
-pub(super) async fn list_atms(global: &Global) -> Result<(), Failure> {
-    let status = ask(global).await?;
+pub(super) async fn list_atms(global: &Global) -> Result<(), CliError> {
+    let status = fetch(global).await?;
     match global.output {
         Format::Json => output::print_json(&status.atms),
         Format::Table => output::print(&atms(&status).render(global.color.on_stdout())),
@@ -33,16 +33,16 @@ pub(super) async fn list_atms(global: &Global) -> Result<(), Failure> {
 }
 
 /// `atmctl server list`.
-pub(super) async fn list_servers(global: &Global) -> Result<(), Failure> {
-    let status = ask(global).await?;
+pub(super) async fn list_servers(global: &Global) -> Result<(), CliError> {
+    let status = fetch(global).await?;
     match global.output {
         Format::Json => output::print_json(&status.servers),
         Format::Table => output::print(&servers(&status).render(global.color.on_stdout())),
     }
 }
 
-pub(super) async fn run(global: &Global) -> Result<(), Failure> {
-    let status = ask(global).await?;
+pub(super) async fn run(global: &Global) -> Result<(), CliError> {
+    let status = fetch(global).await?;
     match global.output {
         Format::Json => output::print_json(&status),
         Format::Table => output::print(&sections(&status, global.color.on_stdout())),
@@ -57,14 +57,14 @@ fn sections(status: &v1::GetStatusResponse, color: bool) -> String {
     append(&mut text, &hosts, color);
     append(&mut text, &servers, color);
     append(&mut text, &down(status), color);
-    append(&mut text, &orders(status), color);
+    append(&mut text, &admin_states(status), color);
     append(&mut text, &clients::table(&status.blocked), color);
     append(&mut text, &reports(status), color);
     append(&mut text, &conflicts(status), color);
     if !status.notices.is_empty() {
         text.push_str("\nNotices:\n");
         for notice in &status.notices {
-            let notice = Cell::new(notice, Tone::Doubtful).paint(color);
+            let notice = Cell::new(notice, Tone::Warning).paint(color);
             text.push_str(&format!("  {notice}\n"));
         }
     }
@@ -84,7 +84,7 @@ fn summary(status: &v1::GetStatusResponse, color: bool) -> String {
         None => Cell::new("none", Tone::Bad),
     };
     let lease_left = match status.lease_left_ms {
-        0 => Cell::new("none", Tone::Doubtful),
+        0 => Cell::new("none", Tone::Warning),
         left => format!("{left} ms").into(),
     };
     let full = status.connections >= status.connections_max;
@@ -127,13 +127,13 @@ fn atms(status: &v1::GetStatusResponse) -> Table<6> {
     ]);
     for atm in &status.atms {
         let (role, tone) = match atm.role() {
-            Role::Backup if !atm.disabled_by.is_empty() => ("disabled", Tone::Doubtful),
+            Role::Backup if !atm.disabled_by.is_empty() => ("disabled", Tone::Warning),
             Role::Active => ("active", Tone::Good),
             Role::Backup => ("backup", Tone::Plain),
-            Role::Claiming => ("claiming", Tone::Doubtful),
+            Role::Claiming => ("claiming", Tone::Warning),
             Role::Witness => ("witness", Tone::Plain),
-            Role::Joining => ("joining", Tone::Doubtful),
-            Role::Unspecified => ("unknown", Tone::Doubtful),
+            Role::Joining => ("joining", Tone::Warning),
+            Role::Unspecified => ("unknown", Tone::Warning),
         };
         table.push([
             (&atm.name).into(),
@@ -247,9 +247,9 @@ fn state(service: &v1::ServerServiceStatus) -> Cell {
     match (service.healthy, service.mode.as_str(), service.fallback) {
         (false, ..) => Cell::new("down", Tone::Bad),
         _ if service.down.is_some() => Cell::new("partly", Tone::Bad),
-        (true, "draining" | "draining-all", _) => Cell::new("draining", Tone::Doubtful),
-        (true, "disabled", _) => Cell::new("disabled", Tone::Doubtful),
-        _ if service.unchecked => Cell::new("unchecked", Tone::Doubtful),
+        (true, "draining" | "draining-all", _) => Cell::new("draining", Tone::Warning),
+        (true, "disabled", _) => Cell::new("disabled", Tone::Warning),
+        _ if service.unchecked => Cell::new("unchecked", Tone::Warning),
         (true, _, true) => Cell::new("fallback", Tone::Plain),
         (true, _, false) => Cell::new("up", Tone::Plain),
     }
@@ -264,14 +264,14 @@ fn down(status: &v1::GetStatusResponse) -> Table<4> {
         Column::Left("REASON"),
     ]);
     for server in &status.servers {
-        for (service, down) in of_all(server, &server.down, |service| &service.down) {
+        for (service, down) in server_and_services(server, &server.down, |service| &service.down) {
             table.push([
                 Cell::new(&server.name, Tone::Bad),
                 service.into(),
-                time(down.since_unix_ms).as_str().into(),
+                format_time(down.since_unix_ms).as_str().into(),
                 match down.changed_unix_ms {
                     0 => (&down.reason).into(),
-                    at => format!("{} (since {})", down.reason, time(at)).into(),
+                    at => format!("{} (since {})", down.reason, format_time(at)).into(),
                 },
             ]);
         }
@@ -280,21 +280,21 @@ fn down(status: &v1::GetStatusResponse) -> Table<4> {
 }
 
 /// What is said of the whole server, and then of single services, with their names.
-fn of_all<'s, T: 's>(
+fn server_and_services<'s, T: 's>(
     server: &'s v1::ServerStatus,
     whole: &'s Option<T>,
-    of: impl Fn(&'s v1::ServerServiceStatus) -> &'s Option<T>,
+    field: impl Fn(&'s v1::ServerServiceStatus) -> &'s Option<T>,
 ) -> impl Iterator<Item = (&'s str, &'s T)> {
-    let whole = whole.iter().map(|said| (ABSENT, said));
+    let whole = whole.iter().map(|value| (ABSENT, value));
     let services = server.services.iter();
     whole.chain(services.filter_map(move |service| {
-        let said = of(service).as_ref()?;
-        Some((service.name.as_str(), said))
+        let value = field(service).as_ref()?;
+        Some((service.name.as_str(), value))
     }))
 }
 
 /// What operators have ordered, beside the configuration.
-fn orders(status: &v1::GetStatusResponse) -> Table<6> {
+fn admin_states(status: &v1::GetStatusResponse) -> Table<6> {
     let mut table = Table::new([
         Column::Left("ORDERED"),
         Column::Left("SERVICE"),
@@ -304,16 +304,17 @@ fn orders(status: &v1::GetStatusResponse) -> Table<6> {
         Column::Left("BY"),
     ]);
     for server in &status.servers {
-        for (service, order) in of_all(server, &server.admin_state, |service| &service.admin_state)
+        for (service, state) in
+            server_and_services(server, &server.admin_state, |service| &service.admin_state)
         {
-            let weight = order.weight.map(|weight| weight.to_string());
+            let weight = state.weight.map(|weight| weight.to_string());
             table.push([
-                Cell::new(&server.name, Tone::Doubtful),
+                Cell::new(&server.name, Tone::Warning),
                 service.into(),
-                output::or_dash(&order.mode).into(),
+                output::or_dash(&state.mode).into(),
                 weight.as_deref().unwrap_or(ABSENT).into(),
-                time(order.at_unix_ms).as_str().into(),
-                (&order.by).into(),
+                format_time(state.at_unix_ms).as_str().into(),
+                (&state.by).into(),
             ]);
         }
     }
@@ -338,16 +339,16 @@ fn reports(status: &v1::GetStatusResponse) -> Table<6> {
         };
         let version = (!report.from_file).then_some(report.config_version);
         let state = match (report.stale, report.error.is_empty()) {
-            (true, _) => Cell::new("silent", Tone::Doubtful),
+            (true, _) => Cell::new("silent", Tone::Warning),
             (false, false) => Cell::new("failed", Tone::Bad),
             (false, true) if version == Some(status.config_version) => {
                 Cell::new("in-force", Tone::Plain)
             }
-            (false, true) => Cell::new("other-version", Tone::Doubtful),
+            (false, true) => Cell::new("other-version", Tone::Warning),
         };
         table.push([
             (&server.name).into(),
-            ago(report.age_ms).into(),
+            format_age(report.age_ms).into(),
             version.map_or_else(|| "file".into(), Cell::from),
             report
                 .load_1m
@@ -380,8 +381,8 @@ fn conflicts(status: &v1::GetStatusResponse) -> Table<7> {
             Cell::new(&conflict.vip, Tone::Bad),
             (&conflict.mac).into(),
             who.as_str().into(),
-            ago(conflict.first_ms_ago).as_str().into(),
-            ago(conflict.last_ms_ago).as_str().into(),
+            format_age(conflict.first_ms_ago).as_str().into(),
+            format_age(conflict.last_ms_ago).as_str().into(),
             conflict.claims.into(),
             (&conflict.reported_by).into(),
         ]);
@@ -390,7 +391,7 @@ fn conflicts(status: &v1::GetStatusResponse) -> Table<7> {
 }
 
 /// How long ago something was, in the two largest units and one word.
-pub(super) fn ago(ms: u64) -> String {
+pub(super) fn format_age(ms: u64) -> String {
     let seconds = ms / 1000;
     let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86_400);
     if days > 0 {
@@ -421,7 +422,7 @@ mod tests {
 
     #[test]
     fn ages_have_two_units_and_no_blank() {
-        let told = [999, 61_000, 3_720_000, 90_000_000].map(ago);
+        let told = [999, 61_000, 3_720_000, 90_000_000].map(format_age);
         assert_eq!(told, ["0s", "1m1s", "1h2m", "1d1h"]);
     }
 }

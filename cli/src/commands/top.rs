@@ -17,7 +17,7 @@ use tokio::time::sleep;
 
 use crate::args::Global;
 use crate::client;
-use crate::failure::Failure;
+use crate::error::CliError;
 use crate::output::printable;
 
 const ASK_EVERY: Duration = Duration::from_secs(1);
@@ -25,33 +25,33 @@ const ASK_EVERY: Duration = Duration::from_secs(1);
 const ANSWER_MAX: Duration = Duration::from_secs(3);
 const KEYS_EVERY: Duration = Duration::from_millis(50);
 
-type View = Result<(v1::GetStatusResponse, v1::GetTrafficResponse), Failure>;
+type Screen = Result<(v1::GetStatusResponse, v1::GetTrafficResponse), CliError>;
 
-pub(super) async fn run(global: &Global) -> Result<(), Failure> {
+pub(super) async fn run(global: &Global) -> Result<(), CliError> {
     if !io::stdout().is_terminal() {
-        return Err(Failure::Usage(
+        return Err(CliError::Usage(
             "top needs a terminal: scripts use `atmctl status`".to_owned(),
         ));
     }
-    let (tell, views) = watch::channel(Ok(ask(global).await?));
+    let (sender, views) = watch::channel(Ok(fetch(global).await?));
     let follow = async {
         loop {
             sleep(ASK_EVERY).await;
-            let _older = tell.send_replace(ask(global).await);
+            let _older = sender.send_replace(fetch(global).await);
         }
     };
-    let mut terminate = signal(SignalKind::terminate()).map_err(Failure::Runtime)?;
-    let terminal = ratatui::try_init().map_err(Failure::Output)?;
+    let mut terminate = signal(SignalKind::terminate()).map_err(CliError::Runtime)?;
+    let terminal = ratatui::try_init().map_err(CliError::Output)?;
     let ended = tokio::select! {
         ended = show(terminal, views, global) => ended,
         _ = terminate.recv() => Ok(()),
         never = follow => never,
     };
     ratatui::restore();
-    ended.map_err(Failure::Output)
+    ended.map_err(CliError::Output)
 }
 
-async fn ask(global: &Global) -> View {
+async fn fetch(global: &Global) -> Screen {
     client::read_within(global, ANSWER_MAX, async |mut admin| {
         let status = admin.get_status(v1::GetStatusRequest {}).await?;
         let traffic = admin.get_traffic(v1::GetTrafficRequest::default()).await?;
@@ -62,7 +62,7 @@ async fn ask(global: &Global) -> View {
 
 async fn show(
     mut terminal: DefaultTerminal,
-    mut views: watch::Receiver<View>,
+    mut views: watch::Receiver<Screen>,
     global: &Global,
 ) -> io::Result<()> {
     let mut scroll = 0_u16;
@@ -95,7 +95,7 @@ async fn show(
     }
 }
 
-fn draw(frame: &mut Frame<'_>, view: &View, scroll: &mut u16) {
+fn draw(frame: &mut Frame<'_>, view: &Screen, scroll: &mut u16) {
     let [above, below] =
         Layout::vertical([Constraint::Fill(1), Constraint::Length(5)]).areas(frame.area());
     let lines = match view {
@@ -167,14 +167,14 @@ fn atms(status: &v1::GetStatusResponse) -> Vec<Line<'static>> {
         let role = format!("{:?}", atm.role())
             .to_lowercase()
             .replace("unspecified", "");
-        let trouble = if atm.reachable {
+        let problem = if atm.reachable {
             &atm.fault
         } else {
             "unreachable"
         };
         line(
             &format!("  {:<20} {role:<9}", atm.name),
-            Some(trouble).filter(|why| !why.is_empty()),
+            Some(problem).filter(|why| !why.is_empty()),
         )
     });
     [head.bold()].into_iter().chain(atms).collect()
@@ -236,16 +236,16 @@ fn servers(status: &v1::GetStatusResponse, paths: &[v1::TrafficPath]) -> Vec<Lin
     lines
 }
 
-fn arrow(paths: &[v1::TrafficPath], counts: impl Fn(&&v1::TrafficPath) -> bool) -> String {
+fn arrow(paths: &[v1::TrafficPath], matches: impl Fn(&&v1::TrafficPath) -> bool) -> String {
     let rate = paths
         .iter()
-        .filter(counts)
+        .filter(matches)
         .fold(0.0, |sum, path| sum + path.frames_per_second);
     format!("  {:─>18}─▶", format!(" {rate:.0} frames/s "))
 }
 
 /// Returns a line, which is red and ends with the reason if something is broken.
-fn line(text: &str, trouble: Option<&str>) -> Line<'static> {
-    let line = Line::from(printable(&[text, trouble.unwrap_or_default()].concat()).into_owned());
-    if trouble.is_some() { line.red() } else { line }
+fn line(text: &str, problem: Option<&str>) -> Line<'static> {
+    let line = Line::from(printable(&[text, problem.unwrap_or_default()].concat()).into_owned());
+    if problem.is_some() { line.red() } else { line }
 }

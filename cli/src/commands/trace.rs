@@ -7,14 +7,14 @@ use proto::admin::v1::trace_response::Event;
 use serde_json::json;
 use tonic::{Status, Streaming};
 
-use crate::args::{Format, Global, Trace};
+use crate::args::{Format, Global, TraceArgs};
 use crate::client;
 use crate::endpoint::Endpoint;
-use crate::failure::Failure;
+use crate::error::CliError;
 use crate::output::{self, or_dash, printable};
 
-pub(super) async fn run(global: &Global, arguments: &Trace) -> Result<(), Failure> {
-    let begun = client::follow(global, async |mut admin| {
+pub(super) async fn run(global: &Global, arguments: &TraceArgs) -> Result<(), CliError> {
+    let started = client::follow(global, async |mut admin| {
         let client = arguments.client.map(|client| client.to_string());
         let request = v1::TraceRequest {
             vip: arguments.vip.to_string(),
@@ -30,42 +30,42 @@ pub(super) async fn run(global: &Global, arguments: &Trace) -> Result<(), Failur
             }
         }
     });
-    let ((replies, atm), endpoint) = begun.await?;
-    output::say(format_args!(
+    let ((replies, atm), endpoint) = started.await?;
+    output::log(format_args!(
         "decisions of {}; Ctrl-C ends",
         printable(&atm)
     ));
-    let mut report = Report {
+    let mut printer = TracePrinter {
         format: global.output,
-        headed: false,
+        header_printed: false,
         left: arguments.count,
     };
     tokio::select! {
         // The ATM sees that nobody reads any more.
-        interrupted = tokio::signal::ctrl_c() => interrupted.map_err(Failure::Runtime),
-        end = report.follow(replies, &endpoint) => end,
+        interrupted = tokio::signal::ctrl_c() => interrupted.map_err(CliError::Runtime),
+        end = printer.follow(replies, &endpoint) => end,
     }
 }
 
 /// What is said of a trace.
-struct Report {
+struct TracePrinter {
     format: Format,
-    headed: bool,
+    header_printed: bool,
     /// Decisions that are wanted yet; `None`: all.
     left: Option<u64>,
 }
 
-impl Report {
+impl TracePrinter {
     async fn follow(
         &mut self,
         mut replies: Streaming<v1::TraceResponse>,
         endpoint: &Endpoint,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), CliError> {
         loop {
             let reply = replies.message().await;
             let reply = reply.map_err(|status| client::broken(endpoint, &status))?;
             let Some(reply) = reply else {
-                return Err(Failure::Unavailable {
+                return Err(CliError::Unavailable {
                     endpoint: endpoint.clone(),
                     why: "its packet path has ended, and the trace with it".to_owned(),
                 });
@@ -87,12 +87,12 @@ impl Report {
     }
 
     /// `false`: nobody listens any more.
-    fn frame(&mut self, frame: &v1::TracedFrame) -> Result<bool, Failure> {
+    fn frame(&mut self, frame: &v1::TracedFrame) -> Result<bool, CliError> {
         let Format::Table = self.format else {
             return output::print_line_json(frame);
         };
-        if !self.headed {
-            self.headed = true;
+        if !self.header_printed {
+            self.header_printed = true;
             let titles = ["TIME", "WHAT", "VERDICT", "SERVICE", "SERVER", "WHY"];
             if !output::print_line(&row(titles))? {
                 return Ok(false);
@@ -109,7 +109,7 @@ impl Report {
     }
 
     /// `false`: nobody listens any more.
-    fn missed(&self, missed: u64) -> Result<bool, Failure> {
+    fn missed(&self, missed: u64) -> Result<bool, CliError> {
         match self.format {
             Format::Json => output::print_line_json(&json!({ "missed": missed })),
             Format::Table => output::print_line(&format!(

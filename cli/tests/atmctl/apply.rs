@@ -6,8 +6,8 @@ use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, FieldViolation, StatusExt};
 
 use crate::config::{Files, GOOD, bad};
-use crate::double::{Asked, Double, Script};
-use crate::run::{asking, atmctl};
+use crate::double::{Call, Double, Script};
+use crate::run::{atmctl, atmctl_against};
 
 fn applying(applied: v1::ApplyConfigResponse) -> Double {
     Double::start(Script {
@@ -40,7 +40,7 @@ fn applying_a_good_file() {
         index: 123,
         ..v1::ApplyConfigResponse::default()
     });
-    let outcome = asking(&double, &["config", "apply", &file]).done();
+    let outcome = atmctl_against(&double, &["config", "apply", &file]).done();
     assert_eq!(outcome.stdout, "version 4 committed at index 123\n");
     assert_eq!(outcome.stderr, "");
     let arguments = [
@@ -53,17 +53,17 @@ fn applying_a_good_file() {
         "json",
     ];
     assert_eq!(
-        asking(&double, &arguments).done().json(),
+        atmctl_against(&double, &arguments).done().json(),
         json!({"version": 4, "index": 123, "unchanged": false, "members": [], "problems": []})
     );
-    let asked = |expected_version| {
-        Asked::Apply(v1::ApplyConfigRequest {
+    let call = |expected_version| {
+        Call::Apply(v1::ApplyConfigRequest {
             source: GOOD.into(),
             expected_version,
             ..Default::default()
         })
     };
-    assert_eq!(double.asked(), [asked(0), asked(3)]);
+    assert_eq!(double.calls(), [call(0), call(3)]);
     assert_eq!(
         double.deadlines(),
         [Some("15000000u".to_owned()), Some("15000000u".to_owned())]
@@ -79,10 +79,10 @@ fn applying_what_is_current() {
         unchanged: true,
         ..v1::ApplyConfigResponse::default()
     });
-    let outcome = asking(&double, &["config", "apply", &file]).done();
+    let outcome = atmctl_against(&double, &["config", "apply", &file]).done();
     assert_eq!(outcome.stdout, "unchanged: version 3 already says so\n");
     assert_eq!(
-        asking(&double, &["config", "apply", &file, "--output", "json"])
+        atmctl_against(&double, &["config", "apply", &file, "--output", "json"])
             .done()
             .json(),
         json!({"version": 3, "index": null, "unchanged": true, "members": [], "problems": []})
@@ -90,11 +90,11 @@ fn applying_what_is_current() {
 }
 
 #[test]
-fn applying_a_bad_file_asks_nobody() {
+fn an_invalid_file_is_not_sent() {
     let files = Files::new();
     let file = files.write("bad.conf", bad());
     let double = applying(v1::ApplyConfigResponse::default());
-    let outcome = asking(&double, &["config", "apply", &file]).failed(1);
+    let outcome = atmctl_against(&double, &["config", "apply", &file]).failed(1);
     for part in [
         format!("{file}:6:26"),
         format!("{file}:9:19"),
@@ -102,7 +102,7 @@ fn applying_a_bad_file_asks_nobody() {
     ] {
         assert!(outcome.stderr.contains(&part), "{part}: {}", outcome.stderr);
     }
-    let outcome = asking(&double, &["config", "apply", &file, "--output", "json"]);
+    let outcome = atmctl_against(&double, &["config", "apply", &file, "--output", "json"]);
     assert_eq!(outcome.code, 1);
     let json = outcome.json();
     assert_eq!(
@@ -115,7 +115,7 @@ fn applying_a_bad_file_asks_nobody() {
             .iter()
             .any(|problem| problem["code"] == "unknown-method")
     );
-    assert_eq!(double.asked(), []);
+    assert_eq!(double.calls(), []);
 }
 
 #[test]
@@ -131,7 +131,7 @@ fn the_cluster_may_know_more_problems() {
         ["source:3:3", "NEVER_HEARD_OF", "it is new\ndo otherwise"],
         ["source", "TOO_MANY_PROBLEMS", "3 more errors"],
     ]);
-    let outcome = asking(&double, &["config", "apply", &file]).failed(1);
+    let outcome = atmctl_against(&double, &["config", "apply", &file]).failed(1);
     for part in [
         format!("{file}:6:16"),
         "^^^^^^^^^".to_owned(),
@@ -141,7 +141,7 @@ fn the_cluster_may_know_more_problems() {
     ] {
         assert!(outcome.stderr.contains(&part), "{part}: {}", outcome.stderr);
     }
-    let outcome = asking(&double, &["config", "apply", &file, "--output", "json"]);
+    let outcome = atmctl_against(&double, &["config", "apply", &file, "--output", "json"]);
     assert_eq!(outcome.code, 1);
     let problems = &outcome.json()["problems"];
     assert_eq!(
@@ -164,7 +164,7 @@ fn a_foreign_problem_cannot_steer_the_terminal() {
         ["source:6:16", "UNRESOLVED_HOST", hostile],
         ["source:6:16", "\x1b[2J", hostile],
     ]);
-    let outcome = asking(&double, &["config", "apply", &file]).failed(1);
+    let outcome = atmctl_against(&double, &["config", "apply", &file]).failed(1);
     assert!(outcome.stderr.contains("gone"), "{outcome:?}");
     assert!(!outcome.stderr.contains('\x1b'), "{outcome:?}");
 }
@@ -191,7 +191,7 @@ fn applying_shows_a_warning_once() {
         }],
         ..v1::ApplyConfigResponse::default()
     });
-    let outcome = asking(&double, &["config", "apply", &file]).done();
+    let outcome = atmctl_against(&double, &["config", "apply", &file]).done();
     assert_eq!(outcome.stdout, "version 4 committed at index 9\n");
     assert_eq!(
         outcome.stderr.matches("service-not-offered").count(),
@@ -206,7 +206,7 @@ fn another_version_than_expected() {
     let file = files.write("good.conf", GOOD);
     let message = "version 4 is current, not 3";
     let double = Double::start(Script::refusing(Code::Aborted, message));
-    let outcome = asking(
+    let outcome = atmctl_against(
         &double,
         &["config", "apply", &file, "--expect-version", "3"],
     )
@@ -222,6 +222,7 @@ fn an_apply_without_an_answer_may_have_been_done() {
         silent: true,
         ..Script::default()
     });
-    let outcome = asking(&double, &["config", "apply", &file, "--timeout", "0.3"]).failed(69);
+    let outcome =
+        atmctl_against(&double, &["config", "apply", &file, "--timeout", "0.3"]).failed(69);
     assert!(outcome.stderr.contains("may have been made"), "{outcome:?}");
 }

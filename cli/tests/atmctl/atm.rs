@@ -2,8 +2,8 @@ use proto::admin::v1;
 use serde_json::json;
 use tonic::Code;
 
-use crate::double::{Asked, Double, Script};
-use crate::run::asking;
+use crate::double::{Call, Double, Script};
+use crate::run::atmctl_against;
 
 fn example(incarnation: &str) -> Double {
     Double::start(Script {
@@ -16,17 +16,17 @@ fn example(incarnation: &str) -> Double {
 }
 
 #[test]
-fn the_sentence() {
+fn prints_a_summary() {
     let double = example("f00");
-    let outcome = asking(&double, &["atm", "forget", "atm2"]).done();
+    let outcome = atmctl_against(&double, &["atm", "forget", "atm2"]).done();
     assert_eq!(
         outcome.stdout,
         "data directory f00 of atm2 is forgotten; start atm2 with an empty one\n"
     );
     let name = "atm2".into();
     assert_eq!(
-        double.asked(),
-        [Asked::Forget(v1::ForgetAtmRequest {
+        double.calls(),
+        [Call::Forget(v1::ForgetAtmRequest {
             expected_revision: 0,
             name,
             comment: String::new(),
@@ -35,18 +35,19 @@ fn the_sentence() {
 }
 
 #[test]
-fn the_json() {
-    let outcome = asking(&example(""), &["atm", "forget", "atm2", "--output", "json"]).done();
+fn prints_the_json() {
+    let outcome =
+        atmctl_against(&example(""), &["atm", "forget", "atm2", "--output", "json"]).done();
     assert_eq!(outcome.json(), json!({"name": "atm2", "incarnation": ""}));
 }
 
 #[test]
-fn a_refusal() {
+fn reports_a_refusal() {
     let double = Double::start(Script::refusing(
         Code::FailedPrecondition,
         "atm2 takes part",
     ));
-    let outcome = asking(&double, &["atm", "forget", "atm2"]).failed(1);
+    let outcome = atmctl_against(&double, &["atm", "forget", "atm2"]).failed(1);
     assert!(
         outcome.stderr.contains("refused: atm2 takes part"),
         "{}",
@@ -65,22 +66,23 @@ fn an_atm_is_disabled_and_enabled() {
         ("enable", true, "atm2 may become active\n"),
     ] {
         let double = Double::start(Script {
-            ordered_atm: v1::SetAtmStateResponse {
+            atm_state: v1::SetAtmStateResponse {
                 name: "atm2".into(),
                 unchanged: false,
             },
             ..Script::default()
         });
-        let outcome = asking(&double, &["atm", order, "atm2", "--comment", "kernel"]).done();
+        let outcome =
+            atmctl_against(&double, &["atm", order, "atm2", "--comment", "kernel"]).done();
         assert_eq!(outcome.stdout, sentence);
-        let asked = Asked::SetAtmState(v1::SetAtmStateRequest {
+        let call = Call::SetAtmState(v1::SetAtmStateRequest {
             expected_revision: 0,
             name: "atm2".into(),
             enabled,
             comment: "kernel".into(),
         });
-        assert_eq!(double.asked(), [asked]);
-        let outcome = asking(&double, &["atm", order, "atm2", "--output", "json"]).done();
+        assert_eq!(double.calls(), [call]);
+        let outcome = atmctl_against(&double, &["atm", order, "atm2", "--output", "json"]).done();
         let expected = json!({"name": "atm2", "unchanged": false});
         assert_eq!(outcome.json(), expected);
     }

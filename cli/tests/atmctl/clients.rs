@@ -2,8 +2,8 @@ use proto::admin::v1;
 use serde_json::json;
 use tonic::Code;
 
-use crate::double::{Asked, Double, Script};
-use crate::run::asking;
+use crate::double::{Call, Double, Script};
+use crate::run::atmctl_against;
 
 fn double(changed: bool, until_unix_ms: u64) -> Double {
     Double::start(Script {
@@ -62,7 +62,7 @@ fn clients_are_blocked_and_let_in() {
     ] {
         let double = double(answer.0, answer.1);
         let arguments = [&["client"], arguments].concat();
-        let outcome = asking(&double, &arguments).done();
+        let outcome = atmctl_against(&double, &arguments).done();
         assert_eq!(outcome.stdout, said);
         let request = v1::BlockClientsRequest {
             clients: "203.0.113.0/24".into(),
@@ -70,19 +70,19 @@ fn clients_are_blocked_and_let_in() {
             wide,
             ..Default::default()
         };
-        assert_eq!(double.asked(), [Asked::Block(request)]);
+        assert_eq!(double.calls(), [Call::Block(request)]);
     }
 }
 
 #[test]
-fn in_json_as_well() {
+fn prints_the_json() {
     let double = double(true, 0);
     let unblock = ["client", "unblock", "203.0.113.0/24", "--output", "json"];
     assert_eq!(
-        asking(&double, &unblock).done().json(),
+        atmctl_against(&double, &unblock).done().json(),
         json!({"clients": "203.0.113.0/24", "changed": true, "until_unix_ms": 0, "index": 77})
     );
-    let list = asking(&double, &["client", "blocked", "--output", "json"]).done();
+    let list = atmctl_against(&double, &["client", "blocked", "--output", "json"]).done();
     assert_eq!(
         list.json(),
         json!([{
@@ -93,8 +93,8 @@ fn in_json_as_well() {
 }
 
 #[test]
-fn who_is_blocked() {
-    let outcome = asking(&double(true, 0), &["client", "blocked"]).done();
+fn lists_blocked_clients() {
+    let outcome = atmctl_against(&double(true, 0), &["client", "blocked"]).done();
     assert_eq!(
         outcome.stdout,
         "\
@@ -102,8 +102,8 @@ BLOCKED         UNTIL                     SINCE                     BY
 203.0.113.0/24  2023-11-14T22:13:20.000Z  2023-11-14T22:13:19.000Z  atm2
 "
     );
-    let nobody = Double::start(Script::default());
-    let outcome = asking(&nobody, &["client", "blocked"]).done();
+    let closed_port = Double::start(Script::default());
+    let outcome = atmctl_against(&closed_port, &["client", "blocked"]).done();
     assert_eq!(outcome.stdout, "nobody is blocked\n");
 }
 
@@ -120,39 +120,39 @@ fn sticky_clients_are_forgotten() {
         ),
     ] {
         let double = Double::start(Script {
-            unstuck: v1::ForgetClientsResponse { forgotten },
+            forgotten_clients: v1::ForgetClientsResponse { forgotten },
             ..Script::default()
         });
         let arguments = [&["client", "forget", "203.0.113.9/24"], arguments].concat();
-        assert_eq!(asking(&double, &arguments).done().stdout, said);
+        assert_eq!(atmctl_against(&double, &arguments).done().stdout, said);
         let request = v1::ForgetClientsRequest {
             expected_revision: 0,
             clients: "203.0.113.0/24".into(),
             service: service.into(),
         };
-        assert_eq!(double.asked(), [Asked::Unstick(request)]);
+        assert_eq!(double.calls(), [Call::ForgetClients(request)]);
         let json = [&arguments[..], &["--output", "json"]].concat();
         assert_eq!(
-            asking(&double, &json).done().json(),
+            atmctl_against(&double, &json).done().json(),
             json!({"forgotten": forgotten})
         );
     }
 }
 
 #[test]
-fn wrong_orders() {
+fn rejects_bad_arguments() {
     for (arguments, part) in [
         (&["client", "block", "www"][..], "is not an IP address"),
         (&["client", "block", "10.0.0.1/33"], "prefix length"),
         (&["client", "block", "10.0.0.1", "--for", "soon"], "--for"),
         (&["client", "unblock"], "<ADDRESS"),
     ] {
-        let outcome = asking(&double(true, 0), arguments);
+        let outcome = atmctl_against(&double(true, 0), arguments);
         assert_eq!(outcome.code, 2, "{arguments:?}");
         assert!(outcome.stderr.contains(part), "{}", outcome.stderr);
     }
     let refused = Double::start(Script::refusing(Code::FailedPrecondition, "say so"));
-    let outcome = asking(&refused, &["client", "block", "0.0.0.0/0"]);
+    let outcome = atmctl_against(&refused, &["client", "block", "0.0.0.0/0"]);
     assert_eq!(outcome.code, 1);
     assert!(outcome.stderr.contains("say so"), "{}", outcome.stderr);
 }

@@ -10,8 +10,8 @@ use serde_json::json;
 use tempfile::TempDir;
 use tonic::Code;
 
-use crate::double::{Asked, Double, Script};
-use crate::run::{asking, atmctl, command, outcome};
+use crate::double::{Call, Double, Script};
+use crate::run::{atmctl, atmctl_against, command, outcome};
 
 pub(crate) const GOOD: &str = "\
 # our mail
@@ -234,20 +234,21 @@ fn showing(source: &str) -> Double {
 fn showing_prints_the_source_as_it_was_applied() {
     let source = "# ours\n\tServices   # two blanks  \nEndServices";
     let double = showing(source);
-    let outcome = asking(&double, &["config", "show"]).done();
+    let outcome = atmctl_against(&double, &["config", "show"]).done();
     assert_eq!(outcome.stdout, source);
     assert_eq!(
         outcome.stderr,
         "version 3, applied by atm1; versions that can be shown: 1 2 3\n"
     );
 
-    let outcome = asking(&double, &["config", "show", "--version", "3", "--resolved"]).done();
+    let outcome =
+        atmctl_against(&double, &["config", "show", "--version", "3", "--resolved"]).done();
     let addresses = "\n# addresses in version 3:\n#   mail.example 10.0.0.11\n";
     assert_eq!(outcome.stdout, format!("{source}{addresses}"));
-    asking(&double, &["config", "show", "--local"]).done();
-    let shown = |version, local| Asked::Show(v1::GetConfigRequest { version, local });
+    atmctl_against(&double, &["config", "show", "--local"]).done();
+    let shown = |version, local| Call::Show(v1::GetConfigRequest { version, local });
     assert_eq!(
-        double.asked(),
+        double.calls(),
         [shown(0, false), shown(3, false), shown(0, true)]
     );
 }
@@ -255,14 +256,14 @@ fn showing_prints_the_source_as_it_was_applied() {
 #[test]
 fn what_is_shown_can_be_checked() {
     let files = Files::new();
-    let shown = asking(&showing(GOOD), &["config", "show", "--resolved"]).done();
+    let shown = atmctl_against(&showing(GOOD), &["config", "show", "--resolved"]).done();
     let file = files.write("shown.conf", shown.stdout);
     atmctl(&["config", "check", &file]).done();
 }
 
 #[test]
 fn showing_as_json() {
-    let outcome = asking(&showing(GOOD), &["config", "show", "--output", "json"]).done();
+    let outcome = atmctl_against(&showing(GOOD), &["config", "show", "--output", "json"]).done();
     assert_eq!(
         outcome.json(),
         json!({
@@ -279,7 +280,7 @@ fn showing_as_json() {
 #[test]
 fn showing_a_version_that_is_not_there() {
     let double = Double::start(Script::refusing(Code::NotFound, "no version 9"));
-    let outcome = asking(&double, &["config", "show", "--version", "9"]).failed(1);
+    let outcome = atmctl_against(&double, &["config", "show", "--version", "9"]).failed(1);
     assert_eq!(outcome.stderr, "error: refused: no version 9\n");
 }
 
@@ -297,7 +298,7 @@ fn versions_have_their_time_and_who_applied_them() {
         },
         ..Script::default()
     });
-    let outcome = asking(&double, &["config", "history"]).done();
+    let outcome = atmctl_against(&double, &["config", "history"]).done();
     assert_eq!(
         outcome.stdout,
         "\
@@ -317,7 +318,7 @@ fn a_file_is_compared_with_the_version_in_force() {
         &["config", "diff", &file][..],
         &["config", "diff", "3", &file],
     ] {
-        let outcome = asking(&double, arguments).done();
+        let outcome = atmctl_against(&double, arguments).done();
         assert!(
             outcome.stdout.starts_with("--- version 3\n+++ "),
             "{outcome:?}"
@@ -325,6 +326,9 @@ fn a_file_is_compared_with_the_version_in_force() {
         assert!(outcome.stdout.contains("\n+# more\n"), "{outcome:?}");
     }
     // The double answers with one text whatever is asked.
-    assert_eq!(asking(&double, &["config", "diff"]).done().stdout, "");
-    asking(&double, &["config", "diff", &file, "3"]).failed(2);
+    assert_eq!(
+        atmctl_against(&double, &["config", "diff"]).done().stdout,
+        ""
+    );
+    atmctl_against(&double, &["config", "diff", &file, "3"]).failed(2);
 }

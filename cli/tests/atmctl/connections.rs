@@ -3,8 +3,8 @@ use std::time::Instant;
 use proto::admin::v1;
 use serde_json::json;
 
-use crate::double::{Asked, Double, Script};
-use crate::run::asking;
+use crate::double::{Call, Double, Script};
+use crate::run::atmctl_against;
 
 fn connection(client: &str, service: &str) -> v1::Connection {
     v1::Connection {
@@ -41,9 +41,9 @@ fn example() -> Script {
 }
 
 #[test]
-fn the_table() {
+fn prints_the_table() {
     let double = Double::start(example());
-    let outcome = asking(&double, &["connections"]).done();
+    let outcome = atmctl_against(&double, &["connections"]).done();
     assert_eq!(
         outcome.stdout,
         "\
@@ -54,15 +54,15 @@ tcp       [2001:db8::1]:40001  10.0.0.100:25  submission  serv1   -             
     );
     assert_eq!(outcome.stderr, "2 shown, 5 in all\n");
     assert_eq!(
-        double.asked(),
-        [Asked::Connections(v1::ListConnectionsRequest::default())]
+        double.calls(),
+        [Call::Connections(v1::ListConnectionsRequest::default())]
     );
 }
 
 #[test]
-fn the_json() {
+fn prints_the_json() {
     let double = Double::start(example());
-    let outcome = asking(&double, &["connections", "--output", "json"]).done();
+    let outcome = atmctl_against(&double, &["connections", "--output", "json"]).done();
     assert_eq!(
         outcome.json(),
         json!({
@@ -99,12 +99,12 @@ fn filters_are_passed_on_and_the_limit_holds_whatever_comes() {
         "1",
         "--local",
     ];
-    let outcome = asking(&double, &arguments).done();
+    let outcome = atmctl_against(&double, &arguments).done();
     assert_eq!(outcome.stdout.lines().count(), 2);
     assert_eq!(outcome.stderr, "1 shown, 5 in all\n");
     assert_eq!(
-        double.asked(),
-        [Asked::Connections(v1::ListConnectionsRequest {
+        double.calls(),
+        [Call::Connections(v1::ListConnectionsRequest {
             page_token: String::new(),
             service: "smtp".into(),
             server: "serv1".into(),
@@ -134,7 +134,7 @@ fn sticky_clients_and_their_servers() {
         sticky: vec![page(&[]), page(&["192.0.2.0/24", "2001:db8::1"])],
         ..Script::default()
     });
-    let outcome = asking(&double, &["client", "sticky", "--client", "192.0.2.7"]).done();
+    let outcome = atmctl_against(&double, &["client", "sticky", "--client", "192.0.2.7"]).done();
     assert_eq!(
         outcome.stdout,
         "\
@@ -144,8 +144,8 @@ CLIENT        VIP            SERVICE  SERVER
 "
     );
     assert_eq!(
-        double.asked(),
-        [Asked::Sticky(v1::ListStickyClientsRequest {
+        double.calls(),
+        [Call::Sticky(v1::ListStickyClientsRequest {
             client: "192.0.2.7".into(),
             ..Default::default()
         })]
@@ -158,7 +158,7 @@ fn a_list_longer_than_the_limit_is_cut() {
         connections: vec![list(vec![connection("192.0.2.1:40000", "smtp"); 4])],
         ..Script::default()
     });
-    let outcome = asking(&double, &["connections", "--limit", "3"]).done();
+    let outcome = atmctl_against(&double, &["connections", "--limit", "3"]).done();
     assert_eq!(outcome.stderr, "3 shown, 5 in all\n");
     assert_eq!(outcome.stdout.lines().count(), 1 + 3);
 }
@@ -170,7 +170,7 @@ fn a_list_that_never_ends_meets_the_deadline() {
         ..example()
     });
     let start = Instant::now();
-    let outcome = asking(&double, &["connections", "--timeout", "0.3"]).failed(69);
+    let outcome = atmctl_against(&double, &["connections", "--timeout", "0.3"]).failed(69);
     assert!(start.elapsed().as_secs() < 3);
     assert!(
         outcome.stderr.contains("no answer within 300ms"),

@@ -2,8 +2,8 @@ use proto::admin::v1;
 use serde_json::json;
 use tonic::Code;
 
-use crate::double::{Asked, Double, Script};
-use crate::run::asking;
+use crate::double::{Call, Double, Script};
+use crate::run::atmctl_against;
 
 fn by_service(vip: &str, server: &str, verdict: &str, value: u64) -> v1::ServiceCounter {
     v1::ServiceCounter {
@@ -51,9 +51,9 @@ fn rows() -> Vec<v1::ServiceCounter> {
 }
 
 #[test]
-fn the_tables() {
+fn prints_the_tables() {
     let double = example(rows());
-    let outcome = asking(&double, &["counters"]).done();
+    let outcome = atmctl_against(&double, &["counters"]).done();
     assert_eq!(
         outcome.stdout,
         "\
@@ -72,14 +72,14 @@ web      10.0.0.100:80  -       no-connection      3
     );
     assert_eq!(outcome.stderr, "counters of atm1\n");
     assert_eq!(
-        double.asked(),
-        [Asked::Counters(v1::GetCountersRequest::default())]
+        double.calls(),
+        [Call::Counters(v1::GetCountersRequest::default())]
     );
 }
 
 #[test]
-fn an_atm_that_tells_no_services_apart() {
-    let outcome = asking(&example(Vec::new()), &["counters"]).done();
+fn omits_the_empty_service_table() {
+    let outcome = atmctl_against(&example(Vec::new()), &["counters"]).done();
     assert!(outcome.stdout.starts_with("COUNTER "), "{outcome:?}");
     assert_eq!(outcome.stdout.lines().count(), 3, "{outcome:?}");
 }
@@ -88,7 +88,7 @@ fn an_atm_that_tells_no_services_apart() {
 fn filters_are_passed_on_and_leave_out_the_sums() {
     let double = example(vec![by_service("10.0.0.100:80", "serv1", "transmit", 12)]);
     let arguments = ["counters", "--service", "web", "--server", "serv1"];
-    let outcome = asking(&double, &arguments).done();
+    let outcome = atmctl_against(&double, &arguments).done();
     assert_eq!(
         outcome.stdout,
         "\
@@ -97,8 +97,8 @@ web      10.0.0.100:80  serv1   transmit     12
 "
     );
     assert_eq!(
-        double.asked(),
-        [Asked::Counters(v1::GetCountersRequest {
+        double.calls(),
+        [Call::Counters(v1::GetCountersRequest {
             service: "web".into(),
             server: "serv1".into(),
         })]
@@ -106,16 +106,16 @@ web      10.0.0.100:80  serv1   transmit     12
 }
 
 #[test]
-fn a_name_that_nothing_has_is_refused() {
+fn an_unknown_name_is_refused() {
     let why = "no service named ftp in version 3";
     let double = Double::start(Script::refusing(Code::NotFound, why));
-    let outcome = asking(&double, &["counters", "--service", "ftp"]).failed(1);
+    let outcome = atmctl_against(&double, &["counters", "--service", "ftp"]).failed(1);
     assert_eq!(outcome.stderr, format!("error: refused: {why}\n"));
 }
 
 #[test]
-fn the_json() {
-    let outcome = asking(&example(rows()), &["counters", "--output", "json"]).done();
+fn prints_the_json() {
+    let outcome = atmctl_against(&example(rows()), &["counters", "--output", "json"]).done();
     assert_eq!(
         outcome.json(),
         json!({
@@ -136,6 +136,6 @@ fn the_json() {
 
 #[test]
 fn zeros_are_shown_on_demand() {
-    let outcome = asking(&example(Vec::new()), &["counters", "--all"]).done();
+    let outcome = atmctl_against(&example(Vec::new()), &["counters", "--all"]).done();
     assert!(outcome.stdout.contains("never  "), "{outcome:?}");
 }

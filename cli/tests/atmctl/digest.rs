@@ -3,8 +3,8 @@
 use proto::admin::v1;
 use serde_json::json;
 
-use crate::double::{Asked, Double, Script};
-use crate::run::asking;
+use crate::double::{Call, Double, Script};
+use crate::run::atmctl_against;
 
 fn example() -> Double {
     Double::start(Script {
@@ -20,14 +20,14 @@ fn example() -> Double {
 #[test]
 fn as_a_line() {
     let double = example();
-    let outcome = asking(&double, &["digest"]).done();
+    let outcome = atmctl_against(&double, &["digest"]).done();
     assert_eq!(outcome.stdout, "atm2 index 17 sha256 0aff\n");
-    assert_eq!(double.asked(), [Asked::Digest]);
+    assert_eq!(double.calls(), [Call::Digest]);
 }
 
 #[test]
 fn as_json() {
-    let outcome = asking(&example(), &["digest", "--output", "json"]).done();
+    let outcome = atmctl_against(&example(), &["digest", "--output", "json"]).done();
     assert_eq!(
         outcome.json(),
         json!({"atm": "atm2", "applied_index": 17, "sha256": "0aff"})

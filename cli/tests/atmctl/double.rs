@@ -31,16 +31,16 @@ pub(crate) struct Script {
     pub(crate) failover: v1::FailoverResponse,
     pub(crate) forgotten: v1::ForgetAtmResponse,
     pub(crate) revoked: v1::RevokeKeyResponse,
-    pub(crate) ordered_atm: v1::SetAtmStateResponse,
+    pub(crate) atm_state: v1::SetAtmStateResponse,
     pub(crate) shown: v1::GetConfigResponse,
     pub(crate) applied: v1::ApplyConfigResponse,
     pub(crate) counters: v1::GetCountersResponse,
     pub(crate) digest: v1::GetDigestResponse,
     pub(crate) traced: Vec<Event>,
     pub(crate) events: Vec<v1::ListEventsResponse>,
-    pub(crate) ordered: v1::SetServerStateResponse,
+    pub(crate) server_state: v1::SetServerStateResponse,
     pub(crate) blocked: v1::BlockClientsResponse,
-    pub(crate) unstuck: v1::ForgetClientsResponse,
+    pub(crate) forgotten_clients: v1::ForgetClientsResponse,
     /// How the stream of decisions ends; without it, it does not.
     pub(crate) trace_end: Option<(Code, String)>,
 }
@@ -56,7 +56,7 @@ impl Script {
 
 /// A request as it came.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Asked {
+pub(crate) enum Call {
     Status,
     Connections(v1::ListConnectionsRequest),
     Sticky(v1::ListStickyClientsRequest),
@@ -73,7 +73,7 @@ pub(crate) enum Asked {
     Events(v1::ListEventsRequest),
     AdminState(v1::SetServerStateRequest),
     Block(v1::BlockClientsRequest),
-    Unstick(v1::ForgetClientsRequest),
+    ForgetClients(v1::ForgetClientsRequest),
 }
 
 /// A running double; it ends when dropped.
@@ -85,7 +85,7 @@ pub(crate) struct Double {
 }
 
 /// Requests, each with its `grpc-timeout` header.
-type Log = Arc<Mutex<Vec<(Asked, Option<String>)>>>;
+type Log = Arc<Mutex<Vec<(Call, Option<String>)>>>;
 
 impl Double {
     pub(crate) fn start(script: Script) -> Self {
@@ -121,9 +121,9 @@ impl Double {
         }
     }
 
-    pub(crate) fn asked(&self) -> Vec<Asked> {
+    pub(crate) fn calls(&self) -> Vec<Call> {
         let log = self.log.lock().unwrap();
-        log.iter().map(|(asked, _)| asked.clone()).collect()
+        log.iter().map(|(call, _)| call.clone()).collect()
     }
 
     pub(crate) fn deadlines(&self) -> Vec<Option<String>> {
@@ -151,13 +151,13 @@ impl Service {
     async fn answer<Q, A: Clone>(
         &self,
         request: Request<Q>,
-        asked: impl FnOnce(Q) -> Asked,
+        call: impl FnOnce(Q) -> Call,
         answer: &A,
     ) -> Result<Response<A>, Status> {
         let deadline = request.metadata().get("grpc-timeout");
         let deadline = deadline.map(|value| value.to_str().unwrap().to_owned());
-        let asked = asked(request.into_inner());
-        self.log.lock().unwrap().push((asked, deadline));
+        let call = call(request.into_inner());
+        self.log.lock().unwrap().push((call, deadline));
         if self.script.silent {
             std::future::pending::<()>().await;
         }
@@ -183,7 +183,7 @@ impl AdminService for Service {
         request: Request<v1::ListEventsRequest>,
     ) -> Result<Response<Self::ListEventsStream>, Status> {
         let pages = self
-            .answer(request, Asked::Events, &self.script.events)
+            .answer(request, Call::Events, &self.script.events)
             .await?
             .into_inner();
         let pages = tokio_stream::iter(pages.into_iter().map(Ok));
@@ -198,7 +198,7 @@ impl AdminService for Service {
         &self,
         request: Request<v1::SetServerStateRequest>,
     ) -> Result<Response<v1::SetServerStateResponse>, Status> {
-        self.answer(request, Asked::AdminState, &self.script.ordered)
+        self.answer(request, Call::AdminState, &self.script.server_state)
             .await
     }
 
@@ -206,7 +206,7 @@ impl AdminService for Service {
         &self,
         request: Request<v1::BlockClientsRequest>,
     ) -> Result<Response<v1::BlockClientsResponse>, Status> {
-        self.answer(request, Asked::Block, &self.script.blocked)
+        self.answer(request, Call::Block, &self.script.blocked)
             .await
     }
 
@@ -214,7 +214,7 @@ impl AdminService for Service {
         &self,
         request: Request<v1::ForgetClientsRequest>,
     ) -> Result<Response<v1::ForgetClientsResponse>, Status> {
-        self.answer(request, Asked::Unstick, &self.script.unstuck)
+        self.answer(request, Call::ForgetClients, &self.script.forgotten_clients)
             .await
     }
 
@@ -222,7 +222,7 @@ impl AdminService for Service {
         &self,
         request: Request<v1::GetStatusRequest>,
     ) -> Result<Response<v1::GetStatusResponse>, Status> {
-        self.answer(request, |_| Asked::Status, &self.script.status)
+        self.answer(request, |_| Call::Status, &self.script.status)
             .await
     }
 
@@ -231,7 +231,7 @@ impl AdminService for Service {
         request: Request<v1::ListConnectionsRequest>,
     ) -> Result<Response<Self::ListConnectionsStream>, Status> {
         let lists = self
-            .answer(request, Asked::Connections, &self.script.connections)
+            .answer(request, Call::Connections, &self.script.connections)
             .await?
             .into_inner();
         let lists = tokio_stream::iter(lists.into_iter().map(Ok));
@@ -247,7 +247,7 @@ impl AdminService for Service {
         request: Request<v1::ListStickyClientsRequest>,
     ) -> Result<Response<Self::ListStickyClientsStream>, Status> {
         let lists = self
-            .answer(request, Asked::Sticky, &self.script.sticky)
+            .answer(request, Call::Sticky, &self.script.sticky)
             .await?
             .into_inner();
         let lists = tokio_stream::iter(lists.into_iter().map(Ok));
@@ -258,7 +258,7 @@ impl AdminService for Service {
         &self,
         request: Request<v1::ExplainServerRequest>,
     ) -> Result<Response<v1::ExplainServerResponse>, Status> {
-        self.answer(request, Asked::Explain, &self.script.explained)
+        self.answer(request, Call::Explain, &self.script.explained)
             .await
     }
 
@@ -266,7 +266,7 @@ impl AdminService for Service {
         &self,
         request: Request<v1::FailoverRequest>,
     ) -> Result<Response<v1::FailoverResponse>, Status> {
-        self.answer(request, Asked::Failover, &self.script.failover)
+        self.answer(request, Call::Failover, &self.script.failover)
             .await
     }
 
@@ -274,14 +274,14 @@ impl AdminService for Service {
         &self,
         request: Request<v1::GetConfigRequest>,
     ) -> Result<Response<v1::GetConfigResponse>, Status> {
-        self.answer(request, Asked::Show, &self.script.shown).await
+        self.answer(request, Call::Show, &self.script.shown).await
     }
 
     async fn apply_config(
         &self,
         request: Request<v1::ApplyConfigRequest>,
     ) -> Result<Response<v1::ApplyConfigResponse>, Status> {
-        self.answer(request, Asked::Apply, &self.script.applied)
+        self.answer(request, Call::Apply, &self.script.applied)
             .await
     }
 
@@ -289,7 +289,7 @@ impl AdminService for Service {
         &self,
         request: Request<v1::ForgetAtmRequest>,
     ) -> Result<Response<v1::ForgetAtmResponse>, Status> {
-        self.answer(request, Asked::Forget, &self.script.forgotten)
+        self.answer(request, Call::Forget, &self.script.forgotten)
             .await
     }
 
@@ -325,7 +325,7 @@ impl AdminService for Service {
         &self,
         request: Request<v1::RevokeKeyRequest>,
     ) -> Result<Response<v1::RevokeKeyResponse>, Status> {
-        self.answer(request, Asked::Revoke, &self.script.revoked)
+        self.answer(request, Call::Revoke, &self.script.revoked)
             .await
     }
 
@@ -333,7 +333,7 @@ impl AdminService for Service {
         &self,
         request: Request<v1::SetAtmStateRequest>,
     ) -> Result<Response<v1::SetAtmStateResponse>, Status> {
-        self.answer(request, Asked::SetAtmState, &self.script.ordered_atm)
+        self.answer(request, Call::SetAtmState, &self.script.atm_state)
             .await
     }
 
@@ -341,7 +341,7 @@ impl AdminService for Service {
         &self,
         request: Request<v1::GetCountersRequest>,
     ) -> Result<Response<v1::GetCountersResponse>, Status> {
-        self.answer(request, Asked::Counters, &self.script.counters)
+        self.answer(request, Call::Counters, &self.script.counters)
             .await
     }
 
@@ -349,7 +349,7 @@ impl AdminService for Service {
         &self,
         request: Request<v1::GetDigestRequest>,
     ) -> Result<Response<v1::GetDigestResponse>, Status> {
-        self.answer(request, |_| Asked::Digest, &self.script.digest)
+        self.answer(request, |_| Call::Digest, &self.script.digest)
             .await
     }
 
@@ -358,7 +358,7 @@ impl AdminService for Service {
         request: Request<v1::TraceRequest>,
     ) -> Result<Response<Self::TraceStream>, Status> {
         let events = self
-            .answer(request, Asked::Trace, &self.script.traced)
+            .answer(request, Call::Trace, &self.script.traced)
             .await?
             .into_inner();
         let replies = events

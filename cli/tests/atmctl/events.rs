@@ -3,8 +3,8 @@ use std::time::{Duration, Instant};
 use proto::admin::v1;
 use serde_json::{Value, json};
 
-use crate::double::{Asked, Double, Script};
-use crate::run::asking;
+use crate::double::{Call, Double, Script};
+use crate::run::atmctl_against;
 
 fn event(number: u64, kind: &str, server: &str, service: &str, text: &str) -> v1::Event {
     v1::Event {
@@ -36,9 +36,9 @@ fn script() -> Script {
 }
 
 #[test]
-fn the_lines() {
+fn prints_the_lines() {
     let double = double();
-    let outcome = asking(&double, &["events", "--after", "1"]).done();
+    let outcome = atmctl_against(&double, &["events", "--after", "1"]).done();
     assert_eq!(
         outcome.stdout,
         "\
@@ -52,13 +52,13 @@ NUMBER  TIME                      EVENT           SERVER      SERVICE     TEXT
         after: 1,
         follow: false,
     };
-    assert_eq!(double.asked(), [Asked::Events(request)]);
+    assert_eq!(double.calls(), [Call::Events(request)]);
 }
 
 #[test]
 fn a_json_object_for_each() {
     let double = double();
-    let outcome = asking(&double, &["events", "--output", "json"]).done();
+    let outcome = atmctl_against(&double, &["events", "--output", "json"]).done();
     let lines = outcome.stdout.lines();
     let lines: Vec<Value> = lines
         .map(|line| serde_json::from_str(line).unwrap())
@@ -72,8 +72,8 @@ fn a_json_object_for_each() {
 }
 
 #[test]
-fn an_end_is_no_success_for_who_follows() {
-    let outcome = asking(&double(), &["events", "--follow"]);
+fn follow_fails_when_the_stream_ends() {
+    let outcome = atmctl_against(&double(), &["events", "--follow"]);
     assert_eq!(outcome.code, 69);
     assert!(
         outcome.stderr.contains("shutting down"),
@@ -89,7 +89,7 @@ fn events_that_never_end_meet_the_deadline() {
         ..script()
     });
     let start = Instant::now();
-    let outcome = asking(&double, &["events", "--timeout", "0.3"]).failed(69);
+    let outcome = atmctl_against(&double, &["events", "--timeout", "0.3"]).failed(69);
     assert!(start.elapsed() < Duration::from_secs(3));
     assert!(
         outcome.stderr.contains("no answer within 300ms"),

@@ -198,7 +198,7 @@ fn what_is_not_forwarded_is_named() {
 }
 
 #[test]
-fn what_goes_to_the_atms_own_server_is_told_and_nothing_of_it_is_sent() {
+fn local_delivery_is_reported_and_not_transmitted() {
     let conf = CONF.replace("serv1 10.0.0.11", "serv1 10.0.0.1");
     let packets = [
         tcp(40_000, 80, SYN, &[]),
@@ -225,7 +225,7 @@ fn what_goes_to_the_atms_own_server_is_told_and_nothing_of_it_is_sent() {
 }
 
 #[test]
-fn every_form_of_capture_tells_the_same() {
+fn all_capture_formats_give_the_same_result() {
     let packets = [
         tcp(40_000, 80, SYN, &[]),
         tcp(40_000, 80, ACK, b"GET / HTTP/1.0\r\n"),
@@ -546,7 +546,7 @@ fn a_jumbo_frame_passes_where_the_interface_carries_it() {
 }
 
 #[test]
-fn what_cannot_be_meant_is_refused() {
+fn rejects_contradictory_options() {
     let capture = pcap(&[]);
     for (options, part) in [
         (

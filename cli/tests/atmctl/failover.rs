@@ -2,8 +2,8 @@ use proto::admin::v1;
 use serde_json::json;
 use tonic::Code;
 
-use crate::double::{Asked, Double, Script};
-use crate::run::asking;
+use crate::double::{Call, Double, Script};
+use crate::run::atmctl_against;
 
 fn example() -> Double {
     Double::start(Script {
@@ -18,23 +18,23 @@ fn example() -> Double {
 }
 
 #[test]
-fn the_sentence() {
+fn prints_a_summary() {
     let double = example();
-    let outcome = asking(&double, &["failover"]).done();
+    let outcome = atmctl_against(&double, &["failover"]).done();
     assert_eq!(
         outcome.stdout,
         "atm1 handed over to atm2 in 123 ms (epoch 8)\n"
     );
     assert_eq!(
-        double.asked(),
-        [Asked::Failover(v1::FailoverRequest::default())]
+        double.calls(),
+        [Call::Failover(v1::FailoverRequest::default())]
     );
 }
 
 #[test]
-fn the_json() {
+fn prints_the_json() {
     let double = example();
-    let outcome = asking(
+    let outcome = atmctl_against(
         &double,
         &[
             "failover",
@@ -48,8 +48,8 @@ fn the_json() {
     let expected = json!({"from": "atm1", "to": "atm2", "epoch": 8, "elapsed_ms": 123});
     assert_eq!(outcome.json(), expected);
     assert_eq!(
-        double.asked(),
-        [Asked::Failover(v1::FailoverRequest {
+        double.calls(),
+        [Call::Failover(v1::FailoverRequest {
             to: "atm2".into(),
             epoch: 7,
             comment: "a new disk".into(),
@@ -58,7 +58,7 @@ fn the_json() {
 }
 
 #[test]
-fn a_refusal() {
+fn reports_a_refusal() {
     let message = "no ATM named atm9 in version 3 (did you mean atm2?)";
     for code in [
         Code::FailedPrecondition,
@@ -71,7 +71,7 @@ fn a_refusal() {
         Code::Internal,
     ] {
         let double = Double::start(Script::refusing(code, message));
-        let outcome = asking(&double, &["failover", "--to", "atm9"]).failed(1);
+        let outcome = atmctl_against(&double, &["failover", "--to", "atm9"]).failed(1);
         assert_eq!(
             outcome.stderr,
             format!("error: refused: {message}\n"),
@@ -94,5 +94,5 @@ fn without_a_leader_nothing_is_asked_again() {
             double.address
         )
     );
-    assert_eq!(other.asked(), []);
+    assert_eq!(other.calls(), []);
 }

@@ -5,7 +5,7 @@ use serde_json::json;
 use crate::run::{atmctl, command, outcome};
 
 #[test]
-fn the_version() {
+fn prints_the_version() {
     let version = env!("CARGO_PKG_VERSION");
     assert_eq!(
         atmctl(&["version"]).done().stdout,

@@ -1,6 +1,8 @@
 //! `atmctl` as its users see it: the built binary against an ATM that answers by script.
 
 #[cfg(test)]
+mod admin_state;
+#[cfg(test)]
 mod apply;
 mod atm;
 #[cfg(test)]
@@ -25,8 +27,6 @@ mod explain;
 mod failover;
 #[cfg(test)]
 mod local;
-#[cfg(test)]
-mod orders;
 #[cfg(test)]
 mod pki;
 #[cfg(test)]

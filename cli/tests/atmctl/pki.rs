@@ -6,8 +6,8 @@ use std::os::unix::fs::PermissionsExt;
 use proto::admin::v1;
 use serde_json::Value;
 
-use crate::double::{Asked, Double, Script};
-use crate::run::{asking, atmctl};
+use crate::double::{Call, Double, Script};
+use crate::run::{atmctl, atmctl_against};
 
 #[test]
 fn keys_are_made_shown_and_revoked() {
@@ -48,22 +48,22 @@ fn keys_are_made_shown_and_revoked() {
         },
         ..Script::default()
     });
-    let revoked = asking(&double, &["pki", "revoke", &alice]).done();
+    let revoked = atmctl_against(&double, &["pki", "revoke", &alice]).done();
     let expected = format!("the key {serial} of alice (operator) is revoked\n");
     assert_eq!(revoked.stdout, expected);
-    asking(&double, &["pki", "revoke", &serial]).done();
-    let asked = double.asked().into_iter().map(|asked| {
-        let Asked::Revoke(request) = asked else {
-            panic!("{asked:?}");
+    atmctl_against(&double, &["pki", "revoke", &serial]).done();
+    let calls = double.calls().into_iter().map(|call| {
+        let Call::Revoke(request) = call else {
+            panic!("{call:?}");
         };
         request.serial
     });
-    assert_eq!(asked.collect::<Vec<_>>(), [serial.clone(), serial]);
-    let whole = asking(&double, &["pki", "revoke", &authority]).failed(2);
+    assert_eq!(calls.collect::<Vec<_>>(), [serial.clone(), serial]);
+    let whole = atmctl_against(&double, &["pki", "revoke", &authority]).failed(2);
     assert!(whole.stderr.contains("is an authority"), "{whole:?}");
 
     fs::set_permissions(&alice, PermissionsExt::from_mode(0o644)).unwrap();
-    let open = asking(&double, &["status", "--key", &alice]).failed(2);
+    let open = atmctl_against(&double, &["status", "--key", &alice]).failed(2);
     assert!(open.stderr.contains("chmod 600"), "{open:?}");
 }
 

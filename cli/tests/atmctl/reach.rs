@@ -9,11 +9,11 @@ use proto::admin::v1;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
-use crate::double::{Asked, Double, Script};
-use crate::run::{asking, atmctl, command, outcome};
+use crate::double::{Call, Double, Script};
+use crate::run::{atmctl, atmctl_against, command, outcome};
 
 /// An address on which nobody listens: other tests get ports of 127.0.0.1, and one that was closed there again.
-fn nobody() -> SocketAddr {
+fn closed_port() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.2:0").unwrap();
     listener.local_addr().unwrap()
 }
@@ -27,8 +27,8 @@ const ASKING: &[&[&str]] = &[
 ];
 
 #[test]
-fn nobody_there() {
-    let endpoint = nobody().to_string();
+fn reports_a_refused_connection() {
+    let endpoint = closed_port().to_string();
     for arguments in ASKING {
         let outcome = atmctl(&[&["--endpoint", &endpoint], *arguments].concat()).failed(69);
         assert_eq!(
@@ -61,7 +61,8 @@ fn an_atm_that_never_answers_meets_the_deadline() {
     });
     for arguments in ASKING {
         let start = Instant::now();
-        let outcome = asking(&double, &[*arguments, &["--timeout", "0.4"]].concat()).failed(69);
+        let outcome =
+            atmctl_against(&double, &[*arguments, &["--timeout", "0.4"]].concat()).failed(69);
         let elapsed = start.elapsed();
         assert!(elapsed >= Duration::from_millis(390), "{elapsed:?}");
         assert!(elapsed < Duration::from_secs(4), "{elapsed:?}");
@@ -148,8 +149,8 @@ fn a_web_server_is_no_atm() {
 fn every_call_carries_its_deadline() {
     let double = Double::start(Script::default());
     for arguments in ASKING {
-        asking(&double, arguments);
-        asking(&double, &[*arguments, &["--timeout", "2"]].concat());
+        atmctl_against(&double, arguments);
+        atmctl_against(&double, &[*arguments, &["--timeout", "2"]].concat());
     }
     let seconds = |expected: u64| Some(format!("{}u", expected * 1_000_000));
     let expected: Vec<_> = [5, 5, 15, 5, 5]
@@ -162,7 +163,7 @@ fn every_call_carries_its_deadline() {
 #[test]
 fn endpoints_are_tried_in_order_until_one_answers() {
     let (gone, leaderless) = (
-        nobody(),
+        closed_port(),
         Double::start(Script::refusing(Code::Unavailable, "no leader")),
     );
     let (answering, further) = (
@@ -188,9 +189,9 @@ fn endpoints_are_tried_in_order_until_one_answers() {
         .output();
     assert_eq!(outcome(output.unwrap()).done().stderr, expected);
 
-    assert_eq!(leaderless.asked(), [Asked::Status, Asked::Status]);
-    assert_eq!(answering.asked(), [Asked::Status, Asked::Status]);
-    assert_eq!(further.asked(), []);
+    assert_eq!(leaderless.calls(), [Call::Status, Call::Status]);
+    assert_eq!(answering.calls(), [Call::Status, Call::Status]);
+    assert_eq!(further.calls(), []);
 }
 
 #[test]
@@ -200,17 +201,17 @@ fn a_refusal_is_an_answer() {
     let endpoints = format!("{},{}", refusing.address, further.address);
     let outcome = atmctl(&["connections", "--service", "x", "--endpoint", &endpoints]).failed(1);
     assert_eq!(outcome.stderr, "error: refused: no service named x\n");
-    assert_eq!(further.asked(), []);
+    assert_eq!(further.calls(), []);
 }
 
 #[test]
-fn a_change_goes_to_the_next_endpoint_only_if_nobody_heard_it() {
+fn a_change_tries_the_next_endpoint_only_if_it_was_not_sent() {
     let answering = Double::start(Script::default());
-    let endpoints = format!("{},{}", nobody(), answering.address);
+    let endpoints = format!("{},{}", closed_port(), answering.address);
     atmctl(&["failover", "--endpoint", &endpoints]).done();
     assert_eq!(
-        answering.asked(),
-        [Asked::Failover(v1::FailoverRequest::default())]
+        answering.calls(),
+        [Call::Failover(v1::FailoverRequest::default())]
     );
 
     let silent = Double::start(Script {
@@ -219,8 +220,8 @@ fn a_change_goes_to_the_next_endpoint_only_if_nobody_heard_it() {
     });
     let endpoints = format!("{},{}", silent.address, answering.address);
     atmctl(&["failover", "--timeout", "0.3", "--endpoint", &endpoints]).failed(69);
-    assert_eq!(silent.asked().len(), 1);
-    assert_eq!(answering.asked().len(), 1);
+    assert_eq!(silent.calls().len(), 1);
+    assert_eq!(answering.calls().len(), 1);
 }
 
 #[test]
@@ -245,13 +246,13 @@ fn a_change_goes_on_when_an_atm_says_that_it_did_nothing() {
              see `atmctl status` and `atmctl config show`\n"
         )
     );
-    assert_eq!(further.asked(), []);
+    assert_eq!(further.calls(), []);
 }
 
 #[test]
 fn no_leader_anywhere() {
     let double = Double::start(Script::refusing(Code::Unavailable, "no leader"));
-    let outcome = asking(&double, &["status"]).failed(69);
+    let outcome = atmctl_against(&double, &["status"]).failed(69);
     assert_eq!(
         outcome.stderr,
         format!(
@@ -264,7 +265,7 @@ fn no_leader_anywhere() {
 #[test]
 fn a_foreign_message_cannot_steer_the_terminal() {
     let double = Double::start(Script::refusing(Code::NotFound, "\x1b[2Jgone\nerror: fine"));
-    let outcome = asking(&double, &["status"]).failed(1);
+    let outcome = atmctl_against(&double, &["status"]).failed(1);
     assert_eq!(
         outcome.stderr,
         "error: refused: \u{fffd}[2Jgone\u{fffd}error: fine\n"
@@ -274,7 +275,7 @@ fn a_foreign_message_cannot_steer_the_terminal() {
 #[test]
 fn an_atm_that_does_not_know_the_command() {
     let double = Double::start(Script::refusing(Code::Unimplemented, ""));
-    let outcome = asking(&double, &["status"]).failed(1);
+    let outcome = atmctl_against(&double, &["status"]).failed(1);
     assert!(
         outcome
             .stderr

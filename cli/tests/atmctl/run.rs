@@ -48,7 +48,7 @@ pub(crate) fn atmctl(arguments: &[&str]) -> Outcome {
 }
 
 /// Runs with `--endpoint` set to the double.
-pub(crate) fn asking(double: &Double, arguments: &[&str]) -> Outcome {
+pub(crate) fn atmctl_against(double: &Double, arguments: &[&str]) -> Outcome {
     let endpoint = double.address.to_string();
     atmctl(&[&["--endpoint", &endpoint], arguments].concat())
 }

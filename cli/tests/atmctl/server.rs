@@ -130,7 +130,7 @@ fn a_smaller_network_has_smaller_segments() {
 }
 
 #[test]
-fn what_cannot_be_printed_is_refused_with_the_way_out() {
+fn errors_suggest_a_remedy() {
     let outcome = setup(&["--name", "web9"]).failed(2);
     assert!(
         outcome

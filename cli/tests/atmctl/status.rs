@@ -3,8 +3,8 @@ use proto::admin::v1::atm_status::Role;
 use proto::admin::v1::conflict::Claimant;
 use serde_json::{Value, json};
 
-use crate::double::{Asked, Double, Script};
-use crate::run::asking;
+use crate::double::{Call, Double, Script};
+use crate::run::atmctl_against;
 
 fn iface(interface: &str, addresses: &[&str], virtual_addresses: &[&str]) -> v1::InterfaceStatus {
     let owned = |all: &[&str]| all.iter().map(|&one| one.to_owned()).collect();
@@ -205,9 +205,9 @@ fn double(status: v1::GetStatusResponse) -> Double {
 }
 
 #[test]
-fn the_table() {
+fn prints_the_table() {
     let double = double(example());
-    let outcome = asking(&double, &["status"]).done();
+    let outcome = atmctl_against(&double, &["status"]).done();
     assert_eq!(
         outcome.stdout,
         "\
@@ -261,7 +261,7 @@ Notices:
 "
     );
     assert_eq!(outcome.stderr, "");
-    assert_eq!(double.asked(), [Asked::Status]);
+    assert_eq!(double.calls(), [Call::Status]);
 }
 
 #[test]
@@ -271,7 +271,7 @@ fn the_table_of_a_cluster_without_an_active_atm() {
         lease_left_ms: 0,
         ..v1::GetStatusResponse::default()
     });
-    let outcome = asking(&double, &["status"]).done();
+    let outcome = atmctl_against(&double, &["status"]).done();
     assert!(outcome.stdout.starts_with("Active:           none\n"));
     assert!(outcome.stdout.contains("Lease left:       none\n"));
     assert_eq!(outcome.stdout.lines().count(), 7);
@@ -279,7 +279,7 @@ fn the_table_of_a_cluster_without_an_active_atm() {
 
 #[test]
 fn the_json_is_the_api_message_with_enums_by_name() {
-    let json = asking(&double(example()), &["status", "--output", "json"])
+    let json = atmctl_against(&double(example()), &["status", "--output", "json"])
         .done()
         .json();
     let column = |list: &str, field: &str| -> Value {
@@ -332,7 +332,7 @@ fn the_manual_names_every_field() {
     let (_, rows) = manual.split_once("\n### JSON of `status`\n").unwrap();
     let (rows, _) = rows.split_once("\n### ").unwrap();
     let double = double(example());
-    let json = asking(&double, &["status", "--output", "json"]).json();
+    let json = atmctl_against(&double, &["status", "--output", "json"]).json();
     let mut fields = Vec::new();
     missing(&json, rows, &mut fields);
     assert_eq!(fields, Vec::<String>::new());
@@ -341,7 +341,7 @@ fn the_manual_names_every_field() {
 #[test]
 fn the_json_of_a_cluster_without_an_active_atm_has_nulls() {
     let double = double(v1::GetStatusResponse::default());
-    let json = asking(&double, &["--output", "json", "status"])
+    let json = atmctl_against(&double, &["--output", "json", "status"])
         .done()
         .json();
     assert_eq!(
@@ -352,7 +352,7 @@ fn the_json_of_a_cluster_without_an_active_atm_has_nulls() {
 }
 
 #[test]
-fn reports_tell_who_is_silent_who_failed_and_who_is_elsewhere() {
+fn shows_stale_failed_and_outdated_agents() {
     let server = |name: &str, report: v1::ServerReport| v1::ServerStatus {
         name: name.into(),
         report: Some(v1::ServerReport {
@@ -393,7 +393,7 @@ fn reports_tell_who_is_silent_who_failed_and_who_is_elsewhere() {
         ],
         ..v1::GetStatusResponse::default()
     });
-    let outcome = asking(&double, &["status"]).done();
+    let outcome = atmctl_against(&double, &["status"]).done();
     assert!(
         outcome.stdout.ends_with(
             "\
@@ -407,7 +407,7 @@ fresh      0s        file        -            -  other-version
         "{}",
         outcome.stdout
     );
-    let json = asking(&double, &["--output", "json", "status"])
+    let json = atmctl_against(&double, &["--output", "json", "status"])
         .done()
         .json();
     assert_eq!(json["servers"][1]["report"]["error"], json!("no room"));
@@ -418,10 +418,10 @@ fresh      0s        file        -            -  other-version
 fn colours_only_when_wanted() {
     let double = double(example());
     for (choice, coloured) in [("always", true), ("never", false), ("auto", false)] {
-        let outcome = asking(&double, &["status", "--color", choice]).done();
+        let outcome = atmctl_against(&double, &["status", "--color", choice]).done();
         assert_eq!(outcome.stdout.contains('\x1b'), coloured, "{choice}");
     }
-    let json = asking(
+    let json = atmctl_against(
         &double,
         &["status", "--color", "always", "--output", "json"],
     );
@@ -445,7 +445,7 @@ fn a_monitor_gets_one_line_and_its_exit_code() {
     let mut dead = well();
     dead.servers[0].services[0].healthy = false;
     dead.virtual_hosts[0].services[0].servers_up = 0;
-    let nobody = v1::GetStatusResponse {
+    let closed_port = v1::GetStatusResponse {
         active: None,
         ..well()
     };
@@ -462,23 +462,23 @@ fn a_monitor_gets_one_line_and_its_exit_code() {
             2,
             format!("CRITICAL: no server of smtp is up; smtp on serv1 is down; {atm1}\n"),
         ),
-        (nobody, 2, "CRITICAL: no ATM is active\n".to_owned()),
+        (closed_port, 2, "CRITICAL: no ATM is active\n".to_owned()),
     ] {
-        let outcome = asking(&double(status), &["status", "--check"]);
+        let outcome = atmctl_against(&double(status), &["status", "--check"]);
         assert_eq!((outcome.code, outcome.stdout), (code, line));
         assert_eq!(outcome.stderr, "");
     }
     let refusing = Double::start(Script::refusing(tonic::Code::Unavailable, "no leader"));
-    let outcome = asking(&refusing, &["status", "--check", "-ojson"]);
+    let outcome = atmctl_against(&refusing, &["status", "--check", "-ojson"]);
     assert_eq!(outcome.code, 3);
     assert_eq!(outcome.json()["state"], "unknown");
 }
 
 #[test]
 fn a_state_is_waited_for_and_no_longer_than_asked() {
-    asking(&double(well()), &["wait", "ok"]).done();
-    asking(&double(example()), &["wait", "active"]).done();
-    let outcome = asking(&double(example()), &["wait", "whole", "--for", "1s"]).failed(1);
+    atmctl_against(&double(well()), &["wait", "ok"]).done();
+    atmctl_against(&double(example()), &["wait", "active"]).done();
+    let outcome = atmctl_against(&double(example()), &["wait", "whole", "--for", "1s"]).failed(1);
     let why = "error: not within 1s: atm2 is 1 entries behind\n";
     assert_eq!(outcome.stderr, why);
 }
@@ -486,8 +486,8 @@ fn a_state_is_waited_for_and_no_longer_than_asked() {
 #[test]
 fn the_lists_are_parts_of_the_status() {
     let double = double(example());
-    let atms = asking(&double, &["atm", "list"]).done();
+    let atms = atmctl_against(&double, &["atm", "list"]).done();
     assert!(atms.stdout.starts_with("ATM "), "{atms:?}");
-    let servers = asking(&double, &["server", "list", "-o", "json"]).done();
+    let servers = atmctl_against(&double, &["server", "list", "-o", "json"]).done();
     assert_eq!(servers.json()[0]["name"], "serv1");
 }

@@ -8,8 +8,8 @@ use proto::admin::v1::trace_response::Event;
 use serde_json::{Value, json};
 use tonic::Code;
 
-use crate::double::{Asked, Double, Script};
-use crate::run::{asking, atmctl, command};
+use crate::double::{Call, Double, Script};
+use crate::run::{atmctl, atmctl_against, command};
 
 const AT: u64 = 1_700_000_000_123_456_789;
 
@@ -61,7 +61,7 @@ fn example() -> Script {
 fn one_line_for_each_decision() {
     let double = Double::start(example());
     let arguments = ["trace", "--vip", "10.0.0.100", "--count", "2"];
-    let outcome = asking(&double, &arguments).done();
+    let outcome = atmctl_against(&double, &arguments).done();
     assert_eq!(
         outcome.stdout,
         "\
@@ -76,7 +76,7 @@ TIME             WHAT                                                      VERDI
         vip: "10.0.0.100".into(),
         ..v1::TraceRequest::default()
     };
-    assert_eq!(double.asked(), [Asked::Trace(request)]);
+    assert_eq!(double.calls(), [Call::Trace(request)]);
 }
 
 #[test]
@@ -91,7 +91,7 @@ fn one_object_for_each_decision() {
         "--output",
         "json",
     ];
-    let outcome = asking(&double, &arguments).done();
+    let outcome = atmctl_against(&double, &arguments).done();
     let lines: Vec<Value> = outcome
         .stdout
         .lines()
@@ -132,14 +132,14 @@ fn filters_are_passed_on() {
         "--count",
         "1",
     ];
-    asking(&double, &arguments).done();
+    atmctl_against(&double, &arguments).done();
     let request = v1::TraceRequest {
         vip: "2001:db8::100".into(),
         client: "2001:db8:1::/48".into(),
         service: "web".into(),
         local: true,
     };
-    assert_eq!(double.asked(), [Asked::Trace(request)]);
+    assert_eq!(double.calls(), [Call::Trace(request)]);
     assert_eq!(double.deadlines(), [None]);
 }
 
@@ -170,7 +170,7 @@ fn what_is_no_address_or_prefix_is_wrong_usage() {
 fn one_trace_too_many_is_refused() {
     let why = "this ATM has 4 traces already: end one of them";
     let double = Double::start(Script::refusing(Code::ResourceExhausted, why));
-    let outcome = asking(&double, &["trace", "--vip", "10.0.0.100"]).failed(1);
+    let outcome = atmctl_against(&double, &["trace", "--vip", "10.0.0.100"]).failed(1);
     assert_eq!(outcome.stderr, format!("error: refused: {why}\n"));
 }
 
@@ -181,7 +181,7 @@ fn only_the_beginning_has_a_deadline() {
         ..Script::default()
     });
     let arguments = ["trace", "--vip", "10.0.0.100", "--timeout", "0.3"];
-    let outcome = asking(&silent, &arguments).failed(69);
+    let outcome = atmctl_against(&silent, &arguments).failed(69);
     assert!(
         outcome.stderr.contains("no answer within 300ms"),
         "{outcome:?}"
@@ -207,7 +207,7 @@ fn an_atm_that_stops_ends_the_trace_with_an_error() {
         trace_end: Some((Code::Unavailable, why.into())),
         ..example()
     });
-    let outcome = asking(&double, &["trace", "--vip", "10.0.0.100"]);
+    let outcome = atmctl_against(&double, &["trace", "--vip", "10.0.0.100"]);
     assert_eq!(outcome.code, 69, "{outcome:?}");
     assert_eq!(outcome.stdout.lines().count(), 4, "{outcome:?}");
     assert!(outcome.stderr.contains(why), "{outcome:?}");

@@ -304,10 +304,10 @@ function judgeAtm(atm) {
 /** Judges one service of one server. */
 function judgeOffer(server, offer) {
   const reason = (server.down ?? offer.down)?.reason;
-  const order = offer.admin_state?.mode ? offer.admin_state : server.admin_state;
+  const adminState = offer.admin_state?.mode ? offer.admin_state : server.admin_state;
   if (!offer.healthy) return condition("down", "bad", reason);
   if (offer.down) return condition("partly down", "bad", reason);
-  if (offer.mode !== "enabled") return condition(offer.mode, "warn", order && `by ${order.by}`);
+  if (offer.mode !== "enabled") return condition(offer.mode, "warn", adminState && `by ${adminState.by}`);
   if (offer.unchecked) return condition("unchecked", "warn");
   if (offer.fallback) return condition("fallback", "plain");
   return offer.weight === 0 ? condition("weight 0", "warn") : condition("up", "good");
@@ -759,18 +759,18 @@ function ask(title, verb, fields, act) {
 }
 
 /** The cluster refuses the order if somebody changes something while the dialog is open. */
-function askOrder(server, title, verb, fields, makeOrder) {
+function askAdminState(server, title, verb, fields, makeRequest) {
   const target = { server: server.name, expected_revision: state.status.revision };
   const services = [["", "All services"], ...server.services.map(({ name }) => [name, name])];
   ask(title, verb, [fields, choice("Service", "service", services)], async (values) => {
-    const answer = await change("SetServerState", { ...target, ...values, ...makeOrder(values) });
+    const answer = await change("SetServerState", { ...target, ...values, ...makeRequest(values) });
     const load = `${server.name} ${values.service} has ${plural(answer.connections, "connection")}`;
     return answer.changed ? `Done. ${load}.` : "It was so already.";
   });
 }
 
 function askDrain(server) {
-  askOrder(server, `Drain ${server.name}`, "Drain", [
+  askAdminState(server, `Drain ${server.name}`, "Drain", [
     note("Open connections go on."),
     choice("New connections", "action", [
       ["drain", "Only from its sticky clients"],
@@ -781,13 +781,13 @@ function askDrain(server) {
 }
 
 function askEnable(server) {
-  askOrder(server, `Enable ${server.name}`, "Enable",
+  askAdminState(server, `Enable ${server.name}`, "Enable",
     note("It gets new connections while it passes its checks."), () => ({ action: "enable" }));
 }
 
 function askWeight(server) {
   const input = el("input", { name: "weight", type: "number", min: 0, max: 65535 });
-  askOrder(server, `Weight of ${server.name}`, "Set weight",
+  askAdminState(server, `Weight of ${server.name}`, "Set weight",
     el("label", "Weight (empty: as in the file)", input),
     ({ weight }) => ({ action: "weight", weight: weight === "" ? null : Number(weight) }));
 }

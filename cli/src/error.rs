@@ -11,7 +11,7 @@ use crate::output;
 
 /// Why a command is not done. The variants differ in what the operator can do about it.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Failure {
+pub(crate) enum CliError {
     /// The cluster heard it and said no; nothing was changed.
     #[error("refused: {0}")]
     Refused(String),
@@ -68,12 +68,12 @@ const EX_UNAVAILABLE: u8 = 69;
 const EX_OSERR: u8 = 71;
 const EX_IOERR: u8 = 74;
 
-impl Failure {
+impl CliError {
     /// Tells the operator on stderr, and the shell by the code.
     pub(crate) fn report(&self) -> ExitCode {
         if !matches!(self, Self::Checked(_)) {
             let error = self.to_string();
-            output::say(format_args!("error: {}", output::printable(&error)));
+            output::log(format_args!("error: {}", output::printable(&error)));
         }
         ExitCode::from(self.code())
     }

@@ -3,12 +3,12 @@ use proto::admin::v1::set_server_state_request::Action;
 use serde_json::json;
 use tonic::Code;
 
-use crate::double::{Asked, Double, Script};
-use crate::run::asking;
+use crate::double::{Call, Double, Script};
+use crate::run::atmctl_against;
 
 fn double(changed: bool) -> Double {
     Double::start(Script {
-        ordered: v1::SetServerStateResponse {
+        server_state: v1::SetServerStateResponse {
             changed,
             connections: 3,
             index: 77,
@@ -19,7 +19,7 @@ fn double(changed: bool) -> Double {
 }
 
 #[test]
-fn each_order_is_asked_for_and_said() {
+fn sends_and_reports_each_admin_state() {
     for (arguments, action, service, weight, said) in [
         (
             &["drain", "serv1"][..],
@@ -66,7 +66,7 @@ fn each_order_is_asked_for_and_said() {
     ] {
         let double = double(true);
         let arguments = [&["server"], arguments].concat();
-        let outcome = asking(&double, &arguments).done();
+        let outcome = atmctl_against(&double, &arguments).done();
         assert_eq!(outcome.stdout, said);
         let request = v1::SetServerStateRequest {
             server: "serv1".into(),
@@ -75,20 +75,20 @@ fn each_order_is_asked_for_and_said() {
             weight,
             ..Default::default()
         };
-        assert_eq!(double.asked(), [Asked::AdminState(request)]);
+        assert_eq!(double.calls(), [Call::AdminState(request)]);
     }
 }
 
 #[test]
-fn what_was_so_already_is_said() {
+fn reports_an_unchanged_state() {
     let double = double(false);
-    let outcome = asking(&double, &["server", "drain", "serv1"]).done();
+    let outcome = atmctl_against(&double, &["server", "drain", "serv1"]).done();
     assert!(
         outcome.stdout.contains(", as before;"),
         "{}",
         outcome.stdout
     );
-    let json = asking(&double, &["server", "drain", "serv1", "--output", "json"]).done();
+    let json = atmctl_against(&double, &["server", "drain", "serv1", "--output", "json"]).done();
     assert_eq!(
         json.json(),
         json!({"changed": false, "connections": 3, "idle_connections": 2, "index": 77})
@@ -96,7 +96,7 @@ fn what_was_so_already_is_said() {
 }
 
 #[test]
-fn wrong_orders() {
+fn rejects_bad_arguments() {
     for (arguments, part) in [
         (
             &["server", "weight", "serv1", "70000"][..],
@@ -105,12 +105,12 @@ fn wrong_orders() {
         (&["server", "weight", "serv1", "-1"], "from 0 to 65535"),
         (&["server", "drain"], "<SERVER>"),
     ] {
-        let outcome = asking(&double(true), arguments);
+        let outcome = atmctl_against(&double(true), arguments);
         assert_eq!(outcome.code, 2, "{arguments:?}");
         assert!(outcome.stderr.contains(part), "{}", outcome.stderr);
     }
     let refused = Double::start(Script::refusing(Code::NotFound, "no server banana"));
-    let outcome = asking(&refused, &["server", "drain", "banana"]);
+    let outcome = atmctl_against(&refused, &["server", "drain", "banana"]);
     assert_eq!(outcome.code, 1);
     assert!(
         outcome.stderr.contains("no server banana"),
@@ -120,7 +120,7 @@ fn wrong_orders() {
 }
 
 #[test]
-fn what_decides_about_a_server_and_the_conclusion() {
+fn explain_prints_facts_and_conclusions() {
     use v1::server_fact::Effect;
     let fact = |service: &str, what: &str, effect: Effect, text: &str| v1::ServerFact {
         service: service.into(),
@@ -140,7 +140,7 @@ fn what_decides_about_a_server_and_the_conclusion() {
         },
         ..Script::default()
     });
-    let outcome = asking(&double, &["server", "explain", "serv1", "--service=web"]).done();
+    let outcome = atmctl_against(&double, &["server", "explain", "serv1", "--service=web"]).done();
     assert_eq!(
         outcome.stdout,
         "\
@@ -157,13 +157,13 @@ serv1 gets no new connections of web: check: refused
 "
     );
     assert_eq!(
-        double.asked(),
-        [Asked::Explain(v1::ExplainServerRequest {
+        double.calls(),
+        [Call::Explain(v1::ExplainServerRequest {
             server: "serv1".into(),
             service: "web".into(),
         })]
     );
-    let json = asking(&double, &["server", "explain", "serv1", "-ojson"]).done();
+    let json = atmctl_against(&double, &["server", "explain", "serv1", "-ojson"]).done();
     assert_eq!(
         json.json()["facts"][0],
         json!({"service": "", "topic": "ping", "effect": "none", "text": "10.1.0.11 answers"})

@@ -1,0 +1,79 @@
+//! `atmctl server drain|enable|disable|weight`: orders about servers, which the configuration does not have.
+
+use proto::admin::v1;
+use proto::admin::v1::set_server_state_request::Action;
+
+use crate::args::{AdminStateCommand, Format, Global, ServerSelector, Weight};
+use crate::client;
+use crate::error::CliError;
+use crate::output::{self, printable};
+
+pub(super) async fn run(global: &Global, command: &AdminStateCommand) -> Result<(), CliError> {
+    let (target, action, weight) = match command {
+        AdminStateCommand::Drain { target, all: false } => (target, Action::Drain, None),
+        AdminStateCommand::Drain { target, all: true } => (target, Action::DrainAll, None),
+        AdminStateCommand::Disable { target } => (target, Action::Disable, None),
+        AdminStateCommand::Enable { target } => (target, Action::Enable, None),
+        AdminStateCommand::Weight { target, weight } => (target, Action::Weight, weight.given()),
+    };
+    let ServerSelector {
+        name,
+        service,
+        comment,
+    } = target;
+    let reply = client::change(global, async |mut admin| {
+        let request = v1::SetServerStateRequest {
+            expected_revision: 0,
+            server: name.clone(),
+            service: service.clone().unwrap_or_default(),
+            action: action.into(),
+            weight: weight.map(u32::from),
+            comment: comment.text(),
+        };
+        Ok(admin.set_server_state(request).await?.into_inner())
+    });
+    let done = reply.await?;
+    match global.output {
+        Format::Json => output::print_json(&done),
+        Format::Table => output::print(&describe(target, &done, command)),
+    }
+}
+
+fn describe(
+    target: &ServerSelector,
+    done: &v1::SetServerStateResponse,
+    command: &AdminStateCommand,
+) -> String {
+    let target = match &target.service {
+        Some(service) => format!("{} of {}", printable(service), printable(&target.name)),
+        None => printable(&target.name).into_owned(),
+    };
+    let what = match command {
+        AdminStateCommand::Drain { all: false, .. } => {
+            "gets no new connections except those of its sticky clients".to_owned()
+        }
+        AdminStateCommand::Drain { all: true, .. } | AdminStateCommand::Disable { .. } => {
+            "gets no new connections".to_owned()
+        }
+        AdminStateCommand::Enable { .. } => {
+            "gets new connections again, if it is healthy".to_owned()
+        }
+        AdminStateCommand::Weight {
+            weight: Weight::Default,
+            ..
+        } => "has the weight of the configuration".to_owned(),
+        AdminStateCommand::Weight {
+            weight: Weight::Given(weight),
+            ..
+        } => format!("has weight {weight}"),
+    };
+    let before = if done.changed { "" } else { ", as before" };
+    let idle = match done.idle_connections {
+        0 => String::new(),
+        idle => format!(", and {idle} idle"),
+    };
+    format!(
+        "{target} {what}{before}; {} connections left{idle}\n",
+        done.connections
+    )
+}
