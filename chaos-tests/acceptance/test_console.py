@@ -230,7 +230,7 @@ class Console(unittest.TestCase):
             page.expect("#summary", "is active")
 
     def test_roles_have_their_buttons_and_no_other_rights(self):
-        operating = {"Explain", "Hand over", "Weight", "Drain", "Enable"}
+        operating = {"Explain", "Switch over", "Weight", "Drain", "Enable"}
         for role, buttons, statuses in [
             ("viewer", {"Explain"}, (403, 403)),
             ("operator", operating, (200, 403)),
@@ -250,10 +250,10 @@ class Console(unittest.TestCase):
 
     def test_overview_shows_the_traffic(self):
         page = self.sign_in("viewer")
-        page.expect("#summary", rf"{self.active} is active\s+Its lease holds for [1-9]")
+        page.expect("#summary", rf"{self.active} is active\s+Lease valid for [1-9]")
         for node in (self.lab.vips[0], self.active, *SERVERS):
             page.expect(f"#lines .accent[data-to='{node}']", FLOWING)
-        page.expect("#connections", r"live [1-9]\d\s+new a second [1-9]")
+        page.expect("#connections", r"live [1-9]\d\s+new per second [1-9]")
         page.expect("#verdicts", r"forwarded [1-9]\d")
         self.assertGreater(page.find("#verdicts .accent").rect["height"], 20)
         for _ in range(200):
@@ -309,7 +309,7 @@ class Console(unittest.TestCase):
 
     def test_switchover_by_keyboard(self):
         page = self.sign_in("operator")
-        page.tab_to("Hand over")
+        page.tab_to("Switch over")
         before = page.texts("#summary")
         wait_for("an update that could take the focus", lambda: page.texts("#summary") != before)
         page.press(Keys.ENTER, self.backup, Keys.TAB, Keys.ENTER)
@@ -334,7 +334,7 @@ class Console(unittest.TestCase):
         self.assertEqual(self.offer("serv1")["weight"], 2)
         page.click("#changes", "Apply")
         self.submit("Apply", comment="more memory")
-        page.expect("#versions li:first-child", r"(?s)more memory.*in force")
+        page.expect("#versions li:first-child", r"(?s)more memory.*current")
         page.photograph("unconfirmed")
         page.click("#unconfirmed", "Confirm")
         page.expect("#toast", "is confirmed")

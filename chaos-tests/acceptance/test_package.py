@@ -224,7 +224,7 @@ class OneHost(unittest.TestCase):
         host.sh("cd /etc/clusterserver; atmctl pki init")
         host.sh(documented("Start") + "\natmctl wait active")
         host.sh("runuser -u nobody -g atm atmctl status")
-        self.assertIn("only root", host.sh("! runuser -u atm-script atmctl status 2>&1"))
+        self.assertIn("run as root", host.sh("! runuser -u atm-script atmctl status 2>&1"))
 
         pid, settings = host.unit("MainPID"), host.path(SETTINGS).read_text()
         host.upgrade()

@@ -612,7 +612,7 @@ pub(crate) enum ConfigCommand {
     },
     /// Print all that this ATM has, versions and orders, as JSON; works without a majority
     Export,
-    /// List the versions that can be shown: when they were applied, and on which ATM
+    /// List the available versions: when they were applied, and on which ATM
     History {
         /// Ask only this ATM, which may be behind; works without a majority
         #[arg(long)]
@@ -677,7 +677,7 @@ fn parse_neighbour(text: &str) -> Result<(IpAddr, MacAddr), String> {
         .map_err(|_| format!("{ip} is not an IP address"))?;
     let mac = parse_mac(mac)
         .filter(|mac| !mac.is_group() && *mac != MacAddr::ZERO)
-        .ok_or_else(|| format!("{mac} is not the Ethernet address of a host"))?;
+        .ok_or_else(|| format!("{mac} is not a unicast MAC address"))?;
     Ok((ip, mac))
 }
 

@@ -151,7 +151,7 @@ async fn try_endpoints<T>(
             _ => return Err(failure),
         }
     }
-    Err(CliError::Refused("no endpoint is given".to_owned()))
+    Err(CliError::Refused("no endpoint was given".to_owned()))
 }
 
 /// Those that the operator named.
@@ -226,7 +226,7 @@ async fn connect(
                         let ended = [io::ErrorKind::UnexpectedEof, io::ErrorKind::ConnectionReset];
                         if ended.contains(&error.kind()) {
                             return io::Error::other(
-                                "it has no keys yet, or refuses this address: see its log",
+                                "the ATM closed the TLS handshake: it has no keys yet or denies this address; see its log",
                             );
                         }
                         error
@@ -290,7 +290,7 @@ fn classify(status: &Status, timeout: Duration) -> (StatusClass, String) {
         }
         Code::Unimplemented => (
             StatusClass::Refused,
-            format!("that ATM does not know this command ({})", message()),
+            format!("that ATM does not support this command ({})", message()),
         ),
         Code::Ok
         | Code::Unknown
@@ -317,7 +317,7 @@ fn root_cause(error: &(dyn Error + 'static)) -> String {
     let cause = std::iter::successors(Some(error), |error| (*error).source()).last();
     let io = cause.and_then(|cause| cause.downcast_ref::<io::Error>());
     if io.is_some_and(|error| error.kind() == io::ErrorKind::PermissionDenied) {
-        return "only root and the members of the group atm may".to_owned();
+        return "permission denied: run as root or as a member of the group atm".to_owned();
     }
     cause.map_or_else(String::new, ToString::to_string)
 }

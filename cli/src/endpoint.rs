@@ -40,7 +40,7 @@ impl fmt::Display for Endpoint {
 pub(crate) enum EndpointError {
     #[error("{0:?} is not a port from 1 to 65535")]
     Port(String),
-    #[error("{0:?} is neither a host name nor an address, nor the whole path of a socket")]
+    #[error("{0:?} is neither a host name nor an address, nor an absolute socket path")]
     Host(String),
     #[error("write HOST:PORT alone, without {0}://")]
     Scheme(String),

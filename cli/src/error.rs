@@ -40,24 +40,24 @@ pub(crate) enum CliError {
     #[error("cannot reach {endpoint}: {why} (is atmd running there? --endpoint names another ATM)")]
     Unreachable { endpoint: Endpoint, why: String },
     /// An ATM answered that it cannot: no leader, no quorum.
-    #[error("the cluster cannot do it now: {why} (asked: {endpoint})")]
+    #[error("the cluster is unavailable: {why} (endpoint: {endpoint})")]
     Unavailable { endpoint: Endpoint, why: String },
     /// The request to change something was sent and its fate is not known.
     #[error(
-        "{why} (asked: {endpoint}); the change may have been made all the same: see `atmctl \
+        "{why} (endpoint: {endpoint}); the change may still have been made: see `atmctl \
          status` and `atmctl config show`"
     )]
     Unknown { endpoint: Endpoint, why: String },
     /// What was waited for.
-    #[error("not within {}: {why}", humantime::format_duration(*.time))]
+    #[error("timed out after {}: {why}", humantime::format_duration(*.time))]
     NotYet {
         time: std::time::Duration,
         why: String,
     },
     /// What `status --check` found has been printed.
-    #[error("the cluster is not well")]
+    #[error("the cluster is not healthy")]
     Checked(u8),
-    #[error("cannot write the answer: {0}")]
+    #[error("cannot write the output: {0}")]
     Output(io::Error),
     #[error("cannot start: {0}")]
     Runtime(io::Error),

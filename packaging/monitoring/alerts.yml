@@ -1,6 +1,6 @@
 # Alert rules for Prometheus. Scrape all ATMs of a cluster in one job, named atm or atm-SOMETHING.
 #
-# Rules about servers take the word of the active ATM: one that is cut off has old news.
+# Rules about servers use only the active ATM's metrics, because a partitioned ATM has stale ones.
 groups:
   - name: atm
     interval: 5s
@@ -10,7 +10,7 @@ groups:
         for: 15s
         labels: {severity: critical}
         annotations:
-          summary: No ATM of {{ $labels.job }} says that it is active.
+          summary: No ATM of {{ $labels.job }} reports that it is active.
           runbook: Run `atmctl status` on any ATM, and bring a majority of the ATMs back.
 
       - alert: AtmServiceDown
@@ -23,7 +23,7 @@ groups:
           summary: No server passes the checks of {{ $labels.service }} at {{ $labels.vip }}.
           runbook: Run `atmctl status` to see why each server fails.
 
-      # `for` is longer than the range, so one bad moment is not enough.
+      # `for` exceeds the range, so a single spike does not fire the alert.
       - alert: AtmClientsRefused
         expr: >
           sum by (job, verdict) (
@@ -41,14 +41,14 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Another host claims a VIP of {{ $labels.job }}.
-          runbook: Find its Ethernet address in `atmctl status`, and take the VIP away from it.
+          runbook: Find its MAC address in `atmctl status`, and remove the VIP from that host.
 
       - alert: AtmDown
         expr: up{job=~"atm|atm-.+"} == 0
         for: 30s
         labels: {severity: warning}
         annotations:
-          summary: The ATM {{ $labels.instance }} does not answer.
+          summary: The ATM {{ $labels.instance }} cannot be scraped.
           runbook: Run `systemctl status atmd` there. If it runs, check `metrics_listen`.
 
       - alert: AtmNotReady
@@ -56,7 +56,7 @@ groups:
         for: 30s
         labels: {severity: warning}
         annotations:
-          summary: The ATM {{ $labels.instance }} runs, but could not take over.
+          summary: The ATM {{ $labels.instance }} is running, but is not ready to take over.
           runbook: Run `curl http://{{ $labels.instance }}/readyz` to see why.
 
       # Restarting three ATMs in turn takes three switchovers at most.
@@ -91,17 +91,17 @@ groups:
         expr: atm_certificate_remaining_seconds < 14 * 86400
         labels: {severity: warning}
         annotations:
-          summary: The key of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
+          summary: The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
           runbook: Replace its cluster.key, with `atmctl pki renew` or from your own authority.
 
       - alert: AtmServerCertificateExpires
         expr: min by (job, server) (atm_server_certificate_remaining_seconds) < 14 * 86400
         labels: {severity: warning}
         annotations:
-          summary: The key of {{ $labels.server }} expires in {{ $value | humanizeDuration }}.
+          summary: The certificate of {{ $labels.server }} expires in {{ $value | humanizeDuration }}.
           runbook: Renew its key with `atmctl pki renew`, and copy that to the server.
 
-      # The second half finds a program that failed before the first scrape.
+      # The second expression catches a program that failed before the first scrape.
       - alert: AtmNotifyFails
         expr: >
           increase(atm_notifications_total{result!="ok"}[15m]) > 0 or
@@ -110,4 +110,4 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A notification of {{ $labels.instance }} was not delivered.
-          runbook: Run `journalctl -u atmd -g Notify` there to see what the program said.
+          runbook: Run `journalctl -u atmd -g Notify` there to see the program's output.

@@ -61,13 +61,13 @@ fn describe(
         AdminStateCommand::Weight {
             weight: Weight::Default,
             ..
-        } => "has the weight of the configuration".to_owned(),
+        } => "has its configured weight again".to_owned(),
         AdminStateCommand::Weight {
             weight: Weight::Given(weight),
             ..
         } => format!("has weight {weight}"),
     };
-    let before = if done.changed { "" } else { ", as before" };
+    let before = if done.changed { "" } else { " (unchanged)" };
     let idle = match done.idle_connections {
         0 => String::new(),
         idle => format!(", and {idle} idle"),

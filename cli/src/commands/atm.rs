@@ -67,9 +67,9 @@ async fn set_state(
             let name = output::printable(&done.name);
             let what = match enabled {
                 true => "may become active",
-                false => "does not become active; if it is, it hands over",
+                false => "will not become active; if it is active now, it switches over",
             };
-            let before = if done.unchanged { ", as before" } else { "" };
+            let before = if done.unchanged { " (unchanged)" } else { "" };
             output::print(&format!("{name} {what}{before}\n"))
         }
     }

@@ -75,7 +75,7 @@ async fn list(global: &Global) -> Result<(), CliError> {
     let blocked = super::status::fetch(global).await?.blocked;
     match global.output {
         Format::Json => output::print_json(&blocked),
-        Format::Table if blocked.is_empty() => output::print("nobody is blocked\n"),
+        Format::Table if blocked.is_empty() => output::print("no clients are blocked\n"),
         Format::Table => output::print(&table(&blocked).render(global.color.on_stdout())),
     }
 }

@@ -76,7 +76,7 @@ pub(super) async fn run(global: &Global, command: &ConfigCommand) -> Result<(), 
 async fn confirm(global: &Global, version: Option<u64>) -> Result<(), CliError> {
     let waiting = super::status::fetch(global).await?.pending_confirmation;
     let Some(version) = version.or(waiting.map(|waiting| waiting.version)) else {
-        let why = "no version waits for a confirmation; `atmctl config history` tells whether one was reverted";
+        let why = "no version is awaiting confirmation; `atmctl config history` shows whether one was reverted";
         return Err(CliError::Refused(why.to_owned()));
     };
     let reply = client::change(global, async |mut admin| {
@@ -87,7 +87,7 @@ async fn confirm(global: &Global, version: Option<u64>) -> Result<(), CliError> 
     let changed = reply.await?.into_inner().changed;
     match global.output {
         Format::Json => output::print_json(&json!({ "version": version, "changed": changed })),
-        Format::Table => output::print(&format!("version {version} stays in force\n")),
+        Format::Table => output::print(&format!("version {version} is confirmed\n")),
     }
 }
 
@@ -160,7 +160,7 @@ async fn diff(global: &Global, what: &[String], local: bool) -> Result<(), CliEr
             let earlier = known.filter(|known| **known < shown.version).max();
             let Some(earlier) = earlier.copied() else {
                 let first = shown.version;
-                let why = format!("version {first} is the first that is kept");
+                let why = format!("version {first} is the oldest available version");
                 return Err(CliError::Refused(why));
             };
             (text(fetch(global, earlier, local).await?), text(shown))
@@ -234,7 +234,7 @@ async fn show(
         Format::Json => output::print_json(&shown),
         Format::Table => {
             output::log(format_args!(
-                "version {}, applied by {}; versions that can be shown: {}",
+                "version {}, applied by {}; available versions: {}",
                 shown.version,
                 printable(&shown.applied_by),
                 list(&shown.versions),
@@ -305,7 +305,7 @@ async fn apply(
                 output::print_json(&refused(all.collect()))?;
             }
             let file = checked.name;
-            return Err(CliError::Refused(format!("the cluster refuses {file}")));
+            return Err(CliError::Refused(format!("the cluster rejected {file}")));
         }
     };
     let warnings = reply.warnings.into_iter();
@@ -335,10 +335,10 @@ async fn apply(
     match global.output {
         Format::Json => output::print_json(&applied),
         Format::Table if request.dry_run && !reply.unchanged => {
-            output::print("nothing was changed; this version could be applied\n")
+            output::print("dry run: the configuration is valid, and nothing was changed\n")
         }
         Format::Table if reply.unchanged => output::print(&format!(
-            "unchanged: version {} already says so\n",
+            "unchanged: version {} has the same content\n",
             reply.version
         )),
         Format::Table => output::print(&format!(
@@ -369,12 +369,12 @@ async fn follow_members(global: &Global, version: u64) -> Result<(), CliError> {
         let what = match change {
             Some(change) if change.is_empty() => {
                 output::log(format_args!(
-                    "members: the ATMs are those of the configuration"
+                    "members: the ATMs now match the configuration"
                 ));
                 return Ok(());
             }
             Some(change) => change,
-            None => "the ATMs elect a leader".to_owned(),
+            None => "waiting for a leader election".to_owned(),
         };
         if shown != what {
             output::log(format_args!("members: {}", printable(&what)));
@@ -384,7 +384,7 @@ async fn follow_members(global: &Global, version: u64) -> Result<(), CliError> {
         let is_silent = last_response.elapsed() > NO_RESPONSE_MAX;
         if is_silent || Instant::now() > end || shown.contains(NEEDS_OPERATOR) {
             output::log(format_args!(
-                "members: the ATMs go on with it; `atmctl status` shows how far they are"
+                "members: the change continues in the background; see `atmctl status`"
             ));
             return Ok(());
         }

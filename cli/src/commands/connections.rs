@@ -61,7 +61,7 @@ fn show<const COLUMNS: usize>(
     total: u64,
 ) -> Result<(), CliError> {
     output::print(&table.render(global.color.on_stdout()))?;
-    output::log(format_args!("{shown} shown, {total} in all"));
+    output::log(format_args!("{shown} shown, {total} in total"));
     Ok(())
 }
 

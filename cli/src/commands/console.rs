@@ -16,8 +16,8 @@ pub(super) async fn run(global: &Global) -> Result<(), CliError> {
         return output::print_json(&reply);
     }
     output::log(format_args!(
-        "The link works once, within five minutes. The browser will not know the certificate.\n\
-         Its SHA-256 is {}.",
+        "The link works once, within five minutes. The browser will warn about the certificate.\n\
+         Its SHA-256 fingerprint is {}.",
         printable(&reply.fingerprint)
     ));
     output::print(&format!("{}\n", printable(&reply.link)))

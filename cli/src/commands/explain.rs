@@ -72,12 +72,12 @@ fn interfaces(captures: &[CaptureFile]) -> Result<Vec<String>, CliError> {
                 break;
             }
             return Err(CliError::Usage(format!(
-                "--pcap {path}: of several captures, each needs the name of its interface, as in --pcap eth0={path}"
+                "--pcap {path}: with several captures, each needs the name of its interface, as in --pcap eth0={path}"
             )));
         };
         if names.contains(name) {
             return Err(CliError::Usage(format!(
-                "--pcap {name}={path}: {name} has a capture already: name another interface, or join the files with mergecap"
+                "--pcap {name}={path}: {name} already has a capture: name another interface, or join the files with mergecap"
             )));
         }
         names.push(name.clone());
@@ -112,7 +112,7 @@ fn atm(
             .is_some_and(|other| other != *mac)
         {
             return Err(CliError::Usage(format!(
-                "--neigh: {ip} has two Ethernet addresses"
+                "--neigh: {ip} has two MAC addresses"
             )));
         }
     }
@@ -344,10 +344,10 @@ impl FramePrinter {
             for (name, count) in &self.totals {
                 text.push_str(&format!("\n{count:>6}  {name}"));
             }
-            text.push_str(&format!("\n{frames:>6}  in all\n{sent:>6}  sent"));
+            text.push_str(&format!("\n{frames:>6}  in total\n{sent:>6}  sent"));
             if sent > self.emitted {
                 let own = sent - self.emitted;
-                text.push_str(&format!(", {own} of them not because of a frame"));
+                text.push_str(&format!(", {own} of them unsolicited"));
             }
             self.line(&text)?;
         }
@@ -356,8 +356,8 @@ impl FramePrinter {
             if let Some(elsewhere) = destinations.elsewhere.filter(|_| !destinations.addressed) {
                 let (own, mac) = atm.own(*iface);
                 output::log(format_args!(
-                    "note: no frame was sent to the ATM ({mac}), but frames that it should get were sent to {elsewhere}: \
-                     if that is the ATM of the capture, say so with --neigh {own}={elsewhere}"
+                    "note: no frame was sent to the ATM ({mac}), but frames for its addresses were sent to {elsewhere}: \
+                     if that is the captured ATM, pass --neigh {own}={elsewhere}"
                 ));
             }
         }
@@ -390,10 +390,10 @@ fn header_row(has_interfaces: bool) -> String {
         "FRAME",
         "TIME",
         &interface_columns,
-        "WHAT",
+        "SUMMARY",
         "VERDICT",
         "SERVER",
-        "WHY",
+        "REASON",
     )
 }
 

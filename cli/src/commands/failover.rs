@@ -17,10 +17,10 @@ pub(super) async fn run(global: &Global, request: &v1::FailoverRequest) -> Resul
         Format::Table => {
             let (from, to) = (output::printable(&done.from), output::printable(&done.to));
             if from == to {
-                return output::print(&format!("{to} is active already (epoch {})\n", done.epoch));
+                return output::print(&format!("{to} is already active (epoch {})\n", done.epoch));
             }
             output::print(&format!(
-                "{from} handed over to {to} in {} ms (epoch {})\n",
+                "{from} switched over to {to} in {} ms (epoch {})\n",
                 done.elapsed_ms, done.epoch
             ))
         }

@@ -20,7 +20,7 @@ fn failed(path: &Path, error: &KeyError) -> CliError {
         && source.kind() == io::ErrorKind::AlreadyExists
     {
         return CliError::Usage(format!(
-            "{} exists already: choose another name, or remove it",
+            "{} already exists: choose another name, or remove it",
             path.display()
         ));
     }
@@ -33,7 +33,7 @@ pub(super) async fn run(global: &Global, command: &PkiCommand) -> Result<(), Cli
             let made = Authority::create().and_then(|authority| authority.write(file));
             made.map_err(|error| failed(file, &error))?;
             output::log(format_args!(
-                "{} is a new authority: each ATM of its cluster needs it as /etc/clusterserver/cluster.key, and nobody else",
+                "{} is a new certificate authority: copy it to /etc/clusterserver/cluster.key on each ATM, and nowhere else",
                 file.display()
             ));
             Ok(())
@@ -113,7 +113,7 @@ fn write_for_browser(global: &Global, file: &Path, pem: &str) -> Result<(), CliE
         );
     }
     output::log(format_args!(
-        "keep this command, which revokes it: atmctl pki revoke {serial}"
+        "to revoke it later, run: atmctl pki revoke {serial}"
     ));
     output::log(format_args!(
         "import {file} into the browser, with this password:"
@@ -138,15 +138,19 @@ async fn revoke(global: &Global, key: &Path, comment: String) -> Result<(), CliE
                 comment: String::new(),
             })
         });
-        let authority =
-            || CliError::Usage(format!("{} is an authority: make a new one", key.display()));
+        let authority = || {
+            CliError::Usage(format!(
+                "{} is a certificate authority and cannot be revoked: create a new one",
+                key.display()
+            ))
+        };
         owned.next().ok_or_else(authority)?
     } else {
         let key = key.to_string_lossy();
         let neither = || CliError::Usage(format!("{key} is neither a file nor a serial number"));
         v1::RevokeKeyRequest {
             serial: parse_serial(&key).ok_or_else(neither)?,
-            subject: "somebody".to_owned(),
+            subject: "unknown".to_owned(),
             ..Default::default()
         }
     };
@@ -165,7 +169,7 @@ async fn revoke(global: &Global, key: &Path, comment: String) -> Result<(), CliE
             "the key {} of {} is revoked\n",
             request.serial, request.subject
         )),
-        Format::Table => output::print("unchanged: it was revoked already\n"),
+        Format::Table => output::print("unchanged: the key was already revoked\n"),
     }
 }
 

@@ -18,7 +18,7 @@ pub(super) async fn run(global: &Global, path: &Path) -> Result<(), CliError> {
     if path.exists() {
         let path = path.display();
         return Err(CliError::Usage(format!(
-            "{path} exists already: choose another name, or remove it"
+            "{path} already exists: choose another name, or remove it"
         )));
     }
     let asked = client::read_within(global, CHANGE_TIMEOUT, async |mut admin| {
@@ -57,7 +57,7 @@ pub(super) async fn run(global: &Global, path: &Path) -> Result<(), CliError> {
     match global.output {
         Format::Json => output::print_json(&json!({ "file": file, "missing": missing })),
         Format::Table => output::print(&format!(
-            "{file} is written; it has names and addresses, and no keys\n"
+            "{file} written; it contains host names and addresses, but no keys\n"
         )),
     }
 }

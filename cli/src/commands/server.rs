@@ -37,7 +37,7 @@ async fn explain(global: &Global, name: &str, service: Option<String>) -> Result
     if global.output == Format::Json {
         return output::print_json(&explained);
     }
-    let mut table = Table::new(["SERVICE", "WHAT", "EFFECT", "WHY"].map(Column::Left));
+    let mut table = Table::new(["SERVICE", "TOPIC", "EFFECT", "REASON"].map(Column::Left));
     for fact in &explained.facts {
         let (effect, tone) = match fact.effect() {
             Effect::None | Effect::Unspecified => ("-", Tone::Plain),
@@ -57,7 +57,7 @@ async fn explain(global: &Global, name: &str, service: Option<String>) -> Result
         text.push_str(&format!("{}\n", output::printable(conclusion)));
     }
     output::log(format_args!(
-        "as {} sees it",
+        "as seen by {}",
         output::printable(&explained.atm)
     ));
     output::print(&text)

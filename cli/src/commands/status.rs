@@ -296,7 +296,7 @@ fn server_and_services<'s, T: 's>(
 /// What operators have ordered, beside the configuration.
 fn admin_states(status: &v1::GetStatusResponse) -> Table<6> {
     let mut table = Table::new([
-        Column::Left("ORDERED"),
+        Column::Left("OVERRIDE"),
         Column::Left("SERVICE"),
         Column::Left("MODE"),
         Column::Left("WEIGHT"),
@@ -324,7 +324,7 @@ fn admin_states(status: &v1::GetStatusResponse) -> Table<6> {
 /// What servers say of themselves. Servers without atmd are as good as any: they say nothing.
 fn reports(status: &v1::GetStatusResponse) -> Table<6> {
     let mut table = Table::new([
-        Column::Left("REPORT-OF"),
+        Column::Left("AGENT"),
         Column::Left("REPORTED"),
         Column::Left("VERSION"),
         Column::Right("LOAD"),
@@ -368,7 +368,7 @@ fn conflicts(status: &v1::GetStatusResponse) -> Table<7> {
         Column::Left("SINCE"),
         Column::Left("LAST"),
         Column::Right("CLAIMS"),
-        Column::Left("HEARD-BY"),
+        Column::Left("SEEN-BY"),
     ]);
     for conflict in &status.conflicts {
         let who = match (conflict.claimant(), conflict.atm.as_str()) {

@@ -110,7 +110,7 @@ fn draw(frame: &mut Frame<'_>, view: &Screen, scroll: &mut u16) {
                 .last()
                 .map_or(0.0, |sample| sample.opened_per_second);
             let title = format!(
-                " {} connections, {opened:.0} new a second ",
+                " {} connections, {opened:.0} new per second ",
                 status.connections
             );
             let plot = Sparkline::default()

@@ -25,14 +25,14 @@ pub(super) async fn run(global: &Global, arguments: &TraceArgs) -> Result<(), Cl
         let mut replies = admin.trace(request).await?.into_inner();
         match replies.message().await?.and_then(|reply| reply.event) {
             Some(Event::Started(atm)) => Ok((replies, atm)),
-            Some(Event::Frame(_) | Event::Missed(_)) | None => {
-                Err(Status::unavailable("the trace ended before it began"))
-            }
+            Some(Event::Frame(_) | Event::Missed(_)) | None => Err(Status::unavailable(
+                "the ATM closed the trace without starting it",
+            )),
         }
     });
     let ((replies, atm), endpoint) = started.await?;
     output::log(format_args!(
-        "decisions of {}; Ctrl-C ends",
+        "tracing {}; press Ctrl-C to stop",
         printable(&atm)
     ));
     let mut printer = TracePrinter {
@@ -67,7 +67,7 @@ impl TracePrinter {
             let Some(reply) = reply else {
                 return Err(CliError::Unavailable {
                     endpoint: endpoint.clone(),
-                    why: "its packet path has ended, and the trace with it".to_owned(),
+                    why: "its dataplane has stopped".to_owned(),
                 });
             };
             let listening = match reply.event {
@@ -93,7 +93,7 @@ impl TracePrinter {
         };
         if !self.header_printed {
             self.header_printed = true;
-            let titles = ["TIME", "WHAT", "VERDICT", "SERVICE", "SERVER", "WHY"];
+            let titles = ["TIME", "SUMMARY", "VERDICT", "SERVICE", "SERVER", "REASON"];
             if !output::print_line(&row(titles))? {
                 return Ok(false);
             }
@@ -113,7 +113,7 @@ impl TracePrinter {
         match self.format {
             Format::Json => output::print_line_json(&json!({ "missed": missed })),
             Format::Table => output::print_line(&format!(
-                "{:<15}  {missed} decisions left out: they came too fast",
+                "{:<15}  {missed} frames skipped: they arrived too fast",
                 "-"
             )),
         }

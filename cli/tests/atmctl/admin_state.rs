@@ -61,7 +61,7 @@ fn sends_and_reports_each_admin_state() {
             Action::Weight,
             "",
             None,
-            "serv1 has the weight of the configuration; 3 connections left, and 2 idle\n",
+            "serv1 has its configured weight again; 3 connections left, and 2 idle\n",
         ),
     ] {
         let double = double(true);
@@ -84,7 +84,7 @@ fn reports_an_unchanged_state() {
     let double = double(false);
     let outcome = atmctl_against(&double, &["server", "drain", "serv1"]).done();
     assert!(
-        outcome.stdout.contains(", as before;"),
+        outcome.stdout.contains(" (unchanged);"),
         "{}",
         outcome.stdout
     );
@@ -144,7 +144,7 @@ fn explain_prints_facts_and_conclusions() {
     assert_eq!(
         outcome.stdout,
         "\
-SERVICE  WHAT   EFFECT  WHY
+SERVICE  TOPIC  EFFECT  REASON
 -        ping   -       10.1.0.11 answers
 web      check  blocks  refused
 
@@ -153,7 +153,7 @@ serv1 gets no new connections of web: check: refused
     );
     assert_eq!(
         outcome.stderr,
-        "as atm2 sees it
+        "as seen by atm2
 "
     );
     assert_eq!(

@@ -80,7 +80,10 @@ fn applying_what_is_current() {
         ..v1::ApplyConfigResponse::default()
     });
     let outcome = atmctl_against(&double, &["config", "apply", &file]).done();
-    assert_eq!(outcome.stdout, "unchanged: version 3 already says so\n");
+    assert_eq!(
+        outcome.stdout,
+        "unchanged: version 3 has the same content\n"
+    );
     assert_eq!(
         atmctl_against(&double, &["config", "apply", &file, "--output", "json"])
             .done()
@@ -137,7 +140,7 @@ fn the_cluster_may_know_more_problems() {
         "^^^^^^^^^".to_owned(),
         format!("{file}:3:3: error[never-heard-of]: it is new (do otherwise)\n"),
         format!("{file}: error[too-many-problems]: 3 more errors\n"),
-        format!("error: refused: the cluster refuses {file}\n"),
+        format!("error: refused: the cluster rejected {file}\n"),
     ] {
         assert!(outcome.stderr.contains(&part), "{part}: {}", outcome.stderr);
     }
@@ -224,5 +227,8 @@ fn an_apply_without_an_answer_may_have_been_done() {
     });
     let outcome =
         atmctl_against(&double, &["config", "apply", &file, "--timeout", "0.3"]).failed(69);
-    assert!(outcome.stderr.contains("may have been made"), "{outcome:?}");
+    assert!(
+        outcome.stderr.contains("may still have been made"),
+        "{outcome:?}"
+    );
 }

@@ -61,7 +61,7 @@ fn an_atm_is_disabled_and_enabled() {
         (
             "disable",
             false,
-            "atm2 does not become active; if it is, it hands over\n",
+            "atm2 will not become active; if it is active now, it switches over\n",
         ),
         ("enable", true, "atm2 may become active\n"),
     ] {

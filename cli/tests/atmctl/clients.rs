@@ -104,7 +104,7 @@ BLOCKED         UNTIL                     SINCE                     BY
     );
     let closed_port = Double::start(Script::default());
     let outcome = atmctl_against(&closed_port, &["client", "blocked"]).done();
-    assert_eq!(outcome.stdout, "nobody is blocked\n");
+    assert_eq!(outcome.stdout, "no clients are blocked\n");
 }
 
 #[test]

@@ -238,7 +238,7 @@ fn showing_prints_the_source_as_it_was_applied() {
     assert_eq!(outcome.stdout, source);
     assert_eq!(
         outcome.stderr,
-        "version 3, applied by atm1; versions that can be shown: 1 2 3\n"
+        "version 3, applied by atm1; available versions: 1 2 3\n"
     );
 
     let outcome =

@@ -52,7 +52,7 @@ tcp       192.0.2.1:40000      10.0.0.100:25  smtp        serv1   established   
 tcp       [2001:db8::1]:40001  10.0.0.100:25  submission  serv1   -               -     -
 "
     );
-    assert_eq!(outcome.stderr, "2 shown, 5 in all\n");
+    assert_eq!(outcome.stderr, "2 shown, 5 in total\n");
     assert_eq!(
         double.calls(),
         [Call::Connections(v1::ListConnectionsRequest::default())]
@@ -101,7 +101,7 @@ fn filters_are_passed_on_and_the_limit_holds_whatever_comes() {
     ];
     let outcome = atmctl_against(&double, &arguments).done();
     assert_eq!(outcome.stdout.lines().count(), 2);
-    assert_eq!(outcome.stderr, "1 shown, 5 in all\n");
+    assert_eq!(outcome.stderr, "1 shown, 5 in total\n");
     assert_eq!(
         double.calls(),
         [Call::Connections(v1::ListConnectionsRequest {
@@ -159,7 +159,7 @@ fn a_list_longer_than_the_limit_is_cut() {
         ..Script::default()
     });
     let outcome = atmctl_against(&double, &["connections", "--limit", "3"]).done();
-    assert_eq!(outcome.stderr, "3 shown, 5 in all\n");
+    assert_eq!(outcome.stderr, "3 shown, 5 in total\n");
     assert_eq!(outcome.stdout.lines().count(), 1 + 3);
 }
 
@@ -230,7 +230,7 @@ fn a_full_disk_is_an_error() {
     assert!(
         outcome
             .stderr
-            .starts_with("error: cannot write the answer: "),
+            .starts_with("error: cannot write the output: "),
         "{outcome:?}"
     );
 }

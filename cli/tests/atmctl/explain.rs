@@ -401,7 +401,7 @@ fn the_table_says_what_each_frame_was_and_ends_with_sums() {
     ];
     let outcome = run_files(CONF, &pcap(&at_once(frames)), &[]).done();
     let expected = " \
-FRAME          TIME  WHAT                                                      VERDICT               SERVER        WHY
+FRAME          TIME  SUMMARY                                                   VERDICT               SERVER        REASON
      1      0.000000  192.0.2.7:40000 > 10.0.0.100:25 tcp [SYN] len 0           transmit              serv1         first packet, connection recorded
      2      0.001000  192.0.2.7:40001 > 10.0.0.100:25 tcp [ACK] len 3           no-connection         -             not a first packet, and its connection is not known
      3      0.002000  192.0.2.7 > 10.0.0.11 icmp echo-request                   host                  -             not for a VIP at this ATM's Ethernet address, so it is left to the host's kernel
@@ -410,7 +410,7 @@ FRAMES  VERDICT
      1  host
      1  no-connection
      1  transmit
-     3  in all
+     3  in total
      2  sent
 ";
     assert_eq!(outcome.stdout, expected);
@@ -564,7 +564,7 @@ fn rejects_contradictory_options() {
                 "--neigh",
                 "10.0.0.11=2:0:0:0:0:2",
             ],
-            "has two Ethernet addresses",
+            "has two MAC addresses",
         ),
         (&["--neigh", "10.0.0.11"], "must be IP=MAC"),
         (&["--vlan", "0"], "0 is not in 1..=4094"),
@@ -718,7 +718,7 @@ fn connections_pass_from_one_interface_to_another() {
     let (outcome, _) = explain_both(&pcap(&public), &pcap(&private), &own);
     let table = outcome.done().stdout;
     let begins = [
-        " FRAME          TIME  IN        OUT       WHAT ",
+        " FRAME          TIME  IN        OUT       SUMMARY ",
         "     1      0.000000  eth0      eth1      192.0.2.7:40000 > 10.0.0.100:25 tcp [SYN] ",
         "     1      0.001000  eth1      eth0      172.16.0.11:25 > 192.0.2.7:40000 tcp ",
     ];
@@ -755,12 +755,12 @@ fn captures_that_do_not_fit_together_are_refused() {
         (
             [format!("eth0={good}"), format!("eth0={cooked}")],
             own,
-            ["cooked.pcap: eth0 has a capture already", "mergecap"],
+            ["cooked.pcap: eth0 already has a capture", "mergecap"],
         ),
         (
             [format!("eth0={good}"), cooked.clone()],
             own,
-            ["cooked.pcap: of several captures", "--pcap eth0="],
+            ["cooked.pcap: with several captures", "--pcap eth0="],
         ),
         (
             [format!("eth0={good}"), format!("eth1={good}")],

@@ -23,7 +23,7 @@ fn prints_a_summary() {
     let outcome = atmctl_against(&double, &["failover"]).done();
     assert_eq!(
         outcome.stdout,
-        "atm1 handed over to atm2 in 123 ms (epoch 8)\n"
+        "atm1 switched over to atm2 in 123 ms (epoch 8)\n"
     );
     assert_eq!(
         double.calls(),
@@ -89,7 +89,7 @@ fn without_a_leader_nothing_is_asked_again() {
     assert_eq!(
         outcome.stderr,
         format!(
-            "error: no leader (asked: {}); the change may have been made all the same: see `atmctl status` and \
+            "error: no leader (endpoint: {}); the change may still have been made: see `atmctl status` and \
              `atmctl config show`\n",
             double.address
         )

@@ -16,7 +16,7 @@ fn keys_are_made_shown_and_revoked() {
     let (authority, alice) = (path("cluster.key"), path("alice.key"));
     atmctl(&["pki", "init", &authority]).done();
     let again = atmctl(&["pki", "init", &authority]).failed(2);
-    assert!(again.stderr.contains("exists already"), "{again:?}");
+    assert!(again.stderr.contains("already exists"), "{again:?}");
     let issue = ["pki", "issue", "alice", "--role", "operator"];
     let files = ["--authority", &authority, "--out", &alice];
     atmctl(&[&issue[..], &files].concat()).done();
@@ -60,7 +60,10 @@ fn keys_are_made_shown_and_revoked() {
     });
     assert_eq!(calls.collect::<Vec<_>>(), [serial.clone(), serial]);
     let whole = atmctl_against(&double, &["pki", "revoke", &authority]).failed(2);
-    assert!(whole.stderr.contains("is an authority"), "{whole:?}");
+    assert!(
+        whole.stderr.contains("is a certificate authority"),
+        "{whole:?}"
+    );
 
     fs::set_permissions(&alice, PermissionsExt::from_mode(0o644)).unwrap();
     let open = atmctl_against(&double, &["status", "--key", &alice]).failed(2);

@@ -70,7 +70,7 @@ fn an_atm_that_never_answers_meets_the_deadline() {
             outcome.stderr.contains("no answer within 400ms"),
             "{outcome:?}"
         );
-        let may_have_been_done = outcome.stderr.contains("may have been made");
+        let may_have_been_done = outcome.stderr.contains("may still have been made");
         assert_eq!(
             may_have_been_done,
             *arguments == ["failover"],
@@ -242,7 +242,7 @@ fn a_change_goes_on_when_an_atm_says_that_it_did_nothing() {
         outcome.stderr,
         format!(
             "no answer from {at_idle}: no leader; trying {at_lost}\n\
-             error: no answer (asked: {at_lost}); the change may have been made all the same: \
+             error: no answer (endpoint: {at_lost}); the change may still have been made: \
              see `atmctl status` and `atmctl config show`\n"
         )
     );
@@ -256,7 +256,7 @@ fn no_leader_anywhere() {
     assert_eq!(
         outcome.stderr,
         format!(
-            "error: the cluster cannot do it now: no leader (asked: {})\n",
+            "error: the cluster is unavailable: no leader (endpoint: {})\n",
             double.address
         )
     );
@@ -279,6 +279,6 @@ fn an_atm_that_does_not_know_the_command() {
     assert!(
         outcome
             .stderr
-            .starts_with("error: refused: that ATM does not know this command")
+            .starts_with("error: refused: that ATM does not support this command")
     );
 }

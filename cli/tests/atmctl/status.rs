@@ -242,17 +242,17 @@ idle    10.0.0.12  direct  -        -              -            -     -
 DOWN   SERVICE  SINCE                     REASON
 serv1  imap     2023-11-14T22:13:20.123Z  connection refused (2 of 3 ATMs) (since 2023-11-14T22:14:20.000Z)
 
-ORDERED  SERVICE  MODE      WEIGHT  SINCE                     BY
-serv1    -        draining  10      2023-11-14T22:13:20.000Z  atm2
+OVERRIDE  SERVICE  MODE      WEIGHT  SINCE                     BY
+serv1     -        draining  10      2023-11-14T22:13:20.000Z  atm2
 
 BLOCKED         UNTIL                     SINCE                     BY
 203.0.113.0/24  2023-11-14T22:13:20.000Z  2023-11-14T22:13:19.000Z  atm2
 
-REPORT-OF  REPORTED   VERSION  LOAD  CONNECTIONS  STATE
-serv1      2s         3        0.42           11  in-force
-idle       no-report  -           -            -  -
+AGENT  REPORTED   VERSION  LOAD  CONNECTIONS  STATE
+serv1  2s         3        0.42           11  in-force
+idle   no-report  -           -            -  -
 
-CLAIMED     BY                 WHO           SINCE  LAST  CLAIMS  HEARD-BY
+CLAIMED     BY                 WHO           SINCE  LAST  CLAIMS  SEEN-BY
 10.0.0.100  02:00:00:00:09:09  foreign-host  3m20s  4s        17  atm1
 10.0.0.101  02:00:00:00:00:02  atm:10.0.0.2  1s     1s         1  atm2
 
@@ -397,11 +397,11 @@ fn shows_stale_failed_and_outdated_agents() {
     assert!(
         outcome.stdout.ends_with(
             "\
-REPORT-OF  REPORTED  VERSION  LOAD  CONNECTIONS  STATE
-gone       0s        5           -            -  silent
-stuck      0s        4           -            -  failed
-late       0s        4           -            -  other-version
-fresh      0s        file        -            -  other-version
+AGENT  REPORTED  VERSION  LOAD  CONNECTIONS  STATE
+gone   0s        5           -            -  silent
+stuck  0s        4           -            -  failed
+late   0s        4           -            -  other-version
+fresh  0s        file        -            -  other-version
 "
         ),
         "{}",
@@ -479,7 +479,7 @@ fn a_state_is_waited_for_and_no_longer_than_asked() {
     atmctl_against(&double(well()), &["wait", "ok"]).done();
     atmctl_against(&double(example()), &["wait", "active"]).done();
     let outcome = atmctl_against(&double(example()), &["wait", "whole", "--for", "1s"]).failed(1);
-    let why = "error: not within 1s: atm2 is 1 entries behind\n";
+    let why = "error: timed out after 1s: atm2 is 1 entries behind\n";
     assert_eq!(outcome.stderr, why);
 }
 

@@ -65,13 +65,13 @@ fn one_line_for_each_decision() {
     assert_eq!(
         outcome.stdout,
         "\
-TIME             WHAT                                                      VERDICT               SERVICE       SERVER        WHY
+TIME             SUMMARY                                                   VERDICT               SERVICE       SERVER        REASON
 22:13:20.123456  192.0.2.7:40000 > 10.0.0.100:80 tcp [SYN] len 0           transmit              web           serv1         sent to the server of its connection
--                12 decisions left out: they came too fast
+-                12 frames skipped: they arrived too fast
 22:13:20.124456  arp who-has 10.0.0.100 tell 10.0.0.1                      replied               -             -             a request to the VIP itself was answered
 "
     );
-    assert_eq!(outcome.stderr, "decisions of atm1; Ctrl-C ends\n");
+    assert_eq!(outcome.stderr, "tracing atm1; press Ctrl-C to stop\n");
     let request = v1::TraceRequest {
         vip: "10.0.0.100".into(),
         ..v1::TraceRequest::default()

@@ -216,7 +216,7 @@ async function change(method, request) {
     return answer;
   } catch (error) {
     if (error.status === 409 && request.expected_revision) {
-      error.message = "Somebody changed the cluster meanwhile, so nothing was done. Look again.";
+      error.message = "The cluster was changed meanwhile, so nothing was done. Review it and retry.";
     }
     if (error.status === 0) error.message += " The change may have been made: see the events.";
     throw error;
@@ -296,7 +296,7 @@ function judgeAtm(atm) {
   if (atm.fault) return condition("fault", "bad", atm.fault);
   if (atm.name === leaseHolder()) return condition("active", "accent");
   if (role === "active") return condition("no lease", "bad");
-  if (atm.suspected) return condition("suspected", "warn", "It alone sees every server down.");
+  if (atm.suspected) return condition("suspected", "warn", "Only this ATM sees all servers down.");
   if (atm.disabled_by) return condition("disabled", "warn", `by ${atm.disabled_by}`);
   return condition(role, ["backup", "witness"].includes(role) ? "plain" : "warn");
 }
@@ -378,7 +378,7 @@ function unconfirmedBanner({ version, reverts_to, left_ms }) {
     const { source } = await call("GetConfig", { version: reverts_to });
     const comment = `back to version ${reverts_to}`;
     await change("ApplyConfig", { source, comment, expected_version: version });
-    showToast(`The text of version ${reverts_to} is in force again.`);
+    showToast(`Reverted to version ${reverts_to}.`);
   };
   return el("div.banner.warn",
     el("p", el("strong", { role: "alert" }, `Version ${version} is not confirmed.`),
@@ -401,9 +401,9 @@ function renderOverview() {
   show("#panels",
     plot("connections", "Connections", [
       { name: "live", tone: "accent", read: (sample) => sample.connections },
-      { name: "new a second", tone: "teal", read: (sample) => sample.opened_per_second },
+      { name: "new per second", tone: "teal", read: (sample) => sample.opened_per_second },
     ]),
-    plot("verdicts", "Verdicts a second", verdictSeries()),
+    plot("verdicts", "Verdicts per second", verdictSeries()),
     failoverCard(),
     card("latest", "Latest events", el("a", { href: "#events" }, "All events"),
       eventList(state.events.slice(-4))));
@@ -419,13 +419,13 @@ function renderNotices() {
 }
 
 function headline() {
-  if (isStale()) return condition("State unknown", "plain", "The page has no current answer.");
+  if (isStale()) return condition("State unknown", "plain", "The page has no recent status.");
   if (!leaseHolder()) {
-    const view = `As ${state.status.answered_by} sees it.`;
+    const view = `As seen by ${state.status.answered_by}.`;
     return condition("No ATM is known to be active", "bad", view);
   }
   const { active, epoch, lease_left_ms } = state.status;
-  const lease = `Its lease holds for ${formatDuration(lease_left_ms)} · epoch ${epoch}`;
+  const lease = `Lease valid for ${formatDuration(lease_left_ms)} · epoch ${epoch}`;
   return condition(`${active} is active`, "good", lease);
 }
 
@@ -444,7 +444,7 @@ function summary() {
       figure("Servers up", share(servers.map(judgeServer))),
       figure("Connections", formatCount(connections)),
       figure("Not yet replicated", formatCount(unreplicated_connections))),
-    actionButton("operator", "Hand over", askSwitchover, { enabled: successors().length > 0 }),
+    actionButton("operator", "Switch over", askSwitchover, { enabled: successors().length > 0 }),
   ];
 }
 
@@ -581,10 +581,10 @@ function splitAtGaps(samples) {
 
 // Each phase, and the field of FailoverTimeline that says when it ended.
 const PHASES = [
-  ["Silence and election", "elected_at_ns"],
+  ["Detection and election", "elected_at_ns"],
   ["Commit the new epoch", "committed_at_ns"],
   ["Load the table", "table_at_ns"],
-  ["Wait out older leases", "wait_until_ns"],
+  ["Wait for older leases", "wait_until_ns"],
   ["Take the lease", "claimed_at_ns"],
   ["Announce the VIPs", "first_arp_at_ns"],
 ];
@@ -639,7 +639,7 @@ function serverCard(server) {
     return [
       name,
       [badge(judged), note(judged.reason)],
-      [weight, weight !== weight_configured && note(`${weight_configured} in the file`)],
+      [weight, weight !== weight_configured && note(`${weight_configured} configured`)],
       formatCount(connections),
       healthHistory(server, offer, knownSince, span),
     ];
@@ -653,7 +653,7 @@ function serverCard(server) {
     actionButton("operator", "Drain", () => askDrain(server)),
     actionButton("operator", "Enable", () => askEnable(server), { enabled: isOut }));
   return card(`server-${server.name}`, title, actions,
-    el("p.warn", server.report?.stale ? "Its atmd has fallen silent." : server.report?.error),
+    el("p.warn", server.report?.stale ? "Its server agent has stopped reporting." : server.report?.error),
     table("offers", heads, rows));
 }
 
@@ -765,13 +765,13 @@ function askAdminState(server, title, verb, fields, makeRequest) {
   ask(title, verb, [fields, choice("Service", "service", services)], async (values) => {
     const answer = await change("SetServerState", { ...target, ...values, ...makeRequest(values) });
     const load = `${server.name} ${values.service} has ${plural(answer.connections, "connection")}`;
-    return answer.changed ? `Done. ${load}.` : "It was so already.";
+    return answer.changed ? `Done. ${load}.` : "Nothing changed.";
   });
 }
 
 function askDrain(server) {
   askAdminState(server, `Drain ${server.name}`, "Drain", [
-    note("Open connections go on."),
+    note("Existing connections are kept."),
     choice("New connections", "action", [
       ["drain", "Only from its sticky clients"],
       ["drain-all", "None: sticky clients move too"],
@@ -788,7 +788,7 @@ function askEnable(server) {
 function askWeight(server) {
   const input = el("input", { name: "weight", type: "number", min: 0, max: 65535 });
   askAdminState(server, `Weight of ${server.name}`, "Set weight",
-    el("label", "Weight (empty: as in the file)", input),
+    el("label", "Weight (leave empty for the configured weight)", input),
     ({ weight }) => ({ action: "weight", weight: weight === "" ? null : Number(weight) }));
 }
 
@@ -799,8 +799,8 @@ function successors() {
 function askSwitchover() {
   const { active, epoch } = state.status;
   const names = successors().map(({ name }) => [name, name]);
-  ask(`Hand over from ${active}`, "Hand over", [
-    note("Another ATM becomes active. Open connections go on."),
+  ask(`Switch over from ${active}`, "Switch over", [
+    note("Another ATM becomes active. Existing connections are kept."),
     choice("To", "to", [["", "The backup that is most up to date"], ...names]),
   ], async (values) => {
     const { to, elapsed_ms } = await change("Failover", { ...values, epoch });
@@ -874,7 +874,7 @@ function changesCard() {
   return card("changes", "Changes", actions,
     el("ul.list", { id: "findings", "aria-live": "polite" }, findings()),
     isOutdated() && el("div.banner.warn",
-      `Version ${state.status.config_version} came into force while you were editing.`,
+      `Version ${state.status.config_version} was applied while you were editing.`,
       actionButton("admin", "Compare with it", compare)),
     diffView(state.config.source, editor.value));
 }
@@ -915,7 +915,7 @@ function versionsCard() {
   const draw = ({ version, applied_by, applied_at_unix_ms }) => el("li",
     el("strong", version), el("time.note", formatTime(applied_at_unix_ms)), el("p", applied_by),
     version === state.status.config_version
-      ? badge({ word: "in force", tone: "good" })
+      ? badge({ word: "current", tone: "good" })
       : actionButton("admin", "Load", () => load(version)));
   const versions = el("ol.list", state.config.history.map(draw).reverse());
   return card("versions", "Versions", null, versions);
@@ -924,9 +924,9 @@ function versionsCard() {
 function askApply() {
   const request = { source: editor.value, expected_version: state.config.version };
   const seconds = el("input", { name: "seconds", type: "number", min: 1, max: 86400, value: 60 });
-  const fields = state.check.members.length > 0 ? note("A change of the ATMs cannot revert.") : [
+  const fields = state.check.members.length > 0 ? note("A membership change cannot be reverted automatically.") : [
     el("label", "Revert unless confirmed within this many seconds", seconds),
-    note("Leave it empty to apply the change for good."),
+    note("Leave it empty to apply the change without confirmation."),
   ];
   ask("Apply the configuration", "Apply", fields, async ({ seconds = 0, comment }) => {
     const confirm_within_ms = 1000 * Number(seconds);
@@ -934,7 +934,7 @@ function askApply() {
     // The text counts as saved now, so the next poll loads the new version.
     state.config.source = request.source;
     scrollTo(0, 0);
-    return `Version ${version} is in force.`;
+    return `Version ${version} is applied.`;
   });
 }
 
