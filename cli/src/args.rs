@@ -1,4 +1,4 @@
-//! The command line: every command and option, its default and its bounds.
+//! The command line. Doc comments on commands and options are the text of `--help`.
 
 use std::ffi::OsString;
 use std::net::IpAddr;
@@ -34,11 +34,11 @@ Exit codes, except of `status --check`:
   69  no ATM could be reached, or none could answer
   74  the result could not be written";
 
-/// What holds for every command.
+/// Options that apply to every command.
 #[derive(Debug, Args)]
 pub(crate) struct Global {
-    /// An ATM, by its host or by the path of its socket on this one; several, separated by commas,
-    /// are tried in order
+    /// The ATM to contact, by host or by local socket path; several, separated by commas, are tried
+    /// in order
     #[arg(
         long = "endpoint",
         global = true,
@@ -49,38 +49,36 @@ pub(crate) struct Global {
     )]
     pub(crate) endpoints: Vec<Endpoint>,
 
-    /// Your key, as `pki issue` made it: for ATMs on other hosts
+    /// Your key file from `pki issue`; required for ATMs on other hosts
     #[arg(long, global = true, env = "ATMCTL_KEY", value_name = "FILE", value_hint = ValueHint::FilePath)]
     pub(crate) key: Option<PathBuf>,
 
-    /// Tables for people, or JSON for programs
+    /// Output format
     #[arg(long, short, global = true, value_enum, default_value_t = Format::Table)]
     pub(crate) output: Format,
 
-    /// How long each ATM may take to answer, at most 3600 [default: 5, or 15 for changes]
+    /// Time limit per ATM, at most 3600 [default: 5, or 15 for changes]
     #[arg(long, global = true, value_name = "SECONDS", value_parser = parse_timeout, allow_hyphen_values = true)]
     timeout: Option<Duration>,
 
-    /// When to use colours; auto: on a terminal
+    /// When to use colours; auto means only on a terminal
     #[arg(long, global = true, value_enum, default_value_t = Color::Auto)]
     pub(crate) color: Color,
 }
 
 impl Global {
-    /// How long one ATM has to answer a command that has `default` unless the operator says otherwise.
+    /// Returns the value of `--timeout`, or `default` if the option was not given.
     pub(crate) fn timeout_or(&self, default: Duration) -> Duration {
         self.timeout.unwrap_or(default)
     }
 }
 
-/// The form of a result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Format {
     Table,
     Json,
 }
 
-/// When to use colours.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Color {
     Auto,
@@ -90,172 +88,170 @@ pub(crate) enum Color {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum CliCommand {
-    /// Show who is active, and how ATMs, virtual hosts and servers are
+    /// Show the active ATM, and the state of all ATMs, virtual hosts and servers
     Status {
-        /// Print one line, and exit with 0 (OK), 1 (warning), 2 (critical) or 3 (unknown), as
-        /// monitoring plugins do
+        /// Print one line and exit like a monitoring plugin: 0 (OK), 1 (warning), 2 (critical) or 3
+        /// (unknown)
         #[arg(long)]
         check: bool,
     },
-    /// Wait until the cluster is in a state
+    /// Wait until the cluster reaches a state
     Wait {
-        /// What to wait for
+        /// The state to wait for
         state: WaitCondition,
-        /// For how long, such as 90s or 15m
+        /// How long to wait, such as 90s or 15m
         #[arg(long = "for", value_name = "TIME", default_value = "1m", value_parser = humantime::parse_duration, allow_hyphen_values = true)]
         time: Duration,
     },
-    /// List the connections: who is on which server, and how far each connection is
+    /// List connections with their servers and states
     Connections {
         #[command(flatten)]
         filter: ListFilter,
-        /// Ask only this ATM, which may be behind
+        /// Read this ATM's own replica, which may be stale
         #[arg(long)]
         local: bool,
     },
-    /// Make another ATM active, without breaking connections
+    /// Switch over to another ATM without breaking connections
     Failover {
-        /// The ATM that takes over [default: the most caught-up one]
+        /// The ATM that takes over [default: the most up-to-date one]
         #[arg(long, value_name = "NAME")]
         to: Option<String>,
-        /// Do nothing if an ATM has become active since epoch N: to send it again after its answer
-        /// was lost
+        /// Do nothing if an ATM has become active since epoch N; makes retries safe
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..), allow_negative_numbers = true)]
         epoch: Option<u64>,
         #[command(flatten)]
         comment: Comment,
     },
-    /// Manage a single ATM
+    /// List, disable, enable or forget ATMs
     #[command(subcommand)]
     Atm(AtmCommand),
-    /// Take servers out of rotation, put them back, or set them up
+    /// Drain, enable, inspect or set up servers
     #[command(subcommand)]
     Server(ServerCommand),
-    /// Keep clients out for a time, and let them in again
+    /// Block and unblock clients, and manage sticky clients
     #[command(subcommand)]
     Client(ClientCommand),
     /// Check, show and apply configurations
     #[command(subcommand)]
     Config(ConfigCommand),
-    /// Show what became of frames: the counters of the ATM that answers
+    /// Show the packet counters of the contacted ATM
     Counters(CountersArgs),
-    /// Show decisions on single frames, live, until Ctrl-C
+    /// Show the verdict on each frame, live, until Ctrl-C
     Trace(TraceArgs),
-    /// Show the digest of the replicated state; it is the same on all ATMs at the same index
+    /// Show a hash of the replicated state; ATMs at the same log index have the same hash
     Digest,
-    /// Print a link that opens the console in a browser, once, with your role
+    /// Print a single-use link that opens the web console with your role
     Console,
-    /// Watch the cluster and its traffic in the terminal; q ends it
+    /// Watch the cluster and its traffic in the terminal; press q to quit
     Top,
-    /// Write one archive for a bug report, with the status, counters and log of every ATM
+    /// Write an archive for a bug report, with the status, counters and log of every ATM
     Report {
-        /// Where to write it; it must not exist
+        /// The file to create; it must not exist
         #[arg(default_value = "atm-report.tar", value_hint = ValueHint::FilePath)]
         file: PathBuf,
     },
-    /// Show what happened: servers, services, scripts, and which ATM became active
+    /// Show the event log: health changes, failovers, scripts and operator actions
     Events(EventsArgs),
     /// Show what an active ATM would do with each frame of a capture
     Explain(ExplainArgs),
-    /// Make the keys of a cluster, of its servers and of people
+    /// Manage keys and certificates for the cluster, its servers and its users
     #[command(subcommand)]
     Pki(PkiCommand),
     /// Print the version of atmctl
     Version,
-    /// Print the completions for a shell
+    /// Print a shell completion script
     #[command(visible_alias = "completion")]
     Completions {
-        /// The shell
+        /// The shell to generate it for
         shell: Shell,
     },
 }
 
-/// A state of the cluster that can be waited for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum WaitCondition {
     /// An ATM is active
     Active,
     /// An ATM is active, and all others have caught up and can serve clients
     Whole,
-    /// `status --check` says OK
+    /// `status --check` reports OK
     Ok,
 }
 
-/// An operator's reason.
+/// The `--comment` option of commands that change the cluster.
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct Comment {
-    /// Why, for those who read the events
+    /// The reason for the change, recorded in the event log
     #[arg(long = "comment", value_name = "TEXT")]
     text: Option<String>,
 }
 
 impl Comment {
-    /// The comment; empty: none.
+    /// Returns the comment, or an empty string if none was given.
     pub(crate) fn text(&self) -> String {
         self.text.clone().unwrap_or_default()
     }
 }
 
-/// What is kept of an answer, some 200 bytes each: more than anybody can use of a list.
+/// The longest list that atmctl keeps in memory. An entry takes about 200 bytes.
 pub(crate) const CONNECTIONS_MAX: u64 = 1_000_000;
 
 #[derive(Debug, Args)]
 pub(crate) struct ListFilter {
-    /// Only those of this service
+    /// Only entries of this service
     #[arg(long, value_name = "NAME")]
     pub(crate) service: Option<String>,
-    /// Only those of this server
+    /// Only entries of this server
     #[arg(long, value_name = "NAME")]
     pub(crate) server: Option<String>,
     /// Only clients with this address, or in this network
     #[arg(long, value_name = "ADDRESS[/PREFIX]")]
     pub(crate) client: Option<Prefix>,
-    /// End the list after N lines, at most a million
+    /// Stop after N entries, at most a million
     #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = clap::value_parser!(u64).range(1..=CONNECTIONS_MAX))]
     pub(crate) limit: Option<u64>,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct CountersArgs {
-    /// Only frames about this service
+    /// Only frames of this service
     #[arg(long, value_name = "NAME")]
     pub(crate) service: Option<String>,
-    /// Only frames about this server
+    /// Only frames of this server
     #[arg(long, value_name = "NAME")]
     pub(crate) server: Option<String>,
-    /// Show counters that are 0, too
+    /// Also show counters that are 0
     #[arg(long)]
     pub(crate) all: bool,
-    /// Show every two seconds what has grown, and how fast, until Ctrl-C
+    /// Show the rates of changing counters every two seconds, until Ctrl-C
     #[arg(long)]
     pub(crate) watch: bool,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct TraceArgs {
-    /// The virtual address
+    /// The VIP to trace
     #[arg(long, value_name = "ADDRESS")]
     pub(crate) vip: IpAddr,
     /// Only frames from or to this address or network
     #[arg(long, value_name = "ADDRESS[/PREFIX]")]
     pub(crate) client: Option<Prefix>,
-    /// Only frames about this service
+    /// Only frames of this service
     #[arg(long, value_name = "NAME")]
     pub(crate) service: Option<String>,
-    /// End after N decisions
+    /// Stop after N frames
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..), allow_negative_numbers = true)]
     pub(crate) count: Option<u64>,
-    /// Follow the ATM that you ask, not the leader
+    /// Trace the contacted ATM instead of the leader
     #[arg(long)]
     pub(crate) local: bool,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct EventsArgs {
-    /// Continue with new events until Ctrl-C
+    /// Keep printing new events until Ctrl-C
     #[arg(long, short)]
     pub(crate) follow: bool,
-    /// Only events with a greater number
+    /// Only events with a higher number
     #[arg(
         long,
         value_name = "NUMBER",
@@ -265,10 +261,10 @@ pub(crate) struct EventsArgs {
     pub(crate) after: u64,
 }
 
-/// Whom an order is about.
+/// The server, or one service of a server, whose admin state a command changes.
 #[derive(Debug, Args)]
 pub(crate) struct ServerSelector {
-    /// The server, as the configuration names it
+    /// The server's name in the configuration
     #[arg(value_name = "SERVER")]
     pub(crate) name: String,
     /// Only this service of the server
@@ -284,7 +280,7 @@ pub(crate) enum AdminStateCommand {
     Drain {
         #[command(flatten)]
         target: ServerSelector,
-        /// Send sticky clients elsewhere, too
+        /// Also send sticky clients to other servers
         #[arg(long)]
         all: bool,
     },
@@ -293,12 +289,12 @@ pub(crate) enum AdminStateCommand {
         #[command(flatten)]
         target: ServerSelector,
     },
-    /// End `drain` and `disable`
+    /// Undo `drain` and `disable`
     Enable {
         #[command(flatten)]
         target: ServerSelector,
     },
-    /// Set the share of new connections
+    /// Override the server's share of new connections
     Weight {
         #[command(flatten)]
         target: ServerSelector,
@@ -308,12 +304,11 @@ pub(crate) enum AdminStateCommand {
     },
 }
 
-/// A weight by order.
+/// The argument of `server weight`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Weight {
-    /// As the configuration says.
+    /// Restores the configured weight.
     Default,
-    /// This.
     Given(u16),
 }
 
@@ -328,38 +323,38 @@ impl Weight {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClientCommand {
-    /// Drop every packet of these clients to a virtual address
+    /// Drop all packets from these clients to the VIPs
     Block {
         /// An address or a network, such as 203.0.113.0/24
         #[arg(value_name = "ADDRESS[/PREFIX]")]
         clients: Prefix,
-        /// For how long, such as 90s, 15m or 1h; at most 30 days
+        /// Duration of the block, such as 90s, 15m or 1h; at most 30 days
         #[arg(long = "for", value_name = "TIME", default_value = "1h", value_parser = humantime::parse_duration, allow_hyphen_values = true)]
         time: Duration,
-        /// Allow a large part of the Internet: shorter than /8, or /16 for IPv6
+        /// Allow prefixes shorter than /8, or /16 for IPv6
         #[arg(long)]
         wide: bool,
         #[command(flatten)]
         comment: Comment,
     },
-    /// Let these clients in again
+    /// Lift a block
     Unblock {
-        /// An address or a network; blocks of parts of it end too
+        /// An address or a network; blocks within it are lifted too
         #[arg(value_name = "ADDRESS[/PREFIX]")]
         clients: Prefix,
         #[command(flatten)]
         comment: Comment,
     },
-    /// List who is blocked
+    /// List blocked clients
     Blocked,
-    /// List sticky clients, and the server that each belongs to
+    /// List sticky clients and their servers
     Sticky(ListFilter),
-    /// Let sticky clients go to any server with their next connection
+    /// Unbind sticky clients, so that their next connections are scheduled again
     Forget {
         /// An address or a network, such as 203.0.113.0/24
         #[arg(value_name = "ADDRESS[/PREFIX]")]
         clients: Prefix,
-        /// Only at this service
+        /// Only for this service
         #[arg(long, value_name = "NAME")]
         service: Option<String>,
     },
@@ -370,30 +365,32 @@ pub(crate) struct ExplainArgs {
     /// The configuration file; - is stdin
     #[arg(long, value_name = "FILE")]
     pub(crate) conf: PathBuf,
-    /// The capture, pcap or pcapng of an Ethernet interface; - is stdin. Once for each interface of the ATM, with its name
+    /// A pcap or pcapng capture of an Ethernet interface; - is stdin. Repeat with interface names
+    /// if the ATM has several
     #[arg(long, value_name = "[INTERFACE=]FILE", required = true, value_hint = ValueHint::FilePath, value_parser = OsStringValueParser::new().map(CaptureFile::from))]
     pub(crate) pcap: Vec<CaptureFile>,
     /// Write the frames that would be sent, as pcap
     #[arg(long, value_name = "FILE")]
     pub(crate) write: Option<PathBuf>,
-    /// Addresses of the names in the configuration, in the form of /etc/hosts
+    /// A file in /etc/hosts format that resolves the names in the configuration
     #[arg(long, value_name = "FILE")]
     pub(crate) hosts: Option<PathBuf>,
-    /// The ATM's own address; once for each interface and IP version [default on the first one: the first AddAtm]
+    /// The ATM's own address; repeat for each interface and IP version [default for the first
+    /// interface: the first AddAtm]
     #[arg(long, value_name = "[INTERFACE=]IP[/PREFIX]", value_parser = parse_own)]
     pub(crate) own: Vec<Own>,
-    /// The Ethernet address of a host, or of the ATM [default: 02:00 and the last four bytes of IP]
+    /// The MAC address of a host or of the ATM [default: 02:00 and the last four bytes of IP]
     #[arg(long, value_name = "IP=MAC", value_parser = parse_neighbour)]
     pub(crate) neigh: Vec<(IpAddr, MacAddr)>,
     /// The MTU of the ATM's interfaces, in bytes
     #[arg(long, value_name = "BYTES", default_value_t = 1500, value_parser = clap::value_parser!(u16).range(68..))]
     pub(crate) mtu: u16,
-    /// The ATM uses this VLAN of the captured interfaces [default: frames without a tag]
+    /// The VLAN that the ATM uses on the captured interfaces [default: untagged]
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u16).range(1..=4094))]
     pub(crate) vlan: Option<u16>,
 }
 
-/// A capture, and the interface of the ATM that it was made on.
+/// A `--pcap` argument: a capture file, and optionally the interface it was taken on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct CaptureFile {
     pub(crate) interface: Option<String>,
@@ -401,7 +398,8 @@ pub(crate) struct CaptureFile {
 }
 
 impl From<OsString> for CaptureFile {
-    /// `eth0=in.pcap`, or a path alone. No interface has a slash in its name, so `./a=b.pcap` is a path.
+    /// Parses `eth0=in.pcap` or a plain path. Interface names cannot contain a slash, so
+    /// `./a=b.pcap` is a path.
     fn from(text: OsString) -> Self {
         let mut parts = text.as_bytes().splitn(2, |byte| *byte == b'=');
         let name = parts.next().and_then(|name| str::from_utf8(name).ok());
@@ -423,23 +421,23 @@ impl From<OsString> for CaptureFile {
 pub(crate) enum AtmCommand {
     /// List the ATMs, as `status` does
     List,
-    /// Let an ATM join again whose data directory is lost
+    /// Declare an ATM's data directory lost, so that it can rejoin with an empty one
     Forget {
-        /// The ATM, as its AddAtm line writes it; stop it first
+        /// The ATM's name in its AddAtm line; stop the ATM first
         name: String,
         #[command(flatten)]
         comment: Comment,
     },
-    /// Keep an ATM from becoming active: it votes and stores, and can be restarted at any time
+    /// Keep an ATM from becoming active; it still votes, and can be restarted at any time
     Disable {
-        /// The ATM, as its AddAtm line writes it
+        /// The ATM's name in its AddAtm line
         name: String,
         #[command(flatten)]
         comment: Comment,
     },
-    /// End `disable`
+    /// Undo `disable`
     Enable {
-        /// The ATM, as its AddAtm line writes it
+        /// The ATM's name in its AddAtm line
         name: String,
         #[command(flatten)]
         comment: Comment,
@@ -448,26 +446,26 @@ pub(crate) enum AtmCommand {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum PkiCommand {
-    /// Make the authority of a new cluster
+    /// Create the certificate authority of a new cluster
     Init {
-        /// Where to write it; it must not exist
+        /// The file to create; it must not exist
         #[arg(default_value = "cluster.key", value_hint = ValueHint::FilePath)]
         file: PathBuf,
     },
-    /// Make a key for a server or a person
+    /// Issue a key and certificate for a server or a user
     Issue {
-        /// Who it is for; a server as its Server line names it
+        /// The owner's name; for a server, the name in its Server line
         name: String,
-        /// What its owner may do: peer, server, viewer, operator or admin
+        /// The owner's role: peer, server, viewer, operator or admin
         #[arg(long)]
         role: Role,
-        /// How long it is valid
+        /// Validity in days
         #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u32).range(1..=3650))]
         days: u32,
-        /// The authority of the cluster
+        /// The cluster's certificate authority
         #[arg(long, value_name = "FILE", default_value = "cluster.key", value_hint = ValueHint::FilePath)]
         authority: PathBuf,
-        /// Where to write it; it must not exist [default: NAME.key]
+        /// The file to create; it must not exist [default: NAME.key]
         #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
         out: Option<PathBuf>,
         /// Write NAME.p12 for a browser instead, and print its password
@@ -476,38 +474,38 @@ pub(crate) enum PkiCommand {
     },
     /// Replace a key with a new one for the same name and role
     Renew {
-        /// The key; it may have expired
+        /// The key file; it may have expired
         #[arg(value_hint = ValueHint::FilePath)]
         file: PathBuf,
-        /// How long the new one is valid
+        /// Validity of the new key in days
         #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u32).range(1..=3650))]
         days: u32,
-        /// The authority of the cluster
+        /// The cluster's certificate authority
         #[arg(long, value_name = "FILE", default_value = "cluster.key", value_hint = ValueHint::FilePath)]
         authority: PathBuf,
     },
-    /// Make a copy of the authority that also accepts the keys of another one
+    /// Write a copy of the certificate authority that also trusts another one
     Accept {
-        /// The other authority
+        /// The other certificate authority
         other: PathBuf,
-        /// The authority of the cluster
+        /// The cluster's certificate authority
         #[arg(long, value_name = "FILE", default_value = "cluster.key", value_hint = ValueHint::FilePath)]
         authority: PathBuf,
-        /// Where to write the copy; it must not exist
+        /// The file to create; it must not exist
         #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
         out: PathBuf,
     },
-    /// Make a key useless before its end date, for good
+    /// Permanently revoke a key
     Revoke {
-        /// A copy of the key, or its serial number as `show` prints it
+        /// A copy of the key file, or its serial number as printed by `show`
         #[arg(value_name = "FILE|SERIAL", value_hint = ValueHint::FilePath)]
         revoked: PathBuf,
         #[command(flatten)]
         comment: Comment,
     },
-    /// Show whose keys these are, and until when they are valid
+    /// Show the owner, serial number and validity of certificates
     Show {
-        /// Files with keys
+        /// Key files
         #[arg(required = true, value_hint = ValueHint::FilePath)]
         files: Vec<PathBuf>,
     },
@@ -517,16 +515,16 @@ pub(crate) enum PkiCommand {
 pub(crate) enum ServerCommand {
     /// List the servers, as `status` does
     List,
-    /// Show why a server gets new connections, or none
+    /// Show whether a server gets new connections, and why
     Explain {
-        /// The server, as the configuration names it
+        /// The server's name in the configuration
         #[arg(value_name = "SERVER")]
         name: String,
         /// Only this service
         #[arg(long, value_name = "NAME")]
         service: Option<String>,
     },
-    /// Print the commands that make a host a server without atmd
+    /// Print the shell commands that set up a server without atmd
     Setup(ServerSetup),
     #[command(flatten)]
     AdminState(AdminStateCommand),
@@ -544,33 +542,33 @@ pub(crate) struct ServerSetup {
         default_value = "/etc/clusterserver/clusterserver.conf"
     )]
     pub(crate) conf: PathBuf,
-    /// Addresses of the names in the configuration, in the form of /etc/hosts
+    /// A file in /etc/hosts format that resolves the names in the configuration
     #[arg(long, value_name = "FILE")]
     pub(crate) hosts: Option<PathBuf>,
     /// The server's name or address [default: the name of this host]
     #[arg(long, value_name = "SERVER")]
     pub(crate) name: Option<String>,
-    /// The interface towards the ATMs and the clients
+    /// The interface that faces the ATMs and the clients
     #[arg(long, value_name = "NAME", default_value = "eth0")]
     pub(crate) interface: String,
     /// The MTU of the interface, in bytes
     #[arg(long, value_name = "BYTES", default_value_t = 1500, value_parser = clap::value_parser!(u32).range(68..=65_536))]
     pub(crate) mtu: u32,
-    /// Print the commands that undo the others
+    /// Print the commands that undo the setup
     #[arg(long)]
     pub(crate) undo: bool,
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ConfigCommand {
-    /// Check a file without asking the cluster
+    /// Validate a file without contacting the cluster
     Check {
         /// The configuration file; - is stdin
         file: PathBuf,
     },
     /// Translate the configuration of another load balancer, and print it
     Import {
-        /// What the file is
+        /// The format of the file
         #[arg(long, value_name = "PROGRAM")]
         from: Origin,
         /// The file to translate; - is stdin
@@ -581,14 +579,14 @@ pub(crate) enum ConfigCommand {
         /// Print this version [default: the current one]
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..), allow_negative_numbers = true)]
         version: Option<u64>,
-        /// Add the addresses that host names had, as comments
+        /// Append the resolved addresses of host names as comments
         #[arg(long)]
         resolved: bool,
-        /// Ask only this ATM, which may be behind; works without a majority
+        /// Read this ATM's own replica, which may be stale; works without a quorum
         #[arg(long)]
         local: bool,
     },
-    /// Put a configuration into force on all ATMs, or on none
+    /// Apply a configuration atomically on all ATMs
     Apply {
         /// The configuration file; - is stdin
         file: PathBuf,
@@ -598,23 +596,23 @@ pub(crate) enum ConfigCommand {
         /// Revert unless `atmctl config confirm` follows within this time, such as 60s
         #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
         confirm_within: Option<Duration>,
-        /// Say what would happen, and change nothing
+        /// Report what would happen without changing anything
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
         comment: Comment,
     },
-    /// Keep a version that was applied with --confirm-within
+    /// Confirm a version that was applied with --confirm-within
     Confirm {
-        /// The version [default: the one that waits]
+        /// The version [default: the one awaiting confirmation]
         #[arg(value_name = "N")]
         number: Option<u64>,
     },
-    /// Print all that this ATM has, versions and orders, as JSON; works without a majority
+    /// Print this ATM's versions, admin states and blocks as JSON; works without a quorum
     Export,
-    /// List the available versions: when they were applied, and on which ATM
+    /// List the available versions, with when and by whom each was applied
     History {
-        /// Ask only this ATM, which may be behind; works without a majority
+        /// Read this ATM's own replica, which may be stale; works without a quorum
         #[arg(long)]
         local: bool,
     },
@@ -623,14 +621,14 @@ pub(crate) enum ConfigCommand {
         /// A version [default: the current one], a file, or a version and what to compare it with
         #[arg(value_name = "[N] [N|FILE]", num_args = 0..=2)]
         what: Vec<String>,
-        /// Ask only this ATM, which may be behind; works without a majority
+        /// Read this ATM's own replica, which may be stale; works without a quorum
         #[arg(long)]
         local: bool,
     },
 }
 
 fn parse_timeout(text: &str) -> Result<Duration, String> {
-    /// An hour: longer than any command can sensibly take.
+    /// No command should take longer than an hour.
     const SECONDS_MAX: f64 = 3600.0;
     let seconds: f64 = text
         .parse()
@@ -686,7 +684,7 @@ fn parse_mac(text: &str) -> Option<MacAddr> {
     let mut parts = text.split(':');
     for byte in &mut mac {
         let part = parts.next()?;
-        // `from_str_radix` would take a sign.
+        // `from_str_radix` would accept a leading plus sign.
         if !matches!(part.len(), 1 | 2) || part.starts_with('+') {
             return None;
         }
@@ -695,7 +693,7 @@ fn parse_mac(text: &str) -> Option<MacAddr> {
     parts.next().is_none().then_some(MacAddr(mac))
 }
 
-/// What `config import` reads.
+/// An input format of `config import`.
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub(crate) enum Origin {
     /// A keepalived.conf, with the files that it includes

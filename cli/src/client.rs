@@ -1,7 +1,8 @@
-//! One question to the cluster: which ATM is asked, for how long, and what its answer means.
+//! Calls the cluster: chooses the endpoint, applies the timeout and classifies errors.
 //!
-//! Every channel is built here. Every call has a deadline (a stream that is followed: its beginning); nothing is asked twice, and the next endpoint is tried only
-//! when the one before cannot have done anything, which is said on stderr.
+//! Every call has a timeout; for a followed stream it covers only the start. A change is sent to
+//! the next endpoint only if the previous attempt cannot have had any effect. Each move to another
+//! endpoint is reported on stderr.
 
 use std::error::Error;
 use std::io;
@@ -23,7 +24,7 @@ use crate::endpoint::Endpoint;
 use crate::error::CliError;
 use crate::output;
 
-/// An ATM that answers does so at once; this only bounds the wait for one that does not, name resolution included.
+/// The time limit for connecting, including name resolution. A running ATM accepts at once.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The default for `--timeout` if a command only reads.
@@ -33,22 +34,22 @@ const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// waits for the successor to catch up.
 pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The largest single answer: the status of 1000 servers with 100 services each has some 4 MiB.
+/// The largest accepted response. The status of 1000 servers with 100 services each is about 4 MiB.
 const MESSAGE_BYTES_MAX: usize = 16 << 20;
 
-/// What asking twice would do.
+/// Determines whether a call may be retried at another endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CallKind {
-    /// Nothing: another ATM may be asked the same.
+    /// The call has no side effects, so it is always safe to retry.
     Read,
-    /// Something, perhaps again: once a request is sent, its fate is the answer.
+    /// The call may have taken effect once it is sent.
     Change,
 }
 
-/// A connected ATM. Each of its calls carries the deadline, so that the ATM too knows when to give up.
+/// A client connected to one ATM. Its calls carry a deadline, so the ATM knows when to give up.
 pub(crate) type Admin = AdminServiceClient<InterceptedService<Channel, Deadline>>;
 
-/// Puts the time that is left into each request; `None`: the answer may take as long as it likes.
+/// Sets the gRPC timeout of each request, unless it is `None`.
 #[derive(Clone, Debug)]
 pub(crate) struct Deadline(Option<Duration>);
 
@@ -113,9 +114,9 @@ pub(crate) async fn follow<T>(
     try_endpoints(global, CallKind::Read, timeout, Deadline(None), call).await
 }
 
-/// What it means that a stream of `endpoint` that had begun has ended like this.
+/// Converts the error that ended a running stream.
 pub(crate) fn broken(endpoint: &Endpoint, status: &Status) -> CliError {
-    // It has no deadline that could have passed.
+    // A running stream has no deadline, so the timeout is never reported.
     let (class, why) = classify(status, Duration::ZERO);
     failure(endpoint, CallKind::Read, class, why)
 }
@@ -154,10 +155,10 @@ async fn try_endpoints<T>(
     Err(CliError::Refused("no endpoint was given".to_owned()))
 }
 
-/// Those that the operator named.
+/// Loads the file given with `--key`, if any.
 fn keys(global: &Global) -> Result<Option<Keys>, CliError> {
     let read = |path: &PathBuf| {
-        // Who has the authority may do everything.
+        // If the file is the certificate authority, its holder gets the admin role.
         Keys::read(path, Role::Admin, "authority")
             .map_err(|error| CliError::Usage(format!("--key: {}", error.in_file(path))))
     };
@@ -242,7 +243,8 @@ async fn connect(
     }
 }
 
-/// Whether time ran out inside of the connector, which shares it out among the addresses of a name.
+/// Returns whether the connector timed out internally. It divides its timeout among all addresses
+/// of a host name.
 fn is_elapsed(error: &(dyn Error + 'static)) -> bool {
     std::iter::successors(Some(error), |error| (*error).source()).any(|error| {
         error.is::<tokio::time::error::Elapsed>()
@@ -252,21 +254,22 @@ fn is_elapsed(error: &(dyn Error + 'static)) -> bool {
     })
 }
 
-/// What kind of answer a status is.
+/// What a gRPC error implies about the outcome of the call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum StatusClass {
-    /// The cluster heard it and said no.
+    /// The cluster received the request and rejected it.
     Refused,
-    /// This ATM answered that it cannot: the leader is gone, too late.
+    /// The ATM could not finish the call, for example because the leader failed. The outcome is
+    /// unknown.
     Unavailable,
-    /// The same, and it promises that nothing was done: another ATM may be asked.
+    /// The ATM guarantees that nothing was changed, so another ATM may be tried.
     Retryable,
-    /// No ATM answered.
+    /// No response arrived from an ATM.
     NoResponse,
 }
 
 fn classify(status: &Status, timeout: Duration) -> (StatusClass, String) {
-    /// How `tonic` words a deadline that passed, on either side.
+    /// `tonic`'s message for an expired deadline, on both client and server.
     const EXPIRED: &str = "Timeout expired";
     let message = || match status.message() {
         "" => status.code().to_string(),
@@ -276,11 +279,11 @@ fn classify(status: &Status, timeout: Duration) -> (StatusClass, String) {
         Code::Cancelled | Code::DeadlineExceeded if status.message() == EXPIRED => {
             (StatusClass::NoResponse, timeout_message(timeout))
         }
-        // How `tonic` words an answer that is HTTP/2 but not gRPC.
+        // `tonic` reports this when the peer speaks HTTP/2 but not gRPC.
         _ if status.message().starts_with("grpc-status header missing") => {
             (StatusClass::NoResponse, "it does not speak gRPC".to_owned())
         }
-        // Only statuses that did not come from the other side have a source.
+        // Only locally generated statuses, such as transport errors, have a source.
         _ if status.source().is_some() => (StatusClass::NoResponse, root_cause(status)),
         Code::Unavailable if status.get_details_retry_info().is_some() => {
             (StatusClass::Retryable, message())
@@ -312,7 +315,7 @@ fn timeout_message(timeout: Duration) -> String {
     format!("no answer within {timeout:?}")
 }
 
-/// The innermost of an error's reasons: the outer ones only say that there was a transport error.
+/// Returns the message of the innermost error. The outer ones only say "transport error".
 fn root_cause(error: &(dyn Error + 'static)) -> String {
     let cause = std::iter::successors(Some(error), |error| (*error).source()).last();
     let io = cause.and_then(|cause| cause.downcast_ref::<io::Error>());

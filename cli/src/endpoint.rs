@@ -1,24 +1,24 @@
-//! Where an ATM listens for operators.
+//! Parses the `--endpoint` option.
 
 use std::fmt;
 use std::net::Ipv6Addr;
 use std::str::FromStr;
 
-/// As the operator wrote it.
+/// The address of an ATM's admin API.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Endpoint {
-    /// The path of the socket of an ATM on this host.
+    /// The path of a local ATM's Unix socket.
     Socket(String),
-    /// `HOST:PORT`, IPv6 addresses in brackets: a valid authority of a URI (RFC 3986 §3.2) whose
-    /// port is not 0.
+    /// `HOST:PORT` as a valid URI authority (RFC 3986 §3.2), with IPv6 addresses in brackets. The
+    /// port is never 0.
     Host(String),
 }
 
-/// Where ATMs answer other hosts.
+/// The port on which ATMs accept remote calls by default.
 const PEER_PORT: u16 = 7410;
 
 impl Endpoint {
-    /// As `tonic` writes it.
+    /// Returns the URI that `tonic` expects for this endpoint.
     pub(crate) fn uri(&self) -> String {
         match self {
             Self::Socket(path) => format!("unix:{path}"),
@@ -35,7 +35,6 @@ impl fmt::Display for Endpoint {
     }
 }
 
-/// Why a text is no endpoint.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum EndpointError {
     #[error("{0:?} is not a port from 1 to 65535")]
@@ -85,9 +84,10 @@ impl FromStr for Endpoint {
     }
 }
 
-/// Letters, digits, hyphens and dots (RFC 1123 §2.1), and the underscore that many internal names have.
+/// Accepts letters, digits, hyphens and dots (RFC 1123 §2.1), and also underscores, which are
+/// common in internal names.
 fn is_host_name(host: &str) -> bool {
-    /// RFC 1035 §2.3.4.
+    /// The maximum length of a domain name (RFC 1035 §2.3.4).
     const HOST_BYTES_MAX: usize = 253;
     !host.is_empty()
         && host.len() <= HOST_BYTES_MAX

@@ -1,4 +1,4 @@
-//! What can become of a command that is not done, in words and as an exit code.
+//! The errors of `atmctl`, with their messages and exit codes.
 
 use std::io;
 use std::path::PathBuf;
@@ -9,52 +9,51 @@ use dataplane_replay::CaptureError;
 use crate::endpoint::Endpoint;
 use crate::output;
 
-/// Why a command is not done. The variants differ in what the operator can do about it.
+/// Why a command failed. Each variant calls for a different remedy.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CliError {
-    /// The cluster heard it and said no; nothing was changed.
+    /// The cluster rejected the request, and nothing was changed.
     #[error("refused: {0}")]
     Refused(String),
-    /// A file has errors; they have been shown.
+    /// The configuration file has errors, which have already been printed.
     #[error("{file}: the configuration is invalid")]
     Invalid { file: String },
     #[error("cannot read {}: {source}", path.display())]
     File { path: PathBuf, source: io::Error },
-    /// A capture that cannot be read, or not to its end.
+    /// A packet capture is unreadable or damaged.
     #[error("cannot read {}: {source}", path.display())]
     Capture { path: PathBuf, source: CaptureError },
-    /// A file of host names that cannot be used.
+    /// The `--hosts` file is invalid.
     #[error("{}:{line}: {why}", path.display())]
     Hosts {
         path: PathBuf,
         line: usize,
         why: String,
     },
-    /// Options that contradict one another, or the configuration.
+    /// The options contradict each other or the configuration.
     #[error("{0}")]
     Usage(String),
-    /// A file for results.
     #[error("cannot write {}: {source}", path.display())]
     Write { path: PathBuf, source: io::Error },
-    /// Nobody there, or no answer in time.
+    /// The connection failed, or no response arrived in time.
     #[error("cannot reach {endpoint}: {why} (is atmd running there? --endpoint names another ATM)")]
     Unreachable { endpoint: Endpoint, why: String },
-    /// An ATM answered that it cannot: no leader, no quorum.
+    /// The ATM responded but cannot serve the request, for example because it has no quorum.
     #[error("the cluster is unavailable: {why} (endpoint: {endpoint})")]
     Unavailable { endpoint: Endpoint, why: String },
-    /// The request to change something was sent and its fate is not known.
+    /// A change was sent, but its outcome is unknown.
     #[error(
         "{why} (endpoint: {endpoint}); the change may still have been made: see `atmctl \
          status` and `atmctl config show`"
     )]
     Unknown { endpoint: Endpoint, why: String },
-    /// What was waited for.
+    /// `atmctl wait` timed out.
     #[error("timed out after {}: {why}", humantime::format_duration(*.time))]
     NotYet {
         time: std::time::Duration,
         why: String,
     },
-    /// What `status --check` found has been printed.
+    /// `status --check` has printed its result and exits with this code.
     #[error("the cluster is not healthy")]
     Checked(u8),
     #[error("cannot write the output: {0}")]
@@ -63,13 +62,13 @@ pub(crate) enum CliError {
     Runtime(io::Error),
 }
 
-/// sysexits.h.
+/// Exit codes from sysexits.h.
 const EX_UNAVAILABLE: u8 = 69;
 const EX_OSERR: u8 = 71;
 const EX_IOERR: u8 = 74;
 
 impl CliError {
-    /// Tells the operator on stderr, and the shell by the code.
+    /// Prints the error to stderr and returns the exit code.
     pub(crate) fn report(&self) -> ExitCode {
         if !matches!(self, Self::Checked(_)) {
             let error = self.to_string();

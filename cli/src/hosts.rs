@@ -1,4 +1,5 @@
-//! Addresses of host names from a file in the form of /etc/hosts: an address, then its names; `#` begins a comment.
+//! Parses files in /etc/hosts format: each line has an address and its names, and `#` starts a
+//! comment.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -8,11 +9,11 @@ use std::path::Path;
 
 use crate::error::CliError;
 
-/// A thousand servers have some 50 KB of names; a file of more than this is another one.
+/// The size limit of a hosts file. The names of a thousand servers take about 50 KB.
 const FILE_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
-/// Reads a file: names in lower case, each with its first IPv4 address, or with its first IPv6 address if it has no other, as the
-/// ATM that applies a configuration resolves them.
+/// Reads a hosts file and maps each lower-cased name to its first IPv4 address, or else to its
+/// first IPv6 address. ATMs use the same rule when they resolve a configuration.
 pub(crate) fn read(path: &Path) -> Result<BTreeMap<String, IpAddr>, CliError> {
     let fail = |line, why| CliError::Hosts {
         path: path.to_owned(),
@@ -41,7 +42,8 @@ fn parse(text: &str) -> Result<BTreeMap<String, IpAddr>, (usize, String)> {
             continue;
         };
         let problem = |why: &str| (at + 1, format!("`{address}` {why}"));
-        // A scope (fe80::1%eth0) means an interface that the ATM does not have.
+        // Scoped addresses (fe80::1%eth0) are rejected, because the scope names an interface of
+        // another host.
         let address: IpAddr = address
             .parse()
             .map_err(|_| problem("is not an IP address: a line is an address and its names"))?;

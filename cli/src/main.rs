@@ -1,7 +1,7 @@
-//! `atmctl`: asks any ATM of the cluster, and says what it answered.
+//! `atmctl`, the command-line client for a cluster of ATMs.
 //!
-//! Results go to stdout, everything else to stderr; the exit code tells what became of the command ([`error`]).
-//! Decides nothing about the cluster: what it cannot check by itself (a configuration file) it asks.
+//! Results go to stdout and everything else to stderr. [`error`] defines the exit codes. `atmctl`
+//! validates configuration files locally, but leaves all other decisions to the cluster.
 
 mod args;
 mod client;
@@ -33,7 +33,7 @@ fn try_main(args: &Cli) -> Result<(), CliError> {
         .build()
         .map_err(CliError::Runtime)?;
     let outcome = runtime.block_on(commands::run(args));
-    // A name server that does not answer keeps a thread busy; nobody waits for it.
+    // Do not wait for a thread that is stuck in a DNS lookup.
     runtime.shutdown_background();
     outcome
 }

@@ -1,4 +1,4 @@
-//! Configuration files: read, checked without the cluster, and their problems drawn at their place.
+//! Reads and validates configuration files locally, and renders their diagnostics.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -15,13 +15,13 @@ use tonic_types::FieldViolation;
 use crate::error::CliError;
 use crate::output::printable;
 
-/// A configuration file and what is wrong with it.
+/// A configuration file and its diagnostics.
 pub(crate) struct CheckedFile {
-    /// What to call the file.
+    /// The file name to show in diagnostics.
     pub(crate) name: String,
-    /// Its text; exactly that of the file if there is no error.
+    /// The file's contents. Invalid UTF-8 is replaced, and is also reported as an error.
     pub(crate) source: String,
-    /// What it says, unless the text alone shows an error.
+    /// The parsed configuration, or `None` if the text has errors.
     pub(crate) config: Option<Config>,
     diagnostics: Vec<Diagnostic>,
 }
@@ -31,7 +31,8 @@ pub(crate) fn check(path: &Path) -> Result<CheckedFile, CliError> {
     Ok(check_by_itself(path)?.0)
 }
 
-/// Reads and checks `path`, with the addresses of `hosts`; returns those that it needs. A name without one is an error.
+/// Reads and checks `path`, resolving host names from `hosts`. Also returns the entries that were
+/// used. A name that is missing from `hosts` is reported as an error.
 pub(crate) fn check_with_hosts(
     path: &Path,
     hosts: &BTreeMap<String, IpAddr>,
@@ -69,12 +70,12 @@ fn check_by_itself(path: &Path) -> Result<(CheckedFile, conf::CheckedFile), CliE
     Ok((file, checked))
 }
 
-/// Whether `path` stands for stdin.
 pub(crate) fn is_stdin(path: &Path) -> bool {
     path == Path::new("-")
 }
 
-/// One byte more than a configuration may have is read, so that too large a file is known to be one.
+/// Reads at most one byte more than the size limit, so that the checker can detect an oversized
+/// file.
 fn read(path: &Path) -> io::Result<Vec<u8>> {
     let bytes_max = u64::try_from(FILE_BYTES_MAX).map_or(u64::MAX, |max| max + 1);
     let mut bytes = Vec::new();
@@ -87,23 +88,22 @@ fn read(path: &Path) -> io::Result<Vec<u8>> {
 }
 
 impl CheckedFile {
-    /// Whether no cluster would take it.
     pub(crate) fn has_errors(&self) -> bool {
         let mut severities = self.diagnostics.iter().map(|found| found.severity);
         severities.any(|severity| severity == Severity::Error)
     }
 
-    /// Every problem, in the order of the file.
+    /// Returns all problems in file order.
     pub(crate) fn problems(&self) -> Vec<ConfigProblem> {
         self.diagnostics.iter().map(ConfigProblem::from).collect()
     }
 
-    /// Every problem, drawn over the text; empty when there are none.
+    /// Renders all problems with source excerpts. Returns an empty string if there are none.
     pub(crate) fn render(&self, color: bool) -> String {
         self.draw(&self.diagnostics, color)
     }
 
-    /// Draws those of `problems`, found by the cluster, that were not found here.
+    /// Renders the `problems` that the cluster reported, except those already found locally.
     pub(crate) fn render_further(&self, problems: &[ConfigProblem], color: bool) -> String {
         let known = self.problems();
         let is_known = |problem: &ConfigProblem| {
@@ -125,7 +125,7 @@ impl CheckedFile {
     }
 
     fn draw(&self, diagnostics: &[Diagnostic], color: bool) -> String {
-        // The renderer shows control characters of everything but of this.
+        // The renderer escapes control characters everywhere except in the help text.
         let mut diagnostics = diagnostics.to_vec();
         for help in diagnostics
             .iter_mut()
@@ -136,7 +136,8 @@ impl CheckedFile {
         conf::render(&diagnostics, &self.name, &self.source, color)
     }
 
-    /// A problem of the cluster as one of our own; `None` if it has no place in the file or is of a kind unknown here.
+    /// Converts a problem from the cluster into a local diagnostic. Returns `None` if it has no
+    /// position in the file or its code is unknown to this release.
     fn place(&self, problem: &ConfigProblem) -> Option<Diagnostic> {
         let code = Code::ALL
             .iter()
@@ -158,7 +159,8 @@ impl CheckedFile {
     }
 }
 
-/// The bytes of the word that begins at a line and a column in characters, both from 1.
+/// Returns the byte range of the word at `line` and `column`. Both start at 1, and `column` counts
+/// characters.
 fn word_at(source: &str, line: usize, column: usize) -> Option<Range<usize>> {
     let line = source.split('\n').nth(line.checked_sub(1)?)?;
     let (column, _) = line.char_indices().nth(column.checked_sub(1)?)?;
@@ -168,24 +170,23 @@ fn word_at(source: &str, line: usize, column: usize) -> Option<Range<usize>> {
     Some(start..start + length)
 }
 
-/// One element of `config check`, and of the problems of `config apply`.
+/// An error or warning, as it appears in the JSON output of `config check` and `config apply`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct ConfigProblem {
-    /// `error` or `warning`.
     pub(crate) severity: Severity,
-    /// Its stable name.
+    /// A stable name, such as `service-not-offered`.
     pub(crate) code: String,
     pub(crate) file: String,
-    /// From 1; `None`: it has no place in the file.
+    /// Starts at 1. `None` if the problem has no position in the file.
     pub(crate) line: Option<u64>,
-    /// From 1, in characters.
+    /// Starts at 1, and counts characters.
     pub(crate) column: Option<u64>,
     pub(crate) message: String,
     pub(crate) hint: Option<String>,
 }
 
 impl ConfigProblem {
-    /// A warning of the cluster about `file`.
+    /// Converts a warning that the cluster returned for `file`.
     pub(crate) fn from_warning(warning: v1::Warning, file: &str) -> Self {
         let from_1 = |number: u32| (number > 0).then(|| u64::from(number));
         Self {
@@ -199,7 +200,8 @@ impl ConfigProblem {
         }
     }
 
-    /// An error that the cluster found in `file`; `admin.proto` says how it is written.
+    /// Converts an error that the cluster returned for `file`. `ApplyConfig` in admin.proto
+    /// documents the format.
     pub(crate) fn from_violation(violation: FieldViolation, file: &str) -> Self {
         let mut place = violation.field.split(':').skip(1).map(str::parse);
         let mut number = || place.next()?.ok();

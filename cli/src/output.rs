@@ -1,4 +1,4 @@
-//! Where words go: results to stdout, everything else to stderr. A reader that went away is no error.
+//! Writes results to stdout and messages to stderr. A closed pipe is not an error.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -9,7 +9,7 @@ use serde::Serialize;
 use crate::args::Color;
 use crate::error::CliError;
 
-/// Writes a result to stdout as it is.
+/// Writes `text` to stdout unchanged.
 pub(crate) fn print(text: &str) -> Result<(), CliError> {
     let mut stdout = io::stdout().lock();
     match stdout
@@ -32,7 +32,7 @@ fn json(value: &impl Serialize) -> Result<String, CliError> {
     serde_json::to_string(value).map_err(|error| CliError::Output(io::Error::other(error)))
 }
 
-/// Writes one line of a result that goes on to stdout, at once. `false`: nobody listens any more.
+/// Writes and flushes one line of streaming output. Returns `false` if stdout has been closed.
 pub(crate) fn print_line(line: &str) -> Result<bool, CliError> {
     let mut stdout = io::stdout().lock();
     match writeln!(stdout, "{line}").and_then(|()| stdout.flush()) {
@@ -42,22 +42,23 @@ pub(crate) fn print_line(line: &str) -> Result<bool, CliError> {
     }
 }
 
-/// The same, as JSON.
+/// Like [`print_line`], but writes `value` as JSON.
 pub(crate) fn print_line_json(value: &impl Serialize) -> Result<bool, CliError> {
     print_line(&json(value)?)
 }
 
-/// Writes one line to stderr; where nobody listens there is nobody to tell.
+/// Writes one line to stderr. Write errors are ignored, since there is nowhere to report them.
 pub(crate) fn log(message: fmt::Arguments<'_>) {
     let _ = writeln!(io::stderr().lock(), "{message}");
 }
 
-/// Writes to stderr text that has its own line ends.
+/// Writes `text` to stderr without adding a newline.
 pub(crate) fn log_verbatim(text: &str) {
     let _ = io::stderr().lock().write_all(text.as_bytes());
 }
 
-/// `text` without the control characters by which a foreign text could steer the terminal.
+/// Replaces control characters, so that untrusted text cannot send escape sequences to the
+/// terminal.
 pub(crate) fn printable(text: &str) -> Cow<'_, str> {
     if text.chars().any(char::is_control) {
         Cow::Owned(text.replace(char::is_control, "\u{fffd}"))
@@ -72,12 +73,12 @@ pub(crate) fn or_dash(text: &str) -> &str {
 }
 
 impl Color {
-    /// Whether stdout gets colours.
+    /// Returns whether to use colours on stdout.
     pub(crate) fn on_stdout(self) -> bool {
         self.on(&io::stdout())
     }
 
-    /// Whether stderr gets colours.
+    /// Returns whether to use colours on stderr.
     pub(crate) fn on_stderr(self) -> bool {
         self.on(&io::stderr())
     }
@@ -87,7 +88,7 @@ impl Color {
         match self {
             Self::Always => true,
             Self::Never => false,
-            // https://no-color.org
+            // `NO_COLOR` is specified at https://no-color.org.
             Self::Auto => {
                 stream.is_terminal()
                     && !is_set("NO_COLOR")

@@ -1,23 +1,22 @@
-//! Aligned columns without borders: easy on the eye, easy on `awk`.
+//! Renders tables as aligned columns without borders, which both people and `awk` can read.
 
 use anstyle::{AnsiColor, Style};
 
 use crate::output::printable;
 
-/// Rows under a header; a row has as many cells as the header.
 pub(crate) struct Table<const COLUMNS: usize> {
     header: [Column; COLUMNS],
     rows: Vec<[Cell; COLUMNS]>,
 }
 
-/// A title, and the side its cells lean to.
+/// A column's title and alignment.
 #[derive(Clone, Copy)]
 pub(crate) enum Column {
     Left(&'static str),
     Right(&'static str),
 }
 
-/// A text and what it means to the operator.
+/// A cell's text, and the tone that determines its colour.
 pub(crate) struct Cell {
     text: String,
     tone: Tone,
@@ -39,7 +38,7 @@ impl Cell {
         }
     }
 
-    /// The text, coloured if `color`.
+    /// Returns the text, with colour codes if `color` is set.
     pub(crate) fn paint(&self, color: bool) -> String {
         paint(&self.text, self.tone.style(), color)
     }
@@ -67,7 +66,7 @@ impl<const COLUMNS: usize> Table<COLUMNS> {
         self.rows.is_empty()
     }
 
-    /// Header and rows, each with its line end.
+    /// Renders the header and all rows, each ending in a newline.
     pub(crate) fn render(&self, color: bool) -> String {
         let mut widths = self.header.map(|column| width(column.title()));
         for row in &self.rows {
@@ -105,7 +104,7 @@ impl<const COLUMNS: usize> Table<COLUMNS> {
                 Column::Right(_) => (room, 0),
             };
             let gap = if at == 0 { 0 } else { GAP };
-            // Blanks are written when something follows them, so that no line ends in blanks.
+            // Padding is deferred until more text follows, to avoid trailing spaces.
             pending += gap + before;
             if !cell.is_empty() {
                 text.extend(std::iter::repeat_n(' ', pending));
@@ -120,7 +119,7 @@ impl<const COLUMNS: usize> Table<COLUMNS> {
     }
 }
 
-/// Blanks between two columns.
+/// The number of spaces between columns.
 const GAP: usize = 2;
 
 impl Column {

@@ -25,16 +25,16 @@ func main() {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 
-	// Every attempt names the same revision, so none can undo what somebody orders in between.
+	// Every attempt sends the same revision, so a retry cannot undo another operator's change.
 	cluster, err := admin.GetStatus(ctx, &pb.GetStatusRequest{})
 	check(err)
-	order := &pb.SetServerStateRequest{
+	drain := &pb.SetServerStateRequest{
 		Server:           server,
 		Action:           pb.SetServerStateRequest_ACTION_DRAIN,
 		ExpectedRevision: cluster.Revision,
 	}
 	for {
-		_, err = admin.SetServerState(ctx, order)
+		_, err = admin.SetServerState(ctx, drain)
 		code := status.Code(err)
 		if ctx.Err() != nil || code != codes.Unavailable && code != codes.DeadlineExceeded {
 			break

@@ -8,7 +8,7 @@ if len(sys.argv) != 3:
     sys.exit("usage: drain.py unix:SOCKET SERVER")
 channel = grpc.insecure_channel(sys.argv[1], [("grpc.default_authority", "atm")])
 admin, server = pb_grpc.AdminServiceStub(channel), sys.argv[2]
-# Every attempt names the same revision, so none can undo what somebody orders in between.
+# Every attempt sends the same revision, so a retry cannot undo another operator's change.
 revision = admin.GetStatus(pb.GetStatusRequest(), timeout=5).revision
 drain = pb.SetServerStateRequest(server=server, action="ACTION_DRAIN", expected_revision=revision)
 for attempts_left in reversed(range(10)):

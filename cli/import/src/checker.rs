@@ -5,11 +5,10 @@ use crate::statement::{Statement, inherit, millis, number, parse_name, parse_pat
 
 const DAY_MS: u128 = 86_400_000;
 
-/// How a server is checked.
 #[derive(Clone, PartialEq)]
 pub(crate) struct HealthCheck {
     pub(crate) agent: CheckAgent,
-    /// For the `Service` line.
+    /// Options for the `Service` line.
     pub(crate) options: Vec<String>,
     pub(crate) every_ms: u128,
     pub(crate) timeout_ms: u128,
@@ -25,7 +24,8 @@ pub(crate) enum CheckAgent {
     Missing,
 }
 
-/// Translates the checker that says most. `port` is that of the service; 0 stands for many.
+/// Translates the most specific checker of `real`. `port` is the service's port, or 0 if the
+/// service has several.
 pub(crate) fn translate(
     service: &Statement,
     real: &Statement,
@@ -76,7 +76,7 @@ pub(crate) fn translate(
             .get("connect_port", number(1, 65535))
             .or(own)
             .unwrap_or(port.into());
-        // The operator is asked to move such a server to the service's port.
+        // A TODO comment already asks the operator to move such a server to the service's port.
         let moves = port != 0 && own == Some(checked) && find_method(service, real) == "nat";
         if checked != u32::from(port) && !moves {
             options.push(format!("check-port={checked}"));

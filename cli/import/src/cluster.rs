@@ -1,4 +1,4 @@
-//! Translates what VRRP says about ATMs, addresses and scripts, and puts the file together.
+//! Translates VRRP instances into ATMs, VIPs and `Notify` lines, and assembles the output file.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -17,7 +17,7 @@ const NO_SERVICE: &str = "
 # THIS FILE SERVES NOTHING YET: the original has no virtual server that could be translated.
 ";
 
-/// An address that VRRP moves.
+/// An address from a VRRP instance's `virtual_ipaddress` list.
 struct VrrpAddress<'a> {
     address: IpAddr,
     prefix: Option<u32>,
@@ -35,7 +35,7 @@ pub(crate) fn translate(root: &Statement) -> Result<Imported, Error> {
         farm.add(root, service)?;
     }
     let floating = find_floating(&instances)?;
-    // Notify scripts get the name of the pool where they got that of the instance.
+    // Name the pool after the instance, so that notify scripts keep getting the same name.
     let pool = instances
         .first()
         .and_then(|first| parse_name(first.word(1)));
@@ -124,7 +124,7 @@ fn write_notify(root: &Statement) -> String {
 
 fn write_atms(pool: &str, instances: &[&Statement], farm: &Farm) -> String {
     let (mut atms, mut settings) = (Vec::<IpAddr>::new(), String::new());
-    // Further instances may know the same hosts by other addresses.
+    // Use only the first instance, since others may list the same hosts under other addresses.
     if let [first, others @ ..] = instances {
         atms.extend(first.get("unicast_src_ip|mcast_src_ip", |word| {
             word.parse::<IpAddr>().ok()
@@ -174,7 +174,8 @@ fn write_atms(pool: &str, instances: &[&Statement], farm: &Farm) -> String {
     format!("\nAtmPool {pool}\n{lines}{settings}EndAtmPool\n")
 }
 
-/// The gateway is the one VRRP address without a service in the network of all `nat` servers.
+/// Writes the `NAT` block. The gateway is guessed to be the only VRRP address that has no service
+/// and whose subnet contains all `nat` servers.
 fn write_nat(farm: &Farm, floating: &[VrrpAddress<'_>]) -> String {
     let mut lines = String::new();
     for (version, width) in [("IPv4", 32), ("IPv6", 128)] {

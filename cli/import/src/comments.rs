@@ -1,4 +1,4 @@
-//! Writes the comments: what the operator has to add, and what was changed or left out.
+//! Writes the comments that list what the operator must add, and what was changed or left out.
 
 use std::collections::BTreeMap;
 
@@ -6,10 +6,11 @@ use crate::statement::Statement;
 
 pub(crate) const TODO: &str = "# TODO:";
 const COLUMNS: usize = 100;
-/// Characters of a quotation; keeps it within the 4096 bytes of a line.
+/// The maximum length of a quoted statement, in characters. It keeps the line within the limit of
+/// 4096 bytes.
 const QUOTE_MAX: usize = 500;
 
-/// Why statements are left out, by the beginnings of their keywords. The first match counts.
+/// Reasons for leaving out a statement, keyed by keyword prefixes. The first match wins.
 const REASONS: &[(&str, &str)] = &[
     (
         "@",
@@ -74,12 +75,13 @@ const REASONS: &[(&str, &str)] = &[
     ("ops", "per-packet needs UDP, and direct or tunnel."),
 ];
 
-/// Returns the comment that stands above a line with a gap.
+/// Returns the comment that precedes a line which the operator must complete.
 pub(crate) fn todo_comment(request: &str) -> String {
     format!("  {TODO} {request}\n")
 }
 
-/// Quotes all statements that have a remark or an unused word, by reason. Returns their number.
+/// Appends all statements that have a remark or an unused word, grouped by reason. Returns their
+/// number.
 pub(crate) fn append_differences(root: &Statement, text: &mut String) -> usize {
     let mut quotes: BTreeMap<String, String> = BTreeMap::new();
     let (mut pending, mut count): (Vec<&Statement>, _) = (root.block.iter().rev().collect(), 0);
@@ -131,7 +133,8 @@ fn find_reason(keyword: &str) -> &'static str {
     )
 }
 
-/// Every viewer can read a configuration, so neither passwords nor blocks are copied.
+/// Quotes a statement in a comment. Passwords and nested blocks are omitted, because any viewer can
+/// read the configuration.
 fn quote(statement: &Statement) -> String {
     let secret = statement
         .words

@@ -1,4 +1,4 @@
-//! Reads the output of `ipvsadm -Sn` as the statements that keepalived has for the same.
+//! Parses the output of `ipvsadm -Sn` into the equivalent keepalived statements.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

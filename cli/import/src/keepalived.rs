@@ -7,9 +7,9 @@ use std::path::Path;
 use crate::statement::Statement;
 use crate::{BYTES_MAX, Error};
 
-/// For includes, blocks and parameters within each other. Real files need five.
+/// The nesting limit for includes, blocks and parameters. Real files need about five levels.
 const DEPTH_MAX: usize = 16;
-/// Enough for a file for each server.
+/// The limit on included files, which allows one file per server.
 const FILES_MAX: usize = 4096;
 const INCLUDES: [&str; 6] = [
     "include", "includer", "includem", "includew", "includeb", "includea",
@@ -17,7 +17,7 @@ const INCLUDES: [&str; 6] = [
 
 #[derive(Default)]
 struct KeepalivedParser {
-    /// The innermost open block, and those around it.
+    /// The innermost open block. `outer` holds the blocks that enclose it.
     current: Statement,
     outer: Vec<Statement>,
     parameters: BTreeMap<String, String>,
@@ -64,7 +64,7 @@ impl KeepalivedParser {
         Ok(())
     }
 
-    /// Replaces `$NAME` and `${NAME}`. Unknown names stay, as they do in keepalived.
+    /// Expands `$NAME` and `${NAME}`. Unknown names are left unchanged, as in keepalived.
     fn substitute(&mut self, line: &str, depth: usize) -> Result<String, &'static str> {
         if depth > DEPTH_MAX {
             return Err("a parameter refers to itself, or is nested more than 16 deep");
@@ -184,7 +184,8 @@ fn is_name(c: char) -> bool {
     c.is_ascii_alphanumeric() || c == '_'
 }
 
-/// Braces within a word, as in a password or `${NAME}`, belong to it. One at its end may not.
+/// Returns the length of the first word. Braces inside a word, as in a password or `${NAME}`, are
+/// part of it, but a trailing brace may open or close a block.
 fn find_end_of_word(text: &str) -> usize {
     let word = text
         .split(|c: char| c.is_whitespace() || c == '"')

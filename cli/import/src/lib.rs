@@ -1,8 +1,8 @@
 //! Translates the configurations of keepalived and ipvsadm into a `clusterserver.conf`.
 //!
-//! Both readers build a tree of keepalived's statements. The translation marks each word that it
-//! uses, and every statement with another word ends up in a comment. So nothing can be dropped
-//! silently, not even a keyword that this crate has never heard of.
+//! Both parsers build a tree of keepalived statements. The translator marks each word that it uses,
+//! and lists every statement with an unused word in a comment. Nothing is therefore dropped
+//! silently, not even an unknown keyword.
 
 mod checker;
 mod cluster;
@@ -16,7 +16,8 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
-/// All input together, with includes and parameters. The result may only have 1 MiB.
+/// The limit on total input size, after expanding includes and parameters. A valid result is at
+/// most 1 MiB.
 const BYTES_MAX: usize = 4 << 20;
 
 /// A translated configuration.
@@ -24,29 +25,22 @@ const BYTES_MAX: usize = 4 << 20;
 pub struct Imported {
     /// The text of a `clusterserver.conf`.
     pub source: String,
-    /// How many lines the operator has to complete. The file is invalid until then.
+    /// The number of lines that the operator must complete before the file is valid.
     pub todo: usize,
-    /// How many statements the comments list as changed or left out.
+    /// The number of statements that the comments list as changed or left out.
     pub differences: usize,
 }
 
-/// Why there is no translation.
+/// An error that prevents the translation.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The file cannot be read.
     #[error("cannot read {file}: {source}")]
-    File {
-        /// Its path.
-        file: String,
-        /// What the system said.
-        source: io::Error,
-    },
-    /// A line is wrong, or names a file that cannot be read.
+    File { file: String, source: io::Error },
+    /// A line is invalid, or includes a file that cannot be read.
     #[error("{place}: {why}")]
     Line {
-        /// `FILE:LINE`.
+        /// The position, as `FILE:LINE`.
         place: String,
-        /// What is wrong there.
         why: String,
     },
 }
@@ -77,7 +71,7 @@ fn read(file: &Path) -> Result<String, Error> {
         false => File::open(file).and_then(|open| open.take(limit).read_to_end(&mut bytes)),
     };
     let source = match length {
-        // Old files have comments in all sorts of encodings.
+        // Old files have comments in various encodings, so tolerate invalid UTF-8.
         Ok(..=BYTES_MAX) => return Ok(String::from_utf8_lossy(&bytes).replace('\u{feff}', "")),
         Ok(_) => io::Error::other("it has more than 4 MiB"),
         Err(error) => error,

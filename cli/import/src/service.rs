@@ -8,22 +8,23 @@ use crate::checker::{self, CheckAgent, HealthCheck};
 use crate::comments::todo_comment;
 use crate::statement::{Statement, format_millis, inherit, number, parse_switch};
 
-/// As many as a configuration may have.
+/// The most addresses that a configuration may have.
 const ADDRESSES_MAX: u128 = 256;
-/// Lines of a group; each can stand for 256 addresses.
+/// The most lines in a `virtual_server_group`. Each line can expand to 256 addresses.
 const GROUP_MAX: usize = 4096;
-/// A configuration of 1 MiB has no room for more `AddServer` lines. Groups multiply them.
+/// The most `AddServer` lines that fit in a configuration of 1 MiB. Groups can multiply their
+/// number.
 const OFFERS_MAX: usize = 50_000;
 
-/// All services so far. The strings are parts of the result.
+/// The services translated so far. The strings are sections of the output file.
 #[derive(Default)]
 pub(crate) struct Farm {
     pub(crate) user_checks: String,
     pub(crate) services: String,
     pub(crate) pools: String,
-    /// By address and method.
+    /// Servers by address and forwarding method.
     pub(crate) servers: BTreeMap<(IpAddr, &'static str), RealServer>,
-    /// The pools at each place.
+    /// The names of each virtual host's server pools.
     pub(crate) hosts: BTreeMap<VirtualHostKey, Vec<String>>,
     names: BTreeMap<String, usize>,
     offers: usize,
@@ -34,17 +35,17 @@ pub(crate) struct RealServer {
     pub(crate) ping: bool,
 }
 
-/// Where clients reach a service.
+/// Identifies a virtual host, by address or by firewall mark.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum VirtualHostKey {
     Address(IpAddr),
-    /// Only the firewall knows the address.
+    /// A firewall mark. The address is only in the firewall rules, so the operator must supply it.
     Mark(u32),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum PortKey {
-    /// 0 stands for all.
+    /// 0 means all ports.
     Number(u16),
     Mark(u32),
 }
@@ -191,7 +192,7 @@ impl Farm {
     }
 }
 
-/// keepalived has checks for each server, but a service has one for all.
+/// Picks one check for the whole service. keepalived allows a different check for each server.
 fn choose_check(service: &Statement, port: u16, udp: bool) -> Option<HealthCheck> {
     let reals = service.list("real_server");
     let checks: Vec<_> = reals
@@ -345,7 +346,7 @@ fn expand_range(line: &Statement, word: &str) -> Result<Vec<IpAddr>, Error> {
         .collect())
 }
 
-/// Returns the address as a number, IPv4 mapped into IPv6, and how many bits its version has.
+/// Returns the address as an integer (IPv4-mapped for IPv4), and its width in bits.
 pub(crate) fn to_bits(address: IpAddr) -> (u128, u32) {
     match address {
         IpAddr::V4(address) => (address.to_ipv6_mapped().to_bits(), 32),

@@ -1,4 +1,4 @@
-//! The tree of statements, which remembers what the translation has used.
+//! The parsed statement tree, which tracks the words that the translator has used.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -10,13 +10,13 @@ use crate::Error;
 /// A keyword with its arguments and its block.
 #[derive(Default)]
 pub(crate) struct Statement {
-    /// `FILE:LINE`.
+    /// The position, as `FILE:LINE`.
     pub(crate) place: String,
-    /// How a comment quotes it.
+    /// The original text, for quoting in comments.
     pub(crate) text: String,
     pub(crate) words: Vec<String>,
     pub(crate) block: Vec<Statement>,
-    /// How many of the first words are accounted for.
+    /// The number of leading words that have been translated.
     pub(crate) used: Cell<usize>,
     pub(crate) remarks: RefCell<BTreeSet<&'static str>>,
 }
@@ -31,23 +31,23 @@ impl Statement {
         }
     }
 
-    /// Returns a word, or an empty one, without using it.
+    /// Returns the word at `index`, or an empty string, without marking it as used.
     pub(crate) fn word(&self, index: usize) -> &str {
         self.words.get(index).map_or("", String::as_str)
     }
 
-    /// Returns a word, and marks all up to it as used.
+    /// Returns the word at `index`, and marks it and all earlier words as used.
     pub(crate) fn take(&self, index: usize) -> &str {
         self.used.set(self.used.get().max(index + 1));
         self.word(index)
     }
 
-    /// Has a comment say how the result differs from this statement.
+    /// Records how the result differs from this statement. The remark becomes a comment.
     pub(crate) fn remark(&self, why: &'static str) {
         self.remarks.borrow_mut().insert(why);
     }
 
-    /// Lists the statements of the block that have one of the keywords, which `|` separates.
+    /// Returns the child statements that start with one of the `|`-separated `keywords`.
     pub(crate) fn list(&self, keywords: &str) -> Vec<&Self> {
         let matches = |inner: &&Self| keywords.split('|').any(|word| word == inner.word(0));
         self.block.iter().filter(matches).collect()
@@ -62,7 +62,7 @@ impl Statement {
         found
     }
 
-    /// Finds the last such statement, which is the one that counts.
+    /// Returns the last matching child statement, which overrides earlier ones, as in keepalived.
     pub(crate) fn find(&self, keywords: &str) -> Option<&Self> {
         let mut all = self.list(keywords);
         let last = all.pop();
@@ -72,7 +72,8 @@ impl Statement {
         last
     }
 
-    /// Uses the argument of a statement in the block, if `parse` accepts it.
+    /// Parses the argument of a child statement and marks it as used. Adds a remark if `parse`
+    /// rejects it.
     pub(crate) fn get<T>(&self, keywords: &str, parse: impl Fn(&str) -> Option<T>) -> Option<T> {
         let found = self.find(keywords)?;
         let value = parse(found.word(1));
@@ -88,7 +89,7 @@ impl Statement {
             .map_err(|_| Error::at(&self.place, format!("`{word}` is not an IP address")))
     }
 
-    /// Uses a port. A missing one is 0.
+    /// Parses the word at `index` as a port and marks it as used. Returns 0 if the word is missing.
     pub(crate) fn take_port(&self, index: usize) -> Result<u16, Error> {
         let word = self.take(index);
         let port = if word.is_empty() { Ok(0) } else { word.parse() };
@@ -96,7 +97,7 @@ impl Statement {
     }
 }
 
-/// Uses a setting of the innermost scope that has it. The first scope is the innermost.
+/// Returns a setting from the innermost scope that defines it. `scopes` starts with the innermost.
 pub(crate) fn inherit<T>(
     scopes: &[&Statement],
     keywords: &str,
@@ -116,7 +117,7 @@ pub(crate) fn number(min: u32, max: u32) -> impl Fn(&str) -> Option<u32> {
     }
 }
 
-/// Returns a parser of seconds. Its result and its bounds are milliseconds.
+/// Returns a parser that converts seconds to milliseconds. The bounds are in milliseconds.
 pub(crate) fn millis(min: u128, max: u128) -> impl Fn(&str) -> Option<u128> {
     move |word| {
         let time = Duration::try_from_secs_f64(word.parse().ok()?).ok()?;
@@ -146,7 +147,7 @@ pub(crate) fn parse_name(word: &str) -> Option<String> {
     (plain && (1..=64).contains(&word.len())).then(|| word.to_owned())
 }
 
-/// Accepts an absolute path that stays one word in `clusterserver.conf`.
+/// Accepts an absolute path that can be written as a single word in `clusterserver.conf`.
 pub(crate) fn parse_path(word: &str) -> Option<String> {
     let plain = word.chars().all(|c| c.is_ascii_graphic() && c != '#');
     (plain && word.starts_with('/') && !word.contains("${")).then(|| word.to_owned())

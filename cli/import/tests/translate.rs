@@ -1,4 +1,5 @@
-//! Whole files and their translations. `make test-import` checks and runs such results.
+//! Translates whole files and compares the results. `make test-import` also validates and runs
+//! them.
 #![cfg(test)]
 
 use std::fs;
@@ -6,7 +7,8 @@ use std::path::{Path, PathBuf};
 
 use import::{from_ipvsadm, from_keepalived};
 
-/// Writes a file into a folder of its own, whose name must not be taken for a wildcard.
+/// Writes a file to a new directory, whose name contains glob characters that must be taken
+/// literally.
 fn write(test: &str, text: &str) -> PathBuf {
     let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("import[{test}]"));
     fs::create_dir_all(&folder).unwrap();

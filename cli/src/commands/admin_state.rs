@@ -1,4 +1,4 @@
-//! `atmctl server drain|enable|disable|weight`: orders about servers, which the configuration does not have.
+//! `atmctl server drain|enable|disable|weight`: sets a server's admin state.
 
 use proto::admin::v1;
 use proto::admin::v1::set_server_state_request::Action;

@@ -1,4 +1,4 @@
-//! `atmctl atm`: single ATMs.
+//! `atmctl atm`: lists, disables, enables and forgets ATMs.
 
 use proto::admin::v1;
 

@@ -1,5 +1,5 @@
-//! `atmctl status --check` and `atmctl wait`: the cluster judged in a line, for programs that watch
-//! it.
+//! `atmctl status --check` and `atmctl wait`: summarise the cluster's health in one line, for
+//! monitoring systems and scripts.
 
 use std::time::{Duration, Instant};
 
@@ -12,20 +12,20 @@ use crate::args::{Format, Global, WaitCondition};
 use crate::error::CliError;
 use crate::output::{self, printable};
 
-/// Between two looks.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// An ATM of a busy cluster gets each entry within 25 ms (ADR-0025).
+/// How long to wait for in-flight log entries. In a busy cluster, each entry reaches every ATM
+/// within 25 ms (ADR-0025).
 const CATCH_UP: Duration = Duration::from_millis(100);
 
-/// `status --check`.
+/// The result of `status --check`.
 #[derive(Debug, Serialize)]
 struct Assessment {
     state: PluginState,
     why: String,
 }
 
-/// How bad it is, as monitoring plugins say.
+/// The four states of a Nagios-style monitoring plugin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 enum PluginState {
@@ -70,7 +70,8 @@ pub(super) async fn run(global: &Global) -> Result<(), CliError> {
     }
 }
 
-/// Returns the status. Entries that are only on their way to an ATM do not count as its lag.
+/// Fetches the status. If an ATM lags, fetches it again so that in-flight entries are not counted
+/// as lag.
 async fn fetch_status(global: &Global) -> Result<GetStatusResponse, CliError> {
     let first = status::fetch(global).await?;
     let behind = first.atms.iter().filter(|atm| atm.lag > 0);
@@ -119,7 +120,7 @@ pub(super) async fn wait(
     }
 }
 
-/// What is missing to this state.
+/// Returns why the cluster is not in `state` yet, or `None` if it is.
 fn unmet_condition(status: &GetStatusResponse, state: WaitCondition) -> Option<String> {
     let no_active_atm = || {
         let away = atm_problems(status).into_iter();
@@ -138,7 +139,7 @@ fn unmet_condition(status: &GetStatusResponse, state: WaitCondition) -> Option<S
     }
 }
 
-/// What is wrong with ATMs of the group, and what the group lacks.
+/// Lists unreachable, faulty and lagging members, and any unfinished membership change.
 fn atm_problems(status: &GetStatusResponse) -> Vec<String> {
     let problem = |atm: &AtmStatus| match (atm.fault.as_str(), atm.reachable, atm.lag) {
         (_, false, _) => Some(format!("{} cannot be reached", atm.name)),
@@ -153,7 +154,8 @@ fn atm_problems(status: &GetStatusResponse) -> Vec<String> {
     problems.chain(change).collect()
 }
 
-/// Critical: some clients are not served. Warning: something else is not as it should be.
+/// Rates the cluster as critical if some clients cannot be served, and as a warning for any other
+/// problem.
 fn assess(status: &GetStatusResponse) -> Assessment {
     let mut critical = Vec::new();
     if status.active.is_none() {

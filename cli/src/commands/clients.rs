@@ -1,4 +1,4 @@
-//! `atmctl client`: orders about clients, and who is kept out.
+//! `atmctl client`: blocks and unblocks clients, and unbinds sticky clients.
 
 use proto::admin::v1;
 
@@ -80,7 +80,7 @@ async fn list(global: &Global) -> Result<(), CliError> {
     }
 }
 
-/// Who is kept out, and until when.
+/// Builds the table of blocked clients.
 pub(super) fn table(blocked: &[v1::BlockedClients]) -> Table<4> {
     let mut table = Table::new([
         Column::Left("BLOCKED"),

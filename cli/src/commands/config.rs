@@ -1,4 +1,4 @@
-//! `atmctl config`: check, show and apply.
+//! `atmctl config`: checks, shows, compares and applies configurations.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -18,22 +18,22 @@ use crate::offline::{self, ConfigProblem};
 use crate::output::{self, printable};
 use crate::table::{Column, Table};
 
-/// A change of the members is followed for so long at most, and looked at so often.
+/// How long `config apply` follows a membership change.
 const MEMBERSHIP_WAIT_MAX: Duration = Duration::from_secs(60);
 const MEMBERSHIP_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// What the cluster says where only the operator can go on.
+/// Appears in the status when a membership change cannot proceed without the operator.
 const NEEDS_OPERATOR: &str = "start its atmd";
 
-/// `config apply`.
+/// The JSON output of `config apply`.
 #[derive(Debug, Serialize)]
 struct ApplyResult {
-    /// `None`: refused.
+    /// `None` if the configuration was rejected, or if a dry run would have changed it.
     version: Option<u64>,
-    /// Raft index at which it was committed; `None`: nothing was committed.
+    /// The log index of the commit, or `None` if nothing was committed.
     index: Option<u64>,
     unchanged: bool,
-    /// What becomes of the ATMs.
+    /// The resulting membership changes, one sentence per ATM.
     members: Vec<String>,
     problems: Vec<ConfigProblem>,
 }
@@ -59,7 +59,8 @@ pub(super) async fn run(global: &Global, command: &ConfigCommand) -> Result<(), 
                 expected_version: expect_version.unwrap_or_default(),
                 comment: comment.text(),
                 dry_run: *dry_run,
-                // `0s` is too short, and must not mean never.
+                // Round `0s` up so that it is rejected as too short; 0 would mean "no
+                // confirmation".
                 confirm_within_ms: confirm_within.map_or(0, |time| {
                     u64::try_from(time.as_millis().max(1)).unwrap_or(u64::MAX)
                 }),
@@ -111,7 +112,7 @@ async fn history(global: &Global, local: bool) -> Result<(), CliError> {
     output::print(&table.render(global.color.on_stdout()))
 }
 
-/// What is left of the cluster on one ATM, for people who have to build it again.
+/// Prints one ATM's copy of the cluster state, so that an operator can rebuild a lost cluster.
 async fn export(global: &Global) -> Result<(), CliError> {
     let latest = fetch(global, 0, true).await?;
     let mut versions = Vec::new();
@@ -134,8 +135,7 @@ async fn export(global: &Global) -> Result<(), CliError> {
     }))
 }
 
-/// What a version changed of the one before it, or what another version or a file would change of
-/// it.
+/// Compares a version with its predecessor, with another version, or with a file.
 async fn diff(global: &Global, what: &[String], local: bool) -> Result<(), CliError> {
     let number = |text: &String| text.parse().ok().filter(|version| *version > 0);
     let (version, other) = match what {
@@ -248,7 +248,7 @@ async fn show(
     }
 }
 
-/// The addresses as comments, so that what is printed stays a valid configuration.
+/// Formats the resolved addresses as comments, so that the output remains a valid configuration.
 fn addresses(shown: &v1::GetConfigResponse) -> String {
     let line_end = if shown.source.is_empty() || shown.source.ends_with('\n') {
         ""
@@ -348,18 +348,18 @@ async fn apply(
     }
 }
 
-/// A failover does not take longer.
+/// An upper bound on the duration of a failover.
 const NO_RESPONSE_MAX: Duration = Duration::from_secs(5);
 
-/// Says how far the ATMs are on their way to what this version names, until they are there. An ATM
-/// that has not come yet is not waited for.
+/// Reports the progress of the membership change that `version` causes, until it is complete. Does
+/// not wait for an ATM that has not been started yet.
 async fn follow_members(global: &Global, version: u64) -> Result<(), CliError> {
     let end = Instant::now() + MEMBERSHIP_WAIT_MAX;
     let (mut shown, mut last_response) = (String::new(), Instant::now());
     loop {
-        // The leader looks at the members now and then.
+        // The leader checks the membership only periodically.
         tokio::time::sleep(MEMBERSHIP_POLL_INTERVAL).await;
-        // Between two leaders nobody answers.
+        // The call fails during an election.
         let status = super::status::fetch(global).await.ok();
         let status = status.filter(|status| status.config_version >= version);
         let change = status.map(|status| status.membership_change);
@@ -380,7 +380,7 @@ async fn follow_members(global: &Global, version: u64) -> Result<(), CliError> {
             output::log(format_args!("members: {}", printable(&what)));
             shown = what;
         }
-        // One that has left the group itself hears no more of it.
+        // If the contacted ATM was itself removed, it no longer learns of any progress.
         let is_silent = last_response.elapsed() > NO_RESPONSE_MAX;
         if is_silent || Instant::now() > end || shown.contains(NEEDS_OPERATOR) {
             output::log(format_args!(
@@ -391,7 +391,7 @@ async fn follow_members(global: &Global, version: u64) -> Result<(), CliError> {
     }
 }
 
-/// What the cluster finds wrong in the file, if that is why it refuses.
+/// Extracts the configuration errors from a rejection, if it has any.
 fn errors_in_file(status: &Status) -> Option<Vec<FieldViolation>> {
     let details = status.get_details_bad_request()?;
     Some(details.field_violations)

@@ -1,4 +1,4 @@
-//! `atmctl connections` and `atmctl client sticky`: who is on which server.
+//! `atmctl connections` and `atmctl client sticky`: list clients and their servers.
 
 use proto::admin::v1;
 use tonic::{Status, Streaming};
@@ -30,7 +30,7 @@ pub(super) async fn run(global: &Global, filter: &ListFilter, local: bool) -> Re
     }
 }
 
-/// `atmctl client sticky`.
+/// Runs `atmctl client sticky`.
 pub(super) async fn sticky(global: &Global, filter: &ListFilter) -> Result<(), CliError> {
     let found = client::read(global, async |mut admin| {
         let request = v1::ListStickyClientsRequest {

@@ -1,4 +1,4 @@
-//! `atmctl console`.
+//! `atmctl console`: prints a sign-in link for the web console.
 
 use proto::admin::v1;
 

@@ -1,5 +1,4 @@
-//! `atmctl counters`: what became of the frames, in all and of each service and server, and whatever else the ATM that
-//! answers counts.
+//! `atmctl counters`: shows one ATM's counters, in total and by interface, service and server.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,7 +11,7 @@ use crate::error::CliError;
 use crate::output::{self, or_dash};
 use crate::table::{Column, Table};
 
-/// Between two looks of `--watch`.
+/// The sampling interval of `--watch`.
 const WATCH_EVERY: Duration = Duration::from_secs(2);
 
 pub(super) async fn run(global: &Global, filter: &CountersArgs) -> Result<(), CliError> {
@@ -26,7 +25,7 @@ pub(super) async fn run(global: &Global, filter: &CountersArgs) -> Result<(), Cl
             let color = global.color.on_stdout();
             let filtered = filter.service.is_some() || filter.server.is_some();
             let mut text = String::new();
-            // They are about all services and servers.
+            // Totals cover all services and servers, so they are omitted when a filter is given.
             if !filtered {
                 text.push_str(&totals(&counters, filter.all).render(color));
                 let by_interface = by_interface(&counters);
@@ -51,7 +50,7 @@ pub(super) async fn run(global: &Global, filter: &CountersArgs) -> Result<(), Cl
     }
 }
 
-/// What has grown since the last look, with how much it grew in a second.
+/// Repeatedly prints the counters that have increased, with their rates per second.
 async fn watch(global: &Global, filter: &CountersArgs) -> Result<(), CliError> {
     let mut last = fetch(global, filter).await?;
     output::log(format_args!("counters of {}", output::printable(&last.atm)));
@@ -84,7 +83,8 @@ async fn watch(global: &Global, filter: &CountersArgs) -> Result<(), CliError> {
     }
 }
 
-/// What can grow: of one service or server, or the general counters.
+/// Returns the counters that `--watch` follows: the filtered rows, or else all totals except
+/// maxima.
 fn series(counters: &v1::GetCountersResponse, filter: &CountersArgs) -> BTreeMap<String, u64> {
     if filter.service.is_none() && filter.server.is_none() {
         let all = counters.counters.iter();

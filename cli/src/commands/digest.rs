@@ -1,4 +1,4 @@
-//! `atmctl digest`: what the ATM that answers has applied, in 32 bytes.
+//! `atmctl digest`: prints the SHA-256 of one ATM's replicated state.
 
 use proto::admin::v1;
 

@@ -1,4 +1,4 @@
-//! `atmctl events`: what happened to servers, services and scripts.
+//! `atmctl events`: prints the cluster's event log.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -28,7 +28,7 @@ pub(super) async fn run(global: &Global, arguments: &EventsArgs) -> Result<(), C
     }
     let started = client::follow(global, async |admin| {
         let mut pages = open_stream(admin, arguments).await?;
-        // The first page comes at once.
+        // The ATM sends the first page immediately, even if it is empty.
         let first = pages.message().await?.unwrap_or_default();
         Ok((pages, first))
     });
@@ -53,7 +53,7 @@ async fn open_stream(
     Ok(admin.list_events(request).await?.into_inner())
 }
 
-/// All pages up to the end, of which an ATM that is not followed has few.
+/// Reads the stream to its end. Without `follow`, it has only a few pages.
 async fn collect(
     admin: Admin,
     arguments: &EventsArgs,
@@ -95,7 +95,7 @@ impl EventPrinter {
         }
     }
 
-    /// `false`: nobody listens any more.
+    /// Prints a page of events. Returns `false` if stdout has been closed.
     fn page(&mut self, page: v1::ListEventsResponse) -> Result<bool, CliError> {
         if page.missed > 0 {
             let missed = page.missed;
@@ -139,14 +139,15 @@ impl EventPrinter {
     }
 }
 
-/// Columns that are wide enough for what usually stands in them: rows come one by one.
+/// Formats a row with fixed column widths, because rows are printed as they arrive.
 fn row([number, time, kind, server, service, text]: [&str; 6]) -> String {
     format!("{number:>6}  {time:<24}  {kind:<14}  {server:<10}  {service:<10}  {text}")
 }
 
-/// Date and time as in the logs of atmd (RFC 3339, UTC), to the millisecond.
+/// Formats a Unix time in milliseconds as RFC 3339 in UTC, like atmd's log. Returns a dash if the
+/// time is 0 or out of range.
 pub(crate) fn format_time(unix_ms: u64) -> String {
-    /// The end of the year 9999, beyond which RFC 3339 cannot write.
+    /// RFC 3339 cannot represent times after the year 9999.
     const MS_END: u64 = 253_402_300_800_000;
     if unix_ms == 0 || unix_ms >= MS_END {
         return "-".to_owned();

@@ -1,4 +1,4 @@
-//! `atmctl explain`: what an active ATM would do with each frame of its interfaces' captures. Decides nothing: the core does.
+//! `atmctl explain`: replays packet captures through the forwarding core and prints each verdict.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -33,7 +33,7 @@ pub(super) fn run(global: &Global, arguments: &ExplainArgs) -> Result<(), CliErr
     let mut sent = OutputCapture::create(arguments.write.as_deref(), &arguments.pcap)?;
     let mut printer = FramePrinter::new(global.output, interfaces);
     let mut bytes = Vec::new();
-    // What could be explained is said before what could not be read.
+    // If a capture is damaged, print the results so far before reporting the error.
     let end = loop {
         let (iface, captured) = match captures.next(&mut bytes) {
             Ok(Some(next)) => next,
@@ -43,7 +43,7 @@ pub(super) fn run(global: &Global, arguments: &ExplainArgs) -> Result<(), CliErr
                 break Err(unreadable(path, error));
             }
         };
-        // The core may change the bytes.
+        // Summarise the frame first, because the core may rewrite it.
         let summary = Summary::of(&bytes);
         printer.note_destination(&atm, iface, &summary);
         sent.begin(&captures)?;
@@ -62,7 +62,8 @@ pub(super) fn run(global: &Global, arguments: &ExplainArgs) -> Result<(), CliErr
     end
 }
 
-/// Names of the interfaces that the captures were made on; none: there is one capture, and nobody named its interface.
+/// Returns the interface name of each capture. The list is empty if there is a single capture
+/// without a name.
 fn interfaces(captures: &[CaptureFile]) -> Result<Vec<String>, CliError> {
     let mut names = Vec::new();
     for CaptureFile { interface, path } in captures {
@@ -90,7 +91,7 @@ fn unreadable(path: &Path, source: CaptureError) -> CliError {
     CliError::Capture { path, source }
 }
 
-/// The ATM that the options describe.
+/// Builds the simulated ATM that the options describe.
 fn atm(
     global: &Global,
     arguments: &ExplainArgs,
@@ -148,9 +149,9 @@ fn open(path: &Path) -> Result<Box<dyn Read>, CliError> {
     Ok(Box::new(BufReader::new(file)))
 }
 
-/// The frames that would be sent.
+/// Counts the frames that the ATM would send, and writes them to the `--write` file.
 struct OutputCapture {
-    /// Where they are kept; nowhere without `--write`.
+    /// `None` without `--write`.
     path: Option<PathBuf>,
     file: Option<File>,
     writer: Option<CaptureWriter<BufWriter<File>>>,
@@ -175,7 +176,7 @@ impl OutputCapture {
         Ok(sent)
     }
 
-    /// Begins the file, with the resolution of `captures`, unless that is done.
+    /// Writes the pcap header with the time resolution of `captures`. Later calls do nothing.
     fn begin(&mut self, captures: &Captures<Box<dyn Read>>) -> Result<(), CliError> {
         if let Some(file) = self.file.take() {
             let writer = CaptureWriter::new(BufWriter::new(file), captures.resolution());
@@ -205,7 +206,7 @@ impl OutputCapture {
     }
 }
 
-/// Whether two paths name one file that is there.
+/// Returns whether both paths refer to the same existing file.
 fn is_same(one: &Path, other: &Path) -> bool {
     let identity = |path| fs::metadata(path).map(|found| (found.dev(), found.ino()));
     match (identity(one), identity(other)) {
@@ -214,40 +215,39 @@ fn is_same(one: &Path, other: &Path) -> bool {
     }
 }
 
-/// One frame of `explain`.
+/// One line of the JSON output.
 #[derive(Debug, serde::Serialize)]
 struct FrameJson<'a> {
-    /// From 1.
+    /// The frame's number in its capture, starting at 1.
     index: u64,
     verdict: &'a str,
     server: Option<&'a str>,
     reason: &'a str,
     emitted: u64,
-    /// Where it came in, and where what was sent because of it went out.
+    /// The interface that received the frame.
     in_interface: Option<&'a str>,
     out_interface: Option<&'a str>,
 }
 
-/// What is said: a line for each frame, then the sums.
+/// Prints one line per frame, followed by totals.
 struct FramePrinter {
     format: Format,
     out: BufWriter<io::StdoutLock<'static>>,
     first: Option<u64>,
-    /// Frames by name of their verdict.
+    /// Frame counts by verdict name.
     totals: BTreeMap<&'static str, u64>,
     emitted: u64,
-    /// Names of the interfaces; none: there is one without a name.
+    /// Empty if there is a single capture without an interface name.
     interfaces: Vec<String>,
-    /// Whom the frames of each were sent to.
     destinations: BTreeMap<IfaceId, Destinations>,
 }
 
-/// Whom the frames of a capture were sent to.
+/// The destination MAC addresses seen in a capture, used to detect a missing `--neigh`.
 #[derive(Default)]
 struct Destinations {
-    /// One was sent to the ATM.
+    /// Whether any frame was addressed to the ATM's MAC address.
     addressed: bool,
-    /// The first Ethernet address other than the ATM's that a frame was sent to which the ATM should have got.
+    /// The first other MAC address that received a frame meant for the ATM.
     elsewhere: Option<MacAddr>,
 }
 
@@ -264,7 +264,6 @@ impl FramePrinter {
         }
     }
 
-    /// Notes whom a frame was sent to.
     fn note_destination(&mut self, atm: &Offline, iface: IfaceId, summary: &Summary) {
         let Some(mac) = summary.link_destination.filter(|mac| !mac.is_group()) else {
             return;
@@ -277,7 +276,7 @@ impl FramePrinter {
         }
     }
 
-    /// Says what became of a frame; `false`: nobody listens any more.
+    /// Prints the verdict on a frame. Returns `false` if stdout has been closed.
     fn frame(
         &mut self,
         iface: IfaceId,
@@ -397,12 +396,13 @@ fn header_row(has_interfaces: bool) -> String {
     )
 }
 
-/// The columns for where a frame came in and went out, if the interfaces have names.
+/// Formats the IN and OUT columns, which appear only if the interfaces have names.
 fn interface_columns(ingress: &str, egress: &str) -> String {
     format!("{ingress:<8}  {egress:<8}  ")
 }
 
-/// Columns of fixed width, since a capture may be longer than memory; a long cell pushes the rest aside.
+/// Formats a row with fixed column widths, because a capture may not fit in memory. A long cell
+/// shifts the following ones to the right.
 fn row(
     index: &str,
     time: &str,
@@ -417,7 +417,7 @@ fn row(
     )
 }
 
-/// Seconds since the first frame, to the microsecond.
+/// Formats the time since the first frame, in seconds with six decimals.
 fn seconds(time: u64, first: u64) -> String {
     let sign = if time < first { "-" } else { "" };
     let micros = time.abs_diff(first) / 1000;

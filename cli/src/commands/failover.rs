@@ -1,4 +1,4 @@
-//! `atmctl failover`: the planned switchover.
+//! `atmctl failover`: switches over to another ATM.
 
 use proto::admin::v1;
 

@@ -1,4 +1,4 @@
-//! `atmctl version` and `atmctl completions`: what no ATM is asked for.
+//! `atmctl version` and `atmctl completions`, which work without a cluster.
 
 use clap::CommandFactory;
 use clap_complete::Shell;

@@ -1,4 +1,4 @@
-//! The commands: each asks, and shows the answer as a table or as JSON.
+//! The subcommands. Most call the API and print the response as a table or as JSON.
 
 mod admin_state;
 mod atm;
@@ -26,7 +26,6 @@ use proto::admin::v1;
 use crate::args::{Cli, CliCommand};
 use crate::error::CliError;
 
-/// Runs the command of `args`.
 pub(crate) async fn run(args: &Cli) -> Result<(), CliError> {
     let global = &args.global;
     match &args.command {

@@ -1,4 +1,5 @@
-//! Keys: the authority of a cluster, and the certificates that it issues. Only to revoke one, an ATM is asked.
+//! `atmctl pki`: manages the cluster's certificate authority and its certificates. Only `revoke`
+//! contacts the cluster.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,7 +15,7 @@ use crate::error::CliError;
 use crate::output;
 use crate::table::{Cell, Column, Table, Tone};
 
-/// A file of keys that cannot be used, or not be made.
+/// Converts an error from reading or creating the key file at `path`.
 fn failed(path: &Path, error: &KeyError) -> CliError {
     if let KeyError::File { source, .. } = error
         && source.kind() == io::ErrorKind::AlreadyExists
@@ -127,7 +128,8 @@ async fn revoke(global: &Global, key: &Path, comment: String) -> Result<(), CliE
         let mut owned = certificates.into_iter().filter_map(|issued| {
             let until = issued.not_after.duration_since(SystemTime::UNIX_EPOCH);
             let who = issued.identity?;
-            // The key of an ATM also works after its end date.
+            // An ATM's certificate is accepted even after it expires, so its revocation must never
+            // expire.
             let until = until.ok().filter(|_| who.role != Role::Peer);
             let until = until.unwrap_or_default().as_millis();
             Some(v1::RevokeKeyRequest {
@@ -173,18 +175,18 @@ async fn revoke(global: &Global, key: &Path, comment: String) -> Result<(), CliE
     }
 }
 
-/// What became of a revocation, as `--output json` shows it.
+/// The JSON output of `pki revoke`.
 #[derive(Serialize)]
 struct RevocationJson {
     serial: String,
     changed: bool,
 }
 
-/// A certificate, as `--output json` shows it.
+/// One certificate in the output of `pki show`.
 #[derive(Serialize)]
 struct CertificateJson {
     file: String,
-    /// `authority` for one that issues others.
+    /// `authority` for a CA certificate.
     role: String,
     name: String,
     serial: String,

@@ -1,4 +1,5 @@
-//! `atmctl report`. It reads no file on any host, so no key can get into the archive.
+//! `atmctl report`: writes an archive for a bug report. It reads no files on any host, so the
+//! archive cannot contain a key.
 
 use std::fs::{self, File};
 use std::io;

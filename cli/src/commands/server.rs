@@ -1,4 +1,4 @@
-//! `atmctl server`: what concerns single servers.
+//! `atmctl server`: dispatches the subcommands, and implements `explain` and `setup`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -24,7 +24,7 @@ pub(super) async fn run(global: &Global, command: &ServerCommand) -> Result<(), 
     }
 }
 
-/// Prints what decides whether a server gets new connections.
+/// Prints the conditions that determine whether a server gets new connections.
 async fn explain(global: &Global, name: &str, service: Option<String>) -> Result<(), CliError> {
     let reply = client::read_within(global, CHANGE_TIMEOUT, async |mut admin| {
         let request = v1::ExplainServerRequest {
@@ -63,7 +63,7 @@ async fn explain(global: &Global, name: &str, service: Option<String>) -> Result
     output::print(&text)
 }
 
-/// Prints what `atmd` would do on a server, as commands.
+/// Prints shell commands that set up a server the way atmd would.
 fn setup(global: &Global, arguments: &ServerSetup) -> Result<(), CliError> {
     let known = match &arguments.hosts {
         Some(path) => hosts::read(path)?,
@@ -89,7 +89,7 @@ fn setup(global: &Global, arguments: &ServerSetup) -> Result<(), CliError> {
             part.name
         )));
     }
-    // One address of each; where atmd runs it may find more of them by name.
+    // Only one address per ATM is known here. atmd itself may resolve more from the ATM's name.
     let atms = file.atms().into_iter();
     let known: Vec<_> = atms.map(|(atm, at)| (atm, vec![at])).collect();
     let accepted = match part.method {
@@ -133,7 +133,8 @@ fn part(file: &Resolved<'_>, given: Option<&str>) -> Result<ServerPart, CliError
     })
 }
 
-/// What a host is called where atmd would not be told. Its addresses are left out: the commands are often for another host.
+/// Returns the names that may identify the server: `--name` and this host's name. Local addresses
+/// are ignored because the commands are often meant for another host.
 fn names(given: Option<&str>) -> Names {
     let host = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     Names::from_host(given, host.trim(), Vec::new())

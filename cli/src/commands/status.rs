@@ -1,4 +1,4 @@
-//! `atmctl status`: who is active, and how everything is.
+//! `atmctl status`: prints the state of the cluster as a summary and a series of tables.
 
 use proto::admin::v1;
 use proto::admin::v1::atm_status::Role;
@@ -12,7 +12,6 @@ use crate::error::CliError;
 use crate::output;
 use crate::table::{Cell, Column, Table, Tone};
 
-/// Asks for the whole status.
 pub(super) async fn fetch(global: &Global) -> Result<v1::GetStatusResponse, CliError> {
     let reply = client::read(global, async |mut admin| {
         Ok(admin
@@ -23,7 +22,7 @@ pub(super) async fn fetch(global: &Global) -> Result<v1::GetStatusResponse, CliE
     reply.await
 }
 
-/// `atmctl atm list`.
+/// Runs `atmctl atm list`.
 pub(super) async fn list_atms(global: &Global) -> Result<(), CliError> {
     let status = fetch(global).await?;
     match global.output {
@@ -32,7 +31,7 @@ pub(super) async fn list_atms(global: &Global) -> Result<(), CliError> {
     }
 }
 
-/// `atmctl server list`.
+/// Runs `atmctl server list`.
 pub(super) async fn list_servers(global: &Global) -> Result<(), CliError> {
     let status = fetch(global).await?;
     match global.output {
@@ -151,7 +150,7 @@ fn atms(status: &v1::GetStatusResponse) -> Table<6> {
     table
 }
 
-/// The interfaces of ATMs that have several; who has one needs no table for it.
+/// Lists the interfaces of each ATM that has more than one.
 fn interfaces(status: &v1::GetStatusResponse) -> Table<4> {
     let mut table = Table::new([
         Column::Left("ATM"),
@@ -242,7 +241,7 @@ fn servers(status: &v1::GetStatusResponse) -> Table<8> {
     table
 }
 
-/// Whether a service of a server takes new connections, in a word.
+/// Returns the one-word state of a server's service, such as `up` or `draining`.
 fn state(service: &v1::ServerServiceStatus) -> Cell {
     match (service.healthy, service.mode.as_str(), service.fallback) {
         (false, ..) => Cell::new("down", Tone::Bad),
@@ -255,7 +254,7 @@ fn state(service: &v1::ServerServiceStatus) -> Cell {
     }
 }
 
-/// What is down, since when and why.
+/// Lists the servers and services that are down, with the time and the reason.
 fn down(status: &v1::GetStatusResponse) -> Table<4> {
     let mut table = Table::new([
         Column::Left("DOWN"),
@@ -279,7 +278,8 @@ fn down(status: &v1::GetStatusResponse) -> Table<4> {
     table
 }
 
-/// What is said of the whole server, and then of single services, with their names.
+/// Yields the server's own value, then each service's value with the service name. Values that are
+/// `None` are skipped.
 fn server_and_services<'s, T: 's>(
     server: &'s v1::ServerStatus,
     whole: &'s Option<T>,
@@ -293,7 +293,7 @@ fn server_and_services<'s, T: 's>(
     }))
 }
 
-/// What operators have ordered, beside the configuration.
+/// Lists the modes and weights that operators have overridden.
 fn admin_states(status: &v1::GetStatusResponse) -> Table<6> {
     let mut table = Table::new([
         Column::Left("OVERRIDE"),
@@ -321,7 +321,8 @@ fn admin_states(status: &v1::GetStatusResponse) -> Table<6> {
     table
 }
 
-/// What servers say of themselves. Servers without atmd are as good as any: they say nothing.
+/// Lists the reports of the server agents. A server without an agent has no report, which is not an
+/// error.
 fn reports(status: &v1::GetStatusResponse) -> Table<6> {
     let mut table = Table::new([
         Column::Left("AGENT"),
@@ -390,7 +391,7 @@ fn conflicts(status: &v1::GetStatusResponse) -> Table<7> {
     table
 }
 
-/// How long ago something was, in the two largest units and one word.
+/// Formats a duration in its two largest units without a space, such as `1h2m`.
 pub(super) fn format_age(ms: u64) -> String {
     let seconds = ms / 1000;
     let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86_400);
@@ -405,7 +406,7 @@ pub(super) fn format_age(ms: u64) -> String {
     }
 }
 
-/// In place of a value that does not exist, so that every row has as many words as the header.
+/// The placeholder for a missing value. It keeps the number of fields per row constant for `awk`.
 const ABSENT: &str = "-";
 
 fn yes_or_no(yes: bool) -> Cell {

@@ -1,4 +1,4 @@
-//! `atmctl top`: who is active, and the way from the clients to each server.
+//! `atmctl top`: a live terminal view of the active ATM and the traffic to each server.
 
 use std::io::{self, IsTerminal};
 use std::net::SocketAddr;
@@ -21,7 +21,8 @@ use crate::error::CliError;
 use crate::output::printable;
 
 const ASK_EVERY: Duration = Duration::from_secs(1);
-/// What the screen shows is never much older. A backup waits 2 s for a leader that hangs.
+/// The timeout of each poll, which bounds how stale the screen can be. It must exceed the 2 s that
+/// a backup waits for an unresponsive leader.
 const ANSWER_MAX: Duration = Duration::from_secs(3);
 const KEYS_EVERY: Duration = Duration::from_millis(50);
 
@@ -67,7 +68,7 @@ async fn show(
 ) -> io::Result<()> {
     let mut scroll = 0_u16;
     loop {
-        // A word about an endpoint that does not answer may stand on the screen.
+        // Erase any "trying the next endpoint" message that was written to stderr.
         if global.endpoints.len() > 1 {
             terminal.clear()?;
         }
@@ -244,7 +245,7 @@ fn arrow(paths: &[v1::TrafficPath], matches: impl Fn(&&v1::TrafficPath) -> bool)
     format!("  {:─>18}─▶", format!(" {rate:.0} frames/s "))
 }
 
-/// Returns a line, which is red and ends with the reason if something is broken.
+/// Builds a line of text. If there is a problem, appends it and colours the line red.
 fn line(text: &str, problem: Option<&str>) -> Line<'static> {
     let line = Line::from(printable(&[text, problem.unwrap_or_default()].concat()).into_owned());
     if problem.is_some() { line.red() } else { line }

@@ -1,4 +1,4 @@
-//! `atmctl trace`: the decisions on single frames, as they are made.
+//! `atmctl trace`: prints the verdict on each matching frame as it is processed.
 
 use std::time::Duration;
 
@@ -41,17 +41,16 @@ pub(super) async fn run(global: &Global, arguments: &TraceArgs) -> Result<(), Cl
         left: arguments.count,
     };
     tokio::select! {
-        // The ATM sees that nobody reads any more.
+        // Dropping the stream tells the ATM to stop the trace.
         interrupted = tokio::signal::ctrl_c() => interrupted.map_err(CliError::Runtime),
         end = printer.follow(replies, &endpoint) => end,
     }
 }
 
-/// What is said of a trace.
 struct TracePrinter {
     format: Format,
     header_printed: bool,
-    /// Decisions that are wanted yet; `None`: all.
+    /// The number of frames still to print, or `None` without `--count`.
     left: Option<u64>,
 }
 
@@ -77,7 +76,7 @@ impl TracePrinter {
                     listening
                 }
                 Some(Event::Missed(missed)) => self.missed(missed)?,
-                // Something that a later version tells.
+                // Ignore messages that a later release may add.
                 Some(Event::Started(_)) | None => true,
             };
             if self.left == Some(0) || !listening {
@@ -86,7 +85,7 @@ impl TracePrinter {
         }
     }
 
-    /// `false`: nobody listens any more.
+    /// Prints a frame. Returns `false` if stdout has been closed.
     fn frame(&mut self, frame: &v1::TracedFrame) -> Result<bool, CliError> {
         let Format::Table = self.format else {
             return output::print_line_json(frame);
@@ -108,7 +107,7 @@ impl TracePrinter {
         ]))
     }
 
-    /// `false`: nobody listens any more.
+    /// Prints the number of skipped frames. Returns `false` if stdout has been closed.
     fn missed(&self, missed: u64) -> Result<bool, CliError> {
         match self.format {
             Format::Json => output::print_line_json(&json!({ "missed": missed })),
@@ -120,12 +119,13 @@ impl TracePrinter {
     }
 }
 
-/// Columns of fixed width, since nobody knows what comes next; a long cell pushes the rest aside.
+/// Formats a row with fixed column widths, because rows are printed as they arrive. A long cell
+/// shifts the following ones to the right.
 fn row([time, what, verdict, service, server, why]: [&str; 6]) -> String {
     format!("{time:<15}  {what:<56}  {verdict:<20}  {service:<12}  {server:<12}  {why}")
 }
 
-/// The time of day, UTC, to the microsecond.
+/// Formats the UTC time of day with microsecond precision.
 fn time_of_day(unix_ns: u64) -> String {
     let since = Duration::from_nanos(unix_ns);
     let seconds = since.as_secs() % 86_400;

@@ -1,4 +1,4 @@
-//! `config apply`: what is sent, what is not, and what became of it.
+//! Tests of `atmctl config apply`.
 
 use proto::admin::v1;
 use serde_json::json;
@@ -16,7 +16,7 @@ fn applying(applied: v1::ApplyConfigResponse) -> Double {
     })
 }
 
-/// A cluster that finds these errors in every file: field, reason and description.
+/// Starts a fake ATM that rejects every file with these errors (field, reason, description).
 fn refusing(errors: &[[&str; 3]]) -> Double {
     let errors = errors.iter().map(|[field, reason, description]| {
         let mut violation = FieldViolation::new(*field, *description);

@@ -1,9 +1,9 @@
-//! Captures as the test writes them, in each of the forms that `explain` reads.
+//! Builds packet captures in each format that `atmctl explain` reads.
 
-/// A frame of a capture: seconds, microseconds, bytes, length on the wire.
+/// A captured frame: seconds, microseconds, bytes, and length on the wire.
 pub(crate) type Record = (u32, u32, Vec<u8>, usize);
 
-/// Frames one millisecond after another.
+/// Gives the frames timestamps that are one millisecond apart.
 pub(crate) fn at_once(frames: impl IntoIterator<Item = Vec<u8>>) -> Vec<Record> {
     (0..)
         .zip(frames)
@@ -14,7 +14,7 @@ pub(crate) fn at_once(frames: impl IntoIterator<Item = Vec<u8>>) -> Vec<Record> 
         .collect()
 }
 
-/// pcap with microseconds, little endian.
+/// Encodes little-endian pcap with microsecond timestamps.
 pub(crate) fn pcap(records: &[Record]) -> Vec<u8> {
     let mut file = vec![0xd4, 0xc3, 0xb2, 0xa1, 2, 0, 4, 0, 0, 0, 0, 0, 0, 0, 0, 0];
     let number = |number: usize| u32::try_from(number).unwrap().to_le_bytes();
@@ -27,7 +27,7 @@ pub(crate) fn pcap(records: &[Record]) -> Vec<u8> {
     file
 }
 
-/// pcap with nanoseconds, big endian.
+/// Encodes big-endian pcap with nanosecond timestamps.
 pub(crate) fn pcap_big_endian(records: &[Record]) -> Vec<u8> {
     let mut file = vec![0xa1, 0xb2, 0x3c, 0x4d, 0, 2, 0, 4, 0, 0, 0, 0, 0, 0, 0, 0];
     let number = |number: usize| u32::try_from(number).unwrap().to_be_bytes();
@@ -40,7 +40,7 @@ pub(crate) fn pcap_big_endian(records: &[Record]) -> Vec<u8> {
     file
 }
 
-/// pcapng, little endian, one interface.
+/// Encodes little-endian pcapng with one interface.
 pub(crate) fn pcapng(records: &[Record]) -> Vec<u8> {
     let block = |kind: u32, body: &[u8]| {
         let padded = body.len().next_multiple_of(4);

@@ -1,4 +1,4 @@
-//! `config check` and `config show`.
+//! Tests of `atmctl config check`, `show`, `history` and `diff`.
 
 use std::fs;
 use std::io::Write;
@@ -33,7 +33,7 @@ VirtualHost 10.0.0.100
 EndVirtualHost
 ";
 
-/// A directory of configuration files; it goes when dropped.
+/// A temporary directory for configuration files.
 pub(crate) struct Files(TempDir);
 
 impl Files {
@@ -52,7 +52,8 @@ impl Files {
     }
 }
 
-/// Two errors, an unknown method at 6:26 and a service that does not exist at 9:19, and a warning in their wake.
+/// Returns a file with an unknown method at 6:26, an undefined service at 9:19, and a resulting
+/// warning.
 pub(crate) fn bad() -> String {
     GOOD.replace("tunnel", "tunel").replace("smtp/1", "smpt/1")
 }
@@ -325,7 +326,7 @@ fn a_file_is_compared_with_the_version_in_force() {
         );
         assert!(outcome.stdout.contains("\n+# more\n"), "{outcome:?}");
     }
-    // The double answers with one text whatever is asked.
+    // The test double returns the same text for every version.
     assert_eq!(
         atmctl_against(&double, &["config", "diff"]).done().stdout,
         ""

@@ -1,4 +1,4 @@
-//! `atmctl digest`.
+//! Tests of `atmctl digest`.
 
 use proto::admin::v1;
 use serde_json::json;

@@ -1,4 +1,4 @@
-//! An ATM's admin service that answers by script and remembers what it was asked.
+//! A test double for the admin service, which returns scripted responses and records its calls.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::pin::Pin;
@@ -15,18 +15,18 @@ use tokio_stream::{Stream, StreamExt};
 use tonic::transport::Server;
 use tonic::{Code, Request, Response, Status};
 
-/// What the double answers.
+/// The responses that the double returns.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Script {
-    /// Every call is answered with this.
+    /// If set, every call fails with this status.
     pub(crate) refusal: Option<Status>,
-    /// No call is ever answered.
+    /// If set, every call hangs.
     pub(crate) silent: bool,
     pub(crate) status: v1::GetStatusResponse,
     pub(crate) connections: Vec<v1::ListConnectionsResponse>,
     pub(crate) sticky: Vec<v1::ListStickyClientsResponse>,
     pub(crate) explained: v1::ExplainServerResponse,
-    /// The lists of connections and of events never end.
+    /// If set, the streams of connections and events stay open after their last page.
     pub(crate) endless: bool,
     pub(crate) failover: v1::FailoverResponse,
     pub(crate) forgotten: v1::ForgetAtmResponse,
@@ -41,7 +41,7 @@ pub(crate) struct Script {
     pub(crate) server_state: v1::SetServerStateResponse,
     pub(crate) blocked: v1::BlockClientsResponse,
     pub(crate) forgotten_clients: v1::ForgetClientsResponse,
-    /// How the stream of decisions ends; without it, it does not.
+    /// The error that ends the trace stream. Without one, the stream stays open.
     pub(crate) trace_end: Option<(Code, String)>,
 }
 
@@ -54,7 +54,7 @@ impl Script {
     }
 }
 
-/// A request as it came.
+/// A recorded request.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Call {
     Status,
@@ -76,7 +76,7 @@ pub(crate) enum Call {
     ForgetClients(v1::ForgetClientsRequest),
 }
 
-/// A running double; it ends when dropped.
+/// A running double, which stops when dropped.
 pub(crate) struct Double {
     pub(crate) address: SocketAddr,
     log: Log,
@@ -84,7 +84,7 @@ pub(crate) struct Double {
     thread: Option<JoinHandle<()>>,
 }
 
-/// Requests, each with its `grpc-timeout` header.
+/// The recorded requests, each with its `grpc-timeout` header.
 type Log = Arc<Mutex<Vec<(Call, Option<String>)>>>;
 
 impl Double {

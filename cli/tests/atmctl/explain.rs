@@ -1,4 +1,4 @@
-//! `explain`: captures that the test writes, and every line and byte that comes of them.
+//! Tests of `atmctl explain`, which compare its output and written frames exactly.
 
 use std::fs;
 use std::io::{self, Write};
@@ -42,7 +42,7 @@ const SERV1: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 11);
 const SERV2: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 12);
 const ROUTER_MAC: MacAddr = MacAddr([0x52, 0x54, 0, 0, 0, 1]);
 
-/// The Ethernet address of the rule.
+/// Returns the default MAC address of `host`: 02:00 followed by its IP address.
 fn mac(host: Ipv4Addr) -> MacAddr {
     let [a, b, c, d] = host.octets();
     MacAddr([2, 0, a, b, c, d])
@@ -52,7 +52,7 @@ fn tcp(port: u16, to: u16, flags: u8, data: &[u8]) -> Packet {
     Packet::tcp((CLIENT, port), (VIP, to), flags, data)
 }
 
-/// As the router sends it to the ATM.
+/// Builds the frame in which the router forwards the packet to the ATM.
 fn to_atm(packet: &Packet) -> Vec<u8> {
     packet.frame(ROUTER_MAC, mac(ATM))
 }
@@ -63,7 +63,7 @@ fn tunnelled(packet: &Packet, server: Ipv4Addr, id: u16) -> Vec<u8> {
         .frame(mac(ATM), mac(server))
 }
 
-/// What became of a run: the lines of JSON, and the capture that was written.
+/// The result of a run: the JSON lines, and the capture written with `--write`.
 struct Run {
     lines: Vec<Value>,
     sent: Vec<u8>,
@@ -90,7 +90,7 @@ fn explain(conf: &str, capture: &[u8], options: &[&str]) -> Run {
     }
 }
 
-/// Index, verdict, server, and how many frames were sent.
+/// Extracts each frame's index, verdict, server and number of emitted frames.
 fn lines(run: &Run) -> Vec<(u64, &str, Option<&str>, u64)> {
     run.lines
         .iter()
@@ -193,7 +193,7 @@ fn what_is_not_forwarded_is_named() {
         ]
     );
     assert!(run.lines.iter().all(|line| line["server"].is_null()));
-    // Behind two refusals.
+    // The reply is written after two rejections.
     assert!(run.sent.windows(answer.len()).any(|sent| sent == answer));
 }
 
@@ -215,7 +215,7 @@ fn local_delivery_is_reported_and_not_transmitted() {
         "first packet, connection recorded; given to this host's own stack"
     );
     assert_eq!(run.sent, pcap(&[]));
-    // Another ATM sends the same to it over the wire.
+    // A different ATM forwards the same packets to that server over the network.
     let to_other = |packet: &Packet| packet.frame(ROUTER_MAC, mac(Ipv4Addr::new(10, 0, 0, 2)));
     let capture = pcap(&at_once(packets.each_ref().map(to_other)));
     let run = explain(&conf, &capture, &["--own", "10.0.0.2"]);
@@ -258,7 +258,7 @@ fn a_frame_that_was_cut_off_decides_nothing() {
     let data = to_atm(&tcp(40_000, 25, ACK, &[7; 1000]));
     let cut = |frame: &[u8]| (1_700_000_000, 0, frame[..54].to_vec(), frame.len());
     let whole = (1_700_000_000, 0, syn.clone(), syn.len());
-    // Also one whose captured part would look like a whole first packet.
+    // Include a truncated frame whose captured part looks like a complete SYN.
     let mut padded = cut(&syn);
     padded.3 += 6;
     let run = explain(CONF, &pcap(&[padded, whole, cut(&data)]), &[]);
@@ -283,8 +283,8 @@ fn time_passes_between_the_frames() {
         "EndAtmPool",
         "  ConnectionTimeout 60\n  SendArpDelay 50\nEndAtmPool",
     );
-    // Idle for longer than ConnectionTimeout, then for more than two hours; a reset, then silence
-    // for more than four minutes.
+    // The connection is idle for longer than ConnectionTimeout, then for over two hours. It is then
+    // reset and stays idle for over four minutes.
     let records = [
         packet(100, SYN),
         packet(101, ACK),
@@ -308,7 +308,7 @@ fn time_passes_between_the_frames() {
             ("no-connection", 1),
         ]
     );
-    // The last announcement of the failover was half a second before the first frame.
+    // The last announcement of the failover was sent half a second before the first frame.
     let claims = |operation, target| {
         arp(
             (mac(ATM), MacAddr::BROADCAST),
@@ -328,7 +328,7 @@ fn time_passes_between_the_frames() {
         }
         rest = &after[length..];
     }
-    // As often as the configuration says, in both forms.
+    // Both forms of announcement repeat at the configured interval.
     let due = (150..=7_950)
         .step_by(50)
         .flat_map(|second| [(second, 0); 2]);
@@ -369,7 +369,7 @@ fn names_and_ethernet_addresses_are_given() {
     let sent = syn.in_tunnel(own, SERV1, 1).frame(atm_mac, serv1_mac);
     assert_eq!(run.sent, pcap(&at_once([sent])));
 
-    // Without their addresses the names are problems, each at its place.
+    // Without a hosts file, each name is reported as an error at its position.
     let outcome = run_files(&conf, &capture, &[]).failed(1);
     for part in [
         "atm1",
@@ -443,7 +443,7 @@ fn a_capture_comes_from_stdin_too() {
     .unwrap();
     let capture = pcap(&at_once([to_atm(&tcp(40_000, 25, SYN, &[]))]));
     let written = child.stdin.take().unwrap().write_all(&capture);
-    // One that has ended before it read everything says why by what it printed and by its exit code.
+    // Ignore write errors. If atmctl exits early, its output and exit code show why.
     assert!(
         written
             .as_ref()
@@ -532,7 +532,7 @@ fn a_jumbo_frame_passes_where_the_interface_carries_it() {
     for (options, verdict) in [
         (&[][..], "fragmentation-needed"),
         (&["--mtu", "9000"], "transmit"),
-        // 8,940 bytes, and 20 of the tunnel.
+        // The packet has 8,940 bytes, and the tunnel header adds 20.
         (&["--mtu", "8960"], "transmit"),
         (&["--mtu", "8959"], "fragmentation-needed"),
     ] {
@@ -607,7 +607,7 @@ fn an_empty_capture_is_explained() {
     assert_eq!(run.sent, pcap(&[]));
 }
 
-/// The servers have a network of their own.
+/// A configuration in which the servers are on a separate network.
 const TWO_NETWORKS: &str = "\
 NAT
   Subnet 172.16.0.0/24
@@ -654,12 +654,12 @@ fn connections_pass_from_one_interface_to_another() {
     let (client, outside) = ((CLIENT, 40_000), (CLIENT, 25));
     let (server, caller) = ((SERVER_BEHIND, 25), (SERVER_BEHIND, 5_000));
     let (vip, name) = ((VIP, 25), (VIP, 5_000));
-    // What comes in, and what goes out for it; in turn on the first and the second interface.
+    // Pairs of received and expected frames, alternating between the two interfaces.
     let packets = [
         [(client, vip, SYN), (client, server, SYN)],
         [(server, client, SYN | ACK), (vip, client, SYN | ACK)],
         [(client, vip, ACK), (client, server, ACK)],
-        // A connection that the server opens.
+        // The server opens an outbound connection.
         [(caller, outside, SYN), (name, outside, SYN)],
         [(outside, name, SYN | ACK), (outside, caller, SYN | ACK)],
         [(caller, outside, ACK), (name, outside, ACK)],
@@ -691,7 +691,7 @@ fn connections_pass_from_one_interface_to_another() {
         };
         capture.push(record);
     }
-    // The outside is behind the router.
+    // External hosts are reached through the router.
     let router = "192.0.2.7=52:54:00:00:00:01";
     let own = ["--own", "eth1=172.16.0.1/24", "--neigh", router];
     let json = [&own[..], &["--output", "json"]].concat();

@@ -1,4 +1,4 @@
-//! What needs no ATM: the version, completions, and wrong usage.
+//! Tests that need no ATM: the version, completions and usage errors.
 
 use serde_json::json;
 

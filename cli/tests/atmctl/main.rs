@@ -1,4 +1,4 @@
-//! `atmctl` as its users see it: the built binary against an ATM that answers by script.
+//! Runs the `atmctl` binary against a scripted test double of the admin service.
 
 #[cfg(test)]
 mod admin_state;

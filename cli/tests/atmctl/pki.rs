@@ -1,4 +1,4 @@
-//! Keys: made, shown, refused and revoked.
+//! Tests of `atmctl pki`.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

@@ -1,4 +1,4 @@
-//! Endpoints that answer, refuse, stay silent or speak something else.
+//! Tests of endpoints that respond, refuse, hang or speak another protocol.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener};
@@ -12,7 +12,8 @@ use tonic_types::{ErrorDetails, StatusExt};
 use crate::double::{Call, Double, Script};
 use crate::run::{atmctl, atmctl_against, command, outcome};
 
-/// An address on which nobody listens: other tests get ports of 127.0.0.1, and one that was closed there again.
+/// Returns an address with no listener. It is on 127.0.0.2, because a parallel test could reuse a
+/// freed port on 127.0.0.1.
 fn closed_port() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.2:0").unwrap();
     listener.local_addr().unwrap()
@@ -123,7 +124,8 @@ fn a_web_server_is_no_atm() {
     let thread = thread::spawn(move || {
         let (mut stream, _) = listener.accept().unwrap();
         stream.read_exact(&mut [0; 24]).unwrap();
-        // RFC 9113 §4.1: length (3 bytes), type, flags, stream (4 bytes). The request is a HEADERS frame, type 1.
+        // RFC 9113 §4.1: length (3 bytes), type, flags, stream (4 bytes). The request is a HEADERS
+        // frame, type 1.
         let mut header = [0; 9];
         while header[3] != 1 {
             stream.read_exact(&mut header).unwrap();
@@ -131,7 +133,8 @@ fn a_web_server_is_no_atm() {
             stream.read_exact(&mut vec![0; length as usize]).unwrap();
         }
         let settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];
-        // END_STREAM and END_HEADERS, stream 1, and the indexed field `:status: 404` (RFC 7541 appendix A).
+        // END_STREAM and END_HEADERS, stream 1, and the indexed field `:status: 404` (RFC 7541
+        // appendix A).
         let not_found = [0, 0, 1, 1, 5, 0, 0, 0, 1, 0x8d];
         stream.write_all(&settings).unwrap();
         stream.write_all(&not_found).unwrap();

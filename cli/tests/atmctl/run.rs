@@ -1,10 +1,9 @@
-//! Runs the binary and keeps what it said.
+//! Runs the `atmctl` binary and captures its output.
 
 use std::process::{Command, Output, Stdio};
 
 use crate::double::Double;
 
-/// What became of a run.
 #[derive(Debug)]
 pub(crate) struct Outcome {
     pub(crate) code: i32,
@@ -13,26 +12,26 @@ pub(crate) struct Outcome {
 }
 
 impl Outcome {
-    /// Stdout as JSON; there is exactly one line of it.
+    /// Parses stdout, which must be exactly one line of JSON.
     pub(crate) fn json(&self) -> serde_json::Value {
         assert_eq!(self.stdout.lines().count(), 1, "{self:?}");
         serde_json::from_str(&self.stdout).unwrap()
     }
 
-    /// Asserts that there was nothing but a result.
+    /// Asserts that the command succeeded.
     pub(crate) fn done(self) -> Self {
         assert_eq!(self.code, 0, "{self:?}");
         self
     }
 
-    /// Asserts that there was no result.
+    /// Asserts that the command exited with `code` and printed nothing to stdout.
     pub(crate) fn failed(self, code: i32) -> Self {
         assert_eq!((self.code, &*self.stdout), (code, ""), "{self:?}");
         self
     }
 }
 
-/// The binary with `arguments`, apart from the environment of whoever runs the tests.
+/// Builds an `atmctl` command that does not depend on the caller's environment variables.
 pub(crate) fn command(arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_atmctl"));
     command

@@ -1,4 +1,4 @@
-//! `server setup --print`: every command, word for word, and what is refused.
+//! Tests of `atmctl server setup --print`.
 
 use std::process::{Command, Stdio};
 
@@ -61,7 +61,7 @@ fn setup(further: &[&str]) -> Outcome {
     atmctl(&[&own, further].concat())
 }
 
-/// Whether a shell can read it.
+/// Checks the script's syntax with `sh -n`.
 fn check_syntax(script: &str) {
     let mut shell = Command::new("sh");
     shell.args(["-n", "-c", script]).stdin(Stdio::null());
@@ -143,16 +143,16 @@ fn errors_suggest_a_remedy() {
         outcome.stderr.contains("is not the name of an interface"),
         "{outcome:?}"
     );
-    // It says what it does.
+    // `--print` is required.
     let files = Files::new();
     let conf = files.write("clusterserver.conf", CONF);
     atmctl(&["server", "setup", "--conf", &conf, "--name", "web1"]).failed(2);
-    // A name without an address.
+    // A host name in the configuration has no address.
     let outcome = atmctl(&[
         "server", "setup", "--print", "--conf", &conf, "--name", "web1",
     ]);
     assert!(outcome.failed(1).stderr.contains("web2.my.org"));
-    // An ATM has atmd in any case.
+    // The host is also an ATM, so it runs atmd anyway.
     let both = CONF.replace("AddAtm 10.1.0.2\n", "AddAtm 10.1.0.11\n");
     let conf = files.write("both.conf", &both);
     let hosts = files.write("hosts", HOSTS);

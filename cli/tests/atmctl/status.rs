@@ -318,7 +318,7 @@ fn the_manual_names_every_field() {
                     if !manual.contains(&format!("`{name}`")) {
                         fields.push(name.clone());
                     }
-                    // Each counter has a name of its own.
+                    // The keys of `counters` are counter names, not fields.
                     if name != "counters" {
                         missing(value, manual, fields);
                     }

@@ -242,7 +242,7 @@ fn following(double: &Double, arguments: &[&str]) -> std::process::Child {
         .unwrap()
 }
 
-/// What Ctrl-C sends.
+/// Sends SIGINT, as Ctrl-C does.
 fn interrupt(process: u32) {
     let sent = Command::new("sh")
         .args(["-c", &format!("kill -INT {process}")])

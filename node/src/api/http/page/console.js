@@ -3,7 +3,7 @@
 // Text from the cluster reaches the page only as text nodes: nothing here parses markup.
 
 const POLL_MS = 1000;
-const STALE_MS = 4000; // An older status no longer counts as the present.
+const STALE_MS = 4000; // A status older than this is shown as stale.
 const READ_TIMEOUT_MS = 8000;
 const CHANGE_TIMEOUT_MS = 20_000;
 const TYPING_PAUSE_MS = 400;
@@ -29,7 +29,7 @@ const state = {
   paths: [],
   events: [],
   config: null, // the version that the editor started from
-  check: null, // the ATM's answer about the editor's text; null: none yet
+  check: null, // the result of validating the editor's text; null while pending
 };
 
 // ---- Elements
@@ -107,7 +107,7 @@ function strip(start, end, parts) {
   return el("svg.strip", { "aria-hidden": true }, parts.map(draw));
 }
 
-/** Makes a button that needs a role and an ATM that answers. */
+/** Makes a button that is hidden without `role`, and disabled while the status is stale. */
 function actionButton(role, label, action, { primary = false, enabled = true } = {}) {
   const onclick = async () => {
     try {
@@ -163,7 +163,7 @@ function isStale() {
 }
 
 class CallError extends Error {
-  /** `status` is that of HTTP, or 0 if there was no answer. */
+  /** `status` is the HTTP status code, or 0 if there was no response. */
   constructor(status, { message, violations }) {
     super(message);
     this.status = status;
@@ -208,7 +208,7 @@ async function call(method, request = {}, timeout = READ_TIMEOUT_MS) {
   }
 }
 
-/** Makes a call that changes the cluster. It is never repeated. */
+/** Makes a call that changes the cluster. It is never retried. */
 async function change(method, request) {
   try {
     const answer = await call(method, request, CHANGE_TIMEOUT_MS);
@@ -276,14 +276,14 @@ async function refresh(feed) {
   }
 }
 
-/** Each feed has its own loop, so one that fails stops no other. */
+/** Each feed has its own loop, so a failing feed does not block the others. */
 async function poll(feed) {
   if (state.session) await refresh(feed);
   setTimeout(poll, POLL_MS, feed);
   renderSoon();
 }
 
-// ---- Conditions: a word, a tone, and perhaps a reason
+// ---- Conditions: a label, a colour and an optional reason
 
 const condition = (word, tone, reason = "") => ({ word, tone, reason });
 
@@ -301,7 +301,7 @@ function judgeAtm(atm) {
   return condition(role, ["backup", "witness"].includes(role) ? "plain" : "warn");
 }
 
-/** Judges one service of one server. */
+/** Returns the condition of one service on one server. */
 function judgeOffer(server, offer) {
   const reason = (server.down ?? offer.down)?.reason;
   const adminState = offer.admin_state?.mode ? offer.admin_state : server.admin_state;
@@ -313,7 +313,7 @@ function judgeOffer(server, offer) {
   return offer.weight === 0 ? condition("weight 0", "warn") : condition("up", "good");
 }
 
-/** A server is as well as the worst of its services. */
+/** Returns a server's condition, which is that of its worst service. */
 function judgeServer(server) {
   if (server.down) return condition("down", "bad", server.down.reason);
   const all = server.services.map((offer) => ({ name: offer.name, ...judgeOffer(server, offer) }));
@@ -362,7 +362,7 @@ function contactBanner() {
   const others = status.atms.filter(isOther);
   return el("div.banner.bad",
     el("p", el("strong", cause), ` This is the state at ${formatTime(statusAt)}. Trying again.`),
-    // A script cannot tell a refused certificate from silence.
+    // JavaScript cannot distinguish a rejected certificate from a timeout.
     failures.status?.status === 0 && el("p", "If it has restarted, ",
       el("a", { href: "/", target: "_blank" }, "accept its new certificate"), "."),
     others.length > 0 && el("p.row", "Other ATMs:", others.map(link)));
@@ -494,7 +494,7 @@ function mapColumn(title, nodes) {
   return el("section", el("h3", title), el("ul", nodes.map(draw)));
 }
 
-/** Joins two nodes where the style sheet has put them. The line shows what reaches `to`. */
+/** Draws a line between two laid-out nodes, labelled with the frame rate into `to`. */
 function mapLine(from, to, total) {
   const origin = $("#map").getBoundingClientRect();
   const [a, b] = [from, to].map(({ id }) => {
@@ -516,7 +516,7 @@ function mapLine(from, to, total) {
 // The verdicts of frames that were served. All others are reasons for dropping one.
 const FORWARDED = ["transmit", "deliver", "relayed", "held-released"];
 const REPLIED = ["replied", "reset", "fragmentation-needed", "time-exceeded"];
-// These frames count under another verdict too, or are not the cluster's.
+// These frames are also counted under another verdict, or belong to the host.
 const NOT_PLOTTED = ["offloaded", "held", "host"];
 
 /** Returns a series for served frames, and one for each of the commonest reasons for a drop. */
@@ -579,7 +579,7 @@ function splitAtGaps(samples) {
   return runs;
 }
 
-// Each phase, and the field of FailoverTimeline that says when it ended.
+// Each phase, and the field of FailoverTimeline that holds its end.
 const PHASES = [
   ["Detection and election", "elected_at_ns"],
   ["Commit the new epoch", "committed_at_ns"],
@@ -735,7 +735,7 @@ function choice(label, name, options) {
   return el("label", label, el("select", { name }, options.map(draw)));
 }
 
-/** Asks before a change. `act` gets the values of the fields, and returns what it has done. */
+/** Opens a confirmation dialog. `act` gets the field values and returns a message to show. */
 function ask(title, verb, fields, act) {
   const failure = el("p.bad", { role: "alert" });
   const submit = el("button.primary", verb);
@@ -749,7 +749,7 @@ function ask(title, verb, fields, act) {
     } catch (error) {
       if (isOpen()) failure.textContent = error.message;
       else showToast(error.message);
-      submit.disabled = error.status === 409; // The cluster has changed: look again first.
+      submit.disabled = error.status === 409; // After a conflict, the dialog must be reopened.
     }
     render();
   };
@@ -758,7 +758,7 @@ function ask(title, verb, fields, act) {
     failure, el("div.row", submit, closeButton("Cancel"))));
 }
 
-/** The cluster refuses the order if somebody changes something while the dialog is open. */
+/** Asks for a new admin state. The request fails if the cluster changes in the meantime. */
 function askAdminState(server, title, verb, fields, makeRequest) {
   const target = { server: server.name, expected_revision: state.status.revision };
   const services = [["", "All services"], ...server.services.map(({ name }) => [name, name])];
@@ -931,7 +931,7 @@ function askApply() {
   ask("Apply the configuration", "Apply", fields, async ({ seconds = 0, comment }) => {
     const confirm_within_ms = 1000 * Number(seconds);
     const { version } = await change("ApplyConfig", { ...request, comment, confirm_within_ms });
-    // The text counts as saved now, so the next poll loads the new version.
+    // Mark the text as saved, so that the next poll loads the new version.
     state.config.source = request.source;
     scrollTo(0, 0);
     return `Version ${version} is applied.`;
@@ -963,7 +963,7 @@ function diffLines(a, b) {
 
 const markLines = (sign, lines) => lines.map((line) => `${sign} ${line}`);
 
-/** Keeps the longest common subsequence. A change too big for that counts as a replacement. */
+/** Keeps the longest common subsequence. A very large change is shown as a replacement. */
 function alignLines(a, b) {
   if (a.length * b.length > DIFF_CELLS_MAX) return [...markLines("-", a), ...markLines("+", b)];
   const common = Array.from({ length: a.length + 1 }, () => new Uint16Array(b.length + 1));
@@ -1041,4 +1041,4 @@ $("#filter").addEventListener("input", render);
 
 await followAddress();
 Object.keys(FEEDS).forEach(poll);
-setInterval(renderSoon, POLL_MS); // Notices silence even while every call hangs.
+setInterval(renderSoon, POLL_MS); // Shows stale data as such even if every call hangs.
