@@ -123,7 +123,7 @@ fn a_host_that_nobody_named_and_a_user_without_rights_are_refused() {
     let said = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(69), "{said}");
     assert!(
-        said.contains("only root and the members of the group atm"),
+        said.contains("run as root or as a member of the group atm"),
         "{said}"
     );
 }
