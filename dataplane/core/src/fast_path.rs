@@ -13,9 +13,9 @@ use model::connections::Binding;
 use model::ids::Epoch;
 use rustc_hash::FxHashMap;
 
-use crate::connections::Flow;
-use crate::packed::Interner;
-use crate::rewrite::nat::Translation;
+use crate::conntrack::Flow;
+use crate::conntrack::packed::Interner;
+use crate::nat::translate::Translation;
 use crate::rewrite::{Egress, Tunnel};
 use crate::{Counters, FiveTuple, FlowLabels, IfaceId, MacAddr};
 use dataplane_wire::ipv4;

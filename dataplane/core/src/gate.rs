@@ -15,7 +15,7 @@ use model::lease::Lease;
 use model::planted::{self, Bug};
 use model::sticky::StickyKey;
 
-use crate::ifaces::Exit;
+use crate::neighbour::ifaces::Exit;
 use crate::{DropReason, FlowKey, IfaceId, Interface, MacAddr, Sink, Uncut};
 use dataplane_wire::arp::{Arp, Operation};
 use dataplane_wire::{ethernet, nd, word};

@@ -2,9 +2,7 @@
 //!
 //! The inner packet is left as the client sent it, but for work the sender's stack had left to its device.
 
-pub(crate) mod ends;
 mod fragment;
-pub(crate) mod nat;
 mod outer;
 mod segment;
 

@@ -1,0 +1,129 @@
+//! Other ends for a packet that is no client's: a check on its way to a virtual address and back.
+
+use std::net::SocketAddr;
+
+use conf::Protocol;
+
+use super::translate::{Translation, translate};
+use crate::frame::Checksum;
+use dataplane_wire::ip::Ip;
+use dataplane_wire::{ipv4, tcp, udp};
+
+/// Whom a whole TCP or UDP packet is from and for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct FiveTuple {
+    /// Its transport protocol.
+    pub protocol: Protocol,
+    /// From whom.
+    pub source: SocketAddr,
+    /// For whom.
+    pub destination: SocketAddr,
+}
+
+/// Writes over the ends of the packet that `bytes` begin with, as `change` says, and makes its
+/// transport checksum anew: it may be unfinished. Returns the packet's length. `None`, and nothing
+/// is changed, if this is no whole TCP or UDP packet or `change` has nothing for it.
+pub fn readdress(
+    bytes: &mut [u8],
+    change: impl FnOnce(FiveTuple) -> Option<FiveTuple>,
+) -> Option<usize> {
+    let mut packet = Ip::parse_mut(bytes).ok()?;
+    let (protocol, checksum_at) = match packet.protocol() {
+        ipv4::TCP => (Protocol::Tcp, tcp::CHECKSUM_AT),
+        ipv4::UDP => (Protocol::Udp, udp::CHECKSUM_AT),
+        _ => return None,
+    };
+    let len = u16::try_from(packet.payload().len()).ok()?;
+    if packet.is_fragment() || packet.payload().len() < checksum_at + 2 {
+        return None;
+    }
+    let [a, b, c, d] = *packet.payload().first_chunk()?;
+    let ends = FiveTuple {
+        protocol,
+        source: SocketAddr::new(packet.source(), u16::from_be_bytes([a, b])),
+        destination: SocketAddr::new(packet.destination(), u16::from_be_bytes([c, d])),
+    };
+    let FiveTuple {
+        source,
+        destination,
+        ..
+    } = change(ends)?;
+    let to = Translation {
+        source: Some((source.ip(), source.port())),
+        destination: Some((destination.ip(), destination.port())),
+    };
+    translate(&mut packet, to, true, Checksum::Complete);
+    let pseudo = packet.pseudo_header(len);
+    let transport = packet.payload_mut();
+    let field = checksum_at..checksum_at + 2;
+    transport[field.clone()].fill(0);
+    let checksum = match pseudo.bytes(transport).finish() {
+        // Zero says that there is none (RFC 768).
+        0 if protocol == Protocol::Udp => 0xffff,
+        checksum => checksum,
+    };
+    transport[field].copy_from_slice(&checksum.to_be_bytes());
+    Some(packet.len())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use dataplane_wire::checksum::Sum;
+
+    /// A UDP datagram with a checksum that nobody has made yet.
+    fn datagram(v6: bool) -> Vec<u8> {
+        let udp = [0x30, 0x39, 0, 53, 0, 12, 0xab, 0xcd, 1, 2, 3, 4];
+        let mut bytes = if v6 {
+            let mut header = vec![0x60, 0, 0, 0, 0, 12, 17, 64];
+            header.extend([0xfd; 16]);
+            header.extend([0xfc; 16]);
+            header
+        } else {
+            let mut header = vec![0x45, 0, 0, 32, 0, 0, 0x40, 0, 64, 17, 0, 0];
+            header.extend([10, 0, 0, 1, 10, 0, 0, 2]);
+            let checksum = Sum::default().bytes(&header).finish();
+            header[10..12].copy_from_slice(&checksum.to_be_bytes());
+            header
+        };
+        bytes.extend(udp);
+        // A frame may be longer than its packet.
+        bytes.extend([0; 9]);
+        bytes
+    }
+
+    #[test]
+    fn a_packet_gets_other_ends_and_a_checksum() {
+        for (v6, source, destination) in [
+            (false, "198.18.0.1:61000", "192.0.2.1:54"),
+            (true, "[2001:2::1]:61000", "[2001:db8::1]:54"),
+        ] {
+            let mut bytes = datagram(v6);
+            let (source, destination) = (source.parse().unwrap(), destination.parse().unwrap());
+            let len = readdress(&mut bytes, |ends| {
+                assert_eq!((ends.source.port(), ends.destination.port()), (12345, 53));
+                Some(FiveTuple {
+                    source,
+                    destination,
+                    ..ends
+                })
+            });
+            assert_eq!(len, Some(bytes.len() - 9));
+            let packet = Ip::parse_mut(&mut bytes).unwrap();
+            assert_eq!(packet.source(), source.ip());
+            assert_eq!(packet.destination(), destination.ip());
+            let sum = packet.pseudo_header(12).bytes(packet.payload());
+            assert_eq!(sum.folded(), 0xffff, "the sum with its checksum (RFC 1071)");
+        }
+    }
+
+    #[test]
+    fn what_is_nobodys_stays_as_it_is() {
+        let mut bytes = datagram(false);
+        assert_eq!(readdress(&mut bytes, |_| None), None);
+        assert_eq!(bytes, datagram(false));
+        bytes[9] = 1;
+        assert_eq!(readdress(&mut bytes, Some), None, "ICMP");
+        assert_eq!(readdress(&mut [], Some), None);
+    }
+}

@@ -1,0 +1,4 @@
+//! Network address translation.
+
+pub(crate) mod five_tuple;
+pub(crate) mod translate;

@@ -1,0 +1,344 @@
+//! The other ATMs as an interface sees them: where they are, which of them is active, and whose Ethernet address is whose.
+//!
+//! Invariant: an Ethernet address counts as no ATM's only when those of all other ATMs are known. An address once heard
+//! stays known when its host falls silent: what it sent may still arrive.
+
+use std::net::IpAddr;
+
+use model::Instant;
+use model::state::{Ownership, State};
+
+use crate::counters::Counters;
+use crate::neighbour::Neighbours;
+use crate::{IfaceId, Interface, MacAddr, Sink};
+
+/// The other ATMs, as the replicated state knows them. AtmPool bounds it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct OtherAtms {
+    /// Their addresses on the interface's own network: those of AtmPool, or what each ATM says that it has.
+    pub here: Vec<IpAddr>,
+    /// There are more, and none of their addresses that are known is on this network: nobody can say which Ethernet address is theirs.
+    pub elsewhere: bool,
+    /// The active one, by the last ownership; `None`: none is, or it is this ATM, or it is elsewhere.
+    pub active: Option<IpAddr>,
+}
+
+/// Who claims a VIP.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Claimant {
+    /// No ATM.
+    Foreign,
+    /// The ATM with this address.
+    Atm(IpAddr),
+    /// The Ethernet address of an ATM is not known, and this may be it.
+    Unknown,
+}
+
+/// The other ATMs, and what was heard of them.
+#[derive(Debug, Default)]
+pub(crate) struct Group {
+    /// `None` until the replicated state was told.
+    told: Option<OtherAtms>,
+    /// The last Ethernet address of each of `here`, in its order.
+    heard: Vec<Option<MacAddr>>,
+    neighbours: Neighbours,
+}
+
+impl OtherAtms {
+    /// The ATMs of a state besides the one whose addresses are `ours`. `is_here`: whether an address is on the interface's own
+    /// network. A witness is left out: it has no traffic. `ownership` may be younger than the state's own.
+    pub fn from_state(
+        state: &State,
+        ownership: Option<&Ownership>,
+        ours: impl Fn(IpAddr) -> bool,
+        is_here: impl Fn(IpAddr) -> bool,
+    ) -> Self {
+        let mut others = Self::default();
+        let Some(current) = state.current() else {
+            return others;
+        };
+        let active = ownership.filter(|ownership| !ownership.ended);
+        for atm in &current.config.atm_pool.atms {
+            let name = atm.host.to_string();
+            let configured = current.address(&atm.host);
+            let mut members = state.members().values();
+            let member = members.find(|member| member.name == name);
+            let ifaces = member.map_or(&[][..], |member| &member.ifaces);
+            let on_ifaces = ifaces
+                .iter()
+                .flat_map(|iface| iface.addresses.iter().copied());
+            let mut addresses = configured.into_iter().chain(on_ifaces);
+            if addresses.clone().any(&ours) {
+                continue;
+            }
+            let is_active = active.is_some_and(|ownership| ownership.name == name);
+            if let Some(address) = addresses.find(|address| is_here(*address)) {
+                others.here.push(address);
+                if is_active {
+                    others.active = Some(address);
+                }
+            } else if ifaces.is_empty() {
+                others.elsewhere |= !atm.witness || is_active;
+            }
+        }
+        others
+    }
+}
+
+impl Group {
+    /// Takes what the replicated state says now; who was there before stays known. `true`: another
+    /// one is active than before.
+    pub(crate) fn set(&mut self, others: OtherAtms, now: Instant) -> bool {
+        let active = self.told.as_ref().and_then(|told| told.active);
+        let other_active = others.active != active;
+        let same = self.told.as_ref().map(|told| &told.here) == Some(&others.here);
+        if !same {
+            let heard = |address: &IpAddr| self.heard_of(*address);
+            self.heard = others.here.iter().map(heard).collect();
+            self.neighbours.install(others.here.iter().copied(), now);
+        }
+        self.told = Some(others);
+        other_active
+    }
+
+    /// Somebody says that `address` is at `mac`. `true`: it is an ATM's, and was not known to be.
+    pub(crate) fn learn(&mut self, address: IpAddr, mac: MacAddr, now: Instant) -> bool {
+        self.neighbours.learn(address, mac, now);
+        let Some(at) = self.position(address) else {
+            return false;
+        };
+        let heard = self.heard.get_mut(at);
+        heard.is_some_and(|heard| heard.replace(mac) != Some(mac))
+    }
+
+    /// See [`Neighbours::confirm`].
+    pub(crate) fn confirm(&mut self, address: IpAddr, mac: MacAddr, now: Instant) {
+        self.neighbours.confirm(address, mac, now);
+    }
+
+    /// Whose this Ethernet address is. Ours is nobody else's: the caller leaves it out.
+    pub(crate) fn owner(&self, mac: MacAddr) -> Claimant {
+        let Some(told) = &self.told else {
+            return Claimant::Unknown;
+        };
+        let known = told.here.iter().zip(&self.heard);
+        if let Some((&address, _)) = known.clone().find(|(_, heard)| **heard == Some(mac)) {
+            return Claimant::Atm(address);
+        }
+        if told.elsewhere || known.clone().any(|(_, heard)| heard.is_none()) {
+            return Claimant::Unknown;
+        }
+        Claimant::Foreign
+    }
+
+    /// Whether a frame from this Ethernet address came from its sender, or from the sender's router: no ATM passed it on.
+    pub(crate) fn is_direct(&self, mac: MacAddr) -> bool {
+        self.told.is_none()
+            || match self.owner(mac) {
+                Claimant::Foreign => true,
+                Claimant::Atm(_) => false,
+                Claimant::Unknown => self.are_unheard_absent(),
+            }
+    }
+
+    /// Whether all ATMs with an unknown Ethernet address are switched off, and so pass nothing on.
+    #[cold]
+    fn are_unheard_absent(&self) -> bool {
+        let here = self.told.iter().flat_map(|told| &told.here);
+        let mut unheard = here.zip(&self.heard).filter(|(_, mac)| mac.is_none());
+        !self.has_unknowable() && unheard.all(|(atm, _)| self.neighbours.is_absent(*atm))
+    }
+
+    /// Whether ATMs are elsewhere, so that a claim of a VIP can be an honest one and nobody can tell.
+    pub(crate) fn has_unknowable(&self) -> bool {
+        self.told.as_ref().is_none_or(|told| told.elsewhere)
+    }
+
+    /// The active ATM, to pass a frame on to that came from the Ethernet address `from`. `None`: there is none that answers, or
+    /// the frame may be an ATM's own, which is passed on by nobody.
+    pub(crate) fn relay_to(&self, from: MacAddr) -> Option<MacAddr> {
+        let active = self.told.as_ref()?.active?;
+        let mac = self.neighbours.mac(self.neighbours.position(active)?)?;
+        (self.owner(from) == Claimant::Foreign).then_some(mac)
+    }
+
+    /// Asks all of them soon. Returns whether there is anybody to ask.
+    pub(crate) fn want_all(&mut self) -> bool {
+        (0..self.heard.len()).for_each(|position| self.neighbours.want(position));
+        !self.heard.is_empty()
+    }
+
+    pub(crate) const fn poll_timeout(&self) -> Option<Instant> {
+        self.neighbours.poll_timeout()
+    }
+
+    /// Asks for the ATMs' Ethernet addresses, as for next hops.
+    pub(crate) fn ask<S: Sink>(
+        &mut self,
+        iface: IfaceId,
+        interface: &Interface,
+        now: Instant,
+        out: &mut S,
+        counters: &mut Counters,
+    ) {
+        self.neighbours.ask(iface, interface, now, out, counters);
+    }
+
+    fn position(&self, address: IpAddr) -> Option<usize> {
+        let here = &self.told.as_ref()?.here;
+        here.iter().position(|atm| *atm == address)
+    }
+
+    fn heard_of(&self, address: IpAddr) -> Option<MacAddr> {
+        self.heard.get(self.position(address)?).copied().flatten()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use model::command::{Command, Control};
+    use model::ids::NodeId;
+
+    use super::*;
+
+    const A: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 1));
+    const B: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 2));
+    const FAR: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 9, 0, 3));
+
+    fn mac(last: u8) -> MacAddr {
+        MacAddr([2, 0, 0, 0, 0, last])
+    }
+
+    fn group(active: Option<IpAddr>, elsewhere: bool) -> Group {
+        let mut group = Group::default();
+        let here = vec![A, B];
+        let others = OtherAtms {
+            here,
+            elsewhere,
+            active,
+        };
+        group.set(others, Instant::BOOT);
+        group
+    }
+
+    #[test]
+    fn an_atm_that_never_answers_passes_nothing_on() {
+        let mut group = group(None, false);
+        let interface = Interface {
+            mac: mac(7),
+            address: [10, 0, 0, 7].into(),
+            prefix_len: 24,
+            address6: None,
+            link_local: None,
+            mtu: 1500,
+        };
+        group.learn(A, mac(1), Instant::BOOT);
+        for _ in 0..3 {
+            assert!(!group.is_direct(mac(9)));
+            let (now, mut out) = (
+                group.poll_timeout().unwrap(),
+                crate::testing::Recorder::default(),
+            );
+            group.ask(
+                IfaceId::FIRST,
+                &interface,
+                now,
+                &mut out,
+                &mut Counters::default(),
+            );
+        }
+        assert!(group.is_direct(mac(9)) && !group.is_direct(mac(1)));
+    }
+
+    #[test]
+    fn an_address_is_foreign_only_when_all_atms_are_known() {
+        assert_eq!(Group::default().owner(mac(9)), Claimant::Unknown);
+        let mut group = group(None, false);
+        assert!(group.learn(A, mac(1), Instant::BOOT));
+        assert_eq!(group.owner(mac(1)), Claimant::Atm(A));
+        assert_eq!(group.owner(mac(9)), Claimant::Unknown);
+        assert!(group.learn(B, mac(2), Instant::BOOT));
+        assert!(!group.learn(B, mac(2), Instant::BOOT), "nothing new");
+        assert!(!group.learn(FAR, mac(9), Instant::BOOT), "no ATM");
+        assert_eq!(group.owner(mac(9)), Claimant::Foreign);
+    }
+
+    #[test]
+    fn with_an_atm_elsewhere_nothing_is_foreign_and_nothing_passed_on() {
+        let mut group = group(Some(A), true);
+        group.learn(A, mac(1), Instant::BOOT);
+        group.learn(B, mac(2), Instant::BOOT);
+        assert_eq!(group.owner(mac(9)), Claimant::Unknown);
+        assert_eq!(group.relay_to(mac(9)), None);
+    }
+
+    #[test]
+    fn what_may_be_an_atms_is_never_passed_on() {
+        let mut group = group(Some(A), false);
+        group.learn(A, mac(1), Instant::BOOT);
+        assert_eq!(group.relay_to(mac(9)), None, "it may be B's");
+        group.learn(B, mac(2), Instant::BOOT);
+        assert_eq!(group.relay_to(mac(9)), Some(mac(1)));
+        assert_eq!(group.relay_to(mac(1)), None);
+        assert_eq!(group.relay_to(mac(2)), None);
+    }
+
+    #[test]
+    fn who_stays_in_the_group_stays_known() {
+        let mut group = group(Some(A), false);
+        group.learn(A, mac(1), Instant::BOOT);
+        group.learn(B, mac(2), Instant::BOOT);
+        let others = OtherAtms {
+            here: vec![B],
+            elsewhere: false,
+            active: Some(B),
+        };
+        group.set(others, Instant::BOOT);
+        assert_eq!(group.relay_to(mac(1)), Some(mac(2)), "A is none any more");
+        assert_eq!(group.owner(mac(2)), Claimant::Atm(B));
+    }
+
+    #[test]
+    fn the_state_says_who_is_where_and_who_is_active() {
+        let mut state = State::default();
+        let source = "Services\n  Service web tcp:80 connect\nEndServices\n\
+             Servers\n  Server s 10.0.0.11 tunnel\nEndServers\n\
+             ServerPool Pool\n  AddServer s web/1\nEndServerPool\n\
+             AtmPool ATMs\n  AddAtm 10.0.0.1\n  AddAtm 10.0.0.2\n  AddAtm 10.0.0.3\nEndAtmPool\n\
+             VirtualHost www.my.org\n  Address 10.0.0.100\n  AddAtmPool ATMs\n  AddServerPool Pool\nEndVirtualHost\n";
+        let _applied = state.apply(Command::Control(
+            Control::apply_text(source, BTreeMap::new(), None, "10.0.0.1").unwrap(),
+        ));
+        let ours = |address| address == IpAddr::from([10, 0, 0, 3]);
+        let others =
+            |state: &State| OtherAtms::from_state(state, state.ownership(), ours, |_| true);
+        let mut expected = OtherAtms {
+            here: vec![A, B],
+            elsewhere: false,
+            active: None,
+        };
+        assert_eq!(others(&state), expected, "nobody is active");
+        let begin = |node, name: &str, term| {
+            Command::Control(Control::BeginEpoch {
+                node: NodeId(node),
+                name: name.to_owned(),
+                term,
+                lease: std::time::Duration::from_millis(100),
+            })
+        };
+        let _begun = state.apply(begin(2, "10.0.0.2", 1));
+        expected.active = Some(B);
+        assert_eq!(others(&state), expected);
+        let epoch = state.ownership().unwrap().epoch;
+        let _ended = state.apply(Command::Control(Control::EndEpoch { epoch }));
+        expected.active = None;
+        assert_eq!(others(&state), expected, "it fell silent in order");
+        let _begun = state.apply(begin(3, "10.0.0.3", 2));
+        assert_eq!(others(&state), expected, "this ATM is no other");
+        let elsewhere =
+            OtherAtms::from_state(&state, state.ownership(), ours, |address| address == A);
+        assert_eq!((elsewhere.here, elsewhere.elsewhere), (vec![A], true));
+    }
+}

@@ -1,0 +1,132 @@
+//! The tables of a snapshot take the place of the ones that came from records, in slices.
+
+use model::Instant;
+use model::connections::{Binding, ConnectionKey, ConnectionTable};
+use model::ids::ServerId;
+use model::sticky::StickyKey;
+
+use super::Forwarder;
+use crate::DropReason;
+use crate::conntrack::Flow;
+use crate::counters::Event;
+
+/// Connections or clients in one slice: about 100 µs.
+const SLICE: usize = 256;
+
+/// The connections and sticky clients of a snapshot, on their way into a [`Forwarder`].
+pub struct Replacement {
+    table: ConnectionTable,
+    connections: Box<dyn Iterator<Item = (ConnectionKey, Binding)> + Send>,
+    clients: Box<dyn Iterator<Item = (StickyKey, ServerId)> + Send>,
+    step: usize,
+    /// The entry at which this step goes on.
+    next: usize,
+}
+
+#[derive(Clone, Copy)]
+enum Step {
+    /// First, so that the table never holds both the old and the new connections.
+    Sweep,
+    Connections,
+    ForgetClients,
+    Clients,
+    CountClients,
+}
+
+const STEPS: [Step; 5] = [
+    Step::Sweep,
+    Step::Connections,
+    Step::ForgetClients,
+    Step::Clients,
+    Step::CountClients,
+];
+
+impl Replacement {
+    /// Takes both tables. It reads them only as far as each slice needs.
+    pub fn new(
+        table: ConnectionTable,
+        clients: impl IntoIterator<Item = (StickyKey, ServerId), IntoIter: Send + 'static>,
+    ) -> Self {
+        Self {
+            connections: Box::new(table.clone().into_bindings()),
+            table,
+            clients: Box::new(clients.into_iter()),
+            step: 0,
+            next: 0,
+        }
+    }
+}
+
+impl Forwarder {
+    /// Takes the next slice of a snapshot. Returns whether all of it is in force. Until then the
+    /// caller may pass frames and timeouts, but no record and no table.
+    ///
+    /// What the snapshot lacks goes, and what it has gets the server that it names. Connections
+    /// that are not replicated, or whose record is still on its way, stay. A frame held by one
+    /// that it has is dropped: only an ATM that lagged behind the log gets a snapshot, and it is
+    /// not the one to send.
+    pub fn replace_some(&mut self, with: &mut Replacement, now: Instant) -> bool {
+        while let Some(step) = STEPS.get(with.step) {
+            if self.take_step(*step, with, now) {
+                (with.step, with.next) = (with.step + 1, 0);
+            } else if self.gate.may_speak(now).is_err() {
+                // Under a lease, frames would change the table between two slices.
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Returns whether the step is complete.
+    fn take_step(&mut self, step: Step, with: &mut Replacement, now: Instant) -> bool {
+        let ids = self.connections.slice(with.next, SLICE);
+        with.next += SLICE;
+        let (table, is_last) = (&mut self.connections, ids.len() < SLICE);
+        match step {
+            Step::Sweep => {
+                ids.for_each(|id| table.remove_unless_in(id, &with.table));
+                if is_last {
+                    // So the next step frees it, a slice at a time.
+                    with.table = ConnectionTable::default();
+                }
+            }
+            Step::CountClients => ids.for_each(|id| table.count_for_sticky(id, now)),
+            Step::ForgetClients => return table.sticky.forget_some(SLICE),
+            Step::Connections => {
+                for _ in 0..SLICE {
+                    let Some((key, binding)) = with.connections.next() else {
+                        return true;
+                    };
+                    self.assign(&key, binding, now);
+                }
+                return false;
+            }
+            Step::Clients => {
+                for _ in 0..SLICE {
+                    let Some((key, server)) = with.clients.next() else {
+                        return true;
+                    };
+                    table.sticky.adopt(key, server, now);
+                }
+                return false;
+            }
+        }
+        is_last
+    }
+
+    fn assign(&mut self, key: &ConnectionKey, binding: Binding, now: Instant) {
+        let flow = Flow::from_key(key);
+        let id = if let Some(id) = self.connections.find(flow) {
+            self.drop_held_of(id, self.flow_labels(flow), DropReason::NotActive);
+            self.connections.assign(id, binding, now);
+            Some(id)
+        } else {
+            let protocol = self.protocol_of(flow);
+            self.connections.adopt(flow, protocol, binding, false, now)
+        };
+        match id {
+            Some(id) => self.link(id),
+            None => self.counters.note(Event::RecordIgnored),
+        }
+    }
+}

@@ -1,0 +1,3 @@
+//! Egress paths.
+
+pub(crate) mod path_mtus;

@@ -1,0 +1,537 @@
+//! The forwarding table, compiled for look-ups.
+
+use std::hash::{Hash, Hasher};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use conf::{ForwardingMethod, Ports, Protocol, Replication};
+use model::Instant;
+use model::ids::{ServerId, VirtualServiceId};
+use rustc_hash::{FxHashMap, FxHashSet};
+
+use crate::neighbour::ifaces::Ifaces;
+use crate::scheduler::{Picker, Tables};
+use crate::table::blocked::Blocked;
+use crate::{DropReason, ForwardingTable, Hop, IfaceId, NextHop, RealServer};
+
+/// A range of ports that is no longer than this is as many single ones: they are found faster.
+const FEW_PORTS: usize = 4;
+
+/// What the installed table says.
+#[derive(Debug, Default)]
+pub(crate) struct ServiceTable {
+    pub(crate) applied_index: u64,
+    pub(crate) vips: Vec<IpAddr>,
+    pub(crate) arp_interval: Duration,
+    pub(crate) next_hop: NextHop,
+    pub(crate) blocked: Blocked,
+    vip_ifaces: FxHashMap<Address, IfaceId>,
+    gateways: Vec<IpAddr>,
+    /// VIPs that answer nothing about ports without a service; most often none.
+    silent_vips: Vec<IpAddr>,
+    services_at: Places,
+    /// Addresses of servers whose packets to others pass here.
+    behind_nat: FxHashSet<Address>,
+    /// The ports of their services, by address and protocol.
+    answering: FxHashMap<End, Ports>,
+    has_snat_servers: bool,
+    /// Addresses of this and the other ATMs.
+    atms: FxHashSet<Address>,
+    /// By server address and protocol: who opens connections to the outside, and in which service they stand.
+    outbound: FxHashMap<End, (ServerId, VirtualServiceId)>,
+    /// Addresses of servers by tunnel.
+    tunnel_ends: FxHashSet<Address>,
+    services: Vec<Service>,
+    by_port: FxHashMap<End, usize>,
+    /// The other ports, by range: its first, its last, and whose it is. Sorted; they do not overlap.
+    by_range: Vec<(End, End, usize)>,
+    /// By VIP and protocol: ports that services had in earlier versions.
+    former: FxHashMap<End, Vec<(Ports, VirtualServiceId)>>,
+    servers: Vec<Server>,
+    servers_at: Places,
+}
+
+/// A virtual service.
+#[derive(Debug)]
+pub(crate) struct Service {
+    pub(crate) id: VirtualServiceId,
+    pub(crate) vip: IpAddr,
+    pub(crate) protocol: Protocol,
+    /// Healthy servers that take connections, with their weights, sorted. With weight 0 they take
+    /// those of sticky clients.
+    share: Vec<(ServerId, u16)>,
+    /// Healthy servers that offer it, whatever was ordered, sorted.
+    serving: Vec<ServerId>,
+    /// Servers whose connections are reset, sorted; most often none.
+    reset: Vec<ServerId>,
+    pub(crate) replication: Replication,
+    /// See [`VirtualService::outbound`](crate::VirtualService::outbound).
+    pub(crate) outbound: bool,
+    /// Each datagram is scheduled on its own.
+    pub(crate) per_packet: bool,
+    /// Who is refused is not told.
+    pub(crate) silent: bool,
+    pub(crate) max_per_client: Option<u32>,
+    pub(crate) picker: Picker,
+}
+
+/// A server and the way to it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Server {
+    pub(crate) address: IpAddr,
+    pub(crate) method: ForwardingMethod,
+    /// Full NAT: where its packets come from.
+    pub(crate) source: Option<IpAddr>,
+    /// Its next hop is here,
+    pub(crate) iface: IfaceId,
+    /// and has this place among the neighbours there; `None` cannot be reached over the wire.
+    pub(crate) neighbour: Option<usize>,
+    /// It is this very host.
+    pub(crate) here: bool,
+    /// What it sends to others passes here.
+    pub(crate) calls: bool,
+}
+
+impl ServiceTable {
+    /// Compiles a table; schedulers go on where those of `previous` were, interfaces keep the neighbours they know.
+    pub(crate) fn compile(
+        table: ForwardingTable,
+        previous: &Self,
+        ifaces: &mut Ifaces,
+        now: Instant,
+    ) -> Self {
+        for (iface, side) in ifaces.iter_mut() {
+            let next_hops = table.servers.iter().filter_map(|server| server.next_hop);
+            let here = next_hops.filter(|next_hop| next_hop.iface == iface);
+            side.neighbours.install(here.map(|hop| hop.address), now);
+        }
+        let before: FxHashMap<VirtualServiceId, &Service> = previous
+            .services
+            .iter()
+            .map(|service| (service.id, service))
+            .collect();
+        let mut tables = Tables::of(previous.services.iter().map(|service| &service.picker));
+        tables.set_addresses(
+            table
+                .servers
+                .iter()
+                .map(|server| (server.id, server.address)),
+        );
+        let services: Vec<Service> = table
+            .services
+            .iter()
+            .map(|service| Service {
+                id: service.id,
+                vip: service.vip,
+                protocol: service.protocol,
+                share: sorted(service.share.iter().copied()),
+                serving: sorted(service.serving.iter().copied()),
+                reset: sorted(service.reset.iter().copied()),
+                replication: service.replication,
+                outbound: service.outbound,
+                per_packet: service.per_packet,
+                silent: service.silent
+                    || (service.outbound && table.silent_vips.contains(&service.vip)),
+                max_per_client: service.max_per_client,
+                picker: Picker::new(
+                    service.scheduler,
+                    &service.share,
+                    before.get(&service.id).map(|service| &service.picker),
+                    &mut tables,
+                ),
+            })
+            .collect();
+        let mut by_port = FxHashMap::default();
+        let mut by_range = Vec::new();
+        let mut former: FxHashMap<End, Vec<_>> = FxHashMap::default();
+        for (at, service) in table.services.iter().enumerate() {
+            let end = |port| End::new(service.vip, service.protocol, port);
+            // One port is of one service: the replicated state never gives it to two.
+            for range in service.ports.ranges() {
+                if range.len() <= FEW_PORTS {
+                    by_port.extend(range.map(|port| (end(port), at)));
+                } else {
+                    by_range.push((end(*range.start()), end(*range.end()), at));
+                }
+            }
+            if !service.former_ports.is_empty() {
+                let ports = service.former_ports.clone();
+                former.entry(end(0)).or_default().push((ports, service.id));
+            }
+        }
+        by_range.sort_unstable();
+        let services_at = Places::of(table.services.iter().map(|service| service.id.0));
+        let servers_at = Places::of(table.servers.iter().map(|server| server.id.0));
+        let by = |method| {
+            let servers = table.servers.iter();
+            let servers = servers.filter(move |server| server.method == method);
+            servers.map(|server| server.address.into()).collect()
+        };
+        let (mut behind_nat, tunnel_ends): (FxHashSet<Address>, _) =
+            (by(ForwardingMethod::Nat), by(ForwardingMethod::Tunnel));
+        let mut outbound = FxHashMap::default();
+        for service in table.services.iter().filter(|service| service.outbound) {
+            for id in &service.offering {
+                let server = table.servers.iter().find(|server| server.id == *id);
+                let here = server.filter(|it| it.address.is_ipv4() == service.vip.is_ipv4());
+                if let Some(RealServer { address, .. }) = here {
+                    let end = End::new(*address, service.protocol, 0);
+                    outbound.insert(end, (*id, service.id));
+                }
+            }
+        }
+        let mut answering = FxHashMap::<_, Ports>::default();
+        for service in table.services.iter().filter(|service| !service.outbound) {
+            let places = service
+                .offering
+                .iter()
+                .filter_map(|id| servers_at.of_id(id.0));
+            for server in places.map(|at| &table.servers[at]) {
+                if server.method == ForwardingMethod::Nat {
+                    let ports = answering
+                        .entry(End::new(server.address, service.protocol, 0))
+                        .or_default();
+                    *ports = ports.with(&service.ports);
+                }
+            }
+        }
+        for server in &table.servers {
+            if table.snat_servers.contains(&server.id) {
+                behind_nat.insert(server.address.into());
+                if server.method != ForwardingMethod::Nat {
+                    // It answers clients in the VIP's name, and its gateway is here.
+                    behind_nat.extend(table.services.iter().map(|it| Address::from(it.vip)));
+                }
+            }
+        }
+        let vips = table
+            .vips
+            .iter()
+            .map(|vip| (Address::from(*vip), IfaceId::FIRST));
+        let elsewhere = table.vip_ifaces.iter().copied();
+        let elsewhere = elsewhere.map(|(vip, iface)| (Address::from(vip), iface));
+        Self {
+            applied_index: table.applied_index,
+            arp_interval: table.send_arp_delay,
+            vip_ifaces: vips.chain(elsewhere).collect(),
+            gateways: table.gateways,
+            silent_vips: table.silent_vips,
+            vips: table.vips,
+            services,
+            by_port,
+            by_range,
+            former,
+            services_at,
+            servers_at,
+            behind_nat,
+            answering,
+            has_snat_servers: !table.snat_servers.is_empty(),
+            atms: table.atms.into_iter().map(Address::from).collect(),
+            outbound,
+            tunnel_ends,
+            next_hop: table.next_hop,
+            blocked: Blocked::new(table.blocked),
+            servers: table
+                .servers
+                .into_iter()
+                .map(|server| {
+                    let RealServer {
+                        id,
+                        address,
+                        next_hop,
+                        here,
+                        method,
+                        source,
+                    } = server;
+                    Server {
+                        address,
+                        method,
+                        source,
+                        iface: next_hop.map_or(IfaceId::FIRST, |next_hop| next_hop.iface),
+                        neighbour: next_hop.and_then(|Hop { iface, address }| {
+                            ifaces.get(iface).neighbours.position(address)
+                        }),
+                        here,
+                        calls: table.snat_servers.contains(&id),
+                    }
+                })
+                .collect(),
+        }
+    }
+
+    pub(crate) fn is_vip(&self, address: IpAddr) -> bool {
+        self.iface_of(address).is_some()
+    }
+
+    /// Whether the VIPs, and their interfaces, are those of `other`.
+    pub(crate) fn has_vips_of(&self, other: &Self) -> bool {
+        self.vips == other.vips && self.vip_ifaces == other.vip_ifaces
+    }
+
+    /// The interface by which a VIP is announced; `None`: it is none.
+    pub(crate) fn iface_of(&self, vip: IpAddr) -> Option<IfaceId> {
+        self.vip_ifaces.get(&vip.into()).copied()
+    }
+
+    /// Whether packets for ports of this VIP without a service are dropped without a word.
+    pub(crate) fn is_silent(&self, vip: IpAddr) -> bool {
+        self.silent_vips.contains(&vip)
+    }
+
+    /// Whether hosts have this VIP as their router; there are two at most.
+    pub(crate) fn is_gateway(&self, vip: IpAddr) -> bool {
+        self.gateways.contains(&vip)
+    }
+
+    /// The gateway of servers in the IP version of an address.
+    pub(crate) fn gateway_of(&self, address: IpAddr) -> Option<IpAddr> {
+        let mut gateways = self.gateways.iter().copied();
+        gateways.find(|gateway| gateway.is_ipv4() == address.is_ipv4())
+    }
+
+    /// Where the service at this address and port is.
+    pub(crate) fn at(
+        &self,
+        vip: IpAddr,
+        protocol: Protocol,
+        port: u16,
+    ) -> Result<usize, DropReason> {
+        let end = End::new(vip, protocol, port);
+        let found = self.by_port.get(&end).copied();
+        found
+            .or_else(|| self.in_range(end))
+            .ok_or(DropReason::NoService)
+    }
+
+    /// Where the service is that has this port in a range.
+    fn in_range(&self, end: End) -> Option<usize> {
+        let after = self.by_range.partition_point(|(first, ..)| *first <= end);
+        let (_, last, at) = self.by_range.get(after.checked_sub(1)?)?;
+        (end <= *last).then_some(*at)
+    }
+
+    /// Whether any service had other ports in an earlier version, or is no longer configured.
+    pub(crate) fn has_former_ports(&self) -> bool {
+        !self.former.is_empty()
+    }
+
+    /// The services that had this port in an earlier version, and have it no longer.
+    pub(crate) fn formerly_at(
+        &self,
+        vip: IpAddr,
+        protocol: Protocol,
+        port: u16,
+    ) -> impl Iterator<Item = VirtualServiceId> {
+        let services = self.former.get(&End::new(vip, protocol, 0));
+        let services = services.into_iter().flatten();
+        services
+            .filter(move |(ports, _)| ports.contains(port))
+            .map(|(_, id)| *id)
+    }
+
+    pub(crate) fn service(&self, at: usize) -> Result<&Service, DropReason> {
+        self.services.get(at).ok_or(DropReason::NoService)
+    }
+
+    pub(crate) fn service_mut_of(
+        &mut self,
+        id: VirtualServiceId,
+    ) -> Result<&mut Service, DropReason> {
+        let at = self.services_at.of_id(id.0);
+        let service = at.and_then(|at| self.services.get_mut(at));
+        service.ok_or(DropReason::NoService)
+    }
+
+    pub(crate) fn service_of(&self, id: VirtualServiceId) -> Result<&Service, DropReason> {
+        let at = self.services_at.of_id(id.0);
+        self.service(at.ok_or(DropReason::NoService)?)
+    }
+
+    /// Whether answers of this address may pass here.
+    pub(crate) fn is_behind_nat(&self, address: IpAddr) -> bool {
+        !self.behind_nat.is_empty() && self.behind_nat.contains(&address.into())
+    }
+
+    /// Whether a server behind NAT offers a service at this port.
+    pub(crate) fn answers_from(&self, server: IpAddr, protocol: Protocol, port: u16) -> bool {
+        let ports = self.answering.get(&End::new(server, protocol, 0));
+        ports.is_some_and(|ports| ports.contains(port))
+    }
+
+    /// Whether an ATM has this address.
+    pub(crate) fn is_atm(&self, address: IpAddr) -> bool {
+        self.atms.contains(&address.into())
+    }
+
+    /// Who opens connections to the outside from this address, and the service in which they stand.
+    pub(crate) fn outbound_of(
+        &self,
+        server: IpAddr,
+        protocol: Protocol,
+    ) -> Option<(ServerId, VirtualServiceId)> {
+        if self.outbound.is_empty() {
+            return None;
+        }
+        let end = End::new(server, protocol, 0);
+        self.outbound.get(&end).copied()
+    }
+
+    /// Whether what other servers than those behind NAT send to others may pass here.
+    pub(crate) const fn has_snat_servers(&self) -> bool {
+        self.has_snat_servers
+    }
+
+    /// Whether any server is behind NAT.
+    pub(crate) fn has_nat(&self) -> bool {
+        !self.behind_nat.is_empty()
+    }
+
+    /// Whether servers know every connection as they do under `other`: most tables differ in health and weights only, and those that
+    /// do not have the whole connection table walked.
+    pub(crate) fn has_peers_of(&self, other: &Self) -> bool {
+        if !self.has_nat() && !other.has_nat() {
+            return true;
+        }
+        let known_as =
+            |server: &Server| (server.address, server.method, server.source, server.calls);
+        let protocol = |service: &Service| (service.id, service.protocol);
+        self.servers_at == other.servers_at
+            && self
+                .servers
+                .iter()
+                .map(known_as)
+                .eq(other.servers.iter().map(known_as))
+            && self
+                .services
+                .iter()
+                .map(protocol)
+                .eq(other.services.iter().map(protocol))
+    }
+
+    /// Whether any server is reached by tunnel.
+    pub(crate) fn has_tunnels(&self) -> bool {
+        !self.tunnel_ends.is_empty()
+    }
+
+    /// Whether a server with this address is reached by tunnel.
+    pub(crate) fn is_tunnel_end(&self, address: IpAddr) -> bool {
+        self.tunnel_ends.contains(&address.into())
+    }
+
+    pub(crate) fn server(&self, id: ServerId) -> Result<&Server, DropReason> {
+        let at = self.servers_at.of_id(id.0);
+        let server = at.and_then(|at| self.servers.get(at));
+        server.ok_or(DropReason::UnknownServer)
+    }
+}
+
+/// Where in a list the one with a number is: asked several times for each packet, and quicker than a hash table. As long as the
+/// highest number of a table, which is at most 65,535.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Places(Vec<u32>);
+
+impl Places {
+    /// Of none: no list is so long.
+    const NONE: u32 = u32::MAX;
+
+    /// Of a list whose entries have these numbers, each its own.
+    fn of(ids: impl Iterator<Item = u16>) -> Self {
+        let mut places = Vec::new();
+        for (at, id) in (0..).zip(ids) {
+            let id = usize::from(id);
+            if places.len() <= id {
+                places.resize(id + 1, Self::NONE);
+            }
+            places[id] = at;
+        }
+        Self(places)
+    }
+
+    fn of_id(&self, id: u16) -> Option<usize> {
+        let at = *self.0.get(usize::from(id))?;
+        (at != Self::NONE).then_some(at as usize)
+    }
+}
+
+/// An address in three words, quick to hash. An IPv4 address equals no IPv6 address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Address {
+    high: u64,
+    low: u64,
+    is_v4: bool,
+}
+
+impl From<IpAddr> for Address {
+    fn from(address: IpAddr) -> Self {
+        match address {
+            IpAddr::V4(v4) => Self {
+                high: 0,
+                low: v4.to_bits().into(),
+                is_v4: true,
+            },
+            IpAddr::V6(v6) => {
+                let [a, b, c, d, e, f, g, h, low @ ..] = v6.octets();
+                Self {
+                    high: u64::from_be_bytes([a, b, c, d, e, f, g, h]),
+                    low: u64::from_be_bytes(low),
+                    is_v4: false,
+                }
+            }
+        }
+    }
+}
+
+impl Hash for Address {
+    /// The family is left to the comparison.
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        state.write_u64(self.high);
+        state.write_u64(self.low);
+    }
+}
+
+/// A transport address in three words: a VIP, and protocol and port.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+struct End(Address, u32);
+
+impl End {
+    fn new(address: IpAddr, protocol: Protocol, port: u16) -> Self {
+        Self(
+            address.into(),
+            (protocol as u32) << u16::BITS | u32::from(port),
+        )
+    }
+}
+
+impl Service {
+    /// Whether connections to this server are reset: it is down.
+    pub(crate) fn resets(&self, server: ServerId) -> bool {
+        self.reset.binary_search(&server).is_ok()
+    }
+
+    /// Whether a sticky client, or one that sends UDP, may go to this server: it serves, with any
+    /// weight.
+    pub(crate) fn is_healthy(&self, server: ServerId) -> bool {
+        self.weight(server).is_some()
+    }
+
+    /// Whether this server takes connections of new clients.
+    pub(crate) fn takes(&self, server: ServerId) -> bool {
+        self.weight(server).is_some_and(|weight| weight > 0)
+    }
+
+    /// Whether this server works, also if it takes no new connections.
+    pub(crate) fn serves(&self, server: ServerId) -> bool {
+        self.serving.binary_search(&server).is_ok()
+    }
+
+    fn weight(&self, server: ServerId) -> Option<u16> {
+        let at = self.share.binary_search_by_key(&server, |(id, _)| *id);
+        at.ok().map(|at| self.share[at].1)
+    }
+}
+
+fn sorted<T: Ord>(all: impl Iterator<Item = T>) -> Vec<T> {
+    let mut all: Vec<_> = all.collect();
+    all.sort_unstable();
+    all
+}
