@@ -71,7 +71,7 @@ impl Forwarder {
         let Some(exit) = self.back_to(packet.source(), frame, now) else {
             return false;
         };
-        let identification = &mut self.identification;
+        let identification = &mut self.reply_identification;
         reply::error(packet, problem, name, exit, identification, permit);
         true
     }
@@ -119,7 +119,7 @@ impl Forwarder {
         let Some(exit) = self.back_to(packet.source(), frame, now) else {
             return;
         };
-        let identification = &mut self.identification;
+        let identification = &mut self.reply_identification;
         let answered = match segment.protocol {
             Protocol::Tcp => reset::reset(packet, exit, identification, permit).is_ok(),
             Protocol::Udp => {

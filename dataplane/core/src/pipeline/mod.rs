@@ -95,6 +95,8 @@ pub struct Forwarder {
     /// The last identification we gave to a header of our own: all of it to an IPv6 fragment, half of it to an IPv4 header (RFC 791 §3.1;
     /// unique enough, RFC 6864 §4.1).
     identification: u32,
+    /// The last IP identification of an ICMP message or TCP reset.
+    reply_identification: u32,
     /// The last port that full NAT gave out.
     next_port: u16,
     /// Where a held packet is changed on its way out.
@@ -121,6 +123,7 @@ impl Forwarder {
             conflicts: Conflicts::default(),
             relay_limit: Limiter::new(relay::RELAY_INTERVAL, relay::RELAY_BURST),
             identification: 0,
+            reply_identification: 0,
             next_port: 0,
             scratch: Vec::new(),
             labels: FlowLabels::default(),
@@ -443,7 +446,7 @@ impl Forwarder {
                 rewrite::finish(packet, frame.offload)?;
                 let exit = self.back_to(packet.source(), frame, now);
                 let exit = exit.ok_or(DropReason::NoNeighbour)?;
-                reply::echo(packet, exit, &mut self.identification, permit);
+                reply::echo(packet, exit, &mut self.reply_identification, permit);
                 Ok(Verdict::Replied)
             }
             Icmp::Error(quote) => self.icmp_error(&quote, packet, frame, permit),

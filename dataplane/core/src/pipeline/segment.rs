@@ -296,7 +296,7 @@ impl Forwarder {
         self.connections.touch(id, Sign::Reset, now);
         let exit = self.back_to(packet.source(), frame, now);
         let exit = exit.ok_or(DropReason::NoNeighbour)?;
-        let identification = &mut self.identification;
+        let identification = &mut self.reply_identification;
         reset::reset(packet, exit, identification, permit).map_err(DropReason::Malformed)?;
         Ok(Verdict::Reset)
     }
