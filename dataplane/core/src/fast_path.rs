@@ -8,6 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::num::{NonZeroU16, NonZeroU32};
 
 use conf::Protocol;
+use dataplane_wire::ipv4;
 use model::Instant;
 use model::connections::Binding;
 use model::ids::Epoch;
@@ -18,7 +19,6 @@ use crate::conntrack::packed::Interner;
 use crate::nat::translate::Translation;
 use crate::rewrite::{Egress, Tunnel};
 use crate::{Counters, FiveTuple, FlowLabels, IfaceId, MacAddr};
-use dataplane_wire::ipv4;
 
 /// Which packets a rule is for: `struct key` of the BPF program.
 pub type FlowKey = [u8; 40];

@@ -1,5 +1,18 @@
 //! A received Ethernet frame and what the sender's stack left undone in it.
 
+use std::time::Duration;
+
+use dataplane_wire::ethernet::Ethernet;
+use model::planted::{self, Bug};
+
+use crate::IfaceId;
+use crate::neighbour::ifaces::L2Peer;
+
+/// A frame for a VIP that waited longer than this in the socket is thrown away. A running engine takes a frame within
+/// a few milliseconds; one that waited 100 ms tells of a stopped process, and its TCP sends it again anyway (at 200 ms
+/// at the soonest), perhaps through a successor that must not be contradicted by old packets.
+pub const FRAME_AGE_MAX: Duration = Duration::from_millis(100);
+
 /// A frame as a port received it, from the Ethernet header on (a VLAN tag, if any, in place).
 #[derive(Debug)]
 pub struct Frame<'a> {
@@ -62,4 +75,28 @@ pub struct Uncut {
     pub segment: u16,
     /// Whether the packet is IPv6.
     pub is_ipv6: bool,
+}
+
+/// What is known of a frame besides its packet.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Received {
+    pub(crate) iface: IfaceId,
+    pub(crate) link: Ethernet,
+    pub(crate) offload: Offload,
+    pub(crate) waited: Duration,
+}
+
+impl Received {
+    /// Who sent it, or passed it on.
+    pub(crate) fn sender(self) -> L2Peer {
+        L2Peer {
+            mac: self.link.source,
+            iface: self.iface,
+        }
+    }
+}
+
+/// Whether a frame that waited this long in the socket is thrown away.
+pub(crate) fn is_stale(waited: Duration) -> bool {
+    waited > FRAME_AGE_MAX && !planted::is(Bug::StaleFramesAfterPause)
 }

@@ -8,6 +8,8 @@
 
 use std::net::IpAddr;
 
+use dataplane_wire::arp::{Arp, Operation};
+use dataplane_wire::{ethernet, nd, word};
 use model::Instant;
 use model::connections::{Binding, ConnectionKey};
 use model::ids::Epoch;
@@ -17,8 +19,6 @@ use model::sticky::StickyKey;
 
 use crate::neighbour::ifaces::Exit;
 use crate::{DropReason, FlowKey, IfaceId, Interface, MacAddr, Sink, Uncut};
-use dataplane_wire::arp::{Arp, Operation};
-use dataplane_wire::{ethernet, nd, word};
 
 /// What changed when a lease was set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -25,6 +25,7 @@ pub mod summary;
 mod table;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
+mod transport;
 mod verdict;
 #[cfg(test)]
 mod wire_tests;
@@ -35,12 +36,12 @@ pub use counters::services::ServiceCount;
 pub use counters::{Counters, Event};
 pub use dataplane_wire::{MacAddr, Malformed};
 pub use fast_path::{FastPath, FlowEntry, FlowKey};
-pub use frame::{Checksum, Frame, Gso, Offload, Uncut};
+pub use frame::{Checksum, FRAME_AGE_MAX, Frame, Gso, Offload, Uncut};
 pub use model::lease::Lease;
 pub use nat::five_tuple::{FiveTuple, readdress};
 pub use neighbour::atms::{Claimant, OtherAtms};
 pub use neighbour::ifaces::{Hop, IfaceId};
-pub use pipeline::{FRAME_AGE_MAX, FlowLabels, Forwarder, Replacement};
+pub use pipeline::{FlowLabels, Forwarder, Replacement};
 pub use sink::Sink;
 pub use table::{ForwardingTable, Interface, Limits, NextHop, RealServer, VirtualService};
 pub use verdict::{DropReason, Verdict};

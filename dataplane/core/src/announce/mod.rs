@@ -1,4 +1,297 @@
-//! Announces the VIPs by ARP and neighbour discovery.
+//! Attracts the VIPs' traffic on the local network, by ARP and neighbour discovery.
+//!
+//! Every ATM learns neighbours and watches for address conflicts. Only the lease holder replies
+//! for a VIP, announces it and defends it.
 
 pub(crate) mod conflicts;
-pub(crate) mod speaker;
+mod speaker;
+
+use std::net::{IpAddr, Ipv6Addr};
+
+use conflicts::Conflicts;
+use dataplane_wire::arp::{self, Arp, Operation};
+use dataplane_wire::ethernet::{self, Ethernet};
+use dataplane_wire::ipv6::{self, Ipv6};
+use dataplane_wire::nd::{self, Neighbour};
+use model::Instant;
+
+use crate::frame::{Received, is_stale};
+use crate::gate::Gate;
+use crate::neighbour::ifaces::{Ifaces, L2Peer};
+use crate::table::services::ServiceTable;
+use crate::{
+    Claimant, Conflict, Counters, DropReason, Event, IfaceId, Lease, MacAddr, Sink, Verdict,
+};
+use speaker::Speaker;
+
+/// Handles ARP and neighbour discovery for the VIPs.
+#[derive(Debug, Default)]
+pub(crate) struct Announcer {
+    speaker: Speaker,
+    conflicts: Conflicts,
+}
+
+/// The state that the [`Announcer`] borrows to handle one frame.
+pub(crate) struct Context<'a> {
+    pub(crate) ifaces: &'a mut Ifaces,
+    pub(crate) routes: &'a ServiceTable,
+    pub(crate) gate: &'a Gate,
+    pub(crate) counters: &'a mut Counters,
+}
+
+impl Announcer {
+    /// Handles an ARP packet, or an IPv6 packet that [`nd::is_message`] accepts.
+    pub(crate) fn receive<S: Sink>(
+        &mut self,
+        cx: &mut Context<'_>,
+        frame: Received,
+        packet: &[u8],
+        now: Instant,
+        out: &mut S,
+    ) -> Verdict {
+        let handled = match frame.link.ethertype {
+            ethernet::ARP => self.arp(cx, frame, packet, now, out),
+            _ => self.neighbour(cx, frame, packet, now, out),
+        };
+        handled.unwrap_or_else(Verdict::Drop)
+    }
+
+    /// Starts the burst of announcements that follows a failover.
+    pub(crate) fn begin(&mut self, now: Instant) {
+        self.speaker.begin(now);
+    }
+
+    /// Restarts the burst, unless this ATM has never been active.
+    pub(crate) fn vips_changed(&mut self, now: Instant) {
+        self.speaker.vips_changed(now);
+    }
+
+    /// Returns whether the first announcement of a burst is still to be sent.
+    pub(crate) const fn is_beginning(&self) -> bool {
+        self.speaker.is_beginning()
+    }
+
+    /// Returns the current address conflicts, oldest first.
+    pub(crate) fn conflicts(&self) -> &[Conflict] {
+        self.conflicts.all()
+    }
+
+    /// Returns when a conflict next expires, or an announcement is due within `lease`.
+    pub(crate) fn poll_timeout(&self, lease: Option<Lease>) -> Option<Instant> {
+        let due = lease.and_then(|lease| self.speaker.due().filter(|&due| due < lease.until));
+        due.into_iter().chain(self.conflicts.poll_timeout()).min()
+    }
+
+    /// Forgets conflicts that have ended.
+    pub(crate) fn expire(&mut self, now: Instant) {
+        self.conflicts.expire(now);
+    }
+
+    pub(crate) fn announce<S: Sink>(
+        &mut self,
+        ifaces: &Ifaces,
+        routes: &ServiceTable,
+        gate: &Gate,
+        counters: &mut Counters,
+        now: Instant,
+        out: &mut S,
+    ) {
+        match gate.permit(now, out) {
+            Ok(mut permit) => self
+                .speaker
+                .announce(ifaces, routes, now, &mut permit, counters),
+            Err(_) => {
+                if let Some(lease) = gate.lease() {
+                    self.speaker.postpone(lease.until);
+                }
+            }
+        }
+    }
+
+    fn arp<S: Sink>(
+        &mut self,
+        cx: &mut Context<'_>,
+        frame: Received,
+        packet: &[u8],
+        now: Instant,
+        out: &mut S,
+    ) -> Result<Verdict, DropReason> {
+        let Received {
+            iface,
+            link,
+            waited,
+            ..
+        } = frame;
+        let Some((sender, target)) = arp::addresses(packet) else {
+            return Ok(Verdict::Host);
+        };
+        // A VIP of another interface is nobody's business here.
+        let claims = cx.routes.is_vip_on(iface, sender.into());
+        let asks = cx.routes.is_vip_on(iface, target.into());
+        let by = |mac| L2Peer { mac, iface };
+        if !claims && !asks {
+            if let Ok(arp) = Arp::parse(packet)
+                && !cx.ifaces.are_ours(arp.sender_mac)
+            {
+                self.learn(cx, sender.into(), by(arp.sender_mac), now);
+            }
+            return Ok(Verdict::Host);
+        }
+        let arp = Arp::parse(packet).map_err(DropReason::Malformed)?;
+        if cx.ifaces.are_ours(arp.sender_mac) {
+            return Ok(Verdict::Host);
+        }
+        if claims {
+            return self.foreign_claim(cx, sender.into(), by(arp.sender_mac), now);
+        }
+        if sender.is_unspecified() {
+            // Somebody wants to take the VIP, and looks whether it is free (RFC 5227 §2.1.1).
+            self.watch_claim(cx, target.into(), by(arp.sender_mac), now);
+        }
+        self.learn(cx, sender.into(), by(arp.sender_mac), now);
+        if arp.operation == Operation::Reply || !is_to_us(cx.ifaces, iface, link) {
+            return Ok(Verdict::Host);
+        }
+        let mut permit = cx.gate.permit(now, out)?;
+        if is_stale(waited) {
+            return Err(DropReason::Stale);
+        }
+        speaker::answer(cx.ifaces.ours(iface), &arp, &mut permit);
+        Ok(Verdict::Replied)
+    }
+
+    /// A neighbour solicitation or advertisement: ARP's part in IPv6.
+    fn neighbour<S: Sink>(
+        &mut self,
+        cx: &mut Context<'_>,
+        frame: Received,
+        packet: &[u8],
+        now: Instant,
+        out: &mut S,
+    ) -> Result<Verdict, DropReason> {
+        let Received {
+            iface,
+            link,
+            waited,
+            ..
+        } = frame;
+        let is_vip = |address: Option<Ipv6Addr>| {
+            address.is_some_and(|v6| cx.routes.is_vip_on(iface, v6.into()))
+        };
+        let concerns_vip = is_vip(nd::target(packet)) || is_vip(ipv6::source(packet));
+        let parsed = Ipv6::parse(packet).and_then(|packet| Neighbour::parse(&packet));
+        let neighbour = match parsed {
+            Ok(neighbour) if !cx.ifaces.are_ours(link.source) => neighbour,
+            Err(malformed) if concerns_vip => return Err(DropReason::Malformed(malformed)),
+            Ok(_) | Err(_) => return Ok(Verdict::Host),
+        };
+        let asks = neighbour.kind == nd::Kind::Solicitation;
+        let speaker = if asks {
+            neighbour.source
+        } else {
+            neighbour.target
+        };
+        let claimed = [neighbour.source, speaker].map(IpAddr::from);
+        if let Some(vip) = claimed
+            .into_iter()
+            .find(|claimed| cx.routes.is_vip_on(iface, *claimed))
+        {
+            let mac = neighbour.link.unwrap_or(link.source);
+            return self.foreign_claim(cx, vip, L2Peer { mac, iface }, now);
+        }
+        if let Some(mac) = neighbour.link {
+            self.learn(cx, speaker.into(), L2Peer { mac, iface }, now);
+        } else if !asks {
+            // Who was asked by unicast need not say its address again (RFC 4861 §7.2.4).
+            let side = cx.ifaces.get_mut(iface);
+            side.neighbours.confirm(speaker.into(), link.source, now);
+            side.group.confirm(speaker.into(), link.source, now);
+        }
+        if asks && neighbour.source.is_unspecified() && concerns_vip {
+            // Somebody wants to take the VIP (RFC 4862 §5.4.2).
+            let mac = link.source;
+            self.watch_claim(cx, neighbour.target.into(), L2Peer { mac, iface }, now);
+        }
+        if !asks
+            || !concerns_vip
+            || !(is_to_us(cx.ifaces, iface, link) || link.destination.is_group())
+        {
+            return Ok(Verdict::Host);
+        }
+        let mut permit = cx.gate.permit(now, out)?;
+        if is_stale(waited) {
+            return Err(DropReason::Stale);
+        }
+        let asker = if neighbour.source.is_unspecified() {
+            None
+        } else {
+            Some((neighbour.link.unwrap_or(link.source), neighbour.source))
+        };
+        let (ours, target) = (cx.ifaces.ours(iface), neighbour.target);
+        let router = cx.routes.is_gateway(target.into());
+        speaker::advertise(ours, target, router, asker, &mut permit);
+        Ok(Verdict::Replied)
+    }
+
+    /// Somebody says in an ARP packet or a neighbour discovery message of any kind that this station has `address`.
+    fn learn(
+        &mut self,
+        cx: &mut Context<'_>,
+        address: IpAddr,
+        L2Peer { mac, iface }: L2Peer,
+        now: Instant,
+    ) {
+        let side = cx.ifaces.get_mut(iface);
+        side.neighbours.learn(address, mac, now);
+        if side.group.learn(address, mac, now) {
+            self.conflicts.forget(mac);
+        }
+    }
+
+    /// Somebody else says that it has `vip`.
+    fn foreign_claim(
+        &mut self,
+        cx: &mut Context<'_>,
+        vip: IpAddr,
+        by: L2Peer,
+        now: Instant,
+    ) -> Result<Verdict, DropReason> {
+        self.watch_claim(cx, vip, by, now);
+        // To a backup this may be the active ATM's announcement, and its own kernel may learn from it.
+        if cx.gate.may_speak(now).is_err() {
+            return Ok(Verdict::Host);
+        }
+        self.speaker.defend(now);
+        Err(DropReason::ForeignClaim)
+    }
+
+    /// Notes that somebody has `vip`, or is about to take it. While this ATM is the active one, everybody else's claim is a
+    /// conflict. To a backup no ATM's is: which of them is the active one it may know a moment later than the wire does.
+    fn watch_claim(
+        &mut self,
+        cx: &mut Context<'_>,
+        vip: IpAddr,
+        L2Peer { mac, iface }: L2Peer,
+        now: Instant,
+    ) {
+        let active = cx.gate.may_speak(now).is_ok();
+        let group = &cx.ifaces.get(iface).group;
+        let claimant = group.owner(mac);
+        let conflict = match claimant {
+            Claimant::Foreign => true,
+            Claimant::Atm(_) => active,
+            Claimant::Unknown => active || !group.has_unknowable(),
+        };
+        if !conflict {
+            return;
+        }
+        cx.counters.note(Event::ForeignClaim);
+        if !self.conflicts.heard(vip, mac, claimant, now) {
+            cx.counters.note(Event::ConflictIgnored);
+        }
+    }
+}
+
+fn is_to_us(ifaces: &Ifaces, iface: IfaceId, link: Ethernet) -> bool {
+    link.destination == ifaces.mac(iface) || link.destination == MacAddr::BROADCAST
+}

@@ -5,6 +5,8 @@
 use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;
 
+use dataplane_wire::arp::{Arp, Operation};
+use dataplane_wire::nd;
 use model::Instant;
 use model::planted::{self, Bug};
 
@@ -13,8 +15,6 @@ use crate::gate::TxPermit;
 use crate::neighbour::ifaces::{Ifaces, L2Peer};
 use crate::table::services::ServiceTable;
 use crate::{MacAddr, Sink};
-use dataplane_wire::arp::{Arp, Operation};
-use dataplane_wire::nd;
 
 /// When the announcements of a failover are sent, counted from its start: at once; again while the switch still
 /// learns; and twice more for who lost the first ones.

@@ -4,12 +4,13 @@
 use std::net::IpAddr;
 use std::ops::{Deref, DerefMut};
 
-use crate::Sink;
-use crate::gate::TxPermit;
-use crate::neighbour::ifaces::Exit;
 use dataplane_wire::ethernet::{self, Ethernet};
 use dataplane_wire::ip::Ip;
 use dataplane_wire::{checksum, icmp, ipv4, ipv6, tcp};
+
+use crate::Sink;
+use crate::gate::TxPermit;
+use crate::neighbour::ifaces::Exit;
 
 /// TTL of what we send ourselves (RFC 1700; RFC 8200 leaves it to us).
 const TTL: u8 = 64;

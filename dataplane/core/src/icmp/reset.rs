@@ -5,13 +5,14 @@
 
 use std::ops::Deref;
 
+use dataplane_wire::ip::Ip;
+use dataplane_wire::ipv4;
+use dataplane_wire::tcp::{self, Tcp};
+
 use crate::gate::TxPermit;
 use crate::icmp::reply::{Envelope, Head};
 use crate::neighbour::ifaces::Exit;
 use crate::{Malformed, Sink};
-use dataplane_wire::ip::Ip;
-use dataplane_wire::ipv4;
-use dataplane_wire::tcp::{self, Tcp};
 
 /// Answers a client's segment with a reset, by `exit`. The caller sees to it that the segment is none itself: nobody answers those.
 pub(crate) fn reset<B: Deref<Target = [u8]>, S: Sink>(

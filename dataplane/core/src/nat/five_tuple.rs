@@ -3,11 +3,11 @@
 use std::net::SocketAddr;
 
 use conf::Protocol;
+use dataplane_wire::ip::Ip;
+use dataplane_wire::{ipv4, tcp, udp};
 
 use super::translate::{Translation, translate};
 use crate::frame::Checksum;
-use dataplane_wire::ip::Ip;
-use dataplane_wire::{ipv4, tcp, udp};
 
 /// Whom a whole TCP or UDP packet is from and for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

@@ -4,11 +4,12 @@
 
 use std::net::IpAddr;
 
-use crate::frame::Checksum;
 use dataplane_wire::checksum::Sum;
 use dataplane_wire::icmp::Quote;
 use dataplane_wire::ip::Ip;
 use dataplane_wire::{icmp, ipv4, tcp, udp};
+
+use crate::frame::Checksum;
 
 /// What is written over the ends of a packet; `None` stays as it is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

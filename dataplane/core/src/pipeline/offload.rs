@@ -2,22 +2,27 @@
 
 use std::net::SocketAddr;
 
-use super::path::Path;
-use super::segment::Segment;
-use super::{Forwarder, Received};
-use crate::fast_path::{Direction, FlowSpec};
-use crate::{FastPath, FiveTuple, Gso};
 use dataplane_wire::ip::Ip;
+
+use super::Forwarder;
+use crate::fast_path::{Direction, FlowSpec};
+use crate::frame::Received;
+use crate::routing::Path;
+use crate::transport::Segment;
+use crate::{FastPath, FiveTuple, Gso};
 
 impl Forwarder {
     /// Returns the rules for the kernel.
     pub const fn fast_path(&mut self) -> &mut FastPath {
-        &mut self.connections.fast_path
+        &mut self.flows.connections.fast_path
     }
 
     /// Counts what the kernel has forwarded. `read` returns the value of one of its counters.
     pub fn count_offloaded(&mut self, read: impl Fn(u32) -> u64) {
-        self.connections.fast_path.count(read, &mut self.counters);
+        self.flows
+            .connections
+            .fast_path
+            .count(read, &mut self.counters);
     }
 
     /// Lets the kernel send further packets like this one the same way, unless the core has to see
@@ -31,24 +36,26 @@ impl Forwarder {
         path: &Path,
     ) -> Option<()> {
         let (flow, binding) = self
+            .flows
             .connections
             .get(id)
             .filter(|entry| entry.is_established())?
             .owner();
-        let service = self.routes.service_of(flow.service()).ok()?;
+        let service = self.routing.routes.service_of(flow.service()).ok()?;
         // Where a port has changed hands, a new connection may have the same ends.
         let owner = self
+            .routing
             .routes
             .at(service.vip, service.protocol, flow.vip_port());
-        let owner = owner.and_then(|at| self.routes.service(at)).ok()?;
+        let owner = owner.and_then(|at| self.routing.routes.service(at)).ok()?;
         // A next hop from the routes is only kept fresh while the core uses it.
-        let way_back = self.connections.way_back(id);
+        let way_back = self.flows.connections.way_back(id);
         let follows_routes =
             service.outbound || (direction == Direction::ToClient && way_back.is_none());
-        let is_own =
-            self.ifaces.are_ours(path.route.next_hop?) || self.ifaces.are_ours(frame.link.source);
-        let may_learn = path.translation.is_some() || self.routes.has_snat_servers();
-        let was_relayed = may_learn && !self.came_directly(frame);
+        let is_own = self.routing.ifaces.are_ours(path.route.next_hop?)
+            || self.routing.ifaces.are_ours(frame.link.source);
+        let may_learn = path.translation.is_some() || self.routing.routes.has_snat_servers();
+        let was_relayed = may_learn && !self.routing.came_directly(frame);
         if owner.id != service.id || follows_routes || is_own || was_relayed {
             return None;
         }

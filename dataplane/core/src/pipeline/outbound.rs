@@ -5,28 +5,20 @@
 
 use std::num::NonZeroU16;
 
+use dataplane_wire::ip::Ip;
 use model::Instant;
 use model::connections::Binding;
 use model::ids::{ServerId, VirtualServiceId};
 
-use super::path::{PORT_MIN, PORT_TRIES_MAX, Path, Piece, TIME_WAIT, port_after};
-use super::segment::Segment;
-use super::{Forwarder, Received, is_stale};
-use crate::conntrack::Flow;
-use crate::counters::Event;
+use super::Forwarder;
+use super::emitter::Piece;
+use crate::frame::{Received, is_stale};
 use crate::gate::TxPermit;
-use crate::nat::translate::Translation;
-use crate::rewrite::{self, Egress, Refusal};
-use crate::{DropReason, Sink, Verdict};
-use dataplane_wire::ip::Ip;
+use crate::rewrite::{self, Refusal};
+use crate::transport::Segment;
+use crate::{DropReason, Event, Sink, Verdict};
 
 impl Forwarder {
-    /// Whether a server opened this connection to the outside.
-    pub(super) fn is_outbound(&self, flow: Flow) -> bool {
-        let service = self.routes.service_of(flow.service());
-        service.is_ok_and(|service| service.outbound)
-    }
-
     /// A packet of a server that is of no connection. `None`: it is not for the outside, or its server has no business there.
     pub(super) fn call_outside<S: Sink>(
         &mut self,
@@ -36,9 +28,15 @@ impl Forwarder {
         now: Instant,
         out: &mut S,
     ) -> Option<Result<Verdict, DropReason>> {
-        let (server, service) = self.routes.outbound_of(packet.source(), segment.protocol)?;
+        let (server, service) = self
+            .routing
+            .routes
+            .outbound_of(packet.source(), segment.protocol)?;
         let to = packet.destination();
-        if self.routes.is_vip(to) || self.is_of_atm(to) || !self.is_from(server, frame) {
+        if self.routing.routes.is_vip(to)
+            || self.routing.is_of_atm(to)
+            || !self.routing.is_from(server, frame)
+        {
             return None;
         }
         self.labels.service = Some(service);
@@ -66,28 +64,43 @@ impl Forwarder {
             return Err(DropReason::NoConnection);
         }
         if packet.ttl() <= 1 {
-            return self.time_exceeded(packet, frame, now, &mut permit);
+            return self
+                .icmp
+                .time_exceeded(&mut self.routing, packet, frame, now, &mut permit);
         }
         // Once the packet is held, its sender cannot be told that it is too big. The way there is
         // asked for meanwhile, if it is not known.
-        if let Ok(route) = self.route_to_client(packet.destination(), None, now)
+        if let Ok(route) = self
+            .routing
+            .route_to_client(packet.destination(), None, now)
             && let Err(Refusal::TooBig) = rewrite::plan(packet, frame.offload, &route)
         {
-            return self.too_big(packet, route.mtu, frame, now, &mut permit);
+            return self.icmp.too_big(
+                &mut self.routing,
+                packet,
+                route.mtu,
+                frame,
+                now,
+                &mut permit,
+            );
         }
         let binding = Binding {
             server,
             source_port: NonZeroU16::new(segment.source_port),
         };
-        self.make_room(now, &mut permit);
-        self.connections.admit(true)?;
+        self.flows.make_room(&mut self.counters, now, &mut permit);
+        self.flows.connections.admit(true)?;
         let end = (packet.destination(), segment.destination_port);
-        let (flow, displaced) = self.outside_port(service, end, segment.source_port, now)?;
+        let (flow, displaced) = self.nat.outside_port(
+            &self.routing.routes,
+            &self.flows.connections,
+            service,
+            end,
+            segment.source_port,
+            now,
+        )?;
         if let Some(displaced) = displaced {
-            if !self.end(displaced, now, &mut permit) {
-                return Err(DropReason::ReplicatorFull);
-            }
-            self.connections.remove(displaced);
+            self.flows.evict(displaced, now, &mut permit)?;
             self.counters.note(Event::ConnectionDisplaced);
         }
         // Its port must be nobody else's, so its record always comes first.
@@ -98,59 +111,12 @@ impl Forwarder {
         let first = (packet.bytes(), frame.offload);
         let protocol = segment.protocol;
         let id = self
+            .flows
             .connections
             .open_held(flow, protocol, binding, first, now)?;
-        self.link(id);
+        self.flows
+            .link(&self.routing.routes, &mut self.counters, id);
         Ok(Verdict::Held)
-    }
-
-    /// A port of the VIP that no other connection to this end has, the server's own if possible; and the connection that must end
-    /// for it, if there is one.
-    fn outside_port(
-        &mut self,
-        service: VirtualServiceId,
-        (client, port): (std::net::IpAddr, u16),
-        own: u16,
-        now: Instant,
-    ) -> Result<(Flow, Option<u32>), DropReason> {
-        let known = self.routes.service_of(service)?;
-        let (vip, protocol) = (known.vip, known.protocol);
-        let mut longest = None;
-        for step in 0..=PORT_TRIES_MAX {
-            let wanted = match step {
-                0 => own.max(PORT_MIN),
-                step => {
-                    self.next_port = port_after(self.next_port, step);
-                    self.next_port
-                }
-            };
-            let at = self.routes.at(vip, protocol, wanted);
-            let is_free = at.and_then(|at| self.routes.service(at));
-            if is_free.map_or(true, |known| known.id != service) {
-                continue;
-            }
-            let mut former = self.routes.formerly_at(vip, protocol, wanted);
-            let is_known = |it| {
-                self.connections
-                    .find(Flow::new(client, port, it, wanted))
-                    .is_some()
-            };
-            if former.any(is_known) {
-                continue;
-            }
-            let flow = Flow::new(client, port, service, wanted);
-            let Some(id) = self.connections.find(flow) else {
-                return Ok((flow, None));
-            };
-            if let Some(silence) = self.connections.may_go(id, now) {
-                if silence >= TIME_WAIT {
-                    return Ok((flow, Some(id)));
-                }
-                longest = longest.max(Some((silence, wanted, id)));
-            }
-        }
-        let (_, wanted, id) = longest.ok_or(DropReason::NatPortsExhausted)?;
-        Ok((Flow::new(client, port, service, wanted), Some(id)))
     }
 
     /// An answer from the outside.
@@ -163,66 +129,23 @@ impl Forwarder {
         now: Instant,
         permit: &mut TxPermit<'_, S>,
     ) -> Result<Verdict, DropReason> {
-        let entry = self.connections.get(id).ok_or(DropReason::NoConnection)?;
+        let entry = self
+            .flows
+            .connections
+            .get(id)
+            .ok_or(DropReason::NoConnection)?;
         let binding = entry.binding;
-        self.connections.heard(id, segment.resets(), now);
-        if self.came_directly(frame) {
-            self.connections.came_from(id, frame.sender());
+        self.flows.connections.heard(id, segment.resets(), now);
+        if self.routing.came_directly(frame) {
+            self.flows.connections.came_from(id, frame.sender());
         }
         if packet.ttl() <= 1 {
-            return self.time_exceeded(packet, frame, now, permit);
+            return self
+                .icmp
+                .time_exceeded(&mut self.routing, packet, frame, now, permit);
         }
-        let path = self.way_in(binding)?;
-        self.transmit(frame, packet, &path, Piece::WithHeader, now, permit)
-    }
-
-    /// The way of such an answer to the server, at its own address and port, whatever its method is.
-    pub(super) fn way_in(&mut self, binding: Binding) -> Result<Path, DropReason> {
         self.labels.server = Some(binding.server);
-        let server = self.routes.server(binding.server)?;
-        let port = binding.source_port.ok_or(DropReason::NoConnection)?;
-        let destination = (server.address, port.get());
-        let neighbour = server.neighbour.ok_or(DropReason::NoNeighbour)?;
-        let side = self.ifaces.get_mut(server.iface);
-        let Some(mac) = side.neighbours.mac(neighbour) else {
-            side.neighbours.want(neighbour);
-            return Err(DropReason::NoNeighbour);
-        };
-        Ok(Path {
-            route: Egress {
-                iface: server.iface,
-                source: side.interface.mac,
-                next_hop: Some(mac),
-                tunnel: None,
-                mtu: side.interface.mtu,
-                outer_mtu: u16::MAX,
-            },
-            translation: Some(Translation {
-                source: None,
-                destination: Some(destination),
-            }),
-        })
-    }
-
-    /// The way of what a server behind NAT sends to others.
-    pub(super) fn way_out(
-        &mut self,
-        id: u32,
-        flow: Flow,
-        binding: Binding,
-        now: Instant,
-    ) -> Result<Path, DropReason> {
-        let translation = self.way_back(flow, binding)?;
-        let way_back = self.connections.way_back(id);
-        // Who was called may be silent for long while the routes change, so they come first.
-        let by_routes = match way_back {
-            Some(_) if self.is_outbound(flow) => self.route_to_client(flow.client(), None, now),
-            _ => Err(DropReason::NoNeighbour),
-        };
-        let route = by_routes.or_else(|_| self.route_to_client(flow.client(), way_back, now))?;
-        Ok(Path {
-            route,
-            translation: Some(translation),
-        })
+        let path = self.routing.way_in(binding)?;
+        self.transmit(frame, packet, &path, Piece::WithHeader, now, permit)
     }
 }

@@ -6,9 +6,10 @@ use model::ids::ServerId;
 use model::sticky::StickyKey;
 
 use super::Forwarder;
-use crate::DropReason;
+use super::flows::FlowTracker;
 use crate::conntrack::Flow;
-use crate::counters::Event;
+use crate::table::services::ServiceTable;
+use crate::{Counters, DropReason, Event};
 
 /// Connections or clients in one slice: about 100 µs.
 const SLICE: usize = 256;
@@ -67,7 +68,10 @@ impl Forwarder {
     /// not the one to send.
     pub fn replace_some(&mut self, with: &mut Replacement, now: Instant) -> bool {
         while let Some(step) = STEPS.get(with.step) {
-            if self.take_step(*step, with, now) {
+            if self
+                .flows
+                .take_step(&self.routing.routes, &mut self.counters, *step, with, now)
+            {
                 (with.step, with.next) = (with.step + 1, 0);
             } else if self.gate.may_speak(now).is_err() {
                 // Under a lease, frames would change the table between two slices.
@@ -76,9 +80,18 @@ impl Forwarder {
         }
         true
     }
+}
 
+impl FlowTracker {
     /// Returns whether the step is complete.
-    fn take_step(&mut self, step: Step, with: &mut Replacement, now: Instant) -> bool {
+    fn take_step(
+        &mut self,
+        routes: &ServiceTable,
+        counters: &mut Counters,
+        step: Step,
+        with: &mut Replacement,
+        now: Instant,
+    ) -> bool {
         let ids = self.connections.slice(with.next, SLICE);
         with.next += SLICE;
         let (table, is_last) = (&mut self.connections, ids.len() < SLICE);
@@ -97,7 +110,7 @@ impl Forwarder {
                     let Some((key, binding)) = with.connections.next() else {
                         return true;
                     };
-                    self.assign(&key, binding, now);
+                    self.assign(routes, counters, &key, binding, now);
                 }
                 return false;
             }
@@ -114,19 +127,26 @@ impl Forwarder {
         is_last
     }
 
-    fn assign(&mut self, key: &ConnectionKey, binding: Binding, now: Instant) {
+    fn assign(
+        &mut self,
+        routes: &ServiceTable,
+        counters: &mut Counters,
+        key: &ConnectionKey,
+        binding: Binding,
+        now: Instant,
+    ) {
         let flow = Flow::from_key(key);
         let id = if let Some(id) = self.connections.find(flow) {
-            self.drop_held_of(id, self.flow_labels(flow), DropReason::NotActive);
+            self.drop_held_of(counters, id, self.flow_labels(flow), DropReason::NotActive);
             self.connections.assign(id, binding, now);
             Some(id)
         } else {
-            let protocol = self.protocol_of(flow);
+            let protocol = routes.protocol_of(flow);
             self.connections.adopt(flow, protocol, binding, false, now)
         };
         match id {
-            Some(id) => self.link(id),
-            None => self.counters.note(Event::RecordIgnored),
+            Some(id) => self.link(routes, counters, id),
+            None => counters.note(Event::RecordIgnored),
         }
     }
 }

@@ -2,11 +2,12 @@
 
 use std::ops::Deref;
 
+use dataplane_wire::ip::Ip;
+use dataplane_wire::ipv4::{self, Ipv4};
+
 use super::{Egress, HEAD_MAX, Head};
 use crate::Sink;
 use crate::gate::TxPermit;
-use dataplane_wire::ip::Ip;
-use dataplane_wire::ipv4::{self, Ipv4};
 
 /// Fragment offsets count units of 8 bytes.
 const UNIT: usize = 8;

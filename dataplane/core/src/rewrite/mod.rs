@@ -9,14 +9,15 @@ mod segment;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::ops::{Deref, DerefMut};
 
-use crate::frame::{Checksum, Gso, Offload, Uncut};
-use crate::gate::TxPermit;
-use crate::{DropReason, IfaceId, MacAddr, Malformed, Sink, Verdict};
 use dataplane_wire::checksum::Sum;
 use dataplane_wire::ethernet::{self, Ethernet};
 use dataplane_wire::ip::Ip;
 use dataplane_wire::tcp::{self, Tcp};
 use dataplane_wire::{ipv4, ipv6, udp};
+
+use crate::frame::{Checksum, Gso, Offload, Uncut};
+use crate::gate::TxPermit;
+use crate::{DropReason, IfaceId, MacAddr, Malformed, Sink, Verdict};
 
 /// TTL of the outer header (RFC 1700's default; the way to a server is short).
 const TTL: u8 = 64;
@@ -126,6 +127,16 @@ pub(crate) enum Refusal {
     /// Larger than the route's MTU, and the sender forbids fragments.
     TooBig,
     Drop(DropReason),
+}
+
+impl Refusal {
+    /// Returns the reason to drop a packet whose sender cannot get an ICMP error.
+    pub(crate) const fn reason(self) -> DropReason {
+        match self {
+            Self::TooBig => DropReason::PathTooNarrow,
+            Self::Drop(reason) => reason,
+        }
+    }
 }
 
 /// Decides in which pieces a packet goes. What is compared with the MTU is what will be on the wire: a segment, not

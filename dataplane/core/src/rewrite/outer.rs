@@ -1,10 +1,11 @@
 //! Cuts a packet of a tunnel that is too big for its path, and whose client must not be told so, into fragments (RFC 791 §3.2, RFC
 //! 8200 §4.5). The server's kernel puts them together before the tunnel is unpacked.
 
+use dataplane_wire::{ethernet, ipv4, ipv6};
+
 use super::{HEAD_MAX, Head, Tunnel};
 use crate::gate::TxPermit;
 use crate::{IfaceId, Sink};
-use dataplane_wire::{ethernet, ipv4, ipv6};
 
 /// The longest head of a fragment: that of the whole, and a fragment header.
 const FRAGMENT_HEAD_MAX: usize = HEAD_MAX + ipv6::FRAGMENT_LEN;

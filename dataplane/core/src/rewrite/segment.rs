@@ -3,12 +3,13 @@
 
 use std::ops::Deref;
 
-use super::{Egress, HEAD_MAX, Head};
-use crate::Sink;
-use crate::gate::TxPermit;
 use dataplane_wire::ip::Ip;
 use dataplane_wire::tcp::{self, Tcp};
 use dataplane_wire::{ipv4, udp};
+
+use super::{Egress, HEAD_MAX, Head};
+use crate::Sink;
+use crate::gate::TxPermit;
 
 /// Sends the segments: addresses and options repeated, lengths, identification, sequence numbers and checksums of each its own.
 pub(super) fn send<B: Deref<Target = [u8]>, S: Sink>(

@@ -1,3 +1,340 @@
-//! Egress paths.
+//! Finds the egress path of a packet, and checks where a frame came from.
 
-pub(crate) mod path_mtus;
+mod path_mtus;
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use conf::ForwardingMethod;
+use dataplane_wire::icmp::{self, TooBig};
+use dataplane_wire::ip::Ip;
+use dataplane_wire::{ipv4, ipv6};
+use model::Instant;
+use model::connections::Binding;
+use model::ids::ServerId;
+
+use crate::conntrack::Flow;
+use crate::frame::Received;
+use crate::limiter::Limiter;
+use crate::nat;
+use crate::nat::translate::Translation;
+use crate::neighbour::ifaces::{Exit, Ifaces, L2Peer};
+use crate::rewrite::{Egress, Tunnel};
+use crate::table::services::{Server, ServiceTable};
+use crate::{Counters, DropReason, Event, ForwardingTable, Hop, IfaceId, Interface};
+use path_mtus::PathMtus;
+
+/// How often a smaller path MTU voids the rules of the fast path: anybody can forge such a message.
+const NARROWING_INTERVAL: Duration = Duration::from_secs(10);
+const NARROWING_BURST: u32 = 8;
+
+/// Where packets go, and what is written over their ends.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Path {
+    pub(crate) route: Egress,
+    pub(crate) translation: Option<Translation>,
+}
+
+/// The installed table, the interfaces with their neighbours, and the path MTUs of tunnels.
+#[derive(Debug)]
+pub(crate) struct Routing {
+    pub(crate) routes: ServiceTable,
+    pub(crate) ifaces: Ifaces,
+    pub(crate) path_mtus: PathMtus,
+    /// Set while flow entries in the kernel may have a larger MTU than their path.
+    rules_too_wide: bool,
+    narrowing_limit: Limiter,
+}
+
+impl Routing {
+    pub(crate) fn new(interface: Interface) -> Self {
+        Self {
+            routes: ServiceTable::default(),
+            ifaces: Ifaces::new(interface),
+            path_mtus: PathMtus::default(),
+            rules_too_wide: false,
+            narrowing_limit: Limiter::new(NARROWING_INTERVAL, NARROWING_BURST),
+        }
+    }
+
+    /// Compiles and installs `new`, and returns the table that it replaces.
+    pub(crate) fn install(&mut self, new: ForwardingTable, now: Instant) -> ServiceTable {
+        let compiled = ServiceTable::compile(new, &self.routes, &mut self.ifaces, now);
+        self.path_mtus.keep(|server| compiled.is_tunnel_end(server));
+        std::mem::replace(&mut self.routes, compiled)
+    }
+
+    /// The way of a connection from its client to its server.
+    pub(crate) fn path(&mut self, flow: Flow, binding: Binding) -> Result<Path, DropReason> {
+        if binding.source_port.is_some() && self.routes.is_outbound(flow) {
+            return self.way_in(binding);
+        }
+        let server = self.routes.server(binding.server)?;
+        let translation = if server.method == ForwardingMethod::Nat {
+            let source = server
+                .source
+                .zip(binding.source_port)
+                .map(|(source, port)| (source, port.get()));
+            Some(Translation {
+                source,
+                destination: Some((server.address, flow.vip_port())),
+            })
+        } else {
+            None
+        };
+        let iface = server.iface;
+        let side = self.ifaces.get(iface);
+        let source = side.interface.mac;
+        let tunnel = tunnel(server, &side.interface)?;
+        let (next_hop, (mtu, outer_mtu)) = if server.here {
+            // The loopback interface carries what any interface brings and the outer header around it.
+            let overhead = tunnel.ok_or(DropReason::NotByTunnel)?.overhead();
+            (
+                None,
+                (self.ifaces.widest().min(u16::MAX - overhead), u16::MAX),
+            )
+        } else {
+            let link = side.interface.mtu;
+            let mtus = tunnel.map_or((link, u16::MAX), |tunnel| {
+                self.mtu_through(server.address, tunnel.overhead(), flow.client(), link)
+            });
+            let neighbour = server.neighbour.ok_or(DropReason::NoNeighbour)?;
+            let Some(mac) = side.neighbours.mac(neighbour) else {
+                self.ifaces.get_mut(iface).neighbours.want(neighbour);
+                return Err(DropReason::NoNeighbour);
+            };
+            (Some(mac), mtus)
+        };
+        Ok(Path {
+            route: Egress {
+                iface,
+                source,
+                next_hop,
+                tunnel,
+                mtu,
+                outer_mtu,
+            },
+            translation,
+        })
+    }
+
+    /// The way of such an answer to the server, at its own address and port, whatever its method is.
+    pub(crate) fn way_in(&mut self, binding: Binding) -> Result<Path, DropReason> {
+        let server = self.routes.server(binding.server)?;
+        let port = binding.source_port.ok_or(DropReason::NoConnection)?;
+        let destination = (server.address, port.get());
+        let neighbour = server.neighbour.ok_or(DropReason::NoNeighbour)?;
+        let side = self.ifaces.get_mut(server.iface);
+        let Some(mac) = side.neighbours.mac(neighbour) else {
+            side.neighbours.want(neighbour);
+            return Err(DropReason::NoNeighbour);
+        };
+        Ok(Path {
+            route: Egress {
+                iface: server.iface,
+                source: side.interface.mac,
+                next_hop: Some(mac),
+                tunnel: None,
+                mtu: side.interface.mtu,
+                outer_mtu: u16::MAX,
+            },
+            translation: Some(Translation {
+                source: None,
+                destination: Some(destination),
+            }),
+        })
+    }
+
+    /// The way of what a server behind NAT sends to others.
+    pub(crate) fn way_out(
+        &mut self,
+        flow: Flow,
+        binding: Binding,
+        way_back: Option<L2Peer>,
+        now: Instant,
+    ) -> Result<Path, DropReason> {
+        let translation = nat::way_back(&self.routes, flow, binding)?;
+
+        // Who was called may be silent for long while the routes change, so they come first.
+        let by_routes = match way_back {
+            Some(_) if self.routes.is_outbound(flow) => {
+                self.route_to_client(flow.client(), None, now)
+            }
+            _ => Err(DropReason::NoNeighbour),
+        };
+        let route = by_routes.or_else(|_| self.route_to_client(flow.client(), way_back, now))?;
+        Ok(Path {
+            route,
+            translation: Some(translation),
+        })
+    }
+
+    /// The way to a client: where its packets come from, else as the kernel's routes say.
+    pub(crate) fn route_to_client(
+        &mut self,
+        client: IpAddr,
+        way_back: Option<L2Peer>,
+        now: Instant,
+    ) -> Result<Egress, DropReason> {
+        let l2_peer = match way_back {
+            Some(l2_peer) => Some(l2_peer),
+            None => match self.ifaces.with(client) {
+                Some(iface) => Some(self.ifaces.ours(iface)),
+                None => self.next_l2_peer(client, now),
+            },
+        };
+        let L2Peer { mac, iface } = l2_peer.ok_or(DropReason::NoNeighbour)?;
+        let interface = &self.ifaces.get(iface).interface;
+        Ok(Egress {
+            iface,
+            source: interface.mac,
+            next_hop: Some(mac),
+            tunnel: None,
+            mtu: interface.mtu,
+            outer_mtu: u16::MAX,
+        })
+    }
+
+    /// The next hop to an address as the kernel's routes say; `None`: it has none, or is asked for.
+    fn next_l2_peer(&mut self, to: IpAddr, now: Instant) -> Option<L2Peer> {
+        let Hop { iface, address } = self.routes.next_hop.lookup(to)?;
+        let neighbours = &mut self.ifaces.get_mut(iface).neighbours;
+        let mac = neighbours.resolve(address, now)?;
+        Some(L2Peer { mac, iface })
+    }
+
+    /// How the sender of a packet is answered: where its frame came from, unless an ATM passed it
+    /// on; then as the kernel's routes say. `None`: that is not known yet, and was asked for.
+    pub(crate) fn back_to(
+        &mut self,
+        sender: IpAddr,
+        frame: Received,
+        now: Instant,
+    ) -> Option<Exit> {
+        if self.came_directly(frame) {
+            return Some(self.ifaces.exit(frame.sender()));
+        }
+        let route = self.route_to_client(sender, None, now).ok()?;
+        Some(Exit {
+            iface: route.iface,
+            ours: route.source,
+            to: route.next_hop?,
+        })
+    }
+
+    /// Whether a frame came from its sender, or from the sender's router: no ATM passed it on.
+    pub(crate) fn came_directly(&self, frame: Received) -> bool {
+        let group = &self.ifaces.get(frame.iface).group;
+        group.is_direct(frame.link.source)
+    }
+
+    /// Whether a frame came from where the server is. Others may know its address.
+    pub(crate) fn is_from(&self, server: ServerId, frame: Received) -> bool {
+        let server = self.routes.server(server);
+        // With full NAT the way back is the server's own choice.
+        server.is_ok_and(|server| {
+            let is_there = server.neighbour.is_some() && server.iface == frame.iface;
+            is_there || server.source.is_some()
+        })
+    }
+
+    /// Whether nobody can have this source address where the packet came from: it is one of another
+    /// interface's network, or stands for all hosts of one.
+    pub(crate) fn is_misplaced(&self, source: IpAddr, frame: Received) -> bool {
+        let here = &self.ifaces.get(frame.iface).interface;
+        if here.is_near(source) {
+            return here.is_broadcast(source);
+        }
+        // What another ATM passed on may come by any interface.
+        if !self.ifaces.are_several() || !self.came_directly(frame) {
+            return false;
+        }
+        let hop = self.routes.next_hop.lookup(source);
+        hop.is_some_and(|hop| hop.iface != frame.iface && hop.address == source)
+    }
+
+    /// Whether a packet is for the gateway of servers, and comes from another network: there the
+    /// gateway is nobody.
+    pub(crate) fn is_gateway_of_others(&self, to: IpAddr, iface: IfaceId) -> bool {
+        self.routes.is_gateway(to) && self.routes.iface_of(to) != Some(iface)
+    }
+
+    /// Whether this or another ATM has this address.
+    pub(crate) fn is_of_atm(&self, address: IpAddr) -> bool {
+        self.ifaces.with(address).is_some() || self.routes.is_atm(address)
+    }
+
+    /// Our own address is never a VIP; were it one, asking in its name would claim it.
+    pub(crate) fn may_ask(&self) -> bool {
+        let mut ours = self.ifaces.iter().map(|(_, side)| side.interface.address);
+        !ours.any(|address| self.routes.is_vip(address.into()))
+    }
+
+    /// A packet that may be about one of our tunnels, in which case its path MTU is learned (RFC 2003 §5.1, RFC 2473 §7.1).
+    pub(crate) fn watch_path(
+        &mut self,
+        counters: &mut Counters,
+        source: Option<IpAddr>,
+        destination: Option<IpAddr>,
+        packet: &mut [u8],
+        now: Instant,
+    ) -> bool {
+        if !self.routes.has_tunnels() || source.is_none_or(|source| !icmp::may_be(source, packet)) {
+            return false;
+        }
+        let Some(iface) = destination.and_then(|destination| self.ifaces.with(destination)) else {
+            return false;
+        };
+        let Ok(packet) = Ip::parse_mut(packet) else {
+            return false;
+        };
+        if packet.is_fragment() {
+            return false;
+        }
+        let Some(TooBig { mtu, quote }) = TooBig::parse(&packet) else {
+            return false;
+        };
+        let (server, link) = (quote.destination, self.ifaces.get(iface).interface.mtu);
+        let is_outer = matches!(quote.protocol, ipv4::IPIP | ipv6::IPV6)
+            && quote.source == packet.destination()
+            && self.routes.is_tunnel_end(server);
+        if is_outer && self.path_mtus.learn(server, mtu, link, now) {
+            counters.note(Event::PathMtuLearned);
+            self.rules_too_wide = true;
+        }
+        // The router goes on complaining for as long as a rule sends too much.
+        let invalidate = is_outer && self.rules_too_wide && self.narrowing_limit.take(now);
+        self.rules_too_wide &= !invalidate;
+        invalidate
+    }
+
+    /// The largest packet of a client that goes through a tunnel with this much of its own, in bytes, and the largest packet of the
+    /// tunnel that goes in one piece, where the link carries `link`.
+    ///
+    /// No IPv6 client can be told that less than 1280 bytes fit (RFC 8200 §5). Where the path is narrower, such packets go in fragments of
+    /// the tunnel's (RFC 2473 §7.1, RFC 4213 §3.2.1).
+    fn mtu_through(&self, server: IpAddr, overhead: u16, client: IpAddr, link: u16) -> (u16, u16) {
+        let path = self.path_mtus.to(server, link);
+        let fits = path.saturating_sub(overhead);
+        if client.is_ipv6() && fits < ipv6::MTU_MIN {
+            (ipv6::MTU_MIN, path)
+        } else {
+            (fits, u16::MAX)
+        }
+    }
+}
+
+/// The tunnel to a server from this interface, if that is how it is reached.
+fn tunnel(server: &Server, interface: &Interface) -> Result<Option<Tunnel>, DropReason> {
+    Ok(match (server.method, server.address) {
+        (ForwardingMethod::Tunnel, IpAddr::V4(destination)) => Some(Tunnel::V4 {
+            source: interface.address,
+            destination,
+        }),
+        (ForwardingMethod::Tunnel, IpAddr::V6(destination)) => Some(Tunnel::V6 {
+            source: interface.address6.ok_or(DropReason::NoOwnAddress)?,
+            destination,
+        }),
+        (ForwardingMethod::Direct | ForwardingMethod::Nat, _) => None,
+    })
+}

@@ -5,10 +5,9 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use dataplane_wire::ipv6;
 use model::Instant;
 use rustc_hash::FxHashMap;
-
-use dataplane_wire::ipv6;
 
 /// How long what a router told is believed: then a larger packet tries the path again (RFC 1191 §6.3, RFC 8201 §4).
 const LIFETIME: Duration = Duration::from_secs(600);

@@ -5,10 +5,12 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use conf::{ForwardingMethod, Ports, Protocol, Replication};
+use dataplane_wire::icmp;
 use model::Instant;
 use model::ids::{ServerId, VirtualServiceId};
 use rustc_hash::{FxHashMap, FxHashSet};
 
+use crate::conntrack::Flow;
 use crate::neighbour::ifaces::Ifaces;
 use crate::scheduler::{Picker, Tables};
 use crate::table::blocked::Blocked;
@@ -261,6 +263,44 @@ impl ServiceTable {
 
     pub(crate) fn is_vip(&self, address: IpAddr) -> bool {
         self.iface_of(address).is_some()
+    }
+
+    /// Whether this is a VIP that is announced by this interface.
+    pub(crate) fn is_vip_on(&self, iface: IfaceId, address: IpAddr) -> bool {
+        self.iface_of(address) == Some(iface)
+    }
+
+    /// RFC 1812 §5.3.7, RFC 4291 §2.5 and §2.7: sources that no host has. A VIP sends nothing to a VIP through us.
+    pub(crate) fn is_martian(&self, source: IpAddr) -> bool {
+        let never = match source {
+            IpAddr::V4(v4) => v4.octets()[0] == 0 || v4.is_loopback() || v4.octets()[0] >= 224,
+            IpAddr::V6(v6) => {
+                v6.is_unspecified()
+                    || v6.is_loopback()
+                    || v6.is_multicast()
+                    || v6.to_ipv4_mapped().is_some()
+            }
+        };
+        never || self.is_vip(source)
+    }
+
+    /// Whether a server opened this connection to the outside.
+    pub(crate) fn is_outbound(&self, flow: Flow) -> bool {
+        let service = self.service_of(flow.service());
+        service.is_ok_and(|service| service.outbound)
+    }
+
+    /// That of a connection's service; of one that this table has not yet, the one whose connections may be silent for longer.
+    pub(crate) fn protocol_of(&self, flow: Flow) -> Protocol {
+        let service = self.service_of(flow.service());
+        service.map_or(Protocol::Tcp, |service| service.protocol)
+    }
+
+    /// Whether a packet may be of a server behind NAT, or an error of a router on the way to one.
+    pub(crate) fn may_be_of_server(&self, source: Option<IpAddr>, packet: &[u8]) -> bool {
+        self.has_nat()
+            && source
+                .is_some_and(|source| self.is_behind_nat(source) || icmp::may_be(source, packet))
     }
 
     /// Whether the VIPs, and their interfaces, are those of `other`.

@@ -1,7 +1,5 @@
 //! Every parser on bytes from anywhere: none panics, and what a parser proved is true. IPv4 and IPv6 have their own, beside them.
 
-use crate::MacAddr;
-use crate::fragments::part::{Part, Place};
 use dataplane_wire::arp::{self, Arp};
 use dataplane_wire::icmp::{Icmp, Quote, TooBig};
 use dataplane_wire::ip::Ip;
@@ -9,6 +7,9 @@ use dataplane_wire::ipv6::{self, Ipv6};
 use dataplane_wire::nd::{self, Neighbour};
 use dataplane_wire::tcp::{self, Tcp};
 use dataplane_wire::udp::{self, Udp};
+
+use crate::MacAddr;
+use crate::fragments::part::{Part, Place};
 
 #[test]
 fn arp_never_panics_and_is_written_as_it_was_read() {

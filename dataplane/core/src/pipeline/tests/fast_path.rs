@@ -201,14 +201,14 @@ fn no_rule_stays_behind_when_a_connection_ends_or_gets_another_source_port() {
         let (mut rig, frame) = path(number);
         rig.replace(Replacement::new(Default::default(), []));
         rig.forwarder.set_lease(None, rig.now, &mut rig.out);
-        rig.forwarder.connections.forget_unrecorded();
+        rig.forwarder.flows.connections.forget_unrecorded();
         rig.tick();
         assert!(!rig.is_offloaded(&frame));
         assert_eq!(rig.twin.rules.len(), 0, "way {number}");
     }
     if Twin::is_there() {
         let (mut rig, frame) = path(1);
-        let (_, mut binding) = rig.forwarder.connections.get(0).unwrap().owner();
+        let (_, mut binding) = rig.forwarder.flows.connections.get(0).unwrap().owner();
         let port = binding.source_port.unwrap();
         let answer = nat::from_server((nat::SOURCE, port.get()), nat::FULL, ACK, b"!");
         let answer = answer.frame(nat::SERVER_MAC, ATM);

@@ -73,11 +73,13 @@ impl Rig {
     pub(super) fn active6() -> Self {
         let mut rig = Self::backup();
         rig.forwarder
+            .routing
             .ifaces
             .get_mut(IfaceId::FIRST)
             .interface
             .address6 = Some(ATM6);
         rig.forwarder
+            .routing
             .ifaces
             .get_mut(IfaceId::FIRST)
             .interface
@@ -172,7 +174,12 @@ fn what_is_too_big_is_told_with_the_right_mtu() {
     }
     // No IPv6 host can be told of such a link.
     let mut rig = Rig::active6();
-    rig.forwarder.ifaces.get_mut(IfaceId::FIRST).interface.mtu = 1270;
+    rig.forwarder
+        .routing
+        .ifaces
+        .get_mut(IfaceId::FIRST)
+        .interface
+        .mtu = 1270;
     let big = tcp6(1, DIRECT6, SYN, &[7; 1271 - 60]).frame(ROUTER, ATM);
     assert_eq!(rig.raw(&big), drop(DropReason::PathTooNarrow));
 }
@@ -181,6 +188,7 @@ fn what_is_too_big_is_told_with_the_right_mtu() {
 fn without_an_address_of_our_own_there_is_no_tunnel() {
     let mut rig = Rig::active6();
     rig.forwarder
+        .routing
         .ifaces
         .get_mut(IfaceId::FIRST)
         .interface
@@ -432,6 +440,7 @@ fn another_host_that_advertises_the_vip_is_contradicted() {
 fn a_failover_is_announced_to_all_nodes_and_next_hops_are_asked_for() {
     let mut rig = Rig::backup();
     rig.forwarder
+        .routing
         .ifaces
         .get_mut(IfaceId::FIRST)
         .interface
@@ -479,6 +488,7 @@ fn the_gateway_of_ipv6_is_advertised_as_a_router_by_who_holds_the_lease() {
     );
     let mut rig = Rig::backup();
     rig.forwarder
+        .routing
         .ifaces
         .get_mut(IfaceId::FIRST)
         .interface

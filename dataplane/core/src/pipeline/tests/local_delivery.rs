@@ -299,6 +299,7 @@ fn there_is_no_other_way_to_oneself_than_the_tunnel() {
         assert_eq!(rig.raw(&frame), drop(DropReason::NotByTunnel), "{name}");
     }
     rig.forwarder
+        .routing
         .ifaces
         .get_mut(IfaceId::FIRST)
         .interface

@@ -261,8 +261,8 @@ fn a_successor_gives_out_no_port_twice() {
     });
     rig.forwarder.install(nat, rig.now);
     // The ports after the place where this one begins are taken by what the predecessor recorded.
-    rig.forwarder.begin_ports(1);
-    let begin = rig.forwarder.next_port;
+    rig.forwarder.nat.begin_ports(1);
+    let begin = rig.forwarder.nat.next_port;
     let taken =
         |offset: u16| NonZeroU16::new(begin.wrapping_add(offset)).filter(|p| p.get() >= 1024);
     let changes: Vec<_> = (1..=20_u16)
@@ -373,7 +373,7 @@ fn full_nat_leaves_a_row_of_taken_ports_behind() {
     rig.lease(1, at(3_600_000));
     rig.tick();
     rig.neighbours_answer();
-    let first = rig.forwarder.next_port;
+    let first = rig.forwarder.nat.next_port;
     let taken: Vec<_> = (1..=3000)
         .map(|n| {
             let binding = Binding {

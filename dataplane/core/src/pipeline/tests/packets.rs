@@ -327,7 +327,12 @@ fn no_mtu_is_too_small_to_be_named() {
         (0, 0x4000, Verdict::FragmentationNeeded),
     ] {
         let mut rig = Rig::active();
-        rig.forwarder.ifaces.get_mut(IfaceId::FIRST).interface.mtu = mtu;
+        rig.forwarder
+            .routing
+            .ifaces
+            .get_mut(IfaceId::FIRST)
+            .interface
+            .mtu = mtu;
         let packet = tcp(1, UNREPLICATED, SYN, b"").with(|p| p.fragment = fragment);
         assert_eq!(rig.packet(&packet), verdict, "{mtu}");
     }

@@ -2,11 +2,12 @@
 
 use std::net::Ipv6Addr;
 
+use dataplane_wire::ip::Ip;
+
 use super::ipv6::{ATM6, CLIENT6, FOUR_IN_SIX, SERVER6, SIX_IN_FOUR, SIX_IN_SIX, VIP6};
 use super::*;
 use crate::Event;
 use crate::testing::Packet6;
-use dataplane_wire::ip::Ip;
 
 const HOP: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 254);
 const HOP6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 0xfe);
@@ -268,7 +269,12 @@ fn what_no_client_may_be_told_of_goes_in_fragments_of_the_tunnel() {
         (SIX_IN_FOUR, 20, 576),
     ] {
         let mut rig = Rig::active6();
-        rig.forwarder.ifaces.get_mut(IfaceId::FIRST).interface.mtu = u16::try_from(mtu).unwrap();
+        rig.forwarder
+            .routing
+            .ifaces
+            .get_mut(IfaceId::FIRST)
+            .interface
+            .mtu = u16::try_from(mtu).unwrap();
         let syn = Packet6::tcp((CLIENT6, 1), (VIP6, port), SYN, b"");
         assert_eq!(rig.raw(&syn.frame(ROUTER, ATM)), Verdict::Transmit);
         rig.sent();

@@ -376,11 +376,13 @@ fn run(steps: Vec<Step>) -> Result<(), TestCaseError> {
             .sum();
         prop_assert_eq!(
             counters.verdict(Verdict::Held),
-            ended + counters.event(Event::HeldReleased) + rig.forwarder.held() as u64,
+            ended
+                + counters.event(Event::HeldReleased)
+                + rig.forwarder.flows.connections.held() as u64,
             "every held frame has an end"
         );
         prop_assert!(
-            rig.forwarder.held() <= 10 && rig.forwarder.connections() <= 200,
+            rig.forwarder.flows.connections.held() <= 10 && rig.forwarder.connections() <= 200,
             "P6"
         );
     }

@@ -135,9 +135,13 @@ fn a_client_is_forgotten_when_its_time_is_over_since_its_last_connection() {
     end(&mut rig, 2);
     pass(&mut rig, 61);
     assert_eq!(rig.out.unstuck, [network()]);
-    assert_eq!(rig.forwarder.sticky_clients(), 1, "until that is recorded");
+    assert_eq!(
+        rig.forwarder.flows.connections.sticky.len(),
+        1,
+        "until that is recorded"
+    );
     rig.commit(&[ConnectionChange::Unstick(network())]);
-    assert_eq!(rig.forwarder.sticky_clients(), 0);
+    assert_eq!(rig.forwarder.flows.connections.sticky.len(), 0);
 }
 
 #[test]
@@ -173,7 +177,7 @@ fn a_backup_learns_from_records_and_a_failover_gives_the_full_time() {
     close(&mut rig, CLIENT, 1);
     pass(&mut rig, 300);
     assert_eq!(
-        rig.forwarder.sticky_clients(),
+        rig.forwarder.flows.connections.sticky.len(),
         1,
         "a backup forgets nothing"
     );
@@ -217,10 +221,10 @@ fn another_mask_forgets_the_clients_of_the_service() {
     open(&mut rig, CLIENT, 1);
     let same = compiled(CONFIG, 3).1;
     rig.forwarder.install(same, rig.now);
-    assert_eq!(rig.forwarder.sticky_clients(), 1);
+    assert_eq!(rig.forwarder.flows.connections.sticky.len(), 1);
     let other = CONFIG.replace("mask=24", "mask=32");
     rig.forwarder.install(compiled(&other, 4).1, rig.now);
-    assert_eq!(rig.forwarder.sticky_clients(), 0);
+    assert_eq!(rig.forwarder.flows.connections.sticky.len(), 0);
 }
 
 #[test]
@@ -249,9 +253,9 @@ fn new_rules_hold_for_many_clients_before_their_review_is_over() {
     rig.neighbours_answer();
     assert_eq!(open(&mut rig, CLIENT, 1), ServerId(1));
     assert_eq!(open(&mut rig, FAR_CLIENT, 1), ServerId(2));
-    assert!(rig.forwarder.sticky_clients() > 1000);
+    assert!(rig.forwarder.flows.connections.sticky.len() > 1000);
     rig.sleep(Duration::ZERO);
-    assert_eq!(rig.forwarder.sticky_clients(), 2);
+    assert_eq!(rig.forwarder.flows.connections.sticky.len(), 2);
     assert_eq!(open(&mut rig, FAR_CLIENT, 2), ServerId(2));
 }
 
@@ -265,7 +269,7 @@ fn a_snapshot_brings_them_all() {
     open(&mut rig, CLIENT, 1);
     let all = [(far, ServerId(2))];
     rig.replace(Replacement::new(Default::default(), all));
-    assert_eq!(rig.forwarder.sticky_clients(), 1);
+    assert_eq!(rig.forwarder.flows.connections.sticky.len(), 1);
     for port in 1..4 {
         assert_eq!(open(&mut rig, FAR_CLIENT, port), ServerId(2));
     }
@@ -302,9 +306,12 @@ fn the_replicated_state_agrees() {
     }
     let known: Vec<_> = state.sticky().iter().collect();
     assert_eq!(known.len(), 2);
-    assert_eq!(rig.forwarder.sticky_clients(), 2);
+    assert_eq!(rig.forwarder.flows.connections.sticky.len(), 2);
     for (key, server) in known {
         let flow = crate::conntrack::Flow::new(key.client, 1, key.service, QUORUM);
-        assert_eq!(rig.forwarder.connections.sticky.server(flow), Some(server));
+        assert_eq!(
+            rig.forwarder.flows.connections.sticky.server(flow),
+            Some(server)
+        );
     }
 }

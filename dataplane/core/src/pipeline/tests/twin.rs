@@ -9,10 +9,10 @@ use std::io::Write as _;
 use std::sync::{LazyLock, Mutex};
 
 use dataplane_bpf::Kernel;
+use dataplane_wire::ipv4;
 use model::Instant;
 
 use crate::{FastPath, FlowKey, Forwarder, IfaceId};
-use dataplane_wire::ipv4;
 
 /// Kernels that no test uses: loading one takes long. `None`: there is no BPF here.
 static SPARE: LazyLock<Option<Mutex<Vec<Kernel>>>> = LazyLock::new(|| {
@@ -70,7 +70,7 @@ impl Twin {
         kernel.set_generation(forwarder.fast_path().generation());
         kernel.set_epoch(forwarder.gate.lease().map_or(0, |lease| lease.epoch.0));
         kernel.set_deadline(forwarder.gate.may_speak(now).map_or(1, |()| u64::MAX));
-        for (IfaceId(other), _) in forwarder.ifaces.iter() {
+        for (IfaceId(other), _) in forwarder.routing.ifaces.iter() {
             kernel.set_interface(other, if other == iface { 1 } else { 2 });
         }
         let sent = kernel.rehearse(frame).unwrap();

@@ -1,0 +1,146 @@
+//! The last stage of the pipeline: applies NAT, finishes checksums, encapsulates and sends.
+
+use dataplane_wire::icmp::Quote;
+use dataplane_wire::ip::Ip;
+
+use super::FlowLabels;
+use crate::frame::Received;
+use crate::gate::TxPermit;
+use crate::nat::translate::{self, Translation};
+use crate::rewrite::{self, Plan, Refusal};
+use crate::routing::Path;
+use crate::{Counters, DropReason, Offload, Sink, Verdict};
+
+/// Headers of IPv4 and TCP, of IPv6 and TCP: what an MSS does not count (RFC 9293 §3.7.1).
+const V4_HEADERS: u16 = 40;
+const V6_HEADERS: u16 = 60;
+
+/// What a packet is of its datagram, for who translates it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Piece {
+    /// It has its transport header.
+    WithHeader,
+    /// A later fragment.
+    Later,
+}
+
+/// Sends packets along a [`Path`].
+#[derive(Debug, Default)]
+pub(super) struct Emitter {
+    /// The last identification of a tunnel packet. An IPv6 fragment header takes all 32 bits, an IPv4
+    /// header the low 16 (RFC 791 §3.1), which is unique enough (RFC 6864 §4.1).
+    identification: u32,
+}
+
+impl Emitter {
+    /// Sends a packet as planned.
+    // `super` says why.
+    #[inline(always)]
+    pub(super) fn send<S: Sink>(
+        &mut self,
+        packet: &mut Ip<&mut [u8]>,
+        plan: Plan,
+        offload: Offload,
+        path: &Path,
+        piece: Piece,
+        permit: &mut TxPermit<'_, S>,
+    ) -> Result<(), DropReason> {
+        if let Some(translation) = path.translation {
+            if !translate::decrement_ttl(packet) {
+                return Err(DropReason::TtlExpired);
+            }
+            if piece == Piece::WithHeader {
+                let headers = match packet {
+                    Ip::V4(_) => V4_HEADERS,
+                    Ip::V6(_) => V6_HEADERS,
+                };
+                let mss = path.route.mtu.saturating_sub(headers);
+                translate::clamp_mss(packet, mss, offload.checksum);
+            }
+            let ports = piece == Piece::WithHeader;
+            translate::translate(packet, translation, ports, offload.checksum);
+        }
+        if let Plan::Segments(size) = plan {
+            if rewrite::send_uncut(packet, size, offload.checksum, &path.route, permit) {
+                return Ok(());
+            }
+        } else {
+            rewrite::finish(packet, offload)?;
+        }
+        rewrite::send(packet, plan, &path.route, &mut self.identification, permit);
+        Ok(())
+    }
+
+    /// Sends an ICMP error on; about it no error is sent (RFC 1812 §4.3.2.7). `translation`: what is written over it, and over what it
+    /// quotes.
+    pub(super) fn send_error<S: Sink>(
+        &mut self,
+        quote: &Quote,
+        packet: &mut Ip<&mut [u8]>,
+        frame: Received,
+        route: rewrite::Egress,
+        translation: Option<(Translation, Translation)>,
+        permit: &mut TxPermit<'_, S>,
+    ) -> Result<Verdict, DropReason> {
+        let plan = rewrite::plan(packet, frame.offload, &route).map_err(Refusal::reason)?;
+        rewrite::finish(packet, frame.offload)?;
+        if let Some((outer, inner)) = translation {
+            if !translate::decrement_ttl(packet) {
+                return Err(DropReason::TtlExpired);
+            }
+            translate::translate_error(packet, quote, outer, inner);
+        }
+        rewrite::send(packet, plan, &route, &mut self.identification, permit);
+        Ok(route.verdict())
+    }
+
+    /// Sends a packet that was held. It is planned again, because an older sync record may have
+    /// been committed first and named another server.
+    pub(super) fn send_held<S: Sink>(
+        &mut self,
+        bytes: &mut [u8],
+        offload: Offload,
+        path: &Path,
+        permit: &mut TxPermit<'_, S>,
+    ) -> Result<(), DropReason> {
+        let mut packet = Ip::parse_mut(bytes).map_err(DropReason::Malformed)?;
+        let plan = rewrite::plan(&packet, offload, &path.route).map_err(Refusal::reason)?;
+        self.send(&mut packet, plan, offload, path, Piece::WithHeader, permit)
+    }
+
+    /// Sends a later fragment.
+    pub(super) fn follow<S: Sink>(
+        &mut self,
+        packet: &mut Ip<&mut [u8]>,
+        path: &Path,
+        permit: &mut TxPermit<'_, S>,
+    ) -> Result<Verdict, DropReason> {
+        let offload = Offload::default();
+        // The sender was told when the first did not fit; this one is no larger.
+        let plan = rewrite::plan(packet, offload, &path.route).map_err(Refusal::reason)?;
+        self.send(packet, plan, offload, path, Piece::Later, permit)?;
+        Ok(path.route.verdict())
+    }
+
+    pub(super) fn send_parts<S: Sink>(
+        &mut self,
+        counters: &mut Counters,
+        parts: Vec<Box<[u8]>>,
+        labels: FlowLabels,
+        path: Result<Path, DropReason>,
+        permit: &mut TxPermit<'_, S>,
+    ) {
+        for mut part in parts {
+            let sent = Ip::parse_mut(&mut part)
+                .map_err(DropReason::Malformed)
+                .and_then(|mut packet| {
+                    let path = path.as_ref().map_err(|reason| *reason)?;
+                    self.follow(&mut packet, path, permit)
+                });
+            match sent {
+                Ok(_left) => counters.count_held_released(labels),
+                Err(reason) => counters.count_held_dropped(reason, labels),
+            }
+        }
+    }
+}

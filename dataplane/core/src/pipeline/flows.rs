@@ -1,0 +1,239 @@
+//! The life cycle of connections: ties the connection table to replication and the counters.
+
+use std::net::IpAddr;
+
+use conf::Protocol;
+use model::Instant;
+use model::planted::{self, Bug};
+
+use super::FlowLabels;
+use super::fragments::Decision;
+use crate::conntrack::{Connections, Due, Flow, Record};
+use crate::fragments::{Bounds, Fragments};
+use crate::frame::Received;
+use crate::gate::{Gate, TxPermit};
+use crate::nat;
+use crate::routing::{Path, Routing};
+use crate::table::services::ServiceTable;
+use crate::{Counters, DropReason, Event, Limits, Sink};
+
+/// The connection table, with the packets and fragments that wait for its entries.
+#[derive(Debug)]
+pub(super) struct FlowTracker {
+    pub(super) connections: Connections,
+    pub(super) fragments: Fragments<Decision>,
+    /// The buffer in which a held packet is rewritten on its way out.
+    pub(super) scratch: Vec<u8>,
+}
+
+impl FlowTracker {
+    pub(super) fn new(limits: &Limits) -> Self {
+        Self {
+            connections: Connections::new(limits),
+            fragments: Fragments::new(Bounds::default()),
+            scratch: Vec::new(),
+        }
+    }
+
+    /// A connection keeps the service that had the port when it began.
+    #[cold]
+    pub(super) fn former_flow(
+        &self,
+        routes: &ServiceTable,
+        client: (IpAddr, u16),
+        vip: (IpAddr, u16),
+        protocol: Protocol,
+        now: Result<Flow, DropReason>,
+    ) -> Result<Flow, DropReason> {
+        let is_known = |flow: &Flow| self.connections.find(*flow).is_some();
+        if now.as_ref().is_ok_and(is_known) {
+            return now;
+        }
+        let services = routes.formerly_at(vip.0, protocol, vip.1);
+        let mut flows = services.map(|service| Flow::new(client.0, client.1, service, vip.1));
+        flows.find(is_known).map_or(now, Ok)
+    }
+
+    /// Remembers where a client's packets come from, if its server's answers pass here.
+    #[inline(always)]
+    pub(super) fn learn_way_back(
+        &mut self,
+        routing: &Routing,
+        id: u32,
+        path: &Path,
+        frame: Received,
+    ) {
+        if (path.translation.is_some() || routing.routes.has_snat_servers())
+            && routing.came_directly(frame)
+        {
+            self.connections.came_from(id, frame.sender());
+        }
+    }
+
+    /// The service and the server of a connection.
+    pub(super) fn flow_labels(&self, flow: Flow) -> FlowLabels {
+        let entry = self
+            .connections
+            .find(flow)
+            .and_then(|id| self.connections.get(id));
+        FlowLabels {
+            service: Some(flow.service()),
+            server: entry.map(|entry| entry.binding.server),
+        }
+    }
+
+    /// Ends connections that give way to a new one: two at most, so that a table that is too full
+    /// empties.
+    pub(super) fn make_room<S: Sink>(
+        &mut self,
+        counters: &mut Counters,
+        now: Instant,
+        permit: &mut TxPermit<'_, S>,
+    ) {
+        for _ in 0..2 {
+            let Some(id) = self.connections.next_to_go(now) else {
+                return;
+            };
+            if !self.end(id, now, permit) {
+                return;
+            }
+            counters.note(Event::ConnectionDisplaced);
+        }
+    }
+
+    /// Ends a connection: at once if nobody else knows of it, else when the record of its end is
+    /// committed. `false`: the replicator has no room.
+    fn end<S: Sink>(&mut self, id: u32, now: Instant, permit: &mut TxPermit<'_, S>) -> bool {
+        let Some(entry) = self.connections.get(id) else {
+            return true;
+        };
+        if entry.record == Record::Local {
+            self.connections.remove(id);
+            return true;
+        }
+        let asked = permit.close(entry.flow.key());
+        if asked {
+            self.connections.leave(id, now);
+        }
+        asked
+    }
+
+    /// The end of a connection was committed. If it spoke again meanwhile, its opening is
+    /// replicated anew rather than breaking what lives.
+    pub(super) fn closed<S: Sink>(
+        &mut self,
+        gate: &Gate,
+        counters: &mut Counters,
+        id: u32,
+        now: Instant,
+        out: &mut S,
+    ) {
+        let Some(entry) = self.connections.get(id) else {
+            return;
+        };
+        let (flow, binding, record) = (entry.flow, entry.binding, entry.record);
+        let lives = entry.is_open();
+        if entry.waits() {
+            // An older connection with the same key ended; this one has its own record on the way.
+            return;
+        }
+        if let Ok(mut permit) = gate.permit(now, out) {
+            if record == Record::Asked {
+                return;
+            }
+            if lives && permit.open(flow.key(), binding) {
+                counters.note(Event::ConnectionReopened);
+                self.connections.reopened(id);
+                return;
+            }
+        }
+        self.connections.remove(id);
+    }
+
+    pub(super) fn expire<S: Sink>(
+        &mut self,
+        gate: &Gate,
+        counters: &mut Counters,
+        now: Instant,
+        out: &mut S,
+    ) {
+        let mut budget = Connections::expire_budget();
+        while let Some(forgotten) = self.connections.sticky.next_due(now, &mut budget) {
+            let key = forgotten.key;
+            match gate.permit(now, out) {
+                // Nobody else knows of it.
+                _ if !forgotten.recorded => self.connections.sticky.forget(key),
+                // It goes when the record of its end is committed.
+                Ok(mut permit) => {
+                    let _no_room_yet = !permit.unstick(key);
+                }
+                // Who is active knows better.
+                Err(_) => {
+                    let persist = self.connections.sticky.persist(key);
+                    self.connections.sticky.ask_again(key, persist, now);
+                }
+            }
+        }
+        while let Some((id, due)) = self
+            .connections
+            .next_due(now, &mut budget, |key| out.last_use(key))
+        {
+            let event = match due {
+                Due::HoldExpired => {
+                    self.forget_held(counters, id, DropReason::HoldExpired);
+                    continue;
+                }
+                Due::Over => Some(Event::ConnectionClosed),
+                Due::Idle => Some(Event::ConnectionExpired),
+                // It was counted.
+                Due::Leaving => None,
+            };
+            let ended = match gate.permit(now, out) {
+                Ok(mut permit) => self.end(id, now, &mut permit),
+                // Who is active knows better.
+                Err(_) if planted::is(Bug::ExpiryByLocalClock) => {
+                    self.connections.remove(id);
+                    true
+                }
+                Err(_) => false,
+            };
+            match event {
+                _ if !ended => self.connections.put_off(now),
+                Some(event) => counters.note(event),
+                None => {}
+            }
+        }
+    }
+
+    /// Brings some more connections in line with the ownership and the table.
+    pub(super) fn review_some(&mut self, routes: &ServiceTable, counters: &mut Counters) {
+        for id in self.connections.review_some() {
+            self.link(routes, counters, id);
+        }
+    }
+
+    /// Updates the reverse index after a connection's binding or the table has changed.
+    pub(super) fn link(&mut self, routes: &ServiceTable, counters: &mut Counters, id: u32) {
+        let Some(entry) = self.connections.get(id) else {
+            return;
+        };
+        let peer = nat::peer(routes, entry.flow, entry.binding);
+        if !self.connections.link(id, peer) {
+            counters.note(Event::NatCollision);
+        }
+    }
+
+    /// Ends a connection and removes it at once, so that a new one can take its key or port.
+    pub(super) fn evict<S: Sink>(
+        &mut self,
+        id: u32,
+        now: Instant,
+        permit: &mut TxPermit<'_, S>,
+    ) -> Result<(), DropReason> {
+        if !self.end(id, now, permit) {
+            return Err(DropReason::ReplicatorFull);
+        }
+        self.connections.remove(id);
+        Ok(())
+    }
+}
