@@ -32,13 +32,13 @@ pub struct FastPath {
     enabled: bool,
     generation: u32,
     /// By direction and connection, in pages that exist from their first rule on.
-    given: [Vec<Vec<Option<NonZeroU32>>>; 2],
-    shapes: Interner<Given>,
+    installed: [Vec<Vec<Option<NonZeroU32>>>; 2],
+    shapes: Interner<EntryShape>,
     /// What the kernel has yet to be told, in order.
     changes: Vec<(FlowKey, Option<FlowEntry>)>,
     /// What each counter of the kernel counts, and its value when it was last read.
-    counters: Vec<(Counted, u64)>,
-    counter_of: FxHashMap<Counted, u32>,
+    counters: Vec<(CounterKey, u64)>,
+    counter_of: FxHashMap<CounterKey, u32>,
 }
 
 /// Connections in one page of `given`.
@@ -47,36 +47,36 @@ const PAGE: usize = 1024;
 /// The ends of a rule and its generation, without what its connection knows. So many connections
 /// share one, and a rule takes four bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-struct Given {
+struct EntryShape {
     protocol: Protocol,
     /// `None` stands for the client. A port is its place in [`ports`].
-    ends: [(Option<IpAddr>, usize); 2],
+    tuple: [(Option<IpAddr>, usize); 2],
     generation: u32,
 }
 
 /// What a connection knows of its rules. They have to be removed before its pin changes.
-pub(crate) type Owner = (Flow, Binding);
+pub(crate) type EntryOwner = (Flow, Binding);
 
-fn ports((flow, binding): Owner) -> [u16; 3] {
+fn ports((flow, binding): EntryOwner) -> [u16; 3] {
     let source = binding.source_port.map_or(0, NonZeroU16::get);
     [flow.vip_port(), flow.port(), source]
 }
 
-impl Given {
-    fn new(ends: &FiveTuple, owner: Owner, generation: u32) -> Option<Self> {
+impl EntryShape {
+    fn new(tuple: &FiveTuple, owner: EntryOwner, generation: u32) -> Option<Self> {
         let end = |end: SocketAddr| {
             let port = ports(owner).iter().position(|port| *port == end.port())?;
             Some((Some(end.ip()).filter(|ip| *ip != owner.0.client()), port))
         };
         Some(Self {
-            protocol: ends.protocol,
-            ends: [end(ends.source)?, end(ends.destination)?],
+            protocol: tuple.protocol,
+            tuple: [end(tuple.source)?, end(tuple.destination)?],
             generation,
         })
     }
 
-    fn key(&self, owner: Owner) -> FlowKey {
-        let [source, destination] = self.ends.map(|(address, port)| {
+    fn key(&self, owner: EntryOwner) -> FlowKey {
+        let [source, destination] = self.tuple.map(|(address, port)| {
             SocketAddr::new(address.unwrap_or(owner.0.client()), ports(owner)[port])
         });
         key(&FiveTuple {
@@ -88,10 +88,10 @@ impl Given {
 }
 
 /// Generations are even. With this bit, the packets between these ends get no rule in theirs.
-const BARRED: u32 = 1;
+const NO_OFFLOAD: u32 = 1;
 
 /// Frames about this that come by one interface and leave by the other.
-type Counted = (FlowLabels, IfaceId, IfaceId);
+type CounterKey = (FlowLabels, IfaceId, IfaceId);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Direction {
@@ -104,14 +104,14 @@ pub(crate) struct FlowSpec {
     pub(crate) epoch: Epoch,
     pub(crate) labels: FlowLabels,
     /// Its ends, its interface and our address there, as it came.
-    pub(crate) ends: FiveTuple,
+    pub(crate) tuple: FiveTuple,
     pub(crate) iface: IfaceId,
     pub(crate) ours: MacAddr,
     /// Who sent it, if the core has to see packets that anybody else sends.
     pub(crate) sender: Option<MacAddr>,
     /// The kernel cannot forward this packet, so it gets none of its flow: they would overtake.
-    pub(crate) bars: bool,
-    pub(crate) route: Egress,
+    pub(crate) no_offload: bool,
+    pub(crate) egress: Egress,
     pub(crate) translation: Option<Translation>,
 }
 
@@ -146,7 +146,7 @@ impl FastPath {
     }
 
     /// Voids all rules. The next packet of each connection makes its rule anew.
-    pub(crate) const fn void_all(&mut self) {
+    pub(crate) const fn invalidate_all(&mut self) {
         self.generation = self.generation.wrapping_add(2);
     }
 
@@ -154,48 +154,48 @@ impl FastPath {
     pub(crate) fn add(
         &mut self,
         id: u32,
-        owner: Owner,
+        owner: EntryOwner,
         direction: Direction,
         flow_spec: &FlowSpec,
     ) -> Option<()> {
         let counter = self.counter(flow_spec)?;
-        let generation = self.generation | if flow_spec.bars { BARRED } else { 0 };
-        let new = Given::new(&flow_spec.ends, owner, generation)?;
-        let (pages, page) = (&mut self.given[direction as usize], id as usize / PAGE);
+        let generation = self.generation | if flow_spec.no_offload { NO_OFFLOAD } else { 0 };
+        let new = EntryShape::new(&flow_spec.tuple, owner, generation)?;
+        let (pages, page) = (&mut self.installed[direction as usize], id as usize / PAGE);
         pages.resize_with(pages.len().max(page + 1), Vec::new);
         pages[page].resize(PAGE, None);
-        let given = &mut pages[page][id as usize % PAGE];
-        if let Some(number) = *given {
+        let installed = &mut pages[page][id as usize % PAGE];
+        if let Some(number) = *installed {
             let old = self.shapes.get(number);
-            if (old.protocol, old.ends) != (new.protocol, new.ends) {
+            if (old.protocol, old.tuple) != (new.protocol, new.tuple) {
                 self.changes.push((old.key(owner), None));
-            } else if old.generation == generation || old.generation == generation | BARRED {
+            } else if old.generation == generation || old.generation == generation | NO_OFFLOAD {
                 return None;
             }
             self.shapes.release(number);
         }
-        *given = Some(self.shapes.intern(new));
-        let rule = (!flow_spec.bars).then(|| flow_spec.rule(self.generation, counter));
-        self.changes.push((key(&flow_spec.ends), rule));
+        *installed = Some(self.shapes.intern(new));
+        let entry = (!flow_spec.no_offload).then(|| flow_spec.entry(self.generation, counter));
+        self.changes.push((key(&flow_spec.tuple), entry));
         Some(())
     }
 
     /// Sends the next packets of a connection to user space. Void rules stay where they are: a new
     /// ownership must not wait for a million system calls.
     #[cold]
-    pub(crate) fn withdraw(&mut self, id: u32, owner: Owner) {
+    pub(crate) fn withdraw(&mut self, id: u32, owner: EntryOwner) {
         if self
-            .rules(id)
-            .any(|given| given.generation & !BARRED == self.generation)
+            .entries(id)
+            .any(|installed| installed.generation & !NO_OFFLOAD == self.generation)
         {
             self.remove(id, owner);
         }
     }
 
     /// Removes the rules of a connection.
-    pub(crate) fn remove(&mut self, id: u32, owner: Owner) {
+    pub(crate) fn remove(&mut self, id: u32, owner: EntryOwner) {
         let pages = self
-            .given
+            .installed
             .iter_mut()
             .filter_map(|pages| pages.get_mut(id as usize / PAGE));
         for number in pages.filter_map(|page| page.get_mut(id as usize % PAGE)?.take()) {
@@ -209,11 +209,11 @@ impl FastPath {
     pub(crate) fn last_use(
         &self,
         id: u32,
-        owner: Owner,
+        owner: EntryOwner,
         read: impl Fn(&FlowKey) -> Option<Instant>,
     ) -> Option<Instant> {
-        self.rules(id)
-            .filter_map(|given| read(&given.key(owner)))
+        self.entries(id)
+            .filter_map(|installed| read(&installed.key(owner)))
             .max()
     }
 
@@ -228,9 +228,9 @@ impl FastPath {
         }
     }
 
-    fn rules(&self, id: u32) -> impl Iterator<Item = Given> {
+    fn entries(&self, id: u32) -> impl Iterator<Item = EntryShape> {
         let at = id as usize;
-        self.given
+        self.installed
             .iter()
             .filter_map(move |pages| *pages.get(at / PAGE)?.get(at % PAGE)?)
             .map(|number| self.shapes.get(number))
@@ -240,7 +240,7 @@ impl FastPath {
     fn counter(&mut self, flow_spec: &FlowSpec) -> Option<u32> {
         let next = u32::try_from(self.counters.len()).ok()?;
         for (labels, spared) in [(flow_spec.labels, 256), (FlowLabels::default(), 0)] {
-            let counted = (labels, flow_spec.iface, flow_spec.route.iface);
+            let counted = (labels, flow_spec.iface, flow_spec.egress.iface);
             if let Some(counter) = self.counter_of.get(&counted) {
                 return Some(*counter);
             }
@@ -254,25 +254,25 @@ impl FastPath {
     }
 }
 
-fn split(ends: &FiveTuple) -> [(IpAddr, u16); 2] {
-    [ends.source, ends.destination].map(|end| (end.ip(), end.port()))
+fn split(tuple: &FiveTuple) -> [(IpAddr, u16); 2] {
+    [tuple.source, tuple.destination].map(|end| (end.ip(), end.port()))
 }
 
-fn key(ends: &FiveTuple) -> FlowKey {
-    let protocol = match ends.protocol {
+fn key(tuple: &FiveTuple) -> FlowKey {
+    let protocol = match tuple.protocol {
         Protocol::Tcp => ipv4::TCP,
         Protocol::Udp => ipv4::UDP,
     };
     join(&[
-        &encode(split(ends)),
-        &[protocol, ends.source.is_ipv6().into()],
+        &encode(split(tuple)),
+        &[protocol, tuple.source.is_ipv6().into()],
     ])
 }
 
 impl FlowSpec {
-    fn rule(&self, generation: u32, counter: u32) -> FlowEntry {
-        let (route, [from, to]) = (&self.route, split(&self.ends));
-        let (action, ends) = match (route.tunnel, self.translation) {
+    fn entry(&self, generation: u32, counter: u32) -> FlowEntry {
+        let (egress, [from, to]) = (&self.egress, split(&self.tuple));
+        let (action, tuple) = match (egress.tunnel, self.translation) {
             (None, None) => (0, [from, to]),
             (None, Some(new)) => (
                 1,
@@ -294,24 +294,24 @@ impl FlowSpec {
             ) => (3, [(source.into(), 0), (destination.into(), 0)]),
         };
         // Only the core cuts the packets of a tunnel into fragments.
-        let unbroken = route
+        let unbroken = egress
             .outer_mtu
-            .saturating_sub(route.tunnel.map_or(0, Tunnel::overhead));
+            .saturating_sub(egress.tunnel.map_or(0, Tunnel::overhead));
         let contents: [u8; 80] = join(&[
             &self.epoch.0.to_le_bytes()[..4],
             &generation.to_le_bytes(),
             &counter.to_le_bytes(),
-            &route.mtu.min(unbroken).to_le_bytes(),
-            &[self.iface.0, route.iface.0],
+            &egress.mtu.min(unbroken).to_le_bytes(),
+            &[self.iface.0, egress.iface.0],
             &self.ours.0,
             &self.sender.unwrap_or_default().0,
-            &route.next_hop.unwrap_or_default().0,
-            &route.source.0,
-            &encode(ends),
+            &egress.next_hop.unwrap_or_default().0,
+            &egress.source.0,
+            &encode(tuple),
             &[action, self.sender.is_some().into()],
         ]);
         // `is_sealed` of the BPF program says why.
-        let sealed: [u8; 120] = join(&[&key(&self.ends), &contents]);
+        let sealed: [u8; 120] = join(&[&key(&self.tuple), &contents]);
         let seal = sealed.as_chunks().0.iter().fold(0_u64, |seal, word| {
             (seal.rotate_left(23) ^ u64::from_le_bytes(*word)).wrapping_mul(0x2545_f491)
         });

@@ -79,14 +79,14 @@ pub struct Uncut {
 
 /// What is known of a frame besides its packet.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Received {
+pub(crate) struct FrameInfo {
     pub(crate) iface: IfaceId,
     pub(crate) link: Ethernet,
     pub(crate) offload: Offload,
     pub(crate) waited: Duration,
 }
 
-impl Received {
+impl FrameInfo {
     /// Who sent it, or passed it on.
     pub(crate) fn sender(self) -> L2Peer {
         L2Peer {

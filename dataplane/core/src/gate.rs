@@ -3,7 +3,7 @@
 //! Invariant: this file has the only calls of [`Sink::transmit`], [`Sink::deliver`], [`Sink::relay`], [`Sink::open`], [`Sink::close`]
 //! and [`Sink::unstick`]. What speaks for a
 //! VIP needs a [`TxPermit`], and a voice exists only inside one call whose `now` lies before the lease's deadline. What a
-//! backup may send is a question for its next hops in the name of its own address ([`ask`]), and a client's packet that it passes
+//! backup may send is a question for its next hops in the name of its own address ([`solicit`]), and a client's packet that it passes
 //! to another ATM ([`relay`]).
 
 use std::net::IpAddr;
@@ -17,12 +17,12 @@ use model::lease::Lease;
 use model::planted::{self, Bug};
 use model::sticky::StickyKey;
 
-use crate::neighbour::ifaces::Exit;
+use crate::neighbour::ifaces::L2Hop;
 use crate::{DropReason, FlowKey, IfaceId, Interface, MacAddr, Sink, Uncut};
 
 /// What changed when a lease was set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Change {
+pub(crate) enum LeaseChange {
     /// The same ownership, or still none.
     None,
     /// The first lease of a newer epoch.
@@ -41,23 +41,23 @@ pub(crate) struct Gate {
 
 impl Gate {
     /// Takes the lease as it is known now.
-    pub(crate) fn set(&mut self, lease: Option<Lease>) -> Change {
+    pub(crate) fn set(&mut self, lease: Option<Lease>) -> LeaseChange {
         let lease = lease.filter(|lease| self.newest.is_none_or(|newest| lease.epoch >= newest));
         let Some(lease) = lease else {
             if planted::is(Bug::LeaseOff) {
-                return Change::None;
+                return LeaseChange::None;
             }
             return if self.lease.take().is_some() {
-                Change::Gone
+                LeaseChange::Gone
             } else {
-                Change::None
+                LeaseChange::None
             };
         };
         self.lease = Some(lease);
         if self.newest.replace(lease.epoch) == Some(lease.epoch) {
-            Change::None
+            LeaseChange::None
         } else {
-            Change::NewEpoch
+            LeaseChange::NewEpoch
         }
     }
 
@@ -67,7 +67,7 @@ impl Gate {
     }
 
     /// Whether the lease is held, or why this ATM is silent.
-    pub(crate) fn may_speak(&self, now: Instant) -> Result<(), DropReason> {
+    pub(crate) fn check_lease(&self, now: Instant) -> Result<(), DropReason> {
         let lease = self.lease.ok_or(DropReason::NotActive)?;
         if now < lease.until || planted::is(Bug::LeaseOff) {
             Ok(())
@@ -82,7 +82,7 @@ impl Gate {
         now: Instant,
         out: &'a mut S,
     ) -> Result<TxPermit<'a, S>, DropReason> {
-        self.may_speak(now).map(|()| TxPermit { out })
+        self.check_lease(now).map(|()| TxPermit { out })
     }
 }
 
@@ -134,7 +134,7 @@ impl<S: Sink> TxPermit<'_, S> {
 
 /// Asks on an interface who has `target`, in the name of our own address: allowed without a lease, since it claims no VIP. `known`: only asks
 /// whether that one still has it. `false`: we have no address of that family to ask with.
-pub(crate) fn ask<S: Sink>(
+pub(crate) fn solicit<S: Sink>(
     iface: IfaceId,
     interface: &Interface,
     target: IpAddr,
@@ -157,8 +157,8 @@ pub(crate) fn ask<S: Sink>(
             let Some(source) = interface.link_local.or(interface.address6) else {
                 return false;
             };
-            let question = nd::solicitation(interface.mac, source, target, known);
-            out.transmit(iface, &question, &[]);
+            let solicitation = nd::solicitation(interface.mac, source, target, known);
+            out.transmit(iface, &solicitation, &[]);
         }
     }
     true
@@ -167,7 +167,7 @@ pub(crate) fn ask<S: Sink>(
 /// Has `send` pass a client's packet, or a server's answer, to another ATM: allowed without a lease, since it says nothing to a client
 /// and gives nothing to a server. The voice it gets reaches that ATM alone, and asks for no records.
 pub(crate) fn relay<S: Sink, T>(
-    Exit { iface, ours, to }: Exit,
+    L2Hop { iface, ours, to }: L2Hop,
     out: &mut S,
     send: impl FnOnce(&mut TxPermit<'_, ToAtm<'_, S>>) -> T,
 ) -> T {
@@ -236,12 +236,12 @@ mod tests {
         };
         let mut out = Recorder::default();
         let iface = IfaceId(1);
-        let exit = Exit {
+        let hop = L2Hop {
             iface,
             ours,
             to: atm,
         };
-        relay(exit, &mut out, |permit| {
+        relay(hop, &mut out, |permit| {
             for bytes in [
                 frame(other, ours, [8, 0]),
                 frame(MacAddr::BROADCAST, ours, [8, 0]),

@@ -9,7 +9,7 @@ use dataplane_wire::tcp::{self, Tcp};
 use dataplane_wire::udp::Udp;
 
 use crate::DropReason;
-use crate::conntrack::Sign;
+use crate::conntrack::SegmentKind;
 
 /// What the transport header says that matters here.
 #[derive(Clone, Copy, Debug)]
@@ -18,7 +18,7 @@ pub(crate) struct Segment {
     pub(crate) source_port: u16,
     pub(crate) destination_port: u16,
     /// About the life of its connection.
-    pub(crate) sign: Sign,
+    pub(crate) kind: SegmentKind,
     /// It may be the first packet of one.
     pub(crate) opens: bool,
     /// A SYN-ACK: it accepts a connection that the other side opened.
@@ -28,13 +28,13 @@ pub(crate) struct Segment {
 impl Segment {
     /// It ends its connection at once.
     pub(crate) fn resets(&self) -> bool {
-        self.sign == Sign::Reset
+        self.kind == SegmentKind::Reset
     }
 
     /// Reads the transport header of a packet that is no later fragment.
     // `super` says why.
     #[inline(always)]
-    pub(crate) fn of<B: Deref<Target = [u8]>>(packet: &Ip<B>) -> Result<Self, DropReason> {
+    pub(crate) fn parse<B: Deref<Target = [u8]>>(packet: &Ip<B>) -> Result<Self, DropReason> {
         match protocol(packet.protocol()).ok_or(DropReason::UnsupportedProtocol)? {
             Protocol::Tcp => {
                 let tcp = Tcp::parse(packet.payload()).map_err(DropReason::Malformed)?;
@@ -42,7 +42,7 @@ impl Segment {
                     protocol: Protocol::Tcp,
                     source_port: tcp.source_port,
                     destination_port: tcp.destination_port,
-                    sign: sign(&tcp, packet.payload().len()),
+                    kind: segment_kind(&tcp, packet.payload().len()),
                     opens: tcp.opens(),
                     accepts: tcp.accepts(),
                 })
@@ -54,7 +54,7 @@ impl Segment {
                     protocol: Protocol::Udp,
                     source_port: udp.source_port,
                     destination_port: udp.destination_port,
-                    sign: Sign::Acknowledge,
+                    kind: SegmentKind::Ack,
                     opens: true,
                     accepts: false,
                 })
@@ -73,21 +73,21 @@ pub(crate) fn protocol(number: u8) -> Option<Protocol> {
 }
 
 /// What a segment of this length says about the life of a connection that is known.
-fn sign(tcp: &Tcp, len: usize) -> Sign {
+fn segment_kind(tcp: &Tcp, len: usize) -> SegmentKind {
     #[expect(
         clippy::cast_possible_truncation,
         reason = "a segment has at most 64 KiB"
     )]
     let end = tcp.sequence.wrapping_add((len - tcp.header_len) as u32);
     if tcp.flags & tcp::RST != 0 {
-        Sign::Reset
+        SegmentKind::Reset
     } else if tcp.opens() {
-        Sign::Open
+        SegmentKind::Syn
     } else if tcp.flags & tcp::FIN != 0 {
-        Sign::Finish(end)
+        SegmentKind::Fin(end)
     } else if len > tcp.header_len {
-        Sign::Data(end)
+        SegmentKind::Data(end)
     } else {
-        Sign::Acknowledge
+        SegmentKind::Ack
     }
 }

@@ -35,13 +35,13 @@ pub struct Conflict {
 
 /// The conflicts that are not over.
 #[derive(Debug, Default)]
-pub(crate) struct Conflicts {
+pub(crate) struct ConflictTable {
     all: Vec<Conflict>,
 }
 
-impl Conflicts {
+impl ConflictTable {
     /// A claim was heard. `false`: of a new claimant, and there are too many.
-    pub(crate) fn heard(
+    pub(crate) fn record_claim(
         &mut self,
         vip: IpAddr,
         mac: MacAddr,
@@ -110,10 +110,10 @@ mod tests {
 
     #[test]
     fn a_conflict_lasts_until_it_is_quiet() {
-        let mut conflicts = Conflicts::default();
+        let mut conflicts = ConflictTable::default();
         assert_eq!(conflicts.poll_timeout(), None);
         for seconds in [10, 20, 50] {
-            assert!(conflicts.heard(VIP, mac(1), Claimant::Foreign, at(seconds)));
+            assert!(conflicts.record_claim(VIP, mac(1), Claimant::Foreign, at(seconds)));
         }
         let expected = Conflict {
             vip: VIP,
@@ -133,23 +133,23 @@ mod tests {
 
     #[test]
     fn the_table_is_bounded_and_keeps_who_is_in_it() {
-        let mut conflicts = Conflicts::default();
+        let mut conflicts = ConflictTable::default();
         for last in 0..64 {
-            assert!(conflicts.heard(VIP, mac(last), Claimant::Foreign, at(1)));
+            assert!(conflicts.record_claim(VIP, mac(last), Claimant::Foreign, at(1)));
         }
-        assert!(!conflicts.heard(VIP, mac(64), Claimant::Foreign, at(2)));
-        assert!(conflicts.heard(VIP, mac(63), Claimant::Foreign, at(2)));
+        assert!(!conflicts.record_claim(VIP, mac(64), Claimant::Foreign, at(2)));
+        assert!(conflicts.record_claim(VIP, mac(63), Claimant::Foreign, at(2)));
         assert_eq!(conflicts.all().len(), 64);
         conflicts.expire(at(61));
-        assert!(conflicts.heard(VIP, mac(64), Claimant::Foreign, at(61)));
+        assert!(conflicts.record_claim(VIP, mac(64), Claimant::Foreign, at(61)));
         assert_eq!(conflicts.all().len(), 2);
     }
 
     #[test]
     fn what_an_atm_said_before_it_was_known_is_forgotten() {
-        let mut conflicts = Conflicts::default();
-        conflicts.heard(VIP, mac(1), Claimant::Unknown, at(1));
-        conflicts.heard(VIP, mac(2), Claimant::Unknown, at(1));
+        let mut conflicts = ConflictTable::default();
+        conflicts.record_claim(VIP, mac(1), Claimant::Unknown, at(1));
+        conflicts.record_claim(VIP, mac(2), Claimant::Unknown, at(1));
         conflicts.forget(mac(1));
         let left: Vec<_> = conflicts.all().iter().map(|c| c.mac).collect();
         assert_eq!(left, [mac(2)]);

@@ -8,14 +8,14 @@ mod speaker;
 
 use std::net::{IpAddr, Ipv6Addr};
 
-use conflicts::Conflicts;
+use conflicts::ConflictTable;
 use dataplane_wire::arp::{self, Arp, Operation};
 use dataplane_wire::ethernet::{self, Ethernet};
 use dataplane_wire::ipv6::{self, Ipv6};
 use dataplane_wire::nd::{self, Neighbour};
 use model::Instant;
 
-use crate::frame::{Received, is_stale};
+use crate::frame::{FrameInfo, is_stale};
 use crate::gate::Gate;
 use crate::neighbour::ifaces::{Ifaces, L2Peer};
 use crate::table::services::ServiceTable;
@@ -28,13 +28,13 @@ use speaker::Speaker;
 #[derive(Debug, Default)]
 pub(crate) struct Announcer {
     speaker: Speaker,
-    conflicts: Conflicts,
+    conflicts: ConflictTable,
 }
 
 /// The state that the [`Announcer`] borrows to handle one frame.
 pub(crate) struct Context<'a> {
     pub(crate) ifaces: &'a mut Ifaces,
-    pub(crate) routes: &'a ServiceTable,
+    pub(crate) table: &'a ServiceTable,
     pub(crate) gate: &'a Gate,
     pub(crate) counters: &'a mut Counters,
 }
@@ -44,7 +44,7 @@ impl Announcer {
     pub(crate) fn receive<S: Sink>(
         &mut self,
         cx: &mut Context<'_>,
-        frame: Received,
+        frame: FrameInfo,
         packet: &[u8],
         now: Instant,
         out: &mut S,
@@ -90,7 +90,7 @@ impl Announcer {
     pub(crate) fn announce<S: Sink>(
         &mut self,
         ifaces: &Ifaces,
-        routes: &ServiceTable,
+        table: &ServiceTable,
         gate: &Gate,
         counters: &mut Counters,
         now: Instant,
@@ -99,7 +99,7 @@ impl Announcer {
         match gate.permit(now, out) {
             Ok(mut permit) => self
                 .speaker
-                .announce(ifaces, routes, now, &mut permit, counters),
+                .announce(ifaces, table, now, &mut permit, counters),
             Err(_) => {
                 if let Some(lease) = gate.lease() {
                     self.speaker.postpone(lease.until);
@@ -111,12 +111,12 @@ impl Announcer {
     fn arp<S: Sink>(
         &mut self,
         cx: &mut Context<'_>,
-        frame: Received,
+        frame: FrameInfo,
         packet: &[u8],
         now: Instant,
         out: &mut S,
     ) -> Result<Verdict, DropReason> {
-        let Received {
+        let FrameInfo {
             iface,
             link,
             waited,
@@ -126,19 +126,19 @@ impl Announcer {
             return Ok(Verdict::Host);
         };
         // A VIP of another interface is nobody's business here.
-        let claims = cx.routes.is_vip_on(iface, sender.into());
-        let asks = cx.routes.is_vip_on(iface, target.into());
+        let claims = cx.table.is_vip_on(iface, sender.into());
+        let asks = cx.table.is_vip_on(iface, target.into());
         let by = |mac| L2Peer { mac, iface };
         if !claims && !asks {
             if let Ok(arp) = Arp::parse(packet)
-                && !cx.ifaces.are_ours(arp.sender_mac)
+                && !cx.ifaces.is_own_mac(arp.sender_mac)
             {
                 self.learn(cx, sender.into(), by(arp.sender_mac), now);
             }
             return Ok(Verdict::Host);
         }
         let arp = Arp::parse(packet).map_err(DropReason::Malformed)?;
-        if cx.ifaces.are_ours(arp.sender_mac) {
+        if cx.ifaces.is_own_mac(arp.sender_mac) {
             return Ok(Verdict::Host);
         }
         if claims {
@@ -156,7 +156,7 @@ impl Announcer {
         if is_stale(waited) {
             return Err(DropReason::Stale);
         }
-        speaker::answer(cx.ifaces.ours(iface), &arp, &mut permit);
+        speaker::reply_to_arp(cx.ifaces.ours(iface), &arp, &mut permit);
         Ok(Verdict::Replied)
     }
 
@@ -164,24 +164,24 @@ impl Announcer {
     fn neighbour<S: Sink>(
         &mut self,
         cx: &mut Context<'_>,
-        frame: Received,
+        frame: FrameInfo,
         packet: &[u8],
         now: Instant,
         out: &mut S,
     ) -> Result<Verdict, DropReason> {
-        let Received {
+        let FrameInfo {
             iface,
             link,
             waited,
             ..
         } = frame;
         let is_vip = |address: Option<Ipv6Addr>| {
-            address.is_some_and(|v6| cx.routes.is_vip_on(iface, v6.into()))
+            address.is_some_and(|v6| cx.table.is_vip_on(iface, v6.into()))
         };
         let concerns_vip = is_vip(nd::target(packet)) || is_vip(ipv6::source(packet));
         let parsed = Ipv6::parse(packet).and_then(|packet| Neighbour::parse(&packet));
         let neighbour = match parsed {
-            Ok(neighbour) if !cx.ifaces.are_ours(link.source) => neighbour,
+            Ok(neighbour) if !cx.ifaces.is_own_mac(link.source) => neighbour,
             Err(malformed) if concerns_vip => return Err(DropReason::Malformed(malformed)),
             Ok(_) | Err(_) => return Ok(Verdict::Host),
         };
@@ -194,7 +194,7 @@ impl Announcer {
         let claimed = [neighbour.source, speaker].map(IpAddr::from);
         if let Some(vip) = claimed
             .into_iter()
-            .find(|claimed| cx.routes.is_vip_on(iface, *claimed))
+            .find(|claimed| cx.table.is_vip_on(iface, *claimed))
         {
             let mac = neighbour.link.unwrap_or(link.source);
             return self.foreign_claim(cx, vip, L2Peer { mac, iface }, now);
@@ -203,9 +203,9 @@ impl Announcer {
             self.learn(cx, speaker.into(), L2Peer { mac, iface }, now);
         } else if !asks {
             // Who was asked by unicast need not say its address again (RFC 4861 §7.2.4).
-            let side = cx.ifaces.get_mut(iface);
-            side.neighbours.confirm(speaker.into(), link.source, now);
-            side.group.confirm(speaker.into(), link.source, now);
+            let nic = cx.ifaces.get_mut(iface);
+            nic.neighbours.confirm(speaker.into(), link.source, now);
+            nic.atms.confirm(speaker.into(), link.source, now);
         }
         if asks && neighbour.source.is_unspecified() && concerns_vip {
             // Somebody wants to take the VIP (RFC 4862 §5.4.2).
@@ -222,14 +222,14 @@ impl Announcer {
         if is_stale(waited) {
             return Err(DropReason::Stale);
         }
-        let asker = if neighbour.source.is_unspecified() {
+        let requester = if neighbour.source.is_unspecified() {
             None
         } else {
             Some((neighbour.link.unwrap_or(link.source), neighbour.source))
         };
         let (ours, target) = (cx.ifaces.ours(iface), neighbour.target);
-        let router = cx.routes.is_gateway(target.into());
-        speaker::advertise(ours, target, router, asker, &mut permit);
+        let router = cx.table.is_gateway(target.into());
+        speaker::advertise(ours, target, router, requester, &mut permit);
         Ok(Verdict::Replied)
     }
 
@@ -241,9 +241,9 @@ impl Announcer {
         L2Peer { mac, iface }: L2Peer,
         now: Instant,
     ) {
-        let side = cx.ifaces.get_mut(iface);
-        side.neighbours.learn(address, mac, now);
-        if side.group.learn(address, mac, now) {
+        let nic = cx.ifaces.get_mut(iface);
+        nic.neighbours.learn(address, mac, now);
+        if nic.atms.learn(address, mac, now) {
             self.conflicts.forget(mac);
         }
     }
@@ -258,7 +258,7 @@ impl Announcer {
     ) -> Result<Verdict, DropReason> {
         self.watch_claim(cx, vip, by, now);
         // To a backup this may be the active ATM's announcement, and its own kernel may learn from it.
-        if cx.gate.may_speak(now).is_err() {
+        if cx.gate.check_lease(now).is_err() {
             return Ok(Verdict::Host);
         }
         self.speaker.defend(now);
@@ -274,20 +274,20 @@ impl Announcer {
         L2Peer { mac, iface }: L2Peer,
         now: Instant,
     ) {
-        let active = cx.gate.may_speak(now).is_ok();
-        let group = &cx.ifaces.get(iface).group;
-        let claimant = group.owner(mac);
+        let active = cx.gate.check_lease(now).is_ok();
+        let atms = &cx.ifaces.get(iface).atms;
+        let claimant = atms.owner(mac);
         let conflict = match claimant {
             Claimant::Foreign => true,
             Claimant::Atm(_) => active,
-            Claimant::Unknown => active || !group.has_unknowable(),
+            Claimant::Unknown => active || !atms.has_remote_atms(),
         };
         if !conflict {
             return;
         }
-        cx.counters.note(Event::ForeignClaim);
-        if !self.conflicts.heard(vip, mac, claimant, now) {
-            cx.counters.note(Event::ConflictIgnored);
+        cx.counters.count_event(Event::ForeignClaim);
+        if !self.conflicts.record_claim(vip, mac, claimant, now) {
+            cx.counters.count_event(Event::ConflictIgnored);
         }
     }
 }

@@ -93,7 +93,7 @@ impl Speaker {
     pub(crate) fn announce<S: Sink>(
         &mut self,
         ifaces: &Ifaces,
-        routes: &ServiceTable,
+        table: &ServiceTable,
         now: Instant,
         permit: &mut TxPermit<'_, S>,
         counters: &mut Counters,
@@ -101,12 +101,12 @@ impl Speaker {
         if self.due.is_none_or(|due| due > now) {
             return;
         }
-        let vips = &routes.vips;
+        let vips = &table.vips;
         for &vip in vips.iter().skip(self.done).take(BATCH) {
-            let Some(iface) = routes.iface_of(vip) else {
+            let Some(iface) = table.iface_of(vip) else {
                 continue;
             };
-            if planted::is(Bug::GatewayAlone) && !routes.is_gateway(vip) {
+            if planted::is(Bug::GatewayAlone) && !table.is_gateway(vip) {
                 continue;
             }
             let mac = ifaces.mac(iface);
@@ -124,14 +124,14 @@ impl Speaker {
                             target: vip,
                         };
                         permit.transmit(iface, &claim.frame(MacAddr::BROADCAST), &[]);
-                        counters.note(Event::GratuitousArp);
+                        counters.count_event(Event::GratuitousArp);
                     }
                 }
                 IpAddr::V6(vip) => {
-                    let router = routes.is_gateway(vip.into());
+                    let router = table.is_gateway(vip.into());
                     let advertisement = nd::advertisement(mac, vip, router, None);
                     permit.transmit(iface, &advertisement, &[]);
-                    counters.note(Event::UnsolicitedAdvertisement);
+                    counters.count_event(Event::UnsolicitedAdvertisement);
                 }
             }
         }
@@ -143,13 +143,13 @@ impl Speaker {
         self.step = self.step.saturating_add(1);
         self.due = Some(match BURST.get(self.step) {
             Some(&after) => self.started + after,
-            None => now + routes.arp_interval.max(INTERVAL_MIN),
+            None => now + table.arp_interval.max(INTERVAL_MIN),
         });
     }
 }
 
 /// Answers a request for a VIP (RFC 826), to the asker alone.
-pub(crate) fn answer<S: Sink>(ours: L2Peer, request: &Arp, permit: &mut TxPermit<'_, S>) {
+pub(crate) fn reply_to_arp<S: Sink>(ours: L2Peer, request: &Arp, permit: &mut TxPermit<'_, S>) {
     let reply = Arp {
         operation: Operation::Reply,
         sender_mac: ours.mac,
@@ -166,9 +166,9 @@ pub(crate) fn advertise<S: Sink>(
     ours: L2Peer,
     vip: Ipv6Addr,
     router: bool,
-    asker: Option<(MacAddr, Ipv6Addr)>,
+    requester: Option<(MacAddr, Ipv6Addr)>,
     permit: &mut TxPermit<'_, S>,
 ) {
-    let advertisement = nd::advertisement(ours.mac, vip, router, asker);
+    let advertisement = nd::advertisement(ours.mac, vip, router, requester);
     permit.transmit(ours.iface, &advertisement, &[]);
 }

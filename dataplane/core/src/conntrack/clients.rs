@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, btree_map};
 
 use model::ids::VirtualServiceId;
 
-use super::{Entry, Flow};
+use super::{Connection, Flow};
 
 /// Entries in one slice: about 100 µs.
 const SLICE: u32 = 256;
@@ -45,12 +45,12 @@ impl Clients {
         self.next = self.services.values().map(|counts| counts.end).min();
     }
 
-    pub(super) const fn is_under_review(&self) -> bool {
+    pub(super) const fn is_scanning(&self) -> bool {
         self.next.is_some() || !self.unused.is_empty()
     }
 
     /// Counts the next slice of the table.
-    pub(super) fn review_some(&mut self, entries: &[Entry]) {
+    pub(super) fn scan_some(&mut self, entries: &[Connection]) {
         self.unused
             .pop_if(|counts| counts.nth(SLICE as usize).is_none());
         let Some(first) = self.next else { return };
@@ -60,7 +60,7 @@ impl Clients {
                 && id >= counts.end
                 && entry.state.is_live()
             {
-                *counts.by_client.entry(entry.flow.of_client()).or_insert(0) += 1;
+                *counts.by_client.entry(entry.flow.client_key()).or_insert(0) += 1;
             }
         }
         self.next = Some(end).filter(|end| (*end as usize) < entries.len());
@@ -73,23 +73,23 @@ impl Clients {
     pub(super) fn get(&self, flow: Flow) -> u32 {
         let counts = self.services.get(&flow.service());
         *counts
-            .and_then(|counts| counts.by_client.get(&flow.of_client()))
+            .and_then(|counts| counts.by_client.get(&flow.client_key()))
             .unwrap_or(&0)
     }
 
     pub(super) fn add(&mut self, id: u32, flow: Flow) {
         if let Some(counts) = self.counts_with(id, flow) {
-            *counts.entry(flow.of_client()).or_insert(0) += 1;
+            *counts.entry(flow.client_key()).or_insert(0) += 1;
         }
     }
 
     pub(super) fn remove(&mut self, id: u32, flow: Flow) {
         if let Some(counts) = self.counts_with(id, flow)
-            && let Some(count) = counts.get_mut(&flow.of_client())
+            && let Some(count) = counts.get_mut(&flow.client_key())
         {
             *count -= 1;
             if *count == 0 {
-                counts.remove(&flow.of_client());
+                counts.remove(&flow.client_key());
             }
         }
     }

@@ -8,10 +8,10 @@ use model::Instant;
 use model::connections::{Binding, ConnectionKey};
 use model::ids::{ServerId, VirtualServiceId};
 
-use super::held::Place;
-use super::wheel::Queue;
+use super::held::SlotId;
+use super::wheel::ExpiryQueue;
 use crate::conntrack::packed::Packed;
-use crate::fast_path::Owner;
+use crate::fast_path::EntryOwner;
 use crate::neighbour::ifaces::L2Peer;
 
 /// How long first packets wait for their record. A client sends its SYN again after 1 s (RFC 6298
@@ -82,7 +82,7 @@ impl Flow {
     }
 
     /// The same for all connections of this client to this service.
-    pub(super) fn of_client(self) -> Self {
+    pub(super) fn client_key(self) -> Self {
         Self {
             end: self.service().0.into(),
             ..self
@@ -101,7 +101,7 @@ impl Flow {
 
 /// How far a connection is, as far as the packets that pass here tell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum State {
+pub(crate) enum FlowState {
     /// There is none: its place is free.
     Gone,
     /// Its record is not committed, and its packets are held.
@@ -125,7 +125,7 @@ pub(crate) enum State {
     Leaving,
 }
 
-impl State {
+impl FlowState {
     /// For people.
     pub(super) const fn as_str(self) -> &'static str {
         match self {
@@ -156,14 +156,14 @@ impl State {
     }
 
     /// Where it waits for its end; `None`: on the wheel.
-    pub(super) const fn queue(self, protocol: Protocol) -> Option<Queue> {
+    pub(super) const fn queue(self, protocol: Protocol) -> Option<ExpiryQueue> {
         match (self, protocol) {
-            (Self::HalfOpen, _) => Some(Queue::HalfOpen),
-            (Self::Exchange, _) => Some(Queue::Exchange),
-            (Self::Closing | Self::Reset, _) => Some(Queue::Over),
-            (Self::Idle, Protocol::Tcp) => Some(Queue::IdleTcp),
-            (Self::Idle, Protocol::Udp) => Some(Queue::IdleUdp),
-            (Self::Leaving, _) => Some(Queue::Leaving),
+            (Self::HalfOpen, _) => Some(ExpiryQueue::HalfOpen),
+            (Self::Exchange, _) => Some(ExpiryQueue::Exchange),
+            (Self::Closing | Self::Reset, _) => Some(ExpiryQueue::Over),
+            (Self::Idle, Protocol::Tcp) => Some(ExpiryQueue::IdleTcp),
+            (Self::Idle, Protocol::Udp) => Some(ExpiryQueue::IdleUdp),
+            (Self::Leaving, _) => Some(ExpiryQueue::Leaving),
             (Self::Gone | Self::Pending | Self::Established | Self::Inherited, _) => None,
         }
     }
@@ -179,24 +179,24 @@ impl State {
 
 /// What the replicated table knows of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Record {
+pub(crate) enum SyncState {
     /// Nothing, and it will not be told.
     Local,
     /// Its opening was asked for.
-    Asked,
+    Requested,
     Committed,
 }
 
 /// What a packet says about its connection's life.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Sign {
+pub(crate) enum SegmentKind {
     /// It goes on: a datagram, or TCP without data, which also comes after a FIN.
-    Acknowledge,
+    Ack,
     /// TCP data, and the sequence number after it.
     Data(u32),
-    Open,
+    Syn,
     /// A FIN, and its sequence number.
-    Finish(u32),
+    Fin(u32),
     Reset,
 }
 
@@ -204,46 +204,46 @@ pub(crate) enum Sign {
 /// waiting for memory.
 #[derive(Clone, Debug)]
 #[repr(align(64))]
-pub(crate) struct Entry {
+pub(crate) struct Connection {
     pub(crate) flow: Flow,
     pub(crate) binding: Binding,
     /// How its server knows it, where the server's answers pass here.
-    pub(super) peer: Option<Packed>,
+    pub(super) reverse_key: Option<Packed>,
     /// Where the client's last packet of this ownership came from, where the server's answers pass
     /// here.
-    pub(super) way_back: Option<L2Peer>,
+    pub(super) client_hop: Option<L2Peer>,
     pub(super) protocol: Protocol,
-    pub(super) state: State,
-    pub(crate) record: Record,
-    /// When its last packet came, but for what [`State`] says.
+    pub(super) state: FlowState,
+    pub(crate) record: SyncState,
+    /// When its last packet came, but for what [`FlowState`] says.
     pub(super) seen: Instant,
     /// The first of the packets that wait with it.
-    pub(super) held: Option<Place>,
+    pub(super) held: Option<SlotId>,
     /// The sequence number of its FIN.
     pub(super) fin: u32,
 }
 
-const _: () = assert!(size_of::<Entry>() == 64, "one line of the cache");
+const _: () = assert!(size_of::<Connection>() == 64, "one line of the cache");
 
-impl Entry {
+impl Connection {
     /// The service and the server that it needs.
     pub(super) const fn offer(&self) -> (VirtualServiceId, ServerId) {
         (self.flow.service(), self.binding.server)
     }
 
     /// What its rules in the kernel are made of.
-    pub(crate) const fn owner(&self) -> Owner {
+    pub(crate) const fn owner(&self) -> EntryOwner {
         (self.flow, self.binding)
     }
 
     /// Its record is not committed, and its packets are held.
     pub(crate) fn waits(&self) -> bool {
-        self.state == State::Pending
+        self.state == FlowState::Pending
     }
 
     /// Its packets change nothing but when it was last seen, unless they end it.
     pub(crate) fn is_established(&self) -> bool {
-        self.state == State::Established
+        self.state == FlowState::Established
     }
 
     /// It has held packets (which it keeps for a moment after its record was committed).
@@ -253,20 +253,20 @@ impl Entry {
 
     /// The record of its end is on its way, and nothing was heard of it since.
     pub(crate) fn is_leaving(&self) -> bool {
-        self.state == State::Leaving
+        self.state == FlowState::Leaving
     }
 
     /// Something was said a moment ago: a SYN that comes now may be older than that, and a SYN-ACK
     /// may be on its way.
     pub(crate) fn is_busy(&self, now: Instant) -> bool {
-        use State::{Established, HalfOpen, Inherited};
-        let speaks = matches!(self.state, HalfOpen | Established | Inherited);
-        speaks && now < self.seen + MOMENT
+        use FlowState::{Established, HalfOpen, Inherited};
+        let is_active = matches!(self.state, HalfOpen | Established | Inherited);
+        is_active && now < self.seen + MOMENT
     }
 
     /// Its client ended it.
     pub(crate) const fn is_over(&self) -> bool {
-        matches!(self.state, State::Closing | State::Reset)
+        matches!(self.state, FlowState::Closing | FlowState::Reset)
     }
 
     /// It keeps a sticky client at its server.
@@ -276,27 +276,27 @@ impl Entry {
 
     /// The state after a packet of the client that says this. Who speaks lives, whatever was said
     /// before: a server ignores an RST or a FIN that was forged.
-    pub(super) fn after(&self, sign: Sign, now: Instant) -> State {
-        match (self.protocol, self.state, sign) {
-            (_, State::Gone | State::Pending, _) => self.state,
-            (Protocol::Udp, State::Exchange, _) if now < self.seen + EXCHANGE_MAX => self.state,
-            (Protocol::Udp, State::Leaving, _) => State::Exchange,
-            (Protocol::Udp, _, _) => State::Established,
-            (Protocol::Tcp, _, Sign::Finish(_)) => State::Closing,
-            (Protocol::Tcp, _, Sign::Reset) => State::Reset,
-            (Protocol::Tcp, State::Closing, Sign::Acknowledge) => State::Closing,
-            (Protocol::Tcp, State::Closing, Sign::Data(end))
+    pub(super) fn after(&self, kind: SegmentKind, now: Instant) -> FlowState {
+        match (self.protocol, self.state, kind) {
+            (_, FlowState::Gone | FlowState::Pending, _) => self.state,
+            (Protocol::Udp, FlowState::Exchange, _) if now < self.seen + EXCHANGE_MAX => self.state,
+            (Protocol::Udp, FlowState::Leaving, _) => FlowState::Exchange,
+            (Protocol::Udp, _, _) => FlowState::Established,
+            (Protocol::Tcp, _, SegmentKind::Fin(_)) => FlowState::Closing,
+            (Protocol::Tcp, _, SegmentKind::Reset) => FlowState::Reset,
+            (Protocol::Tcp, FlowState::Closing, SegmentKind::Ack) => FlowState::Closing,
+            (Protocol::Tcp, FlowState::Closing, SegmentKind::Data(end))
                 if self.fin.wrapping_sub(end) < REPEATED_MAX =>
             {
-                State::Closing
+                FlowState::Closing
             }
             (
                 Protocol::Tcp,
-                State::HalfOpen | State::Closing | State::Reset | State::Leaving,
-                Sign::Open,
-            ) => State::HalfOpen,
-            (Protocol::Tcp, _, Sign::Open | Sign::Data(_) | Sign::Acknowledge) => {
-                State::Established
+                FlowState::HalfOpen | FlowState::Closing | FlowState::Reset | FlowState::Leaving,
+                SegmentKind::Syn,
+            ) => FlowState::HalfOpen,
+            (Protocol::Tcp, _, SegmentKind::Syn | SegmentKind::Data(_) | SegmentKind::Ack) => {
+                FlowState::Established
             }
         }
     }
@@ -306,15 +306,15 @@ impl Entry {
 mod tests {
     use super::*;
 
-    fn entry(protocol: Protocol, state: State) -> Entry {
-        Entry {
+    fn entry(protocol: Protocol, state: FlowState) -> Connection {
+        Connection {
             flow: Flow::new([192, 0, 2, 1].into(), 1, VirtualServiceId(1), 1),
             binding: ServerId(1).into(),
-            peer: None,
-            way_back: None,
+            reverse_key: None,
+            client_hop: None,
             protocol,
             state,
-            record: Record::Local,
+            record: SyncState::Local,
             seen: Instant::BOOT,
             held: None,
             fin: 0,
@@ -323,7 +323,7 @@ mod tests {
 
     #[test]
     fn what_each_packet_makes_of_each_state() {
-        use State::{Closing, Established, HalfOpen, Idle, Leaving, Pending, Reset};
+        use FlowState::{Closing, Established, HalfOpen, Idle, Leaving, Pending, Reset};
         let states = [
             Pending,
             HalfOpen,
@@ -334,59 +334,62 @@ mod tests {
             Leaving,
         ];
         let live = Established;
-        for (sign, after) in [
+        for (kind, after) in [
             (
-                Sign::Open,
+                SegmentKind::Syn,
                 [Pending, HalfOpen, live, live, HalfOpen, HalfOpen, HalfOpen],
             ),
-            (Sign::Data(1), [Pending, live, live, live, live, live, live]),
             (
-                Sign::Acknowledge,
+                SegmentKind::Data(1),
+                [Pending, live, live, live, live, live, live],
+            ),
+            (
+                SegmentKind::Ack,
                 [Pending, live, live, live, Closing, live, live],
             ),
             (
-                Sign::Finish(1),
+                SegmentKind::Fin(1),
                 [
                     Pending, Closing, Closing, Closing, Closing, Closing, Closing,
                 ],
             ),
             (
-                Sign::Reset,
+                SegmentKind::Reset,
                 [Pending, Reset, Reset, Reset, Reset, Reset, Reset],
             ),
         ] {
             let found = states.map(|state| {
                 let entry = entry(Protocol::Tcp, state);
-                entry.after(sign, Instant::BOOT)
+                entry.after(kind, Instant::BOOT)
             });
-            assert_eq!(found, after, "{sign:?}");
+            assert_eq!(found, after, "{kind:?}");
         }
     }
 
     #[test]
     fn who_still_sends_after_two_seconds_has_a_conversation() {
-        let question = entry(Protocol::Udp, State::Exchange);
+        let question = entry(Protocol::Udp, FlowState::Exchange);
         for (ms, after) in [
-            (0, State::Exchange),
-            (1_999, State::Exchange),
-            (2_000, State::Established),
+            (0, FlowState::Exchange),
+            (1_999, FlowState::Exchange),
+            (2_000, FlowState::Established),
         ] {
             let now = Instant::BOOT + Duration::from_millis(ms);
-            assert_eq!(question.after(Sign::Acknowledge, now), after, "{ms} ms");
+            assert_eq!(question.after(SegmentKind::Ack, now), after, "{ms} ms");
         }
     }
 
     #[test]
     fn data_from_before_the_fin_is_repeated_and_other_data_disproves_it() {
-        let mut closing = entry(Protocol::Tcp, State::Closing);
+        let mut closing = entry(Protocol::Tcp, FlowState::Closing);
         closing.fin = 500;
         for (end, after) in [
-            (500, State::Closing),
-            (500_u32.wrapping_sub(1_000_000), State::Closing),
-            (501, State::Established),
-            (500_u32.wrapping_sub(1 << 20), State::Established),
+            (500, FlowState::Closing),
+            (500_u32.wrapping_sub(1_000_000), FlowState::Closing),
+            (501, FlowState::Established),
+            (500_u32.wrapping_sub(1 << 20), FlowState::Established),
         ] {
-            let found = closing.after(Sign::Data(end), Instant::BOOT);
+            let found = closing.after(SegmentKind::Data(end), Instant::BOOT);
             assert_eq!(found, after, "{end}");
         }
     }

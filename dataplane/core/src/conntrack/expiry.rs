@@ -5,8 +5,8 @@ use std::time::Duration;
 use model::Instant;
 
 use super::Connections;
-use super::entry::{GRACE, HOLD_MAX, State};
-use super::wheel::Queue;
+use super::entry::{FlowState, GRACE, HOLD_MAX};
+use super::wheel::ExpiryQueue;
 use crate::FlowKey;
 
 /// One part in this many of the table may be half-open, and as many may be single exchanges. When
@@ -26,7 +26,7 @@ const EXPIRE_BATCH: usize = 512;
 
 /// Why a connection that came due is at its end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Due {
+pub(crate) enum Expiry {
     /// The record was not committed in time.
     HoldExpired,
     /// FIN or RST was seen, and silence since.
@@ -42,30 +42,35 @@ impl Connections {
     ///
     /// Room is needed when the table is full, and when more than half of it may go: a successor
     /// gives every connection its full guarantee, and begins with what is free.
-    pub(crate) fn next_to_go(&self, now: Instant) -> Option<u32> {
-        if self.review.is_inheriting() {
+    pub(crate) fn next_victim(&self, now: Instant) -> Option<u32> {
+        if self.scan.is_inheriting() {
             return None;
         }
         let max = self.max.min(self.configured_max);
-        for queue in [Queue::HalfOpen, Queue::Exchange] {
+        for queue in [ExpiryQueue::HalfOpen, ExpiryQueue::Exchange] {
             if self.wheel.len(queue) >= (max / PART).max(1) {
                 return self.wheel.first(queue);
             }
         }
         let first_of = |queue| {
             let first = self.wheel.first(queue);
-            first.filter(|id| self.may_go(*id, now).is_some())
+            first.filter(|id| self.evictable_idle(*id, now).is_some())
         };
-        if self.wheel.len(Queue::Over) > max / PART_OVER
-            && let Some(over) = first_of(Queue::Over)
+        if self.wheel.len(ExpiryQueue::Over) > max / PART_OVER
+            && let Some(over) = first_of(ExpiryQueue::Over)
         {
             return Some(over);
         }
-        let len = self.len() - self.wheel.len(Queue::Leaving);
-        let sum =
-            |queues: &[Queue]| -> usize { queues.iter().map(|queue| self.wheel.len(*queue)).sum() };
-        let short = [Queue::HalfOpen, Queue::Over, Queue::Exchange];
-        let idle = [Queue::IdleUdp, Queue::IdleTcp];
+        let len = self.len() - self.wheel.len(ExpiryQueue::Leaving);
+        let sum = |queues: &[ExpiryQueue]| -> usize {
+            queues.iter().map(|queue| self.wheel.len(*queue)).sum()
+        };
+        let short = [
+            ExpiryQueue::HalfOpen,
+            ExpiryQueue::Over,
+            ExpiryQueue::Exchange,
+        ];
+        let idle = [ExpiryQueue::IdleUdp, ExpiryQueue::IdleTcp];
         let is_full = len >= max;
         if !is_full && (sum(&short) + sum(&idle)) * 2 <= max {
             return None;
@@ -77,12 +82,12 @@ impl Connections {
         // long as a quarter is free.
         if len * 4 >= max * 3 || sum(&idle) * 2 > max {
             let longest = idle.into_iter().filter_map(first_of);
-            let longest = longest.max_by_key(|id| self.may_go(*id, now));
+            let longest = longest.max_by_key(|id| self.evictable_idle(*id, now));
             if longest.is_some() {
                 return longest;
             }
         }
-        let young = self.wheel.first(Queue::HalfOpen).filter(|_| is_full);
+        let young = self.wheel.first(ExpiryQueue::HalfOpen).filter(|_| is_full);
         young.filter(|id| {
             let entry = self.get(*id);
             entry.is_some_and(|entry| now.saturating_since(entry.seen) >= GRACE)
@@ -90,13 +95,13 @@ impl Connections {
     }
 
     /// How long a connection has been silent, if it may give way to a new one without need.
-    pub(crate) fn may_go(&self, id: u32, now: Instant) -> Option<Duration> {
-        let entry = self.get(id).filter(|_| !self.review.is_stale(id))?;
+    pub(crate) fn evictable_idle(&self, id: u32, now: Instant) -> Option<Duration> {
+        let entry = self.get(id).filter(|_| !self.scan.is_stale(id))?;
         let grace = match entry.state.queue(entry.protocol)? {
-            Queue::HalfOpen => HANDSHAKE,
-            Queue::Over | Queue::Exchange => GRACE,
-            Queue::IdleUdp | Queue::IdleTcp => Duration::ZERO,
-            Queue::Leaving => return None,
+            ExpiryQueue::HalfOpen => HANDSHAKE,
+            ExpiryQueue::Over | ExpiryQueue::Exchange => GRACE,
+            ExpiryQueue::IdleUdp | ExpiryQueue::IdleTcp => Duration::ZERO,
+            ExpiryQueue::Leaving => return None,
         };
         let silence = now.saturating_since(entry.seen);
         (silence >= grace).then_some(silence)
@@ -104,17 +109,14 @@ impl Connections {
 
     /// When `next_due` may have something.
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
-        if self.review.is_under_way()
-            || self.clients.is_under_review()
-            || self.sticky.is_under_review()
-        {
+        if self.scan.is_running() || self.clients.is_scanning() || self.sticky.is_scanning() {
             return Some(self.latest);
         }
         let sticky = self.sticky.poll_timeout();
         if !self.has_timers() {
             return sticky;
         }
-        let ends = Queue::ALL
+        let ends = ExpiryQueue::ALL
             .into_iter()
             .filter_map(|queue| self.end_of(queue));
         let sweep = ends.map(|(_, end)| end).min();
@@ -140,15 +142,15 @@ impl Connections {
         now: Instant,
         budget: &mut usize,
         last_use: impl Fn(&FlowKey) -> Option<Instant>,
-    ) -> Option<(u32, Due)> {
+    ) -> Option<(u32, Expiry)> {
         self.latest = now;
-        if !self.has_timers() || self.review.is_inheriting() {
+        if !self.has_timers() || self.scan.is_inheriting() {
             return None;
         }
         while *budget > 0 {
             let Some(id) = self.wheel.pop(now) else { break };
             *budget -= 1;
-            self.catch_up(id, now, &last_use);
+            self.sync_last_use(id, now, &last_use);
             let Some(entry) = self.get(id) else { continue };
             let (waits, over, seen) = (entry.waits(), entry.is_over(), entry.seen);
             let stays = self.offers.contains(&entry.offer());
@@ -156,27 +158,29 @@ impl Connections {
             if end > now {
                 self.wheel.schedule(id, end);
             } else if waits {
-                return Some((id, Due::HoldExpired));
+                return Some((id, Expiry::HoldExpired));
             } else if !self.active {
-                return Some((id, Due::Idle));
+                return Some((id, Expiry::Idle));
             } else if !stays {
                 // Until the record of its end is asked for.
                 self.wheel.schedule(id, now + SWEEP);
-                return Some((id, if over { Due::Over } else { Due::Idle }));
+                return Some((id, if over { Expiry::Over } else { Expiry::Idle }));
             } else {
-                self.put(id, State::Idle, seen);
+                self.set_state(id, FlowState::Idle, seen);
             }
         }
         if *budget == 0 || now < self.next_sweep {
             return None;
         }
-        let mut ends = Queue::ALL
+        let mut ends = ExpiryQueue::ALL
             .into_iter()
             .filter_map(|queue| Some((queue, self.end_of(queue)?)));
         let is_too_full = self.is_too_full();
-        let is_due = |(queue, (id, end)): &(Queue, (u32, Instant))| {
+        let is_due = |(queue, (id, end)): &(ExpiryQueue, (u32, Instant))| {
             *end <= now
-                || (is_too_full && *queue != Queue::Leaving && self.may_go(*id, now).is_some())
+                || (is_too_full
+                    && *queue != ExpiryQueue::Leaving
+                    && self.evictable_idle(*id, now).is_some())
         };
         let Some((queue, (id, _))) = ends.find(is_due) else {
             self.next_sweep = now + SWEEP;
@@ -184,16 +188,19 @@ impl Connections {
         };
         *budget -= 1;
         let due = match queue {
-            Queue::Over => Due::Over,
-            Queue::HalfOpen | Queue::Exchange | Queue::IdleUdp | Queue::IdleTcp => Due::Idle,
-            Queue::Leaving => Due::Leaving,
+            ExpiryQueue::Over => Expiry::Over,
+            ExpiryQueue::HalfOpen
+            | ExpiryQueue::Exchange
+            | ExpiryQueue::IdleUdp
+            | ExpiryQueue::IdleTcp => Expiry::Idle,
+            ExpiryQueue::Leaving => Expiry::Leaving,
         };
         Some((id, due))
     }
 
     /// Learns of the packets of a connection that the kernel has forwarded.
     #[cold]
-    pub(crate) fn catch_up(
+    pub(crate) fn sync_last_use(
         &mut self,
         id: u32,
         now: Instant,
@@ -212,11 +219,11 @@ impl Connections {
     fn is_too_full(&self) -> bool {
         let max = self.max.min(self.configured_max);
         // There is no limit before there is a configuration.
-        max > 0 && self.len() - self.wheel.len(Queue::Leaving) > max
+        max > 0 && self.len() - self.wheel.len(ExpiryQueue::Leaving) > max
     }
 
     /// Nothing can be ended now, so nothing is due for a while.
-    pub(crate) fn put_off(&mut self, now: Instant) {
+    pub(crate) fn postpone_sweep(&mut self, now: Instant) {
         self.next_sweep = now + SWEEP;
     }
 
@@ -226,23 +233,23 @@ impl Connections {
     }
 
     /// The first in a queue, and when its time is over.
-    fn end_of(&self, queue: Queue) -> Option<(u32, Instant)> {
+    fn end_of(&self, queue: ExpiryQueue) -> Option<(u32, Instant)> {
         let id = self.wheel.first(queue)?;
         let life = match queue {
             // A client that has its SYN-ACK counts on the connection. When its ACK is lost, it
             // sends another with each SYN-ACK that the server repeats: 1, 3, 7 and 15 s after the
             // first (RFC 6298 §2.1 and §5.5).
-            Queue::HalfOpen => Duration::from_secs(16),
+            ExpiryQueue::HalfOpen => Duration::from_secs(16),
             // RFC 5382 REQ-5: a connection that is half-closed, or that an RST may have ended.
-            Queue::Over => Duration::from_mins(4),
+            ExpiryQueue::Over => Duration::from_mins(4),
             // RFC 4787 REQ-5: two minutes at least, and five by default.
-            Queue::Exchange => Duration::from_mins(2),
-            Queue::IdleUdp => Duration::from_mins(5).max(self.timeout),
+            ExpiryQueue::Exchange => Duration::from_mins(2),
+            ExpiryQueue::IdleUdp => Duration::from_mins(5).max(self.timeout),
             // RFC 5382 REQ-5: 2 h 4 min at least, so that keepalives (RFC 1122 §4.2.3.6) come in
             // time.
-            Queue::IdleTcp => Duration::from_mins(124).max(self.timeout),
+            ExpiryQueue::IdleTcp => Duration::from_mins(124).max(self.timeout),
             // Several elections: the record was lost.
-            Queue::Leaving => Duration::from_secs(5),
+            ExpiryQueue::Leaving => Duration::from_secs(5),
         };
         Some((id, self.get(id)?.seen + life))
     }

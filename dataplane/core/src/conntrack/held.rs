@@ -16,9 +16,9 @@ const BYTES_EACH: usize = 2048;
 /// Where a packet waits: one more than its slot, so that an entry without one spends no room on
 /// saying so.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Place(NonZeroU32);
+pub(crate) struct SlotId(NonZeroU32);
 
-impl Place {
+impl SlotId {
     fn new(slot: u32) -> Option<Self> {
         NonZeroU32::new(slot.checked_add(1)?).map(Self)
     }
@@ -30,9 +30,9 @@ impl Place {
 
 /// The pool. It holds at most `max` packets, and `max` x [`BYTES_EACH`] bytes.
 #[derive(Debug)]
-pub(crate) struct Held {
+pub(crate) struct HeldPackets {
     slots: Vec<Slot>,
-    free: Vec<Place>,
+    free: Vec<SlotId>,
     max: usize,
     bytes: usize,
 }
@@ -44,10 +44,10 @@ struct Slot {
     packet: Vec<u8>,
     /// What its sender left to be done.
     offload: Offload,
-    next: Option<Place>,
+    next: Option<SlotId>,
 }
 
-impl Held {
+impl HeldPackets {
     /// An empty pool; buffers are made when they are first needed.
     pub(crate) fn new(max: usize) -> Self {
         Self {
@@ -73,10 +73,10 @@ impl Held {
     pub(crate) fn put(
         &mut self,
         owner: u32,
-        first: Option<Place>,
+        first: Option<SlotId>,
         packet: &[u8],
         offload: Offload,
-    ) -> Result<Place, DropReason> {
+    ) -> Result<SlotId, DropReason> {
         if self.is_full() {
             return Err(DropReason::PendingFull);
         }
@@ -96,7 +96,7 @@ impl Held {
                 self.slots.push(Slot::default());
                 let at = u32::try_from(self.slots.len() - 1)
                     .ok()
-                    .and_then(Place::new);
+                    .and_then(SlotId::new);
                 at.ok_or(DropReason::PendingFull)?
             }
         };
@@ -113,7 +113,7 @@ impl Held {
 
     /// Takes the packet at `at` out, into `packet`, and says where the next one of its connection
     /// is.
-    pub(crate) fn take(&mut self, at: Place, packet: &mut Vec<u8>) -> (Offload, Option<Place>) {
+    pub(crate) fn take(&mut self, at: SlotId, packet: &mut Vec<u8>) -> (Offload, Option<SlotId>) {
         let slot = &mut self.slots[at.slot()];
         std::mem::swap(packet, &mut slot.packet);
         if slot.packet.capacity() > BYTES_EACH {
@@ -138,7 +138,7 @@ impl Held {
 mod tests {
     use super::*;
 
-    fn all(held: &mut Held, first: Option<Place>) -> Vec<Vec<u8>> {
+    fn all(held: &mut HeldPackets, first: Option<SlotId>) -> Vec<Vec<u8>> {
         let (mut at, mut packets) = (first, Vec::new());
         while let Some(place) = at {
             let mut packet = Vec::new();
@@ -150,7 +150,7 @@ mod tests {
 
     #[test]
     fn each_connection_gets_its_packets_back_in_order() {
-        let mut held = Held::new(100);
+        let mut held = HeldPackets::new(100);
         let mut first = [None; 2];
         for number in 0..8_u8 {
             let owner = usize::from(number % 2);
@@ -165,9 +165,10 @@ mod tests {
 
     #[test]
     fn one_connection_and_all_of_them_are_bounded() {
-        let mut held = Held::new(40);
-        let put =
-            |held: &mut Held, first, len| held.put(1, first, &vec![0; len], Offload::default());
+        let mut held = HeldPackets::new(40);
+        let put = |held: &mut HeldPackets, first, len| {
+            held.put(1, first, &vec![0; len], Offload::default())
+        };
         let many = put(&mut held, None, 1).ok();
         for _ in 1..PACKETS_MAX {
             assert_eq!(put(&mut held, many, 1).ok(), many);

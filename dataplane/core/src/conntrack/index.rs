@@ -8,7 +8,7 @@ use std::hash::BuildHasher;
 use foldhash::fast::FixedState;
 use hashbrown::HashTable;
 
-use super::{Entry, Flow};
+use super::{Connection, Flow};
 
 /// Invariant: no two of its numbers are of entries with the same flow.
 #[derive(Debug)]
@@ -23,14 +23,14 @@ impl Index {
         self.0.len()
     }
 
-    pub(super) fn find(&self, flow: Flow, entries: &[Entry]) -> Option<u32> {
+    pub(super) fn find(&self, flow: Flow, entries: &[Connection]) -> Option<u32> {
         self.0
             .find(hash(flow), |&id| flow_of(id, entries) == Some(flow))
             .copied()
     }
 
     /// `entries[id]` has this flow; another entry that had it is not found any more.
-    pub(super) fn insert(&mut self, flow: Flow, id: u32, entries: &[Entry]) {
+    pub(super) fn insert(&mut self, flow: Flow, id: u32, entries: &[Connection]) {
         self.0
             .entry(
                 hash(flow),
@@ -58,7 +58,7 @@ pub(super) fn table_for(connections: usize) -> HashTable<u32> {
     HashTable::with_capacity(connections + connections / 2)
 }
 
-fn flow_of(id: u32, entries: &[Entry]) -> Option<Flow> {
+fn flow_of(id: u32, entries: &[Connection]) -> Option<Flow> {
     entries.get(id as usize).map(|entry| entry.flow)
 }
 

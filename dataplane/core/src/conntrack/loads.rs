@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use model::ids::{ServerId, VirtualServiceId};
 use rustc_hash::FxHashMap;
 
-use super::entry::State;
+use super::entry::FlowState;
 
 /// The connections that a server has of a virtual service.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -20,9 +20,9 @@ pub struct Load {
 
 /// The counts. Bounded by the connections: a pair without one has no place.
 #[derive(Debug, Default)]
-pub(super) struct Loads(FxHashMap<(VirtualServiceId, ServerId), Load>);
+pub(super) struct LoadTable(FxHashMap<(VirtualServiceId, ServerId), Load>);
 
-impl Loads {
+impl LoadTable {
     pub(super) fn live(&self, service: VirtualServiceId, server: ServerId) -> u32 {
         self.0.get(&(service, server)).map_or(0, |load| load.live)
     }
@@ -37,10 +37,10 @@ impl Loads {
     pub(super) fn change(
         &mut self,
         (service, server): (VirtualServiceId, ServerId),
-        before: State,
-        after: State,
+        before: FlowState,
+        after: FlowState,
     ) {
-        let is_live = |state: State| (state != State::Gone).then(|| state.is_live());
+        let is_live = |state: FlowState| (state != FlowState::Gone).then(|| state.is_live());
         let (before, after) = (is_live(before), is_live(after));
         if before == after {
             return;
@@ -48,10 +48,10 @@ impl Loads {
         // The table has less than 2^32 entries, so no count overflows.
         let load = self.0.entry((service, server)).or_default();
         if let Some(live) = before {
-            *load.of(live) -= 1;
+            *load.count_mut(live) -= 1;
         }
         if let Some(live) = after {
-            *load.of(live) += 1;
+            *load.count_mut(live) += 1;
         }
         if *load == Load::default() {
             self.0.remove(&(service, server));
@@ -60,7 +60,7 @@ impl Loads {
 }
 
 impl Load {
-    const fn of(&mut self, live: bool) -> &mut u32 {
+    const fn count_mut(&mut self, live: bool) -> &mut u32 {
         if live { &mut self.live } else { &mut self.idle }
     }
 }
@@ -74,7 +74,7 @@ mod tests {
     use model::Instant;
     use proptest::prelude::*;
 
-    use super::super::{Connections, Flow, Record, Sign};
+    use super::super::{Connections, Flow, SegmentKind, SyncState};
     use super::*;
     use crate::{Limits, Offload};
 
@@ -85,7 +85,7 @@ mod tests {
         Adopt(u16, u16),
         Confirm(u16, u16),
         Assign(u16, u16),
-        Touch(u16, Sign),
+        Touch(u16, SegmentKind),
         Leave(u16),
         Remove(u16),
         Sweep,
@@ -95,11 +95,11 @@ mod tests {
 
     fn step() -> impl Strategy<Value = Step> {
         let (port, server) = (0u16..24, 0u16..4);
-        let sign = proptest::sample::select(vec![
-            Sign::Data(1),
-            Sign::Open,
-            Sign::Finish(1),
-            Sign::Reset,
+        let kind = proptest::sample::select(vec![
+            SegmentKind::Data(1),
+            SegmentKind::Syn,
+            SegmentKind::Fin(1),
+            SegmentKind::Reset,
         ]);
         let pair = (port.clone(), server);
         prop_oneof![
@@ -108,7 +108,7 @@ mod tests {
             2 => pair.clone().prop_map(|(port, server)| Step::Adopt(port, server)),
             3 => pair.clone().prop_map(|(port, server)| Step::Confirm(port, server)),
             2 => pair.prop_map(|(port, server)| Step::Assign(port, server)),
-            3 => (port.clone(), sign).prop_map(|(port, sign)| Step::Touch(port, sign)),
+            3 => (port.clone(), kind).prop_map(|(port, kind)| Step::Touch(port, kind)),
             1 => port.clone().prop_map(Step::Leave),
             2 => port.prop_map(Step::Remove),
             1 => Just(Step::Sweep),
@@ -156,13 +156,13 @@ mod tests {
                let mut connections = Connections::new(&Limits { pending_max: 3, connections_max: 10 });
                connections.configure(10, Duration::from_secs(30));
                connections.count_clients((0..3).map(VirtualServiceId));
-               connections.review_some();
+               connections.scan_some();
                let mut now = Instant::BOOT;
                for step in steps {
                    let flow = |port| Flow::new(Ipv4Addr::LOCALHOST.into(), port, VirtualServiceId(port % 3), 80);
                    match step {
                        Step::Open(port, server) if connections.find(flow(port)).is_none() => {
-                           connections.open(flow(port), Protocol::Tcp, ServerId(server).into(), Record::Local, now);
+                           connections.open(flow(port), Protocol::Tcp, ServerId(server).into(), SyncState::Local, now);
                        }
                        Step::OpenHeld(port, server) if connections.find(flow(port)).is_none() => {
                            connections.open_held(flow(port), Protocol::Tcp, ServerId(server).into(), (b"SYN", Offload::default()), now).ok();
@@ -183,9 +183,9 @@ mod tests {
                                connections.assign(id, ServerId(server).into(), now);
                            }
                        }
-                       Step::Touch(port, sign) => {
+                       Step::Touch(port, kind) => {
                            if let Some(id) = connections.find(flow(port)) {
-                               connections.touch(id, sign, now);
+                               connections.touch(id, kind, now);
                            }
                        }
                        Step::Leave(port) => {
@@ -219,14 +219,14 @@ mod tests {
                                remove(&mut connections, id);
                            }
                            connections.begin_ownership(now);
-    connections.review_some();
+    connections.scan_some();
                        }
                    }
                    let (loads, clients) = recount(&connections);
                    prop_assert_eq!(connections.loads(), loads);
                    for service in 0..3 {
                        let live = clients.get(&service).copied().unwrap_or(0);
-                       prop_assert_eq!(connections.of_client(flow(service)), live);
+                       prop_assert_eq!(connections.client_count(flow(service)), live);
                    }
                }
            }

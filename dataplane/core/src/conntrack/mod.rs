@@ -31,18 +31,18 @@ use rustc_hash::FxHashSet;
 use crate::neighbour::ifaces::L2Peer;
 use crate::{DropReason, FastPath, FlowKey, Limits, Offload};
 use clients::Clients;
-pub(crate) use entry::{Entry, Flow, Record, Sign};
-use entry::{GRACE, HOLD_MAX, State};
-pub(crate) use expiry::Due;
-use held::Held;
+pub(crate) use entry::{Connection, Flow, SegmentKind, SyncState};
+use entry::{FlowState, GRACE, HOLD_MAX};
+pub(crate) use expiry::Expiry;
+use held::HeldPackets;
 use index::Index;
 pub use loads::Load;
-use loads::Loads;
-pub(crate) use reverse::Peer;
-use reverse::Peers;
-use scan::Review;
+use loads::LoadTable;
+use reverse::ReverseIndex;
+pub(crate) use reverse::ReverseKey;
+use scan::TableScan;
 pub(crate) use sticky::Sticky;
-use wheel::{Queue, Wheel};
+use wheel::{ExpiryQueue, Wheel};
 
 /// Committed records are stored up to this many times the limit of admission: the replicated state
 /// has the same limit, and beside it there may be connections that are not replicated.
@@ -74,7 +74,7 @@ type Offers = FxHashSet<(VirtualServiceId, ServerId)>;
 /// The table.
 #[derive(Debug)]
 pub(crate) struct Connections {
-    entries: Vec<Entry>,
+    entries: Vec<Connection>,
     /// When each of them came, in [`ticks`]. No packet needs it, so it is not in their lines of the
     /// cache.
     begun: Vec<u32>,
@@ -82,11 +82,11 @@ pub(crate) struct Connections {
     by_flow: Index,
     /// In use on the active ATM: who sees no packets knows nothing of their silence.
     wheel: Wheel,
-    held: Held,
+    held: HeldPackets,
     pending: usize,
-    loads: Loads,
+    loads: LoadTable,
     clients: Clients,
-    peers: Peers,
+    by_reverse_key: ReverseIndex,
     pub(crate) sticky: Sticky,
     pub(crate) fast_path: FastPath,
     /// The latest instant that was told.
@@ -98,7 +98,7 @@ pub(crate) struct Connections {
     active: bool,
     next_sweep: Instant,
     offers: Offers,
-    review: Review,
+    scan: TableScan,
 }
 
 impl Connections {
@@ -113,11 +113,11 @@ impl Connections {
             free: Vec::new(),
             by_flow: Index::with_capacity(max),
             wheel: Wheel::with_capacity(max),
-            held: Held::new(limits.pending_max),
+            held: HeldPackets::new(limits.pending_max),
             pending: 0,
-            loads: Loads::default(),
+            loads: LoadTable::default(),
             clients: Clients::default(),
-            peers: Peers::with_capacity(max),
+            by_reverse_key: ReverseIndex::with_capacity(max),
             sticky: Sticky::new(max.saturating_mul(COMMITTED_FACTOR)),
             fast_path: FastPath::default(),
             latest: Instant::BOOT,
@@ -127,7 +127,7 @@ impl Connections {
             active: false,
             next_sweep: Instant::BOOT,
             offers: Offers::default(),
-            review: Review::OVER,
+            scan: TableScan::OVER,
         }
     }
 
@@ -167,7 +167,7 @@ impl Connections {
         self.by_flow.find(flow, &self.entries)
     }
 
-    pub(crate) fn get(&self, id: u32) -> Option<&Entry> {
+    pub(crate) fn get(&self, id: u32) -> Option<&Connection> {
         self.entries.get(id as usize)
     }
 
@@ -206,7 +206,7 @@ impl Connections {
     pub(crate) fn admit(&self, hold: bool) -> Result<(), DropReason> {
         let max = self.max.min(self.configured_max);
         // The log has the ends of those that leave before the new one.
-        if self.len() >= max + self.wheel.len(Queue::Leaving)
+        if self.len() >= max + self.wheel.len(ExpiryQueue::Leaving)
             || self.len() >= self.max.saturating_mul(COMMITTED_FACTOR)
         {
             return Err(DropReason::TableFull);
@@ -223,10 +223,17 @@ impl Connections {
         flow: Flow,
         protocol: Protocol,
         binding: Binding,
-        record: Record,
+        record: SyncState,
         now: Instant,
     ) -> u32 {
-        self.insert(flow, protocol, binding, State::first(protocol), record, now)
+        self.insert(
+            flow,
+            protocol,
+            binding,
+            FlowState::first(protocol),
+            record,
+            now,
+        )
     }
 
     /// A connection whose first packet waits. An error: there was no room for it after all.
@@ -238,7 +245,14 @@ impl Connections {
         (packet, offload): (&[u8], Offload),
         now: Instant,
     ) -> Result<u32, DropReason> {
-        let id = self.insert(flow, protocol, binding, State::Pending, Record::Asked, now);
+        let id = self.insert(
+            flow,
+            protocol,
+            binding,
+            FlowState::Pending,
+            SyncState::Requested,
+            now,
+        );
         let held = self.hold(id, packet, offload);
         if held.is_err() {
             self.remove(id);
@@ -282,11 +296,11 @@ impl Connections {
             return None;
         }
         let state = if first_hand {
-            State::first(protocol)
+            FlowState::first(protocol)
         } else {
-            State::Established
+            FlowState::Established
         };
-        Some(self.insert(flow, protocol, binding, state, Record::Committed, now))
+        Some(self.insert(flow, protocol, binding, state, SyncState::Committed, now))
     }
 
     /// The record of an entry was committed, with this server. A connection that waited for it goes
@@ -295,10 +309,10 @@ impl Connections {
         let Some(entry) = self.entries.get_mut(id as usize) else {
             return;
         };
-        entry.record = Record::Committed;
+        entry.record = SyncState::Committed;
         if entry.waits() {
-            let first = State::first(entry.protocol);
-            self.put(id, first, now);
+            let first = FlowState::first(entry.protocol);
+            self.set_state(id, first, now);
             self.set_binding(id, binding);
         }
     }
@@ -306,7 +320,7 @@ impl Connections {
     /// The record of an entry was refused: nothing will be committed.
     pub(crate) fn forget_record(&mut self, id: u32) {
         if let Some(entry) = self.entries.get_mut(id as usize) {
-            entry.record = Record::Local;
+            entry.record = SyncState::Local;
             if entry.is_leaving() {
                 self.remove(id);
             }
@@ -330,26 +344,27 @@ impl Connections {
     }
 
     /// The connection whose server sends between these ends.
-    pub(crate) fn find_peer(&self, peer: &Peer) -> Option<u32> {
-        self.peers.find(peer, &self.entries)
+    pub(crate) fn find_reverse(&self, peer: &ReverseKey) -> Option<u32> {
+        self.by_reverse_key.find(peer, &self.entries)
     }
 
     /// Says how the server of this connection knows it. `false`: it knows another one so, and of
     /// this one nothing that it sends can be told.
-    pub(crate) fn link(&mut self, id: u32, peer: Option<Peer>) -> bool {
+    pub(crate) fn link(&mut self, id: u32, peer: Option<ReverseKey>) -> bool {
         let Some(entry) = self.entries.get_mut(id as usize) else {
             return false;
         };
-        if (entry.peer.is_none() && peer.is_none()) || self.peers.get(entry) == peer {
+        if (entry.reverse_key.is_none() && peer.is_none()) || self.by_reverse_key.get(entry) == peer
+        {
             return true;
         }
         if entry.is_established() {
             self.fast_path.withdraw(id, entry.owner());
         }
-        self.peers.remove(id, entry);
-        let added = peer.is_none_or(|peer| self.peers.add(peer, id, &mut self.entries));
+        self.by_reverse_key.remove(id, entry);
+        let added = peer.is_none_or(|peer| self.by_reverse_key.add(peer, id, &mut self.entries));
         if peer.is_none() || !added {
-            self.entries[id as usize].way_back = None;
+            self.entries[id as usize].client_hop = None;
         }
         added
     }
@@ -364,19 +379,19 @@ impl Connections {
     #[cfg(test)]
     pub(crate) fn ids(&self) -> Vec<u32> {
         let all = (0..).zip(&self.entries);
-        all.filter(|(_, entry)| entry.state != State::Gone)
+        all.filter(|(_, entry)| entry.state != FlowState::Gone)
             .map(|(id, _)| id)
             .collect()
     }
 
     /// Remembers where the client's packets come from, if the server's answers pass here.
     #[inline(always)]
-    pub(crate) fn came_from(&mut self, id: u32, from: L2Peer) {
+    pub(crate) fn set_client_hop(&mut self, id: u32, from: L2Peer) {
         if let Some(entry) = self.entries.get_mut(id as usize)
-            && entry.peer.is_some()
-            && entry.way_back != Some(from)
+            && entry.reverse_key.is_some()
+            && entry.client_hop != Some(from)
         {
-            entry.way_back = Some(from);
+            entry.client_hop = Some(from);
             if entry.is_established() {
                 self.fast_path.withdraw(id, entry.owner());
             }
@@ -384,28 +399,28 @@ impl Connections {
     }
 
     /// Where the client's packets of this ownership came from.
-    pub(crate) fn way_back(&self, id: u32) -> Option<L2Peer> {
-        self.get(id)?.way_back.filter(|_| !self.review.is_stale(id))
+    pub(crate) fn client_hop(&self, id: u32) -> Option<L2Peer> {
+        self.get(id)?.client_hop.filter(|_| !self.scan.is_stale(id))
     }
 
     /// A packet of the server passed. It keeps a connection alive, and its RST ends one; a
     /// handshake is only what the client makes of it, or an attacker's server would keep half-open
     /// ones.
-    pub(crate) fn heard(&mut self, id: u32, reset: bool, now: Instant) {
+    pub(crate) fn touch_reverse(&mut self, id: u32, reset: bool, now: Instant) {
         let Some(entry) = self.get(id) else { return };
         match (entry.state, reset) {
-            (_, true) => self.touch(id, Sign::Reset, now),
-            (State::HalfOpen, false) => {}
+            (_, true) => self.touch(id, SegmentKind::Reset, now),
+            (FlowState::HalfOpen, false) => {}
             // What was under way when the client reset it.
-            (State::Reset, false) if now < entry.seen + GRACE => {}
-            (_, false) => self.touch(id, Sign::Acknowledge, now),
+            (FlowState::Reset, false) if now < entry.seen + GRACE => {}
+            (_, false) => self.touch(id, SegmentKind::Ack, now),
         }
     }
 
     /// Counts an entry for its sticky client, which a snapshot has brought.
     pub(crate) fn count_for_sticky(&mut self, id: u32, now: Instant) {
         if let Some(entry) = self.get(id).filter(|entry| entry.is_open()) {
-            self.sticky.came(entry.flow, now);
+            self.sticky.add_connection(entry.flow, now);
         }
     }
 
@@ -415,48 +430,54 @@ impl Connections {
     }
 
     /// Live connections of a client, of a service whose clients are counted.
-    pub(crate) fn of_client(&self, flow: Flow) -> u32 {
+    pub(crate) fn client_count(&self, flow: Flow) -> u32 {
         self.clients.get(flow)
     }
 
     /// Writes down what a packet said about its connection.
     // On the packet path, most packets need no more than the first lines.
     #[inline]
-    pub(crate) fn touch(&mut self, id: u32, sign: Sign, now: Instant) {
+    pub(crate) fn touch(&mut self, id: u32, kind: SegmentKind, now: Instant) {
         self.latest = now;
         let Some(entry) = self.entries.get_mut(id as usize) else {
             return;
         };
-        if entry.state == State::Established && matches!(sign, Sign::Acknowledge | Sign::Data(_)) {
+        if entry.state == FlowState::Established
+            && matches!(kind, SegmentKind::Ack | SegmentKind::Data(_))
+        {
             entry.seen = now;
             return;
         }
-        self.turn(id, sign, now);
+        self.advance(id, kind, now);
     }
 
-    fn turn(&mut self, id: u32, sign: Sign, now: Instant) {
+    fn advance(&mut self, id: u32, kind: SegmentKind, now: Instant) {
         let Some(entry) = self.entries.get_mut(id as usize) else {
             return;
         };
-        let after = entry.after(sign, now);
-        if let Sign::Finish(fin) = sign {
+        let after = entry.after(kind, now);
+        if let SegmentKind::Fin(fin) = kind {
             entry.fin = fin;
         }
-        if entry.state != after || !matches!(after, State::Gone | State::Pending | State::Exchange)
+        if entry.state != after
+            || !matches!(
+                after,
+                FlowState::Gone | FlowState::Pending | FlowState::Exchange
+            )
         {
-            self.put(id, after, now);
+            self.set_state(id, after, now);
         }
     }
 
     /// The record of its end is asked for.
     pub(crate) fn leave(&mut self, id: u32, now: Instant) {
-        self.put(id, State::Leaving, now);
+        self.set_state(id, FlowState::Leaving, now);
     }
 
     /// Its end was committed, but it lives: its opening is asked for again.
     pub(crate) fn reopened(&mut self, id: u32) {
         if let Some(entry) = self.entries.get_mut(id as usize) {
-            entry.record = Record::Asked;
+            entry.record = SyncState::Requested;
         }
     }
 
@@ -465,16 +486,16 @@ impl Connections {
         let Some(entry) = self.entries.get_mut(id as usize) else {
             return;
         };
-        if entry.state == State::Gone {
+        if entry.state == FlowState::Gone {
             return;
         }
         debug_assert!(!entry.has_held(), "a held packet without an end");
         let (flow, server, before) = (entry.flow, entry.binding.server, entry.state);
-        entry.state = State::Gone;
-        self.peers.remove(id, entry);
+        entry.state = FlowState::Gone;
+        self.by_reverse_key.remove(id, entry);
         self.fast_path.remove(id, entry.owner());
         self.by_flow.remove(flow, id);
-        self.count(id, flow, server, before, State::Gone);
+        self.count(id, flow, server, before, FlowState::Gone);
         self.wheel.cancel(id);
         self.free.push(id);
     }
@@ -488,7 +509,7 @@ impl Connections {
     /// Removes an entry that came from a record, unless a snapshot has it.
     pub(crate) fn remove_unless_in(&mut self, id: u32, snapshot: &ConnectionTable) {
         let entry = &self.entries[id as usize];
-        if entry.record == Record::Committed && snapshot.get(&entry.flow.key()).is_none() {
+        if entry.record == SyncState::Committed && snapshot.get(&entry.flow.key()).is_none() {
             self.remove(id);
         }
     }
@@ -498,17 +519,17 @@ impl Connections {
         flow: Flow,
         protocol: Protocol,
         binding: Binding,
-        state: State,
-        record: Record,
+        state: FlowState,
+        record: SyncState,
         now: Instant,
     ) -> u32 {
-        let entry = Entry {
+        let entry = Connection {
             flow,
             binding,
-            peer: None,
-            way_back: None,
+            reverse_key: None,
+            client_hop: None,
             protocol,
-            state: State::Gone,
+            state: FlowState::Gone,
             record,
             seen: now,
             held: None,
@@ -529,12 +550,12 @@ impl Connections {
         };
         self.by_flow.insert(flow, id, &self.entries);
         self.latest = now;
-        self.put(id, state, now);
+        self.set_state(id, state, now);
         id
     }
 
     /// The one place where a connection changes its state, and with it when it ends.
-    fn put(&mut self, id: u32, state: State, seen: Instant) {
+    fn set_state(&mut self, id: u32, state: FlowState, seen: Instant) {
         let Some(entry) = self.entries.get_mut(id as usize) else {
             return;
         };
@@ -542,37 +563,44 @@ impl Connections {
         entry.seen = seen;
         let (flow, server, offer) = (entry.flow, entry.binding.server, entry.offer());
         let queue = state.queue(entry.protocol);
-        if before == State::Established && state != before {
+        if before == FlowState::Established && state != before {
             self.fast_path.withdraw(id, entry.owner());
         }
-        self.review.refresh(id);
+        self.scan.refresh(id);
         self.count(id, flow, server, before, state);
         if !self.has_timers() {
             return;
         }
         match queue {
             // What left the configuration has its guarantee and no more.
-            Some(queue) if queue == Queue::Leaving || self.offers.contains(&offer) => {
+            Some(queue) if queue == ExpiryQueue::Leaving || self.offers.contains(&offer) => {
                 self.wheel.append(id, queue);
             }
-            None if state == State::Pending => self.wheel.schedule(id, seen + HOLD_MAX),
+            None if state == FlowState::Pending => self.wheel.schedule(id, seen + HOLD_MAX),
             _ => self.wheel.schedule(id, seen + self.timeout),
         }
     }
 
     /// The one place where a connection begins or ceases to count.
-    fn count(&mut self, id: u32, flow: Flow, server: ServerId, before: State, after: State) {
+    fn count(
+        &mut self,
+        id: u32,
+        flow: Flow,
+        server: ServerId,
+        before: FlowState,
+        after: FlowState,
+    ) {
         self.loads.change((flow.service(), server), before, after);
         match (before.is_live(), after.is_live()) {
             (false, true) => self.clients.add(id, flow),
             (true, false) => self.clients.remove(id, flow),
             (true, true) | (false, false) => {}
         }
-        self.pending += usize::from(after == State::Pending);
-        self.pending -= usize::from(before == State::Pending);
+        self.pending += usize::from(after == FlowState::Pending);
+        self.pending -= usize::from(before == FlowState::Pending);
         match (before.is_open(), after.is_open()) {
-            (false, true) => self.sticky.came(flow, self.latest),
-            (true, false) => self.sticky.went(flow, self.latest),
+            (false, true) => self.sticky.add_connection(flow, self.latest),
+            (true, false) => self.sticky.remove_connection(flow, self.latest),
             (true, true) | (false, false) => {}
         }
     }
@@ -587,9 +615,9 @@ impl Connections {
                 self.fast_path.remove(id, (entry.flow, before));
             }
             self.loads
-                .change((service, before.server), state, State::Gone);
+                .change((service, before.server), state, FlowState::Gone);
             self.loads
-                .change((service, binding.server), State::Gone, state);
+                .change((service, binding.server), FlowState::Gone, state);
         }
     }
 

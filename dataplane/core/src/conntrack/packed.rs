@@ -29,11 +29,11 @@ pub(crate) struct Packer(Interner<Pattern>);
 impl Packer {
     /// Packs the ends of a connection of `client`. The caller releases them once.
     #[inline]
-    pub(crate) fn pack(&mut self, ends: &FiveTuple, client: IpAddr) -> Packed {
-        let both = [ends.source, ends.destination];
+    pub(crate) fn pack(&mut self, tuple: &FiveTuple, client: IpAddr) -> Packed {
+        let both = [tuple.source, tuple.destination];
         let addresses = both.map(|end| Some(end.ip()).filter(|address| *address != client));
         Packed {
-            pattern: self.0.intern((ends.protocol, addresses)),
+            pattern: self.0.intern((tuple.protocol, addresses)),
             ports: both.map(|end| end.port()),
         }
     }
@@ -115,19 +115,19 @@ mod tests {
     #[test]
     fn a_pattern_lives_as_long_as_its_last_user() {
         let address = |last| IpAddr::from([10, 0, 0, last]);
-        let ends = |client, server| FiveTuple {
+        let tuple = |client, server| FiveTuple {
             protocol: Protocol::Tcp,
             source: (address(server), 80).into(),
             destination: (address(client), 4000).into(),
         };
         let mut packer = Packer::default();
-        let stays = packer.pack(&ends(1, 100), address(1));
+        let stays = packer.pack(&tuple(1, 100), address(1));
         for server in 100..200 {
-            let goes = packer.pack(&ends(2, server), address(2));
-            assert_eq!(packer.unpack(goes, address(2)), ends(2, server));
+            let goes = packer.pack(&tuple(2, server), address(2));
+            assert_eq!(packer.unpack(goes, address(2)), tuple(2, server));
             packer.release(goes);
         }
-        assert_eq!(packer.unpack(stays, address(1)), ends(1, 100));
+        assert_eq!(packer.unpack(stays, address(1)), tuple(1, 100));
         assert_eq!(packer.0.values.len(), 2);
     }
 }

@@ -10,13 +10,13 @@ use foldhash::fast::FixedState;
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry::Vacant;
 
-use super::{Entry, index};
+use super::{Connection, index};
 use crate::FiveTuple;
 use crate::conntrack::packed::Packer;
 
 /// The ends of a connection on its server's side.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Peer {
+pub(crate) struct ReverseKey {
     pub(crate) protocol: Protocol,
     pub(crate) server: IpAddr,
     pub(crate) server_port: u16,
@@ -27,12 +27,12 @@ pub(crate) struct Peer {
 
 /// Which connection it is. Holds the numbers of the entries that have a `peer`.
 #[derive(Debug)]
-pub(super) struct Peers {
+pub(super) struct ReverseIndex {
     ids: HashTable<u32>,
     packer: Packer,
 }
 
-impl Peers {
+impl ReverseIndex {
     pub(super) fn with_capacity(capacity: usize) -> Self {
         Self {
             ids: index::table_for(capacity),
@@ -41,17 +41,17 @@ impl Peers {
     }
 
     #[inline]
-    pub(super) fn get(&self, entry: &Entry) -> Option<Peer> {
+    pub(super) fn get(&self, entry: &Connection) -> Option<ReverseKey> {
         unpack(&self.packer, entry)
     }
 
-    pub(super) fn find(&self, peer: &Peer, entries: &[Entry]) -> Option<u32> {
+    pub(super) fn find(&self, peer: &ReverseKey, entries: &[Connection]) -> Option<u32> {
         let has_it = |id: &u32| self.get(&entries[*id as usize]).as_ref() == Some(peer);
         self.ids.find(hash(peer), has_it).copied()
     }
 
     /// Gives an entry that has none these ends. `false`: another connection has them.
-    pub(super) fn add(&mut self, peer: Peer, id: u32, entries: &mut [Entry]) -> bool {
+    pub(super) fn add(&mut self, peer: ReverseKey, id: u32, entries: &mut [Connection]) -> bool {
         let read = |id: &u32| unpack(&self.packer, &entries[*id as usize]);
         let rehash = |id: &u32| read(id).as_ref().map_or(0, hash);
         let Vacant(place) = self
@@ -61,19 +61,19 @@ impl Peers {
             return false;
         };
         place.insert(id);
-        let ends = FiveTuple {
+        let tuple = FiveTuple {
             protocol: peer.protocol,
             source: (peer.server, peer.server_port).into(),
             destination: (peer.peer, peer.peer_port).into(),
         };
         let entry = &mut entries[id as usize];
-        entry.peer = Some(self.packer.pack(&ends, entry.flow.client()));
+        entry.reverse_key = Some(self.packer.pack(&tuple, entry.flow.client()));
         true
     }
 
     #[inline]
-    pub(super) fn remove(&mut self, id: u32, entry: &mut Entry) {
-        if let (Some(peer), Some(packed)) = (self.get(entry), entry.peer.take())
+    pub(super) fn remove(&mut self, id: u32, entry: &mut Connection) {
+        if let (Some(peer), Some(packed)) = (self.get(entry), entry.reverse_key.take())
             && let Ok(known) = self.ids.find_entry(hash(&peer), |known| *known == id)
         {
             known.remove();
@@ -83,18 +83,18 @@ impl Peers {
 }
 
 #[inline]
-fn unpack(packer: &Packer, entry: &Entry) -> Option<Peer> {
-    let ends = packer.unpack(entry.peer?, entry.flow.client());
-    Some(Peer {
-        protocol: ends.protocol,
-        server: ends.source.ip(),
-        server_port: ends.source.port(),
-        peer: ends.destination.ip(),
-        peer_port: ends.destination.port(),
+fn unpack(packer: &Packer, entry: &Connection) -> Option<ReverseKey> {
+    let tuple = packer.unpack(entry.reverse_key?, entry.flow.client());
+    Some(ReverseKey {
+        protocol: tuple.protocol,
+        server: tuple.source.ip(),
+        server_port: tuple.source.port(),
+        peer: tuple.destination.ip(),
+        peer_port: tuple.destination.port(),
     })
 }
 
-fn hash(peer: &Peer) -> u64 {
+fn hash(peer: &ReverseKey) -> u64 {
     let bits = |address| match address {
         IpAddr::V4(v4) => v4.to_bits().into(),
         IpAddr::V6(v6) => v6.to_bits(),

@@ -8,8 +8,8 @@ use std::ops::Range;
 
 use model::Instant;
 
-use super::entry::{Flow, Record, State};
-use super::wheel::Queue;
+use super::entry::{Flow, FlowState, SyncState};
+use super::wheel::ExpiryQueue;
 use super::{Connections, Offers};
 
 /// Entries in one slice: about 100 µs.
@@ -19,7 +19,7 @@ const FORGET_SLICE: u32 = 128;
 
 /// How far the review is.
 #[derive(Debug)]
-pub(super) struct Review {
+pub(super) struct TableScan {
     left: Range<u32>,
     /// One bit for each entry that this ownership has yet to inherit. Empty when the review is over.
     stale: Vec<u64>,
@@ -28,7 +28,7 @@ pub(super) struct Review {
     forgets: bool,
 }
 
-impl Review {
+impl TableScan {
     pub(super) const OVER: Self = Self {
         left: 0..0,
         stale: Vec::new(),
@@ -36,7 +36,7 @@ impl Review {
         forgets: false,
     };
 
-    pub(super) fn is_under_way(&self) -> bool {
+    pub(super) fn is_running(&self) -> bool {
         !self.left.is_empty()
     }
 
@@ -62,9 +62,9 @@ impl Connections {
     /// A new epoch: every connection has its full guarantee again, whatever was known of it, and
     /// counts when it speaks. The caller took out those that waited.
     pub(crate) fn begin_ownership(&mut self, now: Instant) {
-        if std::mem::take(&mut self.review.forgets) {
+        if std::mem::take(&mut self.scan.forgets) {
             // The other ownership was shorter than the review, and what it ended must not come back.
-            for id in self.review.left.clone() {
+            for id in self.scan.left.clone() {
                 self.forget_if_unrecorded(id);
             }
         }
@@ -73,22 +73,22 @@ impl Connections {
         self.latest = now;
         self.next_sweep = now;
         self.wheel.skip_to(now);
-        self.review.stale = vec![u64::MAX; self.entries.len().div_ceil(64)];
-        self.review.ownership_began = now;
-        self.begin_review();
+        self.scan.stale = vec![u64::MAX; self.entries.len().div_ceil(64)];
+        self.scan.ownership_began = now;
+        self.begin_scan();
     }
 
     /// Another ATM is active: what it was not told of ends there.
     pub(crate) fn forget_unrecorded(&mut self) {
-        self.review.forgets = true;
-        self.begin_review();
+        self.scan.forgets = true;
+        self.begin_scan();
     }
 
     /// Returns whether it is gone.
     #[cold]
     fn forget_if_unrecorded(&mut self, id: u32) -> bool {
         let entry = &self.entries[id as usize];
-        let goes = entry.record != Record::Committed && !entry.waits();
+        let goes = entry.record != SyncState::Committed && !entry.waits();
         if goes {
             self.remove(id);
         }
@@ -97,9 +97,9 @@ impl Connections {
 
     /// Finds the connection of a record, as it will be when the review is over.
     #[inline(always)]
-    pub(crate) fn find_reviewed(&mut self, flow: Flow) -> Option<u32> {
+    pub(crate) fn find_current(&mut self, flow: Flow) -> Option<u32> {
         let id = self.find(flow)?;
-        if self.review.forgets && self.forget_if_unrecorded(id) {
+        if self.scan.forgets && self.forget_if_unrecorded(id) {
             return None;
         }
         self.inherit(id);
@@ -110,34 +110,34 @@ impl Connections {
     pub(crate) fn set_offers(&mut self, offers: Offers) {
         if self.offers != offers {
             self.offers = offers;
-            self.begin_review();
+            self.begin_scan();
         }
     }
 
     /// Begins with the first entry, also if a review is under way.
-    pub(crate) fn begin_review(&mut self) {
-        self.review.left = 0..u32::try_from(self.entries.len()).unwrap_or(u32::MAX);
+    pub(crate) fn begin_scan(&mut self) {
+        self.scan.left = 0..u32::try_from(self.entries.len()).unwrap_or(u32::MAX);
     }
 
     /// Reviews the next slice, and returns its connections.
-    pub(crate) fn review_some(&mut self) -> Vec<u32> {
-        self.clients.review_some(&self.entries);
-        self.sticky.review_some(self.latest);
-        let left = &mut self.review.left;
-        let len = if self.review.forgets {
+    pub(crate) fn scan_some(&mut self) -> Vec<u32> {
+        self.clients.scan_some(&self.entries);
+        self.sticky.scan_some(self.latest);
+        let left = &mut self.scan.left;
+        let len = if self.scan.forgets {
             FORGET_SLICE
         } else {
             SLICE
         };
         let slice = left.start..left.end.min(left.start.saturating_add(len));
         left.start = slice.end;
-        if self.review.forgets {
+        if self.scan.forgets {
             for id in slice.clone() {
                 self.forget_if_unrecorded(id);
             }
         }
         let ids: Vec<_> = slice
-            .filter(|id| self.entries[*id as usize].state != State::Gone)
+            .filter(|id| self.entries[*id as usize].state != FlowState::Gone)
             .collect();
         for &id in &ids {
             self.inherit(id);
@@ -145,16 +145,16 @@ impl Connections {
             let queue = entry
                 .state
                 .queue(entry.protocol)
-                .filter(|queue| *queue != Queue::Leaving);
+                .filter(|queue| *queue != ExpiryQueue::Leaving);
             if self.active
                 && queue.is_some()
                 && self.wheel.is_queued(id) != self.offers.contains(&entry.offer())
             {
-                self.put(id, entry.state, entry.seen);
+                self.set_state(id, entry.state, entry.seen);
             }
         }
-        if !self.review.is_under_way() {
-            self.review = Review::OVER;
+        if !self.scan.is_running() {
+            self.scan = TableScan::OVER;
         }
         ids
     }
@@ -162,16 +162,16 @@ impl Connections {
     /// Takes a connection over into this ownership, unless that has happened.
     #[inline(always)]
     pub(crate) fn inherit(&mut self, id: u32) {
-        if self.review.is_inheriting() {
+        if self.scan.is_inheriting() {
             self.inherit_if_stale(id);
         }
     }
 
     #[cold]
     fn inherit_if_stale(&mut self, id: u32) {
-        if self.review.is_stale(id) {
-            self.entries[id as usize].way_back = None;
-            self.put(id, State::Inherited, self.review.ownership_began);
+        if self.scan.is_stale(id) {
+            self.entries[id as usize].client_hop = None;
+            self.set_state(id, FlowState::Inherited, self.scan.ownership_began);
         }
     }
 }

@@ -30,16 +30,16 @@ pub(crate) struct Sticky {
     /// Where the review goes on.
     next: Option<StickyKey>,
     /// Asked only for first packets, so an ordered map is quick enough.
-    clients: BTreeMap<StickyKey, Client>,
+    clients: BTreeMap<StickyKey, StickyClient>,
     /// When each client is to be looked at: one entry for each.
-    looks: BTreeSet<(Instant, StickyKey)>,
+    deadlines: BTreeSet<(Instant, StickyKey)>,
     /// Bound of `clients`.
     max: usize,
     ownership_began: Instant,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Client {
+struct StickyClient {
     /// `None`: an operator had it forgotten while it had connections; its next one may go anywhere.
     server: Option<ServerId>,
     /// That of the rules when it got this server.
@@ -52,12 +52,12 @@ struct Client {
     recorded: bool,
     /// Its time was over, and its end was asked for.
     leaving: bool,
-    look: Instant,
+    deadline: Instant,
 }
 
 /// A client whose time is over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Forgotten {
+pub(crate) struct ExpiredClient {
     pub(crate) key: StickyKey,
     /// Others know of it.
     pub(crate) recorded: bool,
@@ -71,7 +71,7 @@ impl Sticky {
             ended: BTreeMap::new(),
             next: None,
             clients: BTreeMap::new(),
-            looks: BTreeSet::new(),
+            deadlines: BTreeSet::new(),
             max,
             ownership_began: Instant::BOOT,
         }
@@ -97,12 +97,12 @@ impl Sticky {
         self.next = self.clients.keys().next().copied();
     }
 
-    pub(super) const fn is_under_review(&self) -> bool {
+    pub(super) const fn is_scanning(&self) -> bool {
         self.next.is_some()
     }
 
     /// Brings the next slice of clients in line with the rules.
-    pub(super) fn review_some(&mut self, now: Instant) {
+    pub(super) fn scan_some(&mut self, now: Instant) {
         let Some(first) = self.next else {
             return self.ended.clear();
         };
@@ -111,11 +111,11 @@ impl Sticky {
         self.next = keys.next();
         for key in slice {
             self.forget_if_ended(key);
-            self.look_at(key, now);
+            self.reschedule(key, now);
         }
     }
 
-    fn has_ended(&self, key: StickyKey, client: &Client) -> bool {
+    fn has_ended(&self, key: StickyKey, client: &StickyClient) -> bool {
         let ends = [None, client.server].map(|server| self.ended.get(&(key.service, server)));
         ends.into_iter().flatten().any(|end| *end > client.revision)
     }
@@ -141,12 +141,12 @@ impl Sticky {
     }
 
     /// A connection of the client came into the table.
-    pub(super) fn came(&mut self, flow: Flow, now: Instant) {
+    pub(super) fn add_connection(&mut self, flow: Flow, now: Instant) {
         self.count(flow, now, |live| live + 1);
     }
 
     /// One went.
-    pub(super) fn went(&mut self, flow: Flow, now: Instant) {
+    pub(super) fn remove_connection(&mut self, flow: Flow, now: Instant) {
         self.count(flow, now, |live| live.saturating_sub(1));
     }
 
@@ -203,18 +203,18 @@ impl Sticky {
 
     fn add(&mut self, key: StickyKey, server: ServerId, recorded: bool, live: u32, now: Instant) {
         if self.clients.len() < self.max {
-            let look = now.max(self.ownership_began) + self.persist(key);
-            let client = Client {
+            let deadline = now.max(self.ownership_began) + self.persist(key);
+            let client = StickyClient {
                 server: Some(server),
                 revision: self.revision,
                 live,
                 since: now,
                 recorded,
                 leaving: false,
-                look,
+                deadline,
             };
             self.clients.insert(key, client);
-            self.looks.insert((look, key));
+            self.deadlines.insert((deadline, key));
         }
     }
 
@@ -224,21 +224,21 @@ impl Sticky {
     }
 
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
-        self.looks.first().map(|(at, _)| *at)
+        self.deadlines.first().map(|(at, _)| *at)
     }
 
     /// The next client whose time is over, at most `budget` looks (counted down). The caller says what becomes of it, by
     /// [`forget`](Self::forget) or [`ask_again`](Self::ask_again); until then it is not told again.
-    pub(crate) fn next_due(&mut self, now: Instant, budget: &mut usize) -> Option<Forgotten> {
+    pub(crate) fn next_due(&mut self, now: Instant, budget: &mut usize) -> Option<ExpiredClient> {
         while *budget > 0 {
-            let (at, key) = *self.looks.first()?;
+            let (at, key) = *self.deadlines.first()?;
             if at > now {
                 return None;
             }
             *budget -= 1;
             self.forget_if_ended(key);
             let Some(client) = self.clients.get(&key) else {
-                self.looks.remove(&(at, key));
+                self.deadlines.remove(&(at, key));
                 continue;
             };
             let end = self.end(key, client);
@@ -254,7 +254,7 @@ impl Sticky {
             if let Some(client) = self.clients.get_mut(&key) {
                 client.leaving = true;
             }
-            return Some(Forgotten { key, recorded });
+            return Some(ExpiredClient { key, recorded });
         }
         None
     }
@@ -262,7 +262,7 @@ impl Sticky {
     /// Nobody needs to be told.
     pub(crate) fn forget(&mut self, key: StickyKey) {
         if let Some(client) = self.clients.remove(&key) {
-            self.looks.remove(&(client.look, key));
+            self.deadlines.remove(&(client.deadline, key));
         }
     }
 
@@ -295,11 +295,11 @@ impl Sticky {
         }
     }
 
-    fn end(&self, key: StickyKey, client: &Client) -> Instant {
+    fn end(&self, key: StickyKey, client: &StickyClient) -> Instant {
         client.since.max(self.ownership_began) + self.persist(key)
     }
 
-    fn look_at(&mut self, key: StickyKey, now: Instant) {
+    fn reschedule(&mut self, key: StickyKey, now: Instant) {
         if let Some(client) = self.clients.get(&key) {
             let end = self.end(key, client).max(now);
             self.schedule(key, end);
@@ -308,11 +308,11 @@ impl Sticky {
 
     fn schedule(&mut self, key: StickyKey, at: Instant) {
         if let Some(client) = self.clients.get_mut(&key)
-            && client.look != at
+            && client.deadline != at
         {
-            self.looks.remove(&(client.look, key));
-            client.look = at;
-            self.looks.insert((at, key));
+            self.deadlines.remove(&(client.deadline, key));
+            client.deadline = at;
+            self.deadlines.insert((at, key));
         }
     }
 }

@@ -17,7 +17,7 @@ const NIL: u32 = u32::MAX;
 
 /// Entries in the order in which they were put in. Those that give way first stand first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Queue {
+pub(crate) enum ExpiryQueue {
     HalfOpen,
     Over,
     Exchange,
@@ -26,7 +26,7 @@ pub(crate) enum Queue {
     Leaving,
 }
 
-impl Queue {
+impl ExpiryQueue {
     pub(crate) const ALL: [Self; 6] = [
         Self::HalfOpen,
         Self::Over,
@@ -39,13 +39,13 @@ impl Queue {
 
 /// The ends of a queue, and how many are in it.
 #[derive(Clone, Copy, Debug)]
-struct Ends {
+struct QueueEnds {
     first: u32,
     last: u32,
     len: usize,
 }
 
-const EMPTY: Ends = Ends {
+const EMPTY: QueueEnds = QueueEnds {
     first: NIL,
     last: NIL,
     len: 0,
@@ -55,32 +55,32 @@ const EMPTY: Ends = Ends {
 #[derive(Debug)]
 pub(crate) struct Wheel {
     heads: Box<[u32]>,
-    queues: [Ends; Queue::ALL.len()],
+    queues: [QueueEnds; ExpiryQueue::ALL.len()],
     /// One bit per slot that has entries.
     occupied: [u64; SLOTS / 64],
-    links: Vec<Link>,
+    links: Vec<WheelLink>,
     /// The first tick that is not over. Every scheduled entry is in `current..current + SLOTS`.
     current: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Link {
+struct WheelLink {
     next: u32,
     previous: u32,
-    place: Place,
+    place: Location,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Place {
+enum Location {
     Nowhere,
     Slot(u16),
-    Queue(Queue),
+    ExpiryQueue(ExpiryQueue),
 }
 
-const UNLINKED: Link = Link {
+const UNLINKED: WheelLink = WheelLink {
     next: NIL,
     previous: NIL,
-    place: Place::Nowhere,
+    place: Location::Nowhere,
 };
 
 impl Wheel {
@@ -88,7 +88,7 @@ impl Wheel {
     pub(crate) fn with_capacity(capacity: usize) -> Self {
         Self {
             heads: vec![NIL; SLOTS].into(),
-            queues: [EMPTY; Queue::ALL.len()],
+            queues: [EMPTY; ExpiryQueue::ALL.len()],
             occupied: [0; SLOTS / 64],
             links: Vec::with_capacity(capacity),
             current: 0,
@@ -104,10 +104,10 @@ impl Wheel {
             .clamp(self.current, self.current + SLOTS as u64 - 1);
         let slot = slot_of(tick);
         let head = std::mem::replace(&mut self.heads[usize::from(slot)], id);
-        *self.link(id) = Link {
+        *self.link(id) = WheelLink {
             next: head,
             previous: NIL,
-            place: Place::Slot(slot),
+            place: Location::Slot(slot),
         };
         if let Some(link) = self.links.get_mut(head as usize) {
             link.previous = id;
@@ -116,7 +116,7 @@ impl Wheel {
     }
 
     /// Puts `id` at the end of a queue, wherever it was before.
-    pub(crate) fn append(&mut self, id: u32, queue: Queue) {
+    pub(crate) fn append(&mut self, id: u32, queue: ExpiryQueue) {
         self.cancel(id);
         let ends = &mut self.queues[queue as usize];
         let last = std::mem::replace(&mut ends.last, id);
@@ -126,21 +126,21 @@ impl Wheel {
         } else {
             self.link(last).next = id;
         }
-        *self.link(id) = Link {
+        *self.link(id) = WheelLink {
             next: NIL,
             previous: last,
-            place: Place::Queue(queue),
+            place: Location::ExpiryQueue(queue),
         };
     }
 
     /// The first in a queue.
-    pub(crate) fn first(&self, queue: Queue) -> Option<u32> {
+    pub(crate) fn first(&self, queue: ExpiryQueue) -> Option<u32> {
         let first = self.queues[queue as usize].first;
         (first != NIL).then_some(first)
     }
 
     /// How many are in a queue.
-    pub(crate) const fn len(&self, queue: Queue) -> usize {
+    pub(crate) const fn len(&self, queue: ExpiryQueue) -> usize {
         self.queues[queue as usize].len
     }
 
@@ -148,7 +148,7 @@ impl Wheel {
     pub(crate) fn is_queued(&self, id: u32) -> bool {
         self.links
             .get(id as usize)
-            .is_some_and(|link| matches!(link.place, Place::Queue(_)))
+            .is_some_and(|link| matches!(link.place, Location::ExpiryQueue(_)))
     }
 
     /// Turns the wheel without taking anything out. The caller schedules every entry anew.
@@ -156,7 +156,7 @@ impl Wheel {
         self.current = self.current.max(now.as_nanos() / TICK_NANOS);
     }
 
-    fn link(&mut self, id: u32) -> &mut Link {
+    fn link(&mut self, id: u32) -> &mut WheelLink {
         let at = id as usize;
         if at >= self.links.len() {
             self.links.resize(at + 1, UNLINKED);
@@ -169,7 +169,7 @@ impl Wheel {
         let Some(link) = self.links.get_mut(id as usize) else {
             return;
         };
-        let Link {
+        let WheelLink {
             next,
             previous,
             place,
@@ -181,8 +181,8 @@ impl Wheel {
             link.next = next;
         }
         match place {
-            Place::Nowhere => {}
-            Place::Slot(slot) => {
+            Location::Nowhere => {}
+            Location::Slot(slot) => {
                 let head = &mut self.heads[usize::from(slot)];
                 if previous == NIL {
                     *head = next;
@@ -191,7 +191,7 @@ impl Wheel {
                     self.occupied[usize::from(slot / 64)] &= !(1 << (slot % 64));
                 }
             }
-            Place::Queue(queue) => {
+            Location::ExpiryQueue(queue) => {
                 let ends = &mut self.queues[queue as usize];
                 ends.len -= 1;
                 if previous == NIL {
@@ -300,35 +300,35 @@ mod tests {
         #[test]
         fn queues_agree_with_lists(steps in proptest::collection::vec((0_usize..9, 0u32..20), 1..200)) {
             let mut wheel = Wheel::with_capacity(0);
-            let mut lists = vec![Vec::new(); Queue::ALL.len() + 1];
+            let mut lists = vec![Vec::new(); ExpiryQueue::ALL.len() + 1];
             for (to, id) in steps {
                 for list in &mut lists {
                     list.retain(|known| *known != id);
                 }
-                match Queue::ALL.get(to) {
+                match ExpiryQueue::ALL.get(to) {
                     Some(queue) => wheel.append(id, *queue),
-                    None if to == Queue::ALL.len() => wheel.schedule(id, Instant::from_nanos(SECOND)),
+                    None if to == ExpiryQueue::ALL.len() => wheel.schedule(id, Instant::from_nanos(SECOND)),
                     None => wheel.cancel(id),
                 }
                 if let Some(list) = lists.get_mut(to) {
                     list.push(id);
                 }
-                for (queue, list) in Queue::ALL.into_iter().zip(&lists) {
+                for (queue, list) in ExpiryQueue::ALL.into_iter().zip(&lists) {
                     prop_assert_eq!(wheel.first(queue), list.first().copied());
                     prop_assert_eq!(wheel.len(queue), list.len());
                 }
             }
             let due = std::iter::from_fn(|| wheel.pop(Instant::from_nanos(SECOND)));
-            prop_assert_eq!(due.count(), lists[Queue::ALL.len()].len());
-            for (queue, list) in Queue::ALL.into_iter().zip(lists) {
+            prop_assert_eq!(due.count(), lists[ExpiryQueue::ALL.len()].len());
+            for (queue, list) in ExpiryQueue::ALL.into_iter().zip(lists) {
                 for id in list {
                     prop_assert_eq!(wheel.first(queue), Some(id));
                     wheel.cancel(id);
                 }
             }
-            wheel.append(7, Queue::Over);
+            wheel.append(7, ExpiryQueue::Over);
             wheel.cancel(7);
-            prop_assert_eq!((wheel.first(Queue::Over), wheel.next()), (None, None));
+            prop_assert_eq!((wheel.first(ExpiryQueue::Over), wheel.next()), (None, None));
         }
 
         /// Against the obvious model: nothing comes out early, everything that is due comes out.

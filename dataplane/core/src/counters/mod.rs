@@ -11,7 +11,7 @@ pub struct Counters {
     verdicts: [u64; Verdict::COUNT],
     held_dropped: [u64; Verdict::COUNT],
     events: [u64; Event::COUNT],
-    tally: ServiceCounters,
+    by_service: ServiceCounters,
 }
 
 /// What is worth counting besides the verdicts.
@@ -119,7 +119,7 @@ impl Default for Counters {
             verdicts: [0; Verdict::COUNT],
             held_dropped: [0; Verdict::COUNT],
             events: [0; Event::COUNT],
-            tally: ServiceCounters::default(),
+            by_service: ServiceCounters::default(),
         }
     }
 }
@@ -149,7 +149,7 @@ impl Counters {
     /// Frames of every virtual service and server in the table by verdict, and what became later of those that were
     /// [`Held`](Verdict::Held), in the order of these three.
     pub fn by_service(&self) -> Vec<ServiceCount> {
-        self.tally.rows()
+        self.by_service.rows()
     }
 
     /// How often this happened.
@@ -159,32 +159,33 @@ impl Counters {
 
     pub(crate) fn count(&mut self, verdict: Verdict, labels: FlowLabels) {
         self.verdicts[verdict.index()] += 1;
-        self.tally.count(labels, verdict);
+        self.by_service.count(labels, verdict);
     }
 
     pub(crate) fn count_offloaded(&mut self, labels: FlowLabels, frames: u64) {
         self.verdicts[Verdict::Transmit.index()] += frames;
         self.events[Event::Offloaded as usize] += frames;
-        self.tally.add(labels, Verdict::Transmit, false, frames);
+        self.by_service
+            .add(labels, Verdict::Transmit, false, frames);
     }
 
     /// Services and servers that are not in this table are not told apart any more.
-    pub(crate) fn keep(&mut self, table: &ForwardingTable) {
-        self.tally.keep(table);
+    pub(crate) fn retain(&mut self, table: &ForwardingTable) {
+        self.by_service.retain(table);
     }
 
     pub(crate) fn count_held_dropped(&mut self, reason: DropReason, labels: FlowLabels) {
         let end = Verdict::Drop(reason);
         self.held_dropped[end.index()] += 1;
-        self.tally.count_held(labels, end);
+        self.by_service.count_held(labels, end);
     }
 
     pub(crate) fn count_held_released(&mut self, labels: FlowLabels) {
-        self.note(Event::HeldReleased);
-        self.tally.count_held(labels, Verdict::Transmit);
+        self.count_event(Event::HeldReleased);
+        self.by_service.count_held(labels, Verdict::Transmit);
     }
 
-    pub(crate) const fn note(&mut self, event: Event) {
+    pub(crate) const fn count_event(&mut self, event: Event) {
         self.events[event as usize] += 1;
     }
 }

@@ -112,7 +112,7 @@ impl ServiceCounters {
     }
 
     /// Forgets the services and servers that are not in `table`.
-    pub(crate) fn keep(&mut self, table: &ForwardingTable) {
+    pub(crate) fn retain(&mut self, table: &ForwardingTable) {
         if self.rows.is_empty() {
             return;
         }
@@ -175,17 +175,17 @@ mod tests {
 
     #[test]
     fn rows_are_in_order_and_frames_about_nothing_have_none() {
-        let mut tally = ServiceCounters::default();
+        let mut counters = ServiceCounters::default();
         let full = Verdict::Drop(DropReason::TableFull);
-        tally.count(labels(Some(2), Some(1)), Verdict::Transmit);
-        tally.count(labels(Some(1), None), full);
-        tally.count(labels(None, None), Verdict::Host);
-        tally.count(labels(Some(2), Some(1)), Verdict::Transmit);
-        tally.count(labels(Some(2), Some(1)), Verdict::Held);
-        tally.count_held(labels(Some(2), Some(1)), Verdict::Transmit);
-        tally.count_held(labels(None, None), Verdict::Transmit);
-        tally.count_held(labels(Some(1), None), full);
-        let all = tally.rows();
+        counters.count(labels(Some(2), Some(1)), Verdict::Transmit);
+        counters.count(labels(Some(1), None), full);
+        counters.count(labels(None, None), Verdict::Host);
+        counters.count(labels(Some(2), Some(1)), Verdict::Transmit);
+        counters.count(labels(Some(2), Some(1)), Verdict::Held);
+        counters.count_held(labels(Some(2), Some(1)), Verdict::Transmit);
+        counters.count_held(labels(None, None), Verdict::Transmit);
+        counters.count_held(labels(Some(1), None), full);
+        let all = counters.rows();
         let rows: Vec<_> = all
             .iter()
             .map(|row| (row.labels, row.name(), row.frames))
@@ -204,14 +204,14 @@ mod tests {
 
     #[test]
     fn the_number_of_rows_is_bounded_and_full_stops_no_row_that_is_there() {
-        let mut tally = ServiceCounters::default();
+        let mut counters = ServiceCounters::default();
         let first = labels(Some(0), Some(0));
-        tally.count(first, Verdict::Transmit);
+        counters.count(first, Verdict::Transmit);
         for service in 0..=u16::MAX {
-            tally.count(labels(Some(service), None), Verdict::Transmit);
+            counters.count(labels(Some(service), None), Verdict::Transmit);
         }
-        tally.count(first, Verdict::Transmit);
-        assert_eq!(tally.rows.len(), ROWS_MAX);
-        assert_eq!(tally.rows[&Row::new(first, Verdict::Transmit, false)], 2);
+        counters.count(first, Verdict::Transmit);
+        assert_eq!(counters.rows.len(), ROWS_MAX);
+        assert_eq!(counters.rows[&Row::new(first, Verdict::Transmit, false)], 2);
     }
 }

@@ -3,7 +3,7 @@
 //! A director does not reassemble. It remembers what it decided of each first fragment, holds for a moment what comes
 //! before its first, and leaves overlaps within the data to the server's own reassembly, whose bytes count (RFC 8200 §4.5
 //! and RFC 5722 have it discard them). What it must see to itself is that no fragment can change what the decision was
-//! made by; that is [`part::Part::place`].
+//! made by; that is [`part::FragmentInfo::place`].
 //!
 //! **A flood.** Whoever can send to a VIP can send fragments that belong to nothing. Refusing new datagrams when the
 //! table is full would let 1100 packets a second close it to everybody (16,384 in 15 s); so the oldest give way here, and a
@@ -39,14 +39,14 @@ const EXPIRE_BATCH: usize = 512;
 ///
 /// An ordered map of these, for its time does not depend on what a sender writes into them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Key {
+pub(crate) struct DatagramKey {
     source: IpAddr,
     destination: IpAddr,
     identification: u32,
     protocol: u8,
 }
 
-impl Key {
+impl DatagramKey {
     /// RFC 791 §3.2 (BUFID).
     pub(crate) fn ipv4(
         source: Ipv4Addr,
@@ -103,7 +103,7 @@ impl Default for Bounds {
 
 /// What becomes of a later fragment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Later<D> {
+pub(crate) enum LaterFragment<D> {
     /// As the first.
     Follow(D),
     /// A copy was kept, until the first comes or what it waits for.
@@ -135,12 +135,12 @@ pub(crate) struct Dropped {
 #[derive(Debug)]
 pub(crate) struct Fragments<D> {
     bounds: Bounds,
-    datagrams: BTreeMap<Key, Datagram<D>>,
+    datagrams: BTreeMap<DatagramKey, Datagram<D>>,
     /// By age: the datagrams without a first, and the others.
-    undecided: BTreeMap<u64, Key>,
-    decided: BTreeMap<u64, Key>,
+    undecided: BTreeMap<u64, DatagramKey>,
+    decided: BTreeMap<u64, DatagramKey>,
     /// Those in the state `Waiting`.
-    waiting: BTreeSet<Key>,
+    waiting: BTreeSet<DatagramKey>,
     undecided_bytes: usize,
     waiting_bytes: usize,
     /// The age of the next datagram: grows by one.
@@ -152,13 +152,13 @@ pub(crate) struct Fragments<D> {
 struct Datagram<D> {
     age: u64,
     since: Instant,
-    state: State<D>,
+    state: DatagramState<D>,
     /// In the order of arrival.
     held: Vec<Box<[u8]>>,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum State<D> {
+enum DatagramState<D> {
     /// Its first did not come yet.
     Undecided,
     Decided(D),
@@ -170,8 +170,8 @@ impl<D> Datagram<D> {
     fn end(&self) -> Instant {
         self.since
             + match self.state {
-                State::Undecided => HOLD_LIFE,
-                State::Decided(_) | State::Waiting(_) => DECISION_LIFE,
+                DatagramState::Undecided => HOLD_LIFE,
+                DatagramState::Decided(_) | DatagramState::Waiting(_) => DECISION_LIFE,
             }
     }
 
@@ -205,7 +205,7 @@ impl<D: Copy> Fragments<D> {
     /// comes again is another datagram with the same identification, or cannot be told from one: the newest counts.
     pub(crate) fn first(
         &mut self,
-        key: Key,
+        key: DatagramKey,
         decision: D,
         waits: bool,
         now: Instant,
@@ -218,9 +218,9 @@ impl<D: Copy> Fragments<D> {
         }
         let mut held = before.map(|datagram| datagram.held).unwrap_or_default();
         let (state, mut kept) = if waits {
-            (State::Waiting(decision), std::mem::take(&mut held))
+            (DatagramState::Waiting(decision), std::mem::take(&mut held))
         } else {
-            (State::Decided(decision), Vec::new())
+            (DatagramState::Decided(decision), Vec::new())
         };
         let bytes: usize = kept.iter().map(|packet| packet.len()).sum();
         if self.waiting_bytes + bytes > self.bounds.held_bytes_max {
@@ -232,42 +232,47 @@ impl<D: Copy> Fragments<D> {
     }
 
     /// A fragment that is not the first.
-    pub(crate) fn later(&mut self, key: Key, packet: &[u8], now: Instant) -> Later<D> {
+    pub(crate) fn later(
+        &mut self,
+        key: DatagramKey,
+        packet: &[u8],
+        now: Instant,
+    ) -> LaterFragment<D> {
         self.forget_old(key, now);
         let known = self.datagrams.get(&key);
         let held = known.map_or(0, |datagram| datagram.held.len());
-        let state = known.map_or(State::Undecided, |datagram| datagram.state);
-        if let State::Decided(decision) = state {
-            return Later::Follow(decision);
+        let state = known.map_or(DatagramState::Undecided, |datagram| datagram.state);
+        if let DatagramState::Decided(decision) = state {
+            return LaterFragment::Follow(decision);
         }
         if held >= self.bounds.held_max {
-            return Later::Full(Full::Datagram);
+            return LaterFragment::Full(Full::Datagram);
         }
         let room = match state {
-            State::Undecided => self.make_room(key, packet.len()),
-            State::Decided(_) | State::Waiting(_) => {
+            DatagramState::Undecided => self.make_room(key, packet.len()),
+            DatagramState::Decided(_) | DatagramState::Waiting(_) => {
                 self.waiting_bytes + packet.len() <= self.bounds.held_bytes_max
             }
         };
         if !room {
-            return Later::Full(Full::Bytes);
+            return LaterFragment::Full(Full::Bytes);
         }
         match self.datagrams.get_mut(&key) {
             Some(datagram) => {
                 datagram.held.push(packet.into());
                 *self.bytes_of(state) += packet.len();
             }
-            None => self.insert(key, State::Undecided, vec![packet.into()], now),
+            None => self.insert(key, DatagramState::Undecided, vec![packet.into()], now),
         }
-        Later::Held
+        LaterFragment::Held
     }
 
     /// What was decided of the first of this datagram, for who holds nothing.
-    pub(crate) fn decision(&mut self, key: Key, now: Instant) -> Option<D> {
+    pub(crate) fn decision(&mut self, key: DatagramKey, now: Instant) -> Option<D> {
         self.forget_old(key, now);
         match self.datagrams.get(&key)?.state {
-            State::Decided(decision) => Some(decision),
-            State::Undecided | State::Waiting(_) => None,
+            DatagramState::Decided(decision) => Some(decision),
+            DatagramState::Undecided | DatagramState::Waiting(_) => None,
         }
     }
 
@@ -276,7 +281,7 @@ impl<D: Copy> Fragments<D> {
     ///
     /// Looks at every datagram that waits, which are no more than connections that wait: call it when the packet that waited
     /// was a fragment.
-    pub(crate) fn release(&mut self, is_decided_so: impl Fn(&D) -> bool) -> Vec<Box<[u8]>> {
+    pub(crate) fn release(&mut self, is_released: impl Fn(&D) -> bool) -> Vec<Box<[u8]>> {
         let mut released = Vec::new();
         let datagrams = &mut self.datagrams;
         let bytes = &mut self.waiting_bytes;
@@ -285,14 +290,14 @@ impl<D: Copy> Fragments<D> {
                 return false;
             };
             match datagram.state {
-                State::Waiting(decision) if is_decided_so(&decision) => {
+                DatagramState::Waiting(decision) if is_released(&decision) => {
                     *bytes -= datagram.bytes();
-                    datagram.state = State::Decided(decision);
+                    datagram.state = DatagramState::Decided(decision);
                     released.append(&mut datagram.held);
                     false
                 }
-                State::Waiting(_) => true,
-                State::Undecided | State::Decided(_) => false,
+                DatagramState::Waiting(_) => true,
+                DatagramState::Undecided | DatagramState::Decided(_) => false,
             }
         });
         released
@@ -354,14 +359,14 @@ impl<D: Copy> Fragments<D> {
             .sum()
     }
 
-    fn oldest(&self, order: &BTreeMap<u64, Key>) -> Option<(Key, Instant)> {
+    fn oldest(&self, order: &BTreeMap<u64, DatagramKey>) -> Option<(DatagramKey, Instant)> {
         let (_, key) = order.first_key_value()?;
         Some((*key, self.datagrams.get(key)?.end()))
     }
 
     /// Has older datagrams without a first give way to a packet of this one. Their own oldest packets would be no use
     /// without it, so when this one is the oldest, there is no room.
-    fn make_room(&mut self, key: Key, bytes: usize) -> bool {
+    fn make_room(&mut self, key: DatagramKey, bytes: usize) -> bool {
         if bytes > self.bounds.held_bytes_max {
             return false;
         }
@@ -378,14 +383,14 @@ impl<D: Copy> Fragments<D> {
         true
     }
 
-    fn displace(&mut self, key: Option<Key>) {
+    fn displace(&mut self, key: Option<DatagramKey>) {
         if let Some(datagram) = key.and_then(|key| self.take(key)) {
             self.dropped.displaced += datagram.held.len() as u64;
         }
     }
 
     /// Forgets this datagram if its time is over, so that nothing depends on when `expire` is called.
-    fn forget_old(&mut self, key: Key, now: Instant) {
+    fn forget_old(&mut self, key: DatagramKey, now: Instant) {
         if self
             .datagrams
             .get(&key)
@@ -396,7 +401,13 @@ impl<D: Copy> Fragments<D> {
         }
     }
 
-    fn insert(&mut self, key: Key, state: State<D>, held: Vec<Box<[u8]>>, now: Instant) {
+    fn insert(
+        &mut self,
+        key: DatagramKey,
+        state: DatagramState<D>,
+        held: Vec<Box<[u8]>>,
+        now: Instant,
+    ) {
         let age = self.next;
         self.next += 1;
         let datagram = Datagram {
@@ -407,9 +418,9 @@ impl<D: Copy> Fragments<D> {
         };
         *self.bytes_of(state) += datagram.bytes();
         match state {
-            State::Undecided => self.undecided.insert(age, key),
-            State::Decided(_) => self.decided.insert(age, key),
-            State::Waiting(_) => {
+            DatagramState::Undecided => self.undecided.insert(age, key),
+            DatagramState::Decided(_) => self.decided.insert(age, key),
+            DatagramState::Waiting(_) => {
                 self.waiting.insert(key);
                 self.decided.insert(age, key)
             }
@@ -417,7 +428,7 @@ impl<D: Copy> Fragments<D> {
         self.datagrams.insert(key, datagram);
     }
 
-    fn take(&mut self, key: Key) -> Option<Datagram<D>> {
+    fn take(&mut self, key: DatagramKey) -> Option<Datagram<D>> {
         let datagram = self.datagrams.remove(&key)?;
         self.undecided.remove(&datagram.age);
         self.decided.remove(&datagram.age);
@@ -427,10 +438,10 @@ impl<D: Copy> Fragments<D> {
     }
 
     /// The sum that the held packets of a datagram in this state count in; one that is decided has none.
-    const fn bytes_of(&mut self, state: State<D>) -> &mut usize {
+    const fn bytes_of(&mut self, state: DatagramState<D>) -> &mut usize {
         match state {
-            State::Undecided => &mut self.undecided_bytes,
-            State::Decided(_) | State::Waiting(_) => &mut self.waiting_bytes,
+            DatagramState::Undecided => &mut self.undecided_bytes,
+            DatagramState::Decided(_) | DatagramState::Waiting(_) => &mut self.waiting_bytes,
         }
     }
 }

@@ -5,7 +5,7 @@ use std::ops::Deref;
 use dataplane_wire::ip::Ip;
 use dataplane_wire::ipv6;
 
-use super::Key;
+use super::DatagramKey;
 
 /// Offsets count units of 8 bytes (RFC 791 §3.1, RFC 8200 §4.5).
 const UNIT: usize = 8;
@@ -20,7 +20,7 @@ const HEADER_LEN: usize = 8;
 
 /// A packet's place in its datagram, as its header says.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Part {
+pub(crate) struct FragmentInfo {
     /// Of the IPv4 header, or of the IPv6 fragment header.
     pub(crate) protocol: u8,
     /// In units of 8 bytes, 0..=8191.
@@ -36,7 +36,7 @@ pub(crate) struct Part {
 
 /// What a packet is of its datagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Place {
+pub(crate) enum FragmentKind {
     /// All of it. An IPv6 packet may say so with a fragment header, and then it has nothing to do with others of its
     /// identification (RFC 6946 §4).
     Whole,
@@ -47,7 +47,7 @@ pub(crate) enum Place {
 
 /// Why a fragment is not to be believed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Suspect {
+pub(crate) enum BadFragment {
     /// Has no data.
     Empty,
     /// More follow, but its data does not end where another one can begin (RFC 791 §3.2, RFC 8200 §4.5).
@@ -60,9 +60,9 @@ pub(crate) enum Suspect {
     OverlapsHeader,
 }
 
-impl Part {
+impl FragmentInfo {
     /// Its place in its datagram, and which one that is; `None` if it is whole.
-    pub(crate) fn locate<B: Deref<Target = [u8]>>(packet: &Ip<B>) -> Option<(Key, Self)> {
+    pub(crate) fn locate<B: Deref<Target = [u8]>>(packet: &Ip<B>) -> Option<(DatagramKey, Self)> {
         match packet {
             Ip::V4(packet) => packet.is_fragment().then(|| {
                 let protocol = packet.protocol();
@@ -75,7 +75,7 @@ impl Part {
                     header_len: packet.header().len(),
                 };
                 let id = packet.identification();
-                (Key::ipv4(source, destination, id, protocol), part)
+                (DatagramKey::ipv4(source, destination, id, protocol), part)
             }),
             Ip::V6(packet) => packet.fragment().map(|fragment| {
                 /// The fragment header (RFC 8200 §4.5), which is not counted.
@@ -89,7 +89,7 @@ impl Part {
                 };
                 let (source, destination) = (packet.source(), packet.destination());
                 (
-                    Key::ipv6(source, destination, fragment.identification),
+                    DatagramKey::ipv6(source, destination, fragment.identification),
                     part,
                 )
             }),
@@ -103,18 +103,18 @@ impl Part {
     /// that can write over ports is another first, which is decided by its own. In TCP one of offset 1 could write
     /// over the flags, by which a first packet is told; no honest sender makes one (RFC 3128). An IPv6 sender could hide such a
     /// one by naming another protocol in it, to no avail: there overlaps make the receiver discard the datagram.
-    pub(crate) const fn place(self) -> Result<Place, Suspect> {
+    pub(crate) const fn place(self) -> Result<FragmentKind, BadFragment> {
         if self.offset == 0 && !self.more {
-            return Ok(Place::Whole);
+            return Ok(FragmentKind::Whole);
         }
         if self.len == 0 {
-            return Err(Suspect::Empty);
+            return Err(BadFragment::Empty);
         }
         if self.more && !self.len.is_multiple_of(UNIT) {
-            return Err(Suspect::Unaligned);
+            return Err(BadFragment::Unaligned);
         }
         if self.header_len + self.offset as usize * UNIT + self.len > DATAGRAM_LEN_MAX {
-            return Err(Suspect::TooLong);
+            return Err(BadFragment::TooLong);
         }
         let header_len = if self.protocol == TCP {
             TCP_HEADER_LEN
@@ -122,10 +122,10 @@ impl Part {
             HEADER_LEN
         };
         match self.offset {
-            0 if self.len < header_len => Err(Suspect::TinyFirst),
-            0 => Ok(Place::First),
-            1 if self.protocol == TCP => Err(Suspect::OverlapsHeader),
-            _ => Ok(Place::Later),
+            0 if self.len < header_len => Err(BadFragment::TinyFirst),
+            0 => Ok(FragmentKind::First),
+            1 if self.protocol == TCP => Err(BadFragment::OverlapsHeader),
+            _ => Ok(FragmentKind::Later),
         }
     }
 }
@@ -139,8 +139,8 @@ mod tests {
     const UDP: u8 = 17;
     const ICMP: u8 = 1;
 
-    fn part(protocol: u8, offset: u16, more: bool, len: usize) -> Part {
-        Part {
+    fn part(protocol: u8, offset: u16, more: bool, len: usize) -> FragmentInfo {
+        FragmentInfo {
             protocol,
             offset,
             more,
@@ -151,8 +151,8 @@ mod tests {
 
     #[test]
     fn what_is_believed() {
-        use Place::{First, Later, Whole};
-        use Suspect::{Empty, OverlapsHeader, TinyFirst, TooLong, Unaligned};
+        use BadFragment::{Empty, OverlapsHeader, TinyFirst, TooLong, Unaligned};
+        use FragmentKind::{First, Later, Whole};
         for (name, part, place) in [
             ("not fragmented", part(TCP, 0, false, 3), Ok(Whole)),
             ("not fragmented, empty", part(UDP, 0, false, 0), Ok(Whole)),
@@ -231,9 +231,9 @@ mod tests {
         ) {
             let decides = if protocol == TCP { 14 } else { 4 };
             match part(protocol, offset, more, len).place() {
-                Ok(Place::Later) => prop_assert!(usize::from(offset) * 8 >= decides),
-                Ok(Place::First) => prop_assert!(offset == 0 && more && len >= decides),
-                Ok(Place::Whole) => prop_assert!(offset == 0 && !more),
+                Ok(FragmentKind::Later) => prop_assert!(usize::from(offset) * 8 >= decides),
+                Ok(FragmentKind::First) => prop_assert!(offset == 0 && more && len >= decides),
+                Ok(FragmentKind::Whole) => prop_assert!(offset == 0 && !more),
                 Err(_) => prop_assert!(offset > 0 || more),
             }
         }

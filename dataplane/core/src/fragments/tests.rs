@@ -15,8 +15,8 @@ const SMALL: Bounds = Bounds {
     held_bytes_max: 1000,
 };
 
-fn key(identification: u16) -> Key {
-    Key::ipv4(CLIENT, VIP, identification, UDP)
+fn key(identification: u16) -> DatagramKey {
+    DatagramKey::ipv4(CLIENT, VIP, identification, UDP)
 }
 
 fn at(ms: u64) -> Instant {
@@ -40,40 +40,46 @@ fn later_ones_follow_their_first() {
     let mut table = table();
     assert!(table.first(key(1), 11, false, at(0)).is_empty());
     assert!(table.first(key(2), 22, false, at(0)).is_empty());
-    assert_eq!(table.later(key(1), b"b", at(1)), Later::Follow(11));
-    assert_eq!(table.later(key(2), b"b", at(1)), Later::Follow(22));
-    assert_eq!(table.later(key(1), b"c", at(14_999)), Later::Follow(11));
+    assert_eq!(table.later(key(1), b"b", at(1)), LaterFragment::Follow(11));
+    assert_eq!(table.later(key(2), b"b", at(1)), LaterFragment::Follow(22));
+    assert_eq!(
+        table.later(key(1), b"c", at(14_999)),
+        LaterFragment::Follow(11)
+    );
 }
 
 #[test]
 fn what_came_before_its_first_goes_after_it_in_order() {
     let mut table = table();
     for packet in [b"c", b"b", b"d"] {
-        assert_eq!(table.later(key(1), packet, at(0)), Later::Held);
+        assert_eq!(table.later(key(1), packet, at(0)), LaterFragment::Held);
     }
-    assert_eq!(table.later(key(2), b"x", at(0)), Later::Held);
+    assert_eq!(table.later(key(2), b"x", at(0)), LaterFragment::Held);
     let held = table.first(key(1), 11, false, at(999));
     assert_eq!(bytes(&held), [b"c", b"b", b"d"]);
-    assert_eq!(table.later(key(1), b"e", at(999)), Later::Follow(11));
+    assert_eq!(
+        table.later(key(1), b"e", at(999)),
+        LaterFragment::Follow(11)
+    );
     assert_eq!((table.held(), table.take_dropped()), (1, dropped(0, 0)));
 }
 
 #[test]
 fn who_waits_for_a_record_is_held_and_released() {
     let mut table = table();
-    assert_eq!(table.later(key(1), b"c", at(0)), Later::Held);
+    assert_eq!(table.later(key(1), b"c", at(0)), LaterFragment::Held);
     assert!(table.first(key(1), 11, true, at(1)).is_empty());
-    assert_eq!(table.later(key(1), b"b", at(2)), Later::Held);
+    assert_eq!(table.later(key(1), b"b", at(2)), LaterFragment::Held);
     assert!(table.first(key(2), 22, true, at(2)).is_empty());
-    assert_eq!(table.later(key(2), b"x", at(2)), Later::Held);
+    assert_eq!(table.later(key(2), b"x", at(2)), LaterFragment::Held);
     // Another datagram of the same connection waits for the same.
     assert!(table.first(key(3), 11, true, at(3)).is_empty());
-    assert_eq!(table.later(key(3), b"y", at(3)), Later::Held);
+    assert_eq!(table.later(key(3), b"y", at(3)), LaterFragment::Held);
 
     let released = table.release(|&decision| decision == 11);
     assert_eq!(bytes(&released), [b"c", b"b", b"y"]);
-    assert_eq!(table.later(key(1), b"d", at(4)), Later::Follow(11));
-    assert_eq!(table.later(key(2), b"z", at(4)), Later::Held);
+    assert_eq!(table.later(key(1), b"d", at(4)), LaterFragment::Follow(11));
+    assert_eq!(table.later(key(2), b"z", at(4)), LaterFragment::Held);
     assert!(table.release(|&decision| decision == 11).is_empty());
     assert_eq!(bytes(&table.release(|_| true)), [b"x", b"z"]);
     assert_eq!((table.held(), table.waiting_bytes), (0, 0));
@@ -84,7 +90,10 @@ fn the_newest_first_counts() {
     let mut table = table();
     table.first(key(1), 11, false, at(0));
     table.first(key(1), 12, false, at(10_000));
-    assert_eq!(table.later(key(1), b"b", at(20_000)), Later::Follow(12));
+    assert_eq!(
+        table.later(key(1), b"b", at(20_000)),
+        LaterFragment::Follow(12)
+    );
     assert_eq!(table.len(), 1);
 }
 
@@ -111,7 +120,7 @@ fn time_is_over_when_it_is_over_whoever_looks() {
     let mut table = table();
     table.first(key(1), 11, false, at(0));
     table.later(key(2), b"b", at(0));
-    assert_eq!(table.later(key(1), b"b", at(15_000)), Later::Held);
+    assert_eq!(table.later(key(1), b"b", at(15_000)), LaterFragment::Held);
     assert!(table.first(key(2), 22, false, at(1000)).is_empty());
     assert_eq!(table.take_dropped(), dropped(1, 0));
 }
@@ -123,11 +132,11 @@ fn a_flood_without_firsts_displaces_its_own_kind_only() {
     table.first(key(2), 22, true, at(0));
     table.later(key(2), b"w", at(0));
     for id in 100..200 {
-        assert_eq!(table.later(key(id), b"x", at(1)), Later::Held);
+        assert_eq!(table.later(key(id), b"x", at(1)), LaterFragment::Held);
     }
     assert_eq!(table.take_dropped(), dropped(0, 97));
     assert_eq!((table.len(), table.held()), (5, 4));
-    assert_eq!(table.later(key(1), b"b", at(1)), Later::Follow(11));
+    assert_eq!(table.later(key(1), b"b", at(1)), LaterFragment::Follow(11));
     assert_eq!(bytes(&table.release(|_| true)), [b"w"]);
     // The newest three are the ones that are left.
     assert_eq!(bytes(&table.first(key(197), 0, false, at(1))), [b"x"]);
@@ -145,8 +154,8 @@ fn a_flood_of_firsts_displaces_the_oldest_first() {
     }
     assert_eq!(table.take_dropped(), dropped(0, 1));
     assert!(table.release(|_| true).is_empty());
-    assert_eq!(table.later(key(1), b"c", at(1)), Later::Held);
-    assert_eq!(table.later(key(2), b"c", at(1)), Later::Follow(2));
+    assert_eq!(table.later(key(1), b"c", at(1)), LaterFragment::Held);
+    assert_eq!(table.later(key(2), b"c", at(1)), LaterFragment::Follow(2));
     assert_eq!(bytes(&table.first(key(50), 5, false, at(1))), [b"early"]);
 }
 
@@ -154,17 +163,17 @@ fn a_flood_of_firsts_displaces_the_oldest_first() {
 fn one_datagram_holds_so_many_packets() {
     let mut table = table();
     for _ in 0..SMALL.held_max {
-        assert_eq!(table.later(key(1), b"x", at(0)), Later::Held);
+        assert_eq!(table.later(key(1), b"x", at(0)), LaterFragment::Held);
     }
     assert_eq!(
         table.later(key(1), b"x", at(0)),
-        Later::Full(Full::Datagram)
+        LaterFragment::Full(Full::Datagram)
     );
-    assert_eq!(table.later(key(2), b"x", at(0)), Later::Held);
+    assert_eq!(table.later(key(2), b"x", at(0)), LaterFragment::Held);
     table.first(key(1), 11, true, at(0));
     assert_eq!(
         table.later(key(1), b"x", at(0)),
-        Later::Full(Full::Datagram)
+        LaterFragment::Full(Full::Datagram)
     );
 }
 
@@ -174,20 +183,26 @@ fn bytes_are_bounded_each_kind_apart() {
     let (half, whole) = ([0; 500], [0; 1000]);
     assert_eq!(
         table.later(key(1), &[0; 1001], at(0)),
-        Later::Full(Full::Bytes)
+        LaterFragment::Full(Full::Bytes)
     );
     assert_eq!(table.len(), 0);
-    assert_eq!(table.later(key(1), &half, at(0)), Later::Held);
-    assert_eq!(table.later(key(2), &half, at(0)), Later::Held);
+    assert_eq!(table.later(key(1), &half, at(0)), LaterFragment::Held);
+    assert_eq!(table.later(key(2), &half, at(0)), LaterFragment::Held);
     // The oldest gives way to others, but not to itself.
-    assert_eq!(table.later(key(1), b"x", at(0)), Later::Full(Full::Bytes));
-    assert_eq!(table.later(key(2), b"x", at(0)), Later::Held);
+    assert_eq!(
+        table.later(key(1), b"x", at(0)),
+        LaterFragment::Full(Full::Bytes)
+    );
+    assert_eq!(table.later(key(2), b"x", at(0)), LaterFragment::Held);
     assert_eq!(table.take_dropped(), dropped(0, 1));
     // Those that wait have a sum of their own, and do not give way.
     table.first(key(2), 22, true, at(0));
-    assert_eq!(table.later(key(3), &whole, at(0)), Later::Held);
-    assert_eq!(table.later(key(2), &half, at(0)), Later::Full(Full::Bytes));
-    assert_eq!(table.later(key(2), &[0; 499], at(0)), Later::Held);
+    assert_eq!(table.later(key(3), &whole, at(0)), LaterFragment::Held);
+    assert_eq!(
+        table.later(key(2), &half, at(0)),
+        LaterFragment::Full(Full::Bytes)
+    );
+    assert_eq!(table.later(key(2), &[0; 499], at(0)), LaterFragment::Held);
     // What comes to them from the other sum must fit, too.
     table.first(key(3), 33, true, at(0));
     assert_eq!(table.take_dropped(), dropped(0, 1));
@@ -206,7 +221,7 @@ fn the_end_of_a_lease_leaves_nothing() {
         (table.len(), table.held(), table.poll_timeout()),
         (0, 0, None)
     );
-    assert_eq!(table.later(key(3), b"b", at(0)), Later::Held);
+    assert_eq!(table.later(key(3), b"b", at(0)), LaterFragment::Held);
 }
 
 #[test]
@@ -215,12 +230,16 @@ fn what_tells_datagrams_apart() {
     table.first(key(1), 11, false, at(0));
     let other = Ipv4Addr::new(192, 0, 2, 8);
     for key in [
-        Key::ipv4(other, VIP, 1, UDP),
-        Key::ipv4(CLIENT, other, 1, UDP),
-        Key::ipv4(CLIENT, VIP, 2, UDP),
-        Key::ipv4(CLIENT, VIP, 1, 6),
+        DatagramKey::ipv4(other, VIP, 1, UDP),
+        DatagramKey::ipv4(CLIENT, other, 1, UDP),
+        DatagramKey::ipv4(CLIENT, VIP, 2, UDP),
+        DatagramKey::ipv4(CLIENT, VIP, 1, 6),
     ] {
-        assert_eq!(table.later(key, b"b", at(0)), Later::Held, "{key:?}");
+        assert_eq!(
+            table.later(key, b"b", at(0)),
+            LaterFragment::Held,
+            "{key:?}"
+        );
     }
 }
 
@@ -228,11 +247,16 @@ fn what_tells_datagrams_apart() {
 fn an_identification_of_ipv6_has_32_bits() {
     let (client, vip) = (Ipv6Addr::LOCALHOST, Ipv6Addr::UNSPECIFIED);
     let mut table = table();
-    table.first(Key::ipv6(client, vip, 0x0001_0001), 11, false, at(0));
+    table.first(
+        DatagramKey::ipv6(client, vip, 0x0001_0001),
+        11,
+        false,
+        at(0),
+    );
     let mut later =
-        |identification| table.later(Key::ipv6(client, vip, identification), b"b", at(0));
-    assert_eq!(later(0x0001_0001), Later::Follow(11));
-    assert_eq!(later(0x0000_0001), Later::Held);
+        |identification| table.later(DatagramKey::ipv6(client, vip, identification), b"b", at(0));
+    assert_eq!(later(0x0001_0001), LaterFragment::Follow(11));
+    assert_eq!(later(0x0000_0001), LaterFragment::Held);
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -274,7 +298,7 @@ proptest! {
                     out = table.first(key(id), decision, waits, now);
                     prop_assert!(!waits || out.is_empty());
                     if !waits {
-                        prop_assert_eq!(table.later(key(id), b"", now), Later::Follow(decision));
+                        prop_assert_eq!(table.later(key(id), b"", now), LaterFragment::Follow(decision));
                     }
                 }
                 Step::Later(id, len) => {
@@ -282,14 +306,14 @@ proptest! {
                     let mut packet = vec![0; len + 8];
                     packet[..8].copy_from_slice(&serial.to_be_bytes());
                     match table.later(key(id), &packet, now) {
-                        Later::Held => held += 1,
-                        Later::Follow(_) | Later::Full(_) => {}
+                        LaterFragment::Held => held += 1,
+                        LaterFragment::Follow(_) | LaterFragment::Full(_) => {}
                     }
                 }
                 Step::Release(decision) => {
                     out = table.release(|&known| known == decision);
                     let left = table.datagrams.values().filter(
-                        |datagram| matches!(datagram.state, State::Waiting(known) if known == decision),
+                        |datagram| matches!(datagram.state, DatagramState::Waiting(known) if known == decision),
                     );
                     prop_assert_eq!(left.count(), 0);
                 }
@@ -322,16 +346,16 @@ fn check(table: &Fragments<u32>) -> Result<(), TestCaseError> {
     for (key, datagram) in &table.datagrams {
         prop_assert!(datagram.held.len() <= SMALL.held_max);
         let order = match datagram.state {
-            State::Undecided => {
+            DatagramState::Undecided => {
                 undecided += datagram.bytes();
                 prop_assert!(!datagram.held.is_empty());
                 &table.undecided
             }
-            State::Decided(_) => {
+            DatagramState::Decided(_) => {
                 prop_assert!(datagram.held.is_empty());
                 &table.decided
             }
-            State::Waiting(_) => {
+            DatagramState::Waiting(_) => {
                 waiting += datagram.bytes();
                 &table.decided
             }
@@ -339,7 +363,7 @@ fn check(table: &Fragments<u32>) -> Result<(), TestCaseError> {
         prop_assert_eq!(order.get(&datagram.age), Some(key));
         prop_assert_eq!(
             table.waiting.contains(key),
-            matches!(datagram.state, State::Waiting(_))
+            matches!(datagram.state, DatagramState::Waiting(_))
         );
     }
     prop_assert_eq!(

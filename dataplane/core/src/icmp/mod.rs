@@ -11,14 +11,14 @@ use dataplane_wire::ip::Ip;
 use dataplane_wire::ipv6;
 use model::Instant;
 
-use crate::frame::Received;
+use crate::frame::FrameInfo;
 use crate::gate::TxPermit;
 use crate::limiter::Limiter;
 use crate::rewrite;
 use crate::routing::Routing;
 use crate::transport::Segment;
 use crate::{DropReason, Sink, Verdict};
-use reply::Problem;
+use reply::IcmpError;
 
 /// All of them together: the sustained rate is 100 a second, for a router must limit its errors (RFC 1812 §4.3.2.8);
 /// the burst lets as many clients learn an MTU at once.
@@ -51,14 +51,14 @@ impl IcmpResponder {
         &mut self,
         routing: &mut Routing,
         packet: &mut Ip<&mut [u8]>,
-        frame: Received,
+        frame: FrameInfo,
         now: Instant,
         permit: &mut TxPermit<'_, S>,
     ) -> Result<Verdict, DropReason> {
         rewrite::finish(packet, frame.offload)?;
-        let exit = routing.back_to(packet.source(), frame, now);
-        let exit = exit.ok_or(DropReason::NoNeighbour)?;
-        reply::echo(packet, exit, &mut self.identification, permit);
+        let hop = routing.reply_hop(packet.source(), frame, now);
+        let hop = hop.ok_or(DropReason::NoNeighbour)?;
+        reply::echo(packet, hop, &mut self.identification, permit);
         Ok(Verdict::Replied)
     }
 
@@ -67,13 +67,13 @@ impl IcmpResponder {
         &mut self,
         routing: &mut Routing,
         packet: &Ip<&mut [u8]>,
-        frame: Received,
+        frame: FrameInfo,
         now: Instant,
         permit: &mut TxPermit<'_, S>,
     ) -> Result<Verdict, DropReason> {
-        let exit = routing.back_to(packet.source(), frame, now);
-        let exit = exit.ok_or(DropReason::NoNeighbour)?;
-        reset::reset(packet, exit, &mut self.identification, permit)
+        let hop = routing.reply_hop(packet.source(), frame, now);
+        let hop = hop.ok_or(DropReason::NoNeighbour)?;
+        reset::reset(packet, hop, &mut self.identification, permit)
             .map_err(DropReason::Malformed)?;
         Ok(Verdict::Reset)
     }
@@ -85,33 +85,33 @@ impl IcmpResponder {
         routing: &mut Routing,
         packet: &Ip<B>,
         segment: &Segment,
-        frame: Received,
+        frame: FrameInfo,
         now: Instant,
         permit: &mut TxPermit<'_, S>,
     ) -> bool {
         if segment.resets() || !self.refusal_limit.take(now) {
             return false;
         }
-        let Some(exit) = routing.back_to(packet.source(), frame, now) else {
+        let Some(hop) = routing.reply_hop(packet.source(), frame, now) else {
             return false;
         };
         let identification = &mut self.identification;
         match segment.protocol {
-            Protocol::Tcp => reset::reset(packet, exit, identification, permit).is_ok(),
+            Protocol::Tcp => reset::reset(packet, hop, identification, permit).is_ok(),
             Protocol::Udp => {
-                let (problem, name) = (Problem::PortUnreachable, packet.destination());
-                reply::error(packet, problem, name, exit, identification, permit);
+                let (problem, source) = (IcmpError::PortUnreachable, packet.destination());
+                reply::error(packet, problem, source, hop, identification, permit);
                 true
             }
         }
     }
 
-    pub(crate) fn too_big<B: Deref<Target = [u8]>, S: Sink>(
+    pub(crate) fn send_too_big<B: Deref<Target = [u8]>, S: Sink>(
         &mut self,
         routing: &mut Routing,
         packet: &Ip<B>,
         mtu: u16,
-        frame: Received,
+        frame: FrameInfo,
         now: Instant,
         permit: &mut TxPermit<'_, S>,
     ) -> Result<Verdict, DropReason> {
@@ -122,7 +122,14 @@ impl IcmpResponder {
         if !self.icmp_limit.take(now) {
             return Err(DropReason::IcmpLimited);
         }
-        if self.complain(routing, packet, Problem::TooBig { mtu }, frame, now, permit) {
+        if self.send_error(
+            routing,
+            packet,
+            IcmpError::TooBig { mtu },
+            frame,
+            now,
+            permit,
+        ) {
             Ok(Verdict::FragmentationNeeded)
         } else {
             Err(DropReason::PathTooNarrow)
@@ -130,18 +137,18 @@ impl IcmpResponder {
     }
 
     /// A packet between a client and a server behind NAT has passed as many routers as it may.
-    pub(crate) fn time_exceeded<B: Deref<Target = [u8]>, S: Sink>(
+    pub(crate) fn send_time_exceeded<B: Deref<Target = [u8]>, S: Sink>(
         &mut self,
         routing: &mut Routing,
         packet: &Ip<B>,
-        frame: Received,
+        frame: FrameInfo,
         now: Instant,
         permit: &mut TxPermit<'_, S>,
     ) -> Result<Verdict, DropReason> {
         if !self.icmp_limit.take(now) {
             return Err(DropReason::IcmpLimited);
         }
-        if self.complain(routing, packet, Problem::TimeExceeded, frame, now, permit) {
+        if self.send_error(routing, packet, IcmpError::TimeExceeded, frame, now, permit) {
             Ok(Verdict::TimeExceeded)
         } else {
             Err(DropReason::TtlExpired)
@@ -152,27 +159,27 @@ impl IcmpResponder {
     /// a server behind NAT in that of its gateway, as a router would (RFC 1812 §4.3.2.4), or of the
     /// address of full NAT that it answers to. `false`: there is no such gateway, and nobody speaks
     /// in a client's name; or the way to the sender is not known.
-    fn complain<B: Deref<Target = [u8]>, S: Sink>(
+    fn send_error<B: Deref<Target = [u8]>, S: Sink>(
         &mut self,
         routing: &mut Routing,
         packet: &Ip<B>,
-        problem: Problem,
-        frame: Received,
+        problem: IcmpError,
+        frame: FrameInfo,
         now: Instant,
         permit: &mut TxPermit<'_, S>,
     ) -> bool {
         let to = packet.destination();
-        let name = if routing.routes.is_vip(to) {
+        let source = if routing.table.is_vip(to) {
             Some(to)
         } else {
-            routing.routes.gateway_of(to)
+            routing.table.gateway_of(to)
         };
-        let Some(name) = name else { return false };
-        let Some(exit) = routing.back_to(packet.source(), frame, now) else {
+        let Some(source) = source else { return false };
+        let Some(hop) = routing.reply_hop(packet.source(), frame, now) else {
             return false;
         };
         let identification = &mut self.identification;
-        reply::error(packet, problem, name, exit, identification, permit);
+        reply::error(packet, problem, source, hop, identification, permit);
         true
     }
 }

@@ -10,7 +10,7 @@ use dataplane_wire::{checksum, icmp, ipv4, ipv6, tcp};
 
 use crate::Sink;
 use crate::gate::TxPermit;
-use crate::neighbour::ifaces::Exit;
+use crate::neighbour::ifaces::L2Hop;
 
 /// TTL of what we send ourselves (RFC 1700; RFC 8200 leaves it to us).
 const TTL: u8 = 64;
@@ -25,7 +25,7 @@ const HEAD_LEN_MAX: usize = ethernet::HEADER_LEN + ipv6::HEADER_LEN + tcp::MIN_H
 /// damaged on its way here stays visibly damaged; exchanging the addresses does not change it.
 pub(crate) fn echo<B: DerefMut<Target = [u8]>, S: Sink>(
     packet: &mut Ip<B>,
-    exit: Exit,
+    hop: L2Hop,
     identification: &mut u32,
     permit: &mut TxPermit<'_, S>,
 ) {
@@ -41,20 +41,20 @@ pub(crate) fn echo<B: DerefMut<Target = [u8]>, S: Sink>(
         header[0] = reply;
         header[2..4].copy_from_slice(&sum.to_be_bytes());
     }
-    let envelope = Envelope {
-        name: packet.destination(),
+    let fields = ReplyHeader {
+        source: packet.destination(),
         protocol: icmp::protocol(packet),
         payload_len: packet.payload().len(),
         tos: packet.tos(),
         dont_fragment: false,
     };
-    let head = Head::back(packet, envelope, exit, identification);
-    permit.transmit(exit.iface, head.bytes(), packet.payload());
+    let head = ReplyHead::back(packet, fields, hop, identification);
+    permit.transmit(hop.iface, head.bytes(), packet.payload());
 }
 
 /// What is wrong with a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Problem {
+pub(crate) enum IcmpError {
     /// Nobody may cut it, and so much fits (RFC 1191 §4, RFC 4443 §3.2).
     TooBig { mtu: u16 },
     /// It has passed as many routers as it may (RFC 792, RFC 4443 §3.3).
@@ -66,9 +66,9 @@ pub(crate) enum Problem {
 /// Tells the sender of a packet what is wrong with it, in the name of an address that is spoken for here.
 pub(crate) fn error<B: Deref<Target = [u8]>, S: Sink>(
     packet: &Ip<B>,
-    problem: Problem,
-    name: IpAddr,
-    exit: Exit,
+    problem: IcmpError,
+    source: IpAddr,
+    hop: L2Hop,
     identification: &mut u32,
     permit: &mut TxPermit<'_, S>,
 ) {
@@ -79,36 +79,36 @@ pub(crate) fn error<B: Deref<Target = [u8]>, S: Sink>(
     let room = len_max - ip_len - icmp::HEADER_LEN;
     let quote = packet.bytes().get(..room).unwrap_or(packet.bytes());
     let len = icmp::HEADER_LEN + quote.len();
-    let envelope = Envelope {
-        name,
+    let fields = ReplyHeader {
+        source,
         protocol: icmp::protocol(packet),
         payload_len: len,
         tos: ERROR_TOS,
         dont_fragment: false,
     };
-    let mut head = Head::back(packet, envelope, exit, identification);
+    let mut head = ReplyHead::back(packet, fields, hop, identification);
     let message = match (packet, problem) {
-        (Ip::V4(_), Problem::TooBig { mtu }) => icmp::fragmentation_needed(mtu, quote),
-        (Ip::V4(_), Problem::TimeExceeded) => icmp::time_exceeded(quote),
-        (Ip::V4(_), Problem::PortUnreachable) => icmp::port_unreachable(quote),
+        (Ip::V4(_), IcmpError::TooBig { mtu }) => icmp::fragmentation_needed(mtu, quote),
+        (Ip::V4(_), IcmpError::TimeExceeded) => icmp::time_exceeded(quote),
+        (Ip::V4(_), IcmpError::PortUnreachable) => icmp::port_unreachable(quote),
         (Ip::V6(v6), problem) => {
-            let pseudo_header = header6(v6, envelope).pseudo_header();
+            let pseudo_header = header6(v6, fields).pseudo_header();
             match problem {
-                Problem::TooBig { mtu } => icmp::packet_too_big(mtu, quote, pseudo_header),
-                Problem::TimeExceeded => icmp::hop_limit_exceeded(quote, pseudo_header),
-                Problem::PortUnreachable => icmp::port_unreachable6(quote, pseudo_header),
+                IcmpError::TooBig { mtu } => icmp::packet_too_big(mtu, quote, pseudo_header),
+                IcmpError::TimeExceeded => icmp::hop_limit_exceeded(quote, pseudo_header),
+                IcmpError::PortUnreachable => icmp::port_unreachable6(quote, pseudo_header),
             }
         }
     };
     head.push(&message);
-    permit.transmit(exit.iface, head.bytes(), quote);
+    permit.transmit(hop.iface, head.bytes(), quote);
 }
 
 /// What the IP header of an answer says; its destination is who sent the packet.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Envelope {
+pub(crate) struct ReplyHeader {
     /// Who speaks; were it of the other IP version, whom the packet was sent to.
-    pub(crate) name: IpAddr,
+    pub(crate) source: IpAddr,
     pub(crate) protocol: u8,
     pub(crate) payload_len: usize,
     pub(crate) tos: u8,
@@ -117,17 +117,17 @@ pub(crate) struct Envelope {
 }
 
 /// Ethernet and IP headers of an answer, and the header that follows.
-pub(crate) struct Head {
+pub(crate) struct ReplyHead {
     bytes: [u8; HEAD_LEN_MAX],
     len: usize,
 }
 
-impl Head {
+impl ReplyHead {
     /// Back to who sent `packet`.
     pub(crate) fn back<B: Deref<Target = [u8]>>(
         packet: &Ip<B>,
-        envelope: Envelope,
-        exit: Exit,
+        fields: ReplyHeader,
+        hop: L2Hop,
         identification: &mut u32,
     ) -> Self {
         let mut head = Self {
@@ -136,23 +136,23 @@ impl Head {
         };
         let link = |ethertype| {
             Ethernet {
-                destination: exit.to,
-                source: exit.ours,
+                destination: hop.to,
+                source: hop.ours,
                 ethertype,
             }
             .bytes()
         };
         match packet {
             Ip::V4(packet) => {
-                let total_len = ipv4::MIN_HEADER_LEN + envelope.payload_len;
+                let total_len = ipv4::MIN_HEADER_LEN + fields.payload_len;
                 let ip = ipv4::Header {
-                    tos: envelope.tos,
+                    tos: fields.tos,
                     total_len: u16::try_from(total_len).unwrap_or(u16::MAX),
                     identification: ipv4::next_identification(identification),
-                    dont_fragment: envelope.dont_fragment,
+                    dont_fragment: fields.dont_fragment,
                     ttl: TTL,
-                    protocol: envelope.protocol,
-                    source: match envelope.name {
+                    protocol: fields.protocol,
+                    source: match fields.source {
                         IpAddr::V4(v4) => v4,
                         IpAddr::V6(_) => packet.destination(),
                     },
@@ -163,7 +163,7 @@ impl Head {
             }
             Ip::V6(packet) => {
                 head.push(&link(ethernet::IPV6));
-                head.push(&header6(packet, envelope).bytes());
+                head.push(&header6(packet, fields).bytes());
             }
         }
         head
@@ -179,13 +179,13 @@ impl Head {
     }
 }
 
-fn header6<B: Deref<Target = [u8]>>(packet: &ipv6::Ipv6<B>, envelope: Envelope) -> ipv6::Header {
+fn header6<B: Deref<Target = [u8]>>(packet: &ipv6::Ipv6<B>, fields: ReplyHeader) -> ipv6::Header {
     ipv6::Header {
-        traffic_class: envelope.tos,
-        payload_len: u16::try_from(envelope.payload_len).unwrap_or(u16::MAX),
-        next_header: envelope.protocol,
+        traffic_class: fields.tos,
+        payload_len: u16::try_from(fields.payload_len).unwrap_or(u16::MAX),
+        next_header: fields.protocol,
         hop_limit: TTL,
-        source: match envelope.name {
+        source: match fields.source {
             IpAddr::V6(v6) => v6,
             IpAddr::V4(_) => packet.destination(),
         },

@@ -10,39 +10,39 @@ use dataplane_wire::ipv4;
 use dataplane_wire::tcp::{self, Tcp};
 
 use crate::gate::TxPermit;
-use crate::icmp::reply::{Envelope, Head};
-use crate::neighbour::ifaces::Exit;
+use crate::icmp::reply::{ReplyHead, ReplyHeader};
+use crate::neighbour::ifaces::L2Hop;
 use crate::{Malformed, Sink};
 
 /// Answers a client's segment with a reset, by `exit`. The caller sees to it that the segment is none itself: nobody answers those.
 pub(crate) fn reset<B: Deref<Target = [u8]>, S: Sink>(
     packet: &Ip<B>,
-    exit: Exit,
+    hop: L2Hop,
     identification: &mut u32,
     permit: &mut TxPermit<'_, S>,
 ) -> Result<(), Malformed> {
     let segment = Tcp::parse(packet.payload())?;
-    let envelope = Envelope {
-        name: packet.destination(),
+    let fields = ReplyHeader {
+        source: packet.destination(),
         protocol: ipv4::TCP,
         payload_len: tcp::MIN_HEADER_LEN,
         tos: 0,
         // As Linux sends its own.
         dont_fragment: true,
     };
-    let mut head = Head::back(packet, envelope, exit, identification);
-    let mut header = answer(&segment, packet.payload());
+    let mut head = ReplyHead::back(packet, fields, hop, identification);
+    let mut header = reset_header(&segment, packet.payload());
     // The sum over both addresses, the protocol and the length is the same in either direction (RFC 9293 §3.1).
     let len = u16::try_from(tcp::MIN_HEADER_LEN).unwrap_or(u16::MAX);
     let checksum = packet.pseudo_header(len).bytes(&header).finish();
     header[tcp::CHECKSUM_AT..tcp::CHECKSUM_AT + 2].copy_from_slice(&checksum.to_be_bytes());
     head.push(&header);
-    permit.transmit(exit.iface, head.bytes(), &[]);
+    permit.transmit(hop.iface, head.bytes(), &[]);
     Ok(())
 }
 
 /// The header that answers a segment, without its checksum.
-fn answer(segment: &Tcp, bytes: &[u8]) -> [u8; tcp::MIN_HEADER_LEN] {
+fn reset_header(segment: &Tcp, bytes: &[u8]) -> [u8; tcp::MIN_HEADER_LEN] {
     const ACKNOWLEDGEMENT_AT: usize = 8;
     let acknowledged = bytes
         .get(ACKNOWLEDGEMENT_AT..)

@@ -38,7 +38,7 @@ pub fn readdress(
         return None;
     }
     let [a, b, c, d] = *packet.payload().first_chunk()?;
-    let ends = FiveTuple {
+    let tuple = FiveTuple {
         protocol,
         source: SocketAddr::new(packet.source(), u16::from_be_bytes([a, b])),
         destination: SocketAddr::new(packet.destination(), u16::from_be_bytes([c, d])),
@@ -47,7 +47,7 @@ pub fn readdress(
         source,
         destination,
         ..
-    } = change(ends)?;
+    } = change(tuple)?;
     let to = Translation {
         source: Some((source.ip(), source.port())),
         destination: Some((destination.ip(), destination.port())),
@@ -100,12 +100,12 @@ mod tests {
         ] {
             let mut bytes = datagram(v6);
             let (source, destination) = (source.parse().unwrap(), destination.parse().unwrap());
-            let len = readdress(&mut bytes, |ends| {
-                assert_eq!((ends.source.port(), ends.destination.port()), (12345, 53));
+            let len = readdress(&mut bytes, |tuple| {
+                assert_eq!((tuple.source.port(), tuple.destination.port()), (12345, 53));
                 Some(FiveTuple {
                     source,
                     destination,
-                    ..ends
+                    ..tuple
                 })
             });
             assert_eq!(len, Some(bytes.len() - 9));

@@ -15,7 +15,7 @@ use model::connections::Binding;
 use model::ids::{ServerId, VirtualServiceId};
 
 use crate::DropReason;
-use crate::conntrack::{Connections, Flow, Peer};
+use crate::conntrack::{Connections, Flow, ReverseKey};
 use crate::table::services::ServiceTable;
 use crate::transport::protocol;
 use translate::Translation;
@@ -37,7 +37,7 @@ pub(crate) struct Nat {
 
 impl Nat {
     /// A new ownership begins with another port than the last: what its predecessor gave out last may be open at servers still.
-    pub(crate) fn begin_ports(&mut self, epoch: u64) {
+    pub(crate) fn seed_ports(&mut self, epoch: u64) {
         // Far from the ports of the epochs before: multiples of the golden ratio, as Fibonacci hashing has them (Knuth 6.4).
         let spread = epoch.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 48;
         self.next_port = u16::try_from(spread).unwrap_or(0).max(PORT_MIN);
@@ -46,19 +46,21 @@ impl Nat {
     /// A pin to this server for a new connection, and the connection that must end for it, if there
     /// is one: a server behind NAT can tell no two apart that reach it from one port. With full NAT
     /// each gets a port of its own.
-    pub(crate) fn binding(
+    pub(crate) fn bind(
         &mut self,
-        routes: &ServiceTable,
+        table: &ServiceTable,
         connections: &Connections,
         flow: Flow,
         server: ServerId,
         now: Instant,
     ) -> Result<(Binding, Option<u32>), DropReason> {
-        let known = routes.server(server)?;
+        let known = table.server(server)?;
         if known.source.is_none() {
             let binding = Binding::from(server);
-            return match same_peer(routes, connections, flow, binding) {
-                Some(id) if connections.may_go(id, now).is_none() => Err(DropReason::NatCollision),
+            return match find_collision(table, connections, flow, binding) {
+                Some(id) if connections.evictable_idle(id, now).is_none() => {
+                    Err(DropReason::NatCollision)
+                }
                 taken => Ok((binding, taken)),
             };
         }
@@ -69,10 +71,10 @@ impl Nat {
                 server,
                 source_port: NonZeroU16::new(self.next_port),
             };
-            let Some(id) = same_peer(routes, connections, flow, binding) else {
+            let Some(id) = find_collision(table, connections, flow, binding) else {
                 return Ok((binding, None));
             };
-            if let Some(silence) = connections.may_go(id, now) {
+            if let Some(silence) = connections.evictable_idle(id, now) {
                 if silence >= TIME_WAIT {
                     return Ok((binding, Some(id)));
                 }
@@ -91,16 +93,16 @@ impl Nat {
 
     /// A port of the VIP that no other connection to this end has, the server's own if possible; and the connection that must end
     /// for it, if there is one.
-    pub(crate) fn outside_port(
+    pub(crate) fn allocate_snat_port(
         &mut self,
-        routes: &ServiceTable,
+        table: &ServiceTable,
         connections: &Connections,
         service: VirtualServiceId,
         (client, port): (IpAddr, u16),
         own: u16,
         now: Instant,
     ) -> Result<(Flow, Option<u32>), DropReason> {
-        let known = routes.service_of(service)?;
+        let known = table.service_of(service)?;
         let (vip, protocol) = (known.vip, known.protocol);
         let mut longest = None;
         for step in 0..=PORT_TRIES_MAX {
@@ -111,12 +113,12 @@ impl Nat {
                     self.next_port
                 }
             };
-            let at = routes.at(vip, protocol, wanted);
-            let is_free = at.and_then(|at| routes.service(at));
+            let at = table.find_service(vip, protocol, wanted);
+            let is_free = at.and_then(|at| table.service(at));
             if is_free.map_or(true, |known| known.id != service) {
                 continue;
             }
-            let mut former = routes.formerly_at(vip, protocol, wanted);
+            let mut former = table.former_services(vip, protocol, wanted);
             let is_known = |it| {
                 connections
                     .find(Flow::new(client, port, it, wanted))
@@ -129,7 +131,7 @@ impl Nat {
             let Some(id) = connections.find(flow) else {
                 return Ok((flow, None));
             };
-            if let Some(silence) = connections.may_go(id, now) {
+            if let Some(silence) = connections.evictable_idle(id, now) {
                 if silence >= TIME_WAIT {
                     return Ok((flow, Some(id)));
                 }
@@ -142,13 +144,13 @@ impl Nat {
 }
 
 /// What is written over what a server behind NAT sends: its client sees the VIP.
-pub(crate) fn way_back(
-    routes: &ServiceTable,
+pub(crate) fn reverse_translation(
+    table: &ServiceTable,
     flow: Flow,
     binding: Binding,
 ) -> Result<Translation, DropReason> {
-    let service = routes.service_of(flow.service())?;
-    let server = routes.server(binding.server)?;
+    let service = table.service_of(flow.service())?;
+    let server = table.server(binding.server)?;
     Ok(Translation {
         source: Some((service.vip, flow.vip_port())),
         destination: server.source.map(|_| (flow.client(), flow.port())),
@@ -156,8 +158,8 @@ pub(crate) fn way_back(
 }
 
 /// The connection of a client whose packet to a server is quoted.
-pub(crate) fn quoted_peer(connections: &Connections, quote: &Quote) -> Option<u32> {
-    connections.find_peer(&Peer {
+pub(crate) fn find_quoted(connections: &Connections, quote: &Quote) -> Option<u32> {
+    connections.find_reverse(&ReverseKey {
         protocol: protocol(quote.protocol)?,
         server: quote.destination,
         server_port: quote.destination_port,
@@ -168,37 +170,41 @@ pub(crate) fn quoted_peer(connections: &Connections, quote: &Quote) -> Option<u3
 
 /// Whether this server has a connection that it could not tell from a new one.
 pub(crate) fn is_taken(
-    routes: &ServiceTable,
+    table: &ServiceTable,
     connections: &Connections,
     flow: Flow,
     server: ServerId,
     now: Instant,
 ) -> bool {
     // With full NAT there is no port yet, and so no peer.
-    same_peer(routes, connections, flow, server.into())
-        .is_some_and(|id| connections.may_go(id, now).is_none())
+    find_collision(table, connections, flow, server.into())
+        .is_some_and(|id| connections.evictable_idle(id, now).is_none())
 }
 
 /// The connection that has the ends at its server that one with this pin would have.
-fn same_peer(
-    routes: &ServiceTable,
+fn find_collision(
+    table: &ServiceTable,
     connections: &Connections,
     flow: Flow,
     binding: Binding,
 ) -> Option<u32> {
-    connections.find_peer(&peer(routes, flow, binding)?)
+    connections.find_reverse(&reverse_key(table, flow, binding)?)
 }
 
 /// How the server of a connection knows it; `None` where answers do not pass here.
-pub(crate) fn peer(routes: &ServiceTable, flow: Flow, binding: Binding) -> Option<Peer> {
-    let server = routes.server(binding.server).ok()?;
+pub(crate) fn reverse_key(
+    table: &ServiceTable,
+    flow: Flow,
+    binding: Binding,
+) -> Option<ReverseKey> {
+    let server = table.server(binding.server).ok()?;
     let is_nat = server.method == ForwardingMethod::Nat;
-    if !is_nat && !server.calls {
+    if !is_nat && !server.uses_snat {
         return None;
     }
-    let service = routes.service_of(flow.service()).ok()?;
+    let service = table.service_of(flow.service()).ok()?;
     if service.outbound {
-        return Some(Peer {
+        return Some(ReverseKey {
             protocol: service.protocol,
             server: server.address,
             server_port: binding.source_port?.get(),
@@ -210,7 +216,7 @@ pub(crate) fn peer(routes: &ServiceTable, flow: Flow, binding: Binding) -> Optio
         Some(source) => (source, binding.source_port?.get()),
         None => (flow.client(), flow.port()),
     };
-    Some(Peer {
+    Some(ReverseKey {
         protocol: service.protocol,
         // One that is not behind NAT answers from the VIP.
         server: if is_nat { server.address } else { service.vip },

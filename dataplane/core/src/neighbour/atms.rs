@@ -36,11 +36,11 @@ pub enum Claimant {
 
 /// The other ATMs, and what was heard of them.
 #[derive(Debug, Default)]
-pub(crate) struct Group {
+pub(crate) struct AtmNeighbours {
     /// `None` until the replicated state was told.
-    told: Option<OtherAtms>,
+    config: Option<OtherAtms>,
     /// The last Ethernet address of each of `here`, in its order.
-    heard: Vec<Option<MacAddr>>,
+    macs: Vec<Option<MacAddr>>,
     neighbours: Neighbours,
 }
 
@@ -85,19 +85,19 @@ impl OtherAtms {
     }
 }
 
-impl Group {
+impl AtmNeighbours {
     /// Takes what the replicated state says now; who was there before stays known. `true`: another
     /// one is active than before.
     pub(crate) fn set(&mut self, others: OtherAtms, now: Instant) -> bool {
-        let active = self.told.as_ref().and_then(|told| told.active);
+        let active = self.config.as_ref().and_then(|config| config.active);
         let other_active = others.active != active;
-        let same = self.told.as_ref().map(|told| &told.here) == Some(&others.here);
+        let same = self.config.as_ref().map(|config| &config.here) == Some(&others.here);
         if !same {
-            let heard = |address: &IpAddr| self.heard_of(*address);
-            self.heard = others.here.iter().map(heard).collect();
+            let last_mac = |address: &IpAddr| self.mac_of(*address);
+            self.macs = others.here.iter().map(last_mac).collect();
             self.neighbours.install(others.here.iter().copied(), now);
         }
-        self.told = Some(others);
+        self.config = Some(others);
         other_active
     }
 
@@ -107,8 +107,8 @@ impl Group {
         let Some(at) = self.position(address) else {
             return false;
         };
-        let heard = self.heard.get_mut(at);
-        heard.is_some_and(|heard| heard.replace(mac) != Some(mac))
+        let last_mac = self.macs.get_mut(at);
+        last_mac.is_some_and(|last_mac| last_mac.replace(mac) != Some(mac))
     }
 
     /// See [`Neighbours::confirm`].
@@ -118,14 +118,14 @@ impl Group {
 
     /// Whose this Ethernet address is. Ours is nobody else's: the caller leaves it out.
     pub(crate) fn owner(&self, mac: MacAddr) -> Claimant {
-        let Some(told) = &self.told else {
+        let Some(config) = &self.config else {
             return Claimant::Unknown;
         };
-        let known = told.here.iter().zip(&self.heard);
-        if let Some((&address, _)) = known.clone().find(|(_, heard)| **heard == Some(mac)) {
+        let known = config.here.iter().zip(&self.macs);
+        if let Some((&address, _)) = known.clone().find(|(_, last_mac)| **last_mac == Some(mac)) {
             return Claimant::Atm(address);
         }
-        if told.elsewhere || known.clone().any(|(_, heard)| heard.is_none()) {
+        if config.elsewhere || known.clone().any(|(_, last_mac)| last_mac.is_none()) {
             return Claimant::Unknown;
         }
         Claimant::Foreign
@@ -133,39 +133,39 @@ impl Group {
 
     /// Whether a frame from this Ethernet address came from its sender, or from the sender's router: no ATM passed it on.
     pub(crate) fn is_direct(&self, mac: MacAddr) -> bool {
-        self.told.is_none()
+        self.config.is_none()
             || match self.owner(mac) {
                 Claimant::Foreign => true,
                 Claimant::Atm(_) => false,
-                Claimant::Unknown => self.are_unheard_absent(),
+                Claimant::Unknown => self.are_unresolved_absent(),
             }
     }
 
     /// Whether all ATMs with an unknown Ethernet address are switched off, and so pass nothing on.
     #[cold]
-    fn are_unheard_absent(&self) -> bool {
-        let here = self.told.iter().flat_map(|told| &told.here);
-        let mut unheard = here.zip(&self.heard).filter(|(_, mac)| mac.is_none());
-        !self.has_unknowable() && unheard.all(|(atm, _)| self.neighbours.is_absent(*atm))
+    fn are_unresolved_absent(&self) -> bool {
+        let here = self.config.iter().flat_map(|config| &config.here);
+        let mut unresolved = here.zip(&self.macs).filter(|(_, mac)| mac.is_none());
+        !self.has_remote_atms() && unresolved.all(|(atm, _)| self.neighbours.is_absent(*atm))
     }
 
     /// Whether ATMs are elsewhere, so that a claim of a VIP can be an honest one and nobody can tell.
-    pub(crate) fn has_unknowable(&self) -> bool {
-        self.told.as_ref().is_none_or(|told| told.elsewhere)
+    pub(crate) fn has_remote_atms(&self) -> bool {
+        self.config.as_ref().is_none_or(|config| config.elsewhere)
     }
 
     /// The active ATM, to pass a frame on to that came from the Ethernet address `from`. `None`: there is none that answers, or
     /// the frame may be an ATM's own, which is passed on by nobody.
     pub(crate) fn relay_to(&self, from: MacAddr) -> Option<MacAddr> {
-        let active = self.told.as_ref()?.active?;
+        let active = self.config.as_ref()?.active?;
         let mac = self.neighbours.mac(self.neighbours.position(active)?)?;
         (self.owner(from) == Claimant::Foreign).then_some(mac)
     }
 
     /// Asks all of them soon. Returns whether there is anybody to ask.
-    pub(crate) fn want_all(&mut self) -> bool {
-        (0..self.heard.len()).for_each(|position| self.neighbours.want(position));
-        !self.heard.is_empty()
+    pub(crate) fn solicit_all_soon(&mut self) -> bool {
+        (0..self.macs.len()).for_each(|position| self.neighbours.solicit_soon(position));
+        !self.macs.is_empty()
     }
 
     pub(crate) const fn poll_timeout(&self) -> Option<Instant> {
@@ -173,7 +173,7 @@ impl Group {
     }
 
     /// Asks for the ATMs' Ethernet addresses, as for next hops.
-    pub(crate) fn ask<S: Sink>(
+    pub(crate) fn solicit<S: Sink>(
         &mut self,
         iface: IfaceId,
         interface: &Interface,
@@ -181,16 +181,17 @@ impl Group {
         out: &mut S,
         counters: &mut Counters,
     ) {
-        self.neighbours.ask(iface, interface, now, out, counters);
+        self.neighbours
+            .solicit(iface, interface, now, out, counters);
     }
 
     fn position(&self, address: IpAddr) -> Option<usize> {
-        let here = &self.told.as_ref()?.here;
+        let here = &self.config.as_ref()?.here;
         here.iter().position(|atm| *atm == address)
     }
 
-    fn heard_of(&self, address: IpAddr) -> Option<MacAddr> {
-        self.heard.get(self.position(address)?).copied().flatten()
+    fn mac_of(&self, address: IpAddr) -> Option<MacAddr> {
+        self.macs.get(self.position(address)?).copied().flatten()
     }
 }
 
@@ -211,21 +212,21 @@ mod tests {
         MacAddr([2, 0, 0, 0, 0, last])
     }
 
-    fn group(active: Option<IpAddr>, elsewhere: bool) -> Group {
-        let mut group = Group::default();
+    fn atms(active: Option<IpAddr>, elsewhere: bool) -> AtmNeighbours {
+        let mut atms = AtmNeighbours::default();
         let here = vec![A, B];
         let others = OtherAtms {
             here,
             elsewhere,
             active,
         };
-        group.set(others, Instant::BOOT);
-        group
+        atms.set(others, Instant::BOOT);
+        atms
     }
 
     #[test]
     fn an_atm_that_never_answers_passes_nothing_on() {
-        let mut group = group(None, false);
+        let mut atms = atms(None, false);
         let interface = Interface {
             mac: mac(7),
             address: [10, 0, 0, 7].into(),
@@ -234,14 +235,14 @@ mod tests {
             link_local: None,
             mtu: 1500,
         };
-        group.learn(A, mac(1), Instant::BOOT);
+        atms.learn(A, mac(1), Instant::BOOT);
         for _ in 0..3 {
-            assert!(!group.is_direct(mac(9)));
+            assert!(!atms.is_direct(mac(9)));
             let (now, mut out) = (
-                group.poll_timeout().unwrap(),
+                atms.poll_timeout().unwrap(),
                 crate::testing::Recorder::default(),
             );
-            group.ask(
+            atms.solicit(
                 IfaceId::FIRST,
                 &interface,
                 now,
@@ -249,55 +250,55 @@ mod tests {
                 &mut Counters::default(),
             );
         }
-        assert!(group.is_direct(mac(9)) && !group.is_direct(mac(1)));
+        assert!(atms.is_direct(mac(9)) && !atms.is_direct(mac(1)));
     }
 
     #[test]
     fn an_address_is_foreign_only_when_all_atms_are_known() {
-        assert_eq!(Group::default().owner(mac(9)), Claimant::Unknown);
-        let mut group = group(None, false);
-        assert!(group.learn(A, mac(1), Instant::BOOT));
-        assert_eq!(group.owner(mac(1)), Claimant::Atm(A));
-        assert_eq!(group.owner(mac(9)), Claimant::Unknown);
-        assert!(group.learn(B, mac(2), Instant::BOOT));
-        assert!(!group.learn(B, mac(2), Instant::BOOT), "nothing new");
-        assert!(!group.learn(FAR, mac(9), Instant::BOOT), "no ATM");
-        assert_eq!(group.owner(mac(9)), Claimant::Foreign);
+        assert_eq!(AtmNeighbours::default().owner(mac(9)), Claimant::Unknown);
+        let mut atms = atms(None, false);
+        assert!(atms.learn(A, mac(1), Instant::BOOT));
+        assert_eq!(atms.owner(mac(1)), Claimant::Atm(A));
+        assert_eq!(atms.owner(mac(9)), Claimant::Unknown);
+        assert!(atms.learn(B, mac(2), Instant::BOOT));
+        assert!(!atms.learn(B, mac(2), Instant::BOOT), "nothing new");
+        assert!(!atms.learn(FAR, mac(9), Instant::BOOT), "no ATM");
+        assert_eq!(atms.owner(mac(9)), Claimant::Foreign);
     }
 
     #[test]
     fn with_an_atm_elsewhere_nothing_is_foreign_and_nothing_passed_on() {
-        let mut group = group(Some(A), true);
-        group.learn(A, mac(1), Instant::BOOT);
-        group.learn(B, mac(2), Instant::BOOT);
-        assert_eq!(group.owner(mac(9)), Claimant::Unknown);
-        assert_eq!(group.relay_to(mac(9)), None);
+        let mut atms = atms(Some(A), true);
+        atms.learn(A, mac(1), Instant::BOOT);
+        atms.learn(B, mac(2), Instant::BOOT);
+        assert_eq!(atms.owner(mac(9)), Claimant::Unknown);
+        assert_eq!(atms.relay_to(mac(9)), None);
     }
 
     #[test]
     fn what_may_be_an_atms_is_never_passed_on() {
-        let mut group = group(Some(A), false);
-        group.learn(A, mac(1), Instant::BOOT);
-        assert_eq!(group.relay_to(mac(9)), None, "it may be B's");
-        group.learn(B, mac(2), Instant::BOOT);
-        assert_eq!(group.relay_to(mac(9)), Some(mac(1)));
-        assert_eq!(group.relay_to(mac(1)), None);
-        assert_eq!(group.relay_to(mac(2)), None);
+        let mut atms = atms(Some(A), false);
+        atms.learn(A, mac(1), Instant::BOOT);
+        assert_eq!(atms.relay_to(mac(9)), None, "it may be B's");
+        atms.learn(B, mac(2), Instant::BOOT);
+        assert_eq!(atms.relay_to(mac(9)), Some(mac(1)));
+        assert_eq!(atms.relay_to(mac(1)), None);
+        assert_eq!(atms.relay_to(mac(2)), None);
     }
 
     #[test]
     fn who_stays_in_the_group_stays_known() {
-        let mut group = group(Some(A), false);
-        group.learn(A, mac(1), Instant::BOOT);
-        group.learn(B, mac(2), Instant::BOOT);
+        let mut atms = atms(Some(A), false);
+        atms.learn(A, mac(1), Instant::BOOT);
+        atms.learn(B, mac(2), Instant::BOOT);
         let others = OtherAtms {
             here: vec![B],
             elsewhere: false,
             active: Some(B),
         };
-        group.set(others, Instant::BOOT);
-        assert_eq!(group.relay_to(mac(1)), Some(mac(2)), "A is none any more");
-        assert_eq!(group.owner(mac(2)), Claimant::Atm(B));
+        atms.set(others, Instant::BOOT);
+        assert_eq!(atms.relay_to(mac(1)), Some(mac(2)), "A is none any more");
+        assert_eq!(atms.owner(mac(2)), Claimant::Atm(B));
     }
 
     #[test]

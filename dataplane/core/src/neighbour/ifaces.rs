@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use crate::neighbour::Neighbours;
-use crate::neighbour::atms::Group;
+use crate::neighbour::atms::AtmNeighbours;
 use crate::{Interface, MacAddr};
 
 /// One of an ATM's interfaces, by its place in `interfaces` of atmd.toml.
@@ -41,7 +41,7 @@ pub(crate) struct L2Peer {
 
 /// How a frame of ours leaves: from our address on an interface to somebody there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Exit {
+pub(crate) struct L2Hop {
     pub(crate) iface: IfaceId,
     pub(crate) ours: MacAddr,
     pub(crate) to: MacAddr,
@@ -49,27 +49,27 @@ pub(crate) struct Exit {
 
 /// An interface, and who is on its network.
 #[derive(Debug)]
-pub(crate) struct Side {
+pub(crate) struct Nic {
     pub(crate) interface: Interface,
     /// Next hops towards servers and clients.
     pub(crate) neighbours: Neighbours,
     /// The other ATMs.
-    pub(crate) group: Group,
+    pub(crate) atms: AtmNeighbours,
 }
 
 /// All of them; there is always a first.
 #[derive(Debug)]
 pub(crate) struct Ifaces {
-    first: Side,
-    others: Vec<Side>,
+    first: Nic,
+    others: Vec<Nic>,
 }
 
-impl Side {
+impl Nic {
     fn new(interface: Interface) -> Self {
         Self {
             interface,
             neighbours: Neighbours::default(),
-            group: Group::default(),
+            atms: AtmNeighbours::default(),
         }
     }
 
@@ -85,22 +85,22 @@ impl Side {
 impl Ifaces {
     pub(crate) fn new(first: Interface) -> Self {
         Self {
-            first: Side::new(first),
+            first: Nic::new(first),
             others: Vec::new(),
         }
     }
 
     pub(crate) fn add(&mut self, interface: Interface) {
-        self.others.push(Side::new(interface));
+        self.others.push(Nic::new(interface));
     }
 
     /// The side of an interface. One that there is not counts as the first: nobody names one.
     #[inline]
-    pub(crate) fn are_several(&self) -> bool {
+    pub(crate) fn is_multihomed(&self) -> bool {
         self.iter().nth(1).is_some()
     }
 
-    pub(crate) fn get(&self, iface: IfaceId) -> &Side {
+    pub(crate) fn get(&self, iface: IfaceId) -> &Nic {
         match usize::from(iface.0).checked_sub(1) {
             None => &self.first,
             Some(at) => self.others.get(at).unwrap_or(&self.first),
@@ -109,19 +109,19 @@ impl Ifaces {
 
     /// As [`get`](Self::get).
     #[inline]
-    pub(crate) fn get_mut(&mut self, iface: IfaceId) -> &mut Side {
+    pub(crate) fn get_mut(&mut self, iface: IfaceId) -> &mut Nic {
         match usize::from(iface.0).checked_sub(1) {
             None => &mut self.first,
             Some(at) => self.others.get_mut(at).unwrap_or(&mut self.first),
         }
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (IfaceId, &Side)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (IfaceId, &Nic)> {
         let all = std::iter::once(&self.first).chain(&self.others);
         (0..).map(IfaceId).zip(all)
     }
 
-    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = (IfaceId, &mut Side)> {
+    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = (IfaceId, &mut Nic)> {
         let all = std::iter::once(&mut self.first).chain(&mut self.others);
         (0..).map(IfaceId).zip(all)
     }
@@ -140,25 +140,25 @@ impl Ifaces {
     }
 
     /// The largest MTU of any interface.
-    pub(crate) fn widest(&self) -> u16 {
-        let mtus = self.iter().map(|(_, side)| side.interface.mtu);
+    pub(crate) fn mtu_max(&self) -> u16 {
+        let mtus = self.iter().map(|(_, nic)| nic.interface.mtu);
         mtus.max().unwrap_or(self.first.interface.mtu)
     }
 
     /// Whether an Ethernet address is ours on any interface.
-    pub(crate) fn are_ours(&self, mac: MacAddr) -> bool {
-        self.iter().any(|(_, side)| side.interface.mac == mac)
+    pub(crate) fn is_own_mac(&self, mac: MacAddr) -> bool {
+        self.iter().any(|(_, nic)| nic.interface.mac == mac)
     }
 
     /// The interface that has this address itself.
-    pub(crate) fn with(&self, address: IpAddr) -> Option<IfaceId> {
-        let mut having = self.iter().filter(|(_, side)| side.has(address));
+    pub(crate) fn find_by_address(&self, address: IpAddr) -> Option<IfaceId> {
+        let mut having = self.iter().filter(|(_, nic)| nic.has(address));
         having.next().map(|(iface, _)| iface)
     }
 
     /// The way of a frame of ours to a station.
-    pub(crate) fn exit(&self, L2Peer { mac, iface }: L2Peer) -> Exit {
-        Exit {
+    pub(crate) fn hop(&self, L2Peer { mac, iface }: L2Peer) -> L2Hop {
+        L2Hop {
             iface,
             ours: self.mac(iface),
             to: mac,

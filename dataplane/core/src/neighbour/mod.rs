@@ -44,15 +44,15 @@ const ON_DEMAND_IDLE: Duration = Duration::from_secs(60);
 /// The next hops, in a fixed order between two table swaps.
 #[derive(Debug, Default)]
 pub(crate) struct Neighbours {
-    all: Vec<Neighbour>,
+    all: Vec<NeighbourEntry>,
     by_address: FxHashMap<IpAddr, usize>,
-    on_demand: BTreeMap<IpAddr, (Neighbour, Instant)>,
+    on_demand: BTreeMap<IpAddr, (NeighbourEntry, Instant)>,
     /// The earliest `due`, or the end of the pause after a batch.
     next: Option<Instant>,
 }
 
 #[derive(Clone, Debug)]
-struct Neighbour {
+struct NeighbourEntry {
     address: IpAddr,
     mac: Option<MacAddr>,
     /// Somebody said that it is there now. The known address is asked first: whoever can send an
@@ -76,7 +76,7 @@ impl Neighbours {
                     .get(&address)
                     .and_then(|&at| old.all.get(at))
                     .cloned();
-                self.all.push(known.unwrap_or(Neighbour {
+                self.all.push(known.unwrap_or(NeighbourEntry {
                     address,
                     mac: None,
                     claimed: None,
@@ -95,7 +95,7 @@ impl Neighbours {
         if let Some(position) = self.position(address) {
             let mac = self.mac(position);
             if mac.is_none() {
-                self.want(position);
+                self.solicit_soon(position);
             }
             return mac;
         }
@@ -110,7 +110,7 @@ impl Neighbours {
             return neighbour.mac;
         }
         if self.on_demand.len() < ON_DEMAND_MAX {
-            let neighbour = Neighbour {
+            let neighbour = NeighbourEntry {
                 address,
                 mac: None,
                 claimed: None,
@@ -147,7 +147,7 @@ impl Neighbours {
     }
 
     /// A packet wants the next hop at `position`, whose address is not known: ask soon.
-    pub(crate) fn want(&mut self, position: usize) {
+    pub(crate) fn solicit_soon(&mut self, position: usize) {
         if let Some(neighbour) = self.all.get_mut(position) {
             neighbour.due = neighbour.due.min(neighbour.asked + RETRY_WANTED);
             self.next = self.next.map(|next| next.min(neighbour.due));
@@ -198,7 +198,7 @@ impl Neighbours {
 
     /// Sends what requests are due, at most [`BATCH`]. Returns whether the address of a next hop of
     /// the table was given up.
-    pub(crate) fn ask<S: Sink>(
+    pub(crate) fn solicit<S: Sink>(
         &mut self,
         iface: IfaceId,
         interface: &Interface,
@@ -228,10 +228,10 @@ impl Neighbours {
                     neighbour.due = now + REFRESH;
                     continue;
                 }
-                counters.note(Event::NeighbourLost);
+                counters.count_event(Event::NeighbourLost);
             }
-            if gate::ask(iface, interface, neighbour.address, neighbour.mac, out) {
-                counters.note(match neighbour.address {
+            if gate::solicit(iface, interface, neighbour.address, neighbour.mac, out) {
+                counters.count_event(match neighbour.address {
                     IpAddr::V4(_) => Event::ArpRequest,
                     IpAddr::V6(_) => Event::NeighbourSolicitation,
                 });

@@ -6,8 +6,8 @@ use model::Instant;
 use model::connections::{ConnectionChange, ConnectionKey};
 
 use super::Forwarder;
-use crate::conntrack::{Flow, Record};
-use crate::gate::Change;
+use crate::conntrack::{Flow, SyncState};
+use crate::gate::LeaseChange;
 use crate::{
     Conflict, DropReason, Event, ForwardingTable, IfaceId, Lease, MacAddr, OtherAtms, Sink,
 };
@@ -20,7 +20,7 @@ impl Forwarder {
     /// ignored. Next hops that are new are asked for at the next [`handle_timeout`](Self::handle_timeout), which is
     /// due at once; VIPs that are new are announced there too, if the lease is held.
     pub fn install(&mut self, table: ForwardingTable, now: Instant) {
-        if table.applied_index < self.routing.routes.applied_index {
+        if table.applied_index < self.routing.table.applied_index {
             return;
         }
         self.flows
@@ -37,17 +37,17 @@ impl Forwarder {
         self.flows
             .connections
             .count_clients(limited.map(|service| service.id));
-        self.counters.keep(&table);
+        self.counters.retain(&table);
         let previous = self.routing.install(table, now);
-        let vips_changed = !self.routing.routes.has_vips_of(&previous);
-        let peers_changed = !self.routing.routes.has_peers_of(&previous);
-        self.fast_path().void_all();
+        let vips_changed = !self.routing.table.has_vips_of(&previous);
+        let keys_changed = !self.routing.table.has_reverse_keys_of(&previous);
+        self.fast_path().invalidate_all();
 
-        if peers_changed {
-            self.flows.connections.begin_review();
+        if keys_changed {
+            self.flows.connections.begin_scan();
         }
         self.flows
-            .review_some(&self.routing.routes, &mut self.counters);
+            .scan_some(&self.routing.table, &mut self.counters);
         if vips_changed {
             self.announcer.vips_changed(now);
         }
@@ -63,7 +63,7 @@ impl Forwarder {
         let interface = &mut self.routing.ifaces.get_mut(iface).interface;
         interface.address6 = address6;
         interface.link_local = link_local;
-        self.fast_path().void_all();
+        self.fast_path().invalidate_all();
     }
 
     /// Our Ethernet address on an interface, and its MTU, are these now.
@@ -71,7 +71,7 @@ impl Forwarder {
         let interface = &mut self.routing.ifaces.get_mut(iface).interface;
         interface.mac = mac;
         interface.mtu = mtu;
-        self.fast_path().void_all();
+        self.fast_path().invalidate_all();
     }
 
     /// The network may know another way to us than the one that leads here now: who speaks for the VIPs announces them anew.
@@ -85,21 +85,21 @@ impl Forwarder {
     /// timeout and starts the announcements. A lease of an epoch older than one that was seen counts as none.
     pub fn set_lease(&mut self, lease: Option<Lease>, now: Instant, out: &mut impl Sink) {
         match self.gate.set(lease) {
-            Change::None => {}
-            Change::Gone => {
-                self.fast_path().void_all();
+            LeaseChange::None => {}
+            LeaseChange::Gone => {
+                self.fast_path().invalidate_all();
                 self.flows
                     .drop_held(&mut self.counters, DropReason::NotActive);
                 self.flows.connections.end_ownership();
             }
-            Change::NewEpoch => {
-                self.fast_path().void_all();
+            LeaseChange::NewEpoch => {
+                self.fast_path().invalidate_all();
                 self.flows
                     .drop_held(&mut self.counters, DropReason::LeaseExpired);
                 self.flows.connections.begin_ownership(now);
                 self.flows
-                    .review_some(&self.routing.routes, &mut self.counters);
-                self.nat.begin_ports(lease.map_or(0, |lease| lease.epoch.0));
+                    .scan_some(&self.routing.table, &mut self.counters);
+                self.nat.seed_ports(lease.map_or(0, |lease| lease.epoch.0));
                 self.announcer.begin(now);
             }
         }
@@ -112,7 +112,7 @@ impl Forwarder {
     /// The announcements of the last batch did not leave, for the lease had run out: they start again, ahead of everything else
     /// that the next lease allows.
     pub fn announce_again(&mut self, now: Instant) {
-        self.fast_path().void_all();
+        self.fast_path().invalidate_all();
         self.announcer.begin(now);
     }
 
@@ -123,25 +123,24 @@ impl Forwarder {
             let key = match change {
                 ConnectionChange::Open(key, _) | ConnectionChange::Close(key) => key,
                 ConnectionChange::Unstick(client) => {
-                    self.counters.note(Event::ClientForgotten);
+                    self.counters.count_event(Event::ClientForgotten);
                     self.flows.connections.sticky.unstick(*client);
                     continue;
                 }
             };
             let flow = Flow::from_key(key);
-            let known = self.flows.connections.find_reviewed(flow);
+            let known = self.flows.connections.find_current(flow);
             match (*change, known) {
                 (ConnectionChange::Open(_, binding), Some(id)) => {
-                    self.flows.drop_stranger(
-                        &self.routing.routes,
+                    self.flows.drop_if_rebound(
+                        &self.routing.table,
                         &mut self.counters,
                         id,
                         flow,
                         binding,
                     );
                     self.flows.connections.confirm(id, binding, now);
-                    self.flows
-                        .link(&self.routing.routes, &mut self.counters, id);
+                    self.flows.link(&self.routing.table, &mut self.counters, id);
                     let entry = self.flows.connections.get(id);
                     let is_open = entry.is_some_and(|entry| entry.is_open());
                     let sticky = &mut self.flows.connections.sticky;
@@ -156,8 +155,8 @@ impl Forwarder {
                     );
                 }
                 (ConnectionChange::Open(_, binding), None) => {
-                    let first_hand = self.gate.may_speak(now).is_ok();
-                    let protocol = self.routing.routes.protocol_of(flow);
+                    let first_hand = self.gate.check_lease(now).is_ok();
+                    let protocol = self.routing.table.protocol_of(flow);
                     let id = self
                         .flows
                         .connections
@@ -165,15 +164,13 @@ impl Forwarder {
                     let sticky = &mut self.flows.connections.sticky;
                     sticky.set(flow, binding.server, true, id.is_some(), now);
                     match id {
-                        Some(id) => self
-                            .flows
-                            .link(&self.routing.routes, &mut self.counters, id),
-                        None => self.counters.note(Event::RecordIgnored),
+                        Some(id) => self.flows.link(&self.routing.table, &mut self.counters, id),
+                        None => self.counters.count_event(Event::RecordIgnored),
                     }
                 }
                 (ConnectionChange::Close(_), Some(id)) => {
                     self.flows
-                        .closed(&self.gate, &mut self.counters, id, now, out)
+                        .apply_close(&self.gate, &mut self.counters, id, now, out)
                 }
                 (ConnectionChange::Close(_), None) | (ConnectionChange::Unstick(_), _) => {}
             }
@@ -194,23 +191,23 @@ impl Forwarder {
                 self.flows
                     .forget_held(&mut self.counters, id, DropReason::RecordRefused);
             }
-            (Record::Asked, false) => self.flows.connections.forget_record(id),
-            (Record::Local | Record::Committed, false) => {}
+            (SyncState::Requested, false) => self.flows.connections.forget_record(id),
+            (SyncState::Local | SyncState::Committed, false) => {}
         }
     }
 
     /// The next instant at which [`handle_timeout`](Self::handle_timeout) has something to do; `None`: nothing to wait for.
     /// May be in the past: then there is work left.
     pub fn poll_timeout(&self) -> Option<Instant> {
-        let sides = self.routing.ifaces.iter().map(|(_, side)| side);
-        let questions =
-            sides.flat_map(|side| [side.neighbours.poll_timeout(), side.group.poll_timeout()]);
-        let question = questions.flatten().min();
-        let question = question.filter(|_| self.routing.may_ask());
+        let nics = self.routing.ifaces.iter().map(|(_, nic)| nic);
+        let solicitations =
+            nics.flat_map(|nic| [nic.neighbours.poll_timeout(), nic.atms.poll_timeout()]);
+        let solicitation = solicitations.flatten().min();
+        let solicitation = solicitation.filter(|_| self.routing.may_solicit());
         let parts = self.flows.fragments.poll_timeout();
         [
             self.announcer.poll_timeout(self.gate.lease()),
-            question,
+            solicitation,
             parts,
             self.routing.path_mtus.poll_timeout(),
             self.flows.connections.poll_timeout(),
@@ -224,40 +221,40 @@ impl Forwarder {
     /// [`poll_timeout`](Self::poll_timeout) says so. Calling early does nothing.
     pub fn handle_timeout(&mut self, now: Instant, out: &mut impl Sink) {
         self.announce(now, out);
-        if self.routing.may_ask() {
-            for (iface, side) in self.routing.ifaces.iter_mut() {
-                let (interface, counters) = (&side.interface, &mut self.counters);
-                if side.neighbours.ask(iface, interface, now, out, counters) {
-                    self.flows.connections.fast_path.void_all();
+        if self.routing.may_solicit() {
+            for (iface, nic) in self.routing.ifaces.iter_mut() {
+                let (interface, counters) = (&nic.interface, &mut self.counters);
+                if nic.neighbours.solicit(iface, interface, now, out, counters) {
+                    self.flows.connections.fast_path.invalidate_all();
                 }
-                side.group.ask(iface, interface, now, out, counters);
+                nic.atms.solicit(iface, interface, now, out, counters);
             }
         }
         if self.routing.path_mtus.expire(now) {
-            self.fast_path().void_all();
+            self.fast_path().invalidate_all();
         }
         self.announcer.expire(now);
         self.flows.fragments.expire(now);
-        self.flows.count_parts(&mut self.counters);
+        self.flows.count_lost_fragments(&mut self.counters);
         self.flows
-            .review_some(&self.routing.routes, &mut self.counters);
+            .scan_some(&self.routing.table, &mut self.counters);
         self.flows.expire(&self.gate, &mut self.counters, now, out);
     }
 
     /// The other ATMs on the network of an interface, and which of them is active, are these from now on.
     pub fn set_other_atms(&mut self, iface: IfaceId, others: OtherAtms, now: Instant) {
         let other_is_active = others.active.is_some() && self.gate.lease().is_none();
-        if self.routing.ifaces.get_mut(iface).group.set(others, now) && other_is_active {
+        if self.routing.ifaces.get_mut(iface).atms.set(others, now) && other_is_active {
             self.flows.connections.forget_unrecorded();
             self.flows
-                .review_some(&self.routing.routes, &mut self.counters);
+                .scan_some(&self.routing.table, &mut self.counters);
         }
     }
 
     /// Asks the other ATMs on an interface for their Ethernet addresses, so that an interface that works receives
     /// something. Returns whether there is anybody to ask.
     pub fn ask_other_atms(&mut self, iface: IfaceId) -> bool {
-        self.routing.ifaces.get_mut(iface).group.want_all()
+        self.routing.ifaces.get_mut(iface).atms.solicit_all_soon()
     }
 
     /// Who else claims a VIP, oldest first; bounded.
@@ -266,12 +263,12 @@ impl Forwarder {
     }
 
     fn announce(&mut self, now: Instant, out: &mut impl Sink) {
-        let (ifaces, routes, counters) = (
+        let (ifaces, table, counters) = (
             &self.routing.ifaces,
-            &self.routing.routes,
+            &self.routing.table,
             &mut self.counters,
         );
         self.announcer
-            .announce(ifaces, routes, &self.gate, counters, now, out);
+            .announce(ifaces, table, &self.gate, counters, now, out);
     }
 }

@@ -4,10 +4,10 @@ use dataplane_wire::icmp::Quote;
 use dataplane_wire::ip::Ip;
 
 use super::FlowLabels;
-use crate::frame::Received;
+use crate::frame::FrameInfo;
 use crate::gate::TxPermit;
 use crate::nat::translate::{self, Translation};
-use crate::rewrite::{self, Plan, Refusal};
+use crate::rewrite::{self, PlanError, SendPlan};
 use crate::routing::Path;
 use crate::{Counters, DropReason, Offload, Sink, Verdict};
 
@@ -39,7 +39,7 @@ impl Emitter {
     pub(super) fn send<S: Sink>(
         &mut self,
         packet: &mut Ip<&mut [u8]>,
-        plan: Plan,
+        plan: SendPlan,
         offload: Offload,
         path: &Path,
         piece: Piece,
@@ -54,20 +54,20 @@ impl Emitter {
                     Ip::V4(_) => V4_HEADERS,
                     Ip::V6(_) => V6_HEADERS,
                 };
-                let mss = path.route.mtu.saturating_sub(headers);
+                let mss = path.egress.mtu.saturating_sub(headers);
                 translate::clamp_mss(packet, mss, offload.checksum);
             }
             let ports = piece == Piece::WithHeader;
             translate::translate(packet, translation, ports, offload.checksum);
         }
-        if let Plan::Segments(size) = plan {
-            if rewrite::send_uncut(packet, size, offload.checksum, &path.route, permit) {
+        if let SendPlan::Segments(size) = plan {
+            if rewrite::send_uncut(packet, size, offload.checksum, &path.egress, permit) {
                 return Ok(());
             }
         } else {
             rewrite::finish(packet, offload)?;
         }
-        rewrite::send(packet, plan, &path.route, &mut self.identification, permit);
+        rewrite::send(packet, plan, &path.egress, &mut self.identification, permit);
         Ok(())
     }
 
@@ -77,12 +77,12 @@ impl Emitter {
         &mut self,
         quote: &Quote,
         packet: &mut Ip<&mut [u8]>,
-        frame: Received,
-        route: rewrite::Egress,
+        frame: FrameInfo,
+        egress: rewrite::Egress,
         translation: Option<(Translation, Translation)>,
         permit: &mut TxPermit<'_, S>,
     ) -> Result<Verdict, DropReason> {
-        let plan = rewrite::plan(packet, frame.offload, &route).map_err(Refusal::reason)?;
+        let plan = rewrite::plan(packet, frame.offload, &egress).map_err(PlanError::reason)?;
         rewrite::finish(packet, frame.offload)?;
         if let Some((outer, inner)) = translation {
             if !translate::decrement_ttl(packet) {
@@ -90,8 +90,8 @@ impl Emitter {
             }
             translate::translate_error(packet, quote, outer, inner);
         }
-        rewrite::send(packet, plan, &route, &mut self.identification, permit);
-        Ok(route.verdict())
+        rewrite::send(packet, plan, &egress, &mut self.identification, permit);
+        Ok(egress.verdict())
     }
 
     /// Sends a packet that was held. It is planned again, because an older sync record may have
@@ -104,12 +104,12 @@ impl Emitter {
         permit: &mut TxPermit<'_, S>,
     ) -> Result<(), DropReason> {
         let mut packet = Ip::parse_mut(bytes).map_err(DropReason::Malformed)?;
-        let plan = rewrite::plan(&packet, offload, &path.route).map_err(Refusal::reason)?;
+        let plan = rewrite::plan(&packet, offload, &path.egress).map_err(PlanError::reason)?;
         self.send(&mut packet, plan, offload, path, Piece::WithHeader, permit)
     }
 
     /// Sends a later fragment.
-    pub(super) fn follow<S: Sink>(
+    pub(super) fn send_later_fragment<S: Sink>(
         &mut self,
         packet: &mut Ip<&mut [u8]>,
         path: &Path,
@@ -117,12 +117,12 @@ impl Emitter {
     ) -> Result<Verdict, DropReason> {
         let offload = Offload::default();
         // The sender was told when the first did not fit; this one is no larger.
-        let plan = rewrite::plan(packet, offload, &path.route).map_err(Refusal::reason)?;
+        let plan = rewrite::plan(packet, offload, &path.egress).map_err(PlanError::reason)?;
         self.send(packet, plan, offload, path, Piece::Later, permit)?;
-        Ok(path.route.verdict())
+        Ok(path.egress.verdict())
     }
 
-    pub(super) fn send_parts<S: Sink>(
+    pub(super) fn send_fragments<S: Sink>(
         &mut self,
         counters: &mut Counters,
         parts: Vec<Box<[u8]>>,
@@ -135,7 +135,7 @@ impl Emitter {
                 .map_err(DropReason::Malformed)
                 .and_then(|mut packet| {
                     let path = path.as_ref().map_err(|reason| *reason)?;
-                    self.follow(&mut packet, path, permit)
+                    self.send_later_fragment(&mut packet, path, permit)
                 });
             match sent {
                 Ok(_left) => counters.count_held_released(labels),

@@ -7,10 +7,10 @@ use model::Instant;
 use model::planted::{self, Bug};
 
 use super::FlowLabels;
-use super::fragments::Decision;
-use crate::conntrack::{Connections, Due, Flow, Record};
+use super::fragments::FragmentTarget;
+use crate::conntrack::{Connections, Expiry, Flow, SyncState};
 use crate::fragments::{Bounds, Fragments};
-use crate::frame::Received;
+use crate::frame::FrameInfo;
 use crate::gate::{Gate, TxPermit};
 use crate::nat;
 use crate::routing::{Path, Routing};
@@ -21,7 +21,7 @@ use crate::{Counters, DropReason, Event, Limits, Sink};
 #[derive(Debug)]
 pub(super) struct FlowTracker {
     pub(super) connections: Connections,
-    pub(super) fragments: Fragments<Decision>,
+    pub(super) fragments: Fragments<FragmentTarget>,
     /// The buffer in which a held packet is rewritten on its way out.
     pub(super) scratch: Vec<u8>,
 }
@@ -39,7 +39,7 @@ impl FlowTracker {
     #[cold]
     pub(super) fn former_flow(
         &self,
-        routes: &ServiceTable,
+        table: &ServiceTable,
         client: (IpAddr, u16),
         vip: (IpAddr, u16),
         protocol: Protocol,
@@ -49,24 +49,24 @@ impl FlowTracker {
         if now.as_ref().is_ok_and(is_known) {
             return now;
         }
-        let services = routes.formerly_at(vip.0, protocol, vip.1);
+        let services = table.former_services(vip.0, protocol, vip.1);
         let mut flows = services.map(|service| Flow::new(client.0, client.1, service, vip.1));
         flows.find(is_known).map_or(now, Ok)
     }
 
     /// Remembers where a client's packets come from, if its server's answers pass here.
     #[inline(always)]
-    pub(super) fn learn_way_back(
+    pub(super) fn learn_client_hop(
         &mut self,
         routing: &Routing,
         id: u32,
         path: &Path,
-        frame: Received,
+        frame: FrameInfo,
     ) {
-        if (path.translation.is_some() || routing.routes.has_snat_servers())
+        if (path.translation.is_some() || routing.table.has_snat_servers())
             && routing.came_directly(frame)
         {
-            self.connections.came_from(id, frame.sender());
+            self.connections.set_client_hop(id, frame.sender());
         }
     }
 
@@ -91,13 +91,13 @@ impl FlowTracker {
         permit: &mut TxPermit<'_, S>,
     ) {
         for _ in 0..2 {
-            let Some(id) = self.connections.next_to_go(now) else {
+            let Some(id) = self.connections.next_victim(now) else {
                 return;
             };
             if !self.end(id, now, permit) {
                 return;
             }
-            counters.note(Event::ConnectionDisplaced);
+            counters.count_event(Event::ConnectionDisplaced);
         }
     }
 
@@ -107,7 +107,7 @@ impl FlowTracker {
         let Some(entry) = self.connections.get(id) else {
             return true;
         };
-        if entry.record == Record::Local {
+        if entry.record == SyncState::Local {
             self.connections.remove(id);
             return true;
         }
@@ -120,7 +120,7 @@ impl FlowTracker {
 
     /// The end of a connection was committed. If it spoke again meanwhile, its opening is
     /// replicated anew rather than breaking what lives.
-    pub(super) fn closed<S: Sink>(
+    pub(super) fn apply_close<S: Sink>(
         &mut self,
         gate: &Gate,
         counters: &mut Counters,
@@ -138,11 +138,11 @@ impl FlowTracker {
             return;
         }
         if let Ok(mut permit) = gate.permit(now, out) {
-            if record == Record::Asked {
+            if record == SyncState::Requested {
                 return;
             }
             if lives && permit.open(flow.key(), binding) {
-                counters.note(Event::ConnectionReopened);
+                counters.count_event(Event::ConnectionReopened);
                 self.connections.reopened(id);
                 return;
             }
@@ -158,11 +158,11 @@ impl FlowTracker {
         out: &mut S,
     ) {
         let mut budget = Connections::expire_budget();
-        while let Some(forgotten) = self.connections.sticky.next_due(now, &mut budget) {
-            let key = forgotten.key;
+        while let Some(expired) = self.connections.sticky.next_due(now, &mut budget) {
+            let key = expired.key;
             match gate.permit(now, out) {
                 // Nobody else knows of it.
-                _ if !forgotten.recorded => self.connections.sticky.forget(key),
+                _ if !expired.recorded => self.connections.sticky.forget(key),
                 // It goes when the record of its end is committed.
                 Ok(mut permit) => {
                     let _no_room_yet = !permit.unstick(key);
@@ -179,14 +179,14 @@ impl FlowTracker {
             .next_due(now, &mut budget, |key| out.last_use(key))
         {
             let event = match due {
-                Due::HoldExpired => {
+                Expiry::HoldExpired => {
                     self.forget_held(counters, id, DropReason::HoldExpired);
                     continue;
                 }
-                Due::Over => Some(Event::ConnectionClosed),
-                Due::Idle => Some(Event::ConnectionExpired),
+                Expiry::Over => Some(Event::ConnectionClosed),
+                Expiry::Idle => Some(Event::ConnectionExpired),
                 // It was counted.
-                Due::Leaving => None,
+                Expiry::Leaving => None,
             };
             let ended = match gate.permit(now, out) {
                 Ok(mut permit) => self.end(id, now, &mut permit),
@@ -198,28 +198,28 @@ impl FlowTracker {
                 Err(_) => false,
             };
             match event {
-                _ if !ended => self.connections.put_off(now),
-                Some(event) => counters.note(event),
+                _ if !ended => self.connections.postpone_sweep(now),
+                Some(event) => counters.count_event(event),
                 None => {}
             }
         }
     }
 
     /// Brings some more connections in line with the ownership and the table.
-    pub(super) fn review_some(&mut self, routes: &ServiceTable, counters: &mut Counters) {
-        for id in self.connections.review_some() {
-            self.link(routes, counters, id);
+    pub(super) fn scan_some(&mut self, table: &ServiceTable, counters: &mut Counters) {
+        for id in self.connections.scan_some() {
+            self.link(table, counters, id);
         }
     }
 
     /// Updates the reverse index after a connection's binding or the table has changed.
-    pub(super) fn link(&mut self, routes: &ServiceTable, counters: &mut Counters, id: u32) {
+    pub(super) fn link(&mut self, table: &ServiceTable, counters: &mut Counters, id: u32) {
         let Some(entry) = self.connections.get(id) else {
             return;
         };
-        let peer = nat::peer(routes, entry.flow, entry.binding);
+        let peer = nat::reverse_key(table, entry.flow, entry.binding);
         if !self.connections.link(id, peer) {
-            counters.note(Event::NatCollision);
+            counters.count_event(Event::NatCollision);
         }
     }
 

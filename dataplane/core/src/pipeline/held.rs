@@ -57,11 +57,11 @@ impl FlowTracker {
                 let parts = self.fragments.release(|held| held.flow == flow);
                 if !parts.is_empty() {
                     let path = self.held_path(routing, id, flow, now);
-                    emitter.send_parts(counters, parts, labels, path, &mut permit);
+                    emitter.send_fragments(counters, parts, labels, path, &mut permit);
                 }
             }
             (Some(reason), _) | (None, Err(reason)) => {
-                self.drop_parts(counters, flow, labels, reason);
+                self.drop_fragments(counters, flow, labels, reason);
             }
         }
     }
@@ -75,8 +75,8 @@ impl FlowTracker {
         now: Instant,
     ) -> Result<Path, DropReason> {
         let binding = self.connections.binding(id)?;
-        if routing.routes.is_outbound(flow) {
-            routing.way_out(flow, binding, self.connections.way_back(id), now)
+        if routing.table.is_outbound(flow) {
+            routing.reverse_path(flow, binding, self.connections.client_hop(id), now)
         } else {
             routing.path(flow, binding)
         }
@@ -84,9 +84,9 @@ impl FlowTracker {
 
     /// What one server sent to the outside does not leave with the record of another's connection, which was given up and committed
     /// late. The server sends it again, and gets a port of its own.
-    pub(super) fn drop_stranger(
+    pub(super) fn drop_if_rebound(
         &mut self,
-        routes: &ServiceTable,
+        table: &ServiceTable,
         counters: &mut Counters,
         id: u32,
         flow: Flow,
@@ -94,7 +94,7 @@ impl FlowTracker {
     ) {
         let entry = self.connections.get(id);
         if entry.is_some_and(|entry| entry.waits() && entry.binding != committed)
-            && routes.is_outbound(flow)
+            && table.is_outbound(flow)
         {
             self.drop_held_of(
                 counters,
@@ -125,7 +125,7 @@ impl FlowTracker {
             self.forget_held(counters, id, reason);
             from = next;
         }
-        self.drop_all_parts(counters, reason);
+        self.drop_all_fragments(counters, reason);
     }
 
     /// Throws away what waits with one connection, with the parts of its datagrams, and forgets the
@@ -137,11 +137,11 @@ impl FlowTracker {
         let labels = self.flow_labels(flow);
         self.drop_held_of(counters, id, labels, reason);
         self.connections.remove(id);
-        self.drop_parts(counters, flow, labels, reason);
+        self.drop_fragments(counters, flow, labels, reason);
     }
 
     /// The connection's first packet will not leave, and with it nothing of its datagram.
-    fn drop_parts(
+    fn drop_fragments(
         &mut self,
         counters: &mut Counters,
         flow: Flow,
@@ -154,15 +154,15 @@ impl FlowTracker {
     }
 
     /// Forgets every datagram: the end of a lease. Whose they are is not asked.
-    fn drop_all_parts(&mut self, counters: &mut Counters, reason: DropReason) {
+    fn drop_all_fragments(&mut self, counters: &mut Counters, reason: DropReason) {
         for _part in 0..self.fragments.clear() {
             counters.count_held_dropped(reason, FlowLabels::default());
         }
-        self.count_parts(counters);
+        self.count_lost_fragments(counters);
     }
 
     /// Counts what the table of fragments threw away, whose first had not come.
-    pub(super) fn count_parts(&mut self, counters: &mut Counters) {
+    pub(super) fn count_lost_fragments(&mut self, counters: &mut Counters) {
         let dropped = self.fragments.take_dropped();
         for (count, reason) in [
             (dropped.expired, DropReason::FragmentExpired),

@@ -37,13 +37,13 @@ use model::ids::{ServerId, VirtualServiceId};
 
 use crate::announce::{Announcer, Context};
 use crate::conntrack::{Flow, Load, Progress};
-use crate::fragments::part::Part;
-use crate::frame::{Received, is_stale};
+use crate::fragments::part::FragmentInfo;
+use crate::frame::{FrameInfo, is_stale};
 use crate::gate::{Gate, TxPermit};
 use crate::icmp::IcmpResponder;
 use crate::nat::Nat;
-use crate::neighbour::ifaces::Side;
-use crate::rewrite::{self, Refusal};
+use crate::neighbour::ifaces::Nic;
+use crate::rewrite::{self, PlanError};
 use crate::routing::{Path, Routing};
 use crate::transport::{Segment, protocol};
 use crate::{
@@ -117,7 +117,7 @@ impl Forwarder {
         out: &mut impl Sink,
     ) -> Verdict {
         self.labels = FlowLabels::default();
-        let verdict = self.decide(iface, frame, waited, now, out);
+        let verdict = self.classify(iface, frame, waited, now, out);
         self.counters.count(verdict, self.labels);
         verdict
     }
@@ -156,9 +156,9 @@ impl Forwarder {
 
     /// The Ethernet address of a next hop towards servers, if it is known.
     pub fn next_hop(&self, address: IpAddr) -> Option<MacAddr> {
-        let known = |(_, side): (IfaceId, &Side)| {
-            let position = side.neighbours.position(address)?;
-            side.neighbours.mac(position)
+        let known = |(_, nic): (IfaceId, &Nic)| {
+            let position = nic.neighbours.position(address)?;
+            nic.neighbours.mac(position)
         };
         self.routing.ifaces.iter().find_map(known)
     }
@@ -168,7 +168,7 @@ impl Forwarder {
         self.flows.connections.pending()
     }
 
-    fn decide(
+    fn classify(
         &mut self,
         iface: IfaceId,
         frame: Frame<'_>,
@@ -179,7 +179,7 @@ impl Forwarder {
         let Some((link, packet)) = Ethernet::split(frame.bytes) else {
             return Verdict::Host;
         };
-        let frame = Received {
+        let frame = FrameInfo {
             iface,
             link,
             offload: frame.offload,
@@ -197,7 +197,7 @@ impl Forwarder {
             ethernet::ARP | ethernet::IPV6 => {
                 let mut cx = Context {
                     ifaces: &mut self.routing.ifaces,
-                    routes: &self.routing.routes,
+                    table: &self.routing.table,
                     gate: &self.gate,
                     counters: &mut self.counters,
                 };
@@ -205,39 +205,38 @@ impl Forwarder {
             }
             _ => return Verdict::Host,
         };
-        let for_vip =
-            destination.is_some_and(|destination| self.routing.routes.is_vip(destination));
+        let for_vip = destination.is_some_and(|destination| self.routing.table.is_vip(destination));
         let to_us = link.destination == self.routing.ifaces.mac(iface);
         if to_us
-            && self.routing.routes.may_be_of_server(source, packet)
+            && self.routing.table.may_be_reverse(source, packet)
             && let Ok(mut packet) = Ip::parse_mut(packet)
-            && let Some(answered) = self.answer(frame, &mut packet, now, out)
+            && let Some(result) = self.handle_reverse(frame, &mut packet, now, out)
         {
-            return answered.unwrap_or_else(Verdict::Drop);
+            return result.unwrap_or_else(Verdict::Drop);
         }
         if !for_vip || !(to_us || link.destination.is_group()) {
             if to_us
                 && self
                     .routing
-                    .watch_path(&mut self.counters, source, destination, packet, now)
+                    .learn_path_mtu(&mut self.counters, source, destination, packet, now)
             {
-                self.fast_path().void_all();
+                self.fast_path().invalidate_all();
             }
             return Verdict::Host;
         }
         let decided = match self.gate.permit(now, out) {
-            Ok(mut permit) => self.vip_packet(frame, packet, now, &mut permit),
-            Err(silent) => {
+            Ok(mut permit) => self.handle_vip_packet(frame, packet, now, &mut permit),
+            Err(fenced) => {
                 self.relay
-                    .straggler(&self.routing.ifaces, frame, packet, silent, now, out)
+                    .relay_vip_frame(&self.routing.ifaces, frame, packet, fenced, now, out)
             }
         };
         decided.unwrap_or_else(Verdict::Drop)
     }
 
-    fn vip_packet<S: Sink>(
+    fn handle_vip_packet<S: Sink>(
         &mut self,
-        frame: Received,
+        frame: FrameInfo,
         packet: &mut [u8],
         now: Instant,
         permit: &mut TxPermit<'_, S>,
@@ -252,10 +251,10 @@ impl Forwarder {
         let packet = packet
             .as_mut()
             .map_err(|malformed| DropReason::Malformed(*malformed))?;
-        if self.routing.routes.is_martian(packet.source()) {
+        if self.routing.table.is_martian(packet.source()) {
             return Err(DropReason::Martian);
         }
-        if self.routing.routes.blocked.has(packet.source()) {
+        if self.routing.table.blocked.contains(packet.source()) {
             return Err(DropReason::ClientBlocked);
         }
         if let Ip::V6(v6) = packet
@@ -263,14 +262,14 @@ impl Forwarder {
         {
             return Err(DropReason::SourceRoute);
         }
-        if let Some(part) = Part::locate(packet) {
-            let verdict = self.fragment(frame, packet, part, now, permit);
-            self.flows.count_parts(&mut self.counters);
+        if let Some(part) = FragmentInfo::locate(packet) {
+            let verdict = self.handle_fragment(frame, packet, part, now, permit);
+            self.flows.count_lost_fragments(&mut self.counters);
             return verdict;
         }
         if packet.protocol() != icmp::protocol(packet) {
-            let segment = Segment::of(packet)?;
-            let decided = self.segment(frame, packet, &segment, now, permit);
+            let segment = Segment::parse(packet)?;
+            let decided = self.handle_segment(frame, packet, &segment, now, permit);
             if let Err(
                 DropReason::NoService
                 | DropReason::NoServer
@@ -287,24 +286,24 @@ impl Forwarder {
             Icmp::EchoRequest
                 if self
                     .routing
-                    .is_gateway_of_others(packet.destination(), frame.iface) =>
+                    .is_foreign_gateway(packet.destination(), frame.iface) =>
             {
                 Err(DropReason::UnsupportedIcmp)
             }
             Icmp::EchoRequest => self
                 .icmp
                 .echo(&mut self.routing, packet, frame, now, permit),
-            Icmp::Error(quote) => self.icmp_error(&quote, packet, frame, permit),
+            Icmp::Error(quote) => self.forward_icmp_error(&quote, packet, frame, permit),
             Icmp::Other => Err(DropReason::UnsupportedIcmp),
         }
     }
 
     /// An error about what a server sent to a client goes to that server.
-    fn icmp_error<S: Sink>(
+    fn forward_icmp_error<S: Sink>(
         &mut self,
         quote: &Quote,
         packet: &mut Ip<&mut [u8]>,
-        frame: Received,
+        frame: FrameInfo,
         permit: &mut TxPermit<'_, S>,
     ) -> Result<Verdict, DropReason> {
         if quote.source != packet.destination() {
@@ -313,7 +312,7 @@ impl Forwarder {
         let protocol = protocol(quote.protocol).ok_or(DropReason::UnsupportedIcmp)?;
         let client = (quote.destination, quote.destination_port);
         let vip = (quote.source, quote.source_port);
-        let flow = self.flow_between(client, vip, protocol, false)?;
+        let flow = self.lookup_flow(client, vip, protocol, false)?;
         let id = self
             .flows
             .connections
@@ -324,7 +323,7 @@ impl Forwarder {
             .translation
             .map(|to| (to.without_source(), to.reversed()));
         self.emitter
-            .send_error(quote, packet, frame, path.route, translation, permit)
+            .send_error(quote, packet, frame, path.egress, translation, permit)
     }
 
     /// Tells who sent a packet that nobody takes it, as a host with the VIP would: with an RST (RFC
@@ -335,29 +334,29 @@ impl Forwarder {
         &mut self,
         packet: &Ip<B>,
         segment: &Segment,
-        frame: Received,
+        frame: FrameInfo,
         now: Instant,
         permit: &mut TxPermit<'_, S>,
     ) {
         let silent = match self.labels.service {
             Some(service) => self
                 .routing
-                .routes
+                .table
                 .service_of(service)
                 .is_ok_and(|service| service.silent),
-            None => self.routing.routes.is_silent(packet.destination()),
+            None => self.routing.table.is_silent(packet.destination()),
         };
         let silent = silent
             || self
                 .routing
-                .is_gateway_of_others(packet.destination(), frame.iface);
+                .is_foreign_gateway(packet.destination(), frame.iface);
         let routing = &mut self.routing;
         if !silent
             && self
                 .icmp
                 .refuse(routing, packet, segment, frame, now, permit)
         {
-            self.counters.note(Event::RefusalSent);
+            self.counters.count_event(Event::RefusalSent);
         }
     }
 
@@ -372,28 +371,28 @@ impl Forwarder {
     /// Sends a packet on its way, or tells its sender that it is too big.
     fn transmit<S: Sink>(
         &mut self,
-        frame: Received,
+        frame: FrameInfo,
         packet: &mut Ip<&mut [u8]>,
         path: &Path,
         piece: Piece,
         now: Instant,
         permit: &mut TxPermit<'_, S>,
     ) -> Result<Verdict, DropReason> {
-        match rewrite::plan(packet, frame.offload, &path.route) {
+        match rewrite::plan(packet, frame.offload, &path.egress) {
             Ok(plan) => {
                 self.emitter
                     .send(packet, plan, frame.offload, path, piece, permit)?;
-                Ok(path.route.verdict())
+                Ok(path.egress.verdict())
             }
-            Err(Refusal::TooBig) => self.icmp.too_big(
+            Err(PlanError::TooBig) => self.icmp.send_too_big(
                 &mut self.routing,
                 packet,
-                path.route.mtu,
+                path.egress.mtu,
                 frame,
                 now,
                 permit,
             ),
-            Err(Refusal::Drop(reason)) => Err(reason),
+            Err(PlanError::Drop(reason)) => Err(reason),
         }
     }
 }

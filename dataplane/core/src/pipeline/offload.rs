@@ -6,7 +6,7 @@ use dataplane_wire::ip::Ip;
 
 use super::Forwarder;
 use crate::fast_path::{Direction, FlowSpec};
-use crate::frame::Received;
+use crate::frame::FrameInfo;
 use crate::routing::Path;
 use crate::transport::Segment;
 use crate::{FastPath, FiveTuple, Gso};
@@ -31,7 +31,7 @@ impl Forwarder {
     pub(super) fn offload_flow(
         &mut self,
         (id, direction): (u32, Direction),
-        frame: Received,
+        frame: FrameInfo,
         packet: &Ip<&mut [u8]>,
         path: &Path,
     ) -> Option<()> {
@@ -41,40 +41,40 @@ impl Forwarder {
             .get(id)
             .filter(|entry| entry.is_established())?
             .owner();
-        let service = self.routing.routes.service_of(flow.service()).ok()?;
+        let service = self.routing.table.service_of(flow.service()).ok()?;
         // Where a port has changed hands, a new connection may have the same ends.
         let owner = self
             .routing
-            .routes
-            .at(service.vip, service.protocol, flow.vip_port());
-        let owner = owner.and_then(|at| self.routing.routes.service(at)).ok()?;
+            .table
+            .find_service(service.vip, service.protocol, flow.vip_port());
+        let owner = owner.and_then(|at| self.routing.table.service(at)).ok()?;
         // A next hop from the routes is only kept fresh while the core uses it.
-        let way_back = self.flows.connections.way_back(id);
+        let client_hop = self.flows.connections.client_hop(id);
         let follows_routes =
-            service.outbound || (direction == Direction::ToClient && way_back.is_none());
-        let is_own = self.routing.ifaces.are_ours(path.route.next_hop?)
-            || self.routing.ifaces.are_ours(frame.link.source);
-        let may_learn = path.translation.is_some() || self.routing.routes.has_snat_servers();
+            service.outbound || (direction == Direction::ToClient && client_hop.is_none());
+        let is_own = self.routing.ifaces.is_own_mac(path.egress.next_hop?)
+            || self.routing.ifaces.is_own_mac(frame.link.source);
+        let may_learn = path.translation.is_some() || self.routing.table.has_snat_servers();
         let was_relayed = may_learn && !self.routing.came_directly(frame);
         if owner.id != service.id || follows_routes || is_own || was_relayed {
             return None;
         }
-        let segment = Segment::of(packet).ok()?;
+        let segment = Segment::parse(packet).ok()?;
         let flow_spec = FlowSpec {
             epoch: self.gate.lease()?.epoch,
             labels: self.labels,
-            ends: FiveTuple {
+            tuple: FiveTuple {
                 protocol: segment.protocol,
                 source: SocketAddr::new(packet.source(), segment.source_port),
                 destination: SocketAddr::new(packet.destination(), segment.destination_port),
             },
             iface: frame.iface,
             ours: frame.link.destination,
-            sender: way_back
+            sender: client_hop
                 .filter(|_| direction == Direction::ToServer)
                 .map(|back| back.mac),
-            bars: packet.is_fragment() || matches!(frame.offload.gso, Gso::Udp { .. }),
-            route: path.route,
+            no_offload: packet.is_fragment() || matches!(frame.offload.gso, Gso::Udp { .. }),
+            egress: path.egress,
             translation: path.translation,
         };
         self.fast_path()

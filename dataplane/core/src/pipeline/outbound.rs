@@ -12,17 +12,17 @@ use model::ids::{ServerId, VirtualServiceId};
 
 use super::Forwarder;
 use super::emitter::Piece;
-use crate::frame::{Received, is_stale};
+use crate::frame::{FrameInfo, is_stale};
 use crate::gate::TxPermit;
-use crate::rewrite::{self, Refusal};
+use crate::rewrite::{self, PlanError};
 use crate::transport::Segment;
 use crate::{DropReason, Event, Sink, Verdict};
 
 impl Forwarder {
     /// A packet of a server that is of no connection. `None`: it is not for the outside, or its server has no business there.
-    pub(super) fn call_outside<S: Sink>(
+    pub(super) fn try_outbound<S: Sink>(
         &mut self,
-        frame: Received,
+        frame: FrameInfo,
         packet: &mut Ip<&mut [u8]>,
         segment: &Segment,
         now: Instant,
@@ -30,24 +30,24 @@ impl Forwarder {
     ) -> Option<Result<Verdict, DropReason>> {
         let (server, service) = self
             .routing
-            .routes
+            .table
             .outbound_of(packet.source(), segment.protocol)?;
         let to = packet.destination();
-        if self.routing.routes.is_vip(to)
-            || self.routing.is_of_atm(to)
-            || !self.routing.is_from(server, frame)
+        if self.routing.table.is_vip(to)
+            || self.routing.is_atm_address(to)
+            || !self.routing.came_from_server(server, frame)
         {
             return None;
         }
         self.labels.service = Some(service);
         self.labels.server = Some(server);
-        Some(self.call(frame, packet, segment, (server, service), now, out))
+        Some(self.open_outbound(frame, packet, segment, (server, service), now, out))
     }
 
     /// Opens a connection to the outside.
-    fn call<S: Sink>(
+    fn open_outbound<S: Sink>(
         &mut self,
-        frame: Received,
+        frame: FrameInfo,
         packet: &mut Ip<&mut [u8]>,
         segment: &Segment,
         (server, service): (ServerId, VirtualServiceId),
@@ -64,21 +64,25 @@ impl Forwarder {
             return Err(DropReason::NoConnection);
         }
         if packet.ttl() <= 1 {
-            return self
-                .icmp
-                .time_exceeded(&mut self.routing, packet, frame, now, &mut permit);
+            return self.icmp.send_time_exceeded(
+                &mut self.routing,
+                packet,
+                frame,
+                now,
+                &mut permit,
+            );
         }
         // Once the packet is held, its sender cannot be told that it is too big. The way there is
         // asked for meanwhile, if it is not known.
-        if let Ok(route) = self
+        if let Ok(egress) = self
             .routing
-            .route_to_client(packet.destination(), None, now)
-            && let Err(Refusal::TooBig) = rewrite::plan(packet, frame.offload, &route)
+            .egress_to_client(packet.destination(), None, now)
+            && let Err(PlanError::TooBig) = rewrite::plan(packet, frame.offload, &egress)
         {
-            return self.icmp.too_big(
+            return self.icmp.send_too_big(
                 &mut self.routing,
                 packet,
-                route.mtu,
+                egress.mtu,
                 frame,
                 now,
                 &mut permit,
@@ -91,8 +95,8 @@ impl Forwarder {
         self.flows.make_room(&mut self.counters, now, &mut permit);
         self.flows.connections.admit(true)?;
         let end = (packet.destination(), segment.destination_port);
-        let (flow, displaced) = self.nat.outside_port(
-            &self.routing.routes,
+        let (flow, displaced) = self.nat.allocate_snat_port(
+            &self.routing.table,
             &self.flows.connections,
             service,
             end,
@@ -101,29 +105,28 @@ impl Forwarder {
         )?;
         if let Some(displaced) = displaced {
             self.flows.evict(displaced, now, &mut permit)?;
-            self.counters.note(Event::ConnectionDisplaced);
+            self.counters.count_event(Event::ConnectionDisplaced);
         }
         // Its port must be nobody else's, so its record always comes first.
         if !permit.open(flow.key(), binding) {
             return Err(DropReason::ReplicatorFull);
         }
-        self.counters.note(Event::ConnectionOpened);
+        self.counters.count_event(Event::ConnectionOpened);
         let first = (packet.bytes(), frame.offload);
         let protocol = segment.protocol;
         let id = self
             .flows
             .connections
             .open_held(flow, protocol, binding, first, now)?;
-        self.flows
-            .link(&self.routing.routes, &mut self.counters, id);
+        self.flows.link(&self.routing.table, &mut self.counters, id);
         Ok(Verdict::Held)
     }
 
     /// An answer from the outside.
-    pub(super) fn answer_from_outside<S: Sink>(
+    pub(super) fn forward_outbound_reply<S: Sink>(
         &mut self,
         id: u32,
-        frame: Received,
+        frame: FrameInfo,
         packet: &mut Ip<&mut [u8]>,
         segment: &Segment,
         now: Instant,
@@ -135,17 +138,19 @@ impl Forwarder {
             .get(id)
             .ok_or(DropReason::NoConnection)?;
         let binding = entry.binding;
-        self.flows.connections.heard(id, segment.resets(), now);
+        self.flows
+            .connections
+            .touch_reverse(id, segment.resets(), now);
         if self.routing.came_directly(frame) {
-            self.flows.connections.came_from(id, frame.sender());
+            self.flows.connections.set_client_hop(id, frame.sender());
         }
         if packet.ttl() <= 1 {
             return self
                 .icmp
-                .time_exceeded(&mut self.routing, packet, frame, now, permit);
+                .send_time_exceeded(&mut self.routing, packet, frame, now, permit);
         }
         self.labels.server = Some(binding.server);
-        let path = self.routing.way_in(binding)?;
+        let path = self.routing.outbound_reply_path(binding)?;
         self.transmit(frame, packet, &path, Piece::WithHeader, now, permit)
     }
 }

@@ -9,11 +9,11 @@ use dataplane_wire::ip::Ip;
 use model::Instant;
 
 use super::emitter::{Emitter, Piece};
-use crate::frame::{Received, is_stale};
+use crate::frame::{FrameInfo, is_stale};
 use crate::gate;
 use crate::limiter::Limiter;
 use crate::neighbour::ifaces::{Ifaces, L2Peer};
-use crate::rewrite::{self, Egress, Refusal};
+use crate::rewrite::{self, Egress, PlanError};
 use crate::routing::Path;
 use crate::{DropReason, Sink, Verdict};
 
@@ -36,82 +36,82 @@ impl Relay {
     }
 
     /// A frame for a VIP while this ATM may not speak, because of `silent`.
-    pub(super) fn straggler<S: Sink>(
+    pub(super) fn relay_vip_frame<S: Sink>(
         &mut self,
         ifaces: &Ifaces,
-        frame: Received,
+        frame: FrameInfo,
         packet: &mut [u8],
-        silent: DropReason,
+        fenced: DropReason,
         now: Instant,
         out: &mut S,
     ) -> Result<Verdict, DropReason> {
-        let side = ifaces.get(frame.iface);
-        if frame.link.destination != side.interface.mac
-            || side.group.relay_to(frame.link.source).is_none()
+        let nic = ifaces.get(frame.iface);
+        if frame.link.destination != nic.interface.mac
+            || nic.atms.relay_to(frame.link.source).is_none()
         {
-            return Err(silent);
+            return Err(fenced);
         }
         if is_stale(frame.waited) {
             return Err(DropReason::Stale);
         }
         let mut packet = Ip::parse_mut(packet).map_err(DropReason::Malformed)?;
-        self.pass_on(ifaces, frame, &mut packet, silent, now, out)
+        self.relay_packet(ifaces, frame, &mut packet, fenced, now, out)
     }
 
     /// What a server says goes to the active ATM where this one may not speak: its neighbour entry for the gateway is out of date.
-    pub(super) fn or_pass_on<S: Sink>(
+    pub(super) fn relay_if_fenced<S: Sink>(
         &mut self,
         ifaces: &Ifaces,
-        answered: Result<Verdict, DropReason>,
-        frame: Received,
+        result: Result<Verdict, DropReason>,
+        frame: FrameInfo,
         packet: &mut Ip<&mut [u8]>,
         now: Instant,
         out: &mut S,
     ) -> Result<Verdict, DropReason> {
-        match answered {
+        match result {
             // Without a voice the packet is as it came.
-            Err(silent @ (DropReason::NotActive | DropReason::LeaseExpired)) => {
-                self.pass_on(ifaces, frame, packet, silent, now, out)
+            Err(fenced @ (DropReason::NotActive | DropReason::LeaseExpired)) => {
+                self.relay_packet(ifaces, frame, packet, fenced, now, out)
             }
-            answered => answered,
+            result => result,
         }
     }
 
     /// Passes a packet to the active ATM that was addressed to this one, which may not speak because of `silent`.
-    pub(super) fn pass_on<S: Sink>(
+    pub(super) fn relay_packet<S: Sink>(
         &mut self,
         ifaces: &Ifaces,
-        frame: Received,
+        frame: FrameInfo,
         packet: &mut Ip<&mut [u8]>,
-        silent: DropReason,
+        fenced: DropReason,
         now: Instant,
         out: &mut S,
     ) -> Result<Verdict, DropReason> {
-        let side = ifaces.get(frame.iface);
-        let Some(mac) = side.group.relay_to(frame.link.source) else {
-            return Err(silent);
+        let nic = ifaces.get(frame.iface);
+        let Some(mac) = nic.atms.relay_to(frame.link.source) else {
+            return Err(fenced);
         };
-        let (iface, mtu) = (frame.iface, side.interface.mtu);
-        let exit = ifaces.exit(L2Peer { mac, iface });
+        let (iface, mtu) = (frame.iface, nic.interface.mtu);
+        let hop = ifaces.hop(L2Peer { mac, iface });
         if is_stale(frame.waited) {
             return Err(DropReason::Stale);
         }
         if !self.limit.take(now) {
             return Err(DropReason::RelayLimited);
         }
-        let route = Egress {
+        let egress = Egress {
             iface,
-            source: exit.ours,
-            next_hop: Some(exit.to),
+            source: hop.ours,
+            next_hop: Some(hop.to),
             tunnel: None,
             mtu,
             outer_mtu: u16::MAX,
         };
         // It came over this very network: only a wrong MTU makes it so, and a backup tells nobody.
-        let plan = rewrite::plan(packet, frame.offload, &route).map_err(Refusal::reason)?;
-        gate::relay(exit, out, |permit| {
+        let plan = rewrite::plan(packet, frame.offload, &egress).map_err(PlanError::reason)?;
+        gate::relay(hop, out, |permit| {
             let path = Path {
-                route,
+                egress,
                 translation: None,
             };
             let piece = Piece::WithHeader;

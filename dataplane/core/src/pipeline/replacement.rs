@@ -25,7 +25,7 @@ pub struct Replacement {
 }
 
 #[derive(Clone, Copy)]
-enum Step {
+enum ReplaceStep {
     /// First, so that the table never holds both the old and the new connections.
     Sweep,
     Connections,
@@ -34,12 +34,12 @@ enum Step {
     CountClients,
 }
 
-const STEPS: [Step; 5] = [
-    Step::Sweep,
-    Step::Connections,
-    Step::ForgetClients,
-    Step::Clients,
-    Step::CountClients,
+const STEPS: [ReplaceStep; 5] = [
+    ReplaceStep::Sweep,
+    ReplaceStep::Connections,
+    ReplaceStep::ForgetClients,
+    ReplaceStep::Clients,
+    ReplaceStep::CountClients,
 ];
 
 impl Replacement {
@@ -70,10 +70,10 @@ impl Forwarder {
         while let Some(step) = STEPS.get(with.step) {
             if self
                 .flows
-                .take_step(&self.routing.routes, &mut self.counters, *step, with, now)
+                .take_step(&self.routing.table, &mut self.counters, *step, with, now)
             {
                 (with.step, with.next) = (with.step + 1, 0);
-            } else if self.gate.may_speak(now).is_err() {
+            } else if self.gate.check_lease(now).is_err() {
                 // Under a lease, frames would change the table between two slices.
                 return false;
             }
@@ -86,40 +86,40 @@ impl FlowTracker {
     /// Returns whether the step is complete.
     fn take_step(
         &mut self,
-        routes: &ServiceTable,
+        table: &ServiceTable,
         counters: &mut Counters,
-        step: Step,
+        step: ReplaceStep,
         with: &mut Replacement,
         now: Instant,
     ) -> bool {
         let ids = self.connections.slice(with.next, SLICE);
         with.next += SLICE;
-        let (table, is_last) = (&mut self.connections, ids.len() < SLICE);
+        let (connections, is_last) = (&mut self.connections, ids.len() < SLICE);
         match step {
-            Step::Sweep => {
-                ids.for_each(|id| table.remove_unless_in(id, &with.table));
+            ReplaceStep::Sweep => {
+                ids.for_each(|id| connections.remove_unless_in(id, &with.table));
                 if is_last {
                     // So the next step frees it, a slice at a time.
                     with.table = ConnectionTable::default();
                 }
             }
-            Step::CountClients => ids.for_each(|id| table.count_for_sticky(id, now)),
-            Step::ForgetClients => return table.sticky.forget_some(SLICE),
-            Step::Connections => {
+            ReplaceStep::CountClients => ids.for_each(|id| connections.count_for_sticky(id, now)),
+            ReplaceStep::ForgetClients => return connections.sticky.forget_some(SLICE),
+            ReplaceStep::Connections => {
                 for _ in 0..SLICE {
                     let Some((key, binding)) = with.connections.next() else {
                         return true;
                     };
-                    self.assign(routes, counters, &key, binding, now);
+                    self.assign(table, counters, &key, binding, now);
                 }
                 return false;
             }
-            Step::Clients => {
+            ReplaceStep::Clients => {
                 for _ in 0..SLICE {
                     let Some((key, server)) = with.clients.next() else {
                         return true;
                     };
-                    table.sticky.adopt(key, server, now);
+                    connections.sticky.adopt(key, server, now);
                 }
                 return false;
             }
@@ -129,7 +129,7 @@ impl FlowTracker {
 
     fn assign(
         &mut self,
-        routes: &ServiceTable,
+        table: &ServiceTable,
         counters: &mut Counters,
         key: &ConnectionKey,
         binding: Binding,
@@ -141,12 +141,12 @@ impl FlowTracker {
             self.connections.assign(id, binding, now);
             Some(id)
         } else {
-            let protocol = routes.protocol_of(flow);
+            let protocol = table.protocol_of(flow);
             self.connections.adopt(flow, protocol, binding, false, now)
         };
         match id {
-            Some(id) => self.link(routes, counters, id),
-            None => counters.note(Event::RecordIgnored),
+            Some(id) => self.link(table, counters, id),
+            None => counters.count_event(Event::RecordIgnored),
         }
     }
 }

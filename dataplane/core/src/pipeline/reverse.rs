@@ -8,12 +8,12 @@ use model::Instant;
 
 use super::Forwarder;
 use super::emitter::Piece;
-use super::fragments::Decision;
-use crate::conntrack::{Flow, Peer};
+use super::fragments::FragmentTarget;
+use crate::conntrack::{Flow, ReverseKey};
 use crate::fast_path::Direction;
-use crate::fragments::part::{Part, Place};
-use crate::fragments::{Key, Later};
-use crate::frame::{Received, is_stale};
+use crate::fragments::part::{FragmentInfo, FragmentKind};
+use crate::fragments::{DatagramKey, LaterFragment};
+use crate::frame::{FrameInfo, is_stale};
 use crate::gate::TxPermit;
 use crate::nat;
 use crate::transport::Segment;
@@ -21,9 +21,9 @@ use crate::{DropReason, Sink, Verdict};
 
 impl Forwarder {
     /// A packet from a server behind NAT, or to a source address of full NAT; `None`: it is of no connection.
-    pub(super) fn answer<S: Sink>(
+    pub(super) fn handle_reverse<S: Sink>(
         &mut self,
-        frame: Received,
+        frame: FrameInfo,
         packet: &mut Ip<&mut [u8]>,
         now: Instant,
         out: &mut S,
@@ -32,55 +32,56 @@ impl Forwarder {
             let Ok(Icmp::Error(quote)) = Icmp::parse(packet) else {
                 return None;
             };
-            let id = nat::quoted_peer(&self.flows.connections, &quote)?;
+            let id = nat::find_quoted(&self.flows.connections, &quote)?;
             if !self
                 .routing
-                .is_from(self.flows.connections.get(id)?.binding.server, frame)
+                .came_from_server(self.flows.connections.get(id)?.binding.server, frame)
             {
                 return None;
             }
-            let answered = self.error_of_server(id, &quote, frame, packet, now, out);
-            return Some(self.relay.or_pass_on(
+            let result = self.forward_reverse_error(id, &quote, frame, packet, now, out);
+            return Some(self.relay.relay_if_fenced(
                 &self.routing.ifaces,
-                answered,
+                result,
                 frame,
                 packet,
                 now,
                 out,
             ));
         }
-        let part = Part::locate(packet);
+        let part = FragmentInfo::locate(packet);
         let (id, segment) = match part.map(|(key, part)| (key, part.place())) {
             Some((_, Err(_suspect))) => return None,
-            Some((key, Ok(Place::Later))) => {
-                let Some(Decision { flow, .. }) = self.flows.fragments.decision(key, now) else {
-                    return self.early_part(key, frame, packet, now);
+            Some((key, Ok(FragmentKind::Later))) => {
+                let Some(FragmentTarget { flow, .. }) = self.flows.fragments.decision(key, now)
+                else {
+                    return self.hold_early_fragment(key, frame, packet, now);
                 };
                 let Some(id) = self.flows.connections.find(flow) else {
                     return Some(Err(DropReason::NoConnection));
                 };
                 (id, None)
             }
-            None | Some((_, Ok(Place::Whole | Place::First))) => {
-                let segment = Segment::of(packet).ok()?;
-                let peer = Peer {
+            None | Some((_, Ok(FragmentKind::Whole | FragmentKind::First))) => {
+                let segment = Segment::parse(packet).ok()?;
+                let peer = ReverseKey {
                     protocol: segment.protocol,
                     server: packet.source(),
                     server_port: segment.source_port,
                     peer: packet.destination(),
                     peer_port: segment.destination_port,
                 };
-                let Some(id) = self.flows.connections.find_peer(&peer) else {
-                    if let Some(relayed) = self.early_answer(&peer, frame, packet, now, out) {
+                let Some(id) = self.flows.connections.find_reverse(&peer) else {
+                    if let Some(relayed) = self.relay_early_reply(&peer, frame, packet, now, out) {
                         return Some(relayed);
                     }
-                    let opened = self.call_outside(frame, packet, &segment, now, out)?;
+                    let opened = self.try_outbound(frame, packet, &segment, now, out)?;
                     if let (Some((key, _)), Ok(Verdict::Held)) = (part, &opened) {
-                        let id = self.flows.connections.find_peer(&peer)?;
+                        let id = self.flows.connections.find_reverse(&peer)?;
                         let flow = self.flows.connections.get(id)?.flow;
                         self.flows.fragments.first(key, flow.into(), true, now);
                     }
-                    return Some(self.relay.or_pass_on(
+                    return Some(self.relay.relay_if_fenced(
                         &self.routing.ifaces,
                         opened,
                         frame,
@@ -95,22 +96,22 @@ impl Forwarder {
         self.flows.connections.inherit(id);
         let entry = self.flows.connections.get(id)?;
         let flow = entry.flow;
-        if !self.routing.is_from(entry.binding.server, frame) {
+        if !self.routing.came_from_server(entry.binding.server, frame) {
             return None;
         }
-        let answered = self.answer_of_server(id, segment, frame, packet, now, out);
-        let answered =
+        let result = self.forward_reverse(id, segment, frame, packet, now, out);
+        let result =
             self.relay
-                .or_pass_on(&self.routing.ifaces, answered, frame, packet, now, out);
+                .relay_if_fenced(&self.routing.ifaces, result, frame, packet, now, out);
         if let (Some((key, _)), Some(_), Ok(Verdict::Transmit | Verdict::Relayed)) =
-            (part, segment, &answered)
+            (part, segment, &result)
         {
             for mut part in self.flows.fragments.first(key, flow.into(), false, now) {
                 let labels = self.flows.flow_labels(flow);
                 let sent = Ip::parse_mut(&mut part)
                     .map_err(DropReason::Malformed)
                     .and_then(|mut part| {
-                        self.answer_of_server(id, None, frame, &mut part, now, out)
+                        self.forward_reverse(id, None, frame, &mut part, now, out)
                     });
                 match sent {
                     Ok(_sent) => self.counters.count_held_released(labels),
@@ -118,74 +119,74 @@ impl Forwarder {
                 }
             }
         }
-        self.flows.count_parts(&mut self.counters);
-        Some(answered)
+        self.flows.count_lost_fragments(&mut self.counters);
+        Some(result)
     }
 
     /// A server's first answer can reach a backup before the record of its connection does. The
     /// guard keeps it from the host's kernel, so it goes to the active ATM.
     #[cold]
-    fn early_answer<S: Sink>(
+    fn relay_early_reply<S: Sink>(
         &mut self,
-        peer: &Peer,
-        frame: Received,
+        peer: &ReverseKey,
+        frame: FrameInfo,
         packet: &mut Ip<&mut [u8]>,
         now: Instant,
         out: &mut S,
     ) -> Option<Result<Verdict, DropReason>> {
-        let silent = self.gate.may_speak(now).err()?;
-        let is_answer =
-            self.routing
-                .routes
-                .answers_from(peer.server, peer.protocol, peer.server_port)
-                && !self.routing.is_of_atm(peer.peer)
-                && !self.routing.is_misplaced(peer.server, frame);
+        let fenced = self.gate.check_lease(now).err()?;
+        let is_reply = self
+            .routing
+            .table
+            .serves_port(peer.server, peer.protocol, peer.server_port)
+            && !self.routing.is_atm_address(peer.peer)
+            && !self.routing.is_spoofed(peer.server, frame);
         self.routing
             .ifaces
             .get(frame.iface)
-            .group
+            .atms
             .relay_to(frame.link.source)?;
-        is_answer.then(|| {
+        is_reply.then(|| {
             self.relay
-                .pass_on(&self.routing.ifaces, frame, packet, silent, now, out)
+                .relay_packet(&self.routing.ifaces, frame, packet, fenced, now, out)
         })
     }
 
     /// A fragment that came before the first of its datagram, which says whose it is. It waits for
     /// that, unless it can only be the host's. The host's kernel has a copy of it in any case.
-    fn early_part(
+    fn hold_early_fragment(
         &mut self,
-        key: Key,
-        frame: Received,
+        key: DatagramKey,
+        frame: FrameInfo,
         packet: &Ip<&mut [u8]>,
         now: Instant,
     ) -> Option<Result<Verdict, DropReason>> {
-        if !self.routing.routes.is_behind_nat(packet.source())
-            || self.routing.is_misplaced(packet.source(), frame)
-            || self.routing.is_of_atm(packet.destination())
-            || self.gate.may_speak(now).is_err()
+        if !self.routing.table.is_behind_nat(packet.source())
+            || self.routing.is_spoofed(packet.source(), frame)
+            || self.routing.is_atm_address(packet.destination())
+            || self.gate.check_lease(now).is_err()
         {
             return None;
         }
         let kept = self.flows.fragments.later(key, packet.bytes(), now);
-        self.flows.count_parts(&mut self.counters);
+        self.flows.count_lost_fragments(&mut self.counters);
         match kept {
-            Later::Held => Some(Ok(Verdict::Held)),
-            Later::Follow(_) | Later::Full(_) => None,
+            LaterFragment::Held => Some(Ok(Verdict::Held)),
+            LaterFragment::Follow(_) | LaterFragment::Full(_) => None,
         }
     }
 
-    fn answer_of_server<S: Sink>(
+    fn forward_reverse<S: Sink>(
         &mut self,
         id: u32,
         segment: Option<Segment>,
-        frame: Received,
+        frame: FrameInfo,
         packet: &mut Ip<&mut [u8]>,
         now: Instant,
         out: &mut S,
     ) -> Result<Verdict, DropReason> {
-        let (flow, mut permit) = self.speak_for(id, frame, now, out)?;
-        let outbound = self.routing.routes.is_outbound(flow);
+        let (flow, mut permit) = self.permit_for(id, frame, now, out)?;
+        let outbound = self.routing.table.is_outbound(flow);
         let Ok(binding) = self.flows.connections.binding(id) else {
             // With one it opened itself, what comes before its record waits as well.
             return if outbound {
@@ -195,12 +196,15 @@ impl Forwarder {
             };
         };
         match segment {
-            Some(segment) if outbound => self.flows.connections.touch(id, segment.sign, now),
-            Some(segment) => self.flows.connections.heard(id, segment.resets(), now),
+            Some(segment) if outbound => self.flows.connections.touch(id, segment.kind, now),
+            Some(segment) => self
+                .flows
+                .connections
+                .touch_reverse(id, segment.resets(), now),
             None => {}
         }
-        let way_back = self.flows.connections.way_back(id);
-        let path = self.routing.way_out(flow, binding, way_back, now)?;
+        let client_hop = self.flows.connections.client_hop(id);
+        let path = self.routing.reverse_path(flow, binding, client_hop, now)?;
         let piece = if segment.is_some() {
             Piece::WithHeader
         } else {
@@ -208,9 +212,13 @@ impl Forwarder {
         };
         // About later fragments no error is sent (RFC 1812 §4.3.2.7).
         if piece == Piece::WithHeader && packet.ttl() <= 1 {
-            return self
-                .icmp
-                .time_exceeded(&mut self.routing, packet, frame, now, &mut permit);
+            return self.icmp.send_time_exceeded(
+                &mut self.routing,
+                packet,
+                frame,
+                now,
+                &mut permit,
+            );
         }
         if self.flows.connections.fast_path.is_enabled() && piece == Piece::WithHeader {
             self.offload_flow((id, Direction::ToClient), frame, packet, &path);
@@ -219,31 +227,33 @@ impl Forwarder {
     }
 
     /// An error about what a client sent to a server behind NAT: it goes to the client, and quotes what the client knows.
-    fn error_of_server<S: Sink>(
+    fn forward_reverse_error<S: Sink>(
         &mut self,
         id: u32,
         quote: &Quote,
-        frame: Received,
+        frame: FrameInfo,
         packet: &mut Ip<&mut [u8]>,
         now: Instant,
         out: &mut S,
     ) -> Result<Verdict, DropReason> {
-        let (flow, mut permit) = self.speak_for(id, frame, now, out)?;
+        let (flow, mut permit) = self.permit_for(id, frame, now, out)?;
         let binding = self.flows.connections.binding(id)?;
-        let answer = nat::way_back(&self.routing.routes, flow, binding)?;
-        let way_back = self.flows.connections.way_back(id);
-        let route = self.routing.route_to_client(flow.client(), way_back, now)?;
+        let reply = nat::reverse_translation(&self.routing.table, flow, binding)?;
+        let client_hop = self.flows.connections.client_hop(id);
+        let egress = self
+            .routing
+            .egress_to_client(flow.client(), client_hop, now)?;
         // A router between here and the server may have an address that nobody takes packets from.
-        let translation = Some((answer, answer.reversed()));
+        let translation = Some((reply, reply.reversed()));
         self.emitter
-            .send_error(quote, packet, frame, route, translation, &mut permit)
+            .send_error(quote, packet, frame, egress, translation, &mut permit)
     }
 
     /// A voice for what a connection's server says, and the connection's flow.
-    fn speak_for<'a, S: Sink>(
+    fn permit_for<'a, S: Sink>(
         &mut self,
         id: u32,
-        frame: Received,
+        frame: FrameInfo,
         now: Instant,
         out: &'a mut S,
     ) -> Result<(Flow, TxPermit<'a, S>), DropReason> {

@@ -7,16 +7,16 @@ use model::ids::ServerId;
 use crate::DropReason;
 use crate::conntrack::{Connections, Flow};
 use crate::nat;
-use crate::table::services::{Service, ServiceTable};
+use crate::table::services::{CompiledService, ServiceTable};
 
 /// The server of a new connection: the one its client belongs to, else whose turn it is.
-pub(super) fn server_for(
-    routes: &mut ServiceTable,
+pub(super) fn pick_server(
+    table: &mut ServiceTable,
     connections: &Connections,
     flow: Flow,
     now: Instant,
 ) -> Result<ServerId, DropReason> {
-    let service = routes.service_mut_of(flow.service())?;
+    let service = table.service_mut_of(flow.service())?;
     if let Some(server) = connections.sticky.server(flow)
         && service.is_healthy(server)
     {
@@ -27,11 +27,11 @@ pub(super) fn server_for(
         connections.load(flow.service(), server)
     })?;
     // A server wants somebody else when it uses the VIP: a mail server takes itself for a loop.
-    let is_itself = routes.server(picked)?.address == client;
-    if !is_itself && !nat::is_taken(routes, connections, flow, picked, now) {
+    let is_itself = table.server(picked)?.address == client;
+    if !is_itself && !nat::is_taken(table, connections, flow, picked, now) {
         return Ok(picked);
     }
-    let service = routes.service_mut_of(flow.service())?;
+    let service = table.service_mut_of(flow.service())?;
     let another = service.picker.pick_another(picked, client, port);
     Ok(another.unwrap_or(picked))
 }
@@ -43,7 +43,7 @@ pub(super) fn server_for(
 pub(super) fn reuses_server(
     connections: &Connections,
     id: u32,
-    service: &Service,
+    service: &CompiledService,
     server: ServerId,
     now: Instant,
 ) -> bool {
@@ -57,25 +57,25 @@ pub(super) fn reuses_server(
 
 /// Whether a client has all the connections to this service that it may have.
 pub(super) fn is_client_full(
-    routes: &ServiceTable,
+    table: &ServiceTable,
     connections: &Connections,
     flow: Flow,
 ) -> Result<bool, DropReason> {
-    let limit = routes.service_of(flow.service())?.max_per_client;
-    Ok(limit.is_some_and(|limit| connections.of_client(flow) >= limit))
+    let limit = table.service_of(flow.service())?.max_per_client;
+    Ok(limit.is_some_and(|limit| connections.client_count(flow) >= limit))
 }
 
 /// The server that opened a connection to this client in the VIP's name, as FTP servers do for
 /// a transfer in active mode: the client accepts it, and belongs to that server. One behind NAT
 /// connects from its own address, so what comes for it is no answer to it.
-pub(super) fn server_that_connects(
-    routes: &ServiceTable,
+pub(super) fn server_of_callback(
+    table: &ServiceTable,
     connections: &Connections,
     flow: Flow,
 ) -> Result<ServerId, DropReason> {
     let server = connections.sticky.server(flow);
     let server = server.ok_or(DropReason::NoConnection)?;
-    match routes.server(server)?.method {
+    match table.server(server)?.method {
         ForwardingMethod::Nat => Err(DropReason::NoConnection),
         ForwardingMethod::Tunnel | ForwardingMethod::Direct => Ok(server),
     }

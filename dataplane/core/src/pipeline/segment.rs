@@ -11,11 +11,11 @@ use model::planted::{self, Bug};
 
 use super::emitter::Piece;
 use super::{Forwarder, schedule};
-use crate::conntrack::{Flow, Record, Sign};
+use crate::conntrack::{Flow, SegmentKind, SyncState};
 use crate::fast_path::Direction;
-use crate::frame::Received;
+use crate::frame::FrameInfo;
 use crate::gate::TxPermit;
-use crate::rewrite::{self, Refusal};
+use crate::rewrite::{self, PlanError};
 use crate::transport::Segment;
 use crate::{DropReason, Event, Sink, Verdict};
 
@@ -23,7 +23,7 @@ impl Forwarder {
     /// The connection that a packet to a VIP is of, known or not.
     // `super` says why.
     #[inline(always)]
-    pub(super) fn flow<B: Deref<Target = [u8]>>(
+    pub(super) fn packet_flow<B: Deref<Target = [u8]>>(
         &mut self,
         packet: &Ip<B>,
         segment: &Segment,
@@ -31,73 +31,69 @@ impl Forwarder {
         let (vip, port) = (packet.destination(), segment.destination_port);
         let client = (packet.source(), segment.source_port);
         let opens = segment.opens && segment.protocol == Protocol::Tcp;
-        self.flow_between(client, (vip, port), segment.protocol, opens)
+        self.lookup_flow(client, (vip, port), segment.protocol, opens)
     }
 
-    pub(super) fn segment<S: Sink>(
+    pub(super) fn handle_segment<S: Sink>(
         &mut self,
-        frame: Received,
+        frame: FrameInfo,
         packet: &mut Ip<&mut [u8]>,
         segment: &Segment,
         now: Instant,
         permit: &mut TxPermit<'_, S>,
     ) -> Result<Verdict, DropReason> {
-        let flow = self.flow(packet, segment)?;
+        let flow = self.packet_flow(packet, segment)?;
         let Some(id) = self.flows.connections.find(flow) else {
             return self.new_flow(frame, packet, segment, flow, now, permit);
         };
         self.flows.connections.inherit(id);
         let Ok(binding) = self.flows.connections.binding(id) else {
             // Nobody outside answers what has not left.
-            return if self.routing.routes.is_outbound(flow) {
+            return if self.routing.table.is_outbound(flow) {
                 Err(DropReason::NoConnection)
             } else {
                 self.hold(id, frame, packet)
             };
         };
-        let service = self.routing.routes.service_of(flow.service())?;
+        let service = self.routing.table.service_of(flow.service())?;
         if service.outbound {
-            return self.answer_from_outside(id, frame, packet, segment, now, permit);
+            return self.forward_outbound_reply(id, frame, packet, segment, now, permit);
         }
         let moves = match segment.protocol {
             Protocol::Tcp if segment.opens => {
                 if !self.flows.connections.is_live(id)
-                    && schedule::is_client_full(
-                        &self.routing.routes,
-                        &self.flows.connections,
-                        flow,
-                    )?
+                    && schedule::is_client_full(&self.routing.table, &self.flows.connections, flow)?
                 {
                     return Err(DropReason::ClientFull);
                 }
                 self.flows
                     .connections
-                    .catch_up(id, now, |key| permit.last_use(key));
+                    .sync_last_use(id, now, |key| permit.last_use(key));
                 !schedule::reuses_server(&self.flows.connections, id, service, binding.server, now)
             }
             Protocol::Tcp => false,
             Protocol::Udp => service.per_packet || !service.is_healthy(binding.server),
         };
         let resets = segment.protocol == Protocol::Tcp && service.resets(binding.server);
-        if moves && let Some(moved) = self.move_on(id, frame, packet, flow, now, permit) {
+        if moves && let Some(moved) = self.reschedule(id, frame, packet, flow, now, permit) {
             return moved;
         }
         // The client lives, whatever becomes of this packet.
-        self.flows.connections.touch(id, segment.sign, now);
+        self.flows.connections.touch(id, segment.kind, now);
         if resets && !segment.resets() {
             // Treat it as a reset by the server. Further segments get an RST until the entry expires.
-            self.flows.connections.touch(id, Sign::Reset, now);
+            self.flows.connections.touch(id, SegmentKind::Reset, now);
             return self
                 .icmp
                 .reset(&mut self.routing, packet, frame, now, permit);
         }
         let path = self.path_to_server(flow, binding);
         let path = path.as_ref().map_err(|reason| *reason)?;
-        self.flows.learn_way_back(&self.routing, id, path, frame);
+        self.flows.learn_client_hop(&self.routing, id, path, frame);
         if path.translation.is_some() && packet.ttl() <= 1 {
             return self
                 .icmp
-                .time_exceeded(&mut self.routing, packet, frame, now, permit);
+                .send_time_exceeded(&mut self.routing, packet, frame, now, permit);
         }
         if self.flows.connections.fast_path.is_enabled() && !moves {
             self.offload_flow((id, Direction::ToServer), frame, packet, path);
@@ -108,10 +104,10 @@ impl Forwarder {
     /// A new connection from the ports of an old one, or a UDP client whose server takes it no
     /// more. `None`: it stays where it is.
     #[cold]
-    fn move_on<S: Sink>(
+    fn reschedule<S: Sink>(
         &mut self,
         id: u32,
-        frame: Received,
+        frame: FrameInfo,
         packet: &mut Ip<&mut [u8]>,
         flow: Flow,
         now: Instant,
@@ -119,20 +115,20 @@ impl Forwarder {
     ) -> Option<Result<Verdict, DropReason>> {
         if self
             .routing
-            .routes
+            .table
             .service_of(flow.service())
             .ok()?
             .per_packet
         {
-            return Some(self.one_datagram(frame, packet, flow, now, permit));
+            return Some(self.forward_datagram(frame, packet, flow, now, permit));
         }
         let entry = self.flows.connections.get(id)?;
         // While its record is under way, the log would have the old server after the new one.
-        if entry.record == Record::Asked {
+        if entry.record == SyncState::Requested {
             return None;
         }
         let before = entry.binding.server;
-        match schedule::server_for(&mut self.routing.routes, &self.flows.connections, flow, now) {
+        match schedule::pick_server(&mut self.routing.table, &self.flows.connections, flow, now) {
             Ok(server) if server == before => None,
             Ok(server) => Some(self.open(frame, packet, flow, server, Some(id), now, permit)),
             Err(reason) => Some(Err(reason)),
@@ -144,7 +140,7 @@ impl Forwarder {
     pub(super) fn hold(
         &mut self,
         id: u32,
-        frame: Received,
+        frame: FrameInfo,
         packet: &Ip<&mut [u8]>,
     ) -> Result<Verdict, DropReason> {
         let server = self
@@ -163,7 +159,7 @@ impl Forwarder {
     /// A packet that belongs to no known connection.
     fn new_flow<S: Sink>(
         &mut self,
-        frame: Received,
+        frame: FrameInfo,
         packet: &mut Ip<&mut [u8]>,
         segment: &Segment,
         flow: Flow,
@@ -171,46 +167,43 @@ impl Forwarder {
         permit: &mut TxPermit<'_, S>,
     ) -> Result<Verdict, DropReason> {
         if segment.accepts {
-            let server = schedule::server_that_connects(
-                &self.routing.routes,
-                &self.flows.connections,
-                flow,
-            )?;
+            let server =
+                schedule::server_of_callback(&self.routing.table, &self.flows.connections, flow)?;
             return self.open(frame, packet, flow, server, None, now, permit);
         }
         if !segment.opens {
             return Err(DropReason::NoConnection);
         }
-        let service = self.routing.routes.service_of(flow.service())?;
+        let service = self.routing.table.service_of(flow.service())?;
         if service.outbound {
             // Nobody outside opens these.
             return Err(DropReason::NoService);
         }
         if service.per_packet {
-            return self.one_datagram(frame, packet, flow, now, permit);
+            return self.forward_datagram(frame, packet, flow, now, permit);
         }
-        if schedule::is_client_full(&self.routing.routes, &self.flows.connections, flow)? {
+        if schedule::is_client_full(&self.routing.table, &self.flows.connections, flow)? {
             return Err(DropReason::ClientFull);
         }
         let server =
-            schedule::server_for(&mut self.routing.routes, &self.flows.connections, flow, now)?;
+            schedule::pick_server(&mut self.routing.table, &self.flows.connections, flow, now)?;
         self.open(frame, packet, flow, server, None, now, permit)
     }
 
     /// A datagram of a service that has no connections.
-    fn one_datagram<S: Sink>(
+    fn forward_datagram<S: Sink>(
         &mut self,
-        frame: Received,
+        frame: FrameInfo,
         packet: &mut Ip<&mut [u8]>,
         flow: Flow,
         now: Instant,
         permit: &mut TxPermit<'_, S>,
     ) -> Result<Verdict, DropReason> {
-        if self.routing.is_misplaced(packet.source(), frame) {
+        if self.routing.is_spoofed(packet.source(), frame) {
             return Err(DropReason::Martian);
         }
         let server =
-            schedule::server_for(&mut self.routing.routes, &self.flows.connections, flow, now)?;
+            schedule::pick_server(&mut self.routing.table, &self.flows.connections, flow, now)?;
         let path = self.path_to_server(flow, server.into())?;
         self.transmit(frame, packet, &path, Piece::WithHeader, now, permit)
     }
@@ -223,7 +216,7 @@ impl Forwarder {
     )]
     fn open<S: Sink>(
         &mut self,
-        frame: Received,
+        frame: FrameInfo,
         packet: &mut Ip<&mut [u8]>,
         flow: Flow,
         server: ServerId,
@@ -231,18 +224,18 @@ impl Forwarder {
         now: Instant,
         permit: &mut TxPermit<'_, S>,
     ) -> Result<Verdict, DropReason> {
-        if self.routing.is_misplaced(packet.source(), frame) {
+        if self.routing.is_spoofed(packet.source(), frame) {
             return Err(DropReason::Martian);
         }
-        let service = self.routing.routes.service_of(flow.service())?;
+        let service = self.routing.table.service_of(flow.service())?;
         let protocol = service.protocol;
         let replication = if planted::is(Bug::ConnectionNotReplicated) {
             Replication::None
         } else {
             service.replication
         };
-        let (binding, displaced) = self.nat.binding(
-            &self.routing.routes,
+        let (binding, displaced) = self.nat.bind(
+            &self.routing.table,
             &self.flows.connections,
             flow,
             server,
@@ -255,39 +248,39 @@ impl Forwarder {
             self.flows.connections.admit(hold)?;
         }
         let path = self.path_to_server(flow, binding)?;
-        let plan = match rewrite::plan(packet, frame.offload, &path.route) {
+        let plan = match rewrite::plan(packet, frame.offload, &path.egress) {
             Ok(plan) => plan,
-            Err(Refusal::TooBig) => {
-                return self.icmp.too_big(
+            Err(PlanError::TooBig) => {
+                return self.icmp.send_too_big(
                     &mut self.routing,
                     packet,
-                    path.route.mtu,
+                    path.egress.mtu,
                     frame,
                     now,
                     permit,
                 );
             }
-            Err(Refusal::Drop(reason)) => return Err(reason),
+            Err(PlanError::Drop(reason)) => return Err(reason),
         };
         if path.translation.is_some() && packet.ttl() <= 1 {
             return self
                 .icmp
-                .time_exceeded(&mut self.routing, packet, frame, now, permit);
+                .send_time_exceeded(&mut self.routing, packet, frame, now, permit);
         }
         if let Some(before) = before {
             // In the log its end stands before the new beginning.
             self.flows.evict(before, now, permit)?;
-            self.counters.note(Event::ConnectionMoved);
+            self.counters.count_event(Event::ConnectionMoved);
         }
         if let Some(displaced) = displaced {
             self.flows.evict(displaced, now, permit)?;
-            self.counters.note(Event::ConnectionDisplaced);
+            self.counters.count_event(Event::ConnectionDisplaced);
         }
         let recorded = hold || replication != Replication::None;
         if recorded && !permit.open(flow.key(), binding) {
             return Err(DropReason::ReplicatorFull);
         }
-        self.counters.note(Event::ConnectionOpened);
+        self.counters.count_event(Event::ConnectionOpened);
         let id = if hold {
             let first = (packet.bytes(), frame.offload);
             self.flows
@@ -295,17 +288,16 @@ impl Forwarder {
                 .open_held(flow, protocol, binding, first, now)?
         } else {
             let record = if recorded {
-                Record::Asked
+                SyncState::Requested
             } else {
-                Record::Local
+                SyncState::Local
             };
             self.flows
                 .connections
                 .open(flow, protocol, binding, record, now)
         };
-        self.flows
-            .link(&self.routing.routes, &mut self.counters, id);
-        self.flows.learn_way_back(&self.routing, id, &path, frame);
+        self.flows.link(&self.routing.table, &mut self.counters, id);
+        self.flows.learn_client_hop(&self.routing, id, &path, frame);
         let sticky = &mut self.flows.connections.sticky;
         sticky.set(flow, server, false, true, now);
         if hold {
@@ -319,26 +311,26 @@ impl Forwarder {
             Piece::WithHeader,
             permit,
         )?;
-        Ok(path.route.verdict())
+        Ok(path.egress.verdict())
     }
 
     /// The connection from a client's port to a port of a VIP, known or not. `opens`: the packet asks for a new one.
     // `super` says why.
     #[inline(always)]
-    pub(super) fn flow_between(
+    pub(super) fn lookup_flow(
         &mut self,
         client: (IpAddr, u16),
         vip: (IpAddr, u16),
         protocol: Protocol,
         opens: bool,
     ) -> Result<Flow, DropReason> {
-        let service = self.routing.routes.at(vip.0, protocol, vip.1);
-        let service = service.and_then(|at| self.routing.routes.service(at));
+        let service = self.routing.table.find_service(vip.0, protocol, vip.1);
+        let service = service.and_then(|at| self.routing.table.service(at));
         let mut flow = service.map(|service| Flow::new(client.0, client.1, service.id, vip.1));
-        if self.routing.routes.has_former_ports() && !opens {
+        if self.routing.table.has_former_ports() && !opens {
             flow = self
                 .flows
-                .former_flow(&self.routing.routes, client, vip, protocol, flow);
+                .former_flow(&self.routing.table, client, vip, protocol, flow);
         }
         let flow = flow?;
         self.labels.service = Some(flow.service());

@@ -5,7 +5,7 @@ use std::ops::Deref;
 use dataplane_wire::ip::Ip;
 use dataplane_wire::ipv4::{self, Ipv4};
 
-use super::{Egress, HEAD_MAX, Head};
+use super::{Egress, FrameHead, HEAD_MAX};
 use crate::Sink;
 use crate::gate::TxPermit;
 
@@ -27,11 +27,11 @@ pub(super) fn piece<B: Deref<Target = [u8]>>(packet: &Ipv4<B>, mtu: usize) -> Op
 pub(super) fn send<B: Deref<Target = [u8]>, S: Sink>(
     whole: &Ip<B>,
     packet: &Ipv4<B>,
-    route: &Egress,
+    egress: &Egress,
     identification: &mut u32,
     permit: &mut TxPermit<'_, S>,
 ) {
-    let Some(piece) = piece(packet, usize::from(route.mtu)) else {
+    let Some(piece) = piece(packet, usize::from(egress.mtu)) else {
         return;
     };
     let later = later_header(packet.header());
@@ -43,8 +43,8 @@ pub(super) fn send<B: Deref<Target = [u8]>, S: Sink>(
             later.bytes()
         };
         let inner_len = header.len() + body.len();
-        let mut head = Head::<HEAD_MAX>::EMPTY;
-        head.begin(route, whole, inner_len, false, identification);
+        let mut head = FrameHead::<HEAD_MAX>::EMPTY;
+        head.begin(egress, whole, inner_len, false, identification);
         // What is cut here may itself be a part of something, whose last piece is not the last of the whole.
         let more = if at == last {
             packet.more_fragments()
@@ -58,24 +58,24 @@ pub(super) fn send<B: Deref<Target = [u8]>, S: Sink>(
         ip[2..4].copy_from_slice(&len.to_be_bytes());
         ip[6..8].copy_from_slice(&(more | offset).to_be_bytes());
         ipv4::seal(ip);
-        route.emit(head.bytes(), body, identification, permit);
+        egress.emit(head.bytes(), body, identification, permit);
     }
 }
 
 /// The header of the fragments after the first: only the options that are to be copied.
-struct Later {
+struct LaterHeader {
     bytes: [u8; ipv4::MAX_HEADER_LEN],
     len: usize,
 }
 
-impl Later {
+impl LaterHeader {
     fn bytes(&self) -> &[u8] {
         &self.bytes[..self.len]
     }
 }
 
-fn later_header(header: &[u8]) -> Later {
-    let mut later = Later {
+fn later_header(header: &[u8]) -> LaterHeader {
+    let mut later = LaterHeader {
         bytes: [0; ipv4::MAX_HEADER_LEN],
         len: ipv4::MIN_HEADER_LEN,
     };

@@ -113,7 +113,7 @@ impl Tunnel {
 
 /// In which pieces a packet goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Plan {
+pub(crate) enum SendPlan {
     Whole,
     /// TCP segments or UDP datagrams with this much payload each.
     Segments(usize),
@@ -123,13 +123,13 @@ pub(crate) enum Plan {
 
 /// Why a packet goes not at all.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Refusal {
+pub(crate) enum PlanError {
     /// Larger than the route's MTU, and the sender forbids fragments.
     TooBig,
     Drop(DropReason),
 }
 
-impl Refusal {
+impl PlanError {
     /// Returns the reason to drop a packet whose sender cannot get an ICMP error.
     pub(crate) const fn reason(self) -> DropReason {
         match self {
@@ -144,12 +144,12 @@ impl Refusal {
 pub(crate) fn plan<B: Deref<Target = [u8]>>(
     packet: &Ip<B>,
     offload: Offload,
-    route: &Egress,
-) -> Result<Plan, Refusal> {
+    egress: &Egress,
+) -> Result<SendPlan, PlanError> {
     partial_at(packet, offload.checksum)
-        .map_err(|malformed| Refusal::Drop(DropReason::Malformed(malformed)))?;
-    let mtu = usize::from(route.mtu);
-    let unsupported = Refusal::Drop(DropReason::UnsupportedOffload);
+        .map_err(|malformed| PlanError::Drop(DropReason::Malformed(malformed)))?;
+    let mtu = usize::from(egress.mtu);
+    let unsupported = PlanError::Drop(DropReason::UnsupportedOffload);
     match offload.gso {
         Gso::None => whole(packet, mtu),
         Gso::Other(_) => Err(unsupported),
@@ -159,7 +159,7 @@ pub(crate) fn plan<B: Deref<Target = [u8]>>(
                 return Err(unsupported);
             }
             let tcp = Tcp::parse(packet.payload())
-                .map_err(|malformed| Refusal::Drop(DropReason::Malformed(malformed)))?;
+                .map_err(|malformed| PlanError::Drop(DropReason::Malformed(malformed)))?;
             let headers = packet.header().len() + tcp.header_len;
             let segment = usize::from(segment);
             if segment < SEGMENT_MIN {
@@ -168,28 +168,28 @@ pub(crate) fn plan<B: Deref<Target = [u8]>>(
             if packet.len() <= headers + segment {
                 whole(packet, mtu)
             } else if headers + segment <= mtu {
-                Ok(Plan::Segments(segment))
+                Ok(SendPlan::Segments(segment))
             } else if packet.dont_fragment() {
-                Err(Refusal::TooBig)
+                Err(PlanError::TooBig)
             } else if headers + SEGMENT_MIN <= mtu {
                 // The sender allows smaller pieces, and this frame was never one piece: smaller segments, no fragments.
-                Ok(Plan::Segments(mtu - headers))
+                Ok(SendPlan::Segments(mtu - headers))
             } else {
-                Err(Refusal::Drop(DropReason::PathTooNarrow))
+                Err(PlanError::Drop(DropReason::PathTooNarrow))
             }
         }
     }
 }
 
-fn whole<B: Deref<Target = [u8]>>(packet: &Ip<B>, mtu: usize) -> Result<Plan, Refusal> {
+fn whole<B: Deref<Target = [u8]>>(packet: &Ip<B>, mtu: usize) -> Result<SendPlan, PlanError> {
     if packet.len() <= mtu {
-        return Ok(Plan::Whole);
+        return Ok(SendPlan::Whole);
     }
-    let narrow = Err(Refusal::Drop(DropReason::PathTooNarrow));
+    let narrow = Err(PlanError::Drop(DropReason::PathTooNarrow));
     match packet {
-        Ip::V6(_) => Err(Refusal::TooBig),
-        Ip::V4(v4) if v4.dont_fragment() => Err(Refusal::TooBig),
-        Ip::V4(v4) if fragment::piece(v4, mtu).is_some() => Ok(Plan::Fragments),
+        Ip::V6(_) => Err(PlanError::TooBig),
+        Ip::V4(v4) if v4.dont_fragment() => Err(PlanError::TooBig),
+        Ip::V4(v4) if fragment::piece(v4, mtu).is_some() => Ok(SendPlan::Fragments),
         Ip::V4(_) => narrow,
     }
 }
@@ -199,8 +199,8 @@ fn datagrams<B: Deref<Target = [u8]>>(
     packet: &Ip<B>,
     segment: usize,
     mtu: usize,
-) -> Result<Plan, Refusal> {
-    let unsupported = Err(Refusal::Drop(DropReason::UnsupportedOffload));
+) -> Result<SendPlan, PlanError> {
+    let unsupported = Err(PlanError::Drop(DropReason::UnsupportedOffload));
     if packet.protocol() != ipv4::UDP || packet.is_fragment() || segment < SEGMENT_MIN {
         return unsupported;
     }
@@ -208,9 +208,9 @@ fn datagrams<B: Deref<Target = [u8]>>(
     if packet.len() <= headers + segment {
         whole(packet, mtu)
     } else if headers + segment <= mtu {
-        Ok(Plan::Segments(segment))
+        Ok(SendPlan::Segments(segment))
     } else if packet.dont_fragment() {
-        Err(Refusal::TooBig)
+        Err(PlanError::TooBig)
     } else {
         unsupported
     }
@@ -260,23 +260,23 @@ fn partial_at<B: Deref<Target = [u8]>>(
 /// Sends a packet as planned; its checksum is finished, unless the plan is segments (each gets its own).
 pub(crate) fn send<B: Deref<Target = [u8]>, S: Sink>(
     packet: &Ip<B>,
-    plan: Plan,
-    route: &Egress,
+    plan: SendPlan,
+    egress: &Egress,
     identification: &mut u32,
     permit: &mut TxPermit<'_, S>,
 ) {
     match plan {
-        Plan::Whole => {
+        SendPlan::Whole => {
             let dont_fragment = packet.dont_fragment();
             let len = packet.len();
-            let mut head = Head::<WHOLE_MAX>::EMPTY;
-            head.begin(route, packet, len, dont_fragment, identification);
-            route.emit(head.bytes(), packet.bytes(), identification, permit);
+            let mut head = FrameHead::<WHOLE_MAX>::EMPTY;
+            head.begin(egress, packet, len, dont_fragment, identification);
+            egress.emit(head.bytes(), packet.bytes(), identification, permit);
         }
-        Plan::Segments(size) => segment::send(packet, size, route, identification, permit),
-        Plan::Fragments => {
+        SendPlan::Segments(size) => segment::send(packet, size, egress, identification, permit),
+        SendPlan::Fragments => {
             if let Ip::V4(v4) = packet {
-                fragment::send(packet, v4, route, identification, permit);
+                fragment::send(packet, v4, egress, identification, permit);
             }
         }
     }
@@ -289,7 +289,7 @@ pub(crate) fn send_uncut<B: Deref<Target = [u8]>, S: Sink>(
     packet: &Ip<B>,
     size: usize,
     checksum: Checksum,
-    route: &Egress,
+    egress: &Egress,
     permit: &mut TxPermit<'_, S>,
 ) -> bool {
     let (Checksum::Partial { start, .. }, Ok(segment)) = (checksum, u16::try_from(size)) else {
@@ -298,30 +298,30 @@ pub(crate) fn send_uncut<B: Deref<Target = [u8]>, S: Sink>(
     // The virtio header has no type for a tunnel, and none for UDP before Linux 6.2. CWR belongs on
     // the first segment only, which not every device knows.
     let flags = packet.payload().get(tcp::FLAGS_AT);
-    if route.tunnel.is_some()
+    if egress.tunnel.is_some()
         || packet.protocol() != ipv4::TCP
         || flags.is_none_or(|flags| flags & tcp::CWR != 0)
         || partial_at(packet, checksum) != Ok(Some((0, tcp::CHECKSUM_AT)))
     {
         return false;
     }
-    let mut head = Head::<{ ethernet::HEADER_LEN }>::EMPTY;
-    head.begin(route, packet, packet.len(), true, &mut 0);
+    let mut head = FrameHead::<{ ethernet::HEADER_LEN }>::EMPTY;
+    head.begin(egress, packet, packet.len(), true, &mut 0);
     let uncut = Uncut {
         start,
         segment,
         is_ipv6: matches!(packet, Ip::V6(_)),
     };
-    permit.transmit_uncut(route.iface, head.bytes(), packet.bytes(), uncut)
+    permit.transmit_uncut(egress.iface, head.bytes(), packet.bytes(), uncut)
 }
 
 /// The headers in front of a body: Ethernet, the outer one of a tunnel, and what the pieces need.
-struct Head<const MAX: usize> {
+struct FrameHead<const MAX: usize> {
     bytes: [u8; MAX],
     len: usize,
 }
 
-impl<const MAX: usize> Head<MAX> {
+impl<const MAX: usize> FrameHead<MAX> {
     const EMPTY: Self = Self {
         bytes: [0; MAX],
         len: 0,
@@ -332,23 +332,23 @@ impl<const MAX: usize> Head<MAX> {
     /// narrower a router must be able to cut it; nobody could tell the client. `inner_len`: bytes of this piece.
     fn begin<B: Deref<Target = [u8]>>(
         &mut self,
-        route: &Egress,
+        egress: &Egress,
         packet: &Ip<B>,
         inner_len: usize,
         dont_fragment: bool,
         identification: &mut u32,
     ) {
-        let ethertype = match (route.tunnel, packet) {
+        let ethertype = match (egress.tunnel, packet) {
             (Some(Tunnel::V4 { .. }), _) | (None, Ip::V4(_)) => ethernet::IPV4,
             (Some(Tunnel::V6 { .. }), _) | (None, Ip::V6(_)) => ethernet::IPV6,
         };
         if let (Some(destination), Some(first)) = (
-            route.next_hop,
+            egress.next_hop,
             self.bytes.first_chunk_mut::<{ ethernet::HEADER_LEN }>(),
         ) {
             let link = Ethernet {
                 destination,
-                source: route.source,
+                source: egress.source,
                 ethertype,
             };
             link.write(first);
@@ -356,7 +356,7 @@ impl<const MAX: usize> Head<MAX> {
         }
         // `plan` keeps the inner packet within an MTU that leaves room for the outer header.
         let len = |more: usize| u16::try_from(inner_len + more).unwrap_or(u16::MAX);
-        match route.tunnel {
+        match egress.tunnel {
             None => {}
             Some(Tunnel::V4 {
                 source,

@@ -3,7 +3,7 @@
 
 use dataplane_wire::{ethernet, ipv4, ipv6};
 
-use super::{HEAD_MAX, Head, Tunnel};
+use super::{FrameHead, HEAD_MAX, Tunnel};
 use crate::gate::TxPermit;
 use crate::{IfaceId, Sink};
 
@@ -38,7 +38,7 @@ pub(super) fn send<S: Sink>(
     let len = load.len() + body.len();
     for offset in (0..len).step_by(room) {
         let end = len.min(offset + room);
-        let mut head = Head::<FRAGMENT_HEAD_MAX>::EMPTY;
+        let mut head = FrameHead::<FRAGMENT_HEAD_MAX>::EMPTY;
         let outer = &mut head.push(headers)[ethernet::HEADER_LEN..];
         let (place, more) = (word(offset), end < len);
         match tunnel {

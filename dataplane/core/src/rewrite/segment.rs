@@ -7,7 +7,7 @@ use dataplane_wire::ip::Ip;
 use dataplane_wire::tcp::{self, Tcp};
 use dataplane_wire::{ipv4, udp};
 
-use super::{Egress, HEAD_MAX, Head};
+use super::{Egress, FrameHead, HEAD_MAX};
 use crate::Sink;
 use crate::gate::TxPermit;
 
@@ -15,14 +15,14 @@ use crate::gate::TxPermit;
 pub(super) fn send<B: Deref<Target = [u8]>, S: Sink>(
     packet: &Ip<B>,
     size: usize,
-    route: &Egress,
+    egress: &Egress,
     identification: &mut u32,
     permit: &mut TxPermit<'_, S>,
 ) {
     let transport = match packet.protocol() {
-        ipv4::UDP => Transport::Udp,
+        ipv4::UDP => SegmentHeader::Udp,
         _ => match Tcp::parse(packet.payload()) {
-            Ok(tcp) => Transport::Tcp(tcp),
+            Ok(tcp) => SegmentHeader::Tcp(tcp),
             Err(_malformed) => return,
         },
     };
@@ -33,18 +33,18 @@ pub(super) fn send<B: Deref<Target = [u8]>, S: Sink>(
     for (at, body) in payload.chunks(size.max(1)).enumerate() {
         let inner_len = packet.header().len() + header.len() + body.len();
         let dont_fragment = packet.dont_fragment();
-        let mut head = Head::<HEAD_MAX>::EMPTY;
-        head.begin(route, packet, inner_len, dont_fragment, identification);
+        let mut head = FrameHead::<HEAD_MAX>::EMPTY;
+        head.begin(egress, packet, inner_len, dont_fragment, identification);
         let ip = head.push(packet.header());
         set_length(packet, ip, inner_len, at);
         let segment = head.push(header);
         let checksum_at = match transport {
-            Transport::Tcp(tcp) => {
+            SegmentHeader::Tcp(tcp) => {
                 let before = length(at * size);
                 change_tcp(segment, &tcp, u32::from(before), at == 0, at == last);
                 tcp::CHECKSUM_AT
             }
-            Transport::Udp => {
+            SegmentHeader::Udp => {
                 let len = length(segment.len() + body.len());
                 segment[udp::LENGTH_AT..udp::LENGTH_AT + 2].copy_from_slice(&len.to_be_bytes());
                 udp::CHECKSUM_AT
@@ -54,21 +54,21 @@ pub(super) fn send<B: Deref<Target = [u8]>, S: Sink>(
         let pseudo_header = packet.pseudo_header(length(segment.len() + body.len()));
         let checksum = match (transport, pseudo_header.bytes(segment).bytes(body).finish()) {
             // A sum of zero is sent as all ones: zero says that there is none (RFC 768).
-            (Transport::Udp, 0) => 0xffff,
+            (SegmentHeader::Udp, 0) => 0xffff,
             (_, checksum) => checksum,
         };
         segment[checksum_at..checksum_at + 2].copy_from_slice(&checksum.to_be_bytes());
-        route.emit(head.bytes(), body, identification, permit);
+        egress.emit(head.bytes(), body, identification, permit);
     }
 }
 
 #[derive(Clone, Copy)]
-enum Transport {
+enum SegmentHeader {
     Tcp(Tcp),
     Udp,
 }
 
-impl Transport {
+impl SegmentHeader {
     fn header_len(self) -> usize {
         match self {
             Self::Tcp(tcp) => tcp.header_len,

@@ -14,13 +14,13 @@ use model::connections::Binding;
 use model::ids::ServerId;
 
 use crate::conntrack::Flow;
-use crate::frame::Received;
+use crate::frame::FrameInfo;
 use crate::limiter::Limiter;
 use crate::nat;
 use crate::nat::translate::Translation;
-use crate::neighbour::ifaces::{Exit, Ifaces, L2Peer};
+use crate::neighbour::ifaces::{Ifaces, L2Hop, L2Peer};
 use crate::rewrite::{Egress, Tunnel};
-use crate::table::services::{Server, ServiceTable};
+use crate::table::services::{CompiledServer, ServiceTable};
 use crate::{Counters, DropReason, Event, ForwardingTable, Hop, IfaceId, Interface};
 use path_mtus::PathMtus;
 
@@ -31,45 +31,46 @@ const NARROWING_BURST: u32 = 8;
 /// Where packets go, and what is written over their ends.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Path {
-    pub(crate) route: Egress,
+    pub(crate) egress: Egress,
     pub(crate) translation: Option<Translation>,
 }
 
 /// The installed table, the interfaces with their neighbours, and the path MTUs of tunnels.
 #[derive(Debug)]
 pub(crate) struct Routing {
-    pub(crate) routes: ServiceTable,
+    pub(crate) table: ServiceTable,
     pub(crate) ifaces: Ifaces,
     pub(crate) path_mtus: PathMtus,
     /// Set while flow entries in the kernel may have a larger MTU than their path.
-    rules_too_wide: bool,
+    has_stale_mtu: bool,
     narrowing_limit: Limiter,
 }
 
 impl Routing {
     pub(crate) fn new(interface: Interface) -> Self {
         Self {
-            routes: ServiceTable::default(),
+            table: ServiceTable::default(),
             ifaces: Ifaces::new(interface),
             path_mtus: PathMtus::default(),
-            rules_too_wide: false,
+            has_stale_mtu: false,
             narrowing_limit: Limiter::new(NARROWING_INTERVAL, NARROWING_BURST),
         }
     }
 
     /// Compiles and installs `new`, and returns the table that it replaces.
     pub(crate) fn install(&mut self, new: ForwardingTable, now: Instant) -> ServiceTable {
-        let compiled = ServiceTable::compile(new, &self.routes, &mut self.ifaces, now);
-        self.path_mtus.keep(|server| compiled.is_tunnel_end(server));
-        std::mem::replace(&mut self.routes, compiled)
+        let compiled = ServiceTable::compile(new, &self.table, &mut self.ifaces, now);
+        self.path_mtus
+            .retain(|server| compiled.is_tunnel_end(server));
+        std::mem::replace(&mut self.table, compiled)
     }
 
     /// The way of a connection from its client to its server.
     pub(crate) fn path(&mut self, flow: Flow, binding: Binding) -> Result<Path, DropReason> {
-        if binding.source_port.is_some() && self.routes.is_outbound(flow) {
-            return self.way_in(binding);
+        if binding.source_port.is_some() && self.table.is_outbound(flow) {
+            return self.outbound_reply_path(binding);
         }
-        let server = self.routes.server(binding.server)?;
+        let server = self.table.server(binding.server)?;
         let translation = if server.method == ForwardingMethod::Nat {
             let source = server
                 .source
@@ -83,30 +84,33 @@ impl Routing {
             None
         };
         let iface = server.iface;
-        let side = self.ifaces.get(iface);
-        let source = side.interface.mac;
-        let tunnel = tunnel(server, &side.interface)?;
+        let nic = self.ifaces.get(iface);
+        let source = nic.interface.mac;
+        let tunnel = tunnel(server, &nic.interface)?;
         let (next_hop, (mtu, outer_mtu)) = if server.here {
             // The loopback interface carries what any interface brings and the outer header around it.
             let overhead = tunnel.ok_or(DropReason::NotByTunnel)?.overhead();
             (
                 None,
-                (self.ifaces.widest().min(u16::MAX - overhead), u16::MAX),
+                (self.ifaces.mtu_max().min(u16::MAX - overhead), u16::MAX),
             )
         } else {
-            let link = side.interface.mtu;
+            let link = nic.interface.mtu;
             let mtus = tunnel.map_or((link, u16::MAX), |tunnel| {
                 self.mtu_through(server.address, tunnel.overhead(), flow.client(), link)
             });
             let neighbour = server.neighbour.ok_or(DropReason::NoNeighbour)?;
-            let Some(mac) = side.neighbours.mac(neighbour) else {
-                self.ifaces.get_mut(iface).neighbours.want(neighbour);
+            let Some(mac) = nic.neighbours.mac(neighbour) else {
+                self.ifaces
+                    .get_mut(iface)
+                    .neighbours
+                    .solicit_soon(neighbour);
                 return Err(DropReason::NoNeighbour);
             };
             (Some(mac), mtus)
         };
         Ok(Path {
-            route: Egress {
+            egress: Egress {
                 iface,
                 source,
                 next_hop,
@@ -119,23 +123,23 @@ impl Routing {
     }
 
     /// The way of such an answer to the server, at its own address and port, whatever its method is.
-    pub(crate) fn way_in(&mut self, binding: Binding) -> Result<Path, DropReason> {
-        let server = self.routes.server(binding.server)?;
+    pub(crate) fn outbound_reply_path(&mut self, binding: Binding) -> Result<Path, DropReason> {
+        let server = self.table.server(binding.server)?;
         let port = binding.source_port.ok_or(DropReason::NoConnection)?;
         let destination = (server.address, port.get());
         let neighbour = server.neighbour.ok_or(DropReason::NoNeighbour)?;
-        let side = self.ifaces.get_mut(server.iface);
-        let Some(mac) = side.neighbours.mac(neighbour) else {
-            side.neighbours.want(neighbour);
+        let nic = self.ifaces.get_mut(server.iface);
+        let Some(mac) = nic.neighbours.mac(neighbour) else {
+            nic.neighbours.solicit_soon(neighbour);
             return Err(DropReason::NoNeighbour);
         };
         Ok(Path {
-            route: Egress {
+            egress: Egress {
                 iface: server.iface,
-                source: side.interface.mac,
+                source: nic.interface.mac,
                 next_hop: Some(mac),
                 tunnel: None,
-                mtu: side.interface.mtu,
+                mtu: nic.interface.mtu,
                 outer_mtu: u16::MAX,
             },
             translation: Some(Translation {
@@ -146,39 +150,40 @@ impl Routing {
     }
 
     /// The way of what a server behind NAT sends to others.
-    pub(crate) fn way_out(
+    pub(crate) fn reverse_path(
         &mut self,
         flow: Flow,
         binding: Binding,
-        way_back: Option<L2Peer>,
+        client_hop: Option<L2Peer>,
         now: Instant,
     ) -> Result<Path, DropReason> {
-        let translation = nat::way_back(&self.routes, flow, binding)?;
+        let translation = nat::reverse_translation(&self.table, flow, binding)?;
 
         // Who was called may be silent for long while the routes change, so they come first.
-        let by_routes = match way_back {
-            Some(_) if self.routes.is_outbound(flow) => {
-                self.route_to_client(flow.client(), None, now)
+        let by_routes = match client_hop {
+            Some(_) if self.table.is_outbound(flow) => {
+                self.egress_to_client(flow.client(), None, now)
             }
             _ => Err(DropReason::NoNeighbour),
         };
-        let route = by_routes.or_else(|_| self.route_to_client(flow.client(), way_back, now))?;
+        let egress =
+            by_routes.or_else(|_| self.egress_to_client(flow.client(), client_hop, now))?;
         Ok(Path {
-            route,
+            egress,
             translation: Some(translation),
         })
     }
 
     /// The way to a client: where its packets come from, else as the kernel's routes say.
-    pub(crate) fn route_to_client(
+    pub(crate) fn egress_to_client(
         &mut self,
         client: IpAddr,
-        way_back: Option<L2Peer>,
+        client_hop: Option<L2Peer>,
         now: Instant,
     ) -> Result<Egress, DropReason> {
-        let l2_peer = match way_back {
+        let l2_peer = match client_hop {
             Some(l2_peer) => Some(l2_peer),
-            None => match self.ifaces.with(client) {
+            None => match self.ifaces.find_by_address(client) {
                 Some(iface) => Some(self.ifaces.ours(iface)),
                 None => self.next_l2_peer(client, now),
             },
@@ -197,7 +202,7 @@ impl Routing {
 
     /// The next hop to an address as the kernel's routes say; `None`: it has none, or is asked for.
     fn next_l2_peer(&mut self, to: IpAddr, now: Instant) -> Option<L2Peer> {
-        let Hop { iface, address } = self.routes.next_hop.lookup(to)?;
+        let Hop { iface, address } = self.table.next_hop.lookup(to)?;
         let neighbours = &mut self.ifaces.get_mut(iface).neighbours;
         let mac = neighbours.resolve(address, now)?;
         Some(L2Peer { mac, iface })
@@ -205,32 +210,32 @@ impl Routing {
 
     /// How the sender of a packet is answered: where its frame came from, unless an ATM passed it
     /// on; then as the kernel's routes say. `None`: that is not known yet, and was asked for.
-    pub(crate) fn back_to(
+    pub(crate) fn reply_hop(
         &mut self,
         sender: IpAddr,
-        frame: Received,
+        frame: FrameInfo,
         now: Instant,
-    ) -> Option<Exit> {
+    ) -> Option<L2Hop> {
         if self.came_directly(frame) {
-            return Some(self.ifaces.exit(frame.sender()));
+            return Some(self.ifaces.hop(frame.sender()));
         }
-        let route = self.route_to_client(sender, None, now).ok()?;
-        Some(Exit {
-            iface: route.iface,
-            ours: route.source,
-            to: route.next_hop?,
+        let egress = self.egress_to_client(sender, None, now).ok()?;
+        Some(L2Hop {
+            iface: egress.iface,
+            ours: egress.source,
+            to: egress.next_hop?,
         })
     }
 
     /// Whether a frame came from its sender, or from the sender's router: no ATM passed it on.
-    pub(crate) fn came_directly(&self, frame: Received) -> bool {
-        let group = &self.ifaces.get(frame.iface).group;
-        group.is_direct(frame.link.source)
+    pub(crate) fn came_directly(&self, frame: FrameInfo) -> bool {
+        let atms = &self.ifaces.get(frame.iface).atms;
+        atms.is_direct(frame.link.source)
     }
 
     /// Whether a frame came from where the server is. Others may know its address.
-    pub(crate) fn is_from(&self, server: ServerId, frame: Received) -> bool {
-        let server = self.routes.server(server);
+    pub(crate) fn came_from_server(&self, server: ServerId, frame: FrameInfo) -> bool {
+        let server = self.table.server(server);
         // With full NAT the way back is the server's own choice.
         server.is_ok_and(|server| {
             let is_there = server.neighbour.is_some() && server.iface == frame.iface;
@@ -240,38 +245,38 @@ impl Routing {
 
     /// Whether nobody can have this source address where the packet came from: it is one of another
     /// interface's network, or stands for all hosts of one.
-    pub(crate) fn is_misplaced(&self, source: IpAddr, frame: Received) -> bool {
+    pub(crate) fn is_spoofed(&self, source: IpAddr, frame: FrameInfo) -> bool {
         let here = &self.ifaces.get(frame.iface).interface;
         if here.is_near(source) {
             return here.is_broadcast(source);
         }
         // What another ATM passed on may come by any interface.
-        if !self.ifaces.are_several() || !self.came_directly(frame) {
+        if !self.ifaces.is_multihomed() || !self.came_directly(frame) {
             return false;
         }
-        let hop = self.routes.next_hop.lookup(source);
+        let hop = self.table.next_hop.lookup(source);
         hop.is_some_and(|hop| hop.iface != frame.iface && hop.address == source)
     }
 
     /// Whether a packet is for the gateway of servers, and comes from another network: there the
     /// gateway is nobody.
-    pub(crate) fn is_gateway_of_others(&self, to: IpAddr, iface: IfaceId) -> bool {
-        self.routes.is_gateway(to) && self.routes.iface_of(to) != Some(iface)
+    pub(crate) fn is_foreign_gateway(&self, to: IpAddr, iface: IfaceId) -> bool {
+        self.table.is_gateway(to) && self.table.iface_of(to) != Some(iface)
     }
 
     /// Whether this or another ATM has this address.
-    pub(crate) fn is_of_atm(&self, address: IpAddr) -> bool {
-        self.ifaces.with(address).is_some() || self.routes.is_atm(address)
+    pub(crate) fn is_atm_address(&self, address: IpAddr) -> bool {
+        self.ifaces.find_by_address(address).is_some() || self.table.is_atm(address)
     }
 
     /// Our own address is never a VIP; were it one, asking in its name would claim it.
-    pub(crate) fn may_ask(&self) -> bool {
-        let mut ours = self.ifaces.iter().map(|(_, side)| side.interface.address);
-        !ours.any(|address| self.routes.is_vip(address.into()))
+    pub(crate) fn may_solicit(&self) -> bool {
+        let mut ours = self.ifaces.iter().map(|(_, nic)| nic.interface.address);
+        !ours.any(|address| self.table.is_vip(address.into()))
     }
 
     /// A packet that may be about one of our tunnels, in which case its path MTU is learned (RFC 2003 §5.1, RFC 2473 §7.1).
-    pub(crate) fn watch_path(
+    pub(crate) fn learn_path_mtu(
         &mut self,
         counters: &mut Counters,
         source: Option<IpAddr>,
@@ -279,10 +284,12 @@ impl Routing {
         packet: &mut [u8],
         now: Instant,
     ) -> bool {
-        if !self.routes.has_tunnels() || source.is_none_or(|source| !icmp::may_be(source, packet)) {
+        if !self.table.has_tunnels() || source.is_none_or(|source| !icmp::may_be(source, packet)) {
             return false;
         }
-        let Some(iface) = destination.and_then(|destination| self.ifaces.with(destination)) else {
+        let Some(iface) =
+            destination.and_then(|destination| self.ifaces.find_by_address(destination))
+        else {
             return false;
         };
         let Ok(packet) = Ip::parse_mut(packet) else {
@@ -297,14 +304,14 @@ impl Routing {
         let (server, link) = (quote.destination, self.ifaces.get(iface).interface.mtu);
         let is_outer = matches!(quote.protocol, ipv4::IPIP | ipv6::IPV6)
             && quote.source == packet.destination()
-            && self.routes.is_tunnel_end(server);
+            && self.table.is_tunnel_end(server);
         if is_outer && self.path_mtus.learn(server, mtu, link, now) {
-            counters.note(Event::PathMtuLearned);
-            self.rules_too_wide = true;
+            counters.count_event(Event::PathMtuLearned);
+            self.has_stale_mtu = true;
         }
         // The router goes on complaining for as long as a rule sends too much.
-        let invalidate = is_outer && self.rules_too_wide && self.narrowing_limit.take(now);
-        self.rules_too_wide &= !invalidate;
+        let invalidate = is_outer && self.has_stale_mtu && self.narrowing_limit.take(now);
+        self.has_stale_mtu &= !invalidate;
         invalidate
     }
 
@@ -314,7 +321,7 @@ impl Routing {
     /// No IPv6 client can be told that less than 1280 bytes fit (RFC 8200 §5). Where the path is narrower, such packets go in fragments of
     /// the tunnel's (RFC 2473 §7.1, RFC 4213 §3.2.1).
     fn mtu_through(&self, server: IpAddr, overhead: u16, client: IpAddr, link: u16) -> (u16, u16) {
-        let path = self.path_mtus.to(server, link);
+        let path = self.path_mtus.get(server, link);
         let fits = path.saturating_sub(overhead);
         if client.is_ipv6() && fits < ipv6::MTU_MIN {
             (ipv6::MTU_MIN, path)
@@ -325,7 +332,7 @@ impl Routing {
 }
 
 /// The tunnel to a server from this interface, if that is how it is reached.
-fn tunnel(server: &Server, interface: &Interface) -> Result<Option<Tunnel>, DropReason> {
+fn tunnel(server: &CompiledServer, interface: &Interface) -> Result<Option<Tunnel>, DropReason> {
     Ok(match (server.method, server.address) {
         (ForwardingMethod::Tunnel, IpAddr::V4(destination)) => Some(Tunnel::V4 {
             source: interface.address,

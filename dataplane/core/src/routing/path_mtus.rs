@@ -31,7 +31,7 @@ struct Learned {
 
 impl PathMtus {
     /// The largest packet, in bytes, that goes to a server over a link that carries `link`.
-    pub(crate) fn to(&self, server: IpAddr, link: u16) -> u16 {
+    pub(crate) fn get(&self, server: IpAddr, link: u16) -> u16 {
         if self.by_server.is_empty() {
             return link;
         }
@@ -41,14 +41,14 @@ impl PathMtus {
     }
 
     /// A router said that packets to a server may have `told` bytes. Whether that is news.
-    pub(crate) fn learn(&mut self, server: IpAddr, told: u16, link: u16, now: Instant) -> bool {
+    pub(crate) fn learn(&mut self, server: IpAddr, reported: u16, link: u16, now: Instant) -> bool {
         let mtu = match server {
-            IpAddr::V4(_) => told.max(V4_MIN),
+            IpAddr::V4(_) => reported.max(V4_MIN),
             // Nobody may say so (RFC 8201 §4).
-            IpAddr::V6(_) if told < ipv6::MTU_MIN => return false,
-            IpAddr::V6(_) => told,
+            IpAddr::V6(_) if reported < ipv6::MTU_MIN => return false,
+            IpAddr::V6(_) => reported,
         };
-        if mtu >= self.to(server, link) {
+        if mtu >= self.get(server, link) {
             return false;
         }
         let until = now + LIFETIME;
@@ -58,7 +58,7 @@ impl PathMtus {
     }
 
     /// Forgets who is no server by tunnel any more.
-    pub(crate) fn keep(&mut self, is_server: impl Fn(IpAddr) -> bool) {
+    pub(crate) fn retain(&mut self, is_server: impl Fn(IpAddr) -> bool) {
         self.by_server.retain(|server, _| is_server(*server));
     }
 
@@ -97,7 +97,7 @@ mod tests {
 
     #[test]
     fn a_path_gets_narrower_only_and_never_too_narrow() {
-        for (server, told, known) in [
+        for (server, reported, known) in [
             ("10.5.0.11", &[1400][..], 1400),
             ("10.5.0.11", &[1400, 1450, 1400], 1400),
             ("10.5.0.11", &[1400, 1300], 1300),
@@ -111,15 +111,15 @@ mod tests {
             let server = server.parse().unwrap();
             let mut paths = PathMtus::default();
             let mut before = LINK;
-            for told in told {
-                let news = paths.learn(server, *told, LINK, at(0));
-                let after = paths.to(server, LINK);
-                assert_eq!(news, after < before, "{server} {told}");
+            for reported in reported {
+                let news = paths.learn(server, *reported, LINK, at(0));
+                let after = paths.get(server, LINK);
+                assert_eq!(news, after < before, "{server} {reported}");
                 before = after;
             }
-            assert_eq!(paths.to(server, LINK), known, "{server} {told:?}");
-            assert_eq!(paths.to(server, 600), known.min(600));
-            assert_eq!(paths.to("10.5.0.12".parse().unwrap(), LINK), LINK);
+            assert_eq!(paths.get(server, LINK), known, "{server} {reported:?}");
+            assert_eq!(paths.get(server, 600), known.min(600));
+            assert_eq!(paths.get("10.5.0.12".parse().unwrap(), LINK), LINK);
         }
     }
 
@@ -132,7 +132,7 @@ mod tests {
         assert!(paths.learn(other, 1300, LINK, at(100)));
         // The same again is no news, and does not prolong it.
         assert!(!paths.learn(one, 1400, LINK, at(300)));
-        let known = |paths: &PathMtus| [one, other].map(|server| paths.to(server, LINK));
+        let known = |paths: &PathMtus| [one, other].map(|server| paths.get(server, LINK));
         for (seconds, left) in [
             (599, [1400, 1300]),
             (600, [LINK, 1300]),
@@ -151,9 +151,9 @@ mod tests {
         for server in [one, other] {
             assert!(paths.learn(server, 1400, LINK, at(0)));
         }
-        paths.keep(|server| server == other);
+        paths.retain(|server| server == other);
         assert_eq!(
-            [one, other].map(|server| paths.to(server, LINK)),
+            [one, other].map(|server| paths.get(server, LINK)),
             [LINK, 1400]
         );
     }

@@ -61,12 +61,12 @@ impl Lookup {
 /// The tables of one forwarding table: one for each set of servers and weights that a service has. Those of the
 /// forwarding table before are taken over, for filling one takes milliseconds, and meanwhile no frame is forwarded.
 #[derive(Debug, Default)]
-pub(crate) struct Tables {
+pub(crate) struct LookupTables {
     all: BTreeMap<Arc<Share>, Lookup>,
     seeds: FxHashMap<ServerId, u64>,
 }
 
-impl Tables {
+impl LookupTables {
     pub(super) fn keep(&mut self, lookup: &Lookup) {
         self.all.insert(Arc::clone(&lookup.share), lookup.clone());
     }
@@ -101,7 +101,7 @@ impl Tables {
 /// At worst each server walks over all places once; on average all walks together are `PLACES x ln PLACES`, 730,000
 /// steps. Measured (optimised): 1 ms for 3 servers, 2 ms for 10, 3 ms for 100, 4 ms for 1000, 6 ms for 10,000.
 fn fill(share: &Share) -> Arc<[ServerId]> {
-    let mut turns: BinaryHeap<Turn> = share.iter().copied().map(Turn::new).collect();
+    let mut turns: BinaryHeap<Permutation> = share.iter().copied().map(Permutation::new).collect();
     let mut places = vec![ServerId(0); PLACES as usize];
     // A bit for each place that is taken: 8 KiB, which stay in the processor's first cache while the walks jump about.
     let mut taken = vec![0_u64; places.len().div_ceil(64)];
@@ -121,7 +121,7 @@ fn fill(share: &Share) -> Arc<[ServerId]> {
 
 /// A server's walk, and its claim to the next turn.
 #[derive(Debug)]
-struct Turn {
+struct Permutation {
     seed: u64,
     server: ServerId,
     weight: u64,
@@ -133,7 +133,7 @@ struct Turn {
     skip: u32,
 }
 
-impl Turn {
+impl Permutation {
     fn new((seed, server, weight): (u64, ServerId, u16)) -> Self {
         Self {
             seed,
@@ -162,7 +162,7 @@ impl Turn {
     }
 }
 
-impl Ord for Turn {
+impl Ord for Permutation {
     fn cmp(&self, other: &Self) -> Ordering {
         let (ours, theirs) = (self.weight * other.divisor(), other.weight * self.divisor());
         let last = |turn: &Self| (turn.seed, turn.server);
@@ -170,19 +170,19 @@ impl Ord for Turn {
     }
 }
 
-impl PartialOrd for Turn {
+impl PartialOrd for Permutation {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl PartialEq for Turn {
+impl PartialEq for Permutation {
     fn eq(&self, other: &Self) -> bool {
         self.cmp(other).is_eq()
     }
 }
 
-impl Eq for Turn {}
+impl Eq for Permutation {}
 
 #[cfg(test)]
 mod tests {
@@ -195,7 +195,7 @@ mod tests {
     }
 
     fn lookup(share: &[(ServerId, u16)]) -> Lookup {
-        Tables::default().get(share)
+        LookupTables::default().get(share)
     }
 
     fn places(lookup: &Lookup, server: ServerId) -> u64 {
@@ -254,7 +254,7 @@ mod tests {
         let address = |last: u16| IpAddr::from([10, 0, 0, last.to_be_bytes()[1]]);
         let table = |numbers: [u16; 3]| {
             let servers = numbers.map(ServerId);
-            let mut tables = Tables::default();
+            let mut tables = LookupTables::default();
             tables.set_addresses(servers.into_iter().zip((1..).map(address)));
             let share: Vec<_> = servers.into_iter().zip([5, 3, 5]).collect();
             let lookup = tables.get(&share);
@@ -320,11 +320,11 @@ mod tests {
 
     #[test]
     fn the_same_servers_and_weights_are_one_table() {
-        let mut tables = Tables::default();
+        let mut tables = LookupTables::default();
         let one = tables.get(&share(&[5, 3, 0]));
         let two = tables.get(&share(&[5, 3]));
         assert!(Arc::ptr_eq(&one.places, &two.places));
-        let mut next = Tables::default();
+        let mut next = LookupTables::default();
         next.keep(&two);
         assert!(Arc::ptr_eq(&next.get(&share(&[5, 3])).places, &one.places));
         assert!(!Arc::ptr_eq(&next.get(&share(&[5, 2])).places, &one.places));

@@ -17,7 +17,7 @@ use model::ids::ServerId;
 
 use crate::DropReason;
 use lookup::Lookup;
-pub(crate) use lookup::Tables;
+pub(crate) use lookup::LookupTables;
 use wlc::Wlc;
 use wrr::Wrr;
 
@@ -46,7 +46,7 @@ impl Picker {
         kind: Scheduler,
         share: &[(ServerId, u16)],
         previous: Option<&Self>,
-        tables: &mut Tables,
+        tables: &mut LookupTables,
     ) -> Self {
         match kind {
             Scheduler::Wrr => Self::Wrr(Wrr::new(
@@ -101,9 +101,9 @@ impl Picker {
     }
 }
 
-impl Tables {
+impl LookupTables {
     /// The lookup tables that these have.
-    pub(crate) fn of<'a>(pickers: impl Iterator<Item = &'a Picker>) -> Self {
+    pub(crate) fn from_pickers<'a>(pickers: impl Iterator<Item = &'a Picker>) -> Self {
         let mut tables = Self::default();
         for picker in pickers {
             match picker {

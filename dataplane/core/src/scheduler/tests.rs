@@ -7,7 +7,7 @@ use conf::Scheduler;
 use model::ids::ServerId;
 use proptest::prelude::*;
 
-use super::{Picker, Tables, hash};
+use super::{LookupTables, Picker, hash};
 use crate::DropReason;
 
 const ALL: [Scheduler; 4] = [
@@ -45,7 +45,7 @@ enum Clients {
 impl Load {
     fn new(kind: Scheduler, clients: Clients, seed: u64, share: &[(ServerId, u16)]) -> Self {
         Self {
-            picker: Picker::new(kind, share, None, &mut Tables::default()),
+            picker: Picker::new(kind, share, None, &mut LookupTables::default()),
             kind,
             clients,
             seed,
@@ -59,7 +59,7 @@ impl Load {
             self.kind,
             share,
             Some(&self.picker),
-            &mut Tables::of(std::iter::once(&self.picker)),
+            &mut LookupTables::from_pickers(std::iter::once(&self.picker)),
         );
     }
 
@@ -194,7 +194,7 @@ fn turns_are_closer_than_chance_could_be() {
 fn nobody_with_a_weight_is_a_named_refusal() {
     for kind in ALL {
         for share in [vec![], share(&[0, 0])] {
-            let mut picker = Picker::new(kind, &share, None, &mut Tables::default());
+            let mut picker = Picker::new(kind, &share, None, &mut LookupTables::default());
             assert_eq!(
                 picker.pick(Ipv4Addr::LOCALHOST.into(), 1, |_| 0),
                 Err(DropReason::NoServer)
@@ -206,8 +206,8 @@ fn nobody_with_a_weight_is_a_named_refusal() {
 #[test]
 fn another_server_is_another_one_or_none() {
     for kind in ALL {
-        let mut several = Picker::new(kind, &share(&[9, 1, 0]), None, &mut Tables::default());
-        let mut alone = Picker::new(kind, &share(&[0, 1]), None, &mut Tables::default());
+        let mut several = Picker::new(kind, &share(&[9, 1, 0]), None, &mut LookupTables::default());
+        let mut alone = Picker::new(kind, &share(&[0, 1]), None, &mut LookupTables::default());
         for port in 1..100 {
             let client = Ipv4Addr::LOCALHOST.into();
             let another = [1, 2].map(|id| several.pick_another(ServerId(id), client, port));
@@ -224,8 +224,8 @@ fn hashing_picks_alike_everywhere_and_only_sh_ignores_the_port() {
     let mut turned = share.clone();
     turned.reverse();
     for kind in [Scheduler::Maglev, Scheduler::Sh] {
-        let mut here = Picker::new(kind, &share, None, &mut Tables::default());
-        let mut there = Picker::new(kind, &turned, None, &mut Tables::default());
+        let mut here = Picker::new(kind, &share, None, &mut LookupTables::default());
+        let mut there = Picker::new(kind, &turned, None, &mut LookupTables::default());
         let client = Ipv4Addr::new(192, 0, 2, 7).into();
         let picks: Vec<_> = (1..=100)
             .map(|port| here.pick(client, port, |_| 0))
@@ -244,8 +244,8 @@ fn hashing_picks_alike_everywhere_and_only_sh_ignores_the_port() {
 fn clients_keep_their_server_when_another_one_leaves() {
     let all = share(&[1; 10]);
     for kind in [Scheduler::Maglev, Scheduler::Sh] {
-        let mut before = Picker::new(kind, &all, None, &mut Tables::default());
-        let mut after = Picker::new(kind, &all[1..], None, &mut Tables::default());
+        let mut before = Picker::new(kind, &all, None, &mut LookupTables::default());
+        let mut after = Picker::new(kind, &all[1..], None, &mut LookupTables::default());
         let mut clients = Load::new(kind, Clients::Ipv4, 0, &all);
         let moved = (0..CONNECTIONS)
             .filter(|_| {
@@ -286,9 +286,9 @@ fn any_share_picks_one_of_its_weighted_servers() {
             };
             let (before, after) = (of(before), of(after));
             for kind in ALL {
-                let mut first = Picker::new(kind, &before, None, &mut Tables::default());
+                let mut first = Picker::new(kind, &before, None, &mut LookupTables::default());
                 let _ = first.pick(Ipv4Addr::LOCALHOST.into(), 0, |_| 0);
-                let mut tables = Tables::of(std::iter::once(&first));
+                let mut tables = LookupTables::from_pickers(std::iter::once(&first));
                 let mut picker = Picker::new(kind, &after, Some(&first), &mut tables);
                 for &(client, port, load) in clients {
                     let pick = picker.pick(Ipv4Addr::from_bits(client).into(), port, |server| {

@@ -25,7 +25,7 @@ impl Wlc {
 
     /// The next server; `None` when none has a weight. `load`: live connections.
     pub(super) fn pick(&mut self, load: impl Fn(ServerId) -> u32) -> Option<ServerId> {
-        let load = |server, weight| Load {
+        let load = |server, weight| WeightedLoad {
             connections: i64::from(load(server)),
             weight,
         };
@@ -40,13 +40,13 @@ impl Wlc {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Load {
+struct WeightedLoad {
     connections: i64,
     /// 1..=65535.
     weight: i64,
 }
 
-impl Load {
+impl WeightedLoad {
     /// Fewer connections per weight. The products stay below 2^48.
     const fn is_less(self, other: Self) -> bool {
         self.connections * other.weight < other.connections * self.weight

@@ -6,11 +6,11 @@ use model::ids::ServerId;
 /// Whose turn it is.
 #[derive(Debug, Default)]
 pub(crate) struct Wrr {
-    turns: Vec<Turn>,
+    turns: Vec<WrrServer>,
 }
 
 #[derive(Debug)]
-struct Turn {
+struct WrrServer {
     server: ServerId,
     /// 1..=65535.
     weight: i64,
@@ -30,7 +30,7 @@ impl Wrr {
         let turns = share
             .iter()
             .filter(|&&(_, weight)| weight > 0)
-            .map(|&(server, weight)| Turn {
+            .map(|&(server, weight)| WrrServer {
                 server,
                 weight: i64::from(weight),
                 current: place(server).unwrap_or(0),
@@ -52,12 +52,12 @@ impl Wrr {
     /// The next of the servers that are in question; the others lose nothing by being left out.
     pub(super) fn pick_among(
         &mut self,
-        is_in_question: impl Fn(ServerId, i64) -> bool,
+        is_candidate: impl Fn(ServerId, i64) -> bool,
     ) -> Option<ServerId> {
         let mut total = 0;
-        let mut best: Option<&mut Turn> = None;
+        let mut best: Option<&mut WrrServer> = None;
         for turn in &mut self.turns {
-            if !is_in_question(turn.server, turn.weight) {
+            if !is_candidate(turn.server, turn.weight) {
                 continue;
             }
             total += turn.weight;

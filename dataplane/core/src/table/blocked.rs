@@ -6,9 +6,9 @@ use model::Prefix;
 
 /// The first and the last address of each network. They are in order, and no two have an address in common.
 #[derive(Debug, Default)]
-pub(crate) struct Blocked(Vec<(IpAddr, IpAddr)>);
+pub(crate) struct Blocklist(Vec<(IpAddr, IpAddr)>);
 
-impl Blocked {
+impl Blocklist {
     pub(crate) fn new(mut networks: Vec<Prefix>) -> Self {
         networks.sort_unstable();
         // Of two networks with an address in common one contains the other, and it comes first.
@@ -19,7 +19,7 @@ impl Blocked {
 
     /// Whether a client is kept out. Costs next to nothing while nobody is.
     #[inline]
-    pub(crate) fn has(&self, client: IpAddr) -> bool {
+    pub(crate) fn contains(&self, client: IpAddr) -> bool {
         !self.0.is_empty() && self.find(client)
     }
 
@@ -49,7 +49,7 @@ mod tests {
             "255.255.255.255",
         ];
         let networks = networks.map(|text| text.parse::<Prefix>().unwrap());
-        let blocked = Blocked::new(networks.to_vec());
+        let blocked = Blocklist::new(networks.to_vec());
         assert_eq!(blocked.0.len(), 5);
         for client in [
             "9.255.255.255",
@@ -72,17 +72,21 @@ mod tests {
         ] {
             let client = client.parse().unwrap();
             let in_one = networks.iter().any(|network| network.contains(client));
-            assert_eq!(blocked.has(client), in_one, "{client}");
+            assert_eq!(blocked.contains(client), in_one, "{client}");
         }
-        assert!(!Blocked::default().has([10, 0, 0, 1].into()));
+        assert!(!Blocklist::default().contains([10, 0, 0, 1].into()));
     }
 
     #[test]
     fn all_of_one_ip_version_is_nobody_of_the_other() {
         let (v4, v6) = ([192, 0, 2, 1].into(), "2001:db8::1".parse().unwrap());
         for (all, blocked) in [("0.0.0.0/0", [true, false]), ("::/0", [false, true])] {
-            let found = Blocked::new(vec![all.parse().unwrap()]);
-            assert_eq!([v4, v6].map(|client| found.has(client)), blocked, "{all}");
+            let found = Blocklist::new(vec![all.parse().unwrap()]);
+            assert_eq!(
+                [v4, v6].map(|client| found.contains(client)),
+                blocked,
+                "{all}"
+            );
         }
     }
 }

@@ -12,8 +12,8 @@ use rustc_hash::{FxHashMap, FxHashSet};
 
 use crate::conntrack::Flow;
 use crate::neighbour::ifaces::Ifaces;
-use crate::scheduler::{Picker, Tables};
-use crate::table::blocked::Blocked;
+use crate::scheduler::{LookupTables, Picker};
+use crate::table::blocked::Blocklist;
 use crate::{DropReason, ForwardingTable, Hop, IfaceId, NextHop, RealServer};
 
 /// A range of ports that is no longer than this is as many single ones: they are found faster.
@@ -26,36 +26,36 @@ pub(crate) struct ServiceTable {
     pub(crate) vips: Vec<IpAddr>,
     pub(crate) arp_interval: Duration,
     pub(crate) next_hop: NextHop,
-    pub(crate) blocked: Blocked,
-    vip_ifaces: FxHashMap<Address, IfaceId>,
+    pub(crate) blocked: Blocklist,
+    vip_ifaces: FxHashMap<AddressKey, IfaceId>,
     gateways: Vec<IpAddr>,
     /// VIPs that answer nothing about ports without a service; most often none.
     silent_vips: Vec<IpAddr>,
-    services_at: Places,
+    services_at: IdIndex,
     /// Addresses of servers whose packets to others pass here.
-    behind_nat: FxHashSet<Address>,
+    behind_nat: FxHashSet<AddressKey>,
     /// The ports of their services, by address and protocol.
-    answering: FxHashMap<End, Ports>,
+    nat_ports: FxHashMap<Endpoint, Ports>,
     has_snat_servers: bool,
     /// Addresses of this and the other ATMs.
-    atms: FxHashSet<Address>,
+    atms: FxHashSet<AddressKey>,
     /// By server address and protocol: who opens connections to the outside, and in which service they stand.
-    outbound: FxHashMap<End, (ServerId, VirtualServiceId)>,
+    outbound: FxHashMap<Endpoint, (ServerId, VirtualServiceId)>,
     /// Addresses of servers by tunnel.
-    tunnel_ends: FxHashSet<Address>,
-    services: Vec<Service>,
-    by_port: FxHashMap<End, usize>,
+    tunnel_ends: FxHashSet<AddressKey>,
+    services: Vec<CompiledService>,
+    by_port: FxHashMap<Endpoint, usize>,
     /// The other ports, by range: its first, its last, and whose it is. Sorted; they do not overlap.
-    by_range: Vec<(End, End, usize)>,
+    by_range: Vec<(Endpoint, Endpoint, usize)>,
     /// By VIP and protocol: ports that services had in earlier versions.
-    former: FxHashMap<End, Vec<(Ports, VirtualServiceId)>>,
-    servers: Vec<Server>,
-    servers_at: Places,
+    former: FxHashMap<Endpoint, Vec<(Ports, VirtualServiceId)>>,
+    servers: Vec<CompiledServer>,
+    servers_at: IdIndex,
 }
 
 /// A virtual service.
 #[derive(Debug)]
-pub(crate) struct Service {
+pub(crate) struct CompiledService {
     pub(crate) id: VirtualServiceId,
     pub(crate) vip: IpAddr,
     pub(crate) protocol: Protocol,
@@ -79,7 +79,7 @@ pub(crate) struct Service {
 
 /// A server and the way to it.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Server {
+pub(crate) struct CompiledServer {
     pub(crate) address: IpAddr,
     pub(crate) method: ForwardingMethod,
     /// Full NAT: where its packets come from.
@@ -91,7 +91,7 @@ pub(crate) struct Server {
     /// It is this very host.
     pub(crate) here: bool,
     /// What it sends to others passes here.
-    pub(crate) calls: bool,
+    pub(crate) uses_snat: bool,
 }
 
 impl ServiceTable {
@@ -102,27 +102,28 @@ impl ServiceTable {
         ifaces: &mut Ifaces,
         now: Instant,
     ) -> Self {
-        for (iface, side) in ifaces.iter_mut() {
+        for (iface, nic) in ifaces.iter_mut() {
             let next_hops = table.servers.iter().filter_map(|server| server.next_hop);
             let here = next_hops.filter(|next_hop| next_hop.iface == iface);
-            side.neighbours.install(here.map(|hop| hop.address), now);
+            nic.neighbours.install(here.map(|hop| hop.address), now);
         }
-        let before: FxHashMap<VirtualServiceId, &Service> = previous
+        let before: FxHashMap<VirtualServiceId, &CompiledService> = previous
             .services
             .iter()
             .map(|service| (service.id, service))
             .collect();
-        let mut tables = Tables::of(previous.services.iter().map(|service| &service.picker));
+        let mut tables =
+            LookupTables::from_pickers(previous.services.iter().map(|service| &service.picker));
         tables.set_addresses(
             table
                 .servers
                 .iter()
                 .map(|server| (server.id, server.address)),
         );
-        let services: Vec<Service> = table
+        let services: Vec<CompiledService> = table
             .services
             .iter()
-            .map(|service| Service {
+            .map(|service| CompiledService {
                 id: service.id,
                 vip: service.vip,
                 protocol: service.protocol,
@@ -145,9 +146,9 @@ impl ServiceTable {
             .collect();
         let mut by_port = FxHashMap::default();
         let mut by_range = Vec::new();
-        let mut former: FxHashMap<End, Vec<_>> = FxHashMap::default();
+        let mut former: FxHashMap<Endpoint, Vec<_>> = FxHashMap::default();
         for (at, service) in table.services.iter().enumerate() {
-            let end = |port| End::new(service.vip, service.protocol, port);
+            let end = |port| Endpoint::new(service.vip, service.protocol, port);
             // One port is of one service: the replicated state never gives it to two.
             for range in service.ports.ranges() {
                 if range.len() <= FEW_PORTS {
@@ -162,14 +163,14 @@ impl ServiceTable {
             }
         }
         by_range.sort_unstable();
-        let services_at = Places::of(table.services.iter().map(|service| service.id.0));
-        let servers_at = Places::of(table.servers.iter().map(|server| server.id.0));
+        let services_at = IdIndex::new(table.services.iter().map(|service| service.id.0));
+        let servers_at = IdIndex::new(table.servers.iter().map(|server| server.id.0));
         let by = |method| {
             let servers = table.servers.iter();
             let servers = servers.filter(move |server| server.method == method);
             servers.map(|server| server.address.into()).collect()
         };
-        let (mut behind_nat, tunnel_ends): (FxHashSet<Address>, _) =
+        let (mut behind_nat, tunnel_ends): (FxHashSet<AddressKey>, _) =
             (by(ForwardingMethod::Nat), by(ForwardingMethod::Tunnel));
         let mut outbound = FxHashMap::default();
         for service in table.services.iter().filter(|service| service.outbound) {
@@ -177,21 +178,21 @@ impl ServiceTable {
                 let server = table.servers.iter().find(|server| server.id == *id);
                 let here = server.filter(|it| it.address.is_ipv4() == service.vip.is_ipv4());
                 if let Some(RealServer { address, .. }) = here {
-                    let end = End::new(*address, service.protocol, 0);
+                    let end = Endpoint::new(*address, service.protocol, 0);
                     outbound.insert(end, (*id, service.id));
                 }
             }
         }
-        let mut answering = FxHashMap::<_, Ports>::default();
+        let mut nat_ports = FxHashMap::<_, Ports>::default();
         for service in table.services.iter().filter(|service| !service.outbound) {
             let places = service
                 .offering
                 .iter()
-                .filter_map(|id| servers_at.of_id(id.0));
+                .filter_map(|id| servers_at.position(id.0));
             for server in places.map(|at| &table.servers[at]) {
                 if server.method == ForwardingMethod::Nat {
-                    let ports = answering
-                        .entry(End::new(server.address, service.protocol, 0))
+                    let ports = nat_ports
+                        .entry(Endpoint::new(server.address, service.protocol, 0))
                         .or_default();
                     *ports = ports.with(&service.ports);
                 }
@@ -202,16 +203,16 @@ impl ServiceTable {
                 behind_nat.insert(server.address.into());
                 if server.method != ForwardingMethod::Nat {
                     // It answers clients in the VIP's name, and its gateway is here.
-                    behind_nat.extend(table.services.iter().map(|it| Address::from(it.vip)));
+                    behind_nat.extend(table.services.iter().map(|it| AddressKey::from(it.vip)));
                 }
             }
         }
         let vips = table
             .vips
             .iter()
-            .map(|vip| (Address::from(*vip), IfaceId::FIRST));
+            .map(|vip| (AddressKey::from(*vip), IfaceId::FIRST));
         let elsewhere = table.vip_ifaces.iter().copied();
-        let elsewhere = elsewhere.map(|(vip, iface)| (Address::from(vip), iface));
+        let elsewhere = elsewhere.map(|(vip, iface)| (AddressKey::from(vip), iface));
         Self {
             applied_index: table.applied_index,
             arp_interval: table.send_arp_delay,
@@ -226,13 +227,13 @@ impl ServiceTable {
             services_at,
             servers_at,
             behind_nat,
-            answering,
+            nat_ports,
             has_snat_servers: !table.snat_servers.is_empty(),
-            atms: table.atms.into_iter().map(Address::from).collect(),
+            atms: table.atms.into_iter().map(AddressKey::from).collect(),
             outbound,
             tunnel_ends,
             next_hop: table.next_hop,
-            blocked: Blocked::new(table.blocked),
+            blocked: Blocklist::new(table.blocked),
             servers: table
                 .servers
                 .into_iter()
@@ -245,7 +246,7 @@ impl ServiceTable {
                         method,
                         source,
                     } = server;
-                    Server {
+                    CompiledServer {
                         address,
                         method,
                         source,
@@ -254,7 +255,7 @@ impl ServiceTable {
                             ifaces.get(iface).neighbours.position(address)
                         }),
                         here,
-                        calls: table.snat_servers.contains(&id),
+                        uses_snat: table.snat_servers.contains(&id),
                     }
                 })
                 .collect(),
@@ -297,7 +298,7 @@ impl ServiceTable {
     }
 
     /// Whether a packet may be of a server behind NAT, or an error of a router on the way to one.
-    pub(crate) fn may_be_of_server(&self, source: Option<IpAddr>, packet: &[u8]) -> bool {
+    pub(crate) fn may_be_reverse(&self, source: Option<IpAddr>, packet: &[u8]) -> bool {
         self.has_nat()
             && source
                 .is_some_and(|source| self.is_behind_nat(source) || icmp::may_be(source, packet))
@@ -330,13 +331,13 @@ impl ServiceTable {
     }
 
     /// Where the service at this address and port is.
-    pub(crate) fn at(
+    pub(crate) fn find_service(
         &self,
         vip: IpAddr,
         protocol: Protocol,
         port: u16,
     ) -> Result<usize, DropReason> {
-        let end = End::new(vip, protocol, port);
+        let end = Endpoint::new(vip, protocol, port);
         let found = self.by_port.get(&end).copied();
         found
             .or_else(|| self.in_range(end))
@@ -344,7 +345,7 @@ impl ServiceTable {
     }
 
     /// Where the service is that has this port in a range.
-    fn in_range(&self, end: End) -> Option<usize> {
+    fn in_range(&self, end: Endpoint) -> Option<usize> {
         let after = self.by_range.partition_point(|(first, ..)| *first <= end);
         let (_, last, at) = self.by_range.get(after.checked_sub(1)?)?;
         (end <= *last).then_some(*at)
@@ -356,34 +357,34 @@ impl ServiceTable {
     }
 
     /// The services that had this port in an earlier version, and have it no longer.
-    pub(crate) fn formerly_at(
+    pub(crate) fn former_services(
         &self,
         vip: IpAddr,
         protocol: Protocol,
         port: u16,
     ) -> impl Iterator<Item = VirtualServiceId> {
-        let services = self.former.get(&End::new(vip, protocol, 0));
+        let services = self.former.get(&Endpoint::new(vip, protocol, 0));
         let services = services.into_iter().flatten();
         services
             .filter(move |(ports, _)| ports.contains(port))
             .map(|(_, id)| *id)
     }
 
-    pub(crate) fn service(&self, at: usize) -> Result<&Service, DropReason> {
+    pub(crate) fn service(&self, at: usize) -> Result<&CompiledService, DropReason> {
         self.services.get(at).ok_or(DropReason::NoService)
     }
 
     pub(crate) fn service_mut_of(
         &mut self,
         id: VirtualServiceId,
-    ) -> Result<&mut Service, DropReason> {
-        let at = self.services_at.of_id(id.0);
+    ) -> Result<&mut CompiledService, DropReason> {
+        let at = self.services_at.position(id.0);
         let service = at.and_then(|at| self.services.get_mut(at));
         service.ok_or(DropReason::NoService)
     }
 
-    pub(crate) fn service_of(&self, id: VirtualServiceId) -> Result<&Service, DropReason> {
-        let at = self.services_at.of_id(id.0);
+    pub(crate) fn service_of(&self, id: VirtualServiceId) -> Result<&CompiledService, DropReason> {
+        let at = self.services_at.position(id.0);
         self.service(at.ok_or(DropReason::NoService)?)
     }
 
@@ -393,8 +394,8 @@ impl ServiceTable {
     }
 
     /// Whether a server behind NAT offers a service at this port.
-    pub(crate) fn answers_from(&self, server: IpAddr, protocol: Protocol, port: u16) -> bool {
-        let ports = self.answering.get(&End::new(server, protocol, 0));
+    pub(crate) fn serves_port(&self, server: IpAddr, protocol: Protocol, port: u16) -> bool {
+        let ports = self.nat_ports.get(&Endpoint::new(server, protocol, 0));
         ports.is_some_and(|ports| ports.contains(port))
     }
 
@@ -412,7 +413,7 @@ impl ServiceTable {
         if self.outbound.is_empty() {
             return None;
         }
-        let end = End::new(server, protocol, 0);
+        let end = Endpoint::new(server, protocol, 0);
         self.outbound.get(&end).copied()
     }
 
@@ -428,13 +429,19 @@ impl ServiceTable {
 
     /// Whether servers know every connection as they do under `other`: most tables differ in health and weights only, and those that
     /// do not have the whole connection table walked.
-    pub(crate) fn has_peers_of(&self, other: &Self) -> bool {
+    pub(crate) fn has_reverse_keys_of(&self, other: &Self) -> bool {
         if !self.has_nat() && !other.has_nat() {
             return true;
         }
-        let known_as =
-            |server: &Server| (server.address, server.method, server.source, server.calls);
-        let protocol = |service: &Service| (service.id, service.protocol);
+        let known_as = |server: &CompiledServer| {
+            (
+                server.address,
+                server.method,
+                server.source,
+                server.uses_snat,
+            )
+        };
+        let protocol = |service: &CompiledService| (service.id, service.protocol);
         self.servers_at == other.servers_at
             && self
                 .servers
@@ -458,8 +465,8 @@ impl ServiceTable {
         self.tunnel_ends.contains(&address.into())
     }
 
-    pub(crate) fn server(&self, id: ServerId) -> Result<&Server, DropReason> {
-        let at = self.servers_at.of_id(id.0);
+    pub(crate) fn server(&self, id: ServerId) -> Result<&CompiledServer, DropReason> {
+        let at = self.servers_at.position(id.0);
         let server = at.and_then(|at| self.servers.get(at));
         server.ok_or(DropReason::UnknownServer)
     }
@@ -468,14 +475,14 @@ impl ServiceTable {
 /// Where in a list the one with a number is: asked several times for each packet, and quicker than a hash table. As long as the
 /// highest number of a table, which is at most 65,535.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Places(Vec<u32>);
+struct IdIndex(Vec<u32>);
 
-impl Places {
+impl IdIndex {
     /// Of none: no list is so long.
     const NONE: u32 = u32::MAX;
 
     /// Of a list whose entries have these numbers, each its own.
-    fn of(ids: impl Iterator<Item = u16>) -> Self {
+    fn new(ids: impl Iterator<Item = u16>) -> Self {
         let mut places = Vec::new();
         for (at, id) in (0..).zip(ids) {
             let id = usize::from(id);
@@ -487,7 +494,7 @@ impl Places {
         Self(places)
     }
 
-    fn of_id(&self, id: u16) -> Option<usize> {
+    fn position(&self, id: u16) -> Option<usize> {
         let at = *self.0.get(usize::from(id))?;
         (at != Self::NONE).then_some(at as usize)
     }
@@ -495,13 +502,13 @@ impl Places {
 
 /// An address in three words, quick to hash. An IPv4 address equals no IPv6 address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Address {
+struct AddressKey {
     high: u64,
     low: u64,
     is_v4: bool,
 }
 
-impl From<IpAddr> for Address {
+impl From<IpAddr> for AddressKey {
     fn from(address: IpAddr) -> Self {
         match address {
             IpAddr::V4(v4) => Self {
@@ -521,7 +528,7 @@ impl From<IpAddr> for Address {
     }
 }
 
-impl Hash for Address {
+impl Hash for AddressKey {
     /// The family is left to the comparison.
     fn hash<H: Hasher>(&self, state: &mut H) {
         state.write_u64(self.high);
@@ -531,9 +538,9 @@ impl Hash for Address {
 
 /// A transport address in three words: a VIP, and protocol and port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-struct End(Address, u32);
+struct Endpoint(AddressKey, u32);
 
-impl End {
+impl Endpoint {
     fn new(address: IpAddr, protocol: Protocol, port: u16) -> Self {
         Self(
             address.into(),
@@ -542,7 +549,7 @@ impl End {
     }
 }
 
-impl Service {
+impl CompiledService {
     /// Whether connections to this server are reset: it is down.
     pub(crate) fn resets(&self, server: ServerId) -> bool {
         self.reset.binary_search(&server).is_ok()

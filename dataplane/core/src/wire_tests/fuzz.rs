@@ -9,7 +9,7 @@ use dataplane_wire::tcp::{self, Tcp};
 use dataplane_wire::udp::{self, Udp};
 
 use crate::MacAddr;
-use crate::fragments::part::{Part, Place};
+use crate::fragments::part::{FragmentInfo, FragmentKind};
 
 #[test]
 fn arp_never_panics_and_is_written_as_it_was_read() {
@@ -113,13 +113,13 @@ fn check(ip: &Ip<&[u8]>, len: usize) {
     assert_eq!(ip.header().len() + ip.payload().len(), ip.len());
     let _ = (ip.source(), ip.destination(), ip.tos(), ip.ttl());
     let _ = (ip.dont_fragment(), ip.pseudo_header(0), ip.as_payload());
-    assert_eq!(Part::locate(ip).is_some(), ip.is_fragment());
-    if let Some((_key, part)) = Part::locate(ip) {
+    assert_eq!(FragmentInfo::locate(ip).is_some(), ip.is_fragment());
+    if let Some((_key, part)) = FragmentInfo::locate(ip) {
         assert!(part.len <= ip.len());
         match part.place() {
-            Ok(Place::First) => assert!(part.more && part.len >= 8),
-            Ok(Place::Later) => assert!(part.offset > 0 && part.len > 0),
-            Ok(Place::Whole) | Err(_) => {}
+            Ok(FragmentKind::First) => assert!(part.more && part.len >= 8),
+            Ok(FragmentKind::Later) => assert!(part.offset > 0 && part.len > 0),
+            Ok(FragmentKind::Whole) | Err(_) => {}
         }
     }
     if let Ok(Icmp::Error(quote)) = Icmp::parse(ip) {

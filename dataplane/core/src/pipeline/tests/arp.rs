@@ -241,7 +241,7 @@ fn next_hops_are_asked_for_at_once_also_on_a_backup() {
         connections_max: 1,
     };
     let mut rig = Rig {
-        twin: Twin::default(),
+        oracle: KernelOracle::default(),
         forwarder: Forwarder::new(interface(), limits),
         out: Capture::default(),
         now: at(0),

@@ -11,7 +11,7 @@ impl Rig {
     /// Whether both tc and XDP forward this frame.
     fn is_offloaded(&mut self, frame: &[u8]) -> bool {
         let sent = self
-            .twin
+            .oracle
             .run(&mut self.forwarder, IfaceId::FIRST, frame, self.now);
         assert_ne!(sent.len(), 1, "tc and XDP differ");
         !sent.is_empty()
@@ -83,7 +83,7 @@ proptest! {
         len in prop::option::weighted(0.2, 14..90_usize),
         is_sealed: bool,
     ) {
-        if !Twin::is_there() {
+        if !KernelOracle::is_there() {
             return Ok(());
         }
         let (mut rig, mut frame) = path(number);
@@ -135,7 +135,7 @@ fn whatever_changes_the_way_of_a_connection_takes_it_from_the_kernel() {
             rig.sleep(Duration::from_secs(1));
         }),
     ];
-    for (what, change) in changes.iter().filter(|_| Twin::is_there()) {
+    for (what, change) in changes.iter().filter(|_| KernelOracle::is_there()) {
         let (mut rig, frame) = path(0);
         let answer = nat::from_server((CLIENT, 1), NAT, ACK, b"!").frame(nat::SERVER_MAC, ATM);
         assert_eq!(rig.raw(&answer), Verdict::Transmit);
@@ -150,7 +150,7 @@ fn whatever_changes_the_way_of_a_connection_takes_it_from_the_kernel() {
 
 #[test]
 fn a_connection_lives_and_counts_while_only_the_kernel_sees_it() {
-    if !Twin::is_there() {
+    if !KernelOracle::is_there() {
         return;
     }
     let (mut rig, frame) = path(0);
@@ -173,12 +173,15 @@ fn a_connection_lives_and_counts_while_only_the_kernel_sees_it() {
         rig.sleep(Duration::from_mins(30));
     }
     assert!(!rig.is_offloaded(&frame));
-    assert_eq!((rig.forwarder.connections(), rig.twin.rules.len()), (0, 0));
+    assert_eq!(
+        (rig.forwarder.connections(), rig.oracle.rules.len()),
+        (0, 0)
+    );
 }
 
 #[test]
 fn single_datagrams_do_not_overtake_those_that_come_in_one_frame() {
-    if !Twin::is_there() {
+    if !KernelOracle::is_there() {
         return;
     }
     let (mut rig, single) = path(7);
@@ -197,16 +200,16 @@ fn single_datagrams_do_not_overtake_those_that_come_in_one_frame() {
 
 #[test]
 fn no_rule_stays_behind_when_a_connection_ends_or_gets_another_source_port() {
-    for number in (0..WAYS).filter(|_| Twin::is_there()) {
+    for number in (0..WAYS).filter(|_| KernelOracle::is_there()) {
         let (mut rig, frame) = path(number);
         rig.replace(Replacement::new(Default::default(), []));
         rig.forwarder.set_lease(None, rig.now, &mut rig.out);
         rig.forwarder.flows.connections.forget_unrecorded();
         rig.tick();
         assert!(!rig.is_offloaded(&frame));
-        assert_eq!(rig.twin.rules.len(), 0, "way {number}");
+        assert_eq!(rig.oracle.rules.len(), 0, "way {number}");
     }
-    if Twin::is_there() {
+    if KernelOracle::is_there() {
         let (mut rig, frame) = path(1);
         let (_, mut binding) = rig.forwarder.flows.connections.get(0).unwrap().owner();
         let port = binding.source_port.unwrap();
@@ -218,6 +221,9 @@ fn no_rule_stays_behind_when_a_connection_ends_or_gets_another_source_port() {
         let moved = [(key(1, 70), binding)].into_iter().collect();
         rig.replace(Replacement::new(moved, []));
         assert!(!rig.is_offloaded(&frame));
-        assert_eq!((rig.forwarder.connections(), rig.twin.rules.len()), (1, 0));
+        assert_eq!(
+            (rig.forwarder.connections(), rig.oracle.rules.len()),
+            (1, 0)
+        );
     }
 }

@@ -15,6 +15,7 @@ mod ipv6;
 mod lease;
 mod local_delivery;
 mod nat;
+mod oracle;
 mod outbound;
 mod own_hosts;
 mod packets;
@@ -27,7 +28,6 @@ mod resets;
 mod rewriting;
 mod sticky;
 mod translation;
-mod twin;
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
@@ -44,7 +44,7 @@ use crate::{
     MacAddr, NextHop, Offload, RealServer, Replacement, Verdict, VirtualService,
 };
 use capture::Capture;
-use twin::Twin;
+use oracle::KernelOracle;
 
 const ATM: MacAddr = MacAddr([2, 0, 0, 0, 0, 0xa]);
 const ROUTER: MacAddr = MacAddr([2, 0, 0, 0, 0, 0xc]);
@@ -176,7 +176,7 @@ fn tcp(from: u16, to: u16, flags: u8, data: &[u8]) -> Packet {
 struct Rig {
     forwarder: Forwarder,
     out: Capture,
-    twin: Twin,
+    oracle: KernelOracle,
     now: Instant,
 }
 
@@ -190,7 +190,7 @@ impl Rig {
         let mut rig = Self {
             forwarder: Forwarder::new(interface(), limits),
             out: Capture::default(),
-            twin: Twin::default(),
+            oracle: KernelOracle::default(),
             now: at(0),
         };
         rig.forwarder.install(table, rig.now);
@@ -281,7 +281,7 @@ impl Rig {
         offload: Offload,
         waited: Duration,
     ) -> Verdict {
-        let before = self.twin.run(&mut self.forwarder, iface, bytes, self.now);
+        let before = self.oracle.run(&mut self.forwarder, iface, bytes, self.now);
         let sent = self.out.frames.len();
         let frame = Frame {
             bytes: &mut bytes.to_vec(),
@@ -292,14 +292,14 @@ impl Rig {
             .receive(iface, frame, waited, self.now, &mut self.out);
         // A test run has finished checksums, and no frame waits in the kernel.
         if offload == Offload::default() && verdict != drop(DropReason::Stale) {
-            let after = self.twin.run(&mut self.forwarder, iface, bytes, self.now);
+            let after = self.oracle.run(&mut self.forwarder, iface, bytes, self.now);
             for of_kernel in before.into_iter().chain(after) {
                 assert_eq!(
                     verdict,
                     Verdict::Transmit,
                     "the kernel forwards {bytes:02x?}"
                 );
-                twin::compare(bytes, of_kernel, &self.out.frames[sent..]);
+                oracle::compare(bytes, of_kernel, &self.out.frames[sent..]);
             }
         }
         verdict

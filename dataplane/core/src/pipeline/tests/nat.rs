@@ -261,7 +261,7 @@ fn a_successor_gives_out_no_port_twice() {
     });
     rig.forwarder.install(nat, rig.now);
     // The ports after the place where this one begins are taken by what the predecessor recorded.
-    rig.forwarder.nat.begin_ports(1);
+    rig.forwarder.nat.seed_ports(1);
     let begin = rig.forwarder.nat.next_port;
     let taken =
         |offset: u16| NonZeroU16::new(begin.wrapping_add(offset)).filter(|p| p.get() >= 1024);
@@ -312,8 +312,8 @@ fn the_same_client_and_port_through_another_vip_is_refused_by_name() {
     assert_eq!(rig.packet(&tcp(9, NAT, SYN, b"")), Verdict::Transmit);
     assert_eq!(rig.packet(&tcp(9, NAT, ACK, b"")), Verdict::Transmit);
     rig.sent();
-    let twin = Packet::tcp((CLIENT, 9), (other, NAT), SYN, b"");
-    assert_eq!(rig.packet(&twin), drop(DropReason::NatCollision));
+    let oracle = Packet::tcp((CLIENT, 9), (other, NAT), SYN, b"");
+    assert_eq!(rig.packet(&oracle), drop(DropReason::NatCollision));
     let refusal = rig.sent().remove(0);
     assert_eq!(
         (&refusal[..6], refusal[47]),
@@ -325,7 +325,7 @@ fn the_same_client_and_port_through_another_vip_is_refused_by_name() {
     assert_eq!(rig.packet(&tcp(9, NAT, FIN | ACK, b"")), Verdict::Transmit);
     rig.sleep(Duration::from_secs(1));
     assert_eq!(
-        rig.packet(&twin),
+        rig.packet(&oracle),
         Verdict::Transmit,
         "the first one is over"
     );

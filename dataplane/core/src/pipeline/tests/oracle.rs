@@ -25,12 +25,12 @@ fn load() -> std::io::Result<Kernel> {
 }
 
 #[derive(Default)]
-pub(super) struct Twin {
+pub(super) struct KernelOracle {
     kernel: Option<Kernel>,
     pub(super) rules: BTreeSet<FlowKey>,
 }
 
-impl Twin {
+impl KernelOracle {
     pub(super) fn is_there() -> bool {
         SPARE.is_some()
     }
@@ -69,7 +69,7 @@ impl Twin {
         }
         kernel.set_generation(forwarder.fast_path().generation());
         kernel.set_epoch(forwarder.gate.lease().map_or(0, |lease| lease.epoch.0));
-        kernel.set_deadline(forwarder.gate.may_speak(now).map_or(1, |()| u64::MAX));
+        kernel.set_deadline(forwarder.gate.check_lease(now).map_or(1, |()| u64::MAX));
         for (IfaceId(other), _) in forwarder.routing.ifaces.iter() {
             kernel.set_interface(other, if other == iface { 1 } else { 2 });
         }
@@ -79,7 +79,7 @@ impl Twin {
     }
 }
 
-impl Drop for Twin {
+impl Drop for KernelOracle {
     fn drop(&mut self) {
         if let (Some(kernel), Some(spare)) = (self.kernel.take(), &*SPARE) {
             for key in &self.rules {
