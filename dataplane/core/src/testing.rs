@@ -1,26 +1,25 @@
-//! Frames and a sink for tests: built field by field and by hand, so that they share no code with what they test.
+//! Frame builders and a recording sink for tests.
 //!
-//! Panics are fine here: nothing of it ships.
+//! `pnet_packet` lays out the headers and computes the checksums, so the frames share no code
+//! with the parser under test.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use model::connections::{Binding, ConnectionKey};
 use model::sticky::StickyKey;
+use pnet_packet::arp::{ArpHardwareTypes, ArpOperation, MutableArpPacket};
+use pnet_packet::ethernet::{EtherType, EtherTypes, MutableEthernetPacket};
+use pnet_packet::ip::IpNextHeaderProtocol;
+use pnet_packet::ipv4::{self, MutableIpv4Packet};
+use pnet_packet::ipv6::MutableIpv6Packet;
+use pnet_packet::tcp::MutableTcpPacket;
+pub use pnet_packet::tcp::TcpFlags::{ACK, CWR, FIN, PSH, RST, SYN};
+use pnet_packet::udp::MutableUdpPacket;
+use pnet_packet::util;
 
 use crate::{Checksum, IfaceId, MacAddr, Offload, Sink};
 
-/// TCP flags (RFC 9293 §3.1, RFC 3168 §6.1).
-pub const FIN: u8 = 0x01;
-/// See [`FIN`].
-pub const SYN: u8 = 0x02;
-/// See [`FIN`].
-pub const RST: u8 = 0x04;
-/// See [`FIN`].
-pub const PSH: u8 = 0x08;
-/// See [`FIN`].
-pub const ACK: u8 = 0x10;
-/// See [`FIN`].
-pub const CWR: u8 = 0x80;
+const FITS: &str = "the buffer has room for the header";
 
 /// Keeps everything that is emitted.
 #[derive(Clone, Debug, Default)]
@@ -79,31 +78,24 @@ impl Sink for Recorder {
     }
 }
 
-/// An IPv4 packet in the making.
+/// A builder for an IPv4 packet.
 #[derive(Clone, Debug)]
 pub struct Packet {
-    /// TOS byte.
     pub tos: u8,
-    /// Identification.
     pub id: u16,
-    /// Flags and fragment offset, the whole word; Don't Fragment is 0x4000.
+    /// The flags and the fragment offset as one word. Don't Fragment is 0x4000.
     pub fragment: u16,
-    /// TTL.
     pub ttl: u8,
-    /// Protocol number.
     pub protocol: u8,
-    /// Source address.
     pub source: Ipv4Addr,
-    /// Destination address.
     pub destination: Ipv4Addr,
     /// IP options, a multiple of 4 bytes.
     pub options: Vec<u8>,
-    /// What follows the IP header.
     pub payload: Vec<u8>,
 }
 
 impl Packet {
-    /// A packet with a payload as it is: DF set, TTL 61, identification 0x1234.
+    /// Wraps a raw payload in a header with DF set, TTL 61 and identification 0x1234.
     pub fn new(source: Ipv4Addr, destination: Ipv4Addr, protocol: u8, payload: Vec<u8>) -> Self {
         Self {
             tos: 0,
@@ -118,30 +110,17 @@ impl Packet {
         }
     }
 
-    /// A TCP packet with the right checksum.
+    /// Builds a TCP segment with a valid checksum.
     pub fn tcp(from: (Ipv4Addr, u16), to: (Ipv4Addr, u16), flags: u8, data: &[u8]) -> Self {
-        let mut segment = vec![0; 20];
-        segment[0..2].copy_from_slice(&from.1.to_be_bytes());
-        segment[2..4].copy_from_slice(&to.1.to_be_bytes());
-        segment[4..8].copy_from_slice(&0x0102_0304_u32.to_be_bytes());
-        segment[12] = 5 << 4;
-        segment[13] = flags;
-        segment[14..16].copy_from_slice(&0x7210_u16.to_be_bytes());
-        segment.extend(data);
-        let mut packet = Self::new(from.0, to.0, 6, segment);
-        packet.set_tcp_checksum();
-        packet
+        Self::new(from.0, to.0, 6, tcp(from.1, to.1, flags, data)).with(Self::set_tcp_checksum)
     }
 
-    /// A UDP datagram with the right checksum.
+    /// Builds a UDP datagram with a valid checksum.
     pub fn udp(from: (Ipv4Addr, u16), to: (Ipv4Addr, u16), data: &[u8]) -> Self {
-        let mut packet = Self::new(from.0, to.0, 17, udp(from.1, to.1, data));
-        let checksum = !fold(u32::from(packet.pseudo_sum()) + u32::from(sum(&packet.payload)));
-        packet.payload[6..8].copy_from_slice(&checksum.to_be_bytes());
-        packet
+        Self::new(from.0, to.0, 17, udp(from.1, to.1, data)).with(|packet| packet.seal(6))
     }
 
-    /// An ICMP message with the right checksum; `rest` are the four bytes after it.
+    /// Builds an ICMP message with a valid checksum. `rest` is the second word of its header.
     pub fn icmp(
         source: Ipv4Addr,
         destination: Ipv4Addr,
@@ -151,15 +130,12 @@ impl Packet {
         data: &[u8],
     ) -> Self {
         let mut message = [&[kind, code, 0, 0], &rest[..], data].concat();
-        let checksum = !sum(&message);
-        message[2..4].copy_from_slice(&checksum.to_be_bytes());
-        Self {
-            protocol: 1,
-            ..Self::new(source, destination, 1, message)
-        }
+        let checksum = util::checksum(&message, 1);
+        set_word(&mut message, 2, checksum);
+        Self::new(source, destination, 1, message)
     }
 
-    /// This packet inside another (RFC 2003), as the tunnel is promised to make it.
+    /// Encapsulates this packet the way the ATM must (RFC 2003).
     pub fn in_tunnel(&self, source: Ipv4Addr, destination: Ipv4Addr, id: u16) -> Self {
         let outer = Self::new(source, destination, 4, self.bytes());
         Self {
@@ -171,89 +147,77 @@ impl Packet {
         }
     }
 
-    /// Changes fields.
     #[must_use]
     pub fn with(mut self, change: impl FnOnce(&mut Self)) -> Self {
         change(&mut self);
         self
     }
 
-    /// Puts the right checksum into a TCP payload.
     pub fn set_tcp_checksum(&mut self) {
-        self.payload[16..18].fill(0);
-        let checksum = !fold(u32::from(self.pseudo_sum()) + u32::from(sum(&self.payload)));
-        self.payload[16..18].copy_from_slice(&checksum.to_be_bytes());
+        self.seal(16);
     }
 
-    /// Leaves the TCP checksum to the device, as a local stack does, and returns how it says so.
+    /// Leaves the TCP checksum to the device, as a local stack does, and returns the offload.
     pub fn set_partial_checksum(&mut self) -> Offload {
-        let pseudo = self.pseudo_sum();
-        self.payload[16..18].copy_from_slice(&pseudo.to_be_bytes());
-        let start = u16::try_from(34 + self.options.len()).unwrap_or(u16::MAX);
-        Offload {
-            checksum: Checksum::Partial { start, offset: 16 },
-            ..Offload::default()
-        }
+        let pseudo = !self.checksum(&vec![0; self.payload.len()], 0);
+        set_word(&mut self.payload, 16, pseudo);
+        partial(34 + self.options.len(), 16)
     }
 
-    /// The packet's bytes.
     pub fn bytes(&self) -> Vec<u8> {
-        let len = 20 + self.options.len() + self.payload.len();
-        let mut header = vec![0; 20];
-        header[0] = 0x40 | u8::try_from(5 + self.options.len() / 4).unwrap_or(15);
-        header[1] = self.tos;
-        header[2..4].copy_from_slice(&u16::try_from(len).unwrap_or(u16::MAX).to_be_bytes());
-        header[4..6].copy_from_slice(&self.id.to_be_bytes());
-        header[6..8].copy_from_slice(&self.fragment.to_be_bytes());
-        header[8] = self.ttl;
-        header[9] = self.protocol;
-        header[12..16].copy_from_slice(&self.source.octets());
-        header[16..20].copy_from_slice(&self.destination.octets());
-        header.extend(&self.options);
-        let checksum = !sum(&header);
-        header[10..12].copy_from_slice(&checksum.to_be_bytes());
-        header.extend(&self.payload);
-        header
+        let mut bytes = [&[0; 20][..], &self.options, &self.payload].concat();
+        let (len, [flags, _]) = (length(bytes.len()), self.fragment.to_be_bytes());
+        let mut ip = MutableIpv4Packet::new(&mut bytes).expect(FITS);
+        ip.set_version(4);
+        ip.set_header_length(u8::try_from(5 + self.options.len() / 4).unwrap_or(15));
+        ip.set_dscp(self.tos >> 2);
+        ip.set_ecn(self.tos & 3);
+        ip.set_total_length(len);
+        ip.set_identification(self.id);
+        ip.set_flags(flags >> 5);
+        ip.set_fragment_offset(self.fragment & 0x1fff);
+        ip.set_ttl(self.ttl);
+        ip.set_next_level_protocol(IpNextHeaderProtocol(self.protocol));
+        ip.set_source(self.source);
+        ip.set_destination(self.destination);
+        ip.set_checksum(ipv4::checksum(&ip.to_immutable()));
+        bytes
     }
 
-    /// The packet as an Ethernet frame.
     pub fn frame(&self, source: MacAddr, destination: MacAddr) -> Vec<u8> {
-        ethernet(source, destination, 0x0800, &self.bytes())
+        ethernet(source, destination, EtherTypes::Ipv4.0, &self.bytes())
     }
 
-    fn pseudo_sum(&self) -> u16 {
-        let mut pseudo = [self.source.octets(), self.destination.octets()].concat();
-        pseudo.extend([0, self.protocol]);
-        pseudo.extend(
-            u16::try_from(self.payload.len())
-                .unwrap_or(u16::MAX)
-                .to_be_bytes(),
-        );
-        sum(&pseudo)
+    fn seal(&mut self, at: usize) {
+        let checksum = self.checksum(&self.payload, at);
+        set_word(&mut self.payload, at, checksum);
+    }
+
+    /// Returns the transport checksum of `data`, whose checksum field is at offset `at`.
+    fn checksum(&self, data: &[u8], at: usize) -> u16 {
+        let protocol = IpNextHeaderProtocol(self.protocol);
+        util::ipv4_checksum(data, at / 2, &[], &self.source, &self.destination, protocol)
     }
 }
 
-/// An IPv6 packet in the making.
+/// A builder for an IPv6 packet.
 #[derive(Clone, Debug)]
 pub struct Packet6 {
-    /// Traffic class.
+    /// The traffic class.
     pub class: u8,
-    /// Hop limit.
+    /// The hop limit.
     pub hops: u8,
-    /// Number of the first header of `payload`.
+    /// The Next Header field of the fixed header.
     pub next: u8,
-    /// Source address.
     pub source: Ipv6Addr,
-    /// Destination address.
     pub destination: Ipv6Addr,
-    /// Extension headers: whole, the last one naming the transport protocol; `next` is then the first one's number.
+    /// Complete extension headers. Checksums are right only if there is at most one.
     pub extensions: Vec<u8>,
-    /// What follows them.
     pub payload: Vec<u8>,
 }
 
 impl Packet6 {
-    /// A packet with a payload as it is, hop limit 61.
+    /// Wraps a raw payload in a header with hop limit 61.
     pub fn new(source: Ipv6Addr, destination: Ipv6Addr, next: u8, payload: Vec<u8>) -> Self {
         Self {
             class: 0,
@@ -266,19 +230,17 @@ impl Packet6 {
         }
     }
 
-    /// A TCP packet with the right checksum.
+    /// Builds a TCP segment with a valid checksum.
     pub fn tcp(from: (Ipv6Addr, u16), to: (Ipv6Addr, u16), flags: u8, data: &[u8]) -> Self {
-        let any = Ipv4Addr::UNSPECIFIED;
-        let segment = Packet::tcp((any, from.1), (any, to.1), flags, data).payload;
-        Self::new(from.0, to.0, 6, segment).sealed(16)
+        Self::new(from.0, to.0, 6, tcp(from.1, to.1, flags, data)).sealed(16)
     }
 
-    /// A UDP datagram with the right checksum.
+    /// Builds a UDP datagram with a valid checksum.
     pub fn udp(from: (Ipv6Addr, u16), to: (Ipv6Addr, u16), data: &[u8]) -> Self {
         Self::new(from.0, to.0, 17, udp(from.1, to.1, data)).sealed(6)
     }
 
-    /// An ICMPv6 message with the right checksum; `rest` are the four bytes after it.
+    /// Builds an ICMPv6 message with a valid checksum. `rest` is the second word of its header.
     pub fn icmp(
         source: Ipv6Addr,
         destination: Ipv6Addr,
@@ -291,71 +253,52 @@ impl Packet6 {
         Self::new(source, destination, 58, message).sealed(2)
     }
 
-    /// Changes fields.
     #[must_use]
     pub fn with(mut self, change: impl FnOnce(&mut Self)) -> Self {
         change(&mut self);
         self
     }
 
-    /// Puts the right checksum at this place of the payload.
+    /// Writes the transport checksum at offset `at` of the payload.
     #[must_use]
     pub fn sealed(mut self, at: usize) -> Self {
-        self.payload[at..at + 2].fill(0);
-        let checksum = !fold(u32::from(self.pseudo_sum()) + u32::from(sum(&self.payload)));
-        self.payload[at..at + 2].copy_from_slice(&checksum.to_be_bytes());
+        let checksum = self.checksum(&self.payload, at);
+        set_word(&mut self.payload, at, checksum);
         self
     }
 
-    /// Leaves the transport checksum at this place to the device, as a local stack does, and returns how it says so.
+    /// Leaves the checksum at offset `at` of the payload to the device, and returns the offload.
     pub fn set_partial_checksum(&mut self, at: u16) -> Offload {
-        let pseudo = self.pseudo_sum();
-        let field = usize::from(at);
-        self.payload[field..field + 2].copy_from_slice(&pseudo.to_be_bytes());
-        let start = u16::try_from(54 + self.extensions.len()).unwrap_or(u16::MAX);
-        Offload {
-            checksum: Checksum::Partial { start, offset: at },
-            ..Offload::default()
-        }
+        let pseudo = !self.checksum(&vec![0; self.payload.len()], 0);
+        set_word(&mut self.payload, at.into(), pseudo);
+        partial(54 + self.extensions.len(), at)
     }
 
-    /// The packet's bytes.
     pub fn bytes(&self) -> Vec<u8> {
-        let len = self.extensions.len() + self.payload.len();
-        let mut bytes = vec![0x60 | self.class >> 4, self.class << 4, 0, 0];
-        bytes.extend(u16::try_from(len).unwrap_or(u16::MAX).to_be_bytes());
-        bytes.extend([self.next, self.hops]);
-        bytes.extend(self.source.octets());
-        bytes.extend(self.destination.octets());
-        bytes.extend(&self.extensions);
-        bytes.extend(&self.payload);
+        let mut bytes = [&[0; 40][..], &self.extensions, &self.payload].concat();
+        let mut ip = MutableIpv6Packet::new(&mut bytes).expect(FITS);
+        ip.set_version(6);
+        ip.set_traffic_class(self.class);
+        ip.set_payload_length(length(self.extensions.len() + self.payload.len()));
+        ip.set_next_header(IpNextHeaderProtocol(self.next));
+        ip.set_hop_limit(self.hops);
+        ip.set_source(self.source);
+        ip.set_destination(self.destination);
         bytes
     }
 
-    /// The packet as an Ethernet frame.
     pub fn frame(&self, source: MacAddr, destination: MacAddr) -> Vec<u8> {
-        ethernet(source, destination, 0x86dd, &self.bytes())
+        ethernet(source, destination, EtherTypes::Ipv6.0, &self.bytes())
     }
 
-    fn pseudo_sum(&self) -> u16 {
-        let mut pseudo = [self.source.octets(), self.destination.octets()].concat();
-        let len = u32::try_from(self.payload.len()).unwrap_or(u32::MAX);
-        pseudo.extend(len.to_be_bytes());
-        // With extension headers the protocol is the last one's next header; tests with any use one of eight bytes.
-        let protocol = self.extensions.first().copied().unwrap_or(self.next);
-        pseudo.extend([0, 0, 0, protocol]);
-        sum(&pseudo)
+    fn checksum(&self, data: &[u8], at: usize) -> u16 {
+        let protocol = IpNextHeaderProtocol(*self.extensions.first().unwrap_or(&self.next));
+        util::ipv6_checksum(data, at / 2, &[], &self.source, &self.destination, protocol)
     }
 }
 
-/// A UDP datagram without checksum.
-fn udp(from: u16, to: u16, data: &[u8]) -> Vec<u8> {
-    let len = u16::try_from(8 + data.len()).unwrap_or(u16::MAX);
-    let header = [from, to, len, 0].map(u16::to_be_bytes).concat();
-    [&header[..], data].concat()
-}
-
-/// A neighbour solicitation (kind 135) or advertisement (136) with its link-layer option (RFC 4861 §4.3, §4.4).
+/// Builds a neighbour solicitation (`kind` 135) or advertisement (136) with an optional link-layer
+/// address (RFC 4861 §4.3, §4.4).
 pub fn neighbour(
     link: (MacAddr, MacAddr),
     kind: u8,
@@ -374,43 +317,69 @@ pub fn neighbour(
         .frame(link.0, link.1)
 }
 
-/// An Ethernet frame.
 pub fn ethernet(source: MacAddr, destination: MacAddr, ethertype: u16, payload: &[u8]) -> Vec<u8> {
-    [
-        &destination.0[..],
-        &source.0,
-        &ethertype.to_be_bytes(),
-        payload,
-    ]
-    .concat()
+    let mut bytes = [&[0; 14][..], payload].concat();
+    let mut frame = MutableEthernetPacket::new(&mut bytes).expect(FITS);
+    frame.set_destination(destination.0.into());
+    frame.set_source(source.0.into());
+    frame.set_ethertype(EtherType(ethertype));
+    bytes
 }
 
-/// An ARP frame (RFC 826): operation 1 asks, 2 answers.
+/// Builds an ARP request (`operation` 1) or reply (2) (RFC 826).
 pub fn arp(
     link: (MacAddr, MacAddr),
     operation: u8,
     sender: (MacAddr, Ipv4Addr),
     target: (MacAddr, Ipv4Addr),
 ) -> Vec<u8> {
-    let body = [
-        &[0, 1, 8, 0, 6, 4, 0, operation],
-        &sender.0.0[..],
-        &sender.1.octets(),
-        &target.0.0,
-        &target.1.octets(),
-    ];
-    ethernet(link.0, link.1, 0x0806, &body.concat())
+    let mut bytes = [0; 28];
+    let mut arp = MutableArpPacket::new(&mut bytes).expect(FITS);
+    arp.set_hardware_type(ArpHardwareTypes::Ethernet);
+    arp.set_protocol_type(EtherTypes::Ipv4);
+    arp.set_hw_addr_len(6);
+    arp.set_proto_addr_len(4);
+    arp.set_operation(ArpOperation(operation.into()));
+    arp.set_sender_hw_addr(sender.0.0.into());
+    arp.set_sender_proto_addr(sender.1);
+    arp.set_target_hw_addr(target.0.0.into());
+    arp.set_target_proto_addr(target.1);
+    ethernet(link.0, link.1, EtherTypes::Arp.0, &bytes)
 }
 
-/// The one's complement sum as RFC 1071 §4.1 writes it.
-pub fn sum(bytes: &[u8]) -> u16 {
-    bytes.chunks(2).fold(0, |total, pair| {
-        let word = u16::from_be_bytes([pair[0], pair.get(1).copied().unwrap_or(0)]);
-        fold(u32::from(total) + u32::from(word))
-    })
+fn tcp(from: u16, to: u16, flags: u8, data: &[u8]) -> Vec<u8> {
+    let mut bytes = [&[0; 20][..], data].concat();
+    let mut tcp = MutableTcpPacket::new(&mut bytes).expect(FITS);
+    tcp.set_source(from);
+    tcp.set_destination(to);
+    tcp.set_sequence(0x0102_0304);
+    tcp.set_data_offset(5);
+    tcp.set_flags(flags);
+    tcp.set_window(0x7210);
+    bytes
 }
 
-fn fold(sum: u32) -> u16 {
-    let sum = (sum & 0xffff) + (sum >> 16);
-    u16::try_from((sum & 0xffff) + (sum >> 16)).unwrap_or(u16::MAX)
+fn udp(from: u16, to: u16, data: &[u8]) -> Vec<u8> {
+    let mut bytes = [&[0; 8][..], data].concat();
+    let mut udp = MutableUdpPacket::new(&mut bytes).expect(FITS);
+    udp.set_source(from);
+    udp.set_destination(to);
+    udp.set_length(length(8 + data.len()));
+    bytes
+}
+
+fn partial(start: usize, offset: u16) -> Offload {
+    let start = length(start);
+    Offload {
+        checksum: Checksum::Partial { start, offset },
+        ..Offload::default()
+    }
+}
+
+fn set_word(bytes: &mut [u8], at: usize, word: u16) {
+    bytes[at..at + 2].copy_from_slice(&word.to_be_bytes());
+}
+
+fn length(len: usize) -> u16 {
+    u16::try_from(len).unwrap_or(u16::MAX)
 }

@@ -68,25 +68,20 @@ pub fn readdress(
 
 #[cfg(test)]
 mod tests {
+    use std::net::{Ipv4Addr, Ipv6Addr};
+
     use super::*;
-    use dataplane_wire::checksum::Sum;
+    use crate::testing::{Packet, Packet6};
 
     /// A UDP datagram with a checksum that nobody has made yet.
     fn datagram(v6: bool) -> Vec<u8> {
-        let udp = [0x30, 0x39, 0, 53, 0, 12, 0xab, 0xcd, 1, 2, 3, 4];
+        let (v4, six) = (Ipv4Addr::LOCALHOST, Ipv6Addr::LOCALHOST);
+        let udp = vec![0x30, 0x39, 0, 53, 0, 12, 0xab, 0xcd, 1, 2, 3, 4];
         let mut bytes = if v6 {
-            let mut header = vec![0x60, 0, 0, 0, 0, 12, 17, 64];
-            header.extend([0xfd; 16]);
-            header.extend([0xfc; 16]);
-            header
+            Packet6::new(six, six, 17, udp).bytes()
         } else {
-            let mut header = vec![0x45, 0, 0, 32, 0, 0, 0x40, 0, 64, 17, 0, 0];
-            header.extend([10, 0, 0, 1, 10, 0, 0, 2]);
-            let checksum = Sum::default().bytes(&header).finish();
-            header[10..12].copy_from_slice(&checksum.to_be_bytes());
-            header
+            Packet::new(v4, v4, 17, udp).bytes()
         };
-        bytes.extend(udp);
         // A frame may be longer than its packet.
         bytes.extend([0; 9]);
         bytes

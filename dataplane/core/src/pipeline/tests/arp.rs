@@ -144,7 +144,7 @@ fn a_failover_is_announced_in_a_burst_and_then_regularly() {
         let claims: Vec<_> = rig
             .sent()
             .into_iter()
-            .filter(|frame| frame[28..32] == VIP.octets())
+            .filter(|frame| arp_of(frame).get_sender_proto_addr() == VIP)
             .collect();
         if !claims.is_empty() {
             assert_eq!(claims, [request.clone(), reply.clone()]);
@@ -184,13 +184,17 @@ fn an_announcement_that_fell_due_without_the_lease_waits_for_it_and_not_in_a_loo
     let mut rig = Rig::active();
     rig.lease(1, at(1000));
     rig.sleep(Duration::from_secs(25));
-    assert!(rig.sent().iter().all(|frame| frame[28..32] != VIP.octets()));
+    assert!(
+        rig.sent()
+            .iter()
+            .all(|frame| arp_of(frame).get_sender_proto_addr() != VIP)
+    );
     rig.lease(1, at(60_000));
     rig.sleep(Duration::from_millis(1));
     let claims = rig
         .sent()
         .into_iter()
-        .filter(|frame| frame[28..32] == VIP.octets())
+        .filter(|frame| arp_of(frame).get_sender_proto_addr() == VIP)
         .count();
     assert_eq!(claims, 2);
 }
@@ -297,7 +301,7 @@ fn a_neighbour_is_refreshed_by_unicast_and_given_up_after_three_silent_tries() {
     let asked = |rig: &mut Rig| {
         rig.sent()
             .into_iter()
-            .filter(|frame| frame[28..32] == ATM_ADDRESS.octets())
+            .filter(|frame| arp_of(frame).get_sender_proto_addr() == ATM_ADDRESS)
             .collect::<Vec<_>>()
     };
     assert_eq!(asked(&mut rig), [ask(SERVER_MACS[0])]);

@@ -12,8 +12,7 @@ fn blocking(mut table: ForwardingTable, clients: &[&str]) -> ForwardingTable {
 
 #[test]
 fn every_packet_of_a_blocked_client_is_dropped_until_it_is_let_in() {
-    let mut rig = Rig::active();
-    rig.established(1);
+    let mut rig = Rig::connected();
     rig.forwarder
         .install(blocking(table(), &["192.0.2.0/24"]), rig.now);
     let blocked = drop(DropReason::ClientBlocked);

@@ -1,170 +1,173 @@
-//! Judges a frame by the RFCs alone: shares nothing with what it judges but the sum of [`testing`](crate::testing).
+//! Validates frames with `pnet_packet`, as a second opinion on `dataplane-wire`.
 
-use crate::testing::sum;
+use std::net::IpAddr;
+
+use pnet_packet::ip::IpNextHeaderProtocol;
+use pnet_packet::ip::IpNextHeaderProtocols as Protocols;
+use pnet_packet::ipv4::{self, Ipv4Flags, Ipv4Packet, MutableIpv4Packet};
+use pnet_packet::ipv6::{ExtensionPacket, FragmentPacket, Ipv6Packet};
+use pnet_packet::udp::UdpPacket;
+use pnet_packet::util;
+
 use crate::{Checksum, Offload};
 
-const ICMP: u8 = 1;
-const IPIP: u8 = 4;
-const TCP: u8 = 6;
-const UDP: u8 = 17;
-const IPV6: u8 = 41;
-const ICMPV6: u8 = 58;
-
-/// A packet taken apart.
+/// A parsed IP packet.
 #[derive(Debug)]
 pub(super) struct Packet<'a> {
-    pub(super) v6: bool,
-    pub(super) protocol: u8,
-    /// It is a fragment, not the whole datagram.
-    pub(super) fragment: bool,
-    /// Bytes of everything before the payload.
+    pub(super) protocol: IpNextHeaderProtocol,
+    /// For a fragment, its offset in bytes and whether more follow.
+    pub(super) fragment: Option<(usize, bool)>,
+    /// The IPv4 identification, or the one in an IPv6 fragment header.
+    pub(super) id: u32,
+    /// The length of all IP headers.
     pub(super) header_len: usize,
     pub(super) dont_fragment: bool,
-    addresses: &'a [u8],
+    addresses: (IpAddr, IpAddr),
     pub(super) payload: &'a [u8],
-    /// What follows the packet.
-    padding: &'a [u8],
+    pub(super) padding: &'a [u8],
 }
 
 impl<'a> Packet<'a> {
-    /// Reads an IP packet and checks its lengths, and of IPv4 the sum of its header.
-    pub(super) fn read(bytes: &'a [u8]) -> Result<Self, String> {
-        match bytes.first().map(|first| first >> 4) {
-            Some(4) => Self::v4(bytes),
-            Some(6) => Self::v6(bytes),
-            version => Err(format!("IP version {version:?}")),
+    /// Parses an IP packet. Checks the IPv4 header checksum, and the lengths, which `pnet_packet`
+    /// would silently clamp.
+    pub(super) fn read(bytes: &'a [u8]) -> Result<Self, &'static str> {
+        let ip = Ipv4Packet::new(bytes).ok_or("truncated IP header")?;
+        match ip.get_version() {
+            4 => {}
+            6 => return Self::v6(bytes),
+            _ => return Err("IP version"),
         }
-    }
-
-    fn v4(bytes: &'a [u8]) -> Result<Self, String> {
-        let header_len = usize::from(bytes[0] & 15) * 4;
-        if header_len < 20 || bytes.len() < header_len {
-            return Err("IPv4 header length".into());
+        let header_len = usize::from(ip.get_header_length()) * 4;
+        let len = usize::from(ip.get_total_length());
+        let payload = bytes.get(header_len..len).filter(|_| header_len >= 20);
+        let payload = payload.ok_or("IPv4 lengths")?;
+        if util::checksum(&bytes[..header_len], NO_FIELD) != 0 {
+            return Err("IPv4 header checksum");
         }
-        let len = usize::from(word(bytes, 2));
-        if len < header_len || len > bytes.len() {
-            return Err("IPv4 total length".into());
-        }
-        if sum(&bytes[..header_len]) != 0xffff {
-            return Err("IPv4 header checksum".into());
-        }
+        let more = ip.get_flags() & Ipv4Flags::MoreFragments != 0;
+        let fragment = (usize::from(ip.get_fragment_offset()) * 8, more);
         Ok(Self {
-            v6: false,
-            protocol: bytes[9],
-            fragment: word(bytes, 6) & 0x3fff != 0,
+            protocol: ip.get_next_level_protocol(),
+            fragment: (fragment != (0, false)).then_some(fragment),
+            id: ip.get_identification().into(),
             header_len,
-            dont_fragment: bytes[6] & 0x40 != 0,
-            addresses: &bytes[12..20],
-            payload: &bytes[header_len..len],
+            dont_fragment: ip.get_flags() & Ipv4Flags::DontFragment != 0,
+            addresses: (ip.get_source().into(), ip.get_destination().into()),
+            payload,
             padding: &bytes[len..],
         })
     }
 
-    fn v6(bytes: &'a [u8]) -> Result<Self, String> {
-        if bytes.len() < 40 || bytes.len() < 40 + usize::from(word(bytes, 4)) {
-            return Err("IPv6 payload length".into());
-        }
-        let (packet, padding) = bytes.split_at(40 + usize::from(word(bytes, 4)));
-        let (mut next, mut at, mut fragment) = (packet[6], 40, false);
-        // RFC 8200 §4.1: hop-by-hop, routing, fragment, destination options.
-        while matches!(next, 0 | 43 | 44 | 60) {
+    fn v6(bytes: &'a [u8]) -> Result<Self, &'static str> {
+        let ip = Ipv6Packet::new(bytes).ok_or("truncated IP header")?;
+        let len = 40 + usize::from(ip.get_payload_length());
+        let (packet, padding) = bytes.split_at_checked(len).ok_or("IPv6 length")?;
+        let (mut protocol, mut at, mut fragment, mut id) = (ip.get_next_header(), 40, None, 0);
+        // Hop-by-hop, routing, fragment and destination options (RFC 8200 §4.1).
+        while matches!(protocol.0, 0 | 43 | 44 | 60) && fragment.is_none() {
             let header = packet.get(at..at + 8).ok_or("IPv6 extension header")?;
-            let len = match next {
-                44 => {
-                    fragment |= word(header, 2) & 0xfff9 != 0;
-                    8
-                }
-                _ => 8 + usize::from(header[1]) * 8,
-            };
-            next = header[0];
-            at += len;
-            if fragment {
-                break;
+            let extension = ExtensionPacket::new(header).unwrap();
+            if protocol == Protocols::Ipv6Frag {
+                let header = FragmentPacket::new(header).unwrap();
+                let word = header.get_fragment_offset_with_flags();
+                fragment = (word & 0xfff9 != 0).then_some((usize::from(word & !7), word & 1 != 0));
+                id = header.get_id();
+            } else {
+                at += usize::from(extension.get_hdr_ext_len()) * 8;
             }
+            (protocol, at) = (extension.get_next_header(), at + 8);
         }
         Ok(Self {
-            v6: true,
-            protocol: next,
+            protocol,
             fragment,
+            id,
             header_len: at,
             dont_fragment: true,
-            addresses: &packet[8..40],
+            addresses: (ip.get_source().into(), ip.get_destination().into()),
             payload: packet.get(at..).ok_or("IPv6 extension header length")?,
             padding,
         })
     }
 
-    /// Checks the transport's sum, or the whole packet inside of a tunnel; of a fragment there is nothing to check.
-    fn check_payload(&self) -> Result<(), String> {
-        let payload = self.payload;
-        let name = match self.protocol {
-            _ if self.fragment => return Ok(()),
-            IPIP | IPV6 => return check_packet(payload),
-            // An IPv4 sender may leave it out (RFC 768), an IPv6 sender not (RFC 8200 §8.1).
-            UDP if !self.v6 && payload.get(6..8) == Some(&[0, 0]) => return Ok(()),
-            UDP if payload.len() < 8 || usize::from(word(payload, 4)) != payload.len() => {
-                return Err("UDP length".into());
-            }
-            UDP if word(payload, 6) == 0 => return Err("UDP without checksum".into()),
-            TCP if payload.len() < 20 => return Err("TCP length".into()),
-            ICMP if !self.v6 => "ICMP",
-            ICMPV6 if self.v6 => "ICMPv6",
-            TCP => "TCP",
-            UDP => "UDP",
+    /// Checks the transport checksum, or the inner packet of a tunnel. Fragments always pass.
+    fn check_payload(&self) -> Result<(), &'static str> {
+        let (payload, v6) = (self.payload, self.addresses.0.is_ipv6());
+        let udp_checksum = UdpPacket::new(payload).map(|udp| udp.get_checksum());
+        match self.protocol {
+            _ if self.fragment.is_some() => return Ok(()),
+            Protocols::Ipv4 | Protocols::Ipv6 => return check_packet(payload),
+            // The UDP checksum is optional in IPv4 (RFC 768), but not in IPv6 (RFC 8200 §8.1).
+            Protocols::Udp if udp_checksum == Some(0) && !v6 => return Ok(()),
+            Protocols::Udp if udp_checksum == Some(0) => return Err("UDP without checksum"),
+            Protocols::Udp if !self.is_whole_udp() => return Err("UDP length"),
+            Protocols::Tcp if payload.len() < 20 => return Err("TCP length"),
+            Protocols::Icmp if payload.is_empty() && !v6 => return Err("ICMP length"),
+            Protocols::Icmp if !v6 => {}
+            Protocols::Icmpv6 if v6 => {}
+            Protocols::Tcp | Protocols::Udp => {}
             _ => return Ok(()),
-        };
-        let pseudo = if self.protocol == ICMP {
-            Vec::new()
-        } else {
-            self.pseudo_header()
-        };
-        if sum(&[&pseudo[..], payload].concat()) == 0xffff {
-            Ok(())
-        } else {
-            Err(format!("{name} checksum"))
+        }
+        match self.checksum(payload, NO_FIELD) {
+            0 => Ok(()),
+            _ => Err("transport checksum"),
         }
     }
 
-    /// RFC 9293 §3.1 and RFC 8200 §8.1, which sum to the same.
-    fn pseudo_header(&self) -> Vec<u8> {
-        let mut pseudo = self.addresses.to_vec();
-        pseudo.extend([0, self.protocol]);
-        pseudo.extend(u16::try_from(self.payload.len()).unwrap().to_be_bytes());
-        pseudo
+    fn is_whole_udp(&self) -> bool {
+        let udp = UdpPacket::new(self.payload);
+        udp.is_some_and(|udp| usize::from(udp.get_length()) == self.payload.len())
     }
 
-    /// Where the transport's checksum is in the payload.
+    /// Returns the transport checksum of `data`, skipping the 16-bit word at index `skip`.
+    fn checksum(&self, data: &[u8], skip: usize) -> u16 {
+        match (self.addresses, self.protocol) {
+            (_, Protocols::Icmp) => util::checksum(data, skip),
+            ((IpAddr::V4(from), IpAddr::V4(to)), next) => {
+                util::ipv4_checksum(data, skip, &[], &from, &to, next)
+            }
+            ((IpAddr::V6(from), IpAddr::V6(to)), next) => {
+                util::ipv6_checksum(data, skip, &[], &from, &to, next)
+            }
+            _ => unreachable!("both addresses come from one header"),
+        }
+    }
+
+    /// Returns the offset of the transport checksum in the payload of an unfragmented packet.
     fn checksum_at(&self) -> Option<usize> {
-        match self.protocol {
-            TCP if self.payload.len() >= 20 => Some(16),
-            UDP if self.payload.len() >= 8 => Some(6),
-            ICMP | ICMPV6 if self.payload.len() >= 8 => Some(2),
+        match (self.protocol, self.payload.len()) {
+            _ if self.fragment.is_some() => None,
+            (Protocols::Tcp, 20..) => Some(16),
+            (Protocols::Udp, 8..) => Some(6),
+            (Protocols::Icmp | Protocols::Icmpv6, 8..) => Some(2),
             _ => None,
         }
     }
 }
 
+/// Makes `pnet_packet` sum the checksum field too, so that valid data yields zero.
+const NO_FIELD: usize = usize::MAX;
+
 /// Whether a frame that we sent is as it has to be: nothing after the packet, and every checksum.
-pub(super) fn check(frame: &[u8]) -> Result<(), String> {
+pub(super) fn check(frame: &[u8]) -> Result<(), &'static str> {
     match frame.get(12..14) {
         Some([0x08, 0x00] | [0x86, 0xdd]) => check_packet(&frame[14..]),
         Some([0x08, 0x06]) if frame.len() == 42 => Ok(()),
-        other => Err(format!("Ethernet type {other:02x?}")),
+        _ => Err("Ethernet type"),
     }
 }
 
 /// The same of what we made ourselves: the outermost header.
-pub(super) fn check_outside(frame: &[u8]) -> Result<(), String> {
+pub(super) fn check_outside(frame: &[u8]) -> Result<(), &'static str> {
     match frame.get(12..14) {
         Some([0x08, 0x06]) => Ok(()),
         _ => Packet::read(&frame[14..]).map(|_packet| ()),
     }
 }
 
-fn check_packet(bytes: &[u8]) -> Result<(), String> {
+fn check_packet(bytes: &[u8]) -> Result<(), &'static str> {
     let packet = Packet::read(bytes)?;
     if !packet.padding.is_empty() {
-        return Err("bytes after the packet".into());
+        return Err("bytes after the packet");
     }
     packet.check_payload()
 }
@@ -180,56 +183,38 @@ pub(super) fn is_right(frame: &[u8], offload: Offload) -> bool {
     match offload.checksum {
         Checksum::Complete => packet.check_payload().is_ok(),
         Checksum::Partial { start, offset } => {
-            let Some(at) = packet.checksum_at().filter(|_| !packet.fragment) else {
+            let Some(at) = packet.checksum_at() else {
                 return false;
             };
-            let whole_udp = packet.protocol != UDP
-                || usize::from(word(packet.payload, 4)) == packet.payload.len();
+            let pseudo_header = !packet.checksum(&vec![0; packet.payload.len()], 0);
             usize::from(start) == 14 + packet.header_len
                 && usize::from(offset) == at
-                && word(packet.payload, at) == sum(&packet.pseudo_header())
-                && whole_udp
+                && packet.payload[at..at + 2] == pseudo_header.to_be_bytes()
+                && (packet.protocol != Protocols::Udp || packet.is_whole_udp())
         }
     }
 }
 
 /// Makes every checksum right again that can be found, so that other changes to a frame get further.
 pub(super) fn reseal(frame: &mut [u8]) {
-    if frame.len() >= 34 && frame[12..14] == [8, 0] {
-        let header_len = usize::from(frame[14] & 15) * 4;
-        if let Some(header) = frame
-            .get_mut(14..14 + header_len)
-            .filter(|_| header_len >= 20)
-        {
-            header[10..12].fill(0);
-            let checksum = !sum(header);
-            header[10..12].copy_from_slice(&checksum.to_be_bytes());
-        }
+    if frame.get(12..14) == Some(&[8, 0])
+        && let Some(mut ip) = MutableIpv4Packet::new(&mut frame[14..])
+    {
+        ip.set_checksum(ipv4::checksum(&ip.to_immutable()));
     }
     let bytes = frame.get(14..).unwrap_or_default();
     let Ok(packet) = Packet::read(bytes) else {
         return;
     };
-    let Some(at) = packet.checksum_at().filter(|_| !packet.fragment) else {
+    let Some(at) = packet.checksum_at() else {
         return;
     };
-    let mut payload = packet.payload.to_vec();
-    payload[at..at + 2].fill(0);
-    let pseudo = if packet.protocol == ICMP {
-        Vec::new()
-    } else {
-        packet.pseudo_header()
-    };
-    let checksum = match !sum(&[&pseudo[..], &payload].concat()) {
-        0 if packet.protocol == UDP => 0xffff,
+    let checksum = match packet.checksum(packet.payload, at / 2) {
+        0 if packet.protocol == Protocols::Udp => 0xffff,
         checksum => checksum,
     };
     let at = 14 + packet.header_len + at;
     frame[at..at + 2].copy_from_slice(&checksum.to_be_bytes());
-}
-
-fn word(bytes: &[u8], at: usize) -> u16 {
-    u16::from_be_bytes([bytes[at], bytes[at + 1]])
 }
 
 /// The judge itself: each kind of damage is found, inside a tunnel, too.

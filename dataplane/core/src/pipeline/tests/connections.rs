@@ -55,7 +55,7 @@ fn a_first_flight_in_one_frame_is_cut_when_it_leaves() {
         gso: Gso::Udp { segment: 1200 },
     };
     let frame = flight.frame(ROUTER, ATM);
-    assert_eq!(rig.frame(&frame, offload, Duration::ZERO), Verdict::Held);
+    assert_eq!(rig.raw_with(&frame, offload), Verdict::Held);
     rig.commit(&[ConnectionChange::Open(key(1, 53), ServerId(0).into())]);
     let lengths: Vec<_> = rig.sent().iter().map(Vec::len).collect();
     // Ethernet, two IP headers and that of UDP.
@@ -487,8 +487,7 @@ fn datagrams_of_a_per_packet_service_take_turns_and_no_place() {
 
 #[test]
 fn who_speaks_is_not_idle() {
-    let mut rig = Rig::active();
-    rig.established(1);
+    let mut rig = Rig::connected();
     for _ in 0..20 {
         rig.sleep(Duration::from_secs(29));
         rig.neighbours_answer();
@@ -499,8 +498,7 @@ fn who_speaks_is_not_idle() {
 
 #[test]
 fn a_client_that_speaks_while_its_server_is_unreachable_is_not_idle() {
-    let mut rig = Rig::active();
-    rig.established(1);
+    let mut rig = Rig::connected();
     for _ in 0..3 {
         rig.sleep(Duration::from_secs(29));
         let _ = rig.packet(&tcp(1, QUORUM, ACK, b""));
@@ -514,8 +512,7 @@ fn a_client_that_speaks_while_its_server_is_unreachable_is_not_idle() {
 
 #[test]
 fn a_forged_reset_ends_nothing_while_the_client_goes_on() {
-    let mut rig = Rig::active();
-    rig.established(1);
+    let mut rig = Rig::connected();
     assert_eq!(rig.packet(&tcp(1, QUORUM, RST, b"")), Verdict::Transmit);
     rig.sleep(Duration::from_millis(500));
     assert_eq!(rig.packet(&tcp(1, QUORUM, ACK, b"")), Verdict::Transmit);
@@ -525,8 +522,7 @@ fn a_forged_reset_ends_nothing_while_the_client_goes_on() {
 
 #[test]
 fn a_port_used_again_after_fin_keeps_its_server_and_lives() {
-    let mut rig = Rig::active();
-    rig.established(1);
+    let mut rig = Rig::connected();
     let fin = tcp(1, QUORUM, FIN | ACK, b"");
     assert_eq!(rig.packet(&fin), Verdict::Transmit);
     rig.sleep(Duration::from_secs(242));
@@ -556,8 +552,7 @@ fn a_new_connection_from_old_ports_is_shared_out_if_its_server_takes_no_more() {
         (FIN | ACK, None, true, 1),
         (RST, None, true, 1),
     ] {
-        let mut rig = Rig::active();
-        rig.established(1);
+        let mut rig = Rig::connected();
         assert_eq!(rig.packet(&tcp(1, QUORUM, last, b"")), Verdict::Transmit);
         let mut table = table();
         table.servers[1].method = ForwardingMethod::Tunnel;
@@ -585,8 +580,7 @@ fn a_new_connection_from_old_ports_is_shared_out_if_its_server_takes_no_more() {
 
 #[test]
 fn a_close_that_finds_the_replicator_full_is_asked_for_again() {
-    let mut rig = Rig::active();
-    rig.established(1);
+    let mut rig = Rig::connected();
     let fin = tcp(1, QUORUM, FIN | ACK, b"");
     assert_eq!(rig.packet(&fin), Verdict::Transmit);
     rig.out.full = true;
@@ -600,8 +594,7 @@ fn a_close_that_finds_the_replicator_full_is_asked_for_again() {
 
 #[test]
 fn a_server_that_leaves_the_configuration_keeps_its_connections() {
-    let mut rig = Rig::active();
-    rig.established(1);
+    let mut rig = Rig::connected();
     let mut table = table();
     table.applied_index = 2;
     table.services[0].share = vec![];

@@ -190,10 +190,7 @@ fn single_datagrams_do_not_overtake_those_that_come_in_one_frame() {
         gso: crate::Gso::Udp { segment: 100 },
         ..Offload::default()
     };
-    assert_eq!(
-        rig.frame(&several, offload, Duration::ZERO),
-        Verdict::Transmit
-    );
+    assert_eq!(rig.raw_with(&several, offload), Verdict::Transmit);
     assert_eq!(rig.raw(&single), Verdict::Transmit);
     assert!(!rig.is_offloaded(&single));
 }

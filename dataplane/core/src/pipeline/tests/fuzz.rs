@@ -289,7 +289,7 @@ fn everything_sent(rig: &mut Rig) -> Vec<Vec<u8>> {
 fn receive(rig: &mut Rig, input: &Input, story: &mut Story) -> (usize, bool) {
     let right = checker::is_right(&input.bytes, input.offload);
     let held = story.held;
-    let verdict = rig.frame(&input.bytes, input.offload, Duration::ZERO);
+    let verdict = rig.raw_with(&input.bytes, input.offload);
     let (max, right) = match verdict {
         Verdict::Transmit | Verdict::Deliver => {
             (frames_max(input) + held, right && !story.held_damaged)

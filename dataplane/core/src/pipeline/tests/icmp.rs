@@ -30,7 +30,7 @@ fn an_echo_request_is_answered_with_its_own_bytes() {
     frame.resize(60, 0xee);
     assert_eq!(rig.raw(&frame), Verdict::Replied);
     let sent = rig.sent();
-    let id = u16::from_be_bytes([sent[0][18], sent[0][19]]);
+    let id = ipv4_of(&sent[0]).get_identification();
     let answer = Packet::icmp(VIP, CLIENT, 0, 0, [1, 2, 3, 4], b"an odd number")
         .with(|p| (p.tos, p.id, p.fragment, p.ttl) = (0x28, id, 0, 64));
     assert_eq!(sent, [answer.frame(ATM, ROUTER)]);
@@ -42,7 +42,7 @@ fn damage_is_not_hidden_by_the_answer() {
     rig.out.damaged = true;
     let ask = Packet::icmp(CLIENT, VIP, 8, 0, [0; 4], b"data").with(|p| p.payload[9] ^= 0x10);
     assert_eq!(rig.packet(&ask), Verdict::Replied);
-    assert_ne!(crate::testing::sum(&rig.sent()[0][34..]), 0xffff);
+    assert_eq!(checker::check(&rig.sent()[0]), Err("transport checksum"));
 }
 
 #[test]
@@ -147,8 +147,7 @@ fn icmp_as_a_table() {
 #[test]
 fn fragmentation_needed_quotes_what_fits_and_names_the_mtu() {
     for (service, mtu) in [(QUORUM, 1480_u16), (DIRECT, 1500)] {
-        let mut rig = Rig::active();
-        rig.established(1);
+        let mut rig = Rig::connected();
         assert_eq!(rig.packet(&tcp(1, DIRECT, SYN, b"")), Verdict::Transmit);
         rig.out.frames.clear();
         let fits = tcp(1, service, ACK, &vec![7; usize::from(mtu) - 40]);
@@ -157,7 +156,7 @@ fn fragmentation_needed_quotes_what_fits_and_names_the_mtu() {
         let big = tcp(1, service, ACK, &vec![7; usize::from(mtu) - 39]);
         assert_eq!(rig.packet(&big), Verdict::FragmentationNeeded);
         let sent = rig.sent();
-        let id = u16::from_be_bytes([sent[0][18], sent[0][19]]);
+        let id = ipv4_of(&sent[0]).get_identification();
         let [high, low] = mtu.to_be_bytes();
         let answer = Packet::icmp(VIP, CLIENT, 3, 4, [0, 0, high, low], &big.bytes()[..548])
             .with(|p| (p.tos, p.id, p.fragment, p.ttl) = (0xc0, id, 0, 64));
@@ -177,8 +176,7 @@ fn a_first_packet_that_is_too_big_opens_nothing() {
 
 #[test]
 fn fragmentation_needed_has_a_rate() {
-    let mut rig = Rig::active();
-    rig.established(1);
+    let mut rig = Rig::connected();
     let big = tcp(1, QUORUM, ACK, &[7; 1441]);
     for _ in 0..100 {
         assert_eq!(rig.packet(&big), Verdict::FragmentationNeeded);

@@ -174,12 +174,7 @@ fn what_is_too_big_is_told_with_the_right_mtu() {
     }
     // No IPv6 host can be told of such a link.
     let mut rig = Rig::active6();
-    rig.forwarder
-        .routing
-        .ifaces
-        .get_mut(IfaceId::FIRST)
-        .interface
-        .mtu = 1270;
+    rig.forwarder.set_link(IfaceId::FIRST, ATM, 1270);
     let big = tcp6(1, DIRECT6, SYN, &[7; 1271 - 60]).frame(ROUTER, ATM);
     assert_eq!(rig.raw(&big), drop(DropReason::PathTooNarrow));
 }
@@ -279,7 +274,7 @@ fn a_local_stacks_work_is_finished() {
     let whole = syn.frame(ATM, SERVER6_MAC);
     let offload = syn.set_partial_checksum(16);
     assert_eq!(
-        rig.frame(&syn.frame(ROUTER, ATM), offload, Duration::ZERO),
+        rig.raw_with(&syn.frame(ROUTER, ATM), offload),
         Verdict::Transmit
     );
     assert_eq!(rig.sent(), [whole]);
@@ -291,7 +286,7 @@ fn a_local_stacks_work_is_finished() {
         ..large.set_partial_checksum(16)
     };
     assert_eq!(
-        rig.frame(&large.frame(ROUTER, ATM), offload, Duration::ZERO),
+        rig.raw_with(&large.frame(ROUTER, ATM), offload),
         Verdict::Transmit
     );
     let expected: Vec<_> = data
@@ -315,7 +310,7 @@ fn a_local_stacks_work_is_finished() {
         ..datagrams.set_partial_checksum(6)
     };
     assert_eq!(
-        rig.frame(&datagrams.frame(ROUTER, ATM), offload, Duration::ZERO),
+        rig.raw_with(&datagrams.frame(ROUTER, ATM), offload),
         Verdict::Transmit
     );
     let expected: Vec<_> = data
@@ -335,7 +330,7 @@ fn a_udp_sum_of_zero_is_sent_as_all_ones() {
     let offload = datagram.set_partial_checksum(6);
     assert!(matches!(offload.checksum, Checksum::Partial { .. }));
     assert_eq!(
-        rig.frame(&datagram.frame(ROUTER, ATM), offload, Duration::ZERO),
+        rig.raw_with(&datagram.frame(ROUTER, ATM), offload),
         Verdict::Transmit
     );
     assert_eq!(rig.sent()[0][60..62], [0xff, 0xff]);

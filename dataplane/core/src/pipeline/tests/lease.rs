@@ -34,7 +34,7 @@ fn a_backup_is_silent() {
         !own_requests.is_empty()
             && own_requests
                 .iter()
-                .all(|frame| frame[28..32] == ATM_ADDRESS.octets())
+                .all(|frame| arp_of(frame).get_sender_proto_addr() == ATM_ADDRESS)
     );
 }
 
@@ -134,8 +134,7 @@ fn a_lease_of_an_older_epoch_counts_as_none() {
 
 #[test]
 fn a_connection_counts_for_a_successor_when_it_speaks() {
-    let mut rig = Rig::active();
-    rig.established(1);
+    let mut rig = Rig::connected();
     rig.established(2);
     rig.sleep(Duration::from_secs(5));
     let progress = |rig: &Rig, port| {

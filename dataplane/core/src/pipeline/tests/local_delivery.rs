@@ -240,7 +240,7 @@ fn what_a_local_stack_left_to_its_device_is_done() {
         gso: Gso::Tcp { segment: 1448 },
         ..large.set_partial_checksum()
     };
-    let verdict = rig.frame(&large.frame(ROUTER, ATM), offload, Duration::ZERO);
+    let verdict = rig.raw_with(&large.frame(ROUTER, ATM), offload);
     assert_eq!(verdict, Verdict::Deliver);
     let delivered = rig.delivered();
     let lengths: Vec<_> = delivered.iter().map(Vec::len).collect();
@@ -314,7 +314,9 @@ fn there_is_no_other_way_to_oneself_than_the_tunnel() {
 fn nobody_asks_the_wire_for_his_own_address() {
     let mut rig = Rig::here();
     rig.sleep(Duration::from_secs(40));
-    let asks = |frame: &&Vec<u8>| frame[12..14] == [8, 6] && frame[38..42] == ATM_ADDRESS.octets();
+    let asks = |frame: &&Vec<u8>| {
+        frame[12..14] == [8, 6] && arp_of(frame).get_target_proto_addr() == ATM_ADDRESS
+    };
     let sent = rig.sent();
     assert!(!sent.is_empty(), "the others are asked for");
     assert_eq!(sent.iter().filter(asks).count(), 0);

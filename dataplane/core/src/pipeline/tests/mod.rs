@@ -37,6 +37,8 @@ use model::Instant;
 use model::connections::{ConnectionChange, ConnectionKey};
 use model::ids::{Epoch, ServerId, VirtualServiceId};
 use model::sticky::StickyRules;
+use pnet_packet::arp::{ArpOperations, ArpPacket};
+use pnet_packet::ipv4::Ipv4Packet;
 
 use crate::testing::{ACK, Packet, SYN, arp};
 use crate::{
@@ -228,6 +230,13 @@ impl Rig {
         rig
     }
 
+    /// Returns an active ATM with an established connection from client port 1.
+    fn connected() -> Self {
+        let mut rig = Self::active();
+        rig.established(1);
+        rig
+    }
+
     fn lease(&mut self, epoch: u64, until: Instant) {
         self.forwarder.set_lease(
             Some(Lease {
@@ -306,7 +315,15 @@ impl Rig {
     }
 
     fn raw(&mut self, bytes: &[u8]) -> Verdict {
-        self.frame(bytes, Offload::default(), Duration::ZERO)
+        self.raw_with(bytes, Offload::default())
+    }
+
+    fn raw_with(&mut self, bytes: &[u8], offload: Offload) -> Verdict {
+        self.frame(bytes, offload, Duration::ZERO)
+    }
+
+    fn packet_with(&mut self, packet: &Packet, offload: Offload) -> Verdict {
+        self.raw_with(&packet.frame(ROUTER, ATM), offload)
     }
 
     /// A packet from the client's router.
@@ -356,10 +373,18 @@ impl Rig {
 
 /// The packet as it goes to the first server's tunnel. The outer identification is ours to choose: taken from `like`.
 fn tunnelled(packet: &Packet, like: &[u8]) -> Vec<u8> {
-    let id = u16::from_be_bytes([like[18], like[19]]);
+    let id = ipv4_of(like).get_identification();
     packet
         .in_tunnel(ATM_ADDRESS, SERVERS[0], id)
         .frame(ATM, SERVER_MACS[0])
+}
+
+fn ipv4_of(frame: &[u8]) -> Ipv4Packet<'_> {
+    Ipv4Packet::new(&frame[14..]).unwrap()
+}
+
+fn arp_of(frame: &[u8]) -> ArpPacket<'_> {
+    ArpPacket::new(&frame[14..]).unwrap()
 }
 
 fn drop(reason: DropReason) -> Verdict {

@@ -186,8 +186,8 @@ fn after_a_failover_the_client_is_found_by_the_routes() {
     let asked = rig.sent();
     assert!(
         asked.iter().any(|frame| frame[12..14] == [8, 6]
-            && frame[20..22] == [0, 1]
-            && frame[38..42] == GATEWAY.octets()),
+            && arp_of(frame).get_operation() == ArpOperations::Request
+            && arp_of(frame).get_target_proto_addr() == GATEWAY),
         "the router is asked for"
     );
     let told = arp((ROUTER, ATM), 2, (ROUTER, GATEWAY), (ATM, ATM_ADDRESS));
@@ -362,7 +362,7 @@ fn parts_of_an_answer_that_come_early_wait_for_the_first() {
     let sent = rig.sent();
     let offsets: Vec<_> = sent.iter().map(|frame| frame[21]).collect();
     assert_eq!(offsets, [0, 100]);
-    assert!(sent.iter().all(|frame| frame[26..30] == VIP.octets()));
+    assert!(sent.iter().all(|frame| ipv4_of(frame).get_source() == VIP));
 }
 
 #[test]

@@ -97,7 +97,7 @@ pub(super) fn compare(received: &[u8], mut of_kernel: Vec<u8>, of_core: &[Vec<u8
         panic!("the kernel forwards {received:02x?}, and the core sends {of_core:02x?}");
     };
     if of_kernel.len() == received.len() + ipv4::MIN_HEADER_LEN {
-        assert_eq!(crate::testing::sum(&of_kernel[14..34]), 0xffff);
+        assert_eq!(super::checker::check_outside(&of_kernel), Ok(()));
         of_kernel[18..20].copy_from_slice(&of_core[18..20]);
         ipv4::seal(&mut of_kernel[14..34]);
     }

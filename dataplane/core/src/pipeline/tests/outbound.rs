@@ -187,7 +187,7 @@ fn datagrams_before_the_record_wait_with_the_first() {
     assert!(
         asked
             .iter()
-            .all(|(iface, frame)| *iface == IfaceId::FIRST && frame[26..30] == VIP.octets())
+            .all(|(iface, frame)| *iface == IfaceId::FIRST && ipv4_of(frame).get_source() == VIP)
     );
 }
 

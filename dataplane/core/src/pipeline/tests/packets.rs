@@ -2,212 +2,106 @@
 
 use super::*;
 use crate::Malformed;
-use crate::testing::ethernet;
+use crate::testing::{RST, ethernet};
+
+/// Sends `frame` to a fresh ATM, and checks its verdict, the reply and the counters.
+#[track_caller]
+fn expect(frame: &[u8], verdict: Verdict, replies: usize) {
+    let mut rig = Rig::active();
+    let mut counted = *rig.counters().verdicts();
+    counted[verdict.index()] += 1;
+    assert_eq!(rig.raw(frame), verdict);
+    assert_eq!(rig.sent().len(), replies);
+    assert_eq!(rig.counters().verdicts(), &counted);
+}
+
+#[track_caller]
+fn expect_drop(packet: &Packet, reason: DropReason, replies: usize) {
+    expect(&packet.frame(ROUTER, ATM), drop(reason), replies);
+}
+
+fn syn() -> Packet {
+    tcp(40000, QUORUM, SYN, b"")
+}
+
+fn udp() -> Packet {
+    Packet::new(CLIENT, VIP, 17, vec![0x9c, 0x40, 0, 53, 0, 8, 0, 0])
+}
 
 #[test]
-fn the_verdict_of_single_frames() {
-    let syn = tcp(40000, QUORUM, SYN, b"");
-    let udp = Packet::new(CLIENT, VIP, 17, vec![0x9c, 0x40, 0, 53, 0, 8, 0, 0]);
-    let bytes = |change: &dyn Fn(&mut Vec<u8>)| {
-        let mut bytes = syn.frame(ROUTER, ATM);
-        change(&mut bytes);
-        bytes
-    };
-    let header = |change: &dyn Fn(&mut Vec<u8>)| {
-        bytes(&|bytes| {
-            change(bytes);
-            bytes[24..26].fill(0);
-            let sum = !crate::testing::sum(&bytes[14..34]);
-            bytes[24..26].copy_from_slice(&sum.to_be_bytes());
-        })
-    };
-    let from = |source: [u8; 4]| {
-        syn.clone()
-            .with(|p| p.source = source.into())
-            .frame(ROUTER, ATM)
-    };
-    let malformed = |reason| drop(DropReason::Malformed(reason));
-    let cases: Vec<(&str, Vec<u8>, Verdict)> = vec![
-        ("first packet", syn.frame(ROUTER, ATM), Verdict::Held),
-        (
-            "an address that is no VIP",
-            tcp(1, 2, SYN, b"")
-                .with(|p| p.destination = SERVERS[0])
-                .frame(ROUTER, ATM),
-            Verdict::Host,
-        ),
-        (
-            "somebody else's frame",
-            syn.frame(ROUTER, OTHER_ATM),
-            Verdict::Host,
-        ),
-        (
-            "IPv6",
-            ethernet(ROUTER, ATM, 0x86dd, &[0x60; 40]),
-            Verdict::Host,
-        ),
-        (
-            "tagged",
-            ethernet(ROUTER, ATM, 0x8100, &syn.frame(ROUTER, ATM)[10..]),
-            Verdict::Host,
-        ),
-        ("no bytes", vec![], Verdict::Host),
-        (
-            "half an Ethernet header",
-            bytes(&|b| b.truncate(13)),
-            Verdict::Host,
-        ),
-        (
-            "no destination address",
-            bytes(&|b| b.truncate(33)),
-            Verdict::Host,
-        ),
-        (
-            "in a broadcast",
-            syn.frame(ROUTER, MacAddr::BROADCAST),
-            drop(DropReason::LinkBroadcast),
-        ),
-        (
-            "no service",
-            tcp(1, 9, SYN, b"").frame(ROUTER, ATM),
-            drop(DropReason::NoService),
-        ),
-        (
-            "no connection",
-            tcp(1, QUORUM, ACK, b"").frame(ROUTER, ATM),
-            drop(DropReason::NoConnection),
-        ),
-        (
-            "SYN and ACK",
-            tcp(1, QUORUM, SYN | ACK, b"").frame(ROUTER, ATM),
-            drop(DropReason::NoConnection),
-        ),
-        (
-            "RST",
-            tcp(1, QUORUM, crate::testing::RST, b"").frame(ROUTER, ATM),
-            drop(DropReason::NoConnection),
-        ),
-        (
-            "nobody serves",
-            tcp(1, EMPTY, SYN, b"").frame(ROUTER, ATM),
-            drop(DropReason::NoServer),
-        ),
-        (
-            "UDP that nobody serves",
-            udp.frame(ROUTER, ATM),
-            drop(DropReason::NoService),
-        ),
-        (
-            "UDP without its header",
-            udp.clone()
-                .with(|p| p.payload.truncate(7))
-                .frame(ROUTER, ATM),
-            malformed(Malformed::Truncated),
-        ),
-        (
-            "UDP that says it is longer than it is",
-            udp.clone().with(|p| p.payload[5] = 9).frame(ROUTER, ATM),
-            malformed(Malformed::TotalLength),
-        ),
-        (
-            "SCTP",
-            udp.clone().with(|p| p.protocol = 132).frame(ROUTER, ATM),
-            drop(DropReason::UnsupportedProtocol),
-        ),
-        (
-            "first fragment",
-            syn.clone().with(|p| p.fragment = 0x2000).frame(ROUTER, ATM),
-            drop(DropReason::Fragment),
-        ),
-        (
-            "later fragment",
-            syn.clone().with(|p| p.fragment = 3).frame(ROUTER, ATM),
-            Verdict::Held,
-        ),
-        (
-            "fragment over the flags",
-            syn.clone().with(|p| p.fragment = 1).frame(ROUTER, ATM),
-            drop(DropReason::Fragment),
-        ),
-        (
-            "first fragment of a ping",
-            Packet::icmp(CLIENT, VIP, 8, 0, [0; 4], &[0; 16])
-                .with(|p| p.fragment = 0x2000)
-                .frame(ROUTER, ATM),
-            drop(DropReason::Fragment),
-        ),
-        ("from a VIP", from(VIP.octets()), drop(DropReason::Martian)),
-        (
-            "from loopback",
-            from([127, 0, 0, 1]),
-            drop(DropReason::Martian),
-        ),
-        (
-            "from multicast",
-            from([224, 0, 0, 1]),
-            drop(DropReason::Martian),
-        ),
-        ("from broadcast", from([255; 4]), drop(DropReason::Martian)),
-        ("from nobody", from([0, 1, 2, 3]), drop(DropReason::Martian)),
-        (
-            "IP checksum",
-            bytes(&|b| b[24] ^= 1),
-            malformed(Malformed::Checksum),
-        ),
-        (
-            "IP version",
-            header(&|b| b[14] = 0x55),
-            malformed(Malformed::Version),
-        ),
-        (
-            "IP header length",
-            header(&|b| b[14] = 0x44),
-            malformed(Malformed::HeaderLength),
-        ),
-        (
-            "total length over the end",
-            header(&|b| b[17] = 41),
-            malformed(Malformed::TotalLength),
-        ),
-        (
-            "total length under the header",
-            header(&|b| b[17] = 19),
-            malformed(Malformed::TotalLength),
-        ),
-        (
-            "no TCP header",
-            header(&|b| b[17] = 39),
-            malformed(Malformed::Truncated),
-        ),
-        (
-            "TCP header length under 20",
-            bytes(&|b| b[46] = 0x40),
-            malformed(Malformed::HeaderLength),
-        ),
-        (
-            "TCP header length over the end",
-            bytes(&|b| b[46] = 0x60),
-            malformed(Malformed::HeaderLength),
-        ),
-    ];
-    for (name, frame, verdict) in cases {
-        let mut rig = Rig::active();
-        let before = *rig.counters().verdicts();
-        assert_eq!(rig.raw(&frame), verdict, "{name}");
-        let told = matches!(
-            verdict,
-            Verdict::Drop(DropReason::NoService | DropReason::NoServer | DropReason::NoConnection)
-        );
-        // Nobody answers a reset (RFC 9293 §3.10.7.1).
-        let told = told && name != "RST";
-        assert_eq!(rig.sent().len(), usize::from(told), "{name}");
-        let mut expected = before;
-        expected[verdict.index()] += 1;
-        assert_eq!(
-            rig.counters().verdicts(),
-            &expected,
-            "{name}: one counter, by one"
-        );
+fn a_first_packet_and_an_early_fragment_are_held() {
+    for packet in [syn(), syn().with(|p| p.fragment = 3)] {
+        expect(&packet.frame(ROUTER, ATM), Verdict::Held, 0);
+    }
+}
+
+#[test]
+fn frames_that_are_not_for_a_vip_are_left_to_the_host() {
+    let frame = syn().frame(ROUTER, ATM);
+    let to_server = syn().with(|p| p.destination = SERVERS[0]);
+    expect(&to_server.frame(ROUTER, ATM), Verdict::Host, 0);
+    expect(&syn().frame(ROUTER, OTHER_ATM), Verdict::Host, 0);
+    let ipv6 = ethernet(ROUTER, ATM, 0x86dd, &[0x60; 40]);
+    let tagged = ethernet(ROUTER, ATM, 0x8100, &frame[10..]);
+    for frame in [&ipv6[..], &tagged, &[], &frame[..13], &frame[..33]] {
+        expect(frame, Verdict::Host, 0);
+    }
+}
+
+#[test]
+fn packets_without_a_service_server_or_connection_are_refused() {
+    use DropReason::{NoConnection, NoServer, NoService};
+    expect_drop(&tcp(1, 9, SYN, b""), NoService, 1);
+    expect_drop(&udp(), NoService, 1);
+    expect_drop(&tcp(1, EMPTY, SYN, b""), NoServer, 1);
+    expect_drop(&tcp(1, QUORUM, ACK, b""), NoConnection, 1);
+    expect_drop(&tcp(1, QUORUM, SYN | ACK, b""), NoConnection, 1);
+    // A reset never gets a reply (RFC 9293 §3.10.7.1).
+    expect_drop(&tcp(1, QUORUM, RST, b""), NoConnection, 0);
+}
+
+#[test]
+fn invalid_packets_are_dropped_silently() {
+    use DropReason::{Fragment, LinkBroadcast, Martian, UnsupportedProtocol};
+    let broadcast = syn().frame(ROUTER, MacAddr::BROADCAST);
+    expect(&broadcast, drop(LinkBroadcast), 0);
+    expect_drop(&udp().with(|p| p.protocol = 132), UnsupportedProtocol, 0);
+    // An unaligned first fragment, one that overlaps the TCP flags, and a fragmented ping.
+    let ping = Packet::icmp(CLIENT, VIP, 8, 0, [0; 4], &[0; 16]);
+    expect_drop(&syn().with(|p| p.fragment = 0x2000), Fragment, 0);
+    expect_drop(&syn().with(|p| p.fragment = 1), Fragment, 0);
+    expect_drop(&ping.with(|p| p.fragment = 0x2000), Fragment, 0);
+    let martians = [[127, 0, 0, 1], [224, 0, 0, 1], [255; 4], [0, 1, 2, 3]];
+    for source in martians.into_iter().chain([VIP.octets()]) {
+        expect_drop(&syn().with(|p| p.source = source.into()), Martian, 0);
+    }
+}
+
+#[test]
+fn malformed_packets_are_counted_by_their_fault() {
+    use Malformed::{Checksum, HeaderLength, TotalLength, Truncated, Version};
+    let short = udp().with(|p| p.payload.truncate(7));
+    expect_drop(&short, DropReason::Malformed(Truncated), 0);
+    let overlong = udp().with(|p| p.payload[5] = 9);
+    expect_drop(&overlong, DropReason::Malformed(TotalLength), 0);
+    let mut frame = syn().frame(ROUTER, ATM);
+    frame[24] ^= 1;
+    expect(&frame, drop(DropReason::Malformed(Checksum)), 0);
+    for (at, byte, fault) in [
+        (14, 0x55, Version),
+        (14, 0x44, HeaderLength),
+        // The total length lies past the frame, inside the IP header, inside the TCP header.
+        (17, 41, TotalLength),
+        (17, 19, TotalLength),
+        (17, 39, Truncated),
+        // The TCP data offset is below 20 bytes, or past the packet.
+        (46, 0x40, HeaderLength),
+        (46, 0x60, HeaderLength),
+    ] {
+        let mut frame = syn().frame(ROUTER, ATM);
+        frame[at] = byte;
+        checker::reseal(&mut frame);
+        expect(&frame, drop(DropReason::Malformed(fault)), 0);
     }
 }
 
@@ -327,12 +221,7 @@ fn no_mtu_is_too_small_to_be_named() {
         (0, 0x4000, Verdict::FragmentationNeeded),
     ] {
         let mut rig = Rig::active();
-        rig.forwarder
-            .routing
-            .ifaces
-            .get_mut(IfaceId::FIRST)
-            .interface
-            .mtu = mtu;
+        rig.forwarder.set_link(IfaceId::FIRST, ATM, mtu);
         let packet = tcp(1, UNREPLICATED, SYN, b"").with(|p| p.fragment = fragment);
         assert_eq!(rig.packet(&packet), verdict, "{mtu}");
     }

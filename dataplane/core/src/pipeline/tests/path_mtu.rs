@@ -2,8 +2,6 @@
 
 use std::net::Ipv6Addr;
 
-use dataplane_wire::ip::Ip;
-
 use super::ipv6::{ATM6, CLIENT6, FOUR_IN_SIX, SERVER6, SIX_IN_FOUR, SIX_IN_SIX, VIP6};
 use super::*;
 use crate::Event;
@@ -26,8 +24,7 @@ fn too_big6(outer: &[u8], mtu: u32) -> Packet6 {
 
 /// A connection by tunnel, and an outer packet of 1500 bytes that went to its server.
 fn rig() -> (Rig, Vec<u8>) {
-    let mut rig = Rig::active();
-    rig.established(1);
+    let mut rig = Rig::connected();
     assert_eq!(
         rig.packet(&tcp(1, QUORUM, ACK, &[7; 1440])),
         Verdict::Transmit
@@ -235,27 +232,10 @@ fn a_server_that_leaves_takes_its_path_along() {
 fn load(frame: &[u8], mtu: usize) -> (usize, bool, u32, Vec<u8>) {
     let bytes = &frame[14..];
     assert!(bytes.len() <= mtu, "{} over {mtu}", bytes.len());
-    match Ip::parse(bytes).unwrap() {
-        Ip::V4(v4) => {
-            assert_eq!((v4.protocol(), v4.bytes().len()), (41, bytes.len()));
-            let offset = usize::from(v4.fragment_offset());
-            let more = v4.more_fragments() != 0;
-            let id = v4.identification().into();
-            (offset, more, id, v4.payload().to_vec())
-        }
-        Ip::V6(v6) => {
-            assert_eq!((v6.protocol(), v6.bytes().len()), (41, bytes.len()));
-            let (offset, more, id) = v6.fragment().map_or((0, false, 0), |part| {
-                (usize::from(part.offset), part.more, part.identification)
-            });
-            (
-                offset,
-                more,
-                id,
-                bytes[if more || offset > 0 { 48 } else { 40 }..].to_vec(),
-            )
-        }
-    }
+    let ip = checker::Packet::read(bytes).unwrap();
+    assert_eq!((ip.protocol.0, ip.padding.len()), (41, 0));
+    let (offset, more) = ip.fragment.unwrap_or_default();
+    (offset, more, ip.id, ip.payload.to_vec())
 }
 
 #[test]
@@ -270,11 +250,7 @@ fn what_no_client_may_be_told_of_goes_in_fragments_of_the_tunnel() {
     ] {
         let mut rig = Rig::active6();
         rig.forwarder
-            .routing
-            .ifaces
-            .get_mut(IfaceId::FIRST)
-            .interface
-            .mtu = u16::try_from(mtu).unwrap();
+            .set_link(IfaceId::FIRST, ATM, u16::try_from(mtu).unwrap());
         let syn = Packet6::tcp((CLIENT6, 1), (VIP6, port), SYN, b"");
         assert_eq!(rig.raw(&syn.frame(ROUTER, ATM)), Verdict::Transmit);
         rig.sent();

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 use proptest::sample::Index;
 
 use super::*;
-use crate::testing::{FIN, RST, sum};
+use crate::testing::{FIN, RST};
 use crate::{Checksum, Event, Gso, IfaceId, OtherAtms};
 
 const THIRD_ATM: MacAddr = MacAddr([2, 0, 0, 0, 0, 0xd]);
@@ -177,8 +177,8 @@ impl Model {
 fn is_own_question(frame: &[u8]) -> bool {
     frame.len() == 42
         && frame[12..14] == [8, 6]
-        && frame[20..22] == [0, 1]
-        && frame[28..32] == ATM_ADDRESS.octets()
+        && arp_of(frame).get_operation() == ArpOperations::Request
+        && arp_of(frame).get_sender_proto_addr() == ATM_ADDRESS
 }
 
 /// A client's packet for a VIP, from us to one host.
@@ -205,14 +205,8 @@ fn check_output(rig: &mut Rig, held: bool) -> Result<(), TestCaseError> {
         );
         prop_assert_eq!(&frame[6..12], &ATM.0);
         if frame[12..14] == [8, 0] {
-            prop_assert_eq!(
-                sum(&frame[14..14 + usize::from(frame[14] & 15) * 4]),
-                0xffff
-            );
-            prop_assert_eq!(
-                usize::from(u16::from_be_bytes([frame[16], frame[17]])),
-                frame.len() - 14
-            );
+            let padding = checker::Packet::read(&frame[14..]).map(|ip| ip.padding.len());
+            prop_assert_eq!(padding, Ok(0));
             prop_assert!(frame.len() <= 14 + usize::from(MTU));
         }
     }
@@ -452,7 +446,7 @@ fn no_bytes_panic() {
             message.frame(ROUTER, ATM),
             quote.frame(ROUTER, ATM),
         ] {
-            let _ = rig.frame(&frame, offload, Duration::ZERO);
+            let _ = rig.raw_with(&frame, offload);
         }
     });
 }

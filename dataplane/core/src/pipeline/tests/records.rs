@@ -31,8 +31,7 @@ fn a_backup_has_no_timers() {
 
 #[test]
 fn what_others_were_not_told_of_ends_when_another_one_is_active() {
-    let mut rig = Rig::active();
-    rig.established(1);
+    let mut rig = Rig::connected();
     for service in [ASYNC, UNREPLICATED] {
         assert_eq!(rig.packet(&tcp(2, service, SYN, b"")), Verdict::Transmit);
     }

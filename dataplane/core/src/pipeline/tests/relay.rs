@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::testing::Recorder;
-use crate::testing::{Packet6, ethernet, neighbour, sum};
+use crate::testing::{Packet6, ethernet, neighbour};
 use crate::{Checksum, Claimant, Event, FRAME_AGE_MAX, Gso, IfaceId, OtherAtms};
 
 const ACTIVE: MacAddr = OTHER_ATM;
@@ -219,17 +219,13 @@ fn what_the_senders_stack_left_undone_is_done() {
         gso: Gso::Tcp { segment: 1000 },
     };
     let frame = tcp(1, QUORUM, ACK, &[7; 2500]).frame(ROUTER, ATM);
-    assert_eq!(rig.frame(&frame, offload, Duration::ZERO), Verdict::Relayed);
+    assert_eq!(rig.raw_with(&frame, offload), Verdict::Relayed);
     let lengths: Vec<_> = rig.out.relayed.iter().map(Vec::len).collect();
     assert_eq!(lengths, [1054, 1054, 554]);
     for frame in &rig.out.relayed {
         assert_eq!(frame[..12], [ACTIVE.0, ATM.0].concat());
         assert_eq!(frame[22], 61, "TTL as it came");
-        let (ip, segment) = frame[14..].split_at(20);
-        assert_eq!(sum(ip), 0xffff);
-        let len = u16::try_from(segment.len()).unwrap().to_be_bytes();
-        let pseudo = [&ip[12..20], &[0, 6], &len, segment].concat();
-        assert_eq!(sum(&pseudo), 0xffff);
+        assert_eq!(checker::check(frame), Ok(()));
     }
 }
 

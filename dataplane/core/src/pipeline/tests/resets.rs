@@ -1,5 +1,7 @@
 //! `on-down=reset`: clients of a server that is down are told to connect anew.
 
+use pnet_packet::tcp::TcpPacket;
+
 use super::ipv6::{CLIENT6, SIX_IN_SIX, VIP6};
 use super::*;
 use crate::testing::{FIN, Packet6, RST};
@@ -18,8 +20,12 @@ fn down(mut table: ForwardingTable, service: usize, server: u16) -> ForwardingTa
 
 /// Sequence number, acknowledgement and flags of a TCP segment without options.
 fn said(segment: &[u8]) -> (u32, u32, u8) {
-    let word = |at: usize| u32::from_be_bytes(segment[at..at + 4].try_into().unwrap());
-    (word(4), word(8), segment[13])
+    let tcp = TcpPacket::new(segment).unwrap();
+    (
+        tcp.get_sequence(),
+        tcp.get_acknowledgement(),
+        tcp.get_flags(),
+    )
 }
 
 /// What the client's packets begin at.
@@ -33,8 +39,7 @@ fn a_segment_is_answered_with_the_reset_that_its_sender_expects() {
         ("another SYN", SYN, b"", (0, SEQUENCE + 1, RST | ACK)),
         ("without ACK", FIN, b"abc", (0, SEQUENCE + 4, RST | ACK)),
     ] {
-        let mut rig = Rig::active();
-        rig.established(1);
+        let mut rig = Rig::connected();
         rig.forwarder.install(down(table(), 0, 0), rig.now);
         let packet = tcp(1, QUORUM, flags, data).with(|packet| {
             packet.payload[8..12].copy_from_slice(&0x0a0b_0c0d_u32.to_be_bytes());
@@ -53,7 +58,7 @@ fn a_segment_is_answered_with_the_reset_that_its_sender_expects() {
             packet.set_tcp_checksum();
         });
         answer.ttl = 64;
-        answer.id = u16::from_be_bytes([frame[18], frame[19]]);
+        answer.id = ipv4_of(frame).get_identification();
         assert_eq!(*frame, answer.frame(ATM, ROUTER), "{what}");
     }
 }
@@ -78,8 +83,7 @@ fn in_ipv6_as_well() {
 
 #[test]
 fn the_connection_ends_and_the_next_one_meets_another_server() {
-    let mut rig = Rig::active();
-    rig.established(1);
+    let mut rig = Rig::connected();
     let mut table = down(table(), 0, 0);
     table.services[0].share = vec![(ServerId(1), 1)];
     rig.forwarder.install(table, rig.now);
@@ -91,8 +95,7 @@ fn the_connection_ends_and_the_next_one_meets_another_server() {
 
 #[test]
 fn a_clients_own_reset_goes_to_the_server_and_others_are_left_alone() {
-    let mut rig = Rig::active();
-    rig.established(1);
+    let mut rig = Rig::connected();
     assert_eq!(rig.packet(&tcp(1, ASYNC, SYN, b"")), Verdict::Transmit);
     rig.forwarder.install(down(table(), 0, 0), rig.now);
     assert_eq!(rig.packet(&tcp(1, QUORUM, RST, b"")), Verdict::Transmit);

@@ -13,7 +13,7 @@ fn inner(frame: &[u8]) -> Vec<u8> {
         frame[..14],
         [&SERVER_MACS[0].0[..], &ATM.0, &[8, 0]].concat()
     );
-    let outer = ipv4::Ipv4Packet::new(&frame[14..]).unwrap();
+    let outer = Ipv4Packet::new(&frame[14..]).unwrap();
     assert_eq!(ipv4::checksum(&outer), outer.get_checksum());
     assert_eq!(usize::from(outer.get_total_length()), frame.len() - 14);
     assert_eq!(
@@ -28,7 +28,7 @@ fn inner(frame: &[u8]) -> Vec<u8> {
         (outer.get_source(), outer.get_destination()),
         (ATM_ADDRESS, SERVERS[0])
     );
-    let inner = ipv4::Ipv4Packet::new(outer.payload()).unwrap();
+    let inner = Ipv4Packet::new(outer.payload()).unwrap();
     assert_eq!(ipv4::checksum(&inner), inner.get_checksum());
     assert_eq!(usize::from(inner.get_total_length()), outer.payload().len());
     assert_eq!(outer.get_dscp(), inner.get_dscp());
@@ -39,11 +39,10 @@ fn inner(frame: &[u8]) -> Vec<u8> {
 
 /// The same for a packet that is a whole TCP segment.
 fn inner_tcp(frame: &[u8]) -> Vec<u8> {
+    assert_eq!(checker::check(frame), Ok(()));
     let inner = inner(frame);
-    let ip = ipv4::Ipv4Packet::new(&inner).unwrap();
-    let segment = pnet_tcp::TcpPacket::new(ip.payload()).unwrap();
-    let checksum = pnet_tcp::ipv4_checksum(&segment, &ip.get_source(), &ip.get_destination());
-    assert_eq!(segment.get_checksum(), checksum);
+    let ip = checker::Packet::read(&inner).unwrap();
+    assert_eq!((ip.protocol.0, ip.fragment), (6, None));
     inner
 }
 
@@ -75,8 +74,7 @@ fn the_inner_packet_is_left_alone() {
         |p: &mut Packet| p.options = vec![7, 7, 4, 0, 0, 0, 0, 0],
         |p: &mut Packet| p.payload[17] ^= 1,
     ] {
-        let mut rig = Rig::active();
-        rig.established(1);
+        let mut rig = Rig::connected();
         let packet = tcp(1, QUORUM, ACK, b"odd").with(change);
         rig.out.damaged = checker::check(&packet.frame(ROUTER, ATM)).is_err();
         assert_eq!(rig.packet(&packet), Verdict::Transmit);
@@ -88,8 +86,7 @@ fn the_inner_packet_is_left_alone() {
 
 #[test]
 fn the_padding_of_the_frame_stays_behind() {
-    let mut rig = Rig::active();
-    rig.established(1);
+    let mut rig = Rig::connected();
     let packet = tcp(1, QUORUM, ACK, b"");
     let mut frame = packet.frame(ROUTER, ATM);
     frame.resize(60, 0xee);
@@ -100,8 +97,7 @@ fn the_padding_of_the_frame_stays_behind() {
 
 #[test]
 fn outer_identifications_differ() {
-    let mut rig = Rig::active();
-    rig.established(1);
+    let mut rig = Rig::connected();
     for _ in 0..3 {
         assert_eq!(rig.packet(&tcp(1, QUORUM, ACK, b"")), Verdict::Transmit);
     }
@@ -130,10 +126,7 @@ fn a_partial_checksum_is_finished_also_of_a_held_packet() {
     let mut packet = finished.clone();
     let offload = packet.set_partial_checksum();
     assert_ne!(packet.bytes(), finished.bytes());
-    assert_eq!(
-        rig.frame(&packet.frame(ROUTER, ATM), offload, Duration::ZERO),
-        Verdict::Held
-    );
+    assert_eq!(rig.packet_with(&packet, offload), Verdict::Held);
     rig.commit(&[ConnectionChange::Open(key(1, 1), ServerId(0).into())]);
     assert_eq!(inner_tcp(&rig.sent()[0]), finished.bytes());
     let finished = tcp(1, QUORUM, ACK, b"odd")
@@ -141,10 +134,7 @@ fn a_partial_checksum_is_finished_also_of_a_held_packet() {
         .with(Packet::set_tcp_checksum);
     let mut packet = finished.clone();
     let offload = packet.set_partial_checksum();
-    assert_eq!(
-        rig.frame(&packet.frame(ROUTER, ATM), offload, Duration::ZERO),
-        Verdict::Transmit
-    );
+    assert_eq!(rig.packet_with(&packet, offload), Verdict::Transmit);
     assert_eq!(inner_tcp(&rig.sent()[0]), finished.bytes());
 }
 
@@ -159,14 +149,9 @@ fn an_offload_that_points_outside_is_malformed() {
         (54, 0),
     ] {
         for gso in [Gso::None, Gso::Tcp { segment: 100 }] {
-            let mut rig = Rig::active();
-            rig.established(1);
+            let mut rig = Rig::connected();
             let frame = tcp(1, QUORUM, ACK, b"").frame(ROUTER, ATM);
-            let verdict = rig.frame(
-                &frame,
-                offload(gso, Checksum::Partial { start, offset }),
-                Duration::ZERO,
-            );
+            let verdict = rig.raw_with(&frame, offload(gso, Checksum::Partial { start, offset }));
             assert_eq!(
                 verdict,
                 drop(DropReason::Malformed(Malformed::Offload)),
@@ -194,13 +179,8 @@ fn offloads_that_cannot_be_done_are_refused() {
         (&big, Gso::Tcp { segment: 47 }),
         (&icmp_error, Gso::Tcp { segment: 1400 }),
     ] {
-        let mut rig = Rig::active();
-        rig.established(1);
-        let verdict = rig.frame(
-            &packet.frame(ROUTER, ATM),
-            offload(gso, Checksum::Complete),
-            Duration::ZERO,
-        );
+        let mut rig = Rig::connected();
+        let verdict = rig.packet_with(packet, offload(gso, Checksum::Complete));
         assert_eq!(verdict, drop(DropReason::UnsupportedOffload), "{gso:?}");
         assert!(rig.sent().is_empty());
     }
@@ -208,16 +188,11 @@ fn offloads_that_cannot_be_done_are_refused() {
 
 #[test]
 fn segments_carry_the_flags_where_they_belong() {
-    let mut rig = Rig::active();
-    rig.established(1);
+    let mut rig = Rig::connected();
     let (packet, checksum) = large(ACK | PSH | FIN | CWR, 4000, |_| {});
     let gso = Gso::Tcp { segment: 1428 };
     assert_eq!(
-        rig.frame(
-            &packet.frame(ROUTER, ATM),
-            offload(gso, checksum),
-            Duration::ZERO
-        ),
+        rig.packet_with(&packet, offload(gso, checksum)),
         Verdict::Transmit
     );
     let flags: Vec<u8> = rig
@@ -235,29 +210,16 @@ fn the_segment_is_measured_and_not_the_frame() {
         (1428, Verdict::Transmit),
         (1429, Verdict::FragmentationNeeded),
     ] {
-        let mut rig = Rig::active();
-        rig.established(1);
+        let mut rig = Rig::connected();
         let gso = Gso::Tcp { segment };
-        assert_eq!(
-            rig.frame(
-                &packet.frame(ROUTER, ATM),
-                offload(gso, checksum),
-                Duration::ZERO
-            ),
-            verdict
-        );
+        assert_eq!(rig.packet_with(&packet, offload(gso, checksum)), verdict);
     }
     // Without DF the segments are made to fit.
-    let mut rig = Rig::active();
-    rig.established(1);
+    let mut rig = Rig::connected();
     let (packet, checksum) = large(ACK, 4000, |p| p.fragment = 0);
     let gso = Gso::Tcp { segment: 1448 };
     assert_eq!(
-        rig.frame(
-            &packet.frame(ROUTER, ATM),
-            offload(gso, checksum),
-            Duration::ZERO
-        ),
+        rig.packet_with(&packet, offload(gso, checksum)),
         Verdict::Transmit
     );
     let sizes: Vec<_> = rig
@@ -270,8 +232,7 @@ fn the_segment_is_measured_and_not_the_frame() {
 
 #[test]
 fn fragments_of_a_packet_that_may_be_cut() {
-    let mut rig = Rig::active();
-    rig.established(1);
+    let mut rig = Rig::connected();
     // Record route (not copied), then loose source route's class of options: copied (RFC 791 §3.1).
     let options = vec![7, 7, 4, 0, 0, 0, 0, 0x88, 4, 1, 2, 0];
     let packet =
@@ -290,7 +251,7 @@ fn fragments_of_a_packet_that_may_be_cut() {
 fn reassemble(pieces: &[Vec<u8>]) -> Vec<u8> {
     let mut payload = vec![];
     for (at, piece) in pieces.iter().enumerate() {
-        let ip = ipv4::Ipv4Packet::new(piece).unwrap();
+        let ip = Ipv4Packet::new(piece).unwrap();
         assert_eq!(usize::from(ip.get_fragment_offset()) * 8, payload.len());
         assert_eq!(ip.get_flags() & 1 != 0, at + 1 < pieces.len());
         assert_eq!(ip.get_identification(), 0x1234);
@@ -304,18 +265,17 @@ proptest! {
 
     #[test]
     fn segments_are_the_stream_that_was_sent(len in 1usize..20_000, segment in 48u16..1428, start: u32, id: u16) {
-        let mut rig = Rig::active();
-        rig.established(1);
+        let mut rig = Rig::connected();
         let (packet, checksum) = large(ACK | PSH, len, |p| {
             p.id = id;
             p.payload[4..8].copy_from_slice(&start.to_be_bytes());
         });
         let gso = Gso::Tcp { segment };
-        prop_assert_eq!(rig.frame(&packet.frame(ROUTER, ATM), offload(gso, checksum), Duration::ZERO), Verdict::Transmit);
+        prop_assert_eq!(rig.packet_with(&packet, offload(gso, checksum)), Verdict::Transmit);
         let mut stream: Vec<u8> = vec![];
         for (at, frame) in rig.sent().iter().enumerate() {
             let inner = inner_tcp(frame);
-            let ip = ipv4::Ipv4Packet::new(&inner).unwrap();
+            let ip = Ipv4Packet::new(&inner).unwrap();
             let tcp = pnet_tcp::TcpPacket::new(ip.payload()).unwrap();
             prop_assert_eq!(ip.get_identification(), id.wrapping_add(u16::try_from(at).unwrap()));
             prop_assert_eq!(tcp.get_sequence(), start.wrapping_add(u32::try_from(stream.len()).unwrap()));
@@ -328,8 +288,7 @@ proptest! {
 
     #[test]
     fn fragments_are_the_packet_that_was_sent(len in 1441usize..30_000) {
-        let mut rig = Rig::active();
-        rig.established(1);
+        let mut rig = Rig::connected();
         let data: Vec<u8> = (0..len).map(|at| u8::try_from(at % 251).unwrap()).collect();
         let packet = tcp(1, QUORUM, ACK, &data).with(|p| p.fragment = 0);
         prop_assert_eq!(rig.packet(&packet), Verdict::Transmit);

@@ -130,7 +130,7 @@ fn the_ttl_ends_here() {
     let told = |rig: &mut Rig, packet: &Packet| {
         assert_eq!(rig.packet(packet), Verdict::TimeExceeded);
         let sent = rig.sent();
-        let id = u16::from_be_bytes([sent[0][18], sent[0][19]]);
+        let id = ipv4_of(&sent[0]).get_identification();
         let error = Packet::icmp(VIP, CLIENT, 11, 0, [0; 4], &packet.bytes())
             .with(|p| (p.tos, p.id, p.fragment, p.ttl) = (0xc0, id, 0, 64));
         assert_eq!(sent, [error.frame(ATM, ROUTER)]);
@@ -151,7 +151,7 @@ fn the_ttl_ends_here() {
         let frame = answer.frame(SERVER_MAC, ATM);
         assert_eq!(rig.raw(&frame), Verdict::TimeExceeded);
         let sent = rig.sent();
-        let id = u16::from_be_bytes([sent[0][18], sent[0][19]]);
+        let id = ipv4_of(&sent[0]).get_identification();
         let error = Packet::icmp(from, SERVER, 11, 0, [0; 4], &answer.bytes())
             .with(|p| (p.tos, p.id, p.fragment, p.ttl) = (0xc0, id, 0, 64));
         assert_eq!(sent, [error.frame(ATM, SERVER_MAC)]);
@@ -185,7 +185,7 @@ fn an_answer_that_is_too_large_is_told_by_the_gateway() {
     let frame = big.frame(SERVER_MAC, ATM);
     assert_eq!(rig.raw(&frame), Verdict::FragmentationNeeded);
     let sent = rig.sent();
-    let id = u16::from_be_bytes([sent[0][18], sent[0][19]]);
+    let id = ipv4_of(&sent[0]).get_identification();
     let quote = &big.bytes()[..548];
     let error = Packet::icmp(GATEWAY, SERVER, 3, 4, [0, 0, 0x05, 0xdc], quote)
         .with(|p| (p.tos, p.id, p.fragment, p.ttl) = (0xc0, id, 0, 64));
@@ -248,7 +248,7 @@ fn a_local_stacks_work_is_finished_after_the_translation() {
     let mut part = tcp(9, NAT, ACK, b"an odd line");
     let offload = part.set_partial_checksum();
     assert_eq!(
-        rig.frame(&part.frame(ROUTER, ATM), offload, Duration::ZERO),
+        rig.raw_with(&part.frame(ROUTER, ATM), offload),
         Verdict::Transmit
     );
     let whole = Packet::tcp((CLIENT, 9), (SERVER, NAT), ACK, b"an odd line");
@@ -261,7 +261,7 @@ fn a_local_stacks_work_is_finished_after_the_translation() {
         ..large.set_partial_checksum()
     };
     assert_eq!(
-        rig.frame(&large.frame(SERVER_MAC, ATM), offload, Duration::ZERO),
+        rig.raw_with(&large.frame(SERVER_MAC, ATM), offload),
         Verdict::Transmit
     );
     let expected: Vec<_> = data
