@@ -1,14 +1,15 @@
-//! What one decision costs: nanoseconds per frame of `Forwarder::receive`, without any port, for every way to a server and three
-//! sizes of the connection table.
+//! Measures `Forwarder::receive` in nanoseconds per frame, without a port, for each forwarding
+//! method and three sizes of the connection table.
 //!
-//! - hit: a packet of a known connection, which leaves to its server. Each frame is of another connection than the ones before it, in no
-//!   order, so that a large table is not in the cache.
-//! - miss: the first packet of a connection, which is scheduled, written down and leaves.
-//! - drop: a packet of no known connection that is not a first one.
+//! - hit: a packet of a known connection. Connections are visited in scattered order, so a large
+//!   table is not in the cache.
+//! - miss: the first packet of a connection, which is scheduled, recorded and sent.
+//! - drop: a packet that neither opens a connection nor belongs to one.
 //!
-//! `cargo bench -p dataplane-core --features testing --bench decide [-- --json FILE] [--way NAME]` prints a table, of one way only if it is named (as the
-//! memory that one row has freed is not the same to the next, the last digit of a row wants a run of its own). Half a minute.
-//! `-- --instructions` counts instructions instead, and compares them with what they were (`make instructions`).
+//! `cargo bench -p dataplane-core --features testing --bench decide [-- --json FILE] [--way
+//! NAME]` prints a table in half a minute. `--way` runs one row alone, which is more exact, because
+//! freed memory affects the next row. `-- --instructions` counts instructions instead, and compares
+//! them with the baseline (`make instructions`).
 #![expect(
     clippy::unwrap_used,
     clippy::disallowed_methods,
@@ -44,10 +45,10 @@ const VIP4: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 100);
 const VIP6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 0x100);
 const PORT: u16 = 80;
 const SERVICE: VirtualServiceId = VirtualServiceId(1);
-/// Servers of the service, all of one family and method.
+/// The number of servers, which all have the same address family and method.
 const SERVERS: u8 = 8;
 
-/// The rows of the table: how a packet comes, and how it goes to its server.
+/// The rows of the table: each client family with each forwarding method.
 const WAYS: [Way; 8] = [
     way(
         "tunnel 4in4",
@@ -78,13 +79,13 @@ const WAYS: [Way; 8] = [
     way("nat 4", Family::V4, Family::V4, ForwardingMethod::Nat),
     way("nat 6", Family::V6, Family::V6, ForwardingMethod::Nat),
 ];
-/// What comes, in this order.
+/// The kinds of frames, in the order in which they are measured.
 const FRAMES: [&str; 3] = ["hit", "miss", "drop"];
 const SIZES: [u32; 3] = [1_000, 100_000, 1_000_000];
-/// Frames between two looks at the clock. Half-open connections may be a quarter of a table, and the smallest has to hold these; in all
-/// they stay in the second-level cache, where a port's would be.
+/// The number of frames per timing. It fits into the quarter of the smallest table that may be
+/// half-open, and into the L2 cache, where a port's frames would be.
 const BATCH: u32 = 256;
-/// Odd, so that the median is one of them.
+/// Odd, so that the median is one of the samples.
 const BATCHES: usize = 401;
 
 #[derive(Clone, Copy)]
@@ -95,7 +96,7 @@ enum Family {
 
 struct Way {
     name: &'static str,
-    /// Of client and VIP.
+    /// The address family of the client and the VIP.
     client: Family,
     server: Family,
     method: ForwardingMethod,
@@ -112,7 +113,7 @@ const fn way(name: &'static str, client: Family, server: Family, method: Forward
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().collect();
-    // Only cargo bench says this: a test run over all targets starts benches as well.
+    // `cargo test --all-targets` starts benches too, but only `cargo bench` passes `--bench`.
     let has = |option: &str| arguments.iter().any(|argument| argument == option);
     if !has("--bench") {
         return ExitCode::SUCCESS;
@@ -171,7 +172,7 @@ fn main() -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Sorted nanoseconds per frame of hit, miss and drop, measured by turns.
+/// Returns the sorted nanoseconds per frame for hits, misses and drops, measured in turn.
 fn measure(way: &Way, size: u32) -> [Vec<f64>; 3] {
     let mut bench = Bench::new(way, size, BATCH);
     let mut samples = [const { Vec::new() }; 3];
@@ -188,18 +189,18 @@ fn measure(way: &Way, size: u32) -> [Vec<f64>; 3] {
 
 struct Bench<'a> {
     way: &'a Way,
-    /// Connections that are known.
+    /// The number of established connections.
     size: u32,
-    /// Frames of each kind in a round.
+    /// The number of frames of each kind per round.
     batch: u32,
     forwarder: Forwarder,
     now: Instant,
-    /// Reused, as a port does.
+    /// The frame buffers are reused, as in a port.
     frames: Vec<Vec<u8>>,
 }
 
 impl<'a> Bench<'a> {
-    /// An active ATM that knows `size` connections, all established.
+    /// Creates an active ATM with `size` established connections.
     fn new(way: &'a Way, size: u32, batch: u32) -> Self {
         let connections_max = (size + 4 * batch) as usize;
         let interface = Interface {
@@ -228,7 +229,7 @@ impl<'a> Bench<'a> {
         for server in 0..SERVERS {
             let _host = bench.receive(&mut server_speaks(way.server, server));
         }
-        // To a backup a committed record is an established connection.
+        // A backup treats a committed record as an established connection.
         let records: Vec<_> = (0..size)
             .map(|i| {
                 let server = ServerId(u16::try_from(i % u32::from(SERVERS)).unwrap());
@@ -241,7 +242,7 @@ impl<'a> Bench<'a> {
         while bench.forwarder.poll_timeout().is_some_and(|due| due <= now) {
             bench.forwarder.handle_timeout(now, out);
         }
-        // The first packet after a failover does more: from it on its connection counts.
+        // Warm up, because a connection's first packet after a failover does extra work.
         for i in 0..size {
             let first = bench.receive(&mut frame(way.client, i, ACK));
             assert_eq!(first, Verdict::Transmit);
@@ -249,7 +250,7 @@ impl<'a> Bench<'a> {
         bench
     }
 
-    /// The lease is of one epoch always: what is known of connections stays as it is.
+    /// Grants or withdraws the lease. The epoch never changes, so connections keep their state.
     fn lead(&mut self, lead: bool) {
         let lease = lead.then_some(Lease {
             epoch: Epoch(1),
@@ -267,15 +268,16 @@ impl<'a> Bench<'a> {
             .receive(IfaceId::FIRST, frame, Duration::ZERO, self.now, &mut Null)
     }
 
-    /// Nanoseconds per frame of a batch of hits, one of misses and one of drops.
+    /// Returns the nanoseconds per frame for one batch each of hits, misses and drops.
     fn round(&mut self, nth: u32) -> [f64; 3] {
         let (size, all) = (self.size, u32::try_from(BATCHES).unwrap() * self.batch);
         let first = nth * self.batch;
         let at = |i| first + i;
-        // A step that has no factor in common with a size visits all of it, far from the last.
+        // A step that is coprime to the size visits every connection, each far from the previous
+        // one.
         let known = |i| u32::try_from(u64::from(at(i)) * 7_368_787 % u64::from(size)).unwrap();
         let unknown = |i| size + at(i);
-        // Nobody that was in the table before.
+        // These clients have never been in the table.
         let stranger = |i| unknown(i) + all;
         let hit = self.batch(known, ACK, Verdict::Transmit);
         let miss = self.batch(unknown, SYN, Verdict::Transmit);
@@ -285,7 +287,7 @@ impl<'a> Bench<'a> {
         [hit, miss, drop]
     }
 
-    /// Nanoseconds per frame of one batch: a frame of each of these connections.
+    /// Returns the nanoseconds per frame for a batch with one frame from each connection.
     fn batch(&mut self, connection: impl Fn(u32) -> u32, flags: u8, expected: Verdict) -> f64 {
         let mut frames = std::mem::take(&mut self.frames);
         frames.clear();
@@ -298,7 +300,8 @@ impl<'a> Bench<'a> {
         elapsed.as_secs_f64() * 1e9 / f64::from(self.batch)
     }
 
-    /// How many of the frames get this verdict. A function in the program, too: `instructions` counts what is done in it.
+    /// Returns how many frames get this verdict. It is never inlined, so that callgrind can count
+    /// the instructions in it.
     #[inline(never)]
     fn decide_all(&mut self, frames: &mut [Vec<u8>], expected: Verdict) -> u32 {
         let mut as_expected = 0;
@@ -308,7 +311,7 @@ impl<'a> Bench<'a> {
         as_expected
     }
 
-    /// A backup forgets a connection as soon as the end of it is committed.
+    /// Removes connections by committing their close records on a backup.
     fn forget(&mut self, connection: impl Fn(u32) -> u32) {
         self.lead(false);
         let ends: Vec<_> = (0..self.batch)
@@ -319,7 +322,7 @@ impl<'a> Bench<'a> {
     }
 }
 
-/// Looks at what is sent, and no more: copying it is the port's work.
+/// A sink that does not copy frames, because that is the port's work.
 struct Null;
 
 impl Sink for Null {
@@ -406,7 +409,7 @@ fn server_address(family: Family, server: u8) -> IpAddr {
     }
 }
 
-/// What tells the ATM the Ethernet address of a server.
+/// Returns a frame from which the ATM learns a server's MAC address.
 fn server_speaks(family: Family, server: u8) -> Vec<u8> {
     let mac = MacAddr([2, 0, 0, 0, 1, server]);
     match server_address(family, server) {
@@ -415,7 +418,7 @@ fn server_speaks(family: Family, server: u8) -> Vec<u8> {
     }
 }
 
-/// Four connections of each client.
+/// Each client has four connections.
 fn client(family: Family, connection: u32) -> (IpAddr, u16) {
     let (host, nth) = (connection / 4, u16::try_from(connection % 4).unwrap());
     let [_, a, b, c] = host.to_be_bytes();

@@ -1,8 +1,9 @@
-//! The rules by which the kernel forwards established connections (ADR-0022).
+//! The flow entries with which the kernel's BPF program forwards established connections
+//! (ADR-0022).
 //!
-//! A rule repeats what the core did with one packet. Invariant: a rule of the present generation
-//! says what the core would do now. Whatever changes that for one connection withdraws its rules,
-//! and whatever may change it for many begins a new generation.
+//! An entry repeats what the forwarder did with one packet. Invariant: an entry of the current
+//! generation does what the forwarder would do now. A change to one connection withdraws its
+//! entries, and a change that may affect many starts a new generation.
 
 use std::net::{IpAddr, SocketAddr};
 use std::num::{NonZeroU16, NonZeroU32};
@@ -20,41 +21,43 @@ use crate::nat::translate::Translation;
 use crate::rewrite::{Egress, Tunnel};
 use crate::{Counters, FiveTuple, FlowLabels, IfaceId, MacAddr};
 
-/// Which packets a rule is for: `struct key` of the BPF program.
+/// The five-tuple that a flow entry matches, laid out as the key of the BPF map.
 pub type FlowKey = [u8; 40];
 
-/// What is done with them: `struct rule` of the BPF program.
+/// The action for a flow, laid out as the value of the BPF map.
 pub type FlowEntry = [u8; 96];
 
-/// The rules of one forwarder. It makes none unless it is enabled.
+/// The flow entries of one forwarder. None are created until [`enable`](Self::enable) is called.
 #[derive(Debug, Default)]
 pub struct FastPath {
     enabled: bool,
     generation: u32,
-    /// By direction and connection, in pages that exist from their first rule on.
+    /// The id of each entry's shape, by direction and connection. Pages are allocated on first use.
     installed: [Vec<Vec<Option<NonZeroU32>>>; 2],
     shapes: Interner<EntryShape>,
-    /// What the kernel has yet to be told, in order.
+    /// The updates that the kernel has not received yet, in order.
     changes: Vec<(FlowKey, Option<FlowEntry>)>,
-    /// What each counter of the kernel counts, and its value when it was last read.
+    /// The meaning of each kernel counter, and its value at the last read.
     counters: Vec<(CounterKey, u64)>,
     counter_of: FxHashMap<CounterKey, u32>,
 }
 
-/// Connections in one page of `given`.
+/// The number of connections per page of `installed`.
 const PAGE: usize = 1024;
 
-/// The ends of a rule and its generation, without what its connection knows. So many connections
-/// share one, and a rule takes four bytes.
+/// An entry's five-tuple and generation, without the parts that are specific to its connection.
+/// Many connections share one shape, so each entry takes only four bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct EntryShape {
     protocol: Protocol,
-    /// `None` stands for the client. A port is its place in [`ports`].
+    /// The source and the destination. `None` is the client's address, and a port is an index into
+    /// [`ports`].
     tuple: [(Option<IpAddr>, usize); 2],
     generation: u32,
 }
 
-/// What a connection knows of its rules. They have to be removed before its pin changes.
+/// The connection data that turns a shape back into a key. A connection's entries must be removed
+/// before its binding changes.
 pub(crate) type EntryOwner = (Flow, Binding);
 
 fn ports((flow, binding): EntryOwner) -> [u16; 3] {
@@ -87,10 +90,10 @@ impl EntryShape {
     }
 }
 
-/// Generations are even. With this bit, the packets between these ends get no rule in theirs.
+/// Generations are even. This bit marks a flow that must not be offloaded in its generation.
 const NO_OFFLOAD: u32 = 1;
 
-/// Frames about this that come by one interface and leave by the other.
+/// The labels, ingress interface and egress interface of the frames that a kernel counter counts.
 type CounterKey = (FlowLabels, IfaceId, IfaceId);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -99,43 +102,44 @@ pub(crate) enum Direction {
     ToClient,
 }
 
-/// What the core did with a packet.
+/// A description of how the forwarder handled a packet, from which a flow entry is built.
 pub(crate) struct FlowSpec {
     pub(crate) epoch: Epoch,
     pub(crate) labels: FlowLabels,
-    /// Its ends, its interface and our address there, as it came.
+    /// The five-tuple as received. `iface` and `ours` are the frame's interface and destination.
     pub(crate) tuple: FiveTuple,
     pub(crate) iface: IfaceId,
     pub(crate) ours: MacAddr,
-    /// Who sent it, if the core has to see packets that anybody else sends.
+    /// If set, the entry matches only frames from this MAC address.
     pub(crate) sender: Option<MacAddr>,
-    /// The kernel cannot forward this packet, so it gets none of its flow: they would overtake.
+    /// Set if the kernel cannot forward this packet. The flow then stays in user space, so that
+    /// later packets do not overtake it.
     pub(crate) no_offload: bool,
     pub(crate) egress: Egress,
     pub(crate) translation: Option<Translation>,
 }
 
 impl FastPath {
-    /// Counters that rules use: 1,000 servers with 8 services, in both directions.
+    /// The number of kernel counters: enough for 1,000 servers with 8 services, in both directions.
     pub const COUNTERS_MAX: u32 = 16_384;
 
-    /// Makes rules from now on. The caller has to take the changes after each batch.
+    /// Starts creating flow entries. The caller must then take the changes after each batch.
     pub const fn enable(&mut self) {
         self.enabled = true;
     }
 
-    /// Returns the generation of the rules that count.
+    /// Returns the current generation. The kernel ignores entries of any other.
     pub const fn generation(&self) -> u32 {
         self.generation
     }
 
-    /// Returns the rules to set, and (`None`) those to remove, in order.
+    /// Returns the entries to insert and the keys to remove (`None`), in order.
     pub fn take_changes(&mut self) -> impl Iterator<Item = (FlowKey, Option<FlowEntry>)> {
         self.changes.drain(..)
     }
 
-    /// Returns how many frames the kernel had forwarded from interface to interface when they were last
-    /// counted.
+    /// Returns the numbers of frames that the kernel had forwarded at the last count, with their
+    /// ingress and egress interfaces.
     pub fn between_ifaces(&self) -> impl Iterator<Item = (IfaceId, IfaceId, u64)> {
         let counters = self.counters.iter();
         counters.map(|((_, from, to), frames)| (*from, *to, *frames))
@@ -145,12 +149,12 @@ impl FastPath {
         self.enabled
     }
 
-    /// Voids all rules. The next packet of each connection makes its rule anew.
+    /// Invalidates all entries. The next packet of each connection creates its entry again.
     pub(crate) const fn invalidate_all(&mut self) {
         self.generation = self.generation.wrapping_add(2);
     }
 
-    /// Gives a connection its rule for one direction, unless it has one.
+    /// Creates a connection's entry for one direction, unless it has a current one.
     pub(crate) fn add(
         &mut self,
         id: u32,
@@ -180,8 +184,8 @@ impl FastPath {
         Some(())
     }
 
-    /// Sends the next packets of a connection to user space. Void rules stay where they are: a new
-    /// ownership must not wait for a million system calls.
+    /// Sends a connection's next packets to user space. Entries of older generations are left in
+    /// the kernel, so that a failover does not wait for a million system calls.
     #[cold]
     pub(crate) fn withdraw(&mut self, id: u32, owner: EntryOwner) {
         if self
@@ -192,7 +196,7 @@ impl FastPath {
         }
     }
 
-    /// Removes the rules of a connection.
+    /// Removes all entries of a connection.
     pub(crate) fn remove(&mut self, id: u32, owner: EntryOwner) {
         let pages = self
             .installed
@@ -236,7 +240,7 @@ impl FastPath {
             .map(|number| self.shapes.get(number))
     }
 
-    /// Returns the counter for a rule. The last 256 count frames of any service and server.
+    /// Returns the kernel counter for an entry. The last 256 are reserved for unlabelled counts.
     fn counter(&mut self, flow_spec: &FlowSpec) -> Option<u32> {
         let next = u32::try_from(self.counters.len()).ok()?;
         for (labels, spared) in [(flow_spec.labels, 256), (FlowLabels::default(), 0)] {
@@ -293,7 +297,7 @@ impl FlowSpec {
                 _,
             ) => (3, [(source.into(), 0), (destination.into(), 0)]),
         };
-        // Only the core cuts the packets of a tunnel into fragments.
+        // Only user space fragments tunnel packets.
         let unbroken = egress
             .outer_mtu
             .saturating_sub(egress.tunnel.map_or(0, Tunnel::overhead));
@@ -310,7 +314,7 @@ impl FlowSpec {
             &encode(tuple),
             &[action, self.sender.is_some().into()],
         ]);
-        // `is_sealed` of the BPF program says why.
+        // The seal lets the BPF program detect a torn entry; see `is_sealed` there.
         let sealed: [u8; 120] = join(&[&key(&self.tuple), &contents]);
         let seal = sealed.as_chunks().0.iter().fold(0_u64, |seal, word| {
             (seal.rotate_left(23) ^ u64::from_le_bytes(*word)).wrapping_mul(0x2545_f491)
@@ -319,7 +323,7 @@ impl FlowSpec {
     }
 }
 
-/// Returns both addresses, and then both ports.
+/// Encodes both addresses, followed by both ports.
 fn encode([from, to]: [(IpAddr, u16); 2]) -> [u8; 36] {
     let [source, destination] = [from.0, to.0].map(|address| match address {
         IpAddr::V4(v4) => join(&[&v4.octets()]),
@@ -333,7 +337,7 @@ fn encode([from, to]: [(IpAddr, u16); 2]) -> [u8; 36] {
     ])
 }
 
-/// Returns the parts one after the other, and zeros after them.
+/// Concatenates `parts` and pads the result with zeros.
 fn join<const LEN: usize>(parts: &[&[u8]]) -> [u8; LEN] {
     let (mut bytes, mut at) = ([0; LEN], 0);
     for part in parts {

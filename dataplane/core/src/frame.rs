@@ -1,4 +1,4 @@
-//! A received Ethernet frame and what the sender's stack left undone in it.
+//! A received Ethernet frame, and the work that its sender left to the network device.
 
 use std::time::Duration;
 
@@ -8,76 +8,69 @@ use model::planted::{self, Bug};
 use crate::IfaceId;
 use crate::neighbour::ifaces::L2Peer;
 
-/// A frame for a VIP that waited longer than this in the socket is thrown away. A running engine takes a frame within
-/// a few milliseconds; one that waited 100 ms tells of a stopped process, and its TCP sends it again anyway (at 200 ms
-/// at the soonest), perhaps through a successor that must not be contradicted by old packets.
+/// A frame for a VIP is dropped if it waited longer than this in the socket.
+///
+/// A running engine reads a frame within milliseconds, so a wait of 100 ms means that the process
+/// was paused. TCP retransmits after 200 ms or more, perhaps through a new active ATM, whose
+/// decisions old packets must not contradict.
 pub const FRAME_AGE_MAX: Duration = Duration::from_millis(100);
 
-/// A frame as a port received it, from the Ethernet header on (a VLAN tag, if any, in place).
+/// A frame as the port received it, starting at the Ethernet header and including any VLAN tag.
 #[derive(Debug)]
 pub struct Frame<'a> {
-    /// The bytes. Up to 64 KiB plus headers when `offload` carries GSO.
+    /// Up to 64 KiB plus headers if `offload` asks for GSO.
     pub bytes: &'a mut [u8],
-    /// What the sending stack left to be done (virtio-net header, VIRTIO 1.2 §5.1.6).
+    /// The offload requests from the virtio-net header (VIRTIO 1.2 §5.1.6).
     pub offload: Offload,
 }
 
-/// Work that a sending stack left to the device.
+/// The checksum and segmentation work that a sender's stack left to the device.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Offload {
-    /// State of the transport checksum.
     pub checksum: Checksum,
-    /// Segmentation still to be done.
     pub gso: Gso,
 }
 
-/// State of the transport checksum of a received frame.
+/// The state of a received frame's transport checksum.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Checksum {
-    /// As it stands in the frame.
+    /// The checksum in the frame is final.
     #[default]
     Complete,
-    /// The field holds the pseudo-header sum only: the sum from `start` on must be put at `start + offset` (both from the frame's first byte).
+    /// The checksum field holds only the sum of the pseudo-header, and must be completed.
     Partial {
-        /// First byte to sum.
+        /// The offset in the frame of the first byte to sum.
         start: u16,
-        /// Where the checksum field is, counted from `start`.
+        /// The offset of the checksum field from `start`.
         offset: u16,
     },
 }
 
-/// Segmentation still to be done.
+/// Generic segmentation offload: how a large frame must still be split.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Gso {
-    /// One packet.
+    /// The frame is a single packet.
     #[default]
     None,
-    /// TCP: cut the payload into segments of at most this many bytes.
-    Tcp {
-        /// Payload bytes per segment.
-        segment: u16,
-    },
-    /// UDP: cut the payload into datagrams of at most this many bytes, each with its own header.
-    Udp {
-        /// Payload bytes per datagram.
-        segment: u16,
-    },
-    /// A kind this program cannot segment (virtio `gso_type`).
+    /// Split the payload into TCP segments of at most `segment` bytes.
+    Tcp { segment: u16 },
+    /// Split the payload into UDP datagrams of at most `segment` bytes.
+    Udp { segment: u16 },
+    /// An unsupported virtio `gso_type`.
     Other(u8),
 }
 
-/// What a device has to know to cut a frame into TCP segments (VIRTIO 1.2 §5.1.6.2).
+/// A request to the device for TCP segmentation offload (VIRTIO 1.2 §5.1.6.2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Uncut {
-    /// Where the TCP header begins in the frame. Its checksum holds the pseudo-header's sum.
+    /// The offset of the TCP header in the frame. Its checksum field holds the pseudo-header sum.
     pub start: u16,
-    /// Payload bytes per segment.
+    /// The payload size of each segment, in bytes.
     pub segment: u16,
-    /// Whether the packet is IPv6.
     pub is_ipv6: bool,
 }
 
-/// What is known of a frame besides its packet.
+/// The metadata of a received frame.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FrameInfo {
     pub(crate) iface: IfaceId,
@@ -87,7 +80,7 @@ pub(crate) struct FrameInfo {
 }
 
 impl FrameInfo {
-    /// Who sent it, or passed it on.
+    /// Returns the frame's previous hop.
     pub(crate) fn sender(self) -> L2Peer {
         L2Peer {
             mac: self.link.source,
@@ -96,7 +89,7 @@ impl FrameInfo {
     }
 }
 
-/// Whether a frame that waited this long in the socket is thrown away.
+/// Returns whether a frame waited too long in the socket to be forwarded.
 pub(crate) fn is_stale(waited: Duration) -> bool {
     waited > FRAME_AGE_MAX && !planted::is(Bug::StaleFramesAfterPause)
 }

@@ -1,10 +1,11 @@
-//! The lease, and the only way out (P1).
+//! Enforces the lease on all output (P1).
 //!
-//! Invariant: this file has the only calls of [`Sink::transmit`], [`Sink::deliver`], [`Sink::relay`], [`Sink::open`], [`Sink::close`]
-//! and [`Sink::unstick`]. What speaks for a
-//! VIP needs a [`TxPermit`], and a voice exists only inside one call whose `now` lies before the lease's deadline. What a
-//! backup may send is a question for its next hops in the name of its own address ([`solicit`]), and a client's packet that it passes
-//! to another ATM ([`relay`]).
+//! Invariant: only this file calls [`Sink::transmit`], [`Sink::deliver`], [`Sink::relay`],
+//! [`Sink::open`], [`Sink::close`] and [`Sink::unstick`]. Sending on behalf of a VIP needs a
+//! [`TxPermit`], which exists only within a call whose `now` is before the lease's deadline.
+//!
+//! Without the lease, an ATM can only resolve next hops from its own address ([`solicit`]) and pass
+//! packets to another ATM ([`relay`]).
 
 use std::net::IpAddr;
 
@@ -20,27 +21,27 @@ use model::sticky::StickyKey;
 use crate::neighbour::ifaces::L2Hop;
 use crate::{DropReason, FlowKey, IfaceId, Interface, MacAddr, Sink, Uncut};
 
-/// What changed when a lease was set.
+/// The effect of setting the lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LeaseChange {
-    /// The same ownership, or still none.
+    /// The epoch is unchanged, or there is still no lease.
     None,
-    /// The first lease of a newer epoch.
+    /// This is the first lease of a newer epoch.
     NewEpoch,
-    /// There was one, there is none.
+    /// The lease was withdrawn.
     Gone,
 }
 
-/// Holds the lease.
+/// Holds the lease, and issues permits while it is valid.
 #[derive(Debug, Default)]
 pub(crate) struct Gate {
     lease: Option<Lease>,
-    /// The newest epoch seen: a lease of an older one is never held again.
+    /// The newest epoch seen. Leases of older epochs are rejected.
     newest: Option<Epoch>,
 }
 
 impl Gate {
-    /// Takes the lease as it is known now.
+    /// Replaces the lease, and returns what changed.
     pub(crate) fn set(&mut self, lease: Option<Lease>) -> LeaseChange {
         let lease = lease.filter(|lease| self.newest.is_none_or(|newest| lease.epoch >= newest));
         let Some(lease) = lease else {
@@ -61,12 +62,12 @@ impl Gate {
         }
     }
 
-    /// The lease that was set last, held or not.
+    /// Returns the lease that was set last, even if it has expired.
     pub(crate) const fn lease(&self) -> Option<Lease> {
         self.lease
     }
 
-    /// Whether the lease is held, or why this ATM is silent.
+    /// Succeeds if the lease is valid at `now`, and otherwise returns why this ATM is fenced.
     pub(crate) fn check_lease(&self, now: Instant) -> Result<(), DropReason> {
         let lease = self.lease.ok_or(DropReason::NotActive)?;
         if now < lease.until || planted::is(Bug::LeaseOff) {
@@ -76,7 +77,7 @@ impl Gate {
         }
     }
 
-    /// A voice for the duration of one call, or why this ATM is silent.
+    /// Returns a permit to send during this call, or why this ATM is fenced.
     pub(crate) fn permit<'a, S: Sink>(
         &self,
         now: Instant,
@@ -86,7 +87,7 @@ impl Gate {
     }
 }
 
-/// Proof that the lease is held at the `now` of this call.
+/// Proof that the lease is valid at the `now` of the current call.
 #[derive(Debug)]
 pub(crate) struct TxPermit<'a, S> {
     out: &'a mut S,
@@ -132,8 +133,10 @@ impl<S: Sink> TxPermit<'_, S> {
     }
 }
 
-/// Asks on an interface who has `target`, in the name of our own address: allowed without a lease, since it claims no VIP. `known`: only asks
-/// whether that one still has it. `false`: we have no address of that family to ask with.
+/// Sends an ARP request or a neighbour solicitation for `target`, by unicast if its MAC address is
+/// `known`. This needs no lease, because the source is the ATM's own address and not a VIP.
+///
+/// Returns `false` if the interface has no address of that family.
 pub(crate) fn solicit<S: Sink>(
     iface: IfaceId,
     interface: &Interface,
@@ -164,8 +167,8 @@ pub(crate) fn solicit<S: Sink>(
     true
 }
 
-/// Has `send` pass a client's packet, or a server's answer, to another ATM: allowed without a lease, since it says nothing to a client
-/// and gives nothing to a server. The voice it gets reaches that ATM alone, and asks for no records.
+/// Runs `send` with a permit that can only send IP packets to one other ATM. This needs no lease,
+/// because nothing reaches a client or a server, and no sync record can be requested.
 pub(crate) fn relay<S: Sink, T>(
     L2Hop { iface, ours, to }: L2Hop,
     out: &mut S,
@@ -176,7 +179,7 @@ pub(crate) fn relay<S: Sink, T>(
     send(&mut TxPermit { out: &mut to_atm })
 }
 
-/// The way to another ATM and nowhere else.
+/// A sink that reaches one other ATM and nothing else.
 #[derive(Debug)]
 pub(crate) struct ToAtm<'a, S> {
     iface: IfaceId,
@@ -185,7 +188,7 @@ pub(crate) struct ToAtm<'a, S> {
 }
 
 impl<S: Sink> Sink for ToAtm<'_, S> {
-    /// What is addressed to anybody else, or is no IP packet, goes nowhere.
+    /// Discards frames for any other destination, and frames that are not IP.
     fn transmit(&mut self, iface: IfaceId, head: &[u8], body: &[u8]) {
         let Some(link) = head.first_chunk::<{ ethernet::HEADER_LEN }>() else {
             return;
@@ -200,7 +203,6 @@ impl<S: Sink> Sink for ToAtm<'_, S> {
         self.transmit(iface, head, body);
     }
 
-    /// The host's own stack is no other ATM.
     fn deliver(&mut self, _head: &[u8], _body: &[u8]) {}
 
     fn open(&mut self, _key: ConnectionKey, _binding: Binding) -> bool {

@@ -1,8 +1,10 @@
-//! What becomes of a frame: every decision of the packet path, and none of its input or output.
+//! The forwarding logic of an ATM: decides what happens to each frame, and does no I/O.
 //!
-//! Pure: no socket, thread, clock or task. Time is an argument ([`model::Instant`]); output goes to a [`Sink`].
+//! The crate uses no socket, thread, clock or task. Time is an argument ([`model::Instant`]), and
+//! output goes to a [`Sink`]. Start reading at [`Forwarder`].
 
-// Whoever reads it may have stopped: in the daemon only `node/src/telemetry.rs` writes to stderr, and it never waits.
+// Printing blocks if the reader has stopped. In the daemon only the logger writes to stderr, and it
+// never blocks.
 #![warn(clippy::print_stderr, clippy::print_stdout)]
 
 mod announce;

@@ -1,21 +1,21 @@
-//! A token bucket: at most `burst` at once, and one more every `interval`.
+//! A token bucket rate limiter.
 
 use std::time::Duration;
 
 use model::Instant;
 
-/// The bucket.
+/// Allows up to `burst` events at once, and one more every `interval`.
 #[derive(Debug)]
 pub(crate) struct Limiter {
     interval: Duration,
     burst: u32,
     tokens: u32,
-    /// When the last token that was credited fell due.
+    /// The time up to which tokens have been credited.
     credited: Instant,
 }
 
 impl Limiter {
-    /// Starts full.
+    /// Creates a full bucket.
     pub(crate) const fn new(interval: Duration, burst: u32) -> Self {
         Self {
             interval,

@@ -1,4 +1,4 @@
-//! Where the core's output goes.
+//! The output interface of the forwarder.
 
 use model::Instant;
 use model::connections::{Binding, ConnectionKey};
@@ -6,14 +6,15 @@ use model::sticky::StickyKey;
 
 use crate::{FlowKey, IfaceId, Uncut};
 
-/// Takes what the core emits. Implemented by the engine (packet port and replicator) and by tests (vectors).
+/// Receives the forwarder's frames and sync records. The engine implements it with the packet port
+/// and the replicator.
 pub trait Sink {
-    /// Sends one finished frame (checksums complete, no segmentation left) out of an interface, given in two parts that are
-    /// sent back to back: headers built by the core, and the payload borrowed from the received frame.
+    /// Sends one frame with complete checksums on an interface. The frame is `head`, the headers
+    /// that the forwarder built, followed by `body`, which is borrowed from the received frame.
     fn transmit(&mut self, iface: IfaceId, head: &[u8], body: &[u8]);
 
-    /// Sends TCP segments as one frame, and leaves it to the device to cut them and to finish their
-    /// checksums. Returns `false` if the port cannot do that; nothing is sent then.
+    /// Sends a large TCP frame, and leaves segmentation and checksums to the device. Returns
+    /// `false`, and sends nothing, if the port does not support that.
     fn transmit_uncut(
         &mut self,
         _iface: IfaceId,
@@ -24,25 +25,27 @@ pub trait Sink {
         false
     }
 
-    /// Sends one finished frame, likewise, to another ATM and to nobody else: it speaks for no VIP and needs no
-    /// lease.
+    /// Sends one frame to another ATM. Unlike [`transmit`](Self::transmit), this needs no lease.
     fn relay(&mut self, iface: IfaceId, head: &[u8], body: &[u8]);
 
-    /// Gives one finished packet, without an Ethernet header and in two parts likewise, to the host's own stack: a tunnel packet
-    /// from the host to itself. It is forwarded like any other: it needs the lease.
+    /// Passes a tunnel packet, without an Ethernet header, to this host's own stack. This is
+    /// forwarding too, so it needs the lease.
     fn deliver(&mut self, head: &[u8], body: &[u8]);
 
-    /// Returns when the kernel last forwarded a packet by a rule of the fast path.
+    /// Returns when the kernel last forwarded a packet with this flow entry.
     fn last_use(&self, _key: &FlowKey) -> Option<Instant> {
         None
     }
 
-    /// Asks for a new connection to be replicated. `false`: the replicator has no room, the packet is refused.
+    /// Requests replication of a new connection. Returns `false` if the queue is full; the packet
+    /// is then dropped.
     fn open(&mut self, key: ConnectionKey, binding: Binding) -> bool;
 
-    /// Asks for the end of a connection to be replicated. `false`: no room; the core asks again later.
+    /// Requests replication of a connection's end. Returns `false` if the queue is full; the
+    /// forwarder retries later.
     fn close(&mut self, key: ConnectionKey) -> bool;
 
-    /// Asks for a sticky client to be forgotten everywhere. `false`: no room; the core asks again later.
+    /// Requests that all ATMs forget a sticky client. Returns `false` if the queue is full; the
+    /// forwarder retries later.
     fn unstick(&mut self, key: StickyKey) -> bool;
 }

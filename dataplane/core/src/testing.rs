@@ -21,24 +21,24 @@ use crate::{Checksum, IfaceId, MacAddr, Offload, Sink};
 
 const FITS: &str = "the buffer has room for the header";
 
-/// Keeps everything that is emitted.
+/// A sink that records all output.
 #[derive(Clone, Debug, Default)]
 pub struct Recorder {
-    /// Frames, head and body joined.
+    /// The transmitted frames.
     pub frames: Vec<Vec<u8>>,
-    /// By which interface each of them left.
+    /// The interface of each frame in `frames`.
     pub ifaces: Vec<IfaceId>,
-    /// Packets given to the host's own stack, likewise.
+    /// The packets delivered to the local stack.
     pub delivered: Vec<Vec<u8>>,
-    /// Frames passed to another ATM, likewise.
+    /// The frames relayed to another ATM.
     pub relayed: Vec<Vec<u8>>,
-    /// Connections to be opened.
+    /// The requested open records.
     pub opened: Vec<(ConnectionKey, Binding)>,
-    /// Connections to be closed.
+    /// The requested close records.
     pub closed: Vec<ConnectionKey>,
-    /// Sticky clients to be forgotten.
+    /// The requested unstick records.
     pub unstuck: Vec<StickyKey>,
-    /// The replicator takes nothing.
+    /// Set this to simulate a full replicator queue.
     pub full: bool,
 }
 

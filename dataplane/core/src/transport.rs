@@ -11,28 +11,27 @@ use dataplane_wire::udp::Udp;
 use crate::DropReason;
 use crate::conntrack::SegmentKind;
 
-/// What the transport header says that matters here.
+/// The parsed header of a TCP segment or a UDP datagram.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Segment {
     pub(crate) protocol: Protocol,
     pub(crate) source_port: u16,
     pub(crate) destination_port: u16,
-    /// About the life of its connection.
+    /// The segment's effect on the state of its connection.
     pub(crate) kind: SegmentKind,
-    /// It may be the first packet of one.
+    /// Set for a SYN and for every UDP datagram, which may open a connection.
     pub(crate) opens: bool,
-    /// A SYN-ACK: it accepts a connection that the other side opened.
+    /// Set for a SYN-ACK.
     pub(crate) accepts: bool,
 }
 
 impl Segment {
-    /// It ends its connection at once.
     pub(crate) fn resets(&self) -> bool {
         self.kind == SegmentKind::Reset
     }
 
-    /// Reads the transport header of a packet that is no later fragment.
-    // `super` says why.
+    /// Parses the transport header. The packet must not be a later fragment.
+    // Inlined to avoid store-forwarding stalls; see `pipeline`.
     #[inline(always)]
     pub(crate) fn parse<B: Deref<Target = [u8]>>(packet: &Ip<B>) -> Result<Self, DropReason> {
         match protocol(packet.protocol()).ok_or(DropReason::UnsupportedProtocol)? {
@@ -63,7 +62,7 @@ impl Segment {
     }
 }
 
-/// The protocol of virtual services with this number.
+/// Maps an IP protocol number to TCP or UDP.
 pub(crate) fn protocol(number: u8) -> Option<Protocol> {
     match number {
         ipv4::TCP => Some(Protocol::Tcp),
@@ -72,7 +71,7 @@ pub(crate) fn protocol(number: u8) -> Option<Protocol> {
     }
 }
 
-/// What a segment of this length says about the life of a connection that is known.
+/// Classifies a TCP segment for connection tracking. `len` includes the TCP header.
 fn segment_kind(tcp: &Tcp, len: usize) -> SegmentKind {
     #[expect(
         clippy::cast_possible_truncation,

@@ -1,116 +1,118 @@
-//! What became of a frame. Each received frame ends in exactly one verdict, and each verdict is exactly one counter (P5).
+//! The outcomes of forwarding. Each received frame gets exactly one verdict, and each verdict has
+//! exactly one counter (P5).
 
 use crate::Malformed;
 
-/// The end of one received frame.
+/// The outcome for one received frame.
 #[must_use]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Verdict {
-    /// Sent to a server, or a server's answer to its client (as one frame, or as several when it had to be segmented).
+    /// Forwarded to a server, or from a server to its client, possibly in several frames.
     Transmit,
-    /// Given to the host's own stack: its server is this very host (as one tunnel packet, or as several).
+    /// Delivered to the local stack, because the server is this host.
     Deliver,
-    /// Kept until its connection's record is committed.
+    /// Held until the connection's sync record is committed, or until the first fragment arrives.
     Held,
-    /// Answered in place: an ARP request or a neighbour solicitation for a VIP, or an echo request to it.
+    /// The ATM replied to an ARP request, a neighbour solicitation or a ping for a VIP.
     Replied,
-    /// Too big for the way to the server: the sender was told with fragmentation-needed (RFC 1191) or packet-too-big (RFC 4443).
+    /// Too big for the path. The sender got fragmentation-needed (RFC 1191) or packet-too-big (RFC
+    /// 4443).
     FragmentationNeeded,
-    /// Its TTL or hop limit ends here, between a client and a server behind NAT: the sender was told (RFC 792, RFC 4443 §3.3).
+    /// A NAT packet's TTL or hop limit ran out. The sender got time-exceeded (RFC 792, RFC 4443
+    /// §3.3).
     TimeExceeded,
-    /// A client's segment to a server that is down: the client was told with a reset (`on-down=reset`).
+    /// The connection's server is down, and the client got a TCP reset (`on-down=reset`).
     Reset,
-    /// For a VIP, or of a server behind NAT, while this ATM is a backup: passed to the active one.
+    /// This ATM is a backup, and passed the frame to the active ATM.
     Relayed,
-    /// Not ours; the host's own stack keeps it.
+    /// Not for the cluster, and left to the host's kernel.
     Host,
-    /// Thrown away.
     Drop(DropReason),
 }
 
-/// Why a frame was thrown away: at once, or after it had been held.
+/// The reason why a frame was dropped, at once or after being held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum DropReason {
-    /// Lengths or fields that contradict one another.
+    /// The frame's lengths or fields are inconsistent.
     Malformed(Malformed),
-    /// For a VIP, or of a server behind NAT, but this ATM is a backup.
+    /// The frame is for a VIP or from a NAT server, but this ATM is a backup.
     NotActive,
-    /// Likewise, but this ATM's lease has run out.
+    /// The frame is for a VIP or from a NAT server, but this ATM's lease has expired.
     LeaseExpired,
-    /// Likewise, to be passed to the active ATM, but there were too many of these.
+    /// The frame should be relayed to the active ATM, but the rate limit was reached.
     RelayLimited,
-    /// Waited in the socket longer than the age limit (the process was stopped).
+    /// The frame waited too long in the socket, probably because the process was paused.
     Stale,
-    /// No virtual service at this address, protocol and port.
+    /// No virtual service has this address, protocol and port.
     NoService,
     /// The service has no server that takes new connections.
     NoServer,
-    /// Not a first packet, and no connection is known.
+    /// The packet neither opens a connection nor belongs to a known one.
     NoConnection,
-    /// `NumConnections` is reached.
+    /// The connection table has reached `NumConnections`.
     TableFull,
-    /// Too many connections wait for their record.
+    /// Too many packets are waiting for sync records.
     PendingFull,
     /// The client has as many connections to the service as `max-per-client` allows.
     ClientFull,
-    /// The replicator takes no more.
+    /// The replicator's queue is full.
     ReplicatorFull,
-    /// A packet of a connection whose record is not committed and which already holds as much as it
-    /// may.
+    /// The connection is pending, and already holds as many packets as it may.
     AlreadyHeld,
-    /// Held, but the record was not committed in time.
+    /// The frame was held, but its sync record was not committed in time.
     HoldExpired,
-    /// Held, but the record was refused by the replicated state.
+    /// The frame was held, but the replicated state rejected its sync record.
     RecordRefused,
-    /// The server's Ethernet address is not known (yet); it was asked for.
+    /// There is no route, or the next hop's MAC address is not resolved yet.
     NoNeighbour,
-    /// The tunnel to the server is over IPv6, and this ATM has no IPv6 address to be its source.
+    /// The tunnel runs over IPv6, but this ATM has no IPv6 address.
     NoOwnAddress,
-    /// The server is this very host, by an address that is no ATM's in the configuration, and not by tunnel: there is no way to it.
+    /// The server is this host, under an address that is not configured as an ATM's, and its method
+    /// is not `tunnel`. Local delivery needs a tunnel.
     NotByTunnel,
     /// The connection's server is not in the forwarding table.
     UnknownServer,
-    /// The TTL or hop limit of an ICMP error or of a later fragment ends here: with NAT this ATM is a router on the way, and about
-    /// these nobody is told.
+    /// A NAT packet's TTL or hop limit ran out, and no ICMP error could be sent. ICMP errors and
+    /// later fragments never trigger one.
     TtlExpired,
-    /// The client has a connection with the same port to the same server behind NAT already, through another VIP: the server could not
-    /// tell the two apart.
+    /// The client already uses this port towards the same NAT server through another VIP, so the
+    /// server could not tell the two connections apart.
     NatCollision,
-    /// Every port of a full NAT source address is taken towards this server.
+    /// Every port of the NAT source address is in use towards this destination.
     NatPortsExhausted,
-    /// Segmentation of a kind this program cannot do.
+    /// The frame needs an unsupported kind of segmentation.
     UnsupportedOffload,
-    /// IP fragment that contradicts itself or could write over a transport header (RFC 1858, RFC 3128), or of a message that is not
-    /// for a service.
+    /// The IP fragment is inconsistent, could overwrite a transport header (RFC 1858, RFC 3128), or
+    /// is part of an ICMP message.
     Fragment,
-    /// IP fragment whose first has not come, and too many are held already.
+    /// The first fragment has not arrived, and too many others are already held.
     FragmentFull,
-    /// IP fragment that was held for its first, which did not come in time.
+    /// The fragment was held, but the first fragment did not arrive in time.
     FragmentExpired,
-    /// IP fragment that was held, and gave way to newer ones.
+    /// The fragment was held, and then evicted for newer ones.
     FragmentDisplaced,
-    /// A protocol the VIP does not serve.
+    /// The protocol is not TCP, UDP or ICMP.
     UnsupportedProtocol,
-    /// An ICMP message that asks nothing of us and is about no packet of a connection.
+    /// The ICMP message is neither a ping nor an error about a connection.
     UnsupportedIcmp,
-    /// ICMP was due but its rate limit was reached.
+    /// The packet called for an ICMP error, but the rate limit was reached.
     IcmpLimited,
-    /// May be fragmented, but the path is too narrow for even the smallest fragment.
+    /// The packet is too big, and neither fragmentation nor an ICMP error can help.
     PathTooNarrow,
-    /// Unicast IP in a broadcast or multicast frame (RFC 1812 §5.3.4).
+    /// A unicast IP packet came in a broadcast or multicast frame (RFC 1812 §5.3.4).
     LinkBroadcast,
-    /// Wants to be sent on from here by a routing header (RFC 5095).
+    /// The packet has an IPv6 routing header with segments left (RFC 5095).
     SourceRoute,
-    /// A source address that no host can have (RFC 1812 §5.3.7), or a VIP as source.
+    /// The source address is impossible for a host (RFC 1812 §5.3.7), or is a VIP.
     Martian,
-    /// An operator keeps the client out.
+    /// An operator has blocked the client.
     ClientBlocked,
-    /// Another Ethernet address claims a VIP while this ATM holds the lease.
+    /// Another MAC address claims a VIP while this ATM holds the lease.
     ForeignClaim,
 }
 
 impl Verdict {
-    /// Why, in one short sentence for an operator: without a capital at its begin and a full stop at its end.
+    /// Explains the verdict to an operator, in one short phrase without a final full stop.
     pub const fn why(self) -> &'static str {
         match self {
             Self::Transmit => "sent on to the other end of its connection",
@@ -176,7 +178,7 @@ impl DropReason {
     }
 }
 
-/// Makes array and matches out of one row per verdict, so that its name is written once.
+/// Generates the list, the indexes and the names of all verdicts from one row each.
 macro_rules! verdicts {
     (
         $($verdict:ident $name:literal)+;
@@ -190,15 +192,14 @@ macro_rules! verdicts {
                 $(Self::Drop(DropReason::Malformed(Malformed::$malformed)),)+
                 $(Self::Drop(DropReason::$reason),)+
             ];
-            /// How many verdicts there are.
             pub const COUNT: usize = [$($name,)+ $($malformed_name,)+ $($reason_name,)+].len();
 
-            /// The place of this verdict in arrays of counters, `0..COUNT`.
+            /// Returns the verdict's index in arrays of counters, `0..COUNT`.
             pub const fn index(self) -> usize {
                 self.row() as usize
             }
 
-            /// The verdict's name in telemetry: kebab-case, and never given to another verdict.
+            /// Returns the verdict's counter name, which is in kebab-case and is never reused.
             pub const fn name(self) -> &'static str {
                 match self {
                     $(Self::$verdict => $name,)+
@@ -216,7 +217,7 @@ macro_rules! verdicts {
             }
         }
 
-        /// The order of the rows; the compiler numbers them.
+        /// A flat enum whose discriminants are the verdicts' indexes.
         #[derive(Clone, Copy)]
         enum Row {
             $($verdict,)+

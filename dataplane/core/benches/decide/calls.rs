@@ -1,4 +1,4 @@
-//! The longest calls of a forwarder with a million connections behind NAT. `make bench` reads them.
+//! Measures the slowest calls of a forwarder with a million NAT connections, for `make bench`.
 
 use std::cell::RefCell;
 
@@ -10,10 +10,10 @@ use super::*;
 
 const SIZE: u32 = 1_000_000;
 
-/// Prints a line for each kind of work: its name, a tab, and the microseconds of its longest call.
+/// Prints one line for each kind of work: its name, a tab, and its longest call in microseconds.
 ///
-/// Among thousands of calls, the machine always interrupts one. So each call counts with the least
-/// of its times in three equal runs.
+/// Among thousands of calls, the OS always preempts some. So each call counts with its best time
+/// from three identical runs.
 pub(crate) fn print() {
     let [first, second, third] = [(); 3].map(|()| run());
     for ((name, one), ((_, two), (_, three))) in first.iter().zip(second.iter().zip(&third)) {

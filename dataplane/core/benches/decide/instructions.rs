@@ -1,5 +1,5 @@
-//! What one decision costs in instructions, which are the same in every run: callgrind counts them, and `instructions.txt`
-//! says what they were. So nobody makes decisions dearer without knowing.
+//! Counts the instructions per frame with callgrind, and compares them with the baseline in
+//! `instructions.txt`. The counts are deterministic, so any slowdown is noticed.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -7,30 +7,30 @@ use std::process::{Command, ExitCode, Stdio};
 
 use super::{Bench, FRAMES, WAYS};
 
-/// Decisions that are counted for each line of the file.
+/// The number of frames behind each line of the baseline.
 const DECISIONS: u32 = 2048;
 const CONNECTIONS: u32 = 10_000;
 const ROUNDS: usize = 2;
-/// A difference, as part of the whole, that is none.
+/// A relative difference up to this is ignored.
 const TOLERANCE: f64 = 0.01;
 const FILE: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
     "/benches/decide/instructions.txt"
 );
 
-/// The program that callgrind runs. Each call of `Bench::decide_all` becomes a part of its output.
+/// The workload for callgrind, which writes one dump for each call of `Bench::decide_all`.
 pub(crate) fn decide() {
     for way in &WAYS {
         let mut bench = Bench::new(way, CONNECTIONS, DECISIONS);
-        // Where memory comes from depends on what else was allocated, even on the length of file names. So only the last
-        // round counts, whose tables have their size.
+        // Allocation costs depend on earlier allocations, even on the length of file names. So only
+        // the last round counts, when the tables have stopped growing.
         for round in 0..ROUNDS {
             bench.round(u32::try_from(round).unwrap());
         }
     }
 }
 
-/// Compares with the file, or writes it anew.
+/// Compares the counts with the baseline or, with `renew`, rewrites it.
 pub(crate) fn compare(renew: bool) -> ExitCode {
     let compiler = Command::new("rustc").arg("--version").output().unwrap();
     let compiler = String::from_utf8(compiler.stdout).unwrap();
@@ -76,7 +76,7 @@ pub(crate) fn compare(renew: bool) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Instructions of one decision, for each line of the file. None without valgrind.
+/// Returns the instructions per frame for each line of the baseline, or `None` without valgrind.
 fn count() -> Option<Vec<f64>> {
     let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join("callgrind");
     let _not_there = std::fs::remove_dir_all(&folder);
@@ -88,13 +88,13 @@ fn count() -> Option<Vec<f64>> {
         .arg(format!("--callgrind-out-file={}/part", folder.display()))
         .arg(std::env::current_exe().unwrap())
         .args(["--bench", "--decide"])
-        // And whose connections get the memory that others have freed, from glibc's list for this thread.
+        // Disable glibc's per-thread cache, which makes the counts depend on what was freed before.
         .env("GLIBC_TUNABLES", "glibc.malloc.tcache_count=65535")
         .stdin(Stdio::null())
         .output()
         .ok()?;
     assert!(output.status.success(), "{output:?}");
-    // callgrind numbers its parts from 1.
+    // callgrind numbers its dumps from 1.
     let parts = (0..WAYS.len()).flat_map(|way| {
         let first = (way * ROUNDS + ROUNDS - 1) * FRAMES.len() + 1;
         first..first + FRAMES.len()

@@ -1,6 +1,6 @@
-//! Who else claims a VIP, since when, and how often it was heard (RFC 5227 §2.4).
+//! Tracks address conflicts: other hosts that claim a VIP (RFC 5227 §2.4).
 //!
-//! Invariant: an entry ends by itself, [`QUIET`] after the last claim.
+//! Invariant: an entry expires [`QUIET`] after its last claim.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -10,37 +10,34 @@ use model::Instant;
 use crate::MacAddr;
 use crate::neighbour::atms::Claimant;
 
-/// Entries kept: more than one host claims a VIP only where somebody makes addresses up, and 64 of them tell enough.
+/// The size of the table. Only forged MAC addresses can fill it, and 64 are evidence enough.
 const CONFLICTS_MAX: usize = 64;
-/// A conflict that was not heard for this long is over. A host that uses an address asks for its neighbours, in the
-/// address's name, whenever it has not heard of them for about 30 s, and everybody hears that.
+/// A conflict ends after this long without a claim. A host that uses an address broadcasts ARP
+/// requests from it about every 30 s.
 const QUIET: Duration = Duration::from_secs(60);
 
-/// One host that claims, or is about to take, one VIP.
+/// A host that claims a VIP, or probes for it in order to take it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Conflict {
-    /// The VIP.
     pub vip: IpAddr,
-    /// The Ethernet address that claims it.
+    /// The MAC address of the claiming host.
     pub mac: MacAddr,
-    /// Whose that is, as far as it was known at the last claim.
+    /// The owner of that MAC address, as far as it was known at the last claim.
     pub claimant: Claimant,
-    /// The first claim.
     pub first: Instant,
-    /// The last claim.
     pub last: Instant,
-    /// Claims heard.
+    /// The number of claims between `first` and `last`.
     pub claims: u64,
 }
 
-/// The conflicts that are not over.
+/// The current conflicts, oldest first.
 #[derive(Debug, Default)]
 pub(crate) struct ConflictTable {
     all: Vec<Conflict>,
 }
 
 impl ConflictTable {
-    /// A claim was heard. `false`: of a new claimant, and there are too many.
+    /// Records a claim. Returns `false` if it is a new conflict and the table is full.
     pub(crate) fn record_claim(
         &mut self,
         vip: IpAddr,
@@ -72,23 +69,22 @@ impl ConflictTable {
         room
     }
 
-    /// This Ethernet address turns out to be an ATM's: what it said when nobody knew was no conflict.
+    /// Removes the conflicts of a MAC address that was unknown and has turned out to be an ATM's.
     pub(crate) fn forget(&mut self, mac: MacAddr) {
         self.all
             .retain(|conflict| conflict.mac != mac || conflict.claimant != Claimant::Unknown);
     }
 
-    /// The conflicts, oldest first.
     pub(crate) fn all(&self) -> &[Conflict] {
         &self.all
     }
 
-    /// When the next one is over.
+    /// Returns when the next conflict expires.
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
         self.all.iter().map(|conflict| conflict.last + QUIET).min()
     }
 
-    /// Ends those that were not heard for long.
+    /// Removes the conflicts that have been quiet for [`QUIET`].
     pub(crate) fn expire(&mut self, now: Instant) {
         self.all.retain(|conflict| now < conflict.last + QUIET);
     }

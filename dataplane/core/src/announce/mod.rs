@@ -125,7 +125,7 @@ impl Announcer {
         let Some((sender, target)) = arp::addresses(packet) else {
             return Ok(Verdict::Host);
         };
-        // A VIP of another interface is nobody's business here.
+        // VIPs that are announced on another interface are ignored here.
         let claims = cx.table.is_vip_on(iface, sender.into());
         let asks = cx.table.is_vip_on(iface, target.into());
         let by = |mac| L2Peer { mac, iface };
@@ -145,7 +145,7 @@ impl Announcer {
             return self.foreign_claim(cx, sender.into(), by(arp.sender_mac), now);
         }
         if sender.is_unspecified() {
-            // Somebody wants to take the VIP, and looks whether it is free (RFC 5227 §2.1.1).
+            // An ARP probe: another host is checking whether it can take the VIP (RFC 5227 §2.1.1).
             self.watch_claim(cx, target.into(), by(arp.sender_mac), now);
         }
         self.learn(cx, sender.into(), by(arp.sender_mac), now);
@@ -160,7 +160,7 @@ impl Announcer {
         Ok(Verdict::Replied)
     }
 
-    /// A neighbour solicitation or advertisement: ARP's part in IPv6.
+    /// Handles a neighbour solicitation or advertisement, the IPv6 counterpart of ARP.
     fn neighbour<S: Sink>(
         &mut self,
         cx: &mut Context<'_>,
@@ -202,13 +202,14 @@ impl Announcer {
         if let Some(mac) = neighbour.link {
             self.learn(cx, speaker.into(), L2Peer { mac, iface }, now);
         } else if !asks {
-            // Who was asked by unicast need not say its address again (RFC 4861 §7.2.4).
+            // The reply to a unicast solicitation may omit the link-layer address (RFC 4861
+            // §7.2.4).
             let nic = cx.ifaces.get_mut(iface);
             nic.neighbours.confirm(speaker.into(), link.source, now);
             nic.atms.confirm(speaker.into(), link.source, now);
         }
         if asks && neighbour.source.is_unspecified() && concerns_vip {
-            // Somebody wants to take the VIP (RFC 4862 §5.4.2).
+            // Duplicate address detection: another host wants to take the VIP (RFC 4862 §5.4.2).
             let mac = link.source;
             self.watch_claim(cx, neighbour.target.into(), L2Peer { mac, iface }, now);
         }
@@ -233,7 +234,7 @@ impl Announcer {
         Ok(Verdict::Replied)
     }
 
-    /// Somebody says in an ARP packet or a neighbour discovery message of any kind that this station has `address`.
+    /// Updates the neighbour tables with an address seen in any ARP or neighbour discovery packet.
     fn learn(
         &mut self,
         cx: &mut Context<'_>,
@@ -248,7 +249,7 @@ impl Announcer {
         }
     }
 
-    /// Somebody else says that it has `vip`.
+    /// Handles another host's claim of `vip`, and defends the address if the lease is held.
     fn foreign_claim(
         &mut self,
         cx: &mut Context<'_>,
@@ -257,7 +258,7 @@ impl Announcer {
         now: Instant,
     ) -> Result<Verdict, DropReason> {
         self.watch_claim(cx, vip, by, now);
-        // To a backup this may be the active ATM's announcement, and its own kernel may learn from it.
+        // On a backup, this may be the active ATM's announcement, which the kernel should learn.
         if cx.gate.check_lease(now).is_err() {
             return Ok(Verdict::Host);
         }
@@ -265,8 +266,10 @@ impl Announcer {
         Err(DropReason::ForeignClaim)
     }
 
-    /// Notes that somebody has `vip`, or is about to take it. While this ATM is the active one, everybody else's claim is a
-    /// conflict. To a backup no ATM's is: which of them is the active one it may know a moment later than the wire does.
+    /// Records a claim of `vip`, or a probe for it, if it is a conflict.
+    ///
+    /// On the active ATM, every claim is. A backup ignores claims by other ATMs, because an
+    /// announcement can arrive before Raft reports the failover.
     fn watch_claim(
         &mut self,
         cx: &mut Context<'_>,

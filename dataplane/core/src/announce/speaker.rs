@@ -1,6 +1,7 @@
-//! Speaks for the VIPs in ARP and in neighbour discovery: answers who asks, announces a failover, repeats the announcement, defends it.
+//! Sends the ARP and neighbour discovery packets for the VIPs: replies, announcements after a
+//! failover, periodic repeats, and defences against other claims.
 //!
-//! Everything it sends goes through a [`TxPermit`], so it is silent without the lease.
+//! All of them need a [`TxPermit`], so nothing is sent without the lease.
 
 use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;
@@ -16,37 +17,37 @@ use crate::neighbour::ifaces::{Ifaces, L2Peer};
 use crate::table::services::ServiceTable;
 use crate::{MacAddr, Sink};
 
-/// When the announcements of a failover are sent, counted from its start: at once; again while the switch still
-/// learns; and twice more for who lost the first ones.
+/// The times of the announcements after a failover: at once, again while the switch is still
+/// learning, and twice more in case packets were lost.
 const BURST: [Duration; 4] = [
     Duration::ZERO,
     Duration::from_millis(20),
     Duration::from_millis(100),
     Duration::from_millis(500),
 ];
-/// `SendArpDelay` below this would only be load.
+/// The lower bound for `SendArpDelay`. Announcing more often only adds load.
 const INTERVAL_MIN: Duration = Duration::from_millis(10);
-/// VIPs announced in one go; the rest follows in the next call, after the next batch of frames.
+/// The number of VIPs announced per call. The rest follow after the next batch of frames.
 const BATCH: usize = 64;
-/// A foreign claim is answered with an announcement at most this often (RFC 5227 §1.1, DEFEND_INTERVAL), so that two
-/// hosts that claim one address do not shout at each other.
+/// The minimum time between two defences of the VIPs (RFC 5227 §1.1). It prevents a broadcast storm
+/// between two hosts that claim the same address.
 const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The schedule of announcements.
 #[derive(Debug, Default)]
 pub(crate) struct Speaker {
-    /// `None` until the first ownership.
+    /// When the next announcement is due. `None` until this ATM first becomes active.
     due: Option<Instant>,
     started: Instant,
-    /// Announcements of the burst that are over.
+    /// The number of completed announcements since the burst began.
     step: usize,
-    /// VIPs of the present announcement that are done.
+    /// The number of VIPs already covered by the current announcement.
     done: usize,
     defended: Option<Instant>,
 }
 
 impl Speaker {
-    /// A failover, or VIPs that are new: the burst starts.
+    /// Starts a burst, after a failover or a change of the VIPs.
     pub(crate) fn begin(&mut self, now: Instant) {
         *self = Self {
             due: Some(now),
@@ -55,19 +56,19 @@ impl Speaker {
         };
     }
 
-    /// New VIPs matter only to one who speaks.
+    /// Restarts the burst, unless this ATM has never been active.
     pub(crate) fn vips_changed(&mut self, now: Instant) {
         if self.due.is_some() {
             self.begin(now);
         }
     }
 
-    /// Whether the first announcement of a burst is still to be made.
+    /// Returns whether the first announcement of a burst is still to be sent.
     pub(crate) const fn is_beginning(&self) -> bool {
         self.due.is_some() && self.step == 0
     }
 
-    /// Somebody else claims a VIP.
+    /// Brings the next announcement forward, at most once per [`DEFEND_INTERVAL`].
     pub(crate) fn defend(&mut self, now: Instant) {
         if self
             .defended
@@ -78,18 +79,21 @@ impl Speaker {
         }
     }
 
-    /// When the next announcement is due, were the lease held.
+    /// Returns when the next announcement is due, regardless of the lease.
     pub(crate) const fn due(&self) -> Option<Instant> {
         self.due
     }
 
-    /// The lease ran out at `until` before the announcement that was due: it waits for the next lease.
+    /// Defers the due announcement to the next lease, because the current one ended at `until`.
     pub(crate) fn postpone(&mut self, until: Instant) {
         self.due = self.due.map(|due| due.max(until));
     }
 
-    /// Announces the VIPs if that is due, each on its interface. IPv4: the request form, which RFC 5227 §2.3 prescribes, and the reply form, which
-    /// some stacks are alone to believe. IPv6: an unsolicited advertisement that overrides (RFC 4861 §7.2.6).
+    /// Announces each VIP on its interface, if an announcement is due.
+    ///
+    /// IPv4 gets a gratuitous ARP request (RFC 5227 §2.3) and a reply, because some stacks accept
+    /// only replies. IPv6 gets an unsolicited advertisement with the override flag (RFC 4861
+    /// §7.2.6).
     pub(crate) fn announce<S: Sink>(
         &mut self,
         ifaces: &Ifaces,
@@ -148,7 +152,7 @@ impl Speaker {
     }
 }
 
-/// Answers a request for a VIP (RFC 826), to the asker alone.
+/// Sends a unicast reply to an ARP request for a VIP (RFC 826).
 pub(crate) fn reply_to_arp<S: Sink>(ours: L2Peer, request: &Arp, permit: &mut TxPermit<'_, S>) {
     let reply = Arp {
         operation: Operation::Reply,
@@ -160,8 +164,11 @@ pub(crate) fn reply_to_arp<S: Sink>(ours: L2Peer, request: &Arp, permit: &mut Tx
     permit.transmit(ours.iface, &reply.frame(request.sender_mac), &[]);
 }
 
-/// Answers a solicitation for a VIP (RFC 4861 §7.2.4), to the asker alone; who looks whether the address is free has no address
-/// yet, and is told with everybody (RFC 4862 §5.4.3 makes it give the address up). `router`: the address is a `Gateway`.
+/// Replies to a neighbour solicitation for a VIP (RFC 4861 §7.2.4). `router` is set for a
+/// `Gateway`.
+///
+/// A host doing duplicate address detection has no address yet, so `requester` is `None` and the
+/// reply is multicast. That host then gives the address up (RFC 4862 §5.4.3).
 pub(crate) fn advertise<S: Sink>(
     ours: L2Peer,
     vip: Ipv6Addr,

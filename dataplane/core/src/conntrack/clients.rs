@@ -1,7 +1,7 @@
-//! How many live connections each client has, of the services that ask for it (`max-per-client=`).
+//! Counts the live connections of each client, for services with `max-per-client=`.
 //!
-//! Invariant: equal to a count over the live entries of the connection table. A service that has
-//! just asked for it is counted in slices, and until their end its clients may have more.
+//! Invariant: the counts match the live entries of the connection table. A service that has just
+//! got a limit is counted in slices, and its clients may exceed the limit until that is done.
 
 use std::collections::{BTreeMap, btree_map};
 
@@ -9,29 +9,29 @@ use model::ids::VirtualServiceId;
 
 use super::{Connection, Flow};
 
-/// Entries in one slice: about 100 µs.
+/// The number of entries per slice, which takes about 100 µs.
 const SLICE: u32 = 256;
 
-/// The counts. Bounded by the connections: a client without one has no place.
+/// The connection counts by service and client. Clients without a connection are not stored.
 #[derive(Debug, Default)]
 pub(super) struct Clients {
     services: BTreeMap<VirtualServiceId, Counts>,
-    /// Where the next slice begins.
+    /// The id at which the next slice begins.
     next: Option<u32>,
-    /// Counts that nobody needs any more. They are freed in slices, too.
+    /// The counts of services that lost their limit. They are freed in slices too.
     unused: Vec<btree_map::IntoIter<Flow, u32>>,
 }
 
 #[derive(Debug, Default)]
 struct Counts {
-    /// The entries before this one are counted.
+    /// Entries with a lower id have been counted.
     end: u32,
-    /// A hash table would stop all packets whenever it grows.
+    /// Not a hash table, which would stall forwarding whenever it grows.
     by_client: BTreeMap<Flow, u32>,
 }
 
 impl Clients {
-    /// Counts the clients of these services from now on.
+    /// Sets the services whose clients are counted.
     pub(super) fn set_services(&mut self, services: impl Iterator<Item = VirtualServiceId>) {
         let mut before = std::mem::take(&mut self.services);
         self.services = services
@@ -69,7 +69,7 @@ impl Clients {
         }
     }
 
-    /// Connections of the client of this one, to the same service.
+    /// Returns how many live connections this flow's client has to its service.
     pub(super) fn get(&self, flow: Flow) -> u32 {
         let counts = self.services.get(&flow.service());
         *counts

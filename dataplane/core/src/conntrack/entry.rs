@@ -1,4 +1,4 @@
-//! One connection: its key, how far it is, and how long it may be silent.
+//! One entry of the connection table: its key and its state machine.
 
 use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;
@@ -14,31 +14,33 @@ use crate::conntrack::packed::Packed;
 use crate::fast_path::EntryOwner;
 use crate::neighbour::ifaces::L2Peer;
 
-/// How long first packets wait for their record. A client sends its SYN again after 1 s (RFC 6298
-/// §2.1), and that one starts over.
+/// The time for which first packets wait for their sync record. After 1 s the client retransmits
+/// its SYN (RFC 6298 §2.1), which starts over.
 pub(super) const HOLD_MAX: Duration = Duration::from_secs(1);
-/// Datagrams that come within this time of the first one belong to one question and its answer, as
-/// the A and AAAA of one lookup do. Who still sends after it has a conversation.
+/// UDP datagrams within this time of the first form one request and reply, like the A and AAAA
+/// queries of a DNS lookup. A flow that lasts longer is established.
 const EXCHANGE_MAX: Duration = Duration::from_secs(2);
-/// Data this close before a FIN belongs to what the FIN ended: it was lost and comes again. A
-/// forged FIN looks like that once in 4096 times, unless the server believes it, too.
+/// Data that ends within this many bytes before a FIN is a retransmission. A forged FIN falls into
+/// this window once in 4096 tries, unless the server accepts it too.
 const REPEATED_MAX: u32 = 1 << 20;
-/// Longer than packets are on their way, and shorter than any client waits before it repeats a SYN:
-/// 1 s (RFC 6298 §2.1).
+/// Longer than packets stay in flight, and shorter than the 1 s after which a client retransmits a
+/// SYN (RFC 6298 §2.1).
 const MOMENT: Duration = Duration::from_millis(500);
-/// What a connection that is over is granted after its last packet, also when room is needed: its
-/// last ACK, and a FIN that is sent again.
+/// A closed connection cannot be evicted for this long after its last packet, so that the final ACK
+/// and a retransmitted FIN get through.
 pub(super) const GRACE: Duration = Duration::from_secs(1);
 
-/// A connection's key in three words, quick to hash: client address (IPv4 mapped, RFC 4291
-/// §2.5.5.2), client port, port of the VIP and virtual service. Mapped and true IPv6 addresses
-/// cannot meet in one service: it has one VIP, of one family.
+/// The key of a connection: client address and port, VIP port and virtual service, packed into
+/// three words for fast hashing.
+///
+/// IPv4 addresses are stored IPv4-mapped (RFC 4291 §2.5.5.2). They cannot collide with IPv6
+/// clients, because a service has one VIP and so one family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Flow {
     high: u64,
     low: u64,
-    /// Port of the VIP, client port and service, from the second 16 bits on. Three words of one
-    /// size: they are read as they were written (`forward` says why).
+    /// The VIP port, the client port and the service, in the low 48 bits. Equal-sized words avoid
+    /// store-forwarding stalls; see `pipeline`.
     end: u64,
 }
 
@@ -81,7 +83,7 @@ impl Flow {
         u16::from_be_bytes([a, b])
     }
 
-    /// The same for all connections of this client to this service.
+    /// Returns a key that is equal for all connections of this client to this service.
     pub(super) fn client_key(self) -> Self {
         Self {
             end: self.service().0.into(),
@@ -99,34 +101,34 @@ impl Flow {
     }
 }
 
-/// How far a connection is, as far as the packets that pass here tell.
+/// The state of a connection, as inferred from the packets that pass through the ATM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FlowState {
-    /// There is none: its place is free.
+    /// The entry is free.
     Gone,
-    /// Its record is not committed, and its packets are held.
+    /// The sync record is not committed yet, and packets are held.
     Pending,
-    /// TCP: only SYNs were seen.
+    /// Only SYNs have been seen (TCP).
     HalfOpen,
-    /// UDP: datagrams of one question, and `seen` is when the first of them came.
+    /// A single UDP request and reply. `seen` is the time of the first datagram.
     Exchange,
-    /// Within `ConnectionTimeout`, which it is guaranteed.
+    /// Active within `ConnectionTimeout`, and therefore safe from eviction.
     Established,
-    /// Taken over from another ownership, and not heard since. It may be one that was closed there, so
-    /// it counts for nobody; it has the guarantee of one that was not.
+    /// Taken over at a failover, with no packet since. It may have closed under the previous ATM,
+    /// so it adds to no load, but it is as safe from eviction as an established one.
     Inherited,
-    /// Silent for longer than that. It lives on while nobody needs its place.
+    /// Idle for longer than `ConnectionTimeout`. It may be evicted when room is needed.
     Idle,
     /// The client's FIN was seen; the server may still send.
     Closing,
     /// An RST was seen.
     Reset,
-    /// The record of its end is on its way. `seen` is when that was asked for.
+    /// The close record is in flight. `seen` is the time at which it was requested.
     Leaving,
 }
 
 impl FlowState {
-    /// For people.
+    /// Returns the name shown to operators.
     pub(super) const fn as_str(self) -> &'static str {
         match self {
             Self::Gone => "gone",
@@ -142,7 +144,7 @@ impl FlowState {
         }
     }
 
-    /// Counts among the connections of its server.
+    /// Returns whether the connection adds to its server's load.
     pub(super) const fn is_live(self) -> bool {
         matches!(
             self,
@@ -150,12 +152,12 @@ impl FlowState {
         )
     }
 
-    /// Keeps a sticky client at its server.
+    /// Returns whether the connection keeps a sticky client on its server.
     pub(super) const fn is_open(self) -> bool {
         self.is_live() || matches!(self, Self::Inherited | Self::Idle)
     }
 
-    /// Where it waits for its end; `None`: on the wheel.
+    /// Returns the expiry queue for this state, or `None` if it uses the timer wheel.
     pub(super) const fn queue(self, protocol: Protocol) -> Option<ExpiryQueue> {
         match (self, protocol) {
             (Self::HalfOpen, _) => Some(ExpiryQueue::HalfOpen),
@@ -168,7 +170,7 @@ impl FlowState {
         }
     }
 
-    /// What a connection is that has shown its first packet.
+    /// Returns the state after a connection's first packet.
     pub(super) const fn first(protocol: Protocol) -> Self {
         match protocol {
             Protocol::Tcp => Self::HalfOpen,
@@ -177,105 +179,102 @@ impl FlowState {
     }
 }
 
-/// What the replicated table knows of a connection.
+/// How far a connection has been replicated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SyncState {
-    /// Nothing, and it will not be told.
+    /// The connection is not replicated.
     Local,
-    /// Its opening was asked for.
+    /// The open record is in flight.
     Requested,
     Committed,
 }
 
-/// What a packet says about its connection's life.
+/// The properties of a packet that drive the state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SegmentKind {
-    /// It goes on: a datagram, or TCP without data, which also comes after a FIN.
+    /// A UDP datagram, or a TCP segment without data, which may also follow a FIN.
     Ack,
-    /// TCP data, and the sequence number after it.
+    /// TCP data, with the sequence number of the byte after it.
     Data(u32),
     Syn,
-    /// A FIN, and its sequence number.
+    /// A FIN, with its sequence number.
     Fin(u32),
     Reset,
 }
 
-/// One connection, in one line of the cache: with many of them a packet's decision is mostly
-/// waiting for memory.
+/// One connection. It fills exactly one cache line, because with a large table the time per packet
+/// is mostly cache misses.
 #[derive(Clone, Debug)]
 #[repr(align(64))]
 pub(crate) struct Connection {
     pub(crate) flow: Flow,
     pub(crate) binding: Binding,
-    /// How its server knows it, where the server's answers pass here.
+    /// The five-tuple of the server's packets, if they pass through the ATM.
     pub(super) reverse_key: Option<Packed>,
-    /// Where the client's last packet of this ownership came from, where the server's answers pass
-    /// here.
+    /// The source of the client's last frame in this epoch. Set only with `reverse_key`.
     pub(super) client_hop: Option<L2Peer>,
     pub(super) protocol: Protocol,
     pub(super) state: FlowState,
     pub(crate) record: SyncState,
-    /// When its last packet came, but for what [`FlowState`] says.
+    /// The time of the last packet, except where [`FlowState`] documents otherwise.
     pub(super) seen: Instant,
-    /// The first of the packets that wait with it.
+    /// The head of the list of held packets.
     pub(super) held: Option<SlotId>,
-    /// The sequence number of its FIN.
+    /// The sequence number of the client's FIN.
     pub(super) fin: u32,
 }
 
 const _: () = assert!(size_of::<Connection>() == 64, "one line of the cache");
 
 impl Connection {
-    /// The service and the server that it needs.
+    /// Returns the service and the server, which must stay configured for this connection.
     pub(super) const fn offer(&self) -> (VirtualServiceId, ServerId) {
         (self.flow.service(), self.binding.server)
     }
 
-    /// What its rules in the kernel are made of.
+    /// Returns the data from which the connection's fast-path keys are derived.
     pub(crate) const fn owner(&self) -> EntryOwner {
         (self.flow, self.binding)
     }
 
-    /// Its record is not committed, and its packets are held.
+    /// Returns whether the connection is waiting for its sync record.
     pub(crate) fn waits(&self) -> bool {
         self.state == FlowState::Pending
     }
 
-    /// Its packets change nothing but when it was last seen, unless they end it.
+    /// Packets of an established connection only refresh `seen`, unless they close it.
     pub(crate) fn is_established(&self) -> bool {
         self.state == FlowState::Established
     }
 
-    /// It has held packets (which it keeps for a moment after its record was committed).
+    /// Held packets remain for a moment after the sync record is committed.
     pub(crate) const fn has_held(&self) -> bool {
         self.held.is_some()
     }
 
-    /// The record of its end is on its way, and nothing was heard of it since.
     pub(crate) fn is_leaving(&self) -> bool {
         self.state == FlowState::Leaving
     }
 
-    /// Something was said a moment ago: a SYN that comes now may be older than that, and a SYN-ACK
-    /// may be on its way.
+    /// Returns whether a packet passed just now. If so, a SYN may be a delayed duplicate, or a
+    /// SYN-ACK may be in flight.
     pub(crate) fn is_busy(&self, now: Instant) -> bool {
         use FlowState::{Established, HalfOpen, Inherited};
         let is_active = matches!(self.state, HalfOpen | Established | Inherited);
         is_active && now < self.seen + MOMENT
     }
 
-    /// Its client ended it.
+    /// Returns whether a FIN or an RST has closed the connection.
     pub(crate) const fn is_over(&self) -> bool {
         matches!(self.state, FlowState::Closing | FlowState::Reset)
     }
 
-    /// It keeps a sticky client at its server.
     pub(crate) const fn is_open(&self) -> bool {
         self.state.is_open()
     }
 
-    /// The state after a packet of the client that says this. Who speaks lives, whatever was said
-    /// before: a server ignores an RST or a FIN that was forged.
+    /// Returns the state after a client packet of this kind. Further traffic revives a closed
+    /// connection, because the FIN or RST may have been forged and ignored by the server.
     pub(super) fn after(&self, kind: SegmentKind, now: Instant) -> FlowState {
         match (self.protocol, self.state, kind) {
             (_, FlowState::Gone | FlowState::Pending, _) => self.state,

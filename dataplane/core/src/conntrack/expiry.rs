@@ -1,4 +1,4 @@
-//! When each connection ends, and which ones give way when room is needed.
+//! Timeouts of connections, and eviction when the table needs room.
 
 use std::time::Duration;
 
@@ -9,39 +9,40 @@ use super::entry::{FlowState, GRACE, HOLD_MAX};
 use super::wheel::ExpiryQueue;
 use crate::FlowKey;
 
-/// One part in this many of the table may be half-open, and as many may be single exchanges. When
-/// there are more, the oldest give way: of 100,000 places a flood of 20,000 SYNs a second leaves
-/// each handshake 1.2 s.
+/// Half-open connections may fill 1/`PART` of the table, and so may single UDP exchanges. Beyond
+/// that, the oldest are evicted. With 100,000 entries, a flood of 20,000 SYNs a second leaves each
+/// handshake 1.2 s.
 const PART: usize = 4;
-/// One part in this many may be over. A successor cannot tell these from idle ones, which it would
-/// give up with them: they stay few.
+/// Closed connections may fill 1/`PART_OVER` of the table. They are kept few because, after a
+/// failover, they look like idle ones and would be evicted together with those.
 const PART_OVER: usize = 8;
-/// A handshake whose last ACK was lost is left alone for so long: its server repeats the SYN-ACK
-/// after 1 s and again after 3 s (RFC 6298 §5.5).
+/// A half-open connection is protected for this long in case its final ACK was lost. The server
+/// retransmits the SYN-ACK after 1 s and 3 s (RFC 6298 §5.5).
 const HANDSHAKE: Duration = Duration::from_secs(4);
-/// Connections whose time is over end together, so often at most: one entry of the log for all.
+/// The minimum time between two sweeps. Expiring in batches needs only one Raft log entry.
 const SWEEP: Duration = Duration::from_secs(1);
-/// Entries looked at in one call of `next_due`'s caller: about 100 us.
+/// The number of entries examined per timeout call, which takes about 100 µs.
 const EXPIRE_BATCH: usize = 512;
 
-/// Why a connection that came due is at its end.
+/// The reason why a connection has expired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Expiry {
-    /// The record was not committed in time.
+    /// The sync record was not committed in time.
     HoldExpired,
-    /// FIN or RST was seen, and silence since.
+    /// No packet has come since its FIN or RST.
     Over,
-    /// Silence.
+    /// The idle timeout has passed.
     Idle,
-    /// The record of its end, which was asked for, did not come.
+    /// The close record was requested, but never committed.
     Leaving,
 }
 
 impl Connections {
-    /// The connection that gives way to a new one. `None`: there is room, or nobody who could.
+    /// Returns the connection to evict for a new one, or `None` if there is room or no candidate.
     ///
-    /// Room is needed when the table is full, and when more than half of it may go: a successor
-    /// gives every connection its full guarantee, and begins with what is free.
+    /// Room is needed when the table is full, and also when more than half of it is evictable.
+    /// After a failover every connection is protected again, so only free entries can take new
+    /// ones.
     pub(crate) fn next_victim(&self, now: Instant) -> Option<u32> {
         if self.scan.is_inheriting() {
             return None;
@@ -78,8 +79,8 @@ impl Connections {
         if let Some(id) = short.into_iter().find_map(first_of) {
             return Some(id);
         }
-        // A flood fills half of the table with what is short-lived. It costs no idle connection as
-        // long as a quarter is free.
+        // A flood fills up to half of the table with short-lived entries. Idle connections survive
+        // it as long as a quarter of the table is free.
         if len * 4 >= max * 3 || sum(&idle) * 2 > max {
             let longest = idle.into_iter().filter_map(first_of);
             let longest = longest.max_by_key(|id| self.evictable_idle(*id, now));
@@ -94,7 +95,7 @@ impl Connections {
         })
     }
 
-    /// How long a connection has been silent, if it may give way to a new one without need.
+    /// Returns how long a connection has been idle, or `None` if it is protected from eviction.
     pub(crate) fn evictable_idle(&self, id: u32, now: Instant) -> Option<Duration> {
         let entry = self.get(id).filter(|_| !self.scan.is_stale(id))?;
         let grace = match entry.state.queue(entry.protocol)? {
@@ -107,7 +108,7 @@ impl Connections {
         (silence >= grace).then_some(silence)
     }
 
-    /// When `next_due` may have something.
+    /// Returns when a scan or `next_due` may next have work.
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
         if self.scan.is_running() || self.clients.is_scanning() || self.sticky.is_scanning() {
             return Some(self.latest);
@@ -134,9 +135,10 @@ impl Connections {
             .min()
     }
 
-    /// Looks at entries whose time may have come, at most `budget` (counted down), and returns the
-    /// next whose end has come. The caller removes it, has it [`leave`](Self::leave), or puts the
-    /// sweep [off](Self::put_off); else it is returned again.
+    /// Returns the next expired connection. Each entry examined decrements `budget`.
+    ///
+    /// The caller must remove it, or call [`leave`](Self::leave) or
+    /// [`postpone_sweep`](Self::postpone_sweep). Otherwise it is returned again.
     pub(crate) fn next_due(
         &mut self,
         now: Instant,
@@ -162,7 +164,7 @@ impl Connections {
             } else if !self.active {
                 return Some((id, Expiry::Idle));
             } else if !stays {
-                // Until the record of its end is asked for.
+                // Retry until the close record has been requested.
                 self.wheel.schedule(id, now + SWEEP);
                 return Some((id, if over { Expiry::Over } else { Expiry::Idle }));
             } else {
@@ -198,7 +200,7 @@ impl Connections {
         Some((id, due))
     }
 
-    /// Learns of the packets of a connection that the kernel has forwarded.
+    /// Updates `seen` from the packets that the kernel's fast path has forwarded.
     #[cold]
     pub(crate) fn sync_last_use(
         &mut self,
@@ -214,41 +216,40 @@ impl Connections {
         }
     }
 
-    /// Whether the limit went down below what is in the table: what may go then goes, for nobody new is
-    /// admitted meanwhile.
+    /// Returns whether the limit was lowered below the table's size. Evictable entries then expire
+    /// early, because no new connection is admitted until the table fits.
     fn is_too_full(&self) -> bool {
         let max = self.max.min(self.configured_max);
-        // There is no limit before there is a configuration.
+        // The limit is 0 until there is a configuration.
         max > 0 && self.len() - self.wheel.len(ExpiryQueue::Leaving) > max
     }
 
-    /// Nothing can be ended now, so nothing is due for a while.
+    /// Delays the next sweep, because connections cannot be closed right now.
     pub(crate) fn postpone_sweep(&mut self, now: Instant) {
         self.next_sweep = now + SWEEP;
     }
 
-    /// The budget of one call of the caller.
+    /// Returns the initial `budget` for [`next_due`](Self::next_due).
     pub(crate) const fn expire_budget() -> usize {
         EXPIRE_BATCH
     }
 
-    /// The first in a queue, and when its time is over.
+    /// Returns the oldest connection in a queue, and when it expires.
     fn end_of(&self, queue: ExpiryQueue) -> Option<(u32, Instant)> {
         let id = self.wheel.first(queue)?;
         let life = match queue {
-            // A client that has its SYN-ACK counts on the connection. When its ACK is lost, it
-            // sends another with each SYN-ACK that the server repeats: 1, 3, 7 and 15 s after the
-            // first (RFC 6298 §2.1 and §5.5).
+            // A client that got the SYN-ACK relies on the connection. If its ACK is lost, it sends
+            // another for each retransmitted SYN-ACK, after 1, 3, 7 and 15 s (RFC 6298 §2.1, §5.5).
             ExpiryQueue::HalfOpen => Duration::from_secs(16),
-            // RFC 5382 REQ-5: a connection that is half-closed, or that an RST may have ended.
+            // The timeout for half-closed or reset connections (RFC 5382 REQ-5).
             ExpiryQueue::Over => Duration::from_mins(4),
-            // RFC 4787 REQ-5: two minutes at least, and five by default.
+            // RFC 4787 REQ-5 requires two minutes for UDP, and recommends five.
             ExpiryQueue::Exchange => Duration::from_mins(2),
             ExpiryQueue::IdleUdp => Duration::from_mins(5).max(self.timeout),
-            // RFC 5382 REQ-5: 2 h 4 min at least, so that keepalives (RFC 1122 §4.2.3.6) come in
-            // time.
+            // RFC 5382 REQ-5 requires 2 h 4 min, so that TCP keepalives arrive in time (RFC 1122
+            // §4.2.3.6).
             ExpiryQueue::IdleTcp => Duration::from_mins(124).max(self.timeout),
-            // Several elections: the record was lost.
+            // Long enough for several elections. After that, the record is presumed lost.
             ExpiryQueue::Leaving => Duration::from_secs(5),
         };
         Some((id, self.get(id)?.seen + life))

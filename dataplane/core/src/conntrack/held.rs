@@ -1,20 +1,19 @@
-//! Packets that wait for their connection's record, each connection's in the order in which they
-//! came, in buffers that are used again.
+//! A pool of reusable buffers for packets that wait for their connection's sync record. Each
+//! connection's packets stay in arrival order.
 
 use std::num::NonZeroU32;
 
 use crate::{DropReason, Offload};
 
-/// Packets that wait with one connection: the first flight of a client is ten at most (RFC 6928 §2,
+/// The limit on held packets per connection. A client's initial window is at most ten (RFC 6928 §2,
 /// RFC 9002 §7.2).
 const PACKETS_MAX: u8 = 16;
-/// Bytes that wait with one connection: one frame that carries many datagrams may have as many.
+/// The limit on held bytes per connection. One GSO frame can be this large.
 const BYTES_MAX: usize = 65_536;
-/// Bytes that wait in all, for each packet that may: more than a full packet has.
+/// The pool's byte budget per slot, which is more than a full-sized packet.
 const BYTES_EACH: usize = 2048;
 
-/// Where a packet waits: one more than its slot, so that an entry without one spends no room on
-/// saying so.
+/// A slot's index plus one, so that `Option<SlotId>` takes no extra space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SlotId(NonZeroU32);
 
@@ -28,7 +27,7 @@ impl SlotId {
     }
 }
 
-/// The pool. It holds at most `max` packets, and `max` x [`BYTES_EACH`] bytes.
+/// Holds at most `max` packets and `max` × [`BYTES_EACH`] bytes.
 #[derive(Debug)]
 pub(crate) struct HeldPackets {
     slots: Vec<Slot>,
@@ -39,16 +38,15 @@ pub(crate) struct HeldPackets {
 
 #[derive(Debug, Default)]
 struct Slot {
-    /// The connection that waits; `None`: free.
+    /// The id of the connection, or `None` if the slot is free.
     owner: Option<u32>,
     packet: Vec<u8>,
-    /// What its sender left to be done.
     offload: Offload,
     next: Option<SlotId>,
 }
 
 impl HeldPackets {
-    /// An empty pool; buffers are made when they are first needed.
+    /// Creates an empty pool. Buffers are allocated on first use.
     pub(crate) fn new(max: usize) -> Self {
         Self {
             slots: Vec::new(),
@@ -58,18 +56,15 @@ impl HeldPackets {
         }
     }
 
-    /// Whether no packet finds room.
     pub(crate) const fn is_full(&self) -> bool {
         self.len() >= self.max || self.bytes >= self.max * BYTES_EACH
     }
 
-    /// Packets that wait.
     pub(crate) const fn len(&self) -> usize {
         self.slots.len() - self.free.len()
     }
 
-    /// Copies a packet into the pool, behind those that wait from `first` on. Returns the place of
-    /// the first one.
+    /// Appends a copy of `packet` to the list that starts at `first`, and returns the list's head.
     pub(crate) fn put(
         &mut self,
         owner: u32,
@@ -111,8 +106,8 @@ impl HeldPackets {
         Ok(first.unwrap_or(new))
     }
 
-    /// Takes the packet at `at` out, into `packet`, and says where the next one of its connection
-    /// is.
+    /// Moves the packet in slot `at` into `packet`. Returns its offload and the next slot of the
+    /// list.
     pub(crate) fn take(&mut self, at: SlotId, packet: &mut Vec<u8>) -> (Offload, Option<SlotId>) {
         let slot = &mut self.slots[at.slot()];
         std::mem::swap(packet, &mut slot.packet);
@@ -125,7 +120,8 @@ impl HeldPackets {
         (slot.offload, slot.next)
     }
 
-    /// Any one connection that waits, looked for from slot `from` on, and where to look next.
+    /// Returns the owner of the first used slot at or after `from`, and the slot at which to
+    /// resume.
     pub(crate) fn owner_from(&self, from: usize) -> Option<(u32, usize)> {
         let rest = self.slots.get(from..)?;
         rest.iter()

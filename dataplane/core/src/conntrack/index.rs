@@ -1,7 +1,8 @@
-//! Finds a connection's entry by its flow.
+//! The hash index from a flow key to its connection.
 //!
-//! Holds numbers of entries alone: the flow is compared where the entry has it anyway. 100,000 connections are half a megabyte, which
-//! stays in a processor's cache, so that a packet of a known connection waits for one line of memory: its entry.
+//! The index stores only entry ids, and compares keys in the entries. For 100,000 connections it
+//! takes half a megabyte and stays in the CPU cache, so a lookup misses the cache only on the
+//! entry.
 
 use std::hash::BuildHasher;
 
@@ -10,7 +11,7 @@ use hashbrown::HashTable;
 
 use super::{Connection, Flow};
 
-/// Invariant: no two of its numbers are of entries with the same flow.
+/// Invariant: no two ids in the index belong to entries with the same flow.
 #[derive(Debug)]
 pub(super) struct Index(HashTable<u32>);
 
@@ -29,7 +30,7 @@ impl Index {
             .copied()
     }
 
-    /// `entries[id]` has this flow; another entry that had it is not found any more.
+    /// Indexes `entries[id]` under `flow`, replacing any other entry with that flow.
     pub(super) fn insert(&mut self, flow: Flow, id: u32, entries: &[Connection]) {
         self.0
             .entry(
@@ -40,7 +41,7 @@ impl Index {
             .insert(id);
     }
 
-    /// `false`: `id` was not in.
+    /// Returns whether `id` was in the index.
     pub(super) fn remove(&mut self, flow: Flow, id: u32) -> bool {
         match self.0.find_entry(hash(flow), |&known| known == id) {
             Ok(known) => {
@@ -52,8 +53,8 @@ impl Index {
     }
 }
 
-/// Returns a table with room to spare. In a fuller one, removed entries leave marks behind until it
-/// has to be rebuilt, and all packets would wait for that.
+/// Returns a hash table with spare capacity. In a fuller one, tombstones would accumulate until a
+/// rehash stalls forwarding.
 pub(super) fn table_for(connections: usize) -> HashTable<u32> {
     HashTable::with_capacity(connections + connections / 2)
 }
@@ -62,7 +63,7 @@ fn flow_of(id: u32, entries: &[Connection]) -> Option<Flow> {
     entries.get(id as usize).map(|entry| entry.flow)
 }
 
-/// The addresses of clients are in rows, and many of their bits are the same: FxHash leaves chains of them, above all of IPv6.
+/// Uses foldhash, because FxHash collides on consecutive client addresses, especially in IPv6.
 fn hash(flow: Flow) -> u64 {
     FixedState::with_seed(0).hash_one(flow)
 }

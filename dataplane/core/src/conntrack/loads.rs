@@ -1,6 +1,6 @@
-//! How many connections each server has of each virtual service.
+//! Counts the connections of each server by virtual service.
 //!
-//! Invariant: equal to a count over the entries of the connection table.
+//! Invariant: the counts match the entries of the connection table.
 
 use std::collections::BTreeMap;
 
@@ -9,16 +9,17 @@ use rustc_hash::FxHashMap;
 
 use super::entry::FlowState;
 
-/// The connections that a server has of a virtual service.
+/// The number of connections that one server has for one virtual service.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Load {
-    /// Those that count: for `wlc`, and for an operator who waits for a server to be unused.
+    /// Active connections. The `wlc` scheduler uses this, and a server is drained when it is zero.
     pub live: u32,
-    /// Closed, silent for longer than `ConnectionTimeout`, or taken over and not heard since.
+    /// Connections that are closed, idle for longer than `ConnectionTimeout`, or inherited at a
+    /// failover with no packet since.
     pub idle: u32,
 }
 
-/// The counts. Bounded by the connections: a pair without one has no place.
+/// The counts by service and server. Pairs without a connection are not stored.
 #[derive(Debug, Default)]
 pub(super) struct LoadTable(FxHashMap<(VirtualServiceId, ServerId), Load>);
 
@@ -33,7 +34,7 @@ impl LoadTable {
         all.map(|(pair, load)| (*pair, *load)).collect()
     }
 
-    /// A connection went from one state to another.
+    /// Updates the counts for a connection's change of state.
     pub(super) fn change(
         &mut self,
         (service, server): (VirtualServiceId, ServerId),
@@ -45,7 +46,7 @@ impl LoadTable {
         if before == after {
             return;
         }
-        // The table has less than 2^32 entries, so no count overflows.
+        // The table has fewer than 2^32 entries, so no count overflows.
         let load = self.0.entry((service, server)).or_default();
         if let Some(live) = before {
             *load.count_mut(live) -= 1;
@@ -117,7 +118,7 @@ mod tests {
         ]
     }
 
-    /// Connections by service and server, and live ones by client.
+    /// Counts connections from scratch: all by service and server, and live ones by client.
     fn recount(
         connections: &Connections,
     ) -> (
@@ -140,7 +141,7 @@ mod tests {
         (loads, clients)
     }
 
-    /// Takes out what a connection holds.
+    /// Discards the held packets of a connection.
     fn drain(connections: &mut Connections, id: u32) {
         while connections.next_held(id, &mut Vec::new()).is_some() {}
     }
@@ -205,7 +206,7 @@ mod tests {
                        Step::Remove(port) => {
                            if let Some(id) = connections.find(flow(port)) {
                                remove(&mut connections, id);
-                               // A second time it is nobody's.
+                               // Removing it again must do nothing.
                                connections.remove(id);
                            }
                        }

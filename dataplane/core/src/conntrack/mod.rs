@@ -1,9 +1,9 @@
-//! The connection table: which server each connection is pinned to, how far it is, and which ones
-//! give way when room is needed (ADR-0016).
+//! The connection table: each connection's server, state and timers (ADR-0016).
 //!
-//! Invariants: a connection has one server from its first record to its close; an established
-//! connection that speaks within `ConnectionTimeout` is never evicted to admit a new one. Never
-//! imports: `wire`, the sink, the lease; the forwarder acts on what this decides.
+//! Invariants: a connection keeps its server from its open record to its close. An established
+//! connection with traffic within `ConnectionTimeout` is never evicted for a new one.
+//!
+//! This module knows nothing of packet formats, the sink or the lease.
 
 mod clients;
 mod entry;
@@ -44,23 +44,23 @@ use scan::TableScan;
 pub(crate) use sticky::Sticky;
 use wheel::{ExpiryQueue, Wheel};
 
-/// Committed records are stored up to this many times the limit of admission: the replicated state
-/// has the same limit, and beside it there may be connections that are not replicated.
+/// Committed records are stored up to this multiple of the admission limit. The replicated state
+/// has the same limit, and unreplicated connections come on top of it.
 const COMMITTED_FACTOR: usize = 2;
 
-/// How far a connection is, as the active ATM sees it.
+/// The state and age of a connection, as the active ATM sees them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Progress {
-    /// In a word: `pending`, `half-open`, `exchange`, `established`, `inherited`, `idle`, `closing`,
-    /// `reset` or `leaving`.
+    /// One of `pending`, `half-open`, `exchange`, `established`, `inherited`, `idle`, `closing`,
+    /// `reset` and `leaving`.
     pub state: &'static str,
-    /// Since its last packet, or since the failover.
+    /// The time since the last packet, or since the failover.
     pub idle: Duration,
-    /// Since this ATM has known of it.
+    /// The time since this ATM learned of the connection.
     pub age: Duration,
 }
 
-/// The unit of a connection's age, which may be 13 years.
+/// The unit of a connection's age. 32 bits of it last for 13 years.
 const TICK: Duration = Duration::from_millis(100);
 
 #[expect(clippy::cast_possible_truncation, reason = "only differences count")]
@@ -68,19 +68,19 @@ const fn ticks(now: Instant) -> u32 {
     (now.as_nanos() / TICK.as_nanos() as u64) as u32
 }
 
-/// Which servers offer which services.
+/// The pairs of a virtual service and a server that offers it.
 type Offers = FxHashSet<(VirtualServiceId, ServerId)>;
 
-/// The table.
+/// The connection table. An entry's index in `entries` is its id.
 #[derive(Debug)]
 pub(crate) struct Connections {
     entries: Vec<Connection>,
-    /// When each of them came, in [`ticks`]. No packet needs it, so it is not in their lines of the
-    /// cache.
+    /// The creation time of each entry, in [`ticks`]. It is stored apart because forwarding never
+    /// reads it.
     begun: Vec<u32>,
     free: Vec<u32>,
     by_flow: Index,
-    /// In use on the active ATM: who sees no packets knows nothing of their silence.
+    /// Used only on the active ATM, because a backup cannot tell which connections are idle.
     wheel: Wheel,
     held: HeldPackets,
     pending: usize,
@@ -89,9 +89,10 @@ pub(crate) struct Connections {
     by_reverse_key: ReverseIndex,
     pub(crate) sticky: Sticky,
     pub(crate) fast_path: FastPath,
-    /// The latest instant that was told.
+    /// The latest `now` passed to any method.
     latest: Instant,
-    /// Most entries that `limits` lets us admit, and `NumConnections` of the table.
+    /// The allocated capacity. Admission stops at the lower of this and `configured_max`, which is
+    /// `NumConnections`.
     max: usize,
     configured_max: usize,
     timeout: Duration,
@@ -102,7 +103,7 @@ pub(crate) struct Connections {
 }
 
 impl Connections {
-    /// An empty table, allocated for its limit.
+    /// Creates an empty table, preallocated for its limit.
     pub(crate) fn new(limits: &Limits) -> Self {
         let max = limits
             .connections_max
@@ -131,8 +132,7 @@ impl Connections {
         }
     }
 
-    /// Takes the limits of a new forwarding table. Live connections stay, also above a limit that
-    /// went down.
+    /// Sets the limit and the timeout. Live connections stay, even if they exceed a lower limit.
     pub(crate) const fn configure(&mut self, max: usize, timeout: Duration) {
         self.configured_max = max;
         self.timeout = timeout;
@@ -142,23 +142,23 @@ impl Connections {
         self.by_flow.len()
     }
 
-    /// Live connections of a virtual service on a server.
+    /// Returns the number of live connections of a virtual service on a server.
     pub(crate) fn load(&self, service: VirtualServiceId, server: ServerId) -> u32 {
         self.loads.live(service, server)
     }
 
-    /// Connections by virtual service and server.
+    /// Returns the connection counts by virtual service and server.
     pub(crate) fn loads(&self) -> BTreeMap<(VirtualServiceId, ServerId), Load> {
         self.loads.all()
     }
 
-    /// Packets that wait for a record.
+    /// Returns the number of held packets.
     #[cfg(test)]
     pub(crate) const fn held(&self) -> usize {
         self.held.len()
     }
 
-    /// Connections that wait for their record.
+    /// Returns the number of connections that are waiting for their sync record.
     pub(crate) const fn pending(&self) -> usize {
         self.pending
     }
@@ -171,7 +171,7 @@ impl Connections {
         self.entries.get(id as usize)
     }
 
-    /// How far a connection is.
+    /// Returns a connection's state and age, taking fast-path traffic into account.
     pub(crate) fn progress(
         &self,
         flow: Flow,
@@ -191,21 +191,21 @@ impl Connections {
         })
     }
 
-    /// This ATM sees no more packets.
+    /// Stops the timers, because this ATM is no longer active.
     pub(crate) const fn end_ownership(&mut self) {
         self.active = false;
     }
 
-    /// Any one connection that waits for its record, from the pool's slot `from` on, and where to
-    /// look next.
+    /// Returns a pending connection with a packet at or after slot `from`, and the slot at which to
+    /// resume.
     pub(crate) fn pending_from(&self, from: usize) -> Option<(u32, usize)> {
         self.held.owner_from(from)
     }
 
-    /// May a new connection come in, with its first packet held or not?
+    /// Checks that there is room for a new connection and, if `hold` is set, for its first packet.
     pub(crate) fn admit(&self, hold: bool) -> Result<(), DropReason> {
         let max = self.max.min(self.configured_max);
-        // The log has the ends of those that leave before the new one.
+        // Closing connections do not count: their records precede the new one in the log.
         if self.len() >= max + self.wheel.len(ExpiryQueue::Leaving)
             || self.len() >= self.max.saturating_mul(COMMITTED_FACTOR)
         {
@@ -217,7 +217,7 @@ impl Connections {
         Ok(())
     }
 
-    /// A connection whose first packet goes at once.
+    /// Adds a connection whose first packet is sent at once, and returns its id.
     pub(crate) fn open(
         &mut self,
         flow: Flow,
@@ -236,7 +236,7 @@ impl Connections {
         )
     }
 
-    /// A connection whose first packet waits. An error: there was no room for it after all.
+    /// Adds a pending connection and holds its first packet. Fails if the packet pool is full.
     pub(crate) fn open_held(
         &mut self,
         flow: Flow,
@@ -260,7 +260,7 @@ impl Connections {
         held.map(|()| id)
     }
 
-    /// Has a packet wait with a connection that waits for its record.
+    /// Holds another packet of a pending connection.
     pub(crate) fn hold(
         &mut self,
         id: u32,
@@ -273,7 +273,7 @@ impl Connections {
         Ok(())
     }
 
-    /// Takes out the first packet that waits with a connection, into `packet`.
+    /// Moves a connection's oldest held packet into `packet`, and returns its offload.
     pub(crate) fn next_held(&mut self, id: u32, packet: &mut Vec<u8>) -> Option<Offload> {
         let entry = self.entries.get_mut(id as usize)?;
         let (offload, next) = self.held.take(entry.held?, packet);
@@ -281,9 +281,10 @@ impl Connections {
         Some(offload)
     }
 
-    /// A committed record of a connection that has no entry here. `None`: no room.
+    /// Adds a connection from a committed record. Returns `None` if the table is full.
     ///
-    /// `first_hand`: this ATM is the active one, so it has seen no more of it than a first packet.
+    /// `first_hand` is set on the active ATM, which knows that only a first packet has passed. A
+    /// backup assumes that the connection is established.
     pub(crate) fn adopt(
         &mut self,
         flow: Flow,
@@ -303,8 +304,7 @@ impl Connections {
         Some(self.insert(flow, protocol, binding, state, SyncState::Committed, now))
     }
 
-    /// The record of an entry was committed, with this server. A connection that waited for it goes
-    /// to that server.
+    /// Marks a connection's record as committed. A pending connection takes the record's binding.
     pub(crate) fn confirm(&mut self, id: u32, binding: Binding, now: Instant) {
         let Some(entry) = self.entries.get_mut(id as usize) else {
             return;
@@ -317,7 +317,7 @@ impl Connections {
         }
     }
 
-    /// The record of an entry was refused: nothing will be committed.
+    /// Marks a connection as unreplicated, because its record was rejected.
     pub(crate) fn forget_record(&mut self, id: u32) {
         if let Some(entry) = self.entries.get_mut(id as usize) {
             entry.record = SyncState::Local;
@@ -327,13 +327,12 @@ impl Connections {
         }
     }
 
-    /// Whether it counts among the connections of its server and its client.
+    /// Returns whether a connection counts towards its server's load and its client's limit.
     pub(crate) fn is_live(&self, id: u32) -> bool {
         self.get(id).is_some_and(|entry| entry.state.is_live())
     }
 
-    /// A packet of a known connection: its server, unless it waits for its record. `touch` writes
-    /// down what it said.
+    /// Returns a connection's binding. Fails with `AlreadyHeld` while the connection is pending.
     pub(crate) fn binding(&self, id: u32) -> Result<Binding, DropReason> {
         let entry = self.get(id).ok_or(DropReason::NoConnection)?;
         if entry.waits() {
@@ -343,13 +342,13 @@ impl Connections {
         }
     }
 
-    /// The connection whose server sends between these ends.
+    /// Finds the connection that a server's packet belongs to.
     pub(crate) fn find_reverse(&self, peer: &ReverseKey) -> Option<u32> {
         self.by_reverse_key.find(peer, &self.entries)
     }
 
-    /// Says how the server of this connection knows it. `false`: it knows another one so, and of
-    /// this one nothing that it sends can be told.
+    /// Sets a connection's reverse key. Returns `false` if another connection has that key, in
+    /// which case the server's packets cannot reach this one.
     pub(crate) fn link(&mut self, id: u32, peer: Option<ReverseKey>) -> bool {
         let Some(entry) = self.entries.get_mut(id as usize) else {
             return false;
@@ -369,13 +368,13 @@ impl Connections {
         added
     }
 
-    /// The numbers of at most `len` entries from `first` on. Free ones are among them.
+    /// Returns up to `len` ids starting at `first`, including those of free entries.
     pub(crate) fn slice(&self, first: usize, len: usize) -> Range<u32> {
         let bound = |at: usize| u32::try_from(at.min(self.entries.len())).unwrap_or(u32::MAX);
         bound(first)..bound(first + len)
     }
 
-    /// Every connection in the table.
+    /// Returns the ids of all connections.
     #[cfg(test)]
     pub(crate) fn ids(&self) -> Vec<u32> {
         let all = (0..).zip(&self.entries);
@@ -384,7 +383,7 @@ impl Connections {
             .collect()
     }
 
-    /// Remembers where the client's packets come from, if the server's answers pass here.
+    /// Records the next hop towards the client, if the connection has a reverse key.
     #[inline(always)]
     pub(crate) fn set_client_hop(&mut self, id: u32, from: L2Peer) {
         if let Some(entry) = self.entries.get_mut(id as usize)
@@ -398,44 +397,46 @@ impl Connections {
         }
     }
 
-    /// Where the client's packets of this ownership came from.
+    /// Returns the next hop towards the client, if it was learned in this epoch.
     pub(crate) fn client_hop(&self, id: u32) -> Option<L2Peer> {
         self.get(id)?.client_hop.filter(|_| !self.scan.is_stale(id))
     }
 
-    /// A packet of the server passed. It keeps a connection alive, and its RST ends one; a
-    /// handshake is only what the client makes of it, or an attacker's server would keep half-open
-    /// ones.
+    /// Updates a connection for a packet from its server, which refreshes or resets it.
+    ///
+    /// Only the client can complete a handshake. Otherwise a server's retransmissions would keep
+    /// the half-open connections of a SYN flood alive.
     pub(crate) fn touch_reverse(&mut self, id: u32, reset: bool, now: Instant) {
         let Some(entry) = self.get(id) else { return };
         match (entry.state, reset) {
             (_, true) => self.touch(id, SegmentKind::Reset, now),
             (FlowState::HalfOpen, false) => {}
-            // What was under way when the client reset it.
+            // Ignore packets that were in flight when the client reset the connection.
             (FlowState::Reset, false) if now < entry.seen + GRACE => {}
             (_, false) => self.touch(id, SegmentKind::Ack, now),
         }
     }
 
-    /// Counts an entry for its sticky client, which a snapshot has brought.
+    /// Adds a connection to the count of its sticky client, after a snapshot has been loaded.
     pub(crate) fn count_for_sticky(&mut self, id: u32, now: Instant) {
         if let Some(entry) = self.get(id).filter(|entry| entry.is_open()) {
             self.sticky.add_connection(entry.flow, now);
         }
     }
 
-    /// Counts the live connections of each client of these services from now on.
+    /// Sets the services for which live connections are counted per client.
     pub(crate) fn count_clients(&mut self, services: impl Iterator<Item = VirtualServiceId>) {
         self.clients.set_services(services);
     }
 
-    /// Live connections of a client, of a service whose clients are counted.
+    /// Returns how many live connections this flow's client has, or 0 if its service is not
+    /// counted.
     pub(crate) fn client_count(&self, flow: Flow) -> u32 {
         self.clients.get(flow)
     }
 
-    /// Writes down what a packet said about its connection.
-    // On the packet path, most packets need no more than the first lines.
+    /// Updates a connection's state and idle time for a packet.
+    // Inlined, because most packets take the early return.
     #[inline]
     pub(crate) fn touch(&mut self, id: u32, kind: SegmentKind, now: Instant) {
         self.latest = now;
@@ -469,19 +470,20 @@ impl Connections {
         }
     }
 
-    /// The record of its end is asked for.
+    /// Notes that the close record has been requested.
     pub(crate) fn leave(&mut self, id: u32, now: Instant) {
         self.set_state(id, FlowState::Leaving, now);
     }
 
-    /// Its end was committed, but it lives: its opening is asked for again.
+    /// Notes that the open record has been requested again, for a connection that outlived its
+    /// close record.
     pub(crate) fn reopened(&mut self, id: u32) {
         if let Some(entry) = self.entries.get_mut(id as usize) {
             entry.record = SyncState::Requested;
         }
     }
 
-    /// Takes an entry out. The caller took out what it holds.
+    /// Removes a connection. The caller must have taken its held packets.
     pub(crate) fn remove(&mut self, id: u32) {
         let Some(entry) = self.entries.get_mut(id as usize) else {
             return;
@@ -500,13 +502,13 @@ impl Connections {
         self.free.push(id);
     }
 
-    /// Gives an entry the server that a snapshot says.
+    /// Gives a connection the binding that a snapshot has for it.
     pub(crate) fn assign(&mut self, id: u32, binding: Binding, now: Instant) {
         self.confirm(id, binding, now);
         self.set_binding(id, binding);
     }
 
-    /// Removes an entry that came from a record, unless a snapshot has it.
+    /// Removes a replicated connection that is missing from `snapshot`.
     pub(crate) fn remove_unless_in(&mut self, id: u32, snapshot: &ConnectionTable) {
         let entry = &self.entries[id as usize];
         if entry.record == SyncState::Committed && snapshot.get(&entry.flow.key()).is_none() {
@@ -554,7 +556,8 @@ impl Connections {
         id
     }
 
-    /// The one place where a connection changes its state, and with it when it ends.
+    /// Changes a connection's state and reschedules its expiry. All transitions but removal go
+    /// through here.
     fn set_state(&mut self, id: u32, state: FlowState, seen: Instant) {
         let Some(entry) = self.entries.get_mut(id as usize) else {
             return;
@@ -572,7 +575,7 @@ impl Connections {
             return;
         }
         match queue {
-            // What left the configuration has its guarantee and no more.
+            // If the server no longer offers the service, only `ConnectionTimeout` applies.
             Some(queue) if queue == ExpiryQueue::Leaving || self.offers.contains(&offer) => {
                 self.wheel.append(id, queue);
             }
@@ -581,7 +584,7 @@ impl Connections {
         }
     }
 
-    /// The one place where a connection begins or ceases to count.
+    /// Updates the load, client, pending and sticky counts for a change of state.
     fn count(
         &mut self,
         id: u32,
@@ -605,7 +608,7 @@ impl Connections {
         }
     }
 
-    /// Only of an entry that is in the table.
+    /// Moves a connection to another binding. The entry must not be free.
     fn set_binding(&mut self, id: u32, binding: Binding) {
         if let Some(entry) = self.entries.get_mut(id as usize) {
             let service = entry.flow.service();
@@ -621,7 +624,7 @@ impl Connections {
         }
     }
 
-    /// A backup ends nothing.
+    /// Only the active ATM expires connections.
     fn has_timers(&self) -> bool {
         self.active || planted::is(Bug::ExpiryByLocalClock)
     }

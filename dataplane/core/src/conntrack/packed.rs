@@ -1,7 +1,7 @@
-//! The two ends of a connection's packets in 8 bytes.
+//! Stores a connection's five-tuple in 8 bytes.
 //!
-//! The connection knows its client's address already. Every other address is one of few: a VIP, a
-//! server or a source of NAT. Those are stored once, for as long as any connection has them.
+//! The connection's key already has the client address. The other addresses are VIPs, servers or
+//! NAT sources, of which there are few, so they are interned.
 
 use std::hash::Hash;
 use std::net::{IpAddr, SocketAddr};
@@ -12,22 +12,22 @@ use rustc_hash::FxHashMap;
 
 use crate::FiveTuple;
 
-/// The ports, and the number of the rest.
+/// The two ports, and the id of an interned [`Pattern`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Packed {
     pattern: NonZeroU32,
     ports: [u16; 2],
 }
 
-/// The protocol, the source and the destination. `None` stands for the client.
+/// The protocol and the source and destination addresses. `None` stands for the client.
 type Pattern = (Protocol, [Option<IpAddr>; 2]);
 
-/// The patterns in use.
+/// Interns the patterns that are in use.
 #[derive(Debug, Default)]
 pub(crate) struct Packer(Interner<Pattern>);
 
 impl Packer {
-    /// Packs the ends of a connection of `client`. The caller releases them once.
+    /// Packs a five-tuple of a connection from `client`. The caller must release it exactly once.
     #[inline]
     pub(crate) fn pack(&mut self, tuple: &FiveTuple, client: IpAddr) -> Packed {
         let both = [tuple.source, tuple.destination];
@@ -54,10 +54,10 @@ impl Packer {
     }
 }
 
-/// Values that many connections share. Each is stored once, for as long as it has a user.
+/// Stores each distinct value once, with a reference count.
 #[derive(Debug)]
 pub(crate) struct Interner<T> {
-    /// By number, from 1 on, each with the count of its users.
+    /// The values and their reference counts. Id 1 is at index 0.
     values: Vec<(T, u32)>,
     numbers: FxHashMap<T, NonZeroU32>,
     free: Vec<NonZeroU32>,
@@ -74,7 +74,7 @@ impl<T> Default for Interner<T> {
 }
 
 impl<T: Copy + Eq + Hash> Interner<T> {
-    /// Returns the number of a value. The caller releases it once.
+    /// Returns the id of a value. The caller must release it exactly once.
     #[inline]
     pub(crate) fn intern(&mut self, value: T) -> NonZeroU32 {
         let next = u32::try_from(self.values.len()).expect("there are fewer than connections");

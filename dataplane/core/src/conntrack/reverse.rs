@@ -1,6 +1,6 @@
-//! Connections as servers behind NAT know them: by the two ends of what the server sends.
+//! The index from the five-tuple of a NAT server's packets to their connection.
 //!
-//! Invariant: what a server sends from one end to another belongs to one connection at most.
+//! Invariant: each five-tuple belongs to at most one connection.
 
 use std::hash::BuildHasher;
 use std::net::IpAddr;
@@ -14,18 +14,18 @@ use super::{Connection, index};
 use crate::FiveTuple;
 use crate::conntrack::packed::Packer;
 
-/// The ends of a connection on its server's side.
+/// The five-tuple of the packets that a connection's server sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ReverseKey {
     pub(crate) protocol: Protocol,
     pub(crate) server: IpAddr,
     pub(crate) server_port: u16,
-    /// Whom the server answers: the client, or with full NAT the source address.
+    /// The destination of the server's packets: the client or, with full NAT, the source address.
     pub(crate) peer: IpAddr,
     pub(crate) peer_port: u16,
 }
 
-/// Which connection it is. Holds the numbers of the entries that have a `peer`.
+/// A hash index of the ids of all connections that have a reverse key.
 #[derive(Debug)]
 pub(super) struct ReverseIndex {
     ids: HashTable<u32>,
@@ -50,7 +50,7 @@ impl ReverseIndex {
         self.ids.find(hash(peer), has_it).copied()
     }
 
-    /// Gives an entry that has none these ends. `false`: another connection has them.
+    /// Gives a reverse key to a connection that has none. Returns `false` if the key is taken.
     pub(super) fn add(&mut self, peer: ReverseKey, id: u32, entries: &mut [Connection]) -> bool {
         let read = |id: &u32| unpack(&self.packer, &entries[*id as usize]);
         let rehash = |id: &u32| read(id).as_ref().map_or(0, hash);

@@ -1,8 +1,9 @@
-//! A new ownership or a new table concerns every connection. A million of them take some 30 ms, so
-//! they are reviewed in slices, with packets in between.
+//! Updates every connection after a failover or a table change. A million connections take about 30
+//! ms, so the scan runs in slices between packets.
 //!
-//! Invariant: what an earlier ownership knew of a connection decides nothing. A packet or a record has
-//! its connection inherited at once, and one that is not inherited yet neither ends nor gives way.
+//! Invariant: state from an earlier epoch never affects a decision. A packet or a sync record
+//! inherits its connection at once, and a connection that is not yet inherited cannot expire or be
+//! evicted.
 
 use std::ops::Range;
 
@@ -12,19 +13,19 @@ use super::entry::{Flow, FlowState, SyncState};
 use super::wheel::ExpiryQueue;
 use super::{Connections, Offers};
 
-/// Entries in one slice: about 100 µs.
+/// The number of entries per slice, which takes about 100 µs.
 const SLICE: u32 = 1024;
-/// The same where each may be removed, with its rules in the kernel.
+/// The smaller slice for scans that may remove each entry and its fast-path entries.
 const FORGET_SLICE: u32 = 128;
 
-/// How far the review is.
+/// The progress of the current scan.
 #[derive(Debug)]
 pub(super) struct TableScan {
     left: Range<u32>,
-    /// One bit for each entry that this ownership has yet to inherit. Empty when the review is over.
+    /// One bit for each entry that this epoch has yet to inherit. Empty when no scan is running.
     stale: Vec<u64>,
     ownership_began: Instant,
-    /// The connections that no other ATM knows of are to go.
+    /// Set if the scan removes unreplicated connections.
     forgets: bool,
 }
 
@@ -50,7 +51,7 @@ impl TableScan {
             .is_some_and(|bits| bits >> (id % 64) & 1 == 1)
     }
 
-    /// Notes that the state of an entry is of this ownership.
+    /// Marks an entry as belonging to the current epoch.
     pub(super) fn refresh(&mut self, id: u32) {
         if let Some(bits) = self.stale.get_mut(id as usize / 64) {
             *bits &= !(1 << (id % 64));
@@ -59,11 +60,12 @@ impl TableScan {
 }
 
 impl Connections {
-    /// A new epoch: every connection has its full guarantee again, whatever was known of it, and
-    /// counts when it speaks. The caller took out those that waited.
+    /// Starts a new epoch. Every connection gets a full timeout again, and adds to its server's
+    /// load from its next packet on. The caller must have removed all pending connections.
     pub(crate) fn begin_ownership(&mut self, now: Instant) {
         if std::mem::take(&mut self.scan.forgets) {
-            // The other ownership was shorter than the review, and what it ended must not come back.
+            // Another ATM was active for less than one scan. Finish it, so that the connections
+            // which died meanwhile do not come back.
             for id in self.scan.left.clone() {
                 self.forget_if_unrecorded(id);
             }
@@ -78,13 +80,13 @@ impl Connections {
         self.begin_scan();
     }
 
-    /// Another ATM is active: what it was not told of ends there.
+    /// Starts removing unreplicated connections, which are lost now that another ATM is active.
     pub(crate) fn forget_unrecorded(&mut self) {
         self.scan.forgets = true;
         self.begin_scan();
     }
 
-    /// Returns whether it is gone.
+    /// Returns whether the connection was removed.
     #[cold]
     fn forget_if_unrecorded(&mut self, id: u32) -> bool {
         let entry = &self.entries[id as usize];
@@ -95,7 +97,7 @@ impl Connections {
         goes
     }
 
-    /// Finds the connection of a record, as it will be when the review is over.
+    /// Finds a connection, and first applies any running scan to it.
     #[inline(always)]
     pub(crate) fn find_current(&mut self, flow: Flow) -> Option<u32> {
         let id = self.find(flow)?;
@@ -106,7 +108,7 @@ impl Connections {
         Some(id)
     }
 
-    /// Takes which servers offer which services.
+    /// Sets which servers offer which services, and starts a scan if that has changed.
     pub(crate) fn set_offers(&mut self, offers: Offers) {
         if self.offers != offers {
             self.offers = offers;
@@ -114,12 +116,12 @@ impl Connections {
         }
     }
 
-    /// Begins with the first entry, also if a review is under way.
+    /// Starts a scan from the first entry, even if one is running.
     pub(crate) fn begin_scan(&mut self) {
         self.scan.left = 0..u32::try_from(self.entries.len()).unwrap_or(u32::MAX);
     }
 
-    /// Reviews the next slice, and returns its connections.
+    /// Scans the next slice, and returns the ids of its connections.
     pub(crate) fn scan_some(&mut self) -> Vec<u32> {
         self.clients.scan_some(&self.entries);
         self.sticky.scan_some(self.latest);
@@ -159,7 +161,7 @@ impl Connections {
         ids
     }
 
-    /// Takes a connection over into this ownership, unless that has happened.
+    /// Takes a connection over into the current epoch, unless that has already happened.
     #[inline(always)]
     pub(crate) fn inherit(&mut self, id: u32) {
         if self.scan.is_inheriting() {

@@ -1,7 +1,7 @@
-//! Which server each client of a sticky service belongs to, as far as this ATM knows: what the replicated state says, and
-//! on the active ATM also what it has just decided.
+//! The server of each sticky client: the replicated assignments and, on the active ATM, those that
+//! are not committed yet.
 //!
-//! Idle times are local, as they are of connections: only the active ATM says when a client is forgotten.
+//! Idle times are not replicated, so only the active ATM decides when a client expires.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,54 +12,55 @@ use model::sticky::{StickyKey, StickyRules};
 
 use super::Flow;
 
-/// After asking for the end to be recorded, wait this long before asking again: several elections.
+/// The time before an unstick record is requested again. It covers several elections.
 const RETRY: Duration = Duration::from_secs(5);
 
-/// Clients that are held against new rules at a time: about 100 µs.
+/// The number of clients checked against new rules per slice, which takes about 100 µs.
 const SLICE: usize = 128;
 
-/// The clients.
+/// The table of sticky clients.
 #[derive(Debug)]
 pub(crate) struct Sticky {
     rules: StickyRules,
-    /// Counts the changes of the rules.
+    /// Incremented whenever the rules change.
     revision: u32,
-    /// The revision that last ended the ties of a service to one server, or (`None`) to all. Older
-    /// clients count as forgotten, until the review has removed them.
+    /// The revision that last invalidated a service's assignments to one server, or to all
+    /// (`None`). Older assignments are ignored until the scan removes them.
     ended: BTreeMap<(VirtualServiceId, Option<ServerId>), u32>,
-    /// Where the review goes on.
+    /// The client at which the scan resumes.
     next: Option<StickyKey>,
-    /// Asked only for first packets, so an ordered map is quick enough.
+    /// Only first packets look this up, so a B-tree is fast enough.
     clients: BTreeMap<StickyKey, StickyClient>,
-    /// When each client is to be looked at: one entry for each.
+    /// The time of each client's next expiry check.
     deadlines: BTreeSet<(Instant, StickyKey)>,
-    /// Bound of `clients`.
+    /// The maximum number of clients.
     max: usize,
     ownership_began: Instant,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct StickyClient {
-    /// `None`: an operator had it forgotten while it had connections; its next one may go anywhere.
+    /// `None` if an operator removed the assignment while the client had connections. Its next
+    /// connection is scheduled afresh.
     server: Option<ServerId>,
-    /// That of the rules when it got this server.
+    /// The revision of the rules when the server was assigned.
     revision: u32,
-    /// Its entries in the connection table.
+    /// The number of the client's open connections.
     live: u32,
-    /// When the last of them came or went.
+    /// The last time at which one of its connections opened or closed.
     since: Instant,
-    /// The replicated state has it.
+    /// Whether the assignment is in the replicated state.
     recorded: bool,
-    /// Its time was over, and its end was asked for.
+    /// Whether the client has expired and its unstick record has been requested.
     leaving: bool,
     deadline: Instant,
 }
 
-/// A client whose time is over.
+/// A sticky client whose persistence time has run out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ExpiredClient {
     pub(crate) key: StickyKey,
-    /// Others know of it.
+    /// Whether the assignment is in the replicated state.
     pub(crate) recorded: bool,
 }
 
@@ -77,8 +78,8 @@ impl Sticky {
         }
     }
 
-    /// Takes the rules of a new table. Clients that do not belong to their server under them are
-    /// forgotten, as the replicated state forgets them.
+    /// Installs new rules. Assignments that they invalidate are forgotten, just as the replicated
+    /// state forgets them.
     pub(crate) fn set_rules(&mut self, rules: &StickyRules) {
         if self.rules == *rules {
             return;
@@ -101,7 +102,7 @@ impl Sticky {
         self.next.is_some()
     }
 
-    /// Brings the next slice of clients in line with the rules.
+    /// Applies the current rules to the next slice of clients.
     pub(super) fn scan_some(&mut self, now: Instant) {
         let Some(first) = self.next else {
             return self.ended.clear();
@@ -131,7 +132,7 @@ impl Sticky {
         }
     }
 
-    /// The server that the client of a new connection belongs to.
+    /// Returns the server to which this flow's client is assigned.
     pub(crate) fn server(&self, flow: Flow) -> Option<ServerId> {
         let key = self.rules.key(flow.service(), flow.client())?;
         self.clients
@@ -140,17 +141,18 @@ impl Sticky {
             .server
     }
 
-    /// A connection of the client came into the table.
+    /// Counts a newly opened connection of a client.
     pub(super) fn add_connection(&mut self, flow: Flow, now: Instant) {
         self.count(flow, now, |live| live + 1);
     }
 
-    /// One went.
+    /// Counts the end of a client's connection.
     pub(super) fn remove_connection(&mut self, flow: Flow, now: Instant) {
         self.count(flow, now, |live| live.saturating_sub(1));
     }
 
-    /// The client belongs to this server from here on. `in_table`: the connection that says so has an entry.
+    /// Assigns this flow's client to `server`. `in_table` tells whether the flow itself is an open
+    /// connection, which a new client starts out with.
     pub(crate) fn set(
         &mut self,
         flow: Flow,
@@ -173,8 +175,8 @@ impl Sticky {
         }
     }
 
-    /// The replicated state has forgotten the client. Was that because its time was over, and it
-    /// has new connections here whose records are on their way, it keeps its server.
+    /// Applies a committed unstick record. A client that expired, but has since opened new
+    /// connections here, keeps its server.
     pub(crate) fn unstick(&mut self, key: StickyKey) {
         match self.clients.get_mut(&key) {
             Some(client) if client.live > 0 => {
@@ -188,14 +190,14 @@ impl Sticky {
         }
     }
 
-    /// Forgets at most so many clients. Returns whether none is left.
+    /// Removes up to `most` clients. Returns whether the table is empty.
     pub(crate) fn forget_some(&mut self, most: usize) -> bool {
         let keys: Vec<_> = self.clients.keys().take(most).copied().collect();
         keys.into_iter().for_each(|key| self.forget(key));
         self.clients.is_empty()
     }
 
-    /// Takes a client from a snapshot. The caller counts its connections.
+    /// Adds a client from a snapshot. The caller must count its connections afterwards.
     pub(crate) fn adopt(&mut self, key: StickyKey, server: ServerId, now: Instant) {
         self.forget(key);
         self.add(key, server, true, 0, now);
@@ -218,7 +220,7 @@ impl Sticky {
         }
     }
 
-    /// Everybody has the full time again.
+    /// Restarts the persistence time of every client.
     pub(super) const fn begin_ownership(&mut self, now: Instant) {
         self.ownership_began = now;
     }
@@ -227,8 +229,10 @@ impl Sticky {
         self.deadlines.first().map(|(at, _)| *at)
     }
 
-    /// The next client whose time is over, at most `budget` looks (counted down). The caller says what becomes of it, by
-    /// [`forget`](Self::forget) or [`ask_again`](Self::ask_again); until then it is not told again.
+    /// Returns the next expired client. Each client examined decrements `budget`.
+    ///
+    /// The caller should call [`forget`](Self::forget) or [`ask_again`](Self::ask_again), or
+    /// request an unstick record. A client that is still there is returned again after [`RETRY`].
     pub(crate) fn next_due(&mut self, now: Instant, budget: &mut usize) -> Option<ExpiredClient> {
         while *budget > 0 {
             let (at, key) = *self.deadlines.first()?;
@@ -245,7 +249,8 @@ impl Sticky {
             let busy = client.live > 0;
             let recorded = client.recorded;
             if busy || end > now {
-                // A client with connections is looked at again when its time would be over had they just ended.
+                // A client with connections cannot expire sooner than a full persistence time from
+                // now.
                 let persist = self.persist(key);
                 self.schedule(key, if busy { now + persist } else { end });
                 continue;
@@ -259,26 +264,25 @@ impl Sticky {
         None
     }
 
-    /// Nobody needs to be told.
+    /// Removes a client locally.
     pub(crate) fn forget(&mut self, key: StickyKey) {
         if let Some(client) = self.clients.remove(&key) {
             self.deadlines.remove(&(client.deadline, key));
         }
     }
 
-    /// Its end was asked for, or cannot be asked for now; it is told again after a while.
+    /// Postpones a client's next expiry check by `after`, and at least by [`RETRY`].
     pub(crate) fn ask_again(&mut self, key: StickyKey, after: Duration, now: Instant) {
         self.schedule(key, now + after.max(RETRY));
     }
 
-    /// How long a client of this service keeps its server.
+    /// Returns the persistence time of the client's service.
     pub(crate) fn persist(&self, key: StickyKey) -> Duration {
         self.rules
             .get(key.service)
             .map_or(RETRY, |rule| rule.persist)
     }
 
-    /// Clients that are known.
     #[cfg(test)]
     pub(crate) fn len(&self) -> usize {
         self.clients.len()

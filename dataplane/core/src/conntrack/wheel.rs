@@ -1,21 +1,21 @@
-//! A timing wheel, and queues beside it: O(1) to put in and to take out, and a due entry is found
-//! without looking at the others. An entry is in one of them, or in none.
+//! A timer wheel with a few FIFO queues. Inserting, cancelling and finding a due entry all take
+//! O(1). An entry is in the wheel, in one queue, or nowhere.
 //!
-//! An entry never comes out of the wheel before its instant. It may come out early only when its
-//! instant is further away than the wheel is long; the caller then schedules it again, so it must
-//! know each entry's true deadline itself. In a queue all entries have the same time, so the first
-//! is due first.
+//! An entry leaves the wheel early only if its deadline lies beyond the wheel's span. The caller
+//! must know the true deadline, and schedule it again. All entries of a queue have the same
+//! timeout, so the first expires first.
 
 use model::Instant;
 
-/// Resolution, nanoseconds: idle times are seconds, and the shortest timeout (a hold) is 1 s.
+/// The resolution of 100 ms is enough, because the shortest timeout is 1 s.
 const TICK_NANOS: u64 = 100_000_000;
-/// Length in ticks (a multiple of 64): 102 s, so that an entry with a longer timeout is looked at once in 102 s.
+/// The number of ticks in the wheel, a multiple of 64. Entries with a timeout above this span of
+/// 102 s are examined once per turn.
 const SLOTS: usize = 1024;
-/// No entry.
+/// Marks the end of a list.
 const NIL: u32 = u32::MAX;
 
-/// Entries in the order in which they were put in. Those that give way first stand first.
+/// The FIFO queues, listed in the order in which their connections are evicted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ExpiryQueue {
     HalfOpen,
@@ -37,7 +37,7 @@ impl ExpiryQueue {
     ];
 }
 
-/// The ends of a queue, and how many are in it.
+/// The head, tail and length of a queue.
 #[derive(Clone, Copy, Debug)]
 struct QueueEnds {
     first: u32,
@@ -51,15 +51,15 @@ const EMPTY: QueueEnds = QueueEnds {
     len: 0,
 };
 
-/// The wheel and the queues. Entries are numbered by the caller, densely from 0.
+/// The timer wheel and the queues. The caller numbers the entries densely from 0.
 #[derive(Debug)]
 pub(crate) struct Wheel {
     heads: Box<[u32]>,
     queues: [QueueEnds; ExpiryQueue::ALL.len()],
-    /// One bit per slot that has entries.
+    /// One bit for each slot that is not empty.
     occupied: [u64; SLOTS / 64],
     links: Vec<WheelLink>,
-    /// The first tick that is not over. Every scheduled entry is in `current..current + SLOTS`.
+    /// The first tick that has not passed. Every scheduled entry is in `current..current + SLOTS`.
     current: u64,
 }
 
@@ -84,7 +84,7 @@ const UNLINKED: WheelLink = WheelLink {
 };
 
 impl Wheel {
-    /// An empty wheel with room for `capacity` entries before it has to grow.
+    /// Creates an empty wheel with room for `capacity` entries.
     pub(crate) fn with_capacity(capacity: usize) -> Self {
         Self {
             heads: vec![NIL; SLOTS].into(),
@@ -95,7 +95,7 @@ impl Wheel {
         }
     }
 
-    /// Has `id` come out at `at`, wherever it was scheduled before.
+    /// Schedules `id` for `at`, removing it from wherever it was.
     pub(crate) fn schedule(&mut self, id: u32, at: Instant) {
         self.cancel(id);
         let tick = at
@@ -115,7 +115,7 @@ impl Wheel {
         self.occupied[usize::from(slot / 64)] |= 1 << (slot % 64);
     }
 
-    /// Puts `id` at the end of a queue, wherever it was before.
+    /// Moves `id` to the end of a queue.
     pub(crate) fn append(&mut self, id: u32, queue: ExpiryQueue) {
         self.cancel(id);
         let ends = &mut self.queues[queue as usize];
@@ -133,25 +133,22 @@ impl Wheel {
         };
     }
 
-    /// The first in a queue.
     pub(crate) fn first(&self, queue: ExpiryQueue) -> Option<u32> {
         let first = self.queues[queue as usize].first;
         (first != NIL).then_some(first)
     }
 
-    /// How many are in a queue.
     pub(crate) const fn len(&self, queue: ExpiryQueue) -> usize {
         self.queues[queue as usize].len
     }
 
-    /// Whether `id` is in any queue.
     pub(crate) fn is_queued(&self, id: u32) -> bool {
         self.links
             .get(id as usize)
             .is_some_and(|link| matches!(link.place, Location::ExpiryQueue(_)))
     }
 
-    /// Turns the wheel without taking anything out. The caller schedules every entry anew.
+    /// Advances the wheel without popping anything. The caller must reschedule every entry.
     pub(crate) fn skip_to(&mut self, now: Instant) {
         self.current = self.current.max(now.as_nanos() / TICK_NANOS);
     }
@@ -164,7 +161,7 @@ impl Wheel {
         &mut self.links[at]
     }
 
-    /// Takes `id` out, if it is in.
+    /// Removes `id` from the wheel or its queue, if it is in one.
     pub(crate) fn cancel(&mut self, id: u32) {
         let Some(link) = self.links.get_mut(id as usize) else {
             return;
@@ -204,10 +201,11 @@ impl Wheel {
         }
     }
 
-    /// Takes out one entry that is due.
+    /// Removes and returns one entry that is due.
     pub(crate) fn pop(&mut self, now: Instant) -> Option<u32> {
         let now = now.as_nanos() / TICK_NANOS;
-        // After a pause longer than the wheel every entry is due; slots keep their entries under later ticks.
+        // After a pause longer than the wheel's span, every entry is due. Skip all but the last
+        // turn.
         self.current = self.current.max(now.saturating_sub(SLOTS as u64 - 1));
         if self.current > now {
             return None;
@@ -226,17 +224,18 @@ impl Wheel {
         }
     }
 
-    /// When the next entry is due.
+    /// Returns when the next entry is due.
     pub(crate) fn next(&self) -> Option<Instant> {
         self.next_tick()
             .map(|tick| Instant::from_nanos(tick.saturating_mul(TICK_NANOS)))
     }
 
-    /// The first tick from `current` on whose slot has entries.
+    /// Returns the first tick at or after `current` whose slot is not empty.
     fn next_tick(&self) -> Option<u64> {
         let start = usize::from(slot_of(self.current));
         let words = self.occupied.len();
-        // The word of `start` comes twice: first its later bits, at the end its earlier ones.
+        // The word that contains `start` is visited twice: first its high bits, and last its low
+        // bits.
         (0..=words).find_map(|step| {
             let at = (start / 64 + step) % words;
             let earlier = (1_u64 << (start % 64)) - 1;
@@ -296,7 +295,7 @@ mod tests {
     }
 
     proptest! {
-        /// Against lists, one for each queue, and the last for the wheel.
+        /// Compares the queues and the wheel with one plain list each.
         #[test]
         fn queues_agree_with_lists(steps in proptest::collection::vec((0_usize..9, 0u32..20), 1..200)) {
             let mut wheel = Wheel::with_capacity(0);
@@ -331,7 +330,8 @@ mod tests {
             prop_assert_eq!((wheel.first(ExpiryQueue::Over), wheel.next()), (None, None));
         }
 
-        /// Against the obvious model: nothing comes out early, everything that is due comes out.
+        /// Compares the wheel with a map of deadlines: no entry pops early, and every due entry
+        /// pops.
         #[test]
         fn agrees_with_a_list(steps in proptest::collection::vec((0u8..4, 0u32..20, 0u64..90 * SECOND), 1..200)) {
             let mut wheel = Wheel::with_capacity(0);

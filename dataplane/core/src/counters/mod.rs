@@ -1,11 +1,11 @@
-//! What happened, counted. Only the forwarder writes; the engine copies.
+//! The forwarder's counters. Only the forwarder updates them, and the engine takes copies.
 
 pub(crate) mod services;
 
 use crate::counters::services::{ServiceCount, ServiceCounters};
 use crate::{DropReason, FlowLabels, ForwardingTable, Verdict};
 
-/// Counters since the forwarder was made; they never wrap in practice (2^64) and are never reset.
+/// Counts since the forwarder was created. They are never reset, and 64 bits do not overflow.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Counters {
     verdicts: [u64; Verdict::COUNT],
@@ -14,53 +14,54 @@ pub struct Counters {
     by_service: ServiceCounters,
 }
 
-/// What is worth counting besides the verdicts.
+/// The events that are counted in addition to verdicts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Event {
     /// A gratuitous ARP frame was sent.
     GratuitousArp,
-    /// An ARP request for a server's next hop was sent.
+    /// An ARP request for a next hop was sent.
     ArpRequest,
     /// An unsolicited neighbour advertisement was sent.
     UnsolicitedAdvertisement,
-    /// A neighbour solicitation for a server's next hop was sent.
+    /// A neighbour solicitation for a next hop was sent.
     NeighbourSolicitation,
-    /// A next hop stopped answering, and its Ethernet address was given up.
+    /// A next hop stopped replying, and its MAC address was forgotten.
     NeighbourLost,
-    /// A router on the way to a server by tunnel told a smaller MTU than was known.
+    /// A router reported a smaller MTU for the tunnel to a server.
     PathMtuLearned,
-    /// A host that is no ATM claimed a VIP, or any other while this ATM held the lease.
+    /// A host other than an ATM claimed a VIP, or any host did while this ATM held the lease.
     ForeignClaim,
-    /// Who sent a packet was told that nobody takes it.
+    /// A dropped packet was rejected with an RST or with ICMP port unreachable.
     RefusalSent,
-    /// A held frame was sent when its record was committed.
+    /// A held frame was sent after its sync record was committed.
     HeldReleased,
     /// The kernel forwarded a frame, which also counts as transmitted.
     Offloaded,
-    /// A connection was admitted here.
+    /// This ATM opened a connection.
     ConnectionOpened,
-    /// A connection ended by its own FIN or RST.
+    /// A connection ended after a FIN or an RST.
     ConnectionClosed,
     /// A connection ended because it was idle.
     ConnectionExpired,
-    /// A connection that was half-open, over or idle gave way to a new one.
+    /// A half-open, closed or idle connection was evicted for a new one.
     ConnectionDisplaced,
-    /// A client met another server from the same port: its old one takes it no more.
+    /// A flow was rescheduled, because its server no longer takes connections.
     ConnectionMoved,
-    /// A connection came alive again while its end was being replicated, and was opened once more.
+    /// A connection carried traffic while its close record was in flight, and was replicated again.
     ConnectionReopened,
-    /// Two committed connections are the same to their server behind NAT: what it sends goes to the older one.
+    /// Two committed connections look the same to their NAT server. Its replies go to the older
+    /// one.
     NatCollision,
-    /// A sticky client was forgotten after its time.
+    /// A sticky client's assignment was removed.
     ClientForgotten,
-    /// A committed record found no room in this table.
+    /// A committed sync record did not fit into the connection table.
     RecordIgnored,
-    /// A claim of a VIP found no room in the list of conflicts.
+    /// A claim of a VIP did not fit into the list of conflicts.
     ConflictIgnored,
 }
 
 impl Event {
-    /// All events, each at its place.
+    /// All events, in the order of their discriminants.
     pub const ALL: [Self; Self::COUNT] = [
         Self::GratuitousArp,
         Self::ArpRequest,
@@ -83,10 +84,9 @@ impl Event {
         Self::RecordIgnored,
         Self::ConflictIgnored,
     ];
-    /// How many events there are.
     pub const COUNT: usize = Self::ConflictIgnored as usize + 1;
 
-    /// The event's name in telemetry: kebab-case, and never given to another event.
+    /// Returns the event's counter name, which is in kebab-case and is never reused.
     pub const fn name(self) -> &'static str {
         match self {
             Self::GratuitousArp => "gratuitous-arp",
@@ -125,34 +125,35 @@ impl Default for Counters {
 }
 
 impl Counters {
-    /// Frames that ended in this verdict.
+    /// Returns the number of frames with this verdict.
     pub const fn verdict(&self, verdict: Verdict) -> u64 {
         self.verdicts[verdict.index()]
     }
 
-    /// Frames of every verdict, at the verdict's [`index`](Verdict::index). Their sum is the number of frames received.
+    /// Returns the frame counts by [`Verdict::index`]. They add up to the number of frames
+    /// received.
     pub const fn verdicts(&self) -> &[u64; Verdict::COUNT] {
         &self.verdicts
     }
 
-    /// Frames whose verdict was [`Held`](Verdict::Held) and that were later thrown away for this reason.
+    /// Returns the number of [`Held`](Verdict::Held) frames that were later dropped for `reason`.
     pub const fn held_dropped(&self, reason: DropReason) -> u64 {
         self.held_dropped[Verdict::Drop(reason).index()]
     }
 
-    /// Frames whose verdict was [`Held`](Verdict::Held) and that were later thrown away, each reason at the
-    /// [`index`](Verdict::index) of its verdict.
+    /// Returns the numbers of [`Held`](Verdict::Held) frames that were later dropped, by
+    /// [`Verdict::index`].
     pub const fn all_held_dropped(&self) -> &[u64; Verdict::COUNT] {
         &self.held_dropped
     }
 
-    /// Frames of every virtual service and server in the table by verdict, and what became later of those that were
-    /// [`Held`](Verdict::Held), in the order of these three.
+    /// Returns the frame counts sorted by service, server and verdict, including the later outcome
+    /// of [`Held`](Verdict::Held) frames.
     pub fn by_service(&self) -> Vec<ServiceCount> {
         self.by_service.rows()
     }
 
-    /// How often this happened.
+    /// Returns how often `event` has occurred.
     pub const fn event(&self, event: Event) -> u64 {
         self.events[event as usize]
     }
@@ -169,7 +170,7 @@ impl Counters {
             .add(labels, Verdict::Transmit, false, frames);
     }
 
-    /// Services and servers that are not in this table are not told apart any more.
+    /// Drops the per-service counts of services and servers that are not in `table`.
     pub(crate) fn retain(&mut self, table: &ForwardingTable) {
         self.by_service.retain(table);
     }

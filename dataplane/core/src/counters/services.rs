@@ -1,5 +1,7 @@
-//! The verdicts of each virtual service and server, and the later ends of held frames, counted apart. Only frames that were about a service or a server are
-//! here; what is missing to the sum of all verdicts was about neither, or about one that the table has dropped.
+//! Counts verdicts, and the later outcomes of held frames, by virtual service and server.
+//!
+//! These counts add up to less than the totals. They omit frames without labels, and frames of
+//! services and servers that have left the table.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -9,34 +11,31 @@ use rustc_hash::FxHashMap;
 
 use crate::{Event, FlowLabels, ForwardingTable, Verdict};
 
-/// Rows at most, 16 bytes each: 1,000 servers of 8 services, each with 8 ends. A frame beyond is counted with all
-/// frames only.
+/// The maximum number of 16-byte rows: enough for 1,000 servers with 8 services and 8 verdicts
+/// each. Frames that need a further row count only in the totals.
 const ROWS_MAX: usize = 65_536;
 
-/// Frames by virtual service, server and verdict.
+/// Frame counts by virtual service, server and verdict.
 ///
-/// A row is made when the first frame of its kind comes, and goes with its service or server; nothing is allocated for the
-/// frames after it.
+/// Only the first frame of a row allocates. A row is removed with its service or server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ServiceCounters {
     rows: FxHashMap<Row, u64>,
 }
 
-/// How many frames about one virtual service and server ended in one verdict.
+/// The number of frames with one verdict, for one virtual service and server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ServiceCount {
-    /// What they were about.
     pub labels: FlowLabels,
-    /// Their end.
     pub verdict: Verdict,
-    /// They had been held, and this became of them later: sent, or thrown away.
+    /// Set if the frames were held first. `verdict` is then their later outcome.
     pub held: bool,
-    /// How many, since this service and server are in the table.
+    /// The count since the service and the server entered the table.
     pub frames: u64,
 }
 
 impl ServiceCount {
-    /// The end's name in telemetry: that of the verdict, or of the counter of held frames that ended so.
+    /// Returns the counter's name: the verdict's name, or a `held-` name for frames that were held.
     pub fn name(&self) -> Cow<'static, str> {
         match (self.held, self.verdict) {
             (false, verdict) => verdict.name().into(),
@@ -46,9 +45,10 @@ impl ServiceCount {
     }
 }
 
-/// Service, server and end in one word, which is hashed faster than its parts.
+/// A service, a server and a verdict packed into one word, for fast hashing.
 ///
-/// Bits 0..8 the verdict's index, and `Verdict::COUNT` more if it is that of a frame that was held; 8..25 the server and 25..42 the service, each one more than its number; 0 is none.
+/// Bits 0..8 hold the verdict's index, plus `Verdict::COUNT` for a held frame. Bits 8..25 hold the
+/// server's id plus one, and bits 25..42 the service's id plus one; 0 means none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 struct Row(u64);
 
@@ -78,7 +78,7 @@ impl Row {
         }
     }
 
-    /// The verdict, and whether it is that of a frame that was held.
+    /// Returns the verdict, and whether the frame had been held.
     fn end(self) -> Option<(Verdict, bool)> {
         let index = usize::try_from(self.0 & ((1 << VERDICT_BITS) - 1)).ok()?;
         let verdict = Verdict::ALL.get(index % Verdict::COUNT)?;
@@ -87,17 +87,16 @@ impl Row {
 }
 
 impl ServiceCounters {
-    /// Counts one frame.
     pub(crate) fn count(&mut self, labels: FlowLabels, verdict: Verdict) {
         self.add(labels, verdict, false, 1);
     }
 
-    /// Counts what became of one frame that had been held.
+    /// Counts the outcome of a held frame.
     pub(crate) fn count_held(&mut self, labels: FlowLabels, end: Verdict) {
         self.add(labels, end, true, 1);
     }
 
-    /// Counts so many frames.
+    /// Adds `more` frames to a row.
     #[inline]
     pub(crate) fn add(&mut self, labels: FlowLabels, verdict: Verdict, held: bool, more: u64) {
         if labels == FlowLabels::default() {
@@ -111,7 +110,7 @@ impl ServiceCounters {
         }
     }
 
-    /// Forgets the services and servers that are not in `table`.
+    /// Removes the rows of services and servers that are not in `table`.
     pub(crate) fn retain(&mut self, table: &ForwardingTable) {
         if self.rows.is_empty() {
             return;
@@ -125,7 +124,7 @@ impl ServiceCounters {
         });
     }
 
-    /// Every row, by service, server and end.
+    /// Returns all rows, sorted by service, server and verdict.
     pub(crate) fn rows(&self) -> Vec<ServiceCount> {
         #[expect(clippy::disallowed_methods, reason = "sorted right after")]
         let mut rows: Vec<(Row, u64)> = self

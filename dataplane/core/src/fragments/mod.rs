@@ -1,18 +1,18 @@
-//! Later fragments follow their first: only that one has the ports, so only it can be steered.
+//! Makes later IP fragments follow the first, which is the only one with ports.
 //!
-//! A director does not reassemble. It remembers what it decided of each first fragment, holds for a moment what comes
-//! before its first, and leaves overlaps within the data to the server's own reassembly, whose bytes count (RFC 8200 §4.5
-//! and RFC 5722 have it discard them). What it must see to itself is that no fragment can change what the decision was
-//! made by; that is [`part::FragmentInfo::place`].
+//! The ATM does not reassemble. It remembers the decision for each first fragment, and briefly
+//! holds fragments that overtake it. Overlapping data is left to the server's reassembly (RFC 8200
+//! §4.5, RFC 5722). [`part::FragmentInfo::place`] ensures that no fragment can overwrite the header
+//! fields on which the decision was based.
 //!
-//! **A flood.** Whoever can send to a VIP can send fragments that belong to nothing. Refusing new datagrams when the
-//! table is full would let 1100 packets a second close it to everybody (16,384 in 15 s); so the oldest give way here, and a
-//! flood must send a table's worth of packets in the milliseconds between a datagram's first fragment and its last. No
-//! connection is lost by it: its other packets pass, and what is lost with a fragment is sent again. Datagrams
-//! without a first, which cost the sender nothing, give way among themselves only.
+//! **Floods.** If a full table refused new datagrams, 1,100 bogus fragments a second would block it
+//! for everyone (16,384 in 15 s). So the oldest datagram is evicted instead, and an attacker must
+//! fill the table in the milliseconds between a datagram's first and last fragment. Even then only
+//! that datagram is lost, not its connection. Datagrams without a first fragment are the cheapest
+//! to forge, and evict only each other.
 //!
-//! Invariants: only datagrams without a first and those that wait hold packets; each count and sum stays below its bound.
-//! Never imports: `wire`, the connections.
+//! Invariants: only undecided and waiting datagrams hold packets, and every count stays within
+//! [`Bounds`]. The table knows nothing of connections.
 
 pub(crate) mod part;
 #[cfg(test)]
@@ -24,20 +24,21 @@ use std::time::Duration;
 
 use model::Instant;
 
-/// How long a decision is remembered since its first fragment. Receivers wait for the rest 15 s (RFC 791 §3.2), 60 to
-/// 120 s (RFC 1122 §3.3.2) or 60 s (RFC 8200 §4.5). Here the shortest of these: fragments of one datagram leave their sender
-/// together, and 64 KiB pass even 35 kbit/s in that time; while a longer memory would have fragments follow a datagram that
-/// had the same identification before (a sender of 1 Gbit/s uses all 65536 in a second, RFC 4963 §2).
+/// The time for which a decision is remembered after the first fragment.
+///
+/// Reassembly timeouts are 15 s (RFC 791 §3.2), 60 to 120 s (RFC 1122 §3.3.2) or 60 s (RFC 8200
+/// §4.5). The shortest is enough for 64 KiB at 35 kbit/s. A longer time would mix up datagrams with
+/// the same identification, which wraps every second at 1 Gbit/s (RFC 4963 §2).
 const DECISION_LIFE: Duration = Duration::from_secs(15);
-/// How long a fragment waits for the first, since the earliest of its datagram: as long as a first packet waits for its
-/// record. Paths that reorder do so by milliseconds; later, the first was lost.
+/// The time for which a datagram's fragments wait for the first one. Reordering takes milliseconds,
+/// so after this the first fragment is lost.
 const HOLD_LIFE: Duration = Duration::from_secs(1);
-/// Datagrams looked at in one call of `expire`: well under 1 ms.
+/// The number of datagrams that one call of `expire` examines, in well under 1 ms.
 const EXPIRE_BATCH: usize = 512;
 
-/// Which datagram a fragment belongs to.
+/// Identifies the datagram that a fragment belongs to.
 ///
-/// An ordered map of these, for its time does not depend on what a sender writes into them.
+/// These keys are stored in a B-tree, so that a sender cannot provoke hash collisions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct DatagramKey {
     source: IpAddr,
@@ -47,7 +48,7 @@ pub(crate) struct DatagramKey {
 }
 
 impl DatagramKey {
-    /// RFC 791 §3.2 (BUFID).
+    /// Builds the BUFID of RFC 791 §3.2.
     pub(crate) fn ipv4(
         source: Ipv4Addr,
         destination: Ipv4Addr,
@@ -62,7 +63,7 @@ impl DatagramKey {
         }
     }
 
-    /// RFC 8200 §4.5: the protocol is no part of it, for later fragments may name another one.
+    /// The IPv6 key omits the protocol, which may differ between fragments (RFC 8200 §4.5).
     pub(crate) fn ipv6(source: Ipv6Addr, destination: Ipv6Addr, identification: u32) -> Self {
         Self {
             source: source.into(),
@@ -73,77 +74,78 @@ impl DatagramKey {
     }
 }
 
-/// Bounds of the table; counts are at least 1.
+/// The limits of the fragment table. Each count must be at least 1.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Bounds {
-    /// Datagrams whose first fragment was decided.
+    /// The limit on datagrams whose first fragment has been decided.
     pub(crate) decided_max: usize,
-    /// Datagrams without a first.
+    /// The limit on datagrams whose first fragment has not arrived.
     pub(crate) undecided_max: usize,
-    /// Packets held of one datagram.
+    /// The limit on held fragments per datagram.
     pub(crate) held_max: usize,
-    /// Bytes held of datagrams without a first, and as many again of those that wait.
+    /// The limit on held bytes. It applies separately to undecided and to waiting datagrams.
     pub(crate) held_bytes_max: usize,
 }
 
 impl Default for Bounds {
     fn default() -> Self {
         Self {
-            // 2 MiB. At 100,000 fragmented datagrams a second a first is remembered for 160 ms.
+            // This takes 2 MiB. At 100,000 fragmented datagrams a second, a decision lasts 160 ms.
             decided_max: 16_384,
-            // At 100,000 fragments a second that belong to nothing, an early one is held for 10 ms.
+            // Under a flood of 100,000 bogus fragments a second, an early fragment is held for 10
+            // ms.
             undecided_max: 1024,
-            // A datagram of 64 KiB at the least MTU of IPv6, 1280, has 54 fragments.
+            // A 64 KiB datagram has 54 fragments at the minimum IPv6 MTU of 1280.
             held_max: 64,
-            // Datagrams of 4 KiB on average, or 32 ms of 1 Gbit/s.
+            // This allows 4 KiB per datagram on average, or 32 ms of traffic at 1 Gbit/s.
             held_bytes_max: 4 << 20,
         }
     }
 }
 
-/// What becomes of a later fragment.
+/// The outcome for a fragment other than the first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LaterFragment<D> {
-    /// As the first.
+    /// Forward it according to the first fragment's decision.
     Follow(D),
-    /// A copy was kept, until the first comes or what it waits for.
+    /// A copy is held until the first fragment arrives or is released.
     Held,
-    /// It could not be kept.
+    /// There is no room to hold the fragment.
     Full(Full),
 }
 
-/// Why a later fragment could not be kept.
+/// The limit that kept a fragment from being held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Full {
-    /// Too many of this datagram are held.
+    /// Too many fragments of this datagram are held.
     Datagram,
-    /// Too many bytes are held, and none of them may give way to it.
+    /// Too many bytes are held, and none can be evicted for this fragment.
     Bytes,
 }
 
-/// Held packets that were thrown away.
+/// The numbers of held fragments that were dropped.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Dropped {
-    /// Waited too long.
+    /// Fragments that waited too long.
     pub(crate) expired: u64,
-    /// Gave way to newer ones.
+    /// Fragments that were evicted for newer ones.
     pub(crate) displaced: u64,
 }
 
-/// The table. `D`: what was decided of a first fragment. It must stay true while time passes: the name of a connection,
-/// not its place in a table.
+/// The fragment table. `D` is the decision for a first fragment. It must stay valid over time, so
+/// it should hold a connection's key rather than its id.
 #[derive(Debug)]
 pub(crate) struct Fragments<D> {
     bounds: Bounds,
     datagrams: BTreeMap<DatagramKey, Datagram<D>>,
-    /// By age: the datagrams without a first, and the others.
+    /// The keys of undecided datagrams and, in `decided`, of all others, from oldest to newest.
     undecided: BTreeMap<u64, DatagramKey>,
     decided: BTreeMap<u64, DatagramKey>,
-    /// Those in the state `Waiting`.
+    /// The keys of the datagrams in the state `Waiting`.
     waiting: BTreeSet<DatagramKey>,
     undecided_bytes: usize,
     waiting_bytes: usize,
-    /// The age of the next datagram: grows by one.
+    /// The sequence number of the next datagram, which orders datagrams by age.
     next: u64,
     dropped: Dropped,
 }
@@ -153,16 +155,16 @@ struct Datagram<D> {
     age: u64,
     since: Instant,
     state: DatagramState<D>,
-    /// In the order of arrival.
+    /// The held fragments in arrival order.
     held: Vec<Box<[u8]>>,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum DatagramState<D> {
-    /// Its first did not come yet.
+    /// The first fragment has not arrived yet.
     Undecided,
     Decided(D),
-    /// The first itself is held for its connection's record.
+    /// The first fragment is itself held, waiting for its connection's sync record.
     Waiting(D),
 }
 
@@ -181,7 +183,6 @@ impl<D> Datagram<D> {
 }
 
 impl<D: Copy> Fragments<D> {
-    /// An empty table.
     pub(crate) const fn new(bounds: Bounds) -> Self {
         Self {
             bounds,
@@ -199,10 +200,12 @@ impl<D: Copy> Fragments<D> {
         }
     }
 
-    /// A first fragment was decided. The packets that came before it are to be sent after it, in this order.
+    /// Records the decision for a first fragment, and returns the fragments that overtook it. The
+    /// caller sends these after it.
     ///
-    /// `waits`: it is held itself, so they and those that follow are held until [`release`](Self::release). A first that
-    /// comes again is another datagram with the same identification, or cannot be told from one: the newest counts.
+    /// If `waits` is set, the first fragment is held, so all others are held until
+    /// [`release`](Self::release). A repeated first fragment may start a new datagram with the same
+    /// identification, so the newest decision wins.
     pub(crate) fn first(
         &mut self,
         key: DatagramKey,
@@ -231,7 +234,7 @@ impl<D: Copy> Fragments<D> {
         held
     }
 
-    /// A fragment that is not the first.
+    /// Looks up a fragment other than the first, and holds a copy if it cannot be forwarded yet.
     pub(crate) fn later(
         &mut self,
         key: DatagramKey,
@@ -267,7 +270,7 @@ impl<D: Copy> Fragments<D> {
         LaterFragment::Held
     }
 
-    /// What was decided of the first of this datagram, for who holds nothing.
+    /// Returns the decision for a datagram, without holding anything if there is none.
     pub(crate) fn decision(&mut self, key: DatagramKey, now: Instant) -> Option<D> {
         self.forget_old(key, now);
         match self.datagrams.get(&key)?.state {
@@ -276,11 +279,10 @@ impl<D: Copy> Fragments<D> {
         }
     }
 
-    /// What they waited for has come, or will not come: the held packets of all datagrams that were decided so, each
-    /// datagram's in the order of arrival. Fragments that come from now on follow the decision at once.
+    /// Returns the held fragments of all waiting datagrams whose decision `is_released` accepts,
+    /// each datagram's in arrival order. Their further fragments are forwarded at once.
     ///
-    /// Looks at every datagram that waits, which are no more than connections that wait: call it when the packet that waited
-    /// was a fragment.
+    /// This visits every waiting datagram. There are no more of them than pending connections.
     pub(crate) fn release(&mut self, is_released: impl Fn(&D) -> bool) -> Vec<Box<[u8]>> {
         let mut released = Vec::new();
         let datagrams = &mut self.datagrams;
@@ -303,7 +305,7 @@ impl<D: Copy> Fragments<D> {
         released
     }
 
-    /// Forgets everything, and says how many held packets that were: for the end of a lease.
+    /// Empties the table when a lease ends, and returns how many fragments were held.
     pub(crate) fn clear(&mut self) -> u64 {
         let held = self.held() as u64;
         let dropped = self.dropped;
@@ -314,7 +316,7 @@ impl<D: Copy> Fragments<D> {
         held
     }
 
-    /// When [`expire`](Self::expire) has something to do; may be in the past.
+    /// Returns when [`expire`](Self::expire) next has work. This may be in the past.
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
         [&self.undecided, &self.decided]
             .into_iter()
@@ -323,7 +325,7 @@ impl<D: Copy> Fragments<D> {
             .min()
     }
 
-    /// Forgets datagrams whose time is over. Bounded work: when more is due, `poll_timeout` says so.
+    /// Removes a bounded number of expired datagrams. `poll_timeout` shows whether more are due.
     pub(crate) fn expire(&mut self, now: Instant) {
         for _ in 0..EXPIRE_BATCH {
             let due = [&self.undecided, &self.decided]
@@ -335,7 +337,7 @@ impl<D: Copy> Fragments<D> {
         }
     }
 
-    /// What was thrown away since the last call of this: counted by the caller, after any other call.
+    /// Returns and resets the drop counts. Any other method may add to them.
     pub(crate) const fn take_dropped(&mut self) -> Dropped {
         let dropped = self.dropped;
         self.dropped = Dropped {
@@ -345,13 +347,12 @@ impl<D: Copy> Fragments<D> {
         dropped
     }
 
-    /// Datagrams that are remembered.
     #[cfg(test)]
     pub(crate) fn len(&self) -> usize {
         self.datagrams.len()
     }
 
-    /// Packets that are held. Counted: for tests and for the end of a lease.
+    /// Counts the held fragments by walking the whole table.
     pub(crate) fn held(&self) -> usize {
         self.datagrams
             .values()
@@ -364,8 +365,8 @@ impl<D: Copy> Fragments<D> {
         Some((*key, self.datagrams.get(key)?.end()))
     }
 
-    /// Has older datagrams without a first give way to a packet of this one. Their own oldest packets would be no use
-    /// without it, so when this one is the oldest, there is no room.
+    /// Evicts older undecided datagrams to fit `bytes` more for `key`. Fails if `key` is itself the
+    /// oldest, because evicting its other fragments would make this one useless.
     fn make_room(&mut self, key: DatagramKey, bytes: usize) -> bool {
         if bytes > self.bounds.held_bytes_max {
             return false;
@@ -389,7 +390,7 @@ impl<D: Copy> Fragments<D> {
         }
     }
 
-    /// Forgets this datagram if its time is over, so that nothing depends on when `expire` is called.
+    /// Removes a datagram if it has expired, so that no result depends on when `expire` runs.
     fn forget_old(&mut self, key: DatagramKey, now: Instant) {
         if self
             .datagrams
@@ -437,7 +438,7 @@ impl<D: Copy> Fragments<D> {
         Some(datagram)
     }
 
-    /// The sum that the held packets of a datagram in this state count in; one that is decided has none.
+    /// Returns the byte count for datagrams in this state. A decided datagram holds nothing.
     const fn bytes_of(&mut self, state: DatagramState<D>) -> &mut usize {
         match state {
             DatagramState::Undecided => &mut self.undecided_bytes,

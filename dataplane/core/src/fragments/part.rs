@@ -1,4 +1,4 @@
-//! What a fragment's header says of its place, and whether it may be believed.
+//! Reads a fragment's position in its datagram, and rejects malicious fragments.
 
 use std::ops::Deref;
 
@@ -7,61 +7,61 @@ use dataplane_wire::ipv6;
 
 use super::DatagramKey;
 
-/// Offsets count units of 8 bytes (RFC 791 §3.1, RFC 8200 §4.5).
+/// Fragment offsets are in units of 8 bytes (RFC 791 §3.1, RFC 8200 §4.5).
 const UNIT: usize = 8;
-/// The most that a length field can say of a whole datagram.
+/// The largest datagram that a length field can describe.
 const DATAGRAM_LEN_MAX: usize = 65_535;
 /// TCP's protocol number (RFC 9293).
 const TCP: u8 = 6;
-/// The fixed header of TCP (RFC 9293 §3.1): ports, and the flags that tell a first packet.
+/// The size of TCP's fixed header, which has the ports and the flags (RFC 9293 §3.1).
 const TCP_HEADER_LEN: usize = 20;
-/// The header of UDP (RFC 768), and that of ICMP up to the identifier of an echo (RFC 792).
+/// The size of the UDP header (RFC 768), and of the ICMP header (RFC 792).
 const HEADER_LEN: usize = 8;
 
-/// A packet's place in its datagram, as its header says.
+/// The fragmentation fields of an IP packet.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FragmentInfo {
-    /// Of the IPv4 header, or of the IPv6 fragment header.
+    /// The protocol number from the IPv4 header or the IPv6 fragment header.
     pub(crate) protocol: u8,
-    /// In units of 8 bytes, 0..=8191.
+    /// The offset in units of 8 bytes, 0..=8191.
     pub(crate) offset: u16,
-    /// More fragments follow.
+    /// The More Fragments flag.
     pub(crate) more: bool,
-    /// Bytes after the IPv4 header, or after the IPv6 fragment header.
+    /// The number of bytes after the IPv4 header or the IPv6 fragment header.
     pub(crate) len: usize,
-    /// Bytes before these that the length of the whole datagram will count: the IPv4 header, or the IPv6 extension headers
-    /// before the fragment header.
+    /// The header bytes that count towards the reassembled length: the IPv4 header, or the IPv6
+    /// extension headers before the fragment header.
     pub(crate) header_len: usize,
 }
 
-/// What a packet is of its datagram.
+/// The position of a packet in its datagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FragmentKind {
-    /// All of it. An IPv6 packet may say so with a fragment header, and then it has nothing to do with others of its
-    /// identification (RFC 6946 §4).
+    /// The whole datagram. This includes an IPv6 atomic fragment, which is unrelated to others with
+    /// its identification (RFC 6946 §4).
     Whole,
-    /// The first of several, with all that is needed to steer it.
+    /// The first fragment, with a complete transport header.
     First,
     Later,
 }
 
-/// Why a fragment is not to be believed.
+/// The reason why a fragment is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BadFragment {
-    /// Has no data.
+    /// The fragment has no data.
     Empty,
-    /// More follow, but its data does not end where another one can begin (RFC 791 §3.2, RFC 8200 §4.5).
+    /// More fragments follow, but the length is not a multiple of 8 (RFC 791 §3.2, RFC 8200 §4.5).
     Unaligned,
-    /// Reaches beyond the longest datagram (RFC 8200 §4.5; the "ping of death").
+    /// The fragment extends past 65,535 bytes, as in the "ping of death" (RFC 8200 §4.5).
     TooLong,
-    /// The first, without its whole transport header (RFC 1858 §3, RFC 7112 §5).
+    /// The first fragment lacks part of the transport header (RFC 1858 §3, RFC 7112 §5).
     TinyFirst,
-    /// Would write over the flags of the TCP header (RFC 1858 §4, RFC 3128).
+    /// The fragment would overwrite the TCP flags (RFC 1858 §4, RFC 3128).
     OverlapsHeader,
 }
 
 impl FragmentInfo {
-    /// Its place in its datagram, and which one that is; `None` if it is whole.
+    /// Returns a fragment's datagram key and position, or `None` if the packet is not a fragment.
     pub(crate) fn locate<B: Deref<Target = [u8]>>(packet: &Ip<B>) -> Option<(DatagramKey, Self)> {
         match packet {
             Ip::V4(packet) => packet.is_fragment().then(|| {
@@ -78,7 +78,7 @@ impl FragmentInfo {
                 (DatagramKey::ipv4(source, destination, id, protocol), part)
             }),
             Ip::V6(packet) => packet.fragment().map(|fragment| {
-                /// The fragment header (RFC 8200 §4.5), which is not counted.
+                /// The fixed header and the fragment header are not part of the reassembled length.
                 const NOT_COUNTED: usize = ipv6::HEADER_LEN + 8;
                 let part = Self {
                     protocol: packet.protocol(),
@@ -96,13 +96,15 @@ impl FragmentInfo {
         }
     }
 
-    /// What it is, or why it has to be dropped.
+    /// Classifies the fragment, or returns why it must be dropped.
     ///
-    /// The decision of a director is made by the first 8 bytes of UDP and ICMP and the first 20 of TCP. A first fragment must
-    /// have them: RFC 1858 §3.2.1 asks for 16 of TCP, of which we read all that is fixed. Then the only fragment
-    /// that can write over ports is another first, which is decided by its own. In TCP one of offset 1 could write
-    /// over the flags, by which a first packet is told; no honest sender makes one (RFC 3128). An IPv6 sender could hide such a
-    /// one by naming another protocol in it, to no avail: there overlaps make the receiver discard the datagram.
+    /// Forwarding depends on the first 8 bytes of UDP and ICMP, and the first 20 of TCP, so a first
+    /// fragment must contain them (RFC 1858 §3.2.1 asks for 16). Then only another first fragment
+    /// can overwrite the ports, and it gets its own decision.
+    ///
+    /// A TCP fragment at offset 1 could overwrite the flags, and no legitimate sender makes one
+    /// (RFC 3128). In IPv6 it could be disguised as another protocol, but there the receiver
+    /// discards datagrams with overlaps.
     pub(crate) const fn place(self) -> Result<FragmentKind, BadFragment> {
         if self.offset == 0 && !self.more {
             return Ok(FragmentKind::Whole);
@@ -221,7 +223,7 @@ mod tests {
     }
 
     proptest! {
-        /// The reason for all of it: no fragment that is believed and is not decided by itself touches what decides.
+        /// An accepted later fragment never overlaps the bytes that determine forwarding.
         #[test]
         fn only_a_first_has_what_decides(
             protocol in prop_oneof![Just(TCP), Just(UDP), Just(ICMP), any::<u8>()],

@@ -1,4 +1,4 @@
-//! The table from outside.
+//! Tests of the fragment table through its interface.
 
 use proptest::prelude::*;
 
@@ -72,7 +72,7 @@ fn who_waits_for_a_record_is_held_and_released() {
     assert_eq!(table.later(key(1), b"b", at(2)), LaterFragment::Held);
     assert!(table.first(key(2), 22, true, at(2)).is_empty());
     assert_eq!(table.later(key(2), b"x", at(2)), LaterFragment::Held);
-    // Another datagram of the same connection waits for the same.
+    // A second datagram of the same connection waits for the same sync record.
     assert!(table.first(key(3), 11, true, at(3)).is_empty());
     assert_eq!(table.later(key(3), b"y", at(3)), LaterFragment::Held);
 
@@ -138,7 +138,7 @@ fn a_flood_without_firsts_displaces_its_own_kind_only() {
     assert_eq!((table.len(), table.held()), (5, 4));
     assert_eq!(table.later(key(1), b"b", at(1)), LaterFragment::Follow(11));
     assert_eq!(bytes(&table.release(|_| true)), [b"w"]);
-    // The newest three are the ones that are left.
+    // Only the newest three remain.
     assert_eq!(bytes(&table.first(key(197), 0, false, at(1))), [b"x"]);
     assert!(table.first(key(196), 0, false, at(1)).is_empty());
 }
@@ -188,14 +188,14 @@ fn bytes_are_bounded_each_kind_apart() {
     assert_eq!(table.len(), 0);
     assert_eq!(table.later(key(1), &half, at(0)), LaterFragment::Held);
     assert_eq!(table.later(key(2), &half, at(0)), LaterFragment::Held);
-    // The oldest gives way to others, but not to itself.
+    // The oldest datagram is evicted for others, but not for its own fragments.
     assert_eq!(
         table.later(key(1), b"x", at(0)),
         LaterFragment::Full(Full::Bytes)
     );
     assert_eq!(table.later(key(2), b"x", at(0)), LaterFragment::Held);
     assert_eq!(table.take_dropped(), dropped(0, 1));
-    // Those that wait have a sum of their own, and do not give way.
+    // Waiting datagrams have their own byte budget, and are not evicted.
     table.first(key(2), 22, true, at(0));
     assert_eq!(table.later(key(3), &whole, at(0)), LaterFragment::Held);
     assert_eq!(
@@ -203,7 +203,7 @@ fn bytes_are_bounded_each_kind_apart() {
         LaterFragment::Full(Full::Bytes)
     );
     assert_eq!(table.later(key(2), &[0; 499], at(0)), LaterFragment::Held);
-    // What comes to them from the other sum must fit, too.
+    // Fragments that move over from the undecided budget must fit too.
     table.first(key(3), 33, true, at(0));
     assert_eq!(table.take_dropped(), dropped(0, 1));
     assert_eq!((table.waiting_bytes, table.undecided_bytes), (1000, 0));
@@ -283,8 +283,8 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
-    /// Every bound holds after every step, and every packet that was held is in the end released, counted or still there,
-    /// once; released ones of a datagram come in their order.
+    /// Every limit holds after every step. Each held fragment is released, counted as dropped or
+    /// still held, exactly once. A datagram's fragments are released in order.
     #[test]
     fn a_flood_of_anything(steps in proptest::collection::vec(step(), 1..300)) {
         let mut table = table();

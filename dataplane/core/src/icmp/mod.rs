@@ -20,11 +20,11 @@ use crate::transport::Segment;
 use crate::{DropReason, Sink, Verdict};
 use reply::IcmpError;
 
-/// All of them together: the sustained rate is 100 a second, for a router must limit its errors (RFC 1812 §4.3.2.8);
-/// the burst lets as many clients learn an MTU at once.
+/// Too-big and time-exceeded errors share a limit of 100 a second (RFC 1812 §4.3.2.8). The burst
+/// lets 100 clients learn an MTU at once.
 const INTERVAL: Duration = Duration::from_millis(10);
 const BURST: u32 = 100;
-/// Refusals: 1,000 a second, as a Linux host answers (`net.ipv4.icmp_msgs_per_sec`).
+/// Rejections are limited to 1,000 a second, as in Linux (`net.ipv4.icmp_msgs_per_sec`).
 const REFUSAL_INTERVAL: Duration = Duration::from_millis(1);
 const REFUSAL_BURST: u32 = 1000;
 
@@ -115,7 +115,7 @@ impl IcmpResponder {
         now: Instant,
         permit: &mut TxPermit<'_, S>,
     ) -> Result<Verdict, DropReason> {
-        // Less than this is nothing that an IPv6 host would do (RFC 8200 §5).
+        // IPv6 hosts ignore an MTU below 1280 (RFC 8200 §5).
         if matches!(packet, Ip::V6(_)) && mtu < ipv6::MTU_MIN {
             return Err(DropReason::PathTooNarrow);
         }
@@ -136,7 +136,7 @@ impl IcmpResponder {
         }
     }
 
-    /// A packet between a client and a server behind NAT has passed as many routers as it may.
+    /// Reports that a NAT packet's TTL or hop limit ran out here.
     pub(crate) fn send_time_exceeded<B: Deref<Target = [u8]>, S: Sink>(
         &mut self,
         routing: &mut Routing,
@@ -155,10 +155,11 @@ impl IcmpResponder {
         }
     }
 
-    /// Tells who sent a packet what is wrong with it: a client in the name of the VIP it wrote to,
-    /// a server behind NAT in that of its gateway, as a router would (RFC 1812 §4.3.2.4), or of the
-    /// address of full NAT that it answers to. `false`: there is no such gateway, and nobody speaks
-    /// in a client's name; or the way to the sender is not known.
+    /// Sends an ICMP error to the sender of `packet`.
+    ///
+    /// Its source is the packet's destination if that is a VIP or a full NAT address, and otherwise
+    /// the servers' gateway, as from a router (RFC 1812 §4.3.2.4). Returns `false` if there is no
+    /// such gateway, or if the next hop to the sender is unresolved.
     fn send_error<B: Deref<Target = [u8]>, S: Sink>(
         &mut self,
         routing: &mut Routing,

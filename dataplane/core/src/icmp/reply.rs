@@ -1,5 +1,4 @@
-//! What we send in a VIP's name to who sent a packet: the head of it all, and of ICMP echo replies, fragmentation-needed and
-//! packet-too-big, time-exceeded. TCP resets are in `resets`.
+//! Builds ICMP echo replies and errors, and the Ethernet and IP headers of any reply.
 
 use std::net::IpAddr;
 use std::ops::{Deref, DerefMut};
@@ -12,17 +11,19 @@ use crate::Sink;
 use crate::gate::TxPermit;
 use crate::neighbour::ifaces::L2Hop;
 
-/// TTL of what we send ourselves (RFC 1700; RFC 8200 leaves it to us).
+/// The TTL of packets that the ATM originates (RFC 1700; RFC 8200 sets no default).
 const TTL: u8 = 64;
-/// The longest ICMP error (RFC 1812 §4.3.2.3): every IPv4 host takes packets of 576 bytes.
+/// The maximum size of an ICMP error, which every IPv4 host accepts (RFC 1812 §4.3.2.3).
 const ERROR_LEN_MAX: usize = 576;
-/// Precedence of internetwork control (RFC 1812 §4.3.2.5); the same bits are CS6 (RFC 2474 §4.2.2.2).
+/// The precedence "internetwork control" (RFC 1812 §4.3.2.5), or CS6 (RFC 2474 §4.2.2.2).
 const ERROR_TOS: u8 = 0xc0;
-/// The longest head: of a TCP reset over IPv6.
+/// The longest headers of a reply, which are those of a TCP reset over IPv6.
 const HEAD_LEN_MAX: usize = ethernet::HEADER_LEN + ipv6::HEADER_LEN + tcp::MIN_HEADER_LEN;
 
-/// Answers an echo request (RFC 792, RFC 4443 §4.2) with its own bytes. The checksum is changed, not made anew, so that a message
-/// damaged on its way here stays visibly damaged; exchanging the addresses does not change it.
+/// Turns an echo request into its reply (RFC 792, RFC 4443 §4.2).
+///
+/// The checksum is updated incrementally, so a corrupted request yields a corrupted reply. Swapping
+/// the addresses does not affect it.
 pub(crate) fn echo<B: DerefMut<Target = [u8]>, S: Sink>(
     packet: &mut Ip<B>,
     hop: L2Hop,
@@ -52,18 +53,18 @@ pub(crate) fn echo<B: DerefMut<Target = [u8]>, S: Sink>(
     permit.transmit(hop.iface, head.bytes(), packet.payload());
 }
 
-/// What is wrong with a packet.
+/// The ICMP errors that the ATM originates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum IcmpError {
-    /// Nobody may cut it, and so much fits (RFC 1191 §4, RFC 4443 §3.2).
+    /// The packet exceeds `mtu` and must not be fragmented (RFC 1191 §4, RFC 4443 §3.2).
     TooBig { mtu: u16 },
-    /// It has passed as many routers as it may (RFC 792, RFC 4443 §3.3).
+    /// The TTL or hop limit ran out (RFC 792, RFC 4443 §3.3).
     TimeExceeded,
-    /// Nobody listens there (RFC 792, RFC 4443 §3.1).
+    /// No service listens on the port (RFC 792, RFC 4443 §3.1).
     PortUnreachable,
 }
 
-/// Tells the sender of a packet what is wrong with it, in the name of an address that is spoken for here.
+/// Sends an ICMP error about `packet` to its sender. `source` must be a VIP or a gateway.
 pub(crate) fn error<B: Deref<Target = [u8]>, S: Sink>(
     packet: &Ip<B>,
     problem: IcmpError,
@@ -104,26 +105,26 @@ pub(crate) fn error<B: Deref<Target = [u8]>, S: Sink>(
     permit.transmit(hop.iface, head.bytes(), quote);
 }
 
-/// What the IP header of an answer says; its destination is who sent the packet.
+/// The fields of a reply's IP header. Its destination is the sender of the original packet.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReplyHeader {
-    /// Who speaks; were it of the other IP version, whom the packet was sent to.
+    /// If this has the wrong IP version, the original packet's destination is used instead.
     pub(crate) source: IpAddr,
     pub(crate) protocol: u8,
     pub(crate) payload_len: usize,
     pub(crate) tos: u8,
-    /// Of IPv4.
+    /// Ignored for IPv6.
     pub(crate) dont_fragment: bool,
 }
 
-/// Ethernet and IP headers of an answer, and the header that follows.
+/// A buffer for the Ethernet, IP and transport headers of a reply.
 pub(crate) struct ReplyHead {
     bytes: [u8; HEAD_LEN_MAX],
     len: usize,
 }
 
 impl ReplyHead {
-    /// Back to who sent `packet`.
+    /// Builds the Ethernet and IP headers of a reply to `packet`.
     pub(crate) fn back<B: Deref<Target = [u8]>>(
         packet: &Ip<B>,
         fields: ReplyHeader,

@@ -1,7 +1,7 @@
-//! The TCP reset that a client gets in the name of its VIP, so that it connects anew (RFC 9293 §3.10.7.1).
+//! Builds the TCP reset that a client gets from its VIP (RFC 9293 §3.10.7.1).
 //!
-//! This ATM does not know what the server has sent and received, and needs not: a reset that answers a segment takes its numbers from
-//! that segment, and so is the one that the client expects next (RFC 5961 §3.2).
+//! The ATM does not track sequence numbers. The reset takes them from the segment that triggers it,
+//! so they are exactly what the client expects (RFC 5961 §3.2).
 
 use std::ops::Deref;
 
@@ -14,7 +14,8 @@ use crate::icmp::reply::{ReplyHead, ReplyHeader};
 use crate::neighbour::ifaces::L2Hop;
 use crate::{Malformed, Sink};
 
-/// Answers a client's segment with a reset, by `exit`. The caller sees to it that the segment is none itself: nobody answers those.
+/// Replies to a TCP segment with a reset. The caller must not pass a segment that is itself a
+/// reset.
 pub(crate) fn reset<B: Deref<Target = [u8]>, S: Sink>(
     packet: &Ip<B>,
     hop: L2Hop,
@@ -27,12 +28,12 @@ pub(crate) fn reset<B: Deref<Target = [u8]>, S: Sink>(
         protocol: ipv4::TCP,
         payload_len: tcp::MIN_HEADER_LEN,
         tos: 0,
-        // As Linux sends its own.
+        // Linux sets DF on its resets too.
         dont_fragment: true,
     };
     let mut head = ReplyHead::back(packet, fields, hop, identification);
     let mut header = reset_header(&segment, packet.payload());
-    // The sum over both addresses, the protocol and the length is the same in either direction (RFC 9293 §3.1).
+    // The pseudo-header has the same sum in both directions (RFC 9293 §3.1).
     let len = u16::try_from(tcp::MIN_HEADER_LEN).unwrap_or(u16::MAX);
     let checksum = packet.pseudo_header(len).bytes(&header).finish();
     header[tcp::CHECKSUM_AT..tcp::CHECKSUM_AT + 2].copy_from_slice(&checksum.to_be_bytes());
@@ -41,7 +42,7 @@ pub(crate) fn reset<B: Deref<Target = [u8]>, S: Sink>(
     Ok(())
 }
 
-/// The header that answers a segment, without its checksum.
+/// Returns the TCP header of the reset for `segment`, without its checksum.
 fn reset_header(segment: &Tcp, bytes: &[u8]) -> [u8; tcp::MIN_HEADER_LEN] {
     const ACKNOWLEDGEMENT_AT: usize = 8;
     let acknowledged = bytes
@@ -65,7 +66,7 @@ fn reset_header(segment: &Tcp, bytes: &[u8]) -> [u8; tcp::MIN_HEADER_LEN] {
     header[tcp::SEQUENCE_AT..tcp::SEQUENCE_AT + 4].copy_from_slice(&sequence.to_be_bytes());
     header[ACKNOWLEDGEMENT_AT..ACKNOWLEDGEMENT_AT + 4]
         .copy_from_slice(&acknowledgement.to_be_bytes());
-    // Five words of four bytes, and no options.
+    // The data offset is five words: no options.
     header[12] = 5 << 4;
     header[tcp::FLAGS_AT] = flags;
     header

@@ -1,4 +1,4 @@
-//! Other ends for a packet that is no client's: a check on its way to a virtual address and back.
+//! Rewrites the five-tuple of a packet, for health checks that go to a VIP and back.
 
 use std::net::SocketAddr;
 
@@ -9,20 +9,19 @@ use dataplane_wire::{ipv4, tcp, udp};
 use super::translate::{Translation, translate};
 use crate::frame::Checksum;
 
-/// Whom a whole TCP or UDP packet is from and for.
+/// The protocol, addresses and ports of a TCP or UDP packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct FiveTuple {
-    /// Its transport protocol.
     pub protocol: Protocol,
-    /// From whom.
     pub source: SocketAddr,
-    /// For whom.
     pub destination: SocketAddr,
 }
 
-/// Writes over the ends of the packet that `bytes` begin with, as `change` says, and makes its
-/// transport checksum anew: it may be unfinished. Returns the packet's length. `None`, and nothing
-/// is changed, if this is no whole TCP or UDP packet or `change` has nothing for it.
+/// Rewrites the addresses and ports of the packet at the start of `bytes` to those that `change`
+/// returns, and recomputes its transport checksum, which may have been partial.
+///
+/// Returns the packet's length. Returns `None` and changes nothing if `change` does so, or if this
+/// is not an unfragmented TCP or UDP packet.
 pub fn readdress(
     bytes: &mut [u8],
     change: impl FnOnce(FiveTuple) -> Option<FiveTuple>,
@@ -58,7 +57,7 @@ pub fn readdress(
     let field = checksum_at..checksum_at + 2;
     transport[field.clone()].fill(0);
     let checksum = match pseudo.bytes(transport).finish() {
-        // Zero says that there is none (RFC 768).
+        // A UDP checksum of zero means "no checksum" (RFC 768).
         0 if protocol == Protocol::Udp => 0xffff,
         checksum => checksum,
     };
@@ -73,7 +72,7 @@ mod tests {
     use super::*;
     use crate::testing::{Packet, Packet6};
 
-    /// A UDP datagram with a checksum that nobody has made yet.
+    /// Returns a UDP datagram with an invalid checksum.
     fn datagram(v6: bool) -> Vec<u8> {
         let (v4, six) = (Ipv4Addr::LOCALHOST, Ipv6Addr::LOCALHOST);
         let udp = vec![0x30, 0x39, 0, 53, 0, 12, 0xab, 0xcd, 1, 2, 3, 4];
@@ -82,7 +81,7 @@ mod tests {
         } else {
             Packet::new(v4, v4, 17, udp).bytes()
         };
-        // A frame may be longer than its packet.
+        // Ethernet padding may follow the packet.
         bytes.extend([0; 9]);
         bytes
     }

@@ -20,11 +20,12 @@ use crate::table::services::ServiceTable;
 use crate::transport::protocol;
 use translate::Translation;
 
-/// Ports that full NAT gives out: not those that a service may have of old (RFC 6335 §6), nor 0.
+/// The lowest port that is allocated. Those below are system ports (RFC 6335 §6).
 const PORT_MIN: u16 = 1024;
-/// Ports looked at for one connection: with a quarter of all of them free, one in 10^16 finds none.
+/// The number of ports tried per connection. With a quarter of all ports free, one search in 10^16
+/// fails.
 const PORT_TRIES_MAX: u16 = 128;
-/// How long a server may remember the ports of a connection that it closed (`TCP_TIMEWAIT_LEN` of
+/// The time for which a server may remember the ports of a closed connection (`TCP_TIMEWAIT_LEN` in
 /// Linux).
 const TIME_WAIT: Duration = Duration::from_secs(60);
 
@@ -36,16 +37,18 @@ pub(crate) struct Nat {
 }
 
 impl Nat {
-    /// A new ownership begins with another port than the last: what its predecessor gave out last may be open at servers still.
+    /// Picks the starting port for a new epoch. It avoids the ports that the previous active ATM
+    /// allocated last, which may still be open on the servers.
     pub(crate) fn seed_ports(&mut self, epoch: u64) {
-        // Far from the ports of the epochs before: multiples of the golden ratio, as Fibonacci hashing has them (Knuth 6.4).
+        // Fibonacci hashing spreads consecutive epochs far apart (Knuth 6.4).
         let spread = epoch.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 48;
         self.next_port = u16::try_from(spread).unwrap_or(0).max(PORT_MIN);
     }
 
-    /// A pin to this server for a new connection, and the connection that must end for it, if there
-    /// is one: a server behind NAT can tell no two apart that reach it from one port. With full NAT
-    /// each gets a port of its own.
+    /// Returns the binding of a new connection to `server`, and any connection to evict for it.
+    ///
+    /// A server behind NAT cannot tell apart two connections from the same address and port. With
+    /// full NAT, each connection gets its own source port.
     pub(crate) fn bind(
         &mut self,
         table: &ServiceTable,
@@ -91,8 +94,8 @@ impl Nat {
         ))
     }
 
-    /// A port of the VIP that no other connection to this end has, the server's own if possible; and the connection that must end
-    /// for it, if there is one.
+    /// Allocates a VIP port that no other connection to this remote endpoint uses, preferring
+    /// `own`, the server's source port. Also returns any connection to evict for it.
     pub(crate) fn allocate_snat_port(
         &mut self,
         table: &ServiceTable,
@@ -143,7 +146,7 @@ impl Nat {
     }
 }
 
-/// What is written over what a server behind NAT sends: its client sees the VIP.
+/// Returns the rewrite for a server's packets, which makes them come from the VIP.
 pub(crate) fn reverse_translation(
     table: &ServiceTable,
     flow: Flow,
@@ -157,7 +160,7 @@ pub(crate) fn reverse_translation(
     })
 }
 
-/// The connection of a client whose packet to a server is quoted.
+/// Finds the connection of the client packet that an ICMP error quotes.
 pub(crate) fn find_quoted(connections: &Connections, quote: &Quote) -> Option<u32> {
     connections.find_reverse(&ReverseKey {
         protocol: protocol(quote.protocol)?,
@@ -168,7 +171,7 @@ pub(crate) fn find_quoted(connections: &Connections, quote: &Quote) -> Option<u3
     })
 }
 
-/// Whether this server has a connection that it could not tell from a new one.
+/// Returns whether `server` has a live connection that it could not tell from this new one.
 pub(crate) fn is_taken(
     table: &ServiceTable,
     connections: &Connections,
@@ -176,12 +179,12 @@ pub(crate) fn is_taken(
     server: ServerId,
     now: Instant,
 ) -> bool {
-    // With full NAT there is no port yet, and so no peer.
+    // With full NAT no port is allocated yet, so there is no reverse key and no collision.
     find_collision(table, connections, flow, server.into())
         .is_some_and(|id| connections.evictable_idle(id, now).is_none())
 }
 
-/// The connection that has the ends at its server that one with this pin would have.
+/// Finds the connection that has the reverse key which `flow` would get with `binding`.
 fn find_collision(
     table: &ServiceTable,
     connections: &Connections,
@@ -191,7 +194,8 @@ fn find_collision(
     connections.find_reverse(&reverse_key(table, flow, binding)?)
 }
 
-/// How the server of a connection knows it; `None` where answers do not pass here.
+/// Returns the five-tuple of the server's packets on this connection, or `None` if they bypass the
+/// ATM.
 pub(crate) fn reverse_key(
     table: &ServiceTable,
     flow: Flow,
@@ -218,7 +222,7 @@ pub(crate) fn reverse_key(
     };
     Some(ReverseKey {
         protocol: service.protocol,
-        // One that is not behind NAT answers from the VIP.
+        // A tunnel or DSR server replies from the VIP.
         server: if is_nat { server.address } else { service.vip },
         server_port: flow.vip_port(),
         peer,
@@ -226,8 +230,8 @@ pub(crate) fn reverse_key(
     })
 }
 
-/// The port for full NAT that is so many further on, from the last to the first. With steps that
-/// grow, a search leaves a row of taken ports behind.
+/// Returns the port `step` places after `port`, wrapping around to [`PORT_MIN`]. Callers increase
+/// the step to escape a run of used ports.
 fn port_after(port: u16, step: u16) -> u16 {
     let ports = u32::from(u16::MAX - PORT_MIN) + 1;
     let place = (u32::from(port - PORT_MIN) + u32::from(step)) % ports;

@@ -1,6 +1,6 @@
-//! Other addresses and ports in a packet that passes: network address translation (RFC 3022), with incremental checksums.
+//! Rewrites addresses and ports (RFC 3022), and updates the checksums incrementally.
 //!
-//! Every length stays as it is.
+//! No length ever changes.
 
 use std::net::IpAddr;
 
@@ -11,7 +11,7 @@ use dataplane_wire::{icmp, ipv4, tcp, udp};
 
 use crate::frame::Checksum;
 
-/// What is written over the ends of a packet; `None` stays as it is.
+/// The new source and destination of a packet. `None` leaves that side unchanged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Translation {
     pub(crate) source: Option<(IpAddr, u16)>,
@@ -19,7 +19,7 @@ pub(crate) struct Translation {
 }
 
 impl Translation {
-    /// The same for the quote of an error about such a packet, which went the other way.
+    /// Swaps both sides, for the packet quoted in an ICMP error, which travelled the other way.
     pub(crate) const fn reversed(self) -> Self {
         Self {
             source: self.destination,
@@ -27,7 +27,7 @@ impl Translation {
         }
     }
 
-    /// Only who it is for.
+    /// Keeps only the rewrite of the destination.
     pub(crate) const fn without_source(self) -> Self {
         Self {
             source: None,
@@ -36,8 +36,8 @@ impl Translation {
     }
 }
 
-/// Translates a packet. `ports`: its transport header is there, that is, it is no later fragment. `checksum`: what the sender's
-/// stack left of the transport checksum to be done.
+/// Translates a packet. `ports` is `false` for a later fragment, which has no transport header.
+/// `checksum` tells whether the transport checksum is complete or partial.
 pub(crate) fn translate(
     packet: &mut Ip<&mut [u8]>,
     to: Translation,
@@ -51,8 +51,8 @@ pub(crate) fn translate(
     }
 }
 
-/// Translates an ICMP error: its own addresses as `outer` says, the packet it quotes as `inner` says. Its checksum is changed, not
-/// made anew.
+/// Translates an ICMP error: its own addresses by `outer`, and the quoted packet by `inner`. The
+/// checksums are updated incrementally.
 pub(crate) fn translate_error(
     packet: &mut Ip<&mut [u8]>,
     quote: &Quote,
@@ -81,13 +81,15 @@ pub(crate) fn translate_error(
     let after = Sum::default().bytes(even(quoted));
     let mut delta = Sum::default().word(!before.folded()).word(after.folded());
     if is_v6 {
-        // Its pseudo-header is under an ICMPv6 checksum (RFC 4443 §2.3), and not under an ICMP one.
+        // The ICMPv6 checksum covers the pseudo-header (RFC 4443 §2.3); the ICMPv4 checksum does
+        // not.
         delta = delta.word(pseudo.folded());
     }
     adjust(message, 2, delta, false, false);
 }
 
-/// One router fewer to pass (RFC 1812 §5.3.1, RFC 8200 §3). `false`: there was none left.
+/// Decrements the TTL or hop limit (RFC 1812 §5.3.1, RFC 8200 §3). Returns `false`, and changes
+/// nothing, if it would reach zero.
 pub(crate) fn decrement_ttl(packet: &mut Ip<&mut [u8]>) -> bool {
     if packet.ttl() <= 1 {
         return false;
@@ -105,8 +107,8 @@ pub(crate) fn decrement_ttl(packet: &mut Ip<&mut [u8]>) -> bool {
     true
 }
 
-/// Lowers the maximum segment size that a SYN tells (RFC 9293 §3.7.1) to `max`, where both directions pass here and so both
-/// ends are told. A segment that says nothing, or less, stays.
+/// Lowers the MSS option of a SYN to `max` (RFC 9293 §3.7.1). With NAT both directions pass here,
+/// so both endpoints learn the limit. A missing or smaller option is left alone.
 pub(crate) fn clamp_mss(packet: &mut Ip<&mut [u8]>, max: u16, checksum: Checksum) {
     const KIND: u8 = 2;
     const LEN: usize = 4;
@@ -151,7 +153,7 @@ pub(crate) fn clamp_mss(packet: &mut Ip<&mut [u8]>, max: u16, checksum: Checksum
     }
 }
 
-/// Writes the addresses, and returns what that changes in every sum they are under.
+/// Rewrites the addresses, and returns the change to every checksum that covers them.
 fn set_addresses(packet: &mut Ip<&mut [u8]>, to: Translation) -> Sum {
     match packet {
         Ip::V4(v4) => {
@@ -164,8 +166,8 @@ fn set_addresses(packet: &mut Ip<&mut [u8]>, to: Translation) -> Sum {
     }
 }
 
-/// Source at `at`, destination after it, `len` bytes each. An address of the other version changes nothing: no configuration
-/// pairs them.
+/// Rewrites the source address at offset `at` and the destination after it, each `len` bytes long.
+/// An address of the other IP version is ignored; a valid configuration has none.
 fn addresses(bytes: &mut [u8], at: usize, len: usize, to: Translation) -> Sum {
     let mut change = Sum::default();
     for (at, end) in [(at, to.source), (at + len, to.destination)] {
@@ -178,7 +180,8 @@ fn addresses(bytes: &mut [u8], at: usize, len: usize, to: Translation) -> Sum {
     change
 }
 
-/// Writes the ports, and what the addresses changed, into a transport header of which at least the first eight bytes are there.
+/// Rewrites the ports and updates the checksum, including the change `addresses`. `transport` must
+/// hold at least the first eight bytes of the header.
 fn set_ports(
     transport: &mut [u8],
     protocol: u8,
@@ -199,15 +202,15 @@ fn set_ports(
     }
     let is_udp = protocol == ipv4::UDP;
     match checksum {
-        // No checksum was made, so none is changed (RFC 768).
+        // A zero UDP checksum means "no checksum", and stays zero (RFC 768).
         Checksum::Complete if is_udp && transport.get(at..at + 2) == Some(&[0, 0]) => {}
         Checksum::Complete => adjust(transport, at, change, false, is_udp),
-        // The field holds the sum of the pseudo-header alone.
+        // A partial checksum covers only the pseudo-header.
         Checksum::Partial { .. } => adjust(transport, at, addresses, true, false),
     }
 }
 
-/// Writes `new` at `at`, and adds what that changes: `~m + m'` (RFC 1624 §3). Places are even.
+/// Writes `new` at the even offset `at`, and adds `~m + m'` to `change` (RFC 1624 §3).
 fn write<const LEN: usize>(bytes: &mut [u8], at: usize, new: [u8; LEN], change: Sum) -> Sum {
     let place = bytes.get_mut(at..).and_then(<[u8]>::first_chunk_mut);
     let Some(place) = place else {
@@ -217,8 +220,9 @@ fn write<const LEN: usize>(bytes: &mut [u8], at: usize, new: [u8; LEN], change: 
     change.without(&old).bytes(&new)
 }
 
-/// Puts a change into the checksum at `at`, if that is there: `HC' = ~(~HC + change)` (RFC 1624 §3, eqn. 3). `sum`: the field is
-/// the sum itself, not its complement.
+/// Applies `change` to the checksum at offset `at`, if the packet is that long:
+/// `HC' = ~(~HC + change)` (RFC 1624 §3, eqn. 3). Set `sum` if the field holds an uncomplemented
+/// sum.
 fn adjust(bytes: &mut [u8], at: usize, change: Sum, sum: bool, is_udp: bool) {
     let Some(field) = bytes.get_mut(at..at + 2) else {
         return;
@@ -235,7 +239,7 @@ fn adjust(bytes: &mut [u8], at: usize, change: Sum, sum: bool, is_udp: bool) {
     field.copy_from_slice(&new.to_be_bytes());
 }
 
-/// Without an odd last byte: nothing is changed there.
+/// Cuts off an odd last byte, which translation never changes.
 fn even(bytes: &[u8]) -> &[u8] {
     &bytes[..bytes.len() & !1]
 }

@@ -1,7 +1,7 @@
-//! The other ATMs as an interface sees them: where they are, which of them is active, and whose Ethernet address is whose.
+//! The other ATMs on one interface: their IP and MAC addresses, and which of them is active.
 //!
-//! Invariant: an Ethernet address counts as no ATM's only when those of all other ATMs are known. An address once heard
-//! stays known when its host falls silent: what it sent may still arrive.
+//! Invariant: a MAC address is considered foreign only once those of all other ATMs are known. An
+//! ATM's MAC address is kept when it stops replying, because its frames may still be in flight.
 
 use std::net::IpAddr;
 
@@ -12,41 +12,43 @@ use crate::counters::Counters;
 use crate::neighbour::Neighbours;
 use crate::{IfaceId, Interface, MacAddr, Sink};
 
-/// The other ATMs, as the replicated state knows them. AtmPool bounds it.
+/// The other members of the `AtmPool`, as seen from one interface.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OtherAtms {
-    /// Their addresses on the interface's own network: those of AtmPool, or what each ATM says that it has.
+    /// The ATMs' addresses on this interface's network, as configured or as each ATM reports them.
     pub here: Vec<IpAddr>,
-    /// There are more, and none of their addresses that are known is on this network: nobody can say which Ethernet address is theirs.
+    /// Set if some ATM has no known address on this network, so its MAC address cannot be resolved.
     pub elsewhere: bool,
-    /// The active one, by the last ownership; `None`: none is, or it is this ATM, or it is elsewhere.
+    /// The address of the active ATM, if that is one of those in `here`.
     pub active: Option<IpAddr>,
 }
 
-/// Who claims a VIP.
+/// The owner of a MAC address that claims a VIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Claimant {
-    /// No ATM.
+    /// A host that is not an ATM.
     Foreign,
     /// The ATM with this address.
     Atm(IpAddr),
-    /// The Ethernet address of an ATM is not known, and this may be it.
+    /// Possibly an ATM whose MAC address has not been resolved.
     Unknown,
 }
 
-/// The other ATMs, and what was heard of them.
+/// The other ATMs on one interface, with their MAC addresses.
 #[derive(Debug, Default)]
 pub(crate) struct AtmNeighbours {
-    /// `None` until the replicated state was told.
+    /// `None` until the first replicated state arrives.
     config: Option<OtherAtms>,
-    /// The last Ethernet address of each of `here`, in its order.
+    /// The last known MAC address of each ATM in `config.here`, in the same order.
     macs: Vec<Option<MacAddr>>,
     neighbours: Neighbours,
 }
 
 impl OtherAtms {
-    /// The ATMs of a state besides the one whose addresses are `ours`. `is_here`: whether an address is on the interface's own
-    /// network. A witness is left out: it has no traffic. `ownership` may be younger than the state's own.
+    /// Lists the ATMs in `state`, except the one with an address that `ours` accepts.
+    ///
+    /// `is_here` tells whether an address is on the interface's network. A witness on another
+    /// network is left out, because it carries no traffic. `ownership` may be newer than `state`.
     pub fn from_state(
         state: &State,
         ownership: Option<&Ownership>,
@@ -86,8 +88,8 @@ impl OtherAtms {
 }
 
 impl AtmNeighbours {
-    /// Takes what the replicated state says now; who was there before stays known. `true`: another
-    /// one is active than before.
+    /// Replaces the list of ATMs, keeping the MAC addresses already known. Returns whether the
+    /// active ATM has changed.
     pub(crate) fn set(&mut self, others: OtherAtms, now: Instant) -> bool {
         let active = self.config.as_ref().and_then(|config| config.active);
         let other_active = others.active != active;
@@ -101,7 +103,7 @@ impl AtmNeighbours {
         other_active
     }
 
-    /// Somebody says that `address` is at `mac`. `true`: it is an ATM's, and was not known to be.
+    /// Records that `address` is at `mac`. Returns `true` if that is a new MAC address of an ATM.
     pub(crate) fn learn(&mut self, address: IpAddr, mac: MacAddr, now: Instant) -> bool {
         self.neighbours.learn(address, mac, now);
         let Some(at) = self.position(address) else {
@@ -116,7 +118,7 @@ impl AtmNeighbours {
         self.neighbours.confirm(address, mac, now);
     }
 
-    /// Whose this Ethernet address is. Ours is nobody else's: the caller leaves it out.
+    /// Returns the owner of a MAC address. The caller must exclude this ATM's own addresses.
     pub(crate) fn owner(&self, mac: MacAddr) -> Claimant {
         let Some(config) = &self.config else {
             return Claimant::Unknown;
@@ -131,7 +133,7 @@ impl AtmNeighbours {
         Claimant::Foreign
     }
 
-    /// Whether a frame from this Ethernet address came from its sender, or from the sender's router: no ATM passed it on.
+    /// Returns whether a frame from `mac` came from its sender or a router, and was not relayed.
     pub(crate) fn is_direct(&self, mac: MacAddr) -> bool {
         self.config.is_none()
             || match self.owner(mac) {
@@ -141,7 +143,7 @@ impl AtmNeighbours {
             }
     }
 
-    /// Whether all ATMs with an unknown Ethernet address are switched off, and so pass nothing on.
+    /// Returns whether all ATMs with an unknown MAC address are down, and so cannot relay frames.
     #[cold]
     fn are_unresolved_absent(&self) -> bool {
         let here = self.config.iter().flat_map(|config| &config.here);
@@ -149,20 +151,20 @@ impl AtmNeighbours {
         !self.has_remote_atms() && unresolved.all(|(atm, _)| self.neighbours.is_absent(*atm))
     }
 
-    /// Whether ATMs are elsewhere, so that a claim of a VIP can be an honest one and nobody can tell.
+    /// Returns whether an ATM may be outside this network. A claim of a VIP cannot be judged then.
     pub(crate) fn has_remote_atms(&self) -> bool {
         self.config.as_ref().is_none_or(|config| config.elsewhere)
     }
 
-    /// The active ATM, to pass a frame on to that came from the Ethernet address `from`. `None`: there is none that answers, or
-    /// the frame may be an ATM's own, which is passed on by nobody.
+    /// Returns the MAC address of the active ATM, for relaying a frame from `from`. Returns `None`
+    /// if that ATM is unresolved, or if `from` may itself be an ATM.
     pub(crate) fn relay_to(&self, from: MacAddr) -> Option<MacAddr> {
         let active = self.config.as_ref()?.active?;
         let mac = self.neighbours.mac(self.neighbours.position(active)?)?;
         (self.owner(from) == Claimant::Foreign).then_some(mac)
     }
 
-    /// Asks all of them soon. Returns whether there is anybody to ask.
+    /// Schedules a request to each ATM. Returns `false` if there is none.
     pub(crate) fn solicit_all_soon(&mut self) -> bool {
         (0..self.macs.len()).for_each(|position| self.neighbours.solicit_soon(position));
         !self.macs.is_empty()
@@ -172,7 +174,7 @@ impl AtmNeighbours {
         self.neighbours.poll_timeout()
     }
 
-    /// Asks for the ATMs' Ethernet addresses, as for next hops.
+    /// Sends the due requests for the ATMs' MAC addresses.
     pub(crate) fn solicit<S: Sink>(
         &mut self,
         iface: IfaceId,

@@ -1,4 +1,4 @@
-//! The interfaces of one ATM, and who is on the network of each.
+//! The interfaces of an ATM, each with its neighbour tables.
 
 use std::net::IpAddr;
 
@@ -6,40 +6,40 @@ use crate::neighbour::Neighbours;
 use crate::neighbour::atms::AtmNeighbours;
 use crate::{Interface, MacAddr};
 
-/// One of an ATM's interfaces, by its place in `interfaces` of atmd.toml.
+/// The index of an interface in `interfaces` of atmd.toml.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct IfaceId(pub u8);
 
 impl IfaceId {
-    /// Most ATMs have no other.
+    /// The first interface, and on most ATMs the only one.
     pub const FIRST: Self = Self(0);
 }
 
-/// Where packets to an address go next.
+/// The next hop towards an IP address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Hop {
-    /// They leave here.
+    /// The egress interface.
     pub iface: IfaceId,
-    /// The address itself, or a router's.
+    /// The destination itself if it is on-link, and otherwise a router.
     pub address: IpAddr,
 }
 
 impl From<IpAddr> for Hop {
-    /// On the first interface.
+    /// Treats `address` as on-link on the first interface.
     fn from(address: IpAddr) -> Self {
         let iface = IfaceId::FIRST;
         Self { iface, address }
     }
 }
 
-/// An Ethernet address, and the interface on whose network it is.
+/// A MAC address, and the interface on which it is reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct L2Peer {
     pub(crate) mac: MacAddr,
     pub(crate) iface: IfaceId,
 }
 
-/// How a frame of ours leaves: from our address on an interface to somebody there.
+/// The interface and the source and destination MAC addresses for sending a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct L2Hop {
     pub(crate) iface: IfaceId,
@@ -47,17 +47,16 @@ pub(crate) struct L2Hop {
     pub(crate) to: MacAddr,
 }
 
-/// An interface, and who is on its network.
+/// An interface with its neighbour tables.
 #[derive(Debug)]
 pub(crate) struct Nic {
     pub(crate) interface: Interface,
-    /// Next hops towards servers and clients.
+    /// The next hops towards servers and clients.
     pub(crate) neighbours: Neighbours,
-    /// The other ATMs.
     pub(crate) atms: AtmNeighbours,
 }
 
-/// All of them; there is always a first.
+/// All interfaces of an ATM. There is always at least one.
 #[derive(Debug)]
 pub(crate) struct Ifaces {
     first: Nic,
@@ -73,7 +72,6 @@ impl Nic {
         }
     }
 
-    /// Whether the interface has this address.
     pub(crate) fn has(&self, address: IpAddr) -> bool {
         match address {
             IpAddr::V4(v4) => v4 == self.interface.address,
@@ -94,12 +92,13 @@ impl Ifaces {
         self.others.push(Nic::new(interface));
     }
 
-    /// The side of an interface. One that there is not counts as the first: nobody names one.
+    /// Returns whether there is more than one interface.
     #[inline]
     pub(crate) fn is_multihomed(&self) -> bool {
         self.iter().nth(1).is_some()
     }
 
+    /// Returns an interface by id. An unknown id, which no caller passes, yields the first.
     pub(crate) fn get(&self, iface: IfaceId) -> &Nic {
         match usize::from(iface.0).checked_sub(1) {
             None => &self.first,
@@ -107,7 +106,7 @@ impl Ifaces {
         }
     }
 
-    /// As [`get`](Self::get).
+    /// The mutable form of [`get`](Self::get).
     #[inline]
     pub(crate) fn get_mut(&mut self, iface: IfaceId) -> &mut Nic {
         match usize::from(iface.0).checked_sub(1) {
@@ -126,12 +125,11 @@ impl Ifaces {
         (0..).map(IfaceId).zip(all)
     }
 
-    /// Our Ethernet address on an interface.
     pub(crate) fn mac(&self, iface: IfaceId) -> MacAddr {
         self.get(iface).interface.mac
     }
 
-    /// Ourselves, as the network of an interface sees us.
+    /// Returns this ATM's own MAC address on an interface.
     pub(crate) fn ours(&self, iface: IfaceId) -> L2Peer {
         L2Peer {
             mac: self.mac(iface),
@@ -139,24 +137,22 @@ impl Ifaces {
         }
     }
 
-    /// The largest MTU of any interface.
     pub(crate) fn mtu_max(&self) -> u16 {
         let mtus = self.iter().map(|(_, nic)| nic.interface.mtu);
         mtus.max().unwrap_or(self.first.interface.mtu)
     }
 
-    /// Whether an Ethernet address is ours on any interface.
     pub(crate) fn is_own_mac(&self, mac: MacAddr) -> bool {
         self.iter().any(|(_, nic)| nic.interface.mac == mac)
     }
 
-    /// The interface that has this address itself.
+    /// Returns the interface to which `address` is assigned.
     pub(crate) fn find_by_address(&self, address: IpAddr) -> Option<IfaceId> {
         let mut having = self.iter().filter(|(_, nic)| nic.has(address));
         having.next().map(|(iface, _)| iface)
     }
 
-    /// The way of a frame of ours to a station.
+    /// Returns the hop for sending a frame to a neighbour.
     pub(crate) fn hop(&self, L2Peer { mac, iface }: L2Peer) -> L2Hop {
         L2Hop {
             iface,

@@ -1,8 +1,8 @@
-//! Ethernet addresses of the next hops, found by our own ARP (RFC 826) or neighbour discovery (RFC 4861) and kept fresh, on backups too: a failover
-//! finds them all known.
+//! Resolves the MAC addresses of next hops by ARP (RFC 826) and neighbour discovery (RFC 4861).
+//! Backups do so too, so that a failover finds them all resolved.
 //!
-//! The next hops of the forwarding table have an entry, so the table bounds these; beside them are next hops towards clients whose
-//! answers pass here, asked for when they are first needed and bounded by [`ON_DEMAND_MAX`].
+//! Every next hop towards a server has an entry. Next hops towards clients, which NAT replies need,
+//! are resolved on demand, up to [`ON_DEMAND_MAX`].
 
 pub(crate) mod atms;
 pub(crate) mod ifaces;
@@ -17,37 +17,38 @@ use rustc_hash::FxHashMap;
 use crate::counters::{Counters, Event};
 use crate::{IfaceId, Interface, MacAddr, Sink, gate};
 
-/// Wait for an answer, and for the next try: an answer on a LAN takes microseconds, a restarting server asks for
-/// patience, and one request a second per missing server is no load.
+/// The time between requests for an unresolved address. Replies on a LAN take microseconds, but a
+/// server may be rebooting, and one request a second is negligible.
 const RETRY: Duration = Duration::from_secs(1);
-/// A packet that wants an unknown next hop may bring the next try forward to this long after the last one.
+/// The shorter retry interval while packets are waiting for an unresolved next hop.
 const RETRY_WANTED: Duration = Duration::from_millis(100);
-/// Age at which an address is asked for again, by unicast (RFC 1122 §2.3.2.1): half of the 60 s after which common
-/// stacks doubt an entry.
+/// The age at which an entry is verified by unicast (RFC 1122 §2.3.2.1). Common stacks consider an
+/// entry stale after twice this time.
 const REFRESH: Duration = Duration::from_secs(30);
-/// Wait for an answer of a known address that another one claims to replace. Meanwhile packets go
-/// where nobody may be, so it is short: three tries take 300 ms.
+/// The retry interval for a known MAC address while another claims to replace it. Packets may be
+/// getting lost, so the three tries take only 300 ms.
 const RETRY_DOUBTED: Duration = Duration::from_millis(100);
-/// Unanswered tries after which a known address is given up (RFC 1122 §2.3.2.1 (2): two or more).
+/// The number of unanswered requests after which a MAC address is forgotten. RFC 1122 §2.3.2.1 asks
+/// for at least two.
 const TRIES_MAX: u8 = 3;
-/// Requests sent in one go, and the pause after them: 6,400 a second, so that 1,000 servers (the default of
-/// `NumServers`) are all asked within 160 ms of a table's installation and a switch is not flooded.
+/// Requests are sent in batches, 6,400 a second. That resolves 1,000 servers (the default
+/// `NumServers`) within 160 ms without flooding the switch.
 const BATCH: usize = 64;
 const BATCH_PAUSE: Duration = Duration::from_millis(10);
 
-/// Next hops towards clients that are known at one time. Routers are few; clients on the connected network come and go, and one that
-/// finds no room is only asked for again with its next packet.
+/// The maximum number of on-demand entries. Routers are few, and an on-link client that finds no
+/// room is tried again with its next packet.
 const ON_DEMAND_MAX: usize = 1024;
-/// One that nobody needed for so long makes room.
+/// An on-demand entry is removed after being unused for this long.
 const ON_DEMAND_IDLE: Duration = Duration::from_secs(60);
 
-/// The next hops, in a fixed order between two table swaps.
+/// The neighbour table of one interface. Positions are stable until the next `install`.
 #[derive(Debug, Default)]
 pub(crate) struct Neighbours {
     all: Vec<NeighbourEntry>,
     by_address: FxHashMap<IpAddr, usize>,
     on_demand: BTreeMap<IpAddr, (NeighbourEntry, Instant)>,
-    /// The earliest `due`, or the end of the pause after a batch.
+    /// The earliest `due` of any entry, or the end of the pause after a batch.
     next: Option<Instant>,
 }
 
@@ -55,17 +56,17 @@ pub(crate) struct Neighbours {
 struct NeighbourEntry {
     address: IpAddr,
     mac: Option<MacAddr>,
-    /// Somebody said that it is there now. The known address is asked first: whoever can send an
-    /// ARP packet can say so.
+    /// A different MAC address that has claimed this IP address. ARP is easy to spoof, so it takes
+    /// over only if the known one stops replying.
     claimed: Option<MacAddr>,
-    /// Requests since the last answer.
+    /// The number of requests since the last reply.
     unanswered: u8,
     asked: Instant,
     due: Instant,
 }
 
 impl Neighbours {
-    /// Takes the next hops of a new table: known ones stay as they are, new ones are due at once.
+    /// Sets the next hops of a new table. Known entries are kept, and new ones are due at once.
     pub(crate) fn install(&mut self, next_hops: impl Iterator<Item = IpAddr>, now: Instant) {
         let mut old = std::mem::take(self);
         self.on_demand = std::mem::take(&mut old.on_demand);
@@ -90,7 +91,8 @@ impl Neighbours {
         self.next = self.earliest();
     }
 
-    /// The Ethernet address of a next hop towards a client; `None`: it is asked for.
+    /// Returns the MAC address of a next hop towards a client, or starts resolving it and returns
+    /// `None`.
     pub(crate) fn resolve(&mut self, address: IpAddr, now: Instant) -> Option<MacAddr> {
         if let Some(position) = self.position(address) {
             let mac = self.mac(position);
@@ -130,23 +132,23 @@ impl Neighbours {
         all.chain(on_demand).min()
     }
 
-    /// Where a next hop of the installed table has its entry.
+    /// Returns the position of a next hop of the installed table.
     pub(crate) fn position(&self, address: IpAddr) -> Option<usize> {
         self.by_address.get(&address).copied()
     }
 
-    /// The Ethernet address of the next hop at `position`.
+    /// Returns the MAC address of the next hop at `position`, if it is resolved.
     pub(crate) fn mac(&self, position: usize) -> Option<MacAddr> {
         self.all.get(position)?.mac
     }
 
-    /// Whether a next hop of the table has left several requests unanswered.
+    /// Returns whether a next hop of the table has ignored [`TRIES_MAX`] requests.
     pub(crate) fn is_absent(&self, address: IpAddr) -> bool {
         let neighbour = self.position(address).and_then(|at| self.all.get(at));
         neighbour.is_some_and(|neighbour| neighbour.unanswered >= TRIES_MAX)
     }
 
-    /// A packet wants the next hop at `position`, whose address is not known: ask soon.
+    /// Brings forward the next request for the entry at `position`, because a packet needs it.
     pub(crate) fn solicit_soon(&mut self, position: usize) {
         if let Some(neighbour) = self.all.get_mut(position) {
             neighbour.due = neighbour.due.min(neighbour.asked + RETRY_WANTED);
@@ -154,7 +156,7 @@ impl Neighbours {
         }
     }
 
-    /// Somebody says in an ARP packet or a neighbour discovery message of any kind that `address` is at `mac`.
+    /// Updates an existing entry from any ARP or neighbour discovery packet.
     pub(crate) fn learn(&mut self, address: IpAddr, mac: MacAddr, now: Instant) {
         let neighbour = match self.by_address.get(&address) {
             Some(&at) => self.all.get_mut(at),
@@ -180,7 +182,7 @@ impl Neighbours {
         neighbour.due = now + REFRESH;
     }
 
-    /// `address` has answered from `mac`: that counts if it is known to be there.
+    /// Refreshes an entry if `mac` is its known address, and otherwise does nothing.
     pub(crate) fn confirm(&mut self, address: IpAddr, mac: MacAddr, now: Instant) {
         let known = match self.position(address) {
             Some(position) => self.mac(position),
@@ -191,13 +193,13 @@ impl Neighbours {
         }
     }
 
-    /// When `ask` has something to do. May be early: then `ask` only finds the later instant.
+    /// Returns when `solicit` next has work. The instant may be too early, which is harmless.
     pub(crate) const fn poll_timeout(&self) -> Option<Instant> {
         self.next
     }
 
-    /// Sends what requests are due, at most [`BATCH`]. Returns whether the address of a next hop of
-    /// the table was given up.
+    /// Sends up to [`BATCH`] due requests. Returns whether a next hop of the table lost or changed
+    /// its MAC address.
     pub(crate) fn solicit<S: Sink>(
         &mut self,
         iface: IfaceId,

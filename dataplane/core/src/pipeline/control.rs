@@ -1,4 +1,4 @@
-//! What comes from the replicated state, from the lease and from the clock.
+//! The control interface of the forwarder: tables, sync records, the lease and timers.
 
 use std::net::Ipv6Addr;
 
@@ -13,12 +13,14 @@ use crate::{
 };
 
 impl Forwarder {
-    /// So many records keep [`commit`](Self::commit) well below a millisecond.
+    /// The number of sync records that [`commit`](Self::commit) applies in well under a
+    /// millisecond.
     pub const RECORDS_AT_ONCE: usize = 256;
 
-    /// Takes a whole new table. Live connections stay where they are (P8); a table older than the installed one is
-    /// ignored. Next hops that are new are asked for at the next [`handle_timeout`](Self::handle_timeout), which is
-    /// due at once; VIPs that are new are announced there too, if the lease is held.
+    /// Installs a new forwarding table, unless it is older than the current one.
+    ///
+    /// Live connections keep their servers (P8). The next [`handle_timeout`](Self::handle_timeout),
+    /// which is due at once, resolves new next hops and, under the lease, announces new VIPs.
     pub fn install(&mut self, table: ForwardingTable, now: Instant) {
         if table.applied_index < self.routing.table.applied_index {
             return;
@@ -53,7 +55,7 @@ impl Forwarder {
         }
     }
 
-    /// The IPv6 addresses of an interface have changed; see [`Interface`](crate::Interface).
+    /// Updates the IPv6 addresses of an interface; see [`Interface`](crate::Interface).
     pub fn set_addresses6(
         &mut self,
         iface: IfaceId,
@@ -66,7 +68,7 @@ impl Forwarder {
         self.fast_path().invalidate_all();
     }
 
-    /// Our Ethernet address on an interface, and its MTU, are these now.
+    /// Updates the MAC address and the MTU of an interface.
     pub fn set_link(&mut self, iface: IfaceId, mac: MacAddr, mtu: u16) {
         let interface = &mut self.routing.ifaces.get_mut(iface).interface;
         interface.mac = mac;
@@ -74,15 +76,17 @@ impl Forwarder {
         self.fast_path().invalidate_all();
     }
 
-    /// The network may know another way to us than the one that leads here now: who speaks for the VIPs announces them anew.
+    /// Schedules new announcements of the VIPs, because switches may have learned a stale port for
+    /// this ATM.
     pub fn links_changed(&mut self, now: Instant) {
         self.announcer.vips_changed(now);
     }
 
-    /// Takes the lease as it is known now; called before each batch.
+    /// Updates the lease. Call this before each batch of frames.
     ///
-    /// The first lease of a new epoch throws away what was held in an older one, gives every connection a full
-    /// timeout and starts the announcements. A lease of an epoch older than one that was seen counts as none.
+    /// The first lease of a new epoch drops all held packets, restarts the timeout of every
+    /// connection and begins announcing the VIPs. A lease whose epoch is older than the newest one
+    /// seen is treated as `None`.
     pub fn set_lease(&mut self, lease: Option<Lease>, now: Instant, out: &mut impl Sink) {
         match self.gate.set(lease) {
             LeaseChange::None => {}
@@ -103,21 +107,21 @@ impl Forwarder {
                 self.announcer.begin(now);
             }
         }
-        // Before any packet of a client.
+        // The first announcement must precede any forwarded packet.
         if self.announcer.is_beginning() {
             self.announce(now, out);
         }
     }
 
-    /// The announcements of the last batch did not leave, for the lease had run out: they start again, ahead of everything else
-    /// that the next lease allows.
+    /// Restarts the announcements, ahead of any other frame. Call this if the last batch was
+    /// discarded because the lease had expired.
     pub fn announce_again(&mut self, now: Instant) {
         self.fast_path().invalidate_all();
         self.announcer.begin(now);
     }
 
-    /// Applies committed records in the order of the log, on the active ATM and on backups alike. On the active one
-    /// the held frame of an opened connection is sent, if the lease is still held.
+    /// Applies committed sync records in log order, on the active ATM and on backups alike. If the
+    /// lease is held, it also sends the packets that were waiting for these records.
     pub fn commit(&mut self, changes: &[ConnectionChange], now: Instant, out: &mut impl Sink) {
         for change in changes {
             let key = match change {
@@ -177,8 +181,8 @@ impl Forwarder {
         }
     }
 
-    /// The record of this connection was refused by the replicated state, or the replicator gave it up. A connection
-    /// that waited for it is forgotten with its frame; one that did not goes on without a record.
+    /// Reports that a connection's sync record was rejected or abandoned. A connection that was
+    /// waiting for it is dropped with its packets. Any other continues unreplicated.
     pub fn refuse(&mut self, key: ConnectionKey, _now: Instant) {
         let Some(id) = self.flows.connections.find(Flow::from_key(&key)) else {
             return;
@@ -196,8 +200,8 @@ impl Forwarder {
         }
     }
 
-    /// The next instant at which [`handle_timeout`](Self::handle_timeout) has something to do; `None`: nothing to wait for.
-    /// May be in the past: then there is work left.
+    /// Returns when [`handle_timeout`](Self::handle_timeout) next has work, if ever. An instant in
+    /// the past means that work is pending.
     pub fn poll_timeout(&self) -> Option<Instant> {
         let nics = self.routing.ifaces.iter().map(|(_, nic)| nic);
         let solicitations =
@@ -217,8 +221,10 @@ impl Forwarder {
         .min()
     }
 
-    /// Announces, asks for next hops, ends holds and idle connections. Bounded work: when more is due,
-    /// [`poll_timeout`](Self::poll_timeout) says so. Calling early does nothing.
+    /// Sends due announcements and neighbour requests, and expires held packets and connections.
+    ///
+    /// Each call does a bounded amount of work; [`poll_timeout`](Self::poll_timeout) shows whether
+    /// more is due. Calling it early is harmless.
     pub fn handle_timeout(&mut self, now: Instant, out: &mut impl Sink) {
         self.announce(now, out);
         if self.routing.may_solicit() {
@@ -241,7 +247,7 @@ impl Forwarder {
         self.flows.expire(&self.gate, &mut self.counters, now, out);
     }
 
-    /// The other ATMs on the network of an interface, and which of them is active, are these from now on.
+    /// Sets the other ATMs on an interface's network, and which of them is active.
     pub fn set_other_atms(&mut self, iface: IfaceId, others: OtherAtms, now: Instant) {
         let other_is_active = others.active.is_some() && self.gate.lease().is_none();
         if self.routing.ifaces.get_mut(iface).atms.set(others, now) && other_is_active {
@@ -251,13 +257,13 @@ impl Forwarder {
         }
     }
 
-    /// Asks the other ATMs on an interface for their Ethernet addresses, so that an interface that works receives
-    /// something. Returns whether there is anybody to ask.
+    /// Requests the MAC addresses of the other ATMs, so that a working interface receives some
+    /// traffic. Returns `false` if there is no other ATM on this interface.
     pub fn ask_other_atms(&mut self, iface: IfaceId) -> bool {
         self.routing.ifaces.get_mut(iface).atms.solicit_all_soon()
     }
 
-    /// Who else claims a VIP, oldest first; bounded.
+    /// Returns up to 64 other hosts that claim a VIP, oldest first.
     pub fn conflicts(&self) -> &[Conflict] {
         self.announcer.conflicts()
     }

@@ -11,30 +11,30 @@ use crate::rewrite::{self, PlanError, SendPlan};
 use crate::routing::Path;
 use crate::{Counters, DropReason, Offload, Sink, Verdict};
 
-/// Headers of IPv4 and TCP, of IPv6 and TCP: what an MSS does not count (RFC 9293 §3.7.1).
+/// The size of the IP and TCP headers, which the MSS excludes (RFC 9293 §3.7.1).
 const V4_HEADERS: u16 = 40;
 const V6_HEADERS: u16 = 60;
 
-/// What a packet is of its datagram, for who translates it.
+/// Whether a packet has a transport header for NAT to rewrite.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Piece {
-    /// It has its transport header.
+    /// A whole packet or a first fragment.
     WithHeader,
-    /// A later fragment.
+    /// A fragment other than the first.
     Later,
 }
 
 /// Sends packets along a [`Path`].
 #[derive(Debug, Default)]
 pub(super) struct Emitter {
-    /// The last identification of a tunnel packet. An IPv6 fragment header takes all 32 bits, an IPv4
-    /// header the low 16 (RFC 791 §3.1), which is unique enough (RFC 6864 §4.1).
+    /// The last identification of a tunnel packet. An IPv6 fragment header takes all 32 bits, an
+    /// IPv4 header the low 16 (RFC 791 §3.1), which is unique enough (RFC 6864 §4.1).
     identification: u32,
 }
 
 impl Emitter {
-    /// Sends a packet as planned.
-    // `super` says why.
+    /// Translates a packet if its path requires that, and sends it according to `plan`.
+    // Inlined to avoid store-forwarding stalls; see `pipeline`.
     #[inline(always)]
     pub(super) fn send<S: Sink>(
         &mut self,
@@ -71,8 +71,8 @@ impl Emitter {
         Ok(())
     }
 
-    /// Sends an ICMP error on; about it no error is sent (RFC 1812 §4.3.2.7). `translation`: what is written over it, and over what it
-    /// quotes.
+    /// Forwards an ICMP error, which itself never triggers one (RFC 1812 §4.3.2.7). `translation`
+    /// holds the rewrites for the outer header and for the quoted packet.
     pub(super) fn send_error<S: Sink>(
         &mut self,
         quote: &Quote,
@@ -108,7 +108,7 @@ impl Emitter {
         self.send(&mut packet, plan, offload, path, Piece::WithHeader, permit)
     }
 
-    /// Sends a later fragment.
+    /// Sends a fragment other than the first.
     pub(super) fn send_later_fragment<S: Sink>(
         &mut self,
         packet: &mut Ip<&mut [u8]>,
@@ -116,7 +116,7 @@ impl Emitter {
         permit: &mut TxPermit<'_, S>,
     ) -> Result<Verdict, DropReason> {
         let offload = Offload::default();
-        // The sender was told when the first did not fit; this one is no larger.
+        // If this is too big, so was the first fragment, and its sender already got an ICMP error.
         let plan = rewrite::plan(packet, offload, &path.egress).map_err(PlanError::reason)?;
         self.send(packet, plan, offload, path, Piece::Later, permit)?;
         Ok(path.egress.verdict())

@@ -35,7 +35,8 @@ impl FlowTracker {
         }
     }
 
-    /// A connection keeps the service that had the port when it began.
+    /// Looks for the connection under services that used to have this port. A connection stays with
+    /// the service that it was opened on.
     #[cold]
     pub(super) fn former_flow(
         &self,
@@ -54,7 +55,7 @@ impl FlowTracker {
         flows.find(is_known).map_or(now, Ok)
     }
 
-    /// Remembers where a client's packets come from, if its server's answers pass here.
+    /// Records the next hop towards the client, if the server's replies pass through this ATM.
     #[inline(always)]
     pub(super) fn learn_client_hop(
         &mut self,
@@ -70,7 +71,7 @@ impl FlowTracker {
         }
     }
 
-    /// The service and the server of a connection.
+    /// Returns the service and the server of a connection.
     pub(super) fn flow_labels(&self, flow: Flow) -> FlowLabels {
         let entry = self
             .connections
@@ -82,8 +83,8 @@ impl FlowTracker {
         }
     }
 
-    /// Ends connections that give way to a new one: two at most, so that a table that is too full
-    /// empties.
+    /// Evicts connections to make room for a new one. It evicts up to two, so that an overfull
+    /// table shrinks.
     pub(super) fn make_room<S: Sink>(
         &mut self,
         counters: &mut Counters,
@@ -101,8 +102,8 @@ impl FlowTracker {
         }
     }
 
-    /// Ends a connection: at once if nobody else knows of it, else when the record of its end is
-    /// committed. `false`: the replicator has no room.
+    /// Ends a connection: at once if it is not replicated, otherwise when its close record is
+    /// committed. Returns `false` if the replicator's queue is full.
     fn end<S: Sink>(&mut self, id: u32, now: Instant, permit: &mut TxPermit<'_, S>) -> bool {
         let Some(entry) = self.connections.get(id) else {
             return true;
@@ -118,8 +119,8 @@ impl FlowTracker {
         asked
     }
 
-    /// The end of a connection was committed. If it spoke again meanwhile, its opening is
-    /// replicated anew rather than breaking what lives.
+    /// Applies a committed close record. If the connection has carried traffic in the meantime, it
+    /// is replicated again instead of being cut.
     pub(super) fn apply_close<S: Sink>(
         &mut self,
         gate: &Gate,
@@ -134,7 +135,7 @@ impl FlowTracker {
         let (flow, binding, record) = (entry.flow, entry.binding, entry.record);
         let lives = entry.is_open();
         if entry.waits() {
-            // An older connection with the same key ended; this one has its own record on the way.
+            // The record closes an older connection with the same key.
             return;
         }
         if let Ok(mut permit) = gate.permit(now, out) {
@@ -161,13 +162,13 @@ impl FlowTracker {
         while let Some(expired) = self.connections.sticky.next_due(now, &mut budget) {
             let key = expired.key;
             match gate.permit(now, out) {
-                // Nobody else knows of it.
+                // The client was never replicated.
                 _ if !expired.recorded => self.connections.sticky.forget(key),
-                // It goes when the record of its end is committed.
+                // The client is removed when the record is committed.
                 Ok(mut permit) => {
                     let _no_room_yet = !permit.unstick(key);
                 }
-                // Who is active knows better.
+                // Only the active ATM sees traffic, so only it expires clients.
                 Err(_) => {
                     let persist = self.connections.sticky.persist(key);
                     self.connections.sticky.ask_again(key, persist, now);
@@ -185,12 +186,12 @@ impl FlowTracker {
                 }
                 Expiry::Over => Some(Event::ConnectionClosed),
                 Expiry::Idle => Some(Event::ConnectionExpired),
-                // It was counted.
+                // Already counted when the close was first requested.
                 Expiry::Leaving => None,
             };
             let ended = match gate.permit(now, out) {
                 Ok(mut permit) => self.end(id, now, &mut permit),
-                // Who is active knows better.
+                // Only the active ATM sees traffic, so only it may expire connections.
                 Err(_) if planted::is(Bug::ExpiryByLocalClock) => {
                     self.connections.remove(id);
                     true
@@ -205,7 +206,7 @@ impl FlowTracker {
         }
     }
 
-    /// Brings some more connections in line with the ownership and the table.
+    /// Updates the next slice of connections after a failover or a table change.
     pub(super) fn scan_some(&mut self, table: &ServiceTable, counters: &mut Counters) {
         for id in self.connections.scan_some() {
             self.link(table, counters, id);

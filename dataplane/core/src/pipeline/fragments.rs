@@ -1,4 +1,4 @@
-//! IP fragments: the first of a datagram goes as its ports say, the others go after it.
+//! Forwards IP fragments: the first by its ports, and the others along the same path.
 
 use dataplane_wire::icmp;
 use dataplane_wire::ip::Ip;
@@ -15,11 +15,11 @@ use crate::routing::Path;
 use crate::transport::Segment;
 use crate::{DropReason, Sink, Verdict};
 
-/// Where the parts of a datagram go.
+/// The destination of all fragments of one datagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct FragmentTarget {
     pub(super) flow: Flow,
-    /// Where its first went, if the service is `per-packet`: no connection says it.
+    /// The server of the first fragment, for a `per-packet` service, which has no connections.
     server: Option<ServerId>,
 }
 
@@ -39,7 +39,8 @@ impl Forwarder {
         permit: &mut TxPermit<'_, S>,
     ) -> Result<Verdict, DropReason> {
         match part.place().map_err(|_suspect| DropReason::Fragment)? {
-            // Nobody puts an ICMP message together here, and nothing in its other parts says whose they are.
+            // ICMP is not reassembled here, and its later fragments cannot be matched to a
+            // connection.
             FragmentKind::Whole | FragmentKind::First
                 if packet.protocol() == icmp::protocol(packet) =>
             {
@@ -81,7 +82,7 @@ impl Forwarder {
         }
     }
 
-    /// The way of a later fragment: that of its connection.
+    /// Returns the path that the first fragment of this datagram took.
     fn fragment_path(
         &mut self,
         FragmentTarget { flow, server }: FragmentTarget,

@@ -1,5 +1,4 @@
-//! Packets that were held for the record of their connection: sent, or thrown away, and counted by
-//! what they were about.
+//! Sends or drops the packets that waited for their connection's sync record, and counts them.
 
 use model::Instant;
 use model::connections::Binding;
@@ -14,8 +13,7 @@ use crate::table::services::ServiceTable;
 use crate::{Counters, DropReason, Sink};
 
 impl FlowTracker {
-    /// Sends what waited with a connection whose record is committed, in the order in which it
-    /// came.
+    /// Sends a connection's held packets in arrival order, now that its record is committed.
     pub(super) fn release<S: Sink>(
         &mut self,
         routing: &mut Routing,
@@ -82,8 +80,11 @@ impl FlowTracker {
         }
     }
 
-    /// What one server sent to the outside does not leave with the record of another's connection, which was given up and committed
-    /// late. The server sends it again, and gets a port of its own.
+    /// Drops the held packets of an outbound connection if the committed record has another
+    /// binding.
+    ///
+    /// Such a record belongs to an earlier connection that was abandoned and committed late. The
+    /// server retransmits and then gets a port of its own.
     pub(super) fn drop_if_rebound(
         &mut self,
         table: &ServiceTable,
@@ -105,7 +106,7 @@ impl FlowTracker {
         }
     }
 
-    /// Throws away what waits with a connection.
+    /// Drops the held packets of one connection.
     pub(super) fn drop_held_of(
         &mut self,
         counters: &mut Counters,
@@ -118,7 +119,7 @@ impl FlowTracker {
         }
     }
 
-    /// Throws away every held frame, and forgets the connections that waited.
+    /// Drops all held packets and fragments, and removes all pending connections.
     pub(super) fn drop_held(&mut self, counters: &mut Counters, reason: DropReason) {
         let mut from = 0;
         while let Some((id, next)) = self.connections.pending_from(from) {
@@ -128,8 +129,7 @@ impl FlowTracker {
         self.drop_all_fragments(counters, reason);
     }
 
-    /// Throws away what waits with one connection, with the parts of its datagrams, and forgets the
-    /// connection.
+    /// Removes a pending connection, and drops its held packets and fragments.
     pub(super) fn forget_held(&mut self, counters: &mut Counters, id: u32, reason: DropReason) {
         let Some(flow) = self.connections.get(id).map(|entry| entry.flow) else {
             return;
@@ -140,7 +140,7 @@ impl FlowTracker {
         self.drop_fragments(counters, flow, labels, reason);
     }
 
-    /// The connection's first packet will not leave, and with it nothing of its datagram.
+    /// Drops the later fragments of a connection whose first packet will not be sent.
     fn drop_fragments(
         &mut self,
         counters: &mut Counters,
@@ -153,7 +153,7 @@ impl FlowTracker {
         }
     }
 
-    /// Forgets every datagram: the end of a lease. Whose they are is not asked.
+    /// Clears the fragment table when a lease ends. The drops are counted without labels.
     fn drop_all_fragments(&mut self, counters: &mut Counters, reason: DropReason) {
         for _part in 0..self.fragments.clear() {
             counters.count_held_dropped(reason, FlowLabels::default());
@@ -161,7 +161,7 @@ impl FlowTracker {
         self.count_lost_fragments(counters);
     }
 
-    /// Counts what the table of fragments threw away, whose first had not come.
+    /// Counts the fragments that expired or were evicted while waiting for their first fragment.
     pub(super) fn count_lost_fragments(&mut self, counters: &mut Counters) {
         let dropped = self.fragments.take_dropped();
         for (count, reason) in [

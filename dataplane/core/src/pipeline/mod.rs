@@ -1,10 +1,13 @@
-//! The forwarder: the state of one ATM's packet path, and the decision on each frame.
+//! The packet pipeline: classify a frame, look up its connection, schedule it if it is new, emit
+//! it.
 //!
-//! `receive` is the packet path; `control` has what comes from the replicated state and from the clock.
+//! [`Forwarder::receive`] is the entry point for frames. `control` handles input from the
+//! replicated state and from the clock.
 //!
-//! On the packet path what is larger than a word is taken out of a `Result` by reference, or its maker is inlined. A copy is read in
-//! other pieces than it was just written in, and then a processor cannot forward what it stored to who loads it, and waits (Intel 64 and
-//! IA-32 Optimization Reference Manual §3.6.4; of AMD the same is true): a dozen such copies were a third of a decision's time.
+//! On the hot path, values larger than a word are borrowed from their `Result`, or the function
+//! that builds them is inlined. Copying such a value loads it in other chunks than it was just
+//! stored in, which defeats the CPU's store forwarding (Intel 64 and IA-32 Optimization Reference
+//! Manual §3.6.4; AMD behaves alike). A dozen such copies cost a third of the time per packet.
 
 mod control;
 mod emitter;
@@ -55,19 +58,18 @@ use relay::Relay;
 
 pub use replacement::Replacement;
 
-/// Which virtual service and server a frame concerned, as far as its decision found out.
+/// The virtual service and the server that a frame concerned, as far as they were determined.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct FlowLabels {
-    /// The virtual service it was for, or about.
     pub service: Option<VirtualServiceId>,
-    /// The server it went to, would have gone to, or came from.
+    /// The server that the frame went to, would have gone to, or came from.
     pub server: Option<ServerId>,
 }
 
-/// Decides the fate of every frame of one ATM.
+/// Decides what happens to every frame that one ATM receives.
 ///
-/// Owned by one thread. Emits only through the [`Sink`] of the call, and speaks for a VIP only while the lease is held
-/// at the `now` of the call (P1).
+/// One thread owns it. All output goes to the [`Sink`] passed to each call, and it sends on behalf
+/// of a VIP only if the lease is valid at that call's `now` (P1).
 #[derive(Debug)]
 pub struct Forwarder {
     gate: Gate,
@@ -83,7 +85,8 @@ pub struct Forwarder {
 }
 
 impl Forwarder {
-    /// A forwarder on one interface, with an empty table and no lease: until both are given every frame is the host's.
+    /// Creates a forwarder with one interface, an empty table and no lease. Until a table is
+    /// installed, it leaves every frame to the host.
     pub fn new(interface: Interface, limits: Limits) -> Self {
         Self {
             gate: Gate::default(),
@@ -99,15 +102,15 @@ impl Forwarder {
         }
     }
 
-    /// Adds the next interface. To be called before anything else; there can be 256.
+    /// Adds another interface, up to 256 in all. Call this before any other method.
     pub fn add_iface(&mut self, interface: Interface) {
         self.routing.ifaces.add(interface);
     }
 
-    /// Decides the fate of one frame that came by `iface`, and acts on it. `waited`: how long the frame sat in the socket.
+    /// Processes one frame from `iface`, counts it and returns its verdict. `waited` is the time
+    /// that the frame spent in the socket.
     ///
-    /// The frame's bytes may be changed (a partial checksum is finished, an echo is turned round), also when the
-    /// verdict is a drop.
+    /// The frame's bytes may be modified, even if the verdict is a drop.
     pub fn receive(
         &mut self,
         iface: IfaceId,
@@ -122,27 +125,27 @@ impl Forwarder {
         verdict
     }
 
-    /// What the frame of the last [`receive`](Self::receive) was about.
+    /// Returns the labels of the frame last passed to [`receive`](Self::receive).
     pub const fn labels(&self) -> FlowLabels {
         self.labels
     }
 
-    /// What happened so far.
     pub const fn counters(&self) -> &Counters {
         &self.counters
     }
 
-    /// Entries in the connection table, waiting ones included.
+    /// Returns the number of connections in the table, including pending ones.
     pub fn connections(&self) -> usize {
         self.flows.connections.len()
     }
 
-    /// Connections by virtual service and server.
+    /// Returns the connection counts by virtual service and server.
     pub fn loads(&self) -> BTreeMap<(VirtualServiceId, ServerId), Load> {
         self.flows.connections.loads()
     }
 
-    /// How far a connection is; `None`: there is none. `last_use` is as [`Sink::last_use`].
+    /// Returns the state and age of a connection, if it exists. For `last_use`, see
+    /// [`Sink::last_use`].
     pub fn progress(
         &self,
         key: &ConnectionKey,
@@ -154,7 +157,7 @@ impl Forwarder {
             .progress(Flow::from_key(key), now, last_use)
     }
 
-    /// The Ethernet address of a next hop towards servers, if it is known.
+    /// Returns the MAC address of a next hop towards servers, if it is resolved.
     pub fn next_hop(&self, address: IpAddr) -> Option<MacAddr> {
         let known = |(_, nic): (IfaceId, &Nic)| {
             let position = nic.neighbours.position(address)?;
@@ -163,7 +166,7 @@ impl Forwarder {
         self.routing.ifaces.iter().find_map(known)
     }
 
-    /// Connections that wait for their record.
+    /// Returns the number of connections that are waiting for their sync record.
     pub const fn pending(&self) -> usize {
         self.flows.connections.pending()
     }
@@ -298,7 +301,7 @@ impl Forwarder {
         }
     }
 
-    /// An error about what a server sent to a client goes to that server.
+    /// Forwards an ICMP error to the server that sent the quoted packet.
     fn forward_icmp_error<S: Sink>(
         &mut self,
         quote: &Quote,
@@ -326,9 +329,7 @@ impl Forwarder {
             .send_error(quote, packet, frame, path.egress, translation, permit)
     }
 
-    /// Tells who sent a packet that nobody takes it, as a host with the VIP would: with an RST (RFC
-    /// 9293 §3.10.7.1), or port unreachable (RFC 1122 §4.1.3.1). The packet is dropped all the
-    /// same.
+    /// Tells the sender of a dropped packet that it was rejected, unless `reject=silent` applies.
     #[cold]
     fn refuse_sender<B: Deref<Target = [u8]>, S: Sink>(
         &mut self,
@@ -368,7 +369,7 @@ impl Forwarder {
         self.routing.path(flow, binding)
     }
 
-    /// Sends a packet on its way, or tells its sender that it is too big.
+    /// Sends a packet along `path`, or returns an ICMP error to its sender if it is too big.
     fn transmit<S: Sink>(
         &mut self,
         frame: FrameInfo,

@@ -1,4 +1,4 @@
-//! Which forwarded packets become rules of the fast path.
+//! Decides which flows are offloaded to the BPF fast path.
 
 use std::net::SocketAddr;
 
@@ -12,12 +12,13 @@ use crate::transport::Segment;
 use crate::{FastPath, FiveTuple, Gso};
 
 impl Forwarder {
-    /// Returns the rules for the kernel.
+    /// Returns the flow entries for the kernel's fast path.
     pub const fn fast_path(&mut self) -> &mut FastPath {
         &mut self.flows.connections.fast_path
     }
 
-    /// Counts what the kernel has forwarded. `read` returns the value of one of its counters.
+    /// Adds the frames that the kernel has forwarded to the counters. `read` returns the value of
+    /// the kernel counter with the given index.
     pub fn count_offloaded(&mut self, read: impl Fn(u32) -> u64) {
         self.flows
             .connections
@@ -25,8 +26,7 @@ impl Forwarder {
             .count(read, &mut self.counters);
     }
 
-    /// Lets the kernel send further packets like this one the same way, unless the core has to see
-    /// them. The packet is still as it came.
+    /// Offloads this flow to the BPF fast path if it is eligible. Call before rewriting `packet`.
     #[cold]
     pub(super) fn offload_flow(
         &mut self,
@@ -42,13 +42,13 @@ impl Forwarder {
             .filter(|entry| entry.is_established())?
             .owner();
         let service = self.routing.table.service_of(flow.service()).ok()?;
-        // Where a port has changed hands, a new connection may have the same ends.
+        // If the port has moved to another service, a new connection may have the same five-tuple.
         let owner = self
             .routing
             .table
             .find_service(service.vip, service.protocol, flow.vip_port());
         let owner = owner.and_then(|at| self.routing.table.service(at)).ok()?;
-        // A next hop from the routes is only kept fresh while the core uses it.
+        // A next hop that comes from the routing table is only refreshed while user space uses it.
         let client_hop = self.flows.connections.client_hop(id);
         let follows_routes =
             service.outbound || (direction == Direction::ToClient && client_hop.is_none());

@@ -1,7 +1,8 @@
-//! Connections that servers open to the outside through the gateway: they leave in a VIP's name.
+//! SNAT: connections that servers open to the outside through the gateway, with a VIP as source.
 //!
-//! To the rest of the core such a connection is one of a service whose client is whom the server calls. The port that was given out
-//! stands in its key, the server's own port in its pin; so no two have one port to the same end, here and on every other ATM.
+//! The rest of the crate sees a connection to an outbound service, with the remote host as its
+//! client. The key holds the allocated VIP port, and the binding holds the server's own port. So no
+//! two connections use the same port towards one remote endpoint, on any ATM.
 
 use std::num::NonZeroU16;
 
@@ -19,7 +20,8 @@ use crate::transport::Segment;
 use crate::{DropReason, Event, Sink, Verdict};
 
 impl Forwarder {
-    /// A packet of a server that is of no connection. `None`: it is not for the outside, or its server has no business there.
+    /// Handles a server's packet that matches no connection. Returns `None` if the packet is not
+    /// for the outside, or if its server may not use SNAT.
     pub(super) fn try_outbound<S: Sink>(
         &mut self,
         frame: FrameInfo,
@@ -44,7 +46,7 @@ impl Forwarder {
         Some(self.open_outbound(frame, packet, segment, (server, service), now, out))
     }
 
-    /// Opens a connection to the outside.
+    /// Allocates a port for a new outbound connection, and holds its first packet.
     fn open_outbound<S: Sink>(
         &mut self,
         frame: FrameInfo,
@@ -59,7 +61,7 @@ impl Forwarder {
             return Err(DropReason::Stale);
         }
         if !segment.opens {
-            // Who goes on with a connection that has ended shall not wait in vain.
+            // The connection has ended; reset the server rather than let it time out.
             self.refuse_sender(packet, segment, frame, now, &mut permit);
             return Err(DropReason::NoConnection);
         }
@@ -72,8 +74,8 @@ impl Forwarder {
                 &mut permit,
             );
         }
-        // Once the packet is held, its sender cannot be told that it is too big. The way there is
-        // asked for meanwhile, if it is not known.
+        // Check the size now, because a held packet cannot trigger an ICMP error. This also starts
+        // resolving the next hop.
         if let Ok(egress) = self
             .routing
             .egress_to_client(packet.destination(), None, now)
@@ -107,7 +109,7 @@ impl Forwarder {
             self.flows.evict(displaced, now, &mut permit)?;
             self.counters.count_event(Event::ConnectionDisplaced);
         }
-        // Its port must be nobody else's, so its record always comes first.
+        // The port must be unique in the cluster, so the packet always waits for the sync record.
         if !permit.open(flow.key(), binding) {
             return Err(DropReason::ReplicatorFull);
         }
@@ -122,7 +124,7 @@ impl Forwarder {
         Ok(Verdict::Held)
     }
 
-    /// An answer from the outside.
+    /// Forwards a remote host's reply to the server that opened the connection.
     pub(super) fn forward_outbound_reply<S: Sink>(
         &mut self,
         id: u32,

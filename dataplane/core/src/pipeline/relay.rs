@@ -1,7 +1,10 @@
-//! Stragglers: frames for a VIP, and answers of servers behind NAT, from who has not heard of a failover yet. A backup passes them to
-//! the active ATM, on the interface by which they came.
+//! Relays stale-ARP frames from a backup to the active ATM, on the interface where they arrived.
 //!
-//! Invariant: what is passed on came from no ATM and goes to one, so it is passed on once (ADR-0010).
+//! A host that missed a failover keeps sending to the old ATM's MAC address. This affects packets
+//! for a VIP and replies from servers behind NAT.
+//!
+//! Invariant: frames that came from an ATM are never relayed, so each is relayed at most once
+//! (ADR-0010).
 
 use std::time::Duration;
 
@@ -17,8 +20,8 @@ use crate::rewrite::{self, Egress, PlanError};
 use crate::routing::Path;
 use crate::{DropReason, Sink, Verdict};
 
-/// Frames passed on: 100,000 a second, what a router with a stale entry may bring of all clients, and a fraction of what an
-/// engine forwards; the burst is that of 10 ms.
+/// The relay limit is 100,000 frames a second, in bursts of 10 ms. That covers a router with a
+/// stale ARP entry, and is a fraction of what the engine can forward.
 const RELAY_INTERVAL: Duration = Duration::from_micros(10);
 const RELAY_BURST: u32 = 1000;
 
@@ -35,7 +38,8 @@ impl Relay {
         }
     }
 
-    /// A frame for a VIP while this ATM may not speak, because of `silent`.
+    /// Relays a frame for a VIP. If that is impossible, the frame is dropped for the reason
+    /// `fenced`.
     pub(super) fn relay_vip_frame<S: Sink>(
         &mut self,
         ifaces: &Ifaces,
@@ -58,7 +62,8 @@ impl Relay {
         self.relay_packet(ifaces, frame, &mut packet, fenced, now, out)
     }
 
-    /// What a server says goes to the active ATM where this one may not speak: its neighbour entry for the gateway is out of date.
+    /// Relays a server's packet if `result` shows that this ATM is fenced. The server's ARP entry
+    /// for its gateway is stale then.
     pub(super) fn relay_if_fenced<S: Sink>(
         &mut self,
         ifaces: &Ifaces,
@@ -69,7 +74,7 @@ impl Relay {
         out: &mut S,
     ) -> Result<Verdict, DropReason> {
         match result {
-            // Without a voice the packet is as it came.
+            // Without a permit, the packet has not been rewritten.
             Err(fenced @ (DropReason::NotActive | DropReason::LeaseExpired)) => {
                 self.relay_packet(ifaces, frame, packet, fenced, now, out)
             }
@@ -77,7 +82,7 @@ impl Relay {
         }
     }
 
-    /// Passes a packet to the active ATM that was addressed to this one, which may not speak because of `silent`.
+    /// Sends a packet to the active ATM, or fails with `fenced` if there is none to relay it to.
     pub(super) fn relay_packet<S: Sink>(
         &mut self,
         ifaces: &Ifaces,
@@ -107,7 +112,8 @@ impl Relay {
             mtu,
             outer_mtu: u16::MAX,
         };
-        // It came over this very network: only a wrong MTU makes it so, and a backup tells nobody.
+        // The packet arrived on this link, so it is too big only if an MTU is misconfigured. A
+        // backup sends no ICMP errors.
         let plan = rewrite::plan(packet, frame.offload, &egress).map_err(PlanError::reason)?;
         gate::relay(hop, out, |permit| {
             let path = Path {

@@ -1,4 +1,4 @@
-//! The tables of a snapshot take the place of the ones that came from records, in slices.
+//! Replaces the connection and sticky tables with those of a Raft snapshot, in slices.
 
 use model::Instant;
 use model::connections::{Binding, ConnectionKey, ConnectionTable};
@@ -11,22 +11,22 @@ use crate::conntrack::Flow;
 use crate::table::services::ServiceTable;
 use crate::{Counters, DropReason, Event};
 
-/// Connections or clients in one slice: about 100 µs.
+/// The number of connections or clients per slice, which takes about 100 µs.
 const SLICE: usize = 256;
 
-/// The connections and sticky clients of a snapshot, on their way into a [`Forwarder`].
+/// The connections and sticky clients of a snapshot that a [`Forwarder`] is loading.
 pub struct Replacement {
     table: ConnectionTable,
     connections: Box<dyn Iterator<Item = (ConnectionKey, Binding)> + Send>,
     clients: Box<dyn Iterator<Item = (StickyKey, ServerId)> + Send>,
     step: usize,
-    /// The entry at which this step goes on.
+    /// The index of the entry at which the current step resumes.
     next: usize,
 }
 
 #[derive(Clone, Copy)]
 enum ReplaceStep {
-    /// First, so that the table never holds both the old and the new connections.
+    /// Runs first, so that the table never holds both the old and the new connections.
     Sweep,
     Connections,
     ForgetClients,
@@ -43,7 +43,7 @@ const STEPS: [ReplaceStep; 5] = [
 ];
 
 impl Replacement {
-    /// Takes both tables. It reads them only as far as each slice needs.
+    /// Wraps both tables of a snapshot. They are read lazily, slice by slice.
     pub fn new(
         table: ConnectionTable,
         clients: impl IntoIterator<Item = (StickyKey, ServerId), IntoIter: Send + 'static>,
@@ -59,13 +59,12 @@ impl Replacement {
 }
 
 impl Forwarder {
-    /// Takes the next slice of a snapshot. Returns whether all of it is in force. Until then the
-    /// caller may pass frames and timeouts, but no record and no table.
+    /// Loads the next slice of a snapshot, and returns whether loading is complete. Until then, the
+    /// caller may pass frames and timeouts, but no sync records or tables.
     ///
-    /// What the snapshot lacks goes, and what it has gets the server that it names. Connections
-    /// that are not replicated, or whose record is still on its way, stay. A frame held by one
-    /// that it has is dropped: only an ATM that lagged behind the log gets a snapshot, and it is
-    /// not the one to send.
+    /// Connections missing from the snapshot are removed, unless they are unreplicated or their
+    /// record is still in flight. The others get the server that the snapshot names, and lose their
+    /// held packets: only an ATM that lags behind the log gets a snapshot, and it must not send.
     pub fn replace_some(&mut self, with: &mut Replacement, now: Instant) -> bool {
         while let Some(step) = STEPS.get(with.step) {
             if self
@@ -74,7 +73,8 @@ impl Forwarder {
             {
                 (with.step, with.next) = (with.step + 1, 0);
             } else if self.gate.check_lease(now).is_err() {
-                // Under a lease, frames would change the table between two slices.
+                // Yield only without a lease. With one, frames would change the table between
+                // slices.
                 return false;
             }
         }
@@ -83,7 +83,7 @@ impl Forwarder {
 }
 
 impl FlowTracker {
-    /// Returns whether the step is complete.
+    /// Runs one slice of `step`, and returns whether the step is complete.
     fn take_step(
         &mut self,
         table: &ServiceTable,
@@ -99,7 +99,7 @@ impl FlowTracker {
             ReplaceStep::Sweep => {
                 ids.for_each(|id| connections.remove_unless_in(id, &with.table));
                 if is_last {
-                    // So the next step frees it, a slice at a time.
+                    // Drop this reference, so that the next step frees the snapshot slice by slice.
                     with.table = ConnectionTable::default();
                 }
             }

@@ -1,6 +1,7 @@
-//! What servers behind NAT send to clients: it passes here and leaves in the VIP's name.
+//! The reverse path: packets from servers behind NAT, which leave with the VIP as their source.
 //!
-//! What belongs to no connection is the host's: such servers may have other business, and their gateway is this host's kernel.
+//! A packet that matches no connection is left to the host. Such servers may have other traffic,
+//! which this host's kernel routes.
 
 use dataplane_wire::icmp::{self, Icmp, Quote};
 use dataplane_wire::ip::Ip;
@@ -20,7 +21,8 @@ use crate::transport::Segment;
 use crate::{DropReason, Sink, Verdict};
 
 impl Forwarder {
-    /// A packet from a server behind NAT, or to a source address of full NAT; `None`: it is of no connection.
+    /// Handles a packet that may come from a server behind NAT. Returns `None` if it matches no
+    /// connection and opens none.
     pub(super) fn handle_reverse<S: Sink>(
         &mut self,
         frame: FrameInfo,
@@ -123,8 +125,8 @@ impl Forwarder {
         Some(result)
     }
 
-    /// A server's first answer can reach a backup before the record of its connection does. The
-    /// guard keeps it from the host's kernel, so it goes to the active ATM.
+    /// Relays a server's first reply if it reaches a backup before the connection's sync record
+    /// does. The host firewall keeps the kernel from routing it.
     #[cold]
     fn relay_early_reply<S: Sink>(
         &mut self,
@@ -152,8 +154,8 @@ impl Forwarder {
         })
     }
 
-    /// A fragment that came before the first of its datagram, which says whose it is. It waits for
-    /// that, unless it can only be the host's. The host's kernel has a copy of it in any case.
+    /// Holds a fragment that overtook the first of its datagram, unless it can only be meant for
+    /// the host. The host's kernel has a copy either way.
     fn hold_early_fragment(
         &mut self,
         key: DatagramKey,
@@ -188,7 +190,7 @@ impl Forwarder {
         let (flow, mut permit) = self.permit_for(id, frame, now, out)?;
         let outbound = self.routing.table.is_outbound(flow);
         let Ok(binding) = self.flows.connections.binding(id) else {
-            // With one it opened itself, what comes before its record waits as well.
+            // A server's further packets on a pending outbound connection are held as well.
             return if outbound {
                 self.hold(id, frame, packet)
             } else {
@@ -210,7 +212,7 @@ impl Forwarder {
         } else {
             Piece::Later
         };
-        // About later fragments no error is sent (RFC 1812 §4.3.2.7).
+        // Later fragments never trigger an ICMP error (RFC 1812 §4.3.2.7).
         if piece == Piece::WithHeader && packet.ttl() <= 1 {
             return self.icmp.send_time_exceeded(
                 &mut self.routing,
@@ -226,7 +228,8 @@ impl Forwarder {
         self.transmit(frame, packet, &path, piece, now, &mut permit)
     }
 
-    /// An error about what a client sent to a server behind NAT: it goes to the client, and quotes what the client knows.
+    /// Forwards an ICMP error from the server's side to the client, and translates the quoted
+    /// packet back.
     fn forward_reverse_error<S: Sink>(
         &mut self,
         id: u32,
@@ -243,13 +246,15 @@ impl Forwarder {
         let egress = self
             .routing
             .egress_to_client(flow.client(), client_hop, now)?;
-        // A router between here and the server may have an address that nobody takes packets from.
+        // Rewrite the source too, because the router that sent the error may have a private
+        // address.
         let translation = Some((reply, reply.reversed()));
         self.emitter
             .send_error(quote, packet, frame, egress, translation, &mut permit)
     }
 
-    /// A voice for what a connection's server says, and the connection's flow.
+    /// Labels a server's frame, checks the lease and the frame's age, and returns its flow with a
+    /// permit to send.
     fn permit_for<'a, S: Sink>(
         &mut self,
         id: u32,

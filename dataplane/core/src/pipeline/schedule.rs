@@ -9,7 +9,7 @@ use crate::conntrack::{Connections, Flow};
 use crate::nat;
 use crate::table::services::{CompiledService, ServiceTable};
 
-/// The server of a new connection: the one its client belongs to, else whose turn it is.
+/// Returns a sticky client's server if it is healthy, and otherwise the scheduler's choice.
 pub(super) fn pick_server(
     table: &mut ServiceTable,
     connections: &Connections,
@@ -26,7 +26,7 @@ pub(super) fn pick_server(
     let picked = service.picker.pick(client, port, |server| {
         connections.load(flow.service(), server)
     })?;
-    // A server wants somebody else when it uses the VIP: a mail server takes itself for a loop.
+    // Avoid connecting a server to itself through the VIP: a mail server would report a loop.
     let is_itself = table.server(picked)?.address == client;
     if !is_itself && !nat::is_taken(table, connections, flow, picked, now) {
         return Ok(picked);
@@ -36,9 +36,10 @@ pub(super) fn pick_server(
     Ok(another.unwrap_or(picked))
 }
 
-/// Whether a SYN goes to the server of a known connection. A live one answers it, for the SYN
-/// may be forged (RFC 5961 §4); one that is over makes way for a new connection, which is
-/// shared out as any other if its server takes no more.
+/// Returns whether a SYN on an existing connection goes to that connection's server.
+///
+/// For a live connection it does, because the SYN may be forged (RFC 5961 §4). After a closed one,
+/// the new connection is scheduled again if that server takes no new connections.
 #[cold]
 pub(super) fn reuses_server(
     connections: &Connections,
@@ -55,7 +56,7 @@ pub(super) fn reuses_server(
     service.serves(server) && (!is_over || service.takes(server))
 }
 
-/// Whether a client has all the connections to this service that it may have.
+/// Returns whether the client has reached the service's `max-per-client` limit.
 pub(super) fn is_client_full(
     table: &ServiceTable,
     connections: &Connections,
@@ -65,9 +66,10 @@ pub(super) fn is_client_full(
     Ok(limit.is_some_and(|limit| connections.client_count(flow) >= limit))
 }
 
-/// The server that opened a connection to this client in the VIP's name, as FTP servers do for
-/// a transfer in active mode: the client accepts it, and belongs to that server. One behind NAT
-/// connects from its own address, so what comes for it is no answer to it.
+/// Returns the server that a client's SYN-ACK is for, which is the client's sticky server.
+///
+/// Servers may connect to a client from the VIP, as in active-mode FTP. A server behind NAT
+/// connects from its own address instead, so a SYN-ACK for the VIP is never meant for it.
 pub(super) fn server_of_callback(
     table: &ServiceTable,
     connections: &Connections,

@@ -1,4 +1,4 @@
-//! TCP and UDP to a virtual service: known connections go on, first packets are scheduled.
+//! Forwards TCP and UDP packets for a virtual service, and opens connections for new flows.
 
 use std::net::IpAddr;
 use std::ops::Deref;
@@ -20,8 +20,8 @@ use crate::transport::Segment;
 use crate::{DropReason, Event, Sink, Verdict};
 
 impl Forwarder {
-    /// The connection that a packet to a VIP is of, known or not.
-    // `super` says why.
+    /// Returns the flow key of a packet for a VIP, whether or not the connection exists.
+    // Inlined to avoid store-forwarding stalls; see `pipeline`.
     #[inline(always)]
     pub(super) fn packet_flow<B: Deref<Target = [u8]>>(
         &mut self,
@@ -48,7 +48,7 @@ impl Forwarder {
         };
         self.flows.connections.inherit(id);
         let Ok(binding) = self.flows.connections.binding(id) else {
-            // Nobody outside answers what has not left.
+            // A pending outbound connection has sent nothing yet, so this cannot be a real reply.
             return if self.routing.table.is_outbound(flow) {
                 Err(DropReason::NoConnection)
             } else {
@@ -78,10 +78,11 @@ impl Forwarder {
         if moves && let Some(moved) = self.reschedule(id, frame, packet, flow, now, permit) {
             return moved;
         }
-        // The client lives, whatever becomes of this packet.
+        // The client is alive, even if this packet ends up dropped.
         self.flows.connections.touch(id, segment.kind, now);
         if resets && !segment.resets() {
-            // Treat it as a reset by the server. Further segments get an RST until the entry expires.
+            // Treat it as a reset by the server. Further segments get an RST until the entry
+            // expires.
             self.flows.connections.touch(id, SegmentKind::Reset, now);
             return self
                 .icmp
@@ -101,8 +102,8 @@ impl Forwarder {
         self.transmit(frame, packet, path, Piece::WithHeader, now, permit)
     }
 
-    /// A new connection from the ports of an old one, or a UDP client whose server takes it no
-    /// more. `None`: it stays where it is.
+    /// Schedules an existing flow again: for a new TCP connection that reuses its ports, or for a
+    /// UDP client whose server is out of rotation. Returns `None` if the flow keeps its server.
     #[cold]
     fn reschedule<S: Sink>(
         &mut self,
@@ -123,7 +124,7 @@ impl Forwarder {
             return Some(self.forward_datagram(frame, packet, flow, now, permit));
         }
         let entry = self.flows.connections.get(id)?;
-        // While its record is under way, the log would have the old server after the new one.
+        // Wait for the record in flight, or the log could end up with the old server after the new.
         if entry.record == SyncState::Requested {
             return None;
         }
@@ -135,7 +136,7 @@ impl Forwarder {
         }
     }
 
-    /// A packet of a connection that waits for its record waits with the first one.
+    /// Queues a packet behind the first packet of a pending connection.
     #[cold]
     pub(super) fn hold(
         &mut self,
@@ -156,7 +157,7 @@ impl Forwarder {
         held.map(|()| Verdict::Held)
     }
 
-    /// A packet that belongs to no known connection.
+    /// Handles a packet that matches no connection.
     fn new_flow<S: Sink>(
         &mut self,
         frame: FrameInfo,
@@ -176,7 +177,7 @@ impl Forwarder {
         }
         let service = self.routing.table.service_of(flow.service())?;
         if service.outbound {
-            // Nobody outside opens these.
+            // Only servers open connections on an outbound service.
             return Err(DropReason::NoService);
         }
         if service.per_packet {
@@ -190,7 +191,7 @@ impl Forwarder {
         self.open(frame, packet, flow, server, None, now, permit)
     }
 
-    /// A datagram of a service that has no connections.
+    /// Schedules and sends one datagram of a `per-packet` service.
     fn forward_datagram<S: Sink>(
         &mut self,
         frame: FrameInfo,
@@ -208,8 +209,7 @@ impl Forwarder {
         self.transmit(frame, packet, &path, Piece::WithHeader, now, permit)
     }
 
-    /// Opens a connection to this server, in the place of another one of the same client and ports
-    /// if there is one.
+    /// Opens a connection to `server`. It replaces `before`, a connection with the same flow key.
     #[expect(
         clippy::too_many_arguments,
         reason = "a packet, and what was decided of it"
@@ -241,7 +241,7 @@ impl Forwarder {
             server,
             now,
         )?;
-        // The port of a full NAT connection must be nobody else's, so its record always comes first.
+        // A full NAT port must be unique in the cluster, so the packet always waits for the record.
         let hold = replication == Replication::Quorum || binding.source_port.is_some();
         if before.is_none() {
             self.flows.make_room(&mut self.counters, now, permit);
@@ -268,7 +268,7 @@ impl Forwarder {
                 .send_time_exceeded(&mut self.routing, packet, frame, now, permit);
         }
         if let Some(before) = before {
-            // In the log its end stands before the new beginning.
+            // The old connection's close record must precede the new open record in the log.
             self.flows.evict(before, now, permit)?;
             self.counters.count_event(Event::ConnectionMoved);
         }
@@ -314,8 +314,9 @@ impl Forwarder {
         Ok(path.egress.verdict())
     }
 
-    /// The connection from a client's port to a port of a VIP, known or not. `opens`: the packet asks for a new one.
-    // `super` says why.
+    /// Returns the flow key for a client and a VIP port, and labels the frame with its service.
+    /// `opens` is set if the packet asks for a new connection.
+    // Inlined to avoid store-forwarding stalls; see `pipeline`.
     #[inline(always)]
     pub(super) fn lookup_flow(
         &mut self,

@@ -1,4 +1,4 @@
-//! Cuts a packet that is too big for the route, and may be cut, into fragments (RFC 791 §2.3, §3.2).
+//! Fragments an IPv4 packet that exceeds the MTU and has DF clear (RFC 791 §2.3, §3.2).
 
 use std::ops::Deref;
 
@@ -9,21 +9,21 @@ use super::{Egress, FrameHead, HEAD_MAX};
 use crate::Sink;
 use crate::gate::TxPermit;
 
-/// Fragment offsets count units of 8 bytes.
+/// Fragment offsets are in units of 8 bytes.
 const UNIT: usize = 8;
-/// End of option list and no operation: the options of one byte (RFC 791 §3.1).
+/// The two single-byte options: end of option list, and no operation (RFC 791 §3.1).
 const END: u8 = 0;
 const NO_OPERATION: u8 = 1;
-/// Set in the type of an option that every fragment carries.
+/// The bit of an option's type that puts the option into every fragment.
 const COPIED: u8 = 0x80;
 
-/// Payload of all fragments but the last; `None` when the path is too narrow for even 8 bytes.
+/// Returns the payload size of all fragments but the last, or `None` if not even 8 bytes fit.
 pub(super) fn piece<B: Deref<Target = [u8]>>(packet: &Ipv4<B>, mtu: usize) -> Option<usize> {
     let room = mtu.checked_sub(packet.header().len())? / UNIT * UNIT;
     (room > 0).then_some(room)
 }
 
-/// Sends the fragments of `packet`, which is `whole`.
+/// Sends `packet` in fragments. `whole` is the same packet as an [`Ip`].
 pub(super) fn send<B: Deref<Target = [u8]>, S: Sink>(
     whole: &Ip<B>,
     packet: &Ipv4<B>,
@@ -45,7 +45,7 @@ pub(super) fn send<B: Deref<Target = [u8]>, S: Sink>(
         let inner_len = header.len() + body.len();
         let mut head = FrameHead::<HEAD_MAX>::EMPTY;
         head.begin(egress, whole, inner_len, false, identification);
-        // What is cut here may itself be a part of something, whose last piece is not the last of the whole.
+        // If the packet is itself a fragment, its last piece inherits the More Fragments flag.
         let more = if at == last {
             packet.more_fragments()
         } else {
@@ -62,7 +62,7 @@ pub(super) fn send<B: Deref<Target = [u8]>, S: Sink>(
     }
 }
 
-/// The header of the fragments after the first: only the options that are to be copied.
+/// The IP header of all fragments but the first, which has only the copied options.
 struct LaterHeader {
     bytes: [u8; ipv4::MAX_HEADER_LEN],
     len: usize,
@@ -86,7 +86,7 @@ fn later_header(header: &[u8]) -> LaterHeader {
             (END, _) => break,
             (NO_OPERATION, _) => 1,
             (_, [len, ..]) if (2..=options.len()).contains(&usize::from(*len)) => usize::from(*len),
-            // An option that runs past the header: what follows means nothing.
+            // Stop at an option that runs past the header.
             _ => break,
         };
         let (option, after) = options.split_at(len);
@@ -96,7 +96,7 @@ fn later_header(header: &[u8]) -> LaterHeader {
         }
         options = after;
     }
-    // Padded with "end of option list", which is zero, to whole words.
+    // Pad to whole words with zeros, which mean "end of option list".
     later.len = later.len.next_multiple_of(4);
     later.bytes[0] = 0x40 | u8::try_from(later.len / 4).unwrap_or(5);
     later

@@ -1,6 +1,8 @@
-//! How a packet reaches its server: by tunnel (RFC 2003, RFC 2473, RFC 4213) or with another MAC address, whole, in segments or in fragments.
+//! Builds outgoing frames: sets the MAC addresses, encapsulates for a tunnel (RFC 2003, RFC 2473,
+//! RFC 4213), and segments or fragments packets that are too big.
 //!
-//! The inner packet is left as the client sent it, but for work the sender's stack had left to its device.
+//! The inner packet stays as the client sent it, except for checksums and segmentation that the
+//! sender left to its device.
 
 mod fragment;
 mod outer;
@@ -19,38 +21,39 @@ use crate::frame::{Checksum, Gso, Offload, Uncut};
 use crate::gate::TxPermit;
 use crate::{DropReason, IfaceId, MacAddr, Malformed, Sink, Verdict};
 
-/// TTL of the outer header (RFC 1700's default; the way to a server is short).
+/// The TTL of the outer header, which is the default of RFC 1700.
 const TTL: u8 = 64;
-/// Segments smaller than this are refused: Linux never makes them (TCP_MIN_SND_MSS), and it bounds the frames that one
-/// frame becomes to 1,364.
+/// Smaller segments are refused. Linux never makes them (`TCP_MIN_SND_MSS`), and this limits one
+/// frame to 1,364 segments.
 const SEGMENT_MIN: usize = 48;
-/// The longest head: Ethernet, outer IP, inner IP and TCP, both with all options.
+/// The longest headers of a frame: Ethernet, outer IP, and inner IP and TCP with all options.
 const HEAD_MAX: usize = ethernet::HEADER_LEN
     + ipv6::HEADER_LEN
     + ipv6::HEADER_LEN
     + ipv6::EXTENSIONS_LEN_MAX
     + tcp::MAX_HEADER_LEN;
 
-/// The longest head of a packet that goes whole: Ethernet and outer IP. A short one is quicker to make.
+/// The longest headers in front of an unsplit packet: Ethernet and outer IP. The smaller buffer is
+/// faster to initialise.
 const WHOLE_MAX: usize = ethernet::HEADER_LEN + ipv6::HEADER_LEN;
 
-/// The way to a server.
+/// The interface, next hop, tunnel and MTU with which a packet is sent.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Egress {
     pub(crate) iface: IfaceId,
     pub(crate) source: MacAddr,
-    /// `None`: to the host's own stack, without an Ethernet header.
+    /// `None` delivers to the local stack, without an Ethernet header.
     pub(crate) next_hop: Option<MacAddr>,
-    /// The outer header; `None`: the packet goes as it is.
+    /// The outer header, if the packet is encapsulated.
     pub(crate) tunnel: Option<Tunnel>,
-    /// The largest packet of a client that fits, in bytes.
+    /// The MTU for the inner packet, in bytes.
     pub(crate) mtu: u16,
-    /// The largest packet on the wire, in bytes, its outer header included: a tunnel's packet above that goes in fragments.
+    /// The MTU for the outer packet, in bytes. A larger tunnel packet is fragmented.
     pub(crate) outer_mtu: u16,
 }
 
 impl Egress {
-    /// What becomes of a packet that goes this way.
+    /// Returns the verdict for a packet that is sent this way.
     pub(crate) const fn verdict(&self) -> Verdict {
         match self.next_hop {
             Some(_) => Verdict::Transmit,
@@ -58,7 +61,7 @@ impl Egress {
         }
     }
 
-    /// Sends one piece.
+    /// Sends one frame, and fragments it if it exceeds `outer_mtu`.
     fn emit<S: Sink>(
         &self,
         head: &[u8],
@@ -88,7 +91,7 @@ impl Egress {
     }
 }
 
-/// The ends of a tunnel.
+/// The addresses of a tunnel's outer header.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Tunnel {
     V4 {
@@ -102,7 +105,7 @@ pub(crate) enum Tunnel {
 }
 
 impl Tunnel {
-    /// Bytes that it adds.
+    /// Returns the size of the outer header in bytes.
     pub(crate) const fn overhead(self) -> u16 {
         match self {
             Self::V4 { .. } => 20,
@@ -111,20 +114,20 @@ impl Tunnel {
     }
 }
 
-/// In which pieces a packet goes.
+/// How a packet is split for sending.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SendPlan {
     Whole,
-    /// TCP segments or UDP datagrams with this much payload each.
+    /// TCP segments or UDP datagrams, with this many payload bytes each.
     Segments(usize),
-    /// IP fragments.
+    /// IPv4 fragments.
     Fragments,
 }
 
-/// Why a packet goes not at all.
+/// The reason why a packet cannot be sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PlanError {
-    /// Larger than the route's MTU, and the sender forbids fragments.
+    /// The packet exceeds the MTU, and its sender forbids fragmentation.
     TooBig,
     Drop(DropReason),
 }
@@ -139,8 +142,8 @@ impl PlanError {
     }
 }
 
-/// Decides in which pieces a packet goes. What is compared with the MTU is what will be on the wire: a segment, not
-/// the frame that carries many.
+/// Decides how to split a packet. For a GSO frame, it compares the size of one segment with the
+/// MTU.
 pub(crate) fn plan<B: Deref<Target = [u8]>>(
     packet: &Ip<B>,
     offload: Offload,
@@ -172,7 +175,8 @@ pub(crate) fn plan<B: Deref<Target = [u8]>>(
             } else if packet.dont_fragment() {
                 Err(PlanError::TooBig)
             } else if headers + SEGMENT_MIN <= mtu {
-                // The sender allows smaller pieces, and this frame was never one piece: smaller segments, no fragments.
+                // DF is clear and the frame is not segmented yet, so use smaller segments instead
+                // of fragments.
                 Ok(SendPlan::Segments(mtu - headers))
             } else {
                 Err(PlanError::Drop(DropReason::PathTooNarrow))
@@ -194,7 +198,7 @@ fn whole<B: Deref<Target = [u8]>>(packet: &Ip<B>, mtu: usize) -> Result<SendPlan
     }
 }
 
-/// UDP segments are datagrams that the application wrote: their borders are its own and cannot be moved.
+/// Plans a UDP GSO frame. Its segments are the application's datagrams, so their size is fixed.
 fn datagrams<B: Deref<Target = [u8]>>(
     packet: &Ip<B>,
     segment: usize,
@@ -216,7 +220,7 @@ fn datagrams<B: Deref<Target = [u8]>>(
     }
 }
 
-/// Finishes a partial transport checksum in place (VIRTIO 1.2 §5.1.6.2: the field holds the pseudo-header's sum).
+/// Completes a partial transport checksum in place (VIRTIO 1.2 §5.1.6.2).
 pub(crate) fn finish<B: DerefMut<Target = [u8]>>(
     packet: &mut Ip<B>,
     offload: Offload,
@@ -230,15 +234,15 @@ pub(crate) fn finish<B: DerefMut<Target = [u8]>>(
     let payload = packet.payload_mut();
     let mut checksum = Sum::default().bytes(&payload[start..]).finish();
     if is_udp && checksum == 0 {
-        // Zero says that there is no checksum (RFC 768).
+        // A UDP checksum of zero means "no checksum" (RFC 768).
         checksum = 0xffff;
     }
     payload[field..field + 2].copy_from_slice(&checksum.to_be_bytes());
     Ok(())
 }
 
-/// Where a partial checksum is: first byte to sum and first byte of the field, both in the IP payload.
-/// Invariant: `start <= field`, and `field + 2` lies in the payload.
+/// Returns the offsets in the IP payload of the first byte to sum and of the checksum field, if the
+/// checksum is partial. Guarantees that `start <= field` and that the field is within the payload.
 fn partial_at<B: Deref<Target = [u8]>>(
     packet: &Ip<B>,
     checksum: Checksum,
@@ -257,7 +261,8 @@ fn partial_at<B: Deref<Target = [u8]>>(
     Ok(Some((start, field)))
 }
 
-/// Sends a packet as planned; its checksum is finished, unless the plan is segments (each gets its own).
+/// Sends a packet according to `plan`. Its checksum must be complete, unless the plan is
+/// `Segments`, which computes one per segment.
 pub(crate) fn send<B: Deref<Target = [u8]>, S: Sink>(
     packet: &Ip<B>,
     plan: SendPlan,
@@ -282,8 +287,7 @@ pub(crate) fn send<B: Deref<Target = [u8]>, S: Sink>(
     }
 }
 
-/// Sends TCP segments of this size in the one frame that they came in, if the device can cut it.
-/// Returns whether it did.
+/// Sends a TCP GSO frame with segmentation offload. Returns `false` if that is not possible.
 #[inline(never)]
 pub(crate) fn send_uncut<B: Deref<Target = [u8]>, S: Sink>(
     packet: &Ip<B>,
@@ -295,8 +299,8 @@ pub(crate) fn send_uncut<B: Deref<Target = [u8]>, S: Sink>(
     let (Checksum::Partial { start, .. }, Ok(segment)) = (checksum, u16::try_from(size)) else {
         return false;
     };
-    // The virtio header has no type for a tunnel, and none for UDP before Linux 6.2. CWR belongs on
-    // the first segment only, which not every device knows.
+    // The virtio header has no GSO type for tunnels, nor for UDP before Linux 6.2. CWR belongs only
+    // on the first segment, which some devices get wrong.
     let flags = packet.payload().get(tcp::FLAGS_AT);
     if egress.tunnel.is_some()
         || packet.protocol() != ipv4::TCP
@@ -315,7 +319,7 @@ pub(crate) fn send_uncut<B: Deref<Target = [u8]>, S: Sink>(
     permit.transmit_uncut(egress.iface, head.bytes(), packet.bytes(), uncut)
 }
 
-/// The headers in front of a body: Ethernet, the outer one of a tunnel, and what the pieces need.
+/// A buffer for the headers in front of a frame's body.
 struct FrameHead<const MAX: usize> {
     bytes: [u8; MAX],
     len: usize,
@@ -327,9 +331,11 @@ impl<const MAX: usize> FrameHead<MAX> {
         len: 0,
     };
 
-    /// Ethernet, and the outer header if there is a tunnel (RFC 2003 §3.1, RFC 2473 §6: TOS copied, DF copied when set).
-    /// Around an IPv6 packet DF stays clear: the tunnel's MTU is fixed (RFC 4213 §3.2.1), so where the way to the server is
-    /// narrower a router must be able to cut it; nobody could tell the client. `inner_len`: bytes of this piece.
+    /// Writes the Ethernet header and any outer header, for an inner packet of `inner_len` bytes.
+    ///
+    /// The outer header copies TOS and DF (RFC 2003 §3.1, RFC 2473 §6). Around an IPv6 packet DF
+    /// stays clear: the tunnel's MTU is static (RFC 4213 §3.2.1), so routers must be free to
+    /// fragment.
     fn begin<B: Deref<Target = [u8]>>(
         &mut self,
         egress: &Egress,
@@ -391,7 +397,7 @@ impl<const MAX: usize> FrameHead<MAX> {
         }
     }
 
-    /// Appends; what does not fit is a mistake of this module, and cut off.
+    /// Appends `bytes` and returns the copy. They are truncated if they do not fit, which is a bug.
     fn push(&mut self, bytes: &[u8]) -> &mut [u8] {
         let end = (self.len + bytes.len()).min(MAX);
         let room = &mut self.bytes[self.len..end];

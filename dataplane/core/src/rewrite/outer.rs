@@ -1,5 +1,5 @@
-//! Cuts a packet of a tunnel that is too big for its path, and whose client must not be told so, into fragments (RFC 791 §3.2, RFC
-//! 8200 §4.5). The server's kernel puts them together before the tunnel is unpacked.
+//! Fragments a tunnel packet that is too big for its path, when the client cannot be told to send
+//! less (RFC 791 §3.2, RFC 8200 §4.5). The server's kernel reassembles it before decapsulating.
 
 use dataplane_wire::{ethernet, ipv4, ipv6};
 
@@ -7,13 +7,16 @@ use super::{FrameHead, HEAD_MAX, Tunnel};
 use crate::gate::TxPermit;
 use crate::{IfaceId, Sink};
 
-/// The longest head of a fragment: that of the whole, and a fragment header.
+/// The longest headers of a fragment: those of the whole packet plus an IPv6 fragment header.
 const FRAGMENT_HEAD_MAX: usize = HEAD_MAX + ipv6::FRAGMENT_LEN;
-/// Fragment offsets count units of 8 bytes.
+/// Fragment offsets are in units of 8 bytes.
 const UNIT: usize = 8;
 
-/// Sends `whole` out of an interface, its head and its body, in packets of `mtu` bytes at most. What is in front of the tunnel's load is in
-/// the head. An `mtu` in which nothing fits is none that a path has: IPv6 has 1280 bytes at least, IPv4 68 (RFC 791 §3.2).
+/// Sends the frame `head` + `body` in fragments of at most `mtu` bytes. `head` must contain the
+/// Ethernet and outer headers.
+///
+/// Nothing is sent if the headers do not fit into `mtu`. Real paths carry at least 1280 bytes in
+/// IPv6, and 68 in IPv4 (RFC 791 §3.2).
 pub(super) fn send<S: Sink>(
     iface: IfaceId,
     (head, body): (&[u8], &[u8]),
@@ -57,7 +60,7 @@ pub(super) fn send<S: Sink>(
                 head.push(&fragment);
             }
         }
-        // The first has all of the load that is in the head.
+        // The first fragment carries the inner headers that are in `head`.
         let (first, from) = match offset.checked_sub(load.len()) {
             None => (load, 0),
             Some(from) => (&[][..], from),
@@ -67,7 +70,7 @@ pub(super) fn send<S: Sink>(
     }
 }
 
-/// What is cut is an IP packet, and no part of it is longer.
+/// Converts a length within an IP packet, which always fits into 16 bits.
 fn word(len: usize) -> u16 {
     u16::try_from(len).unwrap_or(u16::MAX)
 }

@@ -1,5 +1,4 @@
-//! Cuts a large frame of a local stack into the segments that its sender meant (VIRTIO 1.2 §5.1.6.2: GSO_TCPV4, GSO_TCPV6,
-//! GSO_UDP_L4).
+//! Segments a GSO frame in software (VIRTIO 1.2 §5.1.6.2: `GSO_TCPV4`, `GSO_TCPV6`, `GSO_UDP_L4`).
 
 use std::ops::Deref;
 
@@ -11,7 +10,8 @@ use super::{Egress, FrameHead, HEAD_MAX};
 use crate::Sink;
 use crate::gate::TxPermit;
 
-/// Sends the segments: addresses and options repeated, lengths, identification, sequence numbers and checksums of each its own.
+/// Sends the payload in segments of `size` bytes. Each repeats the addresses and options, and gets
+/// its own length, identification, sequence number and checksum.
 pub(super) fn send<B: Deref<Target = [u8]>, S: Sink>(
     packet: &Ip<B>,
     size: usize,
@@ -53,7 +53,7 @@ pub(super) fn send<B: Deref<Target = [u8]>, S: Sink>(
         segment[checksum_at..checksum_at + 2].fill(0);
         let pseudo_header = packet.pseudo_header(length(segment.len() + body.len()));
         let checksum = match (transport, pseudo_header.bytes(segment).bytes(body).finish()) {
-            // A sum of zero is sent as all ones: zero says that there is none (RFC 768).
+            // A UDP checksum of zero means "no checksum", so send all ones instead (RFC 768).
             (SegmentHeader::Udp, 0) => 0xffff,
             (_, checksum) => checksum,
         };
@@ -77,7 +77,7 @@ impl SegmentHeader {
     }
 }
 
-/// The segment's own length, and of IPv4 its own identification: counted up, as Linux does.
+/// Sets a segment's IP length and, for IPv4, a consecutive identification, as Linux does.
 fn set_length<B: Deref<Target = [u8]>>(packet: &Ip<B>, ip: &mut [u8], len: usize, at: usize) {
     match packet {
         Ip::V4(v4) => {
@@ -93,7 +93,8 @@ fn set_length<B: Deref<Target = [u8]>>(packet: &Ip<B>, ip: &mut [u8], len: usize
     }
 }
 
-/// The sequence number of its first byte; FIN and PSH only on the last, CWR only on the first (RFC 3168 §6.1.2).
+/// Sets a segment's sequence number and flags. Only the last keeps FIN and PSH, and only the first
+/// keeps CWR (RFC 3168 §6.1.2).
 fn change_tcp(header: &mut [u8], tcp: &Tcp, before: u32, first: bool, last: bool) {
     let sequence = tcp.sequence.wrapping_add(before);
     let mut flags = tcp.flags;
@@ -107,7 +108,7 @@ fn change_tcp(header: &mut [u8], tcp: &Tcp, before: u32, first: bool, last: bool
     header[tcp::FLAGS_AT] = flags;
 }
 
-/// A part of an IP packet is at most 65,535 bytes.
+/// Converts a length within an IP packet, which always fits into 16 bits.
 fn length(len: usize) -> u16 {
     u16::try_from(len).unwrap_or(u16::MAX)
 }

@@ -24,11 +24,12 @@ use crate::table::services::{CompiledServer, ServiceTable};
 use crate::{Counters, DropReason, Event, ForwardingTable, Hop, IfaceId, Interface};
 use path_mtus::PathMtus;
 
-/// How often a smaller path MTU voids the rules of the fast path: anybody can forge such a message.
+/// Limits how often a smaller path MTU invalidates the fast path, because ICMP errors are easy to
+/// forge.
 const NARROWING_INTERVAL: Duration = Duration::from_secs(10);
 const NARROWING_BURST: u32 = 8;
 
-/// Where packets go, and what is written over their ends.
+/// The egress route of a flow, and its NAT rewrite if it has one.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Path {
     pub(crate) egress: Egress,
@@ -65,7 +66,7 @@ impl Routing {
         std::mem::replace(&mut self.table, compiled)
     }
 
-    /// The way of a connection from its client to its server.
+    /// Returns the path from a connection's client to its server.
     pub(crate) fn path(&mut self, flow: Flow, binding: Binding) -> Result<Path, DropReason> {
         if binding.source_port.is_some() && self.table.is_outbound(flow) {
             return self.outbound_reply_path(binding);
@@ -88,7 +89,8 @@ impl Routing {
         let source = nic.interface.mac;
         let tunnel = tunnel(server, &nic.interface)?;
         let (next_hop, (mtu, outer_mtu)) = if server.here {
-            // The loopback interface carries what any interface brings and the outer header around it.
+            // Local delivery has room for the largest packet of any interface, plus the outer
+            // header.
             let overhead = tunnel.ok_or(DropReason::NotByTunnel)?.overhead();
             (
                 None,
@@ -122,7 +124,8 @@ impl Routing {
         })
     }
 
-    /// The way of such an answer to the server, at its own address and port, whatever its method is.
+    /// Returns the path of a remote host's reply on an outbound connection. It goes to the server's
+    /// own address and port, whatever the server's forwarding method.
     pub(crate) fn outbound_reply_path(&mut self, binding: Binding) -> Result<Path, DropReason> {
         let server = self.table.server(binding.server)?;
         let port = binding.source_port.ok_or(DropReason::NoConnection)?;
@@ -149,7 +152,8 @@ impl Routing {
         })
     }
 
-    /// The way of what a server behind NAT sends to others.
+    /// Returns the path from a server behind NAT to its client, or to the remote host of an
+    /// outbound connection.
     pub(crate) fn reverse_path(
         &mut self,
         flow: Flow,
@@ -159,7 +163,8 @@ impl Routing {
     ) -> Result<Path, DropReason> {
         let translation = nat::reverse_translation(&self.table, flow, binding)?;
 
-        // Who was called may be silent for long while the routes change, so they come first.
+        // Prefer the routing table for outbound connections: routes may change while the remote
+        // host is idle.
         let by_routes = match client_hop {
             Some(_) if self.table.is_outbound(flow) => {
                 self.egress_to_client(flow.client(), None, now)
@@ -174,7 +179,8 @@ impl Routing {
         })
     }
 
-    /// The way to a client: where its packets come from, else as the kernel's routes say.
+    /// Returns the egress towards a client: by `client_hop` if it is known, and otherwise by the
+    /// kernel's routing table.
     pub(crate) fn egress_to_client(
         &mut self,
         client: IpAddr,
@@ -200,7 +206,8 @@ impl Routing {
         })
     }
 
-    /// The next hop to an address as the kernel's routes say; `None`: it has none, or is asked for.
+    /// Returns the next hop to an address by the kernel's routing table. Returns `None` if there is
+    /// no route, or while the next hop is being resolved.
     fn next_l2_peer(&mut self, to: IpAddr, now: Instant) -> Option<L2Peer> {
         let Hop { iface, address } = self.table.next_hop.lookup(to)?;
         let neighbours = &mut self.ifaces.get_mut(iface).neighbours;
@@ -208,8 +215,8 @@ impl Routing {
         Some(L2Peer { mac, iface })
     }
 
-    /// How the sender of a packet is answered: where its frame came from, unless an ATM passed it
-    /// on; then as the kernel's routes say. `None`: that is not known yet, and was asked for.
+    /// Returns the hop for a reply to `sender`: back to the frame's source, or by the routing table
+    /// if an ATM relayed the frame. Returns `None` if that next hop is unresolved.
     pub(crate) fn reply_hop(
         &mut self,
         sender: IpAddr,
@@ -227,30 +234,31 @@ impl Routing {
         })
     }
 
-    /// Whether a frame came from its sender, or from the sender's router: no ATM passed it on.
+    /// Returns whether a frame came from its sender or a router, and was not relayed by an ATM.
     pub(crate) fn came_directly(&self, frame: FrameInfo) -> bool {
         let atms = &self.ifaces.get(frame.iface).atms;
         atms.is_direct(frame.link.source)
     }
 
-    /// Whether a frame came from where the server is. Others may know its address.
+    /// Returns whether a frame arrived on the server's interface. Elsewhere its source may be
+    /// spoofed.
     pub(crate) fn came_from_server(&self, server: ServerId, frame: FrameInfo) -> bool {
         let server = self.table.server(server);
-        // With full NAT the way back is the server's own choice.
+        // With full NAT, the server chooses the reverse path itself.
         server.is_ok_and(|server| {
             let is_there = server.neighbour.is_some() && server.iface == frame.iface;
             is_there || server.source.is_some()
         })
     }
 
-    /// Whether nobody can have this source address where the packet came from: it is one of another
-    /// interface's network, or stands for all hosts of one.
+    /// Returns whether `source` is impossible on the frame's interface: it is the broadcast address
+    /// there, or belongs to another interface's network.
     pub(crate) fn is_spoofed(&self, source: IpAddr, frame: FrameInfo) -> bool {
         let here = &self.ifaces.get(frame.iface).interface;
         if here.is_near(source) {
             return here.is_broadcast(source);
         }
-        // What another ATM passed on may come by any interface.
+        // A relayed frame may arrive on any interface.
         if !self.ifaces.is_multihomed() || !self.came_directly(frame) {
             return false;
         }
@@ -258,24 +266,28 @@ impl Routing {
         hop.is_some_and(|hop| hop.iface != frame.iface && hop.address == source)
     }
 
-    /// Whether a packet is for the gateway of servers, and comes from another network: there the
-    /// gateway is nobody.
+    /// Returns whether `to` is the servers' gateway address on another interface than `iface`. It
+    /// must not respond there.
     pub(crate) fn is_foreign_gateway(&self, to: IpAddr, iface: IfaceId) -> bool {
         self.table.is_gateway(to) && self.table.iface_of(to) != Some(iface)
     }
 
-    /// Whether this or another ATM has this address.
+    /// Returns whether this or another ATM has this address.
     pub(crate) fn is_atm_address(&self, address: IpAddr) -> bool {
         self.ifaces.find_by_address(address).is_some() || self.table.is_atm(address)
     }
 
-    /// Our own address is never a VIP; were it one, asking in its name would claim it.
+    /// Returns `false` if an address of this ATM is also a VIP, because an ARP request from it
+    /// would claim that VIP.
     pub(crate) fn may_solicit(&self) -> bool {
         let mut ours = self.ifaces.iter().map(|(_, nic)| nic.interface.address);
         !ours.any(|address| self.table.is_vip(address.into()))
     }
 
-    /// A packet that may be about one of our tunnels, in which case its path MTU is learned (RFC 2003 §5.1, RFC 2473 §7.1).
+    /// Learns a tunnel's path MTU if `packet` is an ICMP too-big error about one (RFC 2003 §5.1,
+    /// RFC 2473 §7.1). Returns whether the caller must invalidate the fast path.
+    ///
+    /// The packet is only inspected, and the host's kernel receives it too.
     pub(crate) fn learn_path_mtu(
         &mut self,
         counters: &mut Counters,
@@ -309,17 +321,17 @@ impl Routing {
             counters.count_event(Event::PathMtuLearned);
             self.has_stale_mtu = true;
         }
-        // The router goes on complaining for as long as a rule sends too much.
+        // If the limit applies now, a later error retries: the router keeps sending them.
         let invalidate = is_outer && self.has_stale_mtu && self.narrowing_limit.take(now);
         self.has_stale_mtu &= !invalidate;
         invalidate
     }
 
-    /// The largest packet of a client that goes through a tunnel with this much of its own, in bytes, and the largest packet of the
-    /// tunnel that goes in one piece, where the link carries `link`.
+    /// Returns the MTU of a tunnel for inner packets, and the size above which outer packets are
+    /// fragmented. `overhead` is the size of the outer header, and `link` is the interface's MTU.
     ///
-    /// No IPv6 client can be told that less than 1280 bytes fit (RFC 8200 §5). Where the path is narrower, such packets go in fragments of
-    /// the tunnel's (RFC 2473 §7.1, RFC 4213 §3.2.1).
+    /// An IPv6 client cannot go below 1280 bytes (RFC 8200 §5). On a narrower path the outer packet
+    /// is fragmented instead (RFC 2473 §7.1, RFC 4213 §3.2.1).
     fn mtu_through(&self, server: IpAddr, overhead: u16, client: IpAddr, link: u16) -> (u16, u16) {
         let path = self.path_mtus.get(server, link);
         let fits = path.saturating_sub(overhead);
@@ -331,7 +343,7 @@ impl Routing {
     }
 }
 
-/// The tunnel to a server from this interface, if that is how it is reached.
+/// Returns the tunnel from `interface` to `server`, or `None` if the server uses DSR or NAT.
 fn tunnel(server: &CompiledServer, interface: &Interface) -> Result<Option<Tunnel>, DropReason> {
     Ok(match (server.method, server.address) {
         (ForwardingMethod::Tunnel, IpAddr::V4(destination)) => Some(Tunnel::V4 {

@@ -1,6 +1,6 @@
-//! Path MTUs of tunnels: how large an outer packet to a server may be, as far as routers have told (RFC 2003 §5.1, RFC 2473 §7.1).
+//! The path MTUs of the tunnels to servers, as reported by routers (RFC 2003 §5.1, RFC 2473 §7.1).
 //!
-//! Invariant: a server has an entry only while it is less than the link carries, and it only gets less until it is forgotten.
+//! Invariant: an entry is below the link's MTU, and only decreases until it expires.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -9,17 +9,18 @@ use dataplane_wire::ipv6;
 use model::Instant;
 use rustc_hash::FxHashMap;
 
-/// How long what a router told is believed: then a larger packet tries the path again (RFC 1191 §6.3, RFC 8201 §4).
+/// The lifetime of a learned MTU. After it, larger packets are tried again (RFC 1191 §6.3, RFC 8201
+/// §4).
 const LIFETIME: Duration = Duration::from_secs(600);
-/// No path is believed to be narrower, as anybody may forge what a router says. Every IPv4 host takes packets of this size (RFC 791
-/// §3.1), and so does every path that is worth a tunnel.
+/// The lowest IPv4 path MTU that is accepted, because reports can be forged. Every IPv4 host
+/// accepts packets of this size (RFC 791 §3.1).
 const V4_MIN: u16 = 576;
 
-/// What is known of the paths to the servers; as many as there are servers by tunnel.
+/// The learned path MTUs, at most one per tunnel server.
 #[derive(Debug, Default)]
 pub(crate) struct PathMtus {
     by_server: FxHashMap<IpAddr, Learned>,
-    /// No entry ends before this.
+    /// No entry expires before this instant.
     next: Option<Instant>,
 }
 
@@ -30,7 +31,7 @@ struct Learned {
 }
 
 impl PathMtus {
-    /// The largest packet, in bytes, that goes to a server over a link that carries `link`.
+    /// Returns the path MTU to a server in bytes, given the link's MTU.
     pub(crate) fn get(&self, server: IpAddr, link: u16) -> u16 {
         if self.by_server.is_empty() {
             return link;
@@ -40,11 +41,11 @@ impl PathMtus {
             .map_or(link, |learned| learned.mtu.min(link))
     }
 
-    /// A router said that packets to a server may have `told` bytes. Whether that is news.
+    /// Records the MTU that a router reported. Returns whether it lowered the path MTU.
     pub(crate) fn learn(&mut self, server: IpAddr, reported: u16, link: u16, now: Instant) -> bool {
         let mtu = match server {
             IpAddr::V4(_) => reported.max(V4_MIN),
-            // Nobody may say so (RFC 8201 §4).
+            // Such a report is invalid (RFC 8201 §4).
             IpAddr::V6(_) if reported < ipv6::MTU_MIN => return false,
             IpAddr::V6(_) => reported,
         };
@@ -57,17 +58,17 @@ impl PathMtus {
         true
     }
 
-    /// Forgets who is no server by tunnel any more.
+    /// Removes the entries of addresses that are no longer tunnel servers.
     pub(crate) fn retain(&mut self, is_server: impl Fn(IpAddr) -> bool) {
         self.by_server.retain(|server, _| is_server(*server));
     }
 
-    /// When `expire` may have something to do.
+    /// Returns when `expire` may next have work.
     pub(crate) const fn poll_timeout(&self) -> Option<Instant> {
         self.next
     }
 
-    /// Forgets what is too old. Returns whether there may have been something.
+    /// Removes expired entries. Returns whether any may have expired.
     pub(crate) fn expire(&mut self, now: Instant) -> bool {
         if self.next.is_none_or(|next| next > now) {
             return false;
@@ -130,7 +131,7 @@ mod tests {
         assert_eq!(paths.poll_timeout(), None);
         assert!(paths.learn(one, 1400, LINK, at(0)));
         assert!(paths.learn(other, 1300, LINK, at(100)));
-        // The same again is no news, and does not prolong it.
+        // Repeating a report does not extend the entry's lifetime.
         assert!(!paths.learn(one, 1400, LINK, at(300)));
         let known = |paths: &PathMtus| [one, other].map(|server| paths.get(server, LINK));
         for (seconds, left) in [

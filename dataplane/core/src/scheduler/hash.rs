@@ -1,13 +1,15 @@
-//! One hash for clients and servers: the same on every ATM and in every version of the program, for two ATMs that run
-//! different versions for a while must pick alike. It has no key: who knows it can choose addresses and ports that meet
-//! one server, which a client of a known server set can do by trying, too.
+//! The hash function for clients and servers.
+//!
+//! It must never change, because ATMs of different versions must pick the same servers. It has no
+//! key, so a client can choose ports that map to one server, as it could by trial and error.
 
 use std::net::IpAddr;
 
-/// 2^64 divided by the golden ratio, made odd: the increment of SplitMix64, so that a word of zeros is no fixed point.
+/// The increment of SplitMix64: 2^64 divided by the golden ratio, made odd. It keeps zero from
+/// hashing to zero.
 const GAMMA: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// Hashes a client, with its port or without. `stream` makes independent functions of one.
+/// Hashes a client's address and, optionally, its port. Each `stream` is an independent hash.
 pub(super) fn client(stream: u64, address: IpAddr, port: Option<u16>) -> u64 {
     let hash = match address {
         IpAddr::V4(address) => word(stream, u64::from(address.to_bits())),
@@ -19,20 +21,21 @@ pub(super) fn client(stream: u64, address: IpAddr, port: Option<u16>) -> u64 {
     port.map_or(hash, |port| word(hash, u64::from(port)))
 }
 
-/// Takes one more word into a hash.
+/// Mixes one more word into a hash.
 pub(super) const fn word(hash: u64, word: u64) -> u64 {
     mix((hash ^ word).wrapping_add(GAMMA))
 }
 
-/// A number below `bound`, as likely as any other but for 2^-32 of `bound` (Lemire, "Fast Random Integer Generation in an
-/// Interval", 2019, without its rejection).
+/// Maps a hash to `0..bound`, with a bias of at most `bound` / 2^32 (Lemire, "Fast Random Integer
+/// Generation in an Interval", 2019, without the rejection step).
 pub(super) const fn below(hash: u64, bound: u32) -> u32 {
-    // The upper half of a product of two numbers of 32 bits.
+    // Take the upper half of the product of two 32-bit numbers.
     (((hash >> 32) * bound as u64) >> 32) as u32
 }
 
-/// The finaliser of SplitMix64 (Steele, Lea, Flood, "Fast Splittable Pseudorandom Number Generators", OOPSLA 2014;
-/// Stafford's variant 13): every bit of the word turns about half of the bits of the result.
+/// The finaliser of SplitMix64 (Steele, Lea, Flood, "Fast Splittable Pseudorandom Number
+/// Generators", OOPSLA 2014; Stafford's variant 13). Each input bit flips about half of the output
+/// bits.
 const fn mix(word: u64) -> u64 {
     let word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let word = (word ^ (word >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -51,7 +54,7 @@ mod tests {
 
     use super::*;
 
-    /// The published sequence of SplitMix64 from seed 1234567.
+    /// Checks the published output of SplitMix64 for the seed 1234567.
     #[test]
     fn mixes_as_splitmix64() {
         let outputs: Vec<u64> = (1..=3_u64)
@@ -67,7 +70,7 @@ mod tests {
         );
     }
 
-    /// ATMs of different versions must agree: these values never change.
+    /// These values must never change, because ATMs of different versions must agree.
     #[test]
     fn stays_what_it_is() {
         let four: IpAddr = Ipv4Addr::new(192, 0, 2, 7).into();
@@ -103,7 +106,7 @@ mod tests {
         for bit in 0..16 {
             turned += (hash(base, 80) ^ hash(base, 80 ^ 1 << bit)).count_ones();
         }
-        // 144 x 64 fair coins: 4608, with a standard deviation of 48.
+        // 144 × 64 fair coin flips give 4608 on average, with a standard deviation of 48.
         assert!((4400..4816).contains(&turned), "{turned} of {}", pairs * 64);
     }
 

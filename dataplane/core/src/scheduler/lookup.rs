@@ -1,9 +1,9 @@
-//! Maglev's lookup table (Eisenbud et al., "Maglev: A Fast and Reliable Software Network Load Balancer", NSDI 2016,
-//! §3.4): a client's hash is a place in it, and the server there is the pick. When servers come and go, few places that
-//! could stay change hands.
+//! Maglev's lookup table (Eisenbud et al., "Maglev: A Fast and Reliable Software Network Load
+//! Balancer", NSDI 2016, §3.4). A client's hash selects a slot, which names the server. Few other
+//! slots change when a server joins or leaves.
 //!
-//! A table depends on nothing but the servers' addresses and weights, so all ATMs have the same
-//! one, and the numbers that servers have in this cluster do not matter.
+//! A table depends only on the servers' addresses and weights, not on their ids, so all ATMs build
+//! the same one.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -15,23 +15,23 @@ use rustc_hash::FxHashMap;
 
 use super::hash;
 
-/// Places of a table: the smaller of the two primes of the paper (§5.3), far more than there are servers in one pool, so
-/// that shares are exact to 1/65537. One more than there are numbers of servers: each weight gets its place.
+/// The number of slots, which is the smaller prime of the paper (§5.3). Shares are exact to
+/// 1/65537, and even 65,536 servers get one slot each.
 const PLACES: u32 = 65_537;
 
-/// Streams of the hash: where a server's walk begins, its step, and what both are made from.
+/// The hash streams for a permutation's start, its step, and the seed of both.
 const OFFSET: u64 = 1;
 const SKIP: u64 = 2;
 const SEED: u64 = 3;
 
-/// What a server's walk is made from, the server and its weight: 1..=65535. Sorted.
+/// The seed, id and weight (1..=65535) of each server, sorted.
 type Share = [(u64, ServerId, u16)];
 
-/// One table: 128 KiB, shared by all services with the same servers and weights.
+/// One lookup table of 128 KiB. Services with the same servers and weights share it.
 #[derive(Clone, Debug)]
 pub(crate) struct Lookup {
     share: Arc<Share>,
-    /// Empty when there is no server; else `PLACES` of them.
+    /// Has `PLACES` elements, or none if there is no server.
     places: Arc<[ServerId]>,
 }
 
@@ -43,12 +43,12 @@ impl Lookup {
         }
     }
 
-    /// The server of a hash; `None` when none has a weight.
+    /// Returns the server for a hash, or `None` if no server has a weight.
     pub(super) fn pick(&self, hash: u64) -> Option<ServerId> {
         self.places.get(hash::below(hash, PLACES) as usize).copied()
     }
 
-    /// The first other server behind the place of a hash; `None`: there is no other.
+    /// Returns the first server other than `picked` at or after the hash's slot, if there is one.
     pub(super) fn next(&self, hash: u64, picked: ServerId) -> Option<ServerId> {
         let (before, behind) = self
             .places
@@ -58,8 +58,8 @@ impl Lookup {
     }
 }
 
-/// The tables of one forwarding table: one for each set of servers and weights that a service has. Those of the
-/// forwarding table before are taken over, for filling one takes milliseconds, and meanwhile no frame is forwarded.
+/// A cache of lookup tables, by servers and weights. Tables are carried over from the previous
+/// forwarding table, because filling one stalls forwarding for milliseconds.
 #[derive(Debug, Default)]
 pub(crate) struct LookupTables {
     all: BTreeMap<Arc<Share>, Lookup>,
@@ -71,13 +71,13 @@ impl LookupTables {
         self.all.insert(Arc::clone(&lookup.share), lookup.clone());
     }
 
-    /// Takes the addresses of all servers. One without an address counts by its number.
+    /// Derives each server's seed from its address. A server without one is seeded by its id.
     pub(crate) fn set_addresses(&mut self, servers: impl Iterator<Item = (ServerId, IpAddr)>) {
         let seeds = servers.map(|(id, address)| (id, hash::client(SEED, address, None)));
         self.seeds = seeds.collect();
     }
 
-    /// The table over the servers that have a weight.
+    /// Returns the table for the servers in `share` that have a weight, and fills it if it is new.
     pub(super) fn get(&mut self, share: &[(ServerId, u16)]) -> Lookup {
         let seed = |id: ServerId| self.seeds.get(&id).copied().unwrap_or(id.0.into());
         let weighted = share.iter().filter(|(_, weight)| *weight > 0);
@@ -93,17 +93,19 @@ impl LookupTables {
     }
 }
 
-/// Has the servers take places by turns, each its next free one on its own walk over all places (the paper's
-/// "Pseudocode 1"). With weights the turns are those of the method of Webster and Sainte-Laguë: next is who has most
-/// weight per (places + 1/2), after everybody has one. Such a division of places has no paradox: when a server leaves, no other one
-/// loses a place by count.
+/// Fills a table. The servers take turns, each claiming the next free slot of its own permutation
+/// (the paper's "Pseudocode 1").
 ///
-/// At worst each server walks over all places once; on average all walks together are `PLACES x ln PLACES`, 730,000
-/// steps. Measured (optimised): 1 ms for 3 servers, 2 ms for 10, 3 ms for 100, 4 ms for 1000, 6 ms for 10,000.
+/// Weights use the Webster/Sainte-Laguë method: once every server has a slot, the next turn goes to
+/// the highest weight / (slots + 1/2). So no server's number of slots drops when another leaves.
+///
+/// At worst each server visits every slot; on average all visit `PLACES × ln PLACES`, or 730,000. A
+/// release build takes 1 ms for 3 servers, 2 ms for 10, 3 ms for 100, 4 ms for 1,000 and 6 ms for
+/// 10,000.
 fn fill(share: &Share) -> Arc<[ServerId]> {
     let mut turns: BinaryHeap<Permutation> = share.iter().copied().map(Permutation::new).collect();
     let mut places = vec![ServerId(0); PLACES as usize];
-    // A bit for each place that is taken: 8 KiB, which stay in the processor's first cache while the walks jump about.
+    // A bitmap of the taken slots is 8 KiB, so it stays in the L1 cache during the random probes.
     let mut taken = vec![0_u64; places.len().div_ceil(64)];
     for _ in 0..PLACES {
         let Some(mut turn) = turns.peek_mut() else {
@@ -119,17 +121,17 @@ fn fill(share: &Share) -> Arc<[ServerId]> {
     places.into()
 }
 
-/// A server's walk, and its claim to the next turn.
+/// A server's order of preference for slots. The greatest one has the next turn.
 #[derive(Debug)]
 struct Permutation {
     seed: u64,
     server: ServerId,
     weight: u64,
-    /// Places that it has.
+    /// The number of slots that the server has claimed.
     places: u64,
-    /// Where it looks next, below `PLACES`.
+    /// The next slot to try, below `PLACES`.
     at: u32,
-    /// `1..PLACES`: as `PLACES` is prime, every step leads over all places.
+    /// The step, in `1..PLACES`. Any step visits all slots, because `PLACES` is prime.
     skip: u32,
 }
 
@@ -152,7 +154,7 @@ impl Permutation {
         }
     }
 
-    /// Twice what its weight is divided by; 0 makes its claim infinite.
+    /// Returns twice the Sainte-Laguë divisor. Zero gives a server without slots top priority.
     const fn divisor(&self) -> u64 {
         if self.places == 0 {
             0
@@ -202,7 +204,7 @@ mod tests {
         lookup.places.iter().filter(|&&at| at == server).count() as u64
     }
 
-    /// Places that change hands although their server is in both tables, in 1/10,000 of all.
+    /// Returns the share of slots that moved although their server is in both tables, in 1/10,000.
     fn needlessly_moved(before: &Lookup, after: &Lookup) -> usize {
         let in_both = |server: &ServerId| {
             let has = |lookup: &Lookup| lookup.share.iter().any(|(_, known, _)| known == server);
@@ -236,7 +238,7 @@ mod tests {
         assert_eq!(lookup(&turned).places, lookup(&share(&[5, 3, 0, 9])).places);
     }
 
-    /// Two ATMs of different versions have the same table.
+    /// ATMs of different versions must build the same table.
     #[test]
     fn stays_what_it_is() {
         let lookup = lookup(&share(&[5, 3, 1]));
@@ -247,8 +249,8 @@ mod tests {
         assert_eq!(digest, 16_704_283_471_927_964_433);
     }
 
-    /// What `atmctl explain` says of a capture is what the cluster does, which may have given other
-    /// numbers.
+    /// `atmctl explain` must predict the cluster's choice, even though it numbers the servers
+    /// differently.
     #[test]
     fn numbers_do_not_matter_where_addresses_are_known() {
         let address = |last: u16| IpAddr::from([10, 0, 0, last.to_be_bytes()[1]]);
@@ -308,7 +310,7 @@ mod tests {
                 rest.remove(gone);
                 let rest = lookup(&rest);
                 most = most.max(needlessly_moved(&full, &rest));
-                // Coming back undoes exactly what leaving did, for a table has no history.
+                // A table has no history, so a server's return restores it exactly.
                 assert_eq!(
                     needlessly_moved(&rest, &full),
                     needlessly_moved(&full, &rest)
@@ -333,7 +335,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(32))]
 
-        /// Places are the weights' share, rounded, but for what the lightest ones get beyond theirs.
+        /// Slots are proportional to weights, except for rounding and each server's minimum of one.
         #[test]
         fn places_are_as_the_weights(weights in proptest::collection::vec(prop_oneof![0u16..20, any::<u16>()], 1..40)) {
             let share = share(&weights);
@@ -348,7 +350,7 @@ mod tests {
             }
         }
 
-        /// No paradox: who stays has at least as many places as before.
+        /// When a server leaves, each other server keeps at least as many slots as it had.
         #[test]
         fn nobody_loses_by_another_ones_leaving(weights in proptest::collection::vec(1u16.., 2..20)) {
             let all = share(&weights);

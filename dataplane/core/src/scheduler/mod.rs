@@ -1,7 +1,7 @@
-//! Which server takes a new connection.
+//! The schedulers, which pick the server for a new connection.
 //!
-//! Never imports: `wire`, the connections. A pick is remembered by the connection table, never here, so nothing that
-//! happens here moves a connection.
+//! Only the connection table remembers a pick, so no change here can move a connection. This module
+//! knows nothing of packets or of the connection table.
 
 mod hash;
 mod lookup;
@@ -21,7 +21,7 @@ pub(crate) use lookup::LookupTables;
 use wlc::Wlc;
 use wrr::Wrr;
 
-/// The stream of the hash of clients, another one than those of servers.
+/// The hash stream for clients, which differs from the streams for servers.
 const CLIENT: u64 = 0;
 
 /// The scheduler of one virtual service, with its state.
@@ -29,19 +29,22 @@ const CLIENT: u64 = 0;
 pub(crate) enum Picker {
     Wrr(Wrr),
     Wlc(Wlc),
-    /// By client address and port.
+    /// Hashes the client's address and port.
     Maglev(Lookup),
-    /// By client address alone. Maglev's table serves here too, for a client whose server stays should keep it when
-    /// another one leaves, which the table of IPVS' `sh` (256 places, filled in order) does not see to; weighted
-    /// rendezvous hashing would, at the price of logarithms and of a look at every server for every pick.
+    /// Hashes the client's address only, into a Maglev table.
+    ///
+    /// A client should keep its server when another server leaves. The 256-slot table of IPVS's
+    /// `sh` does not ensure that, and weighted rendezvous hashing would cost a logarithm per server
+    /// on every pick.
     Sh(Lookup),
 }
 
 impl Picker {
-    /// A scheduler over `share`: servers and their weights, 0..=65535, where 0 takes nothing; in configuration order.
+    /// Creates a scheduler for `share`, the servers and their weights in configuration order. A
+    /// server of weight 0 is never picked.
     ///
-    /// One of the same kind that it replaces hands on its turns, so that a table swap does not begin them again.
-    /// `tables` has lookup tables that are filled already.
+    /// If `previous` is of the same kind, its round-robin state carries over. `tables` caches
+    /// filled lookup tables.
     pub(crate) fn new(
         kind: Scheduler,
         share: &[(ServerId, u16)],
@@ -68,7 +71,8 @@ impl Picker {
         }
     }
 
-    /// The server of a new connection. `load`: live connections of this virtual service on a server.
+    /// Picks the server for a new connection. `load` returns a server's live connections for this
+    /// service.
     pub(crate) fn pick(
         &mut self,
         client: IpAddr,
@@ -84,7 +88,7 @@ impl Picker {
         .ok_or(DropReason::NoServer)
     }
 
-    /// Another server for a new connection than the one that was picked; `None`: there is no other.
+    /// Picks a server other than `picked`, if there is one.
     pub(crate) fn pick_another(
         &mut self,
         picked: ServerId,
@@ -102,7 +106,7 @@ impl Picker {
 }
 
 impl LookupTables {
-    /// The lookup tables that these have.
+    /// Collects the lookup tables of these schedulers for reuse.
     pub(crate) fn from_pickers<'a>(pickers: impl Iterator<Item = &'a Picker>) -> Self {
         let mut tables = Self::default();
         for picker in pickers {

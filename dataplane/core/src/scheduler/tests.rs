@@ -1,4 +1,5 @@
-//! What holds of every scheduler: new connections go by weight, also after a server left and came back.
+//! Tests for all schedulers: connections are shared by weight, even after a server leaves and
+//! returns.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -17,12 +18,12 @@ const ALL: [Scheduler; 4] = [
     Scheduler::Sh,
 ];
 const CONNECTIONS: u32 = 100_000;
-/// One per cent of them.
+/// One per cent of `CONNECTIONS`.
 const TOLERANCE: u32 = CONNECTIONS / 100;
-/// How many connections live at a time.
+/// The number of connections that are open at any time.
 const LIVE: usize = 1000;
 
-/// A service under load: connections come from ever new clients, and go in the order in which they came.
+/// A service under load. Each connection has a new client, and the oldest connection closes first.
 struct Load {
     picker: Picker,
     kind: Scheduler,
@@ -32,13 +33,13 @@ struct Load {
     loads: BTreeMap<ServerId, u32>,
 }
 
-/// Where clients come from.
+/// The distribution of client addresses.
 #[derive(Clone, Copy, Debug)]
 enum Clients {
-    /// Anywhere.
+    /// Random IPv4 addresses.
     Ipv4,
     Ipv6,
-    /// One network of 2^17 addresses, one after the other, each with the same port.
+    /// Consecutive addresses from a network of 2^17, all with the same port.
     Neighbours,
 }
 
@@ -85,7 +86,7 @@ impl Load {
         }
     }
 
-    /// How many of `CONNECTIONS` new connections each server gets.
+    /// Opens `CONNECTIONS` connections, and returns how many each server got.
     fn run(&mut self) -> BTreeMap<ServerId, u32> {
         let mut picks = BTreeMap::new();
         for _ in 0..CONNECTIONS {
@@ -109,7 +110,7 @@ impl Load {
         picks
     }
 
-    /// Runs, and says whose share is not what its weight says.
+    /// Runs the load, and reports any share that does not match its weight.
     fn wrong(&mut self, share: &[(ServerId, u16)]) -> Vec<String> {
         let total: u64 = share.iter().map(|&(_, weight)| u64::from(weight)).sum();
         let mut picks = self.run();
@@ -130,7 +131,7 @@ fn share(weights: &[u16]) -> Vec<(ServerId, u16)> {
     (1..).map(ServerId).zip(weights.iter().copied()).collect()
 }
 
-/// All servers, all but one, all but another of weight 0 meanwhile, all again.
+/// Runs with all servers, then without one, then with another at weight 0, then with all again.
 fn leaves_and_returns(
     kind: Scheduler,
     clients: Clients,
@@ -217,7 +218,7 @@ fn another_server_is_another_one_or_none() {
     }
 }
 
-/// Two ATMs with the same table, and a client whose connections come from different ports.
+/// Two ATMs share one table, and a client connects from several ports.
 #[test]
 fn hashing_picks_alike_everywhere_and_only_sh_ignores_the_port() {
     let share = share(&[2, 1, 4, 3]);
@@ -239,7 +240,7 @@ fn hashing_picks_alike_everywhere_and_only_sh_ignores_the_port() {
     }
 }
 
-/// A client of `sh` keeps its server while that one is there, but for the few that Maglev's table moves.
+/// With `sh`, clients keep their server when another leaves, except for the few that Maglev moves.
 #[test]
 fn clients_keep_their_server_when_another_one_leaves() {
     let all = share(&[1; 10]);
@@ -280,7 +281,8 @@ fn any_share_picks_one_of_its_weighted_servers() {
         .with_type::<(Vec<(u16, u16)>, Vec<(u16, u16)>, Vec<(u32, u16, u32)>)>()
         .with_iterations(200)
         .for_each(|(before, after, clients)| {
-            // The replicated state never lists a server twice; what the picker makes of one that is must still be sound.
+            // The replicated state never lists a server twice, but the scheduler must cope if it
+            // did.
             let of = |share: &[(u16, u16)]| -> Vec<(ServerId, u16)> {
                 share.iter().map(|&(id, w)| (ServerId(id), w)).collect()
             };

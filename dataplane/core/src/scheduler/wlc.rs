@@ -1,29 +1,30 @@
-//! Weighted least connections: the server with the fewest live connections per weight, as IPVS has it
-//! (`ip_vs_wlc_schedule`), compared crosswise and so without fractions.
+//! Weighted least connections, as in IPVS (`ip_vs_wlc_schedule`): picks the server with the fewest
+//! live connections per unit of weight.
 //!
-//! Two deviations. Every live connection counts as one; IPVS counts one that is not established as 1/256, so that a server
-//! which refuses everything draws everything. And of several equals IPVS takes the first, so that a service with little
-//! traffic has one server; here they take turns by weight.
+//! It differs from IPVS in two ways. Every live connection counts as one; IPVS counts unestablished
+//! ones as 1/256, so a server that refuses all connections attracts them all. And ties are broken
+//! by weighted round robin; IPVS takes the first server, so a quiet service uses only one.
 
 use model::ids::ServerId;
 
 use super::wrr::Wrr;
 
-/// Whose turn it is among equals.
+/// The scheduler's only state is the round robin that breaks ties.
 #[derive(Debug)]
 pub(crate) struct Wlc {
     pub(super) turns: Wrr,
 }
 
 impl Wlc {
-    /// Over the servers with a weight; those that `previous` knew keep their place in the turns.
+    /// Creates a scheduler for the servers with a weight, and carries over the state of `previous`.
     pub(super) fn new(share: &[(ServerId, u16)], previous: Option<&Self>) -> Self {
         Self {
             turns: Wrr::new(share, previous.map(|wlc| &wlc.turns)),
         }
     }
 
-    /// The next server; `None` when none has a weight. `load`: live connections.
+    /// Returns the least loaded server, or `None` if none has a weight. `load` returns a server's
+    /// live connections.
     pub(super) fn pick(&mut self, load: impl Fn(ServerId) -> u32) -> Option<ServerId> {
         let load = |server, weight| WeightedLoad {
             connections: i64::from(load(server)),
@@ -42,12 +43,12 @@ impl Wlc {
 #[derive(Clone, Copy, Debug)]
 struct WeightedLoad {
     connections: i64,
-    /// 1..=65535.
+    /// In the range 1..=65535.
     weight: i64,
 }
 
 impl WeightedLoad {
-    /// Fewer connections per weight. The products stay below 2^48.
+    /// Compares connections per weight by cross-multiplying. The products stay below 2^48.
     const fn is_less(self, other: Self) -> bool {
         self.connections * other.weight < other.connections * self.weight
     }
@@ -65,7 +66,7 @@ mod tests {
         (1..).map(ServerId).zip(weights.iter().copied()).collect()
     }
 
-    /// Picks with these loads of servers 1, 2, ...
+    /// Picks a server, given the loads of servers 1, 2, and so on.
     fn pick(wlc: &mut Wlc, loads: &[u32]) -> Option<u16> {
         wlc.pick(|server| loads[usize::from(server.0) - 1])
             .map(|server| server.0)
@@ -103,7 +104,7 @@ mod tests {
         let mut wlc = Wlc::new(&share(&[5, 1, 1]), None);
         let picks: Vec<_> = (0..7).filter_map(|_| pick(&mut wlc, &[0; 3])).collect();
         assert_eq!(picks, [1, 1, 2, 1, 3, 1, 1]);
-        // Who is loaded is left out of the turns.
+        // A loaded server is skipped in the round robin.
         let picks: Vec<_> = (0..4).filter_map(|_| pick(&mut wlc, &[9, 0, 0])).collect();
         assert_eq!(picks, [2, 3, 2, 3]);
     }
@@ -117,7 +118,7 @@ mod tests {
     }
 
     proptest! {
-        /// Connections that stay: each server has its weight's share of them at any time, to within one.
+        /// If no connection closes, each server always has its weighted share, to within one.
         #[test]
         fn fills_by_weight(weights in proptest::collection::vec(0u16..50, 1..8), count in 1u32..400) {
             let share = share(&weights);
@@ -130,7 +131,7 @@ mod tests {
                 loads[usize::from(server) - 1] += 1;
             }
             for (load, weight) in loads.iter().zip(&weights) {
-                // One server's load per weight exceeds another's by no more than one connection of the heavier part.
+                // Loads per weight differ by at most one connection.
                 for (other, others) in loads.iter().zip(&weights) {
                     prop_assert!(
                         i64::from(load * u32::from(*others)) - i64::from(other * u32::from(*weight)) <= i64::from(*others),
@@ -140,7 +141,7 @@ mod tests {
             }
         }
 
-        /// Turns among equals owe nobody anything for long, whoever was among the equals before.
+        /// The tie-breaker returns to fair shares within a few cycles, whatever ties came before.
         #[test]
         fn any_past_is_forgotten_within_a_few_cycles(
             weights in proptest::collection::vec(1u16..8, 1..6),

@@ -1,9 +1,9 @@
-//! Smooth weighted round robin, nginx's algorithm (`ngx_http_upstream_get_peer`): in each cycle of as many picks as the
-//! sum of the weights every server is picked as often as its weight says, and the picks of one server are spread over it.
+//! Smooth weighted round robin, as in nginx (`ngx_http_upstream_get_peer`). In each cycle, a server
+//! is picked as many times as its weight, and its picks are spread evenly over the cycle.
 
 use model::ids::ServerId;
 
-/// Whose turn it is.
+/// The state of the round robin.
 #[derive(Debug, Default)]
 pub(crate) struct Wrr {
     turns: Vec<WrrServer>,
@@ -12,19 +12,21 @@ pub(crate) struct Wrr {
 #[derive(Debug)]
 struct WrrServer {
     server: ServerId,
-    /// 1..=65535.
+    /// In the range 1..=65535.
     weight: i64,
-    /// How far its turn has come. Its magnitude stays below the sum of the weights as long as all are in question.
+    /// The server's credit. Its magnitude stays below the sum of the weights while all servers are
+    /// candidates.
     current: i64,
 }
 
 impl Wrr {
-    /// Over the servers with a weight; those that `previous` knew keep their place in the cycle.
+    /// Creates a scheduler for the servers with a weight. Servers in `previous` keep their credit.
     pub(super) fn new(share: &[(ServerId, u16)], previous: Option<&Self>) -> Self {
         let total: i64 = share.iter().map(|&(_, weight)| i64::from(weight)).sum();
         let place = |server| {
             let turn = previous?.turns.iter().find(|turn| turn.server == server)?;
-            // Bounded by the new sum, so that one heavy server that left does not distort the cycles after it.
+            // Clamp to the new total, so that a heavy server which has left does not distort later
+            // cycles.
             Some(turn.current.clamp(-total, total))
         };
         let turns = share
@@ -39,17 +41,17 @@ impl Wrr {
         Self { turns }
     }
 
-    /// The servers that have a weight, each with it.
+    /// Returns the servers and their weights, all of which are positive.
     pub(super) fn weights(&self) -> impl Iterator<Item = (ServerId, i64)> {
         self.turns.iter().map(|turn| (turn.server, turn.weight))
     }
 
-    /// The next server; `None` when none has a weight.
+    /// Returns the next server, or `None` if none has a weight.
     pub(super) fn pick(&mut self) -> Option<ServerId> {
         self.pick_among(|_, _| true)
     }
 
-    /// The next of the servers that are in question; the others lose nothing by being left out.
+    /// Returns the next server among the candidates. The others keep their credit.
     pub(super) fn pick_among(
         &mut self,
         is_candidate: impl Fn(ServerId, i64) -> bool,
@@ -62,7 +64,7 @@ impl Wrr {
             }
             total += turn.weight;
             turn.current = turn.current.saturating_add(turn.weight);
-            // The first of several equals, as in nginx.
+            // The first server wins a tie, as in nginx.
             if best.as_ref().is_none_or(|best| turn.current > best.current) {
                 best = Some(turn);
             }
@@ -107,7 +109,7 @@ mod tests {
         assert_eq!(picks(&mut wrr, 1), [1]);
         let mut wrr = Wrr::new(&share(&[1, 1, 1]), Some(&wrr));
         assert_eq!(picks(&mut wrr, 3), [2, 3, 1]);
-        // The first has just had its turn, the third is owed one.
+        // The first server has just been picked, and the third is due.
         let mut wrr = Wrr::new(&share(&[1, 0, 1]), Some(&wrr));
         assert_eq!(picks(&mut wrr, 5), [3, 3, 1, 3, 1]);
     }

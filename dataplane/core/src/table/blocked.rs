@@ -1,23 +1,23 @@
-//! Clients that are kept out, compiled for look-ups.
+//! The blocked client networks, indexed for lookups.
 
 use std::net::IpAddr;
 
 use model::Prefix;
 
-/// The first and the last address of each network. They are in order, and no two have an address in common.
+/// The first and last address of each network. The ranges are sorted and disjoint.
 #[derive(Debug, Default)]
 pub(crate) struct Blocklist(Vec<(IpAddr, IpAddr)>);
 
 impl Blocklist {
     pub(crate) fn new(mut networks: Vec<Prefix>) -> Self {
         networks.sort_unstable();
-        // Of two networks with an address in common one contains the other, and it comes first.
+        // If two prefixes overlap, one contains the other and sorts first.
         networks.dedup_by(|next, kept| kept.covers(*next));
         let ranges = networks.into_iter();
         Self(ranges.map(|all| (all.address(), all.last())).collect())
     }
 
-    /// Whether a client is kept out. Costs next to nothing while nobody is.
+    /// Returns whether a client is blocked. This is almost free while the list is empty.
     #[inline]
     pub(crate) fn contains(&self, client: IpAddr) -> bool {
         !self.0.is_empty() && self.find(client)

@@ -1,4 +1,4 @@
-//! From the replicated state to the forwarding table of one ATM.
+//! Compiles the replicated state into the forwarding table of one ATM.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -10,8 +10,8 @@ use model::state::{ServiceEntry, State};
 use crate::{ForwardingTable, IfaceId, NextHop, RealServer, VirtualService};
 
 impl ForwardingTable {
-    /// What the replicated state at `index` means for the packet path of this ATM. `next_hop` says where frames to an address
-    /// go: to itself, to a router, or (`None`) nowhere. `ours`: whether an address is one of this host's own.
+    /// Builds this ATM's table from the replicated state at Raft index `index`. `next_hop` is the
+    /// host's routing table, and `ours` tells whether an address belongs to this host.
     pub fn compile(
         state: &State,
         index: u64,
@@ -72,7 +72,8 @@ impl ForwardingTable {
             RealServer {
                 id: *id,
                 address: entry.address,
-                // Nobody asks the wire for an address of his own: the question would be a claim (RFC 5227 §1.1).
+                // Never resolve an own address: that ARP request would be an announcement (RFC 5227
+                // §1.1).
                 next_hop: next_hop.lookup(entry.address).filter(|_| !here),
                 here,
                 method: current.reached_by(entry.method, entry.address),
@@ -95,7 +96,7 @@ impl ForwardingTable {
             let by_nat = server.method == ForwardingMethod::Nat && server.source.is_none();
             by_nat || snat_servers.contains(&server.id)
         };
-        // A gateway is where its servers are: a link-local one may be on any network.
+        // Announce a gateway on its servers' interface, because a link-local address fits any.
         let gateways: BTreeMap<IpAddr, Option<IfaceId>> = match &current.config.nat {
             Some(nat) => servers
                 .iter()
@@ -283,7 +284,7 @@ mod tests {
         assert_eq!(table.applied_index, 7);
     }
 
-    /// Its network is on every interface.
+    /// The link-local network exists on every interface, so routing cannot decide this.
     #[test]
     fn a_link_local_gateway_is_announced_where_its_servers_are() {
         let config = "NAT\n  Gateway fe80::1\nEndNAT\n".to_owned()

@@ -1,4 +1,5 @@
-//! What the replicated state says, compiled for the packet path. Swapped whole between two batches.
+//! The forwarding table: the part of the replicated state that the packet path needs. It is
+//! replaced as a whole between two batches of frames.
 
 mod blocked;
 mod compile;
@@ -16,25 +17,24 @@ use model::sticky::StickyRules;
 
 use crate::{Hop, IfaceId, MacAddr};
 
-/// An interface that a forwarder works on.
+/// The addresses and the MTU of a network interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Interface {
-    /// Our Ethernet address.
     pub mac: MacAddr,
-    /// Our own IPv4 address: source of ARP requests and of the outer tunnel header.
+    /// The source address of ARP requests and of IPv4 tunnel headers.
     pub address: Ipv4Addr,
-    /// Length of the connected network's prefix, 0..=32.
+    /// The prefix length of the connected network, 0..=32.
     pub prefix_len: u8,
-    /// Our own global IPv6 address: source of the outer header of a tunnel over IPv6; `None`: we have none.
+    /// The global IPv6 address, if any. It is the source of IPv6 tunnel headers.
     pub address6: Option<Ipv6Addr>,
-    /// Our link-local address: source of neighbour solicitations; `None`: IPv6 is off on this interface.
+    /// The source address of neighbour solicitations. `None` if IPv6 is disabled.
     pub link_local: Option<Ipv6Addr>,
-    /// MTU in bytes (IP packet, without the Ethernet header).
+    /// The MTU in bytes, excluding the Ethernet header.
     pub mtu: u16,
 }
 
 impl Interface {
-    /// Whether an address is in the network of this interface: for IPv6 the /64 of our address.
+    /// Returns whether an address is on the connected network. IPv6 networks are assumed to be /64.
     pub(crate) fn is_near(&self, address: IpAddr) -> bool {
         match address {
             IpAddr::V4(v4) => {
@@ -47,81 +47,85 @@ impl Interface {
         }
     }
 
-    /// Whether an address stands for all hosts of the network of this interface (RFC 919).
+    /// Returns whether `address` is the broadcast address of the connected network (RFC 919).
     pub(crate) fn is_broadcast(&self, address: IpAddr) -> bool {
         let IpAddr::V4(v4) = address else {
             return false;
         };
-        // Two hosts can do without (RFC 3021).
+        // A /31 has no broadcast address (RFC 3021).
         let hosts = u32::MAX.checked_shr(self.prefix_len.into()).unwrap_or(0);
         hosts > 1 && self.is_near(address) && v4.to_bits() & hosts == hosts
     }
 }
 
-/// Bounds of one forwarder; all are counts of entries.
+/// The capacity of a forwarder.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Frames that wait for the records of their connections, of 2 KiB on average at most.
+    /// The number of frames that may wait for sync records. Each adds 2 KiB to a shared byte
+    /// budget.
     pub pending_max: usize,
-    /// Connections in all states (`NumConnections`).
+    /// The number of connections in any state (`NumConnections`).
     pub connections_max: usize,
 }
 
 /// One version of the forwarding table.
 #[derive(Clone, Debug, Default)]
 pub struct ForwardingTable {
-    /// Raft index of the state it was compiled from: tables are installed in this order.
+    /// The Raft index of the state that this was compiled from. Tables are installed in this order.
     pub applied_index: u64,
-    /// Addresses this ATM speaks for when it holds the lease: the VIPs (also those no longer configured while connections live on
-    /// them), the `Gateway` of servers behind NAT, and the source addresses of full NAT. Frames to any other address are the host's.
+    /// The addresses that the lease holder owns: the VIPs, the `Gateway` of NAT servers, and the
+    /// source addresses of full NAT. A removed VIP stays while it has connections. Frames for other
+    /// addresses are left to the host.
     pub vips: Vec<IpAddr>,
-    /// By which interface each of them is announced; those that are missing by the first. It is the one whose network has the address, where there
-    /// is one.
+    /// The interface on whose network each address in `vips` lies. Any other is announced on the
+    /// first interface.
     pub vip_ifaces: Vec<(IpAddr, IfaceId)>,
-    /// Those of them on which packets for a port without a service are dropped without an answer (`reject=silent`).
+    /// The VIPs that drop packets for unknown ports without a reply (`reject=silent`).
     pub silent_vips: Vec<IpAddr>,
-    /// Those of them that hosts have as their router: a `Gateway`.
+    /// The addresses in `vips` that servers use as their router (`Gateway`).
     pub gateways: Vec<IpAddr>,
-    /// Addresses of this and the other ATMs: what servers send there is not for the outside.
+    /// The addresses of all ATMs. Packets from servers to these are exempt from SNAT.
     pub atms: Vec<IpAddr>,
-    /// Servers that reach the outside through here, also those that no longer may while connections live that did.
+    /// The servers that may use SNAT, and those that still have outbound connections.
     pub snat_servers: Vec<ServerId>,
-    /// Where packets to a client go, where answers pass here.
+    /// The routing table, for packets from NAT servers to clients.
     pub next_hop: NextHop,
-    /// Which clients keep their server.
+    /// The rules that keep a client on one server.
     pub sticky: StickyRules,
     /// Clients whose packets are dropped.
     pub blocked: Vec<Prefix>,
-    /// Virtual services; also those no longer configured while connections live on them (they have no `share`).
+    /// The virtual services. A removed one stays, with an empty `share`, while it has connections.
     pub services: Vec<VirtualService>,
-    /// Servers; also those no longer configured while connections live on them.
+    /// The servers. A removed one stays while it has connections.
     pub servers: Vec<RealServer>,
-    /// `NumConnections`.
+    /// The size limit of the connection table (`NumConnections`).
     pub connections_max: usize,
-    /// Idle time after which an established connection is closed (`ConnectionTimeout`).
+    /// The idle time for which an established connection is guaranteed to be kept
+    /// (`ConnectionTimeout`).
     pub connection_timeout: Duration,
-    /// Interval of the announcements (gratuitous ARP, unsolicited neighbour advertisements) after the burst at a failover (`SendArpDelay`).
+    /// The interval of gratuitous ARP and neighbour advertisements after the initial burst
+    /// (`SendArpDelay`).
     pub send_arp_delay: Duration,
 }
 
-/// Says by which interface packets to an address go, and there to itself or to a router; or (`None`) nowhere.
+/// A routing table, as a function from a destination to its next hop.
 #[derive(Clone)]
 pub struct NextHop(Arc<dyn Fn(IpAddr) -> Option<Hop> + Send + Sync>);
 
 impl NextHop {
-    /// As this function says. It has to be quick, and always to say the same.
+    /// Wraps a lookup function, which must be fast and must always give the same result.
     pub fn new(rule: impl Fn(IpAddr) -> Option<Hop> + Send + Sync + 'static) -> Self {
         Self(Arc::new(rule))
     }
 
-    /// The next hop towards an address.
+    /// Returns the next hop towards an address, or `None` if there is no route.
     pub fn lookup(&self, address: IpAddr) -> Option<Hop> {
         (self.0)(address)
     }
 }
 
 impl Default for NextHop {
-    /// Everybody is on the network of the first interface.
+    /// Treats every address as on-link on the first interface.
     fn default() -> Self {
         Self::new(|address| Some(address.into()))
     }
@@ -133,55 +137,55 @@ impl fmt::Debug for NextHop {
     }
 }
 
-/// VIP, protocol and ports, and who serves them. No two in a table have one port of one VIP and protocol.
+/// A VIP, a protocol and ports, with the servers behind them. Within one table, each port of a VIP
+/// and protocol belongs to one service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VirtualService {
-    /// Its number in the replicated records.
+    /// The id that sync records use for this service.
     pub id: VirtualServiceId,
-    /// The VIP.
     pub vip: IpAddr,
-    /// Transport protocol.
     pub protocol: Protocol,
-    /// Its ports; none when it is no longer configured.
+    /// Empty if the service is no longer configured.
     pub ports: Ports,
-    /// Ports that it had in earlier versions: connections go on there, also where another service has the port now.
+    /// Ports that the service had in earlier versions. Its connections continue on them, even if
+    /// another service has taken the port.
     pub former_ports: Ports,
-    /// Its connections are those that the `offering` servers open to the outside, where the VIP stands for them; it has no `share`.
+    /// Set for the SNAT service, whose connections the `offering` servers open to the outside from
+    /// the VIP. Its `share` is empty.
     pub outbound: bool,
-    /// Each datagram is scheduled on its own; never with servers by `nat`.
+    /// Set if each datagram is scheduled separately. Not allowed with `nat` servers.
     pub per_packet: bool,
-    /// How new connections are shared out.
     pub scheduler: Scheduler,
-    /// When a first packet may leave.
+    /// Whether connections are replicated, and whether their first packet waits for that.
     pub replication: Replication,
-    /// Packets for connections that do not exist are dropped without an answer (`reject=silent`).
+    /// Set if packets for unknown connections are dropped without a reply (`reject=silent`).
     pub silent: bool,
-    /// Most live connections that one client has to it; `None`: no limit.
+    /// The limit on live connections per client, if any.
     pub max_per_client: Option<u32>,
-    /// Healthy servers that take new connections, with their weights (0 takes only those of sticky
-    /// clients), in configuration order.
+    /// The healthy servers in rotation with their weights, in configuration order. A server of
+    /// weight 0 takes only its sticky clients.
     pub share: Vec<(ServerId, u16)>,
-    /// Servers that offer it. Connections to others end after `connection_timeout` of silence.
+    /// The servers configured for this service. Connections to any other end after
+    /// `connection_timeout` without traffic.
     pub offering: Vec<ServerId>,
-    /// Healthy servers that offer it, whatever operators have ordered.
+    /// The healthy servers in `offering`, regardless of their admin state.
     pub serving: Vec<ServerId>,
-    /// Servers that are down and whose connections are to be reset, sorted.
+    /// The servers that are down and whose connections must be reset, sorted.
     pub reset: Vec<ServerId>,
 }
 
-/// A real server.
+/// A server behind a VIP.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RealServer {
-    /// Its number in the replicated records.
+    /// The id that sync records use for this server.
     pub id: ServerId,
-    /// Its address.
     pub address: IpAddr,
-    /// Where frames to it go: to itself when it is on a connected network, else to the router towards it; `None`: nowhere.
+    /// The server itself if it is on-link, and otherwise a router. `None` if there is no route.
     pub next_hop: Option<Hop>,
-    /// It is this very host: its packets go to the host's own stack, and never to the wire (ADR-0012).
+    /// Set if the server is this host. Its packets go to the local stack (ADR-0012).
     pub here: bool,
-    /// How packets reach it; a `direct` server that is an ATM is reached by `tunnel`.
+    /// The forwarding method. A `direct` server that is also an ATM is reached by `tunnel`.
     pub method: ForwardingMethod,
-    /// Full NAT: the address that packets to it come from; else `None`.
+    /// The source address of packets to this server, if it uses full NAT.
     pub source: Option<IpAddr>,
 }

@@ -1,4 +1,4 @@
-//! The forwarding table, compiled for look-ups.
+//! The forwarding table, indexed for the lookups that each packet needs.
 
 use std::hash::{Hash, Hasher};
 use std::net::IpAddr;
@@ -16,10 +16,10 @@ use crate::scheduler::{LookupTables, Picker};
 use crate::table::blocked::Blocklist;
 use crate::{DropReason, ForwardingTable, Hop, IfaceId, NextHop, RealServer};
 
-/// A range of ports that is no longer than this is as many single ones: they are found faster.
+/// Port ranges up to this length are stored as single ports, which are found faster.
 const FEW_PORTS: usize = 4;
 
-/// What the installed table says.
+/// The installed [`ForwardingTable`] with its indexes and the state of its schedulers.
 #[derive(Debug, Default)]
 pub(crate) struct ServiceTable {
     pub(crate) applied_index: u64,
@@ -29,73 +29,74 @@ pub(crate) struct ServiceTable {
     pub(crate) blocked: Blocklist,
     vip_ifaces: FxHashMap<AddressKey, IfaceId>,
     gateways: Vec<IpAddr>,
-    /// VIPs that answer nothing about ports without a service; most often none.
+    /// The VIPs with `reject=silent`. Usually empty.
     silent_vips: Vec<IpAddr>,
     services_at: IdIndex,
-    /// Addresses of servers whose packets to others pass here.
+    /// The source addresses of server packets that pass through the ATM.
     behind_nat: FxHashSet<AddressKey>,
-    /// The ports of their services, by address and protocol.
+    /// The service ports of each NAT server, by address and protocol.
     nat_ports: FxHashMap<Endpoint, Ports>,
     has_snat_servers: bool,
-    /// Addresses of this and the other ATMs.
+    /// The addresses of all ATMs.
     atms: FxHashSet<AddressKey>,
-    /// By server address and protocol: who opens connections to the outside, and in which service they stand.
+    /// The SNAT servers and their outbound services, by server address and protocol.
     outbound: FxHashMap<Endpoint, (ServerId, VirtualServiceId)>,
-    /// Addresses of servers by tunnel.
+    /// The addresses of tunnel servers.
     tunnel_ends: FxHashSet<AddressKey>,
     services: Vec<CompiledService>,
     by_port: FxHashMap<Endpoint, usize>,
-    /// The other ports, by range: its first, its last, and whose it is. Sorted; they do not overlap.
+    /// The longer port ranges as first port, last port and service index. Sorted and disjoint.
     by_range: Vec<(Endpoint, Endpoint, usize)>,
-    /// By VIP and protocol: ports that services had in earlier versions.
+    /// The ports that services had in earlier versions, by VIP and protocol.
     former: FxHashMap<Endpoint, Vec<(Ports, VirtualServiceId)>>,
     servers: Vec<CompiledServer>,
     servers_at: IdIndex,
 }
 
-/// A virtual service.
+/// A [`VirtualService`](crate::VirtualService) with its scheduler.
 #[derive(Debug)]
 pub(crate) struct CompiledService {
     pub(crate) id: VirtualServiceId,
     pub(crate) vip: IpAddr,
     pub(crate) protocol: Protocol,
-    /// Healthy servers that take connections, with their weights, sorted. With weight 0 they take
-    /// those of sticky clients.
+    /// The healthy servers in rotation with their weights, sorted by id. Weight 0 takes only sticky
+    /// clients.
     share: Vec<(ServerId, u16)>,
-    /// Healthy servers that offer it, whatever was ordered, sorted.
+    /// The healthy servers regardless of admin state, sorted.
     serving: Vec<ServerId>,
-    /// Servers whose connections are reset, sorted; most often none.
+    /// The servers whose connections are reset, sorted. Usually empty.
     reset: Vec<ServerId>,
     pub(crate) replication: Replication,
     /// See [`VirtualService::outbound`](crate::VirtualService::outbound).
     pub(crate) outbound: bool,
-    /// Each datagram is scheduled on its own.
+    /// Set if each datagram is scheduled separately.
     pub(crate) per_packet: bool,
-    /// Who is refused is not told.
+    /// Set if rejected packets get no reply.
     pub(crate) silent: bool,
     pub(crate) max_per_client: Option<u32>,
     pub(crate) picker: Picker,
 }
 
-/// A server and the way to it.
+/// A [`RealServer`] with the position of its next hop in the neighbour table.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CompiledServer {
     pub(crate) address: IpAddr,
     pub(crate) method: ForwardingMethod,
-    /// Full NAT: where its packets come from.
+    /// The source address of packets to this server, if it uses full NAT.
     pub(crate) source: Option<IpAddr>,
-    /// Its next hop is here,
+    /// The interface of the server's next hop.
     pub(crate) iface: IfaceId,
-    /// and has this place among the neighbours there; `None` cannot be reached over the wire.
+    /// The next hop's position among the neighbours of `iface`. `None` if there is no next hop.
     pub(crate) neighbour: Option<usize>,
-    /// It is this very host.
+    /// Set if the server is this host.
     pub(crate) here: bool,
-    /// What it sends to others passes here.
+    /// Set if the server opens outbound connections through the ATM.
     pub(crate) uses_snat: bool,
 }
 
 impl ServiceTable {
-    /// Compiles a table; schedulers go on where those of `previous` were, interfaces keep the neighbours they know.
+    /// Indexes a table, and installs its next hops in `ifaces`. Schedulers continue from their
+    /// state in `previous`.
     pub(crate) fn compile(
         table: ForwardingTable,
         previous: &Self,
@@ -149,7 +150,7 @@ impl ServiceTable {
         let mut former: FxHashMap<Endpoint, Vec<_>> = FxHashMap::default();
         for (at, service) in table.services.iter().enumerate() {
             let end = |port| Endpoint::new(service.vip, service.protocol, port);
-            // One port is of one service: the replicated state never gives it to two.
+            // The replicated state never gives one port to two services.
             for range in service.ports.ranges() {
                 if range.len() <= FEW_PORTS {
                     by_port.extend(range.map(|port| (end(port), at)));
@@ -202,7 +203,8 @@ impl ServiceTable {
             if table.snat_servers.contains(&server.id) {
                 behind_nat.insert(server.address.into());
                 if server.method != ForwardingMethod::Nat {
-                    // It answers clients in the VIP's name, and its gateway is here.
+                    // This server's gateway is the ATM, so its replies from a VIP pass through
+                    // here.
                     behind_nat.extend(table.services.iter().map(|it| AddressKey::from(it.vip)));
                 }
             }
@@ -266,12 +268,13 @@ impl ServiceTable {
         self.iface_of(address).is_some()
     }
 
-    /// Whether this is a VIP that is announced by this interface.
+    /// Returns whether `address` is a VIP that is announced on `iface`.
     pub(crate) fn is_vip_on(&self, iface: IfaceId, address: IpAddr) -> bool {
         self.iface_of(address) == Some(iface)
     }
 
-    /// RFC 1812 §5.3.7, RFC 4291 §2.5 and §2.7: sources that no host has. A VIP sends nothing to a VIP through us.
+    /// Returns whether no client can have this source address (RFC 1812 §5.3.7, RFC 4291 §2.5,
+    /// §2.7). That includes the VIPs.
     pub(crate) fn is_martian(&self, source: IpAddr) -> bool {
         let never = match source {
             IpAddr::V4(v4) => v4.octets()[0] == 0 || v4.is_loopback() || v4.octets()[0] >= 224,
@@ -285,52 +288,55 @@ impl ServiceTable {
         never || self.is_vip(source)
     }
 
-    /// Whether a server opened this connection to the outside.
+    /// Returns whether a server opened this connection to the outside.
     pub(crate) fn is_outbound(&self, flow: Flow) -> bool {
         let service = self.service_of(flow.service());
         service.is_ok_and(|service| service.outbound)
     }
 
-    /// That of a connection's service; of one that this table has not yet, the one whose connections may be silent for longer.
+    /// Returns a connection's protocol. For a service that is not in this table yet, it assumes
+    /// TCP, which has the longer timeouts.
     pub(crate) fn protocol_of(&self, flow: Flow) -> Protocol {
         let service = self.service_of(flow.service());
         service.map_or(Protocol::Tcp, |service| service.protocol)
     }
 
-    /// Whether a packet may be of a server behind NAT, or an error of a router on the way to one.
+    /// Returns whether a packet may come from a NAT server, or be an ICMP error from a router on
+    /// the way to one.
     pub(crate) fn may_be_reverse(&self, source: Option<IpAddr>, packet: &[u8]) -> bool {
         self.has_nat()
             && source
                 .is_some_and(|source| self.is_behind_nat(source) || icmp::may_be(source, packet))
     }
 
-    /// Whether the VIPs, and their interfaces, are those of `other`.
+    /// Returns whether `other` has the same VIPs on the same interfaces.
     pub(crate) fn has_vips_of(&self, other: &Self) -> bool {
         self.vips == other.vips && self.vip_ifaces == other.vip_ifaces
     }
 
-    /// The interface by which a VIP is announced; `None`: it is none.
+    /// Returns the interface on which a VIP is announced, or `None` if the address is not a VIP.
     pub(crate) fn iface_of(&self, vip: IpAddr) -> Option<IfaceId> {
         self.vip_ifaces.get(&vip.into()).copied()
     }
 
-    /// Whether packets for ports of this VIP without a service are dropped without a word.
+    /// Returns whether this VIP drops packets for unknown ports without a reply.
     pub(crate) fn is_silent(&self, vip: IpAddr) -> bool {
         self.silent_vips.contains(&vip)
     }
 
-    /// Whether hosts have this VIP as their router; there are two at most.
+    /// Returns whether servers use this address as their router. There is at most one per IP
+    /// version.
     pub(crate) fn is_gateway(&self, vip: IpAddr) -> bool {
         self.gateways.contains(&vip)
     }
 
-    /// The gateway of servers in the IP version of an address.
+    /// Returns the servers' gateway that has the same IP version as `address`.
     pub(crate) fn gateway_of(&self, address: IpAddr) -> Option<IpAddr> {
         let mut gateways = self.gateways.iter().copied();
         gateways.find(|gateway| gateway.is_ipv4() == address.is_ipv4())
     }
 
-    /// Where the service at this address and port is.
+    /// Returns the index of the service at this address and port.
     pub(crate) fn find_service(
         &self,
         vip: IpAddr,
@@ -344,19 +350,19 @@ impl ServiceTable {
             .ok_or(DropReason::NoService)
     }
 
-    /// Where the service is that has this port in a range.
+    /// Returns the index of the service that has this port in one of its ranges.
     fn in_range(&self, end: Endpoint) -> Option<usize> {
         let after = self.by_range.partition_point(|(first, ..)| *first <= end);
         let (_, last, at) = self.by_range.get(after.checked_sub(1)?)?;
         (end <= *last).then_some(*at)
     }
 
-    /// Whether any service had other ports in an earlier version, or is no longer configured.
+    /// Returns whether any service has lost ports or is no longer configured.
     pub(crate) fn has_former_ports(&self) -> bool {
         !self.former.is_empty()
     }
 
-    /// The services that had this port in an earlier version, and have it no longer.
+    /// Returns the services that had this port in an earlier version.
     pub(crate) fn former_services(
         &self,
         vip: IpAddr,
@@ -388,23 +394,22 @@ impl ServiceTable {
         self.service(at.ok_or(DropReason::NoService)?)
     }
 
-    /// Whether answers of this address may pass here.
+    /// Returns whether server packets from this address may pass through the ATM.
     pub(crate) fn is_behind_nat(&self, address: IpAddr) -> bool {
         !self.behind_nat.is_empty() && self.behind_nat.contains(&address.into())
     }
 
-    /// Whether a server behind NAT offers a service at this port.
+    /// Returns whether a NAT server offers a service on this port.
     pub(crate) fn serves_port(&self, server: IpAddr, protocol: Protocol, port: u16) -> bool {
         let ports = self.nat_ports.get(&Endpoint::new(server, protocol, 0));
         ports.is_some_and(|ports| ports.contains(port))
     }
 
-    /// Whether an ATM has this address.
     pub(crate) fn is_atm(&self, address: IpAddr) -> bool {
         self.atms.contains(&address.into())
     }
 
-    /// Who opens connections to the outside from this address, and the service in which they stand.
+    /// Returns the SNAT server with this address, and its outbound service.
     pub(crate) fn outbound_of(
         &self,
         server: IpAddr,
@@ -417,18 +422,17 @@ impl ServiceTable {
         self.outbound.get(&end).copied()
     }
 
-    /// Whether what other servers than those behind NAT send to others may pass here.
     pub(crate) const fn has_snat_servers(&self) -> bool {
         self.has_snat_servers
     }
 
-    /// Whether any server is behind NAT.
+    /// Returns whether any server uses NAT or SNAT.
     pub(crate) fn has_nat(&self) -> bool {
         !self.behind_nat.is_empty()
     }
 
-    /// Whether servers know every connection as they do under `other`: most tables differ in health and weights only, and those that
-    /// do not have the whole connection table walked.
+    /// Returns whether every connection has the same reverse key under `other`. If not, the whole
+    /// connection table must be scanned. Most tables differ only in health and weights.
     pub(crate) fn has_reverse_keys_of(&self, other: &Self) -> bool {
         if !self.has_nat() && !other.has_nat() {
             return true;
@@ -455,12 +459,10 @@ impl ServiceTable {
                 .eq(other.services.iter().map(protocol))
     }
 
-    /// Whether any server is reached by tunnel.
     pub(crate) fn has_tunnels(&self) -> bool {
         !self.tunnel_ends.is_empty()
     }
 
-    /// Whether a server with this address is reached by tunnel.
     pub(crate) fn is_tunnel_end(&self, address: IpAddr) -> bool {
         self.tunnel_ends.contains(&address.into())
     }
@@ -472,16 +474,16 @@ impl ServiceTable {
     }
 }
 
-/// Where in a list the one with a number is: asked several times for each packet, and quicker than a hash table. As long as the
-/// highest number of a table, which is at most 65,535.
+/// Maps an id to its position in a list. Each packet needs this several times, and an array is
+/// faster than a hash table. It has up to 65,536 elements.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct IdIndex(Vec<u32>);
 
 impl IdIndex {
-    /// Of none: no list is so long.
+    /// Marks an unused id.
     const NONE: u32 = u32::MAX;
 
-    /// Of a list whose entries have these numbers, each its own.
+    /// Indexes a list with these distinct ids.
     fn new(ids: impl Iterator<Item = u16>) -> Self {
         let mut places = Vec::new();
         for (at, id) in (0..).zip(ids) {
@@ -500,7 +502,7 @@ impl IdIndex {
     }
 }
 
-/// An address in three words, quick to hash. An IPv4 address equals no IPv6 address.
+/// An IP address in a form that is fast to hash. IPv4 and IPv6 addresses never compare equal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct AddressKey {
     high: u64,
@@ -529,14 +531,14 @@ impl From<IpAddr> for AddressKey {
 }
 
 impl Hash for AddressKey {
-    /// The family is left to the comparison.
+    /// Skips the address family, which `eq` still compares.
     fn hash<H: Hasher>(&self, state: &mut H) {
         state.write_u64(self.high);
         state.write_u64(self.low);
     }
 }
 
-/// A transport address in three words: a VIP, and protocol and port.
+/// An address, with the protocol and the port packed into one word.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 struct Endpoint(AddressKey, u32);
 
@@ -550,23 +552,23 @@ impl Endpoint {
 }
 
 impl CompiledService {
-    /// Whether connections to this server are reset: it is down.
+    /// Returns whether this server is down and its connections must be reset.
     pub(crate) fn resets(&self, server: ServerId) -> bool {
         self.reset.binary_search(&server).is_ok()
     }
 
-    /// Whether a sticky client, or one that sends UDP, may go to this server: it serves, with any
-    /// weight.
+    /// Returns whether the server is in rotation with any weight. Sticky and UDP clients stay on it
+    /// then.
     pub(crate) fn is_healthy(&self, server: ServerId) -> bool {
         self.weight(server).is_some()
     }
 
-    /// Whether this server takes connections of new clients.
+    /// Returns whether the server takes connections from new clients.
     pub(crate) fn takes(&self, server: ServerId) -> bool {
         self.weight(server).is_some_and(|weight| weight > 0)
     }
 
-    /// Whether this server works, also if it takes no new connections.
+    /// Returns whether the server is healthy, even if it takes no new connections.
     pub(crate) fn serves(&self, server: ServerId) -> bool {
         self.serving.binary_search(&server).is_ok()
     }

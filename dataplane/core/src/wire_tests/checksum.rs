@@ -1,7 +1,7 @@
 use dataplane_wire::checksum::*;
 use proptest::prelude::*;
 
-/// The sum as RFC 1071 §4.1 writes it: 16 bits at a time, folded at the end.
+/// The reference implementation of RFC 1071 §4.1, which adds 16 bits at a time.
 fn rfc1071(bytes: &[u8]) -> u16 {
     let mut sum: u32 = 0;
     for pair in bytes.chunks(2) {
@@ -38,7 +38,7 @@ proptest! {
 
     #[test]
     fn what_is_taken_away_was_never_there(mut bytes in proptest::collection::vec(any::<u8>(), 2..100), at in 0usize..50, new in any::<[u8; 6]>()) {
-        // A sum of no bytes but zeros has two names.
+        // Avoid all-zero data, because one's complement has two zeros.
         bytes[0] |= 1;
         let at = 2 + at * 2;
         let sum = Sum::default().bytes(&bytes);
@@ -49,7 +49,7 @@ proptest! {
         }
     }
 
-    // The two zeros of one's complement: a header that is not all zeros never sums to +0 (RFC 1624 §3).
+    // One's complement has two zeros, but data with any bit set never sums to +0 (RFC 1624 §3).
     #[test]
     fn update_agrees_with_recomputing(mut words in proptest::collection::vec(any::<u16>(), 2..40), at in 0usize..40, new in any::<u16>()) {
         words[0] |= 1;

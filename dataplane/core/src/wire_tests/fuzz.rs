@@ -1,4 +1,5 @@
-//! Every parser on bytes from anywhere: none panics, and what a parser proved is true. IPv4 and IPv6 have their own, beside them.
+//! Fuzzes the parsers: none may panic, and each must keep its invariants. `ipv4.rs` and `ipv6.rs`
+//! have their own fuzz tests.
 
 use dataplane_wire::arp::{self, Arp};
 use dataplane_wire::icmp::{Icmp, Quote, TooBig};
@@ -14,7 +15,7 @@ use crate::fragments::part::{FragmentInfo, FragmentKind};
 #[test]
 fn arp_never_panics_and_is_written_as_it_was_read() {
     bolero::check!().for_each(|bytes: &[u8]| {
-        // Most bytes are no ARP: the same with the fixed fields in place get further.
+        // Random bytes are rarely ARP, so also try them after valid fixed fields.
         let likely = [&[0, 1, 8, 0, 6, 4, 0, 1][..], bytes].concat();
         for packet in [bytes, &likely] {
             let addresses = arp::addresses(packet);
@@ -83,7 +84,7 @@ fn udp_never_panics_and_its_length_fits() {
     });
 }
 
-/// Either version, whole packets and ICMP of both in packets that are sound.
+/// Tries the bytes as an IP packet of either version, and as ICMP inside a valid packet.
 #[test]
 fn ip_icmp_and_fragments_never_panic_and_stay_in_their_packet() {
     let (v4, v6) = (std::net::Ipv4Addr::LOCALHOST, std::net::Ipv6Addr::LOCALHOST);
@@ -93,7 +94,7 @@ fn ip_icmp_and_fragments_never_panic_and_stay_in_their_packet() {
         let inside = crate::testing::Packet::new(v4, v4, 1, bytes.to_vec())
             .with(|packet| packet.fragment = fragment)
             .bytes();
-        // An error about a packet that is whole but for what the bytes say of it.
+        // Also try them as the packet quoted in a valid ICMP error.
         let quote4 = crate::testing::Packet::icmp(v4, v4, 3, 4, [0; 4], bytes).bytes();
         let quote6 = crate::testing::Packet6::icmp(v6, v6, 2, 0, [0; 4], bytes).bytes();
         let chain = crate::testing::Packet6::new(v6, v6, 44, bytes.to_vec()).bytes();

@@ -1,4 +1,4 @@
-//! The speaker and the neighbours.
+//! Tests of ARP replies, announcements and neighbour resolution.
 
 use super::*;
 use crate::{Event, Malformed};
@@ -345,7 +345,7 @@ fn a_neighbour_is_refreshed_by_unicast_and_given_up_after_three_silent_tries() {
     );
 }
 
-/// Whoever can send an ARP packet can say that a server is elsewhere now.
+/// Any host can spoof an ARP packet that gives a server a new MAC address.
 #[test]
 fn a_neighbour_that_answers_is_not_replaced_by_a_claim() {
     let forger = MacAddr([2, 9, 9, 9, 9, 9]);

@@ -1,4 +1,4 @@
-//! Clients that an operator keeps out.
+//! Tests of clients that an operator has blocked.
 
 use super::ipv6::{CLIENT6, SIX_IN_SIX, VIP6};
 use super::*;

@@ -1,7 +1,8 @@
-//! What a test's forwarder sends: kept for the test, and written down for another program to judge.
+//! Records the frames that a test's forwarder sends, and optionally saves them for an external
+//! check.
 //!
-//! With the environment variable `ATM_PCAP_DIR` every frame goes also into the file `dataplane-core.pcapng` of that folder, with the name of
-//! its test as its comment. docs/TESTING.md says who reads it.
+//! If `ATM_PCAP_DIR` is set, every frame is also written to `dataplane-core.pcapng` in that
+//! directory, with the test's name as its comment. See docs/TESTING.md.
 
 use std::fs::{self, File};
 use std::ops::{Deref, DerefMut};
@@ -21,13 +22,14 @@ use pcap_file::pcapng::blocks::opt_common::CommonOption;
 use crate::testing::Recorder;
 use crate::{FlowKey, IfaceId, Sink};
 
-/// A recorder that writes down what it records.
+/// A [`Recorder`] that also writes to the capture file.
 #[derive(Debug, Default)]
 pub(super) struct Capture {
     recorder: Recorder,
-    /// The test sends packets that were damaged before they came to us: they go on as they are, and nobody is to judge them.
+    /// Set by tests that send corrupted packets. These are forwarded unchanged, so they are kept
+    /// out of the file.
     pub(super) damaged: bool,
-    /// When the kernel last used any rule.
+    /// The time that [`Sink::last_use`] reports for every flow entry.
     pub(super) last_use: Option<Instant>,
 }
 
@@ -70,7 +72,7 @@ impl Sink for Capture {
         self.recorder.transmit(iface, head, body);
     }
 
-    /// Written down as a frame from nobody to nobody.
+    /// Saves the packet as a frame with all-zero MAC addresses.
     fn deliver(&mut self, head: &[u8], body: &[u8]) {
         let ethertype: [u8; 2] = match head.first().map(|first| first >> 4) {
             Some(4) => [0x08, 0x00],
@@ -101,7 +103,7 @@ impl Sink for Capture {
     }
 }
 
-/// One file for all tests of this process.
+/// All tests in this process share one capture file.
 static FILE: LazyLock<Option<Mutex<PcapNgWriter<File>>>> = LazyLock::new(|| {
     #[expect(
         clippy::disallowed_methods,

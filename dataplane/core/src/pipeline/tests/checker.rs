@@ -147,7 +147,7 @@ impl<'a> Packet<'a> {
 /// Makes `pnet_packet` sum the checksum field too, so that valid data yields zero.
 const NO_FIELD: usize = usize::MAX;
 
-/// Whether a frame that we sent is as it has to be: nothing after the packet, and every checksum.
+/// Checks every length and checksum of a sent frame, and that no bytes follow the packet.
 pub(super) fn check(frame: &[u8]) -> Result<(), &'static str> {
     match frame.get(12..14) {
         Some([0x08, 0x00] | [0x86, 0xdd]) => check_packet(&frame[14..]),
@@ -156,7 +156,7 @@ pub(super) fn check(frame: &[u8]) -> Result<(), &'static str> {
     }
 }
 
-/// The same of what we made ourselves: the outermost header.
+/// Checks only the outermost IP header, for a frame whose contents arrived corrupted.
 pub(super) fn check_outside(frame: &[u8]) -> Result<(), &'static str> {
     match frame.get(12..14) {
         Some([0x08, 0x06]) => Ok(()),
@@ -172,7 +172,7 @@ fn check_packet(bytes: &[u8]) -> Result<(), &'static str> {
     packet.check_payload()
 }
 
-/// Whether a frame came to us in order, considering what its sender left to its device.
+/// Returns whether a received frame is valid, allowing for a partial checksum.
 pub(super) fn is_right(frame: &[u8], offload: Offload) -> bool {
     let Some([0x08, 0x00] | [0x86, 0xdd]) = frame.get(12..14) else {
         return true;
@@ -195,7 +195,7 @@ pub(super) fn is_right(frame: &[u8], offload: Offload) -> bool {
     }
 }
 
-/// Makes every checksum right again that can be found, so that other changes to a frame get further.
+/// Repairs the checksums of a modified frame, so that it gets further into the forwarder.
 pub(super) fn reseal(frame: &mut [u8]) {
     if frame.get(12..14) == Some(&[8, 0])
         && let Some(mut ip) = MutableIpv4Packet::new(&mut frame[14..])
@@ -217,7 +217,7 @@ pub(super) fn reseal(frame: &mut [u8]) {
     frame[at..at + 2].copy_from_slice(&checksum.to_be_bytes());
 }
 
-/// The judge itself: each kind of damage is found, inside a tunnel, too.
+/// Tests the checker itself: it must detect a change to any byte, also inside a tunnel.
 #[test]
 fn every_damage_is_found() {
     use super::*;
@@ -245,7 +245,7 @@ fn every_damage_is_found() {
     let six = Packet6::udp((ipv6::CLIENT6, 1), (ipv6::VIP6, 53), b"odd");
     let sound = six.frame(ROUTER, ATM);
     assert_eq!(check(&sound), Ok(()));
-    // All but traffic class, flow label and hop limit is under the checksum, or a length.
+    // Every field but the traffic class, flow label and hop limit is a length or is checksummed.
     for at in (18..20).chain(22..sound.len()) {
         let mut damaged = sound.clone();
         damaged[at] ^= 0x10;

@@ -1,4 +1,4 @@
-//! The life of a connection.
+//! Tests of the life cycle of a connection.
 
 use super::*;
 use crate::testing::{FIN, RST};
@@ -42,7 +42,7 @@ fn first_packets_are_held_until_their_record_is_committed() {
     assert_eq!(rig.out.opened.len(), 1);
 }
 
-/// A client of QUIC hands several datagrams to its kernel as one.
+/// A QUIC client passes several datagrams to its kernel in one GSO frame.
 #[test]
 fn a_first_flight_in_one_frame_is_cut_when_it_leaves() {
     let mut rig = udp_rig(Replication::Quorum);
@@ -58,7 +58,7 @@ fn a_first_flight_in_one_frame_is_cut_when_it_leaves() {
     assert_eq!(rig.raw_with(&frame, offload), Verdict::Held);
     rig.commit(&[ConnectionChange::Open(key(1, 53), ServerId(0).into())]);
     let lengths: Vec<_> = rig.sent().iter().map(Vec::len).collect();
-    // Ethernet, two IP headers and that of UDP.
+    // The headers are Ethernet, outer IP, inner IP and UDP.
     assert_eq!(lengths, [14 + 20 + 20 + 8 + 1200; 2]);
 }
 
@@ -110,7 +110,7 @@ fn each_limit_has_its_name_and_spares_what_is_established() {
     assert_eq!(rig.packet(&tcp(1000, QUORUM, ACK, b"")), Verdict::Transmit);
 }
 
-/// Of 100 places, 25 may be half-open: the oldest handshakes give way, and nobody else.
+/// Only 25 of 100 entries may be half-open. The oldest handshakes are evicted, and nothing else.
 #[test]
 fn a_flood_leaves_room_for_new_clients() {
     let mut rig = Rig::active();
@@ -132,7 +132,7 @@ fn a_flood_leaves_room_for_new_clients() {
     assert_eq!(rig.packet(&tcp(1000, QUORUM, ACK, b"")), Verdict::Transmit);
 }
 
-/// A successor takes closed connections for idle ones, so there are few: an eighth of 100 places.
+/// Closed connections look idle after a failover, so they may fill only an eighth of the table.
 #[test]
 fn closed_connections_take_little_room() {
     let mut rig = Rig::active();
@@ -167,7 +167,7 @@ fn a_flood_costs_no_idle_connection() {
     }
 }
 
-/// Half of the table at most is taken by those who may go, in this order.
+/// Evictable connections fill at most half of the table, and are evicted in this order.
 #[test]
 fn who_gives_way() {
     let mut rig = Rig::with(table(), 10, 100);
@@ -186,7 +186,7 @@ fn who_gives_way() {
         say(&mut rig, port, ACK);
         rig.sleep(Duration::from_millis(200));
     }
-    // Two are idle, one speaks, one is over, and one has not gone beyond its SYN.
+    // Two connections are idle, one is active, one is closed, and one is half-open.
     rig.sleep(Duration::from_secs(31));
     rig.neighbours_answer();
     say(&mut rig, 3, ACK);
@@ -269,8 +269,7 @@ fn a_refused_record_drops_what_waited_and_leaves_what_did_not() {
 #[test]
 fn the_active_one_closes_and_the_entry_goes_with_the_record() {
     const MINUTE: u64 = 60;
-    // Name, what the client sends after its handshake, and how long it may be silent then (RFC
-    // 5382).
+    // Each case has a name, the client's packet after the handshake, and its timeout (RFC 5382).
     let cases = [
         ("idle", None, 124 * MINUTE, Event::ConnectionExpired),
         ("FIN", Some(FIN | ACK), 4 * MINUTE, Event::ConnectionClosed),
@@ -330,8 +329,8 @@ fn those_whose_time_is_over_end_together() {
     assert!(batches.len() <= 3, "{batches:?}");
 }
 
-/// The ACK of its handshake was lost, and its server speaks first: nothing comes until the SYN-ACK
-/// is repeated.
+/// The final ACK is lost and the client waits for a greeting, so no packet comes until the SYN-ACK
+/// is retransmitted.
 #[test]
 fn a_handshake_has_time_for_a_second_try() {
     let mut rig = Rig::active();
@@ -364,7 +363,7 @@ fn a_half_open_connection_is_given_up_sooner() {
     assert_eq!(rig.out.closed, [key(1, 2)]);
 }
 
-/// The table with a service over UDP.
+/// Returns a rig whose table has a UDP service.
 fn udp_rig(replication: Replication) -> Rig {
     let mut table = table();
     table.applied_index = 2;
@@ -385,7 +384,7 @@ fn datagram(port: u16) -> Packet {
     Packet::udp((CLIENT, port), (VIP, UDP), b"?")
 }
 
-/// 11 lookups a second once locked every web client out.
+/// Regression test: 11 DNS lookups a second used to lock out all web clients.
 #[test]
 fn questions_and_their_answers_take_a_quarter_of_the_table_at_most() {
     let mut rig = udp_rig(Replication::Async);
@@ -446,7 +445,7 @@ fn who_sends_udp_leaves_a_server_that_takes_it_no_more() {
     assert_eq!(rig.forwarder.labels().server, Some(ServerId(1)));
     assert_eq!(rig.counters().event(Event::ConnectionMoved), 1);
     assert_eq!(rig.out.closed, [key(1, 53)]);
-    // The old end comes before the new beginning, and ends nothing.
+    // The old close record precedes the new open record, and must not close the new connection.
     rig.commit(&[ConnectionChange::Close(key(1, 53)), open(1)]);
     assert_eq!(rig.forwarder.connections(), 1);
     assert_eq!(rig.packet(&datagram(1)), Verdict::Transmit);
@@ -539,8 +538,8 @@ fn a_port_used_again_after_fin_keeps_its_server_and_lives() {
     assert_eq!(rig.packet(&tcp(1, QUORUM, ACK, b"")), Verdict::Transmit);
 }
 
-/// What a SYN from the ports of a connection meets: after which last packet, with which weight of
-/// its server, whether that server works.
+/// Checks where a SYN on a used port goes, depending on the old connection's last packet and on its
+/// server's weight and health.
 #[test]
 fn a_new_connection_from_old_ports_is_shared_out_if_its_server_takes_no_more() {
     for (last, weight, serves, server) in [
@@ -566,7 +565,7 @@ fn a_new_connection_from_old_ports_is_shared_out_if_its_server_takes_no_more() {
         }
         rig.forwarder.install(table, rig.now);
         if last == ACK {
-            // This one may have been on its way for long.
+            // This SYN may be a delayed duplicate.
             assert_eq!(rig.packet(&tcp(1, QUORUM, SYN, b"")), Verdict::Transmit);
             assert_eq!(rig.forwarder.labels().server, Some(ServerId(0)));
         }
@@ -669,7 +668,7 @@ fn connections_that_come_and_go_while_clients_are_counted_count_once() {
     }
     table.services[2].max_per_client = Some(1000);
     rig.forwarder.install(table, rig.now);
-    // The first is counted by now, and the last is not.
+    // The scan has counted the first connection by now, but not the last.
     for (port, flags) in [(1, FIN | ACK), (1000, FIN | ACK), (1001, SYN)] {
         assert_eq!(send(&mut rig, port, flags), Verdict::Transmit);
     }
@@ -681,7 +680,7 @@ fn connections_that_come_and_go_while_clients_are_counted_count_once() {
     );
 }
 
-/// Its server, or the VIP, has to stay for as long as it has connections.
+/// A removed server or VIP has to stay in the table for as long as it has connections.
 #[test]
 fn what_left_the_configuration_has_its_guarantee_and_no_more() {
     let mut table = table();

@@ -1,9 +1,9 @@
-//! The verdicts of each virtual service and server.
+//! Tests of the counters by virtual service and server.
 
 use super::*;
 use crate::ServiceCount;
 
-/// What became of frames at once.
+/// Returns the counts of immediate verdicts, without the later outcomes of held frames.
 fn by_service(rig: &Rig) -> Vec<(Option<u16>, Option<u16>, Verdict, u64)> {
     let row = |row: &ServiceCount| {
         let service = row.labels.service.map(|service| service.0);
@@ -56,7 +56,7 @@ fn the_rows_of_a_verdict_sum_to_its_counter() {
     }
     let rows = rig.counters().by_service();
     for verdict in Verdict::ALL {
-        // Only ARP and what came before the lease was about no service.
+        // Only ARP, and frames from before the lease, have no service.
         if matches!(verdict, Verdict::Host | Verdict::Replied) {
             continue;
         }
@@ -100,7 +100,7 @@ fn what_became_of_held_frames_is_told_by_service_and_server() {
         assert_eq!(rig.packet(&tcp(port, QUORUM, SYN, b"")), Verdict::Held);
     }
     rig.commit(&[ConnectionChange::Open(key(1, 1), ServerId(0).into())]);
-    // Another record came first: the frame goes to its server.
+    // Another record was committed first, so the frame goes to that record's server.
     rig.commit(&[ConnectionChange::Open(key(2, 1), ServerId(1).into())]);
     rig.forwarder.refuse(key(3, 1), rig.now);
     rig.sleep(Duration::from_millis(1_100));

@@ -1,4 +1,5 @@
-//! What the kernel takes over, and when it has to give it back. `twin.rs` compares what it sends.
+//! Tests of when flows are offloaded and withdrawn. `oracle.rs` checks the frames that the kernel
+//! sends.
 
 use proptest::prelude::*;
 
@@ -8,7 +9,7 @@ use crate::Event;
 use crate::testing::{FIN, Packet6, RST};
 
 impl Rig {
-    /// Whether both tc and XDP forward this frame.
+    /// Returns whether both tc and XDP forward this frame.
     fn is_offloaded(&mut self, frame: &[u8]) -> bool {
         let sent = self
             .oracle

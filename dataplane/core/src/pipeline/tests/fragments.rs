@@ -1,4 +1,4 @@
-//! Fragments follow the first of their datagram.
+//! Tests that later fragments follow the first fragment of their datagram.
 
 use super::*;
 use crate::Event;
@@ -45,7 +45,7 @@ fn rig() -> Rig {
     rig
 }
 
-/// A datagram in three pieces.
+/// Returns a datagram in three fragments.
 fn pieces(port: u16, id: u16) -> Vec<Packet> {
     let data: Vec<u8> = (0..=255).cycle().take(2000).collect();
     let whole = Packet::udp((CLIENT, 9), (VIP, port), &data).with(|p| p.id = id);

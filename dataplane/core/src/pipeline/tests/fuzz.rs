@@ -1,5 +1,5 @@
-//! Sequences of frames made from valid ones of both families, some of them changed: nothing panics, every frame in is at most as many
-//! frames out as the design says, and no checksum that came right leaves wrong.
+//! Fuzzes the forwarder with sequences of valid and mutated IPv4 and IPv6 frames. It must not
+//! panic, amplify traffic beyond its bounds, or break a valid checksum.
 
 use super::ipv6::{CLIENT6, DIRECT6, DNS, FOUR_IN_SIX, SIX_IN_FOUR, SIX_IN_SIX, VIP6};
 use super::local_delivery::{as_frame, table_here};
@@ -7,12 +7,12 @@ use super::*;
 use crate::testing::{FIN, Packet6, RST, neighbour};
 use crate::{Checksum, Gso};
 
-/// Offloads of a local stack's frames cut segments of this much payload, as of an MTU of 1,500 and TCP with timestamps.
+/// The GSO segment size for an MTU of 1,500 and TCP timestamps.
 const SEGMENT: u16 = 1448;
-/// Steps of one sequence: enough for a datagram, its fragments and an answer of the replicator.
+/// The length of a sequence, enough for a datagram, its fragments and a commit.
 const STEPS_MAX: usize = 24;
 
-/// A valid frame, and what its sender left to its device.
+/// A valid frame with its offload.
 #[derive(Clone)]
 struct Input {
     bytes: Vec<u8>,
@@ -31,7 +31,7 @@ fn gso(bytes: Vec<u8>, offload: Offload, gso: Gso) -> Input {
     Input { bytes, offload }
 }
 
-/// All that can be in a sequence.
+/// Returns the valid frames from which sequences are built.
 fn inputs() -> Vec<Input> {
     let mut all = Vec::new();
     for port in 1..3 {
@@ -60,7 +60,7 @@ fn inputs() -> Vec<Input> {
             let offload = big.set_partial_checksum(16);
             let segment = Gso::Tcp { segment: 1000 };
             all.push(gso(big.frame(ROUTER, ATM), offload, segment));
-            // Destination options (RFC 8200 §4.6), padded.
+            // Add a padded destination options header (RFC 8200 §4.6).
             let mut options = six(ACK, b"odd");
             (options.next, options.extensions) = (60, vec![6, 0, 1, 4, 0, 0, 0, 0]);
             all.push(input(options.frame(ROUTER, ATM)));
@@ -81,7 +81,7 @@ fn inputs() -> Vec<Input> {
     all
 }
 
-/// Datagrams: whole, in fragments, as many in one frame; with checksum and (IPv4) without.
+/// Returns UDP datagrams: whole, fragmented, in a GSO frame, and without a checksum (IPv4).
 fn udp(port: u16) -> Vec<Input> {
     let four = |data: &[u8]| Packet::udp((CLIENT, port), (VIP, DNS), data);
     let six = |data: &[u8]| Packet6::udp((CLIENT6, port), (VIP6, DNS), data);
@@ -123,7 +123,7 @@ fn udp(port: u16) -> Vec<Input> {
     all
 }
 
-/// Echoes, and errors about what the VIP sent to a client.
+/// Returns pings, and ICMP errors about packets from the VIP to a client.
 fn icmp(port: u16) -> Vec<Input> {
     let quote = Packet::tcp((VIP, ASYNC), (CLIENT, port), ACK, b"said").bytes();
     let quote6 = Packet6::tcp((VIP6, DIRECT6), (CLIENT6, port), ACK, b"said").bytes();
@@ -138,7 +138,7 @@ fn icmp(port: u16) -> Vec<Input> {
     ]
 }
 
-/// What random bytes mean; at their end it is all zeros.
+/// Reads choices from the fuzzer's bytes, and yields zeros once they run out.
 struct Chance<'a>(&'a [u8]);
 
 impl Chance<'_> {
@@ -154,7 +154,8 @@ impl Chance<'_> {
         usize::from(self.word()) % end.max(1)
     }
 
-    /// One of the inputs: half of the time as it is, else with bytes changed, cut off or appended, and mostly with its checksums put right.
+    /// Picks an input. Half of the time it mutates, truncates or extends it, and then usually
+    /// repairs its checksums.
     fn input(&mut self, all: &[Input]) -> Input {
         let mut input = all[self.below(all.len())].clone();
         let kind = self.byte();
@@ -162,7 +163,7 @@ impl Chance<'_> {
             return input;
         }
         for _change in 0..kind >> 1 & 3 {
-            // Headers are in front, and there most is to be broken.
+            // Mostly mutate the headers, where there is most to break.
             let end = if self.byte() & 3 == 0 { usize::MAX } else { 90 };
             let at = self.below(end.min(input.bytes.len()));
             input.bytes[at] = self.byte();
@@ -194,9 +195,9 @@ impl Chance<'_> {
     }
 }
 
-/// The most frames that one may become: one, but for segments and for fragments of what is too long for the way.
+/// Returns how many frames one input may become, through segmentation or fragmentation.
 fn frames_max(input: &Input) -> usize {
-    /// No segment is smaller, and no fragment carries less (`SEGMENT_MIN`; RFC 791 §3.2).
+    /// The smallest segment or fragment payload (`SEGMENT_MIN`; RFC 791 §3.2).
     const PIECE_MIN: usize = 48;
     let bytes = input.bytes.get(14..).unwrap_or_default();
     let Ok(packet) = checker::Packet::read(bytes) else {
@@ -207,7 +208,8 @@ fn frames_max(input: &Input) -> usize {
         Gso::Tcp { segment } | Gso::Udp { segment } => usize::from(segment).max(PIECE_MIN),
         Gso::None | Gso::Other(_) => usize::MAX,
     };
-    // A tunnel takes up to 40 bytes; IP headers up to 60, and TCP's, too; fragments are whole units of 8.
+    // Subtract up to 40 bytes of tunnel header, 60 each of IP and TCP, and 8 for fragment
+    // alignment.
     let least = usize::from(MTU) - 40 - 60 - 60 - 8;
     if !packet.dont_fragment && len > usize::from(MTU) - 40 {
         return len.div_ceil(piece.min(least));
@@ -218,12 +220,12 @@ fn frames_max(input: &Input) -> usize {
     }
 }
 
-/// What happened in a sequence, as far as it counts for the judgement.
+/// The state of a sequence that affects the expected output.
 #[derive(Default)]
 struct Story {
-    /// Frames that may leave with another one: those that are held, in as many pieces.
+    /// The number of output frames that held input may still produce.
     held: usize,
-    /// One of them was damaged before it came.
+    /// Set if a held frame arrived corrupted.
     held_damaged: bool,
 }
 
@@ -231,7 +233,7 @@ fn run(all: &[Input], bytes: &[u8]) -> usize {
     let mut chance = Chance(bytes);
     let mut rig = Rig::active6();
     rig.out.damaged = true;
-    // Half of the ATMs are servers as well.
+    // In half of the runs, the ATM is also a server.
     if bytes.first().is_some_and(|first| first & 1 == 1) {
         rig.forwarder.install(table_here(), rig.now);
     }
@@ -258,7 +260,7 @@ fn run(all: &[Input], bytes: &[u8]) -> usize {
         assert!(sent.len() <= max, "{} frames, not {max}", sent.len());
         transmitted += sent.len();
         for frame in &sent {
-            // The way to the own stack has room for the outer header around a whole packet.
+            // Local delivery has room for an outer header around a full-sized packet.
             let to_local_delivery = frame[..12] == [0; 12];
             let room = if to_local_delivery { 40 } else { 0 };
             assert!(
@@ -277,7 +279,7 @@ fn run(all: &[Input], bytes: &[u8]) -> usize {
     transmitted
 }
 
-/// Frames, and packets to the own stack as if they were frames.
+/// Returns the sent frames, and the locally delivered packets wrapped as frames.
 fn everything_sent(rig: &mut Rig) -> Vec<Vec<u8>> {
     let mut sent = rig.sent();
     let delivered = std::mem::take(&mut rig.out.delivered);
@@ -285,7 +287,8 @@ fn everything_sent(rig: &mut Rig) -> Vec<Vec<u8>> {
     sent
 }
 
-/// How many frames may have left, and whether they have to be right.
+/// Passes one input to the forwarder. Returns how many frames may have left, and whether they must
+/// be valid.
 fn receive(rig: &mut Rig, input: &Input, story: &mut Story) -> (usize, bool) {
     let right = checker::is_right(&input.bytes, input.offload);
     let held = story.held;
@@ -294,7 +297,7 @@ fn receive(rig: &mut Rig, input: &Input, story: &mut Story) -> (usize, bool) {
         Verdict::Transmit | Verdict::Deliver => {
             (frames_max(input) + held, right && !story.held_damaged)
         }
-        // An echo is the asker's own bytes; what else is answered is ours.
+        // An echo reply repeats the request's bytes, so it is only as valid as the request.
         Verdict::Replied => (1, right),
         Verdict::FragmentationNeeded | Verdict::TimeExceeded | Verdict::Reset => (1, true),
         Verdict::Held => {
@@ -302,11 +305,11 @@ fn receive(rig: &mut Rig, input: &Input, story: &mut Story) -> (usize, bool) {
             story.held_damaged |= !right;
             (0, true)
         }
-        // Its sender may have been told.
+        // The sender may get a rejection.
         Verdict::Drop(DropReason::NoService | DropReason::NoServer | DropReason::NoConnection) => {
             return (1, true);
         }
-        // Without other ATMs there is nobody to pass anything on to.
+        // With no other ATM, nothing can be relayed.
         Verdict::Relayed | Verdict::Host | Verdict::Drop(_) => (0, true),
     };
     assert!(
@@ -324,7 +327,7 @@ fn no_sequence_of_frames_panics_multiplies_or_breaks_a_checksum() {
     });
 }
 
-/// The fuzz test would find nothing if these did not come to their servers.
+/// The fuzz test would find nothing if its unmodified inputs did not reach their servers.
 #[test]
 fn what_the_sequences_are_made_of_is_sound() {
     let all = inputs();

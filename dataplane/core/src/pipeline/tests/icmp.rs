@@ -1,9 +1,9 @@
-//! ICMP to a VIP.
+//! Tests of ICMP messages sent to a VIP.
 
 use super::*;
 use crate::Malformed;
 
-/// An error of a router in the net, about what the VIP sent to the client.
+/// Builds a router's ICMP error about a packet from the VIP to the client.
 fn error(kind: u8, quoted: &Packet, keep: usize) -> Packet {
     let mut quote = quoted.bytes();
     quote.truncate(keep);

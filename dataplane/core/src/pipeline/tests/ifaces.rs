@@ -1,10 +1,10 @@
-//! An ATM with two interfaces: clients and the VIP on one network, servers on another.
+//! Tests of an ATM with two interfaces: one for clients and the VIP, and one for the servers.
 
 use super::*;
 use crate::testing::{FIN, RST};
 use crate::{FRAME_AGE_MAX, Hop, OtherAtms};
 
-/// The private network.
+/// The interface on the servers' private network.
 pub(super) const BACK: IfaceId = IfaceId(1);
 pub(super) const ATM_BEHIND: MacAddr = MacAddr([2, 0, 0, 0, 7, 0xa]);
 const OTHER_ATM_BEHIND: MacAddr = MacAddr([2, 0, 0, 0, 7, 0xb]);
@@ -21,7 +21,7 @@ fn on_iface(address: IpAddr) -> Hop {
     Hop { iface, address }
 }
 
-/// All servers are behind, each by its own method.
+/// Returns a table with all servers on the private network, each with a different method.
 pub(super) fn two_networks() -> ForwardingTable {
     let mut table = table();
     table.next_hop = NextHop::new(|address| Some(on_iface(address)));
@@ -35,7 +35,7 @@ pub(super) fn two_networks() -> ForwardingTable {
     table
 }
 
-/// A backup that knows the server.
+/// Returns a backup that has resolved the server's MAC address.
 pub(super) fn backup() -> Rig {
     let mut rig = Rig::with(ForwardingTable::default(), 10, 100);
     rig.forwarder.add_iface(Interface {
@@ -71,13 +71,13 @@ pub(super) fn active() -> Rig {
     rig
 }
 
-/// What was sent since the last call, and by which interface.
+/// Returns the frames sent since the last call, with their interfaces.
 pub(super) fn sent(rig: &mut Rig) -> Vec<(IfaceId, Vec<u8>)> {
     let ifaces = std::mem::take(&mut rig.out.ifaces);
     ifaces.into_iter().zip(rig.sent()).collect()
 }
 
-/// A frame that came from the private network.
+/// Passes a frame to the forwarder on the private interface.
 pub(super) fn behind(rig: &mut Rig, frame: &[u8]) -> Verdict {
     rig.frame_by(BACK, frame, Offload::default(), Duration::ZERO)
 }
@@ -93,7 +93,7 @@ fn each_address_is_announced_on_its_own_network_alone() {
         let ifaces = sent.iter().filter(|(_, frame)| *frame == claim);
         assert_eq!(ifaces.map(|(iface, _)| *iface).collect::<Vec<_>>(), [iface]);
     }
-    // Nobody is told of an address on another network, and a claim there is not about ours.
+    // An address is neither announced nor defended on the other interface.
     for (iface, other) in [(IfaceId::FIRST, GATEWAY), (BACK, VIP)] {
         let asker = (ROUTER, CLIENT);
         let question = arp(
@@ -160,7 +160,7 @@ fn each_side_hears_how_much_fits_on_the_other() {
     let (iface, frame) = &told[0];
     assert_eq!((*iface, &frame[..6]), (IfaceId::FIRST, &ROUTER.0[..]));
     assert_eq!(frame[40..42], NARROW.to_be_bytes());
-    // What the wider side carries the narrow one never sends.
+    // The interface with the smaller MTU never sends a packet that fits only the larger.
     let answer = Packet::tcp((SERVER, NAT), (CLIENT, 9), ACK, &[0; 1360]);
     let verdict = behind(&mut rig, &answer.frame(SERVER_MAC, ATM_BEHIND));
     assert_eq!(verdict, Verdict::Transmit);
@@ -169,7 +169,7 @@ fn each_side_hears_how_much_fits_on_the_other() {
 #[test]
 fn nobody_speaks_from_the_clients_network_for_the_servers() {
     let mut rig = active();
-    // Hosts of the private network, and all hosts of the clients' one.
+    // Spoofed sources: hosts of the private network, and the client network's broadcast address.
     for source in [
         SERVER,
         Ipv4Addr::new(172, 16, 0, 13),
@@ -180,14 +180,14 @@ fn nobody_speaks_from_the_clients_network_for_the_servers() {
     }
     assert_eq!(rig.packet(&tcp(9, NAT, SYN, b"")), Verdict::Transmit);
     sent(&mut rig);
-    // An error about a client's packet comes from where the server is.
+    // An ICMP error about a client's packet must come from the server's interface.
     let asked = Packet::tcp((CLIENT, 9), (SERVER, NAT), ACK, b"data");
     let error = Packet::icmp(SERVER, CLIENT, 3, 4, [0, 0, 5, 0], &asked.bytes()[..28]);
     assert_eq!(rig.packet(&error), Verdict::Host);
     let told = behind(&mut rig, &error.frame(SERVER_MAC, ATM_BEHIND));
     assert_eq!(told, Verdict::Transmit);
     sent(&mut rig);
-    // The gateway of servers is nobody for clients.
+    // The servers' gateway address does not respond to clients.
     for packet in [
         Packet::tcp((CLIENT, 9), (GATEWAY, 80), SYN, b""),
         Packet::icmp(CLIENT, GATEWAY, 8, 0, [0, 1, 0, 1], b"ping"),
@@ -215,12 +215,12 @@ fn stragglers_are_passed_on_where_they_came() {
     let ours = (ATM_BEHIND, ATM_ADDRESS_BEHIND);
     let introduced = arp((OTHER_ATM_BEHIND, ATM_BEHIND), 2, other, ours);
     assert_eq!(behind(&mut rig, &introduced), Verdict::Host);
-    // A server whose entry for the gateway is out of date asks the VIP.
+    // A server with a stale ARP entry for the gateway connects to the VIP.
     let late = Packet::tcp((SERVER, 9), (VIP, NAT), SYN, b"");
     let frame = late.frame(SERVER_MAC, ATM_BEHIND);
     assert_eq!(behind(&mut rig, &frame), Verdict::Relayed);
     assert_eq!(rig.out.relayed, [late.frame(ATM_BEHIND, OTHER_ATM_BEHIND)]);
-    // On the other network the active one is not known yet.
+    // The active ATM's MAC address on the other network is not known yet.
     assert_eq!(
         rig.packet(&tcp(9, NAT, SYN, b"")),
         Verdict::Drop(DropReason::NotActive)

@@ -1,4 +1,4 @@
-//! IPv6: VIPs, servers and clients; every pairing of tunnels; neighbour discovery.
+//! Tests of IPv6: clients, VIPs and servers, all four kinds of tunnel, and neighbour discovery.
 
 use std::net::Ipv6Addr;
 
@@ -13,11 +13,11 @@ pub(super) const ATM6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 0x
 pub(super) const LINK_LOCAL: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0xa);
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 pub(super) const SERVER6_MAC: MacAddr = MacAddr([2, 0, 0, 0, 6, 1]);
-/// The solicited-node group of the VIP, and its Ethernet address.
+/// The VIP's solicited-node multicast group, and its MAC address.
 const GROUP: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00, 0x100);
 const GROUP_MAC: MacAddr = MacAddr([0x33, 0x33, 0xff, 0, 1, 0]);
 
-/// Ports of the virtual services: what is outside and what is inside of the way to the server.
+/// The service ports, named after the inner and outer IP versions on the path to the server.
 pub(super) const SIX_IN_SIX: u16 = 66;
 pub(super) const FOUR_IN_SIX: u16 = 64;
 pub(super) const SIX_IN_FOUR: u16 = 46;
@@ -172,7 +172,7 @@ fn what_is_too_big_is_told_with_the_right_mtu() {
             .with(|p| (p.class, p.hops) = (0xc0, 64));
         assert_eq!(rig.sent(), [answer.frame(ATM, ROUTER)]);
     }
-    // No IPv6 host can be told of such a link.
+    // An IPv6 host cannot be told about an MTU below 1280.
     let mut rig = Rig::active6();
     rig.forwarder.set_link(IfaceId::FIRST, ATM, 1270);
     let big = tcp6(1, DIRECT6, SYN, &[7; 1271 - 60]).frame(ROUTER, ATM);
@@ -323,7 +323,7 @@ fn a_local_stacks_work_is_finished() {
 #[test]
 fn a_udp_sum_of_zero_is_sent_as_all_ones() {
     let mut rig = Rig::active6();
-    // Data chosen so that everything else sums to -0.
+    // The data is chosen so that the computed checksum is zero.
     let mut datagram = Packet6::udp((CLIENT6, 9), (VIP6, DNS), &[0, 0]);
     let missing = [datagram.payload[6], datagram.payload[7]];
     datagram.payload[8..10].copy_from_slice(&missing);
@@ -466,7 +466,7 @@ fn a_failover_is_announced_to_all_nodes_and_next_hops_are_asked_for() {
     assert_eq!(rig.counters().event(Event::UnsolicitedAdvertisement), 1);
 }
 
-/// A host that is told that its router is none gives it up (RFC 4861 §7.2.5).
+/// A host drops its default router if an advertisement lacks the router flag (RFC 4861 §7.2.5).
 #[test]
 fn the_gateway_of_ipv6_is_advertised_as_a_router_by_who_holds_the_lease() {
     let gateway: Ipv6Addr = "2001:db8::fe".parse().unwrap();
@@ -516,7 +516,7 @@ fn the_gateway_of_ipv6_is_advertised_as_a_router_by_who_holds_the_lease() {
     assert_eq!(rig.sent(), [answer]);
 }
 
-/// Linux answers so when it is asked by unicast.
+/// Linux omits the link-layer address when it replies to a unicast solicitation.
 #[test]
 fn an_advertisement_without_an_ethernet_address_confirms_the_known_one() {
     for (from, known) in [(SERVER6_MAC, Some(SERVER6_MAC)), (ROUTER, None)] {

@@ -1,4 +1,5 @@
-//! P1 and the age limit, by example; `properties` has it at random.
+//! Example-based tests of the lease (P1) and of the frame age limit. `properties` has the random
+//! ones.
 
 use super::*;
 use crate::FRAME_AGE_MAX;
@@ -12,7 +13,7 @@ fn ask(target: Ipv4Addr) -> Vec<u8> {
     )
 }
 
-/// What speaks for the VIP: an ARP request, an echo request, a first packet and a later one.
+/// Returns frames that need the lease: an ARP request, a ping, a first packet and a later one.
 fn for_the_vip() -> [Vec<u8>; 4] {
     [
         ask(VIP),
@@ -151,7 +152,8 @@ fn a_connection_counts_for_a_successor_when_it_speaks() {
     };
     assert_eq!(live(&rig), Some((2, 0)));
 
-    // The second may have ended at any time: nobody who died could say so.
+    // The second connection may have closed unnoticed, because an ATM that crashed cannot report
+    // that.
     rig.lease(2, at(3_600_000));
     assert_eq!(live(&rig), Some((0, 2)));
     assert_eq!(rig.packet(&tcp(1, QUORUM, ACK, b"")), Verdict::Transmit);

@@ -1,11 +1,12 @@
-//! Servers that are this very host: their packets go to its own stack, as the tunnel packets that another ATM would send (ADR-0012).
+//! Tests of servers on the ATM's own host. Their packets go to the local stack, encapsulated as
+//! another ATM would send them (ADR-0012).
 
 use super::ipv6::{ATM6, CLIENT6, DIRECT6, FOUR_IN_SIX, SIX_IN_FOUR, SIX_IN_SIX, VIP6, table6};
 use super::*;
 use crate::testing::{FIN, Packet6};
 use crate::{Event, Gso, IfaceId, ServiceCount};
 
-/// The table of both IP versions, with the tunnel's servers on this host and the others elsewhere.
+/// Returns the dual-stack table with the tunnel servers on this host.
 pub(super) fn table_here() -> ForwardingTable {
     let mut table = table6();
     table.applied_index = 3;
@@ -20,7 +21,7 @@ pub(super) fn table_here() -> ForwardingTable {
     table
 }
 
-/// A packet of the host's own stack as a frame, for who judges frames.
+/// Wraps a delivered packet in an Ethernet header, for the checker.
 pub(super) fn as_frame(packet: &[u8]) -> Vec<u8> {
     let kind: [u8; 2] = if packet[0] >> 4 == 4 {
         [0x08, 0]
@@ -31,7 +32,7 @@ pub(super) fn as_frame(packet: &[u8]) -> Vec<u8> {
 }
 
 impl Rig {
-    /// Active, with [`table_here`] and with nothing said.
+    /// Returns an active ATM with [`table_here`] and no recorded output.
     fn here() -> Self {
         let mut rig = Self::active6();
         rig.forwarder.install(table_here(), rig.now);
@@ -40,13 +41,13 @@ impl Rig {
         rig
     }
 
-    /// What was given to the host's own stack since the last call.
+    /// Returns the packets delivered to the local stack since the last call.
     fn delivered(&mut self) -> Vec<Vec<u8>> {
         std::mem::take(&mut self.out.delivered)
     }
 }
 
-/// The packet in the tunnel from this host to itself. The outer identification is ours to choose: taken from `like`.
+/// Encapsulates `packet` from this host to itself. The outer identification is copied from `like`.
 fn to_oneself(packet: &Packet, like: &[u8]) -> Vec<u8> {
     let id = u16::from_be_bytes([like[4], like[5]]);
     packet.in_tunnel(ATM_ADDRESS, ATM_ADDRESS, id).bytes()
@@ -89,7 +90,7 @@ fn every_tunnel_goes_to_the_local_delivery_and_nothing_to_the_wire() {
         assert_eq!(rig.raw(&frame), Verdict::Deliver, "{name}");
         let delivered = rig.delivered();
         assert_eq!(checker::check(&as_frame(&delivered[0])), Ok(()), "{name}");
-        // The identification is ours to choose, and the checksum is over it.
+        // Ignore the identification, which is arbitrary, and the checksum that covers it.
         let but_for_identification = |mut packet: Vec<u8>| {
             if packet[0] >> 4 == 4 {
                 packet[4..6].fill(0);
@@ -146,12 +147,12 @@ fn a_first_packet_waits_for_its_record_and_the_rest_of_the_connection_follows() 
 fn a_connection_keeps_its_server_when_the_active_atm_becomes_another() {
     let opened = [ConnectionChange::Open(key(7, 1), ServerId(0).into())];
     let packet = tcp(7, QUORUM, ACK, b"data");
-    // This host was a backup when the connection began, and it is its server.
+    // This host is the connection's server, and was a backup when the connection opened.
     let mut rig = Rig::here();
     rig.commit(&opened);
     assert_eq!(rig.packet(&packet), Verdict::Deliver);
     let here = rig.delivered();
-    // Another host is active, and sends the same packet inside over the wire.
+    // When another host is active, it sends the same inner packet over the wire.
     let mut rig = Rig::active6();
     rig.commit(&opened);
     assert_eq!(rig.packet(&packet), Verdict::Transmit);
@@ -199,7 +200,7 @@ fn errors_about_what_the_server_sent_come_to_it() {
     assert_eq!(delivered, [to_oneself(&error, &delivered[0])]);
 }
 
-/// The loopback interface carries a whole packet of the wire, and the outer header around it.
+/// Local delivery has room for a full-sized packet plus the outer header.
 #[test]
 fn what_the_wire_brings_fits_and_what_is_larger_is_told() {
     for (port, open) in [
@@ -273,7 +274,7 @@ fn without_the_lease_nothing_is_delivered() {
     assert_eq!(rig.packet(&tcp(8, QUORUM, SYN, b"")), Verdict::Held);
     rig.lease(1, rig.now);
     assert_eq!(rig.packet(&data), drop(DropReason::LeaseExpired));
-    // The record of what was held comes too late.
+    // The held packet's record is committed too late.
     rig.commit(&[ConnectionChange::Open(key(8, 1), ServerId(0).into())]);
     assert_eq!(rig.counters().held_dropped(DropReason::LeaseExpired), 1);
     assert_eq!(rig.delivered(), Vec::<Vec<u8>>::new());
@@ -309,7 +310,7 @@ fn there_is_no_other_way_to_oneself_than_the_tunnel() {
     assert!(rig.delivered().is_empty() && rig.sent().is_empty());
 }
 
-/// A question for one's own address is an announcement of it (RFC 5227 §1.1).
+/// An ARP request for one's own address would announce it (RFC 5227 §1.1).
 #[test]
 fn nobody_asks_the_wire_for_his_own_address() {
     let mut rig = Rig::here();

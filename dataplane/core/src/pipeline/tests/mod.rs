@@ -1,4 +1,4 @@
-//! The forwarder seen from outside: frames in, verdicts and frames out.
+//! Black-box tests of the forwarder: frames go in, and verdicts and frames come out.
 
 mod arp;
 mod blocked;
@@ -66,7 +66,7 @@ const SERVERS: [Ipv4Addr; 3] = [
     Ipv4Addr::new(10, 1, 0, 3),
 ];
 
-/// Ports of the virtual services: each its own way.
+/// The ports of the virtual services, each named after what distinguishes it.
 const QUORUM: u16 = 25;
 const ASYNC: u16 = 80;
 const UNREPLICATED: u16 = 143;
@@ -93,7 +93,8 @@ fn interface() -> Interface {
     }
 }
 
-/// Server 0 by tunnel alone for most services, so that a test knows where its packets go.
+/// Returns a table in which each service has one server, so that its packets are predictable. Most
+/// use server 0, by tunnel.
 fn table() -> ForwardingTable {
     let service = |id, port, replication, share: &[(u16, u16)]| VirtualService {
         id: VirtualServiceId(id),
@@ -153,7 +154,7 @@ fn table() -> ForwardingTable {
     }
 }
 
-/// A connection to a service of the tests' tables.
+/// Returns the key of a connection from `CLIENT` to one of the test services.
 fn key(port: u16, service: u16) -> ConnectionKey {
     let vip_port = match service {
         1..=6 => [QUORUM, ASYNC, UNREPLICATED, DIRECT, NAT, EMPTY][usize::from(service) - 1],
@@ -169,12 +170,12 @@ fn key(port: u16, service: u16) -> ConnectionKey {
     }
 }
 
-/// A packet of the client to a port of the VIP.
+/// Builds a TCP packet from the client to a port of the VIP.
 fn tcp(from: u16, to: u16, flags: u8, data: &[u8]) -> Packet {
     Packet::tcp((CLIENT, from), (VIP, to), flags, data)
 }
 
-/// A forwarder, its output, and the time.
+/// A forwarder with its recorded output and a simulated clock.
 struct Rig {
     forwarder: Forwarder,
     out: Capture,
@@ -183,7 +184,7 @@ struct Rig {
 }
 
 impl Rig {
-    /// With this table, and no lease; no neighbour was asked for.
+    /// Returns a rig with this table, no lease and no resolved neighbours.
     fn with(table: ForwardingTable, pending_max: usize, connections_max: usize) -> Self {
         let limits = Limits {
             pending_max,
@@ -199,7 +200,7 @@ impl Rig {
         rig
     }
 
-    /// The same without servers: no neighbour is ever asked for, and what is due is due to connections.
+    /// Returns a rig without servers, so that only connections set timers.
     fn without_servers(connections_max: usize) -> Self {
         let table = ForwardingTable {
             servers: vec![],
@@ -209,7 +210,7 @@ impl Rig {
         Self::with(table, 1, connections_max)
     }
 
-    /// With the table, all neighbours known, and no lease.
+    /// Returns a rig with the standard table, all neighbours resolved, and no lease.
     fn backup() -> Self {
         let mut rig = Self::with(table(), 10, 100);
         rig.tick();
@@ -218,7 +219,7 @@ impl Rig {
         rig
     }
 
-    /// The same with a lease of epoch 1 for an hour, its burst of announcements over.
+    /// Returns a rig that holds the lease of epoch 1 for an hour and has finished announcing.
     fn active() -> Self {
         let mut rig = Self::backup();
         rig.lease(1, at(3_600_000));
@@ -252,7 +253,7 @@ impl Rig {
         self.forwarder.handle_timeout(self.now, &mut self.out);
     }
 
-    /// Lets time go by, waking the forwarder whenever it asks for it.
+    /// Advances the clock, and runs the forwarder's timers whenever they are due.
     fn sleep(&mut self, duration: Duration) {
         let end = self.now + duration;
         let mut calls = 0;
@@ -269,7 +270,7 @@ impl Rig {
         self.now = end;
     }
 
-    /// Every server answers our ARP request.
+    /// Sends an ARP reply from every server.
     fn neighbours_answer(&mut self) {
         for (mac, address) in SERVER_MACS.into_iter().zip(SERVERS) {
             assert_eq!(
@@ -299,7 +300,7 @@ impl Rig {
         let verdict = self
             .forwarder
             .receive(iface, frame, waited, self.now, &mut self.out);
-        // A test run has finished checksums, and no frame waits in the kernel.
+        // A BPF test run supports neither offloads nor stale frames.
         if offload == Offload::default() && verdict != drop(DropReason::Stale) {
             let after = self.oracle.run(&mut self.forwarder, iface, bytes, self.now);
             for of_kernel in before.into_iter().chain(after) {
@@ -326,7 +327,7 @@ impl Rig {
         self.raw_with(&packet.frame(ROUTER, ATM), offload)
     }
 
-    /// A packet from the client's router.
+    /// Passes a packet to the forwarder, in a frame from the client's router.
     fn packet(&mut self, packet: &Packet) -> Verdict {
         self.raw(&packet.frame(ROUTER, ATM))
     }
@@ -339,7 +340,7 @@ impl Rig {
         while !self.forwarder.replace_some(&mut with, self.now) {}
     }
 
-    /// Commits what was asked for, and returns the connections that ended.
+    /// Commits all requested sync records, and returns the connections that were closed.
     fn record(&mut self) -> Vec<ConnectionKey> {
         let opened = std::mem::take(&mut self.out.opened).into_iter();
         let opened: Vec<_> = opened
@@ -352,7 +353,7 @@ impl Rig {
         ended
     }
 
-    /// A connection of the quorum service that completed its handshake.
+    /// Opens a connection to the quorum service, and completes its handshake.
     fn established(&mut self, port: u16) {
         assert_eq!(self.packet(&tcp(port, QUORUM, SYN, b"")), Verdict::Held);
         self.commit(&[ConnectionChange::Open(key(port, 1), ServerId(0).into())]);
@@ -361,7 +362,7 @@ impl Rig {
         self.out.opened.clear();
     }
 
-    /// What was sent since the last call.
+    /// Returns the frames sent since the last call.
     fn sent(&mut self) -> Vec<Vec<u8>> {
         std::mem::take(&mut self.out.frames)
     }
@@ -371,7 +372,7 @@ impl Rig {
     }
 }
 
-/// The packet as it goes to the first server's tunnel. The outer identification is ours to choose: taken from `like`.
+/// Returns the expected tunnel frame to server 0. The outer identification is copied from `like`.
 fn tunnelled(packet: &Packet, like: &[u8]) -> Vec<u8> {
     let id = ipv4_of(like).get_identification();
     packet

@@ -1,4 +1,5 @@
-//! NAT: servers that see their own address, and clients that see the VIP; full NAT, where servers see an address of the ATMs'.
+//! Tests of NAT, where servers see the client's address, and of full NAT, where they see the
+//! cluster's.
 
 use std::num::NonZeroU16;
 
@@ -15,7 +16,7 @@ pub(super) const NAT_UDP: u16 = 53;
 pub(super) const SERVER: Ipv4Addr = SERVERS[2];
 pub(super) const SERVER_MAC: MacAddr = SERVER_MACS[2];
 
-/// Server 2 by NAT, and once more as server 3 by full NAT.
+/// Returns a table with server 2 behind NAT, and the same host as server 3 behind full NAT.
 pub(super) fn nat_table() -> ForwardingTable {
     let mut table = table();
     table.applied_index = 2;
@@ -69,7 +70,7 @@ pub(super) fn from_server(to: (Ipv4Addr, u16), port: u16, flags: u8, data: &[u8]
     Packet::tcp((SERVER, port), to, flags, data)
 }
 
-/// As it leaves: one router on.
+/// Returns the frame that should leave the ATM, with its TTL decremented.
 pub(super) fn onward(packet: Packet, mac: MacAddr) -> Vec<u8> {
     packet.with(|p| p.ttl -= 1).frame(ATM, mac)
 }
@@ -86,7 +87,7 @@ fn a_connection_by_nat_in_both_directions() {
     for (flags, data) in [(SYN | ACK, &b""[..]), (ACK, b"an odd answer"), (RST, b"")] {
         let answer = from_server((CLIENT, 9), NAT, flags, data);
         assert_eq!(rig.raw(&answer.frame(SERVER_MAC, ATM)), Verdict::Transmit);
-        // The way the client's packets came.
+        // The reply goes to the router that the client's packets came from.
         assert_eq!(rig.sent(), [onward(to_client(flags, data), ROUTER)]);
         let labels = rig.forwarder.labels();
         assert_eq!(labels.service, Some(VirtualServiceId(5)));
@@ -260,7 +261,7 @@ fn a_successor_gives_out_no_port_twice() {
         source: Some(SOURCE.into()),
     });
     rig.forwarder.install(nat, rig.now);
-    // The ports after the place where this one begins are taken by what the predecessor recorded.
+    // The previous active ATM has taken the ports at which this epoch starts.
     rig.forwarder.nat.seed_ports(1);
     let begin = rig.forwarder.nat.next_port;
     let taken =

@@ -1,8 +1,8 @@
-//! The kernel's fast path beside the forwarder of every test.
+//! Runs the kernel's fast path beside the forwarder in every test, and compares their output.
 //!
-//! It gets each frame twice: before the forwarder, which finds rules that are out of date, and
-//! after it, which tries the rule that the frame has made. Whatever it would send, the forwarder
-//! has to send as well, byte for byte.
+//! The kernel gets each frame twice: before the forwarder, to expose stale flow entries, and after
+//! it, to try the entry that the frame created. The forwarder must send whatever the kernel would,
+//! byte for byte.
 
 use std::collections::BTreeSet;
 use std::io::Write as _;
@@ -14,7 +14,7 @@ use model::Instant;
 
 use crate::{FastPath, FlowKey, Forwarder, IfaceId};
 
-/// Kernels that no test uses: loading one takes long. `None`: there is no BPF here.
+/// A pool of loaded BPF programs, because loading is slow. `None` if BPF is unavailable.
 static SPARE: LazyLock<Option<Mutex<Vec<Kernel>>>> = LazyLock::new(|| {
     let first = load().map_err(|why| writeln!(std::io::stderr(), "skipped: the fast path: {why}"));
     first.ok().map(|kernel| Mutex::new(vec![kernel]))
@@ -35,7 +35,7 @@ impl KernelOracle {
         SPARE.is_some()
     }
 
-    /// Returns what tc and XDP would send for this frame.
+    /// Returns the frames that tc and XDP would send for this frame.
     pub(super) fn run(
         &mut self,
         forwarder: &mut Forwarder,
@@ -62,7 +62,7 @@ impl KernelOracle {
                 None => self.rules.remove(&key),
             };
         }
-        // BPF_PROG_TEST_RUN wants a whole IP header, and a frame that fits into a page.
+        // `BPF_PROG_TEST_RUN` needs a whole IP header, and a frame that fits into a page.
         let shortest = if frame.get(12) == Some(&0x86) { 54 } else { 34 };
         if self.rules.is_empty() || !(shortest..3000).contains(&frame.len()) {
             return Vec::new();
@@ -90,8 +90,8 @@ impl Drop for KernelOracle {
     }
 }
 
-/// Compares what both have sent for a frame. Each numbers its own outer headers, and the kernel
-/// leaves the padding of a short frame in place.
+/// Compares the kernel's output with the forwarder's. It ignores the outer identification, and the
+/// padding that the kernel leaves on a short frame.
 pub(super) fn compare(received: &[u8], mut of_kernel: Vec<u8>, of_core: &[Vec<u8>]) {
     let [of_core] = of_core else {
         panic!("the kernel forwards {received:02x?}, and the core sends {of_core:02x?}");

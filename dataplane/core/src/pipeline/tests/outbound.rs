@@ -1,4 +1,4 @@
-//! Servers reach the outside in the VIP's name.
+//! Tests of SNAT, by which servers reach the outside from a VIP.
 
 use std::num::NonZeroU16;
 
@@ -11,7 +11,7 @@ use crate::testing::{FIN, RST};
 const SERVICE: u16 = 60;
 const TO: u16 = 25;
 const MACHINE: MacAddr = ifaces::SERVER_MAC;
-/// On a network that only the ATMs know.
+/// An address on a network that only the ATMs use.
 const OTHER_ATM: Ipv4Addr = Ipv4Addr::new(192, 168, 7, 2);
 
 fn table() -> ForwardingTable {
@@ -34,7 +34,7 @@ fn table() -> ForwardingTable {
             share: vec![],
             reset: vec![],
             max_per_client: None,
-            // Whatever its method is.
+            // SNAT works with any forwarding method.
             offering: vec![ServerId(0)],
             serving: vec![],
         });
@@ -69,7 +69,7 @@ fn binding(port: u16) -> Binding {
     }
 }
 
-/// What is not known of the client's network is asked for; the router answers for everybody.
+/// Lets the router reply to the ATM's ARP requests on the client network.
 fn router_answers(rig: &mut Rig) {
     let answer = arp((ROUTER, ATM), 2, (ROUTER, CLIENT), (ATM, ATM_ADDRESS));
     rig.tick();
@@ -120,7 +120,7 @@ fn no_two_have_one_port_to_the_same_end() {
     let mut rig = with_outbound(active());
     assert_eq!(speaks(&mut rig, &out_of(4000, SYN, b"")), Verdict::Held);
     rig.record();
-    // As if another server had it: its connection is known here by its record.
+    // Take the port with a committed connection of another server.
     rig.commit(&[ConnectionChange::Open(key_of(4001), binding(7))]);
     assert_eq!(speaks(&mut rig, &out_of(4001, SYN, b"")), Verdict::Held);
     let opened = std::mem::take(&mut rig.out.opened);
@@ -129,7 +129,7 @@ fn no_two_have_one_port_to_the_same_end() {
     };
     assert_eq!(given, binding(4001));
     assert!(![4000, 4001].contains(&key.vip_port) && key.vip_port >= 1024);
-    // Nor one that a service has.
+    // A port that belongs to a service is not allocated either.
     assert_eq!(speaks(&mut rig, &out_of(5_300, SYN, b"")), Verdict::Held);
     assert_ne!(rig.out.opened[0].0.vip_port, 5_300);
 }
@@ -211,7 +211,8 @@ fn an_atm_is_not_outside() {
     assert_eq!(sent(&mut rig), []);
 }
 
-/// Its default gateway is here, so its answers come here, too; they have the VIP as their source already.
+/// A tunnel server whose default gateway is the ATM sends its replies through it, with the VIP
+/// already as their source.
 #[test]
 fn what_a_server_by_tunnel_answers_is_carried_on() {
     let mut rig = with_outbound(active());
@@ -224,7 +225,7 @@ fn what_a_server_by_tunnel_answers_is_carried_on() {
     assert_eq!(speaks(&mut rig, &answer), Verdict::Transmit);
     let onward = answer.with(|p| p.ttl -= 1).frame(ATM, ROUTER);
     assert_eq!(sent(&mut rig), [(IfaceId::FIRST, onward)]);
-    // It does not know of such a connection.
+    // The ATM knows no such connection.
     let other = Packet::tcp((VIP, UNREPLICATED), (CLIENT, 10), SYN | ACK, b"");
     assert_eq!(speaks(&mut rig, &other), Verdict::Host);
 }

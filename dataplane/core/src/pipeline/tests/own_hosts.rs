@@ -1,9 +1,9 @@
-//! Hosts of the cluster as clients of its VIPs (ADR-0017).
+//! Tests of cluster hosts that are clients of the VIPs (ADR-0017).
 
 use super::nat::{SERVER, SERVER_MAC, from_server, onward, rig as nat_rig};
 use super::*;
 
-/// A mail server that is connected to itself takes that for a loop.
+/// A mail server that is connected to itself reports a loop.
 #[test]
 fn a_server_that_uses_its_own_service_gets_another_server_if_there_is_one() {
     let mut rig = Rig::active();
@@ -30,7 +30,7 @@ fn a_server_that_uses_its_own_service_gets_another_server_if_there_is_one() {
     }
 }
 
-/// The engine gives the host what is addressed to the host's own Ethernet address.
+/// The engine passes frames for the host's own MAC address to the local stack.
 #[test]
 fn what_a_server_behind_nat_answers_to_this_host_is_addressed_to_it() {
     let mut rig = nat_rig();
@@ -38,7 +38,7 @@ fn what_a_server_behind_nat_answers_to_this_host_is_addressed_to_it() {
     let to_server = Packet::tcp((ATM_ADDRESS, 9), (SERVER, NAT), SYN, b"");
     assert_eq!(rig.raw(&syn.frame(ATM, ATM)), Verdict::Transmit);
     assert_eq!(rig.sent(), [onward(to_server, SERVER_MAC)]);
-    // Opened while another ATM was active: nothing has come from this host since.
+    // This connection opened under another ATM, and this host has sent nothing on it since.
     let before = ConnectionKey {
         client: ATM_ADDRESS.into(),
         port: 10,

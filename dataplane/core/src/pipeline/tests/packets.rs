@@ -1,4 +1,4 @@
-//! One frame each, as a table.
+//! Tests of the verdicts for single frames, and of scheduling.
 
 use super::*;
 use crate::Malformed;
@@ -155,7 +155,8 @@ fn the_fewest_connections_per_weight_win() {
     table.services[1].scheduler = Scheduler::Wlc;
     table.services[1].share = vec![(ServerId(0), 2), (ServerId(1), 1)];
     rig.forwarder.install(table, rig.now);
-    // The committed table has four on the second server, of this service and of another one.
+    // Commit four connections of this service on the second server, and two of another on the
+    // first.
     for (port, service) in [(1, 2), (2, 2), (3, 2), (4, 2), (5, 3), (6, 3)] {
         let server = ServerId(if service == 2 { 1 } else { 0 });
         let open = ConnectionChange::Open(key(port, service), server.into());

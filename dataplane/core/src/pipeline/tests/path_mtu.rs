@@ -1,4 +1,5 @@
-//! Path MTUs of tunnels: routers on the way to servers tell us, and we tell the clients.
+//! Tests of path MTU discovery for tunnels: routers report to the ATM, which reports to the
+//! clients.
 
 use std::net::Ipv6Addr;
 
@@ -10,7 +11,7 @@ use crate::testing::Packet6;
 const HOP: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 254);
 const HOP6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 0xfe);
 
-/// The router's message about the last frame that was sent, quoting `keep` bytes of it.
+/// Builds a router's fragmentation-needed error that quotes `keep` bytes of `outer`.
 fn too_big(outer: &[u8], mtu: u16, keep: usize) -> Packet {
     let [high, low] = mtu.to_be_bytes();
     let quote = &outer[..keep.min(outer.len())];
@@ -22,7 +23,7 @@ fn too_big6(outer: &[u8], mtu: u32) -> Packet6 {
     Packet6::icmp(HOP6, ATM6, 2, 0, mtu.to_be_bytes(), quote)
 }
 
-/// A connection by tunnel, and an outer packet of 1500 bytes that went to its server.
+/// Returns a rig with a tunnel connection, and a 1500-byte outer packet that it has sent.
 fn rig() -> (Rig, Vec<u8>) {
     let mut rig = Rig::connected();
     assert_eq!(
@@ -34,7 +35,7 @@ fn rig() -> (Rig, Vec<u8>) {
     (rig, outer)
 }
 
-/// What the client is told of a packet that fits the link.
+/// Sends a packet that fits the link, and returns the MTU that the client is told, if any.
 fn told(rig: &mut Rig) -> Option<u16> {
     rig.sent();
     let verdict = rig.packet(&tcp(1, QUORUM, ACK, &[7; 1440]));
@@ -52,21 +53,21 @@ fn the_client_is_told_what_a_router_behind_us_told() {
         let (mut rig, outer) = rig();
         assert_eq!(told(&mut rig), None);
         let error = too_big(&outer, 1400, keep);
-        // The kernel has it, too.
+        // The host's kernel gets the error too.
         assert_eq!(rig.packet(&error), Verdict::Host);
         assert_eq!(rig.counters().event(Event::PathMtuLearned), 1);
         assert_eq!(told(&mut rig), Some(1380), "{keep}");
         let fits = tcp(1, QUORUM, ACK, &[7; 1340]);
         assert_eq!(rig.packet(&fits), Verdict::Transmit);
         assert_eq!(rig.sent()[0].len(), 14 + 1400);
-        // Nobody else's path.
+        // The paths to other servers are unaffected.
         assert_eq!(rig.packet(&tcp(1, DIRECT, SYN, b"")), Verdict::Transmit);
         assert_eq!(
             rig.packet(&tcp(1, DIRECT, ACK, &[7; 1460])),
             Verdict::Transmit
         );
         rig.sent();
-        // What may be cut is cut to what fits.
+        // A packet without DF is fragmented to fit.
         let cut = tcp(1, QUORUM, ACK, &[7; 1440]).with(|p| p.fragment = 0);
         assert_eq!(rig.packet(&cut), Verdict::Transmit);
         let lens: Vec<_> = rig.sent().iter().map(|frame| frame.len() - 14).collect();
@@ -149,7 +150,8 @@ fn what_is_not_about_a_tunnel_of_ours_teaches_nothing() {
 
 #[test]
 fn tunnels_over_ipv6_and_their_clients_of_both_versions() {
-    // What the router tells, and what then still goes: inside of IPv6 at least 1280 bytes of IPv6.
+    // Each case has the reported MTU, and the resulting MTUs for IPv4 and IPv6. IPv6 never gets
+    // less than 1280.
     for (mtu, fits4, fits6) in [
         (1400, 1360, 1360),
         (1300, 1260, 1280),
@@ -188,13 +190,13 @@ fn tunnels_over_ipv6_and_their_clients_of_both_versions() {
                 "{mtu} {len}"
             );
         }
-        // Another server.
+        // The path to another server is unaffected.
         let syn = Packet6::tcp((CLIENT6, 1), (VIP6, SIX_IN_FOUR), SYN, b"");
         assert_eq!(rig.raw(&syn.frame(ROUTER, ATM)), Verdict::Transmit);
         let big = Packet6::tcp((CLIENT6, 1), (VIP6, SIX_IN_FOUR), ACK, &[7; 1420]);
         assert_eq!(rig.raw(&big.frame(ROUTER, ATM)), Verdict::Transmit);
     }
-    // Of a word and more nothing is learned.
+    // An MTU that exceeds 16 bits is ignored.
     let mut rig = Rig::active6();
     let outer = Packet6::new(ATM6, SERVER6, 4, vec![0; 1460]);
     assert_eq!(
@@ -228,7 +230,7 @@ fn a_server_that_leaves_takes_its_path_along() {
     assert_eq!(told(&mut rig), None);
 }
 
-/// The load of one outer packet of a tunnel, whole or a fragment: offset, whether more follow, identification, bytes.
+/// Returns the offset, More Fragments flag, identification and payload of an outer packet.
 fn load(frame: &[u8], mtu: usize) -> (usize, bool, u32, Vec<u8>) {
     let bytes = &frame[14..];
     assert!(bytes.len() <= mtu, "{} over {mtu}", bytes.len());

@@ -1,4 +1,5 @@
-//! Promises at random: P1 (one voice), P5 (every frame has a verdict), P6 (bounded), P9 (no input panics).
+//! Property tests of the promises P1 (single owner), P5 (every frame has a verdict), P6 (bounded
+//! state) and P9 (no input causes a panic).
 
 use proptest::prelude::*;
 use proptest::sample::Index;
@@ -12,7 +13,7 @@ const OTHERS: [Ipv4Addr; 2] = [Ipv4Addr::new(10, 1, 0, 11), Ipv4Addr::new(10, 1,
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// One of the known frames, some bytes of it changed, cut to a part of its length.
+    /// Receive a known frame, with some bytes changed and possibly truncated.
     Receive {
         frame: Index,
         changes: Vec<(Index, u8)>,
@@ -44,7 +45,7 @@ enum Step {
     },
     Install {
         more: bool,
-        /// The tunnel's server is this host.
+        /// Set if the tunnel server is this host.
         here: bool,
         connections_max: usize,
     },
@@ -153,7 +154,7 @@ fn frames() -> Vec<Vec<u8>> {
     frames
 }
 
-/// The lease rule again, in the fewest words.
+/// A minimal reference model of the lease rule.
 #[derive(Default)]
 struct Model {
     newest: u64,
@@ -173,7 +174,7 @@ impl Model {
     }
 }
 
-/// An ARP request in the name of our own address: the one thing that needs no lease.
+/// Returns whether this is an ARP request from the ATM's own address, which needs no lease.
 fn is_own_question(frame: &[u8]) -> bool {
     frame.len() == 42
         && frame[12..14] == [8, 6]
@@ -181,7 +182,7 @@ fn is_own_question(frame: &[u8]) -> bool {
         && arp_of(frame).get_sender_proto_addr() == ATM_ADDRESS
 }
 
-/// A client's packet for a VIP, from us to one host.
+/// Returns whether this is a packet for a VIP that the ATM sent to one other host.
 fn is_relay(frame: &[u8]) -> bool {
     let ip = frame.len() >= 34 && frame[12..14] == [8, 0];
     ip && frame[30..33] == VIP.octets()[..3]
@@ -191,7 +192,7 @@ fn is_relay(frame: &[u8]) -> bool {
         && frame[6..12] == ATM.0
 }
 
-/// Checks all that was emitted since the last call, at an instant at which the lease was held or not.
+/// Checks all output since the last call. `held` tells whether the lease was valid.
 fn check_output(rig: &mut Rig, held: bool) -> Result<(), TestCaseError> {
     let out = std::mem::take(&mut *rig.out);
     for frame in &out.relayed {
@@ -392,7 +393,7 @@ proptest! {
     }
 }
 
-/// The test above can fail: with the planted fault it does.
+/// Shows that the property test can fail, by running it with a planted bug.
 #[cfg(feature = "planted")]
 #[test]
 fn the_planted_fault_is_found() {
@@ -435,7 +436,7 @@ fn no_bytes_panic() {
                 Gso::Tcp { segment: word(6) }
             },
         };
-        // The same bytes where they get further: as ARP, as a TCP segment, as an ICMP message, as a quote.
+        // Also try the bytes where they get further: as ARP, TCP, ICMP and a quoted packet.
         let arp = crate::testing::ethernet(ROUTER, ATM, 0x0806, rest);
         let segment = Packet::new(CLIENT, VIP, 6, [&[0, 1, 0, 25], rest].concat());
         let message = Packet::new(CLIENT, VIP, 1, rest.to_vec());

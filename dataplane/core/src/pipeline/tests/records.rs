@@ -1,4 +1,5 @@
-//! Connections as committed records say: on a backup, after a failover, from a snapshot.
+//! Tests of connections that come from sync records: on a backup, after a failover, and from a
+//! snapshot.
 
 use super::connections::{close, open};
 use super::*;
@@ -179,7 +180,7 @@ fn a_table_that_is_inherited_in_slices_loses_nothing_meanwhile() {
     rig.tick();
     rig.neighbours_answer();
     rig.lease(1, rig.now + TIMEOUT);
-    // These are half-open, too many, and overdue when the second ownership begins.
+    // When the second epoch begins, these connections are half-open, too many, and overdue.
     rig.commit(&(1..=MANY).rev().map(open).collect::<Vec<_>>());
     assert_eq!(
         rig.packet(&tcp(1, QUORUM, crate::testing::FIN | ACK, b"")),
@@ -253,7 +254,7 @@ fn what_others_were_not_told_of_is_gone_however_soon_this_atm_is_active_again() 
     rig.forwarder
         .set_other_atms(IfaceId::FIRST, others, rig.now);
     assert!((1..1000).contains(&rig.forwarder.connections()));
-    // The other ATM has given one of them another server.
+    // The other ATM has moved one of the connections to another server.
     let moved = key(1000, 3);
     assert!(rig.forwarder.progress(&moved, rig.now, |_| None).is_some());
     rig.commit(&[ConnectionChange::Open(moved, ServerId(2).into())]);

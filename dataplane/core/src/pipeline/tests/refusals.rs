@@ -1,4 +1,4 @@
-//! Whoever sends what nobody takes is told so, by the active ATM.
+//! Tests that the active ATM rejects unwanted packets with an RST or with ICMP port unreachable.
 
 use super::*;
 use crate::testing::{FIN, RST};
@@ -59,7 +59,7 @@ fn refusals_as_a_table() {
             assert_eq!(rig.packet(&packet), drop(reason), "{what}");
             let expected = answer.filter(|_| !silent);
             let sent = rig.sent();
-            // The protocol, and of ICMP the code: type 3 is all that it sends here.
+            // Extract the protocol and, for ICMP, the code. The type is always 3 here.
             let found = sent.iter().map(|frame| match frame[23] {
                 1 => [1, frame[35]],
                 protocol => [protocol, 0],
@@ -90,8 +90,8 @@ fn there_are_a_thousand_a_second_at_most() {
     assert_eq!([told(1_500), told(100)], [1_000, 10]);
 }
 
-/// The frame of a client that has not heard of a failover comes from a backup, and the answer must
-/// not go there.
+/// A stale-ARP frame arrives from the backup that relayed it, and the rejection must not go back
+/// there.
 #[test]
 fn a_client_whose_packet_was_passed_on_is_told_by_the_way_of_the_kernel() {
     let other = Ipv4Addr::new(10, 1, 0, 11);

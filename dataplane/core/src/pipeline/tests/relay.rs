@@ -1,4 +1,4 @@
-//! What a backup does with frames of clients that have not heard of a failover, and what every ATM does with claims of a VIP.
+//! Tests of how a backup relays stale-ARP frames, and how every ATM handles claims of a VIP.
 
 use super::*;
 use crate::testing::Recorder;
@@ -26,7 +26,7 @@ fn answers(rig: &mut Rig, mac: MacAddr, address: Ipv4Addr) {
     assert_eq!(rig.raw(&answer), Verdict::Host);
 }
 
-/// The rig knows the other ATMs and has heard both.
+/// Tells the rig about the two other ATMs and their MAC addresses.
 fn introduced(mut rig: Rig, active: Option<Ipv4Addr>) -> Rig {
     let mut table = table();
     table.applied_index = 2;
@@ -45,7 +45,7 @@ fn backup() -> Rig {
     introduced(Rig::backup(), Some(ACTIVE_ADDRESS))
 }
 
-/// The same frame between two other Ethernet addresses.
+/// Returns `frame` with other MAC addresses.
 fn between(source: MacAddr, destination: MacAddr, frame: &[u8]) -> Vec<u8> {
     [&destination.0[..], &source.0, &frame[12..]].concat()
 }
@@ -153,7 +153,7 @@ fn nothing_is_passed_on_without_an_active_atm_that_is_known() {
     ended
         .forwarder
         .set_other_atms(IfaceId::FIRST, others(None), ended.now);
-    // Its host answers no question for its address any more.
+    // The active ATM stops replying to ARP requests.
     let mut lost = backup();
     lost.sleep(Duration::from_secs(40));
     for (name, mut rig) in [
@@ -210,7 +210,7 @@ fn stragglers_are_bounded() {
     assert_eq!(rig.raw(&frame), drop(DropReason::RelayLimited));
 }
 
-/// What a local stack left to the device is finished: the active ATM gets whole segments with right checksums.
+/// The relay finishes offloads, so the active ATM gets separate segments with valid checksums.
 #[test]
 fn what_the_senders_stack_left_undone_is_done() {
     let mut rig = backup();
@@ -229,7 +229,7 @@ fn what_the_senders_stack_left_undone_is_done() {
     }
 }
 
-/// Three ATMs of which each takes another for the active one: a frame makes one hop, whatever they believe.
+/// Each of three ATMs takes another for the active one. A frame must still be relayed only once.
 #[test]
 fn no_belief_makes_a_loop() {
     const MACS: [MacAddr; 3] = [ATM, ACTIVE, THIRD];
@@ -452,7 +452,7 @@ fn a_conflict_is_over_when_it_is_quiet() {
     assert_eq!(rig.forwarder.conflicts(), []);
 }
 
-/// A backup that knows of a connection to server 2, which is behind NAT.
+/// Returns a backup that has a connection to server 2, which is behind NAT.
 fn backup_of_nat() -> Rig {
     let mut rig = backup();
     rig.commit(&[ConnectionChange::Open(key(9, 5), ServerId(2).into())]);
@@ -524,7 +524,7 @@ fn answers_of_nat_servers_as_a_table() {
     let waited = FRAME_AGE_MAX + Duration::from_millis(1);
     let late = backup_of_nat().frame(&of(&answer(b"")), Offload::default(), waited);
     assert_eq!(late, drop(DropReason::Stale));
-    // Nobody is active, or who is was not heard.
+    // No ATM is active, or the active one's MAC address is unknown.
     let mut rig = backup_of_nat();
     rig.forwarder
         .set_other_atms(IfaceId::FIRST, others(None), rig.now);

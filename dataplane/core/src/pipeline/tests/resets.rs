@@ -1,4 +1,4 @@
-//! `on-down=reset`: clients of a server that is down are told to connect anew.
+//! Tests of `on-down=reset`, which resets the clients of a failed server.
 
 use pnet_packet::tcp::TcpPacket;
 
@@ -6,7 +6,7 @@ use super::ipv6::{CLIENT6, SIX_IN_SIX, VIP6};
 use super::*;
 use crate::testing::{FIN, Packet6, RST};
 
-/// The table with server 0 down, out of rotation, and its connections to be reset.
+/// Returns `table` with a server down and its connections marked for reset.
 fn down(mut table: ForwardingTable, service: usize, server: u16) -> ForwardingTable {
     table.applied_index += 1;
     let service = &mut table.services[service];
@@ -18,7 +18,7 @@ fn down(mut table: ForwardingTable, service: usize, server: u16) -> ForwardingTa
     table
 }
 
-/// Sequence number, acknowledgement and flags of a TCP segment without options.
+/// Returns the sequence number, acknowledgement number and flags of a TCP segment.
 fn said(segment: &[u8]) -> (u32, u32, u8) {
     let tcp = TcpPacket::new(segment).unwrap();
     (
@@ -28,7 +28,7 @@ fn said(segment: &[u8]) -> (u32, u32, u8) {
     )
 }
 
-/// What the client's packets begin at.
+/// The sequence number of the client's packets.
 const SEQUENCE: u32 = 0x0102_0304;
 
 #[test]

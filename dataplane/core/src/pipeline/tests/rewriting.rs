@@ -1,4 +1,5 @@
-//! What arrives at a server: whole, finished, segmented and fragmented packets. `pnet_packet` is the second opinion.
+//! Tests of the packets that reach a server: encapsulated, checksummed, segmented or fragmented.
+//! `pnet_packet` checks them.
 
 use pnet_packet::{Packet as _, ipv4, tcp as pnet_tcp};
 use proptest::prelude::*;
@@ -7,7 +8,7 @@ use super::*;
 use crate::testing::{CWR, FIN, PSH};
 use crate::{Checksum, Gso, Malformed};
 
-/// Takes a tunnel frame apart, having checked the outer header and every checksum; returns the inner packet.
+/// Checks a tunnel frame's outer header and both IP checksums, and returns the inner packet.
 fn inner(frame: &[u8]) -> Vec<u8> {
     assert_eq!(
         frame[..14],
@@ -37,7 +38,7 @@ fn inner(frame: &[u8]) -> Vec<u8> {
     outer.payload().to_vec()
 }
 
-/// The same for a packet that is a whole TCP segment.
+/// Like [`inner`], but also checks that the packet is a whole TCP segment with a valid checksum.
 fn inner_tcp(frame: &[u8]) -> Vec<u8> {
     assert_eq!(checker::check(frame), Ok(()));
     let inner = inner(frame);
@@ -50,11 +51,11 @@ fn offload(gso: Gso, checksum: Checksum) -> Offload {
     Offload { checksum, gso }
 }
 
-/// A packet of an established connection, as a local stack hands it over: the device still has to cut and sum.
+/// Builds a large packet as a local stack would, with segmentation and checksum left to the device.
 fn large(flags: u8, len: usize, change: impl FnOnce(&mut Packet)) -> (Packet, Checksum) {
     let data: Vec<u8> = (0..len).map(|at| u8::try_from(at % 251).unwrap()).collect();
     let mut packet = tcp(1, QUORUM, flags, &data);
-    // TCP option: timestamps, twelve bytes.
+    // Add a TCP timestamp option of twelve bytes.
     packet.payload[12] = 8 << 4;
     packet
         .payload
@@ -233,7 +234,8 @@ fn the_segment_is_measured_and_not_the_frame() {
 #[test]
 fn fragments_of_a_packet_that_may_be_cut() {
     let mut rig = Rig::connected();
-    // Record route (not copied), then loose source route's class of options: copied (RFC 791 §3.1).
+    // The first option, record route, is not copied into later fragments. The second is (RFC 791
+    // §3.1).
     let options = vec![7, 7, 4, 0, 0, 0, 0, 0x88, 4, 1, 2, 0];
     let packet =
         tcp(1, QUORUM, ACK, &[9; 1448]).with(|p| (p.fragment, p.options) = (0, options.clone()));
@@ -247,7 +249,7 @@ fn fragments_of_a_packet_that_may_be_cut() {
     assert_eq!(reassemble(&pieces), packet.payload);
 }
 
-/// RFC 791 §3.2, for fragments in order.
+/// Reassembles fragments that are in order (RFC 791 §3.2).
 fn reassemble(pieces: &[Vec<u8>]) -> Vec<u8> {
     let mut payload = vec![];
     for (at, piece) in pieces.iter().enumerate() {

@@ -1,4 +1,4 @@
-//! Clients that keep their server.
+//! Tests of sticky clients, which keep their server.
 
 use std::collections::BTreeMap;
 
@@ -33,7 +33,7 @@ VirtualHost 10.1.0.100
 EndVirtualHost
 ";
 
-/// A state with this configuration, and its table.
+/// Returns a state with this configuration, and its forwarding table.
 fn compiled(config: &str, index: u64) -> (State, ForwardingTable) {
     let mut state = State::default();
     let applied = state.apply(Command::Control(
@@ -50,7 +50,7 @@ fn rig() -> Rig {
     rig
 }
 
-/// Opens a connection of this client, committed at once, and returns its server.
+/// Opens and commits a connection from this client, and returns its server.
 fn open(rig: &mut Rig, client: Ipv4Addr, port: u16) -> ServerId {
     let syn = Packet::tcp((client, port), (VIP, QUORUM), SYN, b"");
     assert_eq!(rig.packet(&syn), Verdict::Held);
@@ -70,7 +70,7 @@ fn close(rig: &mut Rig, client: Ipv4Addr, port: u16) {
     })]);
 }
 
-/// Lets time go by, while the servers are there.
+/// Advances the clock while keeping the servers' MAC addresses resolved.
 fn pass(rig: &mut Rig, seconds: u64) {
     for _ in 0..seconds {
         rig.sleep(Duration::from_secs(1));
@@ -78,7 +78,7 @@ fn pass(rig: &mut Rig, seconds: u64) {
     }
 }
 
-/// The client's FIN, and the record of its end.
+/// Closes a connection with a FIN, and commits its close record.
 fn end(rig: &mut Rig, port: u16) {
     let fin = Packet::tcp((CLIENT, port), (VIP, QUORUM), FIN | ACK, b"");
     assert_eq!(rig.packet(&fin), Verdict::Transmit);
@@ -244,7 +244,7 @@ fn new_rules_hold_for_many_clients_before_their_review_is_over() {
         Default::default(),
         crowd.chain([(network(), ServerId(2))]),
     ));
-    // Their server leaves, and comes back as the second in turn.
+    // The clients' server leaves, and returns as second in the round robin.
     rig.forwarder.install(
         compiled(&CONFIG.replace("  AddServer two web/1\n", ""), 3).1,
         rig.now,

@@ -1,4 +1,4 @@
-//! NAT: what is written over packets and over the quotes of errors, in both directions.
+//! Tests of how NAT rewrites packets, and the packets quoted in ICMP errors, in both directions.
 
 use super::nat::{
     FULL, GATEWAY, NAT_UDP, SERVER, SERVER_MAC, SOURCE, from_server, nat_table, onward, rig,
@@ -63,7 +63,7 @@ fn errors_are_translated_with_what_they_quote() {
         };
         let error = |from, to, quote: &[u8]| Packet::icmp(from, to, 3, 4, [0, 0, 5, 0], quote);
         let router = Ipv4Addr::new(198, 51, 100, 9);
-        // About what the server sent, from the net.
+        // First, an error from the outside about a server's packet.
         let sent = Packet::tcp((VIP, NAT), (CLIENT, 9), ACK, b"some data of the server");
         let known = Packet::tcp((SERVER, NAT), (CLIENT, 9), ACK, b"some data of the server");
         assert_eq!(
@@ -74,7 +74,7 @@ fn errors_are_translated_with_what_they_quote() {
             rig.sent(),
             [onward(error(router, SERVER, &quote(known)), SERVER_MAC)]
         );
-        // About what the client sent, from the server.
+        // Then, an error from the server about a client's packet.
         let sent = Packet::tcp((CLIENT, 9), (SERVER, NAT), ACK, b"some data of the client");
         let known = Packet::tcp((CLIENT, 9), (VIP, NAT), ACK, b"some data of the client");
         let about = error(SERVER, CLIENT, &quote(sent)).frame(SERVER_MAC, ATM);
@@ -145,7 +145,7 @@ fn the_ttl_ends_here() {
     rig.commit(&[ConnectionChange::Open(key, binding)]);
     rig.sent();
     let port = binding.source_port.unwrap().get();
-    // The server is told by its gateway, or by the address that it answers to.
+    // The error comes from the server's gateway or, with full NAT, from the NAT source address.
     for (to, from, service) in [((CLIENT, 9), GATEWAY, NAT), ((SOURCE, port), SOURCE, FULL)] {
         let answer = from_server(to, service, ACK, b"data").with(|p| p.ttl = 1);
         let frame = answer.frame(SERVER_MAC, ATM);
@@ -156,7 +156,7 @@ fn the_ttl_ends_here() {
             .with(|p| (p.tos, p.id, p.fragment, p.ttl) = (0xc0, id, 0, 64));
         assert_eq!(sent, [error.frame(ATM, SERVER_MAC)]);
     }
-    // About a later fragment nobody is told.
+    // A later fragment triggers no error.
     let answer = from_server((CLIENT, 9), NAT, ACK, &[7; 60]);
     let first = answer.clone().with(|p| p.fragment = 0x2000);
     assert_eq!(rig.raw(&first.frame(SERVER_MAC, ATM)), Verdict::Transmit);
@@ -167,7 +167,7 @@ fn the_ttl_ends_here() {
         rig.raw(&later.frame(SERVER_MAC, ATM)),
         drop(DropReason::TtlExpired)
     );
-    // Nor more than 100 a second of all.
+    // Errors are limited to 100 a second in all.
     let last = from_server((CLIENT, 9), NAT, ACK, b"").with(|p| p.ttl = 1);
     let last = last.frame(SERVER_MAC, ATM);
     let told = (0..200).filter(|_| rig.raw(&last) == Verdict::TimeExceeded);
@@ -175,7 +175,7 @@ fn the_ttl_ends_here() {
     assert_eq!(rig.raw(&last), drop(DropReason::IcmpLimited));
 }
 
-/// What is too large for the way to the client the server hears from its gateway, too.
+/// A reply that is too big for the path to the client also gets an error from the gateway.
 #[test]
 fn an_answer_that_is_too_large_is_told_by_the_gateway() {
     let mut rig = rig();
@@ -192,7 +192,6 @@ fn an_answer_that_is_too_large_is_told_by_the_gateway() {
     assert_eq!(sent, [error.frame(ATM, SERVER_MAC)]);
 }
 
-/// A SYN with options: those before the MSS put it at an even or an odd place.
 #[test]
 fn nobody_speaks_in_a_clients_name_where_a_server_has_no_gateway() {
     let mut rig = rig();
@@ -207,6 +206,7 @@ fn nobody_speaks_in_a_clients_name_where_a_server_has_no_gateway() {
     assert!(rig.sent().is_empty());
 }
 
+/// Adds an MSS option to a SYN. The options in `before` put it at an even or an odd offset.
 fn with_mss(mut packet: Packet, before: &[u8], mss: u16) -> Packet {
     let [high, low] = mss.to_be_bytes();
     let mut options = [before, &[2, 4, high, low]].concat();
