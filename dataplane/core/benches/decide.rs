@@ -227,7 +227,7 @@ impl<'a> Bench<'a> {
         bench.forwarder.install(table(way, connections_max), now);
         bench.forwarder.handle_timeout(now, out);
         for server in 0..SERVERS {
-            let _host = bench.receive(&mut server_speaks(way.server, server));
+            let _host = bench.receive(&mut server_announcement(way.server, server));
         }
         // A backup treats a committed record as an established connection.
         let records: Vec<_> = (0..size)
@@ -278,12 +278,12 @@ impl<'a> Bench<'a> {
         let known = |i| u32::try_from(u64::from(at(i)) * 7_368_787 % u64::from(size)).unwrap();
         let unknown = |i| size + at(i);
         // These clients have never been in the table.
-        let stranger = |i| unknown(i) + all;
+        let new_client = |i| unknown(i) + all;
         let hit = self.batch(known, ACK, Verdict::Transmit);
         let miss = self.batch(unknown, SYN, Verdict::Transmit);
         self.forget(unknown);
         let reason = dataplane_core::DropReason::NoConnection;
-        let drop = self.batch(stranger, ACK, Verdict::Drop(reason));
+        let drop = self.batch(new_client, ACK, Verdict::Drop(reason));
         [hit, miss, drop]
     }
 
@@ -410,7 +410,7 @@ fn server_address(family: Family, server: u8) -> IpAddr {
 }
 
 /// Returns a frame from which the ATM learns a server's MAC address.
-fn server_speaks(family: Family, server: u8) -> Vec<u8> {
+fn server_announcement(family: Family, server: u8) -> Vec<u8> {
     let mac = MacAddr([2, 0, 0, 0, 1, server]);
     match server_address(family, server) {
         IpAddr::V4(v4) => arp((mac, ATM), 2, (mac, v4), (ATM, ATM4)),

@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_is_bounded_and_keeps_who_is_in_it() {
+    fn a_full_table_keeps_its_entries() {
         let mut conflicts = ConflictTable::default();
         for last in 0..64 {
             assert!(conflicts.record_claim(VIP, mac(last), Claimant::Foreign, at(1)));
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_atm_said_before_it_was_known_is_forgotten() {
+    fn claims_by_an_atm_that_was_unknown_are_forgotten() {
         let mut conflicts = ConflictTable::default();
         conflicts.record_claim(VIP, mac(1), Claimant::Unknown, at(1));
         conflicts.record_claim(VIP, mac(2), Claimant::Unknown, at(1));

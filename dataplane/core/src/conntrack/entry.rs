@@ -366,15 +366,15 @@ mod tests {
     }
 
     #[test]
-    fn who_still_sends_after_two_seconds_has_a_conversation() {
-        let question = entry(Protocol::Udp, FlowState::Exchange);
+    fn a_udp_flow_is_established_after_two_seconds() {
+        let request = entry(Protocol::Udp, FlowState::Exchange);
         for (ms, after) in [
             (0, FlowState::Exchange),
             (1_999, FlowState::Exchange),
             (2_000, FlowState::Established),
         ] {
             let now = Instant::BOOT + Duration::from_millis(ms);
-            assert_eq!(question.after(SegmentKind::Ack, now), after, "{ms} ms");
+            assert_eq!(request.after(SegmentKind::Ack, now), after, "{ms} ms");
         }
     }
 

@@ -153,7 +153,7 @@ mod tests {
 
     proptest! {
            #[test]
-           fn is_what_a_recount_says(steps in proptest::collection::vec(step(), 1..200)) {
+           fn counts_match_a_recount(steps in proptest::collection::vec(step(), 1..200)) {
                let mut connections = Connections::new(&Limits { pending_max: 3, connections_max: 10 });
                connections.configure(10, Duration::from_secs(30));
                connections.count_clients((0..3).map(VirtualServiceId));

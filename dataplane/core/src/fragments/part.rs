@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_believed() {
+    fn fragments_are_classified() {
         use BadFragment::{Empty, OverlapsHeader, TinyFirst, TooLong, Unaligned};
         use FragmentKind::{First, Later, Whole};
         for (name, part, place) in [

@@ -65,7 +65,7 @@ fn what_came_before_its_first_goes_after_it_in_order() {
 }
 
 #[test]
-fn who_waits_for_a_record_is_held_and_released() {
+fn fragments_of_a_pending_connection_are_held_and_released() {
     let mut table = table();
     assert_eq!(table.later(key(1), b"c", at(0)), LaterFragment::Held);
     assert!(table.first(key(1), 11, true, at(1)).is_empty());
@@ -116,7 +116,7 @@ fn what_never_got_its_first_is_forgotten_after_a_second_and_counted() {
 }
 
 #[test]
-fn time_is_over_when_it_is_over_whoever_looks() {
+fn expiry_does_not_depend_on_the_timer() {
     let mut table = table();
     table.first(key(1), 11, false, at(0));
     table.later(key(2), b"b", at(0));
@@ -225,7 +225,7 @@ fn the_end_of_a_lease_leaves_nothing() {
 }
 
 #[test]
-fn what_tells_datagrams_apart() {
+fn keys_distinguish_datagrams() {
     let mut table = table();
     table.first(key(1), 11, false, at(0));
     let other = Ipv4Addr::new(192, 0, 2, 8);

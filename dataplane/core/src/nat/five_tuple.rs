@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn a_packet_gets_other_ends_and_a_checksum() {
+    fn readdress_rewrites_the_tuple_and_the_checksum() {
         for (v6, source, destination) in [
             (false, "198.18.0.1:61000", "192.0.2.1:54"),
             (true, "[2001:2::1]:61000", "[2001:db8::1]:54"),
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_nobodys_stays_as_it_is() {
+    fn other_packets_stay_unchanged() {
         let mut bytes = datagram(false);
         assert_eq!(readdress(&mut bytes, |_| None), None);
         assert_eq!(bytes, datagram(false));

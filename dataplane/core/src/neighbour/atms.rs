@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn an_atm_that_never_answers_passes_nothing_on() {
+    fn an_unreachable_atm_is_assumed_not_to_relay() {
         let mut atms = atms(None, false);
         let interface = Interface {
             mac: mac(7),
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn with_an_atm_elsewhere_nothing_is_foreign_and_nothing_passed_on() {
+    fn with_a_remote_atm_nothing_is_foreign_or_relayed() {
         let mut atms = atms(Some(A), true);
         atms.learn(A, mac(1), Instant::BOOT);
         atms.learn(B, mac(2), Instant::BOOT);
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_be_an_atms_is_never_passed_on() {
+    fn a_frame_that_may_come_from_an_atm_is_never_relayed() {
         let mut atms = atms(Some(A), false);
         atms.learn(A, mac(1), Instant::BOOT);
         assert_eq!(atms.relay_to(mac(9)), None, "it may be B's");
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn who_stays_in_the_group_stays_known() {
+    fn remaining_atms_keep_their_mac_addresses() {
         let mut atms = atms(Some(A), false);
         atms.learn(A, mac(1), Instant::BOOT);
         atms.learn(B, mac(2), Instant::BOOT);
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn the_state_says_who_is_where_and_who_is_active() {
+    fn the_state_yields_the_atms_and_the_active_one() {
         let mut state = State::default();
         let source = "Services\n  Service web tcp:80 connect\nEndServices\n\
              Servers\n  Server s 10.0.0.11 tunnel\nEndServers\n\

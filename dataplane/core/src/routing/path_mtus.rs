@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn each_is_forgotten_ten_minutes_after_it_was_told() {
+    fn an_entry_expires_after_ten_minutes() {
         let [one, other] = ["10.5.0.11", "10.5.0.12"].map(|server| server.parse().unwrap());
         let mut paths = PathMtus::default();
         assert_eq!(paths.poll_timeout(), None);
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_no_server_any_more_is_forgotten() {
+    fn removed_servers_are_forgotten() {
         let [one, other] = ["10.5.0.11", "10.5.0.12"].map(|server| server.parse().unwrap());
         let mut paths = PathMtus::default();
         for server in [one, other] {

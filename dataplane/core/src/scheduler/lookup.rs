@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_with_a_weight_means_nobody() {
+    fn no_server_is_picked_without_a_weight() {
         assert_eq!(lookup(&[]).pick(7), None);
         assert_eq!(lookup(&share(&[0, 0])).pick(7), None);
     }
@@ -352,7 +352,7 @@ mod tests {
 
         /// When a server leaves, each other server keeps at least as many slots as it had.
         #[test]
-        fn nobody_loses_by_another_ones_leaving(weights in proptest::collection::vec(1u16.., 2..20)) {
+        fn no_server_loses_slots_when_another_leaves(weights in proptest::collection::vec(1u16.., 2..20)) {
             let all = share(&weights);
             let (before, after) = (lookup(&all), lookup(&all[1..]));
             for &(server, _) in &all[1..] {

@@ -192,7 +192,7 @@ fn turns_are_closer_than_chance_could_be() {
 }
 
 #[test]
-fn nobody_with_a_weight_is_a_named_refusal() {
+fn no_weights_yield_no_server() {
     for kind in ALL {
         for share in [vec![], share(&[0, 0])] {
             let mut picker = Picker::new(kind, &share, None, &mut LookupTables::default());

@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_with_a_weight_means_nobody() {
+    fn no_server_is_picked_without_a_weight() {
         assert_eq!(pick(&mut Wlc::new(&[], None), &[]), None);
         assert_eq!(pick(&mut Wlc::new(&share(&[0, 0]), None), &[0, 0]), None);
     }

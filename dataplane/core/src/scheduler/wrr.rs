@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_with_a_weight_means_nobody() {
+    fn no_server_is_picked_without_a_weight() {
         assert_eq!(Wrr::new(&[], None).pick(), None);
         assert_eq!(Wrr::new(&share(&[0, 0]), None).pick(), None);
     }

@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn all_of_one_ip_version_is_nobody_of_the_other() {
+    fn blocking_one_ip_version_leaves_the_other() {
         let (v4, v6) = ([192, 0, 2, 1].into(), "2001:db8::1".parse().unwrap());
         for (all, blocked) in [("0.0.0.0/0", [true, false]), ("::/0", [false, true])] {
             let found = Blocklist::new(vec![all.parse().unwrap()]);

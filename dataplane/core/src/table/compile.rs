@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn gateways_are_spoken_for_where_a_server_has_them_as_its_router() {
+    fn gateways_are_announced_only_if_a_server_needs_them() {
         let nat = "NAT\n  Gateway 10.0.0.99\n  Gateway 2001:db8::99\nEndNAT\n";
         let vips = "  Address 10.0.0.100\n  Address 2001:db8::100\n";
         for (servers, gateways) in [
@@ -198,9 +198,9 @@ mod tests {
             let expected: Vec<IpAddr> = gateways.iter().map(|g| g.parse().unwrap()).collect();
             assert_eq!(table.gateways, expected, "{servers}");
             for gateway in ["10.0.0.99", "2001:db8::99"].map(|g| g.parse::<IpAddr>().unwrap()) {
-                let spoken_for = table.vips.contains(&gateway);
+                let announced = table.vips.contains(&gateway);
                 assert_eq!(
-                    spoken_for,
+                    announced,
                     expected.contains(&gateway),
                     "{servers} {gateway}"
                 );
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn who_may_no_longer_call_the_outside_keeps_the_gateway_while_connections_live() {
+    fn a_former_snat_server_keeps_the_gateway_while_it_has_connections() {
         let with = CONFIG.to_owned()
             + "NAT\n  Gateway 10.0.0.99\n  Outbound near from 10.0.0.100\nEndNAT\n";
         let mut state = state(&with);

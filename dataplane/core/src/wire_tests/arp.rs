@@ -20,7 +20,7 @@ fn what_is_written_is_read() {
 }
 
 #[test]
-fn a_sender_that_cannot_be_answered_is_malformed() {
+fn a_broadcast_or_zero_sender_is_malformed() {
     for sender_mac in [MacAddr::BROADCAST, MacAddr::ZERO] {
         let frame = Arp {
             sender_mac,

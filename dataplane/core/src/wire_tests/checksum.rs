@@ -37,7 +37,7 @@ proptest! {
     }
 
     #[test]
-    fn what_is_taken_away_was_never_there(mut bytes in proptest::collection::vec(any::<u8>(), 2..100), at in 0usize..50, new in any::<[u8; 6]>()) {
+    fn subtracting_bytes_agrees_with_recomputing(mut bytes in proptest::collection::vec(any::<u8>(), 2..100), at in 0usize..50, new in any::<[u8; 6]>()) {
         // Avoid all-zero data, because one's complement has two zeros.
         bytes[0] |= 1;
         let at = 2 + at * 2;

@@ -41,7 +41,7 @@ fn padding_after_the_packet_is_not_part_of_it() {
 }
 
 #[test]
-fn each_lie_has_its_name() {
+fn each_fault_has_its_own_error() {
     let lie = |change: &dyn Fn(&mut Vec<u8>)| {
         let mut bytes = packet();
         change(&mut bytes);

@@ -71,7 +71,7 @@ fn an_atomic_fragment_is_whole_and_a_source_route_is_seen() {
 }
 
 #[test]
-fn each_lie_has_its_name() {
+fn each_fault_has_its_own_error() {
     let lie = |bytes: &[u8]| Ipv6::parse(bytes).unwrap_err();
     let sound = packet(17, &[1, 2, 3]);
     assert_eq!(lie(&sound[..39]), Malformed::Truncated);

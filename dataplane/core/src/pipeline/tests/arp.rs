@@ -17,8 +17,8 @@ fn from_router(operation: u8, destination: MacAddr, sender: Ipv4Addr, target: Ip
 #[test]
 fn arp_as_a_table() {
     let all = MacAddr::BROADCAST;
-    let answer = arp((ATM, ROUTER), 2, (ATM, VIP), (ROUTER, ASKER));
-    let probe_answer = arp(
+    let reply = arp((ATM, ROUTER), 2, (ATM, VIP), (ROUTER, ASKER));
+    let probe_reply = arp(
         (ATM, ROUTER),
         2,
         (ATM, VIP),
@@ -35,19 +35,19 @@ fn arp_as_a_table() {
             "who has the VIP",
             from_router(1, all, ASKER, VIP),
             Verdict::Replied,
-            vec![answer.clone()],
+            vec![reply.clone()],
         ),
         (
             "asked of us alone",
             from_router(1, ATM, ASKER, VIP),
             Verdict::Replied,
-            vec![answer],
+            vec![reply],
         ),
         (
             "a probe (RFC 5227)",
             from_router(1, all, Ipv4Addr::UNSPECIFIED, VIP),
             Verdict::Replied,
-            vec![probe_answer],
+            vec![probe_reply],
         ),
         (
             "asked of another",
@@ -200,11 +200,11 @@ fn an_announcement_that_fell_due_without_the_lease_waits_for_it_and_not_in_a_loo
 }
 
 #[test]
-fn an_announcement_that_was_overslept_is_not_asked_for_until_the_lease_is_back() {
+fn a_missed_announcement_waits_for_the_next_lease() {
     let mut rig = Rig::active();
     rig.lease(1, at(21_000));
     rig.now = at(22_000);
-    rig.neighbours_answer();
+    rig.resolve_neighbours();
     rig.tick();
     assert!(rig.forwarder.poll_timeout().is_none_or(|due| due > rig.now));
 }
@@ -220,7 +220,7 @@ fn a_new_vip_is_announced_by_the_active_one() {
 }
 
 #[test]
-fn a_foreign_claim_is_counted_and_answered_at_most_every_ten_seconds() {
+fn a_foreign_claim_is_counted_and_contested_at_most_every_ten_seconds() {
     let mut rig = Rig::active();
     let claim = from_router(2, MacAddr::BROADCAST, VIP, VIP);
     for _ in 0..5 {
@@ -239,7 +239,7 @@ fn a_foreign_claim_is_counted_and_answered_at_most_every_ten_seconds() {
 }
 
 #[test]
-fn next_hops_are_asked_for_at_once_also_on_a_backup() {
+fn next_hops_are_resolved_at_once_also_on_a_backup() {
     let limits = Limits {
         pending_max: 1,
         connections_max: 1,
@@ -347,7 +347,7 @@ fn a_neighbour_is_refreshed_by_unicast_and_given_up_after_three_silent_tries() {
 
 /// Any host can spoof an ARP packet that gives a server a new MAC address.
 #[test]
-fn a_neighbour_that_answers_is_not_replaced_by_a_claim() {
+fn a_neighbour_that_replies_is_not_replaced_by_a_claim() {
     let forger = MacAddr([2, 9, 9, 9, 9, 9]);
     let says = |mac| arp((mac, ATM), 2, (mac, SERVERS[0]), (ATM, ATM_ADDRESS));
     for answers in [true, false] {
@@ -377,7 +377,7 @@ fn a_neighbour_that_answers_is_not_replaced_by_a_claim() {
 }
 
 #[test]
-fn an_own_address_that_is_a_vip_asks_nothing_and_waits_for_nothing() {
+fn no_arp_request_is_sent_from_an_address_that_is_a_vip() {
     let mut rig = Rig::backup();
     let mut table = table();
     table.vips.push(ATM_ADDRESS.into());

@@ -160,7 +160,7 @@ fn a_flood_costs_no_idle_connection() {
     }
     rig.record();
     rig.sleep(TIMEOUT + Duration::from_secs(1));
-    rig.neighbours_answer();
+    rig.resolve_neighbours();
     for port in 1_000..1_200 {
         assert_eq!(rig.packet(&tcp(port, ASYNC, SYN, b"")), Verdict::Transmit);
         assert!(rig.record().iter().all(|gone| gone.port >= 1_000));
@@ -169,12 +169,12 @@ fn a_flood_costs_no_idle_connection() {
 
 /// Evictable connections fill at most half of the table, and are evicted in this order.
 #[test]
-fn who_gives_way() {
+fn connections_are_evicted_in_order() {
     let mut rig = Rig::with(table(), 10, 100);
     let mut table = table();
     (table.applied_index, table.connections_max) = (2, 12);
     rig.forwarder.install(table, rig.now);
-    rig.neighbours_answer();
+    rig.resolve_neighbours();
     rig.lease(1, at(3_600_000));
     let say = |rig: &mut Rig, port, flags| {
         let packet = tcp(port, ASYNC, flags, b"");
@@ -188,7 +188,7 @@ fn who_gives_way() {
     }
     // Two connections are idle, one is active, one is closed, and one is half-open.
     rig.sleep(Duration::from_secs(31));
-    rig.neighbours_answer();
+    rig.resolve_neighbours();
     say(&mut rig, 3, ACK);
     say(&mut rig, 4, FIN | ACK);
     say(&mut rig, 5, SYN);
@@ -311,7 +311,7 @@ fn the_active_one_closes_and_the_entry_goes_with_the_record() {
 }
 
 #[test]
-fn those_whose_time_is_over_end_together() {
+fn expired_connections_close_in_one_batch() {
     let mut rig = Rig::active();
     for port in 1..=20 {
         assert_eq!(rig.packet(&tcp(port, ASYNC, SYN, b"")), Verdict::Transmit);
@@ -386,7 +386,7 @@ fn datagram(port: u16) -> Packet {
 
 /// Regression test: 11 DNS lookups a second used to lock out all web clients.
 #[test]
-fn questions_and_their_answers_take_a_quarter_of_the_table_at_most() {
+fn udp_exchanges_take_a_quarter_of_the_table_at_most() {
     let mut rig = udp_rig(Replication::Async);
     for port in 1..=500 {
         for _ in ["A", "AAAA"] {
@@ -403,7 +403,7 @@ fn questions_and_their_answers_take_a_quarter_of_the_table_at_most() {
 }
 
 #[test]
-fn a_question_lives_two_minutes_and_a_conversation_five() {
+fn a_udp_exchange_lives_two_minutes_and_an_established_flow_five() {
     for (again_after, life) in [(1, 120), (10, 300)] {
         let mut rig = udp_rig(Replication::Async);
         assert_eq!(rig.packet(&datagram(1)), Verdict::Transmit);
@@ -417,7 +417,7 @@ fn a_question_lives_two_minutes_and_a_conversation_five() {
 }
 
 #[test]
-fn who_sends_udp_leaves_a_server_that_takes_it_no_more() {
+fn a_udp_client_leaves_a_server_that_is_out_of_rotation() {
     let mut rig = udp_rig(Replication::Async);
     let install = |rig: &mut Rig, index, server| {
         let mut table = table();
@@ -461,11 +461,11 @@ fn datagrams_of_a_per_packet_service_take_turns_and_no_place() {
     (service.protocol, service.per_packet) = (Protocol::Udp, true);
     service.share = vec![(ServerId(0), 1), (ServerId(1), 1)];
     rig.forwarder.install(table, rig.now);
-    let question = Packet::udp((CLIENT, 1), (VIP, QUORUM), &[1; 64]);
+    let request = Packet::udp((CLIENT, 1), (VIP, QUORUM), &[1; 64]);
     let mut servers = vec![];
     for id in 1..=4 {
         let part = |offset: u16, more: u16, from: usize| {
-            question.clone().with(|packet| {
+            request.clone().with(|packet| {
                 packet.id = id;
                 packet.fragment = more << 13 | offset;
                 packet.payload = packet.payload[from..].iter().copied().take(40).collect();
@@ -485,18 +485,18 @@ fn datagrams_of_a_per_packet_service_take_turns_and_no_place() {
 }
 
 #[test]
-fn who_speaks_is_not_idle() {
+fn traffic_keeps_a_connection_alive() {
     let mut rig = Rig::connected();
     for _ in 0..20 {
         rig.sleep(Duration::from_secs(29));
-        rig.neighbours_answer();
+        rig.resolve_neighbours();
         assert_eq!(rig.packet(&tcp(1, QUORUM, ACK, b"")), Verdict::Transmit);
     }
     assert_eq!(rig.out.closed, []);
 }
 
 #[test]
-fn a_client_that_speaks_while_its_server_is_unreachable_is_not_idle() {
+fn traffic_to_an_unreachable_server_keeps_a_connection_alive() {
     let mut rig = Rig::connected();
     for _ in 0..3 {
         rig.sleep(Duration::from_secs(29));
@@ -525,7 +525,7 @@ fn a_port_used_again_after_fin_keeps_its_server_and_lives() {
     let fin = tcp(1, QUORUM, FIN | ACK, b"");
     assert_eq!(rig.packet(&fin), Verdict::Transmit);
     rig.sleep(Duration::from_secs(242));
-    rig.neighbours_answer();
+    rig.resolve_neighbours();
     assert_eq!(rig.out.closed, [key(1, 1)]);
     assert_eq!(rig.packet(&tcp(1, QUORUM, SYN, b"")), Verdict::Transmit);
     rig.commit(&[close(1)]);
@@ -578,7 +578,7 @@ fn a_new_connection_from_old_ports_is_shared_out_if_its_server_takes_no_more() {
 }
 
 #[test]
-fn a_close_that_finds_the_replicator_full_is_asked_for_again() {
+fn a_close_is_retried_when_the_replicator_is_full() {
     let mut rig = Rig::connected();
     let fin = tcp(1, QUORUM, FIN | ACK, b"");
     assert_eq!(rig.packet(&fin), Verdict::Transmit);
@@ -660,7 +660,7 @@ fn connections_that_come_and_go_while_clients_are_counted_count_once() {
     table.connections_max = 5000;
     let mut rig = Rig::with(table.clone(), 10, 5000);
     rig.tick();
-    rig.neighbours_answer();
+    rig.resolve_neighbours();
     rig.lease(1, at(36_000_000));
     let send = |rig: &mut Rig, port, flags| rig.packet(&tcp(port, UNREPLICATED, flags, b""));
     for port in 1..=1000 {
@@ -707,7 +707,7 @@ fn what_left_the_configuration_has_its_guarantee_and_no_more() {
 }
 
 #[test]
-fn a_lower_limit_ends_what_is_over_before_anybody_new_comes() {
+fn a_lower_limit_evicts_closed_connections_at_once() {
     let mut rig = Rig::active();
     for port in 1..=10 {
         for flags in [SYN, ACK, RST] {

@@ -71,7 +71,7 @@ fn the_rows_of_a_verdict_sum_to_its_counter() {
 }
 
 #[test]
-fn what_the_table_drops_is_not_told_apart_any_more() {
+fn removed_services_and_servers_lose_their_counters() {
     let mut rig = Rig::active();
     rig.established(4000);
     for (port, to) in [(4001, DIRECT), (4002, UNREPLICATED)] {
@@ -94,7 +94,7 @@ fn what_the_table_drops_is_not_told_apart_any_more() {
 }
 
 #[test]
-fn what_became_of_held_frames_is_told_by_service_and_server() {
+fn outcomes_of_held_frames_are_counted_by_service_and_server() {
     let mut rig = Rig::active();
     for port in 1..=4 {
         assert_eq!(rig.packet(&tcp(port, QUORUM, SYN, b"")), Verdict::Held);

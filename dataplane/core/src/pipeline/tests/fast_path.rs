@@ -102,7 +102,7 @@ proptest! {
 }
 
 #[test]
-fn whatever_changes_the_way_of_a_connection_takes_it_from_the_kernel() {
+fn any_change_of_path_withdraws_the_flow_entry() {
     type Change = fn(&mut Rig);
     fn send(rig: &mut Rig, flags: u8, router: MacAddr) {
         assert_eq!(
@@ -127,7 +127,7 @@ fn whatever_changes_the_way_of_a_connection_takes_it_from_the_kernel() {
         }),
         ("silence", |rig| {
             rig.sleep(TIMEOUT / 2);
-            rig.neighbours_answer();
+            rig.resolve_neighbours();
             rig.sleep(TIMEOUT * 2 / 3);
         }),
         ("a server that moves", |rig| {
@@ -138,12 +138,12 @@ fn whatever_changes_the_way_of_a_connection_takes_it_from_the_kernel() {
     ];
     for (what, change) in changes.iter().filter(|_| KernelOracle::is_there()) {
         let (mut rig, frame) = path(0);
-        let answer = nat::from_server((CLIENT, 1), NAT, ACK, b"!").frame(nat::SERVER_MAC, ATM);
-        assert_eq!(rig.raw(&answer), Verdict::Transmit);
-        assert!(rig.is_offloaded(&answer));
+        let reply = nat::from_server((CLIENT, 1), NAT, ACK, b"!").frame(nat::SERVER_MAC, ATM);
+        assert_eq!(rig.raw(&reply), Verdict::Transmit);
+        assert!(rig.is_offloaded(&reply));
         change(&mut rig);
         assert!(
-            !rig.is_offloaded(&frame) && !rig.is_offloaded(&answer),
+            !rig.is_offloaded(&frame) && !rig.is_offloaded(&reply),
             "{what}"
         );
     }
@@ -157,7 +157,7 @@ fn a_connection_lives_and_counts_while_only_the_kernel_sees_it() {
     let (mut rig, frame) = path(0);
     for _ in 0..10 {
         rig.out.last_use = Some(rig.now);
-        rig.neighbours_answer();
+        rig.resolve_neighbours();
         rig.sleep(TIMEOUT / 2);
     }
     assert!(rig.is_offloaded(&frame));
@@ -197,7 +197,7 @@ fn single_datagrams_do_not_overtake_those_that_come_in_one_frame() {
 }
 
 #[test]
-fn no_rule_stays_behind_when_a_connection_ends_or_gets_another_source_port() {
+fn no_flow_entry_outlives_its_connection_or_source_port() {
     for number in (0..WAYS).filter(|_| KernelOracle::is_there()) {
         let (mut rig, frame) = path(number);
         rig.replace(Replacement::new(Default::default(), []));
@@ -211,10 +211,10 @@ fn no_rule_stays_behind_when_a_connection_ends_or_gets_another_source_port() {
         let (mut rig, frame) = path(1);
         let (_, mut binding) = rig.forwarder.flows.connections.get(0).unwrap().owner();
         let port = binding.source_port.unwrap();
-        let answer = nat::from_server((nat::SOURCE, port.get()), nat::FULL, ACK, b"!");
-        let answer = answer.frame(nat::SERVER_MAC, ATM);
-        assert_eq!(rig.raw(&answer), Verdict::Transmit);
-        assert!(rig.is_offloaded(&answer));
+        let reply = nat::from_server((nat::SOURCE, port.get()), nat::FULL, ACK, b"!");
+        let reply = reply.frame(nat::SERVER_MAC, ATM);
+        assert_eq!(rig.raw(&reply), Verdict::Transmit);
+        assert!(rig.is_offloaded(&reply));
         binding.source_port = port.checked_add(1);
         let moved = [(key(1, 70), binding)].into_iter().collect();
         rig.replace(Replacement::new(moved, []));

@@ -139,9 +139,9 @@ fn icmp(port: u16) -> Vec<Input> {
 }
 
 /// Reads choices from the fuzzer's bytes, and yields zeros once they run out.
-struct Chance<'a>(&'a [u8]);
+struct Choices<'a>(&'a [u8]);
 
-impl Chance<'_> {
+impl Choices<'_> {
     fn byte(&mut self) -> u8 {
         self.0.split_off_first().copied().unwrap_or(0)
     }
@@ -222,7 +222,7 @@ fn frames_max(input: &Input) -> usize {
 
 /// The state of a sequence that affects the expected output.
 #[derive(Default)]
-struct Story {
+struct RunState {
     /// The number of output frames that held input may still produce.
     held: usize,
     /// Set if a held frame arrived corrupted.
@@ -230,31 +230,31 @@ struct Story {
 }
 
 fn run(all: &[Input], bytes: &[u8]) -> usize {
-    let mut chance = Chance(bytes);
+    let mut choices = Choices(bytes);
     let mut rig = Rig::active6();
     rig.out.damaged = true;
     // In half of the runs, the ATM is also a server.
     if bytes.first().is_some_and(|first| first & 1 == 1) {
         rig.forwarder.install(table_here(), rig.now);
     }
-    let mut story = Story::default();
+    let mut state = RunState::default();
     let mut transmitted = 0;
     for _step in 0..STEPS_MAX.min(bytes.len() / 8) {
-        let (max, right) = match chance.byte() {
+        let (max, right) = match choices.byte() {
             0..32 => {
                 let open = ConnectionChange::Open(
-                    key(u16::from(chance.byte() & 1) + 1, 1),
-                    ServerId(u16::from(chance.byte() & 1)).into(),
+                    key(u16::from(choices.byte() & 1) + 1, 1),
+                    ServerId(u16::from(choices.byte() & 1)).into(),
                 );
                 rig.commit(&[open]);
-                (story.held, !story.held_damaged)
+                (state.held, !state.held_damaged)
             }
             32..40 => {
-                rig.sleep(Duration::from_millis(chance.word().into()));
+                rig.sleep(Duration::from_millis(choices.word().into()));
                 everything_sent(&mut rig);
                 continue;
             }
-            _ => receive(&mut rig, &chance.input(all), &mut story),
+            _ => receive(&mut rig, &choices.input(all), &mut state),
         };
         let sent = everything_sent(&mut rig);
         assert!(sent.len() <= max, "{} frames, not {max}", sent.len());
@@ -289,20 +289,20 @@ fn everything_sent(rig: &mut Rig) -> Vec<Vec<u8>> {
 
 /// Passes one input to the forwarder. Returns how many frames may have left, and whether they must
 /// be valid.
-fn receive(rig: &mut Rig, input: &Input, story: &mut Story) -> (usize, bool) {
+fn receive(rig: &mut Rig, input: &Input, state: &mut RunState) -> (usize, bool) {
     let right = checker::is_right(&input.bytes, input.offload);
-    let held = story.held;
+    let held = state.held;
     let verdict = rig.raw_with(&input.bytes, input.offload);
     let (max, right) = match verdict {
         Verdict::Transmit | Verdict::Deliver => {
-            (frames_max(input) + held, right && !story.held_damaged)
+            (frames_max(input) + held, right && !state.held_damaged)
         }
         // An echo reply repeats the request's bytes, so it is only as valid as the request.
         Verdict::Replied => (1, right),
         Verdict::FragmentationNeeded | Verdict::TimeExceeded | Verdict::Reset => (1, true),
         Verdict::Held => {
-            story.held += frames_max(input);
-            story.held_damaged |= !right;
+            state.held += frames_max(input);
+            state.held_damaged |= !right;
             (0, true)
         }
         // The sender may get a rejection.
@@ -332,17 +332,21 @@ fn no_sequence_of_frames_panics_multiplies_or_breaks_a_checksum() {
 fn what_the_sequences_are_made_of_is_sound() {
     let all = inputs();
     let mut rig = Rig::active6();
-    let mut story = Story::default();
-    let mut spoke = 0;
+    let mut state = RunState::default();
+    let mut with_output = 0;
     for input in &all {
         assert!(checker::is_right(&input.bytes, input.offload));
-        let (max, right) = receive(&mut rig, input, &mut story);
+        let (max, right) = receive(&mut rig, input, &mut state);
         let sent = rig.sent();
         assert!(right && sent.len() <= max);
         for frame in &sent {
             assert_eq!(checker::check(frame), Ok(()), "{frame:02x?}");
         }
-        spoke += usize::from(!sent.is_empty());
+        with_output += usize::from(!sent.is_empty());
     }
-    assert!(spoke * 4 > all.len() * 3, "{spoke} of {}", all.len());
+    assert!(
+        with_output * 4 > all.len() * 3,
+        "{with_output} of {}",
+        all.len()
+    );
 }

@@ -22,7 +22,7 @@ fn reply(from: u16, to: u16) -> Packet {
 }
 
 #[test]
-fn an_echo_request_is_answered_with_its_own_bytes() {
+fn an_echo_reply_repeats_the_request() {
     let mut rig = Rig::active();
     let ask =
         Packet::icmp(CLIENT, VIP, 8, 0, [1, 2, 3, 4], b"an odd number").with(|p| p.tos = 0x28);
@@ -31,13 +31,13 @@ fn an_echo_request_is_answered_with_its_own_bytes() {
     assert_eq!(rig.raw(&frame), Verdict::Replied);
     let sent = rig.sent();
     let id = ipv4_of(&sent[0]).get_identification();
-    let answer = Packet::icmp(VIP, CLIENT, 0, 0, [1, 2, 3, 4], b"an odd number")
+    let reply = Packet::icmp(VIP, CLIENT, 0, 0, [1, 2, 3, 4], b"an odd number")
         .with(|p| (p.tos, p.id, p.fragment, p.ttl) = (0x28, id, 0, 64));
-    assert_eq!(sent, [answer.frame(ATM, ROUTER)]);
+    assert_eq!(sent, [reply.frame(ATM, ROUTER)]);
 }
 
 #[test]
-fn damage_is_not_hidden_by_the_answer() {
+fn an_echo_reply_does_not_hide_corruption() {
     let mut rig = Rig::active();
     rig.out.damaged = true;
     let ask = Packet::icmp(CLIENT, VIP, 8, 0, [0; 4], b"data").with(|p| p.payload[9] ^= 0x10);
@@ -158,9 +158,9 @@ fn fragmentation_needed_quotes_what_fits_and_names_the_mtu() {
         let sent = rig.sent();
         let id = ipv4_of(&sent[0]).get_identification();
         let [high, low] = mtu.to_be_bytes();
-        let answer = Packet::icmp(VIP, CLIENT, 3, 4, [0, 0, high, low], &big.bytes()[..548])
+        let reply = Packet::icmp(VIP, CLIENT, 3, 4, [0, 0, high, low], &big.bytes()[..548])
             .with(|p| (p.tos, p.id, p.fragment, p.ttl) = (0xc0, id, 0, 64));
-        assert_eq!(sent, [answer.frame(ATM, ROUTER)]);
+        assert_eq!(sent, [reply.frame(ATM, ROUTER)]);
     }
 }
 

@@ -46,17 +46,17 @@ pub(super) fn backup() -> Rig {
     });
     rig.forwarder.install(two_networks(), rig.now);
     rig.tick();
-    let questions: Vec<_> = sent(&mut rig);
-    let question = arp(
+    let requests: Vec<_> = sent(&mut rig);
+    let request = arp(
         (ATM_BEHIND, MacAddr::BROADCAST),
         1,
         (ATM_BEHIND, ATM_ADDRESS_BEHIND),
         (MacAddr::ZERO, SERVER),
     );
-    assert_eq!(questions, [(BACK, question)], "asked where it is");
+    assert_eq!(requests, [(BACK, request)], "asked where it is");
     let ours = (ATM_BEHIND, ATM_ADDRESS_BEHIND);
-    let answer = arp((SERVER_MAC, ATM_BEHIND), 2, (SERVER_MAC, SERVER), ours);
-    assert_eq!(behind(&mut rig, &answer), Verdict::Host);
+    let reply = arp((SERVER_MAC, ATM_BEHIND), 2, (SERVER_MAC, SERVER), ours);
+    assert_eq!(behind(&mut rig, &reply), Verdict::Host);
     rig
 }
 
@@ -96,14 +96,14 @@ fn each_address_is_announced_on_its_own_network_alone() {
     // An address is neither announced nor defended on the other interface.
     for (iface, other) in [(IfaceId::FIRST, GATEWAY), (BACK, VIP)] {
         let asker = (ROUTER, CLIENT);
-        let question = arp(
+        let request = arp(
             (ROUTER, MacAddr::BROADCAST),
             1,
             asker,
             (MacAddr::ZERO, other),
         );
         let claim = claims(ROUTER, other, (MacAddr::ZERO, other));
-        for frame in [question, claim] {
+        for frame in [request, claim] {
             let verdict = rig.frame_by(iface, &frame, Offload::default(), Duration::ZERO);
             assert_eq!(verdict, Verdict::Host);
         }
@@ -122,8 +122,8 @@ fn nat_between_two_networks() {
         assert_eq!(sent(&mut rig), [(BACK, frame)]);
     }
     for (flags, data) in [(SYN | ACK, &b""[..]), (ACK, b"answer"), (RST, b"")] {
-        let answer = Packet::tcp((SERVER, NAT), (CLIENT, 9), flags, data);
-        let verdict = behind(&mut rig, &answer.frame(SERVER_MAC, ATM_BEHIND));
+        let reply = Packet::tcp((SERVER, NAT), (CLIENT, 9), flags, data);
+        let verdict = behind(&mut rig, &reply.frame(SERVER_MAC, ATM_BEHIND));
         assert_eq!(verdict, Verdict::Transmit);
         let packet = Packet::tcp((VIP, NAT), (CLIENT, 9), flags, data);
         let frame = packet.with(|p| p.ttl -= 1).frame(ATM, ROUTER);
@@ -149,7 +149,7 @@ fn a_tunnel_begins_at_the_address_on_the_servers_network() {
 }
 
 #[test]
-fn each_side_hears_how_much_fits_on_the_other() {
+fn each_interface_reports_the_mtu_of_the_other() {
     let mut rig = active();
     assert_eq!(rig.packet(&tcp(9, NAT, SYN, b"")), Verdict::Transmit);
     sent(&mut rig);
@@ -161,13 +161,13 @@ fn each_side_hears_how_much_fits_on_the_other() {
     assert_eq!((*iface, &frame[..6]), (IfaceId::FIRST, &ROUTER.0[..]));
     assert_eq!(frame[40..42], NARROW.to_be_bytes());
     // The interface with the smaller MTU never sends a packet that fits only the larger.
-    let answer = Packet::tcp((SERVER, NAT), (CLIENT, 9), ACK, &[0; 1360]);
-    let verdict = behind(&mut rig, &answer.frame(SERVER_MAC, ATM_BEHIND));
+    let reply = Packet::tcp((SERVER, NAT), (CLIENT, 9), ACK, &[0; 1360]);
+    let verdict = behind(&mut rig, &reply.frame(SERVER_MAC, ATM_BEHIND));
     assert_eq!(verdict, Verdict::Transmit);
 }
 
 #[test]
-fn nobody_speaks_from_the_clients_network_for_the_servers() {
+fn server_addresses_cannot_be_spoofed_from_the_client_network() {
     let mut rig = active();
     // Spoofed sources: hosts of the private network, and the client network's broadcast address.
     for source in [
@@ -175,8 +175,8 @@ fn nobody_speaks_from_the_clients_network_for_the_servers() {
         Ipv4Addr::new(172, 16, 0, 13),
         Ipv4Addr::new(10, 1, 0, 255),
     ] {
-        let question = Packet::tcp((source, 9), (VIP, NAT), SYN, b"");
-        assert_eq!(rig.packet(&question), Verdict::Drop(DropReason::Martian));
+        let request = Packet::tcp((source, 9), (VIP, NAT), SYN, b"");
+        assert_eq!(rig.packet(&request), Verdict::Drop(DropReason::Martian));
     }
     assert_eq!(rig.packet(&tcp(9, NAT, SYN, b"")), Verdict::Transmit);
     sent(&mut rig);
@@ -198,7 +198,7 @@ fn nobody_speaks_from_the_clients_network_for_the_servers() {
 }
 
 #[test]
-fn stragglers_are_passed_on_where_they_came() {
+fn stale_arp_frames_are_relayed_on_their_own_interface() {
     let mut rig = backup();
     for (iface, other) in [
         (IfaceId::FIRST, Ipv4Addr::new(10, 1, 0, 11)),

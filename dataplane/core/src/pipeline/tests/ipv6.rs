@@ -151,7 +151,7 @@ fn every_pairing_of_tunnels_and_direct_routing() {
 }
 
 #[test]
-fn what_is_too_big_is_told_with_the_right_mtu() {
+fn packet_too_big_reports_the_right_mtu() {
     for (port, mtu) in [(SIX_IN_SIX, 1460_u16), (SIX_IN_FOUR, 1480), (DIRECT6, 1500)] {
         let mut rig = Rig::active6();
         assert_eq!(
@@ -168,9 +168,9 @@ fn what_is_too_big_is_told_with_the_right_mtu() {
             Verdict::FragmentationNeeded
         );
         let [high, low] = mtu.to_be_bytes();
-        let answer = Packet6::icmp(VIP6, CLIENT6, 2, 0, [0, 0, high, low], &big.bytes()[..1232])
+        let reply = Packet6::icmp(VIP6, CLIENT6, 2, 0, [0, 0, high, low], &big.bytes()[..1232])
             .with(|p| (p.class, p.hops) = (0xc0, 64));
-        assert_eq!(rig.sent(), [answer.frame(ATM, ROUTER)]);
+        assert_eq!(rig.sent(), [reply.frame(ATM, ROUTER)]);
     }
     // An IPv6 host cannot be told about an MTU below 1280.
     let mut rig = Rig::active6();
@@ -213,9 +213,9 @@ fn echo_and_errors() {
     let mut rig = Rig::active6();
     let ask = Packet6::icmp(CLIENT6, VIP6, 128, 0, [1, 2, 3, 4], b"an odd number");
     assert_eq!(rig.raw(&ask.frame(ROUTER, ATM)), Verdict::Replied);
-    let answer =
+    let reply =
         Packet6::icmp(VIP6, CLIENT6, 129, 0, [1, 2, 3, 4], b"an odd number").with(|p| p.hops = 64);
-    assert_eq!(rig.sent(), [answer.frame(ATM, ROUTER)]);
+    assert_eq!(rig.sent(), [reply.frame(ATM, ROUTER)]);
 
     assert_eq!(
         rig.raw(&tcp6(40000, DIRECT6, SYN, b"").frame(ROUTER, ATM)),
@@ -341,7 +341,7 @@ fn solicit(source: Ipv6Addr, to: (MacAddr, Ipv6Addr), link: Option<MacAddr>) -> 
 }
 
 #[test]
-fn solicitations_for_the_vip_are_answered_by_who_holds_the_lease() {
+fn only_the_lease_holder_replies_to_solicitations() {
     let asker: Ipv6Addr = "fe80::c".parse().unwrap();
     let solicited = neighbour((ATM, ROUTER), 136, 0x60, (VIP6, asker), VIP6, Some(ATM));
     let everybody = neighbour(
@@ -356,7 +356,7 @@ fn solicitations_for_the_vip_are_answered_by_who_holds_the_lease() {
     let unicast = solicit(asker, (ATM, VIP6), Some(ROUTER));
     let without_option = solicit(asker, (GROUP_MAC, GROUP), None);
     let somebody_moves_in = solicit(Ipv6Addr::UNSPECIFIED, (GROUP_MAC, GROUP), None);
-    for (name, frame, answer) in [
+    for (name, frame, reply) in [
         ("multicast", &multicast, &solicited),
         ("unicast", &unicast, &solicited),
         ("without its address", &without_option, &solicited),
@@ -368,7 +368,7 @@ fn solicitations_for_the_vip_are_answered_by_who_holds_the_lease() {
     ] {
         let mut rig = Rig::active6();
         assert_eq!(rig.raw(frame), Verdict::Replied, "{name}");
-        assert_eq!(rig.sent(), std::slice::from_ref(answer), "{name}");
+        assert_eq!(rig.sent(), std::slice::from_ref(reply), "{name}");
         assert_eq!(
             rig.frame(frame, Offload::default(), Duration::from_millis(101)),
             drop(DropReason::Stale)
@@ -432,7 +432,7 @@ fn another_host_that_advertises_the_vip_is_contradicted() {
 }
 
 #[test]
-fn a_failover_is_announced_to_all_nodes_and_next_hops_are_asked_for() {
+fn a_failover_is_announced_to_all_nodes_and_next_hops_are_resolved() {
     let mut rig = Rig::backup();
     rig.forwarder
         .routing
@@ -443,7 +443,7 @@ fn a_failover_is_announced_to_all_nodes_and_next_hops_are_asked_for() {
     rig.forwarder.install(table6(), rig.now);
     rig.tick();
     let group: Ipv6Addr = "ff02::1:ff00:1".parse().unwrap();
-    let question = neighbour(
+    let request = neighbour(
         (ATM, MacAddr([0x33, 0x33, 0xff, 0, 0, 1])),
         135,
         0,
@@ -451,7 +451,7 @@ fn a_failover_is_announced_to_all_nodes_and_next_hops_are_asked_for() {
         SERVER6,
         Some(ATM),
     );
-    assert_eq!(rig.sent(), [question]);
+    assert_eq!(rig.sent(), [request]);
     assert_eq!(rig.counters().event(Event::NeighbourSolicitation), 1);
     rig.lease(1, at(10_000));
     let announcement = neighbour(
@@ -468,12 +468,12 @@ fn a_failover_is_announced_to_all_nodes_and_next_hops_are_asked_for() {
 
 /// A host drops its default router if an advertisement lacks the router flag (RFC 4861 §7.2.5).
 #[test]
-fn the_gateway_of_ipv6_is_advertised_as_a_router_by_who_holds_the_lease() {
+fn the_lease_holder_advertises_the_ipv6_gateway_as_a_router() {
     let gateway: Ipv6Addr = "2001:db8::fe".parse().unwrap();
     let group: Ipv6Addr = "ff02::1:ff00:fe".parse().unwrap();
     let group_mac = MacAddr([0x33, 0x33, 0xff, 0, 0, 0xfe]);
     let asker: Ipv6Addr = "fe80::c".parse().unwrap();
-    let question = neighbour(
+    let request = neighbour(
         (ROUTER, group_mac),
         135,
         0,
@@ -494,7 +494,7 @@ fn the_gateway_of_ipv6_is_advertised_as_a_router_by_who_holds_the_lease() {
     rig.forwarder.install(table, rig.now);
     rig.tick();
     rig.sent();
-    assert_eq!(rig.raw(&question), drop(DropReason::NotActive));
+    assert_eq!(rig.raw(&request), drop(DropReason::NotActive));
     assert!(rig.sent().is_empty());
     rig.lease(1, at(10_000));
     let everybody = (ATM, MacAddr([0x33, 0x33, 0, 0, 0, 1]));
@@ -504,8 +504,8 @@ fn the_gateway_of_ipv6_is_advertised_as_a_router_by_who_holds_the_lease() {
         let announcement = neighbour(everybody, 136, flags, to, address, Some(ATM));
         assert!(said.contains(&announcement), "{address}");
     }
-    assert_eq!(rig.raw(&question), Verdict::Replied);
-    let answer = neighbour(
+    assert_eq!(rig.raw(&request), Verdict::Replied);
+    let reply = neighbour(
         (ATM, ROUTER),
         136,
         0xe0,
@@ -513,17 +513,17 @@ fn the_gateway_of_ipv6_is_advertised_as_a_router_by_who_holds_the_lease() {
         gateway,
         Some(ATM),
     );
-    assert_eq!(rig.sent(), [answer]);
+    assert_eq!(rig.sent(), [reply]);
 }
 
 /// Linux omits the link-layer address when it replies to a unicast solicitation.
 #[test]
-fn an_advertisement_without_an_ethernet_address_confirms_the_known_one() {
+fn an_advertisement_without_a_mac_address_confirms_the_known_one() {
     for (from, known) in [(SERVER6_MAC, Some(SERVER6_MAC)), (ROUTER, None)] {
         let mut rig = Rig::active6();
         rig.sleep(Duration::from_secs(30));
-        let answer = neighbour((from, ATM), 136, 0x40, (SERVER6, LINK_LOCAL), SERVER6, None);
-        assert_eq!(rig.raw(&answer), Verdict::Host);
+        let reply = neighbour((from, ATM), 136, 0x40, (SERVER6, LINK_LOCAL), SERVER6, None);
+        assert_eq!(rig.raw(&reply), Verdict::Host);
         rig.sleep(Duration::from_secs(10));
         assert_eq!(rig.forwarder.next_hop(SERVER6.into()), known);
     }

@@ -134,7 +134,7 @@ fn a_lease_of_an_older_epoch_counts_as_none() {
 }
 
 #[test]
-fn a_connection_counts_for_a_successor_when_it_speaks() {
+fn an_inherited_connection_counts_from_its_next_packet() {
     let mut rig = Rig::connected();
     rig.established(2);
     rig.sleep(Duration::from_secs(5));

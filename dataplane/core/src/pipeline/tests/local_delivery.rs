@@ -202,7 +202,7 @@ fn errors_about_what_the_server_sent_come_to_it() {
 
 /// Local delivery has room for a full-sized packet plus the outer header.
 #[test]
-fn what_the_wire_brings_fits_and_what_is_larger_is_told() {
+fn full_sized_packets_fit_and_larger_ones_get_an_error() {
     for (port, open) in [
         (
             UNREPLICATED,
@@ -281,7 +281,7 @@ fn without_the_lease_nothing_is_delivered() {
 }
 
 #[test]
-fn there_is_no_other_way_to_oneself_than_the_tunnel() {
+fn local_delivery_needs_a_tunnel() {
     let mut rig = Rig::here();
     let mut table = table_here();
     for server in &mut table.servers {
@@ -312,7 +312,7 @@ fn there_is_no_other_way_to_oneself_than_the_tunnel() {
 
 /// An ARP request for one's own address would announce it (RFC 5227 §1.1).
 #[test]
-fn nobody_asks_the_wire_for_his_own_address() {
+fn the_own_address_is_never_resolved() {
     let mut rig = Rig::here();
     rig.sleep(Duration::from_secs(40));
     let asks = |frame: &&Vec<u8>| {

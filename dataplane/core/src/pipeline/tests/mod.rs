@@ -214,7 +214,7 @@ impl Rig {
     fn backup() -> Self {
         let mut rig = Self::with(table(), 10, 100);
         rig.tick();
-        rig.neighbours_answer();
+        rig.resolve_neighbours();
         rig.out.frames.clear();
         rig
     }
@@ -271,7 +271,7 @@ impl Rig {
     }
 
     /// Sends an ARP reply from every server.
-    fn neighbours_answer(&mut self) {
+    fn resolve_neighbours(&mut self) {
         for (mac, address) in SERVER_MACS.into_iter().zip(SERVERS) {
             assert_eq!(
                 self.raw(&arp((mac, ATM), 2, (mac, address), (ATM, ATM_ADDRESS))),

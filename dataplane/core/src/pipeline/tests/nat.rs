@@ -85,8 +85,8 @@ fn a_connection_by_nat_in_both_directions() {
         assert_eq!(rig.sent(), [onward(to_server(flags, data), SERVER_MAC)]);
     }
     for (flags, data) in [(SYN | ACK, &b""[..]), (ACK, b"an odd answer"), (RST, b"")] {
-        let answer = from_server((CLIENT, 9), NAT, flags, data);
-        assert_eq!(rig.raw(&answer.frame(SERVER_MAC, ATM)), Verdict::Transmit);
+        let reply = from_server((CLIENT, 9), NAT, flags, data);
+        assert_eq!(rig.raw(&reply.frame(SERVER_MAC, ATM)), Verdict::Transmit);
         // The reply goes to the router that the client's packets came from.
         assert_eq!(rig.sent(), [onward(to_client(flags, data), ROUTER)]);
         let labels = rig.forwarder.labels();
@@ -98,11 +98,11 @@ fn a_connection_by_nat_in_both_directions() {
 }
 
 #[test]
-fn a_new_table_says_anew_how_servers_know_open_connections() {
+fn a_new_table_updates_the_reverse_keys() {
     let mut rig = rig();
     assert_eq!(rig.packet(&tcp(9, NAT, SYN, b"")), Verdict::Transmit);
     rig.sent();
-    let answer = from_server((CLIENT, 9), NAT, SYN | ACK, b"").frame(SERVER_MAC, ATM);
+    let reply = from_server((CLIENT, 9), NAT, SYN | ACK, b"").frame(SERVER_MAC, ATM);
     let method = |method| {
         let mut table = nat_table();
         let server = table
@@ -125,7 +125,7 @@ fn a_new_table_says_anew_how_servers_know_open_connections() {
         table.applied_index = index;
         rig.forwarder.install(table, rig.now);
         assert_eq!(rig.packet(&tcp(9, NAT, ACK, b"")), Verdict::Transmit);
-        assert_eq!(rig.raw(&answer), verdict, "table {index}");
+        assert_eq!(rig.raw(&reply), verdict, "table {index}");
     }
 }
 
@@ -155,19 +155,19 @@ fn other_packets_of_such_a_server_are_the_hosts() {
 }
 
 #[test]
-fn answers_need_the_lease_and_must_be_fresh() {
+fn replies_need_the_lease_and_must_be_fresh() {
     let mut rig = rig();
     assert_eq!(rig.packet(&tcp(9, NAT, SYN, b"")), Verdict::Transmit);
     rig.sent();
-    let answer = from_server((CLIENT, 9), NAT, SYN | ACK, b"").frame(SERVER_MAC, ATM);
+    let reply = from_server((CLIENT, 9), NAT, SYN | ACK, b"").frame(SERVER_MAC, ATM);
     assert_eq!(
-        rig.frame(&answer, Offload::default(), Duration::from_millis(101)),
+        rig.frame(&reply, Offload::default(), Duration::from_millis(101)),
         drop(DropReason::Stale)
     );
     rig.now = at(3_600_000);
-    assert_eq!(rig.raw(&answer), drop(DropReason::LeaseExpired));
+    assert_eq!(rig.raw(&reply), drop(DropReason::LeaseExpired));
     rig.forwarder.set_lease(None, rig.now, &mut rig.out);
-    assert_eq!(rig.raw(&answer), drop(DropReason::NotActive));
+    assert_eq!(rig.raw(&reply), drop(DropReason::NotActive));
     assert!(rig.sent().is_empty());
 }
 
@@ -181,8 +181,8 @@ fn after_a_failover_the_client_is_found_by_the_routes() {
     rig.commit(&[ConnectionChange::Open(key(9, 5), ServerId(2).into())]);
     rig.lease(1, at(3_600_000));
     rig.sent();
-    let answer = from_server((CLIENT, 9), NAT, ACK, b"first word").frame(SERVER_MAC, ATM);
-    assert_eq!(rig.raw(&answer), drop(DropReason::NoNeighbour));
+    let reply = from_server((CLIENT, 9), NAT, ACK, b"first word").frame(SERVER_MAC, ATM);
+    assert_eq!(rig.raw(&reply), drop(DropReason::NoNeighbour));
     rig.tick();
     let asked = rig.sent();
     assert!(
@@ -193,7 +193,7 @@ fn after_a_failover_the_client_is_found_by_the_routes() {
     );
     let told = arp((ROUTER, ATM), 2, (ROUTER, GATEWAY), (ATM, ATM_ADDRESS));
     assert_eq!(rig.raw(&told), Verdict::Host);
-    assert_eq!(rig.raw(&answer), Verdict::Transmit);
+    assert_eq!(rig.raw(&reply), Verdict::Transmit);
     let to_client = Packet::tcp((VIP, NAT), (CLIENT, 9), ACK, b"first word");
     assert_eq!(rig.sent(), [onward(to_client, ROUTER)]);
 }
@@ -221,8 +221,8 @@ fn full_nat_gives_every_connection_a_port_of_its_own() {
             .1
             .source_port
             .unwrap();
-        let answer = from_server((SOURCE, port.get()), FULL, SYN | ACK, b"");
-        assert_eq!(rig.raw(&answer.frame(SERVER_MAC, ATM)), Verdict::Transmit);
+        let reply = from_server((SOURCE, port.get()), FULL, SYN | ACK, b"");
+        assert_eq!(rig.raw(&reply.frame(SERVER_MAC, ATM)), Verdict::Transmit);
         let to_client = Packet::tcp((VIP, FULL), (CLIENT, client), SYN | ACK, b"");
         assert_eq!(rig.sent(), [onward(to_client, ROUTER)]);
     }
@@ -333,10 +333,10 @@ fn the_same_client_and_port_through_another_vip_is_refused_by_name() {
 }
 
 #[test]
-fn a_client_that_its_server_speaks_to_is_not_forgotten() {
+fn server_traffic_keeps_a_connection_alive() {
     let mut rig = rig();
-    let question = Packet::udp((CLIENT, 9), (VIP, NAT_UDP), b"?");
-    assert_eq!(rig.packet(&question), Verdict::Transmit);
+    let request = Packet::udp((CLIENT, 9), (VIP, NAT_UDP), b"?");
+    assert_eq!(rig.packet(&request), Verdict::Transmit);
     let news = Packet::udp((SERVER, NAT_UDP), (CLIENT, 9), b"!").frame(SERVER_MAC, ATM);
     for _ in 0..10 {
         rig.sleep(Duration::from_secs(100));
@@ -345,10 +345,10 @@ fn a_client_that_its_server_speaks_to_is_not_forgotten() {
 }
 
 #[test]
-fn parts_of_an_answer_that_come_early_wait_for_the_first() {
+fn early_fragments_of_a_reply_wait_for_the_first() {
     let mut rig = rig();
-    let question = Packet::udp((CLIENT, 9), (VIP, NAT_UDP), b"?");
-    assert_eq!(rig.packet(&question), Verdict::Transmit);
+    let request = Packet::udp((CLIENT, 9), (VIP, NAT_UDP), b"?");
+    assert_eq!(rig.packet(&request), Verdict::Transmit);
     rig.sent();
     let whole = Packet::udp((SERVER, NAT_UDP), (CLIENT, 9), &[7; 1000]);
     let part = |range: std::ops::Range<usize>, fragment| {
@@ -373,7 +373,7 @@ fn full_nat_leaves_a_row_of_taken_ports_behind() {
     let mut rig = Rig::with(table, 10, 10_000);
     rig.lease(1, at(3_600_000));
     rig.tick();
-    rig.neighbours_answer();
+    rig.resolve_neighbours();
     let first = rig.forwarder.nat.next_port;
     let taken: Vec<_> = (1..=3000)
         .map(|n| {
@@ -389,19 +389,19 @@ fn full_nat_leaves_a_row_of_taken_ports_behind() {
 }
 
 #[test]
-fn the_gateway_and_the_source_are_spoken_for() {
+fn the_gateway_and_the_nat_source_are_announced() {
     let mut rig = rig();
     for address in [GATEWAY, SOURCE] {
         let asker = (SERVER_MAC, SERVER);
-        let question = arp(
+        let request = arp(
             (SERVER_MAC, MacAddr::BROADCAST),
             1,
             asker,
             (MacAddr::ZERO, address),
         );
-        assert_eq!(rig.raw(&question), Verdict::Replied);
-        let answer = arp((ATM, SERVER_MAC), 2, (ATM, address), asker);
-        assert_eq!(rig.sent(), [answer]);
+        assert_eq!(rig.raw(&request), Verdict::Replied);
+        let reply = arp((ATM, SERVER_MAC), 2, (ATM, address), asker);
+        assert_eq!(rig.sent(), [reply]);
     }
 }
 

@@ -70,23 +70,26 @@ fn binding(port: u16) -> Binding {
 }
 
 /// Lets the router reply to the ATM's ARP requests on the client network.
-fn router_answers(rig: &mut Rig) {
-    let answer = arp((ROUTER, ATM), 2, (ROUTER, CLIENT), (ATM, ATM_ADDRESS));
+fn resolve_router(rig: &mut Rig) {
+    let reply = arp((ROUTER, ATM), 2, (ROUTER, CLIENT), (ATM, ATM_ADDRESS));
     rig.tick();
-    assert_eq!(rig.raw(&answer), Verdict::Host);
+    assert_eq!(rig.raw(&reply), Verdict::Host);
     sent(rig);
 }
 
-fn speaks(rig: &mut Rig, packet: &Packet) -> Verdict {
+fn from_server_side(rig: &mut Rig, packet: &Packet) -> Verdict {
     behind(rig, &packet.frame(MACHINE, ifaces::ATM_BEHIND))
 }
 
 #[test]
-fn a_server_calls_and_is_answered() {
+fn a_server_connects_out_and_gets_replies() {
     let mut rig = with_outbound(active());
-    assert_eq!(speaks(&mut rig, &out_of(4000, SYN, b"")), Verdict::Held);
+    assert_eq!(
+        from_server_side(&mut rig, &out_of(4000, SYN, b"")),
+        Verdict::Held
+    );
     assert_eq!(rig.out.opened, [(key_of(4000), binding(4000))]);
-    router_answers(&mut rig);
+    resolve_router(&mut rig);
     rig.record();
     let onward = |packet: Packet, from: MacAddr, to| packet.with(|p| p.ttl -= 1).frame(from, to);
     let call = |flags, data: &[u8]| {
@@ -95,19 +98,19 @@ fn a_server_calls_and_is_answered() {
     };
     assert_eq!(sent(&mut rig), [call(SYN, b"")]);
     for (flags, data) in [(SYN | ACK, &b""[..]), (ACK, b"220 ready"), (FIN | ACK, b"")] {
-        let answer = Packet::tcp((CLIENT, TO), (VIP, 4000), flags, data);
-        assert_eq!(rig.packet(&answer), Verdict::Transmit);
+        let reply = Packet::tcp((CLIENT, TO), (VIP, 4000), flags, data);
+        assert_eq!(rig.packet(&reply), Verdict::Transmit);
         let packet = Packet::tcp((CLIENT, TO), (ifaces::SERVER, 4000), flags, data);
         let frame = onward(packet, ifaces::ATM_BEHIND, MACHINE);
         assert_eq!(sent(&mut rig), [(BACK, frame)]);
         assert_eq!(
-            speaks(&mut rig, &out_of(4000, ACK, b"EHLO")),
+            from_server_side(&mut rig, &out_of(4000, ACK, b"EHLO")),
             Verdict::Transmit
         );
         assert_eq!(sent(&mut rig), [call(ACK, b"EHLO")]);
     }
     assert_eq!(
-        speaks(&mut rig, &out_of(4000, FIN | ACK, b"")),
+        from_server_side(&mut rig, &out_of(4000, FIN | ACK, b"")),
         Verdict::Transmit
     );
     rig.sleep(Duration::from_secs(242));
@@ -118,11 +121,17 @@ fn a_server_calls_and_is_answered() {
 #[test]
 fn no_two_have_one_port_to_the_same_end() {
     let mut rig = with_outbound(active());
-    assert_eq!(speaks(&mut rig, &out_of(4000, SYN, b"")), Verdict::Held);
+    assert_eq!(
+        from_server_side(&mut rig, &out_of(4000, SYN, b"")),
+        Verdict::Held
+    );
     rig.record();
     // Take the port with a committed connection of another server.
     rig.commit(&[ConnectionChange::Open(key_of(4001), binding(7))]);
-    assert_eq!(speaks(&mut rig, &out_of(4001, SYN, b"")), Verdict::Held);
+    assert_eq!(
+        from_server_side(&mut rig, &out_of(4001, SYN, b"")),
+        Verdict::Held
+    );
     let opened = std::mem::take(&mut rig.out.opened);
     let [(key, given)] = opened[..] else {
         panic!("{opened:?}")
@@ -130,7 +139,10 @@ fn no_two_have_one_port_to_the_same_end() {
     assert_eq!(given, binding(4001));
     assert!(![4000, 4001].contains(&key.vip_port) && key.vip_port >= 1024);
     // A port that belongs to a service is not allocated either.
-    assert_eq!(speaks(&mut rig, &out_of(5_300, SYN, b"")), Verdict::Held);
+    assert_eq!(
+        from_server_side(&mut rig, &out_of(5_300, SYN, b"")),
+        Verdict::Held
+    );
     assert_ne!(rig.out.opened[0].0.vip_port, 5_300);
 }
 
@@ -140,11 +152,11 @@ fn a_successor_goes_on_with_it() {
     rig.commit(&[ConnectionChange::Open(key_of(4000), binding(4000))]);
     rig.lease(1, at(3_600_000));
     sent(&mut rig);
-    let answer = Packet::tcp((CLIENT, TO), (VIP, 4000), ACK, b"250 ok");
-    assert_eq!(rig.packet(&answer), Verdict::Transmit);
+    let reply = Packet::tcp((CLIENT, TO), (VIP, 4000), ACK, b"250 ok");
+    assert_eq!(rig.packet(&reply), Verdict::Transmit);
     sent(&mut rig);
     assert_eq!(
-        speaks(&mut rig, &out_of(4000, ACK, b"QUIT")),
+        from_server_side(&mut rig, &out_of(4000, ACK, b"QUIT")),
         Verdict::Transmit
     );
     let sent = sent(&mut rig);
@@ -155,7 +167,7 @@ fn a_successor_goes_on_with_it() {
 }
 
 #[test]
-fn nobody_outside_opens_one_and_what_has_ended_is_reset() {
+fn remote_hosts_open_nothing_and_ended_connections_are_reset() {
     let mut rig = with_outbound(active());
     let knock = Packet::tcp((CLIENT, TO), (VIP, 4000), SYN, b"");
     assert_eq!(rig.packet(&knock), Verdict::Drop(DropReason::NoService));
@@ -164,7 +176,7 @@ fn nobody_outside_opens_one_and_what_has_ended_is_reset() {
     assert_eq!(refusals[0].1[47] & RST, RST);
     let late = out_of(4000, ACK, b"still there?");
     assert_eq!(
-        speaks(&mut rig, &late),
+        from_server_side(&mut rig, &late),
         Verdict::Drop(DropReason::NoConnection)
     );
     let refusals = sent(&mut rig);
@@ -177,10 +189,10 @@ fn nobody_outside_opens_one_and_what_has_ended_is_reset() {
 fn datagrams_before_the_record_wait_with_the_first() {
     let mut rig = with_outbound(active());
     let ask = |what: &[u8]| Packet::udp((ifaces::SERVER, 4000), (CLIENT, 53), what);
-    for question in [b"A", b"B"] {
-        assert_eq!(speaks(&mut rig, &ask(question)), Verdict::Held);
+    for request in [b"A", b"B"] {
+        assert_eq!(from_server_side(&mut rig, &ask(request)), Verdict::Held);
     }
-    router_answers(&mut rig);
+    resolve_router(&mut rig);
     rig.record();
     let asked = sent(&mut rig);
     assert_eq!(asked.len(), 2);
@@ -192,7 +204,7 @@ fn datagrams_before_the_record_wait_with_the_first() {
 }
 
 #[test]
-fn nobody_speaks_as_a_server_from_the_clients_network() {
+fn snat_cannot_be_used_from_the_client_network() {
     let mut rig = with_outbound(active());
     let call = out_of(4000, SYN, b"");
     assert_eq!(rig.raw(&call.frame(ROUTER, ATM)), Verdict::Host);
@@ -206,28 +218,28 @@ fn nobody_speaks_as_a_server_from_the_clients_network() {
 #[test]
 fn an_atm_is_not_outside() {
     let mut rig = with_outbound(active());
-    let answer = Packet::tcp((ifaces::SERVER, 25), (OTHER_ATM, 4000), SYN | ACK, b"");
-    assert_eq!(speaks(&mut rig, &answer), Verdict::Host);
+    let reply = Packet::tcp((ifaces::SERVER, 25), (OTHER_ATM, 4000), SYN | ACK, b"");
+    assert_eq!(from_server_side(&mut rig, &reply), Verdict::Host);
     assert_eq!(sent(&mut rig), []);
 }
 
 /// A tunnel server whose default gateway is the ATM sends its replies through it, with the VIP
 /// already as their source.
 #[test]
-fn what_a_server_by_tunnel_answers_is_carried_on() {
+fn replies_of_a_tunnel_server_are_routed() {
     let mut rig = with_outbound(active());
     assert_eq!(
         rig.packet(&tcp(9, UNREPLICATED, SYN, b"")),
         Verdict::Transmit
     );
     sent(&mut rig);
-    let answer = Packet::tcp((VIP, UNREPLICATED), (CLIENT, 9), SYN | ACK, b"");
-    assert_eq!(speaks(&mut rig, &answer), Verdict::Transmit);
-    let onward = answer.with(|p| p.ttl -= 1).frame(ATM, ROUTER);
+    let reply = Packet::tcp((VIP, UNREPLICATED), (CLIENT, 9), SYN | ACK, b"");
+    assert_eq!(from_server_side(&mut rig, &reply), Verdict::Transmit);
+    let onward = reply.with(|p| p.ttl -= 1).frame(ATM, ROUTER);
     assert_eq!(sent(&mut rig), [(IfaceId::FIRST, onward)]);
     // The ATM knows no such connection.
     let other = Packet::tcp((VIP, UNREPLICATED), (CLIENT, 10), SYN | ACK, b"");
-    assert_eq!(speaks(&mut rig, &other), Verdict::Host);
+    assert_eq!(from_server_side(&mut rig, &other), Verdict::Host);
 }
 
 #[test]
@@ -242,9 +254,9 @@ fn the_parts_of_its_first_datagram_leave_together() {
     };
     let parts = [part(0, 0x2000), part(800, 0)];
     for part in &parts {
-        assert_eq!(speaks(&mut rig, part), Verdict::Held);
+        assert_eq!(from_server_side(&mut rig, part), Verdict::Held);
     }
-    router_answers(&mut rig);
+    resolve_router(&mut rig);
     rig.record();
     let sent = sent(&mut rig);
     assert_eq!(sent.len(), 2);
@@ -260,8 +272,11 @@ fn the_parts_of_its_first_datagram_leave_together() {
 #[test]
 fn a_late_record_of_another_server_carries_nothing_of_this_one() {
     let mut rig = with_outbound(active());
-    assert_eq!(speaks(&mut rig, &out_of(4000, SYN, b"")), Verdict::Held);
-    router_answers(&mut rig);
+    assert_eq!(
+        from_server_side(&mut rig, &out_of(4000, SYN, b"")),
+        Verdict::Held
+    );
+    resolve_router(&mut rig);
     let of_another = Binding {
         server: ServerId(2),
         source_port: NonZeroU16::new(5000),
@@ -269,20 +284,29 @@ fn a_late_record_of_another_server_carries_nothing_of_this_one() {
     rig.commit(&[ConnectionChange::Open(key_of(4000), of_another)]);
     assert_eq!(sent(&mut rig), []);
     rig.out.opened.clear();
-    assert_eq!(speaks(&mut rig, &out_of(4000, SYN, b"")), Verdict::Held);
+    assert_eq!(
+        from_server_side(&mut rig, &out_of(4000, SYN, b"")),
+        Verdict::Held
+    );
     assert_ne!(rig.out.opened[0].0.vip_port, 4000);
 }
 
 #[test]
-fn a_server_hears_that_its_first_datagram_is_too_big_for_the_outside() {
+fn an_oversized_first_outbound_datagram_gets_an_error() {
     let mut rig = with_outbound(active());
     rig.forwarder.set_link(IfaceId::FIRST, ATM, 1300);
-    assert_eq!(speaks(&mut rig, &out_of(4000, SYN, b"")), Verdict::Held);
-    router_answers(&mut rig);
+    assert_eq!(
+        from_server_side(&mut rig, &out_of(4000, SYN, b"")),
+        Verdict::Held
+    );
+    resolve_router(&mut rig);
     rig.out.opened.clear();
     let long = Packet::udp((ifaces::SERVER, 4000), (CLIENT, 53), &[7; 1350]);
     let long = long.with(|p| p.fragment = 0x4000);
-    assert_eq!(speaks(&mut rig, &long), Verdict::FragmentationNeeded);
+    assert_eq!(
+        from_server_side(&mut rig, &long),
+        Verdict::FragmentationNeeded
+    );
     let told = sent(&mut rig);
     assert_eq!((told.len(), told[0].0), (1, BACK));
     assert_eq!(told[0].1[40..42], 1300_u16.to_be_bytes());

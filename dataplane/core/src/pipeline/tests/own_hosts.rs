@@ -32,7 +32,7 @@ fn a_server_that_uses_its_own_service_gets_another_server_if_there_is_one() {
 
 /// The engine passes frames for the host's own MAC address to the local stack.
 #[test]
-fn what_a_server_behind_nat_answers_to_this_host_is_addressed_to_it() {
+fn nat_replies_to_this_host_go_to_its_own_mac_address() {
     let mut rig = nat_rig();
     let syn = Packet::tcp((ATM_ADDRESS, 9), (VIP, NAT), SYN, b"");
     let to_server = Packet::tcp((ATM_ADDRESS, 9), (SERVER, NAT), SYN, b"");
@@ -47,9 +47,9 @@ fn what_a_server_behind_nat_answers_to_this_host_is_addressed_to_it() {
     };
     rig.commit(&[ConnectionChange::Open(before, ServerId(2).into())]);
     for port in [9, 10] {
-        let answer = from_server((ATM_ADDRESS, port), NAT, ACK, b"an answer");
+        let reply = from_server((ATM_ADDRESS, port), NAT, ACK, b"an answer");
         let expected = Packet::tcp((VIP, NAT), (ATM_ADDRESS, port), ACK, b"an answer");
-        assert_eq!(rig.raw(&answer.frame(SERVER_MAC, ATM)), Verdict::Transmit);
+        assert_eq!(rig.raw(&reply.frame(SERVER_MAC, ATM)), Verdict::Transmit);
         assert_eq!(rig.sent(), [onward(expected, ATM)]);
     }
 }

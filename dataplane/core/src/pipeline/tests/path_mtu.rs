@@ -36,7 +36,7 @@ fn rig() -> (Rig, Vec<u8>) {
 }
 
 /// Sends a packet that fits the link, and returns the MTU that the client is told, if any.
-fn told(rig: &mut Rig) -> Option<u16> {
+fn reported_mtu(rig: &mut Rig) -> Option<u16> {
     rig.sent();
     let verdict = rig.packet(&tcp(1, QUORUM, ACK, &[7; 1440]));
     let sent = rig.sent();
@@ -48,15 +48,15 @@ fn told(rig: &mut Rig) -> Option<u16> {
 }
 
 #[test]
-fn the_client_is_told_what_a_router_behind_us_told() {
+fn a_reported_path_mtu_is_passed_to_the_client() {
     for keep in [28, 48, 528] {
         let (mut rig, outer) = rig();
-        assert_eq!(told(&mut rig), None);
+        assert_eq!(reported_mtu(&mut rig), None);
         let error = too_big(&outer, 1400, keep);
         // The host's kernel gets the error too.
         assert_eq!(rig.packet(&error), Verdict::Host);
         assert_eq!(rig.counters().event(Event::PathMtuLearned), 1);
-        assert_eq!(told(&mut rig), Some(1380), "{keep}");
+        assert_eq!(reported_mtu(&mut rig), Some(1380), "{keep}");
         let fits = tcp(1, QUORUM, ACK, &[7; 1340]);
         assert_eq!(rig.packet(&fits), Verdict::Transmit);
         assert_eq!(rig.sent()[0].len(), 14 + 1400);
@@ -86,24 +86,24 @@ fn it_only_gets_less_and_is_forgotten_after_ten_minutes() {
         (1, 556, 3),
     ] {
         assert_eq!(rig.packet(&too_big(&outer, mtu, 28)), Verdict::Host);
-        assert_eq!(told(&mut rig), Some(expected), "{mtu}");
+        assert_eq!(reported_mtu(&mut rig), Some(expected), "{mtu}");
         assert_eq!(rig.counters().event(Event::PathMtuLearned), news, "{mtu}");
     }
     for _ in 0..29 {
         rig.sleep(Duration::from_secs(20));
-        rig.neighbours_answer();
-        assert_eq!(told(&mut rig), Some(556));
+        rig.resolve_neighbours();
+        assert_eq!(reported_mtu(&mut rig), Some(556));
     }
     rig.sleep(Duration::from_secs(20));
-    rig.neighbours_answer();
-    assert_eq!(told(&mut rig), None);
+    rig.resolve_neighbours();
+    assert_eq!(reported_mtu(&mut rig), None);
 }
 
 #[test]
-fn a_router_that_does_not_say_what_fits_is_believed_as_far_as_the_next_usual_size() {
+fn a_report_without_an_mtu_selects_the_next_plateau() {
     let (mut rig, outer) = rig();
     assert_eq!(rig.packet(&too_big(&outer, 0, 28)), Verdict::Host);
-    assert_eq!(told(&mut rig), Some(1472));
+    assert_eq!(reported_mtu(&mut rig), Some(1472));
 }
 
 #[test]
@@ -141,11 +141,11 @@ fn what_is_not_about_a_tunnel_of_ours_teaches_nothing() {
         let (mut rig, _) = rig();
         assert_eq!(rig.packet(&packet), Verdict::Host, "{name}");
         assert_eq!(rig.counters().event(Event::PathMtuLearned), 0, "{name}");
-        assert_eq!(told(&mut rig), None, "{name}");
+        assert_eq!(reported_mtu(&mut rig), None, "{name}");
     }
     let (mut rig, _) = rig();
     assert_eq!(rig.packet(&quoting(&|_| ())), Verdict::Host);
-    assert_eq!(told(&mut rig), Some(1380));
+    assert_eq!(reported_mtu(&mut rig), Some(1380));
 }
 
 #[test]
@@ -225,9 +225,9 @@ fn a_server_that_leaves_takes_its_path_along() {
     };
     rig.forwarder.install(back, rig.now);
     rig.tick();
-    rig.neighbours_answer();
+    rig.resolve_neighbours();
     rig.sent();
-    assert_eq!(told(&mut rig), None);
+    assert_eq!(reported_mtu(&mut rig), None);
 }
 
 /// Returns the offset, More Fragments flag, identification and payload of an outer packet.
@@ -241,7 +241,7 @@ fn load(frame: &[u8], mtu: usize) -> (usize, bool, u32, Vec<u8>) {
 }
 
 #[test]
-fn what_no_client_may_be_told_of_goes_in_fragments_of_the_tunnel() {
+fn the_tunnel_is_fragmented_below_the_minimum_ipv6_mtu() {
     for (port, overhead, mtu) in [
         (SIX_IN_SIX, 40, 1319_usize),
         (SIX_IN_SIX, 40, 1300),

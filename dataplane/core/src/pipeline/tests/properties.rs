@@ -175,7 +175,7 @@ impl Model {
 }
 
 /// Returns whether this is an ARP request from the ATM's own address, which needs no lease.
-fn is_own_question(frame: &[u8]) -> bool {
+fn is_own_arp_request(frame: &[u8]) -> bool {
     frame.len() == 42
         && frame[12..14] == [8, 6]
         && arp_of(frame).get_operation() == ArpOperations::Request
@@ -201,7 +201,7 @@ fn check_output(rig: &mut Rig, held: bool) -> Result<(), TestCaseError> {
     }
     for frame in &out.frames {
         prop_assert!(
-            held || is_own_question(frame),
+            held || is_own_arp_request(frame),
             "spoke without the lease: {frame:02x?}"
         );
         prop_assert_eq!(&frame[6..12], &ATM.0);
@@ -388,7 +388,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
-    fn nothing_speaks_for_a_vip_without_the_lease(steps in proptest::collection::vec(step(), 1..60)) {
+    fn nothing_is_sent_for_a_vip_without_the_lease(steps in proptest::collection::vec(step(), 1..60)) {
         run(steps)?;
     }
 }

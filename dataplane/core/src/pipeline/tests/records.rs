@@ -13,7 +13,7 @@ fn a_backup_follows_the_records_and_closes_nothing() {
     assert_eq!((rig.forwarder.connections(), rig.out.closed.len()), (2, 0));
     rig.commit(&[close(2)]);
     assert_eq!(rig.forwarder.connections(), 1);
-    rig.neighbours_answer();
+    rig.resolve_neighbours();
     let until = rig.now + Duration::from_secs(3600);
     rig.lease(1, until);
     assert_eq!(rig.packet(&tcp(1, QUORUM, ACK, b"")), Verdict::Transmit);
@@ -60,7 +60,7 @@ fn after_a_failover_every_connection_has_its_full_guarantee() {
     rig.lease(1, until);
     let next = tcp(2, QUORUM, SYN, b"");
     rig.sleep(Duration::from_millis(29_900));
-    rig.neighbours_answer();
+    rig.resolve_neighbours();
     let _no_way = rig.packet(&next);
     assert_eq!(rig.out.closed, []);
     rig.sleep(Duration::from_millis(200));
@@ -178,7 +178,7 @@ fn a_table_that_is_inherited_in_slices_loses_nothing_meanwhile() {
     };
     let mut rig = Rig::with(table, 10, 6000);
     rig.tick();
-    rig.neighbours_answer();
+    rig.resolve_neighbours();
     rig.lease(1, rig.now + TIMEOUT);
     // When the second epoch begins, these connections are half-open, too many, and overdue.
     rig.commit(&(1..=MANY).rev().map(open).collect::<Vec<_>>());
@@ -237,7 +237,7 @@ fn what_others_were_not_told_of_is_gone_however_soon_this_atm_is_active_again() 
     };
     let mut rig = Rig::with(table, 10, 6000);
     rig.tick();
-    rig.neighbours_answer();
+    rig.resolve_neighbours();
     rig.lease(1, rig.now + TIMEOUT);
     for port in 1..=1000 {
         assert_eq!(

@@ -11,7 +11,7 @@ fn refusals_as_a_table() {
     let udp = Packet::udp((CLIENT, 1), (VIP, CLOSED), b"?");
     let unknown = DropReason::NoConnection;
     let (reset, port_unreachable) = (Some([6, 0]), Some([1, 3]));
-    for (what, packet, reason, answer) in [
+    for (what, packet, reason, reply) in [
         (
             "a SYN to a closed port",
             tcp(1, CLOSED, SYN, b""),
@@ -57,7 +57,7 @@ fn refusals_as_a_table() {
             let mut rig = Rig::active();
             rig.forwarder.install(table, rig.now);
             assert_eq!(rig.packet(&packet), drop(reason), "{what}");
-            let expected = answer.filter(|_| !silent);
+            let expected = reply.filter(|_| !silent);
             let sent = rig.sent();
             // Extract the protocol and, for ICMP, the code. The type is always 3 here.
             let found = sent.iter().map(|frame| match frame[23] {
@@ -93,7 +93,7 @@ fn there_are_a_thousand_a_second_at_most() {
 /// A stale-ARP frame arrives from the backup that relayed it, and the rejection must not go back
 /// there.
 #[test]
-fn a_client_whose_packet_was_passed_on_is_told_by_the_way_of_the_kernel() {
+fn a_relayed_packet_is_rejected_via_the_routing_table() {
     let other = Ipv4Addr::new(10, 1, 0, 11);
     let mut rig = Rig::active();
     let others = OtherAtms {

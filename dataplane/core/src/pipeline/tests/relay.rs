@@ -21,9 +21,9 @@ fn others(active: Option<Ipv4Addr>) -> OtherAtms {
     }
 }
 
-fn answers(rig: &mut Rig, mac: MacAddr, address: Ipv4Addr) {
-    let answer = arp((mac, ATM), 2, (mac, address), (ATM, ATM_ADDRESS));
-    assert_eq!(rig.raw(&answer), Verdict::Host);
+fn learn_mac(rig: &mut Rig, mac: MacAddr, address: Ipv4Addr) {
+    let reply = arp((mac, ATM), 2, (mac, address), (ATM, ATM_ADDRESS));
+    assert_eq!(rig.raw(&reply), Verdict::Host);
 }
 
 /// Tells the rig about the two other ATMs and their MAC addresses.
@@ -35,8 +35,8 @@ fn introduced(mut rig: Rig, active: Option<Ipv4Addr>) -> Rig {
     rig.forwarder
         .set_other_atms(IfaceId::FIRST, others(active), rig.now);
     rig.tick();
-    answers(&mut rig, ACTIVE, ACTIVE_ADDRESS);
-    answers(&mut rig, THIRD, THIRD_ADDRESS);
+    learn_mac(&mut rig, ACTIVE, ACTIVE_ADDRESS);
+    learn_mac(&mut rig, THIRD, THIRD_ADDRESS);
     rig.out.frames.clear();
     rig
 }
@@ -60,7 +60,7 @@ fn claim(mac: MacAddr) -> Vec<u8> {
 }
 
 #[test]
-fn stragglers_as_a_table() {
+fn verdicts_for_stale_arp_frames() {
     let syn = tcp(40000, QUORUM, SYN, b"");
     let ack = tcp(40000, QUORUM, ACK, b"some data");
     let ping = Packet::icmp(CLIENT, VIP, 8, 0, [0; 4], b"ping");
@@ -135,7 +135,7 @@ fn stragglers_as_a_table() {
 }
 
 #[test]
-fn nothing_is_passed_on_without_an_active_atm_that_is_known() {
+fn nothing_is_relayed_without_a_known_active_atm() {
     let frame = tcp(1, QUORUM, ACK, b"").frame(ROUTER, ATM);
     let nobody = introduced(Rig::backup(), None);
     let mut unheard = Rig::backup();
@@ -148,7 +148,7 @@ fn nothing_is_passed_on_without_an_active_atm_that_is_known() {
         others(Some(ACTIVE_ADDRESS)),
         third_unheard.now,
     );
-    answers(&mut third_unheard, ACTIVE, ACTIVE_ADDRESS);
+    learn_mac(&mut third_unheard, ACTIVE, ACTIVE_ADDRESS);
     let mut ended = backup();
     ended
         .forwarder
@@ -170,7 +170,7 @@ fn nothing_is_passed_on_without_an_active_atm_that_is_known() {
 }
 
 #[test]
-fn who_holds_the_lease_passes_nothing_on_and_who_lost_it_does() {
+fn only_an_atm_without_the_lease_relays() {
     let mut rig = introduced(Rig::active(), Some(ACTIVE_ADDRESS));
     rig.established(40000);
     let frame = tcp(40000, QUORUM, ACK, b"").frame(ROUTER, ATM);
@@ -184,7 +184,7 @@ fn who_holds_the_lease_passes_nothing_on_and_who_lost_it_does() {
 }
 
 #[test]
-fn what_waited_too_long_is_not_passed_on() {
+fn a_frame_that_waited_too_long_is_not_relayed() {
     let mut rig = backup();
     let frame = tcp(1, QUORUM, ACK, b"").frame(ROUTER, ATM);
     let late = FRAME_AGE_MAX + Duration::from_nanos(1);
@@ -196,7 +196,7 @@ fn what_waited_too_long_is_not_passed_on() {
 }
 
 #[test]
-fn stragglers_are_bounded() {
+fn relaying_is_rate_limited() {
     let mut rig = backup();
     let frame = tcp(1, QUORUM, ACK, b"").frame(ROUTER, ATM);
     for _ in 0..1000 {
@@ -231,7 +231,7 @@ fn what_the_senders_stack_left_undone_is_done() {
 
 /// Each of three ATMs takes another for the active one. A frame must still be relayed only once.
 #[test]
-fn no_belief_makes_a_loop() {
+fn disagreeing_atms_make_no_loop() {
     const MACS: [MacAddr; 3] = [ATM, ACTIVE, THIRD];
     const ADDRESSES: [Ipv4Addr; 3] = [ATM_ADDRESS, ACTIVE_ADDRESS, THIRD_ADDRESS];
     for beliefs in 0..8 {
@@ -406,7 +406,7 @@ fn what_atms_announce_is_a_conflict_to_the_active_one_alone() {
 }
 
 #[test]
-fn a_claim_of_who_turns_out_to_be_an_atm_is_forgotten() {
+fn a_claim_is_forgotten_once_its_sender_is_known_as_an_atm() {
     let mut rig = Rig::backup();
     rig.forwarder
         .set_other_atms(IfaceId::FIRST, others(Some(ACTIVE_ADDRESS)), rig.now);
@@ -421,12 +421,12 @@ fn a_claim_of_who_turns_out_to_be_an_atm_is_forgotten() {
         who(&rig),
         [(ACTIVE, Claimant::Unknown), (FOREIGN, Claimant::Unknown)]
     );
-    answers(&mut rig, ACTIVE, ACTIVE_ADDRESS);
+    learn_mac(&mut rig, ACTIVE, ACTIVE_ADDRESS);
     assert_eq!(who(&rig), [(FOREIGN, Claimant::Unknown)]);
 }
 
 #[test]
-fn a_backup_of_atms_elsewhere_does_not_take_the_active_one_for_a_stranger() {
+fn a_remote_active_atm_is_not_reported_as_a_conflict() {
     let mut rig = Rig::backup();
     let told = OtherAtms {
         elsewhere: true,
@@ -459,22 +459,22 @@ fn backup_of_nat() -> Rig {
     rig
 }
 
-fn answer(data: &[u8]) -> Packet {
+fn reply(data: &[u8]) -> Packet {
     Packet::tcp((SERVERS[2], NAT), (CLIENT, 9), ACK, data)
 }
 
 #[test]
-fn answers_of_nat_servers_as_a_table() {
+fn verdicts_for_replies_of_nat_servers() {
     let silent = drop(DropReason::NotActive);
     let quoted = Packet::tcp((CLIENT, 9), (SERVERS[2], NAT), ACK, b"").bytes();
     let error = |quote: &[u8]| Packet::icmp(SERVERS[2], CLIENT, 3, 3, [0; 4], quote);
     let new_flow = Packet::tcp((CLIENT, 10), (SERVERS[2], NAT), ACK, b"").bytes();
     let of = |packet: &Packet| packet.frame(SERVER_MACS[2], ATM);
     let cases = [
-        ("an answer", of(&answer(b"data")), Verdict::Relayed),
+        ("an answer", of(&reply(b"data")), Verdict::Relayed),
         (
             "its last hop but one",
-            of(&answer(b"").with(|p| p.ttl = 1)),
+            of(&reply(b"").with(|p| p.ttl = 1)),
             Verdict::Relayed,
         ),
         ("an error about one", of(&error(&quoted)), Verdict::Relayed),
@@ -496,17 +496,17 @@ fn answers_of_nat_servers_as_a_table() {
         ("an error about none", of(&error(&new_flow)), Verdict::Host),
         (
             "passed on by the active ATM",
-            answer(b"").frame(ACTIVE, ATM),
+            reply(b"").frame(ACTIVE, ATM),
             silent,
         ),
         (
             "passed on by a third ATM",
-            answer(b"").frame(THIRD, ATM),
+            reply(b"").frame(THIRD, ATM),
             silent,
         ),
         (
             "to another",
-            answer(b"").frame(SERVER_MACS[2], ACTIVE),
+            reply(b"").frame(SERVER_MACS[2], ACTIVE),
             Verdict::Host,
         ),
     ];
@@ -522,24 +522,24 @@ fn answers_of_nat_servers_as_a_table() {
         }
     }
     let waited = FRAME_AGE_MAX + Duration::from_millis(1);
-    let late = backup_of_nat().frame(&of(&answer(b"")), Offload::default(), waited);
+    let late = backup_of_nat().frame(&of(&reply(b"")), Offload::default(), waited);
     assert_eq!(late, drop(DropReason::Stale));
     // No ATM is active, or the active one's MAC address is unknown.
     let mut rig = backup_of_nat();
     rig.forwarder
         .set_other_atms(IfaceId::FIRST, others(None), rig.now);
-    assert_eq!(rig.raw(&of(&answer(b""))), silent);
+    assert_eq!(rig.raw(&of(&reply(b""))), silent);
     let mut rig = Rig::backup();
     rig.forwarder
         .set_other_atms(IfaceId::FIRST, others(Some(ACTIVE_ADDRESS)), rig.now);
     rig.commit(&[ConnectionChange::Open(key(9, 5), ServerId(2).into())]);
-    assert_eq!(rig.raw(&of(&answer(b""))), silent);
+    assert_eq!(rig.raw(&of(&reply(b""))), silent);
 }
 
 #[test]
-fn later_fragments_of_an_answer_follow_their_first_to_the_active_atm() {
+fn later_fragments_of_a_reply_follow_their_first_to_the_active_atm() {
     let mut rig = backup_of_nat();
-    let whole = answer(&[7; 60]);
+    let whole = reply(&[7; 60]);
     let first = whole.clone().with(|p| p.fragment = 0x2000);
     let later = Packet::new(SERVERS[2], CLIENT, 6, vec![7; 40])
         .with(|p| (p.id, p.fragment) = (whole.id, 80 / 8));
@@ -552,14 +552,14 @@ fn later_fragments_of_an_answer_follow_their_first_to_the_active_atm() {
 }
 
 #[test]
-fn the_active_atm_takes_an_answer_that_another_passed_on() {
+fn the_active_atm_forwards_a_relayed_reply() {
     let mut rig = introduced(Rig::active(), None);
-    rig.neighbours_answer();
+    rig.resolve_neighbours();
     rig.out.frames.clear();
     assert_eq!(rig.packet(&tcp(9, NAT, SYN, b"")), Verdict::Transmit);
     rig.sent();
     assert_eq!(
-        rig.raw(&answer(b"data").frame(THIRD, ATM)),
+        rig.raw(&reply(b"data").frame(THIRD, ATM)),
         Verdict::Transmit
     );
     let to_client = Packet::tcp((VIP, NAT), (CLIENT, 9), ACK, b"data").with(|p| p.ttl -= 1);

@@ -19,7 +19,7 @@ fn down(mut table: ForwardingTable, service: usize, server: u16) -> ForwardingTa
 }
 
 /// Returns the sequence number, acknowledgement number and flags of a TCP segment.
-fn said(segment: &[u8]) -> (u32, u32, u8) {
+fn tcp_fields(segment: &[u8]) -> (u32, u32, u8) {
     let tcp = TcpPacket::new(segment).unwrap();
     (
         tcp.get_sequence(),
@@ -32,7 +32,7 @@ fn said(segment: &[u8]) -> (u32, u32, u8) {
 const SEQUENCE: u32 = 0x0102_0304;
 
 #[test]
-fn a_segment_is_answered_with_the_reset_that_its_sender_expects() {
+fn a_segment_gets_the_reset_that_its_sender_expects() {
     for (what, flags, data, expected) in [
         ("data", ACK, &b"hello"[..], (0x0a0b_0c0d, 0, RST)),
         ("the end", ACK | FIN, b"", (0x0a0b_0c0d, 0, RST)),
@@ -50,16 +50,16 @@ fn a_segment_is_answered_with_the_reset_that_its_sender_expects() {
         let [frame] = sent.as_slice() else {
             panic!("{what}: {sent:?}")
         };
-        assert_eq!(said(&frame[34..]), expected, "{what}");
-        let mut answer = Packet::tcp((VIP, QUORUM), (CLIENT, 1), expected.2, b"").with(|packet| {
+        assert_eq!(tcp_fields(&frame[34..]), expected, "{what}");
+        let mut reply = Packet::tcp((VIP, QUORUM), (CLIENT, 1), expected.2, b"").with(|packet| {
             packet.payload[4..8].copy_from_slice(&expected.0.to_be_bytes());
             packet.payload[8..12].copy_from_slice(&expected.1.to_be_bytes());
             packet.payload[14..16].fill(0);
             packet.set_tcp_checksum();
         });
-        answer.ttl = 64;
-        answer.id = ipv4_of(frame).get_identification();
-        assert_eq!(*frame, answer.frame(ATM, ROUTER), "{what}");
+        reply.ttl = 64;
+        reply.id = ipv4_of(frame).get_identification();
+        assert_eq!(*frame, reply.frame(ATM, ROUTER), "{what}");
     }
 }
 
@@ -77,7 +77,7 @@ fn in_ipv6_as_well() {
     let sent = rig.sent();
     assert_eq!(sent.len(), 1);
     assert!(checker::is_right(&sent[0], Offload::default()));
-    assert_eq!(said(&sent[0][54..]), (0, 0, RST));
+    assert_eq!(tcp_fields(&sent[0][54..]), (0, 0, RST));
     assert_eq!(sent[0][22..38], VIP6.octets());
 }
 

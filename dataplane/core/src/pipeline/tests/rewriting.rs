@@ -111,7 +111,7 @@ fn outer_identifications_differ() {
 }
 
 #[test]
-fn direct_routing_changes_the_ethernet_addresses_alone() {
+fn dsr_changes_only_the_mac_addresses() {
     let mut rig = Rig::active();
     let packet = tcp(1, DIRECT, SYN, b"");
     let mut frame = packet.frame(ROUTER, ATM);

@@ -74,7 +74,7 @@ fn close(rig: &mut Rig, client: Ipv4Addr, port: u16) {
 fn pass(rig: &mut Rig, seconds: u64) {
     for _ in 0..seconds {
         rig.sleep(Duration::from_secs(1));
-        rig.neighbours_answer();
+        rig.resolve_neighbours();
     }
 }
 
@@ -106,7 +106,7 @@ fn a_client_keeps_its_server_and_its_network_counts_as_one() {
 }
 
 #[test]
-fn a_second_connection_before_the_first_is_recorded_goes_the_same_way() {
+fn a_second_connection_follows_a_pending_first_one() {
     let mut rig = rig();
     for port in 1..4 {
         assert_eq!(
@@ -158,7 +158,7 @@ fn one_with_a_connection_is_never_forgotten() {
 }
 
 #[test]
-fn who_is_forgotten_by_order_begins_anew() {
+fn a_client_that_an_operator_unsticks_is_scheduled_again() {
     let mut rig = rig();
     let server = open(&mut rig, CLIENT, 1);
     assert_eq!(open(&mut rig, CLIENT, 2), server, "sticky");
@@ -184,7 +184,7 @@ fn a_backup_learns_from_records_and_a_failover_gives_the_full_time() {
     rig.lease(1, rig.now + Duration::from_secs(3600));
     pass(&mut rig, 50);
     assert!(rig.out.unstuck.is_empty());
-    rig.neighbours_answer();
+    rig.resolve_neighbours();
     for port in 10..14 {
         assert_eq!(open(&mut rig, OTHER_CLIENT, port), server);
     }
@@ -228,7 +228,7 @@ fn another_mask_forgets_the_clients_of_the_service() {
 }
 
 #[test]
-fn new_rules_hold_for_many_clients_before_their_review_is_over() {
+fn new_rules_apply_before_the_scan_is_over() {
     let mut rig = Rig::with(compiled(CONFIG, 2).1, 10, 5000);
     rig.lease(1, at(36_000_000));
     let crowd = (0..2000).map(|at| {
@@ -250,7 +250,7 @@ fn new_rules_hold_for_many_clients_before_their_review_is_over() {
         rig.now,
     );
     rig.forwarder.install(compiled(CONFIG, 4).1, rig.now);
-    rig.neighbours_answer();
+    rig.resolve_neighbours();
     assert_eq!(open(&mut rig, CLIENT, 1), ServerId(1));
     assert_eq!(open(&mut rig, FAR_CLIENT, 1), ServerId(2));
     assert!(rig.forwarder.flows.connections.sticky.len() > 1000);

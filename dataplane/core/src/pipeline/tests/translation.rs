@@ -17,8 +17,8 @@ fn udp_and_a_datagram_without_checksum() {
     let unsummed = |packet: Packet| packet.with(|p| p.payload[6..8].fill(0));
     assert_eq!(rig.packet(&unsummed(query)), Verdict::Transmit);
     assert_eq!(rig.sent(), [onward(unsummed(to_server), SERVER_MAC)]);
-    let answer = Packet::udp((SERVER, NAT_UDP), (CLIENT, 9), b"answer");
-    assert_eq!(rig.raw(&answer.frame(SERVER_MAC, ATM)), Verdict::Transmit);
+    let reply = Packet::udp((SERVER, NAT_UDP), (CLIENT, 9), b"answer");
+    assert_eq!(rig.raw(&reply.frame(SERVER_MAC, ATM)), Verdict::Transmit);
     let to_client = Packet::udp((VIP, NAT_UDP), (CLIENT, 9), b"answer");
     assert_eq!(rig.sent(), [onward(to_client, ROUTER)]);
 }
@@ -42,9 +42,9 @@ fn fragments_in_both_directions() {
         assert_eq!(rig.packet(received), Verdict::Transmit);
         assert_eq!(rig.sent(), [onward(sent, SERVER_MAC)]);
     }
-    let answer = cut(Packet::udp((SERVER, NAT_UDP), (CLIENT, 9), &data));
+    let reply = cut(Packet::udp((SERVER, NAT_UDP), (CLIENT, 9), &data));
     let answered = cut(Packet::udp((VIP, NAT_UDP), (CLIENT, 9), &data));
-    for (received, sent) in answer.iter().zip(answered) {
+    for (received, sent) in reply.iter().zip(answered) {
         assert_eq!(rig.raw(&received.frame(SERVER_MAC, ATM)), Verdict::Transmit);
         assert_eq!(rig.sent(), [onward(sent, ROUTER)]);
     }
@@ -87,7 +87,7 @@ fn errors_are_translated_with_what_they_quote() {
 }
 
 #[test]
-fn a_router_on_the_way_to_a_server_is_heard_in_the_vips_name() {
+fn an_error_from_a_router_to_the_server_comes_from_the_vip() {
     let router = Ipv4Addr::new(10, 1, 0, 77);
     let mut rig = rig();
     assert_eq!(rig.packet(&tcp(9, NAT, SYN, b"")), Verdict::Transmit);
@@ -147,22 +147,22 @@ fn the_ttl_ends_here() {
     let port = binding.source_port.unwrap().get();
     // The error comes from the server's gateway or, with full NAT, from the NAT source address.
     for (to, from, service) in [((CLIENT, 9), GATEWAY, NAT), ((SOURCE, port), SOURCE, FULL)] {
-        let answer = from_server(to, service, ACK, b"data").with(|p| p.ttl = 1);
-        let frame = answer.frame(SERVER_MAC, ATM);
+        let reply = from_server(to, service, ACK, b"data").with(|p| p.ttl = 1);
+        let frame = reply.frame(SERVER_MAC, ATM);
         assert_eq!(rig.raw(&frame), Verdict::TimeExceeded);
         let sent = rig.sent();
         let id = ipv4_of(&sent[0]).get_identification();
-        let error = Packet::icmp(from, SERVER, 11, 0, [0; 4], &answer.bytes())
+        let error = Packet::icmp(from, SERVER, 11, 0, [0; 4], &reply.bytes())
             .with(|p| (p.tos, p.id, p.fragment, p.ttl) = (0xc0, id, 0, 64));
         assert_eq!(sent, [error.frame(ATM, SERVER_MAC)]);
     }
     // A later fragment triggers no error.
-    let answer = from_server((CLIENT, 9), NAT, ACK, &[7; 60]);
-    let first = answer.clone().with(|p| p.fragment = 0x2000);
+    let reply = from_server((CLIENT, 9), NAT, ACK, &[7; 60]);
+    let first = reply.clone().with(|p| p.fragment = 0x2000);
     assert_eq!(rig.raw(&first.frame(SERVER_MAC, ATM)), Verdict::Transmit);
     rig.sent();
     let later = Packet::new(SERVER, CLIENT, 6, vec![7; 40])
-        .with(|p| (p.id, p.fragment, p.ttl) = (answer.id, 80 / 8, 1));
+        .with(|p| (p.id, p.fragment, p.ttl) = (reply.id, 80 / 8, 1));
     assert_eq!(
         rig.raw(&later.frame(SERVER_MAC, ATM)),
         drop(DropReason::TtlExpired)
@@ -177,7 +177,7 @@ fn the_ttl_ends_here() {
 
 /// A reply that is too big for the path to the client also gets an error from the gateway.
 #[test]
-fn an_answer_that_is_too_large_is_told_by_the_gateway() {
+fn an_oversized_reply_gets_an_error_from_the_gateway() {
     let mut rig = rig();
     assert_eq!(rig.packet(&tcp(9, NAT, SYN, b"")), Verdict::Transmit);
     rig.sent();
@@ -193,15 +193,15 @@ fn an_answer_that_is_too_large_is_told_by_the_gateway() {
 }
 
 #[test]
-fn nobody_speaks_in_a_clients_name_where_a_server_has_no_gateway() {
+fn without_a_gateway_a_server_gets_no_icmp_error() {
     let mut rig = rig();
     let mut table = nat_table();
     (table.applied_index, table.gateways) = (3, vec![]);
     rig.forwarder.install(table, rig.now);
     assert_eq!(rig.packet(&tcp(9, NAT, SYN, b"")), Verdict::Transmit);
     rig.sent();
-    let answer = from_server((CLIENT, 9), NAT, ACK, b"data").with(|p| p.ttl = 1);
-    let frame = answer.frame(SERVER_MAC, ATM);
+    let reply = from_server((CLIENT, 9), NAT, ACK, b"data").with(|p| p.ttl = 1);
+    let frame = reply.frame(SERVER_MAC, ATM);
     assert_eq!(rig.raw(&frame), drop(DropReason::TtlExpired));
     assert!(rig.sent().is_empty());
 }
@@ -229,8 +229,8 @@ fn the_mss_is_clamped_to_what_passes_here() {
                 rig.sent(),
                 [onward(with_mss(to_server, before, passed), SERVER_MAC)]
             );
-            let answer = with_mss(from_server((CLIENT, 9), NAT, SYN | ACK, b""), before, told);
-            assert_eq!(rig.raw(&answer.frame(SERVER_MAC, ATM)), Verdict::Transmit);
+            let reply = with_mss(from_server((CLIENT, 9), NAT, SYN | ACK, b""), before, told);
+            assert_eq!(rig.raw(&reply.frame(SERVER_MAC, ATM)), Verdict::Transmit);
             let to_client = Packet::tcp((VIP, NAT), (CLIENT, 9), SYN | ACK, b"");
             assert_eq!(
                 rig.sent(),
@@ -328,8 +328,8 @@ fn ipv6_by_nat() {
     let told = Packet6::icmp(vip, client, 3, 0, [0; 4], &last_hop.bytes())
         .with(|p| (p.class, p.hops) = (0xc0, 64));
     assert_eq!(rig.sent(), [told.frame(ATM, ROUTER)]);
-    let answer = Packet6::tcp((server, 80), (client, 9), SYN | ACK, b"");
-    assert_eq!(rig.raw(&answer.frame(mac, ATM)), Verdict::Transmit);
+    let reply = Packet6::tcp((server, 80), (client, 9), SYN | ACK, b"");
+    assert_eq!(rig.raw(&reply.frame(mac, ATM)), Verdict::Transmit);
     let to_client = Packet6::tcp((vip, 80), (client, 9), SYN | ACK, b"");
     assert_eq!(rig.sent(), [onward(to_client, ROUTER)]);
     let sent = Packet6::tcp((client, 9), (server, 80), ACK, b"").bytes();
