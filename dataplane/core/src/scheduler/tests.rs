@@ -259,27 +259,38 @@ fn clients_keep_their_server_when_another_one_leaves() {
     }
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig::with_cases(16))]
+#[test]
+fn any_weights_are_kept() {
+    check_weights(2);
+}
 
-    #[test]
-    fn any_weights_are_kept(
-        weights in proptest::collection::vec(prop_oneof![0u16..10, any::<u16>()], 1..12),
-        seed in any::<u32>(),
-    ) {
+#[test]
+fn any_share_picks_one_of_its_weighted_servers() {
+    check_shares(20);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn many_weights_and_shares() {
+    check_weights(16);
+    check_shares(200);
+}
+
+fn check_weights(cases: u32) {
+    let weights = proptest::collection::vec(prop_oneof![0u16..10, any::<u16>()], 1..12);
+    proptest!(ProptestConfig::with_cases(cases), |(weights in weights, seed in any::<u32>())| {
         prop_assume!(weights.iter().any(|&weight| weight > 0));
         for kind in ALL {
             let wrong = leaves_and_returns(kind, Clients::Ipv4, seed.into(), &share(&weights));
             prop_assert!(wrong.is_empty(), "{kind:?}, {weights:?}: {wrong:?}");
         }
-    }
+    });
 }
 
-#[test]
-fn any_share_picks_one_of_its_weighted_servers() {
+fn check_shares(iterations: usize) {
     bolero::check!()
         .with_type::<(Vec<(u16, u16)>, Vec<(u16, u16)>, Vec<(u32, u16, u32)>)>()
-        .with_iterations(200)
+        .with_iterations(iterations)
         .for_each(|(before, after, clients)| {
             // The replicated state never lists a server twice, but the scheduler must cope if it
             // did.
