@@ -40,7 +40,7 @@ fn question() -> v1::TracedFrame {
         destination: "10.0.0.100".into(),
         protocol: "arp".into(),
         verdict: "replied".into(),
-        reason: "a request to the VIP itself was answered".into(),
+        reason: "a request to the VIP itself, which got its reply".into(),
         ..v1::TracedFrame::default()
     }
 }
@@ -68,7 +68,7 @@ fn one_line_for_each_decision() {
 TIME             SUMMARY                                                   VERDICT               SERVICE       SERVER        REASON
 22:13:20.123456  192.0.2.7:40000 > 10.0.0.100:80 tcp [SYN] len 0           transmit              web           serv1         sent to the server of its connection
 -                12 frames skipped: they arrived too fast
-22:13:20.124456  arp who-has 10.0.0.100 tell 10.0.0.1                      replied               -             -             a request to the VIP itself was answered
+22:13:20.124456  arp who-has 10.0.0.100 tell 10.0.0.1                      replied               -             -             a request to the VIP itself, which got its reply
 "
     );
     assert_eq!(outcome.stderr, "tracing atm1; press Ctrl-C to stop\n");
@@ -111,7 +111,7 @@ fn one_object_for_each_decision() {
                 "at_unix_ns": AT + 1_000_000, "summary": "arp who-has 10.0.0.100 tell 10.0.0.1", "length": 42,
                 "source": "10.0.0.1", "source_port": 0, "destination": "10.0.0.100", "destination_port": 0,
                 "protocol": "arp", "flags": "", "verdict": "replied", "service": "", "server": "",
-                "reason": "a request to the VIP itself was answered",
+                "reason": "a request to the VIP itself, which got its reply",
             }),
         ]
     );

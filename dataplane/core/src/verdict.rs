@@ -118,7 +118,7 @@ impl Verdict {
             Self::Transmit => "sent on to the other end of its connection",
             Self::Deliver => "given to this host's own stack: its server is the active ATM itself",
             Self::Held => "waits for the record of its connection, or for the first fragment",
-            Self::Replied => "a request to the VIP itself was answered",
+            Self::Replied => "a request to the VIP itself, which got its reply",
             Self::FragmentationNeeded => {
                 "too big for the path to the server, and the sender was told the MTU that fits"
             }
@@ -126,7 +126,7 @@ impl Verdict {
             Self::Reset => "its server is down, and the client was told to reconnect",
             Self::TimeExceeded => "its TTL ran out here, and the sender was told",
             Self::Host => {
-                "not for a VIP at this ATM's Ethernet address, so it is left to the host's kernel"
+                "not for a VIP at this ATM's MAC address, so it is left to the host's kernel"
             }
             Self::Drop(reason) => reason.why(),
         }
@@ -151,7 +151,7 @@ impl DropReason {
             Self::AlreadyHeld => "its connection waits for its record, and holds as much as it may",
             Self::HoldExpired => "its connection's record was not committed in time",
             Self::RecordRefused => "its connection's record was refused",
-            Self::NoNeighbour => "the Ethernet address of the next hop to the server is not known",
+            Self::NoNeighbour => "the MAC address of the next hop to the server is not known",
             Self::NoOwnAddress => "the tunnel is over IPv6, and this ATM has no IPv6 address",
             Self::NotByTunnel => "its server is this very host, which is reached by tunnel only",
             Self::UnknownServer => "its connection's server is not in the forwarding table",
@@ -168,12 +168,14 @@ impl DropReason {
             Self::UnsupportedProtocol => "a protocol that a VIP does not serve",
             Self::UnsupportedIcmp => "ICMP that is neither a request nor about a known connection",
             Self::IcmpLimited => "too big for the path, and the sender was told a moment ago",
-            Self::PathTooNarrow => "too big for the path to the server, and nobody can be told",
+            Self::PathTooNarrow => {
+                "too big for the path to the server, and an ICMP error cannot help"
+            }
             Self::LinkBroadcast => "unicast IP in a broadcast or multicast frame",
             Self::SourceRoute => "has a routing header that leads on from here",
             Self::Martian => "a source address that no client can have",
             Self::ClientBlocked => "an operator has blocked the client",
-            Self::ForeignClaim => "another Ethernet address claims the VIP",
+            Self::ForeignClaim => "another MAC address claims the VIP",
         }
     }
 }
