@@ -14,84 +14,78 @@ use model::sticky::StickyKey;
 use proto::admin::v1;
 use tonic::Status;
 
-use super::change::no_answer;
-use super::cluster::Cluster;
+use super::change::{author, check_revision, commit, commit_command, no_answer};
 use super::errors;
-use crate::cluster::notes::note;
-use crate::timing::unix_ms;
+use crate::cluster::Node;
 
 /// For how long clients can be blocked, in milliseconds. Keeping somebody out for ever is a firewall's business.
 const BLOCK_MS: RangeInclusive<u64> = 1_000..=30 * 24 * 3_600_000;
 
-impl Cluster {
-    /// Keeps clients out, or lets them in again.
-    pub(super) async fn block_clients(
-        &self,
-        request: v1::BlockClientsRequest,
-    ) -> Result<v1::BlockClientsResponse, Status> {
-        let clients = network("clients", &request.clients)?;
-        let (by, at_ms) = (self.by(&request.comment)?, unix_ms(&*self.clock));
-        let until_ms = end(&request, clients, at_ms)?;
-        let order = match until_ms {
-            Some(until_ms) => {
-                let block = Block {
-                    until_ms,
-                    by,
-                    at_ms,
-                };
-                Control::Block { clients, block }
-            }
-            None => Control::Unblock { clients, by, at_ms },
-        };
-        let (outcome, index) = self
-            .commit(order.at_revision(request.expected_revision), LATE)
-            .await?;
-        let Outcome::Health(changed) = outcome else {
-            return Err(no_answer(outcome));
-        };
-        Ok(v1::BlockClientsResponse {
-            changed,
-            clients: clients.to_string(),
-            until_unix_ms: until_ms.unwrap_or(0),
-            index,
-        })
-    }
-
-    /// Forgets sticky clients, by the same records that tell the end of their time.
-    pub(super) async fn forget_clients(
-        &self,
-        request: v1::ForgetClientsRequest,
-    ) -> Result<v1::ForgetClientsResponse, Status> {
-        let clients = network("clients", &request.clients)?;
-        self.check_revision(request.expected_revision).await?;
-        let (state, _) = self.machine.state();
-        let (epoch, known) = (
-            state
-                .ownership()
-                .map(|ownership| ownership.epoch)
-                .unwrap_or_default(),
-            sticky_clients(&state, clients, &request.service)?,
-        );
-        for some in known.chunks(BATCH_CHANGES_MAX) {
-            let changes = some.iter().copied().map(ConnectionChange::Unstick);
-            let command = Command::Connections {
-                epoch,
-                changes: changes.collect(),
+/// Keeps clients out, or lets them in again.
+pub(super) async fn block_clients(
+    node: &Node,
+    request: v1::BlockClientsRequest,
+) -> Result<v1::BlockClientsResponse, Status> {
+    let clients = network("clients", &request.clients)?;
+    let (by, at_ms) = (author(node, &request.comment)?, node.unix_ms());
+    let until_ms = end(&request, clients, at_ms)?;
+    let order = match until_ms {
+        Some(until_ms) => {
+            let block = Block {
+                until_ms,
+                by,
+                at_ms,
             };
-            let (outcome, _) = self.commit_command(&command, LATE).await?;
-            if !matches!(outcome, Outcome::Connections { .. }) {
-                return Err(no_answer(outcome));
-            }
+            Control::Block { clients, block }
         }
-        if !known.is_empty() {
-            let text = format!("{} in {clients}, by {}", known.len(), self.by("")?);
-            let kind = EventKind::ClientsForgotten;
-            note(&self.raft, &self.machine, &*self.clock, kind, text);
+        None => Control::Unblock { clients, by, at_ms },
+    };
+    let (outcome, index) = commit(node, order.at_revision(request.expected_revision), LATE).await?;
+    let Outcome::Health(changed) = outcome else {
+        return Err(no_answer(outcome));
+    };
+    Ok(v1::BlockClientsResponse {
+        changed,
+        clients: clients.to_string(),
+        until_unix_ms: until_ms.unwrap_or(0),
+        index,
+    })
+}
+
+/// Forgets sticky clients, by the same records that tell the end of their time.
+pub(super) async fn forget_clients(
+    node: &Node,
+    request: v1::ForgetClientsRequest,
+) -> Result<v1::ForgetClientsResponse, Status> {
+    let clients = network("clients", &request.clients)?;
+    check_revision(node, request.expected_revision).await?;
+    let (state, _) = node.state_machine.state();
+    let (epoch, known) = (
+        state
+            .ownership()
+            .map(|ownership| ownership.epoch)
+            .unwrap_or_default(),
+        sticky_clients(&state, clients, &request.service)?,
+    );
+    for some in known.chunks(BATCH_CHANGES_MAX) {
+        let changes = some.iter().copied().map(ConnectionChange::Unstick);
+        let command = Command::Connections {
+            epoch,
+            changes: changes.collect(),
+        };
+        let (outcome, _) = commit_command(node, &command, LATE).await?;
+        if !matches!(outcome, Outcome::Connections { .. }) {
+            return Err(no_answer(outcome));
         }
-        Ok(v1::ForgetClientsResponse {
-            forgotten: known.len() as u64,
-        })
     }
+    if !known.is_empty() {
+        let text = format!("{} in {clients}, by {}", known.len(), author(node, "")?);
+        let kind = EventKind::ClientsForgotten;
+        node.record_event(kind, text);
+    }
+    Ok(v1::ForgetClientsResponse {
+        forgotten: known.len() as u64,
+    })
 }
 
 /// The sticky clients within a network, and those whose `mask=` counts a whole network as one

@@ -10,76 +10,72 @@ use proto::admin::v1;
 use tokio::time::sleep;
 use tonic::Status;
 
-use super::change::no_answer;
-use super::cluster::Cluster;
-use crate::timing::unix_ms;
+use super::change::{author, commit, no_answer};
+use crate::cluster::Node;
 
 /// Between two attempts to revert. Every ATM makes them, and only the leader succeeds.
 const RETRY: Duration = Duration::from_millis(500);
 
-impl Cluster {
-    pub(super) async fn confirm_config(
-        &self,
-        request: v1::ConfirmConfigRequest,
-    ) -> Result<v1::ConfirmConfigResponse, Status> {
-        let outcome = self
-            .end_confirmed_commit(ConfigNumber(request.version), Some(self.by("")?))
-            .await?;
-        let Outcome::Noted(changed) = outcome else {
-            return Err(no_answer(outcome));
-        };
-        Ok(v1::ConfirmConfigResponse { changed })
-    }
+pub(super) async fn confirm_config(
+    node: &Node,
+    request: v1::ConfirmConfigRequest,
+) -> Result<v1::ConfirmConfigResponse, Status> {
+    let outcome =
+        end_confirmed_commit(node, ConfigNumber(request.version), Some(author(node, "")?)).await?;
+    let Outcome::Noted(changed) = outcome else {
+        return Err(no_answer(outcome));
+    };
+    Ok(v1::ConfirmConfigResponse { changed })
+}
 
-    pub(super) fn unconfirmed(&self, state: &State) -> Option<v1::PendingConfirmation> {
-        let (confirmed_commit, (number, version)) = (
-            state.confirmed_commit()?,
-            state.versions().last_key_value()?,
-        );
-        // A clock that is behind gives no version more than its whole time.
-        let now = unix_ms(&*self.clock).max(version.at_ms);
-        Some(v1::PendingConfirmation {
-            version: number.0,
-            reverts_to: confirmed_commit.reverts_to.0,
-            left_ms: confirmed_commit.until_ms.saturating_sub(now),
-        })
-    }
+pub(super) fn unconfirmed(node: &Node, state: &State) -> Option<v1::PendingConfirmation> {
+    let (confirmed_commit, (number, version)) = (
+        state.confirmed_commit()?,
+        state.versions().last_key_value()?,
+    );
+    // A clock that is behind gives no version more than its whole time.
+    let now = node.unix_ms().max(version.at_ms);
+    Some(v1::PendingConfirmation {
+        version: number.0,
+        reverts_to: confirmed_commit.reverts_to.0,
+        left_ms: confirmed_commit.until_ms.saturating_sub(now),
+    })
+}
 
-    /// Reverts each version that nobody confirms, for as long as this is awaited.
-    pub(crate) async fn revert_unconfirmed(self: Arc<Self>) {
-        let mut state_watches = self.machine.watch();
-        loop {
-            let version = state_watches.borrow_and_update().config;
-            let confirmed_commit = || self.machine.read(|state| self.unconfirmed(state));
-            let revert = async {
-                sleep(Duration::from_millis(
-                    confirmed_commit().map_or(0, |confirmed_commit| confirmed_commit.left_ms),
-                ))
-                .await;
-                while confirmed_commit().is_some() {
-                    let _tried_again = self.end_confirmed_commit(version, None).await;
-                    sleep(RETRY).await;
-                }
-                std::future::pending().await
-            };
-            tokio::select! {
-                () = revert => {}
-                _ = state_watches.wait_for(|state_watch| state_watch.config != version) => {}
+/// Reverts each version that nobody confirms, for as long as this is awaited.
+pub(crate) async fn revert_unconfirmed(node: Arc<Node>) {
+    let mut state_watches = node.state_machine.watch();
+    loop {
+        let version = state_watches.borrow_and_update().config;
+        let confirmed_commit = || node.read(|state| unconfirmed(&node, state));
+        let revert = async {
+            sleep(Duration::from_millis(
+                confirmed_commit().map_or(0, |confirmed_commit| confirmed_commit.left_ms),
+            ))
+            .await;
+            while confirmed_commit().is_some() {
+                let _tried_again = end_confirmed_commit(&node, version, None).await;
+                sleep(RETRY).await;
             }
+            std::future::pending().await
+        };
+        tokio::select! {
+            () = revert => {}
+            _ = state_watches.wait_for(|state_watch| state_watch.config != version) => {}
         }
     }
+}
 
-    async fn end_confirmed_commit(
-        &self,
-        version: ConfigNumber,
-        confirmed_by: Option<String>,
-    ) -> Result<Outcome, Status> {
-        let end = Control::EndConfirmedCommit {
-            version,
-            confirmed_by,
-            at_ms: unix_ms(&*self.clock),
-        };
-        let late = "no quorum committed it in time; it may still be committed: see atmctl status";
-        Ok(self.commit(end, late).await?.0)
-    }
+async fn end_confirmed_commit(
+    node: &Node,
+    version: ConfigNumber,
+    confirmed_by: Option<String>,
+) -> Result<Outcome, Status> {
+    let end = Control::EndConfirmedCommit {
+        version,
+        confirmed_by,
+        at_ms: node.unix_ms(),
+    };
+    let late = "no quorum committed it in time; it may still be committed: see atmctl status";
+    Ok(commit(node, end, late).await?.0)
 }

@@ -14,98 +14,101 @@ use proto::admin::v1;
 use proto::admin::v1::server_fact::Effect;
 use tonic::Status;
 
-use super::cluster::Cluster;
 use super::{convert, errors};
-use crate::forwarding::dataplane::Way;
+use crate::cluster::Node;
+use crate::forwarding::dataplane::{Dataplane, Way};
+use crate::health::HealthView;
+use crate::real_server::plans::Servers;
 
 /// Between two looks at the counters.
 const LOOK: Duration = Duration::from_secs(1);
 
-impl Cluster {
-    /// Goes through everything that decides whether a server gets new connections.
-    pub(super) async fn explain_server(
-        &self,
-        request: v1::ExplainServerRequest,
-    ) -> Result<v1::ExplainServerResponse, Status> {
-        let (state, _) = self.machine.state();
-        let name = convert::server_name(&state, &request.server);
-        if name.is_empty() {
-            return Err(errors::invalid_field("server", "a server's name is needed"));
-        }
-        convert::known_server(&state, &name)?;
-        convert::known_service(&state, &request.service)?;
-        if self.lease.left().is_zero() {
-            return Err(errors::try_again("no ATM is active"));
-        }
-        let engine = self.packets.engine();
-        let gone = |gone: dataplane::Gone| errors::try_again(gone.to_string());
-        let before = engine.snapshot().await.map_err(gone)?;
-        tokio::time::sleep(LOOK).await;
-        let now = engine.snapshot().await.map_err(gone)?;
-
-        let mut known = convert::servers(&state, &now.loads, &self.health.shown());
-        known.retain(|server| server.name == name);
-        self.servers.tell(&mut known);
-        let mut found = state.servers().iter();
-        let found = found.find(|(_, entry)| entry.name == name);
-        let (Some(server), Some((id, entry))) = (known.pop(), found) else {
-            return Err(errors::try_again("the configuration has just changed"));
-        };
-        let way = self.packets.way_to(entry.address).await;
-        let mac = match way {
-            Way::By(next_hop) => {
-                let look = engine.read(move |forwarder, _| forwarder.next_hop(next_hop));
-                look.await.map_err(gone)?
-            }
-            Way::Here | Way::Nowhere => None,
-        };
-
-        let whole = about_server(&server, is_pinged(&state, &name), (entry.address, way), mac);
-        let services = server.services.iter();
-        let mut names: Vec<&str> = services.map(|service| service.name.as_str()).collect();
-        if !request.service.is_empty() {
-            names = vec![&request.service];
-        }
-        let mut answer = v1::ExplainServerResponse {
-            server: name.clone(),
-            atm: self.local_node.name.clone(),
-            facts: whole.clone(),
-            conclusions: Vec::new(),
-        };
-        for service in names {
-            let packets = Dataplane::of(
-                &state,
-                (*id, service),
-                &before.verdicts.by_service(),
-                &now.verdicts.by_service(),
-            );
-            let offer = server.services.iter().find(|offer| offer.name == service);
-            let facts = match offer {
-                Some(offer) => about_offer(offer, is_checked(&state, service), &packets),
-                None => vec![fact(
-                    service,
-                    "weight",
-                    Effect::Blocks,
-                    "no AddServer line of a ServerPool that a VirtualHost uses offers it",
-                )],
-            };
-            let is_chosen = state.services().iter().any(|(at, entry)| {
-                let share = || state.share(*at).into_iter();
-                entry.name == service && share().any(|(server, weight)| server == *id && weight > 0)
-            });
-            let all = whole.iter().chain(&facts);
-            let conclusion = conclusion(&name, service, is_chosen, all);
-            answer.conclusions.push(conclusion);
-            answer.facts.extend(facts);
-        }
-        if answer.conclusions.is_empty() {
-            let why = "no AddServer line of a ServerPool that a VirtualHost uses has it";
-            answer
-                .conclusions
-                .push(format!("{name} gets no new connections: {why}"));
-        }
-        Ok(answer)
+/// Goes through everything that decides whether a server gets new connections.
+pub(super) async fn explain_server(
+    node: &Node,
+    packets: &Dataplane,
+    health: &HealthView,
+    servers: &Servers,
+    request: v1::ExplainServerRequest,
+) -> Result<v1::ExplainServerResponse, Status> {
+    let (state, _) = node.state_machine.state();
+    let name = convert::server_name(&state, &request.server);
+    if name.is_empty() {
+        return Err(errors::invalid_field("server", "a server's name is needed"));
     }
+    convert::known_server(&state, &name)?;
+    convert::known_service(&state, &request.service)?;
+    if !node.is_active() {
+        return Err(errors::try_again("no ATM is active"));
+    }
+    let engine = packets.engine();
+    let gone = |gone: dataplane::Gone| errors::try_again(gone.to_string());
+    let before = engine.snapshot().await.map_err(gone)?;
+    tokio::time::sleep(LOOK).await;
+    let now = engine.snapshot().await.map_err(gone)?;
+
+    let mut known = convert::servers(&state, &now.loads, &health.shown());
+    known.retain(|server| server.name == name);
+    servers.tell(&mut known);
+    let mut found = state.servers().iter();
+    let found = found.find(|(_, entry)| entry.name == name);
+    let (Some(server), Some((id, entry))) = (known.pop(), found) else {
+        return Err(errors::try_again("the configuration has just changed"));
+    };
+    let way = packets.way_to(entry.address).await;
+    let mac = match way {
+        Way::By(next_hop) => {
+            let look = engine.read(move |forwarder, _| forwarder.next_hop(next_hop));
+            look.await.map_err(gone)?
+        }
+        Way::Here | Way::Nowhere => None,
+    };
+
+    let whole = about_server(&server, is_pinged(&state, &name), (entry.address, way), mac);
+    let services = server.services.iter();
+    let mut names: Vec<&str> = services.map(|service| service.name.as_str()).collect();
+    if !request.service.is_empty() {
+        names = vec![&request.service];
+    }
+    let mut answer = v1::ExplainServerResponse {
+        server: name.clone(),
+        atm: node.local.name.clone(),
+        facts: whole.clone(),
+        conclusions: Vec::new(),
+    };
+    for service in names {
+        let frames = FrameCounts::of(
+            &state,
+            (*id, service),
+            &before.verdicts.by_service(),
+            &now.verdicts.by_service(),
+        );
+        let offer = server.services.iter().find(|offer| offer.name == service);
+        let facts = match offer {
+            Some(offer) => about_offer(offer, is_checked(&state, service), &frames),
+            None => vec![fact(
+                service,
+                "weight",
+                Effect::Blocks,
+                "no AddServer line of a ServerPool that a VirtualHost uses offers it",
+            )],
+        };
+        let is_chosen = state.services().iter().any(|(at, entry)| {
+            let share = || state.share(*at).into_iter();
+            entry.name == service && share().any(|(server, weight)| server == *id && weight > 0)
+        });
+        let all = whole.iter().chain(&facts);
+        let conclusion = conclusion(&name, service, is_chosen, all);
+        answer.conclusions.push(conclusion);
+        answer.facts.extend(facts);
+    }
+    if answer.conclusions.is_empty() {
+        let why = "no AddServer line of a ServerPool that a VirtualHost uses has it";
+        answer
+            .conclusions
+            .push(format!("{name} gets no new connections: {why}"));
+    }
+    Ok(answer)
 }
 
 fn fact(service: &str, what: &str, effect: Effect, text: impl Into<String>) -> v1::ServerFact {
@@ -220,7 +223,7 @@ fn about_server(
 fn about_offer(
     offer: &v1::ServerServiceStatus,
     is_checked: bool,
-    packets: &Dataplane,
+    packets: &FrameCounts,
 ) -> Vec<v1::ServerFact> {
     let name = &offer.name;
     let order = about_order(name, offer.admin_state.as_ref());
@@ -254,14 +257,14 @@ fn about_offer(
 
 /// What became of the frames of one service for one server.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Dataplane {
+struct FrameCounts {
     forwarded: u64,
     in_last_second: u64,
     /// By the name of their end.
     dropped: Vec<(String, u64)>,
 }
 
-impl Dataplane {
+impl FrameCounts {
     fn of(
         state: &State,
         (server, service): (ServerId, &str),
@@ -291,7 +294,7 @@ impl Dataplane {
     }
 }
 
-impl std::fmt::Display for Dataplane {
+impl std::fmt::Display for FrameCounts {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let (all, last) = (self.forwarded, self.in_last_second);
         write!(f, "{all} forwarded, {last} of them in the last second")?;
@@ -350,7 +353,7 @@ mod tests {
             ..Default::default()
         };
         change(&mut offer);
-        about_offer(&offer, true, &Dataplane::default())
+        about_offer(&offer, true, &FrameCounts::default())
     }
 
     #[test]

@@ -5,41 +5,38 @@ use model::revoked::RevokedKey;
 use proto::admin::v1;
 use tonic::Status;
 
-use super::change::no_answer;
-use super::cluster::Cluster;
+use super::change::{author, check_comment, commit, no_answer};
 use super::errors;
-use crate::timing::unix_ms;
+use crate::cluster::Node;
 
 const LATE: &str = "no quorum committed it in time; it may count all the same: see `atmctl events`";
 
-impl Cluster {
-    /// Revokes a key for good.
-    pub(super) async fn revoke_key(
-        &self,
-        request: v1::RevokeKeyRequest,
-    ) -> Result<v1::RevokeKeyResponse, Status> {
-        let Some(serial) = trust::parse_serial(&request.serial) else {
-            let why = "1 to 40 hexadecimal digits, as `atmctl pki show` prints them";
-            return Err(errors::invalid_field("serial", why));
-        };
-        let key = RevokedKey {
-            holder: self.comment("subject", &request.subject)?.to_owned(),
-            until_ms: match request.until_unix_ms {
-                0 => u64::MAX,
-                until_ms => until_ms,
-            },
-            by: self.by(&request.comment)?,
-            at_ms: unix_ms(&*self.clock),
-        };
-        let (outcome, index) = self
-            .commit(
-                Control::Revoke { serial, key }.at_revision(request.expected_revision),
-                LATE,
-            )
-            .await?;
-        let Outcome::Health(changed) = outcome else {
-            return Err(no_answer(outcome));
-        };
-        Ok(v1::RevokeKeyResponse { changed, index })
-    }
+/// Revokes a key for good.
+pub(super) async fn revoke_key(
+    node: &Node,
+    request: v1::RevokeKeyRequest,
+) -> Result<v1::RevokeKeyResponse, Status> {
+    let Some(serial) = trust::parse_serial(&request.serial) else {
+        let why = "1 to 40 hexadecimal digits, as `atmctl pki show` prints them";
+        return Err(errors::invalid_field("serial", why));
+    };
+    let key = RevokedKey {
+        holder: check_comment("subject", &request.subject)?.to_owned(),
+        until_ms: match request.until_unix_ms {
+            0 => u64::MAX,
+            until_ms => until_ms,
+        },
+        by: author(node, &request.comment)?,
+        at_ms: node.unix_ms(),
+    };
+    let (outcome, index) = commit(
+        node,
+        Control::Revoke { serial, key }.at_revision(request.expected_revision),
+        LATE,
+    )
+    .await?;
+    let Outcome::Health(changed) = outcome else {
+        return Err(no_answer(outcome));
+    };
+    Ok(v1::RevokeKeyResponse { changed, index })
 }

@@ -7,11 +7,16 @@ use std::time::Duration;
 
 use model::state::State;
 use proto::admin::v1;
+use tokio::sync::watch;
 
-use super::cluster::Cluster;
 use super::convert::{self, Loads};
+use crate::cluster::Node;
+use crate::forwarding::dataplane::Dataplane;
 use crate::host::{self, Host};
 use crate::timing::Timing;
+
+/// The latest usage of each bounded resource.
+pub(super) type Limits = watch::Sender<Vec<v1::Limit>>;
 
 const EVERY: Duration = Duration::from_secs(2);
 const WARN_PERCENT: u64 = 80;
@@ -19,52 +24,51 @@ const WARN_PERCENT: u64 = 80;
 /// Ports 1024 to 65535, for each port of a server.
 const SOURCE_PORTS: u64 = 64_512;
 
-impl Cluster {
-    fn needs_restart(&self) -> Option<String> {
-        let differs = self.machine.read(|state| {
-            let timing = Timing::of(&state.current()?.config.atm_pool);
-            Some(timing != self.timing || state.connections_max() > self.connections_max)
-        })?;
-        let atm = &self.local_node.name;
-        (differs && self.has_caught_up()).then(|| {
-            format!(
-                "{atm} still has the heartbeats or NumConnections of its start: restart its atmd"
-            )
-        })
-    }
+fn needs_restart(node: &Node) -> Option<String> {
+    let differs = node.read(|state| {
+        let timing = Timing::of(&state.current()?.config.atm_pool);
+        Some(timing != node.timing || state.connections_max() > node.connections_max)
+    })?;
+    let atm = &node.local.name;
+    (differs && node.has_caught_up()).then(|| {
+        format!("{atm} still has the heartbeats or NumConnections of its start: restart its atmd")
+    })
+}
 
-    /// Keeps `limits` and their notices up to date, for as long as this is awaited.
-    pub(crate) async fn watch_limits(self: Arc<Self>, host: Arc<dyn Host>, data: PathBuf) {
-        loop {
-            let mut limits = Vec::new();
-            // Only the active ATM knows which connections would give way.
-            if self.is_active()
-                && let Ok(snapshot) = self.packets.engine().snapshot().await
-            {
-                limits.extend(
-                    self.machine
-                        .read(|state| of_tables(state, &snapshot.loads, self.connections_max)),
-                );
-            }
-            let (disk, data) = (Arc::clone(&host), data.clone());
-            if let Ok(Some((used, all))) =
-                host::blocking(&*host, move || disk.disk_usage(&data)).await
-            {
-                limits.push(limit("log-disk", used, all, "data_dir"));
-            }
-            let scarce = limits.iter().filter(|limit| {
-                limit.used > 0 && limit.used * 100 >= limit.capacity * WARN_PERCENT
-            });
-            let notices = scarce.map(|v1::Limit { name, setting, .. }| {
-                let atm = &self.local_node.name;
-                format!("{atm} has used {WARN_PERCENT} % of its limit for {name}: make room with `{setting}`")
-            });
-            self.local_node
-                .readiness
-                .notice("limits", notices.chain(self.needs_restart()).collect());
-            self.limits.send_replace(limits);
-            tokio::time::sleep(EVERY).await;
+/// Keeps `limits` and their notices up to date, for as long as this is awaited.
+pub(crate) async fn watch_limits(
+    node: Arc<Node>,
+    packets: Arc<Dataplane>,
+    published: Limits,
+    host: Arc<dyn Host>,
+    data: PathBuf,
+) {
+    loop {
+        let mut limits = Vec::new();
+        // Only the active ATM knows which connections would give way.
+        if node.is_active()
+            && let Ok(snapshot) = packets.engine().snapshot().await
+        {
+            limits
+                .extend(node.read(|state| of_tables(state, &snapshot.loads, node.connections_max)));
         }
+        let (disk, data) = (Arc::clone(&host), data.clone());
+        if let Ok(Some((used, all))) = host::blocking(&*host, move || disk.disk_usage(&data)).await
+        {
+            limits.push(limit("log-disk", used, all, "data_dir"));
+        }
+        let scarce = limits
+            .iter()
+            .filter(|limit| limit.used > 0 && limit.used * 100 >= limit.capacity * WARN_PERCENT);
+        let notices = scarce.map(|v1::Limit { name, setting, .. }| {
+            let atm = &node.local.name;
+            format!("{atm} has used {WARN_PERCENT} % of its limit for {name}: make room with `{setting}`")
+        });
+        node.local
+            .readiness
+            .notice("limits", notices.chain(needs_restart(&node)).collect());
+        published.send_replace(limits);
+        tokio::time::sleep(EVERY).await;
     }
 }
 

@@ -14,8 +14,9 @@ use model::sticky::StickyKey;
 use proto::admin::v1;
 use tonic::Status;
 
-use super::cluster::Cluster;
 use super::{clients, convert, errors};
+use crate::cluster::Node;
+use crate::forwarding::dataplane::Dataplane;
 
 /// Entries per message. The packet path is asked about so many connections at once: for some 50 us.
 const PAGE: usize = 1000;
@@ -65,115 +66,119 @@ impl Wanted {
     }
 }
 
-impl Cluster {
-    /// The connection table, and how far each connection is if this ATM is active.
-    pub(super) fn list_connections(
-        self: Arc<Self>,
-        request: v1::ListConnectionsRequest,
-    ) -> Result<Pages<v1::ListConnectionsResponse>, Status> {
-        let (state, _) = self.machine.state();
-        let (service, server) = (request.service, &request.server);
-        let wanted = Wanted::new(&state, (service, server), &request.client, request.limit)?;
-        let all = state.connections().iter();
-        let found = all.filter(|(key, binding)| {
-            let clients = wanted.clients;
-            clients.is_none_or(|clients| clients.contains(key.client))
-                && wanted.offer(&state, key.service, binding.server)
-        });
-        let mut found: Vec<_> = found.map(|(key, binding)| (key, binding.server)).collect();
-        let total = found.len() as u64;
-        let next_page_token = cut(
-            &mut found,
-            &request.page_token,
-            wanted.limit,
-            ConnectionKey::rank,
-        )?;
-        let first = v1::ListConnectionsResponse {
-            connections: Vec::new(),
-            next_page_token: next_page_token.clone(),
-            total,
-        };
-        let pages: Vec<Vec<_>> = found.chunks(PAGE).map(<[_]>::to_vec).collect();
-        let (cluster, state) = (self, Arc::new(state));
-        let pages = stream::iter(pages).then(move |page| {
-            let (cluster, state) = (Arc::clone(&cluster), Arc::clone(&state));
-            let next_page_token = next_page_token.clone();
-            async move {
-                let progress = cluster.progress(page.iter().map(|(key, _)| *key).collect());
-                let mut progress = progress.await.into_iter();
-                let connections = page.iter().filter_map(|(key, server)| {
-                    connection(&state, key, *server, progress.next().flatten())
-                });
-                Ok(v1::ListConnectionsResponse {
-                    connections: connections.collect(),
-                    next_page_token,
-                    total,
-                })
-            }
-        });
-        Ok(stream::iter([Ok(first)]).chain(pages).boxed())
-    }
-
-    /// How far these connections are; nothing where this ATM is not active, and sees no packets.
-    async fn progress(&self, keys: Vec<ConnectionKey>) -> Vec<Option<Progress>> {
-        if self.lease.left().is_zero() {
-            return Vec::new();
-        }
-        let engine = self.packets.engine();
-        engine.progress(keys).await.unwrap_or_default()
-    }
-
-    /// To which servers sticky clients belong.
-    pub(super) fn list_sticky_clients(
-        &self,
-        request: v1::ListStickyClientsRequest,
-    ) -> Result<Pages<v1::ListStickyClientsResponse>, Status> {
-        let (state, _) = self.machine.state();
-        let (service, server) = (request.service, &request.server);
-        let wanted = Wanted::new(&state, (service, server), &request.client, request.limit)?;
-        let all = state.sticky().iter().filter_map(|(key, server)| {
-            let network = state.sticky_rules().get(key.service)?.network(key.client);
-            let is_wanted = wanted.clients.is_none_or(|clients| {
-                clients.contains(key.client) || network.contains(clients.address())
+/// The connection table, and how far each connection is if this ATM is active.
+pub(super) fn list_connections(
+    node: &Arc<Node>,
+    packets: &Arc<Dataplane>,
+    request: v1::ListConnectionsRequest,
+) -> Result<Pages<v1::ListConnectionsResponse>, Status> {
+    let (state, _) = node.state_machine.state();
+    let (service, server) = (request.service, &request.server);
+    let wanted = Wanted::new(&state, (service, server), &request.client, request.limit)?;
+    let all = state.connections().iter();
+    let found = all.filter(|(key, binding)| {
+        let clients = wanted.clients;
+        clients.is_none_or(|clients| clients.contains(key.client))
+            && wanted.offer(&state, key.service, binding.server)
+    });
+    let mut found: Vec<_> = found.map(|(key, binding)| (key, binding.server)).collect();
+    let total = found.len() as u64;
+    let next_page_token = cut(
+        &mut found,
+        &request.page_token,
+        wanted.limit,
+        ConnectionKey::rank,
+    )?;
+    let first = v1::ListConnectionsResponse {
+        connections: Vec::new(),
+        next_page_token: next_page_token.clone(),
+        total,
+    };
+    let pages: Vec<Vec<_>> = found.chunks(PAGE).map(<[_]>::to_vec).collect();
+    let shared = Arc::new((Arc::clone(node), Arc::clone(packets), state));
+    let pages = stream::iter(pages).then(move |page| {
+        let shared = Arc::clone(&shared);
+        let next_page_token = next_page_token.clone();
+        async move {
+            let (node, packets, state) = &*shared;
+            let keys = page.iter().map(|(key, _)| *key).collect();
+            let mut progress = progress(node, packets, keys).await.into_iter();
+            let connections = page.iter().filter_map(|(key, server)| {
+                connection(state, key, *server, progress.next().flatten())
             });
-            let service = state.services().get(&key.service)?;
-            let known = state.servers().get(&server)?;
-            let place = ConnectionKey {
-                client: key.client,
-                service: key.service,
-                port: 0,
-                vip_port: 0,
-            };
-            (is_wanted && wanted.offer(&state, key.service, server)).then(|| {
-                (
-                    place,
-                    v1::StickyClient {
-                        client: network.to_string(),
-                        vip: SocketAddr::new(service.vip, service.ports.first()).to_string(),
-                        service: service.name.clone(),
-                        server: known.name.clone(),
-                    },
-                )
-            })
-        });
-        let mut found: Vec<_> = all.collect();
-        let total = found.len() as u64;
-        let rank = |ConnectionKey {
-                        service, client, ..
-                    }| StickyKey { service, client }.rank();
-        let token = cut(&mut found, &request.page_token, wanted.limit, rank)?;
-        let found: Vec<_> = found.into_iter().map(|(_, client)| client).collect();
-        let page = move |clients| {
-            Ok(v1::ListStickyClientsResponse {
-                clients,
+            Ok(v1::ListConnectionsResponse {
+                connections: connections.collect(),
+                next_page_token,
                 total,
-                next_page_token: token.clone(),
             })
-        };
-        let pages: Vec<_> = found.chunks(PAGE).map(<[_]>::to_vec).collect();
-        let pages = std::iter::once(Vec::new()).chain(pages);
-        Ok(stream::iter(pages.map(page)).boxed())
+        }
+    });
+    Ok(stream::iter([Ok(first)]).chain(pages).boxed())
+}
+
+/// How far these connections are; nothing where this ATM is not active, and sees no packets.
+async fn progress(
+    node: &Node,
+    packets: &Dataplane,
+    keys: Vec<ConnectionKey>,
+) -> Vec<Option<Progress>> {
+    if !node.is_active() {
+        return Vec::new();
     }
+    let engine = packets.engine();
+    engine.progress(keys).await.unwrap_or_default()
+}
+
+/// To which servers sticky clients belong.
+pub(super) fn list_sticky_clients(
+    node: &Node,
+    request: v1::ListStickyClientsRequest,
+) -> Result<Pages<v1::ListStickyClientsResponse>, Status> {
+    let (state, _) = node.state_machine.state();
+    let (service, server) = (request.service, &request.server);
+    let wanted = Wanted::new(&state, (service, server), &request.client, request.limit)?;
+    let all = state.sticky().iter().filter_map(|(key, server)| {
+        let network = state.sticky_rules().get(key.service)?.network(key.client);
+        let is_wanted = wanted.clients.is_none_or(|clients| {
+            clients.contains(key.client) || network.contains(clients.address())
+        });
+        let service = state.services().get(&key.service)?;
+        let known = state.servers().get(&server)?;
+        let place = ConnectionKey {
+            client: key.client,
+            service: key.service,
+            port: 0,
+            vip_port: 0,
+        };
+        (is_wanted && wanted.offer(&state, key.service, server)).then(|| {
+            (
+                place,
+                v1::StickyClient {
+                    client: network.to_string(),
+                    vip: SocketAddr::new(service.vip, service.ports.first()).to_string(),
+                    service: service.name.clone(),
+                    server: known.name.clone(),
+                },
+            )
+        })
+    });
+    let mut found: Vec<_> = all.collect();
+    let total = found.len() as u64;
+    let rank = |ConnectionKey {
+                    service, client, ..
+                }| StickyKey { service, client }.rank();
+    let token = cut(&mut found, &request.page_token, wanted.limit, rank)?;
+    let found: Vec<_> = found.into_iter().map(|(_, client)| client).collect();
+    let page = move |clients| {
+        Ok(v1::ListStickyClientsResponse {
+            clients,
+            total,
+            next_page_token: token.clone(),
+        })
+    };
+    let pages: Vec<_> = found.chunks(PAGE).map(<[_]>::to_vec).collect();
+    let pages = std::iter::once(Vec::new()).chain(pages);
+    Ok(stream::iter(pages.map(page)).boxed())
 }
 
 /// Keeps `limit` entries after the one that `token` names, and returns the token for the rest. A

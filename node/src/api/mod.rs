@@ -3,7 +3,7 @@
 mod audit;
 mod change;
 mod clients;
-mod cluster;
+
 mod confirmed_commit;
 mod convert;
 mod counters;
@@ -22,11 +22,80 @@ mod status;
 mod trace;
 mod traffic;
 
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use proto::admin::v1::{GetCountersRequest, GetCountersResponse};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tonic::Status;
 use tonic_reflection::server::{Builder, v1};
 
-pub(crate) use cluster::Cluster;
-pub(crate) use orders::{EventFollowers, event};
+use crate::cluster::Node;
+use crate::forwarding::dataplane::Dataplane;
+use crate::forwarding::replicator::ReplicatorCounters;
+use crate::host::Host;
+use crate::vip::ownership::Switchover;
+use orders::EventFollowers;
+pub(crate) use orders::event;
 pub(crate) use service::AdminService;
+pub(crate) use status::StatusSources;
+use traffic::TrafficHistory;
+
+/// The state behind the Admin service. Each handler is given only the parts that it needs.
+pub(crate) struct Api {
+    node: Arc<Node>,
+    packets: Arc<Dataplane>,
+    status: StatusSources,
+    traffic: Arc<TrafficHistory>,
+    event_followers: EventFollowers,
+    switchovers: mpsc::Sender<Switchover>,
+    pub(crate) replicator: Arc<ReplicatorCounters>,
+    pub(crate) notified: Arc<Notified>,
+}
+
+/// Counts the runs of `Notify` programs since the process started.
+#[derive(Default)]
+pub(crate) struct Notified {
+    pub(crate) ok: AtomicU64,
+    pub(crate) failed: AtomicU64,
+    pub(crate) dropped: AtomicU64,
+}
+
+impl Api {
+    pub(crate) fn new(status: StatusSources, switchovers: mpsc::Sender<Switchover>) -> Self {
+        Self {
+            node: Arc::clone(&status.node),
+            packets: Arc::clone(&status.packets),
+            traffic: Arc::new(TrafficHistory::new(Arc::clone(&status.node))),
+            status,
+            event_followers: EventFollowers::new(),
+            switchovers,
+            replicator: Arc::default(),
+            notified: Arc::default(),
+        }
+    }
+
+    /// Starts the tasks that watch the limits, record traffic and revert unconfirmed commits.
+    pub(crate) fn spawn(&self, tasks: &mut JoinSet<()>, host: Arc<dyn Host>, data_dir: PathBuf) {
+        let (node, packets) = (|| Arc::clone(&self.node), || Arc::clone(&self.packets));
+        let usage = self.status.limits.clone();
+        tasks.spawn(limits::watch_limits(
+            node(),
+            packets(),
+            usage,
+            host,
+            data_dir,
+        ));
+        tasks.spawn(Arc::clone(&self.traffic).record(packets()));
+        tasks.spawn(confirmed_commit::revert_unconfirmed(node()));
+    }
+
+    async fn counters(&self, request: &GetCountersRequest) -> Result<GetCountersResponse, Status> {
+        counters::counters(&self.node, &self.packets, &self.replicator, request).await
+    }
+}
 
 /// Tells clients what the API consists of, so that they need no `.proto` file.
 pub(crate) fn reflection() -> v1::ServerReflectionServer<impl v1::ServerReflection> {

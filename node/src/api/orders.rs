@@ -11,12 +11,12 @@ use proto::admin::v1;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
 
-use super::change::no_answer;
-use super::cluster::Cluster;
+use super::change::{author, commit, no_answer};
 use super::convert::{Loads, server_name, sum};
 use super::errors;
+use crate::cluster::Node;
 use crate::cluster::raft::StateWatch;
-use crate::timing::unix_ms;
+use crate::forwarding::dataplane::Dataplane;
 
 /// Clients that follow the events of one ATM: each is a connection and a task that every event wakes.
 const EVENT_FOLLOWERS_MAX: usize = 64;
@@ -25,66 +25,61 @@ const EVENT_FOLLOWERS_MAX: usize = 64;
 pub(super) type EventPages =
     Pin<Box<dyn Stream<Item = Result<v1::ListEventsResponse, Status>> + Send>>;
 
-impl Cluster {
-    /// Puts an order into the log.
-    pub(super) async fn set_server_state(
-        &self,
-        request: v1::SetServerStateRequest,
-    ) -> Result<v1::SetServerStateResponse, Status> {
-        let order = order(&request)?;
-        let by = self.by(&request.comment)?;
-        let key = OverrideKey {
-            server: self
-                .machine
-                .read(|state| server_name(state, &request.server)),
-            service: request.service,
-        };
-        let order = Control::AdminState {
-            key: key.clone(),
-            admin_state: order,
-            by,
-            at_ms: unix_ms(&*self.clock),
-        };
-        let late =
-            "no quorum committed the order in time; it may still be committed: see atmctl status";
-        let (outcome, index) = self
-            .commit(order.at_revision(request.expected_revision), late)
-            .await?;
-        let Outcome::Health(changed) = outcome else {
-            return Err(no_answer(outcome));
-        };
-        let snapshot = self.packets.engine().snapshot().await;
-        let loads = snapshot.map(|snapshot| snapshot.loads).unwrap_or_default();
-        let (connections, idle_connections) =
-            self.machine.read(|state| connections(state, &loads, &key));
-        Ok(v1::SetServerStateResponse {
-            changed,
-            connections,
-            idle_connections,
-            index,
-        })
-    }
+/// Puts an order into the log.
+pub(super) async fn set_server_state(
+    node: &Node,
+    packets: &Dataplane,
+    request: v1::SetServerStateRequest,
+) -> Result<v1::SetServerStateResponse, Status> {
+    let order = order(&request)?;
+    let by = author(node, &request.comment)?;
+    let key = OverrideKey {
+        server: node.read(|state| server_name(state, &request.server)),
+        service: request.service,
+    };
+    let order = Control::AdminState {
+        key: key.clone(),
+        admin_state: order,
+        by,
+        at_ms: node.unix_ms(),
+    };
+    let late =
+        "no quorum committed the order in time; it may still be committed: see atmctl status";
+    let (outcome, index) = commit(node, order.at_revision(request.expected_revision), late).await?;
+    let Outcome::Health(changed) = outcome else {
+        return Err(no_answer(outcome));
+    };
+    let snapshot = packets.engine().snapshot().await;
+    let loads = snapshot.map(|snapshot| snapshot.loads).unwrap_or_default();
+    let (connections, idle_connections) = node.read(|state| connections(state, &loads, &key));
+    Ok(v1::SetServerStateResponse {
+        changed,
+        connections,
+        idle_connections,
+        index,
+    })
+}
 
-    /// Events from the one after `request.after` on.
-    pub(super) fn events(
-        self: Arc<Self>,
-        request: &v1::ListEventsRequest,
-    ) -> Result<EventPages, Status> {
-        let place = request.follow.then(|| self.event_followers.place());
-        let place = place.transpose()?;
-        let reader = Reader {
-            state_watches: self.machine.watch(),
-            after: request.after,
-            first: true,
-            place,
-            cluster: self,
-        };
-        let pages = stream::unfold(reader, |mut reader| async move {
-            let page = reader.next().await?;
-            Some((Ok(page), reader))
-        });
-        Ok(pages.boxed())
-    }
+/// Events from the one after `request.after` on.
+pub(super) fn events(
+    node: &Arc<Node>,
+    followers: &EventFollowers,
+    request: &v1::ListEventsRequest,
+) -> Result<EventPages, Status> {
+    let place = request.follow.then(|| followers.place());
+    let place = place.transpose()?;
+    let reader = Reader {
+        state_watches: node.state_machine.watch(),
+        after: request.after,
+        first: true,
+        place,
+        node: Arc::clone(node),
+    };
+    let pages = stream::unfold(reader, |mut reader| async move {
+        let page = reader.next().await?;
+        Some((Ok(page), reader))
+    });
+    Ok(pages.boxed())
 }
 
 /// Places for those who follow the events of this ATM.
@@ -108,7 +103,7 @@ impl EventFollowers {
 
 /// Reads events as they are applied.
 struct Reader {
-    cluster: Arc<Cluster>,
+    node: Arc<Node>,
     state_watches: tokio::sync::watch::Receiver<StateWatch>,
     after: u64,
     first: bool,
@@ -128,8 +123,7 @@ impl Reader {
             comes.await.ok()?;
         }
         let events: Vec<v1::Event> = self
-            .cluster
-            .machine
+            .node
             .read(|state| state.events().since(after).map(event).collect());
         // Who asks for all of them misses none of those that are not kept any more.
         let missed = match events.first() {

@@ -12,8 +12,8 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 use tonic_types::StatusExt;
 
-use super::cluster::Cluster;
 use super::errors;
+use crate::cluster::Node;
 use crate::cluster::peer::local_node::Asks;
 use crate::cluster::rpc::access::{self, RELAYED};
 use crate::cluster::rpc::channels;
@@ -50,8 +50,8 @@ pub(super) enum Leadership {
 }
 
 /// Finds the leader.
-pub(super) fn leadership(cluster: &Cluster) -> Leadership {
-    let metrics = cluster.raft.metrics();
+pub(super) fn leadership(node: &Node) -> Leadership {
+    let metrics = node.raft.metrics();
     let metrics = metrics.borrow_watched();
     let Some(id) = metrics.current_leader else {
         return Leadership::Nobody;
@@ -61,8 +61,8 @@ pub(super) fn leadership(cluster: &Cluster) -> Leadership {
     }
     let leader = metrics.membership_config.get_node(&id).and_then(|atm| {
         let channel = {
-            let address = cluster.channels.reach(&atm.name, &atm.address);
-            cluster.channels.to_peer(&address).ok()?
+            let address = node.channels.reach(&atm.name, &atm.address);
+            node.channels.to_peer(&address).ok()?
         };
         Some(Leader {
             name: atm.name.clone(),
@@ -74,7 +74,7 @@ pub(super) fn leadership(cluster: &Cluster) -> Leadership {
 
 /// Answers a change `here` when this ATM leads, or when it was passed on already; else has the leader answer it.
 pub(super) async fn at_leader<M, R, There, Here>(
-    cluster: &Cluster,
+    node: &Node,
     request: Request<M>,
     there: impl FnOnce(Client, Request<M>) -> There,
     here: impl FnOnce(M) -> Here,
@@ -84,7 +84,7 @@ where
     Here: Future<Output = Result<R, Status>>,
 {
     let is_asked = !is_relayed(&request);
-    let answer = match leadership(cluster) {
+    let answer = match leadership(node) {
         Leadership::Other(leader) if is_asked => {
             leader
                 .relay(request.into_inner(), CHANGE_TIMEOUT, there)
@@ -96,23 +96,20 @@ where
         }
     };
     match answer {
-        Err(status) if is_asked => Err(explained(cluster, status).await),
+        Err(status) if is_asked => Err(explained(node, status).await),
         answer => answer,
     }
 }
 
 /// openraft goes on naming a leader that is gone, and a broken connection to it is not what an
 /// operator has to mend: without a majority of the ATMs that is the reason.
-async fn explained(cluster: &Cluster, status: Status) -> Status {
+async fn explained(node: &Node, status: Status) -> Status {
     if !matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded) {
         return status;
     }
-    let answers = cluster
-        .peers
-        .hello(&cluster.local_node, Asks::Nothing)
-        .await;
+    let answers = node.peers.hello(&node.local, Asks::Nothing).await;
     let silent = answers.iter().filter(|(_, answer)| answer.is_err());
-    let Some(why) = no_majority(cluster, silent.map(|(other, _)| other.name.as_str())) else {
+    let Some(why) = no_majority(node, silent.map(|(other, _)| other.name.as_str())) else {
         return status;
     };
     match status.get_details_retry_info() {
@@ -124,11 +121,11 @@ async fn explained(cluster: &Cluster, status: Status) -> Status {
 
 /// What is wrong if these ATMs cannot be reached; `None`: a majority of those that vote is there.
 pub(super) fn no_majority<'a>(
-    cluster: &Cluster,
+    node: &Node,
     silent: impl Iterator<Item = &'a str>,
 ) -> Option<String> {
     let voters: BTreeSet<String> = {
-        let metrics = cluster.raft.metrics();
+        let metrics = node.raft.metrics();
         let metrics = metrics.borrow_watched();
         let members = &metrics.membership_config;
         let voters = members.voter_ids();

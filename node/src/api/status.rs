@@ -1,7 +1,7 @@
 //! The cluster as one ATM sees it: its own state, what the others say of themselves, and the lease if it holds it.
 
 use std::collections::BTreeSet;
-use std::sync::PoisonError;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use dataplane_core::IfaceId;
 use model::ids::NodeId;
@@ -9,33 +9,51 @@ use model::state::{Ineligibility, State};
 use openraft::async_runtime::WatchReceiver;
 use proto::admin::v1;
 
-use super::cluster::Cluster;
+use super::confirmed_commit::unconfirmed;
+use super::limits::Limits;
 use super::{clients, convert};
+use crate::cluster::Node;
 use crate::cluster::peer::local_node::Asks;
 use crate::cluster::raft::Atm;
 use crate::cluster_file::peer_addrs;
+use crate::forwarding::dataplane::Dataplane;
+use crate::health::HealthView;
+use crate::real_server::plans::Servers;
+use crate::vip::conflicts::Conflicts;
+use crate::vip::ownership::Timeline;
 
-impl Cluster {
+/// Everything that contributes to `atmctl status`.
+pub(crate) struct StatusSources {
+    pub(crate) node: Arc<Node>,
+    pub(crate) packets: Arc<Dataplane>,
+    pub(crate) conflicts: Conflicts,
+    pub(crate) health: HealthView,
+    pub(crate) servers: Arc<Servers>,
+    pub(crate) timeline: Arc<Mutex<Timeline>>,
+    pub(crate) limits: Limits,
+}
+
+impl StatusSources {
     /// The whole status. `asked_leader`: what hindered asking the leader, if it was to be asked.
-    pub(crate) async fn status(&self, asked_leader: Option<String>) -> v1::GetStatusResponse {
-        let answers = self.peers.hello(&self.local_node, Asks::Nothing).await;
+    pub(super) async fn collect(&self, asked_leader: Option<String>) -> v1::GetStatusResponse {
+        let answers = self.node.peers.hello(&self.node.local, Asks::Nothing).await;
         let peers = answers.into_iter();
         let peers: Vec<_> = peers
             .map(|(other, answer)| (other.name, other.address, answer.ok()))
             .collect();
-        let mut conflicts = self.conflicts.told_by(&self.local_node.name);
+        let mut conflicts = self.conflicts.told_by(&self.node.local.name);
         let heard = peers.iter().filter_map(|(_, _, hello)| hello.as_ref());
         conflicts.extend(heard.flat_map(|hello| hello.conflicts.iter().cloned()));
-        let (state, applied) = self.machine.state();
-        let left = self.lease.left();
+        let (state, applied) = self.node.state_machine.state();
+        let left = self.node.lease.left();
         let speaks = !left.is_zero();
         let leads = matches!(
-            super::relay::leadership(self),
+            super::relay::leadership(&self.node),
             super::relay::Leadership::Mine
         );
-        let wanted = peer_addrs(&state, self.port);
+        let wanted = peer_addrs(&state, self.node.peer_port);
         let (members, voters, last_log) = {
-            let metrics = self.raft.metrics();
+            let metrics = self.node.raft.metrics();
             let metrics = metrics.borrow_watched();
             let members: Vec<_> = metrics
                 .membership_config
@@ -50,7 +68,7 @@ impl Cluster {
         let told = peers.iter().filter_map(|(_, _, hello)| hello.as_ref());
         let told = told.flat_map(|hello| hello.notices.iter().cloned());
         // Several ATMs may say the same of another.
-        let told: BTreeSet<String> = told.chain(self.local_node.readiness.notices()).collect();
+        let told: BTreeSet<String> = told.chain(self.node.local.readiness.notices()).collect();
         let mut notices: Vec<String> = told.into_iter().collect();
         notices.extend(held_back(&state, &members));
         let are_as_wanted = members.len() == wanted.len()
@@ -60,12 +78,12 @@ impl Cluster {
         let membership_change = if are_as_wanted {
             String::new()
         } else {
-            let told = self.local_node.readiness.notices_about("members");
+            let told = self.node.local.readiness.notices_about("members");
             let told = told.into_iter().next();
             told.unwrap_or_else(|| "the next step is under way".to_owned())
         };
         let known: BTreeSet<&String> = members.iter().map(|(_, atm)| &atm.incarnation).collect();
-        let waiting = self.local_node.waiting().into_iter();
+        let waiting = self.node.local.waiting().into_iter();
         let waiting = waiting.filter(|(_, incarnation)| !known.contains(incarnation));
         let waiting = waiting.map(|(name, _)| v1::AtmStatus {
             address: peers
@@ -79,8 +97,8 @@ impl Cluster {
         });
         let waiting: Vec<_> = waiting.collect();
         let atms = members.into_iter().map(|(node, atm)| {
-            let address = self.channels.find(&atm.name, &atm.address);
-            let mine = atm.name == self.local_node.name;
+            let address = self.node.channels.find(&atm.name, &atm.address);
+            let mine = atm.name == self.node.local.name;
             let hello = peers
                 .iter()
                 .find(|(name, _, _)| *name == atm.name)
@@ -140,7 +158,7 @@ impl Cluster {
                 fault: match hello {
                     // It is not meant to.
                     _ if bar.is_some() => String::new(),
-                    _ if mine => self.local_node.readiness.unfit().unwrap_or_default(),
+                    _ if mine => self.node.local.readiness.unfit().unwrap_or_default(),
                     Some(hello) => hello.fault.clone(),
                     None => String::new(),
                 },
@@ -151,7 +169,7 @@ impl Cluster {
         notices
             .extend(unfit.map(|atm| format!("{} cannot serve clients: {}", atm.name, atm.fault)));
         let silent = peers.iter().filter(|(_, _, hello)| hello.is_none());
-        match super::relay::no_majority(self, silent.map(|(name, _, _)| name.as_str())) {
+        match super::relay::no_majority(&self.node, silent.map(|(name, _, _)| name.as_str())) {
             Some(why) => notices.push(why),
             None => notices.extend(asked_leader),
         }
@@ -159,9 +177,9 @@ impl Cluster {
             && !speaks
             && state
                 .ownership()
-                .is_some_and(|ownership| ownership.name == self.local_node.name)
+                .is_some_and(|ownership| ownership.name == self.node.local.name)
         {
-            let name = &self.local_node.name;
+            let name = &self.node.local.name;
             notices.push(format!("{name} was active and has lost the other ATMs: it is silent, and another ATM may be active"));
         }
         let snapshot = self.packets.engine().snapshot().await.ok();
@@ -173,7 +191,7 @@ impl Cluster {
         let (connections, idle_connections) = convert::sum(&loads, |_, _| true);
         let mut servers = convert::servers(&state, &loads, &self.health.shown());
         notices.extend(self.servers.tell(&mut servers));
-        let unconfirmed = self.unconfirmed(&state);
+        let unconfirmed = unconfirmed(&self.node, &state);
         notices.extend(unconfirmed.map(|v1::PendingConfirmation { version, reverts_to, left_ms }| {
             let left = left_ms.div_ceil(1000);
             format!("version {version} reverts to {reverts_to} in {left} s, unless you run `atmctl config confirm`")
@@ -182,8 +200,8 @@ impl Cluster {
             pending_confirmation: unconfirmed,
             revision: state.events().last(),
             limits: self.limits.borrow().clone(),
-            answered_by: self.local_node.name.clone(),
-            active: speaks.then(|| self.local_node.name.clone()),
+            answered_by: self.node.local.name.clone(),
+            active: speaks.then(|| self.node.local.name.clone()),
             epoch: state.ownership().map_or(0, |ownership| ownership.epoch.0),
             lease_left_ms: u64::try_from(left.as_millis()).unwrap_or(u64::MAX),
             config_version: state.config_number().0,
@@ -221,8 +239,8 @@ impl Cluster {
             claimed_at_ns: timeline.claimed.as_nanos(),
             first_arp_at_ns: nanos(stats.first_gratuitous_arp_of_epoch_at()),
             first_forward_at_ns: nanos(stats.first_transmit_of_epoch_at()),
-            now_ns: self.clock.now().as_nanos(),
-            now_unix_ns: u64::try_from(self.clock.since_1970().as_nanos()).unwrap_or(u64::MAX),
+            now_ns: self.node.clock.now().as_nanos(),
+            now_unix_ns: u64::try_from(self.node.clock.since_1970().as_nanos()).unwrap_or(u64::MAX),
             last_contact_at_ns: timeline.last_heard.as_nanos(),
         }
     }

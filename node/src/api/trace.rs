@@ -12,41 +12,41 @@ use proto::admin::v1;
 use proto::admin::v1::trace_response::Event;
 use tonic::Status;
 
-use super::cluster::Cluster;
 use super::convert::{self, Names};
 use super::errors;
+use crate::cluster::Node;
+use crate::forwarding::dataplane::Dataplane;
 
 /// What a trace answers.
 pub(super) type Decisions = Pin<Box<dyn Stream<Item = Result<v1::TraceResponse, Status>> + Send>>;
 
-impl Cluster {
-    /// Decisions on the frames that were asked for, until whoever reads goes away or the engine ends.
-    pub(super) async fn trace(
-        self: Arc<Self>,
-        request: &v1::TraceRequest,
-    ) -> Result<Decisions, Status> {
-        let (state, _) = self.machine.state();
-        let filter = filter(&state, request)?;
-        let trace = self.packets.engine().trace(filter).await;
-        let trace = trace.map_err(|error| match error {
-            TraceError::TooMany => Status::resource_exhausted(error.to_string()),
-            TraceError::Gone => errors::try_again(error.to_string()),
-        })?;
-        let begun = Event::Started(self.local_node.name.clone());
-        let reader = Reader {
-            trace,
-            version: state.config_number(),
-            names: Names::of(&state),
-            cluster: self,
-        };
-        let events = stream::unfold(reader, |mut reader| async move {
-            let event = reader.next().await?;
-            Some((event, reader))
-        });
-        let events = stream::iter([begun]).chain(events);
-        let replies = events.map(|event| Ok(v1::TraceResponse { event: Some(event) }));
-        Ok(replies.boxed())
-    }
+/// Decisions on the frames that were asked for, until whoever reads goes away or the engine ends.
+pub(super) async fn trace(
+    node: &Arc<Node>,
+    packets: &Dataplane,
+    request: &v1::TraceRequest,
+) -> Result<Decisions, Status> {
+    let (state, _) = node.state_machine.state();
+    let filter = filter(&state, request)?;
+    let trace = packets.engine().trace(filter).await;
+    let trace = trace.map_err(|error| match error {
+        TraceError::TooMany => Status::resource_exhausted(error.to_string()),
+        TraceError::Gone => errors::try_again(error.to_string()),
+    })?;
+    let begun = Event::Started(node.local.name.clone());
+    let reader = Reader {
+        trace,
+        version: state.config_number(),
+        names: Names::of(&state),
+        node: Arc::clone(node),
+    };
+    let events = stream::unfold(reader, |mut reader| async move {
+        let event = reader.next().await?;
+        Some((event, reader))
+    });
+    let events = stream::iter([begun]).chain(events);
+    let replies = events.map(|event| Ok(v1::TraceResponse { event: Some(event) }));
+    Ok(replies.boxed())
 }
 
 /// Reads a trace and gives its decisions names.
@@ -55,7 +55,7 @@ struct Reader {
     /// Of `names`.
     version: ConfigNumber,
     names: Names,
-    cluster: Arc<Cluster>,
+    node: Arc<Node>,
 }
 
 impl Reader {
@@ -64,16 +64,12 @@ impl Reader {
             Traced::Missed(missed) => Event::Missed(missed),
             Traced::Decision(decision) => {
                 // A whole state is too much to look at for every frame.
-                if self.cluster.machine.watch().borrow().config != self.version {
-                    let (state, _) = self.cluster.machine.state();
+                if self.node.state_machine.watch().borrow().config != self.version {
+                    let (state, _) = self.node.state_machine.state();
                     self.version = state.config_number();
                     self.names = Names::of(&state);
                 }
-                Event::Frame(Box::new(frame(
-                    &self.names,
-                    &decision,
-                    &*self.cluster.clock,
-                )))
+                Event::Frame(Box::new(frame(&self.names, &decision, &*self.node.clock)))
             }
         })
     }

@@ -8,19 +8,31 @@ use std::time::Duration;
 use dataplane::Snapshot;
 use dataplane_core::{Counters, Event, Verdict};
 use proto::admin::v1;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::cluster::Cluster;
 use super::convert;
 use super::relay::{self, ASK_TIMEOUT, Client, Leader, Leadership};
+use crate::cluster::Node;
 use crate::cluster_file::peer_addrs;
-use crate::timing::unix_ms;
+use crate::forwarding::dataplane::Dataplane;
 
 const EVERY: Duration = Duration::from_secs(2);
 const SAMPLES_MAX: usize = 1800;
 
-impl Cluster {
-    pub(super) fn traffic_after(&self, unix_ms: u64) -> v1::GetTrafficResponse {
+/// The traffic samples of the last hour.
+pub(super) struct TrafficHistory {
+    node: Arc<Node>,
+    traffic: watch::Sender<v1::GetTrafficResponse>,
+}
+
+impl TrafficHistory {
+    pub(super) fn new(node: Arc<Node>) -> Self {
+        let traffic = watch::Sender::default();
+        Self { node, traffic }
+    }
+
+    pub(super) fn after(&self, unix_ms: u64) -> v1::GetTrafficResponse {
         let all = self.traffic.borrow();
         let later = all
             .samples
@@ -33,12 +45,12 @@ impl Cluster {
     }
 
     /// Records the traffic for as long as this is awaited.
-    pub(crate) async fn record_traffic(self: Arc<Self>) {
+    pub(super) async fn record(self: Arc<Self>, packets: Arc<Dataplane>) {
         let (mut before, mut leader) = (None, None);
-        while let Ok(now) = self.packets.engine().snapshot().await {
+        while let Ok(now) = packets.engine().snapshot().await {
             let taken = Instant::now();
             let news = match &before {
-                Some((before, then)) if self.is_active() => {
+                Some((before, then)) if self.node.is_active() => {
                     self.measure(before, &now, taken - *then)
                 }
                 Some(_) | None => self.copy(&mut leader).await.unwrap_or_default(),
@@ -55,26 +67,26 @@ impl Cluster {
                     .drain(..all.samples.len().saturating_sub(SAMPLES_MAX));
                 all.paths = news.paths;
             });
-            before = self.is_active().then_some((now.verdicts, taken));
+            before = self.node.is_active().then_some((now.verdicts, taken));
             tokio::time::sleep(EVERY).await;
         }
     }
 
     /// Asks the leader for what is new. `known` keeps a connection that works.
     async fn copy(&self, known: &mut Option<Leader>) -> Option<v1::GetTrafficResponse> {
-        let Leadership::Other(leader) = relay::leadership(self) else {
+        let Leadership::Other(leader) = relay::leadership(&self.node) else {
             return None;
         };
         // A leader refuses an ATM that has left, and one that it does not know yet.
-        let is_known = self.machine.read(|state| {
-            peer_addrs(state, self.port)
+        let is_known = self.node.read(|state| {
+            peer_addrs(state, self.node.peer_port)
                 .iter()
-                .any(|peer_addr| peer_addr.name == self.local_node.name)
+                .any(|peer_addr| peer_addr.name == self.node.local.name)
                 && state
                     .ownership()
                     .is_some_and(|ownership| ownership.name == leader.name)
         });
-        if !is_known || !self.has_caught_up() {
+        if !is_known || !self.node.has_caught_up() {
             return None;
         }
         let leader = known
@@ -88,7 +100,7 @@ impl Cluster {
             .last()
             .map_or(0, |sample| sample.at_unix_ms);
         let request = v1::GetTrafficRequest {
-            after_unix_ms: last.min(unix_ms(&*self.clock)),
+            after_unix_ms: last.min(self.node.unix_ms()),
         };
         let call = |mut client: Client, request| async move { client.get_traffic(request).await };
         let news = leader
@@ -110,12 +122,12 @@ impl Cluster {
         });
         let opened = |counters: &Counters| counters.event(Event::ConnectionOpened);
         let sample = v1::TrafficSample {
-            at_unix_ms: unix_ms(&*self.clock),
+            at_unix_ms: self.node.unix_ms(),
             connections: convert::sum(&now.loads, |_, _| true).0,
             opened_per_second: rate(opened(before), opened(&now.verdicts)),
             verdicts: verdicts.filter(|(_, rate)| *rate > 0.0).collect(),
         };
-        let state = self.machine.read(model::state::State::for_forwarding);
+        let state = self.node.read(model::state::State::for_forwarding);
         let names = convert::Names::of(&state);
         let mut sent = BTreeMap::new();
         for (at, counters) in [before, &now.verdicts].into_iter().enumerate() {

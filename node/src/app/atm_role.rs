@@ -5,8 +5,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dataplane::{EngineConfig, Handle, IfaceConfig, LeaseCell};
+use dataplane::{EngineConfig, IfaceConfig, LeaseCell};
 use dataplane_core::Limits;
+use futures_util::FutureExt;
 use model::command::{Command, Control};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
@@ -15,7 +16,7 @@ use tracing::{info, warn};
 use trust::Role;
 
 use crate::app::failure::Reason;
-use crate::app::taking_part::take_part;
+use crate::app::taking_part::{Commands, take_part};
 use crate::app::view::AtmView;
 use crate::cluster::peer::identity::{self, DataDir};
 use crate::cluster::raft::{LogStore, StateMachine};
@@ -40,19 +41,23 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Everything of an ATM that can be refused, opened.
 pub(crate) struct Prepared {
+    pub(crate) shared: Resources,
+    /// The Peer port and the local Admin socket.
+    pub(crate) listeners: [Box<dyn Listener>; 2],
+    pub(crate) data: DataDir,
+    pub(crate) events: dataplane::Events,
+}
+
+/// The opened resources that several tasks share.
+pub(crate) struct Resources {
     pub(crate) settings: Settings,
     pub(crate) host: Arc<dyn Host>,
     pub(crate) name: String,
     pub(crate) file: ClusterFile,
     pub(crate) keyring: Keyring,
-    pub(crate) peers: Box<dyn Listener>,
-    pub(crate) admins: Box<dyn Listener>,
-    pub(crate) data: DataDir,
     pub(crate) store: LogStore,
     pub(crate) cell: Arc<LeaseCell>,
     pub(crate) view: AtmView,
-    pub(crate) engine: Handle,
-    pub(crate) events: dataplane::Events,
     pub(crate) machine: StateMachine,
     pub(crate) packets: Arc<Dataplane>,
     pub(crate) conflicts: Conflicts,
@@ -116,7 +121,7 @@ impl Prepared {
         };
         let (engine, events) = host.start_engine(config, Arc::clone(&cell))?;
         let packets = Arc::new(Dataplane::new(
-            engine.clone(),
+            engine,
             settings.interfaces.clone(),
             Arc::clone(&host),
         ));
@@ -124,23 +129,24 @@ impl Prepared {
         packets.look(own_address6(&file, name)).await;
         let applied = Arc::<Dataplane>::clone(&packets);
         let machine = StateMachine::open(data.path(), applied, Arc::clone(&host)).await?;
-        Ok(Self {
+        let shared = Resources {
             settings: settings.clone(),
             conflicts: Conflicts::new(host.clock()),
             host,
             name: name.to_owned(),
             file,
             keyring,
-            peers,
-            admins,
-            data,
             store,
             view: AtmView::new(Arc::clone(&cell), events.sender()),
             cell,
-            engine,
-            events,
             machine,
             packets,
+        };
+        Ok(Self {
+            shared,
+            listeners: [peers, admins],
+            data,
+            events,
         })
     }
 }
@@ -201,7 +207,7 @@ pub(crate) struct AtmRole {
     stop: CancellationToken,
     switchovers: mpsc::Sender<Switchover>,
     reloads: mpsc::Sender<()>,
-    engine: Handle,
+
     packets: Arc<Dataplane>,
     view: AtmView,
 }
@@ -211,38 +217,25 @@ impl AtmRole {
         let stop = CancellationToken::new();
         let (switchovers, requests) = mpsc::channel(SWITCHOVERS_MAX);
         let (reloads, calls) = mpsc::channel(1);
-        let (engine, packets) = (prepared.engine.clone(), Arc::clone(&prepared.packets));
-        let (conflicts, view) = (prepared.conflicts.clone(), prepared.view.clone());
+        let commands = Commands {
+            switchovers: (switchovers.clone(), requests),
+            reloads: calls,
+        };
+        let packets = Arc::clone(&prepared.shared.packets);
+        let (conflicts, view) = (
+            prepared.shared.conflicts.clone(),
+            prepared.shared.view.clone(),
+        );
         let mut tasks = JoinSet::new();
-        tasks.spawn({
-            let watching = conflicts.watch(engine.clone(), stop.clone());
-            async move {
-                watching.await;
-                Ok(())
-            }
-        });
-        tasks.spawn(take_part(
-            prepared,
-            requests,
-            switchovers.clone(),
-            calls,
-            stop.clone(),
-        ));
-        tasks.spawn({
-            let (packets, stop) = (Arc::clone(&packets), stop.clone());
-            async move {
-                packets.follow(stop).await;
-                Ok(())
-            }
-        });
-        tasks.spawn({
-            let (packets, stop) = (Arc::clone(&packets), stop.clone());
-            async move {
-                packets.watch_firewall(stop).await;
-                Ok(())
-            }
-        });
-        let watched = engine.clone();
+        tasks.spawn(
+            conflicts
+                .watch(packets.engine().clone(), stop.clone())
+                .map(Ok),
+        );
+        tasks.spawn(take_part(prepared, commands, stop.clone()));
+        tasks.spawn(Arc::clone(&packets).follow(stop.clone()).map(Ok));
+        tasks.spawn(Arc::clone(&packets).watch_firewall(stop.clone()).map(Ok));
+        let watched = packets.engine().clone();
         let ending = stop.clone();
         tasks.spawn(async move {
             tokio::select! {
@@ -255,7 +248,6 @@ impl AtmRole {
             stop,
             switchovers,
             reloads,
-            engine,
             packets,
             view,
         }
@@ -308,7 +300,7 @@ impl AtmRole {
             while self.tasks.join_next().await.is_some() {}
         })
         .await;
-        self.engine.shutdown().await;
+        self.packets.engine().shutdown().await;
         self.packets
     }
 }

@@ -8,11 +8,10 @@ use model::command::{Command, Control};
 use model::level::Level;
 use model::state::State;
 use openraft::async_runtime::WatchReceiver;
-use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
+use crate::cluster::Node;
 use crate::cluster::peer::identity::{self, DataDir};
-use crate::cluster::raft::{LogStore, Raft, StateMachine};
 use crate::host::{self, Host, LogRoom};
 
 /// A larger table takes longer to write, so it is written less often.
@@ -23,27 +22,20 @@ const LOG_BYTES_PER_CONNECTION: u64 = 8;
 const CATCH_UP_FACTOR: u64 = 8;
 
 /// Snapshots when the log has grown, and the copy of the version in force.
-pub(crate) async fn keep_house(
-    raft: Raft,
-    store: LogStore,
-    machine: StateMachine,
-    data: Arc<Mutex<DataDir>>,
-    host: Arc<dyn Host>,
-    stop: CancellationToken,
-) {
-    let mut state_watches = machine.watch();
+pub(crate) async fn keep_house(node: Arc<Node>, data: Arc<Mutex<DataDir>>, host: Arc<dyn Host>) {
+    let mut state_watches = node.state_machine.watch();
     let log_room = host.log_room();
     let mut saved = None;
     let mut tick = tokio::time::interval(Duration::from_secs(1));
     loop {
         tokio::select! {
-            () = stop.cancelled() => return,
+            () = node.stop.cancelled() => return,
             changed = state_watches.changed() => if changed.is_err() { return },
-            _ = tick.tick() => trim_log(&raft, &store, &machine, log_room).await,
+            _ = tick.tick() => trim_log(&node, log_room).await,
         }
         let state_watch = state_watches.borrow_and_update().clone();
         let number = state_watch.config;
-        let level = machine.read(State::level);
+        let level = node.read(State::level);
         let directory = {
             let mut data = data.lock().unwrap_or_else(PoisonError::into_inner);
             if data
@@ -54,17 +46,17 @@ pub(crate) async fn keep_house(
             }
             data.path().to_owned()
         };
-        if saved != Some(number) && keep_version(&machine, &*host, directory).await {
+        if saved != Some(number) && keep_version(&node, &*host, directory).await {
             saved = Some(number);
         }
     }
 }
 
 /// Bounds the log by its bytes. Only entries that a snapshot holds can go.
-async fn trim_log(raft: &Raft, store: &LogStore, machine: &StateMachine, room: LogRoom) {
-    let connections = machine.read(|state| state.connections().len() as u64);
+async fn trim_log(node: &Node, room: LogRoom) {
+    let connections = node.read(|state| state.connections().len() as u64);
     let limit = room.bytes.max(connections * LOG_BYTES_PER_CONNECTION);
-    let metrics = raft.metrics().borrow_watched().clone();
+    let metrics = node.raft.metrics().borrow_watched().clone();
     let mut matched = metrics
         .replication
         .iter()
@@ -76,19 +68,19 @@ async fn trim_log(raft: &Raft, store: &LogStore, machine: &StateMachine, room: L
     } else {
         limit
     };
-    if store.snapshot_due(limit)
-        && let Err(error) = raft.trigger().snapshot().await
+    if node.store.snapshot_due(limit)
+        && let Err(error) = node.raft.trigger().snapshot().await
     {
         warn!(%error, "no snapshot");
     }
-    if let Some(last) = store.last_beyond(limit) {
-        let _consensus_has_ended = raft.trigger().purge_log(last).await;
+    if let Some(last) = node.store.last_beyond(limit) {
+        let _consensus_has_ended = node.raft.trigger().purge_log(last).await;
     }
 }
 
 /// Keeps the version in force for the next start. `false`: it has to be tried again.
-async fn keep_version(machine: &StateMachine, host: &dyn Host, directory: PathBuf) -> bool {
-    let found = machine.read(|state| {
+async fn keep_version(node: &Node, host: &dyn Host, directory: PathBuf) -> bool {
+    let found = node.read(|state| {
         let (current, (_, version)) = (state.current()?, state.versions().last_key_value()?);
         let applied = Control::ApplyConfig {
             version: version.clone(),
@@ -100,7 +92,7 @@ async fn keep_version(machine: &StateMachine, host: &dyn Host, directory: PathBu
     let Some((applied, source)) = found else {
         return true;
     };
-    let stored = machine.stored(&Command::Control(applied));
+    let stored = node.state_machine.stored(&Command::Control(applied));
     // A disk that hangs must not hold up a thread of the runtime.
     let save = move || identity::save_last_version(&directory, &stored.0, &source);
     let saved = host::blocking(host, save).await.flatten();

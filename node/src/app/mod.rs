@@ -123,16 +123,15 @@ impl App {
             _ => None,
         };
         crate::host::realtime::apply(&settings).map_err(Reason::Realtime)?;
-        if let Some(atm) = &prepared {
+        let shared = prepared.as_ref().map(|atm| &atm.shared);
+        if let Some(atm) = shared {
             crate::host::realtime::advise(&settings, atm.file.config.atm_pool.heartbeat_delay);
         }
         let server = match part.server.is_some() || follows {
             true if settings.interfaces.is_empty() => return Err(Reason::NoInterface.into()),
             true => {
                 // A witness does nothing about VIPs: its host is a server like any other.
-                let guard = prepared
-                    .as_ref()
-                    .filter(|atm| !atm.file.has_witness(&atm.name));
+                let guard = shared.filter(|atm| !atm.file.has_witness(&atm.name));
                 let guard = guard.map(|atm| Arc::clone(&atm.packets));
                 let name = part.server.as_deref();
                 let called = name.map_or_else(|| host.name(), str::to_owned);

@@ -19,8 +19,8 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use crate::api::{self, Cluster};
-use crate::timing::unix_ms;
+use crate::api::{self, Notified};
+use crate::cluster::Node;
 
 /// Between two looks at the lease: nothing runs when it ends.
 const EVERY: Duration = Duration::from_millis(100);
@@ -46,7 +46,8 @@ struct Queue {
 }
 
 struct Notifier {
-    cluster: Arc<Cluster>,
+    node: Arc<Node>,
+    notified: Arc<Notified>,
     /// That of the start, until the state has caught up.
     config: Arc<Config>,
     queues: BTreeMap<Program, Queue>,
@@ -61,11 +62,17 @@ struct Notifier {
 }
 
 /// Runs until `stop`, and then tells the programs so.
-pub(super) async fn notify(cluster: Arc<Cluster>, config: Config, stop: CancellationToken) {
-    let mut state_watches = cluster.machine.watch();
+pub(super) async fn notify(
+    node: Arc<Node>,
+    notified: Arc<Notified>,
+    config: Config,
+    stop: CancellationToken,
+) {
+    let mut state_watches = node.state_machine.watch();
     let mut notifier = Notifier {
-        started_ms: unix_ms(&*cluster.clock),
-        cluster,
+        started_ms: node.unix_ms(),
+        node,
+        notified,
         config: Arc::new(config),
         queues: BTreeMap::new(),
         running: JoinSet::new(),
@@ -90,8 +97,8 @@ pub(super) async fn notify(cluster: Arc<Cluster>, config: Config, stop: Cancella
 impl Notifier {
     /// Returns keepalived's word for the role of this ATM, and ours.
     fn state(&self) -> (&'static str, String) {
-        match self.cluster.fault() {
-            _ if self.cluster.is_active() => ("MASTER", "is active".to_owned()),
+        match self.node.fault() {
+            _ if self.node.is_active() => ("MASTER", "is active".to_owned()),
             Some(why) => ("FAULT", format!("cannot serve clients: {why}")),
             None => ("BACKUP", "is a backup".to_owned()),
         }
@@ -100,7 +107,7 @@ impl Notifier {
     /// Queues what is new, and starts what can run.
     fn look(&mut self, (state, words): (&'static str, String)) {
         let (events, config) = (self.news(), Arc::clone(&self.config));
-        let (atm, epoch) = (&self.cluster.local_node.name, self.epoch.0);
+        let (atm, epoch) = (&self.node.local.name, self.epoch.0);
         let call = |state, text: String, event: Option<&Event>| {
             let arguments = ["INSTANCE", &config.atm_pool.name, state, "100"]
                 .map(str::to_owned)
@@ -140,14 +147,11 @@ impl Notifier {
             while queue.waiting.len() > WAITING_MAX {
                 let oldest = queue.waiting.iter().position(|(state, _)| *state == EVENT);
                 queue.waiting.remove(oldest.unwrap_or(0));
-                self.cluster
-                    .notified
-                    .dropped
-                    .fetch_add(1, Ordering::Relaxed);
+                self.notified.dropped.fetch_add(1, Ordering::Relaxed);
             }
         }
         for (path, _) in before.keys() {
-            self.cluster.local_node.readiness.notice(path, [].into());
+            self.node.local.readiness.notice(path, [].into());
         }
         // A line that comes back must not run beside its last run.
         let running = before.into_iter().filter(|(_, queue)| queue.is_running);
@@ -166,22 +170,22 @@ impl Notifier {
     /// Follows the state, and returns the new events that this ATM has to report.
     fn news(&mut self) -> Vec<Event> {
         // An old version may name a program that must not run any more.
-        if !self.cluster.has_caught_up() {
+        if !self.node.has_caught_up() {
             return Vec::new();
         }
-        let recent = unix_ms(&*self.cluster.clock).saturating_sub(RECENT_MS);
-        self.cluster.machine.read(|state| {
+        let recent = self.node.unix_ms().saturating_sub(RECENT_MS);
+        self.node.read(|state| {
             let (Some(current), Some(ownership)) = (state.current(), state.ownership()) else {
                 return Vec::new();
             };
             (self.config, self.epoch) = (Arc::clone(&current.config), ownership.epoch);
             let was_reporter = std::mem::replace(
                 &mut self.is_reporter,
-                ownership.name == self.cluster.local_node.name,
+                ownership.name == self.node.local.name,
             );
             let after = std::mem::replace(&mut self.seen, state.events().last());
             let from_ms = match (was_reporter, self.is_reporter) {
-                (true, true) if self.cluster.is_active() => 0,
+                (true, true) if self.node.is_active() => 0,
                 (false, false) => return Vec::new(),
                 // Around a failover, two reports are better than none.
                 _ => recent.max(self.started_ms),
@@ -216,7 +220,7 @@ impl Notifier {
     }
 
     fn finish(&mut self, (program, ended): (Program, Ended)) {
-        let (local_node, path) = (&self.cluster.local_node, &program.0);
+        let (local_node, path) = (&self.node.local, &program.0);
         let failed = format!(
             "the Notify program {path} fails on {}: see the log there",
             local_node.name
@@ -229,10 +233,10 @@ impl Notifier {
                 .collect(),
         );
         if ended.is_healthy() {
-            self.cluster.notified.ok.fetch_add(1, Ordering::Relaxed);
+            self.notified.ok.fetch_add(1, Ordering::Relaxed);
         } else {
             warn!(program = program.0, %ended, "a Notify program failed");
-            self.cluster.notified.failed.fetch_add(1, Ordering::Relaxed);
+            self.notified.failed.fetch_add(1, Ordering::Relaxed);
         }
         if let Some(queue) = self.queues.get_mut(&program) {
             queue.is_running = false;

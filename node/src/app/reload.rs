@@ -10,29 +10,38 @@ use std::time::Duration;
 use std::{fs, io};
 use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
-use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request};
 use tracing::{info, warn};
 
 use crate::api::AdminService;
-use crate::cluster::peer::local_node::LocalNode;
-use crate::cluster::raft::StateMachine;
+use crate::cluster::Node;
 
 /// Between two looks at the file.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
 
 /// Follows the file and the version in force.
-pub(crate) struct Reload {
-    /// The file.
-    pub(crate) path: PathBuf,
-    /// The replicated state.
-    pub(crate) machine: StateMachine,
-    /// Where a changed file is applied.
-    pub(crate) admin: AdminService,
-    /// Who tells operators.
-    pub(crate) local_node: Arc<LocalNode>,
-    /// Calls to read the file again.
-    pub(crate) calls: mpsc::Receiver<()>,
+struct Reload {
+    node: Arc<Node>,
+    path: PathBuf,
+    admin: AdminService,
+    /// Receives a message for each SIGHUP.
+    requests: mpsc::Receiver<()>,
+}
+
+/// Watches the file at `path` until shutdown, and applies it on request.
+pub(crate) async fn run(
+    node: Arc<Node>,
+    path: PathBuf,
+    admin: AdminService,
+    requests: mpsc::Receiver<()>,
+) {
+    let reload = Reload {
+        node,
+        path,
+        admin,
+        requests,
+    };
+    reload.run().await;
 }
 
 /// What the file says, comments and layout aside.
@@ -48,9 +57,8 @@ enum Says {
 }
 
 impl Reload {
-    /// Runs until `stop`.
-    pub(crate) async fn run(mut self, stop: CancellationToken) {
-        let mut state_watches = self.machine.watch();
+    async fn run(mut self) {
+        let mut state_watches = self.node.state_machine.watch();
         let mut look = tokio::time::interval(LOOK_EVERY);
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // The last version that the file was seen to say, and the last one it was compared with.
@@ -62,10 +70,10 @@ impl Reload {
                 compared = Some(in_force);
             }
             tokio::select! {
-                () = stop.cancelled() => return,
+                () = self.node.stop.cancelled() => return,
                 changed = state_watches.changed() => if changed.is_err() { return },
                 _ = look.tick() => compared = None,
-                Some(()) = self.calls.recv() => {
+                Some(()) = self.requests.recv() => {
                     self.compare(&mut basis);
                     self.reload(basis).await;
                     compared = None;
@@ -76,7 +84,7 @@ impl Reload {
 
     /// The version in force, and the file beside it; `None`: there is no version yet.
     fn look(&self) -> Option<(ConfigNumber, Says)> {
-        let (number, in_force) = self.machine.read(|state| {
+        let (number, in_force) = self.node.read(|state| {
             let current = state.current()?;
             Some((current.number, Arc::clone(&current.config)))
         })?;
@@ -97,7 +105,7 @@ impl Reload {
 
     /// Tells operators whether the file says what is in force.
     fn compare(&self, basis: &mut Option<ConfigNumber>) {
-        let (path, name) = (self.path.display(), &self.local_node.name);
+        let (path, name) = (self.path.display(), &self.node.local.name);
         let notice = match self.look() {
             None => None,
             Some((number, Says::TheSame)) => {
@@ -114,7 +122,8 @@ impl Reload {
                 "{path} on {name} cannot be read; version {number} stays in force"
             )),
         };
-        self.local_node
+        self.node
+            .local
             .readiness
             .notice("file", notice.into_iter().collect());
     }
@@ -149,7 +158,7 @@ impl Reload {
         let request = v1::ApplyConfigRequest {
             source,
             expected_version: number.0,
-            comment: format!("reload on {}", self.local_node.name),
+            comment: format!("reload on {}", self.node.local.name),
             ..Default::default()
         };
         match self.admin.apply_config(Request::new(request)).await {

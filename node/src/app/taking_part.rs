@@ -15,37 +15,37 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::server::Router;
+use tonic_health::ServingStatus;
 use tracing::{error, info, warn};
 
 use crate::api::http::Web;
-use crate::api::{self, AdminService, Cluster, EventFollowers};
-use crate::app::atm_role::Prepared;
+use crate::api::{self, AdminService, Api, StatusSources};
+use crate::app::atm_role::{Prepared, Resources};
 use crate::app::failure::Reason;
 use crate::app::housekeeping::keep_house;
 use crate::app::notify::notify;
 use crate::app::recover::who_serves;
-use crate::app::reload::Reload;
+use crate::app::reload;
 use crate::cluster::lease::LeaseKeeper;
-use crate::cluster::members::Members;
 use crate::cluster::peer::bootstrap::{self, Beginning, BootstrapError, Founding};
-use crate::cluster::peer::identity::DataDir;
+use crate::cluster::peer::identity::{DataDir, Member};
 use crate::cluster::peer::local_node::{LocalNode, Start};
 use crate::cluster::peer::peers::Peers;
 use crate::cluster::peer::service::{Consensus, PeerService};
 use crate::cluster::raft::{
-    LogStore, Network, Raft, StateMachine, Suspecting, TOLD_MAX, WhyElected, seeded,
+    Atm, HeartbeatPause, Network, Raft, StateMachine, Suspecting, TOLD_MAX, WhyElected, seeded,
 };
 use crate::cluster::rpc::access::{Access, Budgets, Checked, Sessions};
 use crate::cluster::rpc::channels::{self, Channels, MESSAGE_MAX, NODE_MESSAGE_MAX};
-use crate::cluster_file::ClusterFile;
-use crate::cluster_file::peer_addrs_of;
-use crate::forwarding::replicator::{Replicator, ReplicatorCounters};
-use crate::health::self_check::SelfCheck;
-use crate::health::{Health, HealthView, REPORTS_MAX};
-use crate::host::{Host, Keyring};
+use crate::cluster::{Node, members};
+use crate::cluster_file::{ClusterFile, peer_addrs_of};
+use crate::forwarding::replicator;
+use crate::health::self_check;
+use crate::health::{self, HealthView, REPORTS_MAX};
+use crate::host::{Host, Keyring, Listener};
 use crate::real_server::plans::{PlanService, Servers};
 use crate::timing::Timing;
-use crate::vip::ownership::{FailoverDriver, Switchover};
+use crate::vip::ownership::{self, Switchover};
 
 /// Who serves the clients answers within this.
 const PROBE: Duration = Duration::from_millis(200);
@@ -53,367 +53,371 @@ const PROBE: Duration = Duration::from_millis(200);
 /// Between two looks at the revoked keys.
 const REVOKED_EVERY: Duration = Duration::from_secs(1);
 
-/// Finds the group and takes part in it until `stop`.
-pub(crate) async fn take_part(
-    mut prepared: Prepared,
-    requests: mpsc::Receiver<Switchover>,
-    switchovers: mpsc::Sender<Switchover>,
-    reloads: mpsc::Receiver<()>,
+/// The channels on which the process commands a running ATM.
+pub(super) struct Commands {
+    pub(super) switchovers: (mpsc::Sender<Switchover>, mpsc::Receiver<Switchover>),
+    pub(super) reloads: mpsc::Receiver<()>,
+}
+
+/// The ATMs with which this one bootstraps a new group, by node id. Empty if the group exists.
+type Founders = BTreeMap<u64, Atm>;
+
+/// Finds the group, starts Raft and all subsystems, and runs until `stop` or a fatal error.
+pub(super) async fn take_part(
+    prepared: Prepared,
+    commands: Commands,
     stop: CancellationToken,
 ) -> Result<(), Reason> {
-    let port = prepared.settings.peer_listen.port();
-    let atms = peer_addrs_of(prepared.file.atms(), port);
-    let channels = Channels::of(Arc::clone(&prepared.host), prepared.keyring.clone());
-    channels.know(atms.iter().cloned());
-    let peers = Peers::new(channels.clone());
-    let is_other = |peer_addr: &&PeerAddr| peer_addr.name != prepared.name;
-    peers.are(atms.iter().filter(is_other).cloned());
-    let incarnation = prepared.data.incarnation().to_owned();
-    let start = Start {
-        number: prepared.data.next_start(),
-        mark: format!("{:016x}", prepared.host.random()),
-    };
-    let local_node = Arc::new(LocalNode::new(
-        prepared.name.clone(),
-        prepared.packets.ifaces(),
-        prepared.file.digest(),
-        incarnation,
-        start,
-    ));
-    let peer_service = PeerService::new(Arc::<LocalNode>::clone(&local_node));
-    let admin_service = AdminService::default();
-    let plan_service = PlanService::default();
-    let access = Arc::new(Access {
-        name: prepared.name.clone(),
-        trusted: prepared.settings.trust.clone(),
-        file: prepared.file.clone(),
-        machine: prepared.machine.clone(),
-        keyring: prepared.keyring.clone(),
-        readiness: Arc::clone(&local_node.readiness),
-        peer_hint: Arc::clone(&local_node.peer_hint),
-        budgets: Budgets::default(),
-    });
-    let trusted = prepared.settings.trust.iter().map(ToString::to_string);
-    let trusted = trusted.collect::<Vec<_>>().join(", ");
-    let open = format!(
-        "{} lets {trusted} do everything without a key",
-        prepared.name
-    );
-    let open = (!trusted.is_empty()).then_some(open);
-    local_node
-        .readiness
-        .notice("trust", open.into_iter().collect());
-    let (health, health_service) = tonic_health::server::health_reporter();
-    health
-        .set_service_status("", tonic_health::ServingStatus::NotServing)
-        .await;
-    let services = || {
-        services(&access, &peer_service, &admin_service, &plan_service)
-            .add_service(Checked::new(health_service.clone(), &access))
-    };
-    let mut tasks = JoinSet::new();
-    let sessions = Arc::new(Sessions::new(prepared.keyring.clone()));
-    let web = Web {
-        host: Arc::clone(&prepared.host),
-        settings: prepared.settings.clone(),
-        access: Arc::clone(&access),
-        admin: admin_service.clone(),
-        sessions: Arc::clone(&sessions),
-        health,
-        scraping: Default::default(),
-    };
-    tasks.spawn(Arc::new(web).run());
-    tasks.spawn({
-        let (keyring, readiness) = (prepared.keyring, Arc::clone(&local_node.readiness));
-        let (machine, stop) = (prepared.machine.clone(), stop.clone());
-        async move {
-            let tell = |why: Option<String>| readiness.notice("keys", why.into_iter().collect());
-            tokio::select! {
-                () = stop.cancelled() => {}
-                () = keyring.keep(tell) => {}
-                () = revoke(&keyring, &machine) => {}
-            }
-        }
-    });
-    for listener in [prepared.peers, prepared.admins] {
-        let (services, stop) = (services(), stop.clone());
-        tasks.spawn(async move {
-            tokio::select! {
-                () = stop.cancelled() => {}
-                served = listener.serve(services) => {
-                    if let Err(error) = served {
-                        error!(%error, "a gRPC server has ended");
-                    }
-                }
-            }
-        });
-    }
-
-    let host = Founder {
-        host: Arc::clone(&prepared.host),
-        interfaces: prepared.settings.interfaces.clone(),
-        file: prepared.file.clone(),
-    };
-    let beginning = async {
-        match prepared.data.member().cloned() {
-            Some(member) => {
-                let checked = local_node
-                    .check_return(&member, &peers, &prepared.store)
-                    .await;
-                checked.map(|()| Beginning::Member(member))
-            }
-            None => {
-                let data = &mut prepared.data;
-                local_node.find_group(&atms, &peers, data, host).await
-            }
-        }
-    };
-    let beginning = tokio::select! {
+    let Prepared {
+        shared,
+        listeners,
+        mut data,
+        events,
+    } = prepared;
+    let mut atm = Startup::new(shared, &data, stop.clone());
+    atm.serve(listeners).await;
+    let (member, founders) = tokio::select! {
         () = stop.cancelled() => return Ok(()),
-        beginning = beginning => beginning,
+        found = atm.find_group(&mut data) => found?,
     };
-    let (member, founders) = match beginning {
-        Ok(Beginning::Member(member)) => (member, BTreeMap::new()),
-        Ok(Beginning::Founder(member, founders)) => (member, founders),
-        Err(error) => return Err(give_up(&mut prepared.data, error)),
-    };
-    // Before the first vote, and before the group hears of this start.
-    prepared.data.set_member(member.clone())?;
-    prepared.data.note_start()?;
-    let me = NodeId(member.node);
-    let clock = prepared.host.clock();
-    let lease = LeaseKeeper::new(me, Arc::clone(&prepared.cell), Arc::clone(&clock));
-    prepared.store.tell(lease.clone());
-    let timing = Timing::of(&prepared.file.config.atm_pool);
-    let log_room = prepared.host.log_room();
-    let config = timing.raft_config(log_room);
-    let network = Network::new(
-        me,
-        member.group(),
-        lease.clone(),
-        prepared.machine.clone(),
-        channels.clone(),
-        &prepared.host,
-    );
-    let pause = network.pause();
-    let raft = start_raft(
-        me,
-        config,
-        network,
-        prepared.store.clone(),
-        prepared.machine.clone(),
-        prepared.host.random(),
-    )
-    .await?;
-    prepared
-        .view
-        .takes_part(raft.clone(), prepared.machine.clone());
-    local_node.takes_part(
-        (member.clone(), founders.clone()),
-        raft.clone(),
-        prepared.machine.clone(),
-        lease.clone(),
-        {
-            let (conflicts, name) = (prepared.conflicts.clone(), prepared.name.clone());
-            Arc::new(move || conflicts.told_by(&name))
-        },
-    );
-    let (suspicions, told) = mpsc::channel(TOLD_MAX);
-    let (reports, arrived) = mpsc::channel(REPORTS_MAX);
-    let view = HealthView::default();
-    peer_service.start(Consensus {
-        me: me.0,
-        group: member.group(),
-        raft: raft.clone(),
-        lease: lease.clone(),
-        store: prepared.store.clone(),
-        machine: prepared.machine.clone(),
-        suspicions,
-        reports,
-    });
-    let reason = WhyElected::default();
-    let suspecting = Suspecting {
-        me,
-        group: member.group(),
-        raft: raft.clone(),
-        lease: lease.clone(),
-        timing,
-        channels: channels.clone(),
-        clock: Arc::clone(&clock),
-        told,
-        reason: reason.clone(),
-    };
-    info!(
-        node = me.0,
-        name = prepared.name,
-        "taking part in consensus"
-    );
-
-    let (timeline, replicator) = (
-        Arc::new(Mutex::default()),
-        Arc::new(ReplicatorCounters::default()),
-    );
-    let servers = Arc::new(Servers::new(
-        prepared.machine.clone(),
-        member.group(),
-        prepared.packets.sends_from(),
-        Arc::clone(&local_node.readiness),
-        Arc::clone(&clock),
-    ));
-    plan_service.start(Arc::clone(&servers));
-    tasks.spawn(Arc::clone(&servers).run(stop.clone()));
-    let self_check = SelfCheck {
-        local_node: Arc::clone(&local_node),
-        peers: peers.clone(),
-        packets: Arc::clone(&prepared.packets),
-        lease: lease.clone(),
-        store: prepared.store.clone(),
-        health: view.clone(),
-        switchovers: switchovers.clone(),
-    };
-    let reload = Reload {
-        path: prepared.settings.cluster_config.clone(),
-        machine: prepared.machine.clone(),
-        admin: admin_service.clone(),
-        local_node: Arc::clone(&local_node),
-        calls: reloads,
-    };
-    let cluster = Arc::new(Cluster {
-        sessions,
-        traffic: Default::default(),
-        limits: Default::default(),
-        notified: Default::default(),
-        local_node: Arc::clone(&local_node),
-        peers: peers.clone(),
-        port,
-        raft: raft.clone(),
-        machine: prepared.machine.clone(),
-        lease: lease.clone(),
-        packets: Arc::clone(&prepared.packets),
-        conflicts: prepared.conflicts,
-        health: view.clone(),
-        servers: Arc::clone(&servers),
-        timeline: Arc::clone(&timeline),
-        switchovers,
-        event_followers: EventFollowers::new(),
-        replicator: Arc::clone(&replicator),
-        connections_max: prepared.file.config.atm_pool.num_connections as usize,
-        timing,
-        channels: channels.clone(),
-        clock: Arc::clone(&clock),
-    });
-    admin_service.start(Arc::clone(&cluster));
-    let data_dir = prepared.settings.data_dir.clone();
-    tasks.spawn(Arc::clone(&cluster).watch_limits(Arc::clone(&prepared.host), data_dir));
-    tasks.spawn(Arc::clone(&cluster).record_traffic());
-    tasks.spawn(Arc::clone(&cluster).revert_unconfirmed());
-    let (mut notifier, ending) = (JoinSet::new(), stop.child_token());
+    // Both must be on disk before the first vote, and before the group learns of this start.
+    data.set_member(member.clone())?;
+    data.note_start()?;
+    let (node, pause) = atm.start_raft(&member, &founders).await?;
+    let data = Arc::new(Mutex::new(data));
+    // The order of shutdown is: Raft, then the tasks, then the notifier.
+    let mut notifier = JoinSet::new();
+    let stop_notifier = stop.child_token();
+    let api = atm.spawn_subsystems(&node, pause, events, commands, &data);
+    let (config, notified) = (atm.shared.file.config.clone(), Arc::clone(&api.notified));
     notifier.spawn(notify(
-        cluster,
-        prepared.file.config.clone(),
-        ending.clone(),
+        Arc::clone(&node),
+        notified,
+        config,
+        stop_notifier.clone(),
     ));
-    let is_portless = prepared.file.has_witness(&prepared.name);
-    let failover_driver = FailoverDriver {
-        me,
-        name: prepared.name,
-        raft: raft.clone(),
-        machine: prepared.machine.clone(),
-        lease: lease.clone(),
-        packets: prepared.packets,
-        store: prepared.store.clone(),
-        timing,
-        file: prepared.file,
-        local_node: Arc::clone(&local_node),
-        peers: peers.clone(),
-        reason: reason.clone(),
-        requests,
-        timeline,
-        clock: Arc::clone(&clock),
-    };
-    let members = Members {
-        local_node: Arc::clone(&local_node),
-        me,
-        port,
-        peers: peers.clone(),
-        channels,
-        raft: raft.clone(),
-        machine: prepared.machine.clone(),
-        lease: lease.clone(),
-        is_portless,
-        silent_after: timing.election_max,
-        clock: Arc::clone(&clock),
-    };
-    let (attending, store) = (lease.clone(), prepared.store.clone());
-    let replicate = Replicator {
-        events: prepared.events,
-        raft: raft.clone(),
-        machine: prepared.machine.clone(),
-        lease,
-        engine: prepared.engine,
-        counters: replicator,
-    };
-    let health = Health {
-        local_node: Arc::clone(&local_node),
-        me,
-        group: member.group(),
-        peers: peers.clone(),
-        machine: prepared.machine.clone(),
-        raft: raft.clone(),
-        lease: failover_driver.lease.clone(),
-        packets: Arc::clone(&failover_driver.packets),
-        arrived,
-        reason,
-        view,
-        servers,
-        clock,
-    };
-    tasks.spawn(suspecting.run(stop.clone()));
-    tasks.spawn(pause.run(me, raft.metrics(), timing, stop.clone()));
-    tasks.spawn(health.run(stop.clone()));
-    tasks.spawn(failover_driver.run(stop.clone()));
-    tasks.spawn(members.run(stop.clone()));
-    tasks.spawn(self_check.run(stop.clone()));
-    tasks.spawn(reload.run(stop.clone()));
-    tasks.spawn(replicate.run(stop.clone()));
-    let data = Arc::new(Mutex::new(prepared.data));
-    tasks.spawn(keep_house(
-        raft.clone(),
-        prepared.store,
-        prepared.machine,
-        Arc::clone(&data),
-        Arc::clone(&prepared.host),
-        stop.clone(),
-    ));
-    let founding = async {
-        if !founders.is_empty() {
-            let group = (member.group(), founders);
-            bootstrap::found(&local_node, &peers, &raft, atms.len(), group).await?;
-        }
-        Ok::<_, BootstrapError>(())
-    };
-    let attend = async {
-        let attend = local_node.attend(&member, &peers, (&raft, &attending, &store));
-        match tokio::join!(founding, attend) {
-            (Err(error), _) | (Ok(()), error) => error,
-        }
-    };
+    atm.admin_service.start(api);
+
     let outcome = tokio::select! {
         () = stop.cancelled() => Ok(()),
-        reason = consensus_end(&raft) => Err(Reason::ConsensusEnded(reason)),
-        error = attend => {
+        reason = consensus_end(&node.raft) => Err(Reason::ConsensusEnded(reason)),
+        error = stay_member(&node, &member, founders, atm.atms.len()) => {
             let mut data = data.lock().unwrap_or_else(PoisonError::into_inner);
             Err(give_up(&mut data, error))
         }
     };
-    // The tasks end with `stop`, or are aborted here when consensus has failed.
-    if let Err(error) = raft.shutdown().await {
+    if let Err(error) = node.raft.shutdown().await {
         warn!(%error, "consensus did not end in order");
     }
-    tasks.shutdown().await;
-    ending.cancel();
+    // After a failure, `stop` is not cancelled yet, so the tasks have to be aborted.
+    atm.tasks.shutdown().await;
+    // The notifier is not aborted, because it still has to report `STOP`.
+    stop_notifier.cancel();
     notifier.join_next().await;
     outcome
+}
+
+/// The parts of an ATM that exist before it has joined a group.
+struct Startup {
+    shared: Resources,
+    /// The ATMs of the configuration that the process started with.
+    atms: Vec<PeerAddr>,
+    local: Arc<LocalNode>,
+    peers: Peers,
+    channels: Channels,
+    sessions: Arc<Sessions>,
+    peer_service: PeerService,
+    admin_service: AdminService,
+    plan_service: PlanService,
+    tasks: JoinSet<()>,
+    stop: CancellationToken,
+}
+
+impl Startup {
+    fn new(shared: Resources, data: &DataDir, stop: CancellationToken) -> Self {
+        let atms = peer_addrs_of(shared.file.atms(), shared.settings.peer_listen.port());
+        let channels = Channels::of(Arc::clone(&shared.host), shared.keyring.clone());
+        channels.know(atms.iter().cloned());
+        let peers = Peers::new(channels.clone());
+        peers.are(atms.iter().filter(|atm| atm.name != shared.name).cloned());
+        let start = Start {
+            number: data.next_start(),
+            mark: format!("{:016x}", shared.host.random()),
+        };
+        let local = Arc::new(LocalNode::new(
+            shared.name.clone(),
+            shared.packets.ifaces(),
+            shared.file.digest(),
+            data.incarnation().to_owned(),
+            start,
+        ));
+        let sessions = Arc::new(Sessions::new(shared.keyring.clone()));
+        Self {
+            peer_service: PeerService::new(Arc::<LocalNode>::clone(&local)),
+            admin_service: AdminService::new(Arc::clone(&sessions)),
+            plan_service: PlanService::default(),
+            tasks: JoinSet::new(),
+            shared,
+            atms,
+            local,
+            peers,
+            channels,
+            sessions,
+            stop,
+        }
+    }
+
+    /// Starts the gRPC and HTTP servers. They refuse most requests until Raft runs.
+    async fn serve(&mut self, listeners: [Box<dyn Listener>; 2]) {
+        let (shared, readiness) = (&self.shared, &self.local.readiness);
+        let access = Arc::new(Access {
+            name: shared.name.clone(),
+            trusted: shared.settings.trust.clone(),
+            file: shared.file.clone(),
+            machine: shared.machine.clone(),
+            keyring: shared.keyring.clone(),
+            readiness: Arc::clone(readiness),
+            peer_hint: Arc::clone(&self.local.peer_hint),
+            budgets: Budgets::default(),
+        });
+        if !access.trusted.is_empty() {
+            let trusted = access.trusted.iter().map(ToString::to_string);
+            let (name, trusted) = (&shared.name, trusted.collect::<Vec<_>>().join(", "));
+            let warning = format!("{name} lets {trusted} do everything without a key");
+            readiness.notice("trust", [warning].into());
+        }
+        let (health, health_service) = tonic_health::server::health_reporter();
+        health
+            .set_service_status("", ServingStatus::NotServing)
+            .await;
+        let web = Web {
+            host: Arc::clone(&shared.host),
+            settings: shared.settings.clone(),
+            access: Arc::clone(&access),
+            admin: self.admin_service.clone(),
+            sessions: Arc::clone(&self.sessions),
+            health,
+            scraping: Default::default(),
+        };
+        self.tasks.spawn(Arc::new(web).run());
+        let (keys, stop) = (Arc::clone(&access), self.stop.clone());
+        self.tasks.spawn(async move {
+            let warn =
+                |why: Option<String>| keys.readiness.notice("keys", why.into_iter().collect());
+            tokio::select! {
+                () = stop.cancelled() => {}
+                () = keys.keyring.keep(warn) => {}
+                () = revoke(&keys.keyring, &keys.machine) => {}
+            }
+        });
+        for listener in listeners {
+            let router = services(
+                &access,
+                &self.peer_service,
+                &self.admin_service,
+                &self.plan_service,
+            );
+            let router = router.add_service(Checked::new(health_service.clone(), &access));
+            let stop = self.stop.clone();
+            self.tasks.spawn(async move {
+                tokio::select! {
+                    () = stop.cancelled() => {}
+                    served = listener.serve(router) => if let Err(error) = served {
+                        error!(%error, "a gRPC server has ended");
+                    }
+                }
+            });
+        }
+    }
+
+    /// Returns to the group that the data directory names, or else joins or bootstraps one.
+    async fn find_group(&self, data: &mut DataDir) -> Result<(Member, Founders), Reason> {
+        let (local, peers, shared) = (&self.local, &self.peers, &self.shared);
+        let found = if let Some(member) = data.member().cloned() {
+            let checked = local.check_return(&member, peers, &shared.store).await;
+            checked.map(|()| Beginning::Member(member))
+        } else {
+            let host = Founder {
+                host: Arc::clone(&shared.host),
+                interfaces: shared.settings.interfaces.clone(),
+                file: shared.file.clone(),
+            };
+            local.find_group(&self.atms, peers, data, host).await
+        };
+        match found.map_err(|error| give_up(data, error))? {
+            Beginning::Member(member) => Ok((member, Founders::new())),
+            Beginning::Founder(member, founders) => Ok((member, founders)),
+        }
+    }
+
+    async fn start_raft(
+        &self,
+        member: &Member,
+        founders: &Founders,
+    ) -> Result<(Arc<Node>, HeartbeatPause), Reason> {
+        let Resources {
+            host,
+            file,
+            store,
+            machine,
+            ..
+        } = &self.shared;
+        let (id, group) = (NodeId(member.node), member.group());
+        let lease = LeaseKeeper::new(id, Arc::clone(&self.shared.cell), host.clock());
+        store.tell(lease.clone());
+        let timing = Timing::of(&file.config.atm_pool);
+        let channels = self.channels.clone();
+        let network = Network::new(
+            id,
+            group.clone(),
+            lease.clone(),
+            machine.clone(),
+            channels.clone(),
+            host,
+        );
+        let pause = network.pause();
+        let ended = |error: &dyn fmt::Display| Reason::ConsensusEnded(error.to_string());
+        let config = timing.raft_config(host.log_room()).validate();
+        let config = Arc::new(config.map_err(|error| ended(&error))?);
+        let raft = Raft::new(id.0, config, network, store.clone(), machine.clone());
+        let raft = seeded(host.random(), raft).await;
+        let raft = raft.map_err(|error| Reason::ConsensusEnded(error.to_string()))?;
+        self.shared.view.takes_part(raft.clone(), machine.clone());
+        let (conflicts, name) = (self.shared.conflicts.clone(), self.shared.name.clone());
+        self.local.takes_part(
+            (member.clone(), founders.clone()),
+            raft.clone(),
+            machine.clone(),
+            lease.clone(),
+            Arc::new(move || conflicts.told_by(&name)),
+        );
+        info!(
+            node = id.0,
+            name = self.shared.name,
+            "taking part in consensus"
+        );
+        let node = Node {
+            id,
+            group,
+            local: Arc::clone(&self.local),
+            peers: self.peers.clone(),
+            peer_port: self.shared.settings.peer_listen.port(),
+            channels,
+            raft,
+            store: store.clone(),
+            state_machine: machine.clone(),
+            lease,
+            why_elected: WhyElected::default(),
+            timing,
+            connections_max: file.config.atm_pool.num_connections as usize,
+            is_portless: file.has_witness(&self.shared.name),
+            clock: host.clock(),
+            stop: self.stop.clone(),
+        };
+        Ok((Arc::new(node), pause))
+    }
+
+    /// Starts every task that needs Raft, and returns the state for the Admin service.
+    fn spawn_subsystems(
+        &mut self,
+        this: &Arc<Node>,
+        pause: HeartbeatPause,
+        events: dataplane::Events,
+        commands: Commands,
+        data: &Arc<Mutex<DataDir>>,
+    ) -> Api {
+        let (shared, tasks) = (&self.shared, &mut self.tasks);
+        let node = || Arc::clone(this);
+        let packets = || Arc::clone(&shared.packets);
+        let host = || Arc::clone(&shared.host);
+        let (switchovers, requests) = commands.switchovers;
+        let (suspicions, told) = mpsc::channel(TOLD_MAX);
+        let (reports, arrived) = mpsc::channel(REPORTS_MAX);
+        let (health, timeline) = (HealthView::default(), Arc::default());
+
+        self.peer_service.start(Consensus {
+            me: this.id.0,
+            group: this.group.clone(),
+            raft: this.raft.clone(),
+            lease: this.lease.clone(),
+            store: this.store.clone(),
+            machine: this.state_machine.clone(),
+            suspicions,
+            reports,
+        });
+        let servers = Arc::new(Servers::new(
+            this.state_machine.clone(),
+            this.group.clone(),
+            shared.packets.sends_from(),
+            Arc::clone(&this.local.readiness),
+            Arc::clone(&this.clock),
+        ));
+        self.plan_service.start(Arc::clone(&servers));
+        tasks.spawn(Arc::clone(&servers).run(this.stop.clone()));
+
+        let status = StatusSources {
+            node: node(),
+            packets: packets(),
+            conflicts: shared.conflicts.clone(),
+            health: health.clone(),
+            servers: Arc::clone(&servers),
+            timeline: Arc::clone(&timeline),
+            limits: Default::default(),
+        };
+        let api = Api::new(status, switchovers.clone());
+        api.spawn(tasks, host(), shared.settings.data_dir.clone());
+
+        tasks.spawn(Suspecting { node: node(), told }.run());
+        tasks.spawn(pause.run(this.id, this.raft.metrics(), this.timing, this.stop.clone()));
+        tasks.spawn(health::run(
+            node(),
+            packets(),
+            servers,
+            health.clone(),
+            arrived,
+        ));
+        tasks.spawn(ownership::run(
+            node(),
+            packets(),
+            shared.file.clone(),
+            requests,
+            timeline,
+        ));
+        tasks.spawn(members::run(node()));
+        tasks.spawn(self_check::run(node(), packets(), health, switchovers));
+        let (path, admin) = (
+            shared.settings.cluster_config.clone(),
+            self.admin_service.clone(),
+        );
+        tasks.spawn(reload::run(node(), path, admin, commands.reloads));
+        let (engine, counters) = (shared.packets.engine().clone(), Arc::clone(&api.replicator));
+        tasks.spawn(replicator::run(node(), engine, events, counters));
+        tasks.spawn(keep_house(node(), Arc::clone(data), host()));
+        api
+    }
+}
+
+/// Bootstraps the group if there are `founders`. Returns only when this ATM can no longer be a
+/// member. `atms` is the number of configured ATMs.
+async fn stay_member(
+    node: &Node,
+    member: &Member,
+    founders: Founders,
+    atms: usize,
+) -> BootstrapError {
+    let Node {
+        local, peers, raft, ..
+    } = node;
+    let founding = async {
+        if !founders.is_empty() {
+            bootstrap::found(local, peers, raft, atms, (member.group(), founders)).await?;
+        }
+        Ok::<_, BootstrapError>(())
+    };
+    let attending = local.attend(member, peers, (raft, &node.lease, &node.store));
+    match tokio::join!(founding, attending) {
+        (Err(error), _) | (Ok(()), error) => error,
+    }
 }
 
 /// Has the keys count no more that the group has revoked, for as long as this is awaited.
@@ -481,20 +485,6 @@ fn give_up(data: &mut DataDir, error: BootstrapError) -> Reason {
         | BootstrapError::DataDir(_) => Ok(()),
     };
     noted.map_or_else(Reason::from, |()| error.into())
-}
-
-async fn start_raft(
-    me: NodeId,
-    config: openraft::Config,
-    network: Network,
-    store: LogStore,
-    machine: StateMachine,
-    seed: u64,
-) -> Result<Raft, Reason> {
-    let ended = |error: &dyn fmt::Display| Reason::ConsensusEnded(error.to_string());
-    let config = Arc::new(config.validate().map_err(|error| ended(&error))?);
-    let raft = Raft::new(me.0, config, network, store, machine);
-    seeded(seed, raft).await.map_err(|error| ended(&error))
 }
 
 /// Returns when consensus has failed for good, as after a write that failed.

@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use dataplane::Clock;
 use model::health::EventKind;
 use model::ids::NodeId;
 use model::members::{MemberStatus, MembershipStep, MembershipView, PeerAddr};
@@ -17,16 +16,12 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::raft::Precondition;
 use openraft::{ChangeMembers, Instant as _, ServerState};
 use tokio::time::MissedTickBehavior;
-use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
-use crate::cluster::lease::LeaseKeeper;
-use crate::cluster::notes;
-use crate::cluster::peer::local_node::{Asks, LocalNode};
-use crate::cluster::peer::peers::Peers;
-use crate::cluster::raft::{Atm, LogId, Metrics, Raft, StateMachine};
+use crate::cluster::Node;
+use crate::cluster::peer::local_node::Asks;
+use crate::cluster::raft::{Atm, LogId, Metrics};
 use crate::cluster::readiness::Need;
-use crate::cluster::rpc::channels::Channels;
 use crate::cluster_file::peer_addrs;
 
 /// Between two looks at the members.
@@ -40,37 +35,20 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 const UNDER_WAY_MAX: u64 = 64;
 
 /// Follows the members of the group, and changes them while this ATM leads. One task.
-pub(crate) struct Members {
-    /// Who this ATM is; it knows who waits.
-    pub(crate) local_node: Arc<LocalNode>,
-    /// Its number.
-    pub(crate) me: NodeId,
-    /// Port of every Peer service.
-    pub(crate) port: u16,
-    /// The other ATMs: kept up to date here.
-    pub(crate) peers: Peers,
-    /// What finds them, also for consensus.
-    pub(crate) channels: Channels,
-    /// Consensus.
-    pub(crate) raft: Raft,
-    /// It knows whose disk answers.
-    pub(crate) lease: LeaseKeeper,
-    /// The replicated state.
-    pub(crate) machine: StateMachine,
-    /// This ATM was started as a witness, without a packet port.
-    pub(crate) is_portless: bool,
-    /// Who has not answered for so long is silent.
-    pub(crate) silent_after: Duration,
-    /// The clocks of this host.
-    pub(crate) clock: Arc<dyn Clock>,
+struct Members {
+    node: Arc<Node>,
 }
 
 type Changes = ChangeMembers<u64, Atm>;
 
+/// Tracks the membership, and changes it while this ATM leads. Runs until shutdown.
+pub(crate) async fn run(node: Arc<Node>) {
+    Members { node }.run().await;
+}
+
 impl Members {
-    /// Runs until `stop`.
-    pub(crate) async fn run(self, stop: CancellationToken) {
-        let metrics = self.raft.metrics();
+    async fn run(self) {
+        let metrics = self.node.raft.metrics();
         let mut tick = tokio::time::interval(LOOK_EVERY);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut voted = false;
@@ -80,7 +58,7 @@ impl Members {
                 let votes = {
                     let metrics = metrics.borrow_watched();
                     let mut voters = metrics.membership_config.voter_ids();
-                    voters.any(|id| id == self.me.0)
+                    voters.any(|id| id == self.node.id.0)
                 };
                 if votes != voted {
                     voted = votes;
@@ -97,50 +75,55 @@ impl Members {
                     Some((view, at)) => self.step(&view, at).await,
                     None => None,
                 };
-                self.local_node.note("members", notice);
+                self.node.local.note("members", notice);
             }
         };
         tokio::select! {
-            () = stop.cancelled() => {}
+            () = self.node.stop.cancelled() => {}
             () = following => {}
         }
     }
 
     /// The other ATMs are those of the version in force, and members that are about to leave.
     fn follow_others(&self) {
-        let wanted = self.machine.read(|state| peer_addrs(state, self.port));
-        let members = self.machine.members().into_iter();
-        let members = members.filter(|(id, _)| *id != self.me.0);
+        let wanted = self
+            .node
+            .read(|state| peer_addrs(state, self.node.peer_port));
+        let members = self.node.state_machine.members().into_iter();
+        let members = members.filter(|(id, _)| *id != self.node.id.0);
         let members = members.map(|(_, atm)| atm.peer_addr());
         let known: Vec<PeerAddr> = wanted.iter().cloned().chain(members).collect();
         if !wanted.is_empty() {
-            self.channels.know(known.iter().cloned());
+            self.node.channels.know(known.iter().cloned());
         }
         let peers = known
             .into_iter()
-            .filter(|peer_addr| peer_addr.name != self.local_node.name);
+            .filter(|peer_addr| peer_addr.name != self.node.local.name);
         // Before there is a version, or a member, the file says who they are.
         let peers: Vec<PeerAddr> = peers
             .map(|peer_addr| PeerAddr {
-                address: self.channels.reach(&peer_addr.name, &peer_addr.address),
+                address: self
+                    .node
+                    .channels
+                    .reach(&peer_addr.name, &peer_addr.address),
                 ..peer_addr
             })
             .collect();
-        if !peers.is_empty() || self.machine.read(|state| state.current().is_some()) {
-            self.peers.are(peers);
+        if !peers.is_empty() || self.node.read(|state| state.current().is_some()) {
+            self.node.peers.are(peers);
         }
     }
 
     /// This ATM finds out whether it may be active.
     fn follow_orders(&self) {
-        let (bar, wanted) = self.machine.read(|state| {
+        let (bar, wanted) = self.node.read(|state| {
             let bar = state
-                .ineligibility(&self.local_node.name)
+                .ineligibility(&self.node.local.name)
                 .map(|bar| bar.to_string());
-            (bar, peer_addrs(state, self.port))
+            (bar, peer_addrs(state, self.node.peer_port))
         });
-        let members = self.machine.members();
-        let peer_addr = members.get(&self.me.0).map(Atm::peer_addr);
+        let members = self.node.state_machine.members();
+        let peer_addr = members.get(&self.node.id.0).map(Atm::peer_addr);
         let has_place =
             |peer_addr: &PeerAddr| wanted.iter().any(|wanted| wanted.name == peer_addr.name);
         let leaves =
@@ -153,15 +136,17 @@ impl Members {
                 } else {
                     "it was started as a witness: restart its atmd"
                 };
-                self.is_portless.then(|| why.to_owned())
+                self.node.is_portless.then(|| why.to_owned())
             });
-        self.local_node.readiness.lacks(Need::Permission, why);
+        self.node.local.readiness.lacks(Need::Permission, why);
     }
 
     /// What the planner wants to know, and the entry that the members come from. `None`: this ATM
     /// does not lead, or a step is under way.
     fn view(&self, metrics: &Metrics) -> Option<(MembershipView, Option<LogId>)> {
-        let wanted = self.machine.read(|state| peer_addrs(state, self.port));
+        let wanted = self
+            .node
+            .read(|state| peer_addrs(state, self.node.peer_port));
         let metrics = metrics.borrow_watched();
         let leads = metrics.state == ServerState::Leader && metrics.vote.is_committed();
         let membership = &metrics.membership_config;
@@ -172,8 +157,11 @@ impl Members {
         let last = metrics.last_log_index.unwrap_or(0);
         let heard = |id: &u64| {
             let known = metrics.heartbeat.as_ref()?.get(id).copied().flatten()?;
-            (known.elapsed() < self.silent_after
-                && self.lease.has_heard(NodeId(*id), self.silent_after))
+            (known.elapsed() < self.node.timing.election_max
+                && self
+                    .node
+                    .lease
+                    .has_heard(NodeId(*id), self.node.timing.election_max))
             .then_some(())
         };
         let matched = |id: &u64| {
@@ -184,7 +172,7 @@ impl Members {
             .nodes()
             .map(|(_, atm)| atm.incarnation.as_str())
             .collect();
-        let waiting = self.local_node.waiting().into_iter();
+        let waiting = self.node.local.waiting().into_iter();
         let waiting = waiting.filter(|(_, incarnation)| !known.contains(incarnation.as_str()));
         let waiting: BTreeSet<String> = waiting.map(|(name, _)| name).collect();
         // One that has moved is the same member. If another data directory comes by its name, an
@@ -194,7 +182,7 @@ impl Members {
             moved.cloned().unwrap_or_else(|| atm.peer_addr())
         };
         let members = membership.nodes().map(|(id, atm)| {
-            let is_me = *id == self.me.0;
+            let is_me = *id == self.node.id.0;
             let member = MemberStatus {
                 peer_addr: peer_addr(atm),
                 reachable: is_me || heard(id).is_some(),
@@ -204,7 +192,7 @@ impl Members {
         });
         let members = members.collect();
         let view = MembershipView {
-            me: self.me,
+            me: self.node.id,
             wanted,
             members,
             voters: crate::cluster::raft::voters(membership),
@@ -227,7 +215,7 @@ impl Members {
                 MembershipStep::Idle => return self.lost_directory(view),
                 MembershipStep::Wait(why) => return Some(why),
                 MembershipStep::Admit(peer_addr) => {
-                    let incarnation = self.local_node.waiting().remove(&peer_addr.name)?;
+                    let incarnation = self.node.local.waiting().remove(&peer_addr.name)?;
                     let node = self.next_number(view);
                     let changes = ChangeMembers::AddNodes(BTreeMap::from([(
                         node.0,
@@ -275,6 +263,7 @@ impl Members {
             last_membership_log_id: at,
         };
         let change = self
+            .node
             .raft
             .change_membership_if(changes, true, [precondition]);
         let patience = if planted::is(Bug::HalfDoneChange) {
@@ -286,7 +275,7 @@ impl Members {
             Ok(Ok(_)) => {
                 info!("members of the group: {what}");
                 if let Some((kind, text)) = event {
-                    notes::note(&self.raft, &self.machine, &*self.clock, kind, text);
+                    self.node.record_event(kind, text);
                 }
             }
             Ok(Err(error)) => debug!(%error, what, "not done; the members are looked at again"),
@@ -305,17 +294,17 @@ impl Members {
             return (1..).map(NodeId).find(free).unwrap_or_default();
         }
         let last = view.members.last_key_value().map_or(0, |(id, _)| id.0);
-        let next = self.machine.read(|state| state.next_node());
+        let next = self.node.read(|state| state.next_node());
         next.max(NodeId(last + 1))
     }
 
     /// Whether an ATM says itself that it has applied what this one had.
     async fn has_applied(&self, node: NodeId, name: &str) -> bool {
-        let applied = self.machine.read_at(|_, applied| applied);
-        let Some(other) = self.peers.named(name) else {
+        let applied = self.node.state_machine.read_at(|_, applied| applied);
+        let Some(other) = self.node.peers.named(name) else {
             return false;
         };
-        let answer = other.hello(&self.local_node, Asks::Nothing).await;
+        let answer = other.hello(&self.node.local, Asks::Nothing).await;
         // Another data directory may answer by its name.
         answer.is_ok_and(|answer| {
             answer.node == node.0 && answer.applied_index + UNDER_WAY_MAX >= applied

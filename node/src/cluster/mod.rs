@@ -2,8 +2,10 @@
 
 pub(crate) mod lease;
 pub(crate) mod members;
-pub(crate) mod notes;
+mod node;
 pub(crate) mod peer;
 pub(crate) mod raft;
 pub(crate) mod readiness;
 pub(crate) mod rpc;
+
+pub(crate) use node::{Node, ProposeError};

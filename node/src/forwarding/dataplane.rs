@@ -246,7 +246,7 @@ impl Dataplane {
     }
 
     /// Follows the kernel's routes and addresses until `stop`.
-    pub(crate) async fn follow(&self, stop: CancellationToken) {
+    pub(crate) async fn follow(self: Arc<Self>, stop: CancellationToken) {
         let routes = self
             .routes
             .lock()
@@ -269,7 +269,7 @@ impl Dataplane {
     }
 
     /// Restores the guard, and the way of the host's own packets, whenever somebody else changes them, until `stop`.
-    pub(crate) async fn watch_firewall(&self, stop: CancellationToken) {
+    pub(crate) async fn watch_firewall(self: Arc<Self>, stop: CancellationToken) {
         tokio::select! {
             () = stop.cancelled() => {}
             () = self.firewall.keep() => {}
@@ -616,10 +616,7 @@ mod tests {
                 assert!(asked.contains(&Ipv4Addr::new(10, 9, 0, 254)), "{asked:?}");
 
                 let stop = CancellationToken::new();
-                let following = tokio::spawn({
-                    let (packets, stop) = (Arc::clone(&packets), stop.clone());
-                    async move { packets.follow(stop).await }
-                });
+                let following = tokio::spawn(Arc::clone(&packets).follow(stop.clone()));
                 host.ip("route replace 10.50.0.0/24 via 10.9.0.253\n");
                 asked = tokio::task::spawn_blocking(move || asked_for(&cable, [10, 9, 0, 253]))
                     .await

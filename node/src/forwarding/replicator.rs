@@ -11,12 +11,10 @@ use dataplane::{Event, Events, Handle};
 use model::command::{BATCH_CHANGES_MAX, Command, Response};
 use model::connections::ConnectionChange;
 use tokio::time::{Instant, timeout};
-use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use super::batcher::{Batcher, WINDOW};
-use crate::cluster::lease::LeaseKeeper;
-use crate::cluster::raft::{Raft, StateMachine};
+use crate::cluster::Node;
 
 /// An entry that is not committed by then never mattered: the held packet was given up before.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -35,33 +33,38 @@ pub(crate) struct ReplicatorCounters {
 }
 
 /// Takes the engine's events to the log.
-pub(crate) struct Replicator {
-    /// What the engine saw.
-    pub(crate) events: Events,
-    /// Where it goes.
-    pub(crate) raft: Raft,
-    /// Who knows what the group reads.
-    pub(crate) machine: StateMachine,
-    /// Whose ownership it is.
-    pub(crate) lease: LeaseKeeper,
-    /// Who is told of refusals.
-    pub(crate) engine: Handle,
-    /// Shared with the API.
-    pub(crate) counters: Arc<ReplicatorCounters>,
+struct Replicator {
+    node: Arc<Node>,
+    engine: Handle,
+    counters: Arc<ReplicatorCounters>,
+}
+
+/// Replicates the engine's connection events until shutdown.
+pub(crate) async fn run(
+    node: Arc<Node>,
+    engine: Handle,
+    events: Events,
+    counters: Arc<ReplicatorCounters>,
+) {
+    Replicator {
+        node,
+        engine,
+        counters,
+    }
+    .run(events)
+    .await;
 }
 
 impl Replicator {
-    /// Runs until `stop`.
-    pub(crate) async fn run(mut self, stop: CancellationToken) {
+    async fn run(self, mut events: Events) {
         let mut batcher = Batcher::new(Instant::now());
         let replicate = async {
             loop {
                 match batcher.wanted() {
-                    1 => self.events.wait_for(1).await,
-                    more => drop(timeout(WINDOW, self.events.wait_for(more)).await),
+                    1 => events.wait_for(1).await,
+                    more => drop(timeout(WINDOW, events.wait_for(more)).await),
                 }
-                let events = self.events.take().take(BATCH_CHANGES_MAX);
-                let changes: Vec<_> = events.map(change).collect();
+                let changes: Vec<_> = events.take().take(BATCH_CHANGES_MAX).map(change).collect();
                 let opens = |change: &&_| matches!(change, ConnectionChange::Open(..));
                 batcher.note(
                     changes.len(),
@@ -75,28 +78,20 @@ impl Replicator {
                 tokio::task::consume_budget().await;
             }
         };
-        stop.run_until_cancelled(replicate).await;
+        self.node.stop.run_until_cancelled(replicate).await;
     }
 
     async fn propose(&self, changes: Vec<ConnectionChange>) {
-        let Some(lease) = self.lease.current() else {
+        let Some(lease) = self.node.lease.current() else {
             return self.refuse(&changes).await;
         };
-        let stored = self.machine.stored(&Command::Connections {
+        let command = Command::Connections {
             epoch: lease.epoch,
             changes: changes.clone(),
-        });
-        self.counters.entries.fetch_add(1, Ordering::Relaxed);
-        let outcome = match timeout(COMMIT_TIMEOUT, self.raft.client_write(stored)).await {
-            Ok(Ok(written)) => Ok(written.data),
-            Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err(format!("not committed within {COMMIT_TIMEOUT:?}")),
         };
-        self.finish(changes, outcome).await;
-    }
-
-    async fn finish(&self, changes: Vec<ConnectionChange>, outcome: Result<Response, String>) {
-        match outcome {
+        self.counters.entries.fetch_add(1, Ordering::Relaxed);
+        let outcome = self.node.propose(&command, COMMIT_TIMEOUT).await;
+        match outcome.map(|(response, _)| response) {
             Ok(Response::Connections {
                 accepted,
                 refused,
@@ -126,7 +121,7 @@ impl Replicator {
                 self.refuse(&changes).await;
             }
             Err(error) => {
-                debug!(error, "connection changes not committed");
+                debug!(%error, "connection changes not committed");
                 self.refuse(&changes).await;
             }
         }

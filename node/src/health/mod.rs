@@ -16,7 +16,6 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use conf::ATMS_MAX;
-use dataplane::Clock;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use model::command::{Command, Control, Response};
@@ -25,21 +24,15 @@ use model::health::{CheckTarget, EventKind, HOST, ScriptStep};
 use model::ids::{ConfigNumber, Epoch, NodeId};
 use model::state::Ineligibility;
 use openraft::async_runtime::WatchReceiver;
-use prost::bytes::Bytes;
 use proto::peer::v1;
 use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
-use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
-use crate::cluster::lease::LeaseKeeper;
-use crate::cluster::peer::local_node::LocalNode;
-use crate::cluster::peer::peers::Peers;
-use crate::cluster::raft::{Raft, StateMachine, WhyElected};
+use crate::cluster::Node;
 use crate::cluster::readiness::Need;
 use crate::forwarding::dataplane::Dataplane;
 use crate::real_server::plans::Servers;
-use crate::timing::unix_ms;
 use pace::Paced;
 use probes::Probes;
 use reports::{Arrived, from_wire};
@@ -134,36 +127,6 @@ impl HealthView {
     }
 }
 
-/// What health needs of this ATM.
-pub(crate) struct Health {
-    /// Its name, and how it is.
-    pub(crate) local_node: Arc<LocalNode>,
-    /// Its node id.
-    pub(crate) me: NodeId,
-    /// The group's identity.
-    pub(crate) group: Bytes,
-    /// The other ATMs.
-    pub(crate) peers: Peers,
-    /// The replicated state.
-    pub(crate) machine: StateMachine,
-    /// Where verdicts go.
-    pub(crate) raft: Raft,
-    /// Whether this ATM is active.
-    pub(crate) lease: LeaseKeeper,
-    /// The way to servers.
-    pub(crate) packets: Arc<Dataplane>,
-    /// Reports of the others.
-    pub(crate) arrived: mpsc::Receiver<v1::ReportHealthRequest>,
-    /// Why this ATM became active.
-    pub(crate) reason: WhyElected,
-    /// What the API shows.
-    pub(crate) view: HealthView,
-    /// The servers as this ATM hears them.
-    pub(crate) servers: Arc<Servers>,
-    /// The clocks of this host.
-    pub(crate) clock: Arc<dyn Clock>,
-}
-
 /// What a proposal was about, so that it is not made twice at once.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum About {
@@ -178,7 +141,9 @@ type Proposal = BoxFuture<'static, (About, Command, Option<Response>)>;
 
 /// The task's own state.
 struct Task {
-    health: Health,
+    node: Arc<Node>,
+    servers: Arc<Servers>,
+    view: HealthView,
     probes: Probes,
     scripts: Scripts,
     /// Everything that is checked, and how long a report about it is fresh.
@@ -206,75 +171,77 @@ struct Task {
     judgement: Paced,
 }
 
-impl Health {
-    /// Runs until `stop`.
-    pub(crate) async fn run(self, stop: CancellationToken) {
-        let mut state_watches = self.machine.watch();
-        let now = tokio::time::Instant::now();
-        let mut task = Task {
-            probes: Probes::new(
-                self.me.0,
-                Arc::clone(&self.packets),
-                Arc::clone(&self.clock),
-            ),
-            scripts: Scripts::default(),
-            fresh_for: BTreeMap::new(),
-            dark_since: None,
-            is_in_the_dark: false,
-            version: None,
-            events: 0,
-            scripts_are_due: false,
-            judging: None,
-            announced: None,
-            news: BTreeMap::new(),
-            proposals: FuturesUnordered::new(),
-            proposed: BTreeSet::new(),
-            reporting: None,
-            report: Paced::new(now),
-            judgement: Paced::new(now),
-            health: self,
+/// Runs the health checks until shutdown. `arrived` carries the reports of the other ATMs.
+pub(crate) async fn run(
+    node: Arc<Node>,
+    packets: Arc<Dataplane>,
+    servers: Arc<Servers>,
+    view: HealthView,
+    mut arrived: mpsc::Receiver<v1::ReportHealthRequest>,
+) {
+    let mut state_watches = node.state_machine.watch();
+    let now = tokio::time::Instant::now();
+    let mut task = Task {
+        probes: Probes::new(node.id.0, packets, Arc::clone(&node.clock)),
+        scripts: Scripts::default(),
+        fresh_for: BTreeMap::new(),
+        dark_since: None,
+        is_in_the_dark: false,
+        version: None,
+        events: 0,
+        scripts_are_due: false,
+        judging: None,
+        announced: None,
+        news: BTreeMap::new(),
+        proposals: FuturesUnordered::new(),
+        proposed: BTreeSet::new(),
+        reporting: None,
+        report: Paced::new(now),
+        judgement: Paced::new(now),
+        node: Arc::clone(&node),
+        servers,
+        view,
+    };
+    let mut tick = tokio::time::interval(REPORT_INTERVAL);
+    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        let (config, events) = {
+            let state_watch = state_watches.borrow_and_update();
+            (state_watch.config, state_watch.events)
         };
-        let mut tick = tokio::time::interval(REPORT_INTERVAL);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        loop {
-            let (config, events) = {
-                let state_watch = state_watches.borrow_and_update();
-                (state_watch.config, state_watch.events)
-            };
-            if task.events != events {
-                task.events = events;
-                task.scripts_are_due = true;
-            }
-            if task.version != Some(config) {
-                task.version = Some(config);
-                task.follow_the_version();
-            }
-            task.act();
-            tokio::select! {
-                () = stop.cancelled() => return,
-                changed = state_watches.changed() => if changed.is_err() { return },
-                _ = tick.tick() => {
-                    task.publish_readiness();
-                    task.report.call();
-                    task.judgement.call();
-                    task.scripts_are_due = true;
-                }
-                result = task.probes.next() => {
-                    if task.probes.note(result) {
-                        task.report.call();
-                    }
-                }
-                Some(arrived) = task.health.arrived.recv() => task.hear(from_wire(arrived)),
-                () = task.scripts.ended() => {
-                    task.report.call();
-                    task.scripts_are_due = true;
-                }
-                Some((about, command, response)) = task.proposals.next(),
-                    if !task.proposals.is_empty() => task.settle(about, &command, response),
-                () = task.report.its_time(), if task.can_report() => {}
-                () = task.judgement.its_time(), if task.judging.is_some() => {}
-                () = wait(&mut task.reporting) => task.reporting = None,
-            }
+        if task.events != events {
+            task.events = events;
+            task.scripts_are_due = true;
+        }
+        if task.version != Some(config) {
+            task.version = Some(config);
+            task.follow_the_version();
+        }
+        task.act();
+        tokio::select! {
+                        () = node.stop.cancelled() => return,
+                        changed = state_watches.changed() => if changed.is_err() { return },
+                        _ = tick.tick() => {
+                            task.publish_readiness();
+                            task.report.call();
+                            task.judgement.call();
+                            task.scripts_are_due = true;
+                        }
+                        result = task.probes.next() => {
+                            if task.probes.note(result) {
+                                task.report.call();
+                            }
+                        }
+                        Some(arrived) = arrived.recv() => task.hear(from_wire(arrived)),
+                        () = task.scripts.ended() => {
+                            task.report.call();
+                            task.scripts_are_due = true;
+                        }
+                        Some((about, command, response)) = task.proposals.next(),
+                            if !task.proposals.is_empty() => task.settle(about, &command, response),
+                        () = task.report.its_time(), if task.can_report() => {}
+                        () = task.judgement.its_time(), if task.judging.is_some() => {}
+                        () = wait(&mut task.reporting) => task.reporting = None,
         }
     }
 }
@@ -290,8 +257,8 @@ async fn wait(future: &mut Option<BoxFuture<'static, ()>>) {
 impl Task {
     /// Checks what the version in force has checked.
     fn follow_the_version(&mut self) {
-        let name = &self.health.local_node.name;
-        let targets = self.health.machine.read(|state| {
+        let name = &self.node.local.name;
+        let targets = self.node.read(|state| {
             // A witness may have no way to the servers, and needs none.
             let is_witness = state.ineligibility(name) == Some(Ineligibility::Witness);
             if is_witness {
@@ -323,7 +290,7 @@ impl Task {
         };
         if self.announced != Some(here.epoch) {
             let epoch = here.epoch;
-            let at_ms = unix_ms(&*self.health.clock);
+            let at_ms = self.node.unix_ms();
             let announcement = Control::Note {
                 at_ms,
                 kind: EventKind::Active,
@@ -359,18 +326,18 @@ impl Task {
         self.is_in_the_dark |= self.probes.sees_nothing() && now.duration_since(since) >= patience;
         let is_dark = self.probes.sees_nothing() && self.is_in_the_dark;
         let why = is_dark.then(|| "no server answers it".to_owned());
-        self.health.local_node.readiness.lacks(Need::Servers, why);
+        self.node.local.readiness.lacks(Need::Servers, why);
         let mut reasons = BTreeMap::<&str, Vec<&CheckTarget>>::new();
         for (subject, reason) in self.probes.unable() {
             reasons.entry(reason).or_default().push(subject);
         }
-        let name = &self.health.local_node.name;
+        let name = &self.node.local.name;
         let lacks_path = self.probes.lacks_path().map(|why| {
             format!(
                 "{name} checks services at the servers' own addresses, not at virtual ones: {why}"
             )
         });
-        let sentences = self.health.machine.read(|state| {
+        let sentences = self.node.read(|state| {
             let sentence = |(reason, subjects): (&str, Vec<&CheckTarget>)| {
                 let first = subjects.first()?;
                 let server = &state.servers().get(&first.server)?.name;
@@ -387,19 +354,12 @@ impl Task {
             let unable = reasons.into_iter().filter_map(sentence);
             unable.chain(lacks_path).collect()
         });
-        self.health.local_node.readiness.notice("checks", sentences);
-    }
-
-    fn name_of(&self, id: NodeId) -> String {
-        let metrics = self.health.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        let known = metrics.membership_config.get_node(&id.0);
-        known.map_or_else(|| format!("node {}", id.0), |atm| atm.name.clone())
+        self.node.local.readiness.notice("checks", sentences);
     }
 
     fn ownership_in_words(&self, epoch: Epoch) -> String {
-        let name = &self.health.local_node.name;
-        match self.health.reason.get() {
+        let name = &self.node.local.name;
+        match self.node.why_elected.get() {
             why if why.is_empty() => format!("{name}, epoch {epoch}"),
             why => format!("{name}, epoch {epoch}: {why}"),
         }
@@ -410,18 +370,17 @@ impl Task {
         let Some((_, judge)) = &self.judging else {
             return;
         };
-        let atms = self.health.peers.now().len() + 1;
-        let judgement = judge.judge(&self.fresh_for, atms, self.health.clock.now());
-        self.is_in_the_dark |= judgement.cut_off.contains(&self.health.me);
-        self.health
-            .view
-            .set(judgement.suspected, |id| self.name_of(id));
+        let atms = self.node.peers.now().len() + 1;
+        let judgement = judge.judge(&self.fresh_for, atms, self.node.clock.now());
+        self.is_in_the_dark |= judgement.cut_off.contains(&self.node.id);
+        self.view
+            .set(judgement.suspected, |id| self.node.name_of(id));
         let down = judgement.verdicts.iter().filter(|(_, (up, _))| !up);
         let down = down.map(|(subject, (_, reason))| (subject.clone(), reason.clone()));
-        let at_ms = unix_ms(&*self.health.clock);
-        self.health.view.note_reasons(down.collect(), at_ms);
-        self.health.view.lock().unchecked = judgement.unchecked;
-        self.news = self.health.machine.read(|state| {
+        let at_ms = self.node.unix_ms();
+        self.view.note_reasons(down.collect(), at_ms);
+        self.view.lock().unchecked = judgement.unchecked;
+        self.news = self.node.read(|state| {
             let verdicts = judgement.verdicts.into_iter();
             let news = verdicts.filter(|(subject, (up, _))| state.is_down(subject) == *up);
             news.collect()
@@ -438,7 +397,7 @@ impl Task {
                 epoch: here.epoch,
                 subject,
                 healthy,
-                at_ms: unix_ms(&*self.health.clock),
+                at_ms: self.node.unix_ms(),
                 reason,
             };
             self.propose(about, verdict);
@@ -447,8 +406,8 @@ impl Task {
 
     /// Tells the log what is to be told of scripts.
     fn run_scripts(&mut self, here: Here) {
-        let (scripts, now) = (&mut self.scripts, self.health.clock.now());
-        let found = self.health.machine.read(|state| {
+        let (scripts, now) = (&mut self.scripts, self.node.clock.now());
+        let found = self.node.read(|state| {
             scripts.next(
                 state.script_runs(),
                 |run| state.is_overtaken(run),
@@ -465,7 +424,7 @@ impl Task {
                 epoch: here.epoch,
                 run,
                 step,
-                at_ms: unix_ms(&*self.health.clock),
+                at_ms: self.node.unix_ms(),
             };
             self.propose(About::Run(run), script);
         }
@@ -473,8 +432,8 @@ impl Task {
 
     /// Tells the log when the time of blocked clients is over.
     fn end_blocks(&mut self) {
-        let at_ms = unix_ms(&*self.health.clock);
-        let is_due = self.health.machine.read(|state| {
+        let at_ms = self.node.unix_ms();
+        let is_due = self.node.read(|state| {
             let mut blocks = state.blocks().values();
             blocks.any(|block| block.until_ms <= at_ms)
         });
@@ -485,8 +444,8 @@ impl Task {
 
     /// Begins and ends to judge with the lease.
     fn follow_the_lease(&mut self) {
-        let lease = self.health.lease.current();
-        let now = self.health.clock.now();
+        let lease = self.node.lease.current();
+        let now = self.node.clock.now();
         let epoch = lease
             .filter(|lease| now < lease.until)
             .map(|lease| lease.epoch);
@@ -494,14 +453,14 @@ impl Task {
             return;
         }
         self.judging = epoch.map(|epoch| {
-            let (me, since) = (self.health.me, now);
+            let (me, since) = (self.node.id, now);
             (Here { me, epoch, since }, Judge::new(now))
         });
         self.scripts.begin_ownership();
         self.scripts_are_due = true;
         self.news.clear();
-        self.health.view.set(BTreeSet::new(), |id| self.name_of(id));
-        self.health.view.lock().unchecked.clear();
+        self.view.set(BTreeSet::new(), |id| self.node.name_of(id));
+        self.view.lock().unchecked.clear();
         self.report.call();
     }
 
@@ -513,15 +472,15 @@ impl Task {
     /// Tells this ATM's word to the active one: to itself, or to who leads.
     fn tell(&mut self) {
         if let Some((here, judge)) = &mut self.judging {
-            let reports = self.probes.reports(&self.health.servers.gone());
-            judge.hear(here.me, reports, self.health.clock.now());
+            let reports = self.probes.reports(&self.servers.gone());
+            judge.hear(here.me, reports, self.node.clock.now());
             self.judgement.call();
             return;
         }
         let leader = {
-            let metrics = self.health.raft.metrics();
+            let metrics = self.node.raft.metrics();
             let metrics = metrics.borrow_watched();
-            let leader = metrics.current_leader.filter(|id| *id != self.health.me.0);
+            let leader = metrics.current_leader.filter(|id| *id != self.node.id.0);
             leader.and_then(|id| {
                 let atm = metrics.membership_config.get_node(&id)?;
                 Some((id, atm.name.clone()))
@@ -530,14 +489,14 @@ impl Task {
         let Some((target, name)) = leader else {
             return;
         };
-        let Some(other) = self.health.peers.named(&name) else {
+        let Some(other) = self.node.peers.named(&name) else {
             return;
         };
         self.scripts.forget_all_but(&self.live_runs());
-        let address = (self.health.group.clone(), target, self.health.me.0);
+        let address = (self.node.group.clone(), target, self.node.id.0);
         let version = self.version.unwrap_or(ConfigNumber(0));
         let words = self.scripts.words();
-        let reports = self.probes.reports(&self.health.servers.gone());
+        let reports = self.probes.reports(&self.servers.gone());
         let report = reports::to_wire(address, version, reports, words);
         self.reporting = Some(Box::pin(async move {
             if let Err(status) = other.report(report, REPORT_TIMEOUT).await {
@@ -548,8 +507,8 @@ impl Task {
 
     /// The runs of scripts whose end the log does not have.
     fn live_runs(&self) -> BTreeSet<u64> {
-        let machine = &self.health.machine;
-        machine.read(|state| state.script_runs().keys().copied().collect())
+        self.node
+            .read(|state| state.script_runs().keys().copied().collect())
     }
 
     /// Keeps what another ATM says of what is checked and run: how much that is, this ATM decides.
@@ -565,7 +524,7 @@ impl Task {
         if Some(arrived.version) == self.version {
             let is_checked = |report: &Report| self.fresh_for.contains_key(&report.subject);
             arrived.reports.retain(is_checked);
-            judge.hear(arrived.from, arrived.reports, self.health.clock.now());
+            judge.hear(arrived.from, arrived.reports, self.node.clock.now());
             self.judgement.call();
         }
     }
@@ -575,18 +534,11 @@ impl Task {
             return;
         }
         let command = Command::Control(control);
-        let stored = self.health.machine.stored(&command);
-        let raft = self.health.raft.clone();
+        let proposal = self.node.propose(&command, COMMIT_TIMEOUT);
         self.proposals.push(Box::pin(async move {
-            let write = raft.client_write(stored);
-            let response = match tokio::time::timeout(COMMIT_TIMEOUT, write).await {
-                Ok(Ok(written)) => Some(written.data),
-                Ok(Err(error)) => {
-                    debug!(%error, "a verdict is not committed");
-                    None
-                }
-                Err(_) => None,
-            };
+            let outcome = proposal.await;
+            let outcome = outcome.inspect_err(|error| debug!(%error, "a verdict is not committed"));
+            let response = outcome.ok().map(|(response, _)| response);
             // Refused at once, under a lease that is still good: by a leader that hands over, or by the state, whose epoch has ended.
             if matches!(response, None | Some(Response::Refused(_))) {
                 tokio::time::sleep(REFUSED_PAUSE).await;
@@ -619,7 +571,7 @@ impl Task {
                 },
                 Some(Response::Health(true)),
             ) => {
-                let name = self.health.machine.read(|state| {
+                let name = self.node.read(|state| {
                     let known = state.servers().get(&subject.server);
                     known.map(|known| known.name.clone())
                 });
@@ -638,14 +590,11 @@ impl Task {
                 Some(Response::Noted(_)),
             ) => {
                 let wanted = self
-                    .health
-                    .machine
+                    .node
                     .read(|state| state.script_runs().get(run).cloned());
                 // An answer that came too late for the first proposal is a begin all the same.
                 if let Some(wanted) = wanted
-                    && wanted
-                        .begun
-                        .is_some_and(|begun| begun.node == self.health.me)
+                    && wanted.begun.is_some_and(|begun| begun.node == self.node.id)
                 {
                     self.scripts.start(*run, &wanted);
                 }

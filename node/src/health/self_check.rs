@@ -8,14 +8,10 @@ use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::MissedTickBehavior;
-use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use super::HealthView;
-use crate::cluster::lease::LeaseKeeper;
-use crate::cluster::peer::local_node::LocalNode;
-use crate::cluster::peer::peers::Peers;
-use crate::cluster::raft::LogStore;
+use crate::cluster::Node;
 use crate::cluster::readiness::Need;
 use crate::forwarding::dataplane::Dataplane;
 use crate::vip::ownership::{Switchover, SwitchoverError};
@@ -34,26 +30,31 @@ const LOOKS_WITHOUT_ADDRESS: u32 = 6;
 const WRITE_MAX: Duration = Duration::from_secs(3);
 
 /// Watches whether this ATM can serve clients.
-pub(crate) struct SelfCheck {
-    /// Who it is, and how.
-    pub(crate) local_node: Arc<LocalNode>,
-    /// Who could take over.
-    pub(crate) peers: Peers,
-    /// Its interface.
-    pub(crate) packets: Arc<Dataplane>,
-    /// Its log.
-    pub(crate) store: LogStore,
-    /// Whether it is active.
-    pub(crate) lease: LeaseKeeper,
-    /// What it knows of the others while it is.
-    pub(crate) health: HealthView,
-    /// Where switchovers are asked for.
-    pub(crate) switchovers: mpsc::Sender<Switchover>,
+struct SelfCheck {
+    node: Arc<Node>,
+    packets: Arc<Dataplane>,
+    health: HealthView,
+    switchovers: mpsc::Sender<Switchover>,
+}
+
+/// Checks this ATM until shutdown, and requests a switchover if it is active but unfit.
+pub(crate) async fn run(
+    node: Arc<Node>,
+    packets: Arc<Dataplane>,
+    health: HealthView,
+    switchovers: mpsc::Sender<Switchover>,
+) {
+    let check = SelfCheck {
+        node,
+        packets,
+        health,
+        switchovers,
+    };
+    check.run().await;
 }
 
 impl SelfCheck {
-    /// Runs until `stop`.
-    pub(crate) async fn run(self, stop: CancellationToken) {
+    async fn run(self) {
         let mut tick = tokio::time::interval(LOOK_EVERY);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let looking = async {
@@ -61,10 +62,14 @@ impl SelfCheck {
             loop {
                 tick.tick().await;
                 self.look(&mut without_address).await;
-                if let Some(why) = self.local_node.readiness.unfit()
-                    && !self.lease.left().is_zero()
+                if let Some(why) = self.node.local.readiness.unfit()
+                    && self.node.is_active()
                     && let suspected = self.health.suspected()
-                    && let Some(to) = self.local_node.fit_successor(&self.peers, &suspected).await
+                    && let Some(to) = self
+                        .node
+                        .local
+                        .fit_successor(&self.node.peers, &suspected)
+                        .await
                 {
                     self.switchover(to, &why).await;
                     tokio::time::sleep(PAUSE).await;
@@ -72,13 +77,13 @@ impl SelfCheck {
             }
         };
         tokio::select! {
-            () = stop.cancelled() => {}
+            () = self.node.stop.cancelled() => {}
             () = looking => {}
         }
     }
 
     async fn look(&self, without_address: &mut u32) {
-        let readiness = &self.local_node.readiness;
+        let readiness = &self.node.local.readiness;
         let without = self.packets.without_link().await;
         let link = (!without.is_empty()).then(|| format!("{} has no carrier", without.join(", ")));
         let deaf = self.packets.deaf_interface();
@@ -91,13 +96,13 @@ impl SelfCheck {
         let port = (!self.packets.engine().stats().has_port())
             .then(|| "its interface is away, or set down".to_owned());
         readiness.lacks(Need::Port, port);
-        let hangs = self.store.busy_for() > WRITE_MAX;
+        let hangs = self.node.store.busy_for() > WRITE_MAX;
         readiness.lacks(
             Need::Disk,
             hangs.then(|| "the disk of its data_dir hangs".to_owned()),
         );
         let slow = self.packets.engine().offload_lack().into_iter();
-        let slow = slow.map(|why| format!("{} {why}", self.local_node.name));
+        let slow = slow.map(|why| format!("{} {why}", self.node.local.name));
         readiness.notice("offload", slow.collect());
     }
 

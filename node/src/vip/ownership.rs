@@ -6,7 +6,6 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use dataplane::Clock;
 use model::Instant;
 use model::command::{Command, Control, Response};
 use model::failover::{
@@ -20,17 +19,12 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::{Instant as _, ServerState};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Interval, MissedTickBehavior};
-use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, trace, warn};
 
-use crate::cluster::lease::LeaseKeeper;
-use crate::cluster::notes;
-use crate::cluster::peer::local_node::LocalNode;
-use crate::cluster::peer::peers::Peers;
-use crate::cluster::raft::{LogStore, Raft, RoleMetrics, StateMachine, WhyElected, voters};
+use crate::cluster::Node;
+use crate::cluster::raft::{RoleMetrics, voters};
 use crate::cluster_file::ClusterFile;
 use crate::forwarding::dataplane::Dataplane;
-use crate::timing::{Timing, unix_ms};
 
 /// A proposal that is not committed by then is tried again while this ATM still leads.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -56,37 +50,32 @@ pub(crate) struct Switchover {
 }
 
 /// Follows Raft and decides when this ATM is active. One task.
-pub(crate) struct FailoverDriver {
-    /// This ATM.
-    pub(crate) me: NodeId,
-    /// Its name.
-    pub(crate) name: String,
-    /// Consensus.
-    pub(crate) raft: Raft,
-    /// The replicated state.
-    pub(crate) machine: StateMachine,
-    /// The lease.
-    pub(crate) lease: LeaseKeeper,
-    /// The packet path.
-    pub(crate) packets: Arc<Dataplane>,
-    /// The log, watched for a stalled disk.
-    pub(crate) store: LogStore,
-    /// Intervals from the configuration.
-    pub(crate) timing: Timing,
-    /// Becomes the first version, if there is none.
-    pub(crate) file: ClusterFile,
-    /// Who this is, and how; and who could serve clients instead.
-    pub(crate) local_node: Arc<LocalNode>,
-    /// The other ATMs.
-    pub(crate) peers: Peers,
-    /// Why this ATM stands for election, and then why it is active.
-    pub(crate) reason: WhyElected,
-    /// Switchovers.
-    pub(crate) requests: mpsc::Receiver<Switchover>,
-    /// Shared with the API.
-    pub(crate) timeline: Arc<Mutex<Timeline>>,
-    /// The clocks of this host.
-    pub(crate) clock: Arc<dyn Clock>,
+struct FailoverDriver {
+    node: Arc<Node>,
+    packets: Arc<Dataplane>,
+    /// Committed as the first configuration if the group has none.
+    file: ClusterFile,
+    requests: mpsc::Receiver<Switchover>,
+    /// The timestamps of the latest failover, which the API reads.
+    timeline: Arc<Mutex<Timeline>>,
+}
+
+/// Drives failovers and switchovers until shutdown.
+pub(crate) async fn run(
+    node: Arc<Node>,
+    packets: Arc<Dataplane>,
+    file: ClusterFile,
+    requests: mpsc::Receiver<Switchover>,
+    timeline: Arc<Mutex<Timeline>>,
+) {
+    let driver = FailoverDriver {
+        node,
+        packets,
+        file,
+        requests,
+        timeline,
+    };
+    driver.run().await;
 }
 
 /// What the task has besides its parts.
@@ -107,45 +96,48 @@ struct Run {
 }
 
 impl FailoverDriver {
-    /// Runs until `stop`.
-    pub(crate) async fn run(mut self, stop: CancellationToken) {
+    async fn run(mut self) {
         let mut run = Run {
             passed_on: None,
-            rules: Rules::new(self.me, self.name.clone(), self.timing.lease),
-            metrics: self.raft.server_metrics(),
-            tick: tokio::time::interval(self.timing.heartbeat / 2),
+            rules: Rules::new(
+                self.node.id,
+                self.node.local.name.clone(),
+                self.node.timing.lease,
+            ),
+            metrics: self.node.raft.server_metrics(),
+            tick: tokio::time::interval(self.node.timing.heartbeat / 2),
             asker: None,
             why: String::new(),
             is_silent: false,
             is_stuck: false,
         };
         run.tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut state_watches = self.machine.watch();
-        while !stop.is_cancelled() {
+        let mut state_watches = self.node.state_machine.watch();
+        while !self.node.stop.is_cancelled() {
             self.tell_silence(&mut run);
             let is_active = run.rules.active().is_some();
             let seen = self.observe(&run.metrics, is_active);
             if seen.leading.is_none() && run.rules.is_backup() {
                 self.pass_on_if_barred(&mut run).await;
             }
-            let action = run.rules.step(seen, self.clock.now());
+            let action = run.rules.step(seen, self.node.clock.now());
             if action == Action::Idle {
                 tokio::select! {
-                    () = stop.cancelled() => return,
+                    () = self.node.stop.cancelled() => return,
                     changed = run.metrics.changed() => if changed.is_err() { return },
                     changed = state_watches.changed() => if changed.is_err() { return },
-                    _ = run.tick.tick() => self.lease.refresh(),
+                    _ = run.tick.tick() => self.node.lease.refresh(),
                     Some(request) = self.requests.recv() => self.switchover(&mut run, request).await,
                 }
             } else if let Some(done) = self.act(action, &mut run).await {
-                run.rules.complete(done, self.clock.now());
+                run.rules.complete(done, self.node.clock.now());
             }
         }
     }
 
     /// Nothing runs when a lease runs out: the log has it from here.
     fn tell_silence(&self, run: &mut Run) {
-        let is_silent = run.rules.active().is_some() && self.lease.left().is_zero();
+        let is_silent = run.rules.active().is_some() && !self.node.is_active();
         if is_silent && !run.is_silent {
             warn!("this ATM is silent: no majority of the ATMs answers it");
         } else if run.is_silent && !is_silent && run.rules.active().is_some() {
@@ -159,8 +151,8 @@ impl FailoverDriver {
         let metrics = metrics.borrow_watched();
         let membership = &metrics.membership_config;
         let at = membership.log_id().map_or(0, |id| id.index());
-        self.lease.set_voters(at, voters(membership));
-        let (configured, latest) = self.machine.read(|state| {
+        self.node.lease.set_voters(at, voters(membership));
+        let (configured, latest) = self.node.read(|state| {
             let latest = state
                 .ownership()
                 .map_or(Epoch(0), |ownership| ownership.epoch);
@@ -171,7 +163,7 @@ impl FailoverDriver {
         let may_lead = is_active || self.bar().is_none();
         Observation {
             leading: (leads && may_lead).then_some(metrics.vote.leader_id().term),
-            disk_stalled: self.store.busy_for() > self.timing.disk_patience(),
+            disk_stalled: self.node.store.busy_for() > self.node.timing.disk_patience(),
             configured,
             latest,
         }
@@ -182,7 +174,9 @@ impl FailoverDriver {
         if planted::is(Bug::WitnessClaims) {
             return None;
         }
-        let bar = self.machine.read(|state| state.ineligibility(&self.name));
+        let bar = self
+            .node
+            .read(|state| state.ineligibility(&self.node.local.name));
         bar.map(|bar| bar.to_string())
     }
 
@@ -195,25 +189,25 @@ impl FailoverDriver {
                 if timeline.wait_until == until {
                     self.show(timeline);
                 }
-                let left = until.saturating_since(self.clock.now());
-                tokio::time::sleep(left.min(self.timing.heartbeat)).await;
+                let left = until.saturating_since(self.node.clock.now());
+                tokio::time::sleep(left.min(self.node.timing.heartbeat)).await;
                 None
             }
             Action::Elected(term) => {
-                self.lease.elected(term);
-                run.rules.note_last_heard(self.lease.last_append());
+                self.node.lease.elected(term);
+                run.rules.note_last_heard(self.node.lease.last_append());
                 let why = self.why_elected();
                 info!(term, "elected");
                 info!(why, "reason for the election");
-                self.reason.set(why);
+                self.node.why_elected.set(why);
                 self.pass_on_if_unfit(term).await;
                 None
             }
             Action::Deposed(epoch) => {
-                let left_ms = millis(self.lease.left());
+                let left_ms = millis(self.node.lease.left());
                 info!(epoch = epoch.0, left_ms, "deposed; the lease runs out");
-                self.lease.deposed();
-                self.reason.set(String::new());
+                self.node.lease.deposed();
+                self.node.why_elected.set(String::new());
                 None
             }
             Action::ProposeConfig => {
@@ -226,7 +220,7 @@ impl FailoverDriver {
                 self.packets.engine().barrier().await.is_ok(),
             )),
             Action::QueryLeaseWait { term, longest } => Some(ActionResult::LeaseWait(
-                self.lease.wait_until(term, longest),
+                self.node.lease.wait_until(term, longest),
             )),
             Action::Begin {
                 term,
@@ -238,7 +232,7 @@ impl FailoverDriver {
                 let (applied_ns, table_ns) = (timeline.begun.as_nanos(), timeline.table.as_nanos());
                 let now_ns = timeline.claimed.as_nanos();
                 trace!(target: "lease", epoch = epoch.0, applied_ns, table_ns, now_ns, "claimed");
-                self.lease.ownership_begun(term, epoch, length);
+                self.node.lease.ownership_begun(term, epoch, length);
                 info!(
                     epoch = epoch.0,
                     term,
@@ -253,14 +247,14 @@ impl FailoverDriver {
                     StopReason::DiskStalled => warn!("the disk has stalled; falling silent"),
                     StopReason::Requested => info!("falling silent to hand over"),
                 }
-                self.lease.ownership_ended();
+                self.node.lease.ownership_ended();
                 // An engine that has ended says nothing either.
                 let _ = self.packets.engine().relinquish().await;
                 Some(ActionResult::Stopped)
             }
             Action::FindSuccessor => {
-                let group = self.group(self.timing.election_max);
-                let begun = run.rules.switchover(None, &group, self.clock.now());
+                let group = self.group(self.node.timing.election_max);
+                let begun = run.rules.switchover(None, &group, self.node.clock.now());
                 let was_stuck = std::mem::replace(&mut run.is_stuck, begun.is_err());
                 if let Err(error) = begun
                     && !was_stuck
@@ -272,16 +266,16 @@ impl FailoverDriver {
             Action::CatchUp(member, deadline) => {
                 let caught_up = self.wait_for_log(member.0, deadline).await;
                 if caught_up && !run.why.is_empty() {
-                    let (to, why) = (self.name_of(member), std::mem::take(&mut run.why));
-                    let text = format!("{} to {to}: {why}", self.name);
+                    let (to, why) = (self.node.name_of(member), std::mem::take(&mut run.why));
+                    let text = format!("{} to {to}: {why}", self.node.local.name);
                     let kind = EventKind::Switchover;
-                    notes::note(&self.raft, &self.machine, &*self.clock, kind, text);
+                    self.node.record_event(kind, text);
                 }
                 Some(ActionResult::CaughtUp(caught_up))
             }
             Action::Transfer(member) => {
-                info!(to = self.name_of(member), "handing over");
-                let begun = self.raft.trigger().transfer_leader(member.0).await;
+                info!(to = self.node.name_of(member), "handing over");
+                let begun = self.node.raft.trigger().transfer_leader(member.0).await;
                 Some(ActionResult::Transferred(
                     begun.map_err(|error| error.to_string()).map(|_| ()),
                 ))
@@ -291,7 +285,7 @@ impl FailoverDriver {
             )),
             Action::Respond(outcome) => {
                 if run.rules.active().is_none() {
-                    self.reason.set(String::new());
+                    self.node.why_elected.set(String::new());
                 }
                 run.why.clear();
                 match run.asker.take() {
@@ -310,21 +304,22 @@ impl FailoverDriver {
 
     /// In words for people who ask why there was a failover.
     fn why_elected(&self) -> String {
-        let suspicion = self.reason.get();
-        self.reason.set(String::new());
-        let before = self.machine.read(|state| state.ownership().cloned());
+        let suspicion = self.node.why_elected.get();
+        self.node.why_elected.set(String::new());
+        let before = self.node.read(|state| state.ownership().cloned());
         let silence = self
+            .node
             .lease
             .last_append()
-            .map(|at| self.clock.now().saturating_since(at));
+            .map(|at| self.node.clock.now().saturating_since(at));
         match (before, silence) {
             (None, _) => "the first of this group".to_owned(),
             (Some(before), _) if before.ended => format!("{} handed over", before.name),
             (Some(_), _) if !suspicion.is_empty() => suspicion,
-            (Some(before), _) if before.node == self.me => {
+            (Some(before), _) if before.node == self.node.id => {
                 "it was active before, and has lost the others meanwhile".to_owned()
             }
-            (Some(_), Some(silence)) if silence < self.timing.detection => {
+            (Some(_), Some(silence)) if silence < self.node.timing.detection => {
                 "another ATM passed the leadership on".to_owned()
             }
             (Some(before), Some(silence)) => {
@@ -344,7 +339,7 @@ impl FailoverDriver {
     /// claim VIPs that nobody reaches through it. Where nobody else can, or takes over in time, it
     /// claims them all the same.
     async fn pass_on_if_unfit(&self, term: u64) {
-        if let Some(why) = self.local_node.readiness.unfit() {
+        if let Some(why) = self.node.local.readiness.unfit() {
             self.pass_on(term, &why).await;
         }
     }
@@ -359,7 +354,7 @@ impl FailoverDriver {
         let (Some(term), Some(why)) = (term, self.bar()) else {
             return;
         };
-        let now = self.clock.now();
+        let now = self.node.clock.now();
         if run
             .passed_on
             .is_none_or(|at| now.saturating_since(at) > PASS_ON_AGAIN)
@@ -371,10 +366,15 @@ impl FailoverDriver {
 
     async fn pass_on(&self, term: u64, why: &str) {
         let nobody = BTreeSet::new();
-        let Some(to) = self.local_node.fit_successor(&self.peers, &nobody).await else {
+        let Some(to) = self
+            .node
+            .local
+            .fit_successor(&self.node.peers, &nobody)
+            .await
+        else {
             return;
         };
-        let group = self.group(self.timing.election_max);
+        let group = self.group(self.node.timing.election_max);
         let Some(member) = group.into_iter().find(|member| member.name == to) else {
             return;
         };
@@ -382,13 +382,13 @@ impl FailoverDriver {
             to,
             why, "passing the leadership on to an ATM that can serve clients"
         );
-        let deadline = self.clock.now() + PASS_ON_MAX;
+        let deadline = self.node.clock.now() + PASS_ON_MAX;
         self.wait_for_log(member.id.0, deadline).await;
-        if let Err(error) = self.raft.trigger().transfer_leader(member.id.0).await {
+        if let Err(error) = self.node.raft.trigger().transfer_leader(member.id.0).await {
             warn!(%error, to, "the leadership was not passed on");
             return;
         }
-        let mut metrics = self.raft.metrics();
+        let mut metrics = self.node.raft.metrics();
         let deposed = async {
             loop {
                 {
@@ -402,7 +402,7 @@ impl FailoverDriver {
                 }
             }
         };
-        let left = deadline.saturating_since(self.clock.now());
+        let left = deadline.saturating_since(self.node.clock.now());
         if tokio::time::timeout(left, deposed).await.is_err() {
             warn!(to, "the leadership was not taken over");
         }
@@ -412,15 +412,18 @@ impl FailoverDriver {
     async fn switchover(&self, run: &mut Run, request: Switchover) {
         let asked = tokio::time::Instant::now();
         let answers = async {
-            let is_silent = |member: &SuccessorCandidate| member.id != self.me && !member.reachable;
+            let is_silent =
+                |member: &SuccessorCandidate| member.id != self.node.id && !member.reachable;
             while self.group(asked.elapsed()).iter().any(is_silent) {
-                tokio::time::sleep(self.timing.heartbeat / 4).await;
+                tokio::time::sleep(self.node.timing.heartbeat / 4).await;
             }
         };
         // Who has not answered by then is not waited for.
-        let _ = tokio::time::timeout(self.timing.detection, answers).await;
+        let _ = tokio::time::timeout(self.node.timing.detection, answers).await;
         let group = self.group(asked.elapsed());
-        let begun = run.rules.switchover(request.to, &group, self.clock.now());
+        let begun = run
+            .rules
+            .switchover(request.to, &group, self.node.clock.now());
         match begun {
             Ok(()) => (run.asker, run.why) = (Some(request.answer), request.why),
             // The asker may have gone away.
@@ -430,8 +433,8 @@ impl FailoverDriver {
 
     async fn propose_first_config(&self) -> Result<Response, String> {
         let first = self.file.clone();
-        let at_ms = unix_ms(&*self.clock);
-        let first = first.proposal(Some(ConfigNumber(0)), &self.name, at_ms);
+        let at_ms = self.node.unix_ms();
+        let first = first.proposal(Some(ConfigNumber(0)), &self.node.local.name, at_ms);
         let command = Command::Control(first);
         let answer = self.propose(&command).await;
         match &answer {
@@ -455,25 +458,16 @@ impl FailoverDriver {
     }
 
     async fn propose(&self, command: &Command) -> Result<Response, String> {
-        let write = self.raft.client_write(self.machine.stored(command));
-        match tokio::time::timeout(PROPOSAL_TIMEOUT, write).await {
-            Ok(Ok(written)) => Ok(written.data),
-            Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err(format!("no quorum within {PROPOSAL_TIMEOUT:?}")),
-        }
-    }
-
-    fn name_of(&self, member: NodeId) -> String {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        let known = metrics.membership_config.get_node(&member.0);
-        known.map_or_else(|| format!("node {}", member.0), |atm| atm.name.clone())
+        let outcome = self.node.propose(command, PROPOSAL_TIMEOUT).await;
+        outcome
+            .map(|(response, _)| response)
+            .map_err(|error| error.to_string())
     }
 
     /// The members of the group, and who of them acknowledged a heartbeat that is younger than
     /// this.
     fn group(&self, within: Duration) -> Vec<SuccessorCandidate> {
-        let metrics = self.raft.metrics();
+        let metrics = self.node.raft.metrics();
         let metrics = metrics.borrow_watched();
         let matched = |id: &u64| {
             let replication = metrics.replication.as_ref()?;
@@ -489,11 +483,11 @@ impl FailoverDriver {
                 .as_ref()
                 .and_then(|heartbeats| heartbeats.get(id).copied().flatten());
             acknowledged.is_some_and(|at| at.elapsed() < within)
-                && self.lease.has_heard(NodeId(*id), within)
+                && self.node.lease.has_heard(NodeId(*id), within)
         };
         let voters: BTreeSet<u64> = metrics.membership_config.voter_ids().collect();
         let bar = |id: &u64, name: &str| {
-            let bar = self.machine.read(|state| state.ineligibility(name));
+            let bar = self.node.read(|state| state.ineligibility(name));
             let learns = (!voters.contains(id)).then(|| "it does not vote yet".to_owned());
             bar.map(|bar| bar.to_string()).or(learns)
         };
@@ -513,8 +507,9 @@ impl FailoverDriver {
     /// Whether a member has the whole log before the deadline. While this ATM speaks, records keep
     /// coming, and those that are there now suffice.
     async fn wait_for_log(&self, member: u64, deadline: Instant) -> bool {
-        let mut metrics = self.raft.metrics();
+        let mut metrics = self.node.raft.metrics();
         let enough = self
+            .node
             .lease
             .current()
             .and(metrics.borrow_watched().last_log_index);
@@ -535,20 +530,20 @@ impl FailoverDriver {
                 }
             }
         };
-        let left = deadline.saturating_since(self.clock.now());
+        let left = deadline.saturating_since(self.node.clock.now());
         tokio::time::timeout(left, caught_up).await.unwrap_or(false)
     }
 
     /// The first ownership after `epoch`, unless the deadline comes before.
     async fn later_ownership(&self, epoch: Epoch, deadline: Instant) -> Option<(Epoch, String)> {
-        let mut state_watches = self.machine.watch();
+        let mut state_watches = self.node.state_machine.watch();
         let taken = state_watches.wait_for(|state_watch| {
             state_watch
                 .ownership
                 .as_ref()
                 .is_some_and(|ownership| ownership.epoch > epoch)
         });
-        let left = deadline.saturating_since(self.clock.now());
+        let left = deadline.saturating_since(self.node.clock.now());
         let state_watch = tokio::time::timeout(left, taken).await.ok()?.ok()?;
         let ownership = state_watch.ownership.as_ref()?;
         Some((ownership.epoch, ownership.name.clone()))

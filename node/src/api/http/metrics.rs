@@ -13,7 +13,7 @@ use prometheus::{CounterVec, GaugeVec, Opts, Registry, TextEncoder};
 use proto::admin::v1;
 
 use super::Web;
-use crate::api::Cluster;
+use crate::api::Api;
 
 /// Each metric on a line, with what it says.
 const HELP: &str = include_str!("metrics.txt");
@@ -38,9 +38,7 @@ impl Web {
         scrape.add(
             "atm_active",
             &[],
-            self.admin
-                .cluster()
-                .is_ok_and(|cluster| cluster.is_active()),
+            self.admin.api().is_ok_and(|api| api.node.is_active()),
         );
         if let Some(keys) = self.access.keyring.now() {
             let left = keys.own.not_after.duration_since(SystemTime::now());
@@ -50,13 +48,13 @@ impl Web {
                 left.unwrap_or_default(),
             );
         }
-        if let Ok(cluster) = self.admin.cluster() {
-            let counters = cluster.counters(&v1::GetCountersRequest::default()).await;
+        if let Ok(api) = self.admin.api() {
+            let counters = api.counters(&v1::GetCountersRequest::default()).await;
             scrape.counters(&counters.map_err(|status| status.message().to_owned())?);
-            let status = cluster.status(None).await;
-            scrape.process(cluster);
+            let status = api.status.collect(None).await;
+            scrape.process(api);
             scrape.cluster(&status);
-            scrape.servers(cluster, &status);
+            scrape.servers(api, &status);
             status
                 .last_failover
                 .iter()
@@ -70,15 +68,15 @@ impl Web {
 }
 
 impl Scrape {
-    fn process(&mut self, cluster: &Cluster) {
-        self.add("atm_self_check_ok", &[], cluster.fault().is_none());
-        self.add_time("atm_lease_remaining_seconds", &[], cluster.lease.left());
+    fn process(&mut self, api: &Api) {
+        self.add("atm_self_check_ok", &[], api.node.fault().is_none());
+        self.add_time("atm_lease_remaining_seconds", &[], api.node.lease.left());
         self.add_time(
             "atm_leader_silence_max_seconds",
             &[],
-            cluster.lease.longest_silence(),
+            api.node.lease.longest_silence(),
         );
-        let calls = &cluster.notified;
+        let calls = &api.notified;
         for (result, count) in [
             ("ok", &calls.ok),
             ("failed", &calls.failed),
@@ -90,7 +88,7 @@ impl Scrape {
                 count.load(Ordering::Relaxed),
             );
         }
-        let raft = cluster.raft.metrics().borrow_watched().clone();
+        let raft = api.node.raft.metrics().borrow_watched().clone();
         self.add("atm_raft_term", &[], raft.current_term);
         self.add("atm_raft_is_leader", &[], raft.state.is_leader());
         self.add("atm_raft_last_index", &[], raft.last_log_index.unwrap_or(0));
@@ -139,7 +137,7 @@ impl Scrape {
         }
     }
 
-    fn servers(&mut self, cluster: &Cluster, status: &v1::GetStatusResponse) {
+    fn servers(&mut self, api: &Api, status: &v1::GetStatusResponse) {
         for host in &status.virtual_hosts {
             for service in &host.services {
                 let labels: Labels<'_> = &[
@@ -155,7 +153,7 @@ impl Scrape {
                 .address
                 .parse()
                 .ok()
-                .and_then(|at| cluster.servers.key_expiry(at))
+                .and_then(|at| api.status.servers.key_expiry(at))
             {
                 let left = until.duration_since(SystemTime::now()).unwrap_or_default();
                 self.add_time(

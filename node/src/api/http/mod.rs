@@ -155,10 +155,10 @@ impl Web {
 
     /// Fails only where a restart would help, so never for want of other ATMs.
     async fn liveness(&self) -> Result<(), String> {
-        let Ok(cluster) = self.admin.cluster() else {
+        let Ok(api) = self.admin.api() else {
             return Ok(());
         };
-        match tokio::time::timeout(ENGINE_MAX, cluster.packets.engine().barrier()).await {
+        match tokio::time::timeout(ENGINE_MAX, api.packets.engine().barrier()).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) | Err(_) => Err("the packet engine does not answer".to_owned()),
         }
@@ -166,20 +166,21 @@ impl Web {
 
     /// An ATM is ready if it is active or follows a leader, and lacks nothing for its role.
     fn readiness(&self) -> Result<(), String> {
-        let cluster = self
+        let api = self
             .admin
-            .cluster()
+            .api()
             .map_err(|_| "this ATM belongs to no group yet")?;
-        let follows = cluster
+        let follows = api
+            .node
             .lease
             .silence()
-            .is_some_and(|silence| silence < cluster.timing.detection);
-        if !cluster.is_active() && !follows {
+            .is_some_and(|silence| silence < api.node.timing.detection);
+        if !api.node.is_active() && !follows {
             return Err("this ATM is not active, and hears no leader".to_owned());
         }
-        if !cluster.has_caught_up() {
+        if !api.node.has_caught_up() {
             return Err("this ATM has not caught up with its group yet".to_owned());
         }
-        cluster.fault().map_or(Ok(()), Err)
+        api.node.fault().map_or(Ok(()), Err)
     }
 }

@@ -25,6 +25,7 @@ pub(crate) use machine::{Applied, Image, StateMachine, StateWatch, Unheard};
 pub(crate) use network::{APPEND_TIMEOUT, Network, SNAPSHOT_TIMEOUT};
 pub(crate) use snapshot_file::SnapshotError;
 pub(crate) use suspicion::{Suspecting, TOLD_MAX, Told, WhyElected};
+pub(crate) use unanswered::HeartbeatPause;
 
 openraft::declare_raft_types!(
     /// The types consensus runs on. The standard leader id: one leader per term at most, which the lease relies on.

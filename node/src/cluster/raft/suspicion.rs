@@ -15,21 +15,18 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::metrics::RaftServerMetrics;
 use openraft::raft::TransferLeaderRequest;
 use openraft::type_config::alias::WatchReceiverOf;
-use prost::bytes::Bytes;
 use proto::peer::v1;
 use proto::peer::v1::peer_service_client::PeerServiceClient;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::Channel;
 use tracing::{info, warn};
 
 use super::codec;
-use super::{Atm, Raft, TypeConfig, Vote, voters};
-use crate::cluster::lease::LeaseKeeper;
-use crate::cluster::rpc::channels::{self, Channels};
-use crate::timing::Timing;
+use super::{Atm, TypeConfig, Vote, voters};
+use crate::cluster::Node;
+use crate::cluster::rpc::channels;
 
 /// Suspicions of others that wait to be looked at: each of six says one in [`RESEND_MAX`] at most.
 pub(crate) const TOLD_MAX: usize = 64;
@@ -83,24 +80,9 @@ pub(crate) struct Told {
 
 /// What one ATM needs to watch its leader. One task.
 pub(crate) struct Suspecting {
-    /// This ATM.
-    pub(crate) me: NodeId,
-    /// The group's identity.
-    pub(crate) group: Bytes,
-    /// Consensus.
-    pub(crate) raft: Raft,
-    /// It knows when the last append arrived.
-    pub(crate) lease: LeaseKeeper,
-    /// Intervals from the configuration.
-    pub(crate) timing: Timing,
-    /// Reach the other ATMs.
-    pub(crate) channels: Channels,
-    /// The clocks of this host.
-    pub(crate) clock: Arc<dyn Clock>,
-    /// What others say.
+    pub(crate) node: Arc<Node>,
+    /// Suspicions received from other voters.
     pub(crate) told: mpsc::Receiver<Told>,
-    /// Why this ATM stands for election, when it does.
-    pub(crate) reason: WhyElected,
 }
 
 type ServerMetrics = WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>;
@@ -129,10 +111,10 @@ type Refused = (NodeId, Instant);
 
 impl Suspecting {
     /// Runs until `stop`.
-    pub(crate) async fn run(mut self, stop: CancellationToken) {
-        let mut metrics = self.raft.server_metrics();
-        let resend = self.timing.heartbeat.min(RESEND_MAX);
-        let mut rules = FailureDetector::new(self.me, 3 * resend);
+    pub(crate) async fn run(mut self) {
+        let mut metrics = self.node.raft.server_metrics();
+        let resend = self.node.timing.heartbeat.min(RESEND_MAX);
+        let mut rules = FailureDetector::new(self.node.id, 3 * resend);
         let mut leader: Option<Leader> = None;
         let mut peers: BTreeMap<u64, Peer> = BTreeMap::new();
         let mut sending = JoinSet::new();
@@ -150,15 +132,15 @@ impl Suspecting {
                         let suspecting = rules.suspecting(wake.now).into_keys().collect();
                         self.stand(leader, suspecting).await;
                     }
-                    wake.until.saturating_since(self.clock.now())
+                    wake.until.saturating_since(self.node.clock.now())
                 }
                 None => IDLE,
             };
             tokio::select! {
-                () = stop.cancelled() => return,
+                () = self.node.stop.cancelled() => return,
                 changed = metrics.changed() => if changed.is_err() { return },
                 Some(told) = self.told.recv() => {
-                    rules.record_suspicion(told.from, told.term, told.log, self.clock.now());
+                    rules.record_suspicion(told.from, told.term, told.log, self.node.clock.now());
                 }
                 Some((id, at)) = refused.recv() => {
                     if let Some(leader) = leader.as_mut().filter(|leader| leader.id == id) {
@@ -180,15 +162,15 @@ impl Suspecting {
     ) {
         let metrics = metrics.borrow_watched();
         let id = metrics.vote.leader_id().voted_for;
-        let follows = metrics.vote.is_committed() && id != self.me.0;
+        let follows = metrics.vote.is_committed() && id != self.node.id.0;
         if !follows {
             *leader = None;
         } else if leader.as_ref().is_none_or(|old| old.vote != metrics.vote) {
-            self.lease.follows_another();
+            self.node.lease.follows_another();
             *leader = Some(Leader {
                 vote: metrics.vote,
                 id: NodeId(id),
-                since: self.clock.now(),
+                since: self.node.clock.now(),
                 refused: None,
                 told: None,
             });
@@ -208,9 +190,9 @@ impl Suspecting {
         let nodes: BTreeMap<u64, Atm> = metrics
             .membership_config
             .nodes()
-            .filter(|(id, _)| **id != self.me.0)
+            .filter(|(id, _)| **id != self.node.id.0)
             .map(|(id, atm)| {
-                let address = self.channels.reach(&atm.name, &atm.address);
+                let address = self.node.channels.reach(&atm.name, &atm.address);
                 let atm = atm.clone();
                 (*id, Atm { address, ..atm })
             })
@@ -221,15 +203,15 @@ impl Suspecting {
                 continue;
             }
             // An address that is no URI is refused by bootstrap; whoever has one is not watched.
-            let Ok(channel) = self.channels.to_peer(&atm.address) else {
+            let Ok(channel) = self.node.channels.to_peer(&atm.address) else {
                 continue;
             };
             let client = channels::peer_client(channel);
             let request = v1::WatchRequest {
-                group: self.group.clone(),
+                group: self.node.group.clone(),
                 target: id,
             };
-            let clock = Arc::clone(&self.clock);
+            let clock = Arc::clone(&self.node.clock);
             let watch = watch(client.clone(), request, NodeId(id), refuse.clone(), clock);
             let peer = Peer {
                 atm,
@@ -242,26 +224,27 @@ impl Suspecting {
 
     /// Decides whether this ATM suspects the leader, and marks that the others are to be told now.
     fn consider(&self, leader: &mut Leader, rules: &mut FailureDetector, resend: Duration) -> Wake {
-        let now = self.clock.now();
+        let now = self.node.clock.now();
         let heard = self
+            .node
             .lease
             .last_append()
             .unwrap_or_default()
             .max(leader.since);
         let refused = leader.refused.is_some_and(|at| at >= heard);
         let silence = now.saturating_since(heard);
-        if !refused && silence < self.timing.detection {
+        if !refused && silence < self.node.timing.detection {
             rules.set_own_suspicion(None);
             leader.told = None;
             return Wake {
                 now,
-                until: heard + self.timing.detection,
+                until: heard + self.node.timing.detection,
                 tell: false,
             };
         }
         if !rules.suspects_leader() {
             info!(
-                leader = self.name_of(leader.id),
+                leader = self.node.name_of(leader.id),
                 refused,
                 silent_ms = u64::try_from(silence.as_millis()).unwrap_or(u64::MAX),
                 "the leader is suspected"
@@ -285,15 +268,8 @@ impl Suspecting {
         }
     }
 
-    fn name_of(&self, id: NodeId) -> String {
-        let metrics = self.raft.server_metrics();
-        let metrics = metrics.borrow_watched();
-        let known = metrics.membership_config.get_node(&id.0);
-        known.map_or_else(|| format!("node {}", id.0), |atm| atm.name.clone())
-    }
-
     fn log_end(&self) -> LogEnd {
-        let metrics = self.raft.data_metrics();
+        let metrics = self.node.raft.data_metrics();
         let metrics = metrics.borrow_watched();
         metrics
             .last_log
@@ -315,9 +291,9 @@ impl Suspecting {
         let log = self.log_end();
         for (id, peer) in peers.iter().filter(|(id, _)| **id != leader.id.0) {
             let request = v1::SuspectRequest {
-                group: self.group.clone(),
+                group: self.node.group.clone(),
                 target: *id,
-                from: self.me.0,
+                from: self.node.id.0,
                 term: leader.vote.leader_id().term,
                 last: Some(codec::log_end_to(log)),
             };
@@ -331,24 +307,28 @@ impl Suspecting {
     /// Asks for votes at once. To openraft it is a transfer by the leader: voters grant it before their lease for the leader
     /// has run out. Ignored when this ATM follows another by now.
     async fn stand(&self, leader: &Leader, suspecting: Vec<NodeId>) {
-        let name = self.name_of(leader.id);
+        let name = self.node.name_of(leader.id);
         let heard = self
+            .node
             .lease
             .last_append()
             .unwrap_or_default()
             .max(leader.since);
-        let by: Vec<String> = suspecting.into_iter().map(|id| self.name_of(id)).collect();
+        let by: Vec<String> = suspecting
+            .into_iter()
+            .map(|id| self.node.name_of(id))
+            .collect();
         let by = by.join(" and ");
         let why = if leader.refused.is_some_and(|at| at >= heard) {
             format!("the host of {name} refuses connections to its atmd, say {by}")
         } else {
-            let silent_ms = self.clock.now().saturating_since(heard).as_millis();
+            let silent_ms = self.node.clock.now().saturating_since(heard).as_millis();
             format!("{name} was silent for {silent_ms} ms, say {by}")
         };
         info!(why, "a quorum suspects the leader; standing for election");
-        self.reason.set(why);
-        let request = TransferLeaderRequest::new(leader.vote, self.me.0, None);
-        match self.raft.handle_transfer_leader(request).await {
+        self.node.why_elected.set(why);
+        let request = TransferLeaderRequest::new(leader.vote, self.node.id.0, None);
+        match self.node.raft.handle_transfer_leader(request).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => warn!(%error, "not standing"),
             Err(error) => warn!(%error, "not standing"),
@@ -415,6 +395,7 @@ fn is_refusal(status: &tonic::Status) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster::rpc::channels::Channels;
     use crate::host::Linux;
 
     #[tokio::test]

@@ -1,0 +1,135 @@
+//! The handles that every subsystem of a running ATM shares.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use dataplane::Clock;
+use model::command::{Command, Control, Response};
+use model::health::EventKind;
+use model::ids::NodeId;
+use model::state::State;
+use openraft::async_runtime::WatchReceiver;
+use openraft::errors::{ClientWriteError, RaftError};
+use prost::bytes::Bytes;
+use tokio_util::sync::CancellationToken;
+use tracing::debug;
+
+use crate::cluster::lease::LeaseKeeper;
+use crate::cluster::peer::local_node::LocalNode;
+use crate::cluster::peer::peers::Peers;
+use crate::cluster::raft::{LogStore, Raft, StateMachine, WhyElected};
+use crate::cluster::rpc::channels::Channels;
+use crate::timing::{Timing, unix_ms};
+
+/// An event that takes longer to commit is given up. Nothing depends on it.
+const EVENT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// This ATM as a member of its Raft group. It is built once, when Raft has started.
+pub(crate) struct Node {
+    pub(crate) id: NodeId,
+    /// The random identifier of the Raft group.
+    pub(crate) group: Bytes,
+    pub(crate) local: Arc<LocalNode>,
+    pub(crate) peers: Peers,
+    /// The port of the Peer service, which is the same on all ATMs.
+    pub(crate) peer_port: u16,
+    pub(crate) channels: Channels,
+    pub(crate) raft: Raft,
+    pub(crate) store: LogStore,
+    pub(crate) state_machine: StateMachine,
+    pub(crate) lease: LeaseKeeper,
+    pub(crate) why_elected: WhyElected,
+    /// Heartbeat and lease intervals. They are fixed until the process restarts.
+    pub(crate) timing: Timing,
+    /// The capacity of the connection table. It is fixed until the process restarts.
+    pub(crate) connections_max: usize,
+    /// True if the process started as a witness, and so has no packet port.
+    pub(crate) is_portless: bool,
+    pub(crate) clock: Arc<dyn Clock>,
+    /// Cancelled when the process shuts down.
+    pub(crate) stop: CancellationToken,
+}
+
+/// The reason why a proposed command was not committed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ProposeError {
+    /// This ATM is not the leader, so the caller should retry at the leader.
+    #[error("{0}")]
+    NotLeader(String),
+    /// Raft has stopped or rejected the write.
+    #[error("{0}")]
+    Raft(String),
+    /// The command may still be committed later.
+    #[error("no quorum within {0:?}")]
+    Timeout(Duration),
+}
+
+impl Node {
+    /// Runs `read` on the replicated state. No entry is applied in the meantime.
+    pub(crate) fn read<T>(&self, read: impl FnOnce(&State) -> T) -> T {
+        self.state_machine.read(read)
+    }
+
+    /// Returns true while this ATM holds an unexpired lease.
+    pub(crate) fn is_active(&self) -> bool {
+        !self.lease.left().is_zero()
+    }
+
+    /// Returns true once the state records the current start of this ATM. Before that, the state
+    /// may be arbitrarily old.
+    pub(crate) fn has_caught_up(&self) -> bool {
+        self.local.is_registered()
+    }
+
+    /// Returns why this ATM cannot serve clients. A witness or a disabled ATM has no fault.
+    pub(crate) fn fault(&self) -> Option<String> {
+        let bar = self.read(|state| state.ineligibility(&self.local.name));
+        let fault = self.local.readiness.unfit();
+        fault.filter(|_| bar.is_none() && self.has_caught_up())
+    }
+
+    /// Returns the wall-clock time in milliseconds since 1970.
+    pub(crate) fn unix_ms(&self) -> u64 {
+        unix_ms(&*self.clock)
+    }
+
+    /// Returns the name of a member, or "node N" if the group has no such member.
+    pub(crate) fn name_of(&self, member: NodeId) -> String {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let known = metrics.membership_config.get_node(&member.0);
+        known.map_or_else(|| format!("node {}", member.0), |atm| atm.name.clone())
+    }
+
+    /// Commits a command, and returns the state machine's response and the entry's log index.
+    /// This only succeeds on the leader.
+    pub(crate) fn propose(
+        &self,
+        command: &Command,
+        timeout: Duration,
+    ) -> impl Future<Output = Result<(Response, u64), ProposeError>> + use<> {
+        let (raft, stored) = (self.raft.clone(), self.state_machine.stored(command));
+        async move {
+            match tokio::time::timeout(timeout, raft.client_write(stored)).await {
+                Ok(Ok(written)) => Ok((written.data, written.log_id.index())),
+                Ok(Err(RaftError::APIError(error @ ClientWriteError::ForwardToLeader(_)))) => {
+                    Err(ProposeError::NotLeader(error.to_string()))
+                }
+                Ok(Err(error)) => Err(ProposeError::Raft(error.to_string())),
+                Err(_) => Err(ProposeError::Timeout(timeout)),
+            }
+        }
+    }
+
+    /// Adds an entry to the event log in the background, on a best-effort basis.
+    pub(crate) fn record_event(&self, kind: EventKind, text: String) {
+        let at_ms = self.unix_ms();
+        let event = Command::Control(Control::Note { at_ms, kind, text });
+        let proposal = self.propose(&event, EVENT_TIMEOUT);
+        tokio::spawn(async move {
+            if let Err(error) = proposal.await {
+                debug!(%error, "event not committed");
+            }
+        });
+    }
+}
