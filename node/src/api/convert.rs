@@ -13,7 +13,7 @@ use proto::admin::v1;
 use proto::peer::v1 as peer;
 use tonic::Status;
 
-use crate::health::{Shown, without_number};
+use crate::health::Shown;
 
 /// A warning of the configuration.
 pub(super) fn warning(found: &Diagnostic) -> v1::Warning {
@@ -317,11 +317,8 @@ fn finding(
     service: &str,
 ) -> Option<v1::CheckFailure> {
     let (subject, found) = state.finding(server, service)?;
-    let (reason, changed_ms) = match health.reasons.get(subject).cloned() {
-        Some((latest, _)) if without_number(&latest) == without_number(&found.reason) => {
-            (latest, 0)
-        }
-        Some(other) => other,
+    let (reason, changed_ms) = match health.reasons.get(subject) {
+        Some((latest, changed_ms)) => (latest.describe(), *changed_ms),
         None => (found.reason, 0),
     };
     Some(v1::CheckFailure {

@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use conf::Agent;
 use dataplane_core::{MacAddr, ServiceCount, Verdict};
+use model::health::judge::DownReason;
+use model::health::{CheckTarget, HOST};
 use model::ids::{ServerId, VirtualServiceId};
 use model::server::AGENT_GONE_REASON;
 use model::state::State;
@@ -47,7 +49,8 @@ pub(super) async fn explain_server(
     tokio::time::sleep(LOOK).await;
     let now = engine.snapshot().await.map_err(gone)?;
 
-    let mut known = convert::servers(&state, &now.loads, &health.shown());
+    let health = health.shown();
+    let mut known = convert::servers(&state, &now.loads, &health);
     known.retain(|server| server.name == name);
     servers.tell(&mut known);
     let mut found = state.servers().iter();
@@ -64,7 +67,15 @@ pub(super) async fn explain_server(
         Way::Here | Way::Nowhere => None,
     };
 
-    let whole = about_server(&server, is_pinged(&state, &name), (entry.address, way), mac);
+    let latest = health.reasons.get(&CheckTarget::new(*id, HOST));
+    let is_gone = latest.is_some_and(|(latest, _)| latest.down == Some(DownReason::AgentGone));
+    let whole = about_server(
+        &server,
+        is_pinged(&state, &name),
+        is_gone,
+        (entry.address, way),
+        mac,
+    );
     let services = server.services.iter();
     let mut names: Vec<&str> = services.map(|service| service.name.as_str()).collect();
     if !request.service.is_empty() {
@@ -154,6 +165,7 @@ fn about_order(service: &str, order: Option<&v1::AdminState>) -> Option<v1::Serv
 fn about_server(
     server: &v1::ServerStatus,
     is_pinged: bool,
+    is_gone: bool,
     (address, way): (IpAddr, Way),
     mac: Option<MacAddr>,
 ) -> Vec<v1::ServerFact> {
@@ -187,11 +199,9 @@ fn about_server(
             ),
         });
     }
-    let is_gone = |down: &v1::CheckFailure| down.reason.starts_with(AGENT_GONE_REASON);
+
     let (effect, text) = match &server.report {
-        _ if server.down.as_ref().is_some_and(is_gone) => {
-            (Effect::Blocks, AGENT_GONE_REASON.to_owned())
-        }
+        _ if is_gone && server.down.is_some() => (Effect::Blocks, AGENT_GONE_REASON.to_owned()),
         None => (
             Effect::None,
             "none on the server reports; see `atmctl server setup`".to_owned(),
@@ -211,7 +221,7 @@ fn about_server(
     };
     facts.push(fact("", "atmd", effect, text));
     let (effect, text) = match &server.down {
-        Some(down) if !is_gone(down) => (Effect::Blocks, down.reason.clone()),
+        Some(down) if !is_gone => (Effect::Blocks, down.reason.clone()),
         _ if is_pinged => (Effect::None, "not found to be down".to_owned()),
         _ => (Effect::None, "not asked for (`noping`)".to_owned()),
     };
@@ -342,7 +352,7 @@ mod tests {
     use super::*;
 
     fn whole(status: &v1::ServerStatus, way: Way, mac: Option<MacAddr>) -> Vec<v1::ServerFact> {
-        about_server(status, true, ([10, 1, 0, 11].into(), way), mac)
+        about_server(status, true, false, ([10, 1, 0, 11].into(), way), mac)
     }
 
     fn offered(change: impl FnOnce(&mut v1::ServerServiceStatus)) -> Vec<v1::ServerFact> {

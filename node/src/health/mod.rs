@@ -3,6 +3,7 @@
 //! One task, and one more for each subject that is checked, each ping, agent and script that is under way. The active ATM proposes
 //! what a majority says and the log does not have; verdicts, and the scripts that follow from them, are replicated.
 
+mod error;
 mod pace;
 mod ping;
 mod probes;
@@ -19,7 +20,7 @@ use conf::ATMS_MAX;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use model::command::{Command, Control, Response};
-use model::health::judge::{Judge, REPORT_INTERVAL, Report};
+use model::health::judge::{Judge, Majority, REPORT_INTERVAL, Report};
 use model::health::{CheckTarget, EventKind, HOST, ScriptStep};
 use model::ids::{ConfigNumber, Epoch, NodeId};
 use model::state::Ineligibility;
@@ -33,6 +34,7 @@ use crate::cluster::Node;
 use crate::cluster::readiness::Need;
 use crate::forwarding::dataplane::Dataplane;
 use crate::real_server::plans::Servers;
+use error::Reason;
 use pace::Paced;
 use probes::Probes;
 use reports::{Arrived, from_wire};
@@ -61,16 +63,11 @@ pub(crate) struct HealthView(Arc<Mutex<Shown>>);
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Shown {
     suspected: BTreeSet<NodeId>,
-    /// Why subjects are down by now, and since when for that reason: the log has the first one of
-    /// each.
-    pub(crate) reasons: BTreeMap<CheckTarget, (String, u64)>,
+    /// The latest majority for each target that is down, and the time (ms since 1970) when its
+    /// reason last changed, or 0. The replicated state only has the first reason.
+    pub(crate) reasons: BTreeMap<CheckTarget, (Majority, u64)>,
     /// Subjects of which no ATM has a word.
     pub(crate) unchecked: BTreeSet<CheckTarget>,
-}
-
-/// A reason without the number of ATMs that say so: another number is no other reason.
-pub(crate) fn without_number(reason: &str) -> &str {
-    reason.rsplit_once(" (").map_or(reason, |(what, _)| what)
 }
 
 impl HealthView {
@@ -85,24 +82,19 @@ impl HealthView {
         self.lock().clone()
     }
 
-    /// Notes what is down, and why.
-    fn note_reasons(&self, mut down: BTreeMap<CheckTarget, String>, at_ms: u64) {
+    /// Records the targets that are down. A different count of votes is not a change of reason.
+    fn note_reasons(&self, verdicts: &BTreeMap<CheckTarget, Majority>, at_ms: u64) {
         let reasons = &mut self.lock().reasons;
-        reasons.retain(|subject, (known, _)| match down.remove(subject) {
-            Some(reason) if without_number(&reason) == without_number(known) => {
-                *known = reason;
-                true
-            }
-            Some(reason) => {
-                down.insert(subject.clone(), reason);
-                false
-            }
-            None => false,
+        let down = verdicts.iter().filter(|(_, latest)| latest.down.is_some());
+        let down = down.map(|(subject, latest)| {
+            let changed_ms = match reasons.get(subject) {
+                Some((known, changed_ms)) if known.down == latest.down => *changed_ms,
+                Some(_) => at_ms,
+                None => 0,
+            };
+            (subject.clone(), (latest.clone(), changed_ms))
         });
-        let new = down
-            .into_iter()
-            .map(|(subject, reason)| (subject, (reason, at_ms)));
-        reasons.extend(new);
+        *reasons = down.collect();
     }
 
     fn set(&self, suspected: BTreeSet<NodeId>, name: impl Fn(NodeId) -> String) {
@@ -161,7 +153,7 @@ struct Task {
     judging: Option<(Here, Judge)>,
     announced: Option<Epoch>,
     /// What was found when it was judged last, and for want of room is not proposed yet.
-    news: BTreeMap<CheckTarget, (bool, String)>,
+    news: BTreeMap<CheckTarget, Majority>,
     proposals: FuturesUnordered<Proposal>,
     proposed: BTreeSet<About>,
     /// The report under way.
@@ -327,7 +319,7 @@ impl Task {
         let is_dark = self.probes.sees_nothing() && self.is_in_the_dark;
         let why = is_dark.then(|| "no server answers it".to_owned());
         self.node.local.readiness.lacks(Need::Servers, why);
-        let mut reasons = BTreeMap::<&str, Vec<&CheckTarget>>::new();
+        let mut reasons = BTreeMap::<&Reason, Vec<&CheckTarget>>::new();
         for (subject, reason) in self.probes.unable() {
             reasons.entry(reason).or_default().push(subject);
         }
@@ -338,7 +330,7 @@ impl Task {
             )
         });
         let sentences = self.node.read(|state| {
-            let sentence = |(reason, subjects): (&str, Vec<&CheckTarget>)| {
+            let sentence = |(reason, subjects): (&Reason, Vec<&CheckTarget>)| {
                 let first = subjects.first()?;
                 let server = &state.servers().get(&first.server)?.name;
                 let what = match first.service.as_str() {
@@ -375,14 +367,14 @@ impl Task {
         self.is_in_the_dark |= judgement.cut_off.contains(&self.node.id);
         self.view
             .set(judgement.suspected, |id| self.node.name_of(id));
-        let down = judgement.verdicts.iter().filter(|(_, (up, _))| !up);
-        let down = down.map(|(subject, (_, reason))| (subject.clone(), reason.clone()));
+
         let at_ms = self.node.unix_ms();
-        self.view.note_reasons(down.collect(), at_ms);
+        self.view.note_reasons(&judgement.verdicts, at_ms);
         self.view.lock().unchecked = judgement.unchecked;
         self.news = self.node.read(|state| {
             let verdicts = judgement.verdicts.into_iter();
-            let news = verdicts.filter(|(subject, (up, _))| state.is_down(subject) == *up);
+            let news = verdicts
+                .filter(|(subject, verdict)| state.is_down(subject) != verdict.down.is_some());
             news.collect()
         });
     }
@@ -390,15 +382,15 @@ impl Task {
     /// Proposes as much of the news as there is room for.
     fn propose_news(&mut self, here: Here) {
         while self.proposals.len() < PROPOSALS_MAX
-            && let Some((subject, (healthy, reason))) = self.news.pop_first()
+            && let Some((subject, majority)) = self.news.pop_first()
         {
             let about = About::CheckTarget(subject.clone());
             let verdict = Control::Verdict {
                 epoch: here.epoch,
                 subject,
-                healthy,
+                healthy: majority.down.is_none(),
                 at_ms: self.node.unix_ms(),
-                reason,
+                reason: majority.describe(),
             };
             self.propose(about, verdict);
         }
@@ -600,6 +592,34 @@ impl Task {
                 }
             }
             _ => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use model::health::judge::DownReason;
+    use model::ids::ServerId;
+
+    use super::*;
+
+    #[test]
+    fn another_count_of_votes_is_not_another_reason() {
+        let (view, web) = (HealthView::default(), CheckTarget::new(ServerId(1), "web"));
+        for (diagnostic, votes, at_ms, changed_ms) in [
+            ("refused (a)", 2, 10, 0),
+            ("refused (a)", 3, 20, 0),
+            ("refused (b)", 3, 30, 30),
+            ("refused (b)", 2, 40, 30),
+        ] {
+            let down = Some(DownReason::CheckFailed(diagnostic.to_owned()));
+            let latest = Majority {
+                down,
+                votes,
+                voters: 3,
+            };
+            view.note_reasons(&[(web.clone(), latest.clone())].into(), at_ms);
+            assert_eq!(view.shown().reasons[&web], (latest, changed_ms));
         }
     }
 }

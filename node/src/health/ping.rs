@@ -8,7 +8,7 @@ use std::time::Duration;
 use surge_ping::{Client, Config, ICMP, PingIdentifier, PingSequence, SurgeError};
 use tracing::warn;
 
-use super::transaction::CheckError;
+use super::error::{CheckError, Reason};
 
 /// About as much as ping(8) sends.
 const PAYLOAD: &[u8] = b"cluster router health check; an answer is all it asks";
@@ -24,9 +24,7 @@ impl Pinger {
     /// Whether `address` answers within `timeout`.
     pub(super) async fn ping(&self, address: IpAddr, timeout: Duration) -> Result<(), CheckError> {
         let Some(client) = self.socket(address) else {
-            return Err(CheckError::Here(
-                "it may not ping (CAP_NET_RAW?)".to_owned(),
-            ));
+            return Err(CheckError::Local(Reason::PingNotPermitted));
         };
         // Answers are told apart by these, and by the address: one that comes after its time is not the next one's, and two `Server`
         // lines may have one address. A number comes again when the timeout of its last ping is long over.
@@ -37,13 +35,12 @@ impl Pinger {
         match pinger.ping(sequence, PAYLOAD).await {
             Ok(_answer) => Ok(()),
             Err(SurgeError::Timeout { .. }) => {
-                let why = format!("no answer to a ping in {timeout:?}");
-                Err(CheckError::There(why))
+                Err(CheckError::Failed(Reason::PingTimeout(timeout)))
             }
             Err(SurgeError::IOError(error)) if agents::is_of_this_host(&error) => {
-                Err(CheckError::Here(format!("ping: {error}")))
+                Err(CheckError::Local(Reason::Ping(error.to_string())))
             }
-            Err(error) => Err(CheckError::There(format!("ping: {error}"))),
+            Err(error) => Err(CheckError::Failed(Reason::Ping(error.to_string()))),
         }
     }
 
@@ -76,6 +73,6 @@ mod tests {
         let (one, other) = tokio::join!(ping(), ping());
         // Whoever may not open the socket has no word about either.
         assert_eq!(one, other);
-        assert!(!matches!(one, Err(CheckError::There(_))), "{one:?}");
+        assert!(!matches!(one, Err(CheckError::Failed(_))), "{one:?}");
     }
 }

@@ -6,15 +6,16 @@ use std::time::Duration;
 
 use dataplane::Clock;
 use model::Instant;
-use model::health::judge::{Report, Streak};
+use model::health::judge::{DownReason, Report, Streak};
 use model::health::{CheckTarget, Target};
 use model::ids::ServerId;
-use model::server::AGENT_GONE_REASON;
+
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::MissedTickBehavior;
 
-use super::transaction::{CheckError, Checks, Past, phase};
+use super::error::{CheckError, Reason};
+use super::transaction::{Checks, Past, phase};
 use crate::forwarding::dataplane::Dataplane;
 
 /// Results that wait to be noted; a full channel makes checks wait.
@@ -37,7 +38,7 @@ pub(super) struct Probes {
     running: BTreeMap<CheckTarget, (Target, AbortHandle)>,
     found: BTreeMap<CheckTarget, Found>,
     /// What this ATM cannot check, and why.
-    unable: BTreeMap<CheckTarget, String>,
+    unable: BTreeMap<CheckTarget, Reason>,
     sender: mpsc::Sender<Result>,
     results: mpsc::Receiver<Result>,
     clock: Arc<dyn Clock>,
@@ -46,7 +47,8 @@ pub(super) struct Probes {
 struct Found {
     streak: Streak,
     at: Instant,
-    reason: String,
+    /// The cause of the latest check's failure, if it failed.
+    reason: Option<Reason>,
 }
 
 impl Probes {
@@ -118,9 +120,9 @@ impl Probes {
         }
         let outcome = match outcome {
             Ok(()) => Ok(()),
-            Err(CheckError::There(reason) | CheckError::Silent(reason)) => Err(reason),
+            Err(CheckError::Failed(reason) | CheckError::NoResponse(reason)) => Err(reason),
             // Its last word grows old, and then it has none.
-            Err(CheckError::Here(reason)) => {
+            Err(CheckError::Local(reason)) => {
                 self.unable.insert(subject, reason);
                 return false;
             }
@@ -129,12 +131,12 @@ impl Probes {
         let found = self.found.entry(subject).or_insert_with(|| Found {
             streak: Streak::default(),
             at: Instant::BOOT,
-            reason: String::new(),
+            reason: None,
         });
         let before = found.streak.up();
         found.at = self.clock.now();
         found.streak.note(outcome.is_ok(), target.rise, target.fall);
-        found.reason = outcome.err().unwrap_or_default();
+        found.reason = outcome.err();
         found.streak.up() != before
     }
 
@@ -155,7 +157,7 @@ impl Probes {
     }
 
     /// What this ATM cannot check, and why.
-    pub(super) fn unable(&self) -> &BTreeMap<CheckTarget, String> {
+    pub(super) fn unable(&self) -> &BTreeMap<CheckTarget, Reason> {
         &self.unable
     }
 
@@ -165,23 +167,22 @@ impl Probes {
         let word = |subject: &CheckTarget| {
             let found = self.found.get(subject);
             let passes = found.and_then(|found| found.streak.up());
-            let (up, age, reason) = match (found, passes) {
+            let (down, age) = match (found, passes) {
                 (Some(found), Some(false)) => {
-                    (false, now.saturating_since(found.at), found.reason.clone())
+                    let diagnostic = found.reason.as_ref().map(Reason::to_string);
+                    let reason = DownReason::CheckFailed(diagnostic.unwrap_or_default());
+                    (Some(reason), now.saturating_since(found.at))
                 }
                 _ if gone.contains(&subject.server) => {
-                    (false, Duration::ZERO, AGENT_GONE_REASON.to_owned())
+                    (Some(DownReason::AgentGone), Duration::ZERO)
                 }
-                (Some(found), Some(true)) => {
-                    (true, now.saturating_since(found.at), found.reason.clone())
-                }
+                (Some(found), Some(true)) => (None, now.saturating_since(found.at)),
                 _ => return None,
             };
             Some(Report {
                 subject: subject.clone(),
-                up,
+                down,
                 age,
-                reason,
             })
         };
         self.running.keys().filter_map(word).collect()

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use model::health::judge::Report;
+use model::health::judge::{DownReason, Report};
 use model::health::{CheckTarget, TEXT_BYTES_MAX};
 use model::ids::{ConfigNumber, NodeId, ServerId};
 use prost::bytes::Bytes;
@@ -35,9 +35,12 @@ pub(super) fn to_wire(
             server: subject.server.0.into(),
             service: subject.service,
             vip: subject.vip.map(|vip| vip.to_string()).unwrap_or_default(),
-            up: report.up,
+            up: report.down.is_none(),
             age_ms: u64::try_from(report.age.as_millis()).unwrap_or(u64::MAX),
-            reason: report.reason,
+            agent_gone: report.down == Some(DownReason::AgentGone),
+            reason: report
+                .down
+                .map_or_else(String::new, |reason| reason.to_string()),
         }
     });
     let scripts = scripts.into_iter().map(|word| v1::ScriptStatus {
@@ -69,9 +72,12 @@ pub(super) fn from_wire(report: v1::ReportHealthRequest) -> Arrived {
         };
         Some(Report {
             subject,
-            up: observation.up,
+            down: match (observation.up, observation.agent_gone) {
+                (true, _) => None,
+                (false, true) => Some(DownReason::AgentGone),
+                (false, false) => Some(DownReason::CheckFailed(cut(observation.reason))),
+            },
             age: Duration::from_millis(observation.age_ms),
-            reason: cut(observation.reason),
         })
     });
     let scripts = report.scripts.into_iter().map(|word| Word {
@@ -103,10 +109,18 @@ mod tests {
                 vip: Some([10, 1, 0, 100].into()),
                 ..CheckTarget::new(ServerId(7), "web")
             },
-            up: false,
+            down: Some(DownReason::CheckFailed("refused".to_owned())),
             age: Duration::from_millis(1_500),
-            reason: "refused".to_owned(),
         };
+        let with = |down| Report {
+            down,
+            ..report.clone()
+        };
+        let reports = vec![
+            with(None),
+            with(Some(DownReason::AgentGone)),
+            report.clone(),
+        ];
         let word = Word {
             run: 3,
             ended: Some("exit status 0".to_owned()),
@@ -114,7 +128,7 @@ mod tests {
         let mut wire = to_wire(
             (Bytes::new(), 1, 2),
             ConfigNumber(9),
-            vec![report.clone()],
+            reports.clone(),
             vec![word.clone()],
         );
         wire.observations.push(v1::HealthObservation {
@@ -126,9 +140,6 @@ mod tests {
             (arrived.from, arrived.version),
             (NodeId(2), ConfigNumber(9))
         );
-        assert_eq!(
-            (arrived.reports, arrived.scripts),
-            (vec![report], vec![word])
-        );
+        assert_eq!((arrived.reports, arrived.scripts), (reports, vec![word]));
     }
 }

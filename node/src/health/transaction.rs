@@ -15,6 +15,7 @@ use dataplane::ProbePath;
 use model::health::{Check, Target};
 use tokio::sync::Semaphore;
 
+use super::error::{CheckError, Reason};
 use super::ping::Pinger;
 use crate::host;
 
@@ -110,17 +111,6 @@ pub(super) struct Past {
     fails_since: Option<Instant>,
 }
 
-/// Why a check did not pass.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum CheckError {
-    /// The service does not work, for this reason.
-    There(String),
-    /// The same, and nothing came from there, not even a refusal.
-    Silent(String),
-    /// This ATM lacks what the check takes, and has no word about the service.
-    Here(String),
-}
-
 /// Who carries a check out.
 enum Means<'t> {
     Agent(agents::Agent, Options),
@@ -173,20 +163,20 @@ impl Checks {
                 self.came_back(target, vip);
                 Ok(())
             }
-            (Err(CheckError::There(why)), Ok(())) => {
+            (Err(CheckError::Failed(why)), Ok(())) => {
                 past.fails_since = None;
                 self.came_back(target, vip);
-                Err(only_at_its_own(target, vip, &why))
+                Err(only_at_its_own(target, vip, why))
             }
-            (Err(CheckError::Silent(why)), Ok(())) => {
+            (Err(CheckError::NoResponse(why)), Ok(())) => {
                 let since = *past.fails_since.get_or_insert(begun);
-                self.silent_at_vip(target, vip, &why, since)
+                self.silent_at_vip(target, vip, why, since)
             }
-            (Err(CheckError::There(_) | CheckError::Silent(_)), own) => {
+            (Err(CheckError::Failed(_) | CheckError::NoResponse(_)), own) => {
                 past.fails_since = None;
                 own
             }
-            (Err(here @ CheckError::Here(_)), _) => Err(here),
+            (Err(here @ CheckError::Local(_)), _) => Err(here),
         }
     }
 
@@ -205,7 +195,7 @@ impl Checks {
         &self,
         target: &Target,
         vip: IpAddr,
-        why: &str,
+        why: Reason,
         since: Instant,
     ) -> Result<(), CheckError> {
         let method = target.method.as_str();
@@ -306,7 +296,8 @@ impl Checks {
                     // Read each time: a new password needs no new configuration.
                     let found = Login::read(Path::new(path));
                     let found = found.map_err(|error| {
-                        CheckError::Here(format!("agent-login={path}: {error}"))
+                        let (path, error) = (path.to_owned(), error.to_string());
+                        CheckError::Local(Reason::LoginUnreadable { path, error })
                     })?;
                     options.login = Some(found);
                 }
@@ -314,9 +305,11 @@ impl Checks {
                 let check = agents::check_within(agent, &at, &options, time);
                 let done = self.own.within(time, is_slow, check).await;
                 done.map_err(|failure| match failure.is_of_this_host() {
-                    true => CheckError::Here(failure.to_string()),
-                    false if failure.was_answered() => CheckError::There(failure.to_string()),
-                    false => CheckError::Silent(failure.to_string()),
+                    true => CheckError::Local(Reason::Agent(failure.to_string())),
+                    false if failure.was_answered() => {
+                        CheckError::Failed(Reason::Agent(failure.to_string()))
+                    }
+                    false => CheckError::NoResponse(Reason::Agent(failure.to_string())),
                 })
             }
             Means::Program(Program { path, user }) => {
@@ -324,12 +317,17 @@ impl Checks {
                 let rights = Rights::Least(user.clone());
                 let run = program::run(Path::new(path), &rights, &at, &limits);
                 let ended = self.programs.within(time, is_slow, run).await;
+                let path = path.clone();
                 match &ended {
                     _ if ended.is_healthy() => Ok(()),
-                    Ended::NotStarted(_) => Err(CheckError::Here(format!("{path} {ended}"))),
+                    Ended::NotStarted(error) => {
+                        let error = error.to_string();
+                        Err(CheckError::Local(Reason::ProgramNotStarted { path, error }))
+                    }
                     Ended::Exited { .. } | Ended::Signalled { .. } | Ended::TimedOut { .. } => {
                         // What it has seen only the program knows.
-                        Err(CheckError::Silent(format!("{path}: {ended}")))
+                        let exit = ended.to_string();
+                        Err(CheckError::NoResponse(Reason::ProgramFailed { path, exit }))
                     }
                 }
             }
@@ -338,10 +336,9 @@ impl Checks {
 }
 
 /// The daemon works, and clients do not reach it.
-fn only_at_its_own(target: &Target, vip: IpAddr, why: &str) -> CheckError {
-    let method = target.method.as_str();
-    let why = format!("answers at its own address, not at {vip} by {method}: {why}");
-    CheckError::There(why)
+fn only_at_its_own(target: &Target, vip: IpAddr, why: Reason) -> CheckError {
+    let (method, cause) = (target.method.as_str(), Box::new(why));
+    CheckError::Failed(Reason::NotAtVip { vip, method, cause })
 }
 
 /// A service as agents and scripts are told of it.
@@ -597,7 +594,7 @@ mod tests {
             .check(&local(check, None), &mut Past::default())
             .await;
         assert!(
-            matches!(&outcome, Err(CheckError::Here(why)) if why.starts_with("agent-login=/does/not/exist: No such file")),
+            matches!(&outcome, Err(CheckError::Local(why)) if why.to_string().starts_with("agent-login=/does/not/exist: No such file")),
             "{outcome:?}"
         );
     }
@@ -611,7 +608,7 @@ mod tests {
             .check(&local(check, None), &mut Past::default())
             .await;
         assert!(
-            matches!(&outcome, Err(CheckError::Here(why)) if why.contains("/does/not/exist cannot be started")),
+            matches!(&outcome, Err(CheckError::Local(why)) if why.to_string().contains("/does/not/exist cannot be started")),
             "{outcome:?}"
         );
     }

@@ -10,11 +10,13 @@
 //! after [`GRACE`]: what it alone sees is no ground to change what all of them had found.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::time::Duration;
 
 use super::{CheckTarget, bounded};
 use crate::Instant;
 use crate::ids::NodeId;
+use crate::server::AGENT_GONE_REASON;
 
 /// An ATM reports this often, and when its word about something has changed.
 pub const REPORT_INTERVAL: Duration = Duration::from_secs(2);
@@ -59,27 +61,72 @@ impl Streak {
     }
 }
 
+/// The reason why an ATM reports a target as down.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum DownReason {
+    /// The check failed with this diagnostic, which is only shown and never interpreted.
+    CheckFailed(String),
+    /// The server agent has disappeared, and nothing else decapsulates the server's packets.
+    AgentGone,
+}
+
+impl fmt::Display for DownReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::CheckFailed(diagnostic) => diagnostic,
+            Self::AgentGone => AGENT_GONE_REASON,
+        })
+    }
+}
+
+/// The result on which a majority of the ATMs agrees for one target.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Majority {
+    /// The reason given by the first ATM that reports the target down. `None` means up.
+    pub down: Option<DownReason>,
+    /// The number of ATMs that report this result.
+    pub votes: usize,
+    /// The number of ATMs whose reports were counted.
+    pub voters: usize,
+}
+
+impl Majority {
+    /// Formats the result for operators, in at most [`TEXT_BYTES_MAX`](super::TEXT_BYTES_MAX)
+    /// bytes.
+    #[must_use]
+    pub fn describe(&self) -> String {
+        let (votes, voters) = (self.votes, self.voters);
+        bounded(match &self.down {
+            None => format!("passes the checks of {votes} of {voters} ATMs"),
+            Some(reason) => format!("{reason} ({votes} of {voters} ATMs)"),
+        })
+    }
+}
+
 /// What one ATM says of one subject.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
     /// What is meant.
     pub subject: CheckTarget,
-    /// Whether it passes the checks.
-    pub up: bool,
+    /// `None` if the target passes its checks.
+    pub down: Option<DownReason>,
     /// How long ago the last check of it ended.
     pub age: Duration,
-    /// What a failed check said.
-    pub reason: String,
 }
 
 #[derive(Clone, Debug)]
 struct Seen {
-    up: bool,
+    down: Option<DownReason>,
     /// When it was checked last.
     at: Instant,
     /// When the first check ended that said the same as all that were heard of since.
     since: Instant,
-    reason: String,
+}
+
+impl Seen {
+    const fn is_up(&self) -> bool {
+        self.down.is_none()
+    }
 }
 
 /// The reports of all ATMs, in one ownership.
@@ -93,7 +140,7 @@ pub struct Judge {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Judgement {
     /// Subjects of which a majority says the same, whether that is `up`, and why.
-    pub verdicts: BTreeMap<CheckTarget, (bool, String)>,
+    pub verdicts: BTreeMap<CheckTarget, Majority>,
     /// ATMs that see everything down while others see some of it up.
     pub suspected: BTreeSet<NodeId>,
     /// Those of them that have certainly lost their own way: each failed to reach what another ATM
@@ -116,21 +163,13 @@ impl Judge {
     pub fn hear(&mut self, atm: NodeId, reports: impl IntoIterator<Item = Report>, now: Instant) {
         let before = self.atms.remove(&atm).unwrap_or_default();
         let seen = reports.into_iter().map(|report| {
-            let Report {
-                subject,
-                up,
-                age,
-                reason,
-            } = report;
+            let Report { subject, down, age } = report;
             let at = now.saturating_sub(age);
-            let same = before.get(&subject).filter(|before| before.up == up);
+            let same = before
+                .get(&subject)
+                .filter(|before| before.is_up() == down.is_none());
             let since = same.map_or(at, |before| before.since);
-            let seen = Seen {
-                up,
-                at,
-                since,
-                reason,
-            };
+            let seen = Seen { down, at, since };
             (subject, seen)
         });
         self.atms.insert(atm, seen.collect());
@@ -179,17 +218,23 @@ impl Judge {
                 .filter(|(atm, _)| !suspected.contains(atm))
                 .filter_map(|(_, reports)| reports.get(subject).copied())
                 .collect();
-            let ups = votes.iter().filter(|seen| seen.up).count();
+            let ups = votes.iter().filter(|seen| seen.is_up()).count();
             let downs = votes.len() - ups;
-            if ups * 2 > voters {
-                let reason = format!("passes the checks of {ups} of {voters} ATMs");
-                verdicts.insert(subject.clone(), (true, reason));
+            let (votes, down) = if ups * 2 > voters {
+                (ups, None)
             } else if downs * 2 > voters {
-                let said = votes.iter().find(|seen| !seen.up);
-                let said = said.map_or("", |seen| &seen.reason);
-                let reason = bounded(format!("{said} ({downs} of {voters} ATMs)"));
-                verdicts.insert(subject.clone(), (false, reason));
-            }
+                (downs, votes.iter().find_map(|seen| seen.down.clone()))
+            } else {
+                continue;
+            };
+            verdicts.insert(
+                subject.clone(),
+                Majority {
+                    down,
+                    votes,
+                    voters,
+                },
+            );
         }
         Judgement {
             verdicts,
@@ -205,14 +250,14 @@ impl Judge {
 fn in_the_dark(fresh: &BTreeMap<NodeId, BTreeMap<&CheckTarget, &Seen>>) -> BTreeSet<NodeId> {
     let told = fresh.iter().filter(|(_, reports)| !reports.is_empty());
     let (dark, light): (Vec<_>, Vec<_>) =
-        told.partition(|(_, reports)| reports.values().all(|seen| !seen.up));
+        told.partition(|(_, reports)| reports.values().all(|seen| !seen.is_up()));
     if light.is_empty() {
         return BTreeSet::new();
     }
     let dark = dark.into_iter();
     let is_up = |subject: &&CheckTarget| {
         let mut seen = light.iter().filter_map(|(_, reports)| reports.get(subject));
-        seen.any(|seen| seen.up)
+        seen.any(|seen| seen.is_up())
     };
     let everything =
         dark.filter(|(_, reports)| reports.len() >= EVERYTHING_MIN && reports.keys().any(is_up));
@@ -223,10 +268,10 @@ fn in_the_dark(fresh: &BTreeMap<NodeId, BTreeMap<&CheckTarget, &Seen>>) -> BTree
 fn is_cut_off(fresh: &BTreeMap<NodeId, BTreeMap<&CheckTarget, &Seen>>, atm: NodeId) -> bool {
     let failed = |subject: &CheckTarget| {
         let seen = fresh.get(&atm)?.get(subject)?;
-        (!seen.up).then_some(seen.at)
+        (!seen.is_up()).then_some(seen.at)
     };
     fresh.values().flatten().any(|(subject, seen)| {
-        seen.up && failed(subject).is_some_and(|at| seen.since < at && at < seen.at)
+        seen.is_up() && failed(subject).is_some_and(|at| seen.since < at && at < seen.at)
     })
 }
 
@@ -246,9 +291,8 @@ mod tests {
         let numbered = (1..).zip(text.chars()).filter(|(_, sign)| *sign != '.');
         let report = |(number, sign)| Report {
             subject: subject(number),
-            up: sign == '+',
+            down: (sign != '+').then(|| DownReason::CheckFailed("refused".to_owned())),
             age,
-            reason: "refused".to_owned(),
         };
         numbered.map(report).collect()
     }
@@ -273,8 +317,8 @@ mod tests {
         let judgement = judge.judge(&subjects, atms, now);
         let sign = |number| match judgement.verdicts.get(&subject(number)) {
             None => '.',
-            Some((true, _)) => '+',
-            Some((false, _)) => '-',
+            Some(Majority { down: None, .. }) => '+',
+            Some(_) => '-',
         };
         let suspected = judgement.suspected.iter().map(|atm| atm.0);
         ((1..=3).map(sign).collect(), suspected.collect())
@@ -404,7 +448,12 @@ mod tests {
         judge.hear(NodeId(2), reports("--", Duration::ZERO), next);
         let judgement = judge.judge(&subjects, 2, next);
         assert_eq!(judgement.suspected, BTreeSet::from([NodeId(2)]));
-        assert!(judgement.verdicts.values().all(|(up, _)| *up));
+        assert!(
+            judgement
+                .verdicts
+                .values()
+                .all(|verdict| verdict.down.is_none())
+        );
     }
 
     #[test]
@@ -428,8 +477,12 @@ mod tests {
         }
         let subjects = BTreeMap::from([(subject(1), FRESH)]);
         let judgement = judge.judge(&subjects, 2, at(2));
-        let (up, reason) = &judgement.verdicts[&subject(1)];
-        assert_eq!((*up, reason.as_str()), (false, "refused (2 of 2 ATMs)"));
+        let verdict = &judgement.verdicts[&subject(1)];
+        assert_eq!(
+            verdict.down,
+            Some(DownReason::CheckFailed("refused".to_owned()))
+        );
+        assert_eq!(verdict.describe(), "refused (2 of 2 ATMs)");
     }
 
     #[test]

@@ -1,0 +1,42 @@
+//! The ways in which a health check can fail.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+/// A failed check, classified by what it proves about the server.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum CheckError {
+    /// The server refused the connection or gave a bad response.
+    Failed(Reason),
+    /// The server sent nothing at all.
+    NoResponse(Reason),
+    /// This ATM could not run the check, so the server's health is unknown.
+    Local(Reason),
+}
+
+/// The cause of a [`CheckError`]. Its strings are diagnostics of the kernel, an agent or a program.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
+pub(super) enum Reason {
+    #[error("it may not ping (CAP_NET_RAW?)")]
+    PingNotPermitted,
+    #[error("no answer to a ping in {0:?}")]
+    PingTimeout(Duration),
+    #[error("ping: {0}")]
+    Ping(String),
+    #[error("agent-login={path}: {error}")]
+    LoginUnreadable { path: String, error: String },
+    /// A step of a built-in protocol check failed.
+    #[error("{0}")]
+    Agent(String),
+    #[error("{path} cannot be started: {error}")]
+    ProgramNotStarted { path: String, error: String },
+    #[error("{path}: {exit}")]
+    ProgramFailed { path: String, exit: String },
+    /// The service works, but clients cannot reach it.
+    #[error("answers at its own address, not at {vip} by {method}: {cause}")]
+    NotAtVip {
+        vip: IpAddr,
+        method: &'static str,
+        cause: Box<Reason>,
+    },
+}
