@@ -14,7 +14,7 @@ use model::sticky::StickyKey;
 use proto::admin::v1;
 use tonic::Status;
 
-use super::change::{author, check_revision, commit, commit_command, no_answer};
+use super::commit::{author, check_revision, commit, commit_command, no_answer};
 use super::errors;
 use crate::cluster::Node;
 

@@ -10,7 +10,7 @@ use proto::admin::v1;
 use tokio::time::sleep;
 use tonic::Status;
 
-use super::change::{author, commit, no_answer};
+use super::commit::{author, commit, no_answer};
 use crate::cluster::Node;
 
 /// Between two attempts to revert. Every ATM makes them, and only the leader succeeds.

@@ -5,7 +5,7 @@ use model::revoked::RevokedKey;
 use proto::admin::v1;
 use tonic::Status;
 
-use super::change::{author, check_comment, commit, no_answer};
+use super::commit::{author, check_comment, commit, no_answer};
 use super::errors;
 use crate::cluster::Node;
 

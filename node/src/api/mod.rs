@@ -1,8 +1,12 @@
 //! The Admin service: what operators and programs ask of the cluster, at any ATM.
 
+mod admin_state;
+mod atms;
 mod audit;
-mod change;
 mod clients;
+mod commit;
+mod config;
+mod events;
 
 mod confirmed_commit;
 mod convert;
@@ -13,8 +17,7 @@ pub(crate) mod http;
 mod keys;
 mod limits;
 mod lists;
-mod orders;
-mod read;
+
 mod relay;
 mod report;
 mod service;
@@ -36,9 +39,9 @@ use crate::cluster::Node;
 use crate::forwarding::dataplane::Dataplane;
 use crate::forwarding::replicator::ReplicatorCounters;
 use crate::host::Host;
-use crate::vip::ownership::Switchover;
-use orders::EventFollowers;
-pub(crate) use orders::event;
+use crate::vip::failover::Switchover;
+use events::EventFollowers;
+pub(crate) use events::event;
 pub(crate) use service::AdminService;
 pub(crate) use status::StatusSources;
 use traffic::TrafficHistory;

@@ -5,9 +5,10 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use proto::admin::v1;
 use tokio::time::timeout;
+use tonic::Status;
 
 use super::Api;
-use super::relay;
+use super::{errors, relay};
 use crate::cluster::Node;
 use crate::cluster::raft::Atm;
 use crate::cluster::rpc::channels;
@@ -65,4 +66,17 @@ async fn report_of(node: &Node, atm: &Atm) -> Result<v1::AtmReport, String> {
         .map_err(|status| status.message().to_owned())?
         .into_inner();
     Ok(answer.atms.pop().ok_or("an empty answer")?)
+}
+
+/// The digest of the state at one applied index. Takes as long as a snapshot; nothing waits for it.
+pub(super) async fn digest(node: &Node) -> Result<v1::GetDigestResponse, Status> {
+    let (state, applied_index) = node.state_machine.state();
+    let digest = tokio::task::spawn_blocking(move || state.digest())
+        .await
+        .map_err(|_ended| errors::try_again("this ATM is shutting down"))?;
+    Ok(v1::GetDigestResponse {
+        atm: node.local.name.clone(),
+        applied_index,
+        sha256: digest.to_vec().into(),
+    })
 }

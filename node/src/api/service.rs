@@ -9,13 +9,13 @@ use proto::admin::v1::admin_service_server;
 use tonic::{Request, Response, Status};
 
 use super::audit::Audit;
+use super::events::EventPages;
 use super::lists::Pages;
-use super::orders::EventPages;
 use super::relay::{self, ASK_TIMEOUT, Client, Leadership};
 use super::trace::Decisions;
 use super::{
-    Api, change, clients, confirmed_commit, errors, explain, keys, lists, orders, read, report,
-    trace,
+    Api, admin_state, atms, clients, commit, config, confirmed_commit, errors, events, explain,
+    keys, lists, report, trace,
 };
 use crate::cluster::rpc::access::Sessions;
 use crate::host::Visit;
@@ -131,7 +131,7 @@ impl admin_service_server::AdminService for AdminService {
         let api = self.api()?;
         let there = |mut client: Client, request| async move { client.failover(request).await };
         let audit = Audit::begin(&request);
-        let here = |message| change::failover(&api.node, &api.switchovers, message);
+        let here = |message| atms::failover(&api.node, &api.switchovers, message);
         audit.end(relay::at_leader(&api.node, request, there, here).await)
     }
 
@@ -141,12 +141,12 @@ impl admin_service_server::AdminService for AdminService {
     ) -> Result<Response<v1::GetConfigResponse>, Status> {
         let api = self.api()?;
         if request.get_ref().local || planted::is(Bug::StaleRead) {
-            return read::show_config(&api.node, &request.into_inner()).map(Response::new);
+            return config::show_config(&api.node, &request.into_inner()).map(Response::new);
         }
         let there = |mut client: Client, request| async move { client.get_config(request).await };
         relay::at_leader(&api.node, request, there, |message| async move {
-            read::up_to_date(&api.node).await?;
-            read::show_config(&api.node, &message)
+            commit::up_to_date(&api.node).await?;
+            config::show_config(&api.node, &message)
         })
         .await
     }
@@ -163,7 +163,7 @@ impl admin_service_server::AdminService for AdminService {
             ..request.get_ref().clone()
         };
         let audit = Audit::begin_as(&request, &shown);
-        let here = |message| change::apply_config(&api.node, message);
+        let here = |message| config::apply_config(&api.node, message);
         audit.end(relay::at_leader(&api.node, request, there, here).await)
     }
 
@@ -219,7 +219,7 @@ impl admin_service_server::AdminService for AdminService {
         let api = self.api()?;
         let there = |mut client: Client, request| async move { client.forget_atm(request).await };
         let audit = Audit::begin(&request);
-        let here = |message| change::forget_atm(&api.node, message);
+        let here = |message| atms::forget_atm(&api.node, message);
         audit.end(relay::at_leader(&api.node, request, there, here).await)
     }
 
@@ -242,7 +242,7 @@ impl admin_service_server::AdminService for AdminService {
         let there =
             |mut client: Client, request| async move { client.set_atm_state(request).await };
         let audit = Audit::begin(&request);
-        let here = |message| change::set_atm_state(&api.node, &api.switchovers, message);
+        let here = |message| atms::set_atm_state(&api.node, &api.switchovers, message);
         audit.end(relay::at_leader(&api.node, request, there, here).await)
     }
 
@@ -254,7 +254,7 @@ impl admin_service_server::AdminService for AdminService {
         let there =
             |mut client: Client, request| async move { client.set_server_state(request).await };
         let audit = Audit::begin(&request);
-        let here = |message| orders::set_server_state(&api.node, &api.packets, message);
+        let here = |message| admin_state::set_server_state(&api.node, &api.packets, message);
         audit.end(relay::at_leader(&api.node, request, there, here).await)
     }
 
@@ -287,7 +287,7 @@ impl admin_service_server::AdminService for AdminService {
         request: Request<v1::ListEventsRequest>,
     ) -> Result<Response<Self::ListEventsStream>, Status> {
         let api = self.api()?;
-        orders::events(&api.node, &api.event_followers, request.get_ref()).map(Response::new)
+        events::events(&api.node, &api.event_followers, request.get_ref()).map(Response::new)
     }
 
     async fn get_counters(
@@ -303,7 +303,7 @@ impl admin_service_server::AdminService for AdminService {
         _request: Request<v1::GetDigestRequest>,
     ) -> Result<Response<v1::GetDigestResponse>, Status> {
         let api = self.api()?;
-        read::digest(&api.node).await.map(Response::new)
+        report::digest(&api.node).await.map(Response::new)
     }
 
     async fn trace(

@@ -20,7 +20,7 @@ use crate::forwarding::dataplane::Dataplane;
 use crate::health::HealthView;
 use crate::real_server::plans::Servers;
 use crate::vip::conflicts::Conflicts;
-use crate::vip::ownership::Timeline;
+use crate::vip::failover::Timeline;
 
 /// Everything that contributes to `atmctl status`.
 pub(crate) struct StatusSources {

@@ -16,7 +16,7 @@ use tracing::{info, warn};
 use trust::Role;
 
 use crate::app::failure::Reason;
-use crate::app::taking_part::{Commands, take_part};
+use crate::app::startup::{Commands, take_part};
 use crate::app::view::AtmView;
 use crate::cluster::peer::identity::{self, DataDir};
 use crate::cluster::raft::{LogStore, StateMachine};
@@ -27,7 +27,7 @@ use crate::host::portless::Portless;
 use crate::host::{Host, Listener};
 use crate::settings::{PortKind, Settings};
 use crate::vip::conflicts::Conflicts;
-use crate::vip::ownership::{Switchover, SwitchoverError};
+use crate::vip::failover::{Switchover, SwitchoverError};
 
 /// Connections that may wait for their records: 250 ms of 40,000 new ones a second; each holds one
 /// frame.

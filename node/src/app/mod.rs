@@ -5,13 +5,13 @@
 
 mod atm_role;
 mod failure;
-mod first_process;
 mod housekeeping;
+mod init;
 mod notify;
 mod process;
 mod recover;
 mod reload;
-mod taking_part;
+mod startup;
 mod view;
 
 use std::net::IpAddr;
@@ -30,7 +30,7 @@ use crate::settings::Settings;
 use atm_role::{AtmRole, Prepared};
 pub use failure::Failure;
 use failure::Reason;
-pub use first_process::run_as_first_process;
+pub use init::run_as_first_process;
 pub use process::{Hangup, hangup, run_process, stop_signals};
 pub use view::{AtmView, GroupMember, Role};
 

@@ -3,14 +3,14 @@
 //! One task, and one more for each subject that is checked, each ping, agent and script that is under way. The active ATM proposes
 //! what a majority says and the log does not have; verdicts, and the scripts that follow from them, are replicated.
 
+mod check;
 mod error;
-mod pace;
 mod ping;
 mod probes;
 mod reports;
 mod scripts;
 pub(crate) mod self_check;
-mod transaction;
+mod throttle;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -35,10 +35,10 @@ use crate::cluster::readiness::Need;
 use crate::forwarding::dataplane::Dataplane;
 use crate::real_server::plans::Servers;
 use error::Reason;
-use pace::Paced;
 use probes::Probes;
 use reports::{Arrived, from_wire};
 use scripts::{Here, Next, Scripts};
+use throttle::Paced;
 
 /// Reports that wait to be heard: two from each other ATM.
 pub(crate) const REPORTS_MAX: usize = 2 * ATMS_MAX;

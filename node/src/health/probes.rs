@@ -14,8 +14,8 @@ use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::MissedTickBehavior;
 
+use super::check::{Checks, Past, phase};
 use super::error::{CheckError, Reason};
-use super::transaction::{Checks, Past, phase};
 use crate::forwarding::dataplane::Dataplane;
 
 /// Results that wait to be noted; a full channel makes checks wait.

@@ -15,7 +15,7 @@ use model::ids::{Epoch, NodeId};
 use tokio::task::{self, JoinSet};
 use tracing::{info, warn};
 
-use super::transaction::agent_target;
+use super::check::agent_target;
 
 /// A script may restart a service, and wait for it.
 const TIME_MAX: Duration = Duration::from_secs(60);

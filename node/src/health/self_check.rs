@@ -14,7 +14,7 @@ use super::HealthView;
 use crate::cluster::Node;
 use crate::cluster::readiness::Need;
 use crate::forwarding::dataplane::Dataplane;
-use crate::vip::ownership::{Switchover, SwitchoverError};
+use crate::vip::failover::{Switchover, SwitchoverError};
 
 /// How often this ATM looks at itself: a link that is gone is noticed as soon as an ATM that is.
 const LOOK_EVERY: Duration = Duration::from_millis(500);

@@ -1,4 +1,4 @@
 //! Ownership of the VIPs: failover, switchover and address conflicts.
 
 pub(crate) mod conflicts;
-pub(crate) mod ownership;
+pub(crate) mod failover;

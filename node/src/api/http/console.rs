@@ -23,7 +23,7 @@ use tracing::info;
 use trust::{Keys, Role};
 
 use super::Web;
-use super::http::{self, READ_MAX, Request, Response};
+use super::server::{self, READ_MAX, Request, Response};
 use crate::cluster::rpc::access::Session;
 use crate::host::{Caller, listener};
 
@@ -73,7 +73,7 @@ impl Web {
                 shown.into(),
             ))
         });
-        http::serve(stream, |question| {
+        server::serve(stream, |question| {
             self.answer(
                 question,
                 from,
@@ -86,7 +86,7 @@ impl Web {
     async fn answer(&self, question: Request, from: IpAddr, certified: Certified<'_>) -> Response {
         let path = question.uri().path().to_owned();
         if let Some((_, kind, text)) = FILES.iter().find(|(name, ..)| *name == path) {
-            return http::answer(StatusCode::OK, kind, *text);
+            return server::answer(StatusCode::OK, kind, *text);
         }
         let read = |name| {
             question
@@ -113,7 +113,7 @@ impl Web {
         };
         let (status, body) =
             answer.map_or_else(|status| failure(&status), |body| (StatusCode::OK, body));
-        http::answer(status, "application/json", body)
+        server::answer(status, "application/json", body)
     }
 
     async fn log_in(
@@ -186,7 +186,7 @@ impl Web {
                 _ => Err(Status::unimplemented("the console has no such call")),
             }
         };
-        http::in_turn(
+        server::in_turn(
             &session.turn,
             self.access.call_for(&session.caller, method, call),
         )

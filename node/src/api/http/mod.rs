@@ -4,8 +4,8 @@
 //! a notice.
 
 mod console;
-mod http;
 mod metrics;
+mod server;
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -24,7 +24,7 @@ use crate::cluster::rpc::access::{Access, Sessions};
 use crate::host::Host;
 use crate::rules::Rules;
 use crate::settings::Settings;
-use http::{Request, Response};
+use server::{Request, Response};
 
 const METRICS_PORT: u16 = 9410;
 /// Where TurboLinux Cluster Server had its console.
@@ -70,9 +70,9 @@ impl Web {
         } else {
             &self.settings.access
         };
-        http::accept(listener, rules, |stream, _| {
+        server::accept(listener, rules, |stream, _| {
             let web = Arc::clone(self);
-            async move { http::serve(stream, |question| web.probe(question)).await }
+            async move { server::serve(stream, |question| web.probe(question)).await }
         })
         .await
     }
@@ -88,7 +88,7 @@ impl Web {
         }
         self.sessions.address.get_or_init(|| address);
         let visit = |stream, from| Arc::clone(self).visit(stream, from);
-        http::accept(listener, &self.settings.access, visit).await
+        server::accept(listener, &self.settings.access, visit).await
     }
 
     fn own_address(&self) -> Option<IpAddr> {
@@ -135,21 +135,21 @@ impl Web {
         let (kind, answer) = match question.uri().path() {
             "/metrics" => (
                 prometheus::TEXT_FORMAT,
-                http::in_turn(&self.scraping, self.metrics()).await,
+                server::in_turn(&self.scraping, self.metrics()).await,
             ),
-            "/livez" => (http::TEXT, self.liveness().await.map(ok)),
-            "/readyz" => (http::TEXT, self.readiness().map(ok)),
+            "/livez" => (server::TEXT, self.liveness().await.map(ok)),
+            "/readyz" => (server::TEXT, self.readiness().map(ok)),
             _ => {
-                return http::answer(
+                return server::answer(
                     StatusCode::NOT_FOUND,
-                    http::TEXT,
+                    server::TEXT,
                     "try /metrics, /livez or /readyz\n",
                 );
             }
         };
         match answer {
-            Ok(text) => http::answer(StatusCode::OK, kind, text),
-            Err(why) => http::answer(StatusCode::SERVICE_UNAVAILABLE, http::TEXT, why + "\n"),
+            Ok(text) => server::answer(StatusCode::OK, kind, text),
+            Err(why) => server::answer(StatusCode::SERVICE_UNAVAILABLE, server::TEXT, why + "\n"),
         }
     }
 

@@ -1,22 +1,16 @@
-//! Orders about servers, and the events that tell of everything that happened to them.
+//! Lists and follows the cluster's event log.
 
 use std::pin::Pin;
 use std::sync::Arc;
 
 use futures_util::{Stream, StreamExt, stream};
-use model::command::{Control, Response as Outcome};
-use model::health::{AdminState, Event, HOST, OverrideKey};
-use model::state::State;
+use model::health::Event;
 use proto::admin::v1;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
 
-use super::change::{author, commit, no_answer};
-use super::convert::{Loads, server_name, sum};
-use super::errors;
 use crate::cluster::Node;
 use crate::cluster::raft::StateWatch;
-use crate::forwarding::dataplane::Dataplane;
 
 /// Clients that follow the events of one ATM: each is a connection and a task that every event wakes.
 const EVENT_FOLLOWERS_MAX: usize = 64;
@@ -24,41 +18,6 @@ const EVENT_FOLLOWERS_MAX: usize = 64;
 /// What `ListEvents` answers.
 pub(super) type EventPages =
     Pin<Box<dyn Stream<Item = Result<v1::ListEventsResponse, Status>> + Send>>;
-
-/// Puts an order into the log.
-pub(super) async fn set_server_state(
-    node: &Node,
-    packets: &Dataplane,
-    request: v1::SetServerStateRequest,
-) -> Result<v1::SetServerStateResponse, Status> {
-    let order = order(&request)?;
-    let by = author(node, &request.comment)?;
-    let key = OverrideKey {
-        server: node.read(|state| server_name(state, &request.server)),
-        service: request.service,
-    };
-    let order = Control::AdminState {
-        key: key.clone(),
-        admin_state: order,
-        by,
-        at_ms: node.unix_ms(),
-    };
-    let late =
-        "no quorum committed the order in time; it may still be committed: see atmctl status";
-    let (outcome, index) = commit(node, order.at_revision(request.expected_revision), late).await?;
-    let Outcome::Health(changed) = outcome else {
-        return Err(no_answer(outcome));
-    };
-    let snapshot = packets.engine().snapshot().await;
-    let loads = snapshot.map(|snapshot| snapshot.loads).unwrap_or_default();
-    let (connections, idle_connections) = node.read(|state| connections(state, &loads, &key));
-    Ok(v1::SetServerStateResponse {
-        changed,
-        connections,
-        idle_connections,
-        index,
-    })
-}
 
 /// Events from the one after `request.after` on.
 pub(super) fn events(
@@ -133,38 +92,6 @@ impl Reader {
         self.after = events.last().map_or(after, |event| event.number);
         Some(v1::ListEventsResponse { events, missed })
     }
-}
-
-fn order(request: &v1::SetServerStateRequest) -> Result<AdminState, Status> {
-    use v1::set_server_state_request::Action;
-    let refused = |field, why| Err(errors::invalid_field(field, why));
-    if request.server.is_empty() {
-        return refused("server", "a name is needed");
-    }
-    if request.weight.is_some() && request.action() != Action::Weight {
-        return refused("weight", "only with ACTION_WEIGHT");
-    }
-    match request.action() {
-        Action::Unspecified => refused("action", "one is needed"),
-        Action::Enable => Ok(AdminState::Enable),
-        Action::Drain => Ok(AdminState::Drain { sticky: true }),
-        Action::DrainAll => Ok(AdminState::Drain { sticky: false }),
-        Action::Disable => Ok(AdminState::Disable),
-        Action::Weight => match request.weight.map(u16::try_from).transpose() {
-            Ok(weight) => Ok(AdminState::Weight(weight)),
-            Err(_) => refused("weight", "from 0 to 65535"),
-        },
-    }
-}
-
-/// Connections of a server, or of one service of it.
-fn connections(state: &State, loads: &Loads, key: &OverrideKey) -> (u64, u64) {
-    sum(loads, |service, server| {
-        let server = state.servers().get(&server);
-        let service = state.services().get(&service);
-        server.is_some_and(|known| known.name == key.server)
-            && (key.service == HOST || service.is_some_and(|known| known.name == key.service))
-    })
 }
 
 pub(crate) fn event(event: &Event) -> v1::Event {

@@ -45,7 +45,7 @@ use crate::health::{self, HealthView, REPORTS_MAX};
 use crate::host::{Host, Keyring, Listener};
 use crate::real_server::plans::{PlanService, Servers};
 use crate::timing::Timing;
-use crate::vip::ownership::{self, Switchover};
+use crate::vip::failover::{self, Switchover};
 
 /// Who serves the clients answers within this.
 const PROBE: Duration = Duration::from_millis(200);
@@ -376,7 +376,7 @@ impl Startup {
             health.clone(),
             arrived,
         ));
-        tasks.spawn(ownership::run(
+        tasks.spawn(failover::run(
             node(),
             packets(),
             shared.file.clone(),

@@ -1,0 +1,186 @@
+//! Handles requests about ATMs: switchover, enable, disable and forget.
+
+use std::collections::BTreeSet;
+
+use model::command::{Control, Response as Outcome};
+use model::health::EventKind;
+use openraft::async_runtime::WatchReceiver;
+use openraft::raft::Precondition;
+use proto::admin::v1;
+use tokio::sync::{mpsc, oneshot};
+use tonic::{Code, Status};
+
+use super::commit::{author, check_revision, commit, no_answer};
+use super::relay::CHANGE_TIMEOUT;
+use super::{convert, errors};
+use crate::cluster::Node;
+use crate::cluster::peer::local_node::Asks;
+use crate::vip::failover::{Switchover, SwitchoverError};
+
+pub(super) async fn failover(
+    node: &Node,
+    switchovers: &mpsc::Sender<Switchover>,
+    request: v1::FailoverRequest,
+) -> Result<v1::FailoverResponse, Status> {
+    let by = author(node, &request.comment)?;
+    let request = v1::FailoverRequest {
+        to: atm_name(node, &request.to),
+        ..request
+    };
+    let ownership = node.read(|state| state.ownership().cloned());
+    if let Some(ownership) = ownership
+        && node.is_active()
+    {
+        let (epoch, name) = (ownership.epoch.0, ownership.name);
+        let is_over = (1..epoch).contains(&request.epoch);
+        if name == request.to || (is_over && request.to.is_empty()) {
+            // It is so already, perhaps by this very request, whose answer was lost.
+            return Ok(v1::FailoverResponse {
+                from: name.clone(),
+                to: name,
+                epoch,
+                elapsed_ms: 0,
+            });
+        }
+        if is_over || request.epoch > epoch {
+            let asked = request.epoch;
+            return Err(Status::aborted(format!(
+                "this is epoch {epoch}, not {asked}: {name} is active; nothing was changed"
+            )));
+        }
+    }
+    let (answer, wait) = oneshot::channel();
+    let to = (!request.to.is_empty()).then_some(request.to);
+    let why = format!("asked for by {by}");
+    switchovers
+        .send(Switchover { to, why, answer })
+        .await
+        .map_err(|_| errors::try_again("this ATM is shutting down"))?;
+    let outcome = tokio::time::timeout(CHANGE_TIMEOUT, wait).await;
+    let outcome = outcome
+        .map_err(|_| Status::deadline_exceeded("the switchover is still under way"))?
+        .map_err(|_| Status::unavailable("this ATM is shutting down"))?;
+    match outcome {
+        Ok(done) => Ok(v1::FailoverResponse {
+            from: done.from,
+            to: done.to,
+            epoch: done.epoch.0,
+            elapsed_ms: u64::try_from(done.elapsed.as_millis()).unwrap_or(u64::MAX),
+        }),
+        Err(error) => Err(Status::new(
+            match error {
+                SwitchoverError::Unknown(..) => Code::NotFound,
+                SwitchoverError::NotActive
+                | SwitchoverError::AlreadyActive(_)
+                | SwitchoverError::Unreachable(_)
+                | SwitchoverError::Behind(..)
+                | SwitchoverError::Ineligible(..)
+                | SwitchoverError::NoSuccessor => Code::FailedPrecondition,
+                SwitchoverError::Lost(_) | SwitchoverError::NotCommitted(_) => Code::Aborted,
+            },
+            error.to_string(),
+        )),
+    }
+}
+
+pub(super) async fn forget_atm(
+    node: &Node,
+    request: v1::ForgetAtmRequest,
+) -> Result<v1::ForgetAtmResponse, Status> {
+    let by = author(node, &request.comment)?;
+    let name = atm_name(node, &request.name);
+    check_revision(node, request.expected_revision).await?;
+    let (member, voters, at) = {
+        let metrics = node.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let members = &metrics.membership_config;
+        let mut nodes = members.nodes();
+        let named = nodes.find(|(_, atm)| atm.name == name);
+        let member = named.map(|(id, atm)| (*id, atm.incarnation.clone()));
+        let voters: BTreeSet<u64> = members.voter_ids().collect();
+        (member, voters, *members.log_id())
+    };
+    let Some((member, incarnation)) = member else {
+        return Err(no_such_atm(node, &name));
+    };
+    // One that answers has its directory: it would lose its vote for nothing.
+    let other = node.peers.named(&name);
+    let hello = match &other {
+        Some(other) => other.hello(&node.local, Asks::Nothing).await.ok(),
+        None => None,
+    };
+    if name == node.local.name || hello.is_some_and(|hello| hello.node == member) {
+        return Err(Status::failed_precondition(format!(
+            "{name} is running with its data directory; stop it first"
+        )));
+    }
+    // Without a vote it is a member that another data directory may take the place of.
+    let left: BTreeSet<u64> = voters.iter().copied().filter(|id| *id != member).collect();
+    if left != voters {
+        let precondition = Precondition::LastMembershipLogId {
+            last_membership_log_id: at,
+        };
+        let change = node.raft.change_membership_if(left, true, [precondition]);
+        match tokio::time::timeout(CHANGE_TIMEOUT, change).await {
+            Ok(Ok(_)) => {}
+            Ok(Err(error)) => return Err(errors::try_again(error.to_string())),
+            Err(_) => {
+                return Err(Status::deadline_exceeded("no quorum committed it in time"));
+            }
+        }
+    }
+    let text = format!("{name}, by {by}");
+    let kind = EventKind::AtmForgotten;
+    node.record_event(kind, text);
+    Ok(v1::ForgetAtmResponse { name, incarnation })
+}
+
+pub(super) async fn set_atm_state(
+    node: &Node,
+    switchovers: &mpsc::Sender<Switchover>,
+    request: v1::SetAtmStateRequest,
+) -> Result<v1::SetAtmStateResponse, Status> {
+    let name = atm_name(node, &request.name);
+    let order = Control::SetAtmState {
+        name: name.clone(),
+        enabled: request.enabled,
+        by: author(node, &request.comment)?,
+        at_ms: node.unix_ms(),
+    };
+
+    let (outcome, _) = commit(
+        node,
+        order.at_revision(request.expected_revision),
+        "no quorum committed it in time",
+    )
+    .await?;
+    let Outcome::Noted(is_new) = outcome else {
+        return Err(no_answer(outcome));
+    };
+    let is_active = name == node.local.name && node.is_active();
+    if !request.enabled && is_active {
+        // Whoever disables an ATM wants to restart it next. Its own watch may have begun
+        // already.
+        let _done = failover(node, switchovers, v1::FailoverRequest::default()).await;
+    }
+    Ok(v1::SetAtmStateResponse {
+        name,
+        unchanged: !is_new,
+    })
+}
+
+fn no_such_atm(node: &Node, name: &str) -> Status {
+    let peers = node.peers.now();
+    let peers = peers.iter().map(|other| other.name.as_str());
+    let all: Vec<&str> = peers.chain([node.local.name.as_str()]).collect();
+    Status::not_found(format!(
+        "no ATM named {name} in the group (there are: {})",
+        all.join(", ")
+    ))
+}
+
+fn atm_name(node: &Node, given: &str) -> String {
+    let peers = node.peers.now();
+    let peers = peers.iter().map(|other| other.name.as_str());
+    convert::whole_name(given, peers.chain([node.local.name.as_str()]))
+}

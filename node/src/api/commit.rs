@@ -1,0 +1,104 @@
+//! The steps that all changes share: name the author, check the revision, and commit.
+
+use model::command::{Command, Control, Refusal, Response as Outcome};
+use openraft::ReadPolicy;
+use tonic::Status;
+
+use super::errors;
+use super::relay::{ASK_TIMEOUT, CHANGE_TIMEOUT};
+use crate::cluster::{Node, ProposeError};
+
+/// Longest comment: a line on a screen and a half, with what stands before it.
+const COMMENT_BYTES_MAX: usize = 200;
+
+/// What a bug would make: commands and their answers belong together.
+const OTHER_ANSWER: &str = "the state machine gave another command's answer";
+
+/// Has a change committed, and returns its outcome and its index. `late`: what an operator is
+/// told when its time is over.
+pub(super) async fn commit(
+    node: &Node,
+    control: Control,
+    late: &'static str,
+) -> Result<(Outcome, u64), Status> {
+    commit_command(node, &Command::Control(control), late).await
+}
+
+/// As [`commit`], any command.
+pub(super) async fn commit_command(
+    node: &Node,
+    command: &Command,
+    late: &'static str,
+) -> Result<(Outcome, u64), Status> {
+    let outcome = node.propose(command, CHANGE_TIMEOUT).await;
+    outcome.map_err(|error| match error {
+        ProposeError::NotLeader(why) => errors::try_again(why),
+        ProposeError::Raft(why) => Status::unavailable(why),
+        ProposeError::Timeout(_) => Status::deadline_exceeded(late),
+    })
+}
+
+/// For changes that take several entries, and so cannot carry their revision.
+pub(super) async fn check_revision(node: &Node, expected: u64) -> Result<(), Status> {
+    if expected == 0 {
+        return Ok(());
+    }
+    up_to_date(node).await?;
+    let checked = node.read(|state| state.check_revision(expected));
+    checked.map_err(|refusal| no_answer(Outcome::Refused(refusal)))
+}
+
+/// Returns when this ATM, which leads, has applied everything that was acknowledged before the call: a majority has
+/// confirmed that nobody leads a later term (Raft, section 6.4).
+pub(super) async fn up_to_date(node: &Node) -> Result<(), Status> {
+    let confirmed = node.raft.ensure_linearizable(ReadPolicy::ReadIndex);
+    match tokio::time::timeout(ASK_TIMEOUT, confirmed).await {
+        Ok(Ok(_)) => Ok(()),
+        Ok(Err(error)) => Err(errors::try_again(format!(
+            "no majority of the ATMs confirms this one as their leader ({error}); with `local` it says what it has applied"
+        ))),
+        Err(_) => Err(errors::try_again(format!(
+            "no majority of the ATMs answered within {ASK_TIMEOUT:?}; with `local` this one says what it has applied"
+        ))),
+    }
+}
+
+/// Who gives an order, as the record of changes has it, with the comment.
+pub(super) fn author(node: &Node, comment: &str) -> Result<String, Status> {
+    let comment = check_comment("comment", comment)?;
+    let who = crate::cluster::rpc::access::who().unwrap_or_else(|| node.local.name.clone());
+    Ok(match comment {
+        "" => who,
+        comment => format!("{who} ({comment})"),
+    })
+}
+
+/// A text for the record of changes.
+pub(super) fn check_comment<'a>(field: &str, text: &'a str) -> Result<&'a str, Status> {
+    if text.len() > COMMENT_BYTES_MAX || text.contains(char::is_control) {
+        let why = format!("at most {COMMENT_BYTES_MAX} bytes on one line");
+        return Err(errors::invalid_field(field, &why));
+    }
+    Ok(text)
+}
+
+/// The status where a command has another outcome than the one that is its answer.
+pub(super) fn no_answer(outcome: Outcome) -> Status {
+    match outcome {
+        Outcome::Refused(refusal @ (Refusal::UnknownServer(_) | Refusal::UnknownAtm(_))) => {
+            Status::not_found(refusal.to_string())
+        }
+        Outcome::Refused(
+            refusal @ (Refusal::OtherVersion { .. } | Refusal::OtherRevision { .. }),
+        ) => Status::aborted(refusal.to_string()),
+        Outcome::Refused(refusal) => Status::failed_precondition(refusal.to_string()),
+        Outcome::None
+        | Outcome::Applied(_)
+        | Outcome::EpochBegun { .. }
+        | Outcome::EpochEnded
+        | Outcome::Registered
+        | Outcome::Health(_)
+        | Outcome::Noted(_)
+        | Outcome::Connections { .. } => Status::internal(OTHER_ANSWER),
+    }
+}

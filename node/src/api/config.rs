@@ -1,0 +1,268 @@
+//! Applies and shows versions of the configuration.
+
+use std::collections::BTreeSet;
+
+use conf::Config;
+use futures_util::future::join_all;
+use model::command::{Refusal, Response as Outcome};
+use model::ids::ConfigNumber;
+use model::members::{PeerAddr, describe_changes};
+use model::state::{ConfigVersion, Ineligibility};
+use proto::admin::v1;
+use tonic::Status;
+
+use super::commit::{author, commit, no_answer};
+use super::{convert, errors};
+use crate::cluster::Node;
+use crate::cluster::peer::local_node::Asks;
+use crate::cluster::peer::peers::Peers;
+use crate::cluster::peer::service::missing_programs as missing_here;
+use crate::cluster_file::{ClusterFile, ClusterFileError, peer_addrs_of};
+use crate::timing::Timing;
+
+pub(super) async fn apply_config(
+    node: &Node,
+    request: v1::ApplyConfigRequest,
+) -> Result<v1::ApplyConfigResponse, Status> {
+    let by = author(node, &request.comment)?;
+    if !matches!(request.confirm_within_ms, 0 | 1000..=86_400_000) {
+        return Err(errors::invalid_field(
+            "confirm_within_ms",
+            "from 1 s to 1 day",
+        ));
+    }
+    let parsed = ClusterFile::parse("source", request.source).await;
+    let (file, found) = parsed.map_err(|error| match error {
+        ClusterFileError::Invalid { errors, .. } => errors::invalid_config(&errors),
+        ClusterFileError::Read { .. }
+        | ClusterFileError::Unresolved(_)
+        | ClusterFileError::Local { .. } => Status::failed_precondition(error.to_string()),
+    })?;
+    let mut warnings: Vec<_> = found.iter().map(convert::warning).collect();
+    if Timing::of(&file.config.atm_pool) != node.timing {
+        let message =
+            "HeartBeatDelay or MaxLostHeartbeats changed: restart each atmd to put it into force";
+        warnings.push(convert::general_warning(
+            "timing-after-restart",
+            message.into(),
+        ));
+    }
+    if file.config.atm_pool.num_connections as usize > node.connections_max {
+        let message =
+            "NumConnections was raised: restart each atmd to make room for more connections";
+        warnings.push(convert::general_warning(
+            "num-connections-after-restart",
+            message.into(),
+        ));
+    }
+    let was_witness = |peer_addr: &PeerAddr| {
+        let bar = node.read(|state| state.ineligibility(&peer_addr.name));
+        bar == Some(Ineligibility::Witness) && !file.has_witness(&peer_addr.name)
+    };
+    let all = peer_addrs_of(file.atms(), node.peer_port).into_iter();
+    warnings.extend(all.filter(was_witness).map(|peer_addr| {
+        let name = peer_addr.name;
+        let what =
+            format!("{name} is no witness any more: restart its atmd if it was started as one");
+        convert::general_warning("witness-after-restart", what)
+    }));
+    warnings.extend(missing_programs(node, &file.config).await);
+    let current = node.read(|state| {
+        state
+            .versions()
+            .last_key_value()
+            .map(|(number, version)| (*number, version.source.clone(), version.hosts.clone()))
+    });
+    let expected =
+        (request.expected_version != 0).then_some(ConfigNumber(request.expected_version));
+    let members = node.state_machine.members().into_values();
+    let before = members.map(|atm| PeerAddr {
+        address: node.channels.find(&atm.name, &atm.address),
+        name: atm.name,
+    });
+    let before: Vec<PeerAddr> = before.collect();
+    let after = peer_addrs_of(file.atms(), node.peer_port);
+    let members = describe_changes(&before, &after);
+    if !members.is_empty() && request.confirm_within_ms > 0 {
+        let why = "a change of the ATMs cannot be reverted for certain: apply it on its own, with no time to confirm";
+        return Err(Status::failed_precondition(why));
+    }
+    if request.confirm_within_ms == 0 && node.read(|state| state.confirmed_commit().is_some()) {
+        let what = "the version in force is not confirmed; after this one, nothing is reverted";
+        warnings.push(convert::general_warning("ends-trial", what.into()));
+    }
+    if !members.is_empty() {
+        warnings.extend(risks(node, &before, &after).await);
+    }
+    if let Some((number, source, hosts)) = &current
+        && *source == file.source
+        && *hosts == file.hosts
+        // Whoever applies it again wants it to stay, or wants more time.
+        && node.read(|state| state.confirmed_commit().is_none())
+        && expected.is_none_or(|expected| expected == *number)
+    {
+        return Ok(v1::ApplyConfigResponse {
+            version: number.0,
+            warnings,
+            unchanged: true,
+            ..Default::default()
+        });
+    }
+    if request.dry_run {
+        let (number, _, _) = current.unwrap_or_default();
+        if let Some(expected) = expected.filter(|expected| *expected != number) {
+            return Err(no_answer(Outcome::Refused(Refusal::OtherVersion {
+                expected,
+                current: number,
+            })));
+        }
+        return Ok(v1::ApplyConfigResponse {
+            warnings,
+            members,
+            ..Default::default()
+        });
+    }
+    let version = file
+        .proposal(expected, &by, node.unix_ms())
+        .awaiting_confirmation(request.confirm_within_ms);
+    let late = "no quorum committed the version in time; it may still be committed: see atmctl config show";
+    let (outcome, index) = commit(node, version, late).await?;
+    let Outcome::Applied(number) = outcome else {
+        return Err(no_answer(outcome));
+    };
+    Ok(v1::ApplyConfigResponse {
+        version: number.0,
+        index,
+        warnings,
+        unchanged: false,
+        members,
+    })
+}
+
+/// What may go wrong when the members of the group become others.
+async fn risks(node: &Node, before: &[PeerAddr], after: &[PeerAddr]) -> Vec<v1::Warning> {
+    let warning = |what| convert::general_warning("members", what);
+    let mut found = Vec::new();
+    if let Some(under_way) = node.local.readiness.notices_about("members").first() {
+        found.push(warning(format!(
+            "the last change of the members is not over ({under_way}); this one takes its place"
+        )));
+    }
+    let answers = node.peers.hello(&node.local, Asks::Nothing).await;
+    let silent = answers.iter().filter(|(_, answer)| answer.is_err());
+    let silent: BTreeSet<&str> = silent.map(|(other, _)| other.name.as_str()).collect();
+    let stay: Vec<&PeerAddr> = before
+        .iter()
+        .filter(|peer_addr| after.contains(peer_addr))
+        .collect();
+    let gone: Vec<&str> = stay
+        .iter()
+        .map(|peer_addr| peer_addr.name.as_str())
+        .collect();
+    let gone: Vec<&str> = gone
+        .into_iter()
+        .filter(|name| silent.contains(name))
+        .collect();
+    if !gone.is_empty() && gone.len() * 2 >= stay.len() {
+        found.push(warning(format!(
+            "of the ATMs that stay no majority can be reached: {} must answer before the others leave",
+            gone.join(", ")
+        )));
+    }
+    let renamed = after.iter().find_map(|peer_addr| {
+        let mut same = before.iter().filter(|old| old.address == peer_addr.address);
+        let old = same.find(|old| old.name != peer_addr.name)?;
+        Some((&old.name, &peer_addr.name))
+    });
+    if let Some((old, new)) = renamed
+        && (before.len() - 1) * 2 <= before.len()
+    {
+        found.push(warning(format!(
+            "{old} cannot become {new}: it would have to leave first, and the others are no majority without it; \
+             let another ATM join before that, or keep the name"
+        )));
+    }
+    let coming = Peers::new(node.channels.clone());
+    coming.are(
+        after
+            .iter()
+            .filter(|peer_addr| !before.contains(peer_addr))
+            .cloned(),
+    );
+    let answers = coming.hello(&node.local, Asks::Nothing).await;
+    let silent = answers.into_iter().filter(|(_, answer)| answer.is_err());
+    found.extend(silent.map(|(other, _)| {
+        warning(format!(
+            "{} does not answer at {}: is that its name and address? It joins once its atmd runs",
+            other.name, other.address
+        ))
+    }));
+    found
+}
+
+/// Which programs of a configuration are missing on which ATMs: these cannot check with them.
+async fn missing_programs(node: &Node, config: &Config) -> Vec<v1::Warning> {
+    let paths: Vec<String> = config.programs().into_iter().map(str::to_owned).collect();
+    if paths.is_empty() {
+        return Vec::new();
+    }
+    let peers = node.peers.now();
+    let asked = peers.iter().map(|other| async {
+        let missing = other.missing_programs(paths.clone()).await;
+        (other.name.clone(), missing)
+    });
+    let mut found = join_all(asked).await;
+    found.push((node.local.name.clone(), missing_here(paths.clone())));
+    let warning = |path: &String| {
+        let without = found.iter().filter(|(_, missing)| missing.contains(path));
+        let without: Vec<&str> = without.map(|(atm, _)| atm.as_str()).collect();
+        (!without.is_empty()).then(|| {
+            let atms = without.join(", ");
+            let what = format!("{path} is not on {atms}: install it there");
+            convert::general_warning("program-missing", what)
+        })
+    };
+    paths.iter().filter_map(warning).collect()
+}
+
+/// A version as this ATM has applied it.
+pub(super) fn show_config(
+    node: &Node,
+    request: &v1::GetConfigRequest,
+) -> Result<v1::GetConfigResponse, Status> {
+    let (state, _) = node.state_machine.state();
+    let number = if request.version == 0 {
+        state.config_number()
+    } else {
+        ConfigNumber(request.version)
+    };
+    let versions: Vec<u64> = state.versions().keys().map(|number| number.0).collect();
+    let Some(version) = state.versions().get(&number) else {
+        let kept = match (versions.first(), versions.last()) {
+            (Some(first), Some(last)) => format!("versions {first} to {last} are kept"),
+            _ => "there is no version yet".into(),
+        };
+        return Err(Status::not_found(format!("no version {number}: {kept}")));
+    };
+    let hosts = version.hosts.iter();
+    let hosts = hosts.map(|(name, address)| v1::HostAddress {
+        name: name.clone(),
+        address: address.to_string(),
+    });
+    Ok(v1::GetConfigResponse {
+        version: number.0,
+        source: version.source.clone(),
+        applied_by: version.by.clone(),
+        hosts: hosts.collect(),
+        versions,
+        history: state.versions().iter().map(applied).collect(),
+    })
+}
+
+fn applied((number, version): (&ConfigNumber, &ConfigVersion)) -> v1::AppliedVersion {
+    v1::AppliedVersion {
+        version: number.0,
+        applied_by: version.by.clone(),
+        applied_at_unix_ms: version.at_ms,
+    }
+}
