@@ -6,7 +6,7 @@ use model::state::State;
 use proto::admin::v1;
 use tonic::Status;
 
-use super::commit::{author, commit, no_answer};
+use super::commit::{author, commit, refusal_status};
 use super::convert::{Loads, server_name, sum};
 use super::errors;
 use crate::cluster::Node;
@@ -15,28 +15,29 @@ use crate::forwarding::dataplane::Dataplane;
 /// Puts an order into the log.
 pub(super) async fn set_server_state(
     node: &Node,
-    packets: &Dataplane,
+    dataplane: &Dataplane,
     request: v1::SetServerStateRequest,
 ) -> Result<v1::SetServerStateResponse, Status> {
-    let order = order(&request)?;
+    let action = action(&request)?;
     let by = author(node, &request.comment)?;
     let key = OverrideKey {
         server: node.read(|state| server_name(state, &request.server)),
         service: request.service,
     };
-    let order = Control::AdminState {
+    let change = Control::SetAdminState {
         key: key.clone(),
-        admin_state: order,
+        action,
         by,
         at_ms: node.unix_ms(),
     };
     let late =
         "no quorum committed the order in time; it may still be committed: see atmctl status";
-    let (outcome, index) = commit(node, order.at_revision(request.expected_revision), late).await?;
+    let (outcome, index) =
+        commit(node, change.at_revision(request.expected_revision), late).await?;
     let Outcome::Health(changed) = outcome else {
-        return Err(no_answer(outcome));
+        return Err(refusal_status(outcome));
     };
-    let snapshot = packets.engine().snapshot().await;
+    let snapshot = dataplane.engine().snapshot().await;
     let loads = snapshot.map(|snapshot| snapshot.loads).unwrap_or_default();
     let (connections, idle_connections) = node.read(|state| connections(state, &loads, &key));
     Ok(v1::SetServerStateResponse {
@@ -47,7 +48,7 @@ pub(super) async fn set_server_state(
     })
 }
 
-fn order(request: &v1::SetServerStateRequest) -> Result<AdminState, Status> {
+fn action(request: &v1::SetServerStateRequest) -> Result<AdminState, Status> {
     use v1::set_server_state_request::Action;
     let refused = |field, why| Err(errors::invalid_field(field, why));
     if request.server.is_empty() {

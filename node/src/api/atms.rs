@@ -10,16 +10,16 @@ use proto::admin::v1;
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Code, Status};
 
-use super::commit::{author, check_revision, commit, no_answer};
+use super::commit::{author, check_revision, commit, refusal_status};
 use super::relay::CHANGE_TIMEOUT;
 use super::{convert, errors};
 use crate::cluster::Node;
 use crate::cluster::peer::local_node::Asks;
-use crate::vip::failover::{Switchover, SwitchoverError};
+use crate::vip::failover::{SwitchoverError, SwitchoverRequest};
 
 pub(super) async fn failover(
     node: &Node,
-    switchovers: &mpsc::Sender<Switchover>,
+    switchovers: &mpsc::Sender<SwitchoverRequest>,
     request: v1::FailoverRequest,
 ) -> Result<v1::FailoverResponse, Status> {
     let by = author(node, &request.comment)?;
@@ -49,11 +49,15 @@ pub(super) async fn failover(
             )));
         }
     }
-    let (answer, wait) = oneshot::channel();
+    let (respond_to, wait) = oneshot::channel();
     let to = (!request.to.is_empty()).then_some(request.to);
     let why = format!("asked for by {by}");
     switchovers
-        .send(Switchover { to, why, answer })
+        .send(SwitchoverRequest {
+            to,
+            why,
+            respond_to,
+        })
         .await
         .map_err(|_| errors::try_again("this ATM is shutting down"))?;
     let outcome = tokio::time::timeout(CHANGE_TIMEOUT, wait).await;
@@ -137,11 +141,11 @@ pub(super) async fn forget_atm(
 
 pub(super) async fn set_atm_state(
     node: &Node,
-    switchovers: &mpsc::Sender<Switchover>,
+    switchovers: &mpsc::Sender<SwitchoverRequest>,
     request: v1::SetAtmStateRequest,
 ) -> Result<v1::SetAtmStateResponse, Status> {
     let name = atm_name(node, &request.name);
-    let order = Control::SetAtmState {
+    let change = Control::SetAtmState {
         name: name.clone(),
         enabled: request.enabled,
         by: author(node, &request.comment)?,
@@ -150,12 +154,12 @@ pub(super) async fn set_atm_state(
 
     let (outcome, _) = commit(
         node,
-        order.at_revision(request.expected_revision),
+        change.at_revision(request.expected_revision),
         "no quorum committed it in time",
     )
     .await?;
     let Outcome::Noted(is_new) = outcome else {
-        return Err(no_answer(outcome));
+        return Err(refusal_status(outcome));
     };
     let is_active = name == node.local.name && node.is_active();
     if !request.enabled && is_active {
@@ -182,5 +186,5 @@ fn no_such_atm(node: &Node, name: &str) -> Status {
 fn atm_name(node: &Node, given: &str) -> String {
     let peers = node.peers.now();
     let peers = peers.iter().map(|other| other.name.as_str());
-    convert::whole_name(given, peers.chain([node.local.name.as_str()]))
+    convert::expand_name(given, peers.chain([node.local.name.as_str()]))
 }

@@ -14,7 +14,7 @@ use model::sticky::StickyKey;
 use proto::admin::v1;
 use tonic::Status;
 
-use super::commit::{author, check_revision, commit, commit_command, no_answer};
+use super::commit::{author, check_revision, commit, commit_command, refusal_status};
 use super::errors;
 use crate::cluster::Node;
 
@@ -29,7 +29,7 @@ pub(super) async fn block_clients(
     let clients = network("clients", &request.clients)?;
     let (by, at_ms) = (author(node, &request.comment)?, node.unix_ms());
     let until_ms = end(&request, clients, at_ms)?;
-    let order = match until_ms {
+    let change = match until_ms {
         Some(until_ms) => {
             let block = Block {
                 until_ms,
@@ -40,9 +40,10 @@ pub(super) async fn block_clients(
         }
         None => Control::Unblock { clients, by, at_ms },
     };
-    let (outcome, index) = commit(node, order.at_revision(request.expected_revision), LATE).await?;
+    let (outcome, index) =
+        commit(node, change.at_revision(request.expected_revision), LATE).await?;
     let Outcome::Health(changed) = outcome else {
-        return Err(no_answer(outcome));
+        return Err(refusal_status(outcome));
     };
     Ok(v1::BlockClientsResponse {
         changed,
@@ -75,7 +76,7 @@ pub(super) async fn forget_clients(
         };
         let (outcome, _) = commit_command(node, &command, LATE).await?;
         if !matches!(outcome, Outcome::Connections { .. }) {
-            return Err(no_answer(outcome));
+            return Err(refusal_status(outcome));
         }
     }
     if !known.is_empty() {

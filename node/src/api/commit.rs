@@ -5,14 +5,14 @@ use openraft::ReadPolicy;
 use tonic::Status;
 
 use super::errors;
-use super::relay::{ASK_TIMEOUT, CHANGE_TIMEOUT};
+use super::relay::{CHANGE_TIMEOUT, READ_TIMEOUT};
 use crate::cluster::{Node, ProposeError};
 
 /// Longest comment: a line on a screen and a half, with what stands before it.
 const COMMENT_BYTES_MAX: usize = 200;
 
 /// What a bug would make: commands and their answers belong together.
-const OTHER_ANSWER: &str = "the state machine gave another command's answer";
+const UNEXPECTED_RESPONSE: &str = "the state machine gave another command's answer";
 
 /// Has a change committed, and returns its outcome and its index. `late`: what an operator is
 /// told when its time is over.
@@ -43,22 +43,22 @@ pub(super) async fn check_revision(node: &Node, expected: u64) -> Result<(), Sta
     if expected == 0 {
         return Ok(());
     }
-    up_to_date(node).await?;
+    await_linearizable(node).await?;
     let checked = node.read(|state| state.check_revision(expected));
-    checked.map_err(|refusal| no_answer(Outcome::Refused(refusal)))
+    checked.map_err(|refusal| refusal_status(Outcome::Refused(refusal)))
 }
 
 /// Returns when this ATM, which leads, has applied everything that was acknowledged before the call: a majority has
 /// confirmed that nobody leads a later term (Raft, section 6.4).
-pub(super) async fn up_to_date(node: &Node) -> Result<(), Status> {
+pub(super) async fn await_linearizable(node: &Node) -> Result<(), Status> {
     let confirmed = node.raft.ensure_linearizable(ReadPolicy::ReadIndex);
-    match tokio::time::timeout(ASK_TIMEOUT, confirmed).await {
+    match tokio::time::timeout(READ_TIMEOUT, confirmed).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(error)) => Err(errors::try_again(format!(
             "no majority of the ATMs confirms this one as their leader ({error}); with `local` it says what it has applied"
         ))),
         Err(_) => Err(errors::try_again(format!(
-            "no majority of the ATMs answered within {ASK_TIMEOUT:?}; with `local` this one says what it has applied"
+            "no majority of the ATMs answered within {READ_TIMEOUT:?}; with `local` this one says what it has applied"
         ))),
     }
 }
@@ -83,7 +83,7 @@ pub(super) fn check_comment<'a>(field: &str, text: &'a str) -> Result<&'a str, S
 }
 
 /// The status where a command has another outcome than the one that is its answer.
-pub(super) fn no_answer(outcome: Outcome) -> Status {
+pub(super) fn refusal_status(outcome: Outcome) -> Status {
     match outcome {
         Outcome::Refused(refusal @ (Refusal::UnknownServer(_) | Refusal::UnknownAtm(_))) => {
             Status::not_found(refusal.to_string())
@@ -99,6 +99,6 @@ pub(super) fn no_answer(outcome: Outcome) -> Status {
         | Outcome::Registered
         | Outcome::Health(_)
         | Outcome::Noted(_)
-        | Outcome::Connections { .. } => Status::internal(OTHER_ANSWER),
+        | Outcome::Connections { .. } => Status::internal(UNEXPECTED_RESPONSE),
     }
 }

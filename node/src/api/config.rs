@@ -11,7 +11,7 @@ use model::state::{ConfigVersion, Ineligibility};
 use proto::admin::v1;
 use tonic::Status;
 
-use super::commit::{author, commit, no_answer};
+use super::commit::{author, commit, refusal_status};
 use super::{convert, errors};
 use crate::cluster::Node;
 use crate::cluster::peer::local_node::Asks;
@@ -111,7 +111,7 @@ pub(super) async fn apply_config(
     if request.dry_run {
         let (number, _, _) = current.unwrap_or_default();
         if let Some(expected) = expected.filter(|expected| *expected != number) {
-            return Err(no_answer(Outcome::Refused(Refusal::OtherVersion {
+            return Err(refusal_status(Outcome::Refused(Refusal::OtherVersion {
                 expected,
                 current: number,
             })));
@@ -128,7 +128,7 @@ pub(super) async fn apply_config(
     let late = "no quorum committed the version in time; it may still be committed: see atmctl config show";
     let (outcome, index) = commit(node, version, late).await?;
     let Outcome::Applied(number) = outcome else {
-        return Err(no_answer(outcome));
+        return Err(refusal_status(outcome));
     };
     Ok(v1::ApplyConfigResponse {
         version: number.0,

@@ -10,7 +10,7 @@ use proto::admin::v1;
 use tokio::time::sleep;
 use tonic::Status;
 
-use super::commit::{author, commit, no_answer};
+use super::commit::{author, commit, refusal_status};
 use crate::cluster::Node;
 
 /// Between two attempts to revert. Every ATM makes them, and only the leader succeeds.
@@ -23,7 +23,7 @@ pub(super) async fn confirm_config(
     let outcome =
         end_confirmed_commit(node, ConfigNumber(request.version), Some(author(node, "")?)).await?;
     let Outcome::Noted(changed) = outcome else {
-        return Err(no_answer(outcome));
+        return Err(refusal_status(outcome));
     };
     Ok(v1::ConfirmConfigResponse { changed })
 }

@@ -13,7 +13,7 @@ use proto::admin::v1;
 use proto::peer::v1 as peer;
 use tonic::Status;
 
-use crate::health::Shown;
+use crate::health::HealthDetails;
 
 /// A warning of the configuration.
 pub(super) fn warning(found: &Diagnostic) -> v1::Warning {
@@ -61,7 +61,7 @@ pub(super) fn conflict(told: peer::Conflict) -> v1::Conflict {
 
 /// The whole name of what an operator calls by its first part, as `atm2` for atm2.my.org, if there
 /// is one such; else what was given.
-pub(super) fn whole_name<'n>(given: &str, known: impl Iterator<Item = &'n str>) -> String {
+pub(super) fn expand_name<'n>(given: &str, known: impl Iterator<Item = &'n str>) -> String {
     let is_meant = |name: &&str| {
         let first = name.split_once('.').map(|(first, _)| first);
         first == Some(given) && name.parse::<IpAddr>().is_err()
@@ -78,9 +78,9 @@ pub(super) fn whole_name<'n>(given: &str, known: impl Iterator<Item = &'n str>) 
     }
 }
 
-/// [`whole_name`] among servers.
+/// [`expand_name`] among servers.
 pub(super) fn server_name(state: &State, given: &str) -> String {
-    whole_name(
+    expand_name(
         given,
         state.servers().values().map(|entry| entry.name.as_str()),
     )
@@ -109,14 +109,14 @@ fn known_or_empty(state: &State, what: &str, name: &str, known: bool) -> Result<
 }
 
 /// The names of what the packet path knows by number.
-pub(super) struct Names {
+pub(super) struct NameTable {
     services: BTreeMap<VirtualServiceId, (String, SocketAddr)>,
     servers: BTreeMap<ServerId, String>,
 }
 
-impl Names {
+impl NameTable {
     /// The names in this state.
-    pub(super) fn of(state: &State) -> Self {
+    pub(super) fn new(state: &State) -> Self {
         let service = |(id, entry): (&VirtualServiceId, &ServiceEntry)| {
             let vip = SocketAddr::new(entry.vip, entry.ports.first());
             (*id, (entry.name.clone(), vip))
@@ -148,7 +148,7 @@ fn name<'a, I: Copy + Display>(id: Option<I>, known: impl Fn(I) -> Option<&'a St
 }
 
 /// How many frames about one virtual service and server ended in one verdict, or later, as they had been held.
-pub(super) fn service_counter(names: &Names, row: &ServiceCount) -> v1::ServiceCounter {
+pub(super) fn service_counter(names: &NameTable, row: &ServiceCount) -> v1::ServiceCounter {
     let service = row.labels.service.and_then(|id| names.services.get(&id));
     v1::ServiceCounter {
         service: names.service(row.labels),
@@ -247,7 +247,11 @@ fn virtual_service(
 }
 
 /// Every server with what it offers. A server that left the configuration is shown while it has connections.
-pub(super) fn servers(state: &State, loads: &Loads, health: &Shown) -> Vec<v1::ServerStatus> {
+pub(super) fn servers(
+    state: &State,
+    loads: &Loads,
+    health: &HealthDetails,
+) -> Vec<v1::ServerStatus> {
     // Every server is looked up in every virtual service; each of them is asked once.
     let offered: BTreeMap<(VirtualServiceId, ServerId), u16> = state
         .services()
@@ -259,7 +263,7 @@ pub(super) fn servers(state: &State, loads: &Loads, health: &Shown) -> Vec<v1::S
         .collect();
     let unchecked = health.unchecked.iter();
     let unchecked: BTreeSet<(ServerId, &str)> = unchecked
-        .map(|subject| (subject.server, subject.service.as_str()))
+        .map(|target| (target.server, target.service.as_str()))
         .collect();
     let server_status = |(id, entry): (&ServerId, &ServerEntry)| {
         let mut services: Vec<v1::ServerServiceStatus> = Vec::new();
@@ -275,7 +279,7 @@ pub(super) fn servers(state: &State, loads: &Loads, health: &Shown) -> Vec<v1::S
             if weight.is_none() && load == Load::default() && !fallback {
                 continue;
             }
-            let (mode, ordered) = state.ordered(&entry.name, &service.name);
+            let (mode, ordered) = state.admin_state(&entry.name, &service.name);
             let configured = weight.unwrap_or(u16::from(fallback));
             match services.iter_mut().find(|known| known.name == service.name) {
                 Some(known) => {
@@ -290,7 +294,7 @@ pub(super) fn servers(state: &State, loads: &Loads, health: &Shown) -> Vec<v1::S
                     idle_connections,
                     down: finding(state, health, *id, &service.name),
                     admin_state: order(state, &entry.name, &service.name),
-                    mode: mode_word(mode).into(),
+                    mode: mode_name(mode).into(),
                     weight_configured: configured.into(),
                     fallback,
                     unchecked: unchecked.contains(&(*id, service.name.as_str())),
@@ -312,12 +316,12 @@ pub(super) fn servers(state: &State, loads: &Loads, health: &Shown) -> Vec<v1::S
 
 fn finding(
     state: &State,
-    health: &Shown,
+    health: &HealthDetails,
     server: ServerId,
     service: &str,
 ) -> Option<v1::CheckFailure> {
-    let (subject, found) = state.finding(server, service)?;
-    let (reason, changed_ms) = match health.reasons.get(subject) {
+    let (target, found) = state.outage(server, service)?;
+    let (reason, changed_ms) = match health.reasons.get(target) {
         Some((latest, changed_ms)) => (latest.describe(), *changed_ms),
         None => (found.reason, 0),
     };
@@ -336,14 +340,14 @@ fn order(state: &State, server: &str, service: &str) -> Option<v1::AdminState> {
     };
     let present = state.overrides().get(&key)?;
     Some(v1::AdminState {
-        mode: present.mode.map_or("", mode_word).to_owned(),
+        mode: present.mode.map_or("", mode_name).to_owned(),
         weight: present.weight.map(u32::from),
         by: present.by.clone(),
         at_unix_ms: present.at_ms,
     })
 }
 
-fn mode_word(mode: Mode) -> &'static str {
+fn mode_name(mode: Mode) -> &'static str {
     match mode {
         Mode::Enabled => "enabled",
         Mode::Draining { sticky: true } => "draining",
@@ -406,7 +410,7 @@ mod tests {
             ("10", "10"),
             ("", ""),
         ] {
-            assert_eq!(whole_name(given, known.into_iter()), meant);
+            assert_eq!(expand_name(given, known.into_iter()), meant);
         }
     }
 }

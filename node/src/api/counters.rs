@@ -13,7 +13,7 @@ use crate::forwarding::replicator::ReplicatorCounters;
 /// All counters; those by service and server as the request narrows them down.
 pub(crate) async fn counters(
     node: &Node,
-    packets: &Dataplane,
+    dataplane: &Dataplane,
     replicator: &ReplicatorCounters,
     request: &v1::GetCountersRequest,
 ) -> Result<v1::GetCountersResponse, Status> {
@@ -21,7 +21,7 @@ pub(crate) async fn counters(
     convert::known_service(&state, &request.service)?;
     let server = convert::server_name(&state, &request.server);
     convert::known_server(&state, &server)?;
-    let engine = packets.engine();
+    let engine = dataplane.engine();
     let snapshot = engine
         .snapshot()
         .await
@@ -105,7 +105,7 @@ pub(crate) async fn counters(
         snapshot.connections as u64,
     ));
     counters.push(counter("engine-pending".into(), snapshot.pending as u64));
-    let names = convert::Names::of(&state);
+    let names = convert::NameTable::new(&state);
     let rows = verdicts.by_service();
     let by_service = rows.iter().map(|row| convert::service_counter(&names, row));
     let wanted = |row: &v1::ServiceCounter| {
@@ -116,6 +116,6 @@ pub(crate) async fn counters(
         atm: node.local.name.clone(),
         counters: counters.into_iter().collect(),
         by_service: by_service.filter(wanted).collect(),
-        by_interface: packets.by_interface(&snapshot.ifaces),
+        by_interface: dataplane.by_interface(&snapshot.ifaces),
     })
 }

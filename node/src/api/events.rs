@@ -25,13 +25,13 @@ pub(super) fn events(
     followers: &EventFollowers,
     request: &v1::ListEventsRequest,
 ) -> Result<EventPages, Status> {
-    let place = request.follow.then(|| followers.place());
-    let place = place.transpose()?;
-    let reader = Reader {
+    let permit = request.follow.then(|| followers.permit());
+    let permit = permit.transpose()?;
+    let reader = EventReader {
         state_watches: node.state_machine.watch(),
         after: request.after,
         first: true,
-        place,
+        permit,
         node: Arc::clone(node),
     };
     let pages = stream::unfold(reader, |mut reader| async move {
@@ -50,9 +50,9 @@ impl EventFollowers {
         Self(Arc::new(Semaphore::new(EVENT_FOLLOWERS_MAX)))
     }
 
-    fn place(&self) -> Result<OwnedSemaphorePermit, Status> {
-        let place = Arc::clone(&self.0).try_acquire_owned();
-        place.map_err(|_full| {
+    fn permit(&self) -> Result<OwnedSemaphorePermit, Status> {
+        let permit = Arc::clone(&self.0).try_acquire_owned();
+        permit.map_err(|_full| {
             Status::resource_exhausted(format!(
                 "{EVENT_FOLLOWERS_MAX} clients already follow the events of this ATM"
             ))
@@ -61,21 +61,21 @@ impl EventFollowers {
 }
 
 /// Reads events as they are applied.
-struct Reader {
+struct EventReader {
     node: Arc<Node>,
     state_watches: tokio::sync::watch::Receiver<StateWatch>,
     after: u64,
     first: bool,
     /// Only who has one follows.
-    place: Option<OwnedSemaphorePermit>,
+    permit: Option<OwnedSemaphorePermit>,
 }
 
-impl Reader {
+impl EventReader {
     /// The next events; the first answer comes at once, even with none.
     async fn next(&mut self) -> Option<v1::ListEventsResponse> {
         let after = self.after;
         if !std::mem::replace(&mut self.first, false) {
-            self.place.as_ref()?;
+            self.permit.as_ref()?;
             let comes = self
                 .state_watches
                 .wait_for(|state_watch| state_watch.events > after);
@@ -112,12 +112,12 @@ mod tests {
     #[test]
     fn so_many_follow_and_no_more() {
         let followers = EventFollowers::new();
-        let mut places: Vec<_> = (0..EVENT_FOLLOWERS_MAX)
-            .map(|_| followers.place().unwrap())
+        let mut permits: Vec<_> = (0..EVENT_FOLLOWERS_MAX)
+            .map(|_| followers.permit().unwrap())
             .collect();
-        let refused = followers.place().unwrap_err();
+        let refused = followers.permit().unwrap_err();
         assert_eq!(refused.code(), tonic::Code::ResourceExhausted);
-        places.pop();
-        assert!(followers.place().is_ok(), "one has left");
+        permits.pop();
+        assert!(followers.permit().is_ok(), "one has left");
     }
 }

@@ -18,17 +18,17 @@ use tonic::Status;
 
 use super::{convert, errors};
 use crate::cluster::Node;
-use crate::forwarding::dataplane::{Dataplane, Way};
+use crate::forwarding::dataplane::{Dataplane, ServerRoute};
 use crate::health::HealthView;
 use crate::real_server::plans::Servers;
 
 /// Between two looks at the counters.
-const LOOK: Duration = Duration::from_secs(1);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Goes through everything that decides whether a server gets new connections.
 pub(super) async fn explain_server(
     node: &Node,
-    packets: &Dataplane,
+    dataplane: &Dataplane,
     health: &HealthView,
     servers: &Servers,
     request: v1::ExplainServerRequest,
@@ -43,13 +43,13 @@ pub(super) async fn explain_server(
     if !node.is_active() {
         return Err(errors::try_again("no ATM is active"));
     }
-    let engine = packets.engine();
+    let engine = dataplane.engine();
     let gone = |gone: dataplane::Gone| errors::try_again(gone.to_string());
     let before = engine.snapshot().await.map_err(gone)?;
-    tokio::time::sleep(LOOK).await;
+    tokio::time::sleep(SAMPLE_INTERVAL).await;
     let now = engine.snapshot().await.map_err(gone)?;
 
-    let health = health.shown();
+    let health = health.details();
     let mut known = convert::servers(&state, &now.loads, &health);
     known.retain(|server| server.name == name);
     servers.tell(&mut known);
@@ -58,22 +58,22 @@ pub(super) async fn explain_server(
     let (Some(server), Some((id, entry))) = (known.pop(), found) else {
         return Err(errors::try_again("the configuration has just changed"));
     };
-    let way = packets.way_to(entry.address).await;
-    let mac = match way {
-        Way::By(next_hop) => {
+    let route = dataplane.route_to(entry.address).await;
+    let mac = match route {
+        ServerRoute::Via(next_hop) => {
             let look = engine.read(move |forwarder, _| forwarder.next_hop(next_hop));
             look.await.map_err(gone)?
         }
-        Way::Here | Way::Nowhere => None,
+        ServerRoute::Local | ServerRoute::Unreachable => None,
     };
 
     let latest = health.reasons.get(&CheckTarget::new(*id, HOST));
     let is_gone = latest.is_some_and(|(latest, _)| latest.down == Some(DownReason::AgentGone));
-    let whole = about_server(
+    let whole = server_facts(
         &server,
         is_pinged(&state, &name),
         is_gone,
-        (entry.address, way),
+        (entry.address, route),
         mac,
     );
     let services = server.services.iter();
@@ -88,7 +88,7 @@ pub(super) async fn explain_server(
         conclusions: Vec::new(),
     };
     for service in names {
-        let frames = FrameCounts::of(
+        let frames = FrameCounts::new(
             &state,
             (*id, service),
             &before.verdicts.by_service(),
@@ -96,7 +96,7 @@ pub(super) async fn explain_server(
         );
         let offer = server.services.iter().find(|offer| offer.name == service);
         let facts = match offer {
-            Some(offer) => about_offer(offer, is_checked(&state, service), &frames),
+            Some(offer) => service_facts(offer, is_checked(&state, service), &frames),
             None => vec![fact(
                 service,
                 "weight",
@@ -148,7 +148,7 @@ fn is_checked(state: &State, name: &str) -> bool {
 }
 
 /// What an operator has ordered; `None`: nothing that matters here.
-fn about_order(service: &str, order: Option<&v1::AdminState>) -> Option<v1::ServerFact> {
+fn admin_state_fact(service: &str, order: Option<&v1::AdminState>) -> Option<v1::ServerFact> {
     let order = order?;
     let (effect, what) = match order.mode.as_str() {
         "disabled" | "draining-all" => (Effect::Blocks, "no new connections"),
@@ -162,28 +162,28 @@ fn about_order(service: &str, order: Option<&v1::AdminState>) -> Option<v1::Serv
     Some(fact(service, "admin-state", effect, text))
 }
 
-fn about_server(
+fn server_facts(
     server: &v1::ServerStatus,
     is_pinged: bool,
     is_gone: bool,
-    (address, way): (IpAddr, Way),
+    (address, route): (IpAddr, ServerRoute),
     mac: Option<MacAddr>,
 ) -> Vec<v1::ServerFact> {
     // Causes before what follows from them.
     let mut facts = Vec::new();
-    let (effect, text) = match way {
-        Way::Here => (Effect::None, "it is this ATM's own host".to_owned()),
-        Way::Nowhere => (
+    let (effect, text) = match route {
+        ServerRoute::Local => (Effect::None, "it is this ATM's own host".to_owned()),
+        ServerRoute::Unreachable => (
             Effect::Blocks,
             format!("the kernel of this ATM has no route to {address}"),
         ),
-        Way::By(next_hop) if next_hop == address => {
+        ServerRoute::Via(next_hop) if next_hop == address => {
             (Effect::None, "it is in the ATM's own network".to_owned())
         }
-        Way::By(router) => (Effect::None, format!("by the router {router}")),
+        ServerRoute::Via(router) => (Effect::None, format!("by the router {router}")),
     };
     facts.push(fact("", "route", effect, text));
-    if let Way::By(next_hop) = way {
+    if let ServerRoute::Via(next_hop) = route {
         facts.push(match mac {
             Some(mac) => fact(
                 "",
@@ -226,17 +226,17 @@ fn about_server(
         _ => (Effect::None, "not asked for (`noping`)".to_owned()),
     };
     facts.push(fact("", "ping", effect, text));
-    facts.extend(about_order("", server.admin_state.as_ref()));
+    facts.extend(admin_state_fact("", server.admin_state.as_ref()));
     facts
 }
 
-fn about_offer(
+fn service_facts(
     offer: &v1::ServerServiceStatus,
     is_checked: bool,
-    packets: &FrameCounts,
+    frames: &FrameCounts,
 ) -> Vec<v1::ServerFact> {
     let name = &offer.name;
-    let order = about_order(name, offer.admin_state.as_ref());
+    let order = admin_state_fact(name, offer.admin_state.as_ref());
     let mut facts: Vec<_> = order.into_iter().collect();
     let (effect, text) = match (offer.weight, offer.fallback) {
         (_, true) => (
@@ -261,7 +261,7 @@ fn about_offer(
         None => (Effect::None, "none (`none` in its Service line)".to_owned()),
     };
     facts.push(fact(name, "check", effect, text));
-    facts.push(fact(name, "packets", Effect::None, packets.to_string()));
+    facts.push(fact(name, "packets", Effect::None, frames.to_string()));
     facts
 }
 
@@ -275,7 +275,7 @@ struct FrameCounts {
 }
 
 impl FrameCounts {
-    fn of(
+    fn new(
         state: &State,
         (server, service): (ServerId, &str),
         before: &[ServiceCount],
@@ -335,8 +335,8 @@ fn conclusion<'f>(
         (true, None, Some(limit)) => {
             format!("{server} gets new connections of {service}, but see {limit}")
         }
-        (true, Some(hindrance), _) => format!(
-            "{server} is chosen for new connections of {service}, and they fail: {hindrance}"
+        (true, Some(obstacle), _) => format!(
+            "{server} is chosen for new connections of {service}, and they fail: {obstacle}"
         ),
         (false, Some(reason), _) | (false, None, Some(reason)) => {
             format!("{server} gets no new connections of {service}: {reason}")
@@ -351,8 +351,12 @@ fn conclusion<'f>(
 mod tests {
     use super::*;
 
-    fn whole(status: &v1::ServerStatus, way: Way, mac: Option<MacAddr>) -> Vec<v1::ServerFact> {
-        about_server(status, true, false, ([10, 1, 0, 11].into(), way), mac)
+    fn whole(
+        status: &v1::ServerStatus,
+        route: ServerRoute,
+        mac: Option<MacAddr>,
+    ) -> Vec<v1::ServerFact> {
+        server_facts(status, true, false, ([10, 1, 0, 11].into(), route), mac)
     }
 
     fn offered(change: impl FnOnce(&mut v1::ServerServiceStatus)) -> Vec<v1::ServerFact> {
@@ -363,12 +367,15 @@ mod tests {
             ..Default::default()
         };
         change(&mut offer);
-        about_offer(&offer, true, &FrameCounts::default())
+        service_facts(&offer, true, &FrameCounts::default())
     }
 
     #[test]
     fn whatever_is_wrong_is_to_blame() {
-        let (there, mac) = (Way::By([10, 1, 0, 11].into()), Some(MacAddr([2; 6])));
+        let (there, mac) = (
+            ServerRoute::Via([10, 1, 0, 11].into()),
+            Some(MacAddr([2; 6])),
+        );
         let well = v1::ServerStatus::default();
         let finding = |reason: &str| {
             Some(v1::CheckFailure {
@@ -393,7 +400,10 @@ mod tests {
                 "serv1 is chosen for new connections of web, and they fail: neighbour: nobody in the ATM's network says that it has 10.1.0.11",
             ),
             (
-                [whole(&well, Way::Nowhere, None), offered(|_| {})],
+                [
+                    whole(&well, ServerRoute::Unreachable, None),
+                    offered(|_| {}),
+                ],
                 true,
                 "serv1 is chosen for new connections of web, and they fail: route: the kernel of this ATM has no route to 10.1.0.11",
             ),

@@ -5,7 +5,7 @@ use model::revoked::RevokedKey;
 use proto::admin::v1;
 use tonic::Status;
 
-use super::commit::{author, check_comment, commit, no_answer};
+use super::commit::{author, check_comment, commit, refusal_status};
 use super::errors;
 use crate::cluster::Node;
 
@@ -36,7 +36,7 @@ pub(super) async fn revoke_key(
     )
     .await?;
     let Outcome::Health(changed) = outcome else {
-        return Err(no_answer(outcome));
+        return Err(refusal_status(outcome));
     };
     Ok(v1::RevokeKeyResponse { changed, index })
 }

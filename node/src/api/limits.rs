@@ -18,7 +18,7 @@ use crate::timing::Timing;
 /// The latest usage of each bounded resource.
 pub(super) type Limits = watch::Sender<Vec<v1::Limit>>;
 
-const EVERY: Duration = Duration::from_secs(2);
+const INTERVAL: Duration = Duration::from_secs(2);
 const WARN_PERCENT: u64 = 80;
 
 /// Ports 1024 to 65535, for each port of a server.
@@ -38,7 +38,7 @@ fn needs_restart(node: &Node) -> Option<String> {
 /// Keeps `limits` and their notices up to date, for as long as this is awaited.
 pub(crate) async fn watch_limits(
     node: Arc<Node>,
-    packets: Arc<Dataplane>,
+    dataplane: Arc<Dataplane>,
     published: Limits,
     host: Arc<dyn Host>,
     data: PathBuf,
@@ -47,10 +47,11 @@ pub(crate) async fn watch_limits(
         let mut limits = Vec::new();
         // Only the active ATM knows which connections would give way.
         if node.is_active()
-            && let Ok(snapshot) = packets.engine().snapshot().await
+            && let Ok(snapshot) = dataplane.engine().snapshot().await
         {
-            limits
-                .extend(node.read(|state| of_tables(state, &snapshot.loads, node.connections_max)));
+            limits.extend(
+                node.read(|state| table_limits(state, &snapshot.loads, node.connections_max)),
+            );
         }
         let (disk, data) = (Arc::clone(&host), data.clone());
         if let Ok(Some((used, all))) = host::blocking(&*host, move || disk.disk_usage(&data)).await
@@ -68,11 +69,11 @@ pub(crate) async fn watch_limits(
             .readiness
             .notice("limits", notices.chain(needs_restart(&node)).collect());
         published.send_replace(limits);
-        tokio::time::sleep(EVERY).await;
+        tokio::time::sleep(INTERVAL).await;
     }
 }
 
-fn of_tables(state: &State, loads: &Loads, room: usize) -> [v1::Limit; 3] {
+fn table_limits(state: &State, loads: &Loads, room: usize) -> [v1::Limit; 3] {
     let mut ports = BTreeMap::new();
     for ((service, server), load) in loads {
         if let (Some(service), Some(server)) =

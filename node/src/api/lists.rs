@@ -25,14 +25,14 @@ const PAGE: usize = 1000;
 pub(super) type Pages<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// Which entries are wanted.
-struct Wanted {
+struct ListFilter {
     service: String,
     server: String,
     clients: Option<Prefix>,
     limit: usize,
 }
 
-impl Wanted {
+impl ListFilter {
     fn new(
         state: &State,
         (service, server): (String, &str),
@@ -69,12 +69,12 @@ impl Wanted {
 /// The connection table, and how far each connection is if this ATM is active.
 pub(super) fn list_connections(
     node: &Arc<Node>,
-    packets: &Arc<Dataplane>,
+    dataplane: &Arc<Dataplane>,
     request: v1::ListConnectionsRequest,
 ) -> Result<Pages<v1::ListConnectionsResponse>, Status> {
     let (state, _) = node.state_machine.state();
     let (service, server) = (request.service, &request.server);
-    let wanted = Wanted::new(&state, (service, server), &request.client, request.limit)?;
+    let wanted = ListFilter::new(&state, (service, server), &request.client, request.limit)?;
     let all = state.connections().iter();
     let found = all.filter(|(key, binding)| {
         let clients = wanted.clients;
@@ -83,7 +83,7 @@ pub(super) fn list_connections(
     });
     let mut found: Vec<_> = found.map(|(key, binding)| (key, binding.server)).collect();
     let total = found.len() as u64;
-    let next_page_token = cut(
+    let next_page_token = paginate(
         &mut found,
         &request.page_token,
         wanted.limit,
@@ -95,14 +95,14 @@ pub(super) fn list_connections(
         total,
     };
     let pages: Vec<Vec<_>> = found.chunks(PAGE).map(<[_]>::to_vec).collect();
-    let shared = Arc::new((Arc::clone(node), Arc::clone(packets), state));
+    let shared = Arc::new((Arc::clone(node), Arc::clone(dataplane), state));
     let pages = stream::iter(pages).then(move |page| {
         let shared = Arc::clone(&shared);
         let next_page_token = next_page_token.clone();
         async move {
-            let (node, packets, state) = &*shared;
+            let (node, dataplane, state) = &*shared;
             let keys = page.iter().map(|(key, _)| *key).collect();
-            let mut progress = progress(node, packets, keys).await.into_iter();
+            let mut progress = progress(node, dataplane, keys).await.into_iter();
             let connections = page.iter().filter_map(|(key, server)| {
                 connection(state, key, *server, progress.next().flatten())
             });
@@ -119,13 +119,13 @@ pub(super) fn list_connections(
 /// How far these connections are; nothing where this ATM is not active, and sees no packets.
 async fn progress(
     node: &Node,
-    packets: &Dataplane,
+    dataplane: &Dataplane,
     keys: Vec<ConnectionKey>,
 ) -> Vec<Option<Progress>> {
     if !node.is_active() {
         return Vec::new();
     }
-    let engine = packets.engine();
+    let engine = dataplane.engine();
     engine.progress(keys).await.unwrap_or_default()
 }
 
@@ -136,7 +136,7 @@ pub(super) fn list_sticky_clients(
 ) -> Result<Pages<v1::ListStickyClientsResponse>, Status> {
     let (state, _) = node.state_machine.state();
     let (service, server) = (request.service, &request.server);
-    let wanted = Wanted::new(&state, (service, server), &request.client, request.limit)?;
+    let wanted = ListFilter::new(&state, (service, server), &request.client, request.limit)?;
     let all = state.sticky().iter().filter_map(|(key, server)| {
         let network = state.sticky_rules().get(key.service)?.network(key.client);
         let is_wanted = wanted.clients.is_none_or(|clients| {
@@ -167,7 +167,7 @@ pub(super) fn list_sticky_clients(
     let rank = |ConnectionKey {
                     service, client, ..
                 }| StickyKey { service, client }.rank();
-    let token = cut(&mut found, &request.page_token, wanted.limit, rank)?;
+    let token = paginate(&mut found, &request.page_token, wanted.limit, rank)?;
     let found: Vec<_> = found.into_iter().map(|(_, client)| client).collect();
     let page = move |clients| {
         Ok(v1::ListStickyClientsResponse {
@@ -183,7 +183,7 @@ pub(super) fn list_sticky_clients(
 
 /// Keeps `limit` entries after the one that `token` names, and returns the token for the rest. A
 /// token names a key, not a position, so entries that come and go move no other one.
-fn cut<T, R: Ord>(
+fn paginate<T, R: Ord>(
     found: &mut Vec<(ConnectionKey, T)>,
     token: &str,
     limit: usize,

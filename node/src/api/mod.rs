@@ -39,7 +39,7 @@ use crate::cluster::Node;
 use crate::forwarding::dataplane::Dataplane;
 use crate::forwarding::replicator::ReplicatorCounters;
 use crate::host::Host;
-use crate::vip::failover::Switchover;
+use crate::vip::failover::SwitchoverRequest;
 use events::EventFollowers;
 pub(crate) use events::event;
 pub(crate) use service::AdminService;
@@ -49,28 +49,28 @@ use traffic::TrafficHistory;
 /// The state behind the Admin service. Each handler is given only the parts that it needs.
 pub(crate) struct Api {
     node: Arc<Node>,
-    packets: Arc<Dataplane>,
+    dataplane: Arc<Dataplane>,
     status: StatusSources,
     traffic: Arc<TrafficHistory>,
     event_followers: EventFollowers,
-    switchovers: mpsc::Sender<Switchover>,
+    switchovers: mpsc::Sender<SwitchoverRequest>,
     pub(crate) replicator: Arc<ReplicatorCounters>,
-    pub(crate) notified: Arc<Notified>,
+    pub(crate) notified: Arc<NotifyCounters>,
 }
 
 /// Counts the runs of `Notify` programs since the process started.
 #[derive(Default)]
-pub(crate) struct Notified {
+pub(crate) struct NotifyCounters {
     pub(crate) ok: AtomicU64,
     pub(crate) failed: AtomicU64,
     pub(crate) dropped: AtomicU64,
 }
 
 impl Api {
-    pub(crate) fn new(status: StatusSources, switchovers: mpsc::Sender<Switchover>) -> Self {
+    pub(crate) fn new(status: StatusSources, switchovers: mpsc::Sender<SwitchoverRequest>) -> Self {
         Self {
             node: Arc::clone(&status.node),
-            packets: Arc::clone(&status.packets),
+            dataplane: Arc::clone(&status.dataplane),
             traffic: Arc::new(TrafficHistory::new(Arc::clone(&status.node))),
             status,
             event_followers: EventFollowers::new(),
@@ -82,21 +82,21 @@ impl Api {
 
     /// Starts the tasks that watch the limits, record traffic and revert unconfirmed commits.
     pub(crate) fn spawn(&self, tasks: &mut JoinSet<()>, host: Arc<dyn Host>, data_dir: PathBuf) {
-        let (node, packets) = (|| Arc::clone(&self.node), || Arc::clone(&self.packets));
+        let (node, dataplane) = (|| Arc::clone(&self.node), || Arc::clone(&self.dataplane));
         let usage = self.status.limits.clone();
         tasks.spawn(limits::watch_limits(
             node(),
-            packets(),
+            dataplane(),
             usage,
             host,
             data_dir,
         ));
-        tasks.spawn(Arc::clone(&self.traffic).record(packets()));
+        tasks.spawn(Arc::clone(&self.traffic).record(dataplane()));
         tasks.spawn(confirmed_commit::revert_unconfirmed(node()));
     }
 
     async fn counters(&self, request: &GetCountersRequest) -> Result<GetCountersResponse, Status> {
-        counters::counters(&self.node, &self.packets, &self.replicator, request).await
+        counters::counters(&self.node, &self.dataplane, &self.replicator, request).await
     }
 }
 

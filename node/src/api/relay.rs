@@ -19,7 +19,7 @@ use crate::cluster::rpc::access::{self, RELAYED};
 use crate::cluster::rpc::channels;
 
 /// The leader answers questions within this.
-pub(super) const ASK_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A change is committed, or a switchover done, within this.
 pub(super) const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -46,7 +46,7 @@ pub(super) enum Leadership {
     /// Another.
     Other(Leader),
     /// Nobody that is known.
-    Nobody,
+    Unknown,
 }
 
 /// Finds the leader.
@@ -54,7 +54,7 @@ pub(super) fn leadership(node: &Node) -> Leadership {
     let metrics = node.raft.metrics();
     let metrics = metrics.borrow_watched();
     let Some(id) = metrics.current_leader else {
-        return Leadership::Nobody;
+        return Leadership::Unknown;
     };
     if id == metrics.id {
         return Leadership::Mine;
@@ -69,7 +69,7 @@ pub(super) fn leadership(node: &Node) -> Leadership {
             client: channels::admin_client(channel),
         })
     });
-    leader.map_or(Leadership::Nobody, Leadership::Other)
+    leader.map_or(Leadership::Unknown, Leadership::Other)
 }
 
 /// Answers a change `here` when this ATM leads, or when it was passed on already; else has the leader answer it.
@@ -90,20 +90,20 @@ where
                 .relay(request.into_inner(), CHANGE_TIMEOUT, there)
                 .await
         }
-        Leadership::Nobody => Err(nobody()),
+        Leadership::Unknown => Err(no_leader()),
         Leadership::Other(_) | Leadership::Mine => {
             here(request.into_inner()).await.map(Response::new)
         }
     };
     match answer {
-        Err(status) if is_asked => Err(explained(node, status).await),
+        Err(status) if is_asked => Err(explain_no_quorum(node, status).await),
         answer => answer,
     }
 }
 
 /// openraft goes on naming a leader that is gone, and a broken connection to it is not what an
 /// operator has to mend: without a majority of the ATMs that is the reason.
-async fn explained(node: &Node, status: Status) -> Status {
+async fn explain_no_quorum(node: &Node, status: Status) -> Status {
     if !matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded) {
         return status;
     }
@@ -155,7 +155,7 @@ impl Leader {
     where
         F: Future<Output = Result<Response<R>, Status>>,
     {
-        let request = passed_on(message, deadline);
+        let request = relayed_request(message, deadline);
         match tokio::time::timeout(deadline, call(self.client, request)).await {
             // Only a status that did not come from the leader has a source.
             Ok(Err(broken)) if broken.source().is_some() => Err(Status::unavailable(format!(
@@ -173,7 +173,7 @@ impl Leader {
 }
 
 /// Returns a request that another ATM answers itself, for the caller of the present one.
-pub(super) fn passed_on<M>(message: M, deadline: Duration) -> Request<M> {
+pub(super) fn relayed_request<M>(message: M, deadline: Duration) -> Request<M> {
     let mut request = Request::new(message);
     let who = access::who().and_then(|who| MetadataValue::try_from(who).ok());
     let who = who.unwrap_or(MetadataValue::from_static("somebody"));
@@ -183,6 +183,6 @@ pub(super) fn passed_on<M>(message: M, deadline: Duration) -> Request<M> {
 }
 
 /// The refusal when there is nobody to ask.
-fn nobody() -> Status {
+fn no_leader() -> Status {
     errors::try_again("the ATMs have no leader: no majority of them can reach one another")
 }

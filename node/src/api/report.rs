@@ -58,7 +58,7 @@ async fn report_of(node: &Node, atm: &Atm) -> Result<v1::AtmReport, String> {
         .channels
         .to_peer(&node.channels.reach(&atm.name, &atm.address));
     let mut client = channels::admin_client(channel.map_err(|error| error.to_string())?);
-    let call = client.get_report(relay::passed_on(v1::GetReportRequest {}, ANSWER_MAX));
+    let call = client.get_report(relay::relayed_request(v1::GetReportRequest {}, ANSWER_MAX));
     let answer = timeout(ANSWER_MAX, call)
         .await
         .map_err(|_| "no answer in time")?;

@@ -11,7 +11,7 @@ use tonic::{Request, Response, Status};
 use super::audit::Audit;
 use super::events::EventPages;
 use super::lists::Pages;
-use super::relay::{self, ASK_TIMEOUT, Client, Leadership};
+use super::relay::{self, Client, Leadership, READ_TIMEOUT};
 use super::trace::Decisions;
 use super::{
     Api, admin_state, atms, clients, commit, config, confirmed_commit, errors, events, explain,
@@ -58,11 +58,11 @@ impl admin_service_server::AdminService for AdminService {
         request: Request<v1::GetStatusRequest>,
     ) -> Result<Response<v1::GetStatusResponse>, Status> {
         let api = self.api()?;
-        let hindrance = match relay::leadership(&api.node) {
+        let obstacle = match relay::leadership(&api.node) {
             Leadership::Other(leader) if !relay::is_relayed(&request) => {
                 let call = leader.relay(
                     request.into_inner(),
-                    ASK_TIMEOUT,
+                    READ_TIMEOUT,
                     |mut client, request| async move { client.get_status(request).await },
                 );
                 match call.await {
@@ -73,10 +73,10 @@ impl admin_service_server::AdminService for AdminService {
                     )),
                 }
             }
-            Leadership::Nobody => Some("the ATMs have no leader".into()),
+            Leadership::Unknown => Some("the ATMs have no leader".into()),
             Leadership::Other(_) | Leadership::Mine => None,
         };
-        Ok(Response::new(api.status.collect(hindrance).await))
+        Ok(Response::new(api.status.collect(obstacle).await))
     }
 
     async fn list_connections(
@@ -93,12 +93,12 @@ impl admin_service_server::AdminService for AdminService {
                 let pages = client.list_connections(request).await?;
                 Ok(pages.map(StreamExt::boxed))
             };
-            let asked = leader.relay(request.get_ref().clone(), ASK_TIMEOUT, there);
+            let asked = leader.relay(request.get_ref().clone(), READ_TIMEOUT, there);
             if let Ok(pages) = asked.await {
                 return Ok(pages);
             }
         }
-        let pages = lists::list_connections(&api.node, &api.packets, request.into_inner())?;
+        let pages = lists::list_connections(&api.node, &api.dataplane, request.into_inner())?;
         Ok(Response::new(pages))
     }
 
@@ -119,7 +119,7 @@ impl admin_service_server::AdminService for AdminService {
             |mut client: Client, request| async move { client.explain_server(request).await };
         relay::at_leader(&api.node, request, there, |message| {
             let (health, servers) = (&api.status.health, &api.status.servers);
-            explain::explain_server(&api.node, &api.packets, health, servers, message)
+            explain::explain_server(&api.node, &api.dataplane, health, servers, message)
         })
         .await
     }
@@ -145,7 +145,7 @@ impl admin_service_server::AdminService for AdminService {
         }
         let there = |mut client: Client, request| async move { client.get_config(request).await };
         relay::at_leader(&api.node, request, there, |message| async move {
-            commit::up_to_date(&api.node).await?;
+            commit::await_linearizable(&api.node).await?;
             config::show_config(&api.node, &message)
         })
         .await
@@ -254,7 +254,7 @@ impl admin_service_server::AdminService for AdminService {
         let there =
             |mut client: Client, request| async move { client.set_server_state(request).await };
         let audit = Audit::begin(&request);
-        let here = |message| admin_state::set_server_state(&api.node, &api.packets, message);
+        let here = |message| admin_state::set_server_state(&api.node, &api.dataplane, message);
         audit.end(relay::at_leader(&api.node, request, there, here).await)
     }
 
@@ -312,7 +312,7 @@ impl admin_service_server::AdminService for AdminService {
     ) -> Result<Response<Self::TraceStream>, Status> {
         let api = self.api()?;
         if request.get_ref().local {
-            let decisions = trace::trace(&api.node, &api.packets, &request.into_inner()).await?;
+            let decisions = trace::trace(&api.node, &api.dataplane, &request.into_inner()).await?;
             return Ok(Response::new(decisions));
         }
         // The deadline of the relay is for the beginning: a stream that has begun has none.
@@ -321,7 +321,7 @@ impl admin_service_server::AdminService for AdminService {
             Ok(decisions.map(StreamExt::boxed))
         };
         relay::at_leader(&api.node, request, there, |message| async move {
-            trace::trace(&api.node, &api.packets, &message).await
+            trace::trace(&api.node, &api.dataplane, &message).await
         })
         .await
     }

@@ -25,7 +25,7 @@ use crate::vip::failover::Timeline;
 /// Everything that contributes to `atmctl status`.
 pub(crate) struct StatusSources {
     pub(crate) node: Arc<Node>,
-    pub(crate) packets: Arc<Dataplane>,
+    pub(crate) dataplane: Arc<Dataplane>,
     pub(crate) conflicts: Conflicts,
     pub(crate) health: HealthView,
     pub(crate) servers: Arc<Servers>,
@@ -41,12 +41,12 @@ impl StatusSources {
         let peers: Vec<_> = peers
             .map(|(other, answer)| (other.name, other.address, answer.ok()))
             .collect();
-        let mut conflicts = self.conflicts.told_by(&self.node.local.name);
+        let mut conflicts = self.conflicts.report(&self.node.local.name);
         let heard = peers.iter().filter_map(|(_, _, hello)| hello.as_ref());
         conflicts.extend(heard.flat_map(|hello| hello.conflicts.iter().cloned()));
         let (state, applied) = self.node.state_machine.state();
         let left = self.node.lease.left();
-        let speaks = !left.is_zero();
+        let is_active = !left.is_zero();
         let leads = matches!(
             super::relay::leadership(&self.node),
             super::relay::Leadership::Mine
@@ -64,7 +64,7 @@ impl StatusSources {
             (members, voters, metrics.last_log_index.unwrap_or(0))
         };
         let suspected = self.health.suspected();
-        let announced = self.packets.announced().await;
+        let announced = self.dataplane.announced().await;
         let told = peers.iter().filter_map(|(_, _, hello)| hello.as_ref());
         let told = told.flat_map(|hello| hello.notices.iter().cloned());
         // Several ATMs may say the same of another.
@@ -115,7 +115,7 @@ impl StatusSources {
             let role = match (mine, reachable) {
                 (_, true) if !voters.contains(&node) => v1::atm_status::Role::Joining,
                 (_, true) if bar == Some(Ineligibility::Witness) => v1::atm_status::Role::Witness,
-                (true, _) if speaks => v1::atm_status::Role::Active,
+                (true, _) if is_active => v1::atm_status::Role::Active,
                 (true, _) if leads => v1::atm_status::Role::Claiming,
                 // Only the leader knows that the others are backups; another ATM knows it of itself alone.
                 (false, true) if !leads => v1::atm_status::Role::Unspecified,
@@ -174,7 +174,7 @@ impl StatusSources {
             None => notices.extend(asked_leader),
         }
         if leads
-            && !speaks
+            && !is_active
             && state
                 .ownership()
                 .is_some_and(|ownership| ownership.name == self.node.local.name)
@@ -182,14 +182,14 @@ impl StatusSources {
             let name = &self.node.local.name;
             notices.push(format!("{name} was active and has lost the other ATMs: it is silent, and another ATM may be active"));
         }
-        let snapshot = self.packets.engine().snapshot().await.ok();
+        let snapshot = self.dataplane.engine().snapshot().await.ok();
         let known = snapshot.as_ref().map_or(0, |snapshot| {
             (snapshot.connections.saturating_sub(snapshot.pending)) as u64
         });
         let committed = state.connections().len() as u64;
         let loads = snapshot.map(|snapshot| snapshot.loads).unwrap_or_default();
         let (connections, idle_connections) = convert::sum(&loads, |_, _| true);
-        let mut servers = convert::servers(&state, &loads, &self.health.shown());
+        let mut servers = convert::servers(&state, &loads, &self.health.details());
         notices.extend(self.servers.tell(&mut servers));
         let unconfirmed = unconfirmed(&self.node, &state);
         notices.extend(unconfirmed.map(|v1::PendingConfirmation { version, reverts_to, left_ms }| {
@@ -201,7 +201,7 @@ impl StatusSources {
             revision: state.events().last(),
             limits: self.limits.borrow().clone(),
             answered_by: self.node.local.name.clone(),
-            active: speaks.then(|| self.node.local.name.clone()),
+            active: is_active.then(|| self.node.local.name.clone()),
             epoch: state.ownership().map_or(0, |ownership| ownership.epoch.0),
             lease_left_ms: u64::try_from(left.as_millis()).unwrap_or(u64::MAX),
             config_version: state.config_number().0,
@@ -212,13 +212,13 @@ impl StatusSources {
             connections,
             idle_connections,
             connections_max: state.connections_max() as u64,
-            unreplicated_connections: if speaks {
+            unreplicated_connections: if is_active {
                 known.saturating_sub(committed)
             } else {
                 0
             },
             notices,
-            last_failover: speaks.then(|| self.timeline()),
+            last_failover: is_active.then(|| self.timeline()),
             conflicts: conflicts.into_iter().map(convert::conflict).collect(),
             format_level: state.level().0.into(),
             blocked: clients::blocked(&state),
@@ -228,7 +228,7 @@ impl StatusSources {
 
     fn timeline(&self) -> v1::FailoverTimeline {
         let timeline = *self.timeline.lock().unwrap_or_else(PoisonError::into_inner);
-        let stats = self.packets.engine().stats();
+        let stats = self.dataplane.engine().stats();
         let nanos = |at: Option<model::Instant>| at.map_or(0, model::Instant::as_nanos);
         v1::FailoverTimeline {
             epoch: timeline.epoch.0,

@@ -12,7 +12,7 @@ use proto::admin::v1;
 use proto::admin::v1::trace_response::Event;
 use tonic::Status;
 
-use super::convert::{self, Names};
+use super::convert::{self, NameTable};
 use super::errors;
 use crate::cluster::Node;
 use crate::forwarding::dataplane::Dataplane;
@@ -23,21 +23,21 @@ pub(super) type Decisions = Pin<Box<dyn Stream<Item = Result<v1::TraceResponse, 
 /// Decisions on the frames that were asked for, until whoever reads goes away or the engine ends.
 pub(super) async fn trace(
     node: &Arc<Node>,
-    packets: &Dataplane,
+    dataplane: &Dataplane,
     request: &v1::TraceRequest,
 ) -> Result<Decisions, Status> {
     let (state, _) = node.state_machine.state();
     let filter = filter(&state, request)?;
-    let trace = packets.engine().trace(filter).await;
+    let trace = dataplane.engine().trace(filter).await;
     let trace = trace.map_err(|error| match error {
         TraceError::TooMany => Status::resource_exhausted(error.to_string()),
         TraceError::Gone => errors::try_again(error.to_string()),
     })?;
     let begun = Event::Started(node.local.name.clone());
-    let reader = Reader {
+    let reader = TraceReader {
         trace,
         version: state.config_number(),
-        names: Names::of(&state),
+        names: NameTable::new(&state),
         node: Arc::clone(node),
     };
     let events = stream::unfold(reader, |mut reader| async move {
@@ -50,15 +50,15 @@ pub(super) async fn trace(
 }
 
 /// Reads a trace and gives its decisions names.
-struct Reader {
+struct TraceReader {
     trace: Trace,
     /// Of `names`.
     version: ConfigNumber,
-    names: Names,
+    names: NameTable,
     node: Arc<Node>,
 }
 
-impl Reader {
+impl TraceReader {
     async fn next(&mut self) -> Option<Event> {
         Some(match self.trace.next().await? {
             Traced::Missed(missed) => Event::Missed(missed),
@@ -67,7 +67,7 @@ impl Reader {
                 if self.node.state_machine.watch().borrow().config != self.version {
                     let (state, _) = self.node.state_machine.state();
                     self.version = state.config_number();
-                    self.names = Names::of(&state);
+                    self.names = NameTable::new(&state);
                 }
                 Event::Frame(Box::new(frame(&self.names, &decision, &*self.node.clock)))
             }
@@ -115,7 +115,7 @@ fn filter(state: &State, request: &v1::TraceRequest) -> Result<TraceFilter, Stat
     })
 }
 
-fn frame(names: &Names, decision: &Decision, clock: &dyn Clock) -> v1::TracedFrame {
+fn frame(names: &NameTable, decision: &Decision, clock: &dyn Clock) -> v1::TracedFrame {
     let summary = decision.summary();
     let (source_port, destination_port) = summary.ports.unwrap_or_default();
     let address = |address: Option<IpAddr>| address.map_or_else(String::new, |ip| ip.to_string());

@@ -12,12 +12,12 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::convert;
-use super::relay::{self, ASK_TIMEOUT, Client, Leader, Leadership};
+use super::relay::{self, Client, Leader, Leadership, READ_TIMEOUT};
 use crate::cluster::Node;
 use crate::cluster_file::peer_addrs;
 use crate::forwarding::dataplane::Dataplane;
 
-const EVERY: Duration = Duration::from_secs(2);
+const INTERVAL: Duration = Duration::from_secs(2);
 const SAMPLES_MAX: usize = 1800;
 
 /// The traffic samples of the last hour.
@@ -45,9 +45,9 @@ impl TrafficHistory {
     }
 
     /// Records the traffic for as long as this is awaited.
-    pub(super) async fn record(self: Arc<Self>, packets: Arc<Dataplane>) {
+    pub(super) async fn record(self: Arc<Self>, dataplane: Arc<Dataplane>) {
         let (mut before, mut leader) = (None, None);
-        while let Ok(now) = packets.engine().snapshot().await {
+        while let Ok(now) = dataplane.engine().snapshot().await {
             let taken = Instant::now();
             let news = match &before {
                 Some((before, then)) if self.node.is_active() => {
@@ -68,7 +68,7 @@ impl TrafficHistory {
                 all.paths = news.paths;
             });
             before = self.node.is_active().then_some((now.verdicts, taken));
-            tokio::time::sleep(EVERY).await;
+            tokio::time::sleep(INTERVAL).await;
         }
     }
 
@@ -105,7 +105,7 @@ impl TrafficHistory {
         let call = |mut client: Client, request| async move { client.get_traffic(request).await };
         let news = leader
             .clone()
-            .relay(request, ASK_TIMEOUT, call)
+            .relay(request, READ_TIMEOUT, call)
             .await
             .ok()?;
         *known = Some(leader);
@@ -128,7 +128,7 @@ impl TrafficHistory {
             verdicts: verdicts.filter(|(_, rate)| *rate > 0.0).collect(),
         };
         let state = self.node.read(model::state::State::for_forwarding);
-        let names = convert::Names::of(&state);
+        let names = convert::NameTable::new(&state);
         let mut sent = BTreeMap::new();
         for (at, counters) in [before, &now.verdicts].into_iter().enumerate() {
             for row in counters

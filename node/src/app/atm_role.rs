@@ -15,8 +15,8 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use trust::Role;
 
-use crate::app::failure::Reason;
-use crate::app::startup::{Commands, take_part};
+use crate::app::failure::ExitReason;
+use crate::app::startup::{Commands, run_atm};
 use crate::app::view::AtmView;
 use crate::cluster::peer::identity::{self, DataDir};
 use crate::cluster::raft::{LogStore, StateMachine};
@@ -27,7 +27,7 @@ use crate::host::portless::Portless;
 use crate::host::{Host, Listener};
 use crate::settings::{PortKind, Settings};
 use crate::vip::conflicts::Conflicts;
-use crate::vip::failover::{Switchover, SwitchoverError};
+use crate::vip::failover::{SwitchoverError, SwitchoverRequest};
 
 /// Connections that may wait for their records: 250 ms of 40,000 new ones a second; each holds one
 /// frame.
@@ -59,7 +59,7 @@ pub(crate) struct Resources {
     pub(crate) cell: Arc<LeaseCell>,
     pub(crate) view: AtmView,
     pub(crate) machine: StateMachine,
-    pub(crate) packets: Arc<Dataplane>,
+    pub(crate) dataplane: Arc<Dataplane>,
     pub(crate) conflicts: Conflicts,
 }
 
@@ -69,7 +69,7 @@ impl Prepared {
         name: &str,
         file: ClusterFile,
         host: Arc<dyn Host>,
-    ) -> Result<Self, Reason> {
+    ) -> Result<Self, ExitReason> {
         let atms: Vec<IpAddr> = file
             .atms()
             .into_iter()
@@ -84,16 +84,17 @@ impl Prepared {
         let peers = host
             .listen(address, &settings.access, &keyring, [&atms, &servers])
             .await;
-        let peers = peers.map_err(|error| Reason::Listen(address.to_string(), error))?;
+        let peers = peers.map_err(|error| ExitReason::Listen(address.to_string(), error))?;
         let socket = &settings.admin_socket;
         let admins = host.listen_here(socket).await;
-        let admins = admins.map_err(|error| Reason::Listen(socket.display().to_string(), error))?;
+        let admins =
+            admins.map_err(|error| ExitReason::Listen(socket.display().to_string(), error))?;
         let data = DataDir::open(&settings.data_dir, name, || host.random())?;
         let file = in_force(&data, file);
         let host: Arc<dyn Host> = if file.has_witness(name) {
             Arc::new(Portless(host))
         } else if settings.interfaces.is_empty() {
-            return Err(Reason::NoInterface);
+            return Err(ExitReason::NoInterface);
         } else {
             host
         };
@@ -120,14 +121,14 @@ impl Prepared {
             limits,
         };
         let (engine, events) = host.start_engine(config, Arc::clone(&cell))?;
-        let packets = Arc::new(Dataplane::new(
+        let dataplane = Arc::new(Dataplane::new(
             engine,
             settings.interfaces.clone(),
             Arc::clone(&host),
         ));
         // Before the first table, which a snapshot brings at once.
-        packets.look(own_address6(&file, name)).await;
-        let applied = Arc::<Dataplane>::clone(&packets);
+        dataplane.load_routes(own_address6(&file, name)).await;
+        let applied = Arc::<Dataplane>::clone(&dataplane);
         let machine = StateMachine::open(data.path(), applied, Arc::clone(&host)).await?;
         let shared = Resources {
             settings: settings.clone(),
@@ -140,7 +141,7 @@ impl Prepared {
             view: AtmView::new(Arc::clone(&cell), events.sender()),
             cell,
             machine,
-            packets,
+            dataplane,
         };
         Ok(Self {
             shared,
@@ -152,10 +153,10 @@ impl Prepared {
 }
 
 /// The keys of this host in one of its roles.
-pub(super) fn keyring(settings: &Settings, role: Role, name: &str) -> Result<Keyring, Reason> {
+pub(super) fn keyring(settings: &Settings, role: Role, name: &str) -> Result<Keyring, ExitReason> {
     let path = settings.key.clone();
     let opened = Keyring::open(path.clone(), role, name.to_owned());
-    opened.map_err(|error| Reason::Key(path, error))
+    opened.map_err(|error| ExitReason::Key(path, error))
 }
 
 /// A member goes on with the version that was in force when it last ran; the file is for first
@@ -203,12 +204,12 @@ fn own_address(file: &ClusterFile, name: &str, local: &[IpAddr]) -> Option<Ipv4A
 
 /// The ATM: servers and tasks. Consensus starts when the group is found.
 pub(crate) struct AtmRole {
-    tasks: JoinSet<Result<(), Reason>>,
+    tasks: JoinSet<Result<(), ExitReason>>,
     stop: CancellationToken,
-    switchovers: mpsc::Sender<Switchover>,
+    switchovers: mpsc::Sender<SwitchoverRequest>,
     reloads: mpsc::Sender<()>,
 
-    packets: Arc<Dataplane>,
+    dataplane: Arc<Dataplane>,
     view: AtmView,
 }
 
@@ -221,7 +222,7 @@ impl AtmRole {
             switchovers: (switchovers.clone(), requests),
             reloads: calls,
         };
-        let packets = Arc::clone(&prepared.shared.packets);
+        let dataplane = Arc::clone(&prepared.shared.dataplane);
         let (conflicts, view) = (
             prepared.shared.conflicts.clone(),
             prepared.shared.view.clone(),
@@ -229,18 +230,18 @@ impl AtmRole {
         let mut tasks = JoinSet::new();
         tasks.spawn(
             conflicts
-                .watch(packets.engine().clone(), stop.clone())
+                .watch(dataplane.engine().clone(), stop.clone())
                 .map(Ok),
         );
-        tasks.spawn(take_part(prepared, commands, stop.clone()));
-        tasks.spawn(Arc::clone(&packets).follow(stop.clone()).map(Ok));
-        tasks.spawn(Arc::clone(&packets).watch_firewall(stop.clone()).map(Ok));
-        let watched = packets.engine().clone();
+        tasks.spawn(run_atm(prepared, commands, stop.clone()));
+        tasks.spawn(Arc::clone(&dataplane).follow(stop.clone()).map(Ok));
+        tasks.spawn(Arc::clone(&dataplane).watch_firewall(stop.clone()).map(Ok));
+        let watched = dataplane.engine().clone();
         let ending = stop.clone();
         tasks.spawn(async move {
             tokio::select! {
                 () = ending.cancelled() => Ok(()),
-                ended = watched.closed() => Err(Reason::EngineEnded(format!("{ended:?}"))),
+                ended = watched.closed() => Err(ExitReason::EngineEnded(format!("{ended:?}"))),
             }
         });
         Self {
@@ -248,7 +249,7 @@ impl AtmRole {
             stop,
             switchovers,
             reloads,
-            packets,
+            dataplane,
             view,
         }
     }
@@ -264,13 +265,13 @@ impl AtmRole {
     }
 
     /// Returns when a task has failed.
-    pub(crate) async fn failure(&mut self) -> Reason {
+    pub(crate) async fn failure(&mut self) -> ExitReason {
         loop {
             match self.tasks.join_next().await {
                 Some(Ok(Ok(()))) => {}
                 Some(Ok(Err(failure))) => return failure,
-                Some(Err(panic)) => return Reason::ConsensusEnded(panic.to_string()),
-                None => return Reason::ConsensusEnded("every task has ended".into()),
+                Some(Err(panic)) => return ExitReason::ConsensusEnded(panic.to_string()),
+                None => return ExitReason::ConsensusEnded("every task has ended".into()),
             }
         }
     }
@@ -278,13 +279,13 @@ impl AtmRole {
     /// Hands over if it is active, then falls silent and ends. What is left is the guard of its
     /// VIPs: it goes when nothing on this host could answer for them.
     pub(crate) async fn shutdown(mut self) -> Arc<Dataplane> {
-        let (answer, wait) = oneshot::channel();
+        let (respond_to, wait) = oneshot::channel();
         if self
             .switchovers
-            .try_send(Switchover {
+            .try_send(SwitchoverRequest {
                 to: None,
                 why: "its atmd is stopped in order".to_owned(),
-                answer,
+                respond_to,
             })
             .is_ok()
         {
@@ -300,7 +301,7 @@ impl AtmRole {
             while self.tasks.join_next().await.is_some() {}
         })
         .await;
-        self.packets.engine().shutdown().await;
-        self.packets
+        self.dataplane.engine().shutdown().await;
+        self.dataplane
     }
 }

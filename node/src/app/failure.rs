@@ -18,10 +18,10 @@ use crate::settings::SettingsError;
 
 /// Why the daemon did not start, or stopped: one sentence, and its exit code.
 #[derive(Debug)]
-pub struct Failure(pub(crate) Reason);
+pub struct Failure(pub(crate) ExitReason);
 
 #[derive(Debug)]
-pub(crate) enum Reason {
+pub(crate) enum ExitReason {
     /// atmd.toml.
     Settings(SettingsError),
     /// clusterserver.conf.
@@ -71,15 +71,15 @@ pub(crate) enum Reason {
 impl Failure {
     /// The system refused what every process needs.
     pub fn runtime(error: io::Error) -> Self {
-        Self(Reason::Runtime(error))
+        Self(ExitReason::Runtime(error))
     }
 
     /// Whether the daemon can start again at once and do better: its ATM has left the group, and
     /// waits to be let in anew.
-    pub fn begins_anew(&self) -> bool {
+    pub fn needs_restart(&self) -> bool {
         matches!(
             self.0,
-            Reason::Bootstrap(BootstrapError::Left | BootstrapError::Unborn)
+            ExitReason::Bootstrap(BootstrapError::Left | BootstrapError::Unborn)
         )
     }
 
@@ -95,13 +95,13 @@ impl fmt::Display for Failure {
     }
 }
 
-impl<E: Into<Reason>> From<E> for Failure {
+impl<E: Into<ExitReason>> From<E> for Failure {
     fn from(error: E) -> Self {
         Self(error.into())
     }
 }
 
-impl Reason {
+impl ExitReason {
     fn exit_code(&self) -> u8 {
         match self {
             Self::Settings(_)
@@ -136,7 +136,7 @@ impl Reason {
     }
 }
 
-impl fmt::Display for Reason {
+impl fmt::Display for ExitReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let with_causes = |f: &mut fmt::Formatter<'_>, error: &dyn std::error::Error| {
             write!(f, "{error}")?;
@@ -202,7 +202,7 @@ impl fmt::Display for Reason {
     }
 }
 
-impl From<ServerError> for Reason {
+impl From<ServerError> for ExitReason {
     fn from(error: ServerError) -> Self {
         match error {
             ServerError::NoPart => Self::NoPart,
@@ -214,7 +214,7 @@ impl From<ServerError> for Reason {
 
 macro_rules! failure_from {
     ($($variant:ident($error:ty)),* $(,)?) => {
-        $(impl From<$error> for Reason {
+        $(impl From<$error> for ExitReason {
             fn from(error: $error) -> Self {
                 Self::$variant(error)
             }

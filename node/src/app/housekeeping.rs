@@ -22,7 +22,11 @@ const LOG_BYTES_PER_CONNECTION: u64 = 8;
 const CATCH_UP_FACTOR: u64 = 8;
 
 /// Snapshots when the log has grown, and the copy of the version in force.
-pub(crate) async fn keep_house(node: Arc<Node>, data: Arc<Mutex<DataDir>>, host: Arc<dyn Host>) {
+pub(crate) async fn run_housekeeping(
+    node: Arc<Node>,
+    data: Arc<Mutex<DataDir>>,
+    host: Arc<dyn Host>,
+) {
     let mut state_watches = node.state_machine.watch();
     let log_room = host.log_room();
     let mut saved = None;
@@ -42,11 +46,11 @@ pub(crate) async fn keep_house(node: Arc<Node>, data: Arc<Mutex<DataDir>>, host:
                 .member()
                 .is_some_and(|member| member.format_level != level)
             {
-                note_level(&mut data, level);
+                save_level(&mut data, level);
             }
             data.path().to_owned()
         };
-        if saved != Some(number) && keep_version(&node, &*host, directory).await {
+        if saved != Some(number) && save_version(&node, &*host, directory).await {
             saved = Some(number);
         }
     }
@@ -79,7 +83,7 @@ async fn trim_log(node: &Node, room: LogRoom) {
 }
 
 /// Keeps the version in force for the next start. `false`: it has to be tried again.
-async fn keep_version(node: &Node, host: &dyn Host, directory: PathBuf) -> bool {
+async fn save_version(node: &Node, host: &dyn Host, directory: PathBuf) -> bool {
     let found = node.read(|state| {
         let (current, (_, version)) = (state.current()?, state.versions().last_key_value()?);
         let applied = Control::ApplyConfig {
@@ -103,7 +107,7 @@ async fn keep_version(node: &Node, host: &dyn Host, directory: PathBuf) -> bool 
 }
 
 /// A version of this program that does not read the group's format level must find that before it starts.
-fn note_level(data: &mut DataDir, level: Level) {
+fn save_level(data: &mut DataDir, level: Level) {
     let Some(member) = data.member().cloned() else {
         return;
     };

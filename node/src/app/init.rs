@@ -20,7 +20,7 @@ const OS_ERROR: u8 = 71;
 const SIGNALLED: i32 = 128;
 
 /// What is passed on to the daemon.
-const PASSED_ON: [Number; 4] = [Number::TERM, Number::INT, Number::HUP, Number::QUIT];
+const FORWARDED_SIGNALS: [Number; 4] = [Number::TERM, Number::INT, Number::HUP, Number::QUIT];
 
 /// Runs this program once more, as a child, with the same arguments. Passes signals on to it, waits
 /// for every process that has ended, and returns the child's exit code when it has.
@@ -28,7 +28,7 @@ pub fn run_as_first_process() -> u8 {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
-    let ended = runtime.and_then(|runtime| runtime.block_on(attend()));
+    let ended = runtime.and_then(|runtime| runtime.block_on(supervise_child()));
     ended.unwrap_or_else(|error| {
         say(format_args!("atmd: as the first process: {error}"));
         flush();
@@ -36,11 +36,11 @@ pub fn run_as_first_process() -> u8 {
     })
 }
 
-async fn attend() -> io::Result<u8> {
+async fn supervise_child() -> io::Result<u8> {
     // Before there is a child: a first process without a handler never gets these.
     let mut ends = signal(SignalKind::child())?;
     let mut passed_on = Vec::new();
-    for number in PASSED_ON {
+    for number in FORWARDED_SIGNALS {
         passed_on.push((number, signal(SignalKind::from_raw(number.as_raw()))?));
     }
     let child = Command::new(env::current_exe()?)

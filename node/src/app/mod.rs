@@ -28,8 +28,8 @@ use crate::real_server::agent::ServerNode;
 use crate::real_server::role;
 use crate::settings::Settings;
 use atm_role::{AtmRole, Prepared};
+use failure::ExitReason;
 pub use failure::Failure;
-use failure::Reason;
 pub use init::run_as_first_process;
 pub use process::{Hangup, hangup, run_process, stop_signals};
 pub use view::{AtmView, GroupMember, Role};
@@ -46,7 +46,7 @@ impl App {
         let file = ClusterFile::load(&settings.cluster_config).await?;
         let part = file.part(&own_names(host, settings.name.as_deref()));
         if part.atm.is_none() && part.server.is_none() {
-            return Err(Reason::NoPart.into());
+            return Err(ExitReason::NoPart.into());
         }
         for (role, name) in [
             (trust::Role::Peer, &part.atm),
@@ -111,9 +111,9 @@ impl App {
                 .iter()
                 .any(|address| !is_link_local(*address));
             return Err(if has_address {
-                Reason::NoPart.into()
+                ExitReason::NoPart.into()
             } else {
-                Reason::NoAddress.into()
+                ExitReason::NoAddress.into()
             });
         }
         let prepared = match (&part.atm, &file) {
@@ -122,17 +122,17 @@ impl App {
             }
             _ => None,
         };
-        crate::host::realtime::apply(&settings).map_err(Reason::Realtime)?;
+        crate::host::realtime::apply(&settings).map_err(ExitReason::Realtime)?;
         let shared = prepared.as_ref().map(|atm| &atm.shared);
         if let Some(atm) = shared {
             crate::host::realtime::advise(&settings, atm.file.config.atm_pool.heartbeat_delay);
         }
         let server = match part.server.is_some() || follows {
-            true if settings.interfaces.is_empty() => return Err(Reason::NoInterface.into()),
+            true if settings.interfaces.is_empty() => return Err(ExitReason::NoInterface.into()),
             true => {
                 // A witness does nothing about VIPs: its host is a server like any other.
                 let guard = shared.filter(|atm| !atm.file.has_witness(&atm.name));
-                let guard = guard.map(|atm| Arc::clone(&atm.packets));
+                let guard = guard.map(|atm| Arc::clone(&atm.dataplane));
                 let name = part.server.as_deref();
                 let called = name.map_or_else(|| host.name(), str::to_owned);
                 let keyring = atm_role::keyring(&settings, trust::Role::Server, &called)?;
@@ -178,7 +178,7 @@ impl App {
         };
         match &outcome {
             Ok(()) => info!("ending in order"),
-            Err(Reason::Bootstrap(BootstrapError::Left | BootstrapError::Unborn)) => {
+            Err(ExitReason::Bootstrap(BootstrapError::Left | BootstrapError::Unborn)) => {
                 info!("beginning anew: the group does not want this ATM any more");
             }
             Err(failure) => error!(%failure, "ending"),
@@ -192,11 +192,11 @@ impl App {
         }
         // Last: while the server role has a VIP on this host, the kernel would answer stragglers for it. One that ended by itself has
         // left its VIPs there, and the guard stays with them until the next start (ADR-0012).
-        let vips_are_left = matches!(outcome, Err(Reason::ServerEnded(_)));
-        if let Some(packets) = guarded
+        let vips_are_left = matches!(outcome, Err(ExitReason::ServerEnded(_)));
+        if let Some(dataplane) = guarded
             && !vips_are_left
         {
-            packets.unguard().await;
+            dataplane.remove_firewall().await;
         }
         outcome.map_err(Failure)
     }
@@ -234,7 +234,10 @@ fn is_link_local(address: IpAddr) -> bool {
 }
 
 /// Why a role has ended by itself; never without the role.
-async fn ended<R>(role: &mut Option<R>, failure: impl AsyncFnOnce(&mut R) -> Reason) -> Reason {
+async fn ended<R>(
+    role: &mut Option<R>,
+    failure: impl AsyncFnOnce(&mut R) -> ExitReason,
+) -> ExitReason {
     match role {
         Some(role) => failure(role).await,
         None => std::future::pending().await,

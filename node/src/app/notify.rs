@@ -19,11 +19,11 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use crate::api::{self, Notified};
+use crate::api::{self, NotifyCounters};
 use crate::cluster::Node;
 
 /// Between two looks at the lease: nothing runs when it ends.
-const EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RUN_MAX: Duration = Duration::from_mins(1);
 /// How long the end of the process waits for a run under way, and then for `STOP`.
 const STOP_MAX: Duration = Duration::from_secs(2);
@@ -35,10 +35,10 @@ const RECENT_MS: u64 = 5000;
 const EVENT: &str = "EVENT";
 
 /// A path and a user.
-type Program = (String, String);
+type ProgramKey = (String, String);
 
 #[derive(Default)]
-struct Queue {
+struct CallQueue {
     /// The last state that was put into it.
     state: &'static str,
     waiting: VecDeque<(&'static str, Call)>,
@@ -47,13 +47,13 @@ struct Queue {
 
 struct Notifier {
     node: Arc<Node>,
-    notified: Arc<Notified>,
+    notified: Arc<NotifyCounters>,
     /// That of the start, until the state has caught up.
     config: Arc<Config>,
-    queues: BTreeMap<Program, Queue>,
-    running: JoinSet<(Program, Ended)>,
+    queues: BTreeMap<ProgramKey, CallQueue>,
+    running: JoinSet<(ProgramKey, Ended)>,
     /// The last event that was looked at.
-    seen: u64,
+    last_event: u64,
     /// A start replays older events, which were reported at their time.
     started_ms: u64,
     /// Whether this ATM has claimed the latest ownership.
@@ -64,7 +64,7 @@ struct Notifier {
 /// Runs until `stop`, and then tells the programs so.
 pub(super) async fn notify(
     node: Arc<Node>,
-    notified: Arc<Notified>,
+    notified: Arc<NotifyCounters>,
     config: Config,
     stop: CancellationToken,
 ) {
@@ -76,21 +76,21 @@ pub(super) async fn notify(
         config: Arc::new(config),
         queues: BTreeMap::new(),
         running: JoinSet::new(),
-        seen: 0,
+        last_event: 0,
         is_reporter: false,
         epoch: Epoch(0),
     };
     loop {
-        notifier.look(notifier.state());
+        notifier.dispatch(notifier.state());
         tokio::select! {
             () = stop.cancelled() => break,
             _ = state_watches.changed() => {}
-            () = sleep(EVERY), if !notifier.queues.is_empty() || notifier.seen == 0 => {}
+            () = sleep(POLL_INTERVAL), if !notifier.queues.is_empty() || notifier.last_event == 0 => {}
             Some(Ok(ended)) = notifier.running.join_next() => notifier.finish(ended),
         }
     }
     notifier.drain().await;
-    notifier.look(("STOP", "is ending".to_owned()));
+    notifier.dispatch(("STOP", "is ending".to_owned()));
     notifier.drain().await;
 }
 
@@ -105,8 +105,8 @@ impl Notifier {
     }
 
     /// Queues what is new, and starts what can run.
-    fn look(&mut self, (state, words): (&'static str, String)) {
-        let (events, config) = (self.news(), Arc::clone(&self.config));
+    fn dispatch(&mut self, (state, text): (&'static str, String)) {
+        let (events, config) = (self.new_events(), Arc::clone(&self.config));
         let (atm, epoch) = (&self.node.local.name, self.epoch.0);
         let call = |state, text: String, event: Option<&Event>| {
             let arguments = ["INSTANCE", &config.atm_pool.name, state, "100"]
@@ -131,7 +131,7 @@ impl Notifier {
             if std::mem::replace(&mut queue.state, state) != state {
                 queue
                     .waiting
-                    .push_back(call(state, format!("{atm} {words}"), None));
+                    .push_back(call(state, format!("{atm} {text}"), None));
             }
             for event in &events {
                 if line
@@ -158,9 +158,9 @@ impl Notifier {
         self.queues.extend(running.map(|(program, _)| {
             (
                 program,
-                Queue {
+                CallQueue {
                     is_running: true,
-                    ..Queue::default()
+                    ..CallQueue::default()
                 },
             )
         }));
@@ -168,7 +168,7 @@ impl Notifier {
     }
 
     /// Follows the state, and returns the new events that this ATM has to report.
-    fn news(&mut self) -> Vec<Event> {
+    fn new_events(&mut self) -> Vec<Event> {
         // An old version may name a program that must not run any more.
         if !self.node.has_caught_up() {
             return Vec::new();
@@ -183,7 +183,7 @@ impl Notifier {
                 &mut self.is_reporter,
                 ownership.name == self.node.local.name,
             );
-            let after = std::mem::replace(&mut self.seen, state.events().last());
+            let after = std::mem::replace(&mut self.last_event, state.events().last());
             let from_ms = match (was_reporter, self.is_reporter) {
                 (true, true) if self.node.is_active() => 0,
                 (false, false) => return Vec::new(),
@@ -219,7 +219,7 @@ impl Notifier {
         }
     }
 
-    fn finish(&mut self, (program, ended): (Program, Ended)) {
+    fn finish(&mut self, (program, ended): (ProgramKey, Ended)) {
         let (local_node, path) = (&self.node.local, &program.0);
         let failed = format!(
             "the Notify program {path} fails on {}: see the log there",

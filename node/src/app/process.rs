@@ -30,7 +30,7 @@ pub fn run_process(main: impl FnOnce() -> Result<(), Failure>) -> u8 {
         say(format_args!("atmd: {failure}"));
     }
     flush();
-    if outcome.as_ref().is_err_and(Failure::begins_anew) {
+    if outcome.as_ref().is_err_and(Failure::needs_restart) {
         // Nothing of the old life is left, and whoever watches the process sees the same one.
         let mut arguments = env::args_os();
         let name = arguments.next().unwrap_or_else(|| "atmd".into());

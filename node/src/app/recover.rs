@@ -16,7 +16,7 @@ use model::health::EventKind;
 use model::state::State;
 use tracing::warn;
 
-use super::failure::Reason;
+use super::failure::ExitReason;
 use crate::cluster::peer::identity::{self, DataDir, DataDirError, Member};
 use crate::cluster::raft::{LogStore, StateMachine, Unheard};
 use crate::cluster_file::ClusterFile;
@@ -25,38 +25,38 @@ use crate::settings::Settings;
 use crate::timing::unix_ms;
 
 /// A virtual address that nobody has is asked for so long.
-const PROBE: Duration = Duration::from_millis(1000);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(1000);
 
 /// Makes the new group, and returns sentences about it. An error changes nothing.
 pub(super) async fn recover(
     settings: &Settings,
     name: &str,
     host: Arc<dyn Host>,
-) -> Result<Vec<String>, Reason> {
+) -> Result<Vec<String>, ExitReason> {
     if !identity::is_member(&settings.data_dir) {
-        return Err(Reason::NothingToRecover(name.to_owned()));
+        return Err(ExitReason::NothingToRecover(name.to_owned()));
     }
     let mut data = match DataDir::open(&settings.data_dir, name, || host.random()) {
-        Err(DataDirError::Foreign { owner, .. }) => return Err(Reason::OtherAtm(owner)),
+        Err(DataDirError::Foreign { owner, .. }) => return Err(ExitReason::OtherAtm(owner)),
         opened => opened?,
     };
     let file = super::atm_role::last_in_force(data.path());
     let (Some(_), Some(file)) = (data.member(), file) else {
-        return Err(Reason::NothingToRecover(name.to_owned()));
+        return Err(ExitReason::NothingToRecover(name.to_owned()));
     };
     let can_ask = !settings.interfaces.is_empty();
     if can_ask {
-        match who_serves(&host, &settings.interfaces, &file, PROBE).await {
+        match find_vip_owner(&host, &settings.interfaces, &file, PROBE_TIMEOUT).await {
             Ok(None) => {}
-            Ok(Some((vip, mac))) => return Err(Reason::StillServed(vip, mac.to_string())),
-            Err(error) => return Err(Reason::NotProbed(error)),
+            Ok(Some((vip, mac))) => return Err(ExitReason::StillServed(vip, mac.to_string())),
+            Err(error) => return Err(ExitReason::NotProbed(error)),
         }
     } else if !file.has_witness(name) {
-        return Err(Reason::NoInterface);
+        return Err(ExitReason::NoInterface);
     }
     let store = LogStore::open(&*host, &data.log())?;
     let machine = StateMachine::open(data.path(), Arc::new(Unheard), Arc::clone(&host)).await?;
-    let ended = |error: io::Error| Reason::ConsensusEnded(error.to_string());
+    let ended = |error: io::Error| ExitReason::ConsensusEnded(error.to_string());
     let group = [host.random().to_be_bytes(), host.random().to_be_bytes()].concat();
     let incarnation = data.incarnation().to_owned();
     let level = machine.read(State::level);
@@ -97,7 +97,7 @@ pub(super) async fn recover(
 }
 
 /// Whoever answers for a virtual address of this version on any of the interfaces. Takes `wait` if nobody does.
-pub(super) async fn who_serves(
+pub(super) async fn find_vip_owner(
     host: &Arc<dyn Host>,
     interfaces: &[String],
     file: &ClusterFile,

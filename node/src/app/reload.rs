@@ -17,7 +17,7 @@ use crate::api::AdminService;
 use crate::cluster::Node;
 
 /// Between two looks at the file.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Follows the file and the version in force.
 struct Reload {
@@ -45,22 +45,22 @@ pub(crate) async fn run(
 }
 
 /// What the file says, comments and layout aside.
-enum Says {
+enum FileState {
     /// What is in force.
-    TheSame,
+    Unchanged,
     /// This.
-    Else(String),
+    Changed(String),
     /// Nothing that can be used; what is wrong, for people.
-    Nonsense(String),
+    Invalid(String),
     /// It cannot be read.
-    Nothing(io::Error),
+    Unreadable(io::Error),
 }
 
 impl Reload {
     async fn run(mut self) {
         let mut state_watches = self.node.state_machine.watch();
-        let mut look = tokio::time::interval(LOOK_EVERY);
-        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut poll = tokio::time::interval(POLL_INTERVAL);
+        poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // The last version that the file was seen to say, and the last one it was compared with.
         let (mut basis, mut compared) = (None, None);
         loop {
@@ -72,7 +72,7 @@ impl Reload {
             tokio::select! {
                 () = self.node.stop.cancelled() => return,
                 changed = state_watches.changed() => if changed.is_err() { return },
-                _ = look.tick() => compared = None,
+                _ = poll.tick() => compared = None,
                 Some(()) = self.requests.recv() => {
                     self.compare(&mut basis);
                     self.reload(basis).await;
@@ -83,42 +83,42 @@ impl Reload {
     }
 
     /// The version in force, and the file beside it; `None`: there is no version yet.
-    fn look(&self) -> Option<(ConfigNumber, Says)> {
+    fn read_file(&self) -> Option<(ConfigNumber, FileState)> {
         let (number, in_force) = self.node.read(|state| {
             let current = state.current()?;
             Some((current.number, Arc::clone(&current.config)))
         })?;
         let bytes = match fs::read(&self.path) {
             Ok(bytes) => bytes,
-            Err(error) => return Some((number, Says::Nothing(error))),
+            Err(error) => return Some((number, FileState::Unreadable(error))),
         };
         let name = self.path.display().to_string();
         let checked = conf::check_bytes(&name, &bytes);
         let source = String::from_utf8_lossy(&bytes).into_owned();
-        let says = match checked.config {
-            Some(config) if conf::print(&config) == conf::print(&in_force) => Says::TheSame,
-            Some(_) => Says::Else(source),
-            None => Says::Nonsense(conf::render(&checked.diagnostics, &name, &source, false)),
+        let file_state = match checked.config {
+            Some(config) if conf::print(&config) == conf::print(&in_force) => FileState::Unchanged,
+            Some(_) => FileState::Changed(source),
+            None => FileState::Invalid(conf::render(&checked.diagnostics, &name, &source, false)),
         };
-        Some((number, says))
+        Some((number, file_state))
     }
 
     /// Tells operators whether the file says what is in force.
     fn compare(&self, basis: &mut Option<ConfigNumber>) {
         let (path, name) = (self.path.display(), &self.node.local.name);
-        let notice = match self.look() {
+        let notice = match self.read_file() {
             None => None,
-            Some((number, Says::TheSame)) => {
+            Some((number, FileState::Unchanged)) => {
                 *basis = Some(number);
                 None
             }
-            Some((number, Says::Else(_))) => Some(format!(
+            Some((number, FileState::Changed(_))) => Some(format!(
                 "{path} on {name} differs from version {number} in force: `atmctl config diff {path}` shows how"
             )),
-            Some((number, Says::Nonsense(_))) => Some(format!(
+            Some((number, FileState::Invalid(_))) => Some(format!(
                 "{path} on {name} has errors (`atmctl config check` shows them); version {number} stays in force"
             )),
-            Some((number, Says::Nothing(_))) => Some(format!(
+            Some((number, FileState::Unreadable(_))) => Some(format!(
                 "{path} on {name} cannot be read; version {number} stays in force"
             )),
         };
@@ -132,18 +132,18 @@ impl Reload {
     /// all hosts would bring back what one of them has of old.
     async fn reload(&self, basis: Option<ConfigNumber>) {
         let path = self.path.display();
-        let (number, source) = match self.look() {
+        let (number, source) = match self.read_file() {
             None => return warn!(%path, "not reloaded: no version is in force yet"),
-            Some((_, Says::TheSame)) => {
+            Some((_, FileState::Unchanged)) => {
                 return info!(%path, "nothing to reload: the file says what is in force");
             }
-            Some((_, Says::Nonsense(errors))) => {
+            Some((_, FileState::Invalid(errors))) => {
                 return warn!(%path, "not reloaded: the file has errors\n{errors}");
             }
-            Some((_, Says::Nothing(error))) => {
+            Some((_, FileState::Unreadable(error))) => {
                 return warn!(%path, %error, "not reloaded: the file cannot be read");
             }
-            Some((number, Says::Else(source))) => (number, source),
+            Some((number, FileState::Changed(source))) => (number, source),
         };
         let stale = || {
             warn!(

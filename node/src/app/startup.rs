@@ -21,10 +21,10 @@ use tracing::{error, info, warn};
 use crate::api::http::Web;
 use crate::api::{self, AdminService, Api, StatusSources};
 use crate::app::atm_role::{Prepared, Resources};
-use crate::app::failure::Reason;
-use crate::app::housekeeping::keep_house;
+use crate::app::failure::ExitReason;
+use crate::app::housekeeping::run_housekeeping;
 use crate::app::notify::notify;
-use crate::app::recover::who_serves;
+use crate::app::recover::find_vip_owner;
 use crate::app::reload;
 use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::peer::bootstrap::{self, Beginning, BootstrapError, Founding};
@@ -45,17 +45,20 @@ use crate::health::{self, HealthView, REPORTS_MAX};
 use crate::host::{Host, Keyring, Listener};
 use crate::real_server::plans::{PlanService, Servers};
 use crate::timing::Timing;
-use crate::vip::failover::{self, Switchover};
+use crate::vip::failover::{self, SwitchoverRequest};
 
 /// Who serves the clients answers within this.
-const PROBE: Duration = Duration::from_millis(200);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Between two looks at the revoked keys.
-const REVOKED_EVERY: Duration = Duration::from_secs(1);
+const REVOCATION_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The channels on which the process commands a running ATM.
 pub(super) struct Commands {
-    pub(super) switchovers: (mpsc::Sender<Switchover>, mpsc::Receiver<Switchover>),
+    pub(super) switchovers: (
+        mpsc::Sender<SwitchoverRequest>,
+        mpsc::Receiver<SwitchoverRequest>,
+    ),
     pub(super) reloads: mpsc::Receiver<()>,
 }
 
@@ -63,11 +66,11 @@ pub(super) struct Commands {
 type Founders = BTreeMap<u64, Atm>;
 
 /// Finds the group, starts Raft and all subsystems, and runs until `stop` or a fatal error.
-pub(super) async fn take_part(
+pub(super) async fn run_atm(
     prepared: Prepared,
     commands: Commands,
     stop: CancellationToken,
-) -> Result<(), Reason> {
+) -> Result<(), ExitReason> {
     let Prepared {
         shared,
         listeners,
@@ -100,7 +103,7 @@ pub(super) async fn take_part(
 
     let outcome = tokio::select! {
         () = stop.cancelled() => Ok(()),
-        reason = consensus_end(&node.raft) => Err(Reason::ConsensusEnded(reason)),
+        reason = consensus_end(&node.raft) => Err(ExitReason::ConsensusEnded(reason)),
         error = stay_member(&node, &member, founders, atm.atms.len()) => {
             let mut data = data.lock().unwrap_or_else(PoisonError::into_inner);
             Err(give_up(&mut data, error))
@@ -146,7 +149,7 @@ impl Startup {
         };
         let local = Arc::new(LocalNode::new(
             shared.name.clone(),
-            shared.packets.ifaces(),
+            shared.dataplane.ifaces(),
             shared.file.digest(),
             data.incarnation().to_owned(),
             start,
@@ -231,7 +234,7 @@ impl Startup {
     }
 
     /// Returns to the group that the data directory names, or else joins or bootstraps one.
-    async fn find_group(&self, data: &mut DataDir) -> Result<(Member, Founders), Reason> {
+    async fn find_group(&self, data: &mut DataDir) -> Result<(Member, Founders), ExitReason> {
         let (local, peers, shared) = (&self.local, &self.peers, &self.shared);
         let found = if let Some(member) = data.member().cloned() {
             let checked = local.check_return(&member, peers, &shared.store).await;
@@ -254,7 +257,7 @@ impl Startup {
         &self,
         member: &Member,
         founders: &Founders,
-    ) -> Result<(Arc<Node>, HeartbeatPause), Reason> {
+    ) -> Result<(Arc<Node>, HeartbeatPause), ExitReason> {
         let Resources {
             host,
             file,
@@ -276,20 +279,20 @@ impl Startup {
             host,
         );
         let pause = network.pause();
-        let ended = |error: &dyn fmt::Display| Reason::ConsensusEnded(error.to_string());
+        let ended = |error: &dyn fmt::Display| ExitReason::ConsensusEnded(error.to_string());
         let config = timing.raft_config(host.log_room()).validate();
         let config = Arc::new(config.map_err(|error| ended(&error))?);
         let raft = Raft::new(id.0, config, network, store.clone(), machine.clone());
         let raft = seeded(host.random(), raft).await;
-        let raft = raft.map_err(|error| Reason::ConsensusEnded(error.to_string()))?;
-        self.shared.view.takes_part(raft.clone(), machine.clone());
+        let raft = raft.map_err(|error| ExitReason::ConsensusEnded(error.to_string()))?;
+        self.shared.view.set_raft(raft.clone(), machine.clone());
         let (conflicts, name) = (self.shared.conflicts.clone(), self.shared.name.clone());
         self.local.takes_part(
             (member.clone(), founders.clone()),
             raft.clone(),
             machine.clone(),
             lease.clone(),
-            Arc::new(move || conflicts.told_by(&name)),
+            Arc::new(move || conflicts.report(&name)),
         );
         info!(
             node = id.0,
@@ -328,7 +331,7 @@ impl Startup {
     ) -> Api {
         let (shared, tasks) = (&self.shared, &mut self.tasks);
         let node = || Arc::clone(this);
-        let packets = || Arc::clone(&shared.packets);
+        let dataplane = || Arc::clone(&shared.dataplane);
         let host = || Arc::clone(&shared.host);
         let (switchovers, requests) = commands.switchovers;
         let (suspicions, told) = mpsc::channel(TOLD_MAX);
@@ -348,7 +351,7 @@ impl Startup {
         let servers = Arc::new(Servers::new(
             this.state_machine.clone(),
             this.group.clone(),
-            shared.packets.sends_from(),
+            shared.dataplane.sends_from(),
             Arc::clone(&this.local.readiness),
             Arc::clone(&this.clock),
         ));
@@ -357,7 +360,7 @@ impl Startup {
 
         let status = StatusSources {
             node: node(),
-            packets: packets(),
+            dataplane: dataplane(),
             conflicts: shared.conflicts.clone(),
             health: health.clone(),
             servers: Arc::clone(&servers),
@@ -371,28 +374,31 @@ impl Startup {
         tasks.spawn(pause.run(this.id, this.raft.metrics(), this.timing, this.stop.clone()));
         tasks.spawn(health::run(
             node(),
-            packets(),
+            dataplane(),
             servers,
             health.clone(),
             arrived,
         ));
         tasks.spawn(failover::run(
             node(),
-            packets(),
+            dataplane(),
             shared.file.clone(),
             requests,
             timeline,
         ));
         tasks.spawn(members::run(node()));
-        tasks.spawn(self_check::run(node(), packets(), health, switchovers));
+        tasks.spawn(self_check::run(node(), dataplane(), health, switchovers));
         let (path, admin) = (
             shared.settings.cluster_config.clone(),
             self.admin_service.clone(),
         );
         tasks.spawn(reload::run(node(), path, admin, commands.reloads));
-        let (engine, counters) = (shared.packets.engine().clone(), Arc::clone(&api.replicator));
+        let (engine, counters) = (
+            shared.dataplane.engine().clone(),
+            Arc::clone(&api.replicator),
+        );
         tasks.spawn(replicator::run(node(), engine, events, counters));
-        tasks.spawn(keep_house(node(), Arc::clone(data), host()));
+        tasks.spawn(run_housekeeping(node(), Arc::clone(data), host()));
         api
     }
 }
@@ -424,7 +430,7 @@ async fn stay_member(
 async fn revoke(keyring: &Keyring, machine: &StateMachine) {
     loop {
         machine.read(|state| keyring.revoke(state.revoked().keys()));
-        tokio::time::sleep(REVOKED_EVERY).await;
+        tokio::time::sleep(REVOCATION_INTERVAL).await;
     }
 }
 
@@ -457,7 +463,7 @@ struct Founder {
 
 impl Founding for Founder {
     async fn who_serves(&self) -> Option<String> {
-        let served = who_serves(&self.host, &self.interfaces, &self.file, PROBE).await;
+        let served = find_vip_owner(&self.host, &self.interfaces, &self.file, PROBE_TIMEOUT).await;
         let (vip, mac) = served.unwrap_or_else(|error| {
             warn!(%error, "whether anybody answers for the virtual addresses is not known");
             None
@@ -475,7 +481,7 @@ impl Founding for Founder {
 
 /// Why this ATM cannot take part. Where its data directory is of no use any more, the next start
 /// has a new one.
-fn give_up(data: &mut DataDir, error: BootstrapError) -> Reason {
+fn give_up(data: &mut DataDir, error: BootstrapError) -> ExitReason {
     let noted = match error {
         BootstrapError::Left => data.note_group().and_then(|()| data.give_up()),
         BootstrapError::Unborn => data.give_up(),
@@ -484,7 +490,7 @@ fn give_up(data: &mut DataDir, error: BootstrapError) -> Reason {
         | BootstrapError::Newer { .. }
         | BootstrapError::DataDir(_) => Ok(()),
     };
-    noted.map_or_else(Reason::from, |()| error.into())
+    noted.map_or_else(ExitReason::from, |()| error.into())
 }
 
 /// Returns when consensus has failed for good, as after a write that failed.

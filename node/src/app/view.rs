@@ -55,7 +55,7 @@ impl AtmView {
     }
 
     /// From now on there is more to see.
-    pub(super) fn takes_part(&self, raft: Raft, machine: StateMachine) {
+    pub(super) fn set_raft(&self, raft: Raft, machine: StateMachine) {
         // There is one start in the life of a process.
         let _ = self.consensus.set((raft, machine));
     }

@@ -32,50 +32,50 @@ pub(crate) struct Dataplane {
     handle: Handle,
     /// Names of its interfaces, by interface.
     interfaces: Vec<String>,
-    parts: Mutex<Parts>,
+    inputs: Mutex<TableInputs>,
     firewall: Box<dyn HostFirewall>,
-    /// Locked after `parts`, or alone, until the guard has it.
-    silence: Mutex<Silence>,
+    /// Locked after `inputs`, or alone, until the guard has it.
+    firewall_inputs: Mutex<FirewallInputs>,
     /// Apart from the rest: a failover does not wait for the kernel's packet filter to be changed.
-    others: Mutex<Peers>,
+    others: Mutex<OtherAtmsState>,
     routes: std::sync::Mutex<Option<Box<dyn Routes>>>,
 }
 
-struct Parts {
+struct TableInputs {
     /// The last state of the log.
-    last: Option<Last>,
+    last: Option<AppliedState>,
     /// What the kernel says; `None`: it cannot be asked.
     view: Option<View>,
     /// The version and the table that the log told last.
-    told: (u64, Option<Sizes>),
+    logged: (u64, Option<Sizes>),
     /// The VIPs of the last table, and their interfaces.
     announced: Vec<(IpAddr, IfaceId)>,
     /// Interfaces that the configuration names and this ATM does not forward by, as the log says.
-    strange: BTreeSet<String>,
+    unknown_interfaces: BTreeSet<String>,
 }
 
 /// What the host's kernel is to be silent about.
 #[derive(Default)]
-struct Silence {
+struct FirewallInputs {
     /// What the forwarding table asks for.
-    guarded: FirewallSpec,
+    spec: FirewallSpec,
     /// VIPs that the server role has on this host, or is about to.
     served: Vec<IpAddr>,
 }
 
 /// The other ATMs as the engine is to know them.
 #[derive(Default)]
-struct Peers {
+struct OtherAtmsState {
     /// The state they stand in, the addresses of this host, and the way to others.
     last: Option<(State, Vec<IpAddr>, NextHop)>,
     /// The latest ownership; it may be younger than the state's.
     ownership: Option<Ownership>,
     /// What the engine was told, by interface.
-    told: BTreeMap<IfaceId, OtherAtms>,
+    last_sent: BTreeMap<IfaceId, OtherAtms>,
 }
 
 /// What a table is compiled from.
-struct Last {
+struct AppliedState {
     state: State,
     index: u64,
     nat_servers: Vec<NatServer>,
@@ -83,8 +83,8 @@ struct Last {
     probes: bool,
 }
 
-impl Last {
-    fn of(state: &State, index: u64) -> Self {
+impl AppliedState {
+    fn new(state: &State, index: u64) -> Self {
         Self {
             nat_servers: nat_servers(state),
             probes: state.current().is_some_and(|current| {
@@ -99,32 +99,32 @@ impl Last {
 
 /// How an ATM reaches a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Way {
+pub(crate) enum ServerRoute {
     /// It is one itself.
-    Here,
+    Local,
     /// Its kernel has no route.
-    Nowhere,
+    Unreachable,
     /// By this next hop: the server itself, or a router.
-    By(IpAddr),
+    Via(IpAddr),
 }
 
 impl Dataplane {
     /// The packet path of these interfaces.
     pub(crate) fn new(handle: Handle, interfaces: Vec<String>, host: Arc<dyn Host>) -> Self {
-        let parts = Parts {
+        let inputs = TableInputs {
             last: None,
             view: None,
-            told: (0, None),
+            logged: (0, None),
             announced: Vec::new(),
-            strange: BTreeSet::new(),
+            unknown_interfaces: BTreeSet::new(),
         };
         Self {
             firewall: host.firewall(&interfaces),
             host,
             handle,
             interfaces,
-            parts: Mutex::new(parts),
-            silence: Mutex::default(),
+            inputs: Mutex::new(inputs),
+            firewall_inputs: Mutex::default(),
             others: Mutex::default(),
             routes: std::sync::Mutex::default(),
         }
@@ -174,19 +174,19 @@ impl Dataplane {
 
     /// The VIPs, and by which interface this ATM announces each while it is active.
     pub(crate) async fn announced(&self) -> Vec<(IpAddr, IfaceId)> {
-        self.parts.lock().await.announced.clone()
+        self.inputs.lock().await.announced.clone()
     }
 
     /// How this ATM reaches a server.
-    pub(crate) async fn way_to(&self, server: IpAddr) -> Way {
-        let parts = self.parts.lock().await;
-        let Some(view) = &parts.view else {
-            return Way::By(server);
+    pub(crate) async fn route_to(&self, server: IpAddr) -> ServerRoute {
+        let inputs = self.inputs.lock().await;
+        let Some(view) = &inputs.view else {
+            return ServerRoute::Via(server);
         };
         match view.routes.next_hop(server) {
-            _ if self.is_ours(&view.own, server) => Way::Here,
-            Some(next_hop) => Way::By(next_hop.address),
-            None => Way::Nowhere,
+            _ if self.is_ours(&view.own, server) => ServerRoute::Local,
+            Some(next_hop) => ServerRoute::Via(next_hop.address),
+            None => ServerRoute::Unreachable,
         }
     }
 
@@ -201,8 +201,8 @@ impl Dataplane {
 
     /// The interfaces that cannot carry packets, as far as the kernel tells.
     pub(crate) async fn without_link(&self) -> Vec<String> {
-        let parts = self.parts.lock().await;
-        let ifaces = parts.view.iter().flat_map(|view| &view.ifaces);
+        let inputs = self.inputs.lock().await;
+        let ifaces = inputs.view.iter().flat_map(|view| &view.ifaces);
         let ifaces = self.interfaces.iter().zip(ifaces);
         ifaces
             .filter(|(_, iface)| !iface.running)
@@ -211,15 +211,15 @@ impl Dataplane {
     }
 
     /// Returns the name of an interface that receives nothing.
-    pub(crate) fn deaf_interface(&self) -> Option<&String> {
+    pub(crate) fn silent_interface(&self) -> Option<&String> {
         let IfaceId(iface) = self.handle.stats().deaf_iface()?;
         self.interfaces.get(usize::from(iface))
     }
 
     /// Returns an address that the packet path sends from, and that this host no longer has.
     pub(crate) async fn lost_address(&self) -> Option<IpAddr> {
-        let parts = self.parts.lock().await;
-        let own = &parts.view.as_ref()?.own;
+        let inputs = self.inputs.lock().await;
+        let own = &inputs.view.as_ref()?.own;
         let used = self.handle.interfaces().iter();
         used.map(|iface| iface.address.into())
             .find(|used| !own.contains(used))
@@ -228,7 +228,7 @@ impl Dataplane {
     /// Looks at the kernel's routes and addresses for the first time; [`follow`](Self::follow) goes
     /// on from here. `preferred6`: the ATM's own IPv6 address, if it is to be another one than the
     /// interface's first choice.
-    pub(crate) async fn look(&self, preferred6: Option<Ipv6Addr>) {
+    pub(crate) async fn load_routes(&self, preferred6: Option<Ipv6Addr>) {
         let mut routes = match self.host.routes(&self.interfaces, preferred6) {
             Ok(routes) => routes,
             Err(error) => {
@@ -240,7 +240,7 @@ impl Dataplane {
             }
         };
         if let Some(view) = routes.look() {
-            self.take_view(view).await;
+            self.set_view(view).await;
         }
         *self.routes.lock().unwrap_or_else(PoisonError::into_inner) = Some(routes);
     }
@@ -256,7 +256,7 @@ impl Dataplane {
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
-                view = routes.next() => self.take_view(view).await,
+                view = routes.next() => self.set_view(view).await,
             }
         }
     }
@@ -264,7 +264,7 @@ impl Dataplane {
     /// Keeps the kernel from the VIPs that the server role has on this host, whatever the table
     /// says: called before it gets them, and after it has let go of some.
     pub(crate) async fn guard_served(&self, vips: &[IpAddr]) {
-        self.firewall(|silence| silence.served = vips.to_vec())
+        self.firewall(|firewall_inputs| firewall_inputs.served = vips.to_vec())
             .await;
     }
 
@@ -278,27 +278,27 @@ impl Dataplane {
 
     /// Takes the guard away: for an orderly end only, a kernel that nobody guards might answer for
     /// the VIP.
-    pub(crate) async fn unguard(&self) {
+    pub(crate) async fn remove_firewall(&self) {
         self.firewall.remove().await;
     }
 
-    async fn firewall(&self, change: impl FnOnce(&mut Silence)) {
-        let mut silence = self.silence.lock().await;
-        change(&mut silence);
-        let mut guarded = silence.guarded.clone();
-        guarded.vips.extend(&silence.served);
-        self.firewall.put(guarded).await;
+    async fn firewall(&self, change: impl FnOnce(&mut FirewallInputs)) {
+        let mut firewall_inputs = self.firewall_inputs.lock().await;
+        change(&mut firewall_inputs);
+        let mut spec = firewall_inputs.spec.clone();
+        spec.vips.extend(&firewall_inputs.served);
+        self.firewall.put(spec).await;
     }
 
-    async fn take_state(&self, last: Last) {
-        let mut parts = self.parts.lock().await;
+    async fn set_state(&self, last: AppliedState) {
+        let mut inputs = self.inputs.lock().await;
         let version = last.state.config_number().0;
-        parts.last = Some(last);
-        let sizes = self.install(&mut parts).await;
+        inputs.last = Some(last);
+        let sizes = self.install(&mut inputs).await;
         // Each verdict and each order leads here, and has a line of its own.
-        let before = std::mem::replace(&mut parts.told, (version, sizes));
-        if let (version, Some(table)) = parts.told
-            && parts.told != before
+        let before = std::mem::replace(&mut inputs.logged, (version, sizes));
+        if let (version, Some(table)) = inputs.logged
+            && inputs.logged != before
         {
             info!(
                 version,
@@ -310,12 +310,12 @@ impl Dataplane {
         }
     }
 
-    async fn take_view(&self, view: View) {
-        let mut parts = self.parts.lock().await;
-        if parts.view.as_ref() == Some(&view) {
+    async fn set_view(&self, view: View) {
+        let mut inputs = self.inputs.lock().await;
+        if inputs.view.as_ref() == Some(&view) {
             return;
         }
-        let before = parts.view.as_ref().map_or(&[][..], |view| &view.ifaces);
+        let before = inputs.view.as_ref().map_or(&[][..], |view| &view.ifaces);
         for (at, seen) in (0..).zip(&view.ifaces) {
             if before.get(usize::from(at)) != Some(seen)
                 && self.handle.set_link(IfaceId(at), seen.link).await.is_err()
@@ -323,18 +323,18 @@ impl Dataplane {
                 warn!("the engine has stopped; it does not know the interface's addresses");
             }
         }
-        parts.view = Some(view);
-        if self.install(&mut parts).await.is_some() {
+        inputs.view = Some(view);
+        if self.install(&mut inputs).await.is_some() {
             info!("the kernel's routes or addresses changed; forwarding table compiled");
         }
     }
 
     /// Compiles the table of the last state and the last view, and installs it. `None` before the
     /// first state.
-    async fn install(&self, parts: &mut MutexGuard<'_, Parts>) -> Option<Sizes> {
-        let parts = &mut **parts;
-        let last = parts.last.as_ref()?;
-        let view = parts.view.as_ref();
+    async fn install(&self, inputs: &mut MutexGuard<'_, TableInputs>) -> Option<Sizes> {
+        let inputs = &mut **inputs;
+        let last = inputs.last.as_ref()?;
+        let view = inputs.view.as_ref();
         let routes = view.map(|view| Arc::clone(&view.routes));
         let next_hop = NextHop::new(move |address| match &routes {
             Some(routes) => routes.next_hop(address),
@@ -345,31 +345,32 @@ impl Dataplane {
         let mut table = ForwardingTable::compile(&last.state, last.index, next, |address| {
             self.is_ours(&own, address)
         });
-        let named = self.named_ifaces(&last.state, &mut parts.strange);
+        let named = self.named_ifaces(&last.state, &mut inputs.unknown_interfaces);
         table.vip_ifaces.extend(named);
         table.atms.extend(&own);
         let ifaces: BTreeMap<IpAddr, IfaceId> = table.vip_ifaces.iter().copied().collect();
         // One whose network is away for a moment stays where it was.
-        let before: BTreeMap<IpAddr, IfaceId> = parts.announced.drain(..).collect();
+        let before: BTreeMap<IpAddr, IfaceId> = inputs.announced.drain(..).collect();
         for vip in &table.vips {
             let iface = ifaces.get(vip).or_else(|| before.get(vip)).copied();
-            parts.announced.push((*vip, iface.unwrap_or_default()));
+            inputs.announced.push((*vip, iface.unwrap_or_default()));
         }
-        table.vip_ifaces.clone_from(&parts.announced);
+        table.vip_ifaces.clone_from(&inputs.announced);
         let sizes = Sizes {
             vips: table.vips.len(),
             services: table.services.len(),
             servers: table.servers.len(),
         };
-        let guarded = FirewallSpec {
+        let spec = FirewallSpec {
             vips: table.vips.clone(),
             nat_servers: last.nat_servers.clone(),
-            outbound: snat_servers(&table),
+            outbound: snat_sources(&table),
             own: table.atms.clone(),
             probes: last.probes,
         };
-        self.take_others(last.state.clone(), own, next_hop).await;
-        self.firewall(|silence| silence.guarded = guarded).await;
+        self.set_other_atms(last.state.clone(), own, next_hop).await;
+        self.firewall(|firewall_inputs| firewall_inputs.spec = spec)
+            .await;
         if self.handle.install(table).await.is_err() {
             warn!("the engine has stopped; the table is not installed");
         }
@@ -380,7 +381,7 @@ impl Dataplane {
     fn named_ifaces(
         &self,
         state: &State,
-        strange: &mut BTreeSet<String>,
+        unknown_interfaces: &mut BTreeSet<String>,
     ) -> Vec<(IpAddr, IfaceId)> {
         let hosts = state.current().into_iter();
         let hosts = hosts.flat_map(|current| &current.config.virtual_hosts);
@@ -388,7 +389,7 @@ impl Dataplane {
         let iface = |(address, device): (&IpAddr, &String)| {
             let mut ifaces = (0..).map(IfaceId).zip(&self.interfaces);
             let found = ifaces.find(|(_, name)| *name == device);
-            if found.is_none() && strange.insert(device.clone()) {
+            if found.is_none() && unknown_interfaces.insert(device.clone()) {
                 warn!(%address, device, "this ATM does not forward by the interface that the address names");
             }
             found.map(|(iface, _)| (*address, iface))
@@ -396,7 +397,7 @@ impl Dataplane {
         named.filter_map(iface).collect()
     }
 
-    async fn take_others(&self, state: State, own: Vec<IpAddr>, next_hop: NextHop) {
+    async fn set_other_atms(&self, state: State, own: Vec<IpAddr>, next_hop: NextHop) {
         let mut others = self.others.lock().await;
         let newest = |ownership: &Option<Ownership>| {
             ownership
@@ -407,10 +408,10 @@ impl Dataplane {
             others.ownership = state.ownership().cloned();
         }
         others.last = Some((state, own, next_hop));
-        self.tell_others(&mut others).await;
+        self.send_other_atms(&mut others).await;
     }
 
-    async fn tell_others(&self, others: &mut Peers) {
+    async fn send_other_atms(&self, others: &mut OtherAtmsState) {
         let Some((state, own, next_hop)) = &others.last else {
             return;
         };
@@ -418,7 +419,7 @@ impl Dataplane {
             let ours = |address| self.is_ours(own, address);
             let is_here = |address| next_hop.lookup(address) == Some(Hop { iface, address });
             let now = OtherAtms::from_state(state, others.ownership.as_ref(), ours, is_here);
-            if others.told.get(&iface) == Some(&now) {
+            if others.last_sent.get(&iface) == Some(&now) {
                 continue;
             }
             if self
@@ -429,7 +430,7 @@ impl Dataplane {
             {
                 warn!("the engine has stopped; it does not know the other ATMs");
             }
-            others.told.insert(iface, now);
+            others.last_sent.insert(iface, now);
         }
     }
 
@@ -449,7 +450,7 @@ struct Sizes {
 
 /// The addresses from which servers talk to others through here: their own, and the VIPs where
 /// they have them.
-fn snat_servers(table: &ForwardingTable) -> Vec<IpAddr> {
+fn snat_sources(table: &ForwardingTable) -> Vec<IpAddr> {
     let servers = table.servers.iter();
     let calling = servers.filter(|server| table.snat_servers.contains(&server.id));
     let has_vips = |server: &&RealServer| server.method != ForwardingMethod::Nat;
@@ -495,8 +496,8 @@ impl Applied for Dataplane {
     }
 
     fn table<'a>(&'a self, state: &State, index: u64) -> BoxFuture<'a, ()> {
-        let last = Last::of(state, index);
-        Box::pin(async move { self.take_state(last).await })
+        let last = AppliedState::new(state, index);
+        Box::pin(async move { self.set_state(last).await })
     }
 
     fn ownership(&self, state: &State) -> BoxFuture<'_, ()> {
@@ -504,18 +505,18 @@ impl Applied for Dataplane {
         Box::pin(async move {
             let mut others = self.others.lock().await;
             others.ownership = ownership;
-            self.tell_others(&mut others).await;
+            self.send_other_atms(&mut others).await;
         })
     }
 
     fn replaced<'a>(&'a self, state: &State, index: u64) -> BoxFuture<'a, ()> {
-        let last = Last::of(state, index);
+        let last = AppliedState::new(state, index);
         let (connections, sticky) = (state.connections().clone(), state.sticky().clone());
         Box::pin(async move {
             if last.state.current().is_none() {
                 return;
             }
-            self.take_state(last).await;
+            self.set_state(last).await;
             let with = Replacement::new(connections, sticky.into_servers());
             if self.handle.replace(with).await.is_err() {
                 warn!("the engine has stopped; connections are not installed");
@@ -588,7 +589,7 @@ mod tests {
         };
         host.ip("route add 10.50.0.0/24 via 10.9.0.254\n");
         host.on(|| {
-            let cable = cable();
+            let tap = tap();
             block_on(async {
                 let engine = EngineConfig {
                     offload: dataplane::OffloadMode::Auto,
@@ -601,37 +602,37 @@ mod tests {
                 };
                 let (handle, _events) =
                     dataplane::start(engine, Arc::new(LeaseCell::new())).unwrap();
-                let packets = Arc::new(Dataplane::new(
+                let dataplane = Arc::new(Dataplane::new(
                     handle,
                     vec!["e0".to_owned()],
                     Arc::new(Linux),
                 ));
-                packets.look(None).await;
+                dataplane.load_routes(None).await;
                 let mut state = State::default();
                 apply(&mut state, &config("tunnel"));
-                packets.table(&state, 1).await;
+                dataplane.table(&state, 1).await;
                 // All next hops of a table are asked for in its order: the router's server is the
                 // first.
-                let mut asked = asked_for(&cable, [10, 9, 0, 11]);
+                let mut asked = asked_for(&tap, [10, 9, 0, 11]);
                 assert!(asked.contains(&Ipv4Addr::new(10, 9, 0, 254)), "{asked:?}");
 
                 let stop = CancellationToken::new();
-                let following = tokio::spawn(Arc::clone(&packets).follow(stop.clone()));
+                let following = tokio::spawn(Arc::clone(&dataplane).follow(stop.clone()));
                 host.ip("route replace 10.50.0.0/24 via 10.9.0.253\n");
-                asked = tokio::task::spawn_blocking(move || asked_for(&cable, [10, 9, 0, 253]))
+                asked = tokio::task::spawn_blocking(move || asked_for(&tap, [10, 9, 0, 253]))
                     .await
                     .unwrap();
                 assert!(!asked.contains(&Ipv4Addr::new(10, 50, 0, 1)), "{asked:?}");
                 stop.cancel();
                 following.await.unwrap();
-                packets.unguard().await;
-                packets.engine().shutdown().await;
+                dataplane.remove_firewall().await;
+                dataplane.engine().shutdown().await;
             });
         });
     }
 
     /// Everything that comes out of the cable.
-    fn cable() -> OwnedFd {
+    fn tap() -> OwnedFd {
         let every = NonZeroU32::new(u32::from(3_u16.to_be())).map(rustix::net::Protocol::from_raw);
         let kind = SocketType::RAW;
         let socket = socket_with(AddressFamily::PACKET, kind, SocketFlags::CLOEXEC, every).unwrap();
@@ -641,11 +642,11 @@ mod tests {
     }
 
     /// The targets of ARP requests (RFC 826) up to the first for `router`.
-    fn asked_for(cable: &OwnedFd, router: [u8; 4]) -> Vec<Ipv4Addr> {
+    fn asked_for(tap: &OwnedFd, router: [u8; 4]) -> Vec<Ipv4Addr> {
         let (mut asked, end) = (Vec::new(), Instant::now() + Duration::from_secs(20));
         let mut frame = [0; 2048];
         while Instant::now() < end {
-            let Ok((length, _)) = recv(cable, &mut frame[..], RecvFlags::empty()) else {
+            let Ok((length, _)) = recv(tap, &mut frame[..], RecvFlags::empty()) else {
                 continue;
             };
             let frame = &frame[..length];

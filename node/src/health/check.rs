@@ -12,7 +12,7 @@ use agents::program::{self, Ended, Rights};
 use agents::{Login, Options, Tls, Transport};
 use conf::{Agent, CheckTls, Program, Protocol, is_built_in_program};
 use dataplane::ProbePath;
-use model::health::{Check, Target};
+use model::health::{Check, CheckSpec};
 use tokio::sync::Semaphore;
 
 use super::error::{CheckError, Reason};
@@ -31,26 +31,26 @@ const DESCRIPTORS_PART: usize = 8;
 const PROGRAMS_MAX: usize = 32;
 
 /// A way to virtual addresses that could not be opened is tried again after this.
-const OPEN_AGAIN: Duration = Duration::from_secs(10);
+const REOPEN_AFTER: Duration = Duration::from_secs(10);
 
 /// One through which no server answers is made anew after this.
-const MAKE_ANEW: Duration = Duration::from_secs(60);
+const RECREATE_AFTER: Duration = Duration::from_secs(60);
 
 /// What all checks of this ATM share.
 #[derive(Clone)]
 pub(super) struct Checks {
-    own: Room,
-    programs: Room,
+    own: Slots,
+    programs: Slots,
     pinger: Pinger,
     /// Of this host.
     addresses: Vec<IpAddr>,
     open_path: OpenPath,
-    path: Arc<Mutex<ClientsPath>>,
+    path: Arc<Mutex<ProbePathState>>,
 }
 
 /// The way to virtual addresses, from when it is first needed.
 #[derive(Default)]
-struct ClientsPath {
+struct ProbePathState {
     open: Option<ProbePath>,
     opened: Option<Instant>,
     /// When it could not be opened last, and why.
@@ -67,13 +67,13 @@ pub(super) type OpenPath = Arc<dyn Fn() -> io::Result<ProbePath> + Send + Sync>;
 /// Turns. Those whose last check took its whole time wait for one another only: thousands of dead
 /// services never delay the word about a living one.
 #[derive(Clone)]
-struct Room {
+struct Slots {
     prompt: Arc<Semaphore>,
     slow: Arc<Semaphore>,
 }
 
-impl Room {
-    fn of(turns: usize) -> Self {
+impl Slots {
+    fn new(turns: usize) -> Self {
         Self {
             prompt: Arc::new(Semaphore::new(turns)),
             slow: Arc::new(Semaphore::new(turns)),
@@ -98,13 +98,13 @@ impl Room {
 }
 
 /// What breaks together: the method, and whether the virtual address is of IPv4.
-fn kind(target: &Target, vip: IpAddr) -> (&'static str, bool) {
-    (target.method.as_str(), vip.is_ipv4())
+fn kind(spec: &CheckSpec, vip: IpAddr) -> (&'static str, bool) {
+    (spec.method.as_str(), vip.is_ipv4())
 }
 
 /// What is remembered from one check of a subject to the next.
 #[derive(Debug, Default)]
-pub(super) struct Past {
+pub(super) struct History {
     /// The last check took all of its time.
     is_slow: bool,
     /// When the first check began of those that failed in a row at the virtual address alone.
@@ -112,7 +112,7 @@ pub(super) struct Past {
 }
 
 /// Who carries a check out.
-enum Means<'t> {
+enum Runner<'t> {
     Agent(agents::Agent, Options),
     Program(&'t Program),
 }
@@ -121,8 +121,8 @@ impl Checks {
     pub(super) fn new(addresses: Vec<IpAddr>, open_path: OpenPath) -> Self {
         let descriptors = host::descriptors_max() / DESCRIPTORS_PART;
         Self {
-            own: Room::of(descriptors.clamp(1, CHECKS_MAX)),
-            programs: Room::of(PROGRAMS_MAX),
+            own: Slots::new(descriptors.clamp(1, CHECKS_MAX)),
+            programs: Slots::new(PROGRAMS_MAX),
             pinger: Pinger::default(),
             addresses,
             open_path,
@@ -131,27 +131,30 @@ impl Checks {
     }
 
     /// Checks once. Waiting for a turn is not the server's time.
-    pub(super) async fn check(&self, target: &Target, past: &mut Past) -> Result<(), CheckError> {
-        let (time, begun) = (target.timeout, Instant::now());
-        let is_slow = &mut past.is_slow;
+    pub(super) async fn check(
+        &self,
+        spec: &CheckSpec,
+        history: &mut History,
+    ) -> Result<(), CheckError> {
+        let (time, begun) = (spec.timeout, Instant::now());
+        let is_slow = &mut history.is_slow;
         // A server on this host is not reached over the wire.
-        let vip = target
-            .vip
-            .filter(|_| !self.addresses.contains(&target.address));
-        let Some((vip, at)) = vip.and_then(|vip| Some((vip, self.way_to(target, vip)?))) else {
-            return self.ask(target, None, time, is_slow).await;
+        let vip = spec.vip.filter(|_| !self.addresses.contains(&spec.address));
+        let Some((vip, at)) = vip.and_then(|vip| Some((vip, self.probe_address(spec, vip)?)))
+        else {
+            return self.ask(spec, None, time, is_slow).await;
         };
         // One that was silent last time is asked at its own address first: thousands of dead
         // servers would take the ports that checks at virtual addresses have.
-        if *is_slow && let Err(trouble) = self.ask(target, None, time, is_slow).await {
-            past.fails_since = None;
-            return Err(trouble);
+        if *is_slow && let Err(error) = self.ask(spec, None, time, is_slow).await {
+            history.fails_since = None;
+            return Err(error);
         }
         // Its own address tells whether it is the server or the way to it. Of a server that is
         // silent both are asked at once, so that nobody waits twice.
         let mut is_slow_there = *is_slow;
-        let own = self.ask(target, None, time / 2, &mut is_slow_there);
-        let mut asked = pin!(self.ask(target, Some((vip, at)), time, is_slow));
+        let own = self.ask(spec, None, time / 2, &mut is_slow_there);
+        let mut asked = pin!(self.ask(spec, Some((vip, at)), time, is_slow));
         let (at_vip, own) = match tokio::time::timeout(time / 2, &mut asked).await {
             Ok(Ok(())) => (Ok(()), Ok(())),
             Ok(failed) => (failed, own.await),
@@ -159,32 +162,32 @@ impl Checks {
         };
         match (at_vip, own) {
             (Ok(()), _) => {
-                past.fails_since = None;
-                self.came_back(target, vip);
+                history.fails_since = None;
+                self.note_reply(spec, vip);
                 Ok(())
             }
             (Err(CheckError::Failed(why)), Ok(())) => {
-                past.fails_since = None;
-                self.came_back(target, vip);
-                Err(only_at_its_own(target, vip, why))
+                history.fails_since = None;
+                self.note_reply(spec, vip);
+                Err(not_at_vip(spec, vip, why))
             }
             (Err(CheckError::NoResponse(why)), Ok(())) => {
-                let since = *past.fails_since.get_or_insert(begun);
-                self.silent_at_vip(target, vip, why, since)
+                let since = *history.fails_since.get_or_insert(begun);
+                self.silent_at_vip(spec, vip, why, since)
             }
             (Err(CheckError::Failed(_) | CheckError::NoResponse(_)), own) => {
-                past.fails_since = None;
+                history.fails_since = None;
                 own
             }
-            (Err(here @ CheckError::Local(_)), _) => Err(here),
+            (Err(ownership @ CheckError::Local(_)), _) => Err(ownership),
         }
     }
 
     /// Something came back from a virtual address: there is a way.
-    fn came_back(&self, target: &Target, vip: IpAddr) {
+    fn note_reply(&self, spec: &CheckSpec, vip: IpAddr) {
         let mut path = self.path.lock().unwrap_or_else(PoisonError::into_inner);
         path.lacking.remove(&vip);
-        path.worked.insert(kind(target, vip), Instant::now());
+        path.worked.insert(kind(spec, vip), Instant::now());
     }
 
     /// What it means that a server answers at its own address, and has been silent at a virtual one
@@ -193,24 +196,24 @@ impl Checks {
     /// that, which no client could want.
     fn silent_at_vip(
         &self,
-        target: &Target,
+        spec: &CheckSpec,
         vip: IpAddr,
         why: Reason,
         since: Instant,
     ) -> Result<(), CheckError> {
-        let method = target.method.as_str();
-        let is_way_open = self.way_to(target, vip).is_some();
+        let method = spec.method.as_str();
+        let has_path = self.probe_address(spec, vip).is_some();
         let mut path = self.path.lock().unwrap_or_else(PoisonError::into_inner);
-        let peers = path.worked.get(&kind(target, vip));
-        if is_way_open && peers.is_some_and(|at| *at > since) {
+        let peers = path.worked.get(&kind(spec, vip));
+        if has_path && peers.is_some_and(|at| *at > since) {
             path.lacking.remove(&vip);
-            return Err(only_at_its_own(target, vip, why));
+            return Err(not_at_vip(spec, vip, why));
         }
-        if is_way_open {
+        if has_path {
             let why = format!("no server answers at {vip} by {method}: {why}");
             path.lacking.insert(vip, why);
             // Somebody may have changed its device.
-            if path.opened.is_some_and(|at| at.elapsed() >= MAKE_ANEW) {
+            if path.opened.is_some_and(|at| at.elapsed() >= RECREATE_AFTER) {
                 path.open = None;
             }
         }
@@ -224,9 +227,9 @@ impl Checks {
     }
 
     /// The address at which a VIP is asked through a server. `None`: there is no way.
-    fn way_to(&self, target: &Target, vip: IpAddr) -> Option<IpAddr> {
+    fn probe_address(&self, spec: &CheckSpec, vip: IpAddr) -> Option<IpAddr> {
         let mut path = self.path.lock().unwrap_or_else(PoisonError::into_inner);
-        let found = self.find_way(&mut path, target, vip);
+        let found = self.open_probe_address(&mut path, spec, vip);
         match found {
             Ok(at) => Some(at),
             Err(why) => {
@@ -236,10 +239,10 @@ impl Checks {
         }
     }
 
-    fn find_way(
+    fn open_probe_address(
         &self,
-        path: &mut ClientsPath,
-        target: &Target,
+        path: &mut ProbePathState,
+        spec: &CheckSpec,
         vip: IpAddr,
     ) -> Result<IpAddr, String> {
         let is_of_vip = |own: &IpAddr| own.is_ipv4() == vip.is_ipv4();
@@ -251,7 +254,7 @@ impl Checks {
         if path.open.as_ref().is_none_or(|path| !path.is_open()) {
             path.open = None;
             if let Some((at, why)) = &path.failed
-                && at.elapsed() < OPEN_AGAIN
+                && at.elapsed() < REOPEN_AFTER
             {
                 return Err(why.clone());
             }
@@ -264,13 +267,13 @@ impl Checks {
             }
         }
         let opened = path.open.as_ref();
-        let at = opened.and_then(|path| path.through(target.address, vip, target.method));
+        let at = opened.and_then(|path| path.through(spec.address, vip, spec.method));
         at.ok_or_else(|| "there are too many checks at once".to_owned())
     }
 
     /// Why this ATM asks servers at their own addresses instead of virtual ones; `None`: it does
     /// not.
-    pub(super) fn lacks_path(&self) -> Option<String> {
+    pub(super) fn probe_path_error(&self) -> Option<String> {
         let path = self.path.lock().unwrap_or_else(PoisonError::into_inner);
         path.lacking.values().next().cloned()
     }
@@ -278,21 +281,21 @@ impl Checks {
     /// Asks once: at the server's own address, or for a VIP at another one.
     async fn ask(
         &self,
-        target: &Target,
+        spec: &CheckSpec,
         vip: Option<(IpAddr, IpAddr)>,
         time: Duration,
         is_slow: &mut bool,
     ) -> Result<(), CheckError> {
-        let (port, protocol) = match &target.check {
+        let (port, protocol) = match &spec.check {
             // All pings share a socket.
-            Check::Ping => return self.pinger.ping(target.address, time).await,
+            Check::Ping => return self.pinger.ping(spec.address, time).await,
             Check::Agent { port, protocol, .. } => (*port, *protocol),
         };
-        let address = vip.map_or(target.address, |(_, at)| at);
+        let address = vip.map_or(spec.address, |(_, at)| at);
         let at = agent_target(address, port, protocol);
-        match means(&target.check) {
-            Means::Agent(agent, mut options) => {
-                if let Some(path) = login(&target.check) {
+        match runner(&spec.check) {
+            Runner::Agent(agent, mut options) => {
+                if let Some(path) = login(&spec.check) {
                     // Read each time: a new password needs no new configuration.
                     let found = Login::read(Path::new(path));
                     let found = found.map_err(|error| {
@@ -312,7 +315,7 @@ impl Checks {
                     false => CheckError::NoResponse(Reason::Agent(failure.to_string())),
                 })
             }
-            Means::Program(Program { path, user }) => {
+            Runner::Program(Program { path, user }) => {
                 let limits = program::Limits::within(time);
                 let rights = Rights::Least(user.clone());
                 let run = program::run(Path::new(path), &rights, &at, &limits);
@@ -336,8 +339,8 @@ impl Checks {
 }
 
 /// The daemon works, and clients do not reach it.
-fn only_at_its_own(target: &Target, vip: IpAddr, why: Reason) -> CheckError {
-    let (method, cause) = (target.method.as_str(), Box::new(why));
+fn not_at_vip(spec: &CheckSpec, vip: IpAddr, why: Reason) -> CheckError {
+    let (method, cause) = (spec.method.as_str(), Box::new(why));
     CheckError::Failed(Reason::NotAtVip { vip, method, cause })
 }
 
@@ -366,7 +369,7 @@ fn login(check: &Check) -> Option<&str> {
 }
 
 /// The protocol check of ours that a service names, by its agent or by the program of its agent; else that program.
-fn means(check: &Check) -> Means<'_> {
+fn runner(check: &Check) -> Runner<'_> {
     let Check::Agent {
         agent,
         program,
@@ -377,7 +380,7 @@ fn means(check: &Check) -> Means<'_> {
     } = check
     else {
         // Only agents are asked about here; a connection is the least that anybody can open.
-        return Means::Agent(agents::Agent::Connect, Options::default());
+        return Runner::Agent(agents::Agent::Connect, Options::default());
     };
     let ours = match agent {
         Agent::Http => Some(agents::Agent::Http),
@@ -406,11 +409,11 @@ fn means(check: &Check) -> Means<'_> {
             if let Some(expect) = told.expect.as_ref().and_then(|expect| expect.parse().ok()) {
                 options.expect = expect;
             }
-            Means::Agent(agent, options)
+            Runner::Agent(agent, options)
         }
-        (None, Some(program)) => Means::Program(program),
+        (None, Some(program)) => Runner::Program(program),
         // A name that the configuration refuses.
-        (None, None) => Means::Agent(agents::Agent::Connect, Options::default()),
+        (None, None) => Runner::Agent(agents::Agent::Connect, Options::default()),
     }
 }
 
@@ -430,7 +433,7 @@ mod tests {
 
     use super::*;
 
-    fn target(agent: Agent, program: Option<&str>, port: u16, tls: Option<CheckTls>) -> Check {
+    fn agent_check(agent: Agent, program: Option<&str>, port: u16, tls: Option<CheckTls>) -> Check {
         Check::Agent {
             agent,
             program: program.map(|path| Program {
@@ -446,13 +449,13 @@ mod tests {
 
     #[test]
     fn agents_are_told_what_the_service_says() {
-        let mut check = target(Agent::Http, None, 443, None);
+        let mut check = agent_check(Agent::Http, None, 443, None);
         if let Check::Agent { options, .. } = &mut check {
             options.path = Some("/health".to_owned());
             options.server_name = Some("www.my.org".to_owned());
             options.expect = Some("2xx,401".to_owned());
         }
-        let Means::Agent(_, options) = means(&check) else {
+        let Runner::Agent(_, options) = runner(&check) else {
             panic!("a program")
         };
         assert_eq!(
@@ -467,12 +470,21 @@ mod tests {
         use agents::Agent::{Connect, Http, Imap, Smtp};
         let user = |name: &str| Agent::User(name.to_owned());
         for (check, expected) in [
-            (target(Agent::Http, None, 80, None), (Http, Tls::None)),
-            (target(Agent::Http, None, 443, None), (Http, Tls::Implicit)),
-            (target(Agent::Connect, None, 7, None), (Connect, Tls::None)),
-            (target(user("smtpAgent"), None, 25, None), (Smtp, Tls::None)),
+            (agent_check(Agent::Http, None, 80, None), (Http, Tls::None)),
             (
-                target(
+                agent_check(Agent::Http, None, 443, None),
+                (Http, Tls::Implicit),
+            ),
+            (
+                agent_check(Agent::Connect, None, 7, None),
+                (Connect, Tls::None),
+            ),
+            (
+                agent_check(user("smtpAgent"), None, 25, None),
+                (Smtp, Tls::None),
+            ),
+            (
+                agent_check(
                     user("mine"),
                     Some("/usr/bin/smtpAgent"),
                     25,
@@ -481,22 +493,22 @@ mod tests {
                 (Smtp, Tls::StartTls),
             ),
             (
-                target(user("imapAgent"), None, 993, None),
+                agent_check(user("imapAgent"), None, 993, None),
                 (Imap, Tls::Implicit),
             ),
             (
-                target(user("imapAgent"), None, 993, Some(CheckTls::None)),
+                agent_check(user("imapAgent"), None, 993, Some(CheckTls::None)),
                 (Imap, Tls::None),
             ),
         ] {
-            match means(&check) {
-                Means::Agent(agent, options) => assert_eq!((agent, options.tls), expected),
-                Means::Program(program) => panic!("{program:?}"),
+            match runner(&check) {
+                Runner::Agent(agent, options) => assert_eq!((agent, options.tls), expected),
+                Runner::Program(program) => panic!("{program:?}"),
             }
         }
         for path in ["/opt/check-mail", "/opt/mine/smtpAgent", "/usr/bin/mine"] {
-            let foreign = target(user("smtpAgent"), Some(path), 25, None);
-            assert!(matches!(means(&foreign), Means::Program(program) if program.path == path));
+            let foreign = agent_check(user("smtpAgent"), Some(path), 25, None);
+            assert!(matches!(runner(&foreign), Runner::Program(program) if program.path == path));
         }
     }
 
@@ -518,22 +530,22 @@ mod tests {
 
     #[test]
     fn a_check_over_udp_is_not_encrypted_whatever_its_port() {
-        let mut check = target(Agent::User("dnsAgent".to_owned()), None, 853, None);
+        let mut check = agent_check(Agent::User("dnsAgent".to_owned()), None, 853, None);
         for (over, expected) in [(Protocol::Tcp, Tls::Implicit), (Protocol::Udp, Tls::None)] {
             if let Check::Agent { protocol, .. } = &mut check {
                 *protocol = over;
             }
-            match means(&check) {
-                Means::Agent(agents::Agent::Dns, options) => assert_eq!(options.tls, expected),
-                Means::Agent(agent, _) => panic!("{agent:?}"),
-                Means::Program(program) => panic!("{program:?}"),
+            match runner(&check) {
+                Runner::Agent(agents::Agent::Dns, options) => assert_eq!(options.tls, expected),
+                Runner::Agent(agent, _) => panic!("{agent:?}"),
+                Runner::Program(program) => panic!("{program:?}"),
             }
         }
     }
 
     #[tokio::test]
     async fn slow_ones_wait_for_one_another_only() {
-        let room = Room::of(1);
+        let room = Slots::new(1);
         let time = Duration::from_millis(1);
         let (mut dead, mut living) = (false, false);
         room.within(time, &mut dead, tokio::time::sleep(2 * time))
@@ -549,8 +561,8 @@ mod tests {
         }
     }
 
-    fn local(check: Check, vip: Option<IpAddr>) -> Target {
-        Target {
+    fn local(check: Check, vip: Option<IpAddr>) -> CheckSpec {
+        CheckSpec {
             address: std::net::Ipv4Addr::LOCALHOST.into(),
             vip,
             method: ForwardingMethod::Tunnel,
@@ -567,7 +579,7 @@ mod tests {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         let vip = Some([10, 1, 0, 100].into());
-        let service = local(target(Agent::Connect, None, port, None), vip);
+        let service = local(agent_check(Agent::Connect, None, port, None), vip);
         for (own, why) in [
             (IpAddr::from([10, 1, 0, 1]), "no TUN"),
             (
@@ -577,21 +589,24 @@ mod tests {
         ] {
             let open = || Err(io::Error::other("no TUN"));
             let checks = Checks::new(vec![own], Arc::new(open));
-            assert_eq!(checks.lacks_path(), None);
-            assert_eq!(checks.check(&service, &mut Past::default()).await, Ok(()));
-            assert_eq!(checks.lacks_path().as_deref(), Some(why));
+            assert_eq!(checks.probe_path_error(), None);
+            assert_eq!(
+                checks.check(&service, &mut History::default()).await,
+                Ok(())
+            );
+            assert_eq!(checks.probe_path_error().as_deref(), Some(why));
         }
     }
 
     #[tokio::test]
     async fn a_login_that_is_missing_says_nothing_about_a_service() {
-        let mut check = target(Agent::Http, None, 80, None);
+        let mut check = agent_check(Agent::Http, None, 80, None);
         if let Check::Agent { options, .. } = &mut check {
             options.login = Some("/does/not/exist".to_owned());
         }
         let checks = Checks::new(Vec::new(), Arc::new(|| unreachable!("no VIP is asked")));
         let outcome = checks
-            .check(&local(check, None), &mut Past::default())
+            .check(&local(check, None), &mut History::default())
             .await;
         assert!(
             matches!(&outcome, Err(CheckError::Local(why)) if why.to_string().starts_with("agent-login=/does/not/exist: No such file")),
@@ -602,10 +617,10 @@ mod tests {
     #[tokio::test]
     async fn a_program_that_is_missing_says_nothing_about_a_service() {
         let missing = Some("/does/not/exist");
-        let check = target(Agent::User("mine".to_owned()), missing, 80, None);
+        let check = agent_check(Agent::User("mine".to_owned()), missing, 80, None);
         let checks = Checks::new(Vec::new(), Arc::new(|| unreachable!("no VIP is asked")));
         let outcome = checks
-            .check(&local(check, None), &mut Past::default())
+            .check(&local(check, None), &mut History::default())
             .await;
         assert!(
             matches!(&outcome, Err(CheckError::Local(why)) if why.to_string().contains("/does/not/exist cannot be started")),

@@ -6,7 +6,7 @@
 mod check;
 mod error;
 mod ping;
-mod probes;
+mod prober;
 mod reports;
 mod scripts;
 pub(crate) mod self_check;
@@ -20,7 +20,7 @@ use conf::ATMS_MAX;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use model::command::{Command, Control, Response};
-use model::health::judge::{Judge, Majority, REPORT_INTERVAL, Report};
+use model::health::judge::{CheckReport, Judge, Majority, REPORT_INTERVAL};
 use model::health::{CheckTarget, EventKind, HOST, ScriptStep};
 use model::ids::{ConfigNumber, Epoch, NodeId};
 use model::state::Ineligibility;
@@ -35,10 +35,10 @@ use crate::cluster::readiness::Need;
 use crate::forwarding::dataplane::Dataplane;
 use crate::real_server::plans::Servers;
 use error::Reason;
-use probes::Probes;
-use reports::{Arrived, from_wire};
-use scripts::{Here, Next, Scripts};
-use throttle::Paced;
+use prober::Prober;
+use reports::{PeerReport, from_wire};
+use scripts::{Next, Ownership, Scripts};
+use throttle::Throttle;
 
 /// Reports that wait to be heard: two from each other ATM.
 pub(crate) const REPORTS_MAX: usize = 2 * ATMS_MAX;
@@ -57,11 +57,11 @@ const PROPOSALS_MAX: usize = 64;
 
 /// What the API shows of health beside the replicated state.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct HealthView(Arc<Mutex<Shown>>);
+pub(crate) struct HealthView(Arc<Mutex<HealthDetails>>);
 
 /// What the active ATM judges beside its verdicts; empty on others.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Shown {
+pub(crate) struct HealthDetails {
     suspected: BTreeSet<NodeId>,
     /// The latest majority for each target that is down, and the time (ms since 1970) when its
     /// reason last changed, or 0. The replicated state only has the first reason.
@@ -78,7 +78,7 @@ impl HealthView {
     }
 
     /// All of it.
-    pub(crate) fn shown(&self) -> Shown {
+    pub(crate) fn details(&self) -> HealthDetails {
         self.lock().clone()
     }
 
@@ -86,42 +86,42 @@ impl HealthView {
     fn note_reasons(&self, verdicts: &BTreeMap<CheckTarget, Majority>, at_ms: u64) {
         let reasons = &mut self.lock().reasons;
         let down = verdicts.iter().filter(|(_, latest)| latest.down.is_some());
-        let down = down.map(|(subject, latest)| {
-            let changed_ms = match reasons.get(subject) {
+        let down = down.map(|(target, latest)| {
+            let changed_ms = match reasons.get(target) {
                 Some((known, changed_ms)) if known.down == latest.down => *changed_ms,
                 Some(_) => at_ms,
                 None => 0,
             };
-            (subject.clone(), (latest.clone(), changed_ms))
+            (target.clone(), (latest.clone(), changed_ms))
         });
         *reasons = down.collect();
     }
 
     fn set(&self, suspected: BTreeSet<NodeId>, name: impl Fn(NodeId) -> String) {
-        let shown = &mut self.lock().suspected;
-        for atm in suspected.difference(shown) {
+        let details = &mut self.lock().suspected;
+        for atm in suspected.difference(details) {
             warn!(
                 atm = name(*atm),
                 "this ATM sees every server down and others do not; check its own links"
             );
         }
-        for atm in shown.difference(&suspected) {
+        for atm in details.difference(&suspected) {
             info!(
                 atm = name(*atm),
                 "this ATM sees the servers as the others do again"
             );
         }
-        *shown = suspected;
+        *details = suspected;
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, Shown> {
+    fn lock(&self) -> std::sync::MutexGuard<'_, HealthDetails> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// What a proposal was about, so that it is not made twice at once.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum About {
+enum ProposalKey {
     CheckTarget(CheckTarget),
     Run(u64),
     Ownership(Epoch),
@@ -129,67 +129,67 @@ enum About {
 }
 
 /// A proposal under way: what became of it.
-type Proposal = BoxFuture<'static, (About, Command, Option<Response>)>;
+type Proposal = BoxFuture<'static, (ProposalKey, Command, Option<Response>)>;
 
 /// The task's own state.
-struct Task {
+struct HealthTask {
     node: Arc<Node>,
     servers: Arc<Servers>,
     view: HealthView,
-    probes: Probes,
+    prober: Prober,
     scripts: Scripts,
     /// Everything that is checked, and how long a report about it is fresh.
     fresh_for: BTreeMap<CheckTarget, Duration>,
     /// Since when no server answers this ATM.
-    dark_since: Option<tokio::time::Instant>,
+    isolated_since: Option<tokio::time::Instant>,
     /// No server has answered this ATM for long, or they answer others only.
-    is_in_the_dark: bool,
+    is_isolated: bool,
     version: Option<ConfigNumber>,
     /// The youngest event in the log: no run of a script comes or goes without one.
     events: u64,
     /// Whether something has happened that the scripts wait for.
     scripts_are_due: bool,
     /// The ownership that is judged in.
-    judging: Option<(Here, Judge)>,
+    judging: Option<(Ownership, Judge)>,
     announced: Option<Epoch>,
     /// What was found when it was judged last, and for want of room is not proposed yet.
-    news: BTreeMap<CheckTarget, Majority>,
+    unproposed: BTreeMap<CheckTarget, Majority>,
     proposals: FuturesUnordered<Proposal>,
-    proposed: BTreeSet<About>,
+    proposed: BTreeSet<ProposalKey>,
     /// The report under way.
     reporting: Option<BoxFuture<'static, ()>>,
-    report: Paced,
+    report: Throttle,
     /// Called for where something was heard, a proposal has ended or time has passed.
-    judgement: Paced,
+    judgement: Throttle,
 }
 
 /// Runs the health checks until shutdown. `arrived` carries the reports of the other ATMs.
 pub(crate) async fn run(
     node: Arc<Node>,
-    packets: Arc<Dataplane>,
+    dataplane: Arc<Dataplane>,
     servers: Arc<Servers>,
     view: HealthView,
     mut arrived: mpsc::Receiver<v1::ReportHealthRequest>,
 ) {
     let mut state_watches = node.state_machine.watch();
     let now = tokio::time::Instant::now();
-    let mut task = Task {
-        probes: Probes::new(node.id.0, packets, Arc::clone(&node.clock)),
+    let mut task = HealthTask {
+        prober: Prober::new(node.id.0, dataplane, Arc::clone(&node.clock)),
         scripts: Scripts::default(),
         fresh_for: BTreeMap::new(),
-        dark_since: None,
-        is_in_the_dark: false,
+        isolated_since: None,
+        is_isolated: false,
         version: None,
         events: 0,
         scripts_are_due: false,
         judging: None,
         announced: None,
-        news: BTreeMap::new(),
+        unproposed: BTreeMap::new(),
         proposals: FuturesUnordered::new(),
         proposed: BTreeSet::new(),
         reporting: None,
-        report: Paced::new(now),
-        judgement: Paced::new(now),
+        report: Throttle::new(now),
+        judgement: Throttle::new(now),
         node: Arc::clone(&node),
         servers,
         view,
@@ -207,7 +207,7 @@ pub(crate) async fn run(
         }
         if task.version != Some(config) {
             task.version = Some(config);
-            task.follow_the_version();
+            task.follow_config();
         }
         task.act();
         tokio::select! {
@@ -215,24 +215,24 @@ pub(crate) async fn run(
                         changed = state_watches.changed() => if changed.is_err() { return },
                         _ = tick.tick() => {
                             task.publish_readiness();
-                            task.report.call();
-                            task.judgement.call();
+                            task.report.request();
+                            task.judgement.request();
                             task.scripts_are_due = true;
                         }
-                        result = task.probes.next() => {
-                            if task.probes.note(result) {
-                                task.report.call();
+                        result = task.prober.next() => {
+                            if task.prober.note(result) {
+                                task.report.request();
                             }
                         }
-                        Some(arrived) = arrived.recv() => task.hear(from_wire(arrived)),
+                        Some(arrived) = arrived.recv() => task.receive(from_wire(arrived)),
                         () = task.scripts.ended() => {
-                            task.report.call();
+                            task.report.request();
                             task.scripts_are_due = true;
                         }
-                        Some((about, command, response)) = task.proposals.next(),
-                            if !task.proposals.is_empty() => task.settle(about, &command, response),
-                        () = task.report.its_time(), if task.can_report() => {}
-                        () = task.judgement.its_time(), if task.judging.is_some() => {}
+                        Some((key, command, response)) = task.proposals.next(),
+                            if !task.proposals.is_empty() => task.finish_proposal(key, &command, response),
+                        () = task.report.ready(), if task.can_report() => {}
+                        () = task.judgement.ready(), if task.judging.is_some() => {}
                         () = wait(&mut task.reporting) => task.reporting = None,
         }
     }
@@ -246,9 +246,9 @@ async fn wait(future: &mut Option<BoxFuture<'static, ()>>) {
     }
 }
 
-impl Task {
+impl HealthTask {
     /// Checks what the version in force has checked.
-    fn follow_the_version(&mut self) {
+    fn follow_config(&mut self) {
         let name = &self.node.local.name;
         let targets = self.node.read(|state| {
             // A witness may have no way to the servers, and needs none.
@@ -259,55 +259,55 @@ impl Task {
                 state.targets()
             }
         });
-        self.probes.follow(&targets);
+        self.prober.follow(&targets);
         let fresh = targets.into_iter();
         self.fresh_for = fresh
-            .map(|(subject, target)| (subject, target.fresh_for()))
+            .map(|(target, spec)| (target, spec.fresh_for()))
             .collect();
         // The servers of the news may have other numbers.
-        self.news.clear();
-        self.report.call();
-        self.judgement.call();
+        self.unproposed.clear();
+        self.report.request();
+        self.judgement.request();
     }
 
     /// Everything that follows from what is known now.
     fn act(&mut self) {
-        self.follow_the_lease();
+        self.follow_lease();
         let now = tokio::time::Instant::now();
-        if self.can_report() && self.report.begins(now) {
-            self.tell();
+        if self.can_report() && self.report.try_start(now) {
+            self.send_report();
         }
-        let Some(here) = self.judging.as_ref().map(|(here, _)| *here) else {
+        let Some(ownership) = self.judging.as_ref().map(|(ownership, _)| *ownership) else {
             return;
         };
-        if self.announced != Some(here.epoch) {
-            let epoch = here.epoch;
+        if self.announced != Some(ownership.epoch) {
+            let epoch = ownership.epoch;
             let at_ms = self.node.unix_ms();
             let announcement = Control::Note {
                 at_ms,
                 kind: EventKind::Active,
-                text: self.ownership_in_words(epoch),
+                text: self.describe_ownership(epoch),
             };
-            self.propose(About::Ownership(epoch), announcement);
+            self.propose(ProposalKey::Ownership(epoch), announcement);
         }
         if std::mem::replace(&mut self.scripts_are_due, false) {
-            self.run_scripts(here);
+            self.run_scripts(ownership);
             self.end_blocks();
         }
-        if self.judgement.begins(now) {
+        if self.judgement.try_start(now) {
             self.judge();
         }
-        self.propose_news(here);
+        self.propose_verdicts(ownership);
     }
 
     /// Tells what this ATM cannot check, one sentence for each reason, and whether it reaches any
     /// server.
     fn publish_readiness(&mut self) {
         let now = tokio::time::Instant::now();
-        if !self.probes.sees_nothing() {
-            (self.dark_since, self.is_in_the_dark) = (None, false);
+        if !self.prober.sees_all_down() {
+            (self.isolated_since, self.is_isolated) = (None, false);
         }
-        let since = *self.dark_since.get_or_insert(now);
+        let since = *self.isolated_since.get_or_insert(now);
         // By then the other ATMs have found out as well if it is the servers that are gone. The
         // active one waits until they say so: it would hand over to one that does not know yet.
         let mut patience = self.fresh_for.values().max().copied().unwrap_or_default();
@@ -315,41 +315,41 @@ impl Task {
             patience *= 2;
         }
         // Before the first version there is nothing to check, and so no patience.
-        self.is_in_the_dark |= self.probes.sees_nothing() && now.duration_since(since) >= patience;
-        let is_dark = self.probes.sees_nothing() && self.is_in_the_dark;
-        let why = is_dark.then(|| "no server answers it".to_owned());
+        self.is_isolated |= self.prober.sees_all_down() && now.duration_since(since) >= patience;
+        let is_isolated = self.prober.sees_all_down() && self.is_isolated;
+        let why = is_isolated.then(|| "no server answers it".to_owned());
         self.node.local.readiness.lacks(Need::Servers, why);
         let mut reasons = BTreeMap::<&Reason, Vec<&CheckTarget>>::new();
-        for (subject, reason) in self.probes.unable() {
-            reasons.entry(reason).or_default().push(subject);
+        for (target, reason) in self.prober.unable() {
+            reasons.entry(reason).or_default().push(target);
         }
         let name = &self.node.local.name;
-        let lacks_path = self.probes.lacks_path().map(|why| {
+        let probe_path_error = self.prober.probe_path_error().map(|why| {
             format!(
                 "{name} checks services at the servers' own addresses, not at virtual ones: {why}"
             )
         });
-        let sentences = self.node.read(|state| {
-            let sentence = |(reason, subjects): (&Reason, Vec<&CheckTarget>)| {
-                let first = subjects.first()?;
+        let notices = self.node.read(|state| {
+            let notice = |(reason, targets): (&Reason, Vec<&CheckTarget>)| {
+                let first = targets.first()?;
                 let server = &state.servers().get(&first.server)?.name;
                 let what = match first.service.as_str() {
                     HOST => server.clone(),
                     service => format!("{service} on {server}"),
                 };
-                let more = match subjects.len() - 1 {
+                let more = match targets.len() - 1 {
                     0 => String::new(),
                     more => format!(" and {more} more"),
                 };
                 Some(format!("{name} cannot check {what}{more}: {reason}"))
             };
-            let unable = reasons.into_iter().filter_map(sentence);
-            unable.chain(lacks_path).collect()
+            let unable = reasons.into_iter().filter_map(notice);
+            unable.chain(probe_path_error).collect()
         });
-        self.node.local.readiness.notice("checks", sentences);
+        self.node.local.readiness.notice("checks", notices);
     }
 
-    fn ownership_in_words(&self, epoch: Epoch) -> String {
+    fn describe_ownership(&self, epoch: Epoch) -> String {
         let name = &self.node.local.name;
         match self.node.why_elected.get() {
             why if why.is_empty() => format!("{name}, epoch {epoch}"),
@@ -364,46 +364,46 @@ impl Task {
         };
         let atms = self.node.peers.now().len() + 1;
         let judgement = judge.judge(&self.fresh_for, atms, self.node.clock.now());
-        self.is_in_the_dark |= judgement.cut_off.contains(&self.node.id);
+        self.is_isolated |= judgement.cut_off.contains(&self.node.id);
         self.view
             .set(judgement.suspected, |id| self.node.name_of(id));
 
         let at_ms = self.node.unix_ms();
         self.view.note_reasons(&judgement.verdicts, at_ms);
         self.view.lock().unchecked = judgement.unchecked;
-        self.news = self.node.read(|state| {
+        self.unproposed = self.node.read(|state| {
             let verdicts = judgement.verdicts.into_iter();
-            let news = verdicts
-                .filter(|(subject, verdict)| state.is_down(subject) != verdict.down.is_some());
-            news.collect()
+            let unproposed = verdicts
+                .filter(|(target, verdict)| state.is_down(target) != verdict.down.is_some());
+            unproposed.collect()
         });
     }
 
     /// Proposes as much of the news as there is room for.
-    fn propose_news(&mut self, here: Here) {
+    fn propose_verdicts(&mut self, ownership: Ownership) {
         while self.proposals.len() < PROPOSALS_MAX
-            && let Some((subject, majority)) = self.news.pop_first()
+            && let Some((target, majority)) = self.unproposed.pop_first()
         {
-            let about = About::CheckTarget(subject.clone());
+            let key = ProposalKey::CheckTarget(target.clone());
             let verdict = Control::Verdict {
-                epoch: here.epoch,
-                subject,
+                epoch: ownership.epoch,
+                target,
                 healthy: majority.down.is_none(),
                 at_ms: self.node.unix_ms(),
                 reason: majority.describe(),
             };
-            self.propose(about, verdict);
+            self.propose(key, verdict);
         }
     }
 
     /// Tells the log what is to be told of scripts.
-    fn run_scripts(&mut self, here: Here) {
+    fn run_scripts(&mut self, ownership: Ownership) {
         let (scripts, now) = (&mut self.scripts, self.node.clock.now());
         let found = self.node.read(|state| {
             scripts.next(
                 state.script_runs(),
-                |run| state.is_overtaken(run),
-                here,
+                |run| state.is_obsolete(run),
+                ownership,
                 now,
             )
         });
@@ -413,12 +413,12 @@ impl Task {
                 Next::End(how) => ScriptStep::End(how),
             };
             let script = Control::Script {
-                epoch: here.epoch,
+                epoch: ownership.epoch,
                 run,
                 step,
                 at_ms: self.node.unix_ms(),
             };
-            self.propose(About::Run(run), script);
+            self.propose(ProposalKey::Run(run), script);
         }
     }
 
@@ -430,30 +430,30 @@ impl Task {
             blocks.any(|block| block.until_ms <= at_ms)
         });
         if is_due {
-            self.propose(About::Blocks, Control::EndBlocks { at_ms });
+            self.propose(ProposalKey::Blocks, Control::EndBlocks { at_ms });
         }
     }
 
     /// Begins and ends to judge with the lease.
-    fn follow_the_lease(&mut self) {
+    fn follow_lease(&mut self) {
         let lease = self.node.lease.current();
         let now = self.node.clock.now();
         let epoch = lease
             .filter(|lease| now < lease.until)
             .map(|lease| lease.epoch);
-        if self.judging.as_ref().map(|(here, _)| here.epoch) == epoch {
+        if self.judging.as_ref().map(|(ownership, _)| ownership.epoch) == epoch {
             return;
         }
         self.judging = epoch.map(|epoch| {
             let (me, since) = (self.node.id, now);
-            (Here { me, epoch, since }, Judge::new(now))
+            (Ownership { me, epoch, since }, Judge::new(now))
         });
         self.scripts.begin_ownership();
         self.scripts_are_due = true;
-        self.news.clear();
+        self.unproposed.clear();
         self.view.set(BTreeSet::new(), |id| self.node.name_of(id));
         self.view.lock().unchecked.clear();
-        self.report.call();
+        self.report.request();
     }
 
     /// Whether a report would go out: to another ATM one after the other does.
@@ -462,11 +462,11 @@ impl Task {
     }
 
     /// Tells this ATM's word to the active one: to itself, or to who leads.
-    fn tell(&mut self) {
-        if let Some((here, judge)) = &mut self.judging {
-            let reports = self.probes.reports(&self.servers.gone());
-            judge.hear(here.me, reports, self.node.clock.now());
-            self.judgement.call();
+    fn send_report(&mut self) {
+        if let Some((ownership, judge)) = &mut self.judging {
+            let reports = self.prober.reports(&self.servers.gone());
+            judge.receive(ownership.me, reports, self.node.clock.now());
+            self.judgement.request();
             return;
         }
         let leader = {
@@ -478,18 +478,18 @@ impl Task {
                 Some((id, atm.name.clone()))
             })
         };
-        let Some((target, name)) = leader else {
+        let Some((leader, name)) = leader else {
             return;
         };
         let Some(other) = self.node.peers.named(&name) else {
             return;
         };
         self.scripts.forget_all_but(&self.live_runs());
-        let address = (self.node.group.clone(), target, self.node.id.0);
+        let address = (self.node.group.clone(), leader, self.node.id.0);
         let version = self.version.unwrap_or(ConfigNumber(0));
-        let words = self.scripts.words();
-        let reports = self.probes.reports(&self.servers.gone());
-        let report = reports::to_wire(address, version, reports, words);
+        let statuses = self.scripts.statuses();
+        let reports = self.prober.reports(&self.servers.gone());
+        let report = reports::to_wire(address, version, reports, statuses);
         self.reporting = Some(Box::pin(async move {
             if let Err(status) = other.report(report, REPORT_TIMEOUT).await {
                 debug!(to = other.name, %status, "the health report did not arrive");
@@ -504,25 +504,25 @@ impl Task {
     }
 
     /// Keeps what another ATM says of what is checked and run: how much that is, this ATM decides.
-    fn hear(&mut self, mut arrived: Arrived) {
+    fn receive(&mut self, mut arrived: PeerReport) {
         let live = self.live_runs();
         let Some((_, judge)) = &mut self.judging else {
             return;
         };
-        arrived.scripts.retain(|word| live.contains(&word.run));
-        self.scripts.hear(arrived.from, arrived.scripts);
+        arrived.scripts.retain(|status| live.contains(&status.run));
+        self.scripts.receive(arrived.from, arrived.scripts);
         self.scripts_are_due = true;
         // Servers may have other numbers in another version; the next report will be of this one.
         if Some(arrived.version) == self.version {
-            let is_checked = |report: &Report| self.fresh_for.contains_key(&report.subject);
+            let is_checked = |report: &CheckReport| self.fresh_for.contains_key(&report.target);
             arrived.reports.retain(is_checked);
-            judge.hear(arrived.from, arrived.reports, self.node.clock.now());
-            self.judgement.call();
+            judge.receive(arrived.from, arrived.reports, self.node.clock.now());
+            self.judgement.request();
         }
     }
 
-    fn propose(&mut self, about: About, control: Control) {
-        if self.proposals.len() >= PROPOSALS_MAX || !self.proposed.insert(about.clone()) {
+    fn propose(&mut self, key: ProposalKey, control: Control) {
+        if self.proposals.len() >= PROPOSALS_MAX || !self.proposed.insert(key.clone()) {
             return;
         }
         let command = Command::Control(control);
@@ -535,20 +535,20 @@ impl Task {
             if matches!(response, None | Some(Response::Refused(_))) {
                 tokio::time::sleep(REFUSED_PAUSE).await;
             }
-            (about, command, response)
+            (key, command, response)
         }));
     }
 
     /// A proposal has ended.
-    fn settle(&mut self, about: About, command: &Command, response: Option<Response>) {
-        self.proposed.remove(&about);
-        if let (About::Ownership(epoch), Some(_)) = (&about, &response) {
+    fn finish_proposal(&mut self, key: ProposalKey, command: &Command, response: Option<Response>) {
+        self.proposed.remove(&key);
+        if let (ProposalKey::Ownership(epoch), Some(_)) = (&key, &response) {
             self.announced = Some(*epoch);
         }
         self.scripts_are_due = true;
-        if let About::CheckTarget(_) = about {
+        if let ProposalKey::CheckTarget(_) = key {
             // What was not accepted may still be true, and the reports may say something else by now.
-            self.judgement.call();
+            self.judgement.request();
         }
         let Command::Control(control) = command else {
             return;
@@ -556,7 +556,7 @@ impl Task {
         match (control, response) {
             (
                 Control::Verdict {
-                    subject,
+                    target,
                     healthy,
                     reason,
                     ..
@@ -564,10 +564,10 @@ impl Task {
                 Some(Response::Health(true)),
             ) => {
                 let name = self.node.read(|state| {
-                    let known = state.servers().get(&subject.server);
+                    let known = state.servers().get(&target.server);
                     known.map(|known| known.name.clone())
                 });
-                let (service, vip) = (&subject.service, subject.vip.map(tracing::field::display));
+                let (service, vip) = (&target.service, target.vip.map(tracing::field::display));
                 info!(
                     server = name,
                     service, vip, healthy, reason, "health changed"
@@ -619,7 +619,7 @@ mod tests {
                 voters: 3,
             };
             view.note_reasons(&[(web.clone(), latest.clone())].into(), at_ms);
-            assert_eq!(view.shown().reasons[&web], (latest, changed_ms));
+            assert_eq!(view.details().reasons[&web], (latest, changed_ms));
         }
     }
 }

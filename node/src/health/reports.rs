@@ -2,39 +2,39 @@
 
 use std::time::Duration;
 
-use model::health::judge::{DownReason, Report};
+use model::health::judge::{CheckReport, DownReason};
 use model::health::{CheckTarget, TEXT_BYTES_MAX};
 use model::ids::{ConfigNumber, NodeId, ServerId};
 use prost::bytes::Bytes;
 use proto::peer::v1;
 
-use super::scripts::Word;
+use super::scripts::ScriptStatus;
 
 /// A report as it arrived.
-pub(super) struct Arrived {
+pub(super) struct PeerReport {
     /// Whose it is.
     pub(crate) from: NodeId,
     /// Of which the numbers of servers are.
     pub(crate) version: ConfigNumber,
     /// What its checks say.
-    pub(crate) reports: Vec<Report>,
+    pub(crate) reports: Vec<CheckReport>,
     /// What it says of scripts.
-    pub(crate) scripts: Vec<Word>,
+    pub(crate) scripts: Vec<ScriptStatus>,
 }
 
-/// What is sent to `target`.
+/// What is sent to `leader`.
 pub(super) fn to_wire(
-    (group, target, from): (Bytes, u64, u64),
+    (group, leader, from): (Bytes, u64, u64),
     version: ConfigNumber,
-    reports: Vec<Report>,
-    scripts: Vec<Word>,
+    reports: Vec<CheckReport>,
+    scripts: Vec<ScriptStatus>,
 ) -> v1::ReportHealthRequest {
     let observations = reports.into_iter().map(|report| {
-        let subject = report.subject;
+        let target = report.target;
         v1::HealthObservation {
-            server: subject.server.0.into(),
-            service: subject.service,
-            vip: subject.vip.map(|vip| vip.to_string()).unwrap_or_default(),
+            server: target.server.0.into(),
+            service: target.service,
+            vip: target.vip.map(|vip| vip.to_string()).unwrap_or_default(),
             up: report.down.is_none(),
             age_ms: u64::try_from(report.age.as_millis()).unwrap_or(u64::MAX),
             agent_gone: report.down == Some(DownReason::AgentGone),
@@ -43,13 +43,13 @@ pub(super) fn to_wire(
                 .map_or_else(String::new, |reason| reason.to_string()),
         }
     });
-    let scripts = scripts.into_iter().map(|word| v1::ScriptStatus {
-        run: word.run,
-        ended: word.ended,
+    let scripts = scripts.into_iter().map(|status| v1::ScriptStatus {
+        run: status.run,
+        ended: status.ended,
     });
     v1::ReportHealthRequest {
         group,
-        target,
+        target: leader,
         from,
         config_version: version.0,
         observations: observations.collect(),
@@ -59,10 +59,10 @@ pub(super) fn to_wire(
 
 /// What has arrived, with texts cut to [`TEXT_BYTES_MAX`]. What names no server or address is left out: nobody would
 /// ask for it.
-pub(super) fn from_wire(report: v1::ReportHealthRequest) -> Arrived {
+pub(super) fn from_wire(report: v1::ReportHealthRequest) -> PeerReport {
     let observations = report.observations.into_iter();
     let reports = observations.filter_map(|observation| {
-        let subject = CheckTarget {
+        let target = CheckTarget {
             server: ServerId(u16::try_from(observation.server).ok()?),
             service: observation.service,
             vip: match observation.vip.as_str() {
@@ -70,8 +70,8 @@ pub(super) fn from_wire(report: v1::ReportHealthRequest) -> Arrived {
                 vip => Some(vip.parse().ok()?),
             },
         };
-        Some(Report {
-            subject,
+        Some(CheckReport {
+            target,
             down: match (observation.up, observation.agent_gone) {
                 (true, _) => None,
                 (false, true) => Some(DownReason::AgentGone),
@@ -80,11 +80,11 @@ pub(super) fn from_wire(report: v1::ReportHealthRequest) -> Arrived {
             age: Duration::from_millis(observation.age_ms),
         })
     });
-    let scripts = report.scripts.into_iter().map(|word| Word {
-        run: word.run,
-        ended: word.ended.map(cut),
+    let scripts = report.scripts.into_iter().map(|status| ScriptStatus {
+        run: status.run,
+        ended: status.ended.map(cut),
     });
-    Arrived {
+    PeerReport {
         from: NodeId(report.from),
         version: ConfigNumber(report.config_version),
         reports: reports.collect(),
@@ -104,15 +104,15 @@ mod tests {
 
     #[test]
     fn what_is_sent_arrives() {
-        let report = Report {
-            subject: CheckTarget {
+        let report = CheckReport {
+            target: CheckTarget {
                 vip: Some([10, 1, 0, 100].into()),
                 ..CheckTarget::new(ServerId(7), "web")
             },
             down: Some(DownReason::CheckFailed("refused".to_owned())),
             age: Duration::from_millis(1_500),
         };
-        let with = |down| Report {
+        let with = |down| CheckReport {
             down,
             ..report.clone()
         };
@@ -121,7 +121,7 @@ mod tests {
             with(Some(DownReason::AgentGone)),
             report.clone(),
         ];
-        let word = Word {
+        let status = ScriptStatus {
             run: 3,
             ended: Some("exit status 0".to_owned()),
         };
@@ -129,7 +129,7 @@ mod tests {
             (Bytes::new(), 1, 2),
             ConfigNumber(9),
             reports.clone(),
-            vec![word.clone()],
+            vec![status.clone()],
         );
         wire.observations.push(v1::HealthObservation {
             server: 70_000,
@@ -140,6 +140,6 @@ mod tests {
             (arrived.from, arrived.version),
             (NodeId(2), ConfigNumber(9))
         );
-        assert_eq!((arrived.reports, arrived.scripts), (reports, vec![word]));
+        assert_eq!((arrived.reports, arrived.scripts), (reports, vec![status]));
     }
 }

@@ -25,7 +25,7 @@ const RUNNING_MAX: usize = 8;
 
 /// What an ATM says of a run that it began.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Word {
+pub(crate) struct ScriptStatus {
     /// Its number.
     pub(crate) run: u64,
     /// How it ended; `None`: it is running.
@@ -55,7 +55,7 @@ pub(super) enum Next {
 
 /// This ATM, in its ownership.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Here {
+pub(super) struct Ownership {
     pub(super) me: NodeId,
     pub(super) epoch: Epoch,
     /// When the ownership began here.
@@ -69,18 +69,20 @@ impl Scripts {
     }
 
     /// What another ATM says of the runs that it began.
-    pub(super) fn hear(&mut self, from: NodeId, words: Vec<Word>) {
-        let words = words.into_iter().map(|word| (word.run, word.ended));
-        self.peers.insert(from, words.collect());
+    pub(super) fn receive(&mut self, from: NodeId, statuses: Vec<ScriptStatus>) {
+        let statuses = statuses
+            .into_iter()
+            .map(|status| (status.run, status.ended));
+        self.peers.insert(from, statuses.collect());
     }
 
     /// What this ATM says of the runs that it began.
-    pub(super) fn words(&self) -> Vec<Word> {
-        let words = self.mine.iter().map(|(run, ended)| Word {
+    pub(super) fn statuses(&self) -> Vec<ScriptStatus> {
+        let statuses = self.mine.iter().map(|(run, ended)| ScriptStatus {
             run: *run,
             ended: ended.clone(),
         });
-        words.collect()
+        statuses.collect()
     }
 
     /// The log has the end of what it has no more.
@@ -90,12 +92,12 @@ impl Scripts {
     }
 
     /// What is to be told of the runs of the log, at most [`RUNNING_MAX`] of which run at once and those of one service one after the
-    /// other. What nobody has begun when it is `overtaken` never runs.
+    /// other. What nobody has begun when it is `is_obsolete` never runs.
     pub(super) fn next(
         &mut self,
         runs: &BTreeMap<u64, ScriptRun>,
-        overtaken: impl Fn(&ScriptRun) -> bool,
-        here: Here,
+        is_obsolete: impl Fn(&ScriptRun) -> bool,
+        ownership: Ownership,
         now: Instant,
     ) -> Vec<(u64, Next)> {
         self.forget_all_but(&runs.keys().copied().collect());
@@ -106,8 +108,8 @@ impl Scripts {
             if !busy.insert((run.server.as_str(), run.service.as_str())) {
                 continue;
             }
-            match self.fate(*number, run, here, now) {
-                Some(Next::Begin) if run.begun.is_none() && overtaken(run) => {
+            match self.next_step(*number, run, ownership, now) {
+                Some(Next::Begin) if run.begun.is_none() && is_obsolete(run) => {
                     let now_it_is = if run.up { "down" } else { "up" };
                     let why = format!("not run: the service is {now_it_is} again");
                     found.push((*number, Next::End(why)));
@@ -124,7 +126,13 @@ impl Scripts {
         found
     }
 
-    fn fate(&self, number: u64, run: &ScriptRun, here: Here, now: Instant) -> Option<Next> {
+    fn next_step(
+        &self,
+        number: u64,
+        run: &ScriptRun,
+        ownership: Ownership,
+        now: Instant,
+    ) -> Option<Next> {
         let told = |ended: &Option<String>| ended.clone().map(Next::End);
         if let Some(mine) = self.mine.get(&number) {
             return told(mine);
@@ -132,17 +140,17 @@ impl Scripts {
         let Some(begun) = run.begun else {
             return Some(Next::Begin);
         };
-        if begun.node == here.me {
+        if begun.node == ownership.me {
             // Begun by this ATM, and it does not remember: it was restarted, or its start was not committed when it looked.
             return Some(Next::Begin);
         }
         match self.peers.get(&begun.node) {
-            Some(words) => match words.get(&number) {
-                Some(word) => told(word),
+            Some(statuses) => match statuses.get(&number) {
+                Some(status) => told(status),
                 // Restarted since, or it never got so far.
                 None => Some(Next::Begin),
             },
-            None => (now >= here.since + GRACE).then_some(Next::Begin),
+            None => (now >= ownership.since + GRACE).then_some(Next::Begin),
         }
     }
 
@@ -196,7 +204,7 @@ mod tests {
 
     use super::*;
 
-    const HERE: Here = Here {
+    const HERE: Ownership = Ownership {
         me: NodeId(1),
         epoch: Epoch(5),
         since: Instant::from_nanos(1_000_000_000),
@@ -259,7 +267,7 @@ mod tests {
         scripts.mine.insert(1, Some("exit status 1".to_owned()));
         let found = next(&mut scripts, &runs[1..2], 0);
         assert_eq!(found, [(2, Next::Begin)], "the first has ended");
-        assert_eq!(scripts.words(), [], "the log has the ends of both");
+        assert_eq!(scripts.statuses(), [], "the log has the ends of both");
     }
 
     #[tokio::test]
@@ -288,27 +296,27 @@ mod tests {
     #[test]
     fn who_began_a_run_is_asked_what_became_of_it() {
         let begun = [(7, run("a", Some((4, 2))))];
-        let word = |ended: Option<&str>| {
-            vec![Word {
+        let status = |ended: Option<&str>| {
+            vec![ScriptStatus {
                 run: 7,
                 ended: ended.map(str::to_owned),
             }]
         };
-        for (what, words, after, expected) in [
+        for (what, statuses, after, expected) in [
             ("it says nothing yet", None, 1, None),
             ("it cannot be asked", None, 6, Some(Next::Begin)),
-            ("it runs there", Some(word(None)), 60, None),
+            ("it runs there", Some(status(None)), 60, None),
             (
                 "it ended there",
-                Some(word(Some("exit status 3"))),
+                Some(status(Some("exit status 3"))),
                 1,
                 Some(Next::End("exit status 3".to_owned())),
             ),
             ("it was restarted", Some(vec![]), 1, Some(Next::Begin)),
         ] {
             let mut scripts = Scripts::default();
-            if let Some(words) = words {
-                scripts.hear(NodeId(2), words);
+            if let Some(statuses) = statuses {
+                scripts.receive(NodeId(2), statuses);
             }
             let found = next(&mut scripts, &begun, after);
             assert_eq!(

@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 /// How often the engine is asked; a conflict lasts a minute at least.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What is known now. Clones are the same list.
 #[derive(Clone, Debug)]
@@ -26,9 +26,9 @@ pub(crate) struct Conflicts {
 
 /// What the log is told.
 #[derive(Debug, PartialEq, Eq)]
-enum News {
-    Begun(Conflict),
-    Over(Conflict),
+enum Transition {
+    Began(Conflict),
+    Ended(Conflict),
 }
 
 impl Conflicts {
@@ -42,7 +42,7 @@ impl Conflicts {
 
     /// Follows the engine until `stop`, or until it has ended.
     pub(crate) async fn watch(self, engine: Handle, stop: CancellationToken) {
-        let mut tick = tokio::time::interval(LOOK);
+        let mut tick = tokio::time::interval(POLL_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
@@ -52,14 +52,14 @@ impl Conflicts {
             let Ok(snapshot) = engine.snapshot().await else {
                 return;
             };
-            for news in self.take(snapshot.conflicts) {
-                tell(&news);
+            for transition in self.update(snapshot.conflicts) {
+                log_transition(&transition);
             }
         }
     }
 
     /// What is known, to be told by the ATM of this name.
-    pub(crate) fn told_by(&self, atm: &str) -> Vec<v1::Conflict> {
+    pub(crate) fn report(&self, atm: &str) -> Vec<v1::Conflict> {
         let now = self.clock.now();
         let all = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         all.iter()
@@ -68,19 +68,19 @@ impl Conflicts {
     }
 
     /// Takes the list as it is now, and says what is new in it.
-    fn take(&self, now: Vec<Conflict>) -> Vec<News> {
+    fn update(&self, now: Vec<Conflict>) -> Vec<Transition> {
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         let is_in =
             |list: &[Conflict], one: &Conflict| list.iter().any(|other| key(other) == key(one));
         let begun = now.iter().filter(|one| !is_in(&known, one));
         let over = known.iter().filter(|one| !is_in(&now, one));
-        let news = begun
+        let transition = begun
             .cloned()
-            .map(News::Begun)
-            .chain(over.cloned().map(News::Over))
+            .map(Transition::Began)
+            .chain(over.cloned().map(Transition::Ended))
             .collect();
         *known = now;
-        news
+        transition
     }
 }
 
@@ -89,15 +89,15 @@ fn key(conflict: &Conflict) -> (IpAddr, MacAddr, Instant) {
     (conflict.vip, conflict.mac, conflict.first)
 }
 
-fn tell(news: &News) {
-    match news {
-        News::Begun(conflict) => warn!(
+fn log_transition(transition: &Transition) {
+    match transition {
+        Transition::Began(conflict) => warn!(
             vip = %conflict.vip,
             mac = %conflict.mac,
-            claimant = who(conflict.claimant),
+            claimant = describe(conflict.claimant),
             "another host claims a virtual address"
         ),
-        News::Over(conflict) => info!(
+        Transition::Ended(conflict) => info!(
             vip = %conflict.vip,
             mac = %conflict.mac,
             claims = conflict.claims,
@@ -107,7 +107,7 @@ fn tell(news: &News) {
     }
 }
 
-fn who(claimant: Claimant) -> String {
+fn describe(claimant: Claimant) -> String {
     match claimant {
         Claimant::Foreign => "a foreign host".to_owned(),
         Claimant::Atm(address) => format!("the ATM {address}"),
@@ -116,13 +116,13 @@ fn who(claimant: Claimant) -> String {
 }
 
 fn convert(conflict: &Conflict, now: Instant, reported_by: &str) -> v1::Conflict {
-    use v1::conflict::Claimant as Told;
+    use v1::conflict::Claimant as Wire;
     let ago =
         |then: Instant| u64::try_from(now.saturating_since(then).as_millis()).unwrap_or(u64::MAX);
     let (claimant, atm) = match conflict.claimant {
-        Claimant::Foreign => (Told::Foreign, String::new()),
-        Claimant::Atm(address) => (Told::Atm, address.to_string()),
-        Claimant::Unknown => (Told::Unspecified, String::new()),
+        Claimant::Foreign => (Wire::Foreign, String::new()),
+        Claimant::Atm(address) => (Wire::Atm, address.to_string()),
+        Claimant::Unknown => (Wire::Unspecified, String::new()),
     };
     v1::Conflict {
         vip: conflict.vip.to_string(),
@@ -157,27 +157,30 @@ mod tests {
     #[test]
     fn the_log_hears_of_each_conflict_once_and_of_its_end() {
         let conflicts = Conflicts::new(Arc::new(SystemClock));
-        assert_eq!(conflicts.take(vec![]), []);
+        assert_eq!(conflicts.update(vec![]), []);
         let a = conflict(1, 10, 10);
-        assert_eq!(conflicts.take(vec![a.clone()]), [News::Begun(a)]);
+        assert_eq!(conflicts.update(vec![a.clone()]), [Transition::Began(a)]);
         let (later, b) = (conflict(1, 10, 40), conflict(2, 40, 40));
         let both = vec![later.clone(), b.clone()];
-        assert_eq!(conflicts.take(both), [News::Begun(b.clone())]);
-        assert_eq!(conflicts.take(vec![b.clone()]), [News::Over(later)]);
+        assert_eq!(conflicts.update(both), [Transition::Began(b.clone())]);
+        assert_eq!(
+            conflicts.update(vec![b.clone()]),
+            [Transition::Ended(later)]
+        );
         let again = conflict(2, 300, 300);
         assert_eq!(
-            conflicts.take(vec![again.clone()]),
-            [News::Begun(again), News::Over(b)]
+            conflicts.update(vec![again.clone()]),
+            [Transition::Began(again), Transition::Ended(b)]
         );
     }
 
     #[test]
     fn ages_are_told_and_no_instants() {
         let now = Instant::BOOT + Duration::from_secs(50);
-        let told = convert(&conflict(1, 10, 40), now, "atm2");
-        assert_eq!((told.first_ms_ago, told.last_ms_ago), (40_000, 10_000));
+        let wire = convert(&conflict(1, 10, 40), now, "atm2");
+        assert_eq!((wire.first_ms_ago, wire.last_ms_ago), (40_000, 10_000));
         assert_eq!(
-            (told.mac.as_str(), told.reported_by.as_str()),
+            (wire.mac.as_str(), wire.reported_by.as_str()),
             ("02:00:00:00:00:01", "atm2")
         );
     }

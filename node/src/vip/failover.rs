@@ -31,31 +31,31 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An ATM that is asked to lead and does not within this is not waited for: until then nobody
 /// speaks for the VIPs.
-const PASS_ON_MAX: Duration = Duration::from_secs(1);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Before the next try where nobody could take over.
-const PASS_ON_AGAIN: Duration = Duration::from_millis(200);
+const TRANSFER_RETRY: Duration = Duration::from_millis(200);
 
-type Answer = oneshot::Sender<Result<SwitchedOver, SwitchoverError>>;
+type Responder = oneshot::Sender<Result<SwitchedOver, SwitchoverError>>;
 
 /// Asks the ownership task for a switchover.
 #[derive(Debug)]
-pub(crate) struct Switchover {
+pub(crate) struct SwitchoverRequest {
     /// To whom; `None`: the most caught-up, in configuration order.
     pub(crate) to: Option<String>,
     /// Why, for the record of events.
     pub(crate) why: String,
     /// The answer.
-    pub(crate) answer: Answer,
+    pub(crate) respond_to: Responder,
 }
 
 /// Follows Raft and decides when this ATM is active. One task.
 struct FailoverDriver {
     node: Arc<Node>,
-    packets: Arc<Dataplane>,
+    dataplane: Arc<Dataplane>,
     /// Committed as the first configuration if the group has none.
     file: ClusterFile,
-    requests: mpsc::Receiver<Switchover>,
+    requests: mpsc::Receiver<SwitchoverRequest>,
     /// The timestamps of the latest failover, which the API reads.
     timeline: Arc<Mutex<Timeline>>,
 }
@@ -63,14 +63,14 @@ struct FailoverDriver {
 /// Drives failovers and switchovers until shutdown.
 pub(crate) async fn run(
     node: Arc<Node>,
-    packets: Arc<Dataplane>,
+    dataplane: Arc<Dataplane>,
     file: ClusterFile,
-    requests: mpsc::Receiver<Switchover>,
+    requests: mpsc::Receiver<SwitchoverRequest>,
     timeline: Arc<Mutex<Timeline>>,
 ) {
     let driver = FailoverDriver {
         node,
-        packets,
+        dataplane,
         file,
         requests,
         timeline,
@@ -79,26 +79,26 @@ pub(crate) async fn run(
 }
 
 /// What the task has besides its parts.
-struct Run {
+struct DriverState {
     /// When this ATM last tried to pass on a leadership that it must not use.
-    passed_on: Option<Instant>,
+    stepped_down_at: Option<Instant>,
     rules: Rules,
     metrics: RoleMetrics,
     tick: Interval,
     /// Who asked for the switchover that is under way; `None`: nobody did, or there is none.
-    asker: Option<Answer>,
+    requester: Option<Responder>,
     /// Why, until the record of events has it.
     why: String,
     /// The lease has run out, and the log says so.
-    is_silent: bool,
+    is_fenced: bool,
     /// The disk has stalled and nobody can take over, and the log says so.
     is_stuck: bool,
 }
 
 impl FailoverDriver {
     async fn run(mut self) {
-        let mut run = Run {
-            passed_on: None,
+        let mut run = DriverState {
+            stepped_down_at: None,
             rules: Rules::new(
                 self.node.id,
                 self.node.local.name.clone(),
@@ -106,19 +106,19 @@ impl FailoverDriver {
             ),
             metrics: self.node.raft.server_metrics(),
             tick: tokio::time::interval(self.node.timing.heartbeat / 2),
-            asker: None,
+            requester: None,
             why: String::new(),
-            is_silent: false,
+            is_fenced: false,
             is_stuck: false,
         };
         run.tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut state_watches = self.node.state_machine.watch();
         while !self.node.stop.is_cancelled() {
-            self.tell_silence(&mut run);
+            self.log_quorum_change(&mut run);
             let is_active = run.rules.active().is_some();
             let seen = self.observe(&run.metrics, is_active);
             if seen.leading.is_none() && run.rules.is_backup() {
-                self.pass_on_if_barred(&mut run).await;
+                self.step_down_if_barred(&mut run).await;
             }
             let action = run.rules.step(seen, self.node.clock.now());
             if action == Action::Idle {
@@ -136,14 +136,14 @@ impl FailoverDriver {
     }
 
     /// Nothing runs when a lease runs out: the log has it from here.
-    fn tell_silence(&self, run: &mut Run) {
-        let is_silent = run.rules.active().is_some() && !self.node.is_active();
-        if is_silent && !run.is_silent {
+    fn log_quorum_change(&self, run: &mut DriverState) {
+        let is_fenced = run.rules.active().is_some() && !self.node.is_active();
+        if is_fenced && !run.is_fenced {
             warn!("this ATM is silent: no majority of the ATMs answers it");
-        } else if run.is_silent && !is_silent && run.rules.active().is_some() {
+        } else if run.is_fenced && !is_fenced && run.rules.active().is_some() {
             info!("a majority of the ATMs answers again; this ATM speaks");
         }
-        run.is_silent = is_silent;
+        run.is_fenced = is_fenced;
     }
 
     /// Tells the lease who votes, and finds what the rules want to know.
@@ -181,13 +181,13 @@ impl FailoverDriver {
     }
 
     /// Does one thing, however long it takes.
-    async fn act(&self, action: Action, run: &mut Run) -> Option<ActionResult> {
+    async fn act(&self, action: Action, run: &mut DriverState) -> Option<ActionResult> {
         match action {
             Action::Idle => None,
             Action::Wait(until) => {
                 let timeline = run.rules.timeline();
                 if timeline.wait_until == until {
-                    self.show(timeline);
+                    self.publish(timeline);
                 }
                 let left = until.saturating_since(self.node.clock.now());
                 tokio::time::sleep(left.min(self.node.timing.heartbeat)).await;
@@ -200,7 +200,7 @@ impl FailoverDriver {
                 info!(term, "elected");
                 info!(why, "reason for the election");
                 self.node.why_elected.set(why);
-                self.pass_on_if_unfit(term).await;
+                self.step_down_if_unfit(term).await;
                 None
             }
             Action::Deposed(epoch) => {
@@ -217,7 +217,7 @@ impl FailoverDriver {
                 Some(ActionResult::Proposed(self.propose_step(control).await))
             }
             Action::Barrier => Some(ActionResult::BarrierPassed(
-                self.packets.engine().barrier().await.is_ok(),
+                self.dataplane.engine().barrier().await.is_ok(),
             )),
             Action::QueryLeaseWait { term, longest } => Some(ActionResult::LeaseWait(
                 self.node.lease.wait_until(term, longest),
@@ -228,7 +228,7 @@ impl FailoverDriver {
                 length,
             } => {
                 let timeline = run.rules.timeline();
-                self.show(timeline);
+                self.publish(timeline);
                 let (applied_ns, table_ns) = (timeline.begun.as_nanos(), timeline.table.as_nanos());
                 let now_ns = timeline.claimed.as_nanos();
                 trace!(target: "lease", epoch = epoch.0, applied_ns, table_ns, now_ns, "claimed");
@@ -249,7 +249,7 @@ impl FailoverDriver {
                 }
                 self.node.lease.ownership_ended();
                 // An engine that has ended says nothing either.
-                let _ = self.packets.engine().relinquish().await;
+                let _ = self.dataplane.engine().relinquish().await;
                 Some(ActionResult::Stopped)
             }
             Action::FindSuccessor => {
@@ -288,9 +288,9 @@ impl FailoverDriver {
                     self.node.why_elected.set(String::new());
                 }
                 run.why.clear();
-                match run.asker.take() {
+                match run.requester.take() {
                     // The asker may have gone away.
-                    Some(asker) => drop(asker.send(outcome)),
+                    Some(requester) => drop(requester.send(outcome)),
                     None => {
                         if let Err(error) = outcome {
                             warn!(%error, "not handed over; the next claim waits for the disk");
@@ -338,14 +338,14 @@ impl FailoverDriver {
     /// An ATM that cannot serve clients leads only until one that can has the leadership: it would
     /// claim VIPs that nobody reaches through it. Where nobody else can, or takes over in time, it
     /// claims them all the same.
-    async fn pass_on_if_unfit(&self, term: u64) {
+    async fn step_down_if_unfit(&self, term: u64) {
         if let Some(why) = self.node.local.readiness.unfit() {
-            self.pass_on(term, &why).await;
+            self.transfer_leadership(term, &why).await;
         }
     }
 
     /// A witness may have to lead for a moment, since its log can be the longest.
-    async fn pass_on_if_barred(&self, run: &mut Run) {
+    async fn step_down_if_barred(&self, run: &mut DriverState) {
         let term = {
             let metrics = run.metrics.borrow_watched();
             let leads = metrics.state == ServerState::Leader && metrics.vote.is_committed();
@@ -356,15 +356,15 @@ impl FailoverDriver {
         };
         let now = self.node.clock.now();
         if run
-            .passed_on
-            .is_none_or(|at| now.saturating_since(at) > PASS_ON_AGAIN)
+            .stepped_down_at
+            .is_none_or(|at| now.saturating_since(at) > TRANSFER_RETRY)
         {
-            run.passed_on = Some(now);
-            self.pass_on(term, &why).await;
+            run.stepped_down_at = Some(now);
+            self.transfer_leadership(term, &why).await;
         }
     }
 
-    async fn pass_on(&self, term: u64, why: &str) {
+    async fn transfer_leadership(&self, term: u64, why: &str) {
         let nobody = BTreeSet::new();
         let Some(to) = self
             .node
@@ -382,7 +382,7 @@ impl FailoverDriver {
             to,
             why, "passing the leadership on to an ATM that can serve clients"
         );
-        let deadline = self.node.clock.now() + PASS_ON_MAX;
+        let deadline = self.node.clock.now() + TRANSFER_TIMEOUT;
         self.wait_for_log(member.id.0, deadline).await;
         if let Err(error) = self.node.raft.trigger().transfer_leader(member.id.0).await {
             warn!(%error, to, "the leadership was not passed on");
@@ -409,12 +409,12 @@ impl FailoverDriver {
     }
 
     /// Only who answers from now on is a successor: one that has just died was heard a moment ago.
-    async fn switchover(&self, run: &mut Run, request: Switchover) {
+    async fn switchover(&self, run: &mut DriverState, request: SwitchoverRequest) {
         let asked = tokio::time::Instant::now();
         let answers = async {
-            let is_silent =
+            let is_missing =
                 |member: &SuccessorCandidate| member.id != self.node.id && !member.reachable;
-            while self.group(asked.elapsed()).iter().any(is_silent) {
+            while self.group(asked.elapsed()).iter().any(is_missing) {
                 tokio::time::sleep(self.node.timing.heartbeat / 4).await;
             }
         };
@@ -425,9 +425,9 @@ impl FailoverDriver {
             .rules
             .switchover(request.to, &group, self.node.clock.now());
         match begun {
-            Ok(()) => (run.asker, run.why) = (Some(request.answer), request.why),
+            Ok(()) => (run.requester, run.why) = (Some(request.respond_to), request.why),
             // The asker may have gone away.
-            Err(error) => drop(request.answer.send(Err(error))),
+            Err(error) => drop(request.respond_to.send(Err(error))),
         }
     }
 
@@ -549,7 +549,7 @@ impl FailoverDriver {
         Some((ownership.epoch, ownership.name.clone()))
     }
 
-    fn show(&self, timeline: Timeline) {
+    fn publish(&self, timeline: Timeline) {
         *self.timeline.lock().unwrap_or_else(PoisonError::into_inner) = timeline;
     }
 }

@@ -107,7 +107,7 @@ pub enum Control {
         /// Its ownership.
         epoch: Epoch,
         /// What is judged.
-        subject: CheckTarget,
+        target: CheckTarget,
         /// Whether it passes its checks.
         healthy: bool,
         /// Milliseconds since 1970 by the proposer's wall clock.
@@ -116,11 +116,11 @@ pub enum Control {
         reason: String,
     },
     /// An operator's order about a server.
-    AdminState {
+    SetAdminState {
         /// Whom it is about.
         key: OverrideKey,
         /// What is ordered.
-        admin_state: AdminState,
+        action: AdminState,
         /// The ATM that took it.
         by: String,
         /// Milliseconds since 1970 by its wall clock.

@@ -13,7 +13,7 @@ use crate::blocks::Block;
 use crate::command::{Command, Control, Refusal, Response};
 use crate::confirmed_commit::ConfirmedCommit;
 use crate::connections::ConnectionTable;
-use crate::health::{CheckTarget, EventKind, Health, Verdict};
+use crate::health::{CheckTarget, EventKind, Health, HealthVerdict};
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::level::Level;
 use crate::numbering::{Numbered, keeps_number, renumber};
@@ -266,25 +266,25 @@ impl State {
             }) => self.set_atm_state(name, enabled, by, at_ms),
             Command::Control(Control::Verdict {
                 epoch,
-                subject,
+                target,
                 healthy,
                 at_ms,
                 reason,
             }) => self.verdict(
                 epoch,
-                Verdict {
-                    subject,
+                HealthVerdict {
+                    target,
                     healthy,
                     at_ms,
                     reason,
                 },
             ),
-            Command::Control(Control::AdminState {
+            Command::Control(Control::SetAdminState {
                 key,
-                admin_state,
+                action,
                 by,
                 at_ms,
-            }) => self.order(key, admin_state, by, at_ms),
+            }) => self.set_admin_state(key, action, by, at_ms),
             Command::Control(Control::Script {
                 epoch,
                 run,
@@ -309,7 +309,7 @@ impl State {
     /// Refuses a revision, the number of an event, if an operator has changed anything since.
     pub fn check_revision(&self, expected: u64) -> Result<(), Refusal> {
         let current = self.events().last();
-        (self.events().last_order()..=current)
+        (self.events().last_admin_change()..=current)
             .contains(&expected)
             .then_some(())
             .ok_or(Refusal::OtherRevision { expected, current })
@@ -536,7 +536,7 @@ impl State {
         self.drop_stale_disabled_atms();
         self.keep_down(failing);
         self.drop_stale_verdicts();
-        self.drop_stale_orders();
+        self.drop_stale_overrides();
         let before = std::mem::take(&mut self.sticky_rules);
         let rules = self.compile_sticky_rules();
         self.sticky

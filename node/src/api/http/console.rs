@@ -59,7 +59,7 @@ struct Login {
 
 impl Web {
     /// Serves one connection of a browser.
-    pub(super) async fn visit(self: Arc<Self>, stream: TcpStream, from: IpAddr) {
+    pub(super) async fn serve_connection(self: Arc<Self>, stream: TcpStream, from: IpAddr) {
         let Some(keys) = self.sessions.keys() else {
             return;
         };
@@ -73,9 +73,9 @@ impl Web {
                 shown.into(),
             ))
         });
-        server::serve(stream, |question| {
+        server::serve(stream, |request| {
             self.answer(
-                question,
+                request,
                 from,
                 certified.as_ref().map(|caller| (caller, &keys)),
             )
@@ -83,13 +83,13 @@ impl Web {
         .await;
     }
 
-    async fn answer(&self, question: Request, from: IpAddr, certified: Certified<'_>) -> Response {
-        let path = question.uri().path().to_owned();
+    async fn answer(&self, request: Request, from: IpAddr, certified: Certified<'_>) -> Response {
+        let path = request.uri().path().to_owned();
         if let Some((_, kind, text)) = FILES.iter().find(|(name, ..)| *name == path) {
-            return server::answer(StatusCode::OK, kind, *text);
+            return server::response(StatusCode::OK, kind, *text);
         }
         let read = |name| {
-            question
+            request
                 .headers()
                 .get(name)
                 .map(|value| value.to_str().unwrap_or_default())
@@ -99,31 +99,31 @@ impl Web {
         let token = read(header::AUTHORIZATION).and_then(|value| value.strip_prefix("Bearer "));
         let session = token.and_then(|token| self.sessions.find(token));
         let answer = match (
-            question.method() == Method::POST,
+            request.method() == Method::POST,
             path.strip_prefix("/api/"),
             session,
         ) {
             _ if is_foreign => Err(Status::permission_denied(
                 "another site may not use the console",
             )),
-            (true, Some(method), Some(session)) => self.call(&session, method, question).await,
+            (true, Some(method), Some(session)) => self.call(&session, method, request).await,
             (true, Some(_), None) => Err(no_session()),
-            (true, None, _) if path == "/session" => self.log_in(question, from, certified).await,
+            (true, None, _) if path == "/session" => self.log_in(request, from, certified).await,
             _ => Err(Status::not_found("there is no such page")),
         };
         let (status, body) =
             answer.map_or_else(|status| failure(&status), |body| (StatusCode::OK, body));
-        server::answer(status, "application/json", body)
+        server::response(status, "application/json", body)
     }
 
     async fn log_in(
         &self,
-        question: Request,
+        request: Request,
         from: IpAddr,
         certified: Certified<'_>,
     ) -> Result<String, Status> {
-        let is_for_us = self.is_own_host(&question);
-        let Login { ticket } = parse(&body(question, BODY_BYTES_MAX).await?)?.into_inner();
+        let is_for_us = self.is_own_host(&request);
+        let Login { ticket } = parse(&body(request, BODY_BYTES_MAX).await?)?.into_inner();
         // The authority may have been replaced since the handshake.
         let are_current = |keys| {
             self.sessions
@@ -147,8 +147,8 @@ impl Web {
     }
 
     /// Another site can point its own name at this host (DNS rebinding).
-    fn is_own_host(&self, question: &Request) -> bool {
-        let host = question.headers().get(header::HOST);
+    fn is_own_host(&self, request: &Request) -> bool {
+        let host = request.headers().get(header::HOST);
         let host = host.and_then(|host| Authority::try_from(host.as_bytes()).ok());
         let host = host
             .as_ref()
@@ -161,7 +161,7 @@ impl Web {
         &self,
         session: &Session,
         method: &str,
-        question: Request,
+        request: Request,
     ) -> Result<String, Status> {
         let call = async {
             let most = if method == "ApplyConfig" {
@@ -169,7 +169,7 @@ impl Web {
             } else {
                 BODY_BYTES_MAX
             };
-            let (admin, body) = (&self.admin, &body(question, most).await?);
+            let (admin, body) = (&self.admin, &body(request, most).await?);
             match method {
                 "ApplyConfig" => print(admin.apply_config(parse(body)?).await?),
                 "ConfirmConfig" => print(admin.confirm_config(parse(body)?).await?),
@@ -186,7 +186,7 @@ impl Web {
                 _ => Err(Status::unimplemented("the console has no such call")),
             }
         };
-        server::in_turn(
+        server::serialize(
             &session.turn,
             self.access.call_for(&session.caller, method, call),
         )
@@ -200,8 +200,8 @@ fn no_session() -> Status {
     )
 }
 
-async fn body(question: Request, most: usize) -> Result<Bytes, Status> {
-    match timeout(READ_MAX, Limited::new(question.into_body(), most).collect()).await {
+async fn body(request: Request, most: usize) -> Result<Bytes, Status> {
+    match timeout(READ_MAX, Limited::new(request.into_body(), most).collect()).await {
         Ok(Ok(body)) => Ok(body.to_bytes()),
         Ok(Err(_)) | Err(_) => Err(Status::invalid_argument(format!(
             "send at most {most} bytes, within {READ_MAX:?}"

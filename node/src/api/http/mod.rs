@@ -31,7 +31,7 @@ const METRICS_PORT: u16 = 9410;
 const CONSOLE_PORT: u16 = 910;
 
 /// Between two attempts to get a port, and between two updates of gRPC health.
-const EVERY: Duration = Duration::from_secs(1);
+const INTERVAL: Duration = Duration::from_secs(1);
 
 /// A packet engine that takes longer to answer hangs.
 const ENGINE_MAX: Duration = Duration::from_secs(5);
@@ -64,15 +64,15 @@ impl Web {
             .metrics_listen
             .or((Ipv4Addr::LOCALHOST, METRICS_PORT))?;
         let listener = self.listen("metrics_listen", address).await?;
-        let everybody = Rules::default();
+        let allow_all = Rules::default();
         let rules = if address.ip().is_loopback() {
-            &everybody
+            &allow_all
         } else {
             &self.settings.access
         };
         server::accept(listener, rules, |stream, _| {
             let web = Arc::clone(self);
-            async move { server::serve(stream, |question| web.probe(question)).await }
+            async move { server::serve(stream, |request| web.probe(request)).await }
         })
         .await
     }
@@ -87,8 +87,8 @@ impl Web {
             address.set_ip(self.own_address().unwrap_or(address.ip()));
         }
         self.sessions.address.get_or_init(|| address);
-        let visit = |stream, from| Arc::clone(self).visit(stream, from);
-        server::accept(listener, &self.settings.access, visit).await
+        let serve_connection = |stream, from| Arc::clone(self).serve_connection(stream, from);
+        server::accept(listener, &self.settings.access, serve_connection).await
     }
 
     fn own_address(&self) -> Option<IpAddr> {
@@ -111,7 +111,7 @@ impl Web {
                     return listener.ok();
                 }
             }
-            sleep(EVERY).await;
+            sleep(INTERVAL).await;
         }
     }
 
@@ -126,21 +126,21 @@ impl Web {
                     self.health.set_service_status(service, status).await;
                 }
             }
-            sleep(EVERY).await;
+            sleep(INTERVAL).await;
         }
     }
 
-    async fn probe(&self, question: Request) -> Response {
+    async fn probe(&self, request: Request) -> Response {
         let ok = |()| "ok\n".to_owned();
-        let (kind, answer) = match question.uri().path() {
+        let (kind, answer) = match request.uri().path() {
             "/metrics" => (
                 prometheus::TEXT_FORMAT,
-                server::in_turn(&self.scraping, self.metrics()).await,
+                server::serialize(&self.scraping, self.metrics()).await,
             ),
             "/livez" => (server::TEXT, self.liveness().await.map(ok)),
             "/readyz" => (server::TEXT, self.readiness().map(ok)),
             _ => {
-                return server::answer(
+                return server::response(
                     StatusCode::NOT_FOUND,
                     server::TEXT,
                     "try /metrics, /livez or /readyz\n",
@@ -148,8 +148,8 @@ impl Web {
             }
         };
         match answer {
-            Ok(text) => server::answer(StatusCode::OK, kind, text),
-            Err(why) => server::answer(StatusCode::SERVICE_UNAVAILABLE, server::TEXT, why + "\n"),
+            Ok(text) => server::response(StatusCode::OK, kind, text),
+            Err(why) => server::response(StatusCode::SERVICE_UNAVAILABLE, server::TEXT, why + "\n"),
         }
     }
 
@@ -158,7 +158,7 @@ impl Web {
         let Ok(api) = self.admin.api() else {
             return Ok(());
         };
-        match tokio::time::timeout(ENGINE_MAX, api.packets.engine().barrier()).await {
+        match tokio::time::timeout(ENGINE_MAX, api.dataplane.engine().barrier()).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) | Err(_) => Err("the packet engine does not answer".to_owned()),
         }

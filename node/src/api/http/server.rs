@@ -24,14 +24,14 @@ use crate::rules::Rules;
 
 /// Connections to one port, and those from one address. A browser opens six.
 const CONNECTIONS_MAX: usize = 128;
-const EACH_MAX: usize = 24;
+const PER_ADDRESS_MAX: usize = 24;
 
 /// The pause after each new connection.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
 /// Refusals are cheap, and must not keep others waiting behind them.
 const REFUSALS_AT_ONCE: u64 = 128;
 /// The pause before each answer on a connection.
-const ANSWER_PAUSE: Duration = Duration::from_millis(50);
+const RESPONSE_PAUSE: Duration = Duration::from_millis(50);
 
 /// The rest after a call or a scrape is four times its duration, within these bounds.
 const REST_MIN: Duration = Duration::from_millis(20);
@@ -51,29 +51,29 @@ const POLICY: &str =
 pub(super) type Request = hyper::Request<Incoming>;
 pub(super) type Response = hyper::Response<Full<Bytes>>;
 
-/// Runs `visit` for each connection that `rules` allow and that there is room for.
+/// Runs `serve_connection` for each connection that `rules` allow and that there is room for.
 pub(super) async fn accept<F>(
     listener: TcpListener,
     rules: &Rules,
-    visit: impl Fn(TcpStream, IpAddr) -> F,
+    serve_connection: impl Fn(TcpStream, IpAddr) -> F,
 ) -> !
 where
     F: Future<Output = ()> + Send + 'static,
 {
-    let (mut visits, mut visitors) = (JoinSet::new(), Vec::new());
+    let (mut tasks, mut clients) = (JoinSet::new(), Vec::new());
     loop {
         if let Ok((stream, from)) = listener.accept().await {
-            while let Some(Ok((ended, ()))) = visits.try_join_next_with_id() {
-                visitors.retain(|(id, _)| *id != ended);
+            while let Some(Ok((ended, ()))) = tasks.try_join_next_with_id() {
+                clients.retain(|(id, _)| *id != ended);
             }
             let from = from.ip().to_canonical();
-            let own = visitors
+            let own = clients
                 .iter()
                 .filter(|(_, address)| *address == from)
                 .count();
-            if rules.allow(from) && own < EACH_MAX && visitors.len() < CONNECTIONS_MAX {
+            if rules.allow(from) && own < PER_ADDRESS_MAX && clients.len() < CONNECTIONS_MAX {
                 let _slower_without = stream.set_nodelay(true);
-                visitors.push((visits.spawn(visit(stream, from)).id(), from));
+                clients.push((tasks.spawn(serve_connection(stream, from)).id(), from));
             } else {
                 listener::count_refusal();
                 if !listener::refused().is_multiple_of(REFUSALS_AT_ONCE) {
@@ -90,10 +90,10 @@ pub(super) async fn serve<F: Future<Output = Response>>(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     answer: impl Fn(Request) -> F,
 ) {
-    let service = service_fn(|question| {
-        let answer = answer(question);
+    let service = service_fn(|request| {
+        let answer = answer(request);
         async {
-            sleep(ANSWER_PAUSE).await;
+            sleep(RESPONSE_PAUSE).await;
             Ok::<_, Infallible>(answer.await)
         }
     });
@@ -110,7 +110,10 @@ pub(super) async fn serve<F: Future<Output = Response>>(
 }
 
 /// Does the work of those who share `turn` one at a time, and rests after each.
-pub(super) async fn in_turn<T>(turn: &Mutex<Option<Instant>>, work: impl Future<Output = T>) -> T {
+pub(super) async fn serialize<T>(
+    turn: &Mutex<Option<Instant>>,
+    work: impl Future<Output = T>,
+) -> T {
     let mut next = turn.lock().await;
     sleep_until(next.unwrap_or_else(Instant::now)).await;
     let begun = Instant::now();
@@ -119,7 +122,7 @@ pub(super) async fn in_turn<T>(turn: &Mutex<Option<Instant>>, work: impl Future<
     done
 }
 
-pub(super) fn answer(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> Response {
+pub(super) fn response(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> Response {
     let mut answer = Response::new(Full::new(body.into()));
     *answer.status_mut() = status;
     let headers = [

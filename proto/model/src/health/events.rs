@@ -50,9 +50,9 @@ impl Events {
     /// The number of the last event that an operator has caused. If none of those is kept, it is the
     /// number of the last event that is gone.
     #[must_use]
-    pub fn last_order(&self) -> u64 {
+    pub fn last_admin_change(&self) -> u64 {
         use EventKind as Kind;
-        const ORDERS: [Kind; 8] = [
+        const ADMIN_CHANGES: [Kind; 8] = [
             Kind::AdminStateSet,
             Kind::ClientsBlocked,
             Kind::ClientsUnblocked,
@@ -62,7 +62,10 @@ impl Events {
             Kind::AtmStateSet,
             Kind::KeyRevoked,
         ];
-        let last = self.kept.iter().rfind(|event| ORDERS.contains(&event.kind));
+        let last = self
+            .kept
+            .iter()
+            .rfind(|event| ADMIN_CHANGES.contains(&event.kind));
         last.map_or(self.last.saturating_sub(self.kept.len() as u64), |event| {
             event.number
         })

@@ -105,9 +105,9 @@ impl Majority {
 
 /// What one ATM says of one subject.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Report {
+pub struct CheckReport {
     /// What is meant.
-    pub subject: CheckTarget,
+    pub target: CheckTarget,
     /// `None` if the target passes its checks.
     pub down: Option<DownReason>,
     /// How long ago the last check of it ended.
@@ -115,7 +115,7 @@ pub struct Report {
 }
 
 #[derive(Clone, Debug)]
-struct Seen {
+struct Observation {
     down: Option<DownReason>,
     /// When it was checked last.
     at: Instant,
@@ -123,7 +123,7 @@ struct Seen {
     since: Instant,
 }
 
-impl Seen {
+impl Observation {
     const fn is_up(&self) -> bool {
         self.down.is_none()
     }
@@ -133,7 +133,7 @@ impl Seen {
 #[derive(Clone, Debug)]
 pub struct Judge {
     began: Instant,
-    atms: BTreeMap<NodeId, BTreeMap<CheckTarget, Seen>>,
+    atms: BTreeMap<NodeId, BTreeMap<CheckTarget, Observation>>,
 }
 
 /// What the reports come to.
@@ -160,75 +160,82 @@ impl Judge {
     }
 
     /// Takes all that an ATM says, instead of what it said before.
-    pub fn hear(&mut self, atm: NodeId, reports: impl IntoIterator<Item = Report>, now: Instant) {
+    pub fn receive(
+        &mut self,
+        atm: NodeId,
+        reports: impl IntoIterator<Item = CheckReport>,
+        now: Instant,
+    ) {
         let before = self.atms.remove(&atm).unwrap_or_default();
-        let seen = reports.into_iter().map(|report| {
-            let Report { subject, down, age } = report;
+        let check = reports.into_iter().map(|report| {
+            let CheckReport { target, down, age } = report;
             let at = now.saturating_sub(age);
             let same = before
-                .get(&subject)
+                .get(&target)
                 .filter(|before| before.is_up() == down.is_none());
             let since = same.map_or(at, |before| before.since);
-            let seen = Seen { down, at, since };
-            (subject, seen)
+            let check = Observation { down, at, since };
+            (target, check)
         });
-        self.atms.insert(atm, seen.collect());
+        self.atms.insert(atm, check.collect());
     }
 
-    /// Judges `subjects`. Beside each stands how long a check of it is fresh; the last word counts
+    /// Judges `targets`. Beside each stands how long a check of it is fresh; the last word counts
     /// twice [`REPORT_INTERVAL`] longer, since later checks are not told sooner and a report may be
     /// lost. `atms`: how many there are.
     #[must_use]
     pub fn judge(
         &self,
-        subjects: &BTreeMap<CheckTarget, Duration>,
+        targets: &BTreeMap<CheckTarget, Duration>,
         atms: usize,
         now: Instant,
     ) -> Judgement {
         if self.atms.len() * 2 <= atms && now < self.began + GRACE {
             return Judgement::default();
         }
-        let fresh: BTreeMap<NodeId, BTreeMap<&CheckTarget, &Seen>> = self
+        let fresh: BTreeMap<NodeId, BTreeMap<&CheckTarget, &Observation>> = self
             .atms
             .iter()
             .map(|(atm, reports)| {
-                let fresh = reports.iter().filter(|(subject, seen)| {
-                    subjects
-                        .get(*subject)
-                        .is_some_and(|fresh_for| now <= seen.at + *fresh_for + 2 * REPORT_INTERVAL)
+                let fresh = reports.iter().filter(|(target, check)| {
+                    targets
+                        .get(*target)
+                        .is_some_and(|fresh_for| now <= check.at + *fresh_for + 2 * REPORT_INTERVAL)
                 });
                 (*atm, fresh.collect())
             })
             .collect();
-        let suspected = in_the_dark(&fresh);
+        let suspected = find_suspects(&fresh);
         let cut_off = suspected.iter().copied();
         let cut_off = cut_off.filter(|atm| is_cut_off(&fresh, *atm)).collect();
-        let heard = fresh.iter().filter(|(_, reports)| !reports.is_empty());
-        let voters = heard.filter(|(atm, _)| !suspected.contains(atm)).count();
+        let reporting = fresh.iter().filter(|(_, reports)| !reports.is_empty());
+        let voters = reporting
+            .filter(|(atm, _)| !suspected.contains(atm))
+            .count();
         let (mut verdicts, mut unchecked) = (BTreeMap::new(), BTreeSet::new());
-        for (subject, fresh_for) in subjects {
-            if !fresh.values().any(|reports| reports.contains_key(subject)) {
+        for (target, fresh_for) in targets {
+            if !fresh.values().any(|reports| reports.contains_key(target)) {
                 if now >= self.began + *fresh_for {
-                    unchecked.insert(subject.clone());
+                    unchecked.insert(target.clone());
                 }
                 continue;
             }
-            let votes: Vec<&Seen> = fresh
+            let votes: Vec<&Observation> = fresh
                 .iter()
                 .filter(|(atm, _)| !suspected.contains(atm))
-                .filter_map(|(_, reports)| reports.get(subject).copied())
+                .filter_map(|(_, reports)| reports.get(target).copied())
                 .collect();
-            let ups = votes.iter().filter(|seen| seen.is_up()).count();
+            let ups = votes.iter().filter(|check| check.is_up()).count();
             let downs = votes.len() - ups;
             let (votes, down) = if ups * 2 > voters {
                 (ups, None)
             } else if downs * 2 > voters {
-                (downs, votes.iter().find_map(|seen| seen.down.clone()))
+                (downs, votes.iter().find_map(|check| check.down.clone()))
             } else {
                 continue;
             };
             verdicts.insert(
-                subject.clone(),
+                target.clone(),
                 Majority {
                     down,
                     votes,
@@ -247,31 +254,35 @@ impl Judge {
 
 /// The ATMs that see everything down, while another one sees some of it up. What no ATM reaches proves
 /// nothing, and may be all that a new one has had the time to check.
-fn in_the_dark(fresh: &BTreeMap<NodeId, BTreeMap<&CheckTarget, &Seen>>) -> BTreeSet<NodeId> {
-    let told = fresh.iter().filter(|(_, reports)| !reports.is_empty());
-    let (dark, light): (Vec<_>, Vec<_>) =
-        told.partition(|(_, reports)| reports.values().all(|seen| !seen.is_up()));
-    if light.is_empty() {
+fn find_suspects(
+    fresh: &BTreeMap<NodeId, BTreeMap<&CheckTarget, &Observation>>,
+) -> BTreeSet<NodeId> {
+    let reporting = fresh.iter().filter(|(_, reports)| !reports.is_empty());
+    let (all_down, some_up): (Vec<_>, Vec<_>) =
+        reporting.partition(|(_, reports)| reports.values().all(|check| !check.is_up()));
+    if some_up.is_empty() {
         return BTreeSet::new();
     }
-    let dark = dark.into_iter();
-    let is_up = |subject: &&CheckTarget| {
-        let mut seen = light.iter().filter_map(|(_, reports)| reports.get(subject));
-        seen.any(|seen| seen.is_up())
+    let all_down = all_down.into_iter();
+    let is_up = |target: &&CheckTarget| {
+        let mut check = some_up
+            .iter()
+            .filter_map(|(_, reports)| reports.get(target));
+        check.any(|check| check.is_up())
     };
-    let everything =
-        dark.filter(|(_, reports)| reports.len() >= EVERYTHING_MIN && reports.keys().any(is_up));
+    let everything = all_down
+        .filter(|(_, reports)| reports.len() >= EVERYTHING_MIN && reports.keys().any(is_up));
     everything.map(|(atm, _)| *atm).collect()
 }
 
 /// Whether `atm` failed to reach something that another ATM reached before and after.
-fn is_cut_off(fresh: &BTreeMap<NodeId, BTreeMap<&CheckTarget, &Seen>>, atm: NodeId) -> bool {
-    let failed = |subject: &CheckTarget| {
-        let seen = fresh.get(&atm)?.get(subject)?;
-        (!seen.is_up()).then_some(seen.at)
+fn is_cut_off(fresh: &BTreeMap<NodeId, BTreeMap<&CheckTarget, &Observation>>, atm: NodeId) -> bool {
+    let failed = |target: &CheckTarget| {
+        let check = fresh.get(&atm)?.get(target)?;
+        (!check.is_up()).then_some(check.at)
     };
-    fresh.values().flatten().any(|(subject, seen)| {
-        seen.is_up() && failed(subject).is_some_and(|at| seen.since < at && at < seen.at)
+    fresh.values().flatten().any(|(target, check)| {
+        check.is_up() && failed(target).is_some_and(|at| check.since < at && at < check.at)
     })
 }
 
@@ -282,15 +293,15 @@ mod tests {
 
     const FRESH: Duration = Duration::from_secs(10);
 
-    fn subject(number: u16) -> CheckTarget {
+    fn target(number: u16) -> CheckTarget {
         CheckTarget::new(ServerId(number), "web")
     }
 
     /// Reports of one ATM: `+` up, `-` down, `.` nothing, by subject.
-    fn reports(text: &str, age: Duration) -> Vec<Report> {
+    fn reports(text: &str, age: Duration) -> Vec<CheckReport> {
         let numbered = (1..).zip(text.chars()).filter(|(_, sign)| *sign != '.');
-        let report = |(number, sign)| Report {
-            subject: subject(number),
+        let report = |(number, sign)| CheckReport {
+            target: target(number),
             down: (sign != '+').then(|| DownReason::CheckFailed("refused".to_owned())),
             age,
         };
@@ -306,16 +317,16 @@ mod tests {
         let mut judge = Judge::new(at(0));
         for (atm, text) in (1..).zip(all) {
             if !text.is_empty() {
-                judge.hear(NodeId(atm), reports(text, Duration::ZERO), at(1));
+                judge.receive(NodeId(atm), reports(text, Duration::ZERO), at(1));
             }
         }
-        shown(&judge, all.len(), at(2))
+        summarize(&judge, all.len(), at(2))
     }
 
-    fn shown(judge: &Judge, atms: usize, now: Instant) -> (String, Vec<u64>) {
-        let subjects = (1..=3).map(|number| (subject(number), FRESH)).collect();
-        let judgement = judge.judge(&subjects, atms, now);
-        let sign = |number| match judgement.verdicts.get(&subject(number)) {
+    fn summarize(judge: &Judge, atms: usize, now: Instant) -> (String, Vec<u64>) {
+        let targets = (1..=3).map(|number| (target(number), FRESH)).collect();
+        let judgement = judge.judge(&targets, atms, now);
+        let sign = |number| match judgement.verdicts.get(&target(number)) {
             None => '.',
             Some(Majority { down: None, .. }) => '+',
             Some(_) => '-',
@@ -409,10 +420,10 @@ mod tests {
         ] {
             let mut judge = Judge::new(at(0));
             for &(when, atm, found) in checks {
-                judge.hear(NodeId(atm), reports(found, Duration::ZERO), at(when));
+                judge.receive(NodeId(atm), reports(found, Duration::ZERO), at(when));
             }
-            let subjects = (1..=2).map(|number| (subject(number), FRESH)).collect();
-            let judgement = judge.judge(&subjects, 2, at(5));
+            let targets = (1..=2).map(|number| (target(number), FRESH)).collect();
+            let judgement = judge.judge(&targets, 2, at(5));
             let found: Vec<u64> = judgement.cut_off.iter().map(|atm| atm.0).collect();
             assert_eq!(found, cut_off, "{what}");
         }
@@ -421,32 +432,36 @@ mod tests {
     #[test]
     fn a_new_active_atm_waits_for_a_majority_or_for_the_grace() {
         let mut judge = Judge::new(at(0));
-        judge.hear(NodeId(1), reports("--+", Duration::ZERO), at(1));
-        assert_eq!(shown(&judge, 3, at(2)).0, "...");
-        assert_eq!(shown(&judge, 3, at(5)).0, "--+", "the grace is over");
-        judge.hear(NodeId(2), reports("--+", Duration::ZERO), at(2));
-        assert_eq!(shown(&judge, 3, at(2)).0, "--+");
+        judge.receive(NodeId(1), reports("--+", Duration::ZERO), at(1));
+        assert_eq!(summarize(&judge, 3, at(2)).0, "...");
+        assert_eq!(summarize(&judge, 3, at(5)).0, "--+", "the grace is over");
+        judge.receive(NodeId(2), reports("--+", Duration::ZERO), at(2));
+        assert_eq!(summarize(&judge, 3, at(2)).0, "--+");
     }
 
     #[test]
     fn what_is_old_does_not_count() {
         let mut judge = Judge::new(at(0));
-        judge.hear(NodeId(1), reports("--+", Duration::ZERO), at(1));
-        judge.hear(NodeId(2), reports("+++", Duration::from_secs(8)), at(1));
-        assert_eq!(shown(&judge, 2, at(2)).0, "..+");
-        assert_eq!(shown(&judge, 2, at(8)).0, "--+", "the second is too old");
-        assert_eq!(shown(&judge, 2, at(16)).0, "...");
+        judge.receive(NodeId(1), reports("--+", Duration::ZERO), at(1));
+        judge.receive(NodeId(2), reports("+++", Duration::from_secs(8)), at(1));
+        assert_eq!(summarize(&judge, 2, at(2)).0, "..+");
+        assert_eq!(
+            summarize(&judge, 2, at(8)).0,
+            "--+",
+            "the second is too old"
+        );
+        assert_eq!(summarize(&judge, 2, at(16)).0, "...");
     }
 
     /// Otherwise the ATM that has reported last would decide alone, however blind it is.
     #[test]
     fn a_word_outlasts_a_lost_report_however_often_servers_are_checked() {
         let fresh_for = Duration::from_millis(300);
-        let subjects = (1..=2).map(|number| (subject(number), fresh_for)).collect();
+        let targets = (1..=2).map(|number| (target(number), fresh_for)).collect();
         let (mut judge, next) = (Judge::new(at(0)), at(1) + 2 * REPORT_INTERVAL);
-        judge.hear(NodeId(1), reports("++", fresh_for / 2), at(1));
-        judge.hear(NodeId(2), reports("--", Duration::ZERO), next);
-        let judgement = judge.judge(&subjects, 2, next);
+        judge.receive(NodeId(1), reports("++", fresh_for / 2), at(1));
+        judge.receive(NodeId(2), reports("--", Duration::ZERO), next);
+        let judgement = judge.judge(&targets, 2, next);
         assert_eq!(judgement.suspected, BTreeSet::from([NodeId(2)]));
         assert!(
             judgement
@@ -459,12 +474,12 @@ mod tests {
     #[test]
     fn what_nobody_has_a_word_about_is_named() {
         let mut judge = Judge::new(at(0));
-        let subjects = (1..=3).map(|number| (subject(number), FRESH)).collect();
-        for (seconds, unchecked) in [(2, vec![]), (10, vec![subject(2)])] {
+        let targets = (1..=3).map(|number| (target(number), FRESH)).collect();
+        for (seconds, unchecked) in [(2, vec![]), (10, vec![target(2)])] {
             for (atm, text) in [(1, "+.."), (2, "+.-")] {
-                judge.hear(NodeId(atm), reports(text, Duration::ZERO), at(seconds));
+                judge.receive(NodeId(atm), reports(text, Duration::ZERO), at(seconds));
             }
-            let judgement = judge.judge(&subjects, 2, at(seconds));
+            let judgement = judge.judge(&targets, 2, at(seconds));
             assert_eq!(judgement.unchecked, BTreeSet::from_iter(unchecked));
         }
     }
@@ -473,11 +488,11 @@ mod tests {
     fn the_reason_of_those_who_say_down_is_told() {
         let mut judge = Judge::new(at(0));
         for atm in [1, 2] {
-            judge.hear(NodeId(atm), reports("-+.", Duration::ZERO), at(1));
+            judge.receive(NodeId(atm), reports("-+.", Duration::ZERO), at(1));
         }
-        let subjects = BTreeMap::from([(subject(1), FRESH)]);
-        let judgement = judge.judge(&subjects, 2, at(2));
-        let verdict = &judgement.verdicts[&subject(1)];
+        let targets = BTreeMap::from([(target(1), FRESH)]);
+        let judgement = judge.judge(&targets, 2, at(2));
+        let verdict = &judgement.verdicts[&target(1)];
         assert_eq!(
             verdict.down,
             Some(DownReason::CheckFailed("refused".to_owned()))

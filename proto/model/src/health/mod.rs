@@ -18,8 +18,8 @@ use std::net::IpAddr;
 pub use events::{EVENTS_MAX, Event, EventKind, Events, TEXT_BYTES_MAX};
 pub use overrides::{AdminState, Mode, Override, OverrideKey};
 pub use scripts::{Begun, RUNS_MAX, ScriptRun, ScriptStep};
-pub use targets::{Check, Target};
-pub(crate) use verdicts::Verdict;
+pub use targets::{Check, CheckSpec};
+pub(crate) use verdicts::HealthVerdict;
 
 use crate::ids::ServerId;
 
@@ -50,7 +50,7 @@ impl CheckTarget {
 
 /// Why a subject is down.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Finding {
+pub struct Outage {
     /// When the verdict was proposed: milliseconds since 1970 by the proposer's wall clock; 0: not known.
     pub since_ms: u64,
     /// What a check said, at most [`TEXT_BYTES_MAX`] bytes.
@@ -61,7 +61,7 @@ pub struct Finding {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Health {
     /// Why each subject that is down is; one from before reasons were kept has none.
-    pub(crate) findings: BTreeMap<CheckTarget, Finding>,
+    pub(crate) outages: BTreeMap<CheckTarget, Outage>,
     /// What operators ordered.
     pub(crate) overrides: BTreeMap<OverrideKey, Override>,
     pub(crate) events: Events,

@@ -60,7 +60,7 @@ pub enum AdminState {
 }
 
 impl AdminState {
-    fn words(self) -> String {
+    fn describe(self) -> String {
         match self {
             Self::Enable => "enable".to_owned(),
             Self::Drain { sticky: true } => "drain, sticky clients stay".to_owned(),
@@ -80,37 +80,37 @@ impl State {
 
     /// The mode of one service of a server, and its weight if an operator gave one.
     #[must_use]
-    pub fn ordered(&self, server: &str, service: &str) -> (Mode, Option<u16>) {
-        let of = |service: &str| {
+    pub fn admin_state(&self, server: &str, service: &str) -> (Mode, Option<u16>) {
+        let lookup = |service: &str| {
             self.health.overrides.get(&OverrideKey {
                 server: server.to_owned(),
                 service: service.to_owned(),
             })
         };
-        let both = [of(service), of(HOST)];
+        let both = [lookup(service), lookup(HOST)];
         let mut found = both.iter().flatten();
-        let mode = found.clone().find_map(|order| order.mode);
+        let mode = found.clone().find_map(|entry| entry.mode);
         (
             mode.unwrap_or(Mode::Enabled),
-            found.find_map(|order| order.weight),
+            found.find_map(|entry| entry.weight),
         )
     }
 
-    pub(crate) fn order(
+    pub(crate) fn set_admin_state(
         &mut self,
         key: OverrideKey,
-        order: AdminState,
+        action: AdminState,
         by: String,
         at_ms: u64,
     ) -> Result<Response, Refusal> {
-        if !self.may_be_ordered(&key) {
+        if !self.is_configured(&key) {
             return Err(Refusal::UnknownServer(match key.service.as_str() {
                 HOST => key.server,
                 service => format!("{} with service {service}", key.server),
             }));
         }
         let before = self.health.overrides.clone();
-        if order == AdminState::Enable && key.service == HOST {
+        if action == AdminState::Enable && key.service == HOST {
             // Enabled is enabled: orders about single services of it end, too.
             for (other, present) in &mut self.health.overrides {
                 if other.server == key.server {
@@ -128,7 +128,7 @@ impl State {
                 .get(&of_server)
                 .is_some_and(|present| present.mode.is_some());
             let present = self.health.overrides.entry(key.clone()).or_default();
-            match order {
+            match action {
                 AdminState::Enable => present.mode = exception.then_some(Mode::Enabled),
                 AdminState::Drain { sticky } => present.mode = Some(Mode::Draining { sticky }),
                 AdminState::Disable => present.mode = Some(Mode::Disabled),
@@ -146,7 +146,7 @@ impl State {
             .retain(|_, present| present.mode.is_some() || present.weight.is_some());
         let changed = self.health.overrides != before;
         if changed {
-            let text = format!("{}, by {by}", order.words());
+            let text = format!("{}, by {by}", action.describe());
             let about = (key.server.as_str(), key.service.as_str());
             self.health
                 .events
@@ -156,13 +156,13 @@ impl State {
     }
 
     /// Orders end with what they are about.
-    pub(crate) fn drop_stale_orders(&mut self) {
+    pub(crate) fn drop_stale_overrides(&mut self) {
         let number = self.config_number();
         let stale: Vec<OverrideKey> = self
             .health
             .overrides
             .keys()
-            .filter(|key| !self.may_be_ordered(key))
+            .filter(|key| !self.is_configured(key))
             .cloned()
             .collect();
         for key in stale {
@@ -176,7 +176,7 @@ impl State {
     }
 
     /// The configuration has the server, with the service if one is named.
-    fn may_be_ordered(&self, key: &OverrideKey) -> bool {
+    fn is_configured(&self, key: &OverrideKey) -> bool {
         let Some(current) = &self.current else {
             return false;
         };

@@ -63,7 +63,7 @@ impl State {
     /// Whether the service of a run is no longer what the run is for: `Down` is meant for
     /// restarting a service that fails.
     #[must_use]
-    pub fn is_overtaken(&self, run: &ScriptRun) -> bool {
+    pub fn is_obsolete(&self, run: &ScriptRun) -> bool {
         let servers = &mut self.servers().iter();
         let server = servers.find(|(_, server)| server.configured && server.name == run.server);
         server.is_some_and(|(id, _)| self.fails(*id, &run.service) == run.up)

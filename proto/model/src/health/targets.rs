@@ -33,7 +33,7 @@ pub enum Check {
 
 /// One subject's checks.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Target {
+pub struct CheckSpec {
     /// What is done.
     pub check: Check,
     /// With which address.
@@ -52,7 +52,7 @@ pub struct Target {
     pub fall: u32,
 }
 
-impl Target {
+impl CheckSpec {
     /// How long a check of it is fresh: until one check was missed and the next had its time.
     #[must_use]
     pub fn fresh_for(&self) -> Duration {
@@ -63,13 +63,13 @@ impl Target {
 impl State {
     /// Everything that is checked.
     #[must_use]
-    pub fn targets(&self) -> BTreeMap<CheckTarget, Target> {
+    pub fn targets(&self) -> BTreeMap<CheckTarget, CheckSpec> {
         let servers = self.servers.keys();
         servers.flat_map(|id| self.targets_of(*id)).collect()
     }
 
     /// What is checked of one server. One in several pools is checked as the first of them says.
-    pub(crate) fn targets_of(&self, id: ServerId) -> BTreeMap<CheckTarget, Target> {
+    pub(crate) fn targets_of(&self, id: ServerId) -> BTreeMap<CheckTarget, CheckSpec> {
         let mut found = BTreeMap::new();
         let known = self.servers.get(&id).filter(|known| known.configured);
         let (Some(known), Some(current)) = (known, &self.current) else {
@@ -98,7 +98,7 @@ impl State {
         let mut servers = config.servers.iter();
         let pings = servers.any(|server| server.name == known.name && !server.noping);
         if pings && !services.is_empty() {
-            let target = Target {
+            let spec = CheckSpec {
                 check: Check::Ping,
                 address: known.address,
                 vip: None,
@@ -108,7 +108,7 @@ impl State {
                 rise: pool.rise,
                 fall: pool.fall,
             };
-            found.insert(CheckTarget::new(id, HOST), target);
+            found.insert(CheckTarget::new(id, HOST), spec);
         }
         let checked = config
             .services
@@ -128,7 +128,7 @@ impl State {
                 true => current.vips_of(&known.name, &service.name),
                 false => Vec::new(),
             };
-            let target = Target {
+            let spec = CheckSpec {
                 check: Check::Agent {
                     agent: service.agent.clone(),
                     program: program.map(|program| program.check.clone()),
@@ -145,15 +145,15 @@ impl State {
                 rise: pool.rise,
                 fall: pool.fall,
             };
-            let subject = CheckTarget::new(id, &service.name);
+            let target = CheckTarget::new(id, &service.name);
             if vips.is_empty() {
-                found.insert(subject, target);
+                found.insert(target, spec);
                 continue;
             }
             found.extend(vips.into_iter().map(|vip| {
-                let (mut subject, mut target) = (subject.clone(), target.clone());
-                (subject.vip, target.vip) = (Some(vip), Some(vip));
-                (subject, target)
+                let (mut target, mut spec) = (target.clone(), spec.clone());
+                (target.vip, spec.vip) = (Some(vip), Some(vip));
+                (target, spec)
             }));
         }
         found

@@ -3,20 +3,20 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use super::{CheckTarget, EventKind, Events, Finding, HOST, Health, Mode, bounded};
+use super::{CheckTarget, EventKind, Events, HOST, Health, Mode, Outage, bounded};
 use crate::command::{Refusal, Response};
 use crate::ids::{Epoch, ServerId, VirtualServiceId};
 use crate::state::{ServiceEntry, State};
 use conf::{OnDown, ServerPool, Service};
 
 /// Whether a subject is asked at the address of this virtual service.
-fn is_at(subject: &CheckTarget, service: &ServiceEntry) -> bool {
-    subject.vip.is_none_or(|vip| vip == service.vip)
+fn is_at(target: &CheckTarget, service: &ServiceEntry) -> bool {
+    target.vip.is_none_or(|vip| vip == service.vip)
 }
 
 /// A verdict of the active ATM.
-pub(crate) struct Verdict {
-    pub(crate) subject: CheckTarget,
+pub(crate) struct HealthVerdict {
+    pub(crate) target: CheckTarget,
     pub(crate) healthy: bool,
     pub(crate) at_ms: u64,
     pub(crate) reason: String,
@@ -29,15 +29,15 @@ impl State {
     }
 
     /// Whether a subject fails its checks.
-    pub fn is_down(&self, subject: &CheckTarget) -> bool {
-        self.down.contains(subject)
+    pub fn is_down(&self, target: &CheckTarget) -> bool {
+        self.down.contains(target)
     }
 
     /// Where a server, by [`HOST`], or a service of it fails first, and why; `None`: nowhere.
-    pub fn finding(&self, server: ServerId, service: &str) -> Option<(&CheckTarget, Finding)> {
-        let subject = self.failures(server, service).next()?;
-        let finding = self.health.findings.get(subject).cloned();
-        Some((subject, finding.unwrap_or_default()))
+    pub fn outage(&self, server: ServerId, service: &str) -> Option<(&CheckTarget, Outage)> {
+        let target = self.failures(server, service).next()?;
+        let outage = self.health.outages.get(target).cloned();
+        Some((target, outage.unwrap_or_default()))
     }
 
     /// Seldom more than a few are down, and looking for them costs no allocation.
@@ -89,11 +89,11 @@ impl State {
         let mut share: Vec<_> = self
             .offered(service)
             .into_iter()
-            .filter_map(|(server, weight)| self.takes(server, entry, weight))
+            .filter_map(|(server, weight)| self.effective_weight(server, entry, weight))
             .collect();
         if share.iter().all(|(_, weight)| *weight == 0)
             && let Some(fallback) = self.fallback(entry)
-            && let Some(taken) = self.takes(fallback, entry, 1)
+            && let Some(taken) = self.effective_weight(fallback, entry, 1)
         {
             share.retain(|(server, _)| *server != fallback);
             share.push(taken);
@@ -170,7 +170,7 @@ impl State {
     }
 
     /// Whether a server takes connections of a service, and with which weight.
-    fn takes(
+    fn effective_weight(
         &self,
         server: ServerId,
         service: &ServiceEntry,
@@ -180,9 +180,9 @@ impl State {
             return None;
         }
         let name = self.servers.get(&server)?.name.as_str();
-        let (mode, ordered) = self.ordered(name, &service.name);
+        let (mode, override_weight) = self.admin_state(name, &service.name);
         match mode {
-            Mode::Enabled => Some((server, ordered.unwrap_or(weight))),
+            Mode::Enabled => Some((server, override_weight.unwrap_or(weight))),
             Mode::Draining { sticky: true } => Some((server, 0)),
             Mode::Draining { sticky: false } | Mode::Disabled => None,
         }
@@ -222,16 +222,20 @@ impl State {
     }
 
     /// The verdict of an active ATM.
-    pub(crate) fn verdict(&mut self, epoch: Epoch, verdict: Verdict) -> Result<Response, Refusal> {
+    pub(crate) fn verdict(
+        &mut self,
+        epoch: Epoch,
+        verdict: HealthVerdict,
+    ) -> Result<Response, Refusal> {
         self.current_ownership(epoch)?;
-        let Verdict {
-            subject,
+        let HealthVerdict {
+            target,
             healthy,
             at_ms,
             reason,
         } = verdict;
-        let (server, service) = (subject.server, subject.service.clone());
-        if !self.targets_of(server).contains_key(&subject) {
+        let (server, service) = (target.server, target.service.clone());
+        if !self.targets_of(server).contains_key(&target) {
             return Err(Refusal::Unknown);
         }
         let services = self.services_of(server);
@@ -241,7 +245,7 @@ impl State {
             all.map(|name| (name.clone(), healthy(name))).collect()
         };
         let before = health(self);
-        if !self.set_down(subject.clone(), !healthy) {
+        if !self.set_down(target.clone(), !healthy) {
             return Ok(Response::Health(false));
         }
         let reason = bounded(reason);
@@ -253,7 +257,7 @@ impl State {
         };
         let name = self.servers.get(&server).map_or("", |known| &known.name);
         let about = (name, service.as_str());
-        let text = match subject.vip {
+        let text = match target.vip {
             Some(vip) if self.vips_of(server, &service).len() > 1 => format!("at {vip}: {reason}"),
             _ => reason.clone(),
         };
@@ -261,8 +265,8 @@ impl State {
         if !healthy {
             let since_ms = at_ms;
             self.health
-                .findings
-                .insert(subject, Finding { since_ms, reason });
+                .outages
+                .insert(target, Outage { since_ms, reason });
         }
         for ((name, was), (_, is)) in before.into_iter().zip(health(self)) {
             if was != is {
@@ -272,37 +276,37 @@ impl State {
         Ok(Response::Health(true))
     }
 
-    fn set_down(&mut self, subject: CheckTarget, down: bool) -> bool {
+    fn set_down(&mut self, target: CheckTarget, down: bool) -> bool {
         if down {
-            self.down.insert(subject)
+            self.down.insert(target)
         } else {
-            self.health.findings.remove(&subject);
-            self.down.remove(&subject)
+            self.health.outages.remove(&target);
+            self.down.remove(&target)
         }
     }
 
     /// Services that fail wherever they are asked, and why.
-    pub(crate) fn failing(&self) -> Vec<((ServerId, String), Finding)> {
+    pub(crate) fn failing(&self) -> Vec<((ServerId, String), Outage)> {
         let services = self.down.iter().filter(|down| down.service != HOST);
         let mut pairs: Vec<_> = services
             .map(|down| (down.server, down.service.clone()))
             .collect();
         pairs.dedup();
         let failing = pairs.into_iter().filter_map(|(server, service)| {
-            let (_, finding) = self.finding(server, &service)?;
+            let (_, outage) = self.outage(server, &service)?;
             let fails = self.fails(server, &service);
-            fails.then_some(((server, service), finding))
+            fails.then_some(((server, service), outage))
         });
         failing.collect()
     }
 
     /// What failed wherever it was asked is down at new places, too, until a check says otherwise.
-    pub(crate) fn keep_down(&mut self, failing: Vec<((ServerId, String), Finding)>) {
-        for ((server, service), finding) in failing {
+    pub(crate) fn keep_down(&mut self, failing: Vec<((ServerId, String), Outage)>) {
+        for ((server, service), outage) in failing {
             let targets = self.targets_of(server).into_keys();
-            for subject in targets.filter(|subject| subject.service == service) {
-                if self.set_down(subject.clone(), true) {
-                    self.health.findings.insert(subject, finding.clone());
+            for target in targets.filter(|target| target.service == service) {
+                if self.set_down(target.clone(), true) {
+                    self.health.outages.insert(target, outage.clone());
                 }
             }
         }
@@ -311,12 +315,12 @@ impl State {
     /// Verdicts outlive a version only for what the next one still has checked.
     pub(crate) fn drop_stale_verdicts(&mut self) {
         let mut stale = self.down.clone();
-        stale.retain(|subject| !self.targets_of(subject.server).contains_key(subject));
-        for subject in stale {
-            self.set_down(subject, false);
+        stale.retain(|target| !self.targets_of(target.server).contains_key(target));
+        for target in stale {
+            self.set_down(target, false);
         }
         let Self { down, health, .. } = self;
-        let Health { findings, .. } = health;
-        findings.retain(|subject, _| down.contains(subject));
+        let Health { outages, .. } = health;
+        outages.retain(|target, _| down.contains(target));
     }
 }

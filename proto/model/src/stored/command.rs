@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use store::command::Change;
-use store::set_admin_state::AdminState as AdminStateForm;
+use store::set_admin_state::Action as AdminStateForm;
 
 use super::{Malformed, Named, Stored, nanos, narrow, required};
 use crate::Prefix;
@@ -79,25 +79,25 @@ impl Stored for Control {
             }),
             Self::Verdict {
                 epoch,
-                subject,
+                target,
                 healthy,
                 at_ms,
                 reason,
             } => Change::Verdict(store::Verdict {
                 epoch: epoch.0,
-                subject: Some(subject.to_form()),
+                target: Some(target.to_form()),
                 healthy,
                 at_ms,
                 reason,
             }),
-            Self::AdminState {
+            Self::SetAdminState {
                 key,
-                admin_state,
+                action,
                 by,
                 at_ms,
             } => Change::SetAdminState(store::SetAdminState {
                 target: Some(key.to_form()),
-                admin_state: Some(match admin_state {
+                action: Some(match action {
                     AdminState::Enable => AdminStateForm::Enable(true),
                     AdminState::Drain { sticky } => AdminStateForm::Drain(sticky),
                     AdminState::Disable => AdminStateForm::Disable(true),
@@ -177,14 +177,14 @@ impl Stored for Control {
             },
             Change::Verdict(verdict) => Self::Verdict {
                 epoch: Epoch(verdict.epoch),
-                subject: required(verdict.subject, "subject")?,
+                target: required(verdict.target, "target")?,
                 healthy: verdict.healthy,
                 at_ms: verdict.at_ms,
                 reason: verdict.reason,
             },
-            Change::SetAdminState(given) => Self::AdminState {
+            Change::SetAdminState(given) => Self::SetAdminState {
                 key: required::<OverrideKey>(given.target, "target")?,
-                admin_state: match given.admin_state.ok_or(Malformed::Field("admin_state"))? {
+                action: match given.action.ok_or(Malformed::Field("action"))? {
                     AdminStateForm::Enable(true) => AdminState::Enable,
                     AdminStateForm::Drain(sticky) => AdminState::Drain { sticky },
                     AdminStateForm::Disable(true) => AdminState::Disable,
@@ -195,7 +195,7 @@ impl Stored for Control {
                     AdminStateForm::Enable(false)
                     | AdminStateForm::Disable(false)
                     | AdminStateForm::WeightOfFile(false) => {
-                        return Err(Malformed::Field("admin_state"));
+                        return Err(Malformed::Field("action"));
                     }
                 },
                 by: given.by,

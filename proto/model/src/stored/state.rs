@@ -13,7 +13,7 @@ use super::{
 };
 use crate::confirmed_commit::ConfirmedCommit;
 use crate::health::{
-    Begun, CheckTarget, Event, Events, Finding, Health, Mode, Override, OverrideKey, ScriptRun,
+    Begun, CheckTarget, Event, Events, Health, Mode, Outage, Override, OverrideKey, ScriptRun,
 };
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::level::Level;
@@ -27,7 +27,7 @@ impl Stored for State {
 
     fn to_form(&self) -> store::State {
         let Health {
-            findings,
+            outages,
             overrides,
             events,
             runs,
@@ -67,12 +67,12 @@ impl Stored for State {
             servers: self.servers.iter().map(server).collect(),
             services: self.services.iter().map(service).collect(),
             down: self.down.iter().map(Stored::to_form).collect(),
-            findings: findings
+            outages: outages
                 .iter()
-                .map(|(subject, finding)| store::Finding {
-                    subject: Some(subject.to_form()),
-                    since_ms: finding.since_ms,
-                    reason: finding.reason.clone(),
+                .map(|(target, outage)| store::Outage {
+                    target: Some(target.to_form()),
+                    since_ms: outage.since_ms,
+                    reason: outage.reason.clone(),
                 })
                 .collect(),
             overrides: overrides.iter().map(override_to_form).collect(),
@@ -104,12 +104,12 @@ impl Stored for State {
             let member = required::<MemberEntry>(numbered.member, "member")?;
             Ok((NodeId(numbered.node), member))
         });
-        let findings = form.findings.into_iter().map(|found| {
-            let finding = Finding {
+        let outages = form.outages.into_iter().map(|found| {
+            let outage = Outage {
                 since_ms: found.since_ms,
                 reason: found.reason,
             };
-            Ok((required::<CheckTarget>(found.subject, "subject")?, finding))
+            Ok((required::<CheckTarget>(found.target, "target")?, outage))
         });
         let mut state = Self {
             level: Level(narrow(form.format_level, "format_level")?),
@@ -131,7 +131,7 @@ impl Stored for State {
             services: all(form.services, service_from)?,
             down: from_forms::<CheckTarget>(form.down)?.into_iter().collect(),
             health: Health {
-                findings: findings.collect::<Result<_, Malformed>>()?,
+                outages: outages.collect::<Result<_, Malformed>>()?,
                 overrides: all(form.overrides, override_from_form)?,
                 events: Events::restored(form.last_event, from_forms(form.events)?),
                 runs: all(form.runs, run_from)?,

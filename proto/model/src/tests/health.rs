@@ -61,20 +61,20 @@ fn example() -> State {
 
 /// About the service at the first of its VIPs.
 fn verdict(state: &mut State, server: ServerId, service: &str, healthy: bool) -> Response {
-    let subjects = state.targets().into_keys();
-    let mut subjects = subjects.filter(|subject| subject.server == server);
-    let subject = subjects.find(|subject| subject.service == service);
-    let subject = subject.unwrap_or_else(|| CheckTarget::new(server, service));
-    verdict_of(state, subject, healthy)
+    let targets = state.targets().into_keys();
+    let mut targets = targets.filter(|target| target.server == server);
+    let target = targets.find(|target| target.service == service);
+    let target = target.unwrap_or_else(|| CheckTarget::new(server, service));
+    verdict_of(state, target, healthy)
 }
 
-fn verdict_of(state: &mut State, subject: CheckTarget, healthy: bool) -> Response {
+fn verdict_of(state: &mut State, target: CheckTarget, healthy: bool) -> Response {
     let epoch = state.ownership().unwrap().epoch;
     apply(
         state,
         Control::Verdict {
             epoch,
-            subject,
+            target,
             healthy,
             at_ms: 1_000,
             reason: "said so".to_owned(),
@@ -85,12 +85,12 @@ fn verdict_of(state: &mut State, subject: CheckTarget, healthy: bool) -> Respons
 fn order(state: &mut State, server: &str, service: &str, order: AdminState) -> Response {
     apply(
         state,
-        Control::AdminState {
+        Control::SetAdminState {
             key: OverrideKey {
                 server: server.to_owned(),
                 service: service.to_owned(),
             },
-            admin_state: order,
+            action: order,
             by: "10.0.0.2".to_owned(),
             at_ms: 2_000,
         },
@@ -130,7 +130,7 @@ fn a_verdict_takes_out_of_rotation_and_back() {
     );
     assert_eq!(state.share(SMTP), [(S2, 1)]);
     assert_eq!(state.share(IMAP), [(S1, 1)], "another service of it");
-    let (_, found) = state.finding(S1, "smtp").unwrap();
+    let (_, found) = state.outage(S1, "smtp").unwrap();
     assert_eq!((found.since_ms, found.reason.as_str()), (1_000, "said so"));
     assert_eq!(
         verdict(&mut state, S1, "smtp", true),
@@ -184,7 +184,7 @@ fn a_server_serves_the_vips_at_which_it_answers() {
     assert_eq!(state.share(smtp4), [(S1, 2), (S2, 1)]);
     assert_eq!(state.share(smtp6), [(S2, 1)]);
     assert_eq!((state.reset(smtp4), state.reset(smtp6)), (vec![], vec![S1]));
-    assert!(state.is_healthy(S1, "smtp") && state.finding(S1, "smtp").is_some());
+    assert!(state.is_healthy(S1, "smtp") && state.outage(S1, "smtp").is_some());
     assert_eq!(state.script_runs().len(), 0, "it still works");
     let event = state.events().since(0).last().unwrap();
     assert_eq!(event.text, "at fd00::100: said so");
@@ -219,7 +219,7 @@ fn what_is_not_checked_gets_no_verdict() {
     }
     let late = Control::Verdict {
         epoch: Epoch(9),
-        subject: CheckTarget::new(S1, "smtp"),
+        target: CheckTarget::new(S1, "smtp"),
         healthy: false,
         at_ms: 0,
         reason: String::new(),
@@ -295,7 +295,7 @@ fn the_admin_state_of_a_service_overrides_that_of_its_server() {
     order(&mut state, "s1", "imap", AdminState::Enable);
     assert_eq!(state.share(IMAP), [(S1, 1)]);
     assert_eq!(
-        state.ordered("s1", "smtp").0,
+        state.admin_state("s1", "smtp").0,
         Mode::Draining { sticky: true }
     );
     order(&mut state, "s1", "smtp", AdminState::Weight(Some(7)));
@@ -430,12 +430,12 @@ fn scripts_that_wait_are_bounded() {
 fn everything_is_checked_as_its_pool_says() {
     let state = example();
     let targets = state.targets();
-    let subjects: Vec<_> = targets
+    let checked: Vec<_> = targets
         .keys()
-        .map(|subject| (subject.server.0, subject.service.as_str()))
+        .map(|target| (target.server.0, target.service.as_str()))
         .collect();
     assert_eq!(
-        subjects,
+        checked,
         [
             (1, ""),
             (1, "imap"),

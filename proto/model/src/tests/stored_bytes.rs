@@ -103,7 +103,7 @@ fn commands() -> Vec<(&'static str, Command)> {
     };
     let verdict = |server, service: &str| Control::Verdict {
         epoch,
-        subject: CheckTarget {
+        target: CheckTarget {
             vip: (server == 3).then_some([10, 1, 0, 100].into()),
             ..CheckTarget::new(ServerId(server), service)
         },
@@ -111,12 +111,12 @@ fn commands() -> Vec<(&'static str, Command)> {
         at_ms: 1_000,
         reason: "refused".to_owned(),
     };
-    let order = |service: &str, order| Control::AdminState {
+    let order = |service: &str, order| Control::SetAdminState {
         key: OverrideKey {
             server: "here".to_owned(),
             service: service.to_owned(),
         },
-        admin_state: order,
+        action: order,
         by: "10.1.0.1".to_owned(),
         at_ms: 2_000,
     };

@@ -128,13 +128,13 @@ fn health_is_of_the_server(before: &State, after: &State, command: &Command) -> 
             if after.is_healthy(*id, service) {
                 continue;
             }
-            let judged = matches!(command, Command::Control(Control::Verdict { subject, healthy: false, .. })
-                if subject.server == *id && [service, HOST].contains(&subject.service.as_str()));
+            let judged = matches!(command, Command::Control(Control::Verdict { target, healthy: false, .. })
+                if target.server == *id && [service, HOST].contains(&target.service.as_str()));
             let was = before.servers().get(id).is_some_and(|known| {
                 (&known.name, known.address, known.method, known.source)
                     == (&entry.name, entry.address, entry.method, entry.source)
             });
-            let failed = [service, HOST].map(|of| before.finding(*id, of).is_some());
+            let failed = [service, HOST].map(|of| before.outage(*id, of).is_some());
             prop_assert!(
                 judged || was && failed.contains(&true),
                 "{} of {:?} was never found down",

@@ -230,7 +230,7 @@ impl Step {
                 healthy,
             } => Control::Verdict {
                 epoch: epoch(*behind),
-                subject: subject(state, ServerId(*server), &service_name(*service), *vip),
+                target: target(state, ServerId(*server), &service_name(*service), *vip),
                 healthy: *healthy,
                 at_ms: 7,
                 reason: "refused".into(),
@@ -242,12 +242,12 @@ impl Step {
             } => {
                 let names: Vec<_> = state.servers().values().map(|known| &known.name).collect();
                 let name = names.get(*server).map_or("banana", |name| name.as_str());
-                Control::AdminState {
+                Control::SetAdminState {
                     key: OverrideKey {
                         server: name.into(),
                         service: service_name(*service),
                     },
-                    admin_state: *order,
+                    action: *order,
                     by: "atm1".into(),
                     at_ms: 8,
                 }
@@ -288,10 +288,10 @@ fn service_name(service: usize) -> String {
 }
 
 /// A service of a server at one of its addresses, or what is never checked.
-fn subject(state: &State, server: ServerId, service: &str, vip: usize) -> CheckTarget {
+fn target(state: &State, server: ServerId, service: &str, vip: usize) -> CheckTarget {
     let all = state.targets().into_keys();
     let mut found: Vec<_> = all
-        .filter(|subject| subject.server == server && subject.service == service)
+        .filter(|target| target.server == server && target.service == service)
         .collect();
     match found.len() {
         0 => CheckTarget::new(server, service),

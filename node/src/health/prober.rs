@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use dataplane::Clock;
 use model::Instant;
-use model::health::judge::{DownReason, Report, Streak};
-use model::health::{CheckTarget, Target};
+use model::health::judge::{CheckReport, DownReason, Streak};
+use model::health::{CheckSpec, CheckTarget};
 use model::ids::ServerId;
 
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::MissedTickBehavior;
 
-use super::check::{Checks, Past, phase};
+use super::check::{Checks, History, phase};
 use super::error::{CheckError, Reason};
 use crate::forwarding::dataplane::Dataplane;
 
@@ -22,41 +22,41 @@ use crate::forwarding::dataplane::Dataplane;
 const RESULTS_MAX: usize = 256;
 
 /// What one check found.
-pub(super) struct Result {
-    subject: CheckTarget,
+pub(super) struct CheckResult {
+    target: CheckTarget,
     /// Of which this is a result: a subject that is checked another way now has another target.
-    target: Target,
-    outcome: std::result::Result<(), CheckError>,
+    spec: CheckSpec,
+    outcome: Result<(), CheckError>,
 }
 
 /// The tasks, and what they have found.
-pub(super) struct Probes {
+pub(super) struct Prober {
     checks: Checks,
     /// Part of the seed of when checks come: those of several ATMs do not come together.
     me: u64,
     tasks: JoinSet<()>,
-    running: BTreeMap<CheckTarget, (Target, AbortHandle)>,
-    found: BTreeMap<CheckTarget, Found>,
+    running: BTreeMap<CheckTarget, (CheckSpec, AbortHandle)>,
+    found: BTreeMap<CheckTarget, LastCheck>,
     /// What this ATM cannot check, and why.
     unable: BTreeMap<CheckTarget, Reason>,
-    sender: mpsc::Sender<Result>,
-    results: mpsc::Receiver<Result>,
+    sender: mpsc::Sender<CheckResult>,
+    results: mpsc::Receiver<CheckResult>,
     clock: Arc<dyn Clock>,
 }
 
-struct Found {
+struct LastCheck {
     streak: Streak,
     at: Instant,
     /// The cause of the latest check's failure, if it failed.
     reason: Option<Reason>,
 }
 
-impl Probes {
-    pub(super) fn new(me: u64, packets: Arc<Dataplane>, clock: Arc<dyn Clock>) -> Self {
+impl Prober {
+    pub(super) fn new(me: u64, dataplane: Arc<Dataplane>, clock: Arc<dyn Clock>) -> Self {
         let (sender, results) = mpsc::channel(RESULTS_MAX);
-        let own = packets.sends_from();
+        let own = dataplane.sends_from();
         Self {
-            checks: Checks::new(own, Arc::new(move || packets.probe_path())),
+            checks: Checks::new(own, Arc::new(move || dataplane.probe_path())),
             me,
             tasks: JoinSet::new(),
             running: BTreeMap::new(),
@@ -69,38 +69,38 @@ impl Probes {
     }
 
     /// Checks these from now on. What is checked as before goes on as before.
-    pub(super) fn follow(&mut self, targets: &BTreeMap<CheckTarget, Target>) {
-        let vips = targets.values().filter_map(|target| target.vip);
+    pub(super) fn follow(&mut self, specs: &BTreeMap<CheckTarget, CheckSpec>) {
+        let vips = specs.values().filter_map(|spec| spec.vip);
         self.checks.keep(&vips.collect());
         let (found, unable) = (&mut self.found, &mut self.unable);
-        self.running.retain(|subject, (target, task)| {
-            let stays = targets.get(subject) == Some(target);
+        self.running.retain(|target, (spec, task)| {
+            let stays = specs.get(target) == Some(spec);
             if !stays {
                 task.abort();
-                found.remove(subject);
-                unable.remove(subject);
+                found.remove(target);
+                unable.remove(target);
             }
             stays
         });
-        for (subject, target) in targets {
-            if self.running.contains_key(subject) {
+        for (target, spec) in specs {
+            if self.running.contains_key(target) {
                 continue;
             }
-            let first = phase(target.frequency, &(self.me, subject));
-            let task = self.tasks.spawn(check_for_ever(
+            let first = phase(spec.frequency, &(self.me, target));
+            let task = self.tasks.spawn(check_forever(
                 self.checks.clone(),
-                subject.clone(),
                 target.clone(),
+                spec.clone(),
                 first,
                 self.sender.clone(),
             ));
-            self.running.insert(subject.clone(), (target.clone(), task));
+            self.running.insert(target.clone(), (spec.clone(), task));
         }
         while self.tasks.try_join_next().is_some() {}
     }
 
     /// The next result.
-    pub(super) async fn next(&mut self) -> Result {
+    pub(super) async fn next(&mut self) -> CheckResult {
         match self.results.recv().await {
             Some(result) => result,
             // Never: a sender is kept here.
@@ -109,13 +109,13 @@ impl Probes {
     }
 
     /// Notes a result. Says whether this ATM's word about the subject is another one now.
-    pub(super) fn note(&mut self, result: Result) -> bool {
-        let Result {
-            subject,
+    pub(super) fn note(&mut self, result: CheckResult) -> bool {
+        let CheckResult {
             target,
+            spec,
             outcome,
         } = result;
-        if self.running.get(&subject).map(|(now, _)| now) != Some(&target) {
+        if self.running.get(&target).map(|(now, _)| now) != Some(&spec) {
             return false;
         }
         let outcome = match outcome {
@@ -123,37 +123,37 @@ impl Probes {
             Err(CheckError::Failed(reason) | CheckError::NoResponse(reason)) => Err(reason),
             // Its last word grows old, and then it has none.
             Err(CheckError::Local(reason)) => {
-                self.unable.insert(subject, reason);
+                self.unable.insert(target, reason);
                 return false;
             }
         };
-        self.unable.remove(&subject);
-        let found = self.found.entry(subject).or_insert_with(|| Found {
+        self.unable.remove(&target);
+        let found = self.found.entry(target).or_insert_with(|| LastCheck {
             streak: Streak::default(),
             at: Instant::BOOT,
             reason: None,
         });
         let before = found.streak.up();
         found.at = self.clock.now();
-        found.streak.note(outcome.is_ok(), target.rise, target.fall);
+        found.streak.note(outcome.is_ok(), spec.rise, spec.fall);
         found.reason = outcome.err();
         found.streak.up() != before
     }
 
     /// Whether this ATM has a word about anything, and none that it is up.
-    pub(super) fn sees_nothing(&self) -> bool {
-        let mut words = self
+    pub(super) fn sees_all_down(&self) -> bool {
+        let mut statuses = self
             .found
             .values()
             .filter_map(|found| found.streak.up())
             .peekable();
-        words.peek().is_some() && !words.any(|is_up| is_up)
+        statuses.peek().is_some() && !statuses.any(|is_up| is_up)
     }
 
     /// Why this ATM asks servers at their own addresses instead of virtual ones; `None`: it does
     /// not.
-    pub(super) fn lacks_path(&self) -> Option<String> {
-        self.checks.lacks_path()
+    pub(super) fn probe_path_error(&self) -> Option<String> {
+        self.checks.probe_path_error()
     }
 
     /// What this ATM cannot check, and why.
@@ -162,10 +162,10 @@ impl Probes {
     }
 
     /// What this ATM says of everything that it has a word about. Of servers that are `gone` it knows without a check.
-    pub(super) fn reports(&self, gone: &BTreeSet<ServerId>) -> Vec<Report> {
+    pub(super) fn reports(&self, gone: &BTreeSet<ServerId>) -> Vec<CheckReport> {
         let now = self.clock.now();
-        let word = |subject: &CheckTarget| {
-            let found = self.found.get(subject);
+        let status = |target: &CheckTarget| {
+            let found = self.found.get(target);
             let passes = found.and_then(|found| found.streak.up());
             let (down, age) = match (found, passes) {
                 (Some(found), Some(false)) => {
@@ -173,40 +173,38 @@ impl Probes {
                     let reason = DownReason::CheckFailed(diagnostic.unwrap_or_default());
                     (Some(reason), now.saturating_since(found.at))
                 }
-                _ if gone.contains(&subject.server) => {
-                    (Some(DownReason::AgentGone), Duration::ZERO)
-                }
+                _ if gone.contains(&target.server) => (Some(DownReason::AgentGone), Duration::ZERO),
                 (Some(found), Some(true)) => (None, now.saturating_since(found.at)),
                 _ => return None,
             };
-            Some(Report {
-                subject: subject.clone(),
+            Some(CheckReport {
+                target: target.clone(),
                 down,
                 age,
             })
         };
-        self.running.keys().filter_map(word).collect()
+        self.running.keys().filter_map(status).collect()
     }
 }
 
 /// Checks one subject until the task is aborted.
-async fn check_for_ever(
+async fn check_forever(
     checks: Checks,
-    subject: CheckTarget,
-    target: Target,
+    target: CheckTarget,
+    spec: CheckSpec,
     first: Duration,
-    results: mpsc::Sender<Result>,
+    results: mpsc::Sender<CheckResult>,
 ) {
     tokio::time::sleep(first).await;
-    let mut tick = tokio::time::interval(target.frequency);
+    let mut tick = tokio::time::interval(spec.frequency);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut past = Past::default();
+    let mut history = History::default();
     loop {
         tick.tick().await;
-        let outcome = checks.check(&target, &mut past).await;
-        let result = Result {
-            subject: subject.clone(),
+        let outcome = checks.check(&spec, &mut history).await;
+        let result = CheckResult {
             target: target.clone(),
+            spec: spec.clone(),
             outcome,
         };
         if results.send(result).await.is_err() {
