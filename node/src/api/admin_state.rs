@@ -1,4 +1,4 @@
-//! Orders about servers, and the events that tell of everything that happened to them.
+//! Sets the admin state of a server: enable, drain, disable or weight.
 
 use model::command::{Control, Response as Outcome};
 use model::health::{AdminState, HOST, OverrideKey};
@@ -12,7 +12,7 @@ use super::errors;
 use crate::cluster::Node;
 use crate::forwarding::dataplane::Dataplane;
 
-/// Puts an order into the log.
+/// Commits the admin state, and returns the number of connections that the server still has.
 pub(super) async fn set_server_state(
     node: &Node,
     dataplane: &Dataplane,
@@ -70,7 +70,7 @@ fn action(request: &v1::SetServerStateRequest) -> Result<AdminState, Status> {
     }
 }
 
-/// Connections of a server, or of one service of it.
+/// Counts the live and idle connections of a server, or of one of its services.
 fn connections(state: &State, loads: &Loads, key: &OverrideKey) -> (u64, u64) {
     sum(loads, |service, server| {
         let server = state.servers().get(&server);

@@ -34,7 +34,7 @@ pub(super) async fn failover(
         let (epoch, name) = (ownership.epoch.0, ownership.name);
         let is_over = (1..epoch).contains(&request.epoch);
         if name == request.to || (is_over && request.to.is_empty()) {
-            // It is so already, perhaps by this very request, whose answer was lost.
+            // The switchover has already happened. This may be a retry after a lost response.
             return Ok(v1::FailoverResponse {
                 from: name.clone(),
                 to: name,
@@ -107,7 +107,7 @@ pub(super) async fn forget_atm(
     let Some((member, incarnation)) = member else {
         return Err(no_such_atm(node, &name));
     };
-    // One that answers has its directory: it would lose its vote for nothing.
+    // An ATM that responds still has its data directory, so it must keep its vote.
     let other = node.peers.named(&name);
     let hello = match &other {
         Some(other) => other.hello(&node.local, Asks::Nothing).await.ok(),
@@ -118,7 +118,7 @@ pub(super) async fn forget_atm(
             "{name} is running with its data directory; stop it first"
         )));
     }
-    // Without a vote it is a member that another data directory may take the place of.
+    // Once the member is a non-voter, an ATM with a new data directory may replace it.
     let left: BTreeSet<u64> = voters.iter().copied().filter(|id| *id != member).collect();
     if left != voters {
         let precondition = Precondition::LastMembershipLogId {
@@ -163,8 +163,8 @@ pub(super) async fn set_atm_state(
     };
     let is_active = name == node.local.name && node.is_active();
     if !request.enabled && is_active {
-        // Whoever disables an ATM wants to restart it next. Its own watch may have begun
-        // already.
+        // The operator probably restarts this ATM next, so switch over before responding. The
+        // self-check may have started a switchover already.
         let _done = failover(node, switchovers, v1::FailoverRequest::default()).await;
     }
     Ok(v1::SetAtmStateResponse {

@@ -1,4 +1,4 @@
-//! The audit log: one line for each request to change something, on the ATM that was asked.
+//! The audit log. The ATM that receives a request for a change writes one line about it.
 
 use std::fmt::Debug;
 
@@ -8,24 +8,24 @@ use tracing::info;
 use super::relay;
 use crate::cluster::rpc::access;
 
-/// The longest request or result in a line, in characters.
+/// The maximum length of the request or the result in a line, in characters.
 const TEXT_MAX: usize = 500;
 
-/// A request under way. Dropping it writes its line, so a caller cannot escape by hanging up.
+/// A request in progress. The line is written on drop, so a caller cannot avoid it by
+/// disconnecting.
 pub(super) struct Audit {
-    /// `None`: another ATM passed the request on, and writes the line.
+    /// The caller. `None` if another ATM relayed the request, because that ATM writes the line.
     who: Option<String>,
     request: String,
     outcome: (&'static str, String),
 }
 
 impl Audit {
-    /// Notes a request.
     pub(super) fn begin(request: &Request<impl Debug>) -> Self {
         Self::begin_as(request, request.get_ref())
     }
 
-    /// Notes a request that the line shows as `shown`.
+    /// Starts auditing a request, but logs `shown` in place of its message.
     pub(super) fn begin_as<T>(request: &Request<T>, shown: &impl Debug) -> Self {
         let who = access::who().unwrap_or_else(|| "a reload".to_owned());
         Self {
@@ -35,7 +35,7 @@ impl Audit {
         }
     }
 
-    /// Notes the answer, and returns it.
+    /// Records the outcome and passes the response through.
     pub(super) fn end<R: Debug>(
         mut self,
         answer: Result<Response<R>, Status>,

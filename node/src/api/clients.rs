@@ -1,4 +1,4 @@
-//! Orders about clients.
+//! Blocks and unblocks clients, and forgets sticky clients.
 
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
@@ -18,10 +18,10 @@ use super::commit::{author, check_revision, commit, commit_command, refusal_stat
 use super::errors;
 use crate::cluster::Node;
 
-/// For how long clients can be blocked, in milliseconds. Keeping somebody out for ever is a firewall's business.
+/// The allowed duration of a block, in milliseconds. Permanent blocks belong in a firewall.
 const BLOCK_MS: RangeInclusive<u64> = 1_000..=30 * 24 * 3_600_000;
 
-/// Keeps clients out, or lets them in again.
+/// Blocks a network of clients, or unblocks it if `for_ms` is 0.
 pub(super) async fn block_clients(
     node: &Node,
     request: v1::BlockClientsRequest,
@@ -53,7 +53,7 @@ pub(super) async fn block_clients(
     })
 }
 
-/// Forgets sticky clients, by the same records that tell the end of their time.
+/// Removes sticky clients, using the same sync records as when they expire.
 pub(super) async fn forget_clients(
     node: &Node,
     request: v1::ForgetClientsRequest,
@@ -89,8 +89,8 @@ pub(super) async fn forget_clients(
     })
 }
 
-/// The sticky clients within a network, and those whose `mask=` counts a whole network as one
-/// client of which this is a part.
+/// Finds the sticky clients in a network. If `mask=` groups clients into a larger network, that
+/// entry matches too.
 fn sticky_clients(state: &State, clients: Prefix, service: &str) -> Result<Vec<StickyKey>, Status> {
     let named = |id: &VirtualServiceId| {
         let entry = state.services().get(id);
@@ -107,17 +107,17 @@ fn sticky_clients(state: &State, clients: Prefix, service: &str) -> Result<Vec<S
     Ok(meant.collect())
 }
 
-/// Replies to operators name what they are to look at.
+/// The error message for a commit that timed out.
 const LATE: &str =
     "no quorum committed the order in time; it may still be committed: see atmctl status";
 
-/// The network that stands in a field of a request.
+/// Parses a network prefix from the request field named `field`.
 pub(super) fn network(field: &str, text: &str) -> Result<Prefix, Status> {
     let network = text.parse();
     network.map_err(|error| errors::invalid_field(field, &format!("{error}")))
 }
 
-/// When the block ends that is asked for; `None`: the clients are let in.
+/// Validates a block request and returns its end in milliseconds since 1970, or `None` to unblock.
 fn end(
     request: &v1::BlockClientsRequest,
     clients: Prefix,
@@ -141,7 +141,7 @@ fn end(
     }
 }
 
-/// The networks whose clients are kept out.
+/// Lists the blocked networks.
 pub(super) fn blocked(state: &State) -> Vec<v1::BlockedClients> {
     let blocks = state.blocks().iter();
     let blocked = blocks.map(|(clients, block)| v1::BlockedClients {

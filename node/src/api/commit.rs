@@ -8,14 +8,13 @@ use super::errors;
 use super::relay::{CHANGE_TIMEOUT, READ_TIMEOUT};
 use crate::cluster::{Node, ProposeError};
 
-/// Longest comment: a line on a screen and a half, with what stands before it.
+/// The maximum length of an operator's comment. It leaves room for the rest of an event's text.
 const COMMENT_BYTES_MAX: usize = 200;
 
-/// What a bug would make: commands and their answers belong together.
+/// Each command has its own kind of response, so only a bug causes this error.
 const UNEXPECTED_RESPONSE: &str = "the state machine gave another command's answer";
 
-/// Has a change committed, and returns its outcome and its index. `late`: what an operator is
-/// told when its time is over.
+/// Commits a change, and returns its outcome and log index. `late` is the error message on timeout.
 pub(super) async fn commit(
     node: &Node,
     control: Control,
@@ -24,7 +23,7 @@ pub(super) async fn commit(
     commit_command(node, &Command::Control(control), late).await
 }
 
-/// As [`commit`], any command.
+/// Like [`commit`], but for any command.
 pub(super) async fn commit_command(
     node: &Node,
     command: &Command,
@@ -38,7 +37,8 @@ pub(super) async fn commit_command(
     })
 }
 
-/// For changes that take several entries, and so cannot carry their revision.
+/// Checks the expected revision in advance, for changes that span several log entries and so cannot
+/// check it atomically. Revision 0 skips the check.
 pub(super) async fn check_revision(node: &Node, expected: u64) -> Result<(), Status> {
     if expected == 0 {
         return Ok(());
@@ -48,8 +48,8 @@ pub(super) async fn check_revision(node: &Node, expected: u64) -> Result<(), Sta
     checked.map_err(|refusal| refusal_status(Outcome::Refused(refusal)))
 }
 
-/// Returns when this ATM, which leads, has applied everything that was acknowledged before the call: a majority has
-/// confirmed that nobody leads a later term (Raft, section 6.4).
+/// Waits until the leader has applied everything that was acknowledged before the call. A quorum
+/// confirms that there is no newer leader (ReadIndex; Raft dissertation, section 6.4).
 pub(super) async fn await_linearizable(node: &Node) -> Result<(), Status> {
     let confirmed = node.raft.ensure_linearizable(ReadPolicy::ReadIndex);
     match tokio::time::timeout(READ_TIMEOUT, confirmed).await {
@@ -63,7 +63,7 @@ pub(super) async fn await_linearizable(node: &Node) -> Result<(), Status> {
     }
 }
 
-/// Who gives an order, as the record of changes has it, with the comment.
+/// Formats the caller and the optional comment for the event log.
 pub(super) fn author(node: &Node, comment: &str) -> Result<String, Status> {
     let comment = check_comment("comment", comment)?;
     let who = crate::cluster::rpc::access::who().unwrap_or_else(|| node.local.name.clone());
@@ -73,7 +73,7 @@ pub(super) fn author(node: &Node, comment: &str) -> Result<String, Status> {
     })
 }
 
-/// A text for the record of changes.
+/// Rejects text that is too long for the event log or contains control characters.
 pub(super) fn check_comment<'a>(field: &str, text: &'a str) -> Result<&'a str, Status> {
     if text.len() > COMMENT_BYTES_MAX || text.contains(char::is_control) {
         let why = format!("at most {COMMENT_BYTES_MAX} bytes on one line");
@@ -82,7 +82,7 @@ pub(super) fn check_comment<'a>(field: &str, text: &'a str) -> Result<&'a str, S
     Ok(text)
 }
 
-/// The status where a command has another outcome than the one that is its answer.
+/// Converts a refusal, or an unexpected response of the state machine, to a gRPC status.
 pub(super) fn refusal_status(outcome: Outcome) -> Status {
     match outcome {
         Outcome::Refused(refusal @ (Refusal::UnknownServer(_) | Refusal::UnknownAtm(_))) => {

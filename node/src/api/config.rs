@@ -97,7 +97,7 @@ pub(super) async fn apply_config(
     if let Some((number, source, hosts)) = &current
         && *source == file.source
         && *hosts == file.hosts
-        // Whoever applies it again wants it to stay, or wants more time.
+        // Reapplying an unconfirmed version confirms it or extends its deadline.
         && node.read(|state| state.confirmed_commit().is_none())
         && expected.is_none_or(|expected| expected == *number)
     {
@@ -139,7 +139,7 @@ pub(super) async fn apply_config(
     })
 }
 
-/// What may go wrong when the members of the group become others.
+/// Returns warnings about the risks of a membership change.
 async fn risks(node: &Node, before: &[PeerAddr], after: &[PeerAddr]) -> Vec<v1::Warning> {
     let warning = |what| convert::general_warning("members", what);
     let mut found = Vec::new();
@@ -200,7 +200,7 @@ async fn risks(node: &Node, before: &[PeerAddr], after: &[PeerAddr]) -> Vec<v1::
     found
 }
 
-/// Which programs of a configuration are missing on which ATMs: these cannot check with them.
+/// Warns about configured programs that are not installed on every ATM.
 async fn missing_programs(node: &Node, config: &Config) -> Vec<v1::Warning> {
     let paths: Vec<String> = config.programs().into_iter().map(str::to_owned).collect();
     if paths.is_empty() {
@@ -225,7 +225,7 @@ async fn missing_programs(node: &Node, config: &Config) -> Vec<v1::Warning> {
     paths.iter().filter_map(warning).collect()
 }
 
-/// A version as this ATM has applied it.
+/// Returns a version of the configuration from this ATM's state. Version 0 means the current one.
 pub(super) fn show_config(
     node: &Node,
     request: &v1::GetConfigRequest,

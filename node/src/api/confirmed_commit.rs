@@ -1,4 +1,4 @@
-//! Confirms a version on trial, or reverts it when its time is over.
+//! Confirmed commits: a new configuration is reverted unless an operator confirms it in time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use tonic::Status;
 use super::commit::{author, commit, refusal_status};
 use crate::cluster::Node;
 
-/// Between two attempts to revert. Every ATM makes them, and only the leader succeeds.
+/// The pause between attempts to revert. Every ATM tries, but only the leader succeeds.
 const RETRY: Duration = Duration::from_millis(500);
 
 pub(super) async fn confirm_config(
@@ -33,7 +33,7 @@ pub(super) fn unconfirmed(node: &Node, state: &State) -> Option<v1::PendingConfi
         state.confirmed_commit()?,
         state.versions().last_key_value()?,
     );
-    // A clock that is behind gives no version more than its whole time.
+    // A slow clock must not extend the time allowed for confirmation.
     let now = node.unix_ms().max(version.at_ms);
     Some(v1::PendingConfirmation {
         version: number.0,
@@ -42,7 +42,7 @@ pub(super) fn unconfirmed(node: &Node, state: &State) -> Option<v1::PendingConfi
     })
 }
 
-/// Reverts each version that nobody confirms, for as long as this is awaited.
+/// Reverts every version that is not confirmed in time. Never returns.
 pub(crate) async fn revert_unconfirmed(node: Arc<Node>) {
     let mut state_watches = node.state_machine.watch();
     loop {

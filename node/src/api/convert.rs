@@ -1,4 +1,4 @@
-//! The model's types as those of `proto/atm/admin/v1/admin.proto`: every conversion of a value stands here.
+//! Converts the model's types to the messages of `proto/atm/admin/v1/admin.proto`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -15,7 +15,6 @@ use tonic::Status;
 
 use crate::health::HealthDetails;
 
-/// A warning of the configuration.
 pub(super) fn warning(found: &Diagnostic) -> v1::Warning {
     v1::Warning {
         code: found.code.as_str().into(),
@@ -30,7 +29,7 @@ pub(super) fn warning(found: &Diagnostic) -> v1::Warning {
     }
 }
 
-/// A warning without a place in the file.
+/// Builds a warning that does not refer to a position in the file.
 pub(super) fn general_warning(code: &str, message: String) -> v1::Warning {
     v1::Warning {
         code: code.into(),
@@ -39,7 +38,7 @@ pub(super) fn general_warning(code: &str, message: String) -> v1::Warning {
     }
 }
 
-/// Another host that claims a VIP, as an ATM told it.
+/// Converts an address conflict from its form in the Peer service.
 pub(super) fn conflict(told: peer::Conflict) -> v1::Conflict {
     use peer::conflict::Claimant;
     let claimant = match told.claimant() {
@@ -59,8 +58,8 @@ pub(super) fn conflict(told: peer::Conflict) -> v1::Conflict {
     }
 }
 
-/// The whole name of what an operator calls by its first part, as `atm2` for atm2.my.org, if there
-/// is one such; else what was given.
+/// Expands a short host name, such as `atm2` to `atm2.my.org`. Returns `given` unchanged if it is
+/// an exact match, ambiguous or unknown.
 pub(super) fn expand_name<'n>(given: &str, known: impl Iterator<Item = &'n str>) -> String {
     let is_meant = |name: &&str| {
         let first = name.split_once('.').map(|(first, _)| first);
@@ -78,7 +77,7 @@ pub(super) fn expand_name<'n>(given: &str, known: impl Iterator<Item = &'n str>)
     }
 }
 
-/// [`expand_name`] among servers.
+/// Expands the short name of a server. See [`expand_name`].
 pub(super) fn server_name(state: &State, given: &str) -> String {
     expand_name(
         given,
@@ -86,13 +85,13 @@ pub(super) fn server_name(state: &State, given: &str) -> String {
     )
 }
 
-/// Refuses a name that no service has; empty stands for all.
+/// Fails with `NotFound` for an unknown service. The empty name means all services.
 pub(super) fn known_service(state: &State, name: &str) -> Result<(), Status> {
     let known = state.services().values().any(|entry| entry.name == name);
     known_or_empty(state, "service", name, known)
 }
 
-/// Refuses a name that no server has; empty stands for all.
+/// Fails with `NotFound` for an unknown server. The empty name means all servers.
 pub(super) fn known_server(state: &State, name: &str) -> Result<(), Status> {
     let known = state.servers().values().any(|entry| entry.name == name);
     known_or_empty(state, "server", name, known)
@@ -108,14 +107,13 @@ fn known_or_empty(state: &State, what: &str, name: &str, known: bool) -> Result<
     )))
 }
 
-/// The names of what the packet path knows by number.
+/// Maps the dataplane's numeric service and server ids to their names.
 pub(super) struct NameTable {
     services: BTreeMap<VirtualServiceId, (String, SocketAddr)>,
     servers: BTreeMap<ServerId, String>,
 }
 
 impl NameTable {
-    /// The names in this state.
     pub(super) fn new(state: &State) -> Self {
         let service = |(id, entry): (&VirtualServiceId, &ServiceEntry)| {
             let vip = SocketAddr::new(entry.vip, entry.ports.first());
@@ -128,26 +126,27 @@ impl NameTable {
         }
     }
 
-    /// The service that a frame was about; empty: none.
+    /// Returns the name of a frame's service, or an empty string if it has none.
     pub(super) fn service(&self, about: FlowLabels) -> String {
         let known = |id| self.services.get(&id).map(|(name, _)| name);
         name(about.service, known)
     }
 
-    /// The server that a frame was about; empty: none.
+    /// Returns the name of a frame's server, or an empty string if it has none.
     pub(super) fn server(&self, about: FlowLabels) -> String {
         name(about.server, |id| self.servers.get(&id))
     }
 }
 
-/// The packet path may have a number a moment longer than the state.
+/// Falls back to the number, because the dataplane may briefly use an id that the state has
+/// dropped.
 fn name<'a, I: Copy + Display>(id: Option<I>, known: impl Fn(I) -> Option<&'a String>) -> String {
     id.map_or_else(String::new, |id| {
         known(id).map_or_else(|| format!("number {id}"), Clone::clone)
     })
 }
 
-/// How many frames about one virtual service and server ended in one verdict, or later, as they had been held.
+/// Converts the frame count for one combination of virtual service, server and verdict.
 pub(super) fn service_counter(names: &NameTable, row: &ServiceCount) -> v1::ServiceCounter {
     let service = row.labels.service.and_then(|id| names.services.get(&id));
     v1::ServiceCounter {
@@ -159,7 +158,7 @@ pub(super) fn service_counter(names: &NameTable, row: &ServiceCount) -> v1::Serv
     }
 }
 
-/// Every virtual host with its services and how many connections each has.
+/// Lists the virtual hosts with their services and connection counts.
 pub(super) fn virtual_hosts(state: &State, loads: &Loads) -> Vec<v1::VirtualHostStatus> {
     let Some(current) = state.current() else {
         return Vec::new();
@@ -192,10 +191,10 @@ pub(super) fn virtual_hosts(state: &State, loads: &Loads) -> Vec<v1::VirtualHost
         .collect()
 }
 
-/// Connections by virtual service and server, as the packet path counts them.
+/// The dataplane's connection counts, by virtual service and server.
 pub(super) type Loads = BTreeMap<(VirtualServiceId, ServerId), Load>;
 
-/// The sum of some.
+/// Sums the live and the idle connections of the entries that match a filter.
 pub(super) fn sum<'l>(
     loads: &'l Loads,
     of: impl Fn(VirtualServiceId, ServerId) -> bool + 'l,
@@ -246,13 +245,13 @@ fn virtual_service(
     }
 }
 
-/// Every server with what it offers. A server that left the configuration is shown while it has connections.
+/// Lists the servers with their services. A removed server is listed while it has connections.
 pub(super) fn servers(
     state: &State,
     loads: &Loads,
     health: &HealthDetails,
 ) -> Vec<v1::ServerStatus> {
-    // Every server is looked up in every virtual service; each of them is asked once.
+    // Compute the weights once per service, because the loop below needs them for every server.
     let offered: BTreeMap<(VirtualServiceId, ServerId), u16> = state
         .services()
         .keys()
@@ -271,7 +270,8 @@ pub(super) fn servers(
             let weight = offered.get(&(*service_id, *id)).copied();
             let load = loads.get(&(*service_id, *id)).copied().unwrap_or_default();
             let (connections, idle_connections) = (load.live.into(), load.idle.into());
-            // Another virtual host may have a service of the same name that it offers.
+            // The server may be a regular member of a service of the same name on another virtual
+            // host.
             let fallback = weight.is_none()
                 && service.configured
                 && !service.is_outbound()
@@ -332,7 +332,7 @@ fn finding(
     })
 }
 
-/// The order about exactly this server, or this service of it.
+/// Returns the admin state that is set for exactly this server and service, without inheritance.
 fn order(state: &State, server: &str, service: &str) -> Option<v1::AdminState> {
     let key = OverrideKey {
         server: server.to_owned(),

@@ -1,4 +1,4 @@
-//! The counters of this ATM by name: verdicts and events of the core, of the engine, of the replicator.
+//! Collects this ATM's named counters from the forwarding core, the engine and the replicator.
 
 use dataplane::ReceiveCounters;
 use dataplane_core::{Event, Verdict};
@@ -10,7 +10,7 @@ use crate::cluster::Node;
 use crate::forwarding::dataplane::Dataplane;
 use crate::forwarding::replicator::ReplicatorCounters;
 
-/// All counters; those by service and server as the request narrows them down.
+/// Returns all counters. The request filters only those that are kept per service and server.
 pub(crate) async fn counters(
     node: &Node,
     dataplane: &Dataplane,

@@ -1,4 +1,4 @@
-//! Errors with details for programs. What they promise to a client stands in `proto/atm/admin/v1/admin.proto`.
+//! gRPC errors with machine-readable details, as specified in `proto/atm/admin/v1/admin.proto`.
 
 use std::time::Duration;
 
@@ -6,28 +6,28 @@ use conf::{Code as Kind, Diagnostic, Severity};
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, FieldViolation, StatusExt};
 
-/// By then the ATMs have a new leader, if a majority of them is there.
+/// Long enough for a quorum of ATMs to elect a new leader.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// Details travel in a header, a third longer than they are. Many clients refuse headers of more than 8 KiB.
+/// Details are sent in a header, where base64 adds a third. Many clients reject headers over 8 KiB.
 const VIOLATIONS_BYTES_MAX: usize = 4096;
 
-/// What is kept of one text: it may quote a whole line of the file.
+/// Messages are truncated to this length, because they may quote a whole line of the file.
 const TEXT_BYTES_MAX: usize = 400;
 
-/// Nothing was done, and the same request may be made again.
+/// Builds an error that tells the client that nothing was changed and a retry is safe.
 pub(super) fn try_again(why: impl Into<String>) -> Status {
     let details = ErrorDetails::with_retry_info(Some(RETRY_AFTER));
     Status::with_error_details(Code::Unavailable, why, details)
 }
 
-/// One field of the request is wrong.
+/// Builds an `InvalidArgument` error for one field of the request.
 pub(super) fn invalid_field(field: &str, why: &str) -> Status {
     let details = ErrorDetails::with_bad_request_violation(field, why);
     Status::with_error_details(Code::InvalidArgument, format!("{field}: {why}"), details)
 }
 
-/// The configuration in the field `source` has these errors, among warnings.
+/// Reports the errors in the request's `source` field. Warnings in `found` are left out.
 pub(super) fn invalid_config(found: &[Diagnostic]) -> Status {
     let errors = found
         .iter()
@@ -118,7 +118,7 @@ mod tests {
 
     #[test]
     fn an_error_fits_into_a_header_that_clients_take() {
-        // As many errors as there can be, each with the longest text in the widest characters.
+        // Produce the most errors possible, each with the longest text in four-byte characters.
         let word = "\u{10ffff}".repeat(1000);
         let source = format!("{word}\n").repeat(200);
         let found = conf::check("a file", &source).diagnostics;

@@ -12,14 +12,15 @@ use tonic::Status;
 use crate::cluster::Node;
 use crate::cluster::raft::StateWatch;
 
-/// Clients that follow the events of one ATM: each is a connection and a task that every event wakes.
+/// Limits the clients that follow events. Each costs a connection and a task that every event
+/// wakes.
 const EVENT_FOLLOWERS_MAX: usize = 64;
 
-/// What `ListEvents` answers.
+/// The response stream of `ListEvents`.
 pub(super) type EventPages =
     Pin<Box<dyn Stream<Item = Result<v1::ListEventsResponse, Status>> + Send>>;
 
-/// Events from the one after `request.after` on.
+/// Streams the events whose number is greater than `request.after`.
 pub(super) fn events(
     node: &Arc<Node>,
     followers: &EventFollowers,
@@ -41,11 +42,10 @@ pub(super) fn events(
     Ok(pages.boxed())
 }
 
-/// Places for those who follow the events of this ATM.
+/// Limits the number of clients that follow this ATM's events.
 pub(crate) struct EventFollowers(Arc<Semaphore>);
 
 impl EventFollowers {
-    /// All of them are free.
     pub(crate) fn new() -> Self {
         Self(Arc::new(Semaphore::new(EVENT_FOLLOWERS_MAX)))
     }
@@ -66,12 +66,12 @@ struct EventReader {
     state_watches: tokio::sync::watch::Receiver<StateWatch>,
     after: u64,
     first: bool,
-    /// Only who has one follows.
+    /// Present only if the client follows new events.
     permit: Option<OwnedSemaphorePermit>,
 }
 
 impl EventReader {
-    /// The next events; the first answer comes at once, even with none.
+    /// Waits for the next batch of events. The first call returns at once, even if there are none.
     async fn next(&mut self) -> Option<v1::ListEventsResponse> {
         let after = self.after;
         if !std::mem::replace(&mut self.first, false) {
@@ -84,7 +84,8 @@ impl EventReader {
         let events: Vec<v1::Event> = self
             .node
             .read(|state| state.events().since(after).map(event).collect());
-        // Who asks for all of them misses none of those that are not kept any more.
+        // A client that asked for the whole log has not missed the events that were already
+        // discarded.
         let missed = match events.first() {
             Some(oldest) if after > 0 => oldest.number - after - 1,
             Some(_) | None => 0,

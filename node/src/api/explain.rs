@@ -1,6 +1,6 @@
-//! Why a server gets new connections, or none.
+//! Explains why a server does or does not get new connections.
 //!
-//! Route and neighbour are those of the active ATM; the verdicts of checks are those of all ATMs.
+//! The route and the neighbour entry come from the active ATM. Health verdicts come from all ATMs.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -22,10 +22,10 @@ use crate::forwarding::dataplane::{Dataplane, ServerRoute};
 use crate::health::HealthView;
 use crate::real_server::plans::Servers;
 
-/// Between two looks at the counters.
+/// The time between the two counter samples that give the current frame rate.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Goes through everything that decides whether a server gets new connections.
+/// Lists every fact that decides whether a server gets new connections.
 pub(super) async fn explain_server(
     node: &Node,
     dataplane: &Dataplane,
@@ -147,7 +147,7 @@ fn is_checked(state: &State, name: &str) -> bool {
     services.any(|service| service.agent != Agent::None)
 }
 
-/// What an operator has ordered; `None`: nothing that matters here.
+/// Describes an admin state that restricts new connections. Returns `None` for any other.
 fn admin_state_fact(service: &str, order: Option<&v1::AdminState>) -> Option<v1::ServerFact> {
     let order = order?;
     let (effect, what) = match order.mode.as_str() {
@@ -169,7 +169,7 @@ fn server_facts(
     (address, route): (IpAddr, ServerRoute),
     mac: Option<MacAddr>,
 ) -> Vec<v1::ServerFact> {
-    // Causes before what follows from them.
+    // List causes before their effects.
     let mut facts = Vec::new();
     let (effect, text) = match route {
         ServerRoute::Local => (Effect::None, "it is this ATM's own host".to_owned()),
@@ -265,12 +265,12 @@ fn service_facts(
     facts
 }
 
-/// What became of the frames of one service for one server.
+/// Counts the forwarded and dropped frames of one service on one server.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct FrameCounts {
     forwarded: u64,
     in_last_second: u64,
-    /// By the name of their end.
+    /// Counts by drop reason.
     dropped: Vec<(String, u64)>,
 }
 
@@ -315,7 +315,7 @@ impl std::fmt::Display for FrameCounts {
     }
 }
 
-/// Whether it gets new connections, and what is to blame if not.
+/// States whether the server gets new connections and, if not, which facts prevent it.
 fn conclusion<'f>(
     server: &str,
     service: &str,

@@ -1,4 +1,4 @@
-//! Keys that do not count any more.
+//! Revokes certificates.
 
 use model::command::{Control, Response as Outcome};
 use model::revoked::RevokedKey;
@@ -11,7 +11,7 @@ use crate::cluster::Node;
 
 const LATE: &str = "no quorum committed it in time; it may count all the same: see `atmctl events`";
 
-/// Revokes a key for good.
+/// Revokes a certificate permanently, by its serial number.
 pub(super) async fn revoke_key(
     node: &Node,
     request: v1::RevokeKeyRequest,

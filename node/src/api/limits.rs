@@ -1,4 +1,4 @@
-//! What can run out, and a warning before it does.
+//! Tracks the usage of bounded resources, and warns before one runs out.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -21,7 +21,7 @@ pub(super) type Limits = watch::Sender<Vec<v1::Limit>>;
 const INTERVAL: Duration = Duration::from_secs(2);
 const WARN_PERCENT: u64 = 80;
 
-/// Ports 1024 to 65535, for each port of a server.
+/// SNAT can use ports 1024 to 65535 for each port of a server.
 const SOURCE_PORTS: u64 = 64_512;
 
 fn needs_restart(node: &Node) -> Option<String> {
@@ -35,7 +35,7 @@ fn needs_restart(node: &Node) -> Option<String> {
     })
 }
 
-/// Keeps `limits` and their notices up to date, for as long as this is awaited.
+/// Updates the published usage and its notices periodically. Never returns.
 pub(crate) async fn watch_limits(
     node: Arc<Node>,
     dataplane: Arc<Dataplane>,
@@ -45,7 +45,7 @@ pub(crate) async fn watch_limits(
 ) {
     loop {
         let mut limits = Vec::new();
-        // Only the active ATM knows which connections would give way.
+        // Only the active ATM knows which connections are idle and could be evicted.
         if node.is_active()
             && let Ok(snapshot) = dataplane.engine().snapshot().await
         {

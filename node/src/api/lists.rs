@@ -1,4 +1,4 @@
-//! Long lists: the connection table, and the sticky clients.
+//! Streams the connection table and the sticky clients in pages.
 
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -18,13 +18,12 @@ use super::{clients, convert, errors};
 use crate::cluster::Node;
 use crate::forwarding::dataplane::Dataplane;
 
-/// Entries per message. The packet path is asked about so many connections at once: for some 50 us.
+/// Entries per message. Looking up this many connections blocks the dataplane for about 50 us.
 const PAGE: usize = 1000;
 
-/// What a list answers.
+/// The response stream of a list request.
 pub(super) type Pages<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// Which entries are wanted.
 struct ListFilter {
     service: String,
     server: String,
@@ -66,7 +65,7 @@ impl ListFilter {
     }
 }
 
-/// The connection table, and how far each connection is if this ATM is active.
+/// Lists connections. The active ATM adds the state, age and idle time of each.
 pub(super) fn list_connections(
     node: &Arc<Node>,
     dataplane: &Arc<Dataplane>,
@@ -116,7 +115,8 @@ pub(super) fn list_connections(
     Ok(stream::iter([Ok(first)]).chain(pages).boxed())
 }
 
-/// How far these connections are; nothing where this ATM is not active, and sees no packets.
+/// Asks the dataplane for the state of these connections. A backup sees no packets and returns
+/// none.
 async fn progress(
     node: &Node,
     dataplane: &Dataplane,
@@ -129,7 +129,7 @@ async fn progress(
     engine.progress(keys).await.unwrap_or_default()
 }
 
-/// To which servers sticky clients belong.
+/// Lists the sticky clients with their servers.
 pub(super) fn list_sticky_clients(
     node: &Node,
     request: v1::ListStickyClientsRequest,
@@ -181,8 +181,8 @@ pub(super) fn list_sticky_clients(
     Ok(stream::iter(pages.map(page)).boxed())
 }
 
-/// Keeps `limit` entries after the one that `token` names, and returns the token for the rest. A
-/// token names a key, not a position, so entries that come and go move no other one.
+/// Keeps the first `limit` entries after `token`, and returns the token of the next page. A token
+/// names a key, not a position, so insertions and removals do not shift the pages.
 fn paginate<T, R: Ord>(
     found: &mut Vec<(ConnectionKey, T)>,
     token: &str,
@@ -211,7 +211,7 @@ fn paginate<T, R: Ord>(
         }))
 }
 
-/// A connection by names and addresses; `None`: its service or server has just gone.
+/// Converts a connection for the API. Returns `None` if its service or server was just removed.
 fn connection(
     state: &State,
     key: &ConnectionKey,

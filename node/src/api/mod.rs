@@ -1,4 +1,4 @@
-//! The Admin service: what operators and programs ask of the cluster, at any ATM.
+//! The Admin service, through which operators and programs manage the cluster at any ATM.
 
 mod admin_state;
 mod atms;
@@ -100,7 +100,7 @@ impl Api {
     }
 }
 
-/// Tells clients what the API consists of, so that they need no `.proto` file.
+/// Builds the gRPC reflection service, so that clients need no `.proto` file.
 pub(crate) fn reflection() -> v1::ServerReflectionServer<impl v1::ServerReflection> {
     Builder::configure()
         .register_encoded_file_descriptor_set(proto::admin::FILE_DESCRIPTOR_SET)

@@ -1,4 +1,4 @@
-//! A request that only the leader can answer, passed to it once.
+//! Relays requests that only the leader can handle. A request is relayed at most once.
 
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -18,38 +18,34 @@ use crate::cluster::peer::local_node::Asks;
 use crate::cluster::rpc::access::{self, RELAYED};
 use crate::cluster::rpc::channels;
 
-/// The leader answers questions within this.
+/// The timeout for a read at the leader.
 pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A change is committed, or a switchover done, within this.
+/// The timeout for committing a change or completing a switchover.
 pub(super) const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Another ATM's Admin service.
+/// A client of another ATM's Admin service.
 pub(super) type Client = AdminServiceClient<Channel>;
 
-/// Whether another ATM passed this request on: it is answered where it arrives.
+/// Returns true if another ATM relayed this request, so that it must be handled locally.
 pub(super) fn is_relayed<T>(request: &Request<T>) -> bool {
     request.metadata().contains_key(RELAYED)
 }
 
-/// The leader, if it is another ATM.
+/// A connection to the leader, when that is another ATM.
 #[derive(Clone)]
 pub(super) struct Leader {
     pub(super) name: String,
     client: Client,
 }
 
-/// Who leads, as this ATM sees it.
+/// The current leader, as far as this ATM knows.
 pub(super) enum Leadership {
-    /// This ATM.
     Mine,
-    /// Another.
     Other(Leader),
-    /// Nobody that is known.
     Unknown,
 }
 
-/// Finds the leader.
 pub(super) fn leadership(node: &Node) -> Leadership {
     let metrics = node.raft.metrics();
     let metrics = metrics.borrow_watched();
@@ -72,7 +68,8 @@ pub(super) fn leadership(node: &Node) -> Leadership {
     leader.map_or(Leadership::Unknown, Leadership::Other)
 }
 
-/// Answers a change `here` when this ATM leads, or when it was passed on already; else has the leader answer it.
+/// Handles a request with `here` if this ATM leads or the request was relayed to it. Otherwise
+/// relays it to the leader with `there`.
 pub(super) async fn at_leader<M, R, There, Here>(
     node: &Node,
     request: Request<M>,
@@ -101,8 +98,8 @@ where
     }
 }
 
-/// openraft goes on naming a leader that is gone, and a broken connection to it is not what an
-/// operator has to mend: without a majority of the ATMs that is the reason.
+/// Replaces a timeout or connection error with "no quorum" if that is the real cause. openraft
+/// keeps naming a dead leader, and a connection error would mislead the operator.
 async fn explain_no_quorum(node: &Node, status: Status) -> Status {
     if !matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded) {
         return status;
@@ -113,13 +110,13 @@ async fn explain_no_quorum(node: &Node, status: Status) -> Status {
         return status;
     };
     match status.get_details_retry_info() {
-        // Nothing was done.
+        // Retry information means that nothing was changed, so preserve it.
         Some(_) => errors::try_again(why),
         None => Status::new(status.code(), why),
     }
 }
 
-/// What is wrong if these ATMs cannot be reached; `None`: a majority of those that vote is there.
+/// Returns an error message if the voters have no quorum without the unreachable ATMs in `silent`.
 pub(super) fn no_majority<'a>(
     node: &Node,
     silent: impl Iterator<Item = &'a str>,
@@ -145,7 +142,7 @@ pub(super) fn no_majority<'a>(
 }
 
 impl Leader {
-    /// Passes a message on with a deadline.
+    /// Sends a request to the leader with a deadline.
     pub(super) async fn relay<M, R, F>(
         self,
         message: M,
@@ -157,7 +154,7 @@ impl Leader {
     {
         let request = relayed_request(message, deadline);
         match tokio::time::timeout(deadline, call(self.client, request)).await {
-            // Only a status that did not come from the leader has a source.
+            // Only local transport errors have a source. A status sent by the leader has none.
             Ok(Err(broken)) if broken.source().is_some() => Err(Status::unavailable(format!(
                 "the connection to {}, which leads, is broken: {}",
                 self.name,
@@ -172,7 +169,7 @@ impl Leader {
     }
 }
 
-/// Returns a request that another ATM answers itself, for the caller of the present one.
+/// Builds a request that is marked as relayed and carries the original caller's name.
 pub(super) fn relayed_request<M>(message: M, deadline: Duration) -> Request<M> {
     let mut request = Request::new(message);
     let who = access::who().and_then(|who| MetadataValue::try_from(who).ok());
@@ -182,7 +179,6 @@ pub(super) fn relayed_request<M>(message: M, deadline: Duration) -> Request<M> {
     request
 }
 
-/// The refusal when there is nobody to ask.
 fn no_leader() -> Status {
     errors::try_again("the ATMs have no leader: no majority of them can reach one another")
 }

@@ -1,4 +1,4 @@
-//! What a bug report needs of each ATM.
+//! Collects diagnostics: each ATM's part of a bug report, and the digest of the state.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::cluster::raft::Atm;
 use crate::cluster::rpc::channels;
 use crate::telemetry;
 
-/// An ATM first waits for those that it cannot reach itself.
+/// Generous, because the other ATM first waits for any peers that it cannot reach.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
 
 pub(super) async fn own_report(api: &Api) -> v1::AtmReport {
@@ -68,7 +68,7 @@ async fn report_of(node: &Node, atm: &Atm) -> Result<v1::AtmReport, String> {
     Ok(answer.atms.pop().ok_or("an empty answer")?)
 }
 
-/// The digest of the state at one applied index. Takes as long as a snapshot; nothing waits for it.
+/// Hashes the state at one applied index. This is as slow as a snapshot, so it uses its own thread.
 pub(super) async fn digest(node: &Node) -> Result<v1::GetDigestResponse, Status> {
     let (state, applied_index) = node.state_machine.state();
     let digest = tokio::task::spawn_blocking(move || state.digest())

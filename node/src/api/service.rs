@@ -1,4 +1,4 @@
-//! The Admin service itself: what this ATM answers, what it passes to the leader, and what it refuses.
+//! Dispatches each Admin request to a local handler or to the leader, and audits changes.
 
 use std::sync::{Arc, OnceLock};
 
@@ -20,7 +20,7 @@ use super::{
 use crate::cluster::rpc::access::Sessions;
 use crate::host::Visit;
 
-/// The Admin service. Until the ATM takes part in consensus every request is refused, with the reason.
+/// The Admin service. It refuses every request until the ATM has joined its Raft group.
 #[derive(Clone)]
 pub(crate) struct AdminService {
     api: Arc<OnceLock<Api>>,
@@ -33,9 +33,9 @@ impl AdminService {
         Self { api, sessions }
     }
 
-    /// From now on requests are answered.
+    /// Starts accepting requests.
     pub(crate) fn start(&self, api: Api) {
-        // There is one start in the life of a process.
+        // This is called only once per process.
         let _ = self.api.set(api);
     }
 
@@ -84,7 +84,7 @@ impl admin_service_server::AdminService for AdminService {
         request: Request<v1::ListConnectionsRequest>,
     ) -> Result<Response<Self::ListConnectionsStream>, Status> {
         let api = self.api()?;
-        // Only the active ATM knows how far they are.
+        // Only the active ATM knows the state of each connection.
         if let Leadership::Other(leader) = relay::leadership(&api.node)
             && !relay::is_relayed(&request)
             && !request.get_ref().local
@@ -157,7 +157,7 @@ impl admin_service_server::AdminService for AdminService {
     ) -> Result<Response<v1::ApplyConfigResponse>, Status> {
         let api = self.api()?;
         let there = |mut client: Client, request| async move { client.apply_config(request).await };
-        // The history of versions has the text.
+        // Keep the file out of the audit log. The version history already has it.
         let shown = v1::ApplyConfigRequest {
             source: format!("{} bytes", request.get_ref().source.len()),
             ..request.get_ref().clone()
@@ -315,7 +315,7 @@ impl admin_service_server::AdminService for AdminService {
             let decisions = trace::trace(&api.node, &api.dataplane, &request.into_inner()).await?;
             return Ok(Response::new(decisions));
         }
-        // The deadline of the relay is for the beginning: a stream that has begun has none.
+        // The relay's deadline covers only opening the stream, not its lifetime.
         let there = |mut client: Client, request| async move {
             let decisions = client.trace(request).await?;
             Ok(decisions.map(StreamExt::boxed))

@@ -1,4 +1,4 @@
-//! The cluster as one ATM sees it: its own state, what the others say of themselves, and the lease if it holds it.
+//! Builds the cluster status from this ATM's state and lease, and from its peers' responses.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -34,7 +34,8 @@ pub(crate) struct StatusSources {
 }
 
 impl StatusSources {
-    /// The whole status. `asked_leader`: what hindered asking the leader, if it was to be asked.
+    /// Queries the peers and builds the status. `asked_leader` explains why the request could not
+    /// be relayed to the leader, if that was tried.
     pub(super) async fn collect(&self, asked_leader: Option<String>) -> v1::GetStatusResponse {
         let answers = self.node.peers.hello(&self.node.local, Asks::Nothing).await;
         let peers = answers.into_iter();
@@ -67,7 +68,7 @@ impl StatusSources {
         let announced = self.dataplane.announced().await;
         let told = peers.iter().filter_map(|(_, _, hello)| hello.as_ref());
         let told = told.flat_map(|hello| hello.notices.iter().cloned());
-        // Several ATMs may say the same of another.
+        // Use a set, because several ATMs may report the same notice.
         let told: BTreeSet<String> = told.chain(self.node.local.readiness.notices()).collect();
         let mut notices: Vec<String> = told.into_iter().collect();
         notices.extend(held_back(&state, &members));
@@ -103,7 +104,7 @@ impl StatusSources {
                 .iter()
                 .find(|(name, _, _)| *name == atm.name)
                 .and_then(|(_, _, hello)| hello.as_ref())
-                // Another data directory than the member's may answer by its name.
+                // An ATM with a new data directory has the same name, but is not this member.
                 .filter(|hello| hello.node == node);
             let reachable = mine || hello.is_some();
             let applied_index = if mine {
@@ -117,7 +118,7 @@ impl StatusSources {
                 (_, true) if bar == Some(Ineligibility::Witness) => v1::atm_status::Role::Witness,
                 (true, _) if is_active => v1::atm_status::Role::Active,
                 (true, _) if leads => v1::atm_status::Role::Claiming,
-                // Only the leader knows that the others are backups; another ATM knows it of itself alone.
+                // Only the leader can be sure that another ATM is a backup.
                 (false, true) if !leads => v1::atm_status::Role::Unspecified,
                 (_, true) => v1::atm_status::Role::Backup,
                 (_, false) => v1::atm_status::Role::Unspecified,
@@ -156,7 +157,7 @@ impl StatusSources {
                     Some(Ineligibility::Witness) | None => String::new(),
                 },
                 fault: match hello {
-                    // It is not meant to.
+                    // A witness or a disabled ATM is not expected to serve clients.
                     _ if bar.is_some() => String::new(),
                     _ if mine => self.node.local.readiness.unfit().unwrap_or_default(),
                     Some(hello) => hello.fault.clone(),
@@ -246,7 +247,7 @@ impl StatusSources {
     }
 }
 
-/// Who keeps the group from the newest format level that any of its ATMs reads.
+/// Returns a notice that names the ATMs whose old software blocks a newer format level.
 fn held_back(state: &State, members: &[(u64, Atm)]) -> Option<String> {
     let newest = state.members().values().map(|member| member.reads).max()?;
     if newest <= state.level() {

@@ -1,4 +1,4 @@
-//! Live decisions of this ATM's packet path, with names and the wall clock.
+//! Streams the dataplane's verdicts live, with names and wall-clock times added.
 
 use std::net::IpAddr;
 use std::pin::Pin;
@@ -17,10 +17,10 @@ use super::errors;
 use crate::cluster::Node;
 use crate::forwarding::dataplane::Dataplane;
 
-/// What a trace answers.
+/// The response stream of `Trace`.
 pub(super) type Decisions = Pin<Box<dyn Stream<Item = Result<v1::TraceResponse, Status>> + Send>>;
 
-/// Decisions on the frames that were asked for, until whoever reads goes away or the engine ends.
+/// Traces the matching frames until the client disconnects or the engine stops.
 pub(super) async fn trace(
     node: &Arc<Node>,
     dataplane: &Dataplane,
@@ -49,10 +49,10 @@ pub(super) async fn trace(
     Ok(replies.boxed())
 }
 
-/// Reads a trace and gives its decisions names.
+/// Reads a trace and resolves its ids to names.
 struct TraceReader {
     trace: Trace,
-    /// Of `names`.
+    /// The configuration version that `names` was built from.
     version: ConfigNumber,
     names: NameTable,
     node: Arc<Node>,
@@ -63,7 +63,7 @@ impl TraceReader {
         Some(match self.trace.next().await? {
             Traced::Missed(missed) => Event::Missed(missed),
             Traced::Decision(decision) => {
-                // A whole state is too much to look at for every frame.
+                // Rebuild the names only when the version changes. Doing it per frame is too slow.
                 if self.node.state_machine.watch().borrow().config != self.version {
                     let (state, _) = self.node.state_machine.state();
                     self.version = state.config_number();
@@ -75,7 +75,7 @@ impl TraceReader {
     }
 }
 
-/// The filter that a request means, with the numbers that its names have now.
+/// Builds the dataplane's filter from a request, resolving service names to their current ids.
 fn filter(state: &State, request: &v1::TraceRequest) -> Result<TraceFilter, Status> {
     let vip: IpAddr = request.vip.parse().map_err(|_| {
         errors::invalid_field("vip", &format!("{:?} is not an IP address", request.vip))

@@ -1,5 +1,5 @@
-//! The traffic of the last hour. The active ATM measures it and the others copy it, so that it
-//! outlives a failover without a place in the log.
+//! The traffic history of the last hour. The active ATM measures it and the backups copy it, so it
+//! survives a failover without being written to the Raft log.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -44,7 +44,7 @@ impl TrafficHistory {
         }
     }
 
-    /// Records the traffic for as long as this is awaited.
+    /// Records or copies samples until the engine stops.
     pub(super) async fn record(self: Arc<Self>, dataplane: Arc<Dataplane>) {
         let (mut before, mut leader) = (None, None);
         while let Ok(now) = dataplane.engine().snapshot().await {
@@ -56,7 +56,7 @@ impl TrafficHistory {
                 Some(_) | None => self.copy(&mut leader).await.unwrap_or_default(),
             };
             self.traffic.send_modify(|all| {
-                // A clock may have been set back.
+                // Drop overlapping samples, in case a clock was set back.
                 let first = news
                     .samples
                     .first()
@@ -72,12 +72,12 @@ impl TrafficHistory {
         }
     }
 
-    /// Asks the leader for what is new. `known` keeps a connection that works.
+    /// Fetches new samples from the leader. `known` caches the last working connection.
     async fn copy(&self, known: &mut Option<Leader>) -> Option<v1::GetTrafficResponse> {
         let Leadership::Other(leader) = relay::leadership(&self.node) else {
             return None;
         };
-        // A leader refuses an ATM that has left, and one that it does not know yet.
+        // The leader refuses an ATM that has left the group or has not joined it yet.
         let is_known = self.node.read(|state| {
             peer_addrs(state, self.node.peer_port)
                 .iter()

@@ -1,4 +1,4 @@
-//! The ATM role: what is opened before it starts, and how it ends.
+//! The ATM role: opens its resources, starts its tasks and shuts them down.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
@@ -29,17 +29,17 @@ use crate::settings::{PortKind, Settings};
 use crate::vip::conflicts::Conflicts;
 use crate::vip::failover::{SwitchoverError, SwitchoverRequest};
 
-/// Connections that may wait for their records: 250 ms of 40,000 new ones a second; each holds one
-/// frame.
+/// Limits the connections that wait for their sync record to commit. Each holds one frame. This
+/// covers 250 ms at 40,000 new connections per second.
 const PENDING_MAX: usize = 10_000;
 
-/// Switchovers asked for and not yet begun.
+/// The capacity of the queue of switchover requests.
 const SWITCHOVERS_MAX: usize = 4;
 
-/// An orderly end that takes longer is a kill: the lease has run out by then in any case.
+/// Each step of a graceful shutdown is abandoned after this time. The lease has expired by then.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// Everything of an ATM that can be refused, opened.
+/// All resources of an ATM, opened in advance so that errors occur before anything starts.
 pub(crate) struct Prepared {
     pub(crate) shared: Resources,
     /// The Peer port and the local Admin socket.
@@ -126,7 +126,7 @@ impl Prepared {
             settings.interfaces.clone(),
             Arc::clone(&host),
         ));
-        // Before the first table, which a snapshot brings at once.
+        // Load the routes first, because restoring a snapshot compiles a forwarding table at once.
         dataplane.load_routes(own_address6(&file, name)).await;
         let applied = Arc::<Dataplane>::clone(&dataplane);
         let machine = StateMachine::open(data.path(), applied, Arc::clone(&host)).await?;
@@ -152,21 +152,21 @@ impl Prepared {
     }
 }
 
-/// The keys of this host in one of its roles.
+/// Loads this host's certificate and key for one role.
 pub(super) fn keyring(settings: &Settings, role: Role, name: &str) -> Result<Keyring, ExitReason> {
     let path = settings.key.clone();
     let opened = Keyring::open(path.clone(), role, name.to_owned());
     opened.map_err(|error| ExitReason::Key(path, error))
 }
 
-/// A member goes on with the version that was in force when it last ran; the file is for first
-/// starts.
+/// Chooses the configuration to start with. A member uses its last applied version, and the file
+/// matters only before the ATM has joined a group.
 fn in_force(data: &DataDir, file: ClusterFile) -> ClusterFile {
     let last = data.member().and_then(|_| last_in_force(data.path()));
     last.unwrap_or(file)
 }
 
-/// The version that was in force when a member last ran, from its data directory.
+/// Reads the last applied configuration from the data directory.
 pub(super) fn last_in_force(directory: &Path) -> Option<ClusterFile> {
     match Command::decode(&identity::last_version(directory)?) {
         Ok(Command::Control(Control::ApplyConfig {
@@ -180,7 +180,7 @@ pub(super) fn last_in_force(directory: &Path) -> Option<ClusterFile> {
     }
 }
 
-/// The IPv6 address AtmPool gives this ATM, whichever interface has it.
+/// Returns this ATM's IPv6 address from `AtmPool`, if it has one.
 fn own_address6(file: &ClusterFile, name: &str) -> Option<Ipv6Addr> {
     let atms = file.atms().into_iter();
     let mut own = atms.filter_map(|(atm, address)| match address {
@@ -190,8 +190,8 @@ fn own_address6(file: &ClusterFile, name: &str) -> Option<Ipv6Addr> {
     own.next()
 }
 
-/// The address AtmPool gives this ATM, if it is an IPv4 address of this host; else the interface's
-/// own is taken.
+/// Returns this ATM's address from `AtmPool` if it is a local IPv4 address. With `None`, the engine
+/// uses the interface's own address.
 fn own_address(file: &ClusterFile, name: &str, local: &[IpAddr]) -> Option<Ipv4Addr> {
     file.atms()
         .into_iter()
@@ -202,7 +202,7 @@ fn own_address(file: &ClusterFile, name: &str, local: &[IpAddr]) -> Option<Ipv4A
         })
 }
 
-/// The ATM: servers and tasks. Consensus starts when the group is found.
+/// A running ATM. It owns the top-level tasks.
 pub(crate) struct AtmRole {
     tasks: JoinSet<Result<(), ExitReason>>,
     stop: CancellationToken,
@@ -254,17 +254,16 @@ impl AtmRole {
         }
     }
 
-    /// Who sends there has the file read again. One call that waits is enough for many.
+    /// Returns a channel that triggers a reload of the file. One queued request covers any number.
     pub(crate) fn reloads(&self) -> mpsc::Sender<()> {
         self.reloads.clone()
     }
 
-    /// What is seen of it.
     pub(crate) fn view(&self) -> AtmView {
         self.view.clone()
     }
 
-    /// Returns when a task has failed.
+    /// Waits until a task fails, and returns the reason.
     pub(crate) async fn failure(&mut self) -> ExitReason {
         loop {
             match self.tasks.join_next().await {
@@ -276,8 +275,8 @@ impl AtmRole {
         }
     }
 
-    /// Hands over if it is active, then falls silent and ends. What is left is the guard of its
-    /// VIPs: it goes when nothing on this host could answer for them.
+    /// Switches over if this ATM is active, then stops all tasks and the engine. Returns the
+    /// dataplane so that the caller can remove the firewall once no VIP is left on this host.
     pub(crate) async fn shutdown(mut self) -> Arc<Dataplane> {
         let (respond_to, wait) = oneshot::channel();
         if self

@@ -1,4 +1,4 @@
-//! Why the daemon did not start, or stopped: one sentence for people, and an exit code for programs.
+//! The daemon's fatal errors, with their messages and exit codes.
 
 use std::fmt;
 use std::io;
@@ -16,66 +16,56 @@ use crate::real_server::agent::ServerError;
 use crate::real_server::role::ServerRoleError;
 use crate::settings::SettingsError;
 
-/// Why the daemon did not start, or stopped: one sentence, and its exit code.
+/// The reason why the daemon failed to start or had to stop. It displays as one sentence.
 #[derive(Debug)]
 pub struct Failure(pub(crate) ExitReason);
 
 #[derive(Debug)]
 pub(crate) enum ExitReason {
-    /// atmd.toml.
     Settings(SettingsError),
-    /// clusterserver.conf.
     ClusterFile(ClusterFileError),
-    /// This host has no part in the configuration.
+    /// The configuration names this host neither as an ATM nor as a server.
     NoPart,
-    /// Nor has it an address by which it could be found there.
+    /// The configuration does not name this host, which has no IP address yet.
     NoAddress,
-    /// There is no state of a group.
+    /// `--recover` found no saved state.
     NothingToRecover(String),
-    /// Another ATM was to be recovered than this host is.
+    /// `--recover` named an ATM other than the one that owns the data directory.
     OtherAtm(String),
-    /// Somebody has a virtual address.
+    /// `--recover` found a host that still answers for this VIP, at this MAC address.
     StillServed(IpAddr, String),
-    /// Whether somebody has a virtual address cannot be found out.
+    /// `--recover` could not probe the VIPs.
     NotProbed(io::Error),
-    /// A host that deals with packets has no interface.
+    /// The host needs an interface for forwarding, but none is configured.
     NoInterface,
-    /// The data directory.
     DataDir(DataDirError),
-    /// The log.
     Store(StoreError),
-    /// The snapshot.
     Snapshot(SnapshotError),
-    /// An address is taken or not ours.
+    /// A listening address is in use or is not local.
     Listen(String, io::Error),
-    /// The keys of this host.
     Key(PathBuf, KeyError),
-    /// The packet engine.
     Engine(dataplane::StartError),
-    /// The group.
     Bootstrap(BootstrapError),
-    /// Real-time scheduling, locked memory.
     Realtime(RealtimeError),
-    /// The server role.
     ServerRole(ServerRoleError),
-    /// Threads, signals.
+    /// Threads or signal handlers could not be set up.
     Runtime(io::Error),
-    /// The engine ended by itself.
+    /// The packet engine stopped unexpectedly.
     EngineEnded(String),
-    /// The task of the server ended by itself.
+    /// The server agent stopped unexpectedly.
     ServerEnded(String),
-    /// Consensus ended by itself, as after a failed write.
+    /// Raft stopped unexpectedly, for example after a failed write.
     ConsensusEnded(String),
 }
 
 impl Failure {
-    /// The system refused what every process needs.
+    /// Wraps a failure to set up threads or signal handlers.
     pub fn runtime(error: io::Error) -> Self {
         Self(ExitReason::Runtime(error))
     }
 
-    /// Whether the daemon can start again at once and do better: its ATM has left the group, and
-    /// waits to be let in anew.
+    /// Returns true if the daemon should restart at once. That is the case when its ATM was removed
+    /// from the group, or the group never formed, and it has to join again.
     pub fn needs_restart(&self) -> bool {
         matches!(
             self.0,
@@ -83,7 +73,8 @@ impl Failure {
         )
     }
 
-    /// Exit code by sysexits.h: 78 EX_CONFIG, 77 EX_NOPERM, 69 EX_UNAVAILABLE, 71 EX_OSERR, 70 EX_SOFTWARE.
+    /// Returns the exit code from sysexits.h: 78 (`EX_CONFIG`), 77 (`EX_NOPERM`), 69
+    /// (`EX_UNAVAILABLE`), 71 (`EX_OSERR`) or 70 (`EX_SOFTWARE`).
     pub fn exit_code(&self) -> u8 {
         self.0.exit_code()
     }
@@ -143,7 +134,7 @@ impl fmt::Display for ExitReason {
             let mut said = error.to_string();
             let mut cause = error.source();
             while let Some(error) = cause {
-                // toml's and tonic's errors repeat their cause in their own text.
+                // Errors from toml and tonic already include their cause, so do not repeat it.
                 let text = error.to_string();
                 if !said.contains(&text) {
                     write!(f, ": {text}")?;

@@ -1,4 +1,4 @@
-//! What an ATM does now and then: snapshots, and the copy of the version in force.
+//! Periodic maintenance: takes snapshots, trims the Raft log and saves the current configuration.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -14,14 +14,14 @@ use crate::cluster::Node;
 use crate::cluster::peer::identity::{self, DataDir};
 use crate::host::{self, Host, LogRoom};
 
-/// A larger table takes longer to write, so it is written less often.
+/// The log limit grows with the connection table, because large snapshots are slow to write.
 const LOG_BYTES_PER_CONNECTION: u64 = 8;
 
-/// While an ATM needs a snapshot, the log may be so much longer. Else a busy leader would have
-/// dropped what follows that snapshot by the time it is installed.
+/// The log may grow by this factor while a follower needs a snapshot. Otherwise a busy leader would
+/// purge the entries after the snapshot before the follower has installed it.
 const CATCH_UP_FACTOR: u64 = 8;
 
-/// Snapshots when the log has grown, and the copy of the version in force.
+/// Runs the maintenance until shutdown.
 pub(crate) async fn run_housekeeping(
     node: Arc<Node>,
     data: Arc<Mutex<DataDir>>,
@@ -56,7 +56,7 @@ pub(crate) async fn run_housekeeping(
     }
 }
 
-/// Bounds the log by its bytes. Only entries that a snapshot holds can go.
+/// Limits the size of the log in bytes. Only entries that a snapshot covers can be purged.
 async fn trim_log(node: &Node, room: LogRoom) {
     let connections = node.read(|state| state.connections().len() as u64);
     let limit = room.bytes.max(connections * LOG_BYTES_PER_CONNECTION);
@@ -82,7 +82,7 @@ async fn trim_log(node: &Node, room: LogRoom) {
     }
 }
 
-/// Keeps the version in force for the next start. `false`: it has to be tried again.
+/// Saves the current configuration for the next start. Returns false if the caller should retry.
 async fn save_version(node: &Node, host: &dyn Host, directory: PathBuf) -> bool {
     let found = node.read(|state| {
         let (current, (_, version)) = (state.current()?, state.versions().last_key_value()?);
@@ -97,7 +97,7 @@ async fn save_version(node: &Node, host: &dyn Host, directory: PathBuf) -> bool 
         return true;
     };
     let stored = node.state_machine.stored(&Command::Control(applied));
-    // A disk that hangs must not hold up a thread of the runtime.
+    // A hung disk must not block a thread of the async runtime.
     let save = move || identity::save_last_version(&directory, &stored.0, &source);
     let saved = host::blocking(host, save).await.flatten();
     if let Err(error) = &saved {
@@ -106,7 +106,7 @@ async fn save_version(node: &Node, host: &dyn Host, directory: PathBuf) -> bool 
     saved.is_ok()
 }
 
-/// A version of this program that does not read the group's format level must find that before it starts.
+/// Saves the group's format level, so that an older atmd that cannot read it refuses to start.
 fn save_level(data: &mut DataDir, level: Level) {
     let Some(member) = data.member().cloned() else {
         return;

@@ -1,8 +1,8 @@
-//! The first process of a container: the kernel gives it every process that lost its parent, and it
-//! has to wait for them (wait(2)). Otherwise they fill the table of processes as zombies.
+//! A minimal init process, used when atmd is PID 1 in a container. PID 1 inherits orphaned
+//! processes and must reap them with wait(2), or they remain as zombies.
 //!
-//! The daemon itself cannot: it would take the ends of its own check programs from whoever waits
-//! for those.
+//! The daemon cannot do this itself, because it would steal the exit statuses of its check programs
+//! from the tasks that wait for them.
 
 use std::env;
 use std::io;
@@ -13,17 +13,16 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::telemetry::{flush, say};
 
-/// sysexits.h: EX_OSERR.
+/// `EX_OSERR` in sysexits.h.
 const OS_ERROR: u8 = 71;
 
-/// Added to the number of a signal that ended a process, as shells do.
+/// Added to the signal number to form the exit code of a killed process, as shells do.
 const SIGNALLED: i32 = 128;
 
-/// What is passed on to the daemon.
 const FORWARDED_SIGNALS: [Number; 4] = [Number::TERM, Number::INT, Number::HUP, Number::QUIT];
 
-/// Runs this program once more, as a child, with the same arguments. Passes signals on to it, waits
-/// for every process that has ended, and returns the child's exit code when it has.
+/// Runs this program again as a child with the same arguments. Forwards signals to the child, reaps
+/// all zombies, and returns the child's exit code.
 pub fn run_as_first_process() -> u8 {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -37,7 +36,7 @@ pub fn run_as_first_process() -> u8 {
 }
 
 async fn supervise_child() -> io::Result<u8> {
-    // Before there is a child: a first process without a handler never gets these.
+    // Install the handlers before starting the child. PID 1 ignores signals that have no handler.
     let mut ends = signal(SignalKind::child())?;
     let mut passed_on = Vec::new();
     for number in FORWARDED_SIGNALS {
@@ -52,7 +51,7 @@ async fn supervise_child() -> io::Result<u8> {
     for (number, mut arriving) in passed_on {
         passing.spawn(async move {
             while arriving.recv().await.is_some() {
-                // It may have ended by now, and then this is about to.
+                // The child may have exited already, in which case we exit next.
                 let _ended = kill_process(child, number);
             }
         });

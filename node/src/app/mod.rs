@@ -1,7 +1,7 @@
-//! The process: which roles this host has, how they start and how all of it ends.
+//! The daemon's lifecycle: determines this host's roles, starts them and shuts them down.
 //!
-//! Everything that can fail for a reason an operator must remove (a taken port, a missing interface, no permission, a
-//! foreign directory) is opened before anything on the host is changed.
+//! All resources are opened before anything on the host is changed. A port in use, a missing
+//! interface, missing permissions or another ATM's data directory therefore leave no trace.
 
 mod atm_role;
 mod failure;
@@ -41,7 +41,8 @@ pub struct App {
 }
 
 impl App {
-    /// Checks both files as a start on `host` would, and changes nothing. Returns sentences about what they make of this host.
+    /// Validates both configuration files without changing anything. Returns lines for the operator
+    /// that name this host's roles.
     pub async fn check(settings: &Settings, host: &dyn Host) -> Result<Vec<String>, Failure> {
         let file = ClusterFile::load(&settings.cluster_config).await?;
         let part = file.part(&own_names(host, settings.name.as_deref()));
@@ -68,8 +69,8 @@ impl App {
         )])
     }
 
-    /// Makes a new group of what the ATM of this name has left of one that has lost its majority.
-    /// Returns sentences about it.
+    /// Forms a new single-member group from this ATM's data after a permanent loss of quorum.
+    /// Returns a report for the operator.
     pub async fn recover(
         settings: &Settings,
         name: &str,
@@ -78,8 +79,8 @@ impl App {
         Ok(recover::recover(settings, name, host).await?)
     }
 
-    /// Takes back what a killed daemon changed on this host as a server, and returns sentences about what that was. What an
-    /// ATM leaves keeps the host silent, and stays.
+    /// Undoes the changes that a killed server agent left on this host, and returns a line for
+    /// each. An ATM's firewall rules stay, because they keep the host from answering for the VIPs.
     pub async fn clean_up(settings: &Settings) -> Result<Vec<String>, Failure> {
         let mut done = role::clean_up(&settings.data_dir).await?;
         if done.is_empty() {
@@ -88,14 +89,14 @@ impl App {
         Ok(done)
     }
 
-    /// Opens and starts everything that `host` has a part in.
+    /// Starts every role that the configuration gives to `host`.
     pub async fn start(settings: Settings, host: Arc<dyn Host>) -> Result<Self, Failure> {
         let own = own_names(&*host, settings.name.as_deref());
         let file = configuration(&settings, &own).await;
         let part = file
             .as_ref()
             .map_or(Part::default(), |file| file.part(&own));
-        // A server that has followed the ATMs needs no file.
+        // A server that has received a plan from the ATMs before needs no file.
         let is_named = part.atm.is_some() || part.server.is_some();
         let follows = !is_named && ServerNode::has_followed(&settings, &*host);
         let file = match file {
@@ -130,7 +131,7 @@ impl App {
         let server = match part.server.is_some() || follows {
             true if settings.interfaces.is_empty() => return Err(ExitReason::NoInterface.into()),
             true => {
-                // A witness does nothing about VIPs: its host is a server like any other.
+                // A witness has no firewall for the VIPs, so its host is an ordinary server.
                 let guard = shared.filter(|atm| !atm.file.has_witness(&atm.name));
                 let guard = guard.map(|atm| Arc::clone(&atm.dataplane));
                 let name = part.server.as_deref();
@@ -145,13 +146,13 @@ impl App {
         Ok(Self { server, atm })
     }
 
-    /// Takes a changed clusterserver.conf in whenever `hangup` comes, until it ends.
+    /// Spawns a task that reloads clusterserver.conf on each SIGHUP.
     pub fn reload_at(&self, mut hangup: Hangup) {
         let reloads = self.atm.as_ref().map(AtmRole::reloads);
         tokio::spawn(async move {
             while hangup.recv().await.is_some() {
                 match &reloads {
-                    // One that waits reads the file as it is by then.
+                    // If a reload is already queued, it will read the latest file.
                     Some(reloads) => drop(reloads.try_send(())),
                     None => info!(
                         "this server follows the configuration of the ATMs; nothing to reload"
@@ -161,12 +162,12 @@ impl App {
         });
     }
 
-    /// What is seen of the ATM, if this host is one.
+    /// Returns a view of the ATM, if this host is one.
     pub fn atm(&self) -> Option<AtmView> {
         self.atm.as_ref().map(AtmRole::view)
     }
 
-    /// Runs until `stop` or a failure, and ends in order.
+    /// Runs until `stop` completes or a role fails, then shuts down gracefully.
     pub async fn run(mut self, stop: impl Future<Output = ()>) -> Result<(), Failure> {
         let outcome = tokio::select! {
             () = stop => Ok(()),
@@ -190,8 +191,9 @@ impl App {
         if let Some(server) = self.server {
             server.stop().await?;
         }
-        // Last: while the server role has a VIP on this host, the kernel would answer stragglers for it. One that ended by itself has
-        // left its VIPs there, and the guard stays with them until the next start (ADR-0012).
+        // Remove the firewall last. While the server role has a VIP on this host, the kernel would
+        // answer stale-ARP frames for it. A server role that failed has left its VIPs behind, so
+        // the firewall then stays until the next start (ADR-0012).
         let vips_are_left = matches!(outcome, Err(ExitReason::ServerEnded(_)));
         if let Some(dataplane) = guarded
             && !vips_are_left
@@ -202,7 +204,7 @@ impl App {
     }
 }
 
-/// The configuration of a start: the file, or what a member knows without it.
+/// Loads the configuration file. Falls back to the last applied version if the file is unusable.
 async fn configuration(settings: &Settings, own: &Names) -> Result<ClusterFile, ClusterFileError> {
     let file = ClusterFile::load(&settings.cluster_config).await;
     let Some(last) = atm_role::last_in_force(&settings.data_dir) else {
@@ -210,7 +212,7 @@ async fn configuration(settings: &Settings, own: &Names) -> Result<ClusterFile, 
     };
     match file {
         Ok(file) => {
-            // A member is the ATM that the group let in, whatever the file says now.
+            // A member keeps the name under which it joined, even if the file has changed.
             let atm = last.part(own).atm;
             let is_member = atm.is_some() && identity::is_member(&settings.data_dir);
             if !is_member || file.part(own).atm == atm {
@@ -225,7 +227,7 @@ async fn configuration(settings: &Settings, own: &Names) -> Result<ClusterFile, 
     Ok(last)
 }
 
-/// Whether a host has such an address without a network.
+/// Returns true for a link-local address, which a host has even without a network.
 fn is_link_local(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(v4) => v4.is_link_local(),
@@ -233,7 +235,7 @@ fn is_link_local(address: IpAddr) -> bool {
     }
 }
 
-/// Why a role has ended by itself; never without the role.
+/// Waits for a role to fail. Never returns if the host does not have the role.
 async fn ended<R>(
     role: &mut Option<R>,
     failure: impl AsyncFnOnce(&mut R) -> ExitReason,

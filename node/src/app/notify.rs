@@ -1,7 +1,7 @@
-//! Runs the programs of the `Notify` lines.
+//! Runs the programs of the `Notify` directives.
 //!
-//! Invariants: nothing waits for a program. Each program has one run at a time, changes of role go
-//! before events, and the last role that it is told is the true one.
+//! Invariants: the daemon never blocks on a program. Each program runs once at a time, role changes
+//! take priority over events, and the last role that a program receives is the current one.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
@@ -22,24 +22,24 @@ use tracing::warn;
 use crate::api::{self, NotifyCounters};
 use crate::cluster::Node;
 
-/// Between two looks at the lease: nothing runs when it ends.
+/// The lease is polled at this interval, because its expiry wakes no task.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RUN_MAX: Duration = Duration::from_mins(1);
-/// How long the end of the process waits for a run under way, and then for `STOP`.
+/// At shutdown, the time allowed for running programs, and again for the `STOP` call.
 const STOP_MAX: Duration = Duration::from_secs(2);
-/// Calls that wait for one program.
+/// The maximum number of queued calls per program.
 const WAITING_MAX: usize = 256;
-/// An ATM that is not active reports no older events: it may be catching up with the log.
+/// A backup reports only events younger than this, because it may be replaying the log.
 const RECENT_MS: u64 = 5000;
 
 const EVENT: &str = "EVENT";
 
-/// A path and a user.
+/// A program's path and the user it runs as.
 type ProgramKey = (String, String);
 
 #[derive(Default)]
 struct CallQueue {
-    /// The last state that was put into it.
+    /// The last role that was queued.
     state: &'static str,
     waiting: VecDeque<(&'static str, Call)>,
     is_running: bool,
@@ -48,20 +48,20 @@ struct CallQueue {
 struct Notifier {
     node: Arc<Node>,
     notified: Arc<NotifyCounters>,
-    /// That of the start, until the state has caught up.
+    /// The startup configuration, replaced by the replicated one once the state has caught up.
     config: Arc<Config>,
     queues: BTreeMap<ProgramKey, CallQueue>,
     running: JoinSet<(ProgramKey, Ended)>,
-    /// The last event that was looked at.
+    /// The number of the last event that was processed.
     last_event: u64,
-    /// A start replays older events, which were reported at their time.
+    /// Events before this time are replays from the log, and were reported when they happened.
     started_ms: u64,
-    /// Whether this ATM has claimed the latest ownership.
+    /// True if this ATM owns the latest epoch.
     is_reporter: bool,
     epoch: Epoch,
 }
 
-/// Runs until `stop`, and then tells the programs so.
+/// Reports roles and events until `stop`, then calls each program with `STOP`.
 pub(super) async fn notify(
     node: Arc<Node>,
     notified: Arc<NotifyCounters>,
@@ -95,7 +95,7 @@ pub(super) async fn notify(
 }
 
 impl Notifier {
-    /// Returns keepalived's word for the role of this ATM, and ours.
+    /// Returns this ATM's role as a keepalived state name and as a phrase for people.
     fn state(&self) -> (&'static str, String) {
         match self.node.fault() {
             _ if self.node.is_active() => ("MASTER", "is active".to_owned()),
@@ -104,7 +104,7 @@ impl Notifier {
         }
     }
 
-    /// Queues what is new, and starts what can run.
+    /// Queues calls for a changed role and for new events, and starts idle programs.
     fn dispatch(&mut self, (state, text): (&'static str, String)) {
         let (events, config) = (self.new_events(), Arc::clone(&self.config));
         let (atm, epoch) = (&self.node.local.name, self.epoch.0);
@@ -153,7 +153,8 @@ impl Notifier {
         for (path, _) in before.keys() {
             self.node.local.readiness.notice(path, [].into());
         }
-        // A line that comes back must not run beside its last run.
+        // Remember removed programs that still run, so that re-adding one cannot run it twice at
+        // once.
         let running = before.into_iter().filter(|(_, queue)| queue.is_running);
         self.queues.extend(running.map(|(program, _)| {
             (
@@ -167,9 +168,9 @@ impl Notifier {
         self.start();
     }
 
-    /// Follows the state, and returns the new events that this ATM has to report.
+    /// Catches up with the state, and returns the new events that this ATM must report.
     fn new_events(&mut self) -> Vec<Event> {
-        // An old version may name a program that must not run any more.
+        // A stale configuration may name a program that must no longer run.
         if !self.node.has_caught_up() {
             return Vec::new();
         }
@@ -187,7 +188,7 @@ impl Notifier {
             let from_ms = match (was_reporter, self.is_reporter) {
                 (true, true) if self.node.is_active() => 0,
                 (false, false) => return Vec::new(),
-                // Around a failover, two reports are better than none.
+                // Around a failover, a duplicate notification is better than a lost one.
                 _ => recent.max(self.started_ms),
             };
             state
@@ -243,7 +244,7 @@ impl Notifier {
         }
     }
 
-    /// Lets what waits run for a moment, and ends the rest.
+    /// Gives the queued calls a short time to finish, then kills the rest.
     async fn drain(&mut self) {
         let all = async {
             while let Some(Ok(ended)) = self.running.join_next().await {

@@ -1,4 +1,4 @@
-//! How the process ends: with an exit code, its last words and the end of its log, whatever has happened in it.
+//! Process-level concerns: signals, panics, the exit code, and flushing the log at exit.
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::env;
@@ -13,14 +13,14 @@ use crate::app::Failure;
 use crate::host::raise_descriptors_max;
 use crate::telemetry::{flush, say};
 
-/// sysexits.h: EX_SOFTWARE.
+/// `EX_SOFTWARE` in sysexits.h.
 const SOFTWARE: i32 = 70;
 
 /// Runs `main` and returns the exit code of the process.
 ///
-/// A panic in any thread or task ends the process at once with 70. Without the one that panicked this host could hold its
-/// role and not fill it; the others take over from a process that is gone. What it leaves on the host is what `kill -9`
-/// leaves: the guard of its VIPs stays (ADR-0012), and the next start takes back the rest.
+/// A panic in any thread or task exits at once with code 70. A half-working process could keep its
+/// role without doing its job, whereas a dead one causes a failover. The host is left as after
+/// `kill -9`: the firewall for the VIPs stays (ADR-0012), and the next start cleans up the rest.
 pub fn run_process(main: impl FnOnce() -> Result<(), Failure>) -> u8 {
     std::panic::set_hook(Box::new(end_by_panic));
     raise_descriptors_max();
@@ -31,7 +31,7 @@ pub fn run_process(main: impl FnOnce() -> Result<(), Failure>) -> u8 {
     }
     flush();
     if outcome.as_ref().is_err_and(Failure::needs_restart) {
-        // Nothing of the old life is left, and whoever watches the process sees the same one.
+        // exec(2) discards all state but keeps the PID, so a supervisor notices nothing.
         let mut arguments = env::args_os();
         let name = arguments.next().unwrap_or_else(|| "atmd".into());
         let failed = Command::new("/proc/self/exe")
@@ -44,21 +44,21 @@ pub fn run_process(main: impl FnOnce() -> Result<(), Failure>) -> u8 {
     outcome.map_or_else(|failure| failure.exit_code(), |()| 0)
 }
 
-/// Follows SIGHUP.
+/// A stream of SIGHUP signals.
 pub type Hangup = Signal;
 
-/// Listens from now on for SIGHUP, which ends the process no longer.
+/// Installs a SIGHUP handler, so that the signal no longer terminates the process.
 ///
 /// # Errors
-/// The system has no room for a handler.
+/// Fails if the handler cannot be installed.
 pub fn hangup() -> Result<Hangup, Failure> {
     signal(SignalKind::hangup()).map_err(Failure::runtime)
 }
 
-/// Listens from now on for the signals that end the process in order, and returns what waits for one.
+/// Installs handlers for SIGTERM and SIGINT, and returns a future that waits for either.
 ///
 /// # Errors
-/// The system has no room for a handler.
+/// Fails if a handler cannot be installed.
 pub fn stop_signals() -> Result<impl Future<Output = ()>, Failure> {
     let listen = |kind| signal(kind).map_err(Failure::runtime);
     let mut term = listen(SignalKind::terminate())?;

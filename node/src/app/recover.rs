@@ -1,8 +1,8 @@
-//! A way back from a lost majority: what one ATM has becomes the beginning of a new group, of which
-//! it is the only member.
+//! Recovers from a permanent loss of quorum by turning one ATM's data into a new single-member
+//! group.
 //!
-//! Nothing can prove that the others are gone. Whoever asks for this says so, and the virtual
-//! addresses are asked for.
+//! There is no way to prove that the other ATMs are gone, so the operator must ensure it. As a
+//! safeguard against split brain, recovery first checks that no host answers for the VIPs.
 
 use std::io;
 use std::net::IpAddr;
@@ -24,10 +24,10 @@ use crate::host::{self, Host};
 use crate::settings::Settings;
 use crate::timing::unix_ms;
 
-/// A virtual address that nobody has is asked for so long.
+/// How long to wait for a host to answer for a VIP.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1000);
 
-/// Makes the new group, and returns sentences about it. An error changes nothing.
+/// Creates the new group and returns a report for the operator. On error, nothing is changed.
 pub(super) async fn recover(
     settings: &Settings,
     name: &str,
@@ -96,7 +96,8 @@ pub(super) async fn recover(
     Ok(said.into_iter().chain(not_asked).collect())
 }
 
-/// Whoever answers for a virtual address of this version on any of the interfaces. Takes `wait` if nobody does.
+/// Probes every VIP on every interface, and returns the first VIP that a host answers for, with
+/// that host's MAC address. Takes `wait` if there is no reply.
 pub(super) async fn find_vip_owner(
     host: &Arc<dyn Host>,
     interfaces: &[String],
@@ -116,7 +117,6 @@ pub(super) async fn find_vip_owner(
     Ok(answers.into_iter().flatten().next())
 }
 
-/// The virtual addresses of a version.
 fn vips(file: &ClusterFile) -> Vec<IpAddr> {
     let hosts = file.config.virtual_hosts.iter();
     let addresses = hosts.flat_map(|host| host.virtual_addresses());

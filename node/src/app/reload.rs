@@ -1,5 +1,5 @@
-//! clusterserver.conf beside the version in force: SIGHUP takes a changed file in, and operators
-//! are told where the two differ.
+//! Applies clusterserver.conf on SIGHUP, and raises a notice while the file differs from the
+//! cluster's current configuration.
 
 use model::ids::ConfigNumber;
 use proto::admin::v1;
@@ -16,10 +16,8 @@ use tracing::{info, warn};
 use crate::api::AdminService;
 use crate::cluster::Node;
 
-/// Between two looks at the file.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Follows the file and the version in force.
 struct Reload {
     node: Arc<Node>,
     path: PathBuf,
@@ -44,15 +42,13 @@ pub(crate) async fn run(
     reload.run().await;
 }
 
-/// What the file says, comments and layout aside.
+/// The result of comparing the file with the current version, ignoring comments and layout.
 enum FileState {
-    /// What is in force.
     Unchanged,
-    /// This.
+    /// Holds the text of the file.
     Changed(String),
-    /// Nothing that can be used; what is wrong, for people.
+    /// Holds the rendered error messages.
     Invalid(String),
-    /// It cannot be read.
     Unreadable(io::Error),
 }
 
@@ -61,7 +57,7 @@ impl Reload {
         let mut state_watches = self.node.state_machine.watch();
         let mut poll = tokio::time::interval(POLL_INTERVAL);
         poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // The last version that the file was seen to say, and the last one it was compared with.
+        // `basis` is the last version that the file matched, and `compared` the last one checked.
         let (mut basis, mut compared) = (None, None);
         loop {
             let in_force = state_watches.borrow_and_update().config;
@@ -82,7 +78,7 @@ impl Reload {
         }
     }
 
-    /// The version in force, and the file beside it; `None`: there is no version yet.
+    /// Compares the file with the current version. Returns `None` if there is no version yet.
     fn read_file(&self) -> Option<(ConfigNumber, FileState)> {
         let (number, in_force) = self.node.read(|state| {
             let current = state.current()?;
@@ -103,7 +99,7 @@ impl Reload {
         Some((number, file_state))
     }
 
-    /// Tells operators whether the file says what is in force.
+    /// Raises or clears the notice about the file, and updates `basis` if the file matches.
     fn compare(&self, basis: &mut Option<ConfigNumber>) {
         let (path, name) = (self.path.display(), &self.node.local.name);
         let notice = match self.read_file() {
@@ -128,8 +124,8 @@ impl Reload {
             .notice("file", notice.into_iter().collect());
     }
 
-    /// Applies the file, but only if it was made from the version in force: otherwise a reload on
-    /// all hosts would bring back what one of them has of old.
+    /// Applies the file, but only if it matched the current version before it was edited.
+    /// Otherwise, reloading on all hosts could bring back one host's outdated file.
     async fn reload(&self, basis: Option<ConfigNumber>) {
         let path = self.path.display();
         let (number, source) = match self.read_file() {

@@ -1,4 +1,4 @@
-//! An ATM takes part: it finds its group, starts consensus, and owns every task around it.
+//! Starts an ATM: finds its group, starts Raft, and spawns and stops the subsystems.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -47,10 +47,9 @@ use crate::real_server::plans::{PlanService, Servers};
 use crate::timing::Timing;
 use crate::vip::failover::{self, SwitchoverRequest};
 
-/// Who serves the clients answers within this.
+/// Before bootstrapping a group, wait this long for another host to answer for a VIP.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Between two looks at the revoked keys.
 const REVOCATION_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The channels on which the process commands a running ATM.
@@ -426,7 +425,7 @@ async fn stay_member(
     }
 }
 
-/// Has the keys count no more that the group has revoked, for as long as this is awaited.
+/// Periodically copies the group's revoked certificates into the keyring. Never returns.
 async fn revoke(keyring: &Keyring, machine: &StateMachine) {
     loop {
         machine.read(|state| keyring.revoke(state.revoked().keys()));
@@ -434,7 +433,7 @@ async fn revoke(keyring: &Keyring, machine: &StateMachine) {
     }
 }
 
-/// What every port of an ATM answers: who may call what does not depend on the port.
+/// Builds the gRPC router. Every listener offers the same services under the same access rules.
 fn services(
     access: &Arc<Access>,
     peer: &PeerService,
@@ -454,7 +453,7 @@ fn services(
         .add_service(Checked::new(api::reflection(), access))
 }
 
-/// The host of an ATM that may found a group.
+/// Gives the bootstrap code access to the host.
 struct Founder {
     host: Arc<dyn Host>,
     interfaces: Vec<String>,
@@ -479,8 +478,8 @@ impl Founding for Founder {
     }
 }
 
-/// Why this ATM cannot take part. Where its data directory is of no use any more, the next start
-/// has a new one.
+/// Converts a bootstrap error. If the data directory has become useless, this also retires it, so
+/// that the next start uses a new one.
 fn give_up(data: &mut DataDir, error: BootstrapError) -> ExitReason {
     let noted = match error {
         BootstrapError::Left => data.note_group().and_then(|()| data.give_up()),
@@ -493,9 +492,9 @@ fn give_up(data: &mut DataDir, error: BootstrapError) -> ExitReason {
     noted.map_or_else(ExitReason::from, |()| error.into())
 }
 
-/// Returns when consensus has failed for good, as after a write that failed.
+/// Waits until Raft has stopped permanently, for example after a failed write, and returns why.
 async fn consensus_end(raft: &Raft) -> String {
-    // These seldom change, and end with the task of consensus.
+    // The server metrics rarely change, and their channel closes when the Raft task ends.
     let mut role = raft.server_metrics();
     while role.changed().await.is_ok() {}
     let ended = raft.metrics().borrow_watched().running_state.clone();

@@ -1,4 +1,4 @@
-//! What is seen of a running ATM from within its process: the window for programs that embed the daemon, as its simulation does.
+//! Exposes a running ATM's internals to programs that embed the daemon, such as the simulator.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
@@ -12,7 +12,7 @@ use openraft::async_runtime::WatchReceiver;
 
 use crate::cluster::raft::{Atm, Raft, StateMachine};
 
-/// A running ATM from outside. Clones see the same one.
+/// A handle for inspecting a running ATM. Clones refer to the same ATM.
 #[derive(Clone)]
 pub struct AtmView {
     lease: Arc<LeaseCell>,
@@ -20,27 +20,23 @@ pub struct AtmView {
     consensus: Arc<OnceLock<(Raft, StateMachine)>>,
 }
 
-/// What Raft says of an ATM. It is not whether it is active: that is the lease.
+/// An ATM's role in Raft. The leader is not necessarily active, because the lease decides that.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Role {
-    /// Its term.
     pub term: u64,
-    /// Whether it leads that term.
     pub leads: bool,
-    /// Index of the last entry it has applied.
+    /// The index of the last applied log entry.
     pub applied: u64,
 }
 
-/// A member of a group.
+/// A member of the Raft group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupMember {
-    /// Its number.
+    /// The Raft node id.
     pub node: u64,
-    /// The ATM's name.
     pub name: String,
-    /// The random name of its data directory.
+    /// The random identifier of the member's data directory.
     pub directory: String,
-    /// Whether it votes.
     pub votes: bool,
 }
 
@@ -54,23 +50,22 @@ impl AtmView {
         }
     }
 
-    /// From now on there is more to see.
     pub(super) fn set_raft(&self, raft: Raft, machine: StateMachine) {
-        // There is one start in the life of a process.
+        // This is called only once per process.
         let _ = self.consensus.set((raft, machine));
     }
 
-    /// The queue by which its engine asks for records.
+    /// Returns the queue on which the engine submits sync records for replication.
     pub fn events(&self) -> Option<EventSender> {
         self.events.clone()
     }
 
-    /// The lease as its packet path sees it, held or run out.
+    /// Returns the lease that the dataplane sees. It may have expired.
     pub fn lease(&self) -> Option<Lease> {
         self.lease.read()
     }
 
-    /// What Raft says. `None`: the ATM does not take part in consensus yet.
+    /// Returns the Raft role, or `None` before Raft has started.
     pub fn role(&self) -> Option<Role> {
         let (raft, _) = self.consensus.get()?;
         let metrics = raft.metrics();
@@ -82,7 +77,7 @@ impl AtmView {
         })
     }
 
-    /// The members of its group, as far as it has applied them.
+    /// Returns the members of the group according to the applied log entries.
     pub fn members(&self) -> Vec<GroupMember> {
         let Some((raft, machine)) = self.consensus.get() else {
             return Vec::new();
@@ -102,8 +97,8 @@ impl AtmView {
         members.map(member).collect()
     }
 
-    /// Whether the voters of its group are being changed: a majority of the old ones counts as well
-    /// as of the new ones.
+    /// Returns true during joint consensus, when both the old and the new voters must form a
+    /// quorum.
     pub fn is_changing_voters(&self) -> bool {
         self.consensus.get().is_some_and(|(raft, _)| {
             let metrics = raft.metrics();
@@ -112,14 +107,15 @@ impl AtmView {
         })
     }
 
-    /// Reads its replicated state, and the index of the last entry in it. Nothing is applied meanwhile.
+    /// Calls `read` with the replicated state and its applied index. No entry is applied meanwhile.
     pub fn state<T>(&self, read: impl FnOnce(&State, u64) -> T) -> Option<T> {
         let (_, machine) = self.consensus.get()?;
         Some(machine.read_at(read))
     }
 
-    /// If it leads, has it give Raft's leadership to the ATM of this name while it is active, as no ATM does by itself: who is
-    /// active must not depend on it.
+    /// Transfers Raft leadership to the ATM named `to` without giving up the lease. Does nothing on
+    /// a follower. The daemon never does this itself. Tests use it to show that it causes no split
+    /// brain.
     pub fn transfer_leadership(&self, to: &str) {
         let Some((raft, _)) = self.consensus.get() else {
             return;
@@ -132,7 +128,8 @@ impl AtmView {
             named.filter(|_| metrics.state == ServerState::Leader)
         };
         if let Some(target) = target {
-            // It is in Raft's queue after the first poll; its outcome is seen in who leads.
+            // The first poll queues the request. The caller observes the result as a change of
+            // leader.
             let _ = raft.trigger().transfer_leader(target).now_or_never();
         }
     }

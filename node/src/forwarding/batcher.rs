@@ -1,28 +1,27 @@
-//! How many records an entry waits for (ADR-0025).
+//! Group commit: decides how many sync records a log entry waits for (ADR-0025).
 //!
-//! An entry costs as much as a hundred records. So where connections come in quick succession, one
-//! entry a second waits for a whole [`WINDOW`], and the others for half as many records as came in
-//! it. Clients that wait for their own connections are therefore never all kept waiting.
+//! An entry costs as much as a hundred records. Under load, one entry per second therefore waits a
+//! whole [`WINDOW`] to measure the rate, and the others wait for half as many records as arrived in
+//! that window. Clients that open connections one after another are thus never all blocked at once.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The longest that an entry waits for more records.
+/// The maximum time that an entry waits for more records.
 pub(super) const WINDOW: Duration = Duration::from_millis(10);
 
-/// With half as many, an entry costs little more than its records do.
+/// The batch size of a measuring entry. At half this size, an entry's overhead is already small.
 const PROBE_RECORDS: u16 = 96;
 
-/// With fewer connections in a [`PERIOD`], no entry waits.
+/// Batching starts at this many new connections per [`PERIOD`].
 const BUSY: usize = 400;
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// The state of that rule.
 pub(super) struct Batcher {
     wanted: u16,
     period_began: Instant,
-    /// Connections that were opened since.
+    /// The number of connections opened in the current period.
     opened: usize,
 }
 
@@ -40,7 +39,8 @@ impl Batcher {
         self.wanted
     }
 
-    /// Learns from an entry that has so many records, of which so many open a connection.
+    /// Adapts the batch size after an entry with `records` records, of which `opened` open a
+    /// connection.
     pub(super) fn note(&mut self, records: usize, opened: usize, now: Instant) {
         let came = u16::try_from(records).map_or(self.wanted, |came| came.min(self.wanted));
         let was_probe = self.wanted == PROBE_RECORDS;
@@ -65,8 +65,8 @@ mod tests {
     const COMMIT: Duration = Duration::from_micros(500);
     const SECONDS: u32 = 10;
 
-    /// Returns how many connections and entries there are in a second. `batcher` says how many
-    /// records an entry gets that waits for so many, and after what time.
+    /// Returns the connections and entries per second. Given the wanted batch size, `batcher`
+    /// returns how many records arrive and how long that takes.
     fn run(batcher: impl Fn(u16) -> (u16, Duration)) -> (u32, u32) {
         let begun = Instant::now();
         let (mut rule, mut now, mut counts) = (Batcher::new(begun), begun, (0, 0));

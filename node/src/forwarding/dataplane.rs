@@ -1,9 +1,8 @@
-//! The packet path as consensus sees it: applied changes go in, in log order, and a barrier tells
-//! when they are in force.
+//! Feeds the replicated state to the packet engine and the host firewall, in log order.
 //!
-//! The forwarding table has two sources: the replicated state and the kernel's view of the network.
-//! Whichever changes, the table is compiled from the last of both, one after the other under one
-//! lock, so an older one never replaces a newer.
+//! The forwarding table depends on the replicated state and on the kernel's routes and addresses.
+//! When either changes, the table is recompiled from the latest of both. One lock serializes this,
+//! so an older table never replaces a newer one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -26,60 +25,58 @@ use tracing::{info, warn};
 use crate::cluster::raft::Applied;
 use crate::host::{Host, HostFirewall, Routes, View};
 
-/// One engine, and the guard of its VIPs.
+/// The packet engine, together with the firewall that keeps the kernel from answering for VIPs.
 pub(crate) struct Dataplane {
     host: Arc<dyn Host>,
     handle: Handle,
-    /// Names of its interfaces, by interface.
+    /// Interface names, indexed by [`IfaceId`].
     interfaces: Vec<String>,
     inputs: Mutex<TableInputs>,
     firewall: Box<dyn HostFirewall>,
-    /// Locked after `inputs`, or alone, until the guard has it.
+    /// Held until the firewall is updated. When both are needed, lock `inputs` first.
     firewall_inputs: Mutex<FirewallInputs>,
-    /// Apart from the rest: a failover does not wait for the kernel's packet filter to be changed.
+    /// Has its own lock, so that a failover never waits for a firewall update.
     others: Mutex<OtherAtmsState>,
     routes: std::sync::Mutex<Option<Box<dyn Routes>>>,
 }
 
 struct TableInputs {
-    /// The last state of the log.
     last: Option<AppliedState>,
-    /// What the kernel says; `None`: it cannot be asked.
+    /// The kernel's routes and addresses, or `None` if they cannot be read.
     view: Option<View>,
-    /// The version and the table that the log told last.
+    /// The configuration version and table sizes that were last logged.
     logged: (u64, Option<Sizes>),
-    /// The VIPs of the last table, and their interfaces.
+    /// The VIPs of the last table, each with the interface that announces it.
     announced: Vec<(IpAddr, IfaceId)>,
-    /// Interfaces that the configuration names and this ATM does not forward by, as the log says.
+    /// Configured interfaces that this ATM does not use. Each is logged only once.
     unknown_interfaces: BTreeSet<String>,
 }
 
-/// What the host's kernel is to be silent about.
+/// The two sources of the firewall rules.
 #[derive(Default)]
 struct FirewallInputs {
-    /// What the forwarding table asks for.
+    /// The rules derived from the forwarding table.
     spec: FirewallSpec,
-    /// VIPs that the server role has on this host, or is about to.
+    /// VIPs that the server role has added to this host or is about to add.
     served: Vec<IpAddr>,
 }
 
-/// The other ATMs as the engine is to know them.
+/// The inputs from which the engine's view of the other ATMs is computed.
 #[derive(Default)]
 struct OtherAtmsState {
-    /// The state they stand in, the addresses of this host, and the way to others.
+    /// The replicated state, this host's addresses, and the route lookup.
     last: Option<(State, Vec<IpAddr>, NextHop)>,
-    /// The latest ownership; it may be younger than the state's.
+    /// The latest ownership, which may be newer than the one in `last`.
     ownership: Option<Ownership>,
-    /// What the engine was told, by interface.
     last_sent: BTreeMap<IfaceId, OtherAtms>,
 }
 
-/// What a table is compiled from.
+/// The parts of the replicated state that the table and the firewall need.
 struct AppliedState {
     state: State,
     index: u64,
     nat_servers: Vec<NatServer>,
-    /// Servers are checked at the VIPs.
+    /// True if any service is checked through its VIP.
     probes: bool,
 }
 
@@ -97,19 +94,18 @@ impl AppliedState {
     }
 }
 
-/// How an ATM reaches a server.
+/// The route from this ATM to a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ServerRoute {
-    /// It is one itself.
+    /// The server is on this host.
     Local,
-    /// Its kernel has no route.
+    /// The kernel has no route to the server.
     Unreachable,
-    /// By this next hop: the server itself, or a router.
+    /// The next hop, which is the server itself or a router.
     Via(IpAddr),
 }
 
 impl Dataplane {
-    /// The packet path of these interfaces.
     pub(crate) fn new(handle: Handle, interfaces: Vec<String>, host: Arc<dyn Host>) -> Self {
         let inputs = TableInputs {
             last: None,
@@ -130,13 +126,12 @@ impl Dataplane {
         }
     }
 
-    /// The engine.
     pub(crate) fn engine(&self) -> &Handle {
         &self.handle
     }
 
-    /// The interfaces by which it forwards, with the addresses from which it sends there. They need
-    /// not be in AtmPool.
+    /// Returns the forwarding interfaces with their source addresses, which need not be in
+    /// `AtmPool`.
     pub(crate) fn ifaces(&self) -> Vec<IfaceEntry> {
         let all = self.interfaces.iter().zip(self.handle.interfaces());
         let iface = |(name, iface): (&String, &Interface)| {
@@ -149,13 +144,13 @@ impl Dataplane {
         all.map(iface).collect()
     }
 
-    /// The addresses from which it sends to servers.
+    /// Returns the source addresses of packets that this ATM sends to servers.
     pub(crate) fn sends_from(&self) -> Vec<IpAddr> {
         let ifaces = self.ifaces().into_iter();
         ifaces.flat_map(|iface| iface.addresses).collect()
     }
 
-    /// What each interface has counted.
+    /// Converts the engine's per-interface counters for the API.
     pub(crate) fn by_interface(&self, ifaces: &[IfaceCounters]) -> Vec<v1::InterfaceCounters> {
         let all = self.interfaces.iter().zip(ifaces);
         all.map(|(name, iface)| v1::InterfaceCounters {
@@ -172,12 +167,11 @@ impl Dataplane {
         .collect()
     }
 
-    /// The VIPs, and by which interface this ATM announces each while it is active.
+    /// Returns each VIP with the interface on which this ATM announces it while active.
     pub(crate) async fn announced(&self) -> Vec<(IpAddr, IfaceId)> {
         self.inputs.lock().await.announced.clone()
     }
 
-    /// How this ATM reaches a server.
     pub(crate) async fn route_to(&self, server: IpAddr) -> ServerRoute {
         let inputs = self.inputs.lock().await;
         let Some(view) = &inputs.view else {
@@ -190,7 +184,7 @@ impl Dataplane {
         }
     }
 
-    /// Leads checks to virtual addresses from here.
+    /// Opens the TUN device through which health checks reach a server at a VIP.
     pub(crate) fn probe_path(&self) -> io::Result<ProbePath> {
         let path = self.host.probe_path(&self.ifaces());
         path.map_err(|error| {
@@ -199,7 +193,7 @@ impl Dataplane {
         })
     }
 
-    /// The interfaces that cannot carry packets, as far as the kernel tells.
+    /// Returns the interfaces that have no carrier, according to the kernel.
     pub(crate) async fn without_link(&self) -> Vec<String> {
         let inputs = self.inputs.lock().await;
         let ifaces = inputs.view.iter().flat_map(|view| &view.ifaces);
@@ -225,9 +219,8 @@ impl Dataplane {
             .find(|used| !own.contains(used))
     }
 
-    /// Looks at the kernel's routes and addresses for the first time; [`follow`](Self::follow) goes
-    /// on from here. `preferred6`: the ATM's own IPv6 address, if it is to be another one than the
-    /// interface's first choice.
+    /// Reads the kernel's routes and addresses once. [`follow`](Self::follow) tracks later changes.
+    /// `preferred6` overrides the interface's default IPv6 source address.
     pub(crate) async fn load_routes(&self, preferred6: Option<Ipv6Addr>) {
         let mut routes = match self.host.routes(&self.interfaces, preferred6) {
             Ok(routes) => routes,
@@ -245,7 +238,7 @@ impl Dataplane {
         *self.routes.lock().unwrap_or_else(PoisonError::into_inner) = Some(routes);
     }
 
-    /// Follows the kernel's routes and addresses until `stop`.
+    /// Tracks the kernel's routes and addresses until `stop`.
     pub(crate) async fn follow(self: Arc<Self>, stop: CancellationToken) {
         let routes = self
             .routes
@@ -261,14 +254,15 @@ impl Dataplane {
         }
     }
 
-    /// Keeps the kernel from the VIPs that the server role has on this host, whatever the table
-    /// says: called before it gets them, and after it has let go of some.
+    /// Adds the server role's VIPs to the firewall, whether or not the table has them. Call this
+    /// before adding a VIP to the host and after removing one.
     pub(crate) async fn guard_served(&self, vips: &[IpAddr]) {
         self.firewall(|firewall_inputs| firewall_inputs.served = vips.to_vec())
             .await;
     }
 
-    /// Restores the guard, and the way of the host's own packets, whenever somebody else changes them, until `stop`.
+    /// Restores the firewall and the hairpin routes whenever another program changes them, until
+    /// `stop`.
     pub(crate) async fn watch_firewall(self: Arc<Self>, stop: CancellationToken) {
         tokio::select! {
             () = stop.cancelled() => {}
@@ -276,8 +270,8 @@ impl Dataplane {
         }
     }
 
-    /// Takes the guard away: for an orderly end only, a kernel that nobody guards might answer for
-    /// the VIP.
+    /// Removes the firewall. Call this only at a graceful shutdown, because without it the kernel
+    /// might answer for a VIP.
     pub(crate) async fn remove_firewall(&self) {
         self.firewall.remove().await;
     }
@@ -295,7 +289,7 @@ impl Dataplane {
         let version = last.state.config_number().0;
         inputs.last = Some(last);
         let sizes = self.install(&mut inputs).await;
-        // Each verdict and each order leads here, and has a line of its own.
+        // Health and admin state changes also recompile the table, but are logged elsewhere.
         let before = std::mem::replace(&mut inputs.logged, (version, sizes));
         if let (version, Some(table)) = inputs.logged
             && inputs.logged != before
@@ -329,8 +323,8 @@ impl Dataplane {
         }
     }
 
-    /// Compiles the table of the last state and the last view, and installs it. `None` before the
-    /// first state.
+    /// Compiles and installs the forwarding table. Returns `None` until the first state has
+    /// arrived.
     async fn install(&self, inputs: &mut MutexGuard<'_, TableInputs>) -> Option<Sizes> {
         let inputs = &mut **inputs;
         let last = inputs.last.as_ref()?;
@@ -349,7 +343,7 @@ impl Dataplane {
         table.vip_ifaces.extend(named);
         table.atms.extend(&own);
         let ifaces: BTreeMap<IpAddr, IfaceId> = table.vip_ifaces.iter().copied().collect();
-        // One whose network is away for a moment stays where it was.
+        // A VIP keeps its interface if its network disappears briefly.
         let before: BTreeMap<IpAddr, IfaceId> = inputs.announced.drain(..).collect();
         for vip in &table.vips {
             let iface = ifaces.get(vip).or_else(|| before.get(vip)).copied();
@@ -377,7 +371,8 @@ impl Dataplane {
         Some(sizes)
     }
 
-    /// The interfaces that the configuration names for virtual addresses (`Address <ip> dev <interface>`).
+    /// Resolves the interfaces that the configuration assigns to VIPs
+    /// (`Address <ip> dev <interface>`).
     fn named_ifaces(
         &self,
         state: &State,
@@ -434,7 +429,7 @@ impl Dataplane {
         }
     }
 
-    /// Whether an address is this host's, of whose interfaces `own` are.
+    /// Returns true if `address` is in `own` or is one of the engine's source addresses.
     fn is_ours(&self, own: &[IpAddr], address: IpAddr) -> bool {
         let mut ifaces = self.handle.interfaces().iter();
         ifaces.any(|iface| address == IpAddr::V4(iface.address)) || own.contains(&address)
@@ -448,8 +443,8 @@ struct Sizes {
     servers: usize,
 }
 
-/// The addresses from which servers talk to others through here: their own, and the VIPs where
-/// they have them.
+/// Returns the source addresses that servers use for outbound connections through this ATM: their
+/// own, and the VIPs if a tunnel or DSR server is among them.
 fn snat_sources(table: &ForwardingTable) -> Vec<IpAddr> {
     let servers = table.servers.iter();
     let calling = servers.filter(|server| table.snat_servers.contains(&server.id));
@@ -459,8 +454,8 @@ fn snat_sources(table: &ForwardingTable) -> Vec<IpAddr> {
     own.chain(vips.into_iter().flatten().copied()).collect()
 }
 
-/// Where servers behind NAT answer from: what they offer, and what they were offered for while
-/// connections live on it.
+/// Returns the addresses and ports from which NAT servers reply. This includes services that a
+/// server no longer offers but still has connections for.
 fn nat_servers(state: &State) -> Vec<NatServer> {
     let live = state.connections().counts().keys().copied();
     let offered = state.services().keys().flat_map(|service| {
@@ -580,8 +575,8 @@ mod tests {
         assert_eq!(nat_servers(&state), both);
     }
 
-    /// The table is compiled anew from the last state: the engine, a backup, asks for the routers
-    /// that it is to use.
+    /// A route change recompiles the table. The test observes this in the ARP requests that the
+    /// engine sends for its next hops, even as a backup.
     #[test]
     fn a_server_behind_a_router_follows_the_kernels_route() {
         let Some(host) = Host::new("a_server_behind_a_router_follows_the_kernels_route") else {
@@ -611,7 +606,7 @@ mod tests {
                 let mut state = State::default();
                 apply(&mut state, &config("tunnel"));
                 dataplane.table(&state, 1).await;
-                // All next hops of a table are asked for in its order: the router's server is the
+                // Next hops are resolved in table order, and the server behind the router comes
                 // first.
                 let mut asked = asked_for(&tap, [10, 9, 0, 11]);
                 assert!(asked.contains(&Ipv4Addr::new(10, 9, 0, 254)), "{asked:?}");
@@ -631,7 +626,7 @@ mod tests {
         });
     }
 
-    /// Everything that comes out of the cable.
+    /// Opens a packet socket that captures every frame.
     fn tap() -> OwnedFd {
         let every = NonZeroU32::new(u32::from(3_u16.to_be())).map(rustix::net::Protocol::from_raw);
         let kind = SocketType::RAW;
@@ -641,7 +636,7 @@ mod tests {
         socket
     }
 
-    /// The targets of ARP requests (RFC 826) up to the first for `router`.
+    /// Collects the targets of ARP requests (RFC 826), up to the first request for `router`.
     fn asked_for(tap: &OwnedFd, router: [u8; 4]) -> Vec<Ipv4Addr> {
         let (mut asked, end) = (Vec::new(), Instant::now() + Duration::from_secs(20));
         let mut frame = [0; 2048];

@@ -1,4 +1,4 @@
-//! Connects Raft to the dataplane: applied state goes down, new connections come up.
+//! Connects Raft to the dataplane: installs the applied state and replicates new connections.
 
 mod batcher;
 pub(crate) mod dataplane;

@@ -1,7 +1,7 @@
-//! Writes new and ended connections into the log, one entry at a time.
+//! Writes opened and closed connections to the Raft log, one entry at a time.
 //!
-//! Whatever comes while an entry is under way goes into the next one. In a busy cluster, that one
-//! waits for some more (`gather.rs`).
+//! Changes that arrive while an entry is in flight go into the next one. Under load, that entry
+//! also waits for more changes (see `batcher.rs`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,23 +16,22 @@ use tracing::debug;
 use super::batcher::{Batcher, WINDOW};
 use crate::cluster::Node;
 
-/// An entry that is not committed by then never mattered: the held packet was given up before.
+/// A later commit is useless, because the engine has dropped the held packet by then.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What happened to connections since the start of the process.
+/// Replication counters since the process started.
 #[derive(Debug, Default)]
 pub(crate) struct ReplicatorCounters {
-    /// Entries proposed.
+    /// Log entries proposed.
     pub(crate) entries: AtomicU64,
-    /// Changes committed.
+    /// Connection changes committed.
     pub(crate) committed: AtomicU64,
-    /// Connections committed whose sticky client belongs to no server: no room for another client.
+    /// Connections whose client could not be made sticky, because the sticky table was full.
     pub(crate) not_stuck: AtomicU64,
-    /// Changes refused: no ownership, no quorum, a stale epoch or a full table.
+    /// Changes refused because of no lease, no quorum, a stale epoch or a full table.
     pub(crate) refused: AtomicU64,
 }
 
-/// Takes the engine's events to the log.
 struct Replicator {
     node: Arc<Node>,
     engine: Handle,
@@ -74,7 +73,7 @@ impl Replicator {
                 if !changes.is_empty() {
                     self.propose(changes).await;
                 }
-                // A refusal waits for nothing, and must not keep other tasks from running.
+                // A refusal completes without awaiting, so yield to keep other tasks running.
                 tokio::task::consume_budget().await;
             }
         };
@@ -97,7 +96,7 @@ impl Replicator {
                 refused,
                 not_stuck,
             }) => {
-                // Of those that were accepted, so many were not proposed.
+                // `accepted` includes `not_stuck` changes that the state machine added itself.
                 let not_stuck = u64::from(not_stuck);
                 let committed = (accepted.len() as u64).saturating_sub(not_stuck);
                 self.counters

@@ -1,4 +1,4 @@
-//! One check: what is done, and what it found, in words.
+//! Runs a single health check: a ping, a built-in protocol check or an external program.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -19,53 +19,52 @@ use super::error::{CheckError, Reason};
 use super::ping::Pinger;
 use crate::host;
 
-/// Connections of checks by ourselves at once, of those that answered last and of those that did
-/// not, unless this process may open fewer: 10,000 services at 30 s are 333 a second, and a dead
-/// one takes its whole timeout.
+/// Limits concurrent built-in checks, separately for responsive and for slow targets. Checking
+/// 10,000 services every 30 s starts 333 checks per second, and a dead one takes its whole timeout.
 const CHECKS_MAX: usize = 4096;
 
-/// The part of this process's descriptors that either kind may use: an eighth.
+/// Each of the two groups may use at most an eighth of the process's file descriptors.
 const DESCRIPTORS_PART: usize = 8;
 
-/// Other people's programs under way at once, of either kind: each is a process.
+/// Limits concurrent external check programs in each group. Each one is a process.
 const PROGRAMS_MAX: usize = 32;
 
-/// A way to virtual addresses that could not be opened is tried again after this.
+/// The delay before retrying a probe path that could not be opened.
 const REOPEN_AFTER: Duration = Duration::from_secs(10);
 
-/// One through which no server answers is made anew after this.
+/// A probe path through which no server replies is recreated once it is this old.
 const RECREATE_AFTER: Duration = Duration::from_secs(60);
 
-/// What all checks of this ATM share.
+/// The resources that all checks of this ATM share.
 #[derive(Clone)]
 pub(super) struct Checks {
     own: Slots,
     programs: Slots,
     pinger: Pinger,
-    /// Of this host.
+    /// This host's own addresses.
     addresses: Vec<IpAddr>,
     open_path: OpenPath,
     path: Arc<Mutex<ProbePathState>>,
 }
 
-/// The way to virtual addresses, from when it is first needed.
+/// The state of the probe path, which sends checks to a server's VIP the way clients' packets go.
 #[derive(Default)]
 struct ProbePathState {
     open: Option<ProbePath>,
     opened: Option<Instant>,
-    /// When it could not be opened last, and why.
+    /// The time and the error of the last failed attempt to open the path.
     failed: Option<(Instant, String)>,
-    /// The virtual addresses for which there is no way now, and why.
+    /// The VIPs that cannot be checked at present, each with the reason.
     lacking: BTreeMap<IpAddr, String>,
-    /// When something last came back from a virtual address, by [`kind`].
+    /// The time of the last reply from a VIP, per [`kind`] of path.
     worked: BTreeMap<(&'static str, bool), Instant>,
 }
 
-/// Opens the clients' path when it is first needed.
+/// Opens the probe path on first use.
 pub(super) type OpenPath = Arc<dyn Fn() -> io::Result<ProbePath> + Send + Sync>;
 
-/// Turns. Those whose last check took its whole time wait for one another only: thousands of dead
-/// services never delay the word about a living one.
+/// Concurrency limits. Targets whose last check timed out use a separate pool, so thousands of dead
+/// services never delay the check of a live one.
 #[derive(Clone)]
 struct Slots {
     prompt: Arc<Semaphore>,
@@ -80,8 +79,8 @@ impl Slots {
         }
     }
 
-    /// Does `work` when its turn comes. `is_slow`: whether it took all of `time` before; and now,
-    /// whether it did again.
+    /// Runs `work` when a slot is free. `is_slow` selects the pool, and is then set to whether the
+    /// work took all of `time`.
     async fn within<T>(
         &self,
         time: Duration,
@@ -97,21 +96,21 @@ impl Slots {
     }
 }
 
-/// What breaks together: the method, and whether the virtual address is of IPv4.
+/// Groups the paths that tend to fail together: the same forwarding method and IP version.
 fn kind(spec: &CheckSpec, vip: IpAddr) -> (&'static str, bool) {
     (spec.method.as_str(), vip.is_ipv4())
 }
 
-/// What is remembered from one check of a subject to the next.
+/// The state that is carried from one check of a target to the next.
 #[derive(Debug, Default)]
 pub(super) struct History {
-    /// The last check took all of its time.
+    /// True if the last check timed out.
     is_slow: bool,
-    /// When the first check began of those that failed in a row at the virtual address alone.
+    /// The start of the current run of checks that got no reply at the VIP but passed otherwise.
     fails_since: Option<Instant>,
 }
 
-/// Who carries a check out.
+/// The implementation of a check.
 enum Runner<'t> {
     Agent(agents::Agent, Options),
     Program(&'t Program),
@@ -130,7 +129,7 @@ impl Checks {
         }
     }
 
-    /// Checks once. Waiting for a turn is not the server's time.
+    /// Checks a target once. Time spent waiting for a slot does not count towards the timeout.
     pub(super) async fn check(
         &self,
         spec: &CheckSpec,
@@ -138,20 +137,20 @@ impl Checks {
     ) -> Result<(), CheckError> {
         let (time, begun) = (spec.timeout, Instant::now());
         let is_slow = &mut history.is_slow;
-        // A server on this host is not reached over the wire.
+        // A server on this host cannot be reached through the probe path.
         let vip = spec.vip.filter(|_| !self.addresses.contains(&spec.address));
         let Some((vip, at)) = vip.and_then(|vip| Some((vip, self.probe_address(spec, vip)?)))
         else {
             return self.ask(spec, None, time, is_slow).await;
         };
-        // One that was silent last time is asked at its own address first: thousands of dead
-        // servers would take the ports that checks at virtual addresses have.
+        // After a timeout, try the server's own address first. Otherwise thousands of dead servers
+        // would use up the probe path's ports.
         if *is_slow && let Err(error) = self.ask(spec, None, time, is_slow).await {
             history.fails_since = None;
             return Err(error);
         }
-        // Its own address tells whether it is the server or the way to it. Of a server that is
-        // silent both are asked at once, so that nobody waits twice.
+        // A second check at the server's own address tells a dead server from a broken path. It
+        // starts at half the timeout, so a silent server costs one timeout, not two.
         let mut is_slow_there = *is_slow;
         let own = self.ask(spec, None, time / 2, &mut is_slow_there);
         let mut asked = pin!(self.ask(spec, Some((vip, at)), time, is_slow));
@@ -183,17 +182,18 @@ impl Checks {
         }
     }
 
-    /// Something came back from a virtual address: there is a way.
+    /// Records a reply from a VIP, which proves that the probe path works.
     fn note_reply(&self, spec: &CheckSpec, vip: IpAddr) {
         let mut path = self.path.lock().unwrap_or_else(PoisonError::into_inner);
         path.lacking.remove(&vip);
         path.worked.insert(kind(spec, vip), Instant::now());
     }
 
-    /// What it means that a server answers at its own address, and has been silent at a virtual one
-    /// `since` then. If nothing has come back from any server since in the same way, this ATM's own
-    /// way is broken, as by its firewall or a network manager. All servers would go at once for
-    /// that, which no client could want.
+    /// Judges a server that replies at its own address but has not replied at the VIP `since` then.
+    ///
+    /// The check fails only if another server has replied over the same kind of path in that time.
+    /// Otherwise this ATM's probe path is probably broken, for example by a firewall or a network
+    /// manager, and failing the check would take all servers down at once.
     fn silent_at_vip(
         &self,
         spec: &CheckSpec,
@@ -212,7 +212,7 @@ impl Checks {
         if has_path {
             let why = format!("no server answers at {vip} by {method}: {why}");
             path.lacking.insert(vip, why);
-            // Somebody may have changed its device.
+            // Another program may have reconfigured the TUN device.
             if path.opened.is_some_and(|at| at.elapsed() >= RECREATE_AFTER) {
                 path.open = None;
             }
@@ -220,13 +220,13 @@ impl Checks {
         Ok(())
     }
 
-    /// Forgets what was lacking for other virtual addresses than these.
+    /// Forgets the probe path errors of all VIPs except `vips`.
     pub(super) fn keep(&self, vips: &BTreeSet<IpAddr>) {
         let mut path = self.path.lock().unwrap_or_else(PoisonError::into_inner);
         path.lacking.retain(|vip, _| vips.contains(vip));
     }
 
-    /// The address at which a VIP is asked through a server. `None`: there is no way.
+    /// Returns the local address that leads to `vip` on this server, or `None` if there is no path.
     fn probe_address(&self, spec: &CheckSpec, vip: IpAddr) -> Option<IpAddr> {
         let mut path = self.path.lock().unwrap_or_else(PoisonError::into_inner);
         let found = self.open_probe_address(&mut path, spec, vip);
@@ -250,7 +250,7 @@ impl Checks {
             let version = if vip.is_ipv4() { "IPv4" } else { "IPv6" };
             return Err(format!("its interface has no {version} address"));
         }
-        // Somebody may have taken its device away.
+        // Another program may have deleted the TUN device.
         if path.open.as_ref().is_none_or(|path| !path.is_open()) {
             path.open = None;
             if let Some((at, why)) = &path.failed
@@ -271,14 +271,14 @@ impl Checks {
         at.ok_or_else(|| "there are too many checks at once".to_owned())
     }
 
-    /// Why this ATM asks servers at their own addresses instead of virtual ones; `None`: it does
-    /// not.
+    /// Returns why this ATM checks servers at their own addresses instead of at a VIP, if it does.
     pub(super) fn probe_path_error(&self) -> Option<String> {
         let path = self.path.lock().unwrap_or_else(PoisonError::into_inner);
         path.lacking.values().next().cloned()
     }
 
-    /// Asks once: at the server's own address, or for a VIP at another one.
+    /// Makes one attempt. `vip` holds a VIP and its probe address. Without it, the server's own
+    /// address is used.
     async fn ask(
         &self,
         spec: &CheckSpec,
@@ -287,7 +287,7 @@ impl Checks {
         is_slow: &mut bool,
     ) -> Result<(), CheckError> {
         let (port, protocol) = match &spec.check {
-            // All pings share a socket.
+            // Pings need no slot, because they all share one socket.
             Check::Ping => return self.pinger.ping(spec.address, time).await,
             Check::Agent { port, protocol, .. } => (*port, *protocol),
         };
@@ -296,7 +296,7 @@ impl Checks {
         match runner(&spec.check) {
             Runner::Agent(agent, mut options) => {
                 if let Some(path) = login(&spec.check) {
-                    // Read each time: a new password needs no new configuration.
+                    // Read the file each time, so that a new password needs no reload.
                     let found = Login::read(Path::new(path));
                     let found = found.map_err(|error| {
                         let (path, error) = (path.to_owned(), error.to_string());
@@ -328,7 +328,7 @@ impl Checks {
                         Err(CheckError::Local(Reason::ProgramNotStarted { path, error }))
                     }
                     Ended::Exited { .. } | Ended::Signalled { .. } | Ended::TimedOut { .. } => {
-                        // What it has seen only the program knows.
+                        // We cannot know whether the program got a response from the server.
                         let exit = ended.to_string();
                         Err(CheckError::NoResponse(Reason::ProgramFailed { path, exit }))
                     }
@@ -338,13 +338,13 @@ impl Checks {
     }
 }
 
-/// The daemon works, and clients do not reach it.
+/// Builds the error for a service that works but is unreachable for clients.
 fn not_at_vip(spec: &CheckSpec, vip: IpAddr, why: Reason) -> CheckError {
     let (method, cause) = (spec.method.as_str(), Box::new(why));
     CheckError::Failed(Reason::NotAtVip { vip, method, cause })
 }
 
-/// A service as agents and scripts are told of it.
+/// Builds the arguments that agents and scripts receive.
 pub(super) fn agent_target(address: IpAddr, port: u16, protocol: Protocol) -> agents::Target {
     agents::Target {
         address,
@@ -360,7 +360,7 @@ fn transport(protocol: Protocol) -> Transport {
     }
 }
 
-/// The file with the name and the password that a check logs in with.
+/// Returns the path of the file with the check's user name and password.
 fn login(check: &Check) -> Option<&str> {
     match check {
         Check::Ping => None,
@@ -368,7 +368,7 @@ fn login(check: &Check) -> Option<&str> {
     }
 }
 
-/// The protocol check of ours that a service names, by its agent or by the program of its agent; else that program.
+/// Chooses a built-in check if the agent's name or program refers to one, or else the program.
 fn runner(check: &Check) -> Runner<'_> {
     let Check::Agent {
         agent,
@@ -379,7 +379,7 @@ fn runner(check: &Check) -> Runner<'_> {
         port,
     } = check
     else {
-        // Only agents are asked about here; a connection is the least that anybody can open.
+        // Callers handle pings themselves. A plain connect is a harmless default.
         return Runner::Agent(agents::Agent::Connect, Options::default());
     };
     let ours = match agent {
@@ -412,17 +412,17 @@ fn runner(check: &Check) -> Runner<'_> {
             Runner::Agent(agent, options)
         }
         (None, Some(program)) => Runner::Program(program),
-        // A name that the configuration refuses.
+        // Unreachable in practice, because validation rejects unknown agent names.
         (None, None) => Runner::Agent(agents::Agent::Connect, Options::default()),
     }
 }
 
-/// A pause that is a part of `interval`, always the same for one subject on one ATM, so that the checks of many spread over it.
+/// Derives a fixed offset within `interval` from `seed`, to spread many checks evenly over time.
 pub(super) fn phase(interval: Duration, seed: &impl std::hash::Hash) -> Duration {
     use std::hash::{DefaultHasher, Hasher};
     let mut hasher = DefaultHasher::new();
     seed.hash(&mut hasher);
-    // Of the interval's 4096 parts.
+    // Use the top 12 bits to pick one of 4096 steps.
     let part = u32::try_from(hasher.finish() >> 52).unwrap_or(0);
     interval * part / 4096
 }
@@ -512,7 +512,7 @@ mod tests {
         }
     }
 
-    /// The check of a configuration knows ours by what the model says of them, and checks them by what they are.
+    /// The configuration validator has its own list of the built-in agents, which must match.
     #[test]
     fn the_model_knows_our_agents() {
         let programs = agents::Agent::PROGRAMS;
@@ -636,7 +636,7 @@ mod tests {
         for second in 0..30 {
             let (from, until) = (Duration::from_secs(second), Duration::from_secs(second + 1));
             let there = phases.iter().filter(|p| (from..until).contains(*p)).count();
-            // 133 on the average, with a deviation of 11.
+            // The expected count is 133, with a standard deviation of 11.
             assert!((70..200).contains(&there), "{there} in second {second}");
         }
     }

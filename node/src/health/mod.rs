@@ -1,7 +1,9 @@
-//! Health: every ATM checks every server and service, reports to the active one, and that one judges (`model::health`).
+//! Health checking. Every ATM checks every server and service, and reports to the active ATM, which
+//! decides by majority (see `model::health`).
 //!
-//! One task, and one more for each subject that is checked, each ping, agent and script that is under way. The active ATM proposes
-//! what a majority says and the log does not have; verdicts, and the scripts that follow from them, are replicated.
+//! One task coordinates, and each check target and running script has a task of its own. The active
+//! ATM proposes every majority result that differs from the replicated state. Verdicts are
+//! replicated, as are the script runs that they trigger.
 
 mod check;
 mod error;
@@ -40,44 +42,43 @@ use reports::{PeerReport, from_wire};
 use scripts::{Next, Ownership, Scripts};
 use throttle::Throttle;
 
-/// Reports that wait to be heard: two from each other ATM.
+/// The capacity of the queue of incoming reports: two from each ATM.
 pub(crate) const REPORTS_MAX: usize = 2 * ATMS_MAX;
 
-/// A report that takes longer is not worth waiting for: the next one says it all again.
+/// A slow report is abandoned, because the next one repeats everything.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A proposal that is not committed by then is made again if it is still true.
+/// A proposal that times out is repeated if it still applies.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long what was refused is not proposed again: short beside a check, long beside a round of the loop.
+/// The delay before repeating a refused proposal. It avoids a busy loop without delaying verdicts
+/// much.
 const REFUSED_PAUSE: Duration = Duration::from_millis(100);
 
-/// Proposals under way at once: a thousand servers that go down together are in the log within some round trips.
+/// Limits concurrent proposals. A thousand simultaneous failures need only a few round trips.
 const PROPOSALS_MAX: usize = 64;
 
-/// What the API shows of health beside the replicated state.
+/// Shares the health details that are not replicated with the API.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct HealthView(Arc<Mutex<HealthDetails>>);
 
-/// What the active ATM judges beside its verdicts; empty on others.
+/// The active ATM's conclusions beyond the verdicts themselves.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct HealthDetails {
     suspected: BTreeSet<NodeId>,
     /// The latest majority for each target that is down, and the time (ms since 1970) when its
     /// reason last changed, or 0. The replicated state only has the first reason.
     pub(crate) reasons: BTreeMap<CheckTarget, (Majority, u64)>,
-    /// Subjects of which no ATM has a word.
+    /// Targets for which no ATM has a result.
     pub(crate) unchecked: BTreeSet<CheckTarget>,
 }
 
 impl HealthView {
-    /// ATMs that see everything down while others do not, as the active ATM judges; empty on
-    /// others.
+    /// Returns the ATMs that see every target down while others do not. Empty on a backup.
     pub(crate) fn suspected(&self) -> BTreeSet<NodeId> {
         self.lock().suspected.clone()
     }
 
-    /// All of it.
     pub(crate) fn details(&self) -> HealthDetails {
         self.lock().clone()
     }
@@ -119,7 +120,7 @@ impl HealthView {
     }
 }
 
-/// What a proposal was about, so that it is not made twice at once.
+/// Identifies a proposal, so that the same one is never in flight twice.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum ProposalKey {
     CheckTarget(CheckTarget),
@@ -128,38 +129,37 @@ enum ProposalKey {
     Blocks,
 }
 
-/// A proposal under way: what became of it.
+/// A proposal in flight. The response is `None` if it was not committed.
 type Proposal = BoxFuture<'static, (ProposalKey, Command, Option<Response>)>;
 
-/// The task's own state.
 struct HealthTask {
     node: Arc<Node>,
     servers: Arc<Servers>,
     view: HealthView,
     prober: Prober,
     scripts: Scripts,
-    /// Everything that is checked, and how long a report about it is fresh.
+    /// Every check target, with the time for which a result stays fresh.
     fresh_for: BTreeMap<CheckTarget, Duration>,
-    /// Since when no server answers this ATM.
+    /// The time since which no server has responded to this ATM.
     isolated_since: Option<tokio::time::Instant>,
-    /// No server has answered this ATM for long, or they answer others only.
+    /// True if no server has responded for a long time, or servers respond only to other ATMs.
     is_isolated: bool,
     version: Option<ConfigNumber>,
-    /// The youngest event in the log: no run of a script comes or goes without one.
+    /// The number of the latest event. Every change to the script runs adds an event.
     events: u64,
-    /// Whether something has happened that the scripts wait for.
+    /// True if the script runs need to be examined again.
     scripts_are_due: bool,
-    /// The ownership that is judged in.
+    /// Present while this ATM holds the lease.
     judging: Option<(Ownership, Judge)>,
     announced: Option<Epoch>,
-    /// What was found when it was judged last, and for want of room is not proposed yet.
+    /// Verdicts from the last judgement that wait for a free proposal slot.
     unproposed: BTreeMap<CheckTarget, Majority>,
     proposals: FuturesUnordered<Proposal>,
     proposed: BTreeSet<ProposalKey>,
-    /// The report under way.
+    /// The report that is being sent to the leader.
     reporting: Option<BoxFuture<'static, ()>>,
     report: Throttle,
-    /// Called for where something was heard, a proposal has ended or time has passed.
+    /// Requested after each report, finished proposal and timer tick.
     judgement: Throttle,
 }
 
@@ -238,7 +238,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Waits for a future that may not be there.
+/// Awaits the future, or waits forever if there is none.
 async fn wait(future: &mut Option<BoxFuture<'static, ()>>) {
     match future {
         Some(future) => future.await,
@@ -247,11 +247,11 @@ async fn wait(future: &mut Option<BoxFuture<'static, ()>>) {
 }
 
 impl HealthTask {
-    /// Checks what the version in force has checked.
+    /// Starts and stops checks to match the current configuration.
     fn follow_config(&mut self) {
         let name = &self.node.local.name;
         let targets = self.node.read(|state| {
-            // A witness may have no way to the servers, and needs none.
+            // A witness checks nothing, and may not even have a route to the servers.
             let is_witness = state.ineligibility(name) == Some(Ineligibility::Witness);
             if is_witness {
                 BTreeMap::new()
@@ -264,13 +264,13 @@ impl HealthTask {
         self.fresh_for = fresh
             .map(|(target, spec)| (target, spec.fresh_for()))
             .collect();
-        // The servers of the news may have other numbers.
+        // Server ids may differ in the new version.
         self.unproposed.clear();
         self.report.request();
         self.judgement.request();
     }
 
-    /// Everything that follows from what is known now.
+    /// Does all work that is due: reporting, judging, scripts and proposals.
     fn act(&mut self) {
         self.follow_lease();
         let now = tokio::time::Instant::now();
@@ -300,21 +300,21 @@ impl HealthTask {
         self.propose_verdicts(ownership);
     }
 
-    /// Tells what this ATM cannot check, one sentence for each reason, and whether it reaches any
-    /// server.
+    /// Publishes whether this ATM reaches any server, and one notice per reason why it cannot run a
+    /// check.
     fn publish_readiness(&mut self) {
         let now = tokio::time::Instant::now();
         if !self.prober.sees_all_down() {
             (self.isolated_since, self.is_isolated) = (None, false);
         }
         let since = *self.isolated_since.get_or_insert(now);
-        // By then the other ATMs have found out as well if it is the servers that are gone. The
-        // active one waits until they say so: it would hand over to one that does not know yet.
+        // If the servers really are down, the other ATMs find out within this time. The active ATM
+        // waits twice as long, so that it does not switch over to an ATM that has yet to notice.
         let mut patience = self.fresh_for.values().max().copied().unwrap_or_default();
         if self.judging.is_some() {
             patience *= 2;
         }
-        // Before the first version there is nothing to check, and so no patience.
+        // `patience` is 0 before the first configuration, but then no target is down either.
         self.is_isolated |= self.prober.sees_all_down() && now.duration_since(since) >= patience;
         let is_isolated = self.prober.sees_all_down() && self.is_isolated;
         let why = is_isolated.then(|| "no server answers it".to_owned());
@@ -357,7 +357,7 @@ impl HealthTask {
         }
     }
 
-    /// Finds what the log does not have of what a majority says.
+    /// Computes the majority results, and queues those that differ from the replicated state.
     fn judge(&mut self) {
         let Some((_, judge)) = &self.judging else {
             return;
@@ -379,7 +379,7 @@ impl HealthTask {
         });
     }
 
-    /// Proposes as much of the news as there is room for.
+    /// Proposes queued verdicts while there are free slots.
     fn propose_verdicts(&mut self, ownership: Ownership) {
         while self.proposals.len() < PROPOSALS_MAX
             && let Some((target, majority)) = self.unproposed.pop_first()
@@ -396,7 +396,7 @@ impl HealthTask {
         }
     }
 
-    /// Tells the log what is to be told of scripts.
+    /// Proposes the start and the end of script runs.
     fn run_scripts(&mut self, ownership: Ownership) {
         let (scripts, now) = (&mut self.scripts, self.node.clock.now());
         let found = self.node.read(|state| {
@@ -422,7 +422,7 @@ impl HealthTask {
         }
     }
 
-    /// Tells the log when the time of blocked clients is over.
+    /// Proposes the removal of client blocks that have expired.
     fn end_blocks(&mut self) {
         let at_ms = self.node.unix_ms();
         let is_due = self.node.read(|state| {
@@ -434,7 +434,7 @@ impl HealthTask {
         }
     }
 
-    /// Begins and ends to judge with the lease.
+    /// Starts judging when this ATM acquires the lease, and stops when it loses it.
     fn follow_lease(&mut self) {
         let lease = self.node.lease.current();
         let now = self.node.clock.now();
@@ -456,12 +456,12 @@ impl HealthTask {
         self.report.request();
     }
 
-    /// Whether a report would go out: to another ATM one after the other does.
+    /// Returns false while a report to another ATM is still in flight.
     fn can_report(&self) -> bool {
         self.judging.is_some() || self.reporting.is_none()
     }
 
-    /// Tells this ATM's word to the active one: to itself, or to who leads.
+    /// Passes this ATM's results to the local judge if it is active, or else to the leader.
     fn send_report(&mut self) {
         if let Some((ownership, judge)) = &mut self.judging {
             let reports = self.prober.reports(&self.servers.gone());
@@ -497,13 +497,13 @@ impl HealthTask {
         }));
     }
 
-    /// The runs of scripts whose end the log does not have.
+    /// Returns the script runs that have not ended according to the replicated state.
     fn live_runs(&self) -> BTreeSet<u64> {
         self.node
             .read(|state| state.script_runs().keys().copied().collect())
     }
 
-    /// Keeps what another ATM says of what is checked and run: how much that is, this ATM decides.
+    /// Accepts another ATM's report. Unknown targets and runs are dropped, which bounds memory.
     fn receive(&mut self, mut arrived: PeerReport) {
         let live = self.live_runs();
         let Some((_, judge)) = &mut self.judging else {
@@ -512,7 +512,7 @@ impl HealthTask {
         arrived.scripts.retain(|status| live.contains(&status.run));
         self.scripts.receive(arrived.from, arrived.scripts);
         self.scripts_are_due = true;
-        // Servers may have other numbers in another version; the next report will be of this one.
+        // Server ids may differ between versions, so wait for a report about the current one.
         if Some(arrived.version) == self.version {
             let is_checked = |report: &CheckReport| self.fresh_for.contains_key(&report.target);
             arrived.reports.retain(is_checked);
@@ -531,7 +531,8 @@ impl HealthTask {
             let outcome = proposal.await;
             let outcome = outcome.inspect_err(|error| debug!(%error, "a verdict is not committed"));
             let response = outcome.ok().map(|(response, _)| response);
-            // Refused at once, under a lease that is still good: by a leader that hands over, or by the state, whose epoch has ended.
+            // A leader in a switchover, or a state whose epoch has ended, refuses at once while the
+            // lease is still valid. Pause to avoid a busy loop.
             if matches!(response, None | Some(Response::Refused(_))) {
                 tokio::time::sleep(REFUSED_PAUSE).await;
             }
@@ -539,7 +540,7 @@ impl HealthTask {
         }));
     }
 
-    /// A proposal has ended.
+    /// Handles the outcome of a proposal.
     fn finish_proposal(&mut self, key: ProposalKey, command: &Command, response: Option<Response>) {
         self.proposed.remove(&key);
         if let (ProposalKey::Ownership(epoch), Some(_)) = (&key, &response) {
@@ -547,7 +548,7 @@ impl HealthTask {
         }
         self.scripts_are_due = true;
         if let ProposalKey::CheckTarget(_) = key {
-            // What was not accepted may still be true, and the reports may say something else by now.
+            // Judge again: a rejected verdict may still apply, or the reports may have changed.
             self.judgement.request();
         }
         let Command::Control(control) = command else {
@@ -584,7 +585,7 @@ impl HealthTask {
                 let wanted = self
                     .node
                     .read(|state| state.script_runs().get(run).cloned());
-                // An answer that came too late for the first proposal is a begin all the same.
+                // Also start the script if an earlier proposal timed out but was committed.
                 if let Some(wanted) = wanted
                     && wanted.begun.is_some_and(|begun| begun.node == self.node.id)
                 {

@@ -1,4 +1,4 @@
-//! ICMP echo to servers, over one raw socket for each IP version.
+//! Pings servers (ICMP echo), using one raw socket per IP version.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU16, Ordering};
@@ -10,10 +10,10 @@ use tracing::warn;
 
 use super::error::{CheckError, Reason};
 
-/// About as much as ping(8) sends.
+/// About the size of the payload of ping(8).
 const PAYLOAD: &[u8] = b"cluster router health check; an answer is all it asks";
 
-/// Pings. Clones share the sockets and the numbers of pings.
+/// Sends pings. Clones share the sockets and the sequence numbers.
 #[derive(Clone, Default)]
 pub(super) struct Pinger {
     sockets: Arc<[OnceLock<Option<Client>>; 2]>,
@@ -21,13 +21,14 @@ pub(super) struct Pinger {
 }
 
 impl Pinger {
-    /// Whether `address` answers within `timeout`.
+    /// Succeeds if `address` replies within `timeout`.
     pub(super) async fn ping(&self, address: IpAddr, timeout: Duration) -> Result<(), CheckError> {
         let Some(client) = self.socket(address) else {
             return Err(CheckError::Local(Reason::PingNotPermitted));
         };
-        // Answers are told apart by these, and by the address: one that comes after its time is not the next one's, and two `Server`
-        // lines may have one address. A number comes again when the timeout of its last ping is long over.
+        // Each ping gets its own sequence number, so a late reply is not mistaken for the next one,
+        // and two `Server` lines may share an address. Numbers repeat only long after their
+        // timeout.
         let sequence = PingSequence(self.next.fetch_add(1, Ordering::Relaxed));
         let identifier = PingIdentifier(u16::try_from(std::process::id() & 0xffff).unwrap_or(0));
         let mut pinger = client.pinger(address, identifier).await;
@@ -71,7 +72,7 @@ mod tests {
         let (pinger, timeout) = (Pinger::default(), Duration::from_secs(5));
         let ping = || pinger.ping(Ipv4Addr::LOCALHOST.into(), timeout);
         let (one, other) = tokio::join!(ping(), ping());
-        // Whoever may not open the socket has no word about either.
+        // Without permission to open the socket, both pings fail with the same local error.
         assert_eq!(one, other);
         assert!(!matches!(one, Err(CheckError::Failed(_))), "{one:?}");
     }

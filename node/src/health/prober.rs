@@ -1,4 +1,4 @@
-//! The checks of this ATM: a task for each subject, and what they have found.
+//! Runs one periodic check task per target, and keeps the latest results.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,26 +18,25 @@ use super::check::{Checks, History, phase};
 use super::error::{CheckError, Reason};
 use crate::forwarding::dataplane::Dataplane;
 
-/// Results that wait to be noted; a full channel makes checks wait.
+/// The capacity of the result queue. Checks wait while it is full.
 const RESULTS_MAX: usize = 256;
 
-/// What one check found.
 pub(super) struct CheckResult {
     target: CheckTarget,
-    /// Of which this is a result: a subject that is checked another way now has another target.
+    /// The specification that was used. The result is discarded if it has changed since.
     spec: CheckSpec,
     outcome: Result<(), CheckError>,
 }
 
-/// The tasks, and what they have found.
+/// Owns the check tasks and their results.
 pub(super) struct Prober {
     checks: Checks,
-    /// Part of the seed of when checks come: those of several ATMs do not come together.
+    /// This ATM's node id. It seeds the check schedule, so that ATMs do not check at the same time.
     me: u64,
     tasks: JoinSet<()>,
     running: BTreeMap<CheckTarget, (CheckSpec, AbortHandle)>,
     found: BTreeMap<CheckTarget, LastCheck>,
-    /// What this ATM cannot check, and why.
+    /// The targets that this ATM cannot check, with the reason.
     unable: BTreeMap<CheckTarget, Reason>,
     sender: mpsc::Sender<CheckResult>,
     results: mpsc::Receiver<CheckResult>,
@@ -68,7 +67,7 @@ impl Prober {
         }
     }
 
-    /// Checks these from now on. What is checked as before goes on as before.
+    /// Replaces the set of targets. Checks whose specification is unchanged keep running.
     pub(super) fn follow(&mut self, specs: &BTreeMap<CheckTarget, CheckSpec>) {
         let vips = specs.values().filter_map(|spec| spec.vip);
         self.checks.keep(&vips.collect());
@@ -99,16 +98,16 @@ impl Prober {
         while self.tasks.try_join_next().is_some() {}
     }
 
-    /// The next result.
+    /// Waits for the next result.
     pub(super) async fn next(&mut self) -> CheckResult {
         match self.results.recv().await {
             Some(result) => result,
-            // Never: a sender is kept here.
+            // Unreachable, because `self` holds a sender.
             None => std::future::pending().await,
         }
     }
 
-    /// Notes a result. Says whether this ATM's word about the subject is another one now.
+    /// Records a result. Returns true if this ATM's opinion of the target has changed.
     pub(super) fn note(&mut self, result: CheckResult) -> bool {
         let CheckResult {
             target,
@@ -121,7 +120,7 @@ impl Prober {
         let outcome = match outcome {
             Ok(()) => Ok(()),
             Err(CheckError::Failed(reason) | CheckError::NoResponse(reason)) => Err(reason),
-            // Its last word grows old, and then it has none.
+            // Keep the previous result. The judge ignores it once it is stale.
             Err(CheckError::Local(reason)) => {
                 self.unable.insert(target, reason);
                 return false;
@@ -140,7 +139,7 @@ impl Prober {
         found.streak.up() != before
     }
 
-    /// Whether this ATM has a word about anything, and none that it is up.
+    /// Returns true if there is at least one result and no target is up.
     pub(super) fn sees_all_down(&self) -> bool {
         let mut statuses = self
             .found
@@ -150,18 +149,18 @@ impl Prober {
         statuses.peek().is_some() && !statuses.any(|is_up| is_up)
     }
 
-    /// Why this ATM asks servers at their own addresses instead of virtual ones; `None`: it does
-    /// not.
+    /// Returns why this ATM checks servers at their own addresses instead of at a VIP, if it does.
     pub(super) fn probe_path_error(&self) -> Option<String> {
         self.checks.probe_path_error()
     }
 
-    /// What this ATM cannot check, and why.
+    /// Returns the targets that this ATM cannot check, with the reason.
     pub(super) fn unable(&self) -> &BTreeMap<CheckTarget, Reason> {
         &self.unable
     }
 
-    /// What this ATM says of everything that it has a word about. Of servers that are `gone` it knows without a check.
+    /// Reports every target that has a result. Servers in `gone` have lost their server agent, and
+    /// are down even if their checks pass.
     pub(super) fn reports(&self, gone: &BTreeSet<ServerId>) -> Vec<CheckReport> {
         let now = self.clock.now();
         let status = |target: &CheckTarget| {
@@ -187,7 +186,7 @@ impl Prober {
     }
 }
 
-/// Checks one subject until the task is aborted.
+/// Checks one target periodically until the task is aborted.
 async fn check_forever(
     checks: Checks,
     target: CheckTarget,

@@ -1,4 +1,4 @@
-//! Reports on their way from one ATM to another.
+//! Converts health reports to and from their gRPC form.
 
 use std::time::Duration;
 
@@ -10,19 +10,16 @@ use proto::peer::v1;
 
 use super::scripts::ScriptStatus;
 
-/// A report as it arrived.
+/// A health report from another ATM.
 pub(super) struct PeerReport {
-    /// Whose it is.
     pub(crate) from: NodeId,
-    /// Of which the numbers of servers are.
+    /// The configuration version that the server ids refer to.
     pub(crate) version: ConfigNumber,
-    /// What its checks say.
     pub(crate) reports: Vec<CheckReport>,
-    /// What it says of scripts.
     pub(crate) scripts: Vec<ScriptStatus>,
 }
 
-/// What is sent to `leader`.
+/// Builds the request for the node with the id `leader`.
 pub(super) fn to_wire(
     (group, leader, from): (Bytes, u64, u64),
     version: ConfigNumber,
@@ -57,8 +54,8 @@ pub(super) fn to_wire(
     }
 }
 
-/// What has arrived, with texts cut to [`TEXT_BYTES_MAX`]. What names no server or address is left out: nobody would
-/// ask for it.
+/// Decodes a report. Truncates text to [`TEXT_BYTES_MAX`], and skips entries with an invalid server
+/// id or address.
 pub(super) fn from_wire(report: v1::ReportHealthRequest) -> PeerReport {
     let observations = report.observations.into_iter();
     let reports = observations.filter_map(|observation| {

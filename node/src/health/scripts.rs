@@ -1,7 +1,8 @@
 //! Runs `Up` and `Down` scripts while this ATM is active.
 //!
-//! The log is told before a script starts and when it has ended. What this process began it remembers until the log has its end, and
-//! tells a successor that asks by its reports: so a switchover in the middle of a script starts it no second time.
+//! A log entry is committed before a script starts and after it ends. The process remembers the
+//! runs that it started until their end is committed, and includes them in its health reports. A
+//! switchover during a script therefore does not start it a second time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -17,58 +18,56 @@ use tracing::{info, warn};
 
 use super::check::agent_target;
 
-/// A script may restart a service, and wait for it.
+/// Long enough for a script to restart a service and wait for it.
 const TIME_MAX: Duration = Duration::from_secs(60);
 
-/// Scripts that run at once: each may start something large.
+/// Limits concurrent scripts, because each may start something expensive.
 const RUNNING_MAX: usize = 8;
 
-/// What an ATM says of a run that it began.
+/// The status of a script run, as reported by the ATM that started it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ScriptStatus {
-    /// Its number.
     pub(crate) run: u64,
-    /// How it ended; `None`: it is running.
+    /// A description of the exit, or `None` while the script runs.
     pub(crate) ended: Option<String>,
 }
 
-/// The scripts of this process.
 #[derive(Default)]
 pub(super) struct Scripts {
     tasks: JoinSet<String>,
-    /// The runs of the tasks.
+    /// Maps each task to its run number.
     running: BTreeMap<task::Id, u64>,
-    /// Runs that this process began; with their ends, once they have one.
+    /// The runs that this process started, with their exit description once they have ended.
     mine: BTreeMap<u64, Option<String>>,
-    /// What other ATMs said in this ownership.
+    /// The runs that other ATMs have reported in the current epoch.
     peers: BTreeMap<NodeId, BTreeMap<u64, Option<String>>>,
 }
 
-/// What the log is to be told next of a run.
+/// The next step to propose for a run.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Next {
-    /// It begins here.
+    /// Start the script on this ATM.
     Begin,
-    /// It has ended like this.
+    /// Record that the run has ended, with this description.
     End(String),
 }
 
-/// This ATM, in its ownership.
+/// This ATM's current period as the active ATM.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Ownership {
     pub(super) me: NodeId,
     pub(super) epoch: Epoch,
-    /// When the ownership began here.
+    /// The time at which this ATM started judging in this epoch.
     pub(super) since: Instant,
 }
 
 impl Scripts {
-    /// An ownership of this ATM begins: what others said before does not count.
+    /// Discards the other ATMs' reports, which belong to an earlier epoch.
     pub(super) fn begin_ownership(&mut self) {
         self.peers.clear();
     }
 
-    /// What another ATM says of the runs that it began.
+    /// Stores the status of the runs that another ATM started.
     pub(super) fn receive(&mut self, from: NodeId, statuses: Vec<ScriptStatus>) {
         let statuses = statuses
             .into_iter()
@@ -76,7 +75,7 @@ impl Scripts {
         self.peers.insert(from, statuses.collect());
     }
 
-    /// What this ATM says of the runs that it began.
+    /// Returns the status of the runs that this ATM started.
     pub(super) fn statuses(&self) -> Vec<ScriptStatus> {
         let statuses = self.mine.iter().map(|(run, ended)| ScriptStatus {
             run: *run,
@@ -85,14 +84,14 @@ impl Scripts {
         statuses.collect()
     }
 
-    /// The log has the end of what it has no more.
+    /// Forgets finished runs that are not in `live`, because their end has been committed.
     pub(super) fn forget_all_but(&mut self, live: &BTreeSet<u64>) {
         self.mine
             .retain(|run, ended| ended.is_none() || live.contains(run));
     }
 
-    /// What is to be told of the runs of the log, at most [`RUNNING_MAX`] of which run at once and those of one service one after the
-    /// other. What nobody has begun when it is `is_obsolete` never runs.
+    /// Returns the steps to propose. At most [`RUNNING_MAX`] scripts run at once, and those of one
+    /// service run in order. A run that becomes obsolete before it starts is skipped.
     pub(super) fn next(
         &mut self,
         runs: &BTreeMap<u64, ScriptRun>,
@@ -141,20 +140,20 @@ impl Scripts {
             return Some(Next::Begin);
         };
         if begun.node == ownership.me {
-            // Begun by this ATM, and it does not remember: it was restarted, or its start was not committed when it looked.
+            // This ATM has no record of its own run: it restarted, or the commit came too late.
             return Some(Next::Begin);
         }
         match self.peers.get(&begun.node) {
             Some(statuses) => match statuses.get(&number) {
                 Some(status) => told(status),
-                // Restarted since, or it never got so far.
+                // That ATM has restarted, or never started the script.
                 None => Some(Next::Begin),
             },
             None => (now >= ownership.since + GRACE).then_some(Next::Begin),
         }
     }
 
-    /// Starts a run, whose begin the log has.
+    /// Starts a script after its `Begin` step has been committed.
     pub(super) fn start(&mut self, number: u64, run: &ScriptRun) {
         if self.mine.contains_key(&number) {
             return;
@@ -181,7 +180,7 @@ impl Scripts {
         self.running.insert(id, number);
     }
 
-    /// Returns when a script has ended.
+    /// Waits until a script exits, and records the result.
     pub(super) async fn ended(&mut self) {
         let (id, how) = match self.tasks.join_next_with_id().await {
             Some(Ok(ended)) => ended,

@@ -1,7 +1,7 @@
-//! An ATM that cannot serve clients hands over to one that can.
+//! Detects that this ATM cannot serve clients, and switches over to one that can.
 //!
-//! The lease proves that the other ATMs hear the active one. Its link towards clients and servers
-//! may be gone all the same.
+//! The lease only proves that the other ATMs can reach the active one. Its link to the clients and
+//! servers may still be down.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,20 +16,18 @@ use crate::cluster::readiness::Need;
 use crate::forwarding::dataplane::Dataplane;
 use crate::vip::failover::{SwitchoverError, SwitchoverRequest};
 
-/// How often this ATM looks at itself: a link that is gone is noticed as soon as an ATM that is.
+/// Short enough to detect a lost link about as fast as a dead ATM.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Before the next try to hand over, and before two ATMs with a loose cable each can pass the VIPs
-/// back.
+/// The pause after a switchover attempt. It also limits flapping between two ATMs with bad links.
 const PAUSE: Duration = Duration::from_secs(5);
 
-/// Looks for which an address may be missing: a network manager takes it away for a moment.
+/// An address may be missing for this many checks, because network managers remove it briefly.
 const CHECKS_WITHOUT_ADDRESS: u32 = 6;
 
-/// A write that takes longer hangs. The others commit without this ATM, until they need it.
+/// A slower write means that the disk hangs. The other ATMs can commit without this one meanwhile.
 const WRITE_MAX: Duration = Duration::from_secs(3);
 
-/// Watches whether this ATM can serve clients.
 struct SelfCheck {
     node: Arc<Node>,
     dataplane: Arc<Dataplane>,

@@ -1,13 +1,13 @@
-//! Work that many things call for, done once for all of them.
+//! Coalesces many requests for the same work into one run.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Between two beginnings: of a thousand servers that go down together one report tells of many. Short beside a check.
+/// Lets one report cover many simultaneous failures, yet is short compared with a check interval.
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Work that is due or not, and begins no sooner than [`MIN_INTERVAL`] after it began last.
+/// Starts requested work at most once per [`MIN_INTERVAL`].
 #[derive(Debug)]
 pub(super) struct Throttle {
     is_due: bool,
@@ -15,7 +15,7 @@ pub(super) struct Throttle {
 }
 
 impl Throttle {
-    /// Nothing is due; the first time may be `now`.
+    /// Creates a throttle with no request pending. The first run may start at `now`.
     pub(super) const fn new(now: Instant) -> Self {
         Self {
             is_due: false,
@@ -23,12 +23,11 @@ impl Throttle {
         }
     }
 
-    /// Calls for it.
     pub(super) const fn request(&mut self) {
         self.is_due = true;
     }
 
-    /// Whether it is to be done now. Who is told so does it.
+    /// Returns true if the caller must do the work now, and clears the request.
     pub(super) fn try_start(&mut self, now: Instant) -> bool {
         let try_start = self.is_due && now >= self.not_before;
         if try_start {
@@ -37,7 +36,7 @@ impl Throttle {
         try_start
     }
 
-    /// Returns when it [begins](Self::try_start).
+    /// Waits until [`try_start`](Self::try_start) would succeed.
     pub(super) async fn ready(&self) {
         if self.is_due {
             tokio::time::sleep_until(self.not_before).await;

@@ -1,6 +1,6 @@
-//! Watches who else claims a VIP: the log says when that begins and when it is over, the status what is known.
+//! Logs and reports address conflicts, in which another host claims one of our VIPs.
 //!
-//! The engine notices (`dataplane_core::Conflict`) and forgets; here is nothing decided.
+//! The engine detects and expires them (`dataplane_core::Conflict`). This module only observes.
 
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -14,17 +14,16 @@ use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-/// How often the engine is asked; a conflict lasts a minute at least.
+/// The engine keeps a conflict for at least a minute, so polling misses none.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What is known now. Clones are the same list.
+/// The current conflicts. Clones share the list.
 #[derive(Clone, Debug)]
 pub(crate) struct Conflicts {
     known: Arc<Mutex<Vec<Conflict>>>,
     clock: Arc<dyn Clock>,
 }
 
-/// What the log is told.
 #[derive(Debug, PartialEq, Eq)]
 enum Transition {
     Began(Conflict),
@@ -32,7 +31,7 @@ enum Transition {
 }
 
 impl Conflicts {
-    /// Nothing is known yet. The clock is the engine's.
+    /// Creates an empty list. `clock` must be the engine's clock.
     pub(crate) fn new(clock: Arc<dyn Clock>) -> Self {
         Self {
             known: Arc::default(),
@@ -40,7 +39,7 @@ impl Conflicts {
         }
     }
 
-    /// Follows the engine until `stop`, or until it has ended.
+    /// Polls the engine until `stop`, or until the engine stops.
     pub(crate) async fn watch(self, engine: Handle, stop: CancellationToken) {
         let mut tick = tokio::time::interval(POLL_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -58,7 +57,7 @@ impl Conflicts {
         }
     }
 
-    /// What is known, to be told by the ATM of this name.
+    /// Returns the current conflicts, marked as seen by the ATM named `atm`.
     pub(crate) fn report(&self, atm: &str) -> Vec<v1::Conflict> {
         let now = self.clock.now();
         let all = self.known.lock().unwrap_or_else(PoisonError::into_inner);
@@ -67,7 +66,7 @@ impl Conflicts {
             .collect()
     }
 
-    /// Takes the list as it is now, and says what is new in it.
+    /// Replaces the list, and returns the conflicts that began or ended.
     fn update(&self, now: Vec<Conflict>) -> Vec<Transition> {
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         let is_in =
@@ -84,7 +83,7 @@ impl Conflicts {
     }
 }
 
-/// One that ended and began anew in between is another one.
+/// Includes the start time, so a conflict that ends and recurs between two polls counts as new.
 fn key(conflict: &Conflict) -> (IpAddr, MacAddr, Instant) {
     (conflict.vip, conflict.mac, conflict.first)
 }

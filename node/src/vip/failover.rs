@@ -1,6 +1,7 @@
-//! The hands of [`model::failover`]: follows Raft, does what the rules say next, and tells them what came of it.
+//! Drives the failover state machine ([`model::failover`]): feeds it Raft events, runs its
+//! actions, and reports the results.
 //!
-//! Invariant: nothing is decided here. One step at a time: the next is asked for when the last is done.
+//! Invariant: the state machine makes all decisions. Actions run strictly one after another.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -26,30 +27,28 @@ use crate::cluster::raft::{RoleMetrics, voters};
 use crate::cluster_file::ClusterFile;
 use crate::forwarding::dataplane::Dataplane;
 
-/// A proposal that is not committed by then is tried again while this ATM still leads.
+/// A proposal that times out is retried while this ATM is still the leader.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// An ATM that is asked to lead and does not within this is not waited for: until then nobody
-/// speaks for the VIPs.
+/// The time allowed for a leadership transfer. It is short because no ATM serves the VIPs
+/// meanwhile.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Before the next try where nobody could take over.
+/// The delay before retrying a leadership transfer.
 const TRANSFER_RETRY: Duration = Duration::from_millis(200);
 
 type Responder = oneshot::Sender<Result<SwitchedOver, SwitchoverError>>;
 
-/// Asks the ownership task for a switchover.
 #[derive(Debug)]
 pub(crate) struct SwitchoverRequest {
-    /// To whom; `None`: the most caught-up, in configuration order.
+    /// The successor. `None` picks the most up-to-date ATM, with ties broken by configuration
+    /// order.
     pub(crate) to: Option<String>,
-    /// Why, for the record of events.
+    /// The reason, for the event log.
     pub(crate) why: String,
-    /// The answer.
     pub(crate) respond_to: Responder,
 }
 
-/// Follows Raft and decides when this ATM is active. One task.
 struct FailoverDriver {
     node: Arc<Node>,
     dataplane: Arc<Dataplane>,
@@ -78,20 +77,20 @@ pub(crate) async fn run(
     driver.run().await;
 }
 
-/// What the task has besides its parts.
+/// The mutable state of the driver's loop.
 struct DriverState {
-    /// When this ATM last tried to pass on a leadership that it must not use.
+    /// The last time that this ATM tried to give up a leadership that it must not use.
     stepped_down_at: Option<Instant>,
     rules: Rules,
     metrics: RoleMetrics,
     tick: Interval,
-    /// Who asked for the switchover that is under way; `None`: nobody did, or there is none.
+    /// The caller that waits for the current switchover, if there is one.
     requester: Option<Responder>,
-    /// Why, until the record of events has it.
+    /// The reason for the switchover. Cleared once it is in the event log.
     why: String,
-    /// The lease has run out, and the log says so.
+    /// True once the expiry of the lease has been logged.
     is_fenced: bool,
-    /// The disk has stalled and nobody can take over, and the log says so.
+    /// True once a disk stall without a successor has been logged.
     is_stuck: bool,
 }
 
@@ -135,7 +134,7 @@ impl FailoverDriver {
         }
     }
 
-    /// Nothing runs when a lease runs out: the log has it from here.
+    /// Logs the loss and the return of the quorum. This polls, because lease expiry wakes no task.
     fn log_quorum_change(&self, run: &mut DriverState) {
         let is_fenced = run.rules.active().is_some() && !self.node.is_active();
         if is_fenced && !run.is_fenced {
@@ -146,7 +145,7 @@ impl FailoverDriver {
         run.is_fenced = is_fenced;
     }
 
-    /// Tells the lease who votes, and finds what the rules want to know.
+    /// Passes the current voters to the lease, and collects the state machine's inputs.
     fn observe(&self, metrics: &RoleMetrics, is_active: bool) -> Observation {
         let metrics = metrics.borrow_watched();
         let membership = &metrics.membership_config;
@@ -159,7 +158,7 @@ impl FailoverDriver {
             (state.current().is_some(), latest)
         });
         let leads = metrics.state == ServerState::Leader && metrics.vote.is_committed();
-        // One that is active hands over in order; one that is not never begins.
+        // A barred ATM never becomes active. If it already is, it needs to lead for the switchover.
         let may_lead = is_active || self.bar().is_none();
         Observation {
             leading: (leads && may_lead).then_some(metrics.vote.leader_id().term),
@@ -169,7 +168,7 @@ impl FailoverDriver {
         }
     }
 
-    /// Why this ATM must not become active.
+    /// Returns why this ATM must not become active, for example because it is a witness.
     fn bar(&self) -> Option<String> {
         if planted::is(Bug::WitnessClaims) {
             return None;
@@ -180,7 +179,7 @@ impl FailoverDriver {
         bar.map(|bar| bar.to_string())
     }
 
-    /// Does one thing, however long it takes.
+    /// Runs one action to completion, and returns its result if the state machine expects one.
     async fn act(&self, action: Action, run: &mut DriverState) -> Option<ActionResult> {
         match action {
             Action::Idle => None,
@@ -248,7 +247,7 @@ impl FailoverDriver {
                     StopReason::Requested => info!("falling silent to hand over"),
                 }
                 self.node.lease.ownership_ended();
-                // An engine that has ended says nothing either.
+                // Ignore errors, because a stopped engine sends nothing either.
                 let _ = self.dataplane.engine().relinquish().await;
                 Some(ActionResult::Stopped)
             }
@@ -289,7 +288,7 @@ impl FailoverDriver {
                 }
                 run.why.clear();
                 match run.requester.take() {
-                    // The asker may have gone away.
+                    // The requester may have disconnected.
                     Some(requester) => drop(requester.send(outcome)),
                     None => {
                         if let Err(error) = outcome {
@@ -302,7 +301,7 @@ impl FailoverDriver {
         }
     }
 
-    /// In words for people who ask why there was a failover.
+    /// Describes the cause of this election for operators.
     fn why_elected(&self) -> String {
         let suspicion = self.node.why_elected.get();
         self.node.why_elected.set(String::new());
@@ -335,16 +334,16 @@ impl FailoverDriver {
         }
     }
 
-    /// An ATM that cannot serve clients leads only until one that can has the leadership: it would
-    /// claim VIPs that nobody reaches through it. Where nobody else can, or takes over in time, it
-    /// claims them all the same.
+    /// Transfers leadership if this ATM cannot serve clients, so that it does not claim VIPs that
+    /// would be unreachable. If no other ATM takes over in time, this one claims them anyway.
     async fn step_down_if_unfit(&self, term: u64) {
         if let Some(why) = self.node.local.readiness.unfit() {
             self.transfer_leadership(term, &why).await;
         }
     }
 
-    /// A witness may have to lead for a moment, since its log can be the longest.
+    /// Transfers leadership away from a witness or a disabled ATM. Either can win an election,
+    /// because its log may be the longest.
     async fn step_down_if_barred(&self, run: &mut DriverState) {
         let term = {
             let metrics = run.metrics.borrow_watched();
@@ -408,7 +407,8 @@ impl FailoverDriver {
         }
     }
 
-    /// Only who answers from now on is a successor: one that has just died was heard a moment ago.
+    /// Starts a switchover. Only an ATM that responds after the request can be the successor,
+    /// because an earlier heartbeat may come from one that has just died.
     async fn switchover(&self, run: &mut DriverState, request: SwitchoverRequest) {
         let asked = tokio::time::Instant::now();
         let answers = async {
@@ -418,7 +418,7 @@ impl FailoverDriver {
                 tokio::time::sleep(self.node.timing.heartbeat / 4).await;
             }
         };
-        // Who has not answered by then is not waited for.
+        // Go on without the ATMs that have not responded in time.
         let _ = tokio::time::timeout(self.node.timing.detection, answers).await;
         let group = self.group(asked.elapsed());
         let begun = run
@@ -426,7 +426,7 @@ impl FailoverDriver {
             .switchover(request.to, &group, self.node.clock.now());
         match begun {
             Ok(()) => (run.requester, run.why) = (Some(request.respond_to), request.why),
-            // The asker may have gone away.
+            // The requester may have disconnected.
             Err(error) => drop(request.respond_to.send(Err(error))),
         }
     }
@@ -464,8 +464,7 @@ impl FailoverDriver {
             .map_err(|error| error.to_string())
     }
 
-    /// The members of the group, and who of them acknowledged a heartbeat that is younger than
-    /// this.
+    /// Lists the members, and marks those that acknowledged a heartbeat sent in the last `within`.
     fn group(&self, within: Duration) -> Vec<SuccessorCandidate> {
         let metrics = self.node.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -504,8 +503,8 @@ impl FailoverDriver {
             .collect()
     }
 
-    /// Whether a member has the whole log before the deadline. While this ATM speaks, records keep
-    /// coming, and those that are there now suffice.
+    /// Waits until a member has the whole log, and returns false at the deadline. While this ATM
+    /// forwards, the log keeps growing, so the entries that exist now are enough.
     async fn wait_for_log(&self, member: u64, deadline: Instant) -> bool {
         let mut metrics = self.node.raft.metrics();
         let enough = self
@@ -534,7 +533,7 @@ impl FailoverDriver {
         tokio::time::timeout(left, caught_up).await.unwrap_or(false)
     }
 
-    /// The first ownership after `epoch`, unless the deadline comes before.
+    /// Waits for an ownership newer than `epoch`. Returns `None` at the deadline.
     async fn later_ownership(&self, epoch: Epoch, deadline: Instant) -> Option<(Epoch, String)> {
         let mut state_watches = self.node.state_machine.watch();
         let taken = state_watches.wait_for(|state_watch| {

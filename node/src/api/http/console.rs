@@ -1,7 +1,7 @@
-//! The console: its page, and the Admin service as JSON (ADR-0024).
+//! Serves the web console: its static files, and the Admin service as JSON (ADR-0024).
 //!
-//! Invariant: every call needs a token in a header. A browser adds none by itself, so no other
-//! site can make a call in an operator's name, even with the operator's certificate.
+//! Invariant: every call needs a token in a header. Browsers never add that header on their own, so
+//! another site cannot forge a request (CSRF), even if the operator has a client certificate.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -45,11 +45,11 @@ const FILES: [(&str, &str, &str); 3] = [
     ),
 ];
 
-/// The longest request, and the longest one with a configuration of 1 MiB.
+/// Limits on the request body. The larger one fits a configuration of 1 MiB.
 const BODY_BYTES_MAX: usize = 4 << 10;
 const CONFIG_BYTES_MAX: usize = 2 << 20;
 
-/// Whose certificate a browser has shown, and the keys that have verified it.
+/// The caller named by the browser's client certificate, and the keys that verified it.
 type Certified<'a> = Option<(&'a Caller, &'a Arc<Keys>)>;
 
 #[derive(Deserialize)]
@@ -58,7 +58,6 @@ struct Login {
 }
 
 impl Web {
-    /// Serves one connection of a browser.
     pub(super) async fn serve_connection(self: Arc<Self>, stream: TcpStream, from: IpAddr) {
         let Some(keys) = self.sessions.keys() else {
             return;
@@ -124,7 +123,7 @@ impl Web {
     ) -> Result<String, Status> {
         let is_for_us = self.is_own_host(&request);
         let Login { ticket } = parse(&body(request, BODY_BYTES_MAX).await?)?.into_inner();
-        // The authority may have been replaced since the handshake.
+        // The certificate authority may have been replaced since the TLS handshake.
         let are_current = |keys| {
             self.sessions
                 .keys()
@@ -146,7 +145,7 @@ impl Web {
         Ok(json!({ "token": token, "role": role.to_string(), "who": who }).to_string())
     }
 
-    /// Another site can point its own name at this host (DNS rebinding).
+    /// Checks the `Host` header, because another site can point its name at us (DNS rebinding).
     fn is_own_host(&self, request: &Request) -> bool {
         let host = request.headers().get(header::HOST);
         let host = host.and_then(|host| Authority::try_from(host.as_bytes()).ok());

@@ -1,7 +1,7 @@
-//! What this ATM sees, for Prometheus.
+//! Exports Prometheus metrics.
 //!
-//! Each scrape is made anew from the status and the counters, so a server that has left the
-//! configuration leaves no series behind.
+//! Each scrape is built from scratch from the status and the counters, so a removed server leaves
+//! no stale series behind.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -15,12 +15,12 @@ use proto::admin::v1;
 use super::Web;
 use crate::api::Api;
 
-/// Each metric on a line, with what it says.
+/// One line per metric, with its name and help text.
 const HELP: &str = include_str!("metrics.txt");
 
 type Labels<'a> = &'a [(&'static str, &'a str)];
 
-/// The names of a metric's labels, and its value for each set of theirs.
+/// A metric's label names, and a value for each combination of label values.
 type Family = (Vec<&'static str>, Vec<(Vec<String>, f64)>);
 
 #[derive(Default)]
@@ -60,7 +60,8 @@ impl Web {
                 .iter()
                 .for_each(|timeline| scrape.failover(timeline));
         }
-        // A thousand servers take longer than a heartbeat can wait.
+        // Encoding a thousand servers takes long enough to delay heartbeats, so use a blocking
+        // thread.
         let text = crate::host::blocking(&*self.host, || scrape.encode()).await;
         text.map_err(|error| error.to_string())?
             .map_err(|error| error.to_string())
@@ -125,7 +126,7 @@ impl Scrape {
                 status.idle_connections,
             );
         }
-        // One that waits to be let in has no number.
+        // An ATM that is waiting to join has no node id yet.
         for atm in status.atms.iter().filter(|atm| atm.node != 0) {
             self.add("atm_member_reachable", &[("atm", &atm.name)], atm.reachable);
             self.add("atm_member_lag_entries", &[("atm", &atm.name)], atm.lag);

@@ -1,7 +1,7 @@
-//! What an ATM serves over HTTP: metrics and probes on one port, and the console on another.
+//! The HTTP endpoints: metrics and probes on one port, and the console on another.
 //!
-//! Invariant: nothing here ends the process or keeps it from starting. A port that cannot be had is
-//! a notice.
+//! Invariant: no failure here stops the process or keeps it from starting. A port that cannot be
+//! opened only raises a notice.
 
 mod console;
 mod metrics;
@@ -27,16 +27,16 @@ use crate::settings::Settings;
 use server::{Request, Response};
 
 const METRICS_PORT: u16 = 9410;
-/// Where TurboLinux Cluster Server had its console.
+/// The port that the console of TurboLinux Cluster Server used.
 const CONSOLE_PORT: u16 = 910;
 
-/// Between two attempts to get a port, and between two updates of gRPC health.
+/// The interval for retrying a port and for updating the gRPC health status.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// A packet engine that takes longer to answer hangs.
+/// The engine is considered hung if it takes longer than this to respond.
 const ENGINE_MAX: Duration = Duration::from_secs(5);
 
-/// What both ports answer from.
+/// The state that both HTTP ports share.
 pub(crate) struct Web {
     pub(crate) host: Arc<dyn Host>,
     pub(crate) settings: Settings,
@@ -44,12 +44,12 @@ pub(crate) struct Web {
     pub(crate) admin: AdminService,
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) health: HealthReporter,
-    /// Scrapes wait here for their turn.
+    /// Serializes scrapes, and holds the earliest start of the next one.
     pub(crate) scraping: Mutex<Option<Instant>>,
 }
 
 impl Web {
-    /// Serves for as long as this is awaited.
+    /// Serves both ports. Never returns.
     pub(crate) async fn run(self: Arc<Self>) {
         tokio::join!(
             self.serve_metrics(),
@@ -153,7 +153,7 @@ impl Web {
         }
     }
 
-    /// Fails only where a restart would help, so never for want of other ATMs.
+    /// Fails only if a restart would help. Losing the other ATMs therefore does not fail it.
     async fn liveness(&self) -> Result<(), String> {
         let Ok(api) = self.admin.api() else {
             return Ok(());
@@ -164,7 +164,7 @@ impl Web {
         }
     }
 
-    /// An ATM is ready if it is active or follows a leader, and lacks nothing for its role.
+    /// An ATM is ready if it is active or follows a leader, has caught up, and has no fault.
     fn readiness(&self) -> Result<(), String> {
         let api = self
             .admin

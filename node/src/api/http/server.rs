@@ -1,5 +1,5 @@
-//! HTTP/1.1 within bounds. A flood may keep others from these ports, but it takes little of the
-//! processors and descriptors that consensus needs.
+//! An HTTP/1.1 server with strict limits. A flood may lock other clients out of these ports, but it
+//! cannot take the CPU time and file descriptors that Raft needs.
 
 use std::convert::Infallible;
 use std::net::IpAddr;
@@ -22,24 +22,25 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use crate::host::listener;
 use crate::rules::Rules;
 
-/// Connections to one port, and those from one address. A browser opens six.
+/// Connection limits per port and per client address. A browser opens six connections.
 const CONNECTIONS_MAX: usize = 128;
 const PER_ADDRESS_MAX: usize = 24;
 
-/// The pause after each new connection.
+/// The pause after each accepted connection.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
-/// Refusals are cheap, and must not keep others waiting behind them.
+/// Refusing is cheap, so pause only once per this many refusals. Otherwise they delay other
+/// clients.
 const REFUSALS_AT_ONCE: u64 = 128;
-/// The pause before each answer on a connection.
+/// The pause before each response on a connection.
 const RESPONSE_PAUSE: Duration = Duration::from_millis(50);
 
-/// The rest after a call or a scrape is four times its duration, within these bounds.
+/// After a call or a scrape, the server rests for four times its duration, within these bounds.
 const REST_MIN: Duration = Duration::from_millis(20);
 const REST_MAX: Duration = Duration::from_millis(200);
 
-/// For a handshake, the head of a request, or its body.
+/// The timeout for a TLS handshake, a request's headers, or its body.
 pub(super) const READ_MAX: Duration = Duration::from_secs(10);
-/// A connection takes requests for so long, and has as long again for its last answer.
+/// A connection accepts requests for this long, and has as long again to finish its last response.
 const LIFE: Duration = Duration::from_mins(1);
 const HEAD_BYTES_MAX: usize = 16 << 10;
 
@@ -51,7 +52,7 @@ const POLICY: &str =
 pub(super) type Request = hyper::Request<Incoming>;
 pub(super) type Response = hyper::Response<Full<Bytes>>;
 
-/// Runs `serve_connection` for each connection that `rules` allow and that there is room for.
+/// Runs `serve_connection` for each connection that `rules` and the connection limits allow.
 pub(super) async fn accept<F>(
     listener: TcpListener,
     rules: &Rules,
@@ -85,7 +86,7 @@ where
     }
 }
 
-/// Answers the requests of one connection.
+/// Serves the requests of one connection.
 pub(super) async fn serve<F: Future<Output = Response>>(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     answer: impl Fn(Request) -> F,
@@ -109,7 +110,7 @@ pub(super) async fn serve<F: Future<Output = Response>>(
     }
 }
 
-/// Does the work of those who share `turn` one at a time, and rests after each.
+/// Runs `work` once no other user of `turn` is running or resting.
 pub(super) async fn serialize<T>(
     turn: &Mutex<Option<Instant>>,
     work: impl Future<Output = T>,

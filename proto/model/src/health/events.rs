@@ -1,30 +1,30 @@
-//! What happened to servers, services and clients, in the order of the log, bounded.
+//! The replicated event log: a bounded history of changes to servers, services and clients.
 
 use std::collections::VecDeque;
 
 pub use conf::EventKind;
 
-/// Events that are kept: a day of a cluster in which something happens every minute and a half; 100 kB in a snapshot.
+/// The number of events kept. It covers a day at one event per 90 s, and adds 100 kB to a snapshot.
 pub const EVENTS_MAX: usize = 1_000;
 
-/// Longest text of an event, and longest reason of a verdict: a line on a screen and a half.
+/// The maximum length of an event's text or a verdict's reason: about one and a half screen lines.
 pub const TEXT_BYTES_MAX: usize = 240;
 
-/// Something that happened.
+/// An entry in the event log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
-    /// Its place: 1 is the cluster's first, and each has one more than the one before.
+    /// The sequence number, which starts at 1 and has no gaps.
     pub number: u64,
-    /// When it was proposed: milliseconds since 1970 by the wall clock of the ATM that did; 0: not known.
+    /// Milliseconds since 1970 on the proposing ATM's wall clock, or 0 if unknown.
     pub at_ms: u64,
-    /// What kind of thing.
     pub kind: EventKind,
-    /// The server's name; empty: none.
+    /// The server's name, or empty if the event is not about a server.
     pub server: String,
-    /// The service's name; empty: the whole server, or none.
+    /// The service's name, or empty if the event is not about a single service.
     pub service: String,
-    /// More, for people; at most [`TEXT_BYTES_MAX`] bytes. `apply` words some of them, and they are part of the state: after a
-    /// release, other words need a new format level (P4).
+    /// Details for operators, at most [`TEXT_BYTES_MAX`] bytes. The text is part of the replicated
+    /// state, so changing the wording that `apply` produces needs a new format level after a
+    /// release (P4).
     pub text: String,
 }
 
@@ -36,19 +36,19 @@ pub struct Events {
 }
 
 impl Events {
-    /// The number of the youngest event; 0: there was none.
+    /// Returns the number of the latest event, or 0 if there has been none.
     #[must_use]
     pub const fn last(&self) -> u64 {
         self.last
     }
 
-    /// Those that are kept and have a greater number than `after`, in order.
+    /// Returns the retained events whose number is greater than `after`, oldest first.
     pub fn since(&self, after: u64) -> impl Iterator<Item = &Event> {
         self.kept.iter().filter(move |event| event.number > after)
     }
 
-    /// The number of the last event that an operator has caused. If none of those is kept, it is the
-    /// number of the last event that is gone.
+    /// Returns the number of the last event that an operator caused. If no such event is retained,
+    /// returns the number of the last discarded event.
     #[must_use]
     pub fn last_admin_change(&self) -> u64 {
         use EventKind as Kind;
@@ -71,7 +71,7 @@ impl Events {
         })
     }
 
-    /// Those of a snapshot.
+    /// Rebuilds the log from a snapshot.
     pub(crate) fn restored(last: u64, kept: Vec<Event>) -> Self {
         let kept = kept.into();
         Self { last, kept }

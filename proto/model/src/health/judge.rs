@@ -1,13 +1,13 @@
-//! From the checks of one ATM to its report, and from the reports of all ATMs to verdicts. Pure;
-//! time is an argument.
+//! Turns each ATM's check results into reports, and all reports into verdicts. Does no IO.
 //!
-//! A subject is down when more than half of the ATMs with a fresh report say so, and up when more
-//! than half say that; between the two it stays what it was. An ATM that reports, and has not come
-//! to this subject yet, is one of them and says neither. While any ATM sees something up, one that
-//! sees everything down has lost its own way to the servers: its word does not count, and it is
-//! named. They may be the majority: what counts is that the active ATM, or one that can take over,
-//! reaches servers. A new active ATM judges when a majority of the ATMs has reported to it, or
-//! after [`GRACE`]: what it alone sees is no ground to change what all of them had found.
+//! - A target is down if more than half of the ATMs with fresh reports say so, and up if more than
+//!   half say that. Otherwise it keeps its state.
+//! - An ATM that reports but has no result for the target yet counts as an abstention.
+//! - An ATM that sees every target down, while another sees some up, has probably lost its own link
+//!   to the servers. It is marked as suspected and its votes are ignored. This holds even for a
+//!   majority, because only the active ATM or a successor has to reach the servers.
+//! - A newly active ATM waits for reports from a majority, or for [`GRACE`], so that its own view
+//!   alone does not overturn earlier verdicts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -18,25 +18,25 @@ use crate::Instant;
 use crate::ids::NodeId;
 use crate::server::AGENT_GONE_REASON;
 
-/// An ATM reports this often, and when its word about something has changed.
+/// An ATM reports at this interval, and also whenever one of its results changes.
 pub const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How long a new active ATM waits for the reports of a majority: two intervals, and some time.
+/// The time that a newly active ATM waits for a majority of reports: two intervals plus a margin.
 pub const GRACE: Duration = Duration::from_secs(5);
 
-/// An ATM with fewer subjects cannot see "everything" down.
+/// An ATM with results for fewer targets is never suspected of seeing everything down.
 const EVERYTHING_MIN: usize = 2;
 
-/// Checks of one subject by one ATM, one after the other.
+/// Applies the rise and fall thresholds to one ATM's consecutive results for one target.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Streak {
     up: Option<bool>,
-    /// Results in a row that differ from it.
+    /// The number of consecutive results that contradict `up`.
     against: u32,
 }
 
 impl Streak {
-    /// Notes a result. A subject that was never seen is up with its first success, and down after `fall` failures.
+    /// Records a result. A new target is up after its first success, or down after `fall` failures.
     pub fn note(&mut self, passed: bool, rise: u32, fall: u32) {
         let needed = match (self.up, passed) {
             (Some(up), _) if up == passed => {
@@ -54,7 +54,7 @@ impl Streak {
         }
     }
 
-    /// What this ATM says of the subject; `None`: nothing yet.
+    /// Returns whether the target is up, or `None` if that is not known yet.
     #[must_use]
     pub const fn up(self) -> Option<bool> {
         self.up
@@ -103,23 +103,22 @@ impl Majority {
     }
 }
 
-/// What one ATM says of one subject.
+/// One ATM's result for one target.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CheckReport {
-    /// What is meant.
     pub target: CheckTarget,
     /// `None` if the target passes its checks.
     pub down: Option<DownReason>,
-    /// How long ago the last check of it ended.
+    /// The time since the last check ended.
     pub age: Duration,
 }
 
 #[derive(Clone, Debug)]
 struct Observation {
     down: Option<DownReason>,
-    /// When it was checked last.
+    /// The time of the last check.
     at: Instant,
-    /// When the first check ended that said the same as all that were heard of since.
+    /// The time of the first check in the current run of equal results.
     since: Instant,
 }
 
@@ -129,37 +128,37 @@ impl Observation {
     }
 }
 
-/// The reports of all ATMs, in one ownership.
+/// Collects the reports of all ATMs during one epoch.
 #[derive(Clone, Debug)]
 pub struct Judge {
     began: Instant,
     atms: BTreeMap<NodeId, BTreeMap<CheckTarget, Observation>>,
 }
 
-/// What the reports come to.
+/// The conclusions that [`Judge::judge`] draws from the reports.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Judgement {
-    /// Subjects of which a majority says the same, whether that is `up`, and why.
+    /// The targets on which a majority agrees.
     pub verdicts: BTreeMap<CheckTarget, Majority>,
-    /// ATMs that see everything down while others see some of it up.
+    /// ATMs that see every target down while others see some up.
     pub suspected: BTreeSet<NodeId>,
-    /// Those of them that have certainly lost their own way: each failed to reach what another ATM
-    /// reached before and after. The others may only know sooner that every server has gone, or
-    /// later that the first has come back.
+    /// The suspected ATMs that have certainly lost their link: each failed a check that another ATM
+    /// passed both earlier and later. The remaining suspects may just be the first to notice that
+    /// all servers are down, or the last to notice that one is back.
     pub cut_off: BTreeSet<NodeId>,
-    /// Subjects of which no ATM has a word, though each has had the time to check them.
+    /// Targets for which no ATM has a result, although there has been enough time to check them.
     pub unchecked: BTreeSet<CheckTarget>,
 }
 
 impl Judge {
-    /// Nothing is known yet; an ownership begins.
+    /// Creates a judge for an epoch that begins at `now`.
     #[must_use]
     pub const fn new(now: Instant) -> Self {
         let atms = BTreeMap::new();
         Self { began: now, atms }
     }
 
-    /// Takes all that an ATM says, instead of what it said before.
+    /// Replaces all previous reports of `atm`.
     pub fn receive(
         &mut self,
         atm: NodeId,
@@ -180,9 +179,9 @@ impl Judge {
         self.atms.insert(atm, check.collect());
     }
 
-    /// Judges `targets`. Beside each stands how long a check of it is fresh; the last word counts
-    /// twice [`REPORT_INTERVAL`] longer, since later checks are not told sooner and a report may be
-    /// lost. `atms`: how many there are.
+    /// Judges `targets`, which maps each target to the time for which a check stays fresh. A result
+    /// is used for two [`REPORT_INTERVAL`]s beyond that, because reports are periodic and one may
+    /// be lost. `atms` is the number of ATMs in the group.
     #[must_use]
     pub fn judge(
         &self,
@@ -252,8 +251,8 @@ impl Judge {
     }
 }
 
-/// The ATMs that see everything down, while another one sees some of it up. What no ATM reaches proves
-/// nothing, and may be all that a new one has had the time to check.
+/// Finds the ATMs that see every target down while another ATM sees one of those targets up.
+/// Targets that no ATM reaches prove nothing, and may be all that a new ATM has checked so far.
 fn find_suspects(
     fresh: &BTreeMap<NodeId, BTreeMap<&CheckTarget, &Observation>>,
 ) -> BTreeSet<NodeId> {
@@ -275,7 +274,7 @@ fn find_suspects(
     everything.map(|(atm, _)| *atm).collect()
 }
 
-/// Whether `atm` failed to reach something that another ATM reached before and after.
+/// Returns true if `atm` failed a check that another ATM passed both earlier and later.
 fn is_cut_off(fresh: &BTreeMap<NodeId, BTreeMap<&CheckTarget, &Observation>>, atm: NodeId) -> bool {
     let failed = |target: &CheckTarget| {
         let check = fresh.get(&atm)?.get(target)?;
@@ -297,7 +296,7 @@ mod tests {
         CheckTarget::new(ServerId(number), "web")
     }
 
-    /// Reports of one ATM: `+` up, `-` down, `.` nothing, by subject.
+    /// Builds one ATM's reports from one character per target: `+` up, `-` down, `.` no result.
     fn reports(text: &str, age: Duration) -> Vec<CheckReport> {
         let numbered = (1..).zip(text.chars()).filter(|(_, sign)| *sign != '.');
         let report = |(number, sign)| CheckReport {
@@ -312,7 +311,8 @@ mod tests {
         Instant::BOOT + Duration::from_secs(1_000 + seconds)
     }
 
-    /// Verdicts of three subjects, as [`reports`] writes them, and who is suspected.
+    /// Returns the verdicts for three targets in the notation of [`reports`], and the suspected
+    /// ATMs.
     fn judged(all: &[&str]) -> (String, Vec<u64>) {
         let mut judge = Judge::new(at(0));
         for (atm, text) in (1..).zip(all) {
@@ -390,7 +390,7 @@ mod tests {
 
     #[test]
     fn an_atm_is_cut_off_when_others_reached_before_and_after_what_it_did_not() {
-        // Each check: when, by which ATM, and what it found.
+        // Each check is a time, an ATM and its results.
         for (what, checks, cut_off) in [
             (
                 "before and after",
@@ -453,7 +453,8 @@ mod tests {
         assert_eq!(summarize(&judge, 2, at(16)).0, "...");
     }
 
-    /// Otherwise the ATM that has reported last would decide alone, however blind it is.
+    /// If results expired sooner, the last ATM to report would decide alone, even with a broken
+    /// link.
     #[test]
     fn a_word_outlasts_a_lost_report_however_often_servers_are_checked() {
         let fresh_for = Duration::from_millis(300);

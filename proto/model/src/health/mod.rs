@@ -1,9 +1,9 @@
-//! What the ATMs agree on about the health of servers: verdicts of the checks, what operators ordered, what happened,
-//! and which `Up` and `Down` scripts are to run.
+//! The replicated health state: check verdicts, admin states, the event log, and pending `Up` and
+//! `Down` scripts.
 //!
-//! A *subject* is what is checked: a server (ping, with the empty service name [`HOST`]), or one
-//! service of a server (agent) at one of its VIPs. What was never judged is up. [`judge`] makes
-//! verdicts of the reports of all ATMs; nothing there is replicated.
+//! A *check target* is either a server, which is pinged and has the empty service name [`HOST`], or
+//! one service of a server at one of its VIPs. A target without a verdict is up. [`judge`] derives
+//! verdicts from the ATMs' reports, which are not replicated.
 
 mod events;
 pub mod judge;
@@ -23,22 +23,21 @@ pub(crate) use verdicts::HealthVerdict;
 
 use crate::ids::ServerId;
 
-/// The service name that stands for a server itself, in a [`CheckTarget`].
+/// The service name that stands for the whole server in a [`CheckTarget`].
 pub const HOST: &str = "";
 
-/// What is checked and judged.
+/// A server, or one of its services, whose health is checked.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CheckTarget {
-    /// The server.
     pub server: ServerId,
-    /// The name of one of its services, or [`HOST`].
+    /// The name of a service, or [`HOST`].
     pub service: String,
-    /// Where the service is asked; `None`: at the server's own address only.
+    /// The VIP at which the service is checked. `None` means the server's own address.
     pub vip: Option<IpAddr>,
 }
 
 impl CheckTarget {
-    /// The server itself, by [`HOST`], or a service at its own address.
+    /// Creates a target that is checked at the server's own address.
     pub fn new(server: ServerId, service: impl Into<String>) -> Self {
         Self {
             server,
@@ -48,30 +47,30 @@ impl CheckTarget {
     }
 }
 
-/// Why a subject is down.
+/// The start and the cause of a target's current outage.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Outage {
-    /// When the verdict was proposed: milliseconds since 1970 by the proposer's wall clock; 0: not known.
+    /// The time of the verdict in milliseconds since 1970 on the proposer's clock, or 0 if unknown.
     pub since_ms: u64,
-    /// What a check said, at most [`TEXT_BYTES_MAX`] bytes.
+    /// The reason as text for operators, at most [`TEXT_BYTES_MAX`] bytes. It is never parsed.
     pub reason: String,
 }
 
-/// The replicated part of health beside the set of what is down.
+/// The replicated health state, except for the set of targets that are down.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Health {
-    /// Why each subject that is down is; one from before reasons were kept has none.
+    /// Details for the targets that are down. Old snapshots may lack an entry.
     pub(crate) outages: BTreeMap<CheckTarget, Outage>,
-    /// What operators ordered.
+    /// The admin states that operators have set.
     pub(crate) overrides: BTreeMap<OverrideKey, Override>,
     pub(crate) events: Events,
-    /// Scripts that have to run, by the number of their run.
+    /// Pending and running scripts, by run number.
     pub(crate) runs: BTreeMap<u64, ScriptRun>,
     pub(crate) next_run: u64,
 }
 
 impl Health {
-    /// What forwarding needs of it.
+    /// Returns a copy with only the parts that the forwarding table needs.
     pub(crate) fn for_forwarding(&self) -> Self {
         Self {
             overrides: self.overrides.clone(),
@@ -80,7 +79,7 @@ impl Health {
     }
 }
 
-/// `text` cut to [`TEXT_BYTES_MAX`] bytes at a character.
+/// Truncates `text` to [`TEXT_BYTES_MAX`] bytes, at a character boundary.
 pub(crate) fn bounded(mut text: String) -> String {
     if text.len() > TEXT_BYTES_MAX {
         let cut = (0..=TEXT_BYTES_MAX)

@@ -1,61 +1,62 @@
-//! What operators order of servers, kept apart from the file: `atmctl server drain|enable|disable|weight`.
+//! The admin state of servers, which `atmctl server drain|enable|disable|weight` sets outside the
+//! configuration file.
 //!
-//! An order names a server, or one service of it; the narrower one counts. It lasts until another one, or until the
-//! configuration has its server or service no more.
+//! An admin state applies to a whole server or to one of its services, and the more specific one
+//! wins. It lasts until it is changed, or until its server or service leaves the configuration.
 
 use super::{EventKind, HOST};
 use crate::command::{Refusal, Response};
 use crate::state::State;
 
-/// Whom an order is about.
+/// The server, and optionally the service, that an admin state applies to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct OverrideKey {
     /// The server's name in the configuration.
     pub server: String,
-    /// The service's, or [`HOST`] for all services of the server.
+    /// A service's name, or [`HOST`] for all services of the server.
     pub service: String,
 }
 
-/// Whether a server may get connections, by order.
+/// Controls whether a server may get new connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// It may. Stored where a service is an exception to its server.
+    /// The server gets connections. This is stored only when a service overrides its server's mode.
     Enabled,
-    /// No new connections, but those of sticky clients if so ordered.
+    /// The server gets no new connections, except possibly from its sticky clients.
     Draining {
-        /// Clients that belong to the server still come.
+        /// True if sticky clients stay with the server.
         sticky: bool,
     },
-    /// No new connections at all.
+    /// The server gets no new connections at all.
     Disabled,
 }
 
-/// What is in force of an operator's orders.
+/// The stored admin state of a server or service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Override {
-    /// `None`: as the server, or the file, says.
+    /// `None` inherits the server's mode, which defaults to enabled.
     pub mode: Option<Mode>,
-    /// Instead of the file's weight.
+    /// Replaces the configured weight.
     pub weight: Option<u16>,
-    /// The ATM that took the order.
+    /// The author of the change, with an optional comment.
     pub by: String,
-    /// When: milliseconds since 1970 by its wall clock.
+    /// The time of the change in milliseconds since 1970.
     pub at_ms: u64,
 }
 
-/// An order.
+/// An operator's change to an admin state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AdminState {
-    /// Ends [`Drain`](Self::Drain) and [`Disable`](Self::Disable).
+    /// Undoes [`Drain`](Self::Drain) and [`Disable`](Self::Disable).
     Enable,
-    /// No new connections, see [`Mode::Draining`].
+    /// Stops new connections. See [`Mode::Draining`].
     Drain {
-        /// Clients that belong to the server still come.
+        /// True if sticky clients stay with the server.
         sticky: bool,
     },
-    /// No new connections at all.
+    /// Stops all new connections.
     Disable,
-    /// This weight, or the file's.
+    /// Sets the weight. `None` restores the configured weight.
     Weight(Option<u16>),
 }
 
@@ -73,12 +74,12 @@ impl AdminState {
 }
 
 impl State {
-    /// What operators ordered, by server and service.
+    /// Returns the admin states, by server and service.
     pub fn overrides(&self) -> &std::collections::BTreeMap<OverrideKey, Override> {
         &self.health.overrides
     }
 
-    /// The mode of one service of a server, and its weight if an operator gave one.
+    /// Returns the effective mode of a server's service, and the weight if an operator has set one.
     #[must_use]
     pub fn admin_state(&self, server: &str, service: &str) -> (Mode, Option<u16>) {
         let lookup = |service: &str| {
@@ -111,7 +112,7 @@ impl State {
         }
         let before = self.health.overrides.clone();
         if action == AdminState::Enable && key.service == HOST {
-            // Enabled is enabled: orders about single services of it end, too.
+            // Enabling a whole server also clears the modes of its individual services.
             for (other, present) in &mut self.health.overrides {
                 if other.server == key.server {
                     present.mode = None;
@@ -155,7 +156,7 @@ impl State {
         Ok(Response::Health(changed))
     }
 
-    /// Orders end with what they are about.
+    /// Removes the admin states of servers and services that have left the configuration.
     pub(crate) fn drop_stale_overrides(&mut self) {
         let number = self.config_number();
         let stale: Vec<OverrideKey> = self
@@ -175,7 +176,7 @@ impl State {
         }
     }
 
-    /// The configuration has the server, with the service if one is named.
+    /// Returns true if the configuration has the server and, if one is named, the service on it.
     fn is_configured(&self, key: &OverrideKey) -> bool {
         let Some(current) = &self.current else {
             return false;

@@ -1,8 +1,10 @@
-//! `Up` and `Down` scripts: each change of a service's health has one run, on the ATM that is active.
+//! Tracks `Up` and `Down` scripts. Each change of a service's health causes one run on the active
+//! ATM.
 //!
-//! A run is written down when its verdict is, again when an ATM begins it, and is gone when it ended. So across a failover nobody runs
-//! what ended, and what nobody began is begun. What was begun may or may not have run: the ATM that began it knows, and where it
-//! cannot be asked the run begins again and its event says so.
+//! A run is created with its verdict, updated when an ATM starts it, and removed when it ends.
+//! After a failover, finished runs are therefore not repeated and pending ones are not lost. Only
+//! the ATM that started a run knows whether it completed. If that ATM is unreachable, the script
+//! runs again and an event records this.
 
 use std::net::IpAddr;
 
@@ -12,56 +14,51 @@ use crate::ids::{Epoch, NodeId, ServerId};
 use crate::state::State;
 use conf::{Agent, Program, Protocol};
 
-/// Runs that wait or are under way: each may be a process that restarts a service.
+/// Limits the pending and running scripts. Each may be a process that restarts a service.
 pub const RUNS_MAX: usize = 256;
 
 /// One run of a script.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScriptRun {
-    /// The program.
     pub program: Program,
-    /// `Up`; else `Down`.
+    /// True for the `Up` script, false for `Down`.
     pub up: bool,
-    /// The server's name.
     pub server: String,
-    /// The service's name.
     pub service: String,
-    /// The server's address: the script's first argument.
+    /// The server's address, passed as the script's first argument.
     pub address: IpAddr,
-    /// The port that is checked: the second.
+    /// The checked port, passed as the second argument.
     pub port: u16,
-    /// The third: 1 for TCP, 2 for UDP.
+    /// Passed as the third argument: 1 for TCP, 2 for UDP.
     pub protocol: Protocol,
-    /// Who began it last; `None`: nobody yet.
+    /// The latest start of this run, or `None` while it is pending.
     pub begun: Option<Begun>,
 }
 
-/// Who began a run.
+/// The ATM that started a run, and the epoch in which it did.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Begun {
-    /// In which ownership.
     pub epoch: Epoch,
-    /// The ATM.
     pub node: NodeId,
 }
 
-/// What the active ATM says of a run.
+/// The progress of a run, as committed by the active ATM.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ScriptStep {
-    /// It is going to start it.
+    /// The ATM is about to start the script.
     Begin,
-    /// It has ended, as this text says.
+    /// The script has ended. The text describes how.
     End(String),
 }
 
 impl State {
-    /// Scripts that have to run or are running, oldest first.
+    /// Returns the pending and running scripts, oldest first.
     pub fn script_runs(&self) -> &std::collections::BTreeMap<u64, ScriptRun> {
         &self.health.runs
     }
 
-    /// Whether the service of a run is no longer what the run is for: `Down` is meant for
-    /// restarting a service that fails.
+    /// Returns true if the service's health has changed back since the run was created. For
+    /// example, a `Down` script must not restart a service that has recovered.
     #[must_use]
     pub fn is_obsolete(&self, run: &ScriptRun) -> bool {
         let servers = &mut self.servers().iter();
@@ -69,7 +66,7 @@ impl State {
         server.is_some_and(|(id, _)| self.fails(*id, &run.service) == run.up)
     }
 
-    /// One ATM's word about a run, in its ownership.
+    /// Applies a step of a script run. Refuses it unless `epoch` is current.
     pub(crate) fn script(
         &mut self,
         epoch: Epoch,
@@ -113,7 +110,7 @@ impl State {
         Ok(Response::Noted(true))
     }
 
-    /// Writes down the run that a change of a service's health asks for, if its agent has a script for that.
+    /// Queues the script for a change of a service's health, if its `UserCheck` block has one.
     pub(crate) fn want_script(&mut self, server: ServerId, service: &str, up: bool, at_ms: u64) {
         debug_assert_ne!(service, HOST);
         let Some((run, about)) = self.script_for(server, service, up) else {

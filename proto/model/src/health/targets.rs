@@ -1,4 +1,4 @@
-//! What is to be checked, how, and how often, as the configuration in force says.
+//! Derives the check targets and their parameters from the current configuration.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,51 +9,45 @@ use crate::ids::ServerId;
 use crate::state::State;
 use conf::{Agent, AgentOptions, CheckTls, ForwardingMethod, Program, Protocol, ServerPool};
 
-/// How a subject is checked.
+/// The kind of check for a target.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Check {
     /// ICMP echo.
     Ping,
-    /// A transaction with a service.
+    /// A protocol-level check of a service.
     Agent {
-        /// The agent; never [`Agent::None`].
+        /// Never [`Agent::None`].
         agent: Agent,
-        /// `Check` of its `UserCheck` block, if it has one.
+        /// The `Check` program of the agent's `UserCheck` block, if there is one.
         program: Option<Program>,
-        /// How the check encrypts; `None`: as the port is assigned.
+        /// The TLS mode. `None` uses the default for the port.
         tls: Option<CheckTls>,
-        /// What it is told besides.
         options: AgentOptions,
-        /// Of the service.
         protocol: Protocol,
-        /// Where.
         port: u16,
     },
 }
 
-/// One subject's checks.
+/// The parameters of one target's checks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CheckSpec {
-    /// What is done.
     pub check: Check,
-    /// With which address.
+    /// The server's own address.
     pub address: IpAddr,
-    /// At which virtual address; `None`: at the server's own.
+    /// The VIP to check at. `None` means the server's own address.
     pub vip: Option<IpAddr>,
-    /// How packets reach the server.
     pub method: ForwardingMethod,
-    /// From the begin of a check to that of the next.
+    /// The time from the start of one check to the start of the next.
     pub frequency: Duration,
-    /// A check that takes longer has failed.
     pub timeout: Duration,
-    /// Successes in a row that make it up.
+    /// The number of consecutive successes that mark the target up.
     pub rise: u32,
-    /// Failures in a row that make it down.
+    /// The number of consecutive failures that mark the target down.
     pub fall: u32,
 }
 
 impl CheckSpec {
-    /// How long a check of it is fresh: until one check was missed and the next had its time.
+    /// Returns how long a result stays fresh: enough to miss one check and let the next time out.
     #[must_use]
     pub fn fresh_for(&self) -> Duration {
         self.frequency * 2 + self.timeout
@@ -61,14 +55,14 @@ impl CheckSpec {
 }
 
 impl State {
-    /// Everything that is checked.
+    /// Returns all check targets with their parameters.
     #[must_use]
     pub fn targets(&self) -> BTreeMap<CheckTarget, CheckSpec> {
         let servers = self.servers.keys();
         servers.flat_map(|id| self.targets_of(*id)).collect()
     }
 
-    /// What is checked of one server. One in several pools is checked as the first of them says.
+    /// Returns one server's targets. A server in several pools uses the settings of the first.
     pub(crate) fn targets_of(&self, id: ServerId) -> BTreeMap<CheckTarget, CheckSpec> {
         let mut found = BTreeMap::new();
         let known = self.servers.get(&id).filter(|known| known.configured);
@@ -81,7 +75,7 @@ impl State {
             let servers = &pool.servers;
             servers.iter().any(|added| added.server == known.name)
         };
-        // A fallback need not be in a pool: it is checked as those whose place it takes.
+        // A fallback server need not be in a pool. It then uses the pool that it stands in for.
         let offers = |pool: &&ServerPool| {
             let mut offers = pool.servers.iter().flat_map(|added| &added.offers);
             offers.any(|offer| services.contains(&offer.service))
@@ -122,7 +116,7 @@ impl State {
                 }
                 Agent::Http | Agent::Connect | Agent::None => None,
             };
-            // A server behind NAT does not know them.
+            // A NAT server does not have the VIPs.
             let is_at_vips = config.is_checked_at_vips(service) && method != ForwardingMethod::Nat;
             let vips = match is_at_vips {
                 true => current.vips_of(&known.name, &service.name),

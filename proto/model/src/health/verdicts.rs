@@ -1,4 +1,5 @@
-//! Verdicts, and what follows from them and from orders: which server takes new connections.
+//! Applies health verdicts, and decides from them and the admin states which servers get new
+//! connections.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -9,12 +10,12 @@ use crate::ids::{Epoch, ServerId, VirtualServiceId};
 use crate::state::{ServiceEntry, State};
 use conf::{OnDown, ServerPool, Service};
 
-/// Whether a subject is asked at the address of this virtual service.
+/// Returns true if the target's result applies at this virtual service's VIP.
 fn is_at(target: &CheckTarget, service: &ServiceEntry) -> bool {
     target.vip.is_none_or(|vip| vip == service.vip)
 }
 
-/// A verdict of the active ATM.
+/// The active ATM's decision that a target is up or down.
 pub(crate) struct HealthVerdict {
     pub(crate) target: CheckTarget,
     pub(crate) healthy: bool,
@@ -23,36 +24,37 @@ pub(crate) struct HealthVerdict {
 }
 
 impl State {
-    /// What happened.
+    /// Returns the event log.
     pub fn events(&self) -> &Events {
         &self.health.events
     }
 
-    /// Whether a subject fails its checks.
     pub fn is_down(&self, target: &CheckTarget) -> bool {
         self.down.contains(target)
     }
 
-    /// Where a server, by [`HOST`], or a service of it fails first, and why; `None`: nowhere.
+    /// Returns the first failing target of a service, or of the server for [`HOST`], with its
+    /// outage.
     pub fn outage(&self, server: ServerId, service: &str) -> Option<(&CheckTarget, Outage)> {
         let target = self.failures(server, service).next()?;
         let outage = self.health.outages.get(target).cloned();
         Some((target, outage.unwrap_or_default()))
     }
 
-    /// Seldom more than a few are down, and looking for them costs no allocation.
+    /// Scans all targets that are down. There are usually few, and this avoids an allocation.
     fn failures(&self, server: ServerId, service: &str) -> impl Iterator<Item = &CheckTarget> {
         let down = self.down.iter();
         down.filter(move |down| down.server == server && down.service == service)
     }
 
-    /// Whether a service of a server passes its checks at one of its VIPs at least, and the server
-    /// its own; what was never checked does.
+    /// Returns true if the server is up and the service passes its checks at one or more VIPs.
+    /// Targets that were never checked count as up.
     pub fn is_healthy(&self, server: ServerId, service: &str) -> bool {
         !self.fails(server, HOST) && !self.fails(server, service)
     }
 
-    /// Whether a server, by [`HOST`], or a service of it fails wherever it is asked.
+    /// Returns true if a service, or the server for [`HOST`], fails at every address it is checked
+    /// at.
     pub(crate) fn fails(&self, server: ServerId, service: &str) -> bool {
         let mut vips = 0;
         for failure in self.failures(server, service) {
@@ -64,7 +66,7 @@ impl State {
         vips > 0 && vips >= self.vips_of(server, service).len()
     }
 
-    /// The virtual addresses at which a server offers a service, sorted.
+    /// Returns the VIPs at which a server offers a service, sorted.
     fn vips_of(&self, server: ServerId, service: &str) -> Vec<IpAddr> {
         match (self.servers.get(&server), &self.current) {
             (Some(known), Some(current)) => current.vips_of(&known.name, service),
@@ -72,7 +74,7 @@ impl State {
         }
     }
 
-    /// Whether a server passes the checks of a virtual service.
+    /// Returns true if a server passes the checks that apply to a virtual service.
     fn serves(&self, server: ServerId, service: &ServiceEntry) -> bool {
         !self.down.iter().any(|down| {
             let is_asked = down.service == service.name && is_at(down, service);
@@ -80,8 +82,8 @@ impl State {
         })
     }
 
-    /// Servers that take new connections of a virtual service with their weights, in configuration order. Those of weight 0
-    /// take only the ones of sticky clients.
+    /// Returns the servers that get new connections of a virtual service, with their weights, in
+    /// configuration order. A server with weight 0 gets only its sticky clients.
     pub fn share(&self, service: VirtualServiceId) -> Vec<(ServerId, u16)> {
         let Some(entry) = self.services.get(&service) else {
             return Vec::new();
@@ -101,7 +103,7 @@ impl State {
         share
     }
 
-    /// Servers that offer a virtual service, healthy or not, sorted.
+    /// Returns the servers that offer a virtual service, healthy or not, sorted.
     pub fn offering(&self, service: VirtualServiceId) -> Vec<ServerId> {
         let Some(entry) = self.services.get(&service) else {
             return Vec::new();
@@ -114,7 +116,7 @@ impl State {
         servers.into_iter().collect()
     }
 
-    /// Servers that reach the outside in the name of this virtual address, sorted.
+    /// Returns the servers whose outbound connections are translated to this VIP (SNAT), sorted.
     pub fn outbound_from(&self, vip: IpAddr) -> Vec<ServerId> {
         let nat = self
             .current
@@ -129,7 +131,7 @@ impl State {
         named.map(|(id, _)| *id).collect()
     }
 
-    /// Those of them that pass its checks, whatever operators have ordered, sorted.
+    /// Returns the healthy servers of a virtual service, regardless of admin state, sorted.
     pub fn serving(&self, service: VirtualServiceId) -> Vec<ServerId> {
         let mut servers = self.offering(service);
         let entry = self.services.get(&service);
@@ -137,7 +139,8 @@ impl State {
         servers
     }
 
-    /// Servers of a virtual service that are down and whose connections are to be reset, sorted.
+    /// Returns the servers that are down and whose connections to this service must be reset,
+    /// sorted.
     pub fn reset(&self, service: VirtualServiceId) -> Vec<ServerId> {
         let (Some(entry), Some(current)) = (self.services.get(&service), &self.current) else {
             return Vec::new();
@@ -158,7 +161,7 @@ impl State {
         servers.into_iter().collect()
     }
 
-    /// The server that serves when no other does.
+    /// Returns the service's fallback server, which is used when no other server is available.
     fn fallback(&self, entry: &ServiceEntry) -> Option<ServerId> {
         let config = &self.current.as_ref().filter(|_| entry.configured)?.config;
         let service = config.services.iter().find(|s| s.name == entry.name)?;
@@ -169,7 +172,8 @@ impl State {
             .map(|(id, _)| *id)
     }
 
-    /// Whether a server takes connections of a service, and with which weight.
+    /// Returns the server with its effective weight, or `None` if it gets no connections of the
+    /// service.
     fn effective_weight(
         &self,
         server: ServerId,
@@ -188,7 +192,7 @@ impl State {
         }
     }
 
-    /// Names of the services that a server offers, or is the fallback of, for any virtual host.
+    /// Returns the services that a server offers, or is the fallback for, on any virtual host.
     pub fn services_of(&self, server: ServerId) -> BTreeSet<String> {
         let (Some(known), Some(current)) = (self.servers.get(&server), &self.current) else {
             return BTreeSet::new();
@@ -221,7 +225,8 @@ impl State {
             .collect()
     }
 
-    /// The verdict of an active ATM.
+    /// Applies a verdict, records an event and queues scripts. Refuses it unless `epoch` is
+    /// current.
     pub(crate) fn verdict(
         &mut self,
         epoch: Epoch,
@@ -285,7 +290,7 @@ impl State {
         }
     }
 
-    /// Services that fail wherever they are asked, and why.
+    /// Returns the services that fail at all their addresses, with their outages.
     pub(crate) fn failing(&self) -> Vec<((ServerId, String), Outage)> {
         let services = self.down.iter().filter(|down| down.service != HOST);
         let mut pairs: Vec<_> = services
@@ -300,7 +305,7 @@ impl State {
         failing.collect()
     }
 
-    /// What failed wherever it was asked is down at new places, too, until a check says otherwise.
+    /// Marks a failing service as down at newly configured VIPs too, until a check passes there.
     pub(crate) fn keep_down(&mut self, failing: Vec<((ServerId, String), Outage)>) {
         for ((server, service), outage) in failing {
             let targets = self.targets_of(server).into_keys();
@@ -312,7 +317,7 @@ impl State {
         }
     }
 
-    /// Verdicts outlive a version only for what the next one still has checked.
+    /// Removes the verdicts for targets that the new configuration no longer checks.
     pub(crate) fn drop_stale_verdicts(&mut self) {
         let mut stale = self.down.clone();
         stale.retain(|target| !self.targets_of(target.server).contains_key(target));
