@@ -31,7 +31,7 @@ pub(super) async fn set_server_state(
         at_ms: node.unix_ms(),
     };
     let late =
-        "no quorum committed the order in time; it may still be committed: see atmctl status";
+        "no quorum committed the change in time; it may still be committed: see atmctl status";
     let (outcome, index) =
         commit(node, change.at_revision(request.expected_revision), late).await?;
     let Outcome::Health(changed) = outcome else {

@@ -109,7 +109,7 @@ fn sticky_clients(state: &State, clients: Prefix, service: &str) -> Result<Vec<S
 
 /// The error message for a commit that timed out.
 const LATE: &str =
-    "no quorum committed the order in time; it may still be committed: see atmctl status";
+    "no quorum committed the change in time; it may still be committed: see atmctl status";
 
 /// Parses a network prefix from the request field named `field`.
 pub(super) fn network(field: &str, text: &str) -> Result<Prefix, Status> {

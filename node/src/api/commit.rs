@@ -12,7 +12,7 @@ use crate::cluster::{Node, ProposeError};
 const COMMENT_BYTES_MAX: usize = 200;
 
 /// Each command has its own kind of response, so only a bug causes this error.
-const UNEXPECTED_RESPONSE: &str = "the state machine gave another command's answer";
+const UNEXPECTED_RESPONSE: &str = "unexpected response from the state machine";
 
 /// Commits a change, and returns its outcome and log index. `late` is the error message on timeout.
 pub(super) async fn commit(

@@ -63,7 +63,7 @@ pub(super) async fn apply_config(
     warnings.extend(all.filter(was_witness).map(|peer_addr| {
         let name = peer_addr.name;
         let what =
-            format!("{name} is no witness any more: restart its atmd if it was started as one");
+            format!("{name} is no longer a witness: restart its atmd if it was started as one");
         convert::general_warning("witness-after-restart", what)
     }));
     warnings.extend(missing_programs(node, &file.config).await);

@@ -158,7 +158,7 @@ fn admin_state_fact(service: &str, order: Option<&v1::AdminState>) -> Option<v1:
         ),
         _ => return None,
     };
-    let text = format!("{what}, ordered by {}", order.by);
+    let text = format!("{what}, set by {}", order.by);
     Some(fact(service, "admin-state", effect, text))
 }
 
@@ -195,7 +195,7 @@ fn server_facts(
                 "",
                 "neighbour",
                 Effect::Blocks,
-                format!("nobody in the ATM's network says that it has {next_hop}"),
+                format!("no ARP or neighbour discovery reply from {next_hop}"),
             ),
         });
     }
@@ -255,7 +255,7 @@ fn service_facts(
         Some(down) => (Effect::Blocks, down.reason.clone()),
         None if offer.unchecked => (
             Effect::Limits,
-            "no ATM has a word about it: see the notices in `atmctl status`".to_owned(),
+            "no ATM has a check result: see the notices in `atmctl status`".to_owned(),
         ),
         None if is_checked => (Effect::None, "passed".to_owned()),
         None => (Effect::None, "none (`none` in its Service line)".to_owned()),
@@ -397,7 +397,7 @@ mod tests {
             (
                 [whole(&well, there, None), offered(|_| {})],
                 true,
-                "serv1 is chosen for new connections of web, and they fail: neighbour: nobody in the ATM's network says that it has 10.1.0.11",
+                "serv1 is chosen for new connections of web, and they fail: neighbour: no ARP or neighbour discovery reply from 10.1.0.11",
             ),
             (
                 [
@@ -416,7 +416,7 @@ mod tests {
                     }),
                 ],
                 false,
-                "serv1 gets no new connections of web: admin-state: no new connections, ordered by atm2: new disk; check: refused",
+                "serv1 gets no new connections of web: admin-state: no new connections, set by atm2: new disk; check: refused",
             ),
             (
                 [

@@ -9,7 +9,7 @@ use super::commit::{author, check_comment, commit, refusal_status};
 use super::errors;
 use crate::cluster::Node;
 
-const LATE: &str = "no quorum committed it in time; it may count all the same: see `atmctl events`";
+const LATE: &str = "no quorum committed it in time; it may still take effect: see `atmctl events`";
 
 /// Revokes a certificate permanently, by its serial number.
 pub(super) async fn revoke_key(

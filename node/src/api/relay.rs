@@ -133,7 +133,7 @@ pub(super) fn no_majority<'a>(
     let atms = voters.len();
     (!missing.is_empty() && (atms - missing.len()) * 2 <= atms).then(|| {
         format!(
-            "{} of {atms} ATMs cannot be reached: {}; start their atmd, or mend the network between the ATMs (if their disks are \
+            "{} of {atms} ATMs cannot be reached: {}; start their atmd, or repair the network between the ATMs (if their disks are \
              lost, `atmd --recover` makes a new group)",
             missing.len(),
             missing.join(", ")

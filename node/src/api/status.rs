@@ -181,7 +181,9 @@ impl StatusSources {
                 .is_some_and(|ownership| ownership.name == self.node.local.name)
         {
             let name = &self.node.local.name;
-            notices.push(format!("{name} was active and has lost the other ATMs: it is silent, and another ATM may be active"));
+            notices.push(format!(
+                "{name} was active and has lost quorum: it is fenced, and another ATM may be active"
+            ));
         }
         let snapshot = self.dataplane.engine().snapshot().await.ok();
         let known = snapshot.as_ref().map_or(0, |snapshot| {

@@ -283,16 +283,18 @@ impl AtmRole {
             .switchovers
             .try_send(SwitchoverRequest {
                 to: None,
-                why: "its atmd is stopped in order".to_owned(),
+                why: "its atmd is shutting down".to_owned(),
                 respond_to,
             })
             .is_ok()
         {
             match tokio::time::timeout(SHUTDOWN_TIMEOUT, wait).await {
-                Ok(Ok(Ok(done))) => info!(to = done.to, epoch = done.epoch.0, "handed over"),
+                Ok(Ok(Ok(done))) => {
+                    info!(to = done.to, epoch = done.epoch.0, "switchover complete")
+                }
                 Ok(Ok(Err(SwitchoverError::NotActive))) | Ok(Err(_)) => {}
-                Ok(Ok(Err(error))) => warn!(%error, "not handed over"),
-                Err(_) => warn!("not handed over in time"),
+                Ok(Ok(Err(error))) => warn!(%error, "switchover failed"),
+                Err(_) => warn!("switchover timed out"),
             }
         }
         self.stop.cancel();

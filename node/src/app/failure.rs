@@ -168,7 +168,7 @@ impl fmt::Display for ExitReason {
                 "the host at {mac} answers for {vip}: an old ATM still runs; stop all of them first, for good"
             ),
             Self::NotProbed(error) => {
-                write!(f, "whether anybody serves the clients cannot be found out: {error}")
+                write!(f, "cannot check whether another host answers for the VIPs: {error}")
             }
             Self::NoInterface => f.write_str(
                 "atmd.toml names no interface: set `interface` to the one towards clients and servers (only a witness needs none)",
@@ -185,7 +185,7 @@ impl fmt::Display for ExitReason {
             Self::Bootstrap(error) => with_causes(f, error),
             Self::Realtime(error) => with_causes(f, error),
             Self::ServerRole(error) => with_causes(f, error),
-            Self::Runtime(error) => write!(f, "the system refuses what every process needs: {error}"),
+            Self::Runtime(error) => write!(f, "cannot set up threads or signal handlers: {error}"),
             Self::EngineEnded(reason) => write!(f, "the packet engine ended: {reason}"),
             Self::ServerEnded(reason) => write!(f, "the server role ended: {reason}; start atmd again, and it will clean up"),
             Self::ConsensusEnded(reason) => write!(f, "consensus ended: {reason}"),

@@ -75,7 +75,7 @@ async fn trim_log(node: &Node, room: LogRoom) {
     if node.store.snapshot_due(limit)
         && let Err(error) = node.raft.trigger().snapshot().await
     {
-        warn!(%error, "no snapshot");
+        warn!(%error, "cannot start a snapshot");
     }
     if let Some(last) = node.store.last_beyond(limit) {
         let _consensus_has_ended = node.raft.trigger().purge_log(last).await;

@@ -84,7 +84,7 @@ impl App {
     pub async fn clean_up(settings: &Settings) -> Result<Vec<String>, Failure> {
         let mut done = role::clean_up(&settings.data_dir).await?;
         if done.is_empty() {
-            done.push("nothing to take back".into());
+            done.push("nothing to clean up".into());
         }
         Ok(done)
     }
@@ -178,11 +178,11 @@ impl App {
             }
         };
         match &outcome {
-            Ok(()) => info!("ending in order"),
+            Ok(()) => info!("shutting down"),
             Err(ExitReason::Bootstrap(BootstrapError::Left | BootstrapError::Unborn)) => {
-                info!("beginning anew: the group does not want this ATM any more");
+                info!("beginning anew: this ATM is no longer a member of the group");
             }
-            Err(failure) => error!(%failure, "ending"),
+            Err(failure) => error!(%failure, "fatal error"),
         }
         let guarded = match self.atm {
             Some(atm) => Some(atm.shutdown().await),

@@ -38,7 +38,7 @@ pub fn run_process(main: impl FnOnce() -> Result<(), Failure>) -> u8 {
             .arg0(name)
             .args(arguments)
             .exec();
-        say(format_args!("atmd: it cannot start itself again: {failed}"));
+        say(format_args!("atmd: cannot restart itself: {failed}"));
         flush();
     }
     outcome.map_or_else(|failure| failure.exit_code(), |()| 0)

@@ -79,14 +79,14 @@ pub(super) async fn recover(
     let peers: Vec<String> = file.atms().into_iter().map(|(name, _)| name).collect();
     let peers = peers.iter().filter(|other| *other != name);
     let peers: Vec<&str> = peers.map(String::as_str).collect();
-    let not_asked = "This witness has no interface, so nobody has asked whether an old ATM still serves the clients.";
+    let not_asked = "This witness has no interface, so it could not check whether an old ATM still serves the clients.";
     let not_asked = (!can_ask).then(|| not_asked.to_owned());
     let said = [
         format!(
-            "{name} has made a new group of its own, with all it knew: version {version} of the configuration, the orders, and \
+            "{name} has made a new group of its own, with all it knew: version {version} of the configuration, the admin states, and \
              {connections} connections (log index {applied})."
         ),
-        "What only the lost ATMs had written down is gone: at most the last moments before they failed.".to_owned(),
+        "Changes that only the lost ATMs had stored are gone: at most the last moments before they failed.".to_owned(),
         format!(
             "Start atmd here now. The other ATMs ({}) must stay off until their data directories are moved away; then start \
              them, and they join.",

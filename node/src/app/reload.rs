@@ -131,7 +131,7 @@ impl Reload {
         let (number, source) = match self.read_file() {
             None => return warn!(%path, "not reloaded: no version is in force yet"),
             Some((_, FileState::Unchanged)) => {
-                return info!(%path, "nothing to reload: the file says what is in force");
+                return info!(%path, "nothing to reload: the file matches the version in force");
             }
             Some((_, FileState::Invalid(errors))) => {
                 return warn!(%path, "not reloaded: the file has errors\n{errors}");
@@ -144,7 +144,7 @@ impl Reload {
         let stale = || {
             warn!(
                 %path, in_force = number.0,
-                "not reloaded: the file was not made from the version in force; `atmctl config diff {path}` shows what it \
+                "not reloaded: the file is not based on the version in force; `atmctl config diff {path}` shows what it \
                  would change, and `atmctl config apply {path}` takes it in"
             );
         };

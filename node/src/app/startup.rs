@@ -109,7 +109,7 @@ pub(super) async fn run_atm(
         }
     };
     if let Err(error) = node.raft.shutdown().await {
-        warn!(%error, "consensus did not end in order");
+        warn!(%error, "Raft did not shut down cleanly");
     }
     // After a failure, `stop` is not cancelled yet, so the tasks have to be aborted.
     atm.tasks.shutdown().await;
@@ -225,7 +225,7 @@ impl Startup {
                 tokio::select! {
                     () = stop.cancelled() => {}
                     served = listener.serve(router) => if let Err(error) = served {
-                        error!(%error, "a gRPC server has ended");
+                        error!(%error, "gRPC server stopped");
                     }
                 }
             });
@@ -293,11 +293,7 @@ impl Startup {
             lease.clone(),
             Arc::new(move || conflicts.report(&name)),
         );
-        info!(
-            node = id.0,
-            name = self.shared.name,
-            "taking part in consensus"
-        );
+        info!(node = id.0, name = self.shared.name, "Raft started");
         let node = Node {
             id,
             group,
@@ -464,7 +460,7 @@ impl Founding for Founder {
     async fn who_serves(&self) -> Option<String> {
         let served = find_vip_owner(&self.host, &self.interfaces, &self.file, PROBE_TIMEOUT).await;
         let (vip, mac) = served.unwrap_or_else(|error| {
-            warn!(%error, "whether anybody answers for the virtual addresses is not known");
+            warn!(%error, "cannot check whether another host answers for the VIPs");
             None
         })?;
         Some(format!(

@@ -227,7 +227,7 @@ impl Dataplane {
             Err(error) => {
                 warn!(
                     error = format!("{error:#}"),
-                    "the kernel's routes are not followed: servers are taken to be on the connected network"
+                    "cannot read the kernel's routes: assuming that all servers are directly connected"
                 );
                 return;
             }
@@ -314,7 +314,7 @@ impl Dataplane {
             if before.get(usize::from(at)) != Some(seen)
                 && self.handle.set_link(IfaceId(at), seen.link).await.is_err()
             {
-                warn!("the engine has stopped; it does not know the interface's addresses");
+                warn!("the engine has stopped; interface addresses not updated");
             }
         }
         inputs.view = Some(view);
@@ -385,7 +385,7 @@ impl Dataplane {
             let mut ifaces = (0..).map(IfaceId).zip(&self.interfaces);
             let found = ifaces.find(|(_, name)| *name == device);
             if found.is_none() && unknown_interfaces.insert(device.clone()) {
-                warn!(%address, device, "this ATM does not forward by the interface that the address names");
+                warn!(%address, device, "the VIP's configured interface is not one of this ATM's interfaces");
             }
             found.map(|(iface, _)| (*address, iface))
         };
@@ -423,7 +423,7 @@ impl Dataplane {
                 .await
                 .is_err()
             {
-                warn!("the engine has stopped; it does not know the other ATMs");
+                warn!("the engine has stopped; the list of ATMs is not updated");
             }
             others.last_sent.insert(iface, now);
         }

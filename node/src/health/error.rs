@@ -17,9 +17,9 @@ pub(super) enum CheckError {
 /// The cause of a [`CheckError`]. Its strings are diagnostics of the kernel, an agent or a program.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub(super) enum Reason {
-    #[error("it may not ping (CAP_NET_RAW?)")]
+    #[error("not permitted to ping (needs CAP_NET_RAW)")]
     PingNotPermitted,
-    #[error("no answer to a ping in {0:?}")]
+    #[error("no ping reply within {0:?}")]
     PingTimeout(Duration),
     #[error("ping: {0}")]
     Ping(String),

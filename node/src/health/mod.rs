@@ -109,7 +109,7 @@ impl HealthView {
         for atm in details.difference(&suspected) {
             info!(
                 atm = name(*atm),
-                "this ATM sees the servers as the others do again"
+                "this ATM's health checks agree with the others again"
             );
         }
         *details = suspected;
@@ -492,7 +492,7 @@ impl HealthTask {
         let report = reports::to_wire(address, version, reports, statuses);
         self.reporting = Some(Box::pin(async move {
             if let Err(status) = other.report(report, REPORT_TIMEOUT).await {
-                debug!(to = other.name, %status, "the health report did not arrive");
+                debug!(to = other.name, %status, "health report not delivered");
             }
         }));
     }
@@ -529,7 +529,8 @@ impl HealthTask {
         let proposal = self.node.propose(&command, COMMIT_TIMEOUT);
         self.proposals.push(Box::pin(async move {
             let outcome = proposal.await;
-            let outcome = outcome.inspect_err(|error| debug!(%error, "a verdict is not committed"));
+            let outcome =
+                outcome.inspect_err(|error| debug!(%error, "health proposal not committed"));
             let response = outcome.ok().map(|(response, _)| response);
             // A leader in a switchover, or a state whose epoch has ended, refuses at once while the
             // lease is still valid. Pause to avoid a busy loop.

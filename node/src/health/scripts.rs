@@ -186,7 +186,7 @@ impl Scripts {
             Some(Ok(ended)) => ended,
             Some(Err(error)) => {
                 warn!(%error, "a script's task failed");
-                (error.id(), format!("nobody knows: {error}"))
+                (error.id(), format!("result unknown: {error}"))
             }
             None => std::future::pending().await,
         };
@@ -278,7 +278,7 @@ mod tests {
         scripts.ended().await;
         let told = next(&mut scripts, &runs, 0);
         assert!(
-            matches!(&told[..], [(1, Next::End(how))] if how.starts_with("nobody knows: ")),
+            matches!(&told[..], [(1, Next::End(how))] if how.starts_with("result unknown: ")),
             "{told:?}"
         );
     }

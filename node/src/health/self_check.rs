@@ -92,7 +92,7 @@ impl SelfCheck {
         let lost = lost.map(|lost| format!("it has lost {lost}: restore that, or restart atmd"));
         readiness.lacks(Need::Link, link.or(lost).or(deaf));
         let port = (!self.dataplane.engine().stats().has_port())
-            .then(|| "its interface is away, or set down".to_owned());
+            .then(|| "its interface is missing or down".to_owned());
         readiness.lacks(Need::Port, port);
         let hangs = self.node.store.busy_for() > WRITE_MAX;
         readiness.lacks(
@@ -105,7 +105,7 @@ impl SelfCheck {
     }
 
     async fn switchover(&self, to: String, why: &str) {
-        info!(to, why, "handing over to an ATM that can serve clients");
+        info!(to, why, "switching over to an ATM that can serve clients");
         let (respond_to, outcome) = oneshot::channel();
         let request = SwitchoverRequest {
             to: Some(to),
@@ -117,7 +117,7 @@ impl SelfCheck {
         }
         match outcome.await {
             Ok(Ok(_) | Err(SwitchoverError::NotActive)) | Err(_) => {}
-            Ok(Err(error)) => warn!(%error, "not handed over"),
+            Ok(Err(error)) => warn!(%error, "switchover failed"),
         }
     }
 }

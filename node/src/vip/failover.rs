@@ -138,9 +138,9 @@ impl FailoverDriver {
     fn log_quorum_change(&self, run: &mut DriverState) {
         let is_fenced = run.rules.active().is_some() && !self.node.is_active();
         if is_fenced && !run.is_fenced {
-            warn!("this ATM is silent: no majority of the ATMs answers it");
+            warn!("lost quorum: lease expired, forwarding stopped");
         } else if run.is_fenced && !is_fenced && run.rules.active().is_some() {
-            info!("a majority of the ATMs answers again; this ATM speaks");
+            info!("quorum restored: forwarding resumed");
         }
         run.is_fenced = is_fenced;
     }
@@ -204,7 +204,10 @@ impl FailoverDriver {
             }
             Action::Deposed(epoch) => {
                 let left_ms = millis(self.node.lease.left());
-                info!(epoch = epoch.0, left_ms, "deposed; the lease runs out");
+                info!(
+                    epoch = epoch.0,
+                    left_ms, "lost leadership; the lease will expire"
+                );
                 self.node.lease.deposed();
                 self.node.why_elected.set(String::new());
                 None
@@ -243,8 +246,8 @@ impl FailoverDriver {
             }
             Action::StopForwarding(why) => {
                 match why {
-                    StopReason::DiskStalled => warn!("the disk has stalled; falling silent"),
-                    StopReason::Requested => info!("falling silent to hand over"),
+                    StopReason::DiskStalled => warn!("disk stalled: releasing the lease"),
+                    StopReason::Requested => info!("releasing the lease for a switchover"),
                 }
                 self.node.lease.ownership_ended();
                 // Ignore errors, because a stopped engine sends nothing either.
@@ -258,7 +261,7 @@ impl FailoverDriver {
                 if let Err(error) = begun
                     && !was_stuck
                 {
-                    warn!(%error, "the disk has stalled, and nobody can take over yet");
+                    warn!(%error, "disk stalled, and no other ATM can take over yet");
                 }
                 None
             }
@@ -273,7 +276,7 @@ impl FailoverDriver {
                 Some(ActionResult::CaughtUp(caught_up))
             }
             Action::Transfer(member) => {
-                info!(to = self.node.name_of(member), "handing over");
+                info!(to = self.node.name_of(member), "switching over");
                 let begun = self.node.raft.trigger().transfer_leader(member.0).await;
                 Some(ActionResult::Transferred(
                     begun.map_err(|error| error.to_string()).map(|_| ()),
@@ -292,7 +295,7 @@ impl FailoverDriver {
                     Some(requester) => drop(requester.send(outcome)),
                     None => {
                         if let Err(error) = outcome {
-                            warn!(%error, "not handed over; the next claim waits for the disk");
+                            warn!(%error, "switchover failed; waiting for the disk before claiming the VIPs again");
                         }
                     }
                 }
@@ -313,13 +316,13 @@ impl FailoverDriver {
             .map(|at| self.node.clock.now().saturating_since(at));
         match (before, silence) {
             (None, _) => "the first of this group".to_owned(),
-            (Some(before), _) if before.ended => format!("{} handed over", before.name),
+            (Some(before), _) if before.ended => format!("{} switched over", before.name),
             (Some(_), _) if !suspicion.is_empty() => suspicion,
             (Some(before), _) if before.node == self.node.id => {
-                "it was active before, and has lost the others meanwhile".to_owned()
+                "it was active before, and lost quorum in between".to_owned()
             }
             (Some(_), Some(silence)) if silence < self.node.timing.detection => {
-                "another ATM passed the leadership on".to_owned()
+                "another ATM transferred leadership".to_owned()
             }
             (Some(before), Some(silence)) => {
                 format!(
@@ -379,12 +382,12 @@ impl FailoverDriver {
         };
         info!(
             to,
-            why, "passing the leadership on to an ATM that can serve clients"
+            why, "transferring leadership to an ATM that can serve clients"
         );
         let deadline = self.node.clock.now() + TRANSFER_TIMEOUT;
         self.wait_for_log(member.id.0, deadline).await;
         if let Err(error) = self.node.raft.trigger().transfer_leader(member.id.0).await {
-            warn!(%error, to, "the leadership was not passed on");
+            warn!(%error, to, "leadership transfer failed");
             return;
         }
         let mut metrics = self.node.raft.metrics();
@@ -403,7 +406,7 @@ impl FailoverDriver {
         };
         let left = deadline.saturating_since(self.node.clock.now());
         if tokio::time::timeout(left, deposed).await.is_err() {
-            warn!(to, "the leadership was not taken over");
+            warn!(to, "leadership transfer timed out");
         }
     }
 

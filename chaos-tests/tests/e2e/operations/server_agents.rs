@@ -348,7 +348,7 @@ fn a_killed_server_is_cleaned_and_starts_with_the_last_version_where_no_atm_answ
         "{said}"
     );
     assert_eq!(snapshot(&cluster, host), clean);
-    assert_eq!(show(&cluster, host, &clean_up), "nothing to take back\n");
+    assert_eq!(show(&cluster, host, &clean_up), "nothing to clean up\n");
 
     // The last version knows two VIPs, and there is no file any more.
     fs::remove_file(lab.host(host).unwrap().dir().join("clusterserver.conf")).unwrap();

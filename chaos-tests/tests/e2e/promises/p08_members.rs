@@ -288,7 +288,7 @@ fn a_disabled_atm_hands_over_and_stays_a_backup_until_it_is_enabled() {
         .unwrap();
     let log = cluster.log(&active).unwrap();
     assert!(
-        !log.contains("not handed over"),
+        !log.contains("switchover failed"),
         "it falls silent in between: {log}"
     );
     let second = after.active.clone().unwrap();

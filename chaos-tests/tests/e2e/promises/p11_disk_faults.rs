@@ -111,7 +111,7 @@ fn an_active_atm_whose_disk_hangs_falls_silent_and_another_takes_over() {
     let whole = cluster.wait_until_whole(SETTLE_MAX).unwrap();
     assert_eq!(whole.config_version, version);
     let log = cluster.log(&active).unwrap();
-    assert!(log.contains("the disk has stalled"), "{log}");
+    assert!(log.contains("disk stalled"), "{log}");
     drop(churn);
     let report = lines.finish(SETTLE_MAX);
     assert!(report.is_unbroken(), "{report:#?}");

@@ -269,7 +269,7 @@ fn a_changed_file_is_taken_in_once(cluster: &Cluster) {
         edit("atm2", setting, "ConnectionTimeout 2");
         wait_until("atm2 refuses", SETTLE_MAX, || {
             let log = cluster.log("atm2").map_err(|error| error.to_string())?;
-            let refused = log.matches("not made from the version in force").count();
+            let refused = log.matches("not based on the version in force").count();
             if refused == times { Ok(()) } else { Err(log) }
         })
         .unwrap();
@@ -277,7 +277,7 @@ fn a_changed_file_is_taken_in_once(cluster: &Cluster) {
     edit("atm3", setting, "Nonsense ");
     logs("atm3", "not reloaded: the file has errors");
     edit("atm3", "Nonsense ", setting);
-    logs("atm3", "not made from the version in force");
+    logs("atm3", "not based on the version in force");
     edit("atm3", setting, "Nonsense ");
     cluster
         .wait_for("a notice", &cluster.atms(), SETTLE_MAX, |status| {
@@ -300,7 +300,7 @@ fn the_log_stands_still_while_an_atm_hears_nothing(cluster: &Cluster) {
     cluster.lab().fault(Fault::Restart, &deaf).unwrap();
     wait_until("it takes part", SETTLE_MAX, || {
         let log = cluster.log(&deaf).map_err(|error| error.to_string())?;
-        let starts = log.matches("taking part in consensus").count();
+        let starts = log.matches("Raft started").count();
         if starts == 2 { Ok(()) } else { Err(log) }
     })
     .unwrap();

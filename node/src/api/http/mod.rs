@@ -176,7 +176,7 @@ impl Web {
             .silence()
             .is_some_and(|silence| silence < api.node.timing.detection);
         if !api.node.is_active() && !follows {
-            return Err("this ATM is not active, and hears no leader".to_owned());
+            return Err("this ATM is not active and has no contact with a leader".to_owned());
         }
         if !api.node.has_caught_up() {
             return Err("this ATM has not caught up with its group yet".to_owned());
