@@ -6,9 +6,9 @@ use crate::ethernet::{self, Ethernet};
 use crate::word;
 use crate::{MacAddr, Malformed};
 
-/// Hardware and protocol type, two lengths, operation, two pairs of addresses.
+/// The size of an ARP packet for IPv4 over Ethernet.
 const PACKET_LEN: usize = 28;
-/// A whole frame.
+/// The size of an ARP frame without padding.
 pub const FRAME_LEN: usize = ethernet::HEADER_LEN + PACKET_LEN;
 
 /// `ares_op$REQUEST` and `ares_op$REPLY` (RFC 826).
@@ -18,7 +18,7 @@ pub enum Operation {
     Reply,
 }
 
-/// The fields of a packet.
+/// A parsed ARP packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Arp {
     pub operation: Operation,
@@ -28,15 +28,16 @@ pub struct Arp {
     pub target: Ipv4Addr,
 }
 
-/// The two protocol addresses of what may be an ARP packet, before anything else of it is believed;
-/// `None` when it is too short to have them.
+/// Returns the sender and target IP addresses of an unvalidated packet, or `None` if it is too
+/// short.
 pub fn addresses(packet: &[u8]) -> Option<(Ipv4Addr, Ipv4Addr)> {
     let packet = packet.first_chunk::<PACKET_LEN>()?;
     Some((address(packet, 14), address(packet, 24)))
 }
 
 impl Arp {
-    /// Checks types and lengths (Ethernet 1, IPv4, 6, 4), the operation, and that the sender can be answered.
+    /// Parses a packet. Fails unless it is a request or reply for IPv4 over Ethernet, from a
+    /// unicast MAC address.
     pub fn parse(packet: &[u8]) -> Result<Self, Malformed> {
         let packet = packet
             .first_chunk::<PACKET_LEN>()
@@ -62,7 +63,7 @@ impl Arp {
         })
     }
 
-    /// The packet as a frame from its sender to `destination`.
+    /// Builds the frame from the packet's sender to `destination`.
     pub fn frame(&self, destination: MacAddr) -> [u8; FRAME_LEN] {
         let mut frame = [0; FRAME_LEN];
         let link = Ethernet {

@@ -1,15 +1,15 @@
 //! The Internet checksum (RFC 1071) and its incremental update (RFC 1624).
 
-/// A one's complement sum under construction.
+/// A running one's complement sum.
 ///
-/// Kept unfolded: 2^16 = 1 (mod 2^16 - 1), so wider words may be added first and folded at the end (RFC 1071 §2 (C)).
-/// 64 bits hold 2^32 words of 32 bits, far more than a packet has.
+/// It adds 32-bit words and folds only at the end (RFC 1071 §2 (C)). The 64 bits hold 2^32 such
+/// words, far more than any packet has.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Sum(u64);
 
 impl Sum {
-    /// Adds bytes that begin at an even offset. An odd last byte is padded with zero (RFC 1071 §4.1), so only the
-    /// last piece of a packet may have an odd length.
+    /// Adds bytes that start at an even offset. An odd last byte is padded with zero (RFC 1071
+    /// §4.1), so only the last chunk of a packet may have an odd length.
     #[inline]
     pub fn bytes(self, bytes: &[u8]) -> Self {
         let (words, rest) = bytes.as_chunks::<4>();
@@ -28,8 +28,8 @@ impl Sum {
         Self(sum)
     }
 
-    /// Takes bytes away that are in it: adds the complement of each word, which is what its negative is in one's complement (RFC 1624 §2).
-    /// They begin at an even offset and are even in number.
+    /// Subtracts bytes by adding their complement (RFC 1624 §2). Their offset and length must be
+    /// even.
     #[inline]
     pub fn without(self, bytes: &[u8]) -> Self {
         let (words, rest) = bytes.as_chunks::<4>();
@@ -49,7 +49,7 @@ impl Sum {
         Self(self.0 + u64::from(word))
     }
 
-    /// The sum folded to 16 bits, not complemented.
+    /// Returns the sum folded to 16 bits, without complementing it.
     #[inline]
     pub fn folded(self) -> u16 {
         let mut sum = self.0;
@@ -61,14 +61,14 @@ impl Sum {
         folded
     }
 
-    /// The checksum: the complement of the folded sum (RFC 1071 §1).
+    /// Returns the checksum, which is the complement of the folded sum (RFC 1071 §1).
     #[inline]
     pub fn finish(self) -> u16 {
         !self.folded()
     }
 }
 
-/// Replaces one 16-bit word under an Internet checksum: `HC' = ~(~HC + ~m + m')` (RFC 1624 §3, eqn. 3).
+/// Updates a checksum for one changed 16-bit word: `HC' = ~(~HC + ~m + m')` (RFC 1624 §3, eqn. 3).
 #[inline]
 pub fn update(checksum: u16, old: u16, new: u16) -> u16 {
     Sum::default().word(!checksum).word(!old).word(new).finish()

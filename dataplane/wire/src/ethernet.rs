@@ -2,17 +2,15 @@
 
 use std::fmt;
 
-/// An Ethernet address.
+/// A 48-bit MAC address.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MacAddr(pub [u8; 6]);
 
 impl MacAddr {
-    /// ff:ff:ff:ff:ff:ff
     pub const BROADCAST: Self = Self([0xff; 6]);
-    /// 00:00:00:00:00:00
     pub const ZERO: Self = Self([0; 6]);
 
-    /// Broadcast or multicast: the first bit on the wire is set (IEEE 802-2014 §8.2.2).
+    /// Returns whether this is a broadcast or multicast address (IEEE 802-2014 §8.2.2).
     pub const fn is_group(self) -> bool {
         self.0[0] & 1 != 0
     }
@@ -25,16 +23,16 @@ impl fmt::Display for MacAddr {
     }
 }
 
-/// Two addresses and the type.
+/// The size of the header: two MAC addresses and the EtherType.
 pub const HEADER_LEN: usize = 14;
-/// IPv4 (RFC 894).
+/// The EtherType of IPv4 (RFC 894).
 pub const IPV4: u16 = 0x0800;
-/// IPv6 (RFC 2464).
+/// The EtherType of IPv6 (RFC 2464).
 pub const IPV6: u16 = 0x86dd;
-/// ARP (RFC 826).
+/// The EtherType of ARP (RFC 826).
 pub const ARP: u16 = 0x0806;
 
-/// A header as it came.
+/// An Ethernet II header.
 #[derive(Clone, Copy, Debug)]
 pub struct Ethernet {
     pub destination: MacAddr,
@@ -43,7 +41,7 @@ pub struct Ethernet {
 }
 
 impl Ethernet {
-    /// Splits a frame into its header and what follows; `None` when it is shorter than the header.
+    /// Splits a frame into its header and payload. Returns `None` if it is shorter than a header.
     #[inline]
     pub fn split(frame: &mut [u8]) -> Option<(Self, &mut [u8])> {
         let (header, rest) = frame.split_first_chunk_mut::<HEADER_LEN>()?;
@@ -56,7 +54,6 @@ impl Ethernet {
         Some((header, rest))
     }
 
-    /// The header's bytes.
     #[inline]
     pub fn bytes(self) -> [u8; HEADER_LEN] {
         let mut bytes = [0; HEADER_LEN];
@@ -64,7 +61,6 @@ impl Ethernet {
         bytes
     }
 
-    /// Writes the header's bytes where they belong.
     #[inline]
     pub fn write(self, bytes: &mut [u8; HEADER_LEN]) {
         bytes[..6].copy_from_slice(&self.destination.0);

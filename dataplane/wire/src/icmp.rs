@@ -8,7 +8,7 @@ use crate::checksum::Sum;
 use crate::ip::Ip;
 use crate::{ipv4, ipv6, word};
 
-/// Type, code, checksum, and four bytes whose meaning depends on the type.
+/// The size of the header: type, code, checksum, and four bytes that depend on the type.
 pub const HEADER_LEN: usize = 8;
 
 const ECHO_REPLY: u8 = 0;
@@ -25,47 +25,50 @@ const V6_PACKET_TOO_BIG: u8 = 2;
 const V6_TIME_EXCEEDED: u8 = 3;
 const V6_ECHO_REQUEST: u8 = 128;
 const V6_ECHO_REPLY: u8 = 129;
-/// Types below this are errors (RFC 4443 §2.1).
+/// ICMPv6 types below this are errors (RFC 4443 §2.1).
 const V6_FIRST_INFORMATIONAL: u8 = 128;
 
-/// What a message means to us.
+/// The kinds of ICMP and ICMPv6 messages that forwarding distinguishes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Icmp {
     EchoRequest,
-    /// An error about a packet that somebody sent; the quote says which.
+    /// An error, with the packet that caused it.
     Error(Quote),
     Other,
 }
 
-/// The packet an error quotes: only the header and the first eight bytes are sure to be there (RFC 792).
+/// The packet quoted in an ICMP error. Only its IP header and the next eight bytes are guaranteed
+/// to be present (RFC 792).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Quote {
     pub source: IpAddr,
     pub destination: IpAddr,
-    /// 0 for a later fragment, which has no ports.
+    /// The transport protocol, or 0 for a later fragment, which has no ports.
     pub protocol: u8,
     pub source_port: u16,
     pub destination_port: u16,
-    /// Where its transport header begins, counted from the beginning of the message; eight bytes of it are there.
+    /// The offset of the quoted transport header in the ICMP message. At least eight bytes follow.
     pub transport_at: usize,
 }
 
-/// What a router says of a packet that was too large for its next link.
+/// A router's report that a packet exceeded the MTU of its next link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TooBig {
-    /// What fits, in bytes of the quoted packet.
+    /// The MTU of that link, in bytes.
     pub mtu: u16,
     pub quote: Quote,
 }
 
-/// Sizes of packets that links carry (RFC 1191 §7.1): of these one is guessed where a router does not say what fits.
+/// Common MTUs, from which one is guessed if a router reports none (RFC 1191 §7.1).
 const PLATEAUS: [u16; 9] = [32_000, 17_914, 8166, 4352, 2002, 1492, 1006, 508, 296];
-/// Don't Fragment, in a header's word of flags and offset.
+/// The Don't Fragment bit in the IPv4 word of flags and offset.
 const DONT_FRAGMENT: u16 = 0x4000;
 
 impl TooBig {
-    /// Reads fragmentation-needed (RFC 1191 §4) and packet-too-big (RFC 4443 §3.2). `None`: it is another message, it is damaged, or it
-    /// contradicts itself, as what fits was not too large and what may be cut is cut.
+    /// Parses fragmentation-needed (RFC 1191 §4) or packet-too-big (RFC 4443 §3.2).
+    ///
+    /// Returns `None` for any other message, for a bad checksum, and if the quoted packet would
+    /// have fit or could have been fragmented.
     pub fn parse<B: Deref<Target = [u8]>>(packet: &Ip<B>) -> Option<Self> {
         let Ok(Icmp::Error(quote)) = Icmp::parse(packet) else {
             return None;
@@ -84,7 +87,7 @@ impl TooBig {
                 let ip = quoted.first_chunk::<{ ipv6::HEADER_LEN }>()?;
                 let len = ipv6::HEADER_LEN + usize::from(word(ip, 4));
                 let sum = packet.pseudo_header(u16::try_from(packet.payload().len()).ok()?);
-                // Larger than a word is larger than every packet we send.
+                // An MTU above 65,535 exceeds every packet that the ATM sends.
                 let mtu = (word(header, 4) == 0).then_some(word(header, 6))?;
                 (sum, usize::from(mtu), len)
             }
@@ -95,7 +98,7 @@ impl TooBig {
         }
         let guessed = || PLATEAUS.into_iter().find(|size| usize::from(*size) < len);
         let mtu = match (packet, u16::try_from(mtu).ok()?) {
-            // An old router tells none (RFC 1191 §5); of IPv6 every router tells it (RFC 4443 §3.2).
+            // Old IPv4 routers report no MTU (RFC 1191 §5). IPv6 routers must (RFC 4443 §3.2).
             (Ip::V4(_), 0) => guessed().unwrap_or(0),
             (_, told) => told,
         };
@@ -103,7 +106,7 @@ impl TooBig {
     }
 }
 
-/// The protocol number of the ICMP that goes with a packet's version.
+/// Returns the protocol number of ICMP or ICMPv6, according to the packet's IP version.
 pub const fn protocol<B>(packet: &Ip<B>) -> u8 {
     match packet {
         Ip::V4(_) => ipv4::ICMP,
@@ -111,7 +114,7 @@ pub const fn protocol<B>(packet: &Ip<B>) -> u8 {
     }
 }
 
-/// Whether a packet from this address may be one of its version's ICMP, before anything else of it is believed.
+/// Returns whether an unvalidated packet may be ICMP. `source` only selects the IP version.
 pub fn may_be(source: IpAddr, packet: &[u8]) -> bool {
     match source {
         IpAddr::V4(_) => packet.get(9) == Some(&ipv4::ICMP),
@@ -119,7 +122,7 @@ pub fn may_be(source: IpAddr, packet: &[u8]) -> bool {
     }
 }
 
-/// The type of an echo's reply.
+/// Returns the ICMP type of an echo reply for the packet's IP version.
 pub const fn echo_reply<B>(packet: &Ip<B>) -> u8 {
     match packet {
         Ip::V4(_) => ECHO_REPLY,
@@ -128,7 +131,8 @@ pub const fn echo_reply<B>(packet: &Ip<B>) -> u8 {
 }
 
 impl Icmp {
-    /// Reads the message of a packet of its version's ICMP; a quote too short to name a connection is malformed.
+    /// Parses the payload of an ICMP or ICMPv6 packet. Fails if an error quotes too little to
+    /// include the ports.
     pub fn parse<B: Deref<Target = [u8]>>(packet: &Ip<B>) -> Result<Self, Malformed> {
         let (header, rest) = packet
             .payload()
@@ -146,7 +150,8 @@ impl Icmp {
 }
 
 impl Quote {
-    /// The total length and the checksum are not believed: the packet is cut, and routers change it on its way.
+    /// Ignores the total length and the checksum, because the quote is truncated and routers modify
+    /// it.
     fn v4(quote: &[u8]) -> Result<Self, Malformed> {
         let header = quote
             .first_chunk::<{ ipv4::MIN_HEADER_LEN }>()
@@ -202,7 +207,7 @@ impl Quote {
     }
 }
 
-/// The header of fragmentation-needed (RFC 1191 §4) over `quote`, checksum included.
+/// Builds the header of fragmentation-needed (RFC 1191 §4), with a checksum that covers `quote`.
 pub fn fragmentation_needed(next_hop_mtu: u16, quote: &[u8]) -> [u8; HEADER_LEN] {
     let [high, low] = next_hop_mtu.to_be_bytes();
     let header = [
@@ -218,26 +223,28 @@ pub fn fragmentation_needed(next_hop_mtu: u16, quote: &[u8]) -> [u8; HEADER_LEN]
     sealed(header, Sum::default().bytes(quote))
 }
 
-/// The header of packet-too-big (RFC 4443 §3.2) over `quote`; `pseudo_header` is that of the packet it will be in.
+/// Builds the header of packet-too-big (RFC 4443 §3.2). Its checksum covers `quote` and the
+/// `pseudo_header` of the enclosing packet.
 pub fn packet_too_big(mtu: u16, quote: &[u8], pseudo_header: Sum) -> [u8; HEADER_LEN] {
     let [high, low] = mtu.to_be_bytes();
     let header = [V6_PACKET_TOO_BIG, 0, 0, 0, 0, 0, high, low];
     sealed(header, pseudo_header.bytes(quote))
 }
 
-/// The header of time-exceeded in transit (RFC 792) over `quote`.
+/// Builds the header of time-exceeded (RFC 792), with a checksum that covers `quote`.
 pub fn time_exceeded(quote: &[u8]) -> [u8; HEADER_LEN] {
     let header = [TIME_EXCEEDED, 0, 0, 0, 0, 0, 0, 0];
     sealed(header, Sum::default().bytes(quote))
 }
 
-/// The header of port-unreachable (RFC 792) over `quote`.
+/// Builds the header of port-unreachable (RFC 792), with a checksum that covers `quote`.
 pub fn port_unreachable(quote: &[u8]) -> [u8; HEADER_LEN] {
     let header = [DESTINATION_UNREACHABLE, PORT_UNREACHABLE, 0, 0, 0, 0, 0, 0];
     sealed(header, Sum::default().bytes(quote))
 }
 
-/// The same for IPv6 (RFC 4443 §3.1); `pseudo_header` is that of the packet it will be in.
+/// Builds the header of ICMPv6 port-unreachable (RFC 4443 §3.1). Its checksum covers `quote` and
+/// the `pseudo_header` of the enclosing packet.
 pub fn port_unreachable6(quote: &[u8], pseudo_header: Sum) -> [u8; HEADER_LEN] {
     let header = [
         V6_DESTINATION_UNREACHABLE,
@@ -252,14 +259,15 @@ pub fn port_unreachable6(quote: &[u8], pseudo_header: Sum) -> [u8; HEADER_LEN] {
     sealed(header, pseudo_header.bytes(quote))
 }
 
-/// Time-exceeded for IPv6 (RFC 4443 §3.3); `pseudo_header` is that of the packet it will be in.
+/// Builds the header of ICMPv6 time-exceeded (RFC 4443 §3.3). Its checksum covers `quote` and the
+/// `pseudo_header` of the enclosing packet.
 pub fn hop_limit_exceeded(quote: &[u8], pseudo_header: Sum) -> [u8; HEADER_LEN] {
     let header = [V6_TIME_EXCEEDED, 0, 0, 0, 0, 0, 0, 0];
     sealed(header, pseudo_header.bytes(quote))
 }
 
 fn sealed(mut header: [u8; HEADER_LEN], rest: Sum) -> [u8; HEADER_LEN] {
-    // The header is of even length, so the order of the pieces does not matter to the sum.
+    // The header has an even length, so the parts can be summed in any order.
     let checksum = Sum::default().bytes(&header).word(rest.folded()).finish();
     header[2..4].copy_from_slice(&checksum.to_be_bytes());
     header

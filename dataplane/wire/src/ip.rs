@@ -1,4 +1,4 @@
-//! A packet of either version, for all that does not care which.
+//! A view of an IP packet for code that handles both versions alike.
 
 use std::net::IpAddr;
 use std::ops::{Deref, DerefMut};
@@ -8,7 +8,7 @@ use crate::checksum::Sum;
 use crate::ipv4::{self, Ipv4};
 use crate::ipv6::{self, Ipv6};
 
-/// A packet whose lengths were proved by the constructor of its version.
+/// A validated IPv4 or IPv6 packet.
 #[derive(Clone, Copy, Debug)]
 pub enum Ip<B> {
     V4(Ipv4<B>),
@@ -16,7 +16,7 @@ pub enum Ip<B> {
 }
 
 impl<'a> Ip<&'a mut [u8]> {
-    /// Reads the version and proves the rest.
+    /// Parses and validates a packet of either version, for modifying it.
     pub fn parse_mut(bytes: &'a mut [u8]) -> Result<Self, Malformed> {
         match version(bytes)? {
             4 => Ipv4::parse_mut(bytes).map(Self::V4),
@@ -27,7 +27,7 @@ impl<'a> Ip<&'a mut [u8]> {
 }
 
 impl<'a> Ip<&'a [u8]> {
-    /// Reads the version and proves the rest.
+    /// Parses and validates a packet of either version.
     pub fn parse(bytes: &'a [u8]) -> Result<Self, Malformed> {
         match version(bytes)? {
             4 => Ipv4::parse(bytes).map(Self::V4),
@@ -45,7 +45,7 @@ fn version(bytes: &[u8]) -> Result<u8, Malformed> {
 }
 
 impl<B: Deref<Target = [u8]>> Ip<B> {
-    /// The whole packet.
+    /// Returns the whole packet, without any padding of the frame.
     pub fn bytes(&self) -> &[u8] {
         match self {
             Self::V4(packet) => packet.bytes(),
@@ -53,7 +53,7 @@ impl<B: Deref<Target = [u8]>> Ip<B> {
         }
     }
 
-    /// Every header before the transport's.
+    /// Returns the IP header, including options and extension headers.
     pub fn header(&self) -> &[u8] {
         match self {
             Self::V4(packet) => packet.header(),
@@ -61,7 +61,7 @@ impl<B: Deref<Target = [u8]>> Ip<B> {
         }
     }
 
-    /// What follows them.
+    /// Returns the bytes after the IP headers.
     pub fn payload(&self) -> &[u8] {
         match self {
             Self::V4(packet) => packet.payload(),
@@ -69,7 +69,7 @@ impl<B: Deref<Target = [u8]>> Ip<B> {
         }
     }
 
-    /// Bytes of the whole packet.
+    /// Returns the length of the whole packet in bytes.
     #[expect(
         clippy::len_without_is_empty,
         reason = "a packet has at least a header"
@@ -78,7 +78,7 @@ impl<B: Deref<Target = [u8]>> Ip<B> {
         self.bytes().len()
     }
 
-    /// TOS or traffic class: the same bits (RFC 2474 §3).
+    /// Returns the IPv4 TOS or the IPv6 traffic class, which have the same layout (RFC 2474 §3).
     pub fn tos(&self) -> u8 {
         match self {
             Self::V4(packet) => packet.tos(),
@@ -93,7 +93,7 @@ impl<B: Deref<Target = [u8]>> Ip<B> {
         }
     }
 
-    /// The transport protocol's number.
+    /// Returns the number of the transport protocol.
     pub fn protocol(&self) -> u8 {
         match self {
             Self::V4(packet) => packet.protocol(),
@@ -101,7 +101,7 @@ impl<B: Deref<Target = [u8]>> Ip<B> {
         }
     }
 
-    /// The protocol number of this packet inside another.
+    /// Returns the protocol number for an outer header that encapsulates this packet.
     pub const fn as_payload(&self) -> u8 {
         match self {
             Self::V4(_) => ipv4::IPIP,
@@ -109,7 +109,8 @@ impl<B: Deref<Target = [u8]>> Ip<B> {
         }
     }
 
-    /// Whether nobody on the way may cut it: always so of IPv6 (RFC 8200 §4.5).
+    /// Returns whether routers must not fragment the packet, as is always so in IPv6 (RFC 8200
+    /// §4.5).
     pub fn dont_fragment(&self) -> bool {
         match self {
             Self::V4(packet) => packet.dont_fragment(),
@@ -117,7 +118,6 @@ impl<B: Deref<Target = [u8]>> Ip<B> {
         }
     }
 
-    /// It is a part of a larger packet.
     pub fn is_fragment(&self) -> bool {
         match self {
             Self::V4(packet) => packet.is_fragment(),
@@ -139,7 +139,7 @@ impl<B: Deref<Target = [u8]>> Ip<B> {
         }
     }
 
-    /// The pseudo-header under a transport checksum, for `len` bytes of transport header and payload.
+    /// Returns the sum of the pseudo-header for a transport header and payload of `len` bytes.
     pub fn pseudo_header(&self, len: u16) -> Sum {
         match self {
             Self::V4(packet) => packet.pseudo_header(len),
@@ -149,7 +149,6 @@ impl<B: Deref<Target = [u8]>> Ip<B> {
 }
 
 impl<B: DerefMut<Target = [u8]>> Ip<B> {
-    /// What follows the headers, to be changed.
     pub fn payload_mut(&mut self) -> &mut [u8] {
         match self {
             Self::V4(packet) => packet.payload_mut(),

@@ -7,34 +7,33 @@ use crate::Malformed;
 use crate::checksum::Sum;
 use crate::word;
 
-/// A header without options (RFC 791 §3.1).
+/// The size of a header without options (RFC 791 §3.1).
 pub const MIN_HEADER_LEN: usize = 20;
-/// The most that the header length field can say.
+/// The largest size that the header length field can express.
 pub const MAX_HEADER_LEN: usize = 60;
-/// Don't Fragment, in the word of flags and fragment offset.
+/// The Don't Fragment bit in the word of flags and fragment offset.
 const DONT_FRAGMENT: u16 = 0x4000;
-/// More Fragments.
+/// The More Fragments bit in the word of flags and fragment offset.
 pub const MORE_FRAGMENTS: u16 = 0x2000;
 const OFFSET_MASK: u16 = 0x1fff;
 
-/// Assigned protocol numbers (IANA, RFC 9293, 792, 2003).
+/// IP protocol numbers, as assigned by IANA.
 pub const ICMP: u8 = 1;
 pub const IPIP: u8 = 4;
 pub const TCP: u8 = 6;
 pub const UDP: u8 = 17;
 
-/// A packet whose lengths and header checksum hold.
+/// A packet with valid lengths and a valid header checksum.
 ///
-/// Invariant: `20 <= header_len <= bytes.len()`, and `bytes` ends where the total length field says: trailing
-/// padding of the frame is cut off.
+/// Invariant: `20 <= header_len <= bytes.len()`, and `bytes` ends at the total length, without the
+/// frame's padding.
 #[derive(Clone, Copy, Debug)]
 pub struct Ipv4<B> {
     bytes: B,
     header_len: usize,
 }
 
-/// The destination of what may be an IPv4 packet, before anything else of it is believed; `None` when it is too
-/// short to have one.
+/// Returns the destination of an unvalidated packet, or `None` if it is shorter than a header.
 pub fn destination(packet: &[u8]) -> Option<Ipv4Addr> {
     let header = packet.first_chunk::<MIN_HEADER_LEN>()?;
     Some(Ipv4Addr::new(
@@ -42,7 +41,7 @@ pub fn destination(packet: &[u8]) -> Option<Ipv4Addr> {
     ))
 }
 
-/// The source, likewise.
+/// Returns the source of an unvalidated packet, or `None` if it is shorter than a header.
 pub fn source(packet: &[u8]) -> Option<Ipv4Addr> {
     let header = packet.first_chunk::<MIN_HEADER_LEN>()?;
     Some(Ipv4Addr::new(
@@ -51,7 +50,7 @@ pub fn source(packet: &[u8]) -> Option<Ipv4Addr> {
 }
 
 impl<'a> Ipv4<&'a mut [u8]> {
-    /// Proves the invariant, and the header checksum (RFC 1812 §5.2.2).
+    /// Like [`Ipv4::parse`], for a packet that will be modified.
     pub fn parse_mut(bytes: &'a mut [u8]) -> Result<Self, Malformed> {
         let (header_len, total_len) = lengths(bytes)?;
         Ok(Self {
@@ -62,7 +61,7 @@ impl<'a> Ipv4<&'a mut [u8]> {
 }
 
 impl<'a> Ipv4<&'a [u8]> {
-    /// Proves the invariant, and the header checksum (RFC 1812 §5.2.2).
+    /// Validates the version, the lengths and the header checksum (RFC 1812 §5.2.2).
     pub fn parse(bytes: &'a [u8]) -> Result<Self, Malformed> {
         let (header_len, total_len) = lengths(bytes)?;
         Ok(Self {
@@ -100,17 +99,16 @@ impl<B: Deref<Target = [u8]>> Ipv4<B> {
             .expect("the constructor proved 20 bytes")
     }
 
-    /// The whole packet.
+    /// Returns the whole packet, without any padding of the frame.
     pub fn bytes(&self) -> &[u8] {
         &self.bytes
     }
 
-    /// The header with its options.
+    /// Returns the header, including options.
     pub fn header(&self) -> &[u8] {
         &self.bytes[..self.header_len]
     }
 
-    /// What follows the header.
     pub fn payload(&self) -> &[u8] {
         &self.bytes[self.header_len..]
     }
@@ -127,22 +125,21 @@ impl<B: Deref<Target = [u8]>> Ipv4<B> {
         word(self.fixed(), 4)
     }
 
-    /// Don't Fragment.
     pub fn dont_fragment(&self) -> bool {
         word(self.fixed(), 6) & DONT_FRAGMENT != 0
     }
 
-    /// Part of a fragmented packet: it has an offset, or more follow.
+    /// Returns whether the packet has a fragment offset or the More Fragments flag.
     pub fn is_fragment(&self) -> bool {
         word(self.fixed(), 6) & (MORE_FRAGMENTS | OFFSET_MASK) != 0
     }
 
-    /// Where in its datagram the payload belongs, in bytes.
+    /// Returns the offset of the payload in its datagram, in bytes.
     pub fn fragment_offset(&self) -> u16 {
         (word(self.fixed(), 6) & OFFSET_MASK) << 3
     }
 
-    /// The flag More Fragments, in its place.
+    /// Returns [`MORE_FRAGMENTS`] if that flag is set, and otherwise 0.
     pub fn more_fragments(&self) -> u16 {
         word(self.fixed(), 6) & MORE_FRAGMENTS
     }
@@ -161,7 +158,8 @@ impl<B: Deref<Target = [u8]>> Ipv4<B> {
         Ipv4Addr::new(header[16], header[17], header[18], header[19])
     }
 
-    /// The pseudo-header under a transport checksum (RFC 9293 §3.1), for `len` bytes of transport header and payload.
+    /// Returns the sum of the pseudo-header for a transport header and payload of `len` bytes (RFC
+    /// 9293 §3.1).
     pub fn pseudo_header(&self, len: u16) -> Sum {
         Sum::default()
             .bytes(&self.fixed()[12..20])
@@ -171,18 +169,17 @@ impl<B: Deref<Target = [u8]>> Ipv4<B> {
 }
 
 impl<B: DerefMut<Target = [u8]>> Ipv4<B> {
-    /// What follows the header, to be changed. The header stays as it was proved.
     pub fn payload_mut(&mut self) -> &mut [u8] {
         &mut self.bytes[self.header_len..]
     }
 
-    /// The whole packet, to be changed by who keeps every length as it is.
+    /// Returns the whole packet. The caller must not change any length field.
     pub fn bytes_mut(&mut self) -> &mut [u8] {
         &mut self.bytes
     }
 }
 
-/// The fields of a header that we write ourselves, without options.
+/// The fields for building a header without options.
 #[derive(Clone, Copy, Debug)]
 pub struct Header {
     pub tos: u8,
@@ -196,7 +193,7 @@ pub struct Header {
 }
 
 impl Header {
-    /// The header's bytes, checksum included.
+    /// Encodes the header, including its checksum.
     pub fn bytes(self) -> [u8; MIN_HEADER_LEN] {
         let mut bytes = [0; MIN_HEADER_LEN];
         bytes[0] = 0x45;
@@ -214,14 +211,15 @@ impl Header {
     }
 }
 
-/// Counts up what identifies the packets we make, and returns what has room in an IPv4 header.
+/// Increments an identification counter, and returns its low 16 bits for an IPv4 header.
 pub fn next_identification(last: &mut u32) -> u16 {
     *last = last.wrapping_add(1);
     let [_, _, high, low] = last.to_be_bytes();
     u16::from_be_bytes([high, low])
 }
 
-/// Puts the right checksum into a header (RFC 791 §3.1); `header` is at least 20 bytes, as every caller's type or proof says.
+/// Computes a header's checksum and writes it in place (RFC 791 §3.1). `header` must have at least
+/// 20 bytes.
 pub fn seal(header: &mut [u8]) {
     header[10..12].fill(0);
     let checksum = Sum::default().bytes(header).finish();

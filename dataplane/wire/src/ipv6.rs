@@ -7,51 +7,52 @@ use crate::Malformed;
 use crate::checksum::Sum;
 use crate::word;
 
-/// The fixed header (RFC 8200 §3).
+/// The size of the fixed header (RFC 8200 §3).
 pub const HEADER_LEN: usize = 40;
-/// The longest chain of extension headers that is walked: eight of the usual 8 bytes, and as much again. A longer one serves
-/// nobody but who wants to hide the ports (RFC 7045 §2.1 lets a middlebox set such a bound).
+/// The limit on the total size of extension headers, enough for sixteen of the usual 8 bytes.
+/// Longer chains only serve to hide the ports, and a middlebox may reject them (RFC 7045 §2.1).
 pub const EXTENSIONS_LEN_MAX: usize = 128;
-/// Every link carries packets of this size (RFC 8200 §5).
+/// The minimum MTU of any IPv6 link (RFC 8200 §5).
 pub const MTU_MIN: u16 = 1280;
 
-/// Assigned numbers of next headers (IANA).
+/// Next Header values, as assigned by IANA.
 pub const HOP_BY_HOP: u8 = 0;
 pub const ROUTING: u8 = 43;
 pub const FRAGMENT: u8 = 44;
 const DESTINATION: u8 = 60;
 pub const ICMPV6: u8 = 58;
-/// An IPv6 packet inside (RFC 2473 §3, RFC 4213 §3.5).
+/// The Next Header value of an encapsulated IPv6 packet (RFC 2473 §3, RFC 4213 §3.5).
 pub const IPV6: u8 = 41;
 
-/// A fragment header (RFC 8200 §4.5).
+/// The size of a fragment header (RFC 8200 §4.5).
 pub const FRAGMENT_LEN: usize = 8;
-/// More Fragments, in the word of offset and flags (RFC 8200 §4.5).
+/// The More Fragments bit in the word of offset and flags (RFC 8200 §4.5).
 const MORE_FRAGMENTS: u16 = 1;
 const OFFSET_MASK: u16 = 0xfff8;
 
-/// A fragment header's content.
+/// A parsed fragment header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fragment {
-    /// In bytes.
+    /// The offset of the data in its datagram, in bytes.
     pub offset: u16,
-    /// Where in the packet the data after the fragment header begins.
+    /// The offset in this packet of the first byte after the fragment header.
     pub data_at: usize,
     pub more: bool,
     pub identification: u32,
 }
 
-/// A packet whose lengths hold.
+/// A packet with valid lengths.
 ///
-/// Invariant: `40 <= header_len <= bytes.len()`, and `bytes` ends where the payload length says: trailing padding of the
-/// frame is cut off. `header_len` counts the extension headers up to the transport header (or, in a later fragment, to the data).
+/// Invariant: `40 <= header_len <= bytes.len()`, and `bytes` ends at the payload length, without
+/// the frame's padding. `header_len` includes the extension headers up to the transport header or,
+/// in a later fragment, up to the data.
 #[derive(Clone, Copy, Debug)]
 pub struct Ipv6<B> {
     bytes: B,
     headers: Headers,
 }
 
-/// What the walk over the headers found.
+/// The result of walking the extension headers.
 #[derive(Clone, Copy, Debug)]
 struct Headers {
     header_len: usize,
@@ -60,17 +61,17 @@ struct Headers {
     source_routed: bool,
 }
 
-/// The destination of what may be an IPv6 packet, before anything else of it is believed; `None` when it is too short.
+/// Returns the destination of an unvalidated packet, or `None` if it is shorter than a header.
 pub fn destination(packet: &[u8]) -> Option<Ipv6Addr> {
     address(packet, 24)
 }
 
-/// The source, likewise.
+/// Returns the source of an unvalidated packet, or `None` if it is shorter than a header.
 pub fn source(packet: &[u8]) -> Option<Ipv6Addr> {
     address(packet, 8)
 }
 
-/// The first next header, likewise.
+/// Returns the Next Header field of an unvalidated packet's fixed header.
 pub fn next_header(packet: &[u8]) -> Option<u8> {
     packet.first_chunk::<HEADER_LEN>().map(|header| header[6])
 }
@@ -82,7 +83,7 @@ fn address(packet: &[u8], at: usize) -> Option<Ipv6Addr> {
 }
 
 impl<'a> Ipv6<&'a mut [u8]> {
-    /// Proves the invariant.
+    /// Like [`Ipv6::parse`], for a packet that will be modified.
     #[inline]
     pub fn parse_mut(bytes: &'a mut [u8]) -> Result<Self, Malformed> {
         let (headers, total_len) = headers(bytes)?;
@@ -94,7 +95,7 @@ impl<'a> Ipv6<&'a mut [u8]> {
 }
 
 impl<'a> Ipv6<&'a [u8]> {
-    /// Proves the invariant.
+    /// Validates the version, the payload length and the chain of extension headers.
     pub fn parse(bytes: &'a [u8]) -> Result<Self, Malformed> {
         let (headers, total_len) = headers(bytes)?;
         Ok(Self {
@@ -104,7 +105,7 @@ impl<'a> Ipv6<&'a [u8]> {
     }
 }
 
-/// The headers, and the length of the whole packet.
+/// Returns the parsed headers and the length of the whole packet.
 #[inline]
 fn headers(bytes: &[u8]) -> Result<(Headers, usize), Malformed> {
     let fixed = bytes
@@ -113,7 +114,8 @@ fn headers(bytes: &[u8]) -> Result<(Headers, usize), Malformed> {
     if fixed[0] >> 4 != 6 {
         return Err(Malformed::Version);
     }
-    // A payload length of zero is a jumbogram (RFC 2675) or nothing at all: neither is for us.
+    // A payload length of zero means a jumbogram (RFC 2675) or an empty packet. Neither is
+    // supported.
     let total_len = HEADER_LEN + usize::from(word(fixed, 4));
     if total_len == HEADER_LEN || total_len > bytes.len() {
         return Err(Malformed::TotalLength);
@@ -121,7 +123,7 @@ fn headers(bytes: &[u8]) -> Result<(Headers, usize), Malformed> {
     Ok((walk(fixed, &bytes[..total_len])?, total_len))
 }
 
-/// A fragment header. `offset` is in bytes, and a multiple of eight.
+/// Builds a fragment header. `offset` is in bytes, and must be a multiple of eight.
 pub fn fragment_header(
     next_header: u8,
     offset: u16,
@@ -144,7 +146,7 @@ fn walk(fixed: &[u8; HEADER_LEN], bytes: &[u8]) -> Result<Headers, Malformed> {
         source_routed: false,
     };
     loop {
-        // What follows the header of a later fragment is the middle of something.
+        // In a later fragment, only data follows the fragment header.
         if found.fragment.is_some_and(|fragment| fragment.offset != 0) {
             return Ok(found);
         }
@@ -186,8 +188,8 @@ fn walk(fixed: &[u8; HEADER_LEN], bytes: &[u8]) -> Result<Headers, Malformed> {
     }
 }
 
-/// Transport protocol of a packet of which only the beginning is there, as in the quote of an error, and where its header
-/// begins; protocol 0 for a later fragment, which has none.
+/// Returns the transport protocol and the offset of its header, for a truncated packet such as the
+/// quote in an ICMP error. The protocol is 0 for a later fragment.
 pub fn quoted_transport(quote: &[u8]) -> Result<(u8, usize), Malformed> {
     let fixed = quote
         .first_chunk::<HEADER_LEN>()
@@ -207,40 +209,41 @@ impl<B: Deref<Target = [u8]>> Ipv6<B> {
             .expect("the constructor proved 40 bytes")
     }
 
-    /// The whole packet.
+    /// Returns the whole packet, without any padding of the frame.
     pub fn bytes(&self) -> &[u8] {
         &self.bytes
     }
 
-    /// The headers before the transport's.
+    /// Returns the fixed header and the extension headers.
     pub fn header(&self) -> &[u8] {
         &self.bytes[..self.headers.header_len]
     }
 
-    /// What follows them.
+    /// Returns the bytes after the extension headers.
     pub fn payload(&self) -> &[u8] {
         &self.bytes[self.headers.header_len..]
     }
 
-    /// The traffic class (RFC 8200 §7).
+    /// Returns the traffic class (RFC 8200 §7).
     pub fn traffic_class(&self) -> u8 {
         let fixed = self.fixed();
         fixed[0] << 4 | fixed[1] >> 4
     }
 
-    /// The transport protocol; in a later fragment that of the whole datagram's first header behind the fragment header.
+    /// Returns the transport protocol. For a later fragment, this is the Next Header field of its
+    /// fragment header.
     pub const fn protocol(&self) -> u8 {
         self.headers.protocol
     }
 
-    /// Its fragment header, if it is part of something larger; an atomic fragment (RFC 6946) is none.
+    /// Returns the fragment header, unless there is none or the fragment is atomic (RFC 6946).
     pub fn fragment(&self) -> Option<Fragment> {
         self.headers
             .fragment
             .filter(|fragment| fragment.offset != 0 || fragment.more)
     }
 
-    /// It is to be sent on by the host that it is addressed to (RFC 5095 says why nobody does).
+    /// Returns whether a routing header has segments left. Source routing is deprecated (RFC 5095).
     pub const fn is_source_routed(&self) -> bool {
         self.headers.source_routed
     }
@@ -257,7 +260,8 @@ impl<B: Deref<Target = [u8]>> Ipv6<B> {
         destination(&self.bytes).expect("the constructor proved 40 bytes")
     }
 
-    /// The pseudo-header under a transport checksum (RFC 8200 §8.1), for `len` bytes of transport header and payload.
+    /// Returns the sum of the pseudo-header for a transport header and payload of `len` bytes (RFC
+    /// 8200 §8.1).
     pub fn pseudo_header(&self, len: u16) -> Sum {
         Sum::default()
             .bytes(&self.fixed()[8..40])
@@ -267,18 +271,17 @@ impl<B: Deref<Target = [u8]>> Ipv6<B> {
 }
 
 impl<B: DerefMut<Target = [u8]>> Ipv6<B> {
-    /// What follows the headers, to be changed. The headers stay as they were proved.
     pub fn payload_mut(&mut self) -> &mut [u8] {
         &mut self.bytes[self.headers.header_len..]
     }
 
-    /// The whole packet, to be changed by who keeps every length as it is.
+    /// Returns the whole packet. The caller must not change any length field.
     pub fn bytes_mut(&mut self) -> &mut [u8] {
         &mut self.bytes
     }
 }
 
-/// The fields of a header that we write ourselves.
+/// The fields for building a fixed header.
 #[derive(Clone, Copy, Debug)]
 pub struct Header {
     pub traffic_class: u8,
@@ -290,7 +293,7 @@ pub struct Header {
 }
 
 impl Header {
-    /// The header's bytes. The flow label is zero: we mark no flows (RFC 6437 §2).
+    /// Encodes the header with a flow label of zero, which means "unlabelled" (RFC 6437 §2).
     pub fn bytes(self) -> [u8; HEADER_LEN] {
         let mut bytes = [0; HEADER_LEN];
         bytes[0] = 0x60 | self.traffic_class >> 4;
@@ -303,7 +306,7 @@ impl Header {
         bytes
     }
 
-    /// The pseudo-header of a packet with this header and nothing between it and the transport's (RFC 8200 §8.1).
+    /// Returns the sum of the pseudo-header, assuming no extension headers (RFC 8200 §8.1).
     pub fn pseudo_header(self) -> Sum {
         Sum::default()
             .bytes(&self.source.octets())

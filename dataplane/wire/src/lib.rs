@@ -1,7 +1,7 @@
-//! Bytes on the wire, and nothing of what they mean to us.
+//! Parsers, builders and checksums for Ethernet, ARP, IP, ICMP, TCP and UDP.
 //!
-//! A packet is checked once, in the constructor of its view; every accessor relies on what the constructor proved
-//! and cannot panic. Never imports: the table, the connections, the lease.
+//! A packet is validated once, by the constructor of its view. The accessors rely on that, and
+//! cannot panic. The crate has no dependencies, and knows nothing of load balancing.
 
 pub mod arp;
 pub mod checksum;
@@ -16,24 +16,24 @@ pub mod udp;
 
 pub use ethernet::MacAddr;
 
-/// How a frame contradicts itself.
+/// The reason why a frame is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Malformed {
-    /// Shorter than its headers.
+    /// The frame is shorter than its headers.
     Truncated,
-    /// IP version field.
+    /// The IP version is wrong.
     Version,
-    /// IP or TCP header length field.
+    /// The IP or TCP header length is invalid.
     HeaderLength,
-    /// IP total length field.
+    /// The IP or UDP length does not match the frame.
     TotalLength,
-    /// IP header checksum.
+    /// The checksum of the IPv4 header, or of a neighbour discovery message, is wrong.
     Checksum,
-    /// ARP fields.
+    /// An ARP packet has invalid fields.
     Arp,
-    /// A neighbour solicitation or advertisement that RFC 4861 forbids to believe.
+    /// A neighbour solicitation or advertisement fails the validation of RFC 4861.
     NeighbourDiscovery,
-    /// The offload description points outside the frame.
+    /// The checksum offload points outside the frame.
     Offload,
 }
 
@@ -53,7 +53,7 @@ impl Malformed {
     }
 }
 
-/// The big-endian word at `at` of a fixed header; `at + 1 < N` is checked when the call is compiled with constants.
+/// Reads the big-endian 16-bit word at offset `at` of a header. Panics unless `at + 1 < N`.
 pub const fn word<const N: usize>(bytes: &[u8; N], at: usize) -> u16 {
     u16::from_be_bytes([bytes[at], bytes[at + 1]])
 }

@@ -10,47 +10,47 @@ use crate::{MacAddr, Malformed};
 
 const SOLICITATION: u8 = 135;
 const ADVERTISEMENT: u8 = 136;
-/// Type, code, checksum, flags, target.
+/// The size of a message without options: type, code, checksum, flags and target.
 const MESSAGE_LEN: usize = 24;
-/// Source and target link-layer address (RFC 4861 §4.6.1).
+/// The option types for the source and target link-layer address (RFC 4861 §4.6.1).
 const SOURCE_LINK: u8 = 1;
 const TARGET_LINK: u8 = 2;
-/// An option with an Ethernet address.
+/// The size of an option that holds a MAC address.
 const LINK_OPTION_LEN: usize = 8;
 const MESSAGE_AND_OPTION_LEN: u16 = 32;
-/// A packet with another hop limit has passed a router, and is nobody's neighbour's (RFC 4861 §7.1.1).
+/// A message with any other hop limit has passed a router, and is invalid (RFC 4861 §7.1.1).
 const HOP_LIMIT: u8 = 255;
 const ROUTER: u8 = 0x80;
 const SOLICITED: u8 = 0x40;
 const OVERRIDE: u8 = 0x20;
-/// A whole frame of ours.
+/// The size of the frames that this module builds.
 pub const FRAME_LEN: usize =
     ethernet::HEADER_LEN + ipv6::HEADER_LEN + MESSAGE_LEN + LINK_OPTION_LEN;
 
-/// ff02::1
+/// The all-nodes multicast address, ff02::1.
 pub const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 
-/// What a message says.
+/// The type of a neighbour discovery message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Who has `target`?
+    /// Asks for the MAC address of `target`.
     Solicitation,
-    /// I have `target`.
+    /// Announces the MAC address of `target`.
     Advertisement,
 }
 
-/// The fields of a message.
+/// A parsed neighbour solicitation or advertisement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Neighbour {
     pub kind: Kind,
-    /// The packet's source; unspecified: somebody is about to take `target` and looks whether it is free (RFC 4862 §5.4).
+    /// The IPv6 source, which is unspecified during duplicate address detection (RFC 4862 §5.4).
     pub source: Ipv6Addr,
     pub target: Ipv6Addr,
-    /// The Ethernet address in the option that belongs to the kind.
+    /// The source link-layer address of a solicitation, or the target one of an advertisement.
     pub link: Option<MacAddr>,
 }
 
-/// Whether a packet may be such a message, before anything else of it is believed.
+/// Returns whether an unvalidated packet may be a neighbour solicitation or advertisement.
 pub fn is_message(packet: &[u8]) -> bool {
     ipv6::next_header(packet) == Some(ipv6::ICMPV6)
         && matches!(
@@ -59,14 +59,14 @@ pub fn is_message(packet: &[u8]) -> bool {
         )
 }
 
-/// The target of what may be such a message, likewise.
+/// Returns the target address of an unvalidated message.
 pub fn target(packet: &[u8]) -> Option<Ipv6Addr> {
     let octets: &[u8; 16] = packet.get(ipv6::HEADER_LEN + 8..)?.first_chunk()?;
     Some(Ipv6Addr::from(*octets))
 }
 
 impl Neighbour {
-    /// Validates as RFC 4861 §7.1.1 and §7.1.2 say.
+    /// Parses a message, and validates it according to RFC 4861 §7.1.1 and §7.1.2.
     pub fn parse<B: Deref<Target = [u8]>>(packet: &Ipv6<B>) -> Result<Self, Malformed> {
         let bytes = packet.payload();
         let message = bytes
@@ -117,19 +117,20 @@ impl Neighbour {
     }
 }
 
-/// The multicast group in which who has `address` listens (RFC 4291 §2.7.1).
+/// Returns the solicited-node multicast group of `address` (RFC 4291 §2.7.1).
 pub const fn solicited_node(address: Ipv6Addr) -> Ipv6Addr {
     let [.., low1, low2] = address.segments();
     Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00 | (low1 & 0xff), low2)
 }
 
-/// The Ethernet address of a multicast group (RFC 2464 §7).
+/// Returns the MAC address of a multicast group (RFC 2464 §7).
 pub const fn group_mac(group: Ipv6Addr) -> MacAddr {
     let [.., a, b, c, d] = group.octets();
     MacAddr([0x33, 0x33, a, b, c, d])
 }
 
-/// Asks who has `target`, in the name of `source`; with `to`, only whether that one still has it (RFC 4861 §7.2.2, §7.3.1).
+/// Builds a solicitation for `target` (RFC 4861 §7.2.2). With `to`, it is a unicast probe of that
+/// neighbour (§7.3.1).
 pub fn solicitation(
     mac: MacAddr,
     source: Ipv6Addr,
@@ -151,8 +152,10 @@ pub fn solicitation(
     )
 }
 
-/// Says that `target` is at `mac`, overriding what is known (RFC 4861 §7.2.4, §7.2.6). `router`: it is one, or hosts that have it as
-/// their router would give it up (§7.2.5). `to`: who asked; `None`: everybody.
+/// Builds an advertisement that `target` is at `mac`, with the override flag (RFC 4861 §7.2.4,
+/// §7.2.6). It goes to `to`, or to all nodes.
+///
+/// Set `router` if `target` is a gateway, or hosts will stop using it as one (§7.2.5).
 pub fn advertisement(
     mac: MacAddr,
     target: Ipv6Addr,

@@ -3,15 +3,15 @@
 use crate::Malformed;
 use crate::word;
 
-/// A header without options.
+/// The size of a header without options.
 pub const MIN_HEADER_LEN: usize = 20;
-/// The most that the data offset field can say.
+/// The largest size that the data offset field can express.
 pub const MAX_HEADER_LEN: usize = 60;
-/// Where the sequence number is.
+/// The offset of the sequence number in the header.
 pub const SEQUENCE_AT: usize = 4;
-/// Where the flags are.
+/// The offset of the flags in the header.
 pub const FLAGS_AT: usize = 13;
-/// Where the checksum is.
+/// The offset of the checksum in the header.
 pub const CHECKSUM_AT: usize = 16;
 
 pub const FIN: u8 = 0x01;
@@ -22,19 +22,19 @@ pub const ACK: u8 = 0x10;
 /// Congestion Window Reduced (RFC 3168 §6.1.2).
 pub const CWR: u8 = 0x80;
 
-/// What the packet path needs of a header whose length was proved to lie inside its packet.
+/// The fields of a TCP header that forwarding needs.
 #[derive(Clone, Copy, Debug)]
 pub struct Tcp {
     pub source_port: u16,
     pub destination_port: u16,
     pub sequence: u32,
     pub flags: u8,
-    /// `20 <= header_len <= segment length`.
+    /// The header's size in bytes, at least 20 and at most the segment's length.
     pub header_len: usize,
 }
 
 impl Tcp {
-    /// Reads the header of a whole segment.
+    /// Parses the header at the start of `segment`. Fails if the header does not fit into it.
     #[inline]
     pub fn parse(segment: &[u8]) -> Result<Self, Malformed> {
         let header = segment
@@ -53,12 +53,13 @@ impl Tcp {
         })
     }
 
-    /// The first packet of a connection: SYN, and nothing that contradicts it (RFC 9293 §3.5).
+    /// Returns whether this is a SYN without ACK, RST or FIN, which opens a connection (RFC 9293
+    /// §3.5).
     #[inline]
     pub fn opens(&self) -> bool {
         self.flags & (SYN | ACK | RST | FIN) == SYN
     }
-    /// The answer to such a packet.
+    /// Returns whether this is a SYN-ACK without RST or FIN.
     #[inline]
     pub fn accepts(&self) -> bool {
         self.flags & (SYN | ACK | RST | FIN) == SYN | ACK

@@ -3,11 +3,11 @@
 use crate::Malformed;
 use crate::word;
 
-/// Ports, length and checksum.
+/// The size of the header: ports, length and checksum.
 pub const HEADER_LEN: usize = 8;
-/// Where the length is.
+/// The offset of the length field in the header.
 pub const LENGTH_AT: usize = 4;
-/// Where the checksum is.
+/// The offset of the checksum in the header.
 pub const CHECKSUM_AT: usize = 6;
 
 /// The ports of a datagram.
@@ -18,7 +18,8 @@ pub struct Udp {
 }
 
 impl Udp {
-    /// Reads the header. `whole`: the datagram is not cut into fragments, so the length field must fit in it.
+    /// Parses the header. Set `whole` unless this is a first fragment; the length field is then
+    /// checked too.
     #[inline]
     pub fn parse(datagram: &[u8], whole: bool) -> Result<Self, Malformed> {
         let header = datagram
