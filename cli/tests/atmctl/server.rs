@@ -100,8 +100,8 @@ fn nat_needs_no_commands() {
         "\
 # This host becomes the server mail3 (192.168.7.13), method nat, on eth0.
 #
-# It is reached by nat alone, and nothing on it has to be changed.
-# Answers of services that are reached by nat have to go through the Gateway; routes are yours to set:
+# It is reached only by nat, so it needs no changes.
+# Replies of nat services must go through the Gateway. Set the route yourself:
 #   ip route replace default via 192.168.7.1
 "
     );
@@ -140,7 +140,7 @@ fn errors_suggest_a_remedy() {
     );
     let outcome = setup(&["--name", "web1", "--interface", "eth0; reboot"]).failed(2);
     assert!(
-        outcome.stderr.contains("is not the name of an interface"),
+        outcome.stderr.contains("is not a valid interface name"),
         "{outcome:?}"
     );
     // `--print` is required.

@@ -234,7 +234,7 @@ impl Members {
                         && !planted::is(Bug::PromotedTooEarly)
                         && !self.has_applied(new, &name(&new)).await
                     {
-                        return Some(format!("{} learns what the group knows", name(&new)));
+                        return Some(format!("{} is catching up with the log", name(&new)));
                     }
                     let old = before.difference(&next).next().copied();
                     let mut what = Vec::new();

@@ -100,7 +100,7 @@ fn check_after(mut findings: Findings, file_name: &str, source: &str) -> Checked
         let canonical = print(&draft).len();
         if canonical > FILE_BYTES_MAX {
             let message = format!(
-                "written in full the file has {canonical} bytes; at most {FILE_BYTES_MAX} are read"
+                "with all defaults written out, the file has {canonical} bytes; at most {FILE_BYTES_MAX} are read"
             );
             findings.push(Finding::error(Code::FileTooLarge, 0..0, message));
         }
@@ -327,14 +327,14 @@ impl<'a> Checker<'a> {
             );
             self.findings.push(
                 Finding::error(Code::MissingArgument, line, message)
-                    .label("something is missing here")
+                    .label("missing argument")
                     .help(format!("write `{usage}`")),
             );
         } else if let Some(extra) = words.get(most..).and_then(span_of) {
             let message = format!("`{name}` has too many arguments");
             self.findings.push(
                 Finding::error(Code::ExtraArgument, extra, message)
-                    .label("too much")
+                    .label("unexpected")
                     .help(format!("write `{usage}`")),
             );
         }

@@ -108,12 +108,12 @@ impl<'a> TreeBuilder<'a, '_> {
 
     fn end(&mut self, kind: BlockKind, keyword: Token<'a>, arguments: &[Token<'a>]) {
         if let Some(extra) = span_of(arguments) {
-            let message = format!("`{}` stands alone on its line", kind.end());
+            let message = format!("`{}` takes no arguments", kind.end());
             self.findings
-                .push(Finding::error(Code::ExtraArgument, extra, message).label("too much"));
+                .push(Finding::error(Code::ExtraArgument, extra, message).label("unexpected"));
         }
         let Some(open) = self.open.take() else {
-            let message = format!("`{}` ends no block", kind.end());
+            let message = format!("`{}` has no matching block", kind.end());
             self.findings.push(
                 Finding::error(Code::StrayEnd, keyword.span(), message)
                     .label("no block is open here")

@@ -35,7 +35,7 @@ pub(super) fn check(config: &Config, report: &mut (dyn FnMut(Finding<ConfigPath>
                     )
                     .related(
                         ConfigPath::ServerMethod(*server_at),
-                        "answers need a connection",
+                        "NAT needs a connection to translate replies",
                     )
                     .help("reach the server by `tunnel` or `direct`, or remove `per-packet`"),
             );
@@ -63,7 +63,7 @@ pub(super) fn check(config: &Config, report: &mut (dyn FnMut(Finding<ConfigPath>
                     ConfigPath::ServicePerPacket(i),
                     message,
                 )
-                .help("remove the word: all packets of a TCP connection go to one server"),
+                .help("remove `per-packet`: all packets of a TCP connection must go to one server"),
             );
         }
     }

@@ -124,7 +124,7 @@ fn check_built_in_agent(i: usize, service: &Service, report: &mut ProblemSink<'_
     let agent = &service.agent;
     if service.protocol == Protocol::Udp && agent.is_tcp_only() {
         let message = format!(
-            "the agent `{}` speaks TCP only, and `{}` is a service over UDP: every check fails",
+            "the agent `{}` supports only TCP, and `{}` is a service over UDP: every check fails",
             agent.name(),
             service.name
         );
@@ -145,8 +145,8 @@ fn check_built_in_agent(i: usize, service: &Service, report: &mut ProblemSink<'_
             ("there is no TLS over UDP", "remove the option")
         }
         (Some(CheckTls::StartTls), Protocol::Tcp) if !agent.has_starttls() => (
-            "its protocol has no request that starts TLS",
-            "write `tls=implicit`: TLS from the first byte on",
+            "its protocol has no STARTTLS command",
+            "write `tls=implicit` to use TLS from the first byte",
         ),
         (Some(_) | None, _) => return,
     };
@@ -251,14 +251,14 @@ fn fallbacks<'c>(
         };
         let mut added = config.server_pools.iter().flat_map(|pool| &pool.servers);
         if added.any(offers) {
-            let message = format!("`{fallback}` offers `{}` anyway", service.name);
+            let message = format!("`{fallback}` already offers `{}` in a pool", service.name);
             report(
                 Finding::warning(
                     Code::OptionWithoutEffect,
                     ConfigPath::ServiceFallback(i),
                     message,
                 )
-                .help("name a server that may serve when no other can"),
+                .help("name a server that should be used only when no other is available"),
             );
         }
     }
@@ -343,7 +343,7 @@ fn outbound(config: &Config, names: &DeclaredNames<'_>, report: &mut ProblemSink
                 report(
                     Finding::error(Code::DuplicateName, ConfigPath::Outbound(i), message)
                         .related(ConfigPath::Outbound(first), "the first one is here")
-                        .help("a server leaves by one address; remove it from one of the lines"),
+                        .help("a server can have only one outbound address; remove it from one of the lines"),
                 );
             }
         }
@@ -384,7 +384,7 @@ fn nat(config: &Config, report: &mut ProblemSink<'_>) {
             message,
         )
         .help(
-            "add `Gateway <ip>` to the `NAT` block: answers must come back through the active ATM; or add `source=<address>`",
+            "add `Gateway <ip>` to the `NAT` block: replies must pass through the active ATM; or add `source=<address>`",
         );
         if config.nat.is_some() {
             finding = finding.related(ConfigPath::Nat, "no `Gateway` in this block");

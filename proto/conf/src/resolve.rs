@@ -121,7 +121,7 @@ fn unusable(config: &Config, hosts: &Hosts, report: &mut ProblemSink<'_>) {
             usable = usable.and_then(values::virtual_address);
         }
         if let Err(error) = usable {
-            let message = format!("{}, and it is what `{name}` stands for", error.message);
+            let message = format!("{}, and `{name}` resolves to it", error.message);
             report(Finding::error(error.code, subject, message).help(error.help));
         }
     }
@@ -196,7 +196,9 @@ fn virtual_addresses(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) -> b
                         format!("the virtual address {vip} is the address of {what}"),
                     )
                     .related(*other, format!("{what} has it"))
-                    .help("a virtual address belongs to the cluster alone; give it one of its own"),
+                    .help(
+                        "a virtual address must not belong to any host; choose an unused address",
+                    ),
                 );
             }
             if let Some(first) = seen.insert(*vip, *subject) {
@@ -220,7 +222,7 @@ fn virtual_addresses(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) -> b
     report(
         Finding::error(Code::TooManyAddresses, *excess, message)
             .label("one too many")
-            .help("every one of them is announced in a failover; use ports, or another cluster"),
+            .help("each one must be announced in a failover; use ports, or another cluster"),
     );
     false
 }
@@ -248,7 +250,7 @@ fn overlaps(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
                         format!("there are more than {VIRTUAL_SERVICES_MAX} virtual services");
                     report(
                         Finding::error(Code::TooManyServices, *subject, message).help(
-                            "each service of each virtual address is one; use fewer of either",
+                            "each service on each virtual address counts as one; use fewer of either",
                         ),
                     );
                     return;
@@ -278,7 +280,7 @@ fn overlaps(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
                         Finding::error(Code::ServiceOverlap, *subject, message)
                             .related(ConfigPath::VirtualHost(other), "this one too")
                             .help(
-                                "give one of them another address, or make them one virtual host",
+                                "give one of them another address, or merge them into one virtual host",
                             ),
                     );
                 } else if before.service != offered.service {
@@ -324,7 +326,7 @@ fn families(view: &ResolvedView<'_>, host: usize, report: &mut ProblemSink<'_>) 
             report(
                 Finding::error(Code::MixedFamilies, offered.add_server, message)
                     .related(subject, "the virtual address")
-                    .help(format!("`{method}` needs both of one IP version; use `tunnel`, or another server pool")),
+                    .help(format!("`{method}` needs both addresses in the same IP version; use `tunnel`, or another server pool")),
             );
         }
     }

@@ -62,7 +62,7 @@ pub(super) fn name(word: &str) -> Result<String, ValueError> {
 pub(super) fn interface(word: &str) -> Result<String, ValueError> {
     const INTERFACE_BYTES_MAX: usize = 15;
     if word.len() > INTERFACE_BYTES_MAX {
-        let message = format!("`{word}` is longer than the name of an interface can be");
+        let message = format!("`{word}` is too long for an interface name");
         let help = "`ip link` shows the interfaces of an ATM";
         return Err(ValueError::new(Code::BadName, message, help));
     }
@@ -79,7 +79,7 @@ pub(super) fn event_kinds(word: &str) -> Result<Vec<String>, ValueError> {
         let help = format!("write `all`, or some of {}", known.join(", "));
         return Err(ValueError::new(
             Code::BadName,
-            format!("`{bad}` is no kind of event"),
+            format!("`{bad}` is not an event kind"),
             help,
         ));
     }
@@ -96,7 +96,7 @@ pub(super) fn path(word: &str) -> Result<String, ValueError> {
         return Err(ValueError::new(
             Code::BadPath,
             message,
-            "give the whole path, for instance `/usr/bin/smtpAgent`",
+            "give an absolute path, for instance `/usr/bin/smtpAgent`",
         ));
     }
     if word.len() > PATH_BYTES_MAX {
@@ -178,7 +178,7 @@ pub(super) fn ports(word: &str) -> Result<Ports, ValueError> {
     let ports: Ports = ranges.into_iter().collect();
     if ports.ranges().count() > PORT_RANGES_MAX {
         let message = format!("a service has at most {PORT_RANGES_MAX} ports and ranges of ports");
-        let help = "write a range, or make them several services";
+        let help = "write a range, or split the service";
         return Err(ValueError::new(Code::BadPort, message, help));
     }
     Ok(ports)
@@ -300,7 +300,8 @@ pub(super) fn source_address(word: &str) -> Result<IpAddr, ValueError> {
     let address = address(word)?;
     if address.is_loopback() {
         let message = format!("`{address}` is a loopback address");
-        let help = "servers send their answers there; give an address that is nobody else's";
+        let help =
+            "servers send their replies to this address; choose an unused address on their network";
         return Err(ValueError::new(Code::BadAddress, message, help));
     }
     Ok(address)
@@ -397,10 +398,17 @@ pub(super) fn client_mask(word: &str) -> Result<u8, ValueError> {
         Err(_) => digits(word.strip_prefix('/').unwrap_or(word))
             .and_then(|length| u8::try_from(length).ok()),
     };
-    length.filter(|length| (1..=128).contains(length)).ok_or_else(|| {
-        let help = "a prefix length from 1 to 128 as in `mask=24`; of an IPv4 address at most 32 bits count";
-        ValueError::new(Code::BadOptionValue, format!("`{word}` is not a valid value of `mask=`"), help)
-    })
+    length
+        .filter(|length| (1..=128).contains(length))
+        .ok_or_else(|| {
+            let help =
+                "a prefix length from 1 to 128 as in `mask=24`; IPv4 addresses use at most 32 bits";
+            ValueError::new(
+                Code::BadOptionValue,
+                format!("`{word}` is not a valid value of `mask=`"),
+                help,
+            )
+        })
 }
 
 /// A path of HTTP, as it stands in a request (RFC 9112, section 3.2.1).
@@ -416,7 +424,7 @@ pub(super) fn http_path(word: &str) -> Result<(), ValueError> {
 /// A file on the ATMs.
 pub(super) fn login(word: &str) -> Result<(), ValueError> {
     let is_path = word.starts_with('/') && !word.ends_with('/');
-    let help = "the whole path of a file that has NAME:PASSWORD, as in `agent-login=/etc/clusterserver/check.login`";
+    let help = "the absolute path of a file that contains NAME:PASSWORD, as in `agent-login=/etc/clusterserver/check.login`";
     is_path
         .then_some(())
         .ok_or_else(|| bad_value(word, "agent-login=", help))

@@ -219,7 +219,7 @@ pub enum Response {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// The epoch is not the current one.
-    #[error("epoch {given} is over; the current one is {current}")]
+    #[error("epoch {given} has ended; the current epoch is {current}")]
     StaleEpoch {
         /// The command's.
         given: Epoch,
@@ -227,7 +227,7 @@ pub enum Refusal {
         current: Epoch,
     },
     /// An ownership of a later term has begun.
-    #[error("term {given} is over; the ownership of term {current} has begun")]
+    #[error("term {given} is stale; a leader of term {current} has already become active")]
     StaleTerm {
         /// The command's.
         given: u64,
@@ -254,13 +254,13 @@ pub enum Refusal {
     #[error("the configuration has no ATM {0}")]
     UnknownAtm(String),
     /// A witness never becomes active, whatever is ordered.
-    #[error("{0} is a witness, by its AddAtm line")]
+    #[error("{0} is a witness, as set by its AddAtm line")]
     Witness(String),
     /// Every other ATM is a witness or disabled.
     #[error("{0} is the last ATM that may become active; enable another one first")]
     LastAtm(String),
     /// All numbers of servers or virtual services are taken by live connections.
-    #[error("no number is free for another {0}")]
+    #[error("no ID is free for another {0}")]
     NoNumber(&'static str),
     /// `NumConnections` is reached.
     #[error("the connection table is full")]
@@ -275,10 +275,10 @@ pub enum Refusal {
     #[error("{BLOCKS_MAX} networks are blocked already; unblock some, or block wider ones")]
     TooManyBlocks,
     /// No more keys can be revoked.
-    #[error("{REVOKED_MAX} keys are revoked already; make a new authority")]
+    #[error("{REVOKED_MAX} certificates are revoked already; create a new certificate authority")]
     TooManyRevoked,
     /// Clients cannot be let in while a network is blocked that contains theirs.
-    #[error("{0} is blocked as a whole; unblock that")]
+    #[error("{0} is blocked as a whole; unblock that network instead")]
     BlockedWith(Prefix),
     /// The connection already belongs to another server.
     #[error("the connection belongs to another server")]
@@ -306,7 +306,7 @@ pub enum Refusal {
         level: Level,
     },
     /// The member has started with an older copy of its data directory.
-    #[error("node {0} has started more often than its data directory says: that is an old copy")]
+    #[error("node {0} was started from an outdated copy of its data directory")]
     OldCopy(NodeId),
 }
 

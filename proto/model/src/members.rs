@@ -157,17 +157,18 @@ impl MembershipView {
         }
         if let Some((_, member)) = learning.iter().find(|(_, member)| member.reachable) {
             return MembershipStep::Wait(format!(
-                "{} learns what the group knows",
+                "{} is catching up with the log",
                 member.peer_addr.name
             ));
         }
         if let Some(peer_addr) = expected.first() {
-            return MembershipStep::Wait(format!("{peer_addr} has not come yet: start its atmd"));
+            return MembershipStep::Wait(format!("{peer_addr} has not joined yet: start its atmd"));
         }
         match self.members.get(&self.me) {
-            Some(me) if !self.is_wanted(me) => {
-                MembershipStep::Wait(format!("{} hands over before it leaves", me.peer_addr.name))
-            }
+            Some(me) if !self.is_wanted(me) => MembershipStep::Wait(format!(
+                "{} must switch over before it leaves",
+                me.peer_addr.name
+            )),
             Some(_) | None => MembershipStep::Idle,
         }
     }
@@ -202,7 +203,7 @@ impl MembershipView {
         let names = unreachable.iter().filter_map(|id| self.members.get(id));
         let names: Vec<&str> = names.map(|member| member.peer_addr.name.as_str()).collect();
         MembershipStep::Wait(format!(
-            "no majority would be left of the ATMs: {} cannot be reached",
+            "the change would leave no quorum: {} cannot be reached",
             names.join(", ")
         ))
     }

@@ -28,7 +28,7 @@ pub enum BadSnapshot {
     #[error(transparent)]
     Record(#[from] BadRecord),
     /// It breaks an invariant that every state keeps.
-    #[error("the snapshot contradicts itself: {0:?}")]
+    #[error("the snapshot is inconsistent: {0:?}")]
     Inconsistent(Vec<Violation>),
     /// A connection or a client that is there twice, or a client that is not masked.
     #[error("record {0} does not belong in the snapshot")]

@@ -416,7 +416,7 @@ fn a_server_whose_daemon_is_gone_gets_no_new_connections_until_it_is_back() {
     let status = is_up(false).unwrap();
     let reason = served(&status).unwrap().down.unwrap().reason;
     assert!(
-        reason.contains("its atmd is not heard any more") && reason.contains("of 3 ATMs"),
+        reason.contains("its atmd has disconnected") && reason.contains("of 3 ATMs"),
         "{reason}"
     );
     let report = cluster.lines(6).unwrap().finish(SETTLE_MAX);

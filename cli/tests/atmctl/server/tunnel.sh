@@ -1,8 +1,8 @@
 # This host becomes the server web1 (10.1.0.11), method tunnel, on eth1 with an MTU of 1500 bytes.
-# For a root shell: `sh -e`. May be run again. `--undo` prints the way back, which needs /run/atm-server.sysctl.
-# None of the VIPs may be an address of another interface than lo: it would answer ARP for it.
+# Run as root with `sh -e`. Safe to run again. `--undo` prints the undo script, which needs /run/atm-server.sysctl.
+# Assign the VIPs to no interface other than lo, or the host will answer ARP for them.
 
-# The settings as they are, once.
+# Save the original sysctls on the first run.
 if [ ! -e /run/atm-server.sysctl ]; then
   {
     sysctl net/ipv4/conf/all/arp_ignore net/ipv4/conf/all/arp_announce net/ipv4/conf/eth1/arp_ignore net/ipv4/conf/eth1/arp_announce net/ipv4/conf/all/rp_filter
@@ -11,13 +11,13 @@ if [ ! -e /run/atm-server.sysctl ]; then
   mv /run/atm-server.sysctl.new /run/atm-server.sysctl
 fi
 
-# No ARP for the VIPs: the ATMs speak for them.
+# Suppress ARP for the VIPs; the active ATM answers for them.
 for dev in all eth1; do
   case $(sysctl -n net/ipv4/conf/$dev/arp_ignore) in 1|2|8) ;; *) sysctl -w net/ipv4/conf/$dev/arp_ignore=1 ;; esac
   [ $(sysctl -n net/ipv4/conf/$dev/arp_announce) -ge 2 ] || sysctl -w net/ipv4/conf/$dev/arp_announce=2
 done
 
-# No reverse path filter on `all`, which would hold for the tunnel; each interface that had it from there gets it itself.
+# Move reverse path filtering from `all` to each interface, so that the tunnel is exempt.
 strict=$(sysctl -n net/ipv4/conf/all/rp_filter)
 for filter in /proc/sys/net/ipv4/conf/*/rp_filter; do
   case $filter in */atmtun[01]/*) continue ;; esac
@@ -25,7 +25,7 @@ for filter in /proc/sys/net/ipv4/conf/*/rp_filter; do
 done
 sysctl -w net/ipv4/conf/all/rp_filter=0
 
-# What comes through the tunnel is unpacked by the kernel.
+# The kernel decapsulates tunnel packets.
 ip link show dev atmtun0 > /dev/null 2>&1 || ip link add atmtun0 type ipip local 10.1.0.11
 ip link set atmtun0 mtu 1480
 sysctl -w net/ipv4/conf/atmtun0/rp_filter=0
@@ -41,7 +41,7 @@ sysctl -w net/ipv6/conf/atmtun1/accept_dad=0
 sysctl -w net/ipv6/conf/atmtun1/accept_ra=0
 sysctl -w net/ipv6/conf/atmtun1/disable_ipv6=0
 
-# Segments of answers fit the tunnel, and it takes packets from ATMs to VIPs only.
+# Clamp the MSS to fit the tunnel, and accept tunnel packets from ATMs to VIPs only.
 nft -f - << 'END'
 table inet atm_server
 delete table inet atm_server
@@ -76,7 +76,7 @@ END
 ip link set atmtun0 up
 ip link set atmtun1 up
 
-# The VIPs, last of all.
+# Add the VIPs last.
 ip link set lo up
 ip addr replace 10.1.0.100/32 dev lo
 ip addr replace 2001:db8::100/128 dev lo nodad preferred_lft 0

@@ -30,7 +30,7 @@ impl<'a> Checker<'a> {
             Finding::error(Code::DuplicateBlock, block.span(), message)
                 .label("again here")
                 .related(first, "the first begins here")
-                .help("make them one"),
+                .help("merge them into one block"),
         );
     }
 
@@ -93,7 +93,7 @@ impl<'a> Checker<'a> {
             let message = format!("`user=` has no effect with `{path}`");
             self.findings.push(
                 Finding::warning(Code::OptionWithoutEffect, word.span(), message)
-                    .help("atmd does the work of this program itself; remove the option"),
+                    .help("atmd has this program built in; remove the option"),
             );
         }
         Some(Program { path, user: user? })
@@ -148,7 +148,7 @@ impl<'a> Checker<'a> {
                 let message = format!("`{option}` has no effect on a service that is `per-packet`");
                 self.findings.push(
                     Finding::warning(Code::OptionWithoutEffect, value.span(), message)
-                        .help("no connection is remembered; remove one of the two"),
+                        .help("`per-packet` tracks no connections; remove one of the two"),
                 );
             }
         }
@@ -206,27 +206,27 @@ impl<'a> Checker<'a> {
             (
                 "tls=",
                 sends_nothing,
-                "it says nothing that could be encrypted; remove the option",
+                "this agent sends nothing that could be encrypted; remove the option",
             ),
             (
                 "server-name=",
                 sends_nothing,
-                "it asks for no name; remove the option",
+                "this agent sends no server name; remove the option",
             ),
             (
                 "agent-login=",
                 sends_nothing || agent == Agent::User("dnsAgent".to_owned()),
-                "it does not log in; remove the option",
+                "this agent does not log in; remove the option",
             ),
             (
                 "agent-path=",
                 !is_http,
-                "only `http` asks for a path; remove the option",
+                "only `http` requests a path; remove the option",
             ),
             (
                 "expect=",
                 !is_http,
-                "only `http` gets a status; remove the option",
+                "only `http` receives a status code; remove the option",
             ),
             (
                 "check-port=",

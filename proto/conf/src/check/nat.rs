@@ -49,10 +49,10 @@ impl<'a> Checker<'a> {
             return None;
         };
         if from.text != "from" && statement.arguments.len() >= 3 {
-            let message = "`Outbound` does not say from which address";
+            let message = "`Outbound` has no source address";
             self.findings.push(
                 Finding::error(Code::MissingArgument, from.span(), message)
-                    .label("`from` has to stand here")
+                    .label("expected `from` here")
                     .help(format!("write `{}`", Directive::Outbound.usage())),
             );
             return None;
@@ -105,7 +105,7 @@ impl<'a> Checker<'a> {
             }
             Entry::Occupied(first) => first.get().clone(),
         };
-        let message = format!("`{}` of {version} is given twice", line.directive.name());
+        let message = format!("`{}` is given twice for {version}", line.directive.name());
         self.findings.push(
             Finding::error(Code::DuplicateDirective, line.span(), message)
                 .label("again here")

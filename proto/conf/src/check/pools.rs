@@ -307,7 +307,7 @@ impl<'a> Checker<'a> {
                     block.span(),
                     "every ATM of this pool is a witness",
                 )
-                .label("nobody here carries traffic")
+                .label("no ATM can forward traffic")
                 .help("remove `witness` from at least one `AddAtm` line"),
             );
         }
@@ -318,10 +318,10 @@ impl<'a> Checker<'a> {
                 Finding::warning(
                     Code::TwoAtms,
                     second.clone(),
-                    "two ATMs survive the loss of neither: the one that is left has no majority",
+                    "a cluster of two ATMs cannot survive a failure: the remaining ATM has no quorum",
                 )
-                .label("nobody serves without it")
-                .help("add a third one; `AddAtm <host-or-ip> witness` needs no place in the network of the virtual addresses"),
+                .label("forwarding stops if either ATM fails")
+                .help("add a third ATM; a witness (`AddAtm <host-or-ip> witness`) need not be on the network of the virtual addresses"),
             );
         }
         if let Some(excess) = places.get(ATMS_MAX) {
@@ -332,7 +332,7 @@ impl<'a> Checker<'a> {
             self.findings.push(
                 Finding::error(Code::TooManyAtms, excess.clone(), message)
                     .label("one too many")
-                    .help("every ATM has a vote, and each more makes agreement slower; three or five are usual"),
+                    .help("every ATM votes, so more ATMs make commits slower; three or five are typical"),
             );
         }
     }

@@ -25,8 +25,8 @@ pub(super) fn check(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
             let message = format!("no `Gateway` has the IP version of the server {address}");
             report(
                 Finding::error(Code::NatWithoutGateway, ConfigPath::ServerHost(i), message)
-                    .related(ConfigPath::Nat, "the gateway in this block is of the other version")
-                    .help("add a second `Gateway` line to the `NAT` block: answers must come back through the active ATM; or add `source=<address>`"),
+                    .related(ConfigPath::Nat, "the gateway in this block has the other IP version")
+                    .help("add a second `Gateway` line to the `NAT` block: replies must pass through the active ATM; or add `source=<address>`"),
             );
         }
         if let Some(subnet) = outside(nat, address) {
@@ -34,7 +34,7 @@ pub(super) fn check(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
             report(
                 Finding::warning(Code::OutsideSubnet, ConfigPath::ServerHost(i), message)
                     .related(ConfigPath::Nat, "the subnet is given in this block")
-                    .help("its answers may not come back through the gateway"),
+                    .help("its replies might bypass the gateway"),
             );
         }
     }
@@ -47,17 +47,18 @@ fn outbound(view: &ResolvedView<'_>, nat: &Nat, report: &mut ProblemSink<'_>) {
         let mut vips = view.vips.iter().flatten();
         // One without an address yet may have this one.
         if !vips.any(|(place, _)| place.address().is_none_or(|vip| vip == from)) {
-            let message = format!("{from} is no virtual address");
+            let message = format!("{from} is not a virtual address");
             report(
-                Finding::error(Code::OutboundFrom, ConfigPath::Outbound(i), message)
-                    .help("name an address of a `VirtualHost`: the active ATM has it, and answers come there"),
+                Finding::error(Code::OutboundFrom, ConfigPath::Outbound(i), message).help(
+                    "use an address of a `VirtualHost`, so that replies reach the active ATM",
+                ),
             );
         }
         if nat.gateway_of(from).is_none() {
             let message = format!("no `Gateway` has the IP version of {from}");
             report(
                 Finding::error(Code::NatWithoutGateway, ConfigPath::Outbound(i), message)
-                    .related(ConfigPath::Nat, "it has to stand in this block")
+                    .related(ConfigPath::Nat, "the `Gateway` belongs in this block")
                     .help("add a `Gateway` line: the servers need it as their default gateway"),
             );
         }

@@ -28,7 +28,9 @@ pub(super) fn check(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
                     format!("`{name}` is an ATM, so packets reach it by `tunnel`"),
                 )
                 .related(atm, "this ATM")
-                .help("write `tunnel`: `direct` would mix its packets with those for other servers"),
+                .help(
+                    "write `tunnel`: `direct` would mix its packets with those for other servers",
+                ),
             ),
             None => report(
                 Finding::error(
@@ -37,7 +39,7 @@ pub(super) fn check(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
                     format!("`{name}` is an ATM, and cannot be reached by `nat`"),
                 )
                 .related(atm, "this ATM")
-                .help("write `tunnel`: answers of a server on the active ATM would leave with its own address"),
+                .help("write `tunnel`: replies from a server on the active ATM would bypass NAT"),
             ),
         }
     }

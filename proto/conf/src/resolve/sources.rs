@@ -26,7 +26,9 @@ pub(super) fn check(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
             report(
                 Finding::error(Code::AddressConflict, subject, message)
                     .related(*owner, format!("{what} has it"))
-                    .help("answers to a source address belong to the cluster alone; give it one of its own"),
+                    .help(
+                        "a source address must be used for nothing else; choose an unused address",
+                    ),
             );
         }
         let server = view.servers.get(i).copied().flatten();

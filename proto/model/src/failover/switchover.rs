@@ -46,7 +46,7 @@ pub enum SwitchoverError {
     #[error("{0} did not take over; the ATMs elect another")]
     Lost(String),
     /// The cluster did not commit it.
-    #[error("the end of the ownership was not committed: {0}")]
+    #[error("the end of the epoch was not committed: {0}")]
     NotCommitted(String),
 }
 

@@ -18,7 +18,7 @@ pub const AWAY_MAX: Duration = Duration::from_secs(12);
 
 /// Why a host that is gone is down, for people.
 pub const AGENT_GONE_REASON: &str =
-    "its atmd is not heard any more, and nothing else unpacks the tunnel there: start it";
+    "its atmd has disconnected, and nothing else decapsulates tunnel packets there: start atmd";
 
 /// The daemons of servers: whether they are there, and are needed.
 #[derive(Clone, Debug, Default)]

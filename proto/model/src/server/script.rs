@@ -31,7 +31,7 @@ pub struct SetupScript<'a> {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SetupScriptError {
     /// It would be more than a word to the shell.
-    #[error("{0:?} is not the name of an interface as `ip link` shows it")]
+    #[error("{0:?} is not a valid interface name; see `ip link`")]
     Interface(String),
     /// No TCP segment fits the tunnel.
     #[error("an MTU of {mtu} leaves no room for TCP inside the tunnel: {needed} or more is needed")]
@@ -58,12 +58,12 @@ impl SetupScript<'_> {
         let ruleset = self.checked_ruleset()?;
         let mut text = self.title("becomes the server");
         if self.part.method == Method::Nat {
-            text += "#\n# It is reached by nat alone, and nothing on it has to be changed.\n";
+            text += "#\n# It is reached only by nat, so it needs no changes.\n";
             return Ok(text + &self.gateway());
         }
         text += &format!(
-            "# For a root shell: `sh -e`. May be run again. `--undo` prints the way back, which needs {SAVED}.\n\
-             # None of the VIPs may be an address of another interface than lo: it would answer ARP for it.\n"
+            "# Run as root with `sh -e`. Safe to run again. `--undo` prints the undo script, which needs {SAVED}.\n\
+             # Assign the VIPs to no interface other than lo, or the host will answer ARP for them.\n"
         );
         text += &self.gateway();
         text += &self.save();
@@ -72,7 +72,7 @@ impl SetupScript<'_> {
             text += REVERSE_PATH;
             text += &self.tunnel(ruleset);
         }
-        text += "\n# The VIPs, last of all.\nip link set lo up\n";
+        text += "\n# Add the VIPs last.\nip link set lo up\n";
         for vip in &self.part.vips {
             _ = match vip {
                 IpAddr::V4(vip) => writeln!(text, "ip addr replace {vip}/32 dev lo"),
@@ -94,9 +94,9 @@ impl SetupScript<'_> {
         let tunnelled = self.checked_ruleset()?.is_some();
         let mut text = self.title("is no longer the server");
         if self.part.method == Method::Nat {
-            return Ok(text + "#\n# It is reached by nat alone: nothing on it was changed.\n");
+            return Ok(text + "#\n# It is reached only by nat, so nothing was changed.\n");
         }
-        text += "# For a root shell: `sh -e`. May be run again.\n\n# The VIPs, first of all.\n";
+        text += "# Run as root with `sh -e`. Safe to run again.\n\n# Remove the VIPs first.\n";
         for vip in &self.part.vips {
             let length = if vip.is_ipv4() { 32 } else { 128 };
             _ = writeln!(
@@ -105,7 +105,7 @@ impl SetupScript<'_> {
             );
         }
         if tunnelled {
-            text += "\n# The tunnel.\n";
+            text += "\n# Remove the tunnel.\n";
             for (device, _) in self.devices() {
                 _ = writeln!(text, "ip link del {device} 2> /dev/null || true");
             }
@@ -114,7 +114,7 @@ impl SetupScript<'_> {
         }
         _ = write!(
             text,
-            "\n# The settings of before; an interface that is gone has none.\n\
+            "\n# Restore the saved sysctls, skipping interfaces that no longer exist.\n\
              [ ! -e {SAVED} ] || {{ sysctl -q -e -p {SAVED} && rm {SAVED}; }}\n"
         );
         Ok(text)
@@ -173,7 +173,7 @@ impl SetupScript<'_> {
     fn gateway(&self) -> String {
         self.part.nat_gateway.map_or_else(String::new, |gateway| {
             format!(
-                "# Answers of services that are reached by nat have to go through the Gateway; routes are yours to set:\n\
+                "# Replies of nat services must go through the Gateway. Set the route yourself:\n\
                  #   ip route replace default via {gateway}\n"
             )
         })
@@ -194,7 +194,7 @@ impl SetupScript<'_> {
             ""
         };
         format!(
-            "\n# The settings as they are, once.\n\
+            "\n# Save the original sysctls on the first run.\n\
              if [ ! -e {SAVED} ]; then\n  {{\n    sysctl {}{filters}\n  }} > {SAVED}.new\n  mv {SAVED}.new {SAVED}\nfi\n",
             keys.join(" ")
         )
@@ -203,7 +203,7 @@ impl SetupScript<'_> {
     fn suppress_arp(&self) -> String {
         let silent = ARP_IGNORE_SILENT.map(|value| value.to_string()).join("|");
         format!(
-            "\n# No ARP for the VIPs: the ATMs speak for them.\n\
+            "\n# Suppress ARP for the VIPs; the active ATM answers for them.\n\
              for dev in all {}; do\n  \
              case $(sysctl -n net/ipv4/conf/$dev/arp_ignore) in {silent}) ;; *) sysctl -w net/ipv4/conf/$dev/arp_ignore={ARP_IGNORE} ;; esac\n  \
              [ $(sysctl -n net/ipv4/conf/$dev/arp_announce) -ge {ARP_ANNOUNCE} ] || sysctl -w net/ipv4/conf/$dev/arp_announce={ARP_ANNOUNCE}\n\
@@ -215,7 +215,7 @@ impl SetupScript<'_> {
     fn tunnel(&self, ruleset: &str) -> String {
         let (local, ipv6) = (self.part.address, self.has_ipv6());
         let mtu = tunnel_mtu(self.mtu, local, ipv6);
-        let mut text = "\n# What comes through the tunnel is unpacked by the kernel.\n".to_owned();
+        let mut text = "\n# The kernel decapsulates tunnel packets.\n".to_owned();
         for (device, kind) in self.devices() {
             _ = write!(
                 text,
@@ -232,7 +232,7 @@ impl SetupScript<'_> {
                 _ = writeln!(text, "sysctl -e -w net/ipv6/conf/{device}/disable_ipv6=1");
             }
         }
-        text += "\n# Segments of answers fit the tunnel, and it takes packets ";
+        text += "\n# Clamp the MSS to fit the tunnel, and accept tunnel packets ";
         text += if self.senders.is_empty() {
             "to VIPs only.\n# From every sender: an ATM has no known address in the IP version of the tunnel.\n"
         } else {
@@ -256,7 +256,7 @@ impl SetupScript<'_> {
 
 /// Without it on `all` no single device can be without one: the kernel takes the larger value of both.
 const REVERSE_PATH: &str = "
-# No reverse path filter on `all`, which would hold for the tunnel; each interface that had it from there gets it itself.
+# Move reverse path filtering from `all` to each interface, so that the tunnel is exempt.
 strict=$(sysctl -n net/ipv4/conf/all/rp_filter)
 for filter in /proc/sys/net/ipv4/conf/*/rp_filter; do
   case $filter in */atmtun[01]/*) continue ;; esac

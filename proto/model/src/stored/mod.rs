@@ -18,7 +18,7 @@ use conf::{CheckTls, ForwardingMethod, OnDown, Ports, Protocol, Replication, Sch
 #[derive(Debug, thiserror::Error)]
 pub enum Malformed {
     /// No protocol buffer.
-    #[error("not a protocol buffer of this kind")]
+    #[error("not a valid protobuf message of the expected type")]
     Buffer(#[from] prost::DecodeError),
     /// This version writes other bytes for what it has read.
     #[error("it has a field that this version does not know, or is damaged")]
