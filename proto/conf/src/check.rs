@@ -1,7 +1,9 @@
-//! From the text of a file to a [`Config`]: every problem at once, each at its place.
+//! Validates a configuration file and builds a [`Config`]. All problems are reported together, each
+//! with its location.
 //!
-//! The draft holds a part for every line that names one, with a stand-in for each value that is wrong (port 0, host
-//! ""), so that one mistake does not bring others in its wake. A draft with an error never leaves this module.
+//! The checker builds a draft in which each invalid value is replaced by a placeholder, such as
+//! port 0 or an empty host name. This keeps one mistake from causing follow-up errors. A draft with
+//! errors never leaves this module.
 
 mod blocks;
 mod nat;
@@ -25,31 +27,32 @@ use super::types::{AtmPool, Config, Host};
 use super::values::{self, ValueError};
 use super::{references, resolve};
 
-/// What became of a file.
+/// The result of validating a configuration file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CheckedFile {
-    /// The configuration; `None` exactly if a diagnostic is an error.
+    /// The configuration, or `None` if any diagnostic is an error.
     pub config: Option<Config>,
-    /// Every problem, in the order of the file.
+    /// All errors and warnings, in file order.
     pub diagnostics: Vec<Diagnostic>,
-    /// Where the parts of the configuration stand.
+    /// The location in the file of each part of the configuration.
     pub places: SourceMap,
 }
 
-/// Checks a whole file. `file_name` is only repeated in the diagnostics.
+/// Parses and validates a configuration file. `file_name` is used only in diagnostics.
 ///
-/// What depends on the addresses of host names is checked as far as addresses are written in the file;
-/// [`CheckedFile::check_resolved`] does the rest.
+/// Host names are not resolved, so address checks cover only literal addresses. Call
+/// [`CheckedFile::check_resolved`] for the rest.
 #[must_use]
 pub fn check(file_name: &str, source: &str) -> CheckedFile {
     check_after(Findings::default(), file_name, source)
 }
 
-/// Like [`check`], for bytes that may not be UTF-8. Positions and spans are those of [`String::from_utf8_lossy`].
+/// Like [`check`], but accepts bytes that may not be valid UTF-8. Positions and spans refer to the
+/// result of [`String::from_utf8_lossy`].
 #[must_use]
 pub fn check_bytes(file_name: &str, bytes: &[u8]) -> CheckedFile {
     let mut findings = Findings::default();
-    // What is too large is refused by its size alone, before it is copied.
+    // Avoid copying an oversized file. One byte over the limit is enough to reject it.
     let bytes = bytes.get(..FILE_BYTES_MAX + 1).unwrap_or(bytes);
     let mut at = 0;
     for chunk in bytes.utf8_chunks() {
@@ -94,7 +97,8 @@ fn check_after(mut findings: Findings, file_name: &str, source: &str) -> Checked
         findings.push(at_place(finding))
     });
 
-    // The canonical form says what the file left to defaults. It must be readable as well, for it is what is stored.
+    // The canonical form spells out all defaults, so it can be larger than the file. It must also
+    // fit the size limit, or it could not be read back.
     const GROWTH_MAX: usize = 16;
     if !findings.has_errors() && source.len() > FILE_BYTES_MAX / GROWTH_MAX {
         let canonical = print(&draft).len();
@@ -120,8 +124,8 @@ fn check_after(mut findings: Findings, file_name: &str, source: &str) -> Checked
 }
 
 impl CheckedFile {
-    /// [`Config::problems`], each at its place in `source`, the text that was checked. What the check said already is
-    /// not said again.
+    /// Runs [`Config::problems`] and locates each problem in `source`, which must be the text that
+    /// was checked. Omits problems that are already in `self.diagnostics`.
     #[must_use]
     pub fn check_resolved(
         &self,
@@ -160,12 +164,12 @@ fn empty() -> Config {
     }
 }
 
-/// The stand-in for a host that is wrong; no host has this name.
+/// Returns the placeholder for an invalid host. No valid host has an empty name.
 fn no_host() -> Host {
     Host::Name(String::new())
 }
 
-/// What has a name of its own.
+/// The kinds of named items. Each kind has its own namespace.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum NameKind {
     Agent,
@@ -191,7 +195,7 @@ struct Checker<'a> {
     findings: Findings,
     draft: Config,
     places: SourceMap,
-    /// The line that begins the `AtmPool` block.
+    /// The span of the line that opens the `AtmPool` block.
     atm_pool: Option<Range<usize>>,
     declared: BTreeMap<(NameKind, &'a str), Range<usize>>,
 }
@@ -231,7 +235,8 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// The lines that may stand once, by their directive; of several the first counts.
+    /// Collects the directives that may appear only once. Reports duplicates, and keeps the first
+    /// occurrence.
     fn singles<'t>(&mut self, statements: &'t [ParsedStatement<'a>]) -> Singles<'t, 'a> {
         let mut singles = Singles::new();
         for statement in statements
@@ -253,7 +258,8 @@ impl<'a> Checker<'a> {
         singles
     }
 
-    /// The argument of a line with exactly one.
+    /// Returns the argument of `directive` if the line is present. Reports an error unless it has
+    /// exactly one argument.
     fn single_argument(
         &mut self,
         singles: &Singles<'_, 'a>,
@@ -268,7 +274,7 @@ impl<'a> Checker<'a> {
         statement.arguments.first().copied()
     }
 
-    /// Complains unless a line has `least` to `most` arguments.
+    /// Reports an error unless the statement has between `least` and `most` arguments.
     fn count(&mut self, statement: &ParsedStatement<'a>, least: usize, most: usize) {
         let (name, usage) = (statement.directive.name(), statement.directive.usage());
         self.count_words(
@@ -281,14 +287,14 @@ impl<'a> Checker<'a> {
         );
     }
 
-    /// The one argument of the line that begins a block.
+    /// Returns the single argument on a block's opening line.
     fn block_argument(&mut self, block: &ParsedBlock<'a>) -> Option<Token<'a>> {
         let (name, usage) = (block.kind.begin(), block.kind.usage());
         self.count_words(name, usage, block.span(), &block.arguments, 1, 1);
         block.arguments.first().copied()
     }
 
-    /// The argument of the line that begins a block which takes options.
+    /// Returns the first argument on a block's opening line, which may be followed by options.
     fn optioned_block_argument(&mut self, block: &ParsedBlock<'a>) -> Option<Token<'a>> {
         let (name, usage) = (block.kind.begin(), block.kind.usage());
         let most = usize::MAX;
@@ -340,7 +346,7 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// The value, or `None` after a complaint about the word.
+    /// Returns the parsed value, or reports the error at `word` and returns `None`.
     fn accept<T>(&mut self, word: Token<'a>, value: Result<T, ValueError>) -> Option<T> {
         value
             .map_err(|error| {
@@ -388,7 +394,8 @@ impl<'a> Checker<'a> {
             .unwrap_or_else(no_host)
     }
 
-    /// Whether the name is new; complains if it is not, or is no name.
+    /// Declares a name, and returns false if it is a duplicate. Reports duplicate and malformed
+    /// names.
     fn declare(&mut self, kind: NameKind, word: Token<'a>) -> bool {
         self.accept(word, values::name(word.text));
         let span = word.span();

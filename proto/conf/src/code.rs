@@ -1,4 +1,4 @@
-//! The kinds of problems a configuration can have, under names that do not change.
+//! Stable codes for the problems that a configuration can have.
 
 use std::fmt;
 
@@ -6,7 +6,8 @@ use serde::{Serialize, Serializer};
 
 macro_rules! codes {
     ($($(#[$doc:meta])* $variant:ident = $text:literal,)*) => {
-        /// The kind of a problem. Its text is stable: scripts may depend on it.
+        /// The kind of a configuration problem. Its text form is stable, so scripts may depend on
+        /// it.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[non_exhaustive]
         pub enum Code {
@@ -14,10 +15,10 @@ macro_rules! codes {
         }
 
         impl Code {
-            /// Every code, in the order of the documentation.
+            /// All codes, in the order in which the documentation lists them.
             pub const ALL: &[Self] = &[$(Self::$variant,)*];
 
-            /// The stable name, in kebab-case.
+            /// Returns the stable kebab-case name of the code.
             #[must_use]
             pub const fn as_str(self) -> &'static str {
                 match self {
@@ -29,69 +30,63 @@ macro_rules! codes {
 }
 
 codes! {
-    /// More than [`FILE_BYTES_MAX`](super::FILE_BYTES_MAX) bytes.
+    /// The file is larger than [`FILE_BYTES_MAX`](super::FILE_BYTES_MAX) bytes.
     FileTooLarge = "file-too-large",
-    /// More than [`LINE_BYTES_MAX`](super::LINE_BYTES_MAX) bytes.
+    /// A line is longer than [`LINE_BYTES_MAX`](super::LINE_BYTES_MAX) bytes.
     LineTooLong = "line-too-long",
-    /// Bytes that are not UTF-8.
     InvalidUtf8 = "invalid-utf8",
-    /// A control character other than tab and line end.
+    /// The file contains a control character other than a tab or a line ending.
     ControlCharacter = "control-character",
-    /// More problems than are reported.
+    /// Further problems were found but are not shown.
     TooManyProblems = "too-many-problems",
-    /// The first word of a line is no keyword.
+    /// The first word of a line is not a keyword.
     UnknownKeyword = "unknown-keyword",
-    /// A keyword that belongs in another block.
+    /// A keyword appears outside the block that it belongs in.
     MisplacedKeyword = "misplaced-keyword",
-    /// A block without its end.
+    /// A block has no `End` line.
     UnclosedBlock = "unclosed-block",
-    /// A block closed by the end of another kind of block.
+    /// A block is closed by the `End` keyword of a different kind of block.
     WrongEnd = "wrong-end",
-    /// An end without a block.
+    /// An `End` keyword appears while no block is open.
     StrayEnd = "stray-end",
-    /// Too few arguments.
     MissingArgument = "missing-argument",
-    /// Too many arguments.
     ExtraArgument = "extra-argument",
-    /// A block without a line it needs.
+    /// A block lacks a required line.
     MissingDirective = "missing-directive",
-    /// A directive with one value, given twice.
+    /// A directive that may appear only once is repeated.
     DuplicateDirective = "duplicate-directive",
-    /// A block that stands once, given twice.
+    /// A block that may appear only once is repeated.
     DuplicateBlock = "duplicate-block",
-    /// A name, or a reference to it, given twice.
+    /// A name is declared twice, or added to the same list twice.
     DuplicateName = "duplicate-name",
-    /// A flag or option given twice.
     DuplicateOption = "duplicate-option",
-    /// Not a name.
+    /// A name is too long or contains invalid characters.
     BadName = "bad-name",
-    /// Not an absolute path.
+    /// A program's path is not absolute, or is too long.
     BadPath = "bad-path",
-    /// Not `tcp:<ports>` or `udp:<ports>`.
+    /// A port list is not of the form `tcp:<ports>` or `udp:<ports>`.
     BadPort = "bad-port",
-    /// Not `<service>/<weight>`, or a weight out of bounds.
+    /// A weight is missing or out of range.
     BadWeight = "bad-weight",
-    /// Not a whole number, or out of bounds.
+    /// A number is malformed or out of range.
     BadNumber = "bad-number",
-    /// Not a duration, zero, or out of bounds.
+    /// A duration is malformed, zero or out of range.
     BadDuration = "bad-duration",
-    /// Not an address, or one that no host can have.
+    /// An IP address is malformed, or is not a usable unicast address.
     BadAddress = "bad-address",
-    /// Neither an address nor a host name.
+    /// A host is neither an IP address nor a valid host name.
     BadHost = "bad-host",
-    /// Not a network mask.
+    /// A network mask or prefix length is invalid.
     BadMask = "bad-mask",
-    /// A forwarding method that does not exist.
+    /// The forwarding method is not `direct`, `tunnel` or `nat`.
     UnknownMethod = "unknown-method",
-    /// A flag or option that does not exist.
     UnknownOption = "unknown-option",
-    /// An option with a value it cannot have.
     BadOptionValue = "bad-option-value",
-    /// An option that has no effect without another.
+    /// An option has no effect in combination with the other settings.
     OptionWithoutEffect = "option-without-effect",
-    /// A service over UDP with an agent of ours that speaks TCP only.
+    /// A UDP service uses a built-in agent that supports only TCP.
     TcpOnlyAgent = "tcp-only-agent",
-    /// `tls=` asks an agent of ours for a way to encrypt that its protocol, or UDP, does not have.
+    /// `tls=` selects a mode that the built-in agent's protocol, or UDP, does not support.
     TlsNotSpoken = "tls-not-spoken",
     /// A service names an agent that does not exist.
     UnknownAgent = "unknown-agent",
@@ -101,67 +96,65 @@ codes! {
     UnknownServer = "unknown-server",
     /// A virtual host adds a pool that does not exist.
     UnknownPool = "unknown-pool",
-    /// A `UserCheck` with the name of a built-in agent.
+    /// A `UserCheck` block has the name of a built-in agent.
     BuiltInAgent = "built-in-agent",
-    /// More services than `NumServices`.
+    /// The file has more services than `NumServices` allows.
     TooManyServices = "too-many-services",
-    /// More servers than `NumServers`.
+    /// The file has more servers than `NumServers` allows.
     TooManyServers = "too-many-servers",
-    /// More than [`ATMS_MAX`](super::ATMS_MAX) ATMs.
+    /// The file has more than [`ATMS_MAX`](super::ATMS_MAX) ATMs.
     TooManyAtms = "too-many-atms",
-    /// More than [`VIRTUAL_ADDRESSES_MAX`](super::VIRTUAL_ADDRESSES_MAX) virtual addresses, or more than
-    /// [`SOURCE_ADDRESSES_MAX`](super::SOURCE_ADDRESSES_MAX) source addresses.
+    /// The file has more than [`VIRTUAL_ADDRESSES_MAX`](super::VIRTUAL_ADDRESSES_MAX) VIPs, or more
+    /// than [`SOURCE_ADDRESSES_MAX`](super::SOURCE_ADDRESSES_MAX) source addresses.
     TooManyAddresses = "too-many-addresses",
-    /// No `AtmPool` block.
     NoAtmPool = "no-atm-pool",
-    /// No ATM that carries traffic.
+    /// All ATMs are witnesses, so none can forward traffic.
     OnlyWitnesses = "only-witnesses",
-    /// Two ATMs without a witness: none of them may fail.
+    /// The cluster has two ATMs and no witness, so it cannot survive a failure.
     TwoAtms = "two-atms",
-    /// A `nat` server without `source=`, and no `Gateway`.
+    /// A `nat` server without `source=`, or an `Outbound` line, has no `Gateway`.
     NatWithoutGateway = "nat-without-gateway",
-    /// An `Outbound` line from what is no virtual address.
+    /// The address on an `Outbound` line is not a VIP.
     OutboundFrom = "outbound-from",
-    /// A server with `source=` and another method than `nat`.
+    /// A server has `source=`, but its method is not `nat`.
     SourceWithoutNat = "source-without-nat",
-    /// A service over TCP with `per-packet`, or a `nat` server that offers one over UDP.
+    /// `per-packet` is set on a TCP service, or on a service that a `nat` server offers.
     PerPacketNotPossible = "per-packet-not-possible",
-    /// A `direct` server that is an ATM.
+    /// A server with method `direct` is also an ATM.
     DirectToAtm = "direct-to-atm",
-    /// A `nat` server that is an ATM.
+    /// A server with method `nat` is also an ATM.
     NatToAtm = "nat-to-atm",
-    /// A check that may outlast its interval.
+    /// A health check's timeout is longer than its interval.
     TimeoutExceedsFrequency = "timeout-exceeds-frequency",
-    /// A subnet whose address is one of its hosts.
+    /// A subnet's address has host bits set.
     HostBits = "host-bits",
-    /// A service that no server offers.
+    /// No server offers the service.
     ServiceNotOffered = "service-not-offered",
-    /// A server that no pool adds.
+    /// The server is not in any pool.
     ServerNotInPool = "server-not-in-pool",
-    /// A pool that adds no server.
+    /// A server pool has no servers.
     EmptyPool = "empty-pool",
-    /// A pool that no virtual host adds.
+    /// No virtual host uses the server pool.
     PoolNotUsed = "pool-not-used",
-    /// An agent that no service names.
+    /// No service uses the `UserCheck` agent.
     AgentNotUsed = "agent-not-used",
-    /// No `VirtualHost` block.
     NoVirtualHost = "no-virtual-host",
-    /// A name without an address.
+    /// A host name could not be resolved.
     UnresolvedHost = "unresolved-host",
-    /// Two ATMs, or two virtual addresses of one host, with one address.
+    /// Two ATMs have the same address, or a virtual host lists the same VIP twice.
     DuplicateAddress = "duplicate-address",
-    /// One address offers one service of one virtual host twice.
+    /// One server address offers a service twice within one virtual host.
     DuplicateOffer = "duplicate-offer",
-    /// A virtual address that is the address of an ATM or a server, or a source address that is one of the three.
+    /// A VIP, gateway or source address is already in use, for example by an ATM or a server.
     AddressConflict = "address-conflict",
-    /// One virtual address has one protocol and port twice.
+    /// Two services use the same protocol and port on one VIP.
     ServiceOverlap = "service-overlap",
-    /// A virtual address and a server of different IP versions, with a method that cannot bridge them; or a server
-    /// and its source address.
+    /// A server's IP version differs from that of its source address, or from that of a VIP while
+    /// its method is not `tunnel`.
     MixedFamilies = "mixed-families",
-    /// An ATM outside the network of the first.
+    /// An ATM is not in the same network as the first ATM.
     OutsideNetwork = "outside-network",
-    /// A `nat` server outside the subnet.
+    /// A `nat` server is outside the `Subnet` of the `NAT` block.
     OutsideSubnet = "outside-subnet",
 }
 

@@ -1,4 +1,4 @@
-//! What is wrong with a configuration, where, and what to do about it.
+//! Errors and warnings about a configuration, each with a location and a suggested fix.
 
 use std::fmt;
 use std::ops::Range;
@@ -7,32 +7,31 @@ use serde::Serialize;
 
 use super::code::Code;
 
-/// Whether a configuration can be used in spite of it.
+/// Whether a problem makes the configuration unusable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
-    /// The configuration is refused.
+    /// The configuration is rejected.
     Error,
-    /// The configuration can be used; it probably says something that was not meant.
+    /// The configuration is usable, but probably does not do what was intended.
     Warning,
 }
 
-/// One problem at a place of type `P`: a span of the file, or a part of a configuration.
+/// A problem at a location of type `P`, which is either a byte range in the file or a part of a
+/// configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding<P> {
-    /// Whether the configuration is refused.
     pub severity: Severity,
-    /// The kind.
     pub code: Code,
-    /// The place at fault.
+    /// The location of the problem.
     pub at: P,
-    /// One sentence that names the thing.
+    /// A one-sentence description of the problem.
     pub message: String,
-    /// What to write beside the underlined text.
+    /// A short note to show next to the underlined text.
     pub label: Option<String>,
-    /// The way out.
+    /// A suggestion for fixing the problem.
     pub help: Option<String>,
-    /// Other places that matter, and why.
+    /// Other relevant locations, each with a label.
     pub related: Vec<(P, String)>,
 }
 
@@ -67,7 +66,7 @@ impl<P> Finding<P> {
         self
     }
 
-    /// `did you mean …?`, if there is something that may have been meant; it replaces an earlier help.
+    /// Replaces the help text with "did you mean ...?" if there is a suggestion.
     pub(super) fn did_you_mean(self, suggestion: Option<&str>) -> Self {
         match suggestion {
             Some(suggestion) => self.help(format!("did you mean `{suggestion}`?")),
@@ -80,7 +79,7 @@ impl<P> Finding<P> {
         self
     }
 
-    /// The same finding at other places.
+    /// Converts all of the finding's locations to another type.
     pub(super) fn map_location<Q>(self, place: impl Fn(P) -> Q) -> Finding<Q> {
         Finding {
             severity: self.severity,
@@ -107,41 +106,38 @@ impl<P> fmt::Display for Finding<P> {
     }
 }
 
-/// A problem at its place in a file.
+/// A problem at a line and column of a file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Diagnostic {
-    /// Whether the configuration is refused.
     pub severity: Severity,
-    /// The kind.
     pub code: Code,
-    /// The file, as the caller named it.
+    /// The file name that the caller supplied.
     pub file: String,
-    /// Line, from 1.
+    /// The line number, starting at 1.
     pub line: usize,
-    /// Column in characters, from 1.
+    /// The column in characters, starting at 1.
     pub column: usize,
-    /// Bytes of the offending text, on character boundaries; may be empty.
+    /// The byte range of the offending text. It lies on character boundaries and may be empty.
     pub span: Range<usize>,
-    /// One sentence that names the thing.
+    /// A one-sentence description of the problem.
     pub message: String,
-    /// What to write beside the underlined text.
+    /// A short note to show next to the underlined text.
     pub label: Option<String>,
-    /// The way out.
+    /// A suggestion for fixing the problem.
     pub help: Option<String>,
-    /// Other places that matter.
     pub related: Vec<Related>,
 }
 
-/// Another place that a problem is about.
+/// A secondary location that helps to explain a diagnostic.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Related {
-    /// Line, from 1.
+    /// The line number, starting at 1.
     pub line: usize,
-    /// Column in characters, from 1.
+    /// The column in characters, starting at 1.
     pub column: usize,
-    /// Bytes of the text.
+    /// The byte range in the file.
     pub span: Range<usize>,
-    /// Why it matters.
+    /// A note that explains why the location is relevant.
     pub label: String,
 }
 
@@ -162,7 +158,7 @@ impl fmt::Display for Diagnostic {
     }
 }
 
-/// Where the lines of a file begin.
+/// Maps byte offsets in a file to lines and columns.
 pub(super) struct LineIndex<'a> {
     source: &'a str,
     starts: Vec<usize>,
@@ -176,7 +172,7 @@ impl<'a> LineIndex<'a> {
         Self { source, starts }
     }
 
-    /// Line and column, both from 1, of a byte.
+    /// Returns the line and column of a byte offset, both starting at 1.
     pub(super) fn position(&self, byte: usize) -> (usize, usize) {
         let byte = self.source.floor_char_boundary(byte);
         let line = self.starts.partition_point(|start| *start <= byte);

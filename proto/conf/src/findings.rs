@@ -1,11 +1,11 @@
-//! Findings while they are gathered: bounded, put in the order of the file, with guesses at what was meant.
+//! Collects and sorts the problems found in a file, and suggests corrections for misspelled names.
 
 use std::ops::Range;
 
 use super::code::Code;
 use super::diagnostic::{Finding, Severity};
 
-/// Findings in a file, bounded.
+/// A bounded collection of the problems found in one file.
 #[derive(Debug, Default)]
 pub(super) struct Findings {
     kept: Vec<Finding<Range<usize>>>,
@@ -14,7 +14,8 @@ pub(super) struct Findings {
 }
 
 impl Findings {
-    /// Nobody reads more, and a hostile file of 1 MiB could have half a million.
+    /// Maximum number of errors, and of warnings, to keep. A malicious 1 MiB file could produce
+    /// half a million.
     const KEPT_OF_EACH_SEVERITY_MAX: usize = 200;
 
     pub(super) fn push(&mut self, finding: Finding<Range<usize>>) {
@@ -36,7 +37,8 @@ impl Findings {
         self.errors > 0
     }
 
-    /// Whether a further error would only be counted, so that looking for its cure is in vain.
+    /// Returns true if further errors will only be counted, so callers can skip computing
+    /// suggestions.
     pub(super) fn is_full_of_errors(&self) -> bool {
         self.errors >= Self::KEPT_OF_EACH_SEVERITY_MAX
     }
@@ -46,7 +48,7 @@ impl Findings {
         self.kept.is_empty()
     }
 
-    /// In the order of the file; the last one tells how many were left out.
+    /// Returns the findings in file order. If any were dropped, a final entry reports how many.
     pub(super) fn into_sorted(mut self) -> Vec<Finding<Range<usize>>> {
         self.kept
             .sort_by_key(|finding| (finding.at.start, finding.severity));
@@ -72,12 +74,12 @@ impl Findings {
     }
 }
 
-/// The candidate that `word` may have been meant to be.
+/// Returns the candidate closest to `word`, if it is close enough for `word` to be a typo.
 pub(super) fn suggest<'a>(
     word: &str,
     candidates: impl IntoIterator<Item = &'a str>,
 ) -> Option<&'a str> {
-    // More than anybody has names; keeps the search short for a hostile file.
+    // These limits exceed any real configuration, and bound the work for a malicious file.
     const CANDIDATES_MAX: usize = 1000;
     const WORD_BYTES_MAX: usize = 64;
     if word.len() > WORD_BYTES_MAX {

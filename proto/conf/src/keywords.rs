@@ -1,6 +1,5 @@
-//! The keywords of the file, which block each belongs in, and how its line is written.
+//! The keywords of the configuration file, with their syntax and the block that each belongs in.
 
-/// A kind of block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum BlockKind {
     Nat,
@@ -12,7 +11,7 @@ pub(super) enum BlockKind {
     VirtualHost,
 }
 
-/// A line that is neither the begin nor the end of a block.
+/// A keyword that neither opens nor closes a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Directive {
     NetworkMask,
@@ -43,7 +42,7 @@ pub(super) enum Directive {
     AddServerPool,
 }
 
-/// What the first word of a line can be.
+/// The meaning of the first word of a line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Keyword {
     Begin(BlockKind),
@@ -86,7 +85,7 @@ impl BlockKind {
         }
     }
 
-    /// How the line that begins the block is written.
+    /// Returns the syntax of the block's opening line.
     pub(super) const fn usage(self) -> &'static str {
         match self {
             Self::Nat => "NAT",
@@ -130,7 +129,7 @@ impl Directive {
         Self::AddServerPool,
     ];
 
-    /// How the line is written; its first word is the keyword.
+    /// Returns the directive's syntax, starting with its keyword.
     pub(super) const fn usage(self) -> &'static str {
         match self {
             Self::NetworkMask => "NetworkMask <mask>",
@@ -170,7 +169,7 @@ impl Directive {
         self.usage().split(' ').next().unwrap_or_default()
     }
 
-    /// The block the line belongs in; `None`: outside of all.
+    /// Returns the block that the directive belongs in, or `None` for a top-level directive.
     pub(super) const fn home(self) -> Option<BlockKind> {
         match self {
             Self::NetworkMask | Self::Notify => None,
@@ -195,7 +194,8 @@ impl Directive {
         }
     }
 
-    /// Whether the line may stand several times in its block; some may once for each IP version.
+    /// Returns true if the directive may be repeated in its block. `Subnet` and `Gateway` may
+    /// appear once per IP version.
     pub(super) const fn repeats(self) -> bool {
         matches!(
             self,
@@ -213,7 +213,7 @@ impl Directive {
     }
 }
 
-/// The keyword that a word is, in whatever case.
+/// Looks up a keyword, ignoring case.
 pub(super) fn find(word: &str) -> Option<Keyword> {
     all()
         .find(|(name, _)| name.eq_ignore_ascii_case(word))
@@ -233,12 +233,12 @@ fn all() -> impl Iterator<Item = (&'static str, Keyword)> {
     begins.chain(ends).chain(directives)
 }
 
-/// Every keyword of the file, as the documentation writes it.
+/// Returns all keywords, spelled as in the documentation.
 pub fn keywords() -> impl Iterator<Item = &'static str> {
     all().map(|(name, _)| name)
 }
 
-/// Every flag and option that may end a line, as the documentation writes it: `sticky`, `persist=`, …
+/// Returns all flags and options, spelled as in the documentation, such as `sticky` and `persist=`.
 pub fn options() -> impl Iterator<Item = &'static str> {
     NOTIFY_OPTIONS
         .iter()

@@ -1,6 +1,8 @@
-//! Lines and words of a configuration, with the bytes they stand at. Knows no keyword.
+//! Splits a configuration file into lines and tokens, and records their byte offsets. The lexer
+//! knows nothing about keywords.
 //!
-//! Invariant: every word is non-empty, lies on one line and holds no blank, `#` or control character.
+//! Invariant: a token is non-empty, lies on one line, and contains no space, `#` or control
+//! character.
 
 use std::ops::Range;
 
@@ -8,15 +10,16 @@ use super::code::Code;
 use super::diagnostic::Finding;
 use super::findings::Findings;
 
-/// A file of 4,000 servers is a quarter of this; a bigger one is not a configuration, and it is part of a log entry.
+/// Maximum file size in bytes. The file must fit into a Raft log entry. A file with 4,000 servers
+/// takes about a quarter of this.
 pub const FILE_BYTES_MAX: usize = 1 << 20;
-/// An `AddServer` line with a hundred services is 2,000 bytes; a longer line is not text.
+/// Maximum line length in bytes. An `AddServer` line with a hundred services takes about 2,000.
 pub const LINE_BYTES_MAX: usize = 4096;
 
-/// Some editors begin a UTF-8 file with this mark; it says nothing.
+/// The byte order mark, which some editors put at the start of a UTF-8 file. It is ignored.
 const BYTE_ORDER_MARK: char = '\u{feff}';
 
-/// A run of characters between blanks.
+/// A whitespace-delimited word and its byte offset in the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Token<'a> {
     pub(super) text: &'a str,
@@ -28,7 +31,7 @@ impl<'a> Token<'a> {
         self.start..self.start + self.text.len()
     }
 
-    /// Splits at the first `separator`: what stands before it and after it.
+    /// Splits the token into the parts before and after the first `separator`.
     pub(super) fn split(self, separator: char) -> Option<(Token<'a>, Token<'a>)> {
         let (before, after) = self.text.split_once(separator)?;
         let start = self.start + before.len() + separator.len_utf8();
@@ -42,15 +45,16 @@ impl<'a> Token<'a> {
     }
 }
 
-/// From the first to the last of some words of one line.
+/// Returns the byte range from the first to the last of `words`, which must be on one line.
 pub(super) fn span_of(words: &[Token<'_>]) -> Option<Range<usize>> {
     Some(words.first()?.span().start..words.last()?.span().end)
 }
 
-/// A line that says something: one word or more.
+/// The tokens of one non-empty line.
 pub(super) type TokenLine<'a> = Vec<Token<'a>>;
 
-/// The lines that are neither blank nor comment. A file that is too large has none.
+/// Tokenizes `source`, skipping blank lines and comments. Returns no lines if the file is too
+/// large.
 pub(super) fn lines<'a>(source: &'a str, findings: &mut Findings) -> Vec<TokenLine<'a>> {
     if source.len() > FILE_BYTES_MAX {
         let message = format!(
@@ -113,7 +117,7 @@ fn line<'a>(text: &'a str, start: usize, findings: &mut Findings) -> TokenLine<'
                 start: start + from,
             });
         }
-        // The blank after the piece may be a control character of two bytes (U+0085).
+        // The separator may be a two-byte control character, such as U+0085.
         from += piece.len();
         from += content
             .get(from..)
@@ -123,7 +127,8 @@ fn line<'a>(text: &'a str, start: usize, findings: &mut Findings) -> TokenLine<'
     words
 }
 
-/// Control characters separate as well, so that one of them does not also spoil the word it stands in.
+/// Returns true for separators. Control characters count as separators, so that one does not also
+/// invalidate the word around it.
 fn is_blank(character: char) -> bool {
     character == ' ' || character.is_control()
 }

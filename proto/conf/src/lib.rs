@@ -1,8 +1,9 @@
-//! `clusterserver.conf`: the configuration file of TurboLinux Cluster Server 6, with extensions that keep old files valid.
+//! Parses, validates and prints `clusterserver.conf`, the configuration file of TurboLinux Cluster
+//! Server 6, with backward-compatible extensions.
 //!
-//! [`check`] reads a file, [`print()`] writes one: `check(print(config)).config == Some(config)`. What only addresses
-//! can tell, once host names have them, is left to [`Config::problems`]. `docs/CONFIGURATION.md` is the reference
-//! for people.
+//! [`check`] reads a file and [`print()`] writes one, such that
+//! `check(print(config)).config == Some(config)`. Checks that need resolved host names are in
+//! [`Config::problems`]. The user's reference is `docs/CONFIGURATION.md`.
 
 #![warn(clippy::print_stderr, clippy::print_stdout)]
 

@@ -1,42 +1,43 @@
-//! The private side of the cluster: what the `NAT` block says.
+//! The `NAT` block, which describes the servers' private network.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use super::types::PrefixLength;
 
-/// `NAT` … `EndNAT`: of each line one for each IP version.
+/// The contents of the `NAT` block: at most one subnet and one gateway per IP version.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Nat {
-    /// `Subnet <network> <mask>`: the private side.
+    /// The private IPv4 network, from `Subnet <network> <mask>`.
     pub subnet: Option<(Ipv4Addr, PrefixLength)>,
-    /// `Subnet <network>/<length>` of IPv6.
+    /// The private IPv6 network, from `Subnet <network>/<length>`.
     pub subnet6: Option<Network6>,
-    /// `Gateway <ip>`: moves with the active ATM.
+    /// The servers' IPv4 gateway, from `Gateway <ip>`. The active ATM owns this address.
     pub gateway: Option<Ipv4Addr>,
-    /// `Gateway <ip>` of IPv6.
+    /// The servers' IPv6 gateway, from `Gateway <ip>`.
     pub gateway6: Option<Ipv6Addr>,
-    /// `Outbound <server>... from <ip>` lines.
+    /// The `Outbound <server>... from <ip>` lines.
     pub outbound: Vec<Outbound>,
 }
 
-/// Servers that reach the outside through the gateway, in the name of a virtual address.
+/// An `Outbound` line, which lets servers connect to outside hosts through the gateway, using a VIP
+/// as their source address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outbound {
-    /// Their names.
+    /// The names of the servers.
     pub servers: Vec<String>,
-    /// Where their connections come from, in the eyes of everybody else.
+    /// The VIP that outside hosts see as the source of the connections.
     pub from: IpAddr,
 }
 
 impl Nat {
-    /// The gateways, at most one for each IP version.
+    /// Returns the gateways, at most one per IP version.
     pub fn gateways(&self) -> impl Iterator<Item = IpAddr> {
         let v4 = self.gateway.map(IpAddr::V4);
         v4.into_iter().chain(self.gateway6.map(IpAddr::V6))
     }
 
-    /// The gateway in the IP version of a server.
+    /// Returns the gateway that has the same IP version as `server`.
     #[must_use]
     pub fn gateway_of(&self, server: IpAddr) -> Option<IpAddr> {
         self.gateways()
@@ -44,7 +45,7 @@ impl Nat {
     }
 }
 
-/// An IPv6 network: its address without the bits of hosts, and the length of its prefix, 0..=128.
+/// An IPv6 network. The host bits of the address are zero, and the prefix length is at most 128.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Network6 {
     address: Ipv6Addr,
@@ -52,7 +53,7 @@ pub struct Network6 {
 }
 
 impl Network6 {
-    /// The network of that length that an address is in; one of more than 128 bits is the address alone.
+    /// Returns the network of the given length that contains `address`. `length` is capped at 128.
     #[must_use]
     pub const fn new(address: Ipv6Addr, length: u8) -> Self {
         let length = if length > 128 { 128 } else { length };
@@ -66,19 +67,17 @@ impl Network6 {
         }
     }
 
-    /// Its address.
     #[must_use]
     pub const fn address(self) -> Ipv6Addr {
         self.address
     }
 
-    /// The length of its prefix.
+    /// Returns the prefix length in bits.
     #[must_use]
     pub const fn length(self) -> u8 {
         self.length
     }
 
-    /// Whether an address is in it.
     #[must_use]
     pub fn contains(self, address: Ipv6Addr) -> bool {
         Self::new(address, self.length) == self

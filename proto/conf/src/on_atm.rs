@@ -1,4 +1,4 @@
-//! Servers that are ATMs as well: how they can be reached (ADR-0012).
+//! Chooses the forwarding method for a server that is also an ATM (ADR-0012).
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -6,11 +6,13 @@ use std::net::IpAddr;
 use super::types::{Config, ForwardingMethod};
 
 impl ForwardingMethod {
-    /// What this method is when the server is an ATM; `None`: it cannot be.
+    /// Returns the method to use if the server is also an ATM, or `None` if this method cannot work
+    /// there.
     ///
-    /// `direct` is `tunnel` then. A backup could not tell a frame for its server role from one of a client that has not heard of a
-    /// failover, and its kernel would reset the live connections of other servers; what comes in a tunnel is for its server role.
-    /// Answers of a server behind NAT have to pass the active ATM; those of one on the active ATM do not.
+    /// `direct` becomes `tunnel`. Without encapsulation, a backup ATM could not tell frames for its
+    /// server role from stale-ARP frames, and its kernel would reset other servers' connections.
+    ///
+    /// `nat` cannot work, because replies from a server on the active ATM would bypass NAT.
     #[must_use]
     pub const fn towards_atm(self) -> Option<Self> {
         match self {
@@ -21,8 +23,10 @@ impl ForwardingMethod {
 }
 
 impl Config {
-    /// How packets reach the server at `address` whose line says `method`; `hosts` has the addresses of names. Everybody who
-    /// forwards to a server, or prepares one, asks here.
+    /// Returns the effective forwarding method for the server at `address` that is configured with
+    /// `method`. `hosts` has the addresses of host names.
+    ///
+    /// All code that forwards to a server or sets one up must use this, so that both sides agree.
     #[must_use]
     pub fn reached_by(
         &self,
@@ -33,7 +37,7 @@ impl Config {
         let mut atms = self.atm_pool.atms.iter();
         let is_atm = atms.any(|atm| atm.host.address(hosts) == Some(address));
         if is_atm {
-            // A version that is in force since before `nat` to an ATM was refused keeps what it says.
+            // Keep `nat` in versions that were committed before it became an error for ATMs.
             method.towards_atm().unwrap_or(method)
         } else {
             method

@@ -1,4 +1,5 @@
-//! The raw tree: blocks, and the lines in them. Knows which keyword belongs where, and nothing of arguments.
+//! Groups lines into blocks, and checks that each keyword is in the right block. Arguments are not
+//! interpreted here.
 
 use std::ops::Range;
 
@@ -8,7 +9,7 @@ use super::findings::{Findings, suggest};
 use super::keywords::{self, BlockKind, Directive, Keyword};
 use super::lex::{self, Token, TokenLine, span_of};
 
-/// A line in the place where it belongs.
+/// A directive line and its unparsed arguments.
 #[derive(Clone, Debug)]
 pub(super) struct ParsedStatement<'a> {
     pub(super) directive: Directive,
@@ -22,7 +23,7 @@ impl ParsedStatement<'_> {
     }
 }
 
-/// A block, closed or not.
+/// A block and its statements. The `End` line may have been missing.
 #[derive(Clone, Debug)]
 pub(super) struct ParsedBlock<'a> {
     pub(super) kind: BlockKind,
@@ -32,20 +33,21 @@ pub(super) struct ParsedBlock<'a> {
 }
 
 impl ParsedBlock<'_> {
-    /// The line that begins it.
+    /// Returns the span of the block's opening line.
     pub(super) fn span(&self) -> Range<usize> {
         whole_line(self.keyword, &self.arguments)
     }
 }
 
-/// A file. Invariant: every statement stands where [`Directive::home`] says.
+/// The syntax tree of a file. Invariant: every statement is in the block given by
+/// [`Directive::home`].
 #[derive(Clone, Debug, Default)]
 pub(super) struct Tree<'a> {
     pub(super) statements: Vec<ParsedStatement<'a>>,
     pub(super) blocks: Vec<ParsedBlock<'a>>,
 }
 
-/// Reads the whole file, whatever is wrong with it.
+/// Parses the whole file, recovering from errors and adding them to `findings`.
 pub(super) fn parse<'a>(source: &'a str, findings: &mut Findings) -> Tree<'a> {
     let lines = lex::lines(source, findings);
     let mut parser = TreeBuilder {
@@ -121,7 +123,7 @@ impl<'a> TreeBuilder<'a, '_> {
             );
             return;
         };
-        // A wrong end is the end all the same: it is far likelier than a block inside a block.
+        // A mismatched `End` still closes the block, since a typo is far more likely than nesting.
         if open.kind != kind {
             let message = format!(
                 "`{}` ends a block that `{}` began",
@@ -183,7 +185,8 @@ impl<'a> TreeBuilder<'a, '_> {
             self.findings.push(finding);
             return;
         }
-        // A keyword that fits here is a better guess than a closer one that does not.
+        // Prefer to suggest a keyword that is valid here, even if another one is spelled more
+        // similarly.
         let here = self.open.as_ref().map(|block| block.kind);
         let fitting = keywords::keywords().filter(|name| match keywords::find(name) {
             Some(Keyword::Directive(directive)) => directive.home() == here,

@@ -1,4 +1,5 @@
-//! Services whose datagrams have no connections, and who cannot serve them.
+//! Validates `per-packet` services, which schedule each datagram separately and track no
+//! connections.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +8,7 @@ use super::diagnostic::Finding;
 use super::places::ConfigPath;
 use super::types::{Config, ForwardingMethod, Protocol, Service};
 
-/// Reports every `per-packet` that is not possible.
+/// Reports `per-packet` services that use TCP or have a `nat` server.
 pub(super) fn check(config: &Config, report: &mut (dyn FnMut(Finding<ConfigPath>) + '_)) {
     let services = config.services.iter().enumerate();
     let per_packet: BTreeMap<&str, usize> = services

@@ -1,59 +1,60 @@
-//! Where in a file each part of a checked configuration stands. Kept beside it, since most have no file.
+//! Maps the parts of a configuration to their locations in the file. The map is separate from
+//! `Config`, because most configurations are loaded from the replicated state.
 
 use std::ops::Range;
 
-/// A part of a [`Config`](super::Config), by its indices there.
+/// Identifies a part of a [`Config`](super::Config) by its indices.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ConfigPath {
     /// The file as a whole.
     File,
-    /// `nat`.
+    /// The `NAT` block.
     Nat,
-    /// `nat.outbound[.0]`.
+    /// The line `nat.outbound[.0]`.
     Outbound(usize),
-    /// `user_checks[.0]`: its name.
+    /// The name of `user_checks[.0]`.
     UserCheck(usize),
-    /// `services[.0]`: its name.
+    /// The name of `services[.0]`.
     Service(usize),
-    /// `services[.0]`: its agent.
+    /// The agent of `services[.0]`.
     ServiceAgent(usize),
-    /// `services[.0]`: its `tls=`.
+    /// The `tls=` option of `services[.0]`.
     ServiceTls(usize),
-    /// `services[.0]`: its fallback.
+    /// The `fallback=` option of `services[.0]`.
     ServiceFallback(usize),
-    /// `services[.0]`: its `per-packet`.
+    /// The `per-packet` flag of `services[.0]`.
     ServicePerPacket(usize),
-    /// `servers[.0]`: its name.
+    /// The name of `servers[.0]`.
     Server(usize),
-    /// `servers[.0]`: its host.
+    /// The host of `servers[.0]`.
     ServerHost(usize),
-    /// `servers[.0]`: its forwarding method.
+    /// The forwarding method of `servers[.0]`.
     ServerMethod(usize),
-    /// `servers[.0]`: its source address.
+    /// The source address of `servers[.0]`.
     ServerSource(usize),
-    /// `server_pools[.0]`: its name.
+    /// The name of `server_pools[.0]`.
     ServerPool(usize),
-    /// `server_pools[.0].servers[.1]`: the server's name.
+    /// The server name in `server_pools[.0].servers[.1]`.
     AddServer(usize, usize),
-    /// `server_pools[.0].servers[.1].offers[.2]`.
+    /// The offer `server_pools[.0].servers[.1].offers[.2]`.
     Offer(usize, usize, usize),
-    /// `atm_pool`: its name.
+    /// The name of the ATM pool.
     AtmPool,
-    /// `atm_pool.atms[.0]`: its host.
+    /// The host of `atm_pool.atms[.0]`.
     Atm(usize),
-    /// `virtual_hosts[.0]`: its host.
+    /// The host of `virtual_hosts[.0]`.
     VirtualHost(usize),
-    /// `virtual_hosts[.0].addresses[.1]`.
+    /// The VIP `virtual_hosts[.0].addresses[.1]`.
     Address(usize, usize),
-    /// `virtual_hosts[.0].atm_pool`.
+    /// The ATM pool's name in `virtual_hosts[.0]`.
     AddAtmPool(usize),
-    /// `virtual_hosts[.0].server_pools[.1]`.
+    /// The pool name `virtual_hosts[.0].server_pools[.1]`.
     AddServerPool(usize, usize),
 }
 
 type Span = Range<usize>;
 
-/// Spans of the parts of one configuration, in the file it was read from.
+/// The byte range of each part of a configuration, in the file that it was read from.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SourceMap {
     pub(super) nat: Span,
@@ -105,7 +106,7 @@ pub(super) struct VirtualHostSpans {
 }
 
 impl SourceMap {
-    /// Bytes of the text of a part; empty, at the beginning of the file, for what the file does not have.
+    /// Returns the byte range of a part, or `0..0` if the file does not contain it.
     #[must_use]
     pub fn span(&self, subject: ConfigPath) -> Range<usize> {
         self.find(subject).cloned().unwrap_or_default()

@@ -1,43 +1,42 @@
-//! Sets of ports.
+//! Sets of TCP or UDP ports.
 
 use std::fmt;
 use std::ops::RangeInclusive;
 
-/// A set of ports, as ranges: sorted, and with a port between any two of them that is in neither. Port 0 is never in it.
+/// A set of ports, stored as sorted ranges that neither overlap nor touch. The set never contains
+/// port 0.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ports(Vec<(u16, u16)>);
 
 impl Ports {
-    /// The lowest port; 0: there is none.
+    /// Returns the lowest port, or 0 if the set is empty.
     #[must_use]
     pub fn first(&self) -> u16 {
         self.0.first().map_or(0, |(first, _)| *first)
     }
 
-    /// Whether there is none.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The ranges, in order.
+    /// Returns the ranges in ascending order.
     pub fn ranges(&self) -> impl Iterator<Item = RangeInclusive<u16>> + Clone + '_ {
         self.0.iter().map(|(first, last)| *first..=*last)
     }
 
-    /// Whether a port is one of them.
     #[must_use]
     pub fn contains(&self, port: u16) -> bool {
         self.ranges().any(|range| range.contains(&port))
     }
 
-    /// The ports of both.
+    /// Returns the union of both sets.
     #[must_use]
     pub fn with(&self, other: &Self) -> Self {
         self.ranges().chain(other.ranges()).collect()
     }
 
-    /// The ports of this one that the other does not have.
+    /// Returns the ports that are in `self` but not in `other`.
     #[must_use]
     pub fn without(&self, other: &Self) -> Self {
         let cut = |range: RangeInclusive<u16>| {
@@ -58,14 +57,14 @@ impl Ports {
         self.ranges().flat_map(cut).collect()
     }
 
-    /// The ports that both have.
+    /// Returns the intersection of both sets.
     #[must_use]
     pub fn common(&self, other: &Self) -> Self {
         self.without(&self.without(other))
     }
 }
 
-/// Merges ranges; what is left of an empty one, or of port 0, is nothing.
+/// Sorts and merges the ranges, dropping empty ranges and port 0.
 impl FromIterator<RangeInclusive<u16>> for Ports {
     fn from_iter<I: IntoIterator<Item = RangeInclusive<u16>>>(ranges: I) -> Self {
         let mut sorted: Vec<(u16, u16)> = ranges
@@ -91,7 +90,7 @@ impl From<u16> for Ports {
     }
 }
 
-/// As the file has them: `20,21,30000-30100`.
+/// Uses the syntax of the configuration file, such as `20,21,30000-30100`.
 impl fmt::Display for Ports {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (at, (first, last)) in self.0.iter().enumerate() {
@@ -130,7 +129,7 @@ mod tests {
         }
     }
 
-    /// Sets of a few ports, as the bits of a number: whatever one says of them the other has to say.
+    /// Compares the set operations with bitwise operations, for all subsets of five ports.
     #[test]
     fn they_are_sets() {
         let of_bits = |bits: u32| -> Ports {

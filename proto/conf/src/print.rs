@@ -1,4 +1,4 @@
-//! The canonical text of a configuration. Values that are the default are written too: the file then says it all.
+//! Prints a configuration in canonical form, with the default values of directives spelled out.
 
 use std::fmt::{self, Write};
 
@@ -11,7 +11,8 @@ use super::types::{
 };
 use super::values::print_duration;
 
-/// The canonical text: reading it gives `config` again, provided that `config` came out of [`check`](super::check).
+/// Returns the canonical text of `config`. If `config` came from [`check`](super::check), parsing
+/// the text yields it again.
 #[must_use]
 pub fn print(config: &Config) -> String {
     let mut text = String::new();
@@ -136,7 +137,8 @@ fn write_service(text: &mut String, service: &Service) -> fmt::Result {
     if *per_packet {
         write!(text, " per-packet")?;
     }
-    // A default option is the exception to the rule: it would make a file unreadable for the original.
+    // Omit options that have their default value, so that TurboLinux Cluster Server can still read
+    // the file.
     if *scheduler != Scheduler::default() {
         write!(text, " scheduler={}", scheduler.as_str())?;
     }
@@ -221,7 +223,7 @@ fn write_server_pool(text: &mut String, pool: &ServerPool) -> fmt::Result {
         let mut line = String::new();
         for offer in &added.offers {
             let word = format!(" {}/{}", offer.service, offer.weight);
-            // Lines have a limit; several lines of one server are one to the reader.
+            // Wrap at the line limit. The parser merges `AddServer` lines for the same server.
             if line.len() + word.len() > LINE_BYTES_MAX {
                 writeln!(text, "{line}")?;
                 line.clear();

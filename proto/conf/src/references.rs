@@ -1,4 +1,4 @@
-//! Names that refer to other parts of the file, and parts that nothing refers to.
+//! Checks the references between the parts of a configuration.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +13,7 @@ use super::types::{AddServer, Agent, CheckTls, Config, ForwardingMethod, Protoco
 
 type ProblemSink<'r> = dyn FnMut(Finding<ConfigPath>) + 'r;
 
-/// Reports every reference without its target and every part without its use.
+/// Reports undefined names, unused declarations, and settings that conflict with each other.
 pub(super) fn check(config: &Config, report: &mut ProblemSink<'_>) {
     let names = DeclaredNames {
         suggestions_left: Cell::new(SUGGESTIONS_MAX),
@@ -48,7 +48,8 @@ pub(super) fn check(config: &Config, report: &mut ProblemSink<'_>) {
 }
 
 struct DeclaredNames<'c> {
-    /// A hostile file could have as many unknown names as lines, and looking for each of them takes its time.
+    /// Limits the number of spelling suggestions. Each is expensive, and a malicious file can have
+    /// an unknown name on every line.
     suggestions_left: Cell<usize>,
     agents: BTreeSet<&'c str>,
     services: BTreeSet<&'c str>,
@@ -56,7 +57,7 @@ struct DeclaredNames<'c> {
     pools: BTreeSet<&'c str>,
 }
 
-/// As many as are reported.
+/// Maximum number of spelling suggestions, which equals the number of errors shown.
 const SUGGESTIONS_MAX: usize = 200;
 
 impl DeclaredNames<'_> {
@@ -117,9 +118,10 @@ fn agents(config: &Config, names: &DeclaredNames<'_>, report: &mut ProblemSink<'
     }
 }
 
-/// Agents of ours that fail every check of a service, whatever its servers do.
+/// Warns if a service's built-in agent would fail every check, regardless of the server's health.
 ///
-/// Warnings: a file of the original may have such a service, and a version that was committed stays one that can be read.
+/// These are not errors, because TurboLinux files and versions that were already committed must
+/// stay valid.
 fn check_built_in_agent(i: usize, service: &Service, report: &mut ProblemSink<'_>) {
     let agent = &service.agent;
     if service.protocol == Protocol::Udp && agent.is_tcp_only() {
@@ -134,7 +136,7 @@ fn check_built_in_agent(i: usize, service: &Service, report: &mut ProblemSink<'_
         );
         return;
     }
-    // That `tls=` has no effect with these has been said.
+    // For these agents, `tls=` was already reported as having no effect.
     if matches!(agent, Agent::Connect | Agent::None) {
         return;
     }
@@ -225,7 +227,8 @@ fn server_pools(config: &Config, names: &DeclaredNames<'_>, report: &mut Problem
     }
 }
 
-/// A fallback is a server; `used` gets all of them.
+/// Checks that each fallback server exists and does not already offer the service. Adds the
+/// fallback servers to `used`.
 fn fallbacks<'c>(
     config: &'c Config,
     names: &DeclaredNames<'_>,
@@ -268,7 +271,7 @@ fn virtual_hosts(config: &Config, names: &DeclaredNames<'_>, report: &mut Proble
     let mut used = BTreeSet::new();
     let atm_pool = config.atm_pool.name.as_str();
     for (h, host) in config.virtual_hosts.iter().enumerate() {
-        // An empty name is that of a line or block that is missing, which has been said.
+        // An empty name stands for a missing line or block, which was already reported.
         if host.atm_pool != atm_pool && !host.atm_pool.is_empty() && !atm_pool.is_empty() {
             let message = format!("no ATM pool is named `{}`", host.atm_pool);
             report(
@@ -323,7 +326,8 @@ fn virtual_hosts(config: &Config, names: &DeclaredNames<'_>, report: &mut Proble
     }
 }
 
-/// Servers of `Outbound` lines exist, and each leaves by one address.
+/// Checks that the servers on `Outbound` lines exist, and that each has at most one outbound
+/// address per IP version.
 fn outbound(config: &Config, names: &DeclaredNames<'_>, report: &mut ProblemSink<'_>) {
     let lines = config.nat.iter().flat_map(|nat| &nat.outbound).enumerate();
     let mut given = BTreeMap::new();
@@ -362,7 +366,7 @@ fn nat(config: &Config, report: &mut ProblemSink<'_>) {
             );
         }
     }
-    // Whether there is one in each server's IP version is known only where it has an address.
+    // Whether a gateway has the right IP version is checked later, once names are resolved.
     let mut gateways = config.nat.iter().flat_map(Nat::gateways);
     if gateways.next().is_some() {
         return;
@@ -371,7 +375,7 @@ fn nat(config: &Config, report: &mut ProblemSink<'_>) {
         .servers
         .iter()
         .enumerate()
-        // With a source address of the ATMs' answers come back by themselves.
+        // A server with `source=` needs no gateway, because it addresses its replies to the ATM.
         .filter(|(_, server)| server.method == ForwardingMethod::Nat && server.source.is_none())
     {
         let message = format!(

@@ -1,4 +1,5 @@
-//! Diagnostics for people: the line, the offending text underlined, and the way out, as rustc shows them.
+//! Renders diagnostics in the style of rustc, with the offending text underlined and a suggested
+//! fix.
 
 use std::ops::Range;
 
@@ -6,9 +7,10 @@ use annotate_snippets::{AnnotationKind, Group, Level, Renderer, Snippet};
 
 use super::diagnostic::{Diagnostic, Severity};
 
-/// Draws `diagnostics` over `source`, and a last line that counts them; empty when there are none.
+/// Renders `diagnostics` against `source`, followed by a summary line. Returns an empty string if
+/// there are none.
 ///
-/// Spans that do not fit `source` are moved to its nearest character.
+/// Spans that do not fit `source` are clamped to the nearest character boundary.
 #[must_use]
 pub fn render(diagnostics: &[Diagnostic], file_name: &str, source: &str, color: bool) -> String {
     if diagnostics.is_empty() {
@@ -49,7 +51,7 @@ fn group<'a>(diagnostic: &'a Diagnostic, file_name: &'a str, source: &'a str) ->
         .map(|(span, _)| span.end)
         .fold(primary.end, usize::max);
 
-    // Only the lines concerned are handed over: the renderer reads all it is given, once for each diagnostic.
+    // Pass only the relevant lines, because the renderer scans its whole input for each diagnostic.
     let from = source
         .get(..first)
         .and_then(|before| before.rfind('\n'))

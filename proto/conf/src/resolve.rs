@@ -1,4 +1,5 @@
-//! What can only be known once names have addresses. A name without one is left out, or an error: the caller decides.
+//! Checks that depend on IP addresses. The caller decides whether an unresolved host name is
+//! skipped or is an error.
 
 mod nat;
 mod on_atms;
@@ -18,13 +19,15 @@ use super::types::{Config, ForwardingMethod, Host, Protocol};
 use super::values;
 use view::{HostKey, Offered, ResolvedView};
 
-/// A problem in a configuration, at the part of it that is at fault.
+/// A problem that is located by the part of the configuration at fault, not by a file position.
 pub type Problem = Finding<ConfigPath>;
 
 impl Config {
-    /// [`Config::problems`], with positions in [`print(self)`](super::print). Where the text is at hand that the
-    /// configuration was read from, [`CheckedFile::check_resolved`](super::Checked::check_resolved) has better ones.
-    /// Warnings that [`check`](super::check) gives without `hosts` are left out.
+    /// Runs [`Config::problems`] and locates each problem in the output of [`print`](super::print).
+    /// Omits the warnings that [`check`](super::check) reports without `hosts`.
+    ///
+    /// If the original text is available, prefer
+    /// [`CheckedFile::check_resolved`](super::CheckedFile::check_resolved).
     #[must_use]
     pub fn check_resolved(&self, hosts: &BTreeMap<String, IpAddr>) -> Vec<Diagnostic> {
         if self.problems(hosts).is_empty() {
@@ -33,14 +36,16 @@ impl Config {
         let text = print(self);
         let checked = check(CANONICAL_FILE_NAME, &text);
         if checked.config.is_none() {
-            // It was put together by hand, and not well.
+            // Only a `Config` that was constructed in code can be invalid here.
             return checked.diagnostics;
         }
         checked.check_resolved(CANONICAL_FILE_NAME, &text, hosts)
     }
 
-    /// Checks what depends on the addresses of `hosts`, by the names of [`Config::host_names`]. A name that is not
-    /// there is an error. The configuration can be used if no problem is an error.
+    /// Runs the checks that depend on addresses. The configuration is usable if none of the
+    /// problems is an error.
+    ///
+    /// `hosts` must resolve every name in [`Config::host_names`]; a missing name is an error.
     #[must_use]
     pub fn problems(&self, hosts: &BTreeMap<String, IpAddr>) -> Vec<Problem> {
         let mut problems = Vec::new();
@@ -52,13 +57,13 @@ impl Config {
     }
 }
 
-/// What the canonical text is called in its diagnostics.
+/// The file name shown in diagnostics about the canonical text.
 const CANONICAL_FILE_NAME: &str = "clusterserver.conf";
 
 type ProblemSink<'r> = dyn FnMut(Problem) + 'r;
 type Hosts = BTreeMap<String, IpAddr>;
 
-/// Checks as far as `hosts` reaches; names that are not there are told apart by themselves.
+/// Runs the address checks. Hosts that are missing from `hosts` are compared by name.
 pub(super) fn check_addresses(config: &Config, hosts: &Hosts, report: &mut ProblemSink<'_>) {
     let view = ResolvedView::new(config, hosts);
     atms(&view, report);
@@ -109,7 +114,7 @@ fn unresolved(config: &Config, hosts: &Hosts, report: &mut ProblemSink<'_>) {
     }
 }
 
-/// An address that a name has is held to the same rules as one that is written.
+/// Applies the rules for literal addresses to the addresses that host names resolve to.
 fn unusable(config: &Config, hosts: &Hosts, report: &mut ProblemSink<'_>) {
     for (host, subject) in hosts_of(config) {
         let Some((name, address)) = host.name().and_then(|name| Some((name, hosts.get(name)?)))
@@ -130,7 +135,7 @@ fn unusable(config: &Config, hosts: &Hosts, report: &mut ProblemSink<'_>) {
 fn atms(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
     let mut seen = BTreeMap::new();
     for (i, place) in view.atms.iter().enumerate() {
-        // Two ATMs with one name are reported where names are.
+        // Duplicate names were already reported when `AddAtm` was parsed.
         let Some(address) = place.and_then(HostKey::address) else {
             continue;
         };
@@ -176,7 +181,8 @@ fn networks(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
     }
 }
 
-/// Whether there are few enough to go on.
+/// Checks the VIPs for conflicts and duplicates. Returns false if there are too many VIPs to run
+/// further checks.
 fn virtual_addresses(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) -> bool {
     let mut own = BTreeMap::new();
     for (i, server) in view.servers.iter().enumerate() {
@@ -228,7 +234,8 @@ fn virtual_addresses(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) -> b
 }
 
 fn overlaps(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
-    // By the last port of each range: those that were taken do not overlap.
+    // Port ranges in use, keyed by their last port. They never overlap, so one lookup finds a
+    // conflict.
     let mut taken: BTreeMap<(HostKey<'_>, Protocol, u16), (u16, usize, &Offered)> = BTreeMap::new();
     let mut virtual_services = 0;
     for (h, vips) in view.vips.iter().enumerate() {
@@ -333,7 +340,7 @@ fn families(view: &ResolvedView<'_>, host: usize, report: &mut ProblemSink<'_>) 
 }
 
 fn offers(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
-    // Virtual hosts with the same pools have the same problems, which are said once.
+    // Check each distinct set of pools only once, to avoid duplicate reports.
     let distinct: BTreeMap<&BTreeSet<usize>, usize> = view
         .pools
         .iter()

@@ -1,4 +1,5 @@
-//! A checked configuration. Names of hosts are kept as written; their addresses belong to a version, not to the file.
+//! The types of a validated configuration. Host names are kept as written; their resolved addresses
+//! are stored separately with each version.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -9,32 +10,29 @@ use super::bounds;
 use super::nat::Nat;
 use super::ports::Ports;
 
-/// A whole configuration that passed every check.
+/// A complete, validated configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// `NetworkMask`: mask of the network the ATMs talk on; `None` when the line is absent.
+    /// The mask of the network that connects the ATMs, if the file has a `NetworkMask` line.
     pub network_mask: Option<PrefixLength>,
-    /// The `Notify` lines.
     pub notify: Vec<Notify>,
-    /// The `NAT` block.
     pub nat: Option<Nat>,
-    /// `UserCheck` blocks, in file order.
+    /// The `UserCheck` blocks, in file order.
     pub user_checks: Vec<UserCheck>,
-    /// `Service` lines, in file order.
+    /// The `Service` lines, in file order.
     pub services: Vec<Service>,
-    /// `Server` lines, in file order.
+    /// The `Server` lines, in file order.
     pub servers: Vec<Server>,
-    /// `ServerPool` blocks, in file order.
+    /// The `ServerPool` blocks, in file order.
     pub server_pools: Vec<ServerPool>,
-    /// The `AtmPool` block: exactly one.
     pub atm_pool: AtmPool,
-    /// `VirtualHost` blocks, in file order.
+    /// The `VirtualHost` blocks, in file order.
     pub virtual_hosts: Vec<VirtualHost>,
 }
 
 impl Config {
-    /// The names that need an address before the configuration can be used. A virtual host with `Address` lines needs
-    /// none.
+    /// Returns the host names that must be resolved before the configuration can be used. This
+    /// excludes virtual hosts that have `Address` lines.
     #[must_use]
     pub fn host_names(&self) -> BTreeSet<&str> {
         let atms = self.atm_pool.atms.iter().map(|atm| &atm.host);
@@ -51,12 +49,12 @@ impl Config {
     }
 }
 
-/// Number of leading one bits of an IPv4 netmask, 0..=32.
+/// The prefix length of an IPv4 netmask, from 0 to 32.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PrefixLength(pub u8);
 
 impl PrefixLength {
-    /// The mask with that many leading one bits.
+    /// Returns the netmask for this prefix length.
     #[must_use]
     pub const fn mask(self) -> Ipv4Addr {
         Ipv4Addr::from_bits(
@@ -67,7 +65,7 @@ impl PrefixLength {
         )
     }
 
-    /// The network an address is in.
+    /// Returns `address` with its host bits cleared.
     #[must_use]
     pub const fn network(self, address: Ipv4Addr) -> Ipv4Addr {
         Ipv4Addr::from_bits(address.to_bits() & self.mask().to_bits())
@@ -80,17 +78,17 @@ impl fmt::Display for PrefixLength {
     }
 }
 
-/// A host as written: an address, or a name that is resolved once by the ATM that proposes the version.
+/// A host as written in the file: an IP address or a name. The ATM that proposes a version resolves
+/// the names once.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Host {
-    /// A literal address.
     Address(IpAddr),
-    /// A DNS name, in lower case, at most 253 bytes.
+    /// A lower-case DNS name of at most 253 bytes.
     Name(String),
 }
 
 impl Host {
-    /// The name, unless it is an address.
+    /// Returns the host name, or `None` for a literal address.
     #[must_use]
     pub fn name(&self) -> Option<&str> {
         match self {
@@ -99,7 +97,7 @@ impl Host {
         }
     }
 
-    /// Its address, where `hosts` has those of names.
+    /// Returns the host's address, looking up a name in `hosts`.
     #[must_use]
     pub fn address(&self, hosts: &BTreeMap<String, IpAddr>) -> Option<IpAddr> {
         match self {
@@ -118,51 +116,50 @@ impl fmt::Display for Host {
     }
 }
 
-/// `UserCheck` … `EndUserCheck`: an agent program.
+/// A `UserCheck` block, which defines a custom health check agent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UserCheck {
-    /// The agent's name, as services refer to it.
+    /// The name by which services refer to the agent.
     pub name: String,
-    /// `Check`.
+    /// The program that checks the service.
     pub check: Program,
-    /// `Up`.
+    /// The program to run when the service comes up.
     pub up: Option<Program>,
-    /// `Down`.
+    /// The program to run when the service goes down.
     pub down: Option<Program>,
 }
 
-/// `<path> [user=<name>]`: a program of a `UserCheck`.
+/// An external program, written as `<path> [user=<name>]`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Program {
-    /// Where it is.
+    /// The absolute path of the program.
     pub path: String,
-    /// The user it runs as; default [`Program::CHECK_USER`] or [`Program::SCRIPT_USER`].
+    /// The user that the program runs as. Defaults to [`Program::CHECK_USER`] or
+    /// [`Program::SCRIPT_USER`].
     pub user: String,
 }
 
 impl Program {
-    /// Runs `Check` programs: they talk to a service, as anybody may.
+    /// The default user for `Check` programs, which need no privileges to contact a service.
     pub const CHECK_USER: &str = "nobody";
-    /// Runs `Up` and `Down` programs: they are there to restart services.
+    /// The default user for `Up`, `Down` and `Notify` programs, which typically restart services.
     pub const SCRIPT_USER: &str = "root";
 }
 
-/// Transport protocol of a service.
+/// The transport protocol of a service.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize,
 )]
 pub enum Protocol {
-    /// TCP.
     Tcp,
-    /// UDP.
     Udp,
 }
 
 impl Protocol {
-    /// Each with its word in the file.
+    /// All protocols, with their keywords in the configuration file.
     pub const NAMES: [(&'static str, Self); 2] = [("tcp", Self::Tcp), ("udp", Self::Udp)];
 
-    /// Its word in the file.
+    /// Returns the keyword used in the configuration file.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -172,21 +169,21 @@ impl Protocol {
     }
 }
 
-/// How a service is checked.
+/// The health check agent of a service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Agent {
-    /// An HTTP/1.1 transaction.
+    /// Sends an HTTP/1.1 request.
     Http,
-    /// A plain TCP connect.
+    /// Opens a TCP connection.
     Connect,
-    /// Always up.
+    /// Performs no check, so the service is always up.
     None,
-    /// A `UserCheck` by its name, or one of the programs known by name (`smtpAgent`, …).
+    /// The name of a `UserCheck` block, or one of the [`KNOWN_PROGRAMS`](Self::KNOWN_PROGRAMS).
     User(String),
 }
 
 impl Agent {
-    /// Programs that need no `UserCheck`: they come with the ATM, under the original's names.
+    /// Agents that ship with ATM and need no `UserCheck` block. They keep their TurboLinux names.
     pub const KNOWN_PROGRAMS: [&'static str; 8] = [
         "smtpAgent",
         "popAgent",
@@ -198,7 +195,7 @@ impl Agent {
         "ldapAgent",
     ];
 
-    /// The built-in agent of that name, in whatever case.
+    /// Looks up `http`, `connect` or `none`, ignoring case.
     #[must_use]
     pub fn built_in(name: &str) -> Option<Self> {
         [Self::Http, Self::Connect, Self::None]
@@ -206,7 +203,8 @@ impl Agent {
             .find(|agent| agent.name().eq_ignore_ascii_case(name))
     }
 
-    /// Whether ours of this name speaks TCP and nothing else. Only where no `UserCheck` has the name is it ours.
+    /// Returns true if the built-in agent of this name supports only TCP. The result does not apply
+    /// if a `UserCheck` overrides the name.
     #[must_use]
     pub fn is_tcp_only(&self) -> bool {
         match self {
@@ -216,7 +214,8 @@ impl Agent {
         }
     }
 
-    /// Whether the protocol of ours of this name has a request that starts TLS. Only where no `UserCheck` has the name is it ours.
+    /// Returns true if the built-in agent of this name supports STARTTLS or an equivalent. The
+    /// result does not apply if a `UserCheck` overrides the name.
     #[must_use]
     pub fn has_starttls(&self) -> bool {
         match self {
@@ -227,7 +226,7 @@ impl Agent {
         }
     }
 
-    /// The agent's name in the file.
+    /// Returns the agent's name in the configuration file.
     #[must_use]
     pub fn name(&self) -> &str {
         match self {
@@ -239,7 +238,8 @@ impl Agent {
     }
 }
 
-/// Where ours are installed: what bears the name of one of them anywhere else is somebody's own.
+/// The directories in which the bundled agents are installed. A program of the same name in any
+/// other directory is treated as custom.
 const PROGRAM_DIRS: [&str; 4] = [
     "/usr/bin/",
     "/usr/sbin/",
@@ -247,7 +247,8 @@ const PROGRAM_DIRS: [&str; 4] = [
     "/usr/local/sbin/",
 ];
 
-/// Whether a built-in agent does the work of a program. The program itself need not be there.
+/// Returns true if `path` refers to a bundled agent. atmd runs such checks itself, so the file need
+/// not exist.
 #[must_use]
 pub fn is_built_in_program(path: &str) -> bool {
     let mut places = PROGRAM_DIRS.iter();
@@ -255,8 +256,11 @@ pub fn is_built_in_program(path: &str) -> bool {
 }
 
 impl Config {
-    /// Whether servers are asked at the virtual addresses of a service. Without `check=` built-in
-    /// agents do so. Other programs get the server's own address: they may know it by other things.
+    /// Returns true if health checks of `service` go to its VIPs, and false if they go to each
+    /// server's own address.
+    ///
+    /// Without `check=`, built-in agents use the VIPs. Custom programs get the server's own
+    /// address, since they may rely on it to identify the server.
     #[must_use]
     pub fn is_checked_at_vips(&self, service: &Service) -> bool {
         let is_built_in = || match &service.agent {
@@ -270,7 +274,8 @@ impl Config {
         at_vip.unwrap_or_else(is_built_in)
     }
 
-    /// The programs that every ATM needs: those of `UserCheck` blocks, but for ours.
+    /// Returns the sorted paths of the `UserCheck` and `Notify` programs that must be installed on
+    /// every ATM. Bundled agents are excluded.
     #[must_use]
     pub fn programs(&self) -> Vec<&str> {
         let all = self.user_checks.iter().flat_map(|check| {
@@ -286,23 +291,22 @@ impl Config {
     }
 }
 
-/// The one of ours that speaks UDP, too.
+/// The only bundled agent that also supports UDP.
 const DNS_AGENT: &str = "dnsAgent";
 
 fn is_known_program(name: &str) -> bool {
     Agent::KNOWN_PROGRAMS.contains(&name)
 }
 
-/// A `Notify` line: a program that is told of changes of role, and of events.
+/// A `Notify` line, which names a program to run on role changes and on selected events.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Notify {
-    /// What runs, and as whom.
     pub program: Program,
-    /// `events=`: names of kinds of events, or `all`.
+    /// The event kinds listed in `events=`, or `all`.
     pub events: Vec<String>,
 }
 
-/// How new connections are shared out.
+/// The algorithm that assigns new connections to servers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Scheduler {
     /// Smooth weighted round robin.
@@ -310,14 +314,14 @@ pub enum Scheduler {
     Wrr,
     /// Weighted least connections.
     Wlc,
-    /// Consistent hashing.
+    /// Maglev consistent hashing.
     Maglev,
     /// Source hashing.
     Sh,
 }
 
 impl Scheduler {
-    /// Each with its word in the file.
+    /// All schedulers, with their keywords in the configuration file.
     pub const NAMES: [(&'static str, Self); 4] = [
         ("wrr", Self::Wrr),
         ("wlc", Self::Wlc),
@@ -325,7 +329,7 @@ impl Scheduler {
         ("sh", Self::Sh),
     ];
 
-    /// Its word in the file.
+    /// Returns the keyword used in the configuration file.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -337,27 +341,27 @@ impl Scheduler {
     }
 }
 
-/// When a connection's first packet may leave.
+/// Controls whether a new connection is replicated before its first packet is forwarded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Replication {
-    /// After its record is committed by a quorum.
+    /// Hold the first packet until a quorum has committed the connection's sync record.
     #[default]
     Quorum,
-    /// At once; the record follows.
+    /// Forward immediately, and replicate the connection in the background.
     Async,
-    /// At once; no record.
+    /// Forward immediately, and do not replicate the connection.
     None,
 }
 
 impl Replication {
-    /// Each with its word in the file.
+    /// All replication modes, with their keywords in the configuration file.
     pub const NAMES: [(&'static str, Self); 3] = [
         ("quorum", Self::Quorum),
         ("async", Self::Async),
         ("none", Self::None),
     ];
 
-    /// Its word in the file.
+    /// Returns the keyword used in the configuration file.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -368,21 +372,21 @@ impl Replication {
     }
 }
 
-/// What becomes of the connections of a service whose server goes down.
+/// Controls what happens to established connections when their server goes down.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OnDown {
-    /// They stay: the server may only be slow.
+    /// Keep the connections, since the server may only be slow.
     #[default]
     Keep,
-    /// Their clients' next packets are answered with a reset, so that they connect anew.
+    /// Reply to each client's next packet with a TCP reset, so that it reconnects.
     Reset,
 }
 
 impl OnDown {
-    /// Each with its word in the file.
+    /// All values of `on-down=`, with their keywords in the configuration file.
     pub const NAMES: [(&'static str, Self); 2] = [("keep", Self::Keep), ("reset", Self::Reset)];
 
-    /// Its word in the file.
+    /// Returns the keyword used in the configuration file.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -392,26 +396,26 @@ impl OnDown {
     }
 }
 
-/// How a check encrypts.
+/// The TLS mode of a health check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CheckTls {
-    /// Not at all.
+    /// Do not use TLS.
     None,
-    /// From the first byte on: `smtps`, `imaps`, `pop3s`, `https`.
+    /// Use TLS from the first byte, as `smtps`, `imaps`, `pop3s` and `https` do.
     Implicit,
-    /// After the protocol's own command: `STARTTLS`, `STLS`, `AUTH TLS`.
+    /// Upgrade to TLS with the protocol's own command: `STARTTLS`, `STLS` or `AUTH TLS`.
     StartTls,
 }
 
 impl CheckTls {
-    /// Each with its word in the file.
+    /// All TLS modes, with their keywords in the configuration file.
     pub const NAMES: [(&'static str, Self); 3] = [
         ("none", Self::None),
         ("implicit", Self::Implicit),
         ("starttls", Self::StartTls),
     ];
 
-    /// Its word in the file.
+    /// Returns the keyword used in the configuration file.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -422,67 +426,66 @@ impl CheckTls {
     }
 }
 
-/// `Service <name> tcp:<ports>|udp:<ports> <agent> [sticky] [per-packet] [key=value …]`.
+/// A line of the form `Service <name> tcp:<ports>|udp:<ports> <agent> [sticky] [per-packet]
+/// [key=value ...]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Service {
-    /// The service's name.
     pub name: String,
-    /// Transport protocol.
     pub protocol: Protocol,
-    /// Its ports; a checked configuration has at least one.
+    /// The service's ports. A validated service has at least one.
     pub ports: Ports,
-    /// The check.
     pub agent: Agent,
-    /// `check-port=`: the port that is checked, which need not be one of the service's.
+    /// `check-port=`: the port to health-check, which need not be one of the service's ports.
     pub check_port: Option<u16>,
-    /// `sticky`: new connections of a client go to the server of its latest one.
+    /// `sticky`: a client's new connections go to the server of its latest connection.
     pub sticky: bool,
-    /// `scheduler=`.
     pub scheduler: Scheduler,
-    /// `replication=`.
     pub replication: Replication,
-    /// `persist=<duration>`: how long a sticky client keeps its server after its last connection; default 300 s.
+    /// `persist=`: how long a sticky client keeps its server after its last connection. Defaults to
+    /// 300 s.
     pub persist: Option<Duration>,
-    /// `mask=<prefix length>`: how much of the client's address is sticky; default the whole address.
+    /// `mask=`: the prefix length that groups clients for stickiness. Defaults to the whole
+    /// address.
     pub mask: Option<u8>,
-    /// `fallback=<server>`: takes new connections when no server that offers the service does.
+    /// `fallback=`: the server that takes new connections when no regular server is available.
     pub fallback: Option<String>,
-    /// `on-down=`.
     pub on_down: OnDown,
-    /// `max-per-client=`: a client address with as many live connections opens no other.
+    /// `max-per-client=`: the maximum number of live connections per client address.
     pub max_per_client: Option<u32>,
-    /// `reject=silent`: packets for connections that do not exist are dropped without an answer.
+    /// `reject=silent`: drop packets of unknown connections without sending a reply.
     pub silent: bool,
-    /// `tls=`; without it as the checked port is assigned.
+    /// `tls=`: the TLS mode of the health check. By default, the checked port's well-known protocol
+    /// decides.
     pub tls: Option<CheckTls>,
-    /// `per-packet`: each datagram is scheduled on its own, and has no connection.
+    /// `per-packet`: schedule each datagram separately, without tracking connections.
     pub per_packet: bool,
-    /// What the agent is told besides.
     pub agent_options: AgentOptions,
 }
 
-/// What a service's agent asks for, and what it takes for healthy. A checked configuration has only
-/// what the agents understand.
+/// Options that control the request that a health check sends and the response that it accepts.
+/// Validation ensures that the agents can parse them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AgentOptions {
-    /// `agent-path=`: the path that is got by HTTP.
+    /// `agent-path=`: the path to request over HTTP.
     pub path: Option<String>,
-    /// `server-name=`: the name that is asked for by TLS and HTTP.
+    /// `server-name=`: the host name for TLS SNI and the HTTP `Host` header.
     pub server_name: Option<String>,
-    /// `expect=`: the statuses of HTTP that are healthy, as in `2xx,401`.
+    /// `expect=`: the HTTP status codes that count as healthy, such as `2xx,401`.
     pub expect: Option<String>,
-    /// `agent-login=`: a file on each ATM with the name and the password that the check logs in with.
+    /// `agent-login=`: the path of a file on each ATM that holds the user name and password for the
+    /// check.
     pub login: Option<String>,
-    /// `check=`: whether servers are asked at the service's virtual addresses by their method, or
-    /// at their own. `None`: as [`Config::is_checked_at_vips`] says.
+    /// `check=`: true to check servers at the VIPs, using their forwarding method, or false to
+    /// check their own addresses. See [`Config::is_checked_at_vips`] for the default.
     pub at_vip: Option<bool>,
 }
 
-/// FTP servers connect from this port and do not listen there (RFC 959 §5.2).
+/// The FTP data port. Servers connect from it but do not listen on it (RFC 959 §5.2).
 const FTP_DATA: u16 = 20;
 
 impl Service {
-    /// The port that is checked: `check-port=`, else the first that servers listen on.
+    /// Returns the port to health-check: `check-port=` if set, or else the lowest port that servers
+    /// listen on.
     #[must_use]
     pub fn checked_port(&self) -> u16 {
         let mut listening = self.ports.without(&FTP_DATA.into());
@@ -493,28 +496,28 @@ impl Service {
     }
 }
 
-/// How packets reach a server.
+/// The method by which an ATM forwards packets to a server.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize,
 )]
 pub enum ForwardingMethod {
-    /// MAC rewrite.
+    /// Direct server return (DSR): only the frame's MAC addresses are rewritten.
     Direct,
-    /// IPIP (RFC 2003).
+    /// IP-in-IP encapsulation (RFC 2003).
     Tunnel,
-    /// Destination NAT; with `source=` full NAT.
+    /// Destination NAT, or full NAT if the server has `source=`.
     Nat,
 }
 
 impl ForwardingMethod {
-    /// Each with its word in the file.
+    /// All forwarding methods, with their keywords in the configuration file.
     pub const NAMES: [(&'static str, Self); 3] = [
         ("direct", Self::Direct),
         ("tunnel", Self::Tunnel),
         ("nat", Self::Nat),
     ];
 
-    /// Its word in the file.
+    /// Returns the keyword used in the configuration file.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -525,62 +528,58 @@ impl ForwardingMethod {
     }
 }
 
-/// `Server <name> <host> direct|tunnel|nat [source=<address>] [noping]`.
+/// A line of the form `Server <name> <host> direct|tunnel|nat [source=<address>] [noping]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Server {
-    /// The server's name.
     pub name: String,
-    /// Where it is.
     pub host: Host,
-    /// How packets reach it.
     pub method: ForwardingMethod,
-    /// `source=<address>`, only with `nat`: where packets to the server come from (full NAT), instead of from the client.
+    /// `source=`: the address that replaces the client's in packets to the server (full NAT). Valid
+    /// only with `nat`.
     pub source: Option<IpAddr>,
     /// `noping`: skip the ping check.
     pub noping: bool,
 }
 
-/// One `<service>/<weight>` of an `AddServer` line.
+/// One `<service>/<weight>` pair on an `AddServer` line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Offer {
-    /// Name of the service.
     pub service: String,
-    /// Share of new connections, 0..=65535; 0 takes none.
+    /// The server's relative share of new connections. A server with weight 0 gets none.
     pub weight: u16,
 }
 
-/// `AddServer <server> <service>/<weight> …`.
+/// A line of the form `AddServer <server> <service>/<weight> ...`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AddServer {
-    /// Name of the server.
     pub server: String,
-    /// What it offers.
     pub offers: Vec<Offer>,
 }
 
-/// `ServerPool` … `EndServerPool`.
+/// A `ServerPool` block: a group of servers that share health check settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerPool {
-    /// The pool's name.
     pub name: String,
-    /// Its servers, in file order.
+    /// The pool's servers, in file order.
     pub servers: Vec<AddServer>,
-    /// `CheckServerFrequency`, default 30 s.
+    /// `CheckServerFrequency`: the interval between pings of each server. Defaults to 30 s.
     pub check_server_frequency: Duration,
-    /// `CheckServerTimeout`, default 10 s.
+    /// `CheckServerTimeout`: the timeout of a ping. Defaults to 10 s.
     pub check_server_timeout: Duration,
-    /// `CheckPortFrequency`, default 30 s.
+    /// `CheckPortFrequency`: the interval between checks of each service. Defaults to 30 s.
     pub check_port_frequency: Duration,
-    /// `CheckPortTimeout`, default 10 s.
+    /// `CheckPortTimeout`: the timeout of a service check. Defaults to 10 s.
     pub check_port_timeout: Duration,
-    /// `rise=`: checks in a row that have to succeed before a down server or service is up, 1..=100, default 1.
+    /// `rise=`: the number of consecutive successful checks that mark a server or service up, from
+    /// 1 (the default) to 100.
     pub rise: u32,
-    /// `fall=`: checks in a row that have to fail before it is down, 1..=100, default 1.
+    /// `fall=`: the number of consecutive failed checks that mark a server or service down, from 1
+    /// (the default) to 100.
     pub fall: u32,
 }
 
 impl ServerPool {
-    /// A pool without servers, and with the defaults.
+    /// Creates an empty pool with default settings.
     #[must_use]
     pub fn named(name: &str) -> Self {
         Self {
@@ -596,40 +595,40 @@ impl ServerPool {
     }
 }
 
-/// `AddAtm <host> [witness]`.
+/// A line of the form `AddAtm <host> [witness]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AddAtm {
-    /// The ATM; what is written here is also its name.
+    /// The ATM's host. Its text also serves as the ATM's name.
     pub host: Host,
-    /// A voter without traffic.
+    /// Whether the ATM only votes and never forwards traffic.
     pub witness: bool,
 }
 
-/// `AtmPool` … `EndAtmPool`.
+/// The `AtmPool` block: the cluster's ATMs, timers and limits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AtmPool {
-    /// The pool's name.
     pub name: String,
-    /// The ATMs, in order of promotion; 1..=7.
+    /// The one to seven ATMs, in order of promotion.
     pub atms: Vec<AddAtm>,
-    /// `SendArpDelay`: interval of the gratuitous ARP, default 20 s.
+    /// `SendArpDelay`: the interval between gratuitous ARPs. Defaults to 20 s.
     pub send_arp_delay: Duration,
-    /// `HeartBeatDelay`: interval of the heartbeat, default 1 s.
+    /// `HeartBeatDelay`: the interval between heartbeats. Defaults to 1 s.
     pub heartbeat_delay: Duration,
-    /// `MaxLostHeartbeats`, default 3.
+    /// `MaxLostHeartbeats`: the number of missed heartbeats that triggers a failover. Defaults to
+    /// 3.
     pub max_lost_heartbeats: u32,
-    /// `NumConnections`, default 10000.
+    /// `NumConnections`: the maximum number of live connections. Defaults to 250,000.
     pub num_connections: u32,
-    /// `NumServers`, default 1000.
+    /// `NumServers`: the maximum number of servers. Defaults to 1,000.
     pub num_servers: u32,
-    /// `NumServices`, default 100.
+    /// `NumServices`: the maximum number of services. Defaults to 100.
     pub num_services: u32,
-    /// `ConnectionTimeout`: lifetime of an idle connection, default 30 s.
+    /// `ConnectionTimeout`: the time after which an idle connection expires. Defaults to 30 s.
     pub connection_timeout: Duration,
 }
 
 impl AtmPool {
-    /// A pool without ATMs, and with the defaults.
+    /// Creates an empty pool with default settings.
     #[must_use]
     pub fn named(name: &str) -> Self {
         Self {
@@ -646,25 +645,26 @@ impl AtmPool {
     }
 }
 
-/// `VirtualHost` … `EndVirtualHost`.
+/// A `VirtualHost` block, which connects VIPs to server pools.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VirtualHost {
-    /// As written after the keyword; its address is a VIP unless `addresses` is given.
+    /// The block's argument. Its address is the VIP unless the block has `Address` lines.
     pub host: Host,
-    /// `reject=silent`, for all its ports and services.
+    /// `reject=silent`: drop rejected packets without sending a reply, on all ports of this virtual
+    /// host.
     pub silent: bool,
-    /// `Address <ip>` lines.
+    /// The VIPs from the `Address` lines.
     pub addresses: Vec<IpAddr>,
-    /// `dev <interface>` behind some of them: by which interface of an ATM they are announced.
+    /// The interface on which to announce a VIP, for `Address` lines that have `dev <interface>`.
     pub devices: BTreeMap<IpAddr, String>,
-    /// `AddAtmPool`: name of the ATM pool.
+    /// The name of the ATM pool, from `AddAtmPool`.
     pub atm_pool: String,
-    /// `AddServerPool`: names of the server pools.
+    /// The names of the server pools, from `AddServerPool`.
     pub server_pools: Vec<String>,
 }
 
 impl VirtualHost {
-    /// Its virtual addresses: the `Address` lines, or else the host itself.
+    /// Returns the VIPs: the `Address` lines if there are any, and otherwise the host itself.
     pub fn virtual_addresses(&self) -> impl Iterator<Item = Host> {
         let host = self.addresses.is_empty().then(|| self.host.clone());
         host.into_iter()

@@ -1,4 +1,5 @@
-//! Words as values: names, paths, numbers, durations, addresses, masks. Each is proven here once, bounds included.
+//! Parses and range-checks individual values: names, paths, numbers, durations, addresses and
+//! masks.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::ops::RangeInclusive;
@@ -10,12 +11,13 @@ use super::ports::Ports;
 use super::types::{Host, PrefixLength};
 use crate::EventKind;
 
-/// Names appear in tables, metrics and log lines; longer ones fit none of them.
+/// Maximum length of a name in bytes. Longer names would not fit in tables, metrics and log lines.
 pub const NAME_BYTES_MAX: usize = 64;
-/// Just under `PATH_MAX` of Linux, so that the line the path stands on fits into its limit.
+/// Maximum length of a path in bytes. It is slightly below Linux's `PATH_MAX`, so that the whole
+/// line stays within the line limit.
 pub const PATH_BYTES_MAX: usize = 4000;
 
-/// Why a word is not the value it should be.
+/// The reason why a token is not a valid value, with a suggested fix.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct ValueError {
     pub(super) code: Code,
@@ -33,7 +35,7 @@ impl ValueError {
     }
 }
 
-/// A name of a service, server, pool or agent.
+/// Parses the name of a service, server, pool or agent.
 pub(super) fn name(word: &str) -> Result<String, ValueError> {
     let error = |message| ValueError::new(Code::BadName, message, NAME_HELP);
     if word.len() > NAME_BYTES_MAX {
@@ -58,7 +60,7 @@ pub(super) fn name(word: &str) -> Result<String, ValueError> {
     Ok(word.to_owned())
 }
 
-/// The name of a network interface: Linux allows 15 characters (IFNAMSIZ, linux/if.h).
+/// Parses a network interface name. Linux allows 15 characters (IFNAMSIZ in linux/if.h).
 pub(super) fn interface(word: &str) -> Result<String, ValueError> {
     const INTERFACE_BYTES_MAX: usize = 15;
     if word.len() > INTERFACE_BYTES_MAX {
@@ -69,7 +71,7 @@ pub(super) fn interface(word: &str) -> Result<String, ValueError> {
     name(word)
 }
 
-/// Kinds of events, with commas between them.
+/// Parses a comma-separated list of event kinds.
 pub(super) fn event_kinds(word: &str) -> Result<Vec<String>, ValueError> {
     let known = EventKind::ALL.map(EventKind::as_str);
     if let Some(bad) = word
@@ -89,7 +91,7 @@ pub(super) fn event_kinds(word: &str) -> Result<Vec<String>, ValueError> {
 const NAME_PUNCTUATION: &str = "_-.+";
 const NAME_HELP: &str = "names are made of ASCII letters, digits, `_`, `-`, `.` and `+`";
 
-/// The path of a program.
+/// Parses the absolute path of a program.
 pub(super) fn path(word: &str) -> Result<String, ValueError> {
     if !word.starts_with('/') || word.ends_with('/') {
         let message = format!("`{word}` is not the path of a program");
@@ -110,7 +112,7 @@ pub(super) fn path(word: &str) -> Result<String, ValueError> {
     Ok(word.to_owned())
 }
 
-/// A whole number within bounds.
+/// Parses an integer within `bounds`. `what` names the directive in error messages.
 pub(super) fn number(
     what: &str,
     word: &str,
@@ -130,7 +132,7 @@ pub(super) fn number(
         })
 }
 
-/// A weight.
+/// Parses a weight from 0 to 65535.
 pub(super) fn weight(word: &str) -> Result<u16, ValueError> {
     digits(word).and_then(|n| u16::try_from(n).ok()).ok_or_else(|| {
         let help = "a whole number from 0 to 65535; the higher, the more connections, and 0 takes no new ones";
@@ -138,7 +140,7 @@ pub(super) fn weight(word: &str) -> Result<u16, ValueError> {
     })
 }
 
-/// A port.
+/// Parses a port from 1 to 65535.
 pub(super) fn port(word: &str) -> Result<u16, ValueError> {
     digits(word)
         .and_then(|n| u16::try_from(n).ok())
@@ -152,7 +154,7 @@ pub(super) fn port(word: &str) -> Result<u16, ValueError> {
         })
 }
 
-/// Ports and ranges of ports, as in `20,21,30000-30100`.
+/// Parses a list of ports and port ranges, such as `20,21,30000-30100`.
 pub(super) fn ports(word: &str) -> Result<Ports, ValueError> {
     let error = |message| {
         let help = "ports and ranges without blanks, as in `20,21,30000-30100`";
@@ -184,14 +186,14 @@ pub(super) fn ports(word: &str) -> Result<Ports, ValueError> {
     Ok(ports)
 }
 
-/// Decimal digits and nothing else: no sign, no blank.
+/// Parses a string of decimal digits, without sign or whitespace.
 fn digits(word: &str) -> Option<u64> {
-    // 20 digits hold every u64; a longer word could only be padded with zeros.
+    // Every u64 fits in 20 digits, so a longer word overflows or is padded with zeros.
     let plain = !word.is_empty() && word.len() <= 20 && word.bytes().all(|b| b.is_ascii_digit());
     plain.then(|| word.parse().ok()).flatten()
 }
 
-/// A duration within bounds. A bare number is seconds.
+/// Parses a duration within `bounds`. A number without a unit means seconds.
 pub(super) fn duration(
     what: &str,
     word: &str,
@@ -221,7 +223,7 @@ pub(super) fn duration(
     if number.is_empty() {
         return Err(error(format!("`{word}` is not a duration")));
     }
-    // A number too large for u64 is out of bounds as well.
+    // Saturate on overflow, so that the value is reported as too long.
     let value = digits(number)
         .and_then(|n| n.checked_mul(milliseconds))
         .map_or(Duration::MAX, Duration::from_millis);
@@ -239,7 +241,8 @@ pub(super) fn duration(
     Ok(value)
 }
 
-/// The shortest exact form; of two as short, the original's bare seconds. Parts of a millisecond cannot be written.
+/// Formats a duration in its shortest exact form, truncated to milliseconds. Bare seconds, the
+/// TurboLinux syntax, win a tie.
 pub(super) fn print_duration(duration: Duration) -> String {
     let milliseconds = duration.as_millis();
     [("", 1_000), ("m", 60_000), ("h", 3_600_000), ("ms", 1)]
@@ -250,7 +253,7 @@ pub(super) fn print_duration(duration: Duration) -> String {
         .unwrap_or_default()
 }
 
-/// An address that one host can have.
+/// Parses a unicast IP address.
 pub(super) fn address(word: &str) -> Result<IpAddr, ValueError> {
     let address = word.parse().map_err(|_| {
         let help = "four numbers from 0 to 255 as in `10.1.0.100`, or IPv6 as in `2001:db8::1`";
@@ -282,7 +285,7 @@ pub(super) fn unicast(address: IpAddr) -> Result<IpAddr, ValueError> {
     ))
 }
 
-/// An address that may be virtual.
+/// Checks that `address` can be a VIP, which rules out loopback addresses.
 pub(super) fn virtual_address(address: IpAddr) -> Result<IpAddr, ValueError> {
     if address.is_loopback() {
         let message = format!("`{address}` is a loopback address");
@@ -295,7 +298,7 @@ pub(super) fn virtual_address(address: IpAddr) -> Result<IpAddr, ValueError> {
     Ok(address)
 }
 
-/// An address that packets to a server may come from, or that it has as its gateway.
+/// Parses a `source=` or `Gateway` address, which must be unicast and not loopback.
 pub(super) fn source_address(word: &str) -> Result<IpAddr, ValueError> {
     let address = address(word)?;
     if address.is_loopback() {
@@ -307,7 +310,8 @@ pub(super) fn source_address(word: &str) -> Result<IpAddr, ValueError> {
     Ok(address)
 }
 
-/// An address or a name (RFC 1123 §2.1; `_` is let through, since resolvers do).
+/// Parses an IP address or a host name (RFC 1123 §2.1). Underscores are allowed, because resolvers
+/// accept them.
 pub(super) fn host(word: &str) -> Result<Host, ValueError> {
     let unrooted = word.strip_suffix('.').unwrap_or(word);
     if word.contains(':') || looks_like_ipv4(unrooted) {
@@ -344,19 +348,21 @@ pub(super) fn host(word: &str) -> Result<Host, ValueError> {
     Ok(Host::Name(name))
 }
 
-/// RFC 1035 §2.3.4: 255 octets on the wire are 253 characters in text.
+/// Maximum length of a host name. The 255 octets on the wire are 253 characters of text (RFC 1035
+/// §2.3.4).
 const HOST_BYTES_MAX: usize = 253;
-/// RFC 1035 §2.3.4.
+/// Maximum length of one label in a host name (RFC 1035 §2.3.4).
 const LABEL_BYTES_MAX: usize = 63;
 
-/// No top-level domain is a number (RFC 1123 §2.1), so `10.1.0.300` is a mistyped address and not a name.
+/// Returns true if the last label is numeric. No top-level domain is (RFC 1123 §2.1), so
+/// `10.1.0.300` is a mistyped address and not a name.
 fn looks_like_ipv4(word: &str) -> bool {
     word.rsplit('.')
         .next()
         .is_some_and(|last| !last.is_empty() && last.bytes().all(|b| b.is_ascii_digit()))
 }
 
-/// `255.255.255.0`, `/24` or `24`.
+/// Parses an IPv4 netmask, written as `255.255.255.0`, `/24` or `24`.
 pub(super) fn mask(word: &str) -> Result<PrefixLength, ValueError> {
     let error = |message| {
         let help = "a mask as in `255.255.255.0`, or a prefix length from 0 to 32 as in `/24`";
@@ -379,7 +385,7 @@ pub(super) fn mask(word: &str) -> Result<PrefixLength, ValueError> {
         .ok_or_else(|| error(format!("`{word}` is not a network mask")))
 }
 
-/// The length of an IPv6 prefix, `/64` or `64`.
+/// Parses an IPv6 prefix length, written as `/64` or `64`.
 pub(super) fn prefix6(word: &str) -> Result<u8, ValueError> {
     digits(word.strip_prefix('/').unwrap_or(word))
         .and_then(|length| u8::try_from(length).ok())
@@ -391,7 +397,7 @@ pub(super) fn prefix6(word: &str) -> Result<u8, ValueError> {
         })
 }
 
-/// How much of a client's address is sticky.
+/// Parses `mask=`, the prefix length that groups sticky clients.
 pub(super) fn client_mask(word: &str) -> Result<u8, ValueError> {
     let length = match word.parse::<Ipv4Addr>() {
         Ok(_) => mask(word).ok().map(|mask| mask.0),
@@ -411,7 +417,7 @@ pub(super) fn client_mask(word: &str) -> Result<u8, ValueError> {
         })
 }
 
-/// A path of HTTP, as it stands in a request (RFC 9112, section 3.2.1).
+/// Validates the path of an HTTP request (RFC 9112 §3.2.1).
 pub(super) fn http_path(word: &str) -> Result<(), ValueError> {
     let is_path = word.starts_with('/') && word.bytes().all(|byte| byte.is_ascii_graphic());
     let help =
@@ -421,7 +427,7 @@ pub(super) fn http_path(word: &str) -> Result<(), ValueError> {
         .ok_or_else(|| bad_value(word, "agent-path=", help))
 }
 
-/// A file on the ATMs.
+/// Validates `agent-login=`, which must be the absolute path of a file.
 pub(super) fn login(word: &str) -> Result<(), ValueError> {
     let is_path = word.starts_with('/') && !word.ends_with('/');
     let help = "the absolute path of a file that contains NAME:PASSWORD, as in `agent-login=/etc/clusterserver/check.login`";
@@ -430,7 +436,7 @@ pub(super) fn login(word: &str) -> Result<(), ValueError> {
         .ok_or_else(|| bad_value(word, "agent-login=", help))
 }
 
-/// A name that TLS can ask for: no address (RFC 6066, section 3).
+/// Validates a TLS server name, which must not be an IP address (RFC 6066 §3).
 pub(super) fn server_name(word: &str) -> Result<(), ValueError> {
     let is_label = |label: &str| {
         let fits =
@@ -447,9 +453,9 @@ pub(super) fn server_name(word: &str) -> Result<(), ValueError> {
         .ok_or_else(|| bad_value(word, "server-name=", help))
 }
 
-/// Statuses of HTTP: classes and single ones.
+/// Validates a list of HTTP status codes and classes, such as `2xx,401`.
 pub(super) fn statuses(word: &str) -> Result<(), ValueError> {
-    /// As many as an agent takes.
+    /// The agents accept no more than this many statuses.
     const STATUSES_MAX: usize = 16;
     let is_status = |status: &str| match status.as_bytes() {
         [b'1'..=b'5', b'x' | b'X', b'x' | b'X'] => true,

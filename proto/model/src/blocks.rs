@@ -1,6 +1,7 @@
-//! Clients that operators keep out for a time: `atmctl client block`.
+//! Temporary blocks of client networks, set with `atmctl client block`.
 //!
-//! The state has no clock. A block has the time of day at which it ends, and the active ATM tells the log when that has come.
+//! The state has no clock. Each block stores its expiry time, and the active ATM proposes an
+//! `EndBlocks` command once that time has passed.
 
 use std::collections::BTreeMap;
 
@@ -9,27 +10,28 @@ use crate::command::{Refusal, Response};
 use crate::health::EventKind;
 use crate::state::State;
 
-/// Networks that are blocked at once: some 50 bytes each in a snapshot, and 12 steps for each packet of a client.
+/// Maximum number of blocked networks. Each takes about 50 bytes in a snapshot, and looking up a
+/// client among 4096 takes 12 comparisons per packet.
 pub const BLOCKS_MAX: usize = 4096;
 
-/// Why and until when the clients of a network are kept out.
+/// The expiry time and origin of a block on a client network.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Block {
-    /// Its end: milliseconds since 1970.
+    /// Expiry time, in Unix milliseconds.
     pub until_ms: u64,
-    /// The ATM that took the order.
+    /// The ATM that received the request.
     pub by: String,
-    /// When: milliseconds since 1970 by its wall clock.
+    /// Time of the request, in Unix milliseconds by that ATM's wall clock.
     pub at_ms: u64,
 }
 
 impl State {
-    /// The networks whose clients are kept out. They may overlap.
+    /// Returns the blocked client networks, which may overlap.
     pub fn blocks(&self) -> &BTreeMap<Prefix, Block> {
         &self.blocks
     }
 
-    /// Keeps clients out until then, whatever an earlier order about the same network said.
+    /// Blocks a network, replacing any earlier block of the same network.
     pub(crate) fn block(&mut self, clients: Prefix, block: Block) -> Result<Response, Refusal> {
         if self.blocks.len() >= BLOCKS_MAX && !self.blocks.contains_key(&clients) {
             return Err(Refusal::TooManyBlocks);
@@ -45,7 +47,7 @@ impl State {
         Ok(Response::Health(changed))
     }
 
-    /// Lets clients in again, also where a part of their network was blocked alone.
+    /// Unblocks a network and all blocked networks inside it. Fails if a wider network is blocked.
     pub(crate) fn unblock(
         &mut self,
         clients: Prefix,
@@ -64,7 +66,7 @@ impl State {
         Ok(Response::Health(!ended.is_empty()))
     }
 
-    /// Ends the blocks whose time has come.
+    /// Removes the blocks that have expired by `at_ms`.
     pub(crate) fn end_old_blocks(&mut self, at_ms: u64) -> Response {
         let ended = self.end_blocks(|_, block| block.until_ms <= at_ms);
         if !ended.is_empty() {

@@ -1,4 +1,4 @@
-//! What records of connections do to the state.
+//! Applies batches of connection sync records to the replicated state.
 
 use crate::command::{Refusal, Response};
 use crate::connections::{Binding, ConnectionChange, ConnectionKey};
@@ -8,7 +8,7 @@ use crate::state::{ServerEntry, State};
 use crate::sticky::StickyKey;
 
 impl State {
-    /// Applies a batch.
+    /// Applies a batch of changes in order. Refuses the whole batch unless `epoch` is current.
     pub(crate) fn change_connections(
         &mut self,
         epoch: Epoch,
@@ -31,7 +31,7 @@ impl State {
                         not_stuck += 1;
                     }
                 }
-                // An end that comes twice is an end.
+                // Closing is idempotent, so a duplicate is not an error.
                 ConnectionChange::Close(key) => {
                     self.close(&key);
                     accepted.push(change);
@@ -73,7 +73,8 @@ impl State {
         Ok(())
     }
 
-    /// No port is given out twice, and none that is not needed.
+    /// Checks that the binding has a source port exactly if the server needs one, and that the port
+    /// is free.
     fn check_source_port(
         &self,
         server: &ServerEntry,
@@ -91,7 +92,7 @@ impl State {
         }
     }
 
-    /// Adds a connection that is not in the table, whatever it says.
+    /// Inserts a connection without validating it. The key must not be in the table yet.
     pub(crate) fn insert_connection(&mut self, key: ConnectionKey, binding: Binding) {
         if let Some(tuple) = self.server_tuple(&key, binding) {
             self.source_ports.take(tuple);
@@ -107,9 +108,11 @@ impl State {
         }
     }
 
-    /// The connection as its server sees it; `None` without full NAT, and where the server opened it: then its key has the port that
-    /// was given out. Neither server nor service change what they are
-    /// while it lives, so it is the same at its end as at its beginning.
+    /// Returns the five-tuple that the server sees for a full-NAT connection.
+    ///
+    /// Returns `None` without full NAT, and for outbound connections, whose allocated port is part
+    /// of their key. The result is stable while the connection lives, because a server or service
+    /// ID keeps its meaning until then.
     fn server_tuple(&self, key: &ConnectionKey, binding: Binding) -> Option<ServerTuple> {
         let server = self.servers.get(&binding.server)?;
         let service = self.services.get(&key.service)?;
@@ -125,7 +128,8 @@ impl State {
         })
     }
 
-    /// Ties a sticky client to the server of its newest connection. Returns the client if it could not be tied.
+    /// Ties a sticky client to the server of its newest connection. Returns the client if it could
+    /// not be tied.
     fn stick(&mut self, key: ConnectionKey, binding: Binding) -> Result<(), StickyKey> {
         let Some(client) = self.sticky_rules.key(key.service, key.client) else {
             return Ok(());

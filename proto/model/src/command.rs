@@ -1,7 +1,8 @@
-//! What the cluster agrees to do, as it stands in the log.
+//! The commands in the Raft log, and the state machine's responses to them.
 //!
-//! Stored form: the format level of the group that wrote it (one byte), the kind (one byte), then for `KIND_CONTROL` the
-//! command as `atm/store/v1` has it, or for `KIND_CONNECTIONS` the epoch (8 bytes, big endian) and the records, fixed width.
+//! A stored command starts with the cluster's format level (one byte) and the kind (one byte).
+//! `KIND_CONTROL` is followed by an `atm/store/v1` protobuf message. `KIND_CONNECTIONS` is followed
+//! by the epoch (8 bytes, big endian) and fixed-width sync records.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,295 +18,252 @@ use crate::state::{ConfigVersion, MemberEntry};
 use crate::stored::{Malformed, Stored};
 use conf::Config;
 
-/// Changes in one entry at most: 52 KiB of records, small enough that one entry never delays a heartbeat noticeably.
+/// Maximum number of changes in one log entry. That is 56 KiB of records, small enough that an
+/// entry never delays a heartbeat noticeably.
 pub const BATCH_CHANGES_MAX: usize = 2048;
 
-/// A change to the replicated state. Idempotent, or refused by its epoch or expected version when it comes twice.
+/// A change to the replicated state. A duplicate command is either idempotent, or refused because
+/// of its epoch or expected version.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// Changes of the connection table, by the active ATM of this epoch.
+    /// A batch of changes to the connection table, proposed by the active ATM.
     Connections {
-        /// The ownership they were made in; another ownership's changes are refused.
+        /// The proposer's epoch. The batch is refused unless this epoch is current.
         epoch: Epoch,
-        /// At most [`BATCH_CHANGES_MAX`].
+        /// The changes, in order. A batch holds at most [`BATCH_CHANGES_MAX`].
         changes: Vec<ConnectionChange>,
     },
-    /// Everything that happens seldom.
     Control(Control),
 }
 
-/// A change that happens seldom.
+/// An infrequent command: any command other than a batch of connection changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Control {
-    /// A new version of the configuration, checked by whoever proposes it.
+    /// Applies a new configuration version. The proposer must have validated it.
     ApplyConfig {
-        /// As people read it.
+        /// The source text and its metadata.
         version: ConfigVersion,
-        /// What it means.
+        /// The parsed configuration.
         config: Arc<Config>,
-        /// Refuse unless this is the current version.
+        /// If set, the command is refused unless this version is current.
         expected: Option<ConfigNumber>,
     },
-    /// As `ApplyConfig`, and the version is reverted unless it is confirmed in time.
+    /// Applies a new configuration version that is reverted unless it is confirmed in time.
     TryConfig {
-        /// As people read it.
+        /// The source text and its metadata.
         version: ConfigVersion,
-        /// What it means.
+        /// The parsed configuration.
         config: Arc<Config>,
-        /// Refuse unless this is the current version.
+        /// If set, the command is refused unless this version is current.
         expected: Option<ConfigNumber>,
-        /// Milliseconds from the time of the version on.
+        /// Time allowed for the confirmation, in milliseconds after `version.at_ms`.
         within_ms: u64,
     },
-    /// Confirms or reverts a version on trial.
+    /// Confirms or reverts a version that awaits confirmation.
     EndConfirmedCommit {
-        /// Refuse unless this is the current version.
+        /// The command is refused unless this version is current.
         version: ConfigNumber,
-        /// Who confirms it; `None`: its time is over.
+        /// The operator who confirmed the version, or `None` to revert it after the timeout.
         confirmed_by: Option<String>,
-        /// Milliseconds since 1970 by the proposer's wall clock.
+        /// Unix time in milliseconds, by the proposer's wall clock.
         at_ms: u64,
     },
-    /// A change that is refused if an operator has changed anything since this event.
+    /// Wraps a command so that it is refused if an operator has changed anything since the event
+    /// with this number.
     AtRevision(u64, Box<Self>),
-    /// The leader of `term` starts an ownership.
+    /// Makes the leader of `term` the owner of the VIPs, in a new epoch.
     BeginEpoch {
         /// The new active ATM.
         node: NodeId,
-        /// Its name in AtmPool.
+        /// The ATM's name in `AtmPool`.
         name: String,
-        /// The Raft term it leads.
+        /// The Raft term in which the ATM is leader.
         term: u64,
-        /// How long its lease lasts after each acknowledged round.
+        /// Duration of the lease, measured from the send time of each acknowledged heartbeat round.
         lease: Duration,
     },
-    /// The active ATM has fallen silent, in order: its successor need not wait.
-    EndEpoch {
-        /// The ownership that is over.
-        epoch: Epoch,
-    },
-    /// A member has started.
-    Register {
-        /// The member.
-        node: NodeId,
-        /// What it says of itself.
-        member: MemberEntry,
-    },
-    /// An operator lets an ATM become active, or does not.
+    /// Records that the active ATM has stopped forwarding, so its successor can skip the lease
+    /// wait.
+    EndEpoch { epoch: Epoch },
+    /// Records that a member has started.
+    Register { node: NodeId, member: MemberEntry },
+    /// Allows or forbids an ATM to become active.
     SetAtmState {
-        /// Its name in AtmPool.
+        /// The ATM's name in `AtmPool`.
         name: String,
-        /// It may.
         enabled: bool,
-        /// The ATM that took the order.
+        /// The ATM that received the request.
         by: String,
-        /// Milliseconds since 1970 by its wall clock.
+        /// Unix time in milliseconds, by the proposer's wall clock.
         at_ms: u64,
     },
-    /// What the checks of the ATMs found, as the active one judged.
+    /// Records a health verdict, which the active ATM derived from the checks of all ATMs.
     Verdict {
-        /// Its ownership.
+        /// The proposer's epoch.
         epoch: Epoch,
-        /// What is judged.
         target: CheckTarget,
-        /// Whether it passes its checks.
         healthy: bool,
-        /// Milliseconds since 1970 by the proposer's wall clock.
+        /// Unix time in milliseconds, by the proposer's wall clock.
         at_ms: u64,
-        /// What a check said, for people.
+        /// A human-readable result of one of the checks.
         reason: String,
     },
-    /// An operator's order about a server.
+    /// Sets the admin state or weight of a server, or of one of its services.
     SetAdminState {
-        /// Whom it is about.
         key: OverrideKey,
-        /// What is ordered.
         action: AdminState,
-        /// The ATM that took it.
+        /// The ATM that received the request.
         by: String,
-        /// Milliseconds since 1970 by its wall clock.
+        /// Unix time in milliseconds, by the proposer's wall clock.
         at_ms: u64,
     },
-    /// What the active ATM does with a script.
+    /// Records that the active ATM has started or finished an `Up` or `Down` script.
     Script {
-        /// Its ownership.
+        /// The proposer's epoch.
         epoch: Epoch,
-        /// The number of the run.
+        /// The ID of the script run.
         run: u64,
-        /// What it does, or what became of it.
         step: ScriptStep,
-        /// Milliseconds since 1970 by its wall clock.
+        /// Unix time in milliseconds, by the proposer's wall clock.
         at_ms: u64,
     },
-    /// An operator keeps clients out.
-    Block {
-        /// All of a network.
-        clients: Prefix,
-        /// Until when.
-        block: Block,
-    },
-    /// An operator lets clients in again.
+    /// Blocks all clients in a network.
+    Block { clients: Prefix, block: Block },
+    /// Unblocks all clients in a network.
     Unblock {
-        /// All of a network.
         clients: Prefix,
-        /// The ATM that took the order.
+        /// The ATM that received the request.
         by: String,
-        /// Milliseconds since 1970 by its wall clock.
+        /// Unix time in milliseconds, by the proposer's wall clock.
         at_ms: u64,
     },
-    /// The active ATM says how late it is: blocks end by that.
+    /// Removes the blocks that have expired by `at_ms`.
     EndBlocks {
-        /// Milliseconds since 1970 by its wall clock.
+        /// Unix time in milliseconds, by the active ATM's wall clock.
         at_ms: u64,
     },
-    /// An administrator revokes a key.
+    /// Revokes a certificate.
     Revoke {
-        /// Its serial number, in hexadecimal.
+        /// The certificate's serial number, in hexadecimal.
         serial: String,
-        /// Whose it is, and who revokes it.
         key: RevokedKey,
     },
-    /// Something that happened, for the record of events only.
+    /// Adds an entry to the event log, and changes nothing else.
     Note {
-        /// Milliseconds since 1970 by the proposer's wall clock.
+        /// Unix time in milliseconds, by the proposer's wall clock.
         at_ms: u64,
-        /// What kind of thing.
         kind: EventKind,
-        /// For people.
+        /// A human-readable description of the event.
         text: String,
     },
 }
 
-/// What became of a command.
+/// The result of applying a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Response {
-    /// Nothing to say (blank entries, membership, snapshots).
+    /// The response to log entries that carry no command: blank entries, membership changes and
+    /// snapshots.
     None,
-    /// The version is in force.
+    /// The configuration was applied, and has this version number.
     Applied(ConfigNumber),
-    /// The ownership began.
+    /// A new epoch has begun.
     EpochBegun {
-        /// Its number.
         epoch: Epoch,
-        /// The longest lease an older ownership may still hold; zero: none can.
+        /// Duration of the longest lease that an earlier owner may still hold. Zero if no earlier
+        /// lease can be running.
         longest_older_lease: Duration,
     },
-    /// The ownership is over.
     EpochEnded,
-    /// The member's start is written down.
     Registered,
-    /// The verdict or order is in force; `true`: something is another than before.
+    /// A verdict, admin state, block or revocation was applied. Holds `true` if the state changed.
     Health(bool),
-    /// The step of a script, the beginning of an ownership or an order about an ATM is written down;
-    /// `true`: it was not before.
+    /// An event, script step, confirmation or ATM admin state was recorded. Holds `true` if the
+    /// state changed.
     Noted(bool),
-    /// The batch was applied, but for these.
+    /// A batch was applied, except for the changes listed in `refused`.
     Connections {
-        /// What the packet path of every ATM carries out, in order: the changes that were applied. An `Open` of a
-        /// sticky service makes its client belong to its server; where it could not, an `Unstick` that nobody
-        /// proposed follows it, and is counted in `not_stuck`.
+        /// The applied changes, in the order in which every ATM's dataplane must replay them.
+        ///
+        /// An `Open` on a sticky service also ties the client to that server. If this fails, the
+        /// state machine inserts an `Unstick` after the `Open` and increments `not_stuck`.
         accepted: Vec<ConnectionChange>,
-        /// Not applied.
         refused: Vec<(ConnectionKey, Refusal)>,
-        /// Connections that were accepted and left their sticky client without a server: `NumConnections` clients
-        /// belong to one already, or the server does not offer the service any more.
+        /// Number of accepted connections whose client could not be tied to the server, because the
+        /// sticky table is full (`NumConnections`) or the server no longer offers the service.
         not_stuck: u32,
     },
-    /// Nothing was changed.
+    /// The command was refused, and the state is unchanged.
     Refused(Refusal),
 }
 
-/// Why a command, or one record of it, changed nothing.
+/// The reason why a command, or one record in a batch, was refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// The epoch is not the current one.
+    /// The epoch has ended or has been superseded.
     #[error("epoch {given} has ended; the current epoch is {current}")]
-    StaleEpoch {
-        /// The command's.
-        given: Epoch,
-        /// The state's.
-        current: Epoch,
-    },
-    /// An ownership of a later term has begun.
+    StaleEpoch { given: Epoch, current: Epoch },
+    /// A leader of a later term has already begun an epoch.
     #[error("term {given} is stale; a leader of term {current} has already become active")]
-    StaleTerm {
-        /// The command's.
-        given: u64,
-        /// The state's.
-        current: u64,
-    },
-    /// Another version is current.
+    StaleTerm { given: u64, current: u64 },
+    /// The current configuration version is not the expected one.
     #[error("version {current} is current, not {expected}")]
     OtherVersion {
-        /// What the command expected.
         expected: ConfigNumber,
-        /// What is.
         current: ConfigNumber,
     },
-    /// An operator has changed something meanwhile.
+    /// An operator has changed something since the expected revision.
     #[error("revision {current} is current, not {expected}: read the status again")]
-    OtherRevision {
-        /// What the command expected.
-        expected: u64,
-        /// What is.
-        current: u64,
-    },
-    /// The configuration has no such ATM.
+    OtherRevision { expected: u64, current: u64 },
     #[error("the configuration has no ATM {0}")]
     UnknownAtm(String),
-    /// A witness never becomes active, whatever is ordered.
+    /// A witness can never become active, so it cannot be enabled or disabled.
     #[error("{0} is a witness, as set by its AddAtm line")]
     Witness(String),
-    /// Every other ATM is a witness or disabled.
+    /// The ATM cannot be disabled, because every other ATM is disabled or a witness.
     #[error("{0} is the last ATM that may become active; enable another one first")]
     LastAtm(String),
-    /// All numbers of servers or virtual services are taken by live connections.
+    /// All server IDs or all virtual service IDs are in use.
     #[error("no ID is free for another {0}")]
     NoNumber(&'static str),
-    /// `NumConnections` is reached.
+    /// The table holds `NumConnections` connections already.
     #[error("the connection table is full")]
     TableFull,
-    /// No such server or virtual service.
+    /// The record refers to an unknown server, virtual service or port.
     #[error("unknown server or service")]
     Unknown,
-    /// The configuration has no such server, or it does not offer that service.
+    /// The server is not configured, or does not offer the given service.
     #[error("the configuration has no server {0}")]
     UnknownServer(String),
-    /// No more networks can be blocked.
     #[error("{BLOCKS_MAX} networks are blocked already; unblock some, or block wider ones")]
     TooManyBlocks,
-    /// No more keys can be revoked.
     #[error("{REVOKED_MAX} certificates are revoked already; create a new certificate authority")]
     TooManyRevoked,
-    /// Clients cannot be let in while a network is blocked that contains theirs.
+    /// The clients cannot be unblocked while this wider network is blocked.
     #[error("{0} is blocked as a whole; unblock that network instead")]
     BlockedWith(Prefix),
-    /// The connection already belongs to another server.
     #[error("the connection belongs to another server")]
     OtherServer,
-    /// The connection already has another source port.
     #[error("the connection has another source port")]
     OtherSourcePort,
-    /// The server has `source=`, and the record has no source port.
+    /// The connection needs a source port (full NAT or outbound), but the record has none.
     #[error("the server is reached by full NAT, and the connection has no source port")]
     NoSourcePort,
-    /// The server has no `source=`, and the record has a source port.
+    /// The record has a source port, but the server has no `source=` option.
     #[error("the server is not reached by full NAT, and the connection has a source port")]
     NeedlessSourcePort,
-    /// Another live connection looks the same to the server.
+    /// Another live connection has the same five-tuple on the server side.
     #[error("another connection to the server has this source port")]
     SourcePortTaken,
-    /// The member cannot read what the group writes.
+    /// The member's software is too old to read the cluster's format level.
     #[error("the group writes format level {level}, and node {node} reads up to level {reads}")]
     OldSoftware {
-        /// The member.
         node: NodeId,
-        /// The newest level that it reads.
+        /// The newest format level that the member can read.
         reads: Level,
-        /// The group's.
+        /// The cluster's format level.
         level: Level,
     },
-    /// The member has started with an older copy of its data directory.
+    /// The member was started from an outdated copy of its data directory.
     #[error("node {0} was started from an outdated copy of its data directory")]
     OldCopy(NodeId),
 }
@@ -313,31 +271,28 @@ pub enum Refusal {
 const KIND_CONTROL: u8 = 1;
 const KIND_CONNECTIONS: u8 = 2;
 
-/// A stored command that this version cannot read.
+/// An error from decoding a stored command.
 #[derive(Debug, thiserror::Error)]
 pub enum BadCommand {
-    /// Too short to have a kind.
+    /// The command is shorter than its two-byte header.
     #[error("command of {0} byte(s)")]
     Short(usize),
-    /// Written by a newer version.
+    /// The command was written by a newer version of atmd.
     #[error("a command in the log cannot be read: {0}")]
     Level(#[from] UnknownLevel),
-    /// Damaged.
     #[error("command of unknown kind {0}")]
     Kind(u8),
-    /// The batch's length does not fit.
+    /// The batch is truncated, or has more than [`BATCH_CHANGES_MAX`] records.
     #[error("connection batch of {0} bytes")]
     Length(usize),
-    /// A record in it.
     #[error(transparent)]
     Record(#[from] BadRecord),
-    /// The rest.
     #[error("a command in the log cannot be read: {0}")]
     Malformed(#[from] Malformed),
 }
 
 impl Command {
-    /// The stored form, for a group of this level.
+    /// Encodes the command for the log of a cluster at format level `level`.
     pub fn encode(&self, level: Level) -> Vec<u8> {
         match self {
             Self::Connections { epoch, changes } => {
@@ -357,12 +312,12 @@ impl Command {
         }
     }
 
-    /// Whether this is the stored form of [`Connections`](Self::Connections).
+    /// Returns true if `stored` is an encoded [`Connections`](Self::Connections) command.
     pub const fn has_records(stored: &[u8]) -> bool {
         matches!(stored, [_level, KIND_CONNECTIONS, ..])
     }
 
-    /// The inverse of [`encode`](Self::encode).
+    /// Decodes a command that was written by [`encode`](Self::encode).
     pub fn decode(bytes: &[u8]) -> Result<Self, BadCommand> {
         let ([level, kind], rest) = bytes
             .split_first_chunk()

@@ -1,4 +1,5 @@
-//! Confirm or revert: a version on trial, and the one that comes back if nobody confirms it.
+//! Confirmed commit: a new configuration version is reverted unless an operator confirms it in
+//! time.
 
 use std::sync::Arc;
 
@@ -8,19 +9,20 @@ use crate::ids::ConfigNumber;
 use crate::state::{ConfigVersion, State};
 use conf::Config;
 
-/// When the version in force is reverted, and to what.
+/// A pending confirmed commit: the deadline, and the version to revert to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfirmedCommit {
-    /// Milliseconds since 1970, by the wall clock of the ATM that took the version.
+    /// The deadline, in Unix milliseconds by the wall clock of the ATM that proposed the version.
     pub until_ms: u64,
-    /// The last version that was not on trial.
+    /// The latest version that was confirmed, or that needed no confirmation.
     pub reverts_to: ConfigNumber,
-    /// That version with its meaning, so that a revert needs neither the checker nor DNS.
+    /// The text and parsed form of `reverts_to`, kept so that a revert needs neither the parser nor
+    /// DNS.
     pub(crate) before: (ConfigVersion, Arc<Config>),
 }
 
 impl State {
-    /// Returns the trial of the version in force, if it is not confirmed yet.
+    /// Returns the pending confirmed commit, if the current version awaits confirmation.
     pub const fn confirmed_commit(&self) -> Option<&ConfirmedCommit> {
         self.confirmed_commit.as_ref()
     }
@@ -105,7 +107,8 @@ mod tests {
     use super::*;
     use crate::command::{Command, Control};
 
-    /// Applies a change as another ATM would: from its bytes, after a snapshot.
+    /// Applies a command after passing both it and the state through their stored forms, as another
+    /// ATM would.
     fn apply(state: &mut State, control: Control) -> Response {
         *state = State::decode(&state.encode()).unwrap();
         state.apply(Command::decode(&Command::Control(control).encode(state.level())).unwrap())

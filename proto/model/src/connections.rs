@@ -1,6 +1,7 @@
-//! Records of the connection table as they are replicated: which server each live connection is pinned to.
+//! The replicated connection table, which maps each live connection to its server, and the sync
+//! records that change it.
 //!
-//! Invariant: a connection has one server, and one source port there, from `Open` to `Close`.
+//! Invariant: a connection keeps its server and its source port from `Open` to `Close`.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -10,33 +11,30 @@ use crate::ids::{ServerId, VirtualServiceId};
 use crate::sharded::{Fnv, ShardKey, Sharded};
 use crate::sticky::StickyKey;
 
-/// What tells one connection from another. The protocol and the VIP are those of the virtual service.
+/// Identifies a connection. The protocol and the VIP are implied by the virtual service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnectionKey {
-    /// The client's address.
     pub client: IpAddr,
     /// The client's port.
     pub port: u16,
-    /// The virtual service it talks to.
     pub service: VirtualServiceId,
-    /// The port of the VIP: a service may have several.
+    /// The destination port on the VIP. A service may have several ports.
     pub vip_port: u16,
 }
 
 impl ConnectionKey {
-    /// Returns what the table is ordered by, on every ATM.
+    /// Returns the key's position in the table's iteration order, which is the same on every ATM.
     pub fn rank(self) -> impl Ord {
         (crate::sharded::shard(&self), self)
     }
 }
 
-/// What a connection is tied to while it lives.
+/// The server and source port assigned to a connection for its lifetime.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Binding {
-    /// Its server.
     pub server: ServerId,
-    /// The port it comes from in the server's eyes; only of servers with `source=` (full NAT), where the client's own
-    /// address and port are replaced.
+    /// The source port that the server sees. Set for full NAT (`source=`), which replaces the
+    /// client's address and port, and for outbound connections.
     pub source_port: Option<NonZeroU16>,
 }
 
@@ -49,21 +47,23 @@ impl From<ServerId> for Binding {
     }
 }
 
-/// One change of the replicated connection table.
+/// A sync record: one change to the replicated connection table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConnectionChange {
-    /// The connection exists and belongs to this server; so does its client, if the service is sticky.
+    /// Binds a new connection to a server. On a sticky service, this also ties the client to that
+    /// server.
     Open(ConnectionKey, Binding),
-    /// The connection is over: closed, reset or idle for longer than ConnectionTimeout.
+    /// Removes a connection that was closed, reset, or idle for longer than `ConnectionTimeout`.
     Close(ConnectionKey),
-    /// The client belongs to no server any more: `persist=` has passed since its last connection.
+    /// Removes a sticky client's entry once `persist=` has elapsed since its last connection.
     Unstick(StickyKey),
 }
 
-/// Bytes of one encoded change, fixed so that a batch is encoded and decoded without a length per record.
+/// Size of an encoded change in bytes. The size is fixed, so batches need no length prefix per
+/// record.
 pub const CHANGE_LEN: usize = 28;
 
-/// A stored change that no writer of this program produces.
+/// The error for a stored record of an unknown kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("connection record with unknown kind {0}")]
 pub struct BadRecord(pub u8);
@@ -71,11 +71,11 @@ pub struct BadRecord(pub u8);
 const OPEN: u8 = 1;
 const CLOSE: u8 = 2;
 const UNSTICK: u8 = 3;
-/// Only in snapshots: in the log an `OPEN` says it.
+/// A sticky table entry. Appears only in snapshots, because in the log it is implied by `OPEN`.
 const STICK: u8 = 4;
 
 impl ConnectionChange {
-    /// The connection that changes, if one does.
+    /// Returns the affected connection, or `None` for an `Unstick`.
     pub const fn key(&self) -> Option<&ConnectionKey> {
         match self {
             Self::Open(key, _) | Self::Close(key) => Some(key),
@@ -83,8 +83,11 @@ impl ConnectionChange {
         }
     }
 
-    /// Layout, big endian: kind 1, reserved 1, server 2, service 2, client port 2, client address 16 (IPv4 mapped,
-    /// RFC 4291 §2.5.5.2), source port 2, port of the VIP 2. What a kind does not have is zero.
+    /// Encodes the change as a fixed-width record.
+    ///
+    /// The big-endian fields and their sizes in bytes are: kind (1), reserved (1), server (2),
+    /// service (2), client port (2), client address (16; IPv4 is mapped as in RFC 4291 §2.5.5.2),
+    /// source port (2) and VIP port (2). Unused fields are zero.
     pub fn encode(&self) -> [u8; CHANGE_LEN] {
         match self {
             Self::Open(key, binding) => fields(OPEN, *binding, key),
@@ -93,7 +96,7 @@ impl ConnectionChange {
         }
     }
 
-    /// The inverse of [`encode`](Self::encode).
+    /// Decodes a record that was written by [`encode`](Self::encode).
     pub fn decode(bytes: &[u8; CHANGE_LEN]) -> Result<Self, BadRecord> {
         let (kind, binding, key) = parse(bytes);
         match kind {
@@ -105,7 +108,7 @@ impl ConnectionChange {
     }
 }
 
-/// One record of a snapshot.
+/// A connection or a sticky client, as stored in a snapshot.
 pub(crate) enum SnapshotRecord {
     Connection(ConnectionKey, Binding),
     Sticky(StickyKey, ServerId),
@@ -175,7 +178,8 @@ const fn sticky(key: ConnectionKey) -> StickyKey {
     }
 }
 
-/// The 16 bytes of an address in records and in hashes.
+/// Returns the 16-byte form of an address that records and hashes use. IPv4 addresses are mapped to
+/// IPv6.
 pub(crate) const fn to_ipv6_bytes(address: IpAddr) -> [u8; 16] {
     match address {
         IpAddr::V4(v4) => v4.to_ipv6_mapped().octets(),
@@ -183,20 +187,21 @@ pub(crate) const fn to_ipv6_bytes(address: IpAddr) -> [u8; 16] {
     }
 }
 
-/// The replicated connection table. Cloning is cheap: shards are shared until one of the clones changes them.
+/// The replicated connection table. Cloning is cheap, because shards are copied on write.
 #[derive(Clone, Debug, Default)]
 pub struct ConnectionTable {
-    /// Those of IPv4 clients take half the room.
+    /// Connections of IPv4 clients, stored separately because their entries are half the size.
     bindings4: Sharded<Key4, Binding>,
     bindings6: Sharded<ConnectionKey, Binding>,
-    /// Live connections by service and server; no zero entries.
+    /// Number of live connections per service and server. Entries are removed when they reach zero.
     counts: BTreeMap<(VirtualServiceId, ServerId), u64>,
-    /// Those of them that have a source port; no zero entries.
+    /// Number of live connections that have a source port, per service and server. Entries are
+    /// removed when they reach zero.
     with_source_port: BTreeMap<(VirtualServiceId, ServerId), u64>,
 }
 
 impl ConnectionTable {
-    /// How many there are by service and server, without the connections themselves.
+    /// Returns a copy that has the connection counts but not the connections themselves.
     pub(crate) fn counts_only(&self) -> Self {
         Self {
             counts: self.counts.clone(),
@@ -205,17 +210,14 @@ impl ConnectionTable {
         }
     }
 
-    /// Number of connections.
     pub fn len(&self) -> usize {
         self.bindings4.len() + self.bindings6.len()
     }
 
-    /// Whether there is none.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// What a connection is tied to.
     pub fn get(&self, key: &ConnectionKey) -> Option<Binding> {
         match Key4::new(key) {
             Some(key) => self.bindings4.get(&key),
@@ -223,7 +225,7 @@ impl ConnectionTable {
         }
     }
 
-    /// All connections, in an order that depends on their keys alone.
+    /// Iterates over all connections. The order depends only on their keys.
     pub fn iter(&self) -> impl Iterator<Item = (ConnectionKey, Binding)> + '_ {
         self.bindings4
             .shards()
@@ -231,7 +233,8 @@ impl ConnectionTable {
             .flat_map(merge)
     }
 
-    /// As [`iter`](Self::iter), and frees the table on the way.
+    /// Iterates in the same order as [`iter`](Self::iter), freeing each shard once it has been
+    /// read.
     pub fn into_bindings(self) -> impl Iterator<Item = (ConnectionKey, Binding)> {
         self.bindings4
             .into_shards()
@@ -239,17 +242,17 @@ impl ConnectionTable {
             .flat_map(merge)
     }
 
-    /// Live connections by service and server.
+    /// Returns the number of live connections per service and server.
     pub fn counts(&self) -> &BTreeMap<(VirtualServiceId, ServerId), u64> {
         &self.counts
     }
 
-    /// Live connections that have a source port, by service and server.
+    /// Returns the number of live connections that have a source port, per service and server.
     pub(crate) fn with_source_port(&self) -> &BTreeMap<(VirtualServiceId, ServerId), u64> {
         &self.with_source_port
     }
 
-    /// Adds a connection that is not in the table.
+    /// Inserts a connection. The key must not be in the table yet.
     pub(crate) fn insert(&mut self, key: ConnectionKey, binding: Binding) {
         let old = match Key4::new(&key) {
             Some(key) => self.bindings4.insert(key, binding),
@@ -263,7 +266,7 @@ impl ConnectionTable {
         }
     }
 
-    /// Removes a connection; `None` when it was not there.
+    /// Removes a connection and returns its binding, if it was in the table.
     pub(crate) fn remove(&mut self, key: &ConnectionKey) -> Option<Binding> {
         let binding = match Key4::new(key) {
             Some(key) => self.bindings4.remove(&key)?,
@@ -279,7 +282,7 @@ impl ConnectionTable {
 }
 
 impl FromIterator<(ConnectionKey, Binding)> for ConnectionTable {
-    /// The first pin of a key counts.
+    /// Keeps the first binding if a key occurs more than once.
     fn from_iter<I: IntoIterator<Item = (ConnectionKey, Binding)>>(bindings: I) -> Self {
         let mut table = Self::default();
         for (key, binding) in bindings {
@@ -297,7 +300,7 @@ impl PartialEq for ConnectionTable {
     }
 }
 
-/// One less of what is counted by service and server; no zero stays.
+/// Decrements the count for `pair`, and removes the entry when it reaches zero.
 pub(crate) fn count_down(
     counts: &mut BTreeMap<(VirtualServiceId, ServerId), u64>,
     pair: (VirtualServiceId, ServerId),
@@ -310,7 +313,7 @@ pub(crate) fn count_down(
     }
 }
 
-/// The [`ConnectionKey`] of an IPv4 client, with the same order and the same shard.
+/// A compact [`ConnectionKey`] for IPv4 clients. It sorts and shards like the full key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Key4(Ipv4Addr, u16, VirtualServiceId, u16);
 
@@ -333,7 +336,7 @@ impl Key4 {
     }
 }
 
-/// Returns the connections of one shard in the order of their keys.
+/// Merges the IPv4 and IPv6 connections of one shard, in key order.
 fn merge(
     (four, six): (
         impl IntoIterator<Item = (Key4, Binding)>,

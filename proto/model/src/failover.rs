@@ -1,10 +1,13 @@
-//! From winning an election to speaking for the VIP, and from speaking to silence: every decision, and nothing that waits.
+//! The failover state machine. It takes an ATM from winning an election to forwarding, and back to
+//! backup. It makes every decision but performs no IO.
 //!
-//! One [`Failover`] per process. Its shell asks [`step`](Failover::step) what is to be done, does it, and says with
-//! [`complete`](Failover::complete) what came of it. One thing at a time: while something is under way there is nothing else to do.
+//! Each process has one [`Failover`]. The caller gets the next action from
+//! [`step`](Failover::step), performs it, and reports the result to
+//! [`complete`](Failover::complete). At most one action is in flight at a time.
 //!
-//! Invariant: the lease begins only after (1) BeginEpoch is committed in our term, (2) the packet path has everything up to
-//! it, (3) every older lease has run out. Ending in order: silent first, acknowledged by the engine, then EndEpoch.
+//! Invariant: the lease begins only after (1) `BeginEpoch` is committed in this ATM's term, (2) the
+//! dataplane has applied everything up to that entry, and (3) all older leases have expired. In a
+//! switchover, the engine confirms that it has stopped forwarding before `EndEpoch` is proposed.
 
 mod claim;
 mod switchover;
@@ -21,121 +24,127 @@ use claim::{Claim, ClaimStep, CommittedEpoch, RETRY_DELAY, YIELD_DELAY};
 pub use switchover::{CATCH_UP_TIMEOUT, SuccessorCandidate, SwitchedOver, SwitchoverError};
 use switchover::{Progress, SwitchoverState, SwitchoverStep};
 
-/// When what happened in the latest ownership, by this host's boot-time clock; `BOOT`: not yet.
+/// Timestamps of the phases of this ATM's latest attempt to become active, by its boot-time clock.
+/// A phase that has not been reached is `Instant::BOOT`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Timeline {
-    /// The ownership.
     pub epoch: Epoch,
-    /// Last message from the previous leader.
+    /// Arrival of the last message from the previous leader.
     pub last_heard: Instant,
-    /// Elected.
+    /// Time at which this ATM won the election.
     pub leader: Instant,
-    /// BeginEpoch committed and applied.
+    /// Time at which `BeginEpoch` was committed and applied.
     pub begun: Instant,
-    /// Forwarding table and connections in the packet path.
+    /// Time at which the dataplane had the service table and all connections.
     pub table: Instant,
-    /// Every older lease has run out.
+    /// Time by which all older leases have expired.
     pub wait_until: Instant,
-    /// The lease began.
+    /// Time at which this ATM's lease began.
     pub claimed: Instant,
 }
 
-/// What the process sees of itself when it asks for the next step.
+/// The local conditions that the caller passes to each [`Failover::step`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Observation {
-    /// The term this process leads, with its vote committed; `None`: it follows.
+    /// The term in which this process is the Raft leader with a committed vote, or `None` if it is
+    /// not the leader.
     pub leading: Option<Term>,
-    /// A sync of the log takes longer than is tolerable.
+    /// Whether a sync of the Raft log is taking too long.
     pub disk_stalled: bool,
-    /// The replicated state has a configuration.
+    /// Whether the replicated state has a configuration.
     pub configured: bool,
-    /// The latest ownership in the replicated state.
+    /// The latest epoch in the replicated state.
     pub latest: Epoch,
 }
 
-/// What is to be done next. Each but the first two is done once.
+/// An action for the caller to perform. `Idle` and `Wait` may repeat; other actions are returned
+/// once each time they are needed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Nothing, until something is seen that was not before, or a switchover is asked for.
+    /// Do nothing until the observation changes or a switchover is requested.
     Idle,
-    /// Nothing before this instant; then ask again.
+    /// Wait until this instant, then call `step` again.
     Wait(Instant),
-    /// Tell the lease that this process leads this term.
+    /// Notify the lease rules that this process is the leader of this term.
     Elected(Term),
-    /// Tell the lease that this process does not lead any more; what is left of it may be used up.
+    /// Notify the lease rules that this process is no longer the leader. It may forward until its
+    /// current lease expires.
     Deposed(Epoch),
-    /// Propose the first configuration. Then [`ActionResult::Proposed`].
+    /// Propose the initial configuration, and report [`ActionResult::Proposed`].
     ProposeConfig,
-    /// Propose this. Then [`ActionResult::Proposed`].
+    /// Propose this command, and report [`ActionResult::Proposed`].
     Propose(Control),
-    /// Wait until everything that was applied is in the packet path. Then [`ActionResult::BarrierPassed`].
+    /// Wait until the dataplane has all applied entries (the catch-up barrier), and report
+    /// [`ActionResult::BarrierPassed`].
     Barrier,
-    /// Ask the lease when every older one has run out; see [`LeaseRules::wait_until`](crate::lease::LeaseRules::wait_until).
-    /// Then [`ActionResult::LeaseWait`].
+    /// Call [`LeaseRules::wait_until`](crate::lease::LeaseRules::wait_until) to learn when older
+    /// leases expire, and report [`ActionResult::LeaseWait`].
     QueryLeaseWait {
-        /// The term this process won.
+        /// The term that this process won.
         term: Term,
-        /// The longest lease that may be left.
+        /// Duration of the longest lease that an earlier owner may still hold.
         longest: Duration,
     },
-    /// Tell the lease that this ownership has begun: from now on it speaks.
+    /// Start the lease of this epoch, which lets the ATM forward.
     Begin {
-        /// Its term.
         term: Term,
-        /// Its number.
         epoch: Epoch,
-        /// How long its lease lasts after each acknowledged round.
+        /// Duration of the lease, measured from the send time of each acknowledged heartbeat round.
         length: Duration,
     },
-    /// End the lease at once, and wait until the packet path will send nothing of it. Then [`ActionResult::Stopped`].
+    /// End the lease immediately, wait until the dataplane has stopped sending, and report
+    /// [`ActionResult::Stopped`].
     StopForwarding(StopReason),
-    /// Call [`switchover`](Failover::switchover) with nobody in particular: the disk has stalled. It
-    /// comes again while nobody is found: whoever leads keeps the others from claiming.
+    /// Call [`switchover`](Failover::switchover) without a target, because the disk has stalled.
+    /// This action repeats until a successor is found, since no other ATM can become active while
+    /// this one is the leader.
     FindSuccessor,
-    /// Wait until this member has the whole log, or the deadline. Then [`ActionResult::CaughtUp`].
+    /// Wait until this member has the whole log or the deadline passes, and report
+    /// [`ActionResult::CaughtUp`].
     CatchUp(NodeId, Instant),
-    /// Have this member elected. Then [`ActionResult::Transferred`].
+    /// Transfer Raft leadership to this member, and report [`ActionResult::Transferred`].
     Transfer(NodeId),
-    /// Wait for an ownership later than this, or the deadline. Then [`ActionResult::Successor`].
+    /// Wait until a later epoch begins or the deadline passes, and report
+    /// [`ActionResult::Successor`].
     AwaitSuccessor(Epoch, Instant),
-    /// Answer the switchover that was asked for.
+    /// Send this result to the requester of the switchover.
     Respond(Result<SwitchedOver, SwitchoverError>),
 }
 
-/// Why an ownership ends in order.
+/// The reason why the active ATM deliberately stops forwarding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StopReason {
-    /// A switchover was asked for.
+    /// A switchover was requested.
     Requested,
-    /// The disk has stalled.
     DiskStalled,
 }
 
-/// What came of an [`Action`].
+/// The result of an [`Action`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ActionResult {
-    /// The proposal was applied, or why it may not have been.
+    /// The state machine's response to the proposal, or an error if the proposal may not have been
+    /// committed.
     Proposed(Result<Response, String>),
-    /// The packet path has everything; `false`: it has ended.
+    /// Holds `true` if the dataplane has caught up, and `false` if it has shut down.
     BarrierPassed(bool),
-    /// The lease's answer; `None`: the term is over.
+    /// The time by which older leases expire, or `None` if this process has lost the term.
     LeaseWait(Option<Instant>),
-    /// Nothing of the ownership will be sent any more.
+    /// The dataplane will send no more packets in this epoch.
     Stopped,
-    /// The member has the log; `false`: the deadline is over.
+    /// Holds `true` if the member has the whole log, and `false` if the deadline passed.
     CaughtUp(bool),
-    /// The transfer was begun, or why not.
+    /// Whether the leadership transfer was started.
     Transferred(Result<(), String>),
-    /// The successor's ownership and name; `None`: the deadline is over.
+    /// The successor's epoch and name, or `None` if the deadline passed.
     Successor(Option<(Epoch, String)>),
 }
 
-/// Decides when this ATM is active.
+/// The state machine that decides when this ATM is active.
 #[derive(Debug)]
 pub struct Failover {
     me: NodeId,
     name: String,
-    /// How long a lease of ours lasts after each acknowledged round.
+    /// Duration of this ATM's lease.
     lease: Duration,
     stage: Stage,
     timeline: Timeline,
@@ -144,14 +153,15 @@ pub struct Failover {
 #[derive(Debug)]
 enum Stage {
     Backup,
-    /// A claim was given up: the next begins when something new is seen.
+    /// The claim was abandoned. Idle once, so that the next attempt does not start in a busy loop.
     GaveUp,
     Claiming(Claim),
     Active(OwnedEpoch),
-    /// The disk stalled; silent, or about to be.
+    /// The disk stalled while this ATM was active, so it is stopping or has stopped forwarding.
     Stalled(OwnedEpoch, Progress),
     SwitchingOver(SwitchoverState),
-    /// The switchover's outcome is to be told. Then the ownership goes on that it left untouched.
+    /// A switchover has finished and its result must be reported. If it failed before forwarding
+    /// stopped, the given epoch then continues.
     Responding(Result<SwitchedOver, SwitchoverError>, Option<OwnedEpoch>),
 }
 
@@ -162,7 +172,7 @@ struct OwnedEpoch {
 }
 
 impl Failover {
-    /// A process that follows, or does nothing yet. `lease`: how long its leases last after each acknowledged round.
+    /// Creates the state machine in the backup stage. `lease` is the duration of this ATM's leases.
     pub fn new(me: NodeId, name: String, lease: Duration) -> Self {
         Self {
             me,
@@ -173,17 +183,19 @@ impl Failover {
         }
     }
 
-    /// When what happened in the latest ownership.
+    /// Returns the timestamps of this ATM's latest attempt to become active.
     pub const fn timeline(&self) -> Timeline {
         self.timeline
     }
 
-    /// When the previous leader was heard last: for the timeline, after [`Action::Elected`].
+    /// Records in the timeline when the previous leader was last heard from. Call this after
+    /// [`Action::Elected`].
     pub fn note_last_heard(&mut self, at: Option<Instant>) {
         self.timeline.last_heard = at.unwrap_or_default();
     }
 
-    /// The ownership in which this process speaks, as far as it knows.
+    /// Returns this ATM's epoch if it is active and no switchover is in progress. The lease may
+    /// have expired even so.
     pub fn active(&self) -> Option<Epoch> {
         match &self.stage {
             Stage::Active(owned) => Some(owned.epoch),
@@ -196,12 +208,12 @@ impl Failover {
         }
     }
 
-    /// Whether nothing of an ownership is under way, neither its beginning nor its end.
+    /// Returns true if this ATM is not active, and is neither claiming the VIPs nor giving them up.
     pub fn is_backup(&self) -> bool {
         matches!(self.stage, Stage::Backup | Stage::GaveUp)
     }
 
-    /// What is to be done next.
+    /// Advances the state machine, and returns the next action.
     pub fn step(&mut self, observed: Observation, now: Instant) -> Action {
         if let Some(owned) = self.owned_epoch()
             && observed.leading != Some(owned.term)
@@ -254,7 +266,7 @@ impl Failover {
         }
     }
 
-    /// What came of the action that is under way.
+    /// Reports the result of the action in flight.
     pub fn complete(&mut self, result: ActionResult, now: Instant) {
         match &mut self.stage {
             Stage::Claiming(claim) => {
@@ -273,8 +285,12 @@ impl Failover {
         }
     }
 
-    /// Begins a switchover to the named ATM, or to the one that was heard and has most of the log (the first in the group's
-    /// order of equals). [`Action::Respond`] comes when it is over. An error changes nothing, but where the disk has stalled.
+    /// Starts a switchover to the ATM named `to`. Without a name, picks the reachable, eligible
+    /// member with the longest log; the lowest ID breaks ties. [`Action::Respond`] later delivers
+    /// the result.
+    ///
+    /// An error leaves an active ATM active. An ATM that has already stopped because of a stalled
+    /// disk returns to the backup stage.
     pub fn switchover(
         &mut self,
         to: Option<String>,
@@ -287,7 +303,8 @@ impl Failover {
             Stage::Claiming(claim) if claim.yield_after.is_some() => {
                 let epoch = claim.yield_after.take().unwrap_or_default();
                 let term = claim.term;
-                // The latest ownership may be somebody else's, who still speaks: it is not ours to end.
+                // Skip `EndEpoch`: the latest epoch may belong to another ATM that is still
+                // forwarding.
                 (
                     OwnedEpoch { term, epoch },
                     true,
@@ -316,7 +333,7 @@ impl Failover {
             }
             Err(error) => {
                 if matches!(self.stage, Stage::Stalled(..)) {
-                    // Silent already: the next claim waits for the disk.
+                    // Forwarding has already stopped. The next claim will wait for the disk.
                     self.stage = Stage::GaveUp;
                 }
                 Err(error)

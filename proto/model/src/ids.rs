@@ -1,4 +1,4 @@
-//! Identities that are replicated: small numbers given out by the state machine, never by a node on its own.
+//! Replicated IDs. The state machine allocates them; a node never picks one by itself.
 
 use serde::{Deserialize, Serialize};
 
@@ -17,23 +17,23 @@ macro_rules! id {
 }
 
 id! {
-    /// An ATM as a member of the Raft group. Never reused.
+    /// Identifies an ATM as a member of the Raft group. IDs are never reused.
     NodeId(u64)
 }
 id! {
-    /// The number of one ownership of one active ATM. Grows by one with every `BeginEpoch`; never reused.
+    /// Identifies one period in which one ATM is active. Each `BeginEpoch` increments the epoch.
     Epoch(u64)
 }
 id! {
-    /// A real server at one address with one forwarding method and one `source=`; a server of which one of these changes
-    /// is another server.
+    /// Identifies a real server. Changing a server's name, address, forwarding method or `source=`
+    /// gives it a new ID.
     ServerId(u16)
 }
 id! {
-    /// A virtual service: VIP, protocol and ports.
+    /// Identifies a virtual service, which is a VIP, a protocol and a set of ports.
     VirtualServiceId(u16)
 }
 id! {
-    /// A committed version of the configuration. The first is 1.
+    /// The number of a committed configuration version, starting at 1.
     ConfigNumber(u64)
 }

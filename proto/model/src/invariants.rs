@@ -1,4 +1,5 @@
-//! What must hold of every state, written once: checked after each `apply` in debug builds, in tests and by simulations.
+//! Invariants of the replicated state. Debug builds check them after each `apply`, as do tests and
+//! simulations.
 
 use std::collections::BTreeMap;
 
@@ -8,25 +9,28 @@ use crate::state::{ServiceEntry, State};
 /// A broken invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Violation {
-    /// A connection belongs to a server that is not in the table.
+    /// A connection refers to a server that is not in the server table.
     UnknownServer(ServerId),
-    /// A connection belongs to a service that is not in the table.
+    /// A connection refers to a service that is not in the service table.
     UnknownService(VirtualServiceId),
-    /// The counters of the connections or of the sticky clients do not add up to their number.
+    /// The per-server counts of connections or sticky clients do not add up to the size of their
+    /// table.
     Miscounted,
-    /// Connections of a server have source ports exactly if the server has a source address, or opened them; this one's do not.
+    /// A connection of this server lacks a source port, or has one that it should not. Only
+    /// full-NAT and outbound connections have one.
     SourcePorts(ServerId),
-    /// Two connections look the same to their server: fewer five-tuples are taken than connections have source ports.
+    /// Two connections share a five-tuple on the server side.
     SourcePortTwice,
-    /// Clients of a service belong to a server that the rules do not give them to.
+    /// Sticky clients of this service are tied to a server that the sticky rules do not allow.
     Sticky(VirtualServiceId, ServerId),
-    /// The current version is not the newest one that is kept.
+    /// The current configuration version is not the newest one in the history.
     CurrentNotNewest,
 }
 
 impl State {
-    /// Every broken invariant; empty in any state that `apply` can reach. Cheap: no walk over connections
-    /// or clients.
+    /// Returns all broken invariants. The list is empty for any state that `apply` can reach.
+    ///
+    /// The check is cheap, because it does not iterate over connections or sticky clients.
     pub fn violations(&self) -> Vec<Violation> {
         let mut found = Vec::new();
         let with_source_port = self.connections.with_source_port();

@@ -1,10 +1,12 @@
-//! The lease: when an ATM may speak, and how long a new one must wait until no older one can.
+//! The lease, which prevents split brain. It decides how long the active ATM may forward, and how
+//! long a new leader must wait for older leases to expire.
 //!
-//! One [`LeaseRules`] per process, fed by the Raft transport. The argument for its safety stands in
-//! docs/adr/0001-lease.md; the test `lease_simulation` attacks it with clocks off by 5 %, pauses, transfers and restarts.
+//! Each process has one [`LeaseRules`], which the Raft transport keeps informed. The safety
+//! argument is in docs/adr/0001-lease.md. The `lease_simulation` test checks it under 5 % clock
+//! drift, pauses, leadership transfers and restarts.
 //!
-//! Invariant: a lease of term T is extended only by rounds of term T that a quorum acknowledged, and never after this
-//! process granted a vote in a later term.
+//! Invariant: a lease of term T is extended only by heartbeat rounds of term T that a quorum
+//! acknowledged, and never after this process has granted a vote in a later term.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,59 +18,66 @@ use crate::planted::{self, Bug};
 /// A Raft term.
 pub type Term = u64;
 
-/// Two clocks of the cluster run at rates that differ from true time by at most this many percent. The one assumption.
+/// The maximum amount by which any ATM's clock may run fast or slow, in percent. This is the
+/// lease's only timing assumption.
 pub const CLOCK_RATE_ERROR_PERCENT: u32 = 5;
 
-/// How long a clock that may be fast must wait until a clock that may be slow has counted `lease`:
-/// `lease x (1 + e) / (1 - e)`.
+/// Returns how long to wait on a fast clock to be sure that `lease` has elapsed on a slow clock:
+/// `lease * (1 + e) / (1 - e)`, where `e` is the maximum clock rate error.
 pub fn lease_wait(lease: Duration) -> Duration {
-    // One nanosecond more makes up for the division's rounding.
+    // Add a nanosecond, because the division rounds down.
     lease * (100 + CLOCK_RATE_ERROR_PERCENT) / (100 - CLOCK_RATE_ERROR_PERCENT)
         + Duration::from_nanos(1)
 }
 
-/// The voters of the group: one set, or two while a membership change is under way. A quorum is a majority of each.
+/// The Raft voters: one set, or two during a membership change (joint consensus). A quorum is a
+/// majority of every set.
 pub type Voters = Vec<BTreeSet<NodeId>>;
 
-/// The right to speak, as the packet path checks it.
+/// Permission to answer ARP and forward packets until a deadline. The dataplane checks it before
+/// sending.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
-    /// The ownership it belongs to.
     pub epoch: Epoch,
-    /// The first instant at which it is no longer held.
+    /// The deadline. The lease is valid only strictly before this instant.
     pub until: Instant,
 }
 
-/// What one process knows of leases: its own, and what it must tell or wait for on account of others'.
+/// The lease state of one process. It computes the process's own lease, the age to report with each
+/// vote, and the lease wait after an election.
 #[derive(Clone, Debug)]
 pub struct LeaseRules {
     me: NodeId,
     voters: Voters,
-    /// (c) of the vote's age: this process knows nothing of what it promised before it started.
+    /// Start time of this process, which stands in for any lease that it supported before a
+    /// restart. Input (c) to a vote's age in ADR-0001.
     started: Instant,
-    /// (a): the last append from any leader, stamped before Raft saw it.
+    /// Arrival time of the latest append from any leader, taken before Raft processed it. Input (a)
+    /// to a vote's age in ADR-0001.
     last_append: Option<Instant>,
-    /// (b): the youngest round that ever extended a lease of this process.
+    /// Send time of the latest heartbeat round that extended this process's own lease. Input (b) to
+    /// a vote's age in ADR-0001.
     last_extended: Option<Instant>,
-    /// Leases of terms below this are never extended again.
+    /// Leases of terms lower than this one are never extended again.
     fence: Term,
     campaign: Option<Campaign>,
     leading: Option<Leading>,
 }
 
-/// An election this process takes part in: for each granted vote the latest instant at which the voter helped an older lease.
+/// An election in which this process is a candidate. `grants` holds, for each vote received, the
+/// latest time at which the voter may have supported an older lease.
 #[derive(Clone, Debug)]
 struct Campaign {
     term: Term,
     grants: BTreeMap<NodeId, Instant>,
 }
 
-/// A term this process leads.
+/// State kept while this process is the Raft leader.
 #[derive(Clone, Debug)]
 struct Leading {
     term: Term,
     since: Instant,
-    /// For each other voter: when the youngest round it acknowledged was sent.
+    /// For each follower, the send time of the latest heartbeat round that it acknowledged.
     rounds: BTreeMap<NodeId, Instant>,
     ownership: Option<ActiveEpoch>,
 }
@@ -80,7 +89,8 @@ struct ActiveEpoch {
 }
 
 impl LeaseRules {
-    /// Rules of a process that started at `started` and has neither promised nor held anything since.
+    /// Creates the state for a process that started at `started` and has not voted or held a lease
+    /// since.
     pub fn new(me: NodeId, voters: Voters, started: Instant) -> Self {
         Self {
             me,
@@ -94,34 +104,42 @@ impl LeaseRules {
         }
     }
 
-    /// The group's voters changed.
+    /// Updates the set of voters. Call this before a membership entry is sent to any follower
+    /// (ADR-0001).
     pub fn set_voters(&mut self, voters: Voters) {
         self.voters = voters;
     }
 
-    /// An append of any leader arrived. To be called before Raft sees it: an acknowledgement must never be older than its stamp.
+    /// Records the arrival of an append from any leader.
+    ///
+    /// Call this before passing the append to Raft, so that no acknowledgement can precede the
+    /// timestamp.
     pub fn append_received(&mut self, now: Instant) {
         self.last_append = self.last_append.max(Some(now));
     }
 
-    /// When the last append of any leader arrived.
+    /// Returns the arrival time of the latest append from any leader.
     pub fn last_append(&self) -> Option<Instant> {
         self.last_append
     }
 
-    /// Raft granted a vote in `term` to another node; the reply has not left yet. Fences own leases of older terms and
-    /// returns the age to be sent with the vote: the time since this process last helped any lease along.
+    /// Records that Raft granted another node a vote in `term`. Call this before sending the
+    /// response.
+    ///
+    /// Stops this process from extending its leases of older terms. Returns the age to send with
+    /// the vote: the time since this process last supported any lease.
     pub fn vote_granted(&mut self, term: Term, now: Instant) -> Duration {
         self.raise_fence(term);
         now.saturating_since(self.last_supported())
     }
 
-    /// Whether this process has given its age with a vote for a later term, to itself or another.
+    /// Returns true if this process has voted, for itself or another node, in a term later than
+    /// `term`.
     pub fn is_fenced(&self, term: Term) -> bool {
         term < self.fence
     }
 
-    /// This process asks for votes in `term`, and so has granted itself its own.
+    /// Records that this process is a candidate in `term`, and has therefore voted for itself.
     pub fn campaign_started(&mut self, term: Term) {
         if self
             .campaign
@@ -138,7 +156,8 @@ impl LeaseRules {
         });
     }
 
-    /// A vote in `term` was granted to this process by `from`, with this age, and arrived at `now`.
+    /// Records a vote for this process in `term`. `age` is the age that the voter reported, and
+    /// `now` is the arrival time of the response.
     pub fn grant_received(&mut self, term: Term, from: NodeId, age: Duration, now: Instant) {
         self.campaign_started(term);
         if let Some(campaign) = self
@@ -146,14 +165,15 @@ impl LeaseRules {
             .as_mut()
             .filter(|campaign| campaign.term == term)
         {
-            // No correction for the clock that measured the age: the factor of `lease_wait` covers it (ADR-0001).
+            // The voter's clock may drift too, but the margin in `lease_wait` already covers that
+            // (ADR-0001).
             let at = now.saturating_sub(age);
             let grant = campaign.grants.entry(from).or_insert(at);
             *grant = (*grant).max(at);
         }
     }
 
-    /// Raft says that this process leads `term`.
+    /// Records that this process has become the Raft leader of `term`.
     pub fn elected(&mut self, term: Term, now: Instant) {
         if self
             .leading
@@ -171,7 +191,8 @@ impl LeaseRules {
         });
     }
 
-    /// A follower acknowledged a round of `term` that was sent at `sent`.
+    /// Records that follower `from` acknowledged the heartbeat round of `term` that was sent at
+    /// `sent`.
     pub fn round_acknowledged(&mut self, term: Term, from: NodeId, sent: Instant) {
         if let Some(leading) = self.leading.as_mut().filter(|leading| leading.term == term) {
             let round = leading.rounds.entry(from).or_insert(sent);
@@ -179,11 +200,14 @@ impl LeaseRules {
         }
     }
 
-    /// The instant from which no lease of an older term can be held any more, after winning `term`. `longest` is the
-    /// longest lease that an older ownership may hold; zero when the one before was ended in order or never was.
+    /// Returns the time by which all leases of older terms will have expired, or `None` if this
+    /// process is not the leader of `term`.
     ///
-    /// Without a quorum of ages (the votes were counted by another incarnation of the transport) the whole time is
-    /// waited from the election on. `None`: this process does not lead `term`.
+    /// `longest` is the duration of the longest lease that an earlier owner may hold. It is zero if
+    /// the previous epoch was ended cleanly, or if there was none.
+    ///
+    /// If ages are known for less than a quorum (for example, the votes were counted before a
+    /// restart), the full wait is measured from the election.
     pub fn wait_until(&self, term: Term, longest: Duration) -> Option<Instant> {
         let leading = self
             .leading
@@ -202,28 +226,33 @@ impl LeaseRules {
         Some(supported.unwrap_or(leading.since) + lease_wait(longest))
     }
 
-    /// Everything older has run out and the catch-up barrier is passed: from now on acknowledged rounds of `term` extend the
-    /// lease of `epoch` by `length`.
+    /// Starts the lease of `epoch`. From now on, each heartbeat round of `term` that a quorum
+    /// acknowledges extends it to `length` after the round's send time.
+    ///
+    /// Call this only after the catch-up barrier and the lease wait.
     pub fn ownership_begun(&mut self, term: Term, epoch: Epoch, length: Duration) {
         if let Some(leading) = self.leading.as_mut().filter(|leading| leading.term == term) {
             leading.ownership = Some(ActiveEpoch { epoch, length });
         }
     }
 
-    /// The ownership is over: nothing extends it any more.
+    /// Stops extending the lease.
     pub fn ownership_ended(&mut self) {
         if let Some(leading) = self.leading.as_mut() {
             leading.ownership = None;
         }
     }
 
-    /// This process does not lead any more, as far as Raft knows.
+    /// Records that this process is no longer the Raft leader.
     pub fn deposed(&mut self) {
         self.leading = None;
     }
 
-    /// The lease as it stands: `sent + length`, where `sent` is when the youngest round that a quorum acknowledged was sent.
-    /// `None`: not active, or fenced by a vote for a later term.
+    /// Returns the current lease, which may already have expired. It ends one lease duration after
+    /// the send time of the latest heartbeat round that a quorum acknowledged.
+    ///
+    /// Returns `None` if this ATM is not active, has voted in a later term, or has no acknowledged
+    /// round yet.
     pub fn lease(&mut self, now: Instant) -> Option<Lease> {
         let leading = self
             .leading
@@ -238,7 +267,8 @@ impl LeaseRules {
         })
     }
 
-    /// When the youngest round that a quorum acknowledged was sent; this process acknowledges its own at `now`.
+    /// Returns the send time of the latest heartbeat round that a quorum acknowledged. The leader
+    /// counts as having acknowledged a round sent at `now`.
     fn quorum_sent(&self, leading: &Leading, now: Instant) -> Option<Instant> {
         self.voters
             .iter()
@@ -260,7 +290,8 @@ impl LeaseRules {
             .flatten()
     }
 
-    /// Before the voters are known nothing is a quorum of them.
+    /// Returns true if `has` holds for a majority of every voter set. Returns false while the
+    /// voters are unknown.
     fn is_quorum(&self, has: impl Fn(NodeId) -> bool) -> bool {
         !self.voters.is_empty()
             && self
@@ -269,7 +300,8 @@ impl LeaseRules {
                 .all(|set| set.iter().filter(|id| has(**id)).count() > set.len() / 2)
     }
 
-    /// The latest instant at which this process helped any lease along, or may have without knowing.
+    /// Returns the latest time at which this process may have supported a lease, its own or another
+    /// leader's.
     fn last_supported(&self) -> Instant {
         self.started
             .max(self.last_append.unwrap_or(Instant::BOOT))
@@ -339,7 +371,8 @@ mod tests {
         rules.ownership_begun(5, Epoch(1), LEASE);
         rules.round_acknowledged(5, NodeId(2), ms(2050));
         assert!(rules.lease(ms(2051)).is_some());
-        // The lease may last until 2150; the age tells the winner of the round at 2050.
+        // The lease may last until 2150, so the age must point the winner to the round sent at
+        // 2050.
         assert_eq!(rules.vote_granted(6, ms(2060)), Duration::from_millis(10));
         rules.round_acknowledged(5, NodeId(3), ms(2059));
         assert_eq!(rules.lease(ms(2061)), None);
@@ -356,7 +389,7 @@ mod tests {
         let mut rules = three(2);
         rules.append_received(ms(1500));
         rules.campaign_started(6);
-        rules.append_received(ms(1900)); // a stale leader that is still talking changes nothing
+        rules.append_received(ms(1900)); // an append from a stale leader has no effect
         rules.elected(6, ms(1650));
         assert_eq!(
             rules.wait_until(6, LEASE),

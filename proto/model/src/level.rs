@@ -1,23 +1,24 @@
-//! The format level of a group: the newest stored format that every one of its ATMs reads.
+//! The cluster's format level: the newest storage format that all of its ATMs can read.
 //!
-//! An ATM writes only what the group's level has. The level rises with the command that registers the last upgraded ATM, and
-//! never falls: what was written has to be read.
+//! ATMs write only what the cluster's level allows. The level rises when the last ATM registers
+//! after an upgrade. It never falls, because existing data must stay readable.
 
 use serde::{Deserialize, Serialize};
 
-/// A format level. What a level adds stands in `docs/adr/0015-stored-state.md`.
+/// A version of the storage format. `docs/adr/0015-stored-state.md` lists what each level adds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Level(pub u8);
 
 impl Level {
-    /// The level of every group at its beginning.
+    /// The level at which every new cluster starts.
     pub const FIRST: Self = Self(1);
 
-    /// The newest level that this version reads and writes.
+    /// Returns the newest level that this build can read and write.
     #[must_use]
     pub fn newest() -> Self {
-        // A build with planted bugs can play the version that comes after this one: tests of upgrades need two.
+        // Upgrade tests need two versions, so a build with planted bugs can pretend to be the next
+        // one.
         #[cfg(feature = "planted")]
         if crate::planted::is_next_version() {
             return Self(Self::FIRST.0 + 1);
@@ -38,7 +39,7 @@ impl std::fmt::Display for Level {
     }
 }
 
-/// Something was written at a level that this version does not read.
+/// The error for data written at a format level that this build cannot read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "it has format level {}, and this version of atmd reads up to level {}; install the version that the other ATMs run",
@@ -47,7 +48,7 @@ impl std::fmt::Display for Level {
 pub struct UnknownLevel(pub Level);
 
 impl Level {
-    /// Whether this version reads what is written at this level.
+    /// Returns the level if this build can read it, and an error otherwise.
     pub fn check(self) -> Result<Self, UnknownLevel> {
         if (Self::FIRST..=Self::newest()).contains(&self) {
             Ok(self)

@@ -1,8 +1,10 @@
-//! Vocabulary and replicated state of the cluster: what every ATM must agree on, and the rules by which they do.
+//! The cluster's replicated state, and the rules for leases, failover, membership and health.
 //!
-//! Pure: no clock, socket, task, file or source of randomness. Time is an argument ([`Instant`]).
+//! This crate is pure: it uses no clock, socket, task, file or source of randomness. Callers pass
+//! the time as an [`Instant`].
 
-// Whoever reads it may have stopped: in the daemon only `node/src/telemetry.rs` writes to stderr, and it never waits.
+// Printing can block if the reader has stalled. In the daemon, only `node/src/telemetry.rs` writes
+// to stderr, and it never blocks.
 #![warn(clippy::print_stderr, clippy::print_stdout)]
 
 pub mod blocks;

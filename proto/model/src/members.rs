@@ -1,12 +1,13 @@
-//! Who belongs to the group: the next step from the members there are to the ATMs that the version
-//! in force names.
+//! Plans membership changes, one step at a time, until the Raft group matches the ATMs in the
+//! current configuration.
 //!
-//! Only the leader asks, and whoever leads next goes on: nothing about a change is kept but the
-//! change itself. A member is an ATM with one data directory; another name, address or directory
-//! makes another member, with a number that nobody had.
+//! Only the leader plans. Each step follows from the membership and the configuration alone, so a
+//! new leader resumes where the previous one stopped. A member is an ATM with one particular data
+//! directory. A new name or directory makes it a new member, with an ID that was never used before
+//! (ADR-0019).
 //!
-//! Invariants: a member votes only once it has the log; and no step leaves voters of which no
-//! majority answers.
+//! Invariants: a member becomes a voter only after it has caught up with the log, and no step
+//! produces a voter set without a reachable majority.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -14,17 +15,18 @@ use std::fmt;
 use crate::ids::NodeId;
 use crate::planted::{self, Bug};
 
-/// An ATM of the configuration.
+/// The name and peer address of an ATM.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PeerAddr {
-    /// Its name in AtmPool.
+    /// The ATM's name in `AtmPool`.
     pub name: String,
-    /// Where its Peer service is.
+    /// The address and port of the ATM's Peer service.
     pub address: String,
 }
 
 impl PeerAddr {
-    /// Whether both mean the same host: it has another name now, or another address.
+    /// Returns true if both refer to the same host, which may have changed either its name or its
+    /// address.
     fn is_same_host(&self, other: &Self) -> bool {
         self.name == other.name || self.address == other.address
     }
@@ -36,51 +38,50 @@ impl fmt::Display for PeerAddr {
     }
 }
 
-/// A member of the group, as its leader knows it.
+/// The leader's view of one member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberStatus {
-    /// What it was let in as.
     pub peer_addr: PeerAddr,
-    /// It answers.
+    /// Whether the member has responded to the leader recently.
     pub reachable: bool,
-    /// It has the whole log, but for what is under way.
+    /// Whether the member has the whole log, except for entries in flight.
     pub caught_up: bool,
 }
 
-/// What the leader sees.
+/// The leader's view of the actual and the desired membership.
 #[derive(Clone, Debug, Default)]
 pub struct MembershipView {
-    /// The leader.
+    /// The leader's own ID.
     pub me: NodeId,
-    /// The ATMs of the version in force, in its order.
+    /// The ATMs in the current configuration, in file order.
     pub wanted: Vec<PeerAddr>,
-    /// All members, with a vote or without.
+    /// All members, both voters and learners.
     pub members: BTreeMap<NodeId, MemberStatus>,
-    /// Who votes; two sets while that is being changed.
+    /// The voters: one set, or two during a membership change.
     pub voters: Vec<BTreeSet<NodeId>>,
-    /// Names of ATMs that ask to be let in, with data directories that belong to no member.
+    /// Names of the ATMs that have asked to join, and whose data directories belong to no member.
     pub waiting: BTreeSet<String>,
 }
 
-/// What is to be done next.
+/// The next step of a membership change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MembershipStep {
-    /// Nothing: the members are as they are wanted.
+    /// The membership matches the configuration.
     Idle,
-    /// Nothing can be done before this has changed; for people.
+    /// No step is possible yet, for the given human-readable reason.
     Wait(String),
-    /// Let the ATM in that waits for this seat. It learns, and does not vote yet.
+    /// Add this waiting ATM as a learner.
     Admit(PeerAddr),
-    /// From now on these vote.
+    /// Replace the voters with this set.
     SetVoters(BTreeSet<NodeId>),
-    /// Finish a change of the voters that was left half done.
+    /// Complete an interrupted change of voters by leaving joint consensus.
     Finish,
-    /// This member, which does not vote, belongs to the group no more.
+    /// Remove this learner from the group.
     Remove(NodeId),
 }
 
 impl MembershipView {
-    /// The next step.
+    /// Returns the next step towards the configured membership.
     #[must_use]
     pub fn next_step(&self) -> MembershipStep {
         let voters = match self.voters.as_slice() {
@@ -106,7 +107,7 @@ impl MembershipView {
         if let Some(peer_addr) = admitted {
             return MembershipStep::Admit((*peer_addr).clone());
         }
-        // One that is not wanted any more makes room for one that has just learned, if there is
+        // A learner that has caught up replaces a voter that is no longer configured, if there is
         // one.
         let leaving = || {
             let others = voters.iter().filter(|id| **id != self.me);
@@ -114,7 +115,8 @@ impl MembershipView {
             let mut found: Vec<_> = known
                 .filter(|(_, member)| !self.is_wanted(member))
                 .collect();
-            // Those that are not there any more go first: the others may be needed for a majority.
+            // Remove unreachable voters first, since the reachable ones may be needed for a
+            // majority.
             found.sort_by_key(|(_, member)| member.reachable);
             found.into_iter()
         };
@@ -137,8 +139,8 @@ impl MembershipView {
             .copied()
             .chain(learning.iter().map(|(_, member)| &member.peer_addr))
             .collect();
-        // A host that has moved cannot come before its former self has gone. One after the other:
-        // while one is on its way, the next one keeps its vote.
+        // A host that has moved cannot join until its old membership is gone. Move one host at a
+        // time: while one is rejoining, the next keeps its vote.
         let is_known = |peer_addr: &PeerAddr| {
             let mut members = self.members.values();
             members.any(|member| peer_addr.is_same_host(&member.peer_addr))
@@ -173,14 +175,17 @@ impl MembershipView {
         }
     }
 
-    /// Whether the version in force has this member's ATM.
+    /// Returns true if the member is in the current configuration.
     #[must_use]
     pub fn is_wanted(&self, member: &MemberStatus) -> bool {
         self.wanted.contains(&member.peer_addr)
     }
 
-    /// A member that has lost its vote learns of it before it goes, if it can. One that never voted
-    /// goes at once when its data directory is lost, and another one waits in its place.
+    /// Returns true if a learner should be removed now.
+    ///
+    /// A demoted voter stays until it has replicated its own demotion, unless it is unreachable. A
+    /// configured learner is removed only if it is unreachable and the same ATM is waiting to join
+    /// with a new data directory.
     fn should_remove(&self, id: NodeId, learner: &MemberStatus) -> bool {
         if id == self.me {
             return false;
@@ -209,7 +214,7 @@ impl MembershipView {
     }
 }
 
-/// What another version makes of the members, a sentence for each.
+/// Describes how the membership differs between two configurations, in one sentence per ATM.
 #[must_use]
 pub fn describe_changes(before: &[PeerAddr], after: &[PeerAddr]) -> Vec<String> {
     let leave = before.iter().filter(|peer_addr| !after.contains(peer_addr));
@@ -237,9 +242,9 @@ pub fn describe_changes(before: &[PeerAddr], after: &[PeerAddr]) -> Vec<String> 
 mod tests {
     use super::*;
 
-    /// Members as `3v+` (a voter that is heard and has the log), `4l~` (a learner that is heard and
-    /// learns), `2v-` (silent). A capital `M` behind marks one whose seat has another address than
-    /// the configuration.
+    /// Builds a view from a compact notation. Each member is an ID, then `v` (voter) or `l`
+    /// (learner), then `+` (caught up), `~` (catching up) or `-` (unreachable). A trailing `M`
+    /// means that its address differs from the configured one.
     fn view(wanted: &[u64], members: &str, waiting: &[u64]) -> MembershipView {
         let peer_addr = |id: u64, host: u64| PeerAddr {
             name: format!("atm{id}"),

@@ -1,4 +1,5 @@
-//! Numbers of servers and virtual services: kept from version to version, and never two things under one while it matters.
+//! Allocates the IDs of servers and virtual services. An ID is stable across configuration
+//! versions, and is not reused while connections refer to it.
 
 use std::collections::BTreeMap;
 
@@ -6,14 +7,15 @@ use crate::command::Refusal;
 use crate::ids::{ServerId, VirtualServiceId};
 use crate::state::{ServerEntry, ServiceEntry};
 
-/// Anything that keeps its number for as long as it is what it is.
+/// A table entry that keeps its ID across configuration versions.
 pub(crate) trait Numbered: Clone {
     const WHAT: &'static str;
-    /// The two are the same thing, in two versions.
+    /// Returns true if both entries describe the same server or service.
     fn is_same(&self, other: &Self) -> bool;
     fn is_configured(&self) -> bool;
     fn retire(&mut self);
-    /// Takes over what connections still need of the version before, which may have none.
+    /// Copies from the previous version's entry whatever live connections still need. `_in_use` is
+    /// true if that entry has connections.
     fn inherit(&mut self, _before: &Self, _in_use: bool) {}
 }
 
@@ -33,7 +35,7 @@ impl Numbered for ServerEntry {
 
 impl Numbered for ServiceEntry {
     const WHAT: &'static str = "virtual service";
-    /// It may get ports and lose others.
+    /// A service keeps its identity when its ports change, as long as one port stays.
     fn is_same(&self, other: &Self) -> bool {
         (self.vip, self.protocol, self.is_outbound())
             == (other.vip, other.protocol, other.is_outbound())
@@ -66,7 +68,7 @@ impl From<u16> for VirtualServiceId {
     }
 }
 
-/// Whether a number means the same thing in two versions.
+/// Returns true if `id` refers to the same server or service in both tables.
 pub(crate) fn keeps_number<I: Ord, T: Numbered>(
     before: &BTreeMap<I, T>,
     after: &BTreeMap<I, T>,
@@ -78,9 +80,11 @@ pub(crate) fn keeps_number<I: Ord, T: Numbered>(
     }
 }
 
-/// The next version's table: what is still wanted keeps its number, what is not stays while it has connections (P8),
-/// what is new gets the lowest free number. Numbers of the version before come last: a record or a verdict that was on its
-/// way when the version changed must not find another thing under its number.
+/// Builds the table for the next configuration version.
+///
+/// Entries that are still configured keep their IDs. Removed entries stay while they have
+/// connections (P8). New entries get the lowest free ID. IDs from the previous version are reused
+/// only as a last resort, so that an in-flight record or verdict is not applied to the wrong entry.
 pub(crate) fn renumber<I, T>(
     old: &BTreeMap<I, T>,
     wanted: Vec<T>,
@@ -95,7 +99,7 @@ where
     for mut entry in wanted {
         let free = old.iter().filter(|(id, _)| !next.contains_key(*id));
         let known = free.filter(|(_, known)| known.is_same(&entry));
-        // One that left earlier may have had a port of one that is still there.
+        // Prefer a configured entry, because a removed service may share a port with it.
         match known.min_by_key(|(_, known)| !known.is_configured()) {
             Some((id, known)) => {
                 entry.inherit(known, in_use(*id));

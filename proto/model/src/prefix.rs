@@ -1,37 +1,36 @@
-//! Addresses whose first bits are equal.
+//! IPv4 and IPv6 network prefixes.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
-/// A network, or one address. In order, a network stands before those that it contains.
+/// A network prefix or a single address. A network sorts before the networks that it contains.
 ///
-/// Invariant: `length` is at most the bits of `address`, and all bits after it are zero.
+/// Invariant: `length` does not exceed the address width, and all host bits are zero.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Prefix {
     address: IpAddr,
     length: u8,
 }
 
-/// Why a text is no [`Prefix`].
+/// An error from parsing a [`Prefix`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadPrefix {
-    /// Before the slash.
     #[error("{0:?} is not an IP address")]
     Address(String),
-    /// After the slash.
     #[error("{length:?} is not a prefix length from 0 to {bits}")]
     Length {
-        /// What stands there.
+        /// The text after the slash.
         length: String,
-        /// The bits of the address.
+        /// The address width in bits: 32 or 128.
         bits: u8,
     },
 }
 
 impl Prefix {
-    /// The network of that length that an address is in; one that is too long is the address alone. IPv4 addresses in
-    /// IPv6 form are taken for what they are.
+    /// Returns the network of the given length that contains `address`.
+    ///
+    /// `length` is capped at the address width. An IPv4-mapped IPv6 prefix is converted to IPv4.
     #[must_use]
     pub fn new(address: IpAddr, length: u8) -> Self {
         const MAPPED: u8 = 96;
@@ -45,13 +44,13 @@ impl Prefix {
         }
     }
 
-    /// Its first address.
+    /// Returns the first address of the network.
     #[must_use]
     pub const fn address(self) -> IpAddr {
         self.address
     }
 
-    /// Its last address.
+    /// Returns the last address of the network.
     #[must_use]
     pub fn last(self) -> IpAddr {
         match self.address {
@@ -66,27 +65,26 @@ impl Prefix {
         }
     }
 
-    /// How many bits its addresses have in common.
+    /// Returns the prefix length in bits.
     #[must_use]
     pub const fn length(self) -> u8 {
         self.length
     }
 
-    /// Whether an address is in it.
     #[must_use]
     pub fn contains(self, address: IpAddr) -> bool {
         address.is_ipv4() == self.address.is_ipv4()
             && mask_address(address, self.length) == self.address
     }
 
-    /// Whether all addresses of another one are in it.
+    /// Returns true if `other` lies entirely within this network.
     #[must_use]
     pub fn covers(self, other: Self) -> bool {
         self.length <= other.length && self.contains(other.address)
     }
 }
 
-/// An address with all but its first `length` bits set to zero.
+/// Clears all but the first `length` bits of `address`.
 pub(crate) fn mask_address(address: IpAddr, length: u8) -> IpAddr {
     let rest = u32::from(bits(address).saturating_sub(length));
     match address {
@@ -111,7 +109,7 @@ const fn bits(address: IpAddr) -> u8 {
 impl FromStr for Prefix {
     type Err = BadPrefix;
 
-    /// `192.0.2.0/24`, or one address alone.
+    /// Parses a network such as `192.0.2.0/24`, or a single address.
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let (address, length) = match text.split_once('/') {
             Some((address, length)) => (address, Some(length)),
@@ -137,7 +135,7 @@ impl FromStr for Prefix {
 }
 
 impl fmt::Display for Prefix {
-    /// One address has no length.
+    /// Omits the prefix length for a single address.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.length == bits(self.address) {
             self.address.fmt(f)

@@ -1,4 +1,4 @@
-//! Keys that do not count any more before they end: `atmctl pki revoke`.
+//! Certificates that were revoked with `atmctl pki revoke`.
 
 use std::collections::BTreeMap;
 
@@ -6,31 +6,31 @@ use crate::command::{Refusal, Response};
 use crate::health::EventKind;
 use crate::state::State;
 
-/// Revoked keys that have not ended yet. A cluster that needs more has lost its authority, and needs a
-/// new one.
+/// Maximum number of revoked certificates that have not expired yet. A cluster that needs more
+/// should replace its certificate authority.
 pub const REVOKED_MAX: usize = 4096;
 
-/// A revoked key.
+/// A revoked certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RevokedKey {
-    /// Whose it was, for people.
+    /// A human-readable description of the certificate's holder.
     pub holder: String,
-    /// When it ends in any case: milliseconds since 1970.
+    /// The certificate's expiry time, in Unix milliseconds.
     pub until_ms: u64,
-    /// Who revoked it.
+    /// The administrator who revoked the certificate.
     pub by: String,
-    /// When: milliseconds since 1970 by the ATM's wall clock.
+    /// Time of the revocation, in Unix milliseconds by the ATM's wall clock.
     pub at_ms: u64,
 }
 
 impl State {
-    /// Revoked keys by their serial numbers, in hexadecimal.
+    /// Returns the revoked certificates, keyed by hexadecimal serial number.
     pub fn revoked(&self) -> &BTreeMap<String, RevokedKey> {
         &self.revoked
     }
 
-    /// Revokes a key for good. Expired keys are forgotten only to make room: a clock that is
-    /// ahead must not bring them back.
+    /// Revokes a certificate permanently. Expired entries are dropped only when the list is full,
+    /// so that a clock that is ahead does not make them valid again.
     pub(crate) fn revoke(&mut self, serial: String, key: RevokedKey) -> Result<Response, Refusal> {
         if self.revoked.contains_key(&serial) {
             return Ok(Response::Health(false));

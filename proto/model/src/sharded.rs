@@ -1,20 +1,21 @@
-//! A map in shards: clones share everything until one of them changes a shard.
+//! A sharded copy-on-write map. Clones share each shard until one of them modifies it.
 //!
-//! Invariant: the order of iteration depends on the keys alone, the same on every machine (P4).
+//! Invariant: the iteration order depends only on the keys, so it is the same on every machine
+//! (P4).
 
 use std::sync::Arc;
 
-/// Shards of a map; a power of two. With a million entries each holds some 250: small to copy when a
-/// snapshot shares it, and few enough that the first change after a clone is 4096 reference counts.
+/// Number of shards; must be a power of two. With a million entries, a shard holds about 250 and is
+/// cheap to copy. The first write after a clone also updates one reference count per shard.
 const SHARDS: usize = 4096;
 
-/// A key that says which of its bytes tell in which shard it is. Not [`std::hash::Hash`], whose bytes differ from
-/// machine to machine.
+/// A key with a portable hash that selects its shard. [`std::hash::Hash`] is unsuitable, because
+/// its output differs between machines.
 pub(crate) trait ShardKey: Copy + Ord {
     fn feed(&self, hash: Fnv) -> Fnv;
 }
 
-/// FNV-1a, 32 bits.
+/// A 32-bit FNV-1a hash.
 #[derive(Clone, Copy)]
 pub(crate) struct Fnv(u32);
 
@@ -26,7 +27,6 @@ impl Fnv {
     }
 }
 
-/// The map.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Sharded<K, V> {
     shards: Arc<Vec<Arc<Shard<K, V>>>>,
@@ -60,13 +60,14 @@ impl<K: ShardKey, V: Copy> Sharded<K, V> {
         shards.map(|shard| shard.iter().copied())
     }
 
-    /// Lets go of each shard once it is read, so that a clone changes it without a copy.
+    /// Consumes the map and releases each shard after reading it, so that a clone can then modify
+    /// the shard without copying it.
     pub(crate) fn into_shards(self) -> impl Iterator<Item = Vec<(K, V)>> {
         let shards = Arc::unwrap_or_clone(self.shards).into_iter();
         shards.map(|shard| shard.iter().copied().collect())
     }
 
-    /// Returns what the key had before.
+    /// Inserts a value, and returns the key's previous value.
     pub(crate) fn insert(&mut self, key: K, value: V) -> Option<V> {
         let shards = Arc::make_mut(&mut self.shards);
         let old = Arc::make_mut(&mut shards[shard(&key)]).insert(key, value);
@@ -74,9 +75,9 @@ impl<K: ShardKey, V: Copy> Sharded<K, V> {
         old
     }
 
-    /// Returns what the key had.
+    /// Removes a key, and returns its value.
     pub(crate) fn remove(&mut self, key: &K) -> Option<V> {
-        // Where nothing changes, nothing is copied.
+        // Look up the key first, to avoid copying a shared shard if it is absent.
         let at = shard(key);
         let (leaf, place) = self.shards[at].find(key).ok()?;
         let shards = Arc::make_mut(&mut self.shards);
@@ -84,7 +85,7 @@ impl<K: ShardKey, V: Copy> Sharded<K, V> {
         Some(Arc::make_mut(&mut shards[at]).remove(leaf, place))
     }
 
-    /// Removes what is not to be kept; shards that keep everything stay shared.
+    /// Keeps only the entries for which `keep` returns true. Unchanged shards stay shared.
     pub(crate) fn retain(&mut self, mut keep: impl FnMut(&K, V) -> bool) {
         for slot in Arc::make_mut(&mut self.shards) {
             if slot.iter().all(|(key, value)| keep(key, *value)) {
@@ -101,14 +102,15 @@ impl<K: ShardKey, V: Copy> Sharded<K, V> {
     }
 }
 
-/// Entries in one leaf at most. Clients choose the keys, and could put all into one shard.
+/// The size at which a leaf splits. This bounds the cost of an insert even if clients choose keys
+/// that all fall into one shard.
 const LEAF_MAX: usize = 64;
-/// A leaf grows by so many entries at a time.
+/// Number of entries by which a leaf's capacity grows.
 const LEAF_STEP: usize = 8;
 
-/// A sorted list, cut into leaves that are never empty. A `BTreeMap` takes half as much room again.
+/// A sorted list, split into non-empty leaves. A `BTreeMap` would use about 50 % more memory.
 ///
-/// Each leaf but the first begins at the key that stands beside it.
+/// Each leaf is paired with a lower bound for its keys. The bound of the first leaf is ignored.
 #[derive(Clone, Debug)]
 struct Shard<K, V>(Vec<(K, Vec<(K, V)>)>);
 
@@ -125,7 +127,8 @@ impl<K: PartialEq, V: PartialEq> PartialEq for Shard<K, V> {
 }
 
 impl<K: Copy + Ord, V: Copy> Shard<K, V> {
-    /// Returns the leaf of a key and its place there, or where it would be.
+    /// Returns the leaf index and offset of `key`, or as an error the position where it would be
+    /// inserted.
     fn find(&self, key: &K) -> Result<(usize, usize), (usize, usize)> {
         let later = self.0.get(1..).ok_or((0, 0))?;
         let leaf = later.partition_point(|(first, _)| first <= key);
@@ -175,7 +178,7 @@ impl<K: Copy + Ord, V: Copy> Shard<K, V> {
 
 pub(crate) fn shard<K: ShardKey>(key: &K) -> usize {
     let Fnv(hash) = key.feed(Fnv(0x811c_9dc5));
-    // The upper half is mixed in: FNV's low bits alone spread addresses poorly.
+    // Mix in the upper half, because FNV's low bits alone distribute addresses poorly.
     (hash ^ (hash >> 16)) as usize & (SHARDS - 1)
 }
 
@@ -187,7 +190,7 @@ mod tests {
     use crate::connections::ConnectionKey;
     use crate::ids::VirtualServiceId;
 
-    /// Three shards, so that each has many leaves.
+    /// Uses only three shards, so that each has many leaves.
     impl ShardKey for u16 {
         fn feed(&self, hash: Fnv) -> Fnv {
             hash.bytes(&(self % 3).to_be_bytes())
@@ -216,7 +219,7 @@ mod tests {
         assert_eq!(shared.iter().count(), shared.len());
         assert!(shared.shards().all(Iterator::is_sorted));
 
-        // Whole leaves go and come back, and the cuts between them make no difference.
+        // Remove and reinsert whole leaves. Equality must not depend on where the leaves are split.
         let mut other = shared.clone();
         let low: Vec<_> = shared.iter().filter(|(key, _)| *key < 2000).collect();
         for (key, value) in &low {

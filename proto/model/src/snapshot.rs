@@ -1,7 +1,8 @@
-//! The canonical form of a state: what a snapshot carries and what two ATMs compare (P4).
+//! The canonical encoding of the state. Snapshots use it, and ATMs compare its digest (P4).
 //!
-//! Layout: the format level of the group (one byte), length of the head (8 bytes, big endian), the head as `atm/store/v1` has it,
-//! then one record per connection, then one per sticky client. What follows from these is not stored.
+//! The layout is: the format level (one byte), the length of the head (8 bytes, big endian), the
+//! head (an `atm/store/v1` message), one record per connection, and one record per sticky client.
+//! Derived data is not stored.
 
 use sha2::{Digest, Sha256};
 
@@ -12,31 +13,32 @@ use crate::planted::{self, Bug};
 use crate::state::State;
 use crate::stored::{Malformed, Stored};
 
-/// A snapshot that this version cannot read.
+/// An error from decoding a snapshot.
 #[derive(Debug, thiserror::Error)]
 pub enum BadSnapshot {
-    /// Cut short, or not a snapshot.
+    /// The data is truncated, or is not a snapshot.
     #[error("snapshot of {0} bytes is cut short")]
     Truncated(usize),
-    /// Written by a newer version.
+    /// The snapshot was written by a newer version of atmd.
     #[error("the snapshot cannot be read: {0}")]
     Level(#[from] UnknownLevel),
-    /// The head.
+    /// The protobuf head is malformed.
     #[error("the snapshot cannot be read: {0}")]
     Head(#[from] Malformed),
-    /// A connection or a sticky client.
+    /// A connection or sticky client record is malformed.
     #[error(transparent)]
     Record(#[from] BadRecord),
-    /// It breaks an invariant that every state keeps.
+    /// The decoded state violates an invariant.
     #[error("the snapshot is inconsistent: {0:?}")]
     Inconsistent(Vec<Violation>),
-    /// A connection or a client that is there twice, or a client that is not masked.
+    /// The record at this index is a duplicate, or a sticky entry that does not match its service's
+    /// mask.
     #[error("record {0} does not belong in the snapshot")]
     Misplaced(usize),
 }
 
 impl State {
-    /// The canonical bytes.
+    /// Returns the canonical encoding of the state.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         self.clone()
@@ -44,7 +46,7 @@ impl State {
         bytes
     }
 
-    /// Gives the canonical bytes to `write` part by part, without a copy of them all.
+    /// Streams the canonical encoding to `write` in pieces, without buffering all of it.
     pub fn encode_to(self, write: &mut dyn FnMut(&[u8])) {
         let head = self.to_bytes();
         write(&[self.level.0]);
@@ -60,7 +62,7 @@ impl State {
         }
     }
 
-    /// The inverse of [`encode`](Self::encode).
+    /// Decodes a snapshot that was written by [`encode`](Self::encode), and checks its invariants.
     pub fn decode(bytes: &[u8]) -> Result<Self, BadSnapshot> {
         let truncated = || BadSnapshot::Truncated(bytes.len());
         let (level, rest) = bytes.split_first().ok_or_else(truncated)?;
@@ -110,7 +112,7 @@ impl State {
         Ok(())
     }
 
-    /// SHA-256 of the canonical bytes: equal digests, equal states.
+    /// Returns the SHA-256 digest of the canonical encoding. Equal digests mean equal states.
     pub fn digest(&self) -> [u8; 32] {
         let mut digest = Sha256::new();
         self.clone().encode_to(&mut |part| digest.update(part));

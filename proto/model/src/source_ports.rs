@@ -1,7 +1,8 @@
-//! Which ports of which source addresses full NAT has given out: what two connections would share, a server's answers
-//! could not tell apart.
+//! Tracks the source ports that full NAT has allocated. If two connections shared a five-tuple, the
+//! server's replies would be ambiguous.
 //!
-//! Derived from the connections, never stored. Invariant: as many five-tuples as connections with a source port.
+//! The set is derived from the connection table and never stored. Invariant: it holds exactly one
+//! five-tuple per full-NAT connection.
 
 use std::net::IpAddr;
 use std::num::NonZeroU16;
@@ -10,18 +11,16 @@ use crate::connections::to_ipv6_bytes;
 use crate::sharded::{Fnv, ShardKey, Sharded};
 use conf::Protocol;
 
-/// A full-NAT connection as its server sees it: the five-tuple of its packets on that side.
+/// The five-tuple of a full-NAT connection between the ATM and the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ServerTuple {
-    /// Where packets come from: `source=` of the server.
+    /// The source address, from the server's `source=` option.
     pub source: IpAddr,
-    /// The port there.
     pub source_port: NonZeroU16,
-    /// Where they go: the server's address.
+    /// The server's address.
     pub server: IpAddr,
-    /// The service's protocol.
     pub protocol: Protocol,
-    /// The port there: that of the VIP.
+    /// The destination port, which is the same as on the VIP.
     pub port: u16,
 }
 
@@ -34,24 +33,22 @@ impl ShardKey for ServerTuple {
     }
 }
 
-/// The five-tuples that are taken. Cloning is cheap, as it is of the connection table.
+/// The set of five-tuples in use. Cloning is cheap, because shards are copied on write.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct SourcePorts {
     taken: Sharded<ServerTuple, ()>,
 }
 
 impl SourcePorts {
-    /// How many are taken.
     pub fn len(&self) -> usize {
         self.taken.len()
     }
 
-    /// Whether none is.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Whether a live connection has this one.
+    /// Returns true if a live connection uses `tuple`.
     pub fn is_taken(&self, tuple: &ServerTuple) -> bool {
         self.taken.get(tuple).is_some()
     }

@@ -1,6 +1,7 @@
-//! The replicated state, and the one function that changes it.
+//! The replicated state machine.
 //!
-//! Invariant: the same commands in the same order give the same bytes ([`State::encode`]) on every ATM (P4).
+//! Invariant: applying the same commands in the same order yields the same bytes
+//! ([`State::encode`]) on every ATM (P4).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -23,85 +24,86 @@ use crate::sticky::{StickyKey, StickyRule, StickyRules, StickyTable};
 use crate::version::{offers, wanted_servers, wanted_services};
 use conf::{Config, ForwardingMethod, Host, Ports, Protocol, Service};
 
-/// Versions kept for `config show --version`; with files of a few KiB they cost next to nothing in a snapshot.
+/// Number of configuration versions kept for `config show --version`. At a few KiB each, they add
+/// little to a snapshot.
 pub const VERSIONS_MAX: usize = 64;
 
-/// Everything the ATMs agree on.
+/// The state that Raft replicates to all ATMs.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct State {
-    /// What is written for all ATMs has this level.
+    /// The format level at which commands and snapshots are written.
     pub(crate) level: Level,
     pub(crate) versions: BTreeMap<ConfigNumber, ConfigVersion>,
-    /// What the latest version means. `None` before the first.
+    /// The current configuration, or `None` until the first one is applied.
     pub(crate) current: Option<Current>,
     pub(crate) confirmed_commit: Option<ConfirmedCommit>,
     pub(crate) ownership: Option<Ownership>,
-    /// The greatest number that a member ever had.
+    /// The highest node ID ever assigned.
     pub(crate) last_node: NodeId,
-    /// What members said when they started.
+    /// The latest registration of each member.
     pub(crate) members: BTreeMap<NodeId, MemberEntry>,
-    /// ATMs that must not become active, by name, and who said so.
+    /// Maps the name of each disabled ATM to the operator who disabled it.
     pub(crate) disabled_atms: BTreeMap<String, String>,
     pub(crate) servers: BTreeMap<ServerId, ServerEntry>,
     pub(crate) services: BTreeMap<VirtualServiceId, ServiceEntry>,
-    /// What fails its checks; only of what the configuration knows.
+    /// The configured check targets that are failing their health checks.
     pub(crate) down: BTreeSet<CheckTarget>,
     pub(crate) health: Health,
     pub(crate) blocks: BTreeMap<Prefix, Block>,
     pub(crate) revoked: BTreeMap<String, RevokedKey>,
     pub(crate) connections: ConnectionTable,
-    /// Derived from the connections.
+    /// An index derived from `connections`. It is not stored in snapshots.
     pub(crate) source_ports: SourcePorts,
     pub(crate) sticky: StickyTable,
-    /// Derived from the latest version and the numbers it gave.
+    /// Rules derived from the current configuration and its IDs. They are not stored in snapshots.
     pub(crate) sticky_rules: StickyRules,
 }
 
-/// A committed configuration as people read it. What it means is in the command, and of the version in force in the state.
+/// The source text and metadata of a configuration version. The parsed form is kept separately, in
+/// [`Current`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigVersion {
-    /// The file, comments included.
+    /// The text of the file, including comments.
     pub source: String,
-    /// Addresses of the names in it.
+    /// The resolved addresses of the host names in the file.
     pub hosts: BTreeMap<String, IpAddr>,
-    /// The ATM that proposed it, and the operator's comment.
+    /// The ATM that proposed the version, and the operator's comment.
     pub by: String,
-    /// When: milliseconds since 1970 by the ATM's wall clock; 0: not known.
+    /// Time of the proposal, in Unix milliseconds by that ATM's wall clock. Zero if unknown.
     pub at_ms: u64,
 }
 
-/// What a member of the group said of itself when it last started.
+/// The information that a member registered when it last started.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberEntry {
-    /// How often it has started, by its data directory: an older copy of that says less.
+    /// The start count stored in the member's data directory. An outdated copy of the directory has
+    /// a lower count.
     pub starts: u64,
-    /// Random, of that start: a copy may have started as often.
+    /// A random token for this start. It exposes a copied directory whose start count is equal.
     pub start: String,
-    /// The version of its atmd.
+    /// The member's atmd version.
     pub software: String,
-    /// The newest format level that it reads.
+    /// The newest format level that the member can read.
     pub reads: Level,
-    /// Its name in AtmPool.
+    /// The member's name in `AtmPool`.
     pub name: String,
-    /// The interfaces by which it forwards.
     pub ifaces: Vec<IfaceEntry>,
 }
 
-/// An interface by which a member forwards.
+/// A network interface on which a member forwards packets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IfaceEntry {
-    /// Its name.
     pub interface: String,
-    /// The addresses from which the member speaks there, of either IP version.
+    /// The member's own IPv4 and IPv6 addresses on the interface.
     pub addresses: Vec<IpAddr>,
 }
 
-/// Why an ATM must not become active.
+/// The reason why an ATM may not become active.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Ineligibility {
-    /// The configuration says so.
+    /// The ATM is configured as a witness.
     Witness,
-    /// An operator says so: this one.
+    /// The named operator has disabled the ATM.
     Disabled(String),
 }
 
@@ -114,25 +116,23 @@ impl fmt::Display for Ineligibility {
     }
 }
 
-/// The version in force.
+/// The current configuration version, in parsed form.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Current {
-    /// Its number.
     pub number: ConfigNumber,
-    /// Its content.
     pub config: Arc<Config>,
-    /// Addresses of the names in it.
+    /// The resolved addresses of the host names in the configuration.
     pub hosts: Arc<BTreeMap<String, IpAddr>>,
 }
 
 impl Current {
-    /// The address of a host of this version.
+    /// Returns the address of `host` in this version.
     pub fn address(&self, host: &Host) -> Option<IpAddr> {
         host.address(&self.hosts)
     }
 
-    /// The virtual addresses at which a server offers a service, or may have to as its fallback,
-    /// sorted.
+    /// Returns the sorted VIPs at which `server` offers `service`, either in a pool or as the
+    /// fallback.
     pub(crate) fn vips_of(&self, server: &str, service: &str) -> Vec<IpAddr> {
         let mut services = self.config.services.iter();
         let is_fallback = services
@@ -154,80 +154,77 @@ impl Current {
         found.into_iter().collect()
     }
 
-    /// How packets reach the server at `address` whose line says `method`, in this version.
+    /// Returns the effective forwarding method for the server at `address` that is configured with
+    /// `method`.
     pub fn reached_by(&self, method: ForwardingMethod, address: IpAddr) -> ForwardingMethod {
         self.config.reached_by(method, address, &self.hosts)
     }
 }
 
-/// One ATM's time as the active one.
+/// The record of one epoch, during which one ATM owns the VIPs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ownership {
-    /// Its number.
     pub epoch: Epoch,
-    /// The ATM.
     pub node: NodeId,
-    /// The ATM's name.
+    /// The owner's name in `AtmPool`.
     pub name: String,
-    /// The Raft term it led.
+    /// The Raft term in which the owner was leader.
     pub term: u64,
-    /// How long its lease lasts after each acknowledged round.
+    /// Duration of the owner's lease.
     pub lease: Duration,
-    /// It fell silent in order.
+    /// Whether the owner stopped forwarding and committed `EndEpoch`.
     pub ended: bool,
-    /// The longest lease that an ownership before this one may still have held when this one began. It counts until a
-    /// ownership ends in order: only that proves that somebody waited it out.
+    /// Duration of the longest lease that an earlier owner may still have held when this epoch
+    /// began. The value carries over to later epochs until one ends cleanly, which proves that its
+    /// owner completed the lease wait.
     pub longest_older_lease: Duration,
 }
 
-/// A real server, kept while it is configured or has connections.
+/// A real server. The entry is kept while the server is configured or has connections.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ServerEntry {
-    /// Its name.
     pub name: String,
-    /// Its address.
     pub address: IpAddr,
-    /// How packets reach it.
     pub method: ForwardingMethod,
-    /// Where packets to it come from, with full NAT; such a server's connections have a source port.
+    /// The source address for full NAT. If it is set, each connection to the server has a source
+    /// port.
     pub source: Option<IpAddr>,
-    /// It stands in the current configuration.
+    /// Whether the server is in the current configuration.
     pub configured: bool,
 }
 
-/// A virtual service, kept while it is configured or has connections.
+/// A virtual service. The entry is kept while the service is configured or has connections.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ServiceEntry {
-    /// The VIP.
     pub vip: IpAddr,
-    /// Transport protocol.
     pub protocol: Protocol,
-    /// Its ports.
     pub ports: Ports,
-    /// Ports that it no longer has: connections may live there.
+    /// Ports that were removed from the service but may still have live connections.
     pub former_ports: Ports,
     /// The service's name in the configuration.
     pub name: String,
     /// The virtual host's name in the configuration.
     pub virtual_host: String,
-    /// It stands in the current configuration.
+    /// Whether the service is in the current configuration.
     pub configured: bool,
 }
 
 impl ServiceEntry {
-    /// Its connections are those that servers open to the outside: the client is whom they call.
+    /// Returns true if this service holds the connections that servers open to outside hosts. The
+    /// outside host is recorded as the client.
     pub const fn is_outbound(&self) -> bool {
         self.virtual_host.is_empty()
     }
 
-    /// Whether connections may live on this port.
+    /// Returns true if `port` is a current or former port of the service.
     pub fn had_port(&self, port: u16) -> bool {
         self.ports.contains(port) || self.former_ports.contains(port)
     }
 }
 
 impl State {
-    /// Applies one committed command. Total and deterministic; a refused command changes nothing.
+    /// Applies one committed command. This is deterministic and always returns a response. A
+    /// refused command leaves the state unchanged.
     pub fn apply(&mut self, command: Command) -> Response {
         let response = match command {
             Command::Connections { epoch, changes } => self.change_connections(epoch, changes),
@@ -306,7 +303,8 @@ impl State {
         response.unwrap_or_else(Response::Refused)
     }
 
-    /// Refuses a revision, the number of an event, if an operator has changed anything since.
+    /// Fails if an operator has changed anything since revision `expected`. A revision is an event
+    /// number.
     pub fn check_revision(&self, expected: u64) -> Result<(), Refusal> {
         let current = self.events().last();
         (self.events().last_admin_change()..=current)
@@ -315,20 +313,21 @@ impl State {
             .ok_or(Refusal::OtherRevision { expected, current })
     }
 
-    /// The version in force.
+    /// Returns the current configuration, or `None` until the first one is applied.
     pub fn current(&self) -> Option<&Current> {
         self.current.as_ref()
     }
 
-    /// The number of the version in force; 0 before the first.
+    /// Returns the number of the current configuration version, or 0 if there is none.
     pub fn config_number(&self) -> ConfigNumber {
         self.current
             .as_ref()
             .map_or(ConfigNumber(0), |current| current.number)
     }
 
-    /// What forwarding needs of it besides connections, to be kept: with their numbers only, and without the texts of versions. Holding
-    /// a whole clone would make each part of the connection table be copied when it next changes.
+    /// Returns a lightweight copy for the dataplane, with connection counts but no connections or
+    /// version history. Holding a full clone would force every shard of the connection table to be
+    /// copied on its next write.
     #[must_use]
     pub fn for_forwarding(&self) -> Self {
         Self {
@@ -353,33 +352,33 @@ impl State {
         }
     }
 
-    /// The last [`VERSIONS_MAX`] versions.
+    /// Returns the latest configuration versions, at most [`VERSIONS_MAX`].
     pub fn versions(&self) -> &BTreeMap<ConfigNumber, ConfigVersion> {
         &self.versions
     }
 
-    /// The latest ownership, over or not.
+    /// Returns the record of the latest epoch, which may have ended.
     pub fn ownership(&self) -> Option<&Ownership> {
         self.ownership.as_ref()
     }
 
-    /// What each member said of itself; one that never registered is missing.
+    /// Returns the latest registration of each member. Members that never registered are absent.
     pub fn members(&self) -> &BTreeMap<NodeId, MemberEntry> {
         &self.members
     }
 
-    /// Whether a number was a member's once. Numbers are never given again.
+    /// Returns true if `node` is or ever was a member. Node IDs are never reused.
     pub fn was_member(&self, node: NodeId) -> bool {
         (1..=self.last_node.0).contains(&node.0)
     }
 
-    /// The number of the next member.
+    /// Returns the ID for the next new member.
     pub const fn next_node(&self) -> NodeId {
         NodeId(self.last_node.0 + 1)
     }
 
-    /// The members of the group are these now. Not a command: consensus has entries of its own for
-    /// it.
+    /// Applies a Raft membership change. This is not a [`Command`], because Raft has its own log
+    /// entries for membership.
     pub fn set_members(&mut self, members: &BTreeSet<NodeId>) {
         self.last_node = self
             .last_node
@@ -388,15 +387,18 @@ impl State {
         self.agree_on_level();
     }
 
-    /// Whether the leader may let the log of this ATM fall behind. Only the longest log wins an
-    /// election, so none that may become active falls behind one that may not.
+    /// Returns true if the leader may let this ATM's log lag behind.
+    ///
+    /// Only an up-to-date log can win an election, so an ATM that may become active must not fall
+    /// behind one that may not.
     pub fn may_lag(&self, name: &str) -> bool {
         let mut atms = self.current.iter().flat_map(|it| &it.config.atm_pool.atms);
         (self.disabled_atms.is_empty() && !atms.any(|atm| atm.witness))
             || self.ineligibility(name).is_some()
     }
 
-    /// Why an ATM of the configuration must not become active; `None`: it may.
+    /// Returns the reason why the named ATM may not become active. Returns `None` if it may, or if
+    /// it is not configured.
     pub fn ineligibility(&self, name: &str) -> Option<Ineligibility> {
         let atms = &self.current.as_ref()?.config.atm_pool.atms;
         let atm = atms.iter().find(|atm| atm.host.to_string() == name)?;
@@ -407,54 +409,55 @@ impl State {
         Some(Ineligibility::Disabled(by.clone()))
     }
 
-    /// The format level of the group.
+    /// Returns the cluster's format level.
     pub const fn level(&self) -> Level {
         self.level
     }
 
-    /// Servers that are configured or have connections.
+    /// Returns the servers that are configured or still have connections.
     pub fn servers(&self) -> &BTreeMap<ServerId, ServerEntry> {
         &self.servers
     }
 
-    /// Virtual services that are configured or have connections.
+    /// Returns the virtual services that are configured or still have connections.
     pub fn services(&self) -> &BTreeMap<VirtualServiceId, ServiceEntry> {
         &self.services
     }
 
-    /// The connection table.
     pub fn connections(&self) -> &ConnectionTable {
         &self.connections
     }
 
-    /// The five-tuples that full NAT has given out.
+    /// Returns the five-tuples that full NAT has allocated.
     pub fn source_ports(&self) -> &SourcePorts {
         &self.source_ports
     }
 
-    /// The servers that clients of sticky services belong to. Their entries keep no server in [`servers`](Self::servers).
+    /// Returns the table of sticky clients. Unlike a connection, a sticky entry does not keep a
+    /// removed server in [`servers`](Self::servers).
     pub fn sticky(&self) -> &StickyTable {
         &self.sticky
     }
 
-    /// What the current version says about sticky clients.
+    /// Returns the sticky rules of the current configuration.
     pub fn sticky_rules(&self) -> &StickyRules {
         &self.sticky_rules
     }
 
-    /// The sticky entry of a client of a service; `None`: the service is not sticky.
+    /// Returns a client's key in the sticky table, or `None` if the service is not sticky.
     pub fn sticky_key(&self, service: VirtualServiceId, client: IpAddr) -> Option<StickyKey> {
         self.sticky_rules.key(service, client)
     }
 
-    /// `NumConnections`, or its default before there is a configuration.
+    /// Returns the connection limit (`NumConnections`), or 0 if there is no configuration yet.
     pub fn connections_max(&self) -> usize {
         self.current.as_ref().map_or(0, |current| {
             current.config.atm_pool.num_connections as usize
         })
     }
 
-    /// Servers that offer a virtual service in the current configuration with their weights, in its order.
+    /// Returns the servers that offer `service` in the current configuration, with their weights,
+    /// in file order.
     pub fn offered(&self, service: VirtualServiceId) -> Vec<(ServerId, u16)> {
         let (Some(entry), Some(current)) = (self.services.get(&service), self.current.as_ref())
         else {
@@ -476,7 +479,7 @@ impl State {
             };
             let place = *places.entry(*id).or_insert(share.len());
             match share.get_mut(place) {
-                // The same server through two pools of one virtual host: its shares add up.
+                // A server that is in two pools of one virtual host gets the sum of its weights.
                 Some((_, sum)) => *sum = sum.saturating_add(weight),
                 None => share.push((*id, weight)),
             }
@@ -546,7 +549,7 @@ impl State {
         Ok(Response::Applied(number))
     }
 
-    /// The rules of the current version for the sticky services it has.
+    /// Builds the rules for the sticky services of the current configuration.
     pub(crate) fn compile_sticky_rules(&self) -> StickyRules {
         let Some(current) = self.current.as_ref() else {
             return StickyRules::default();
@@ -641,8 +644,8 @@ impl State {
         Ok(Response::Registered)
     }
 
-    /// Whether a member that has started for the `starts`-th time by its data directory has an
-    /// older copy of that.
+    /// Returns true if a member's start count and token show that it started from an outdated copy
+    /// of its data directory.
     pub fn is_old_copy(&self, node: NodeId, starts: u64, start: &str) -> bool {
         let known = self.members.get(&node);
         known.is_some_and(|known| {
@@ -650,7 +653,8 @@ impl State {
         })
     }
 
-    /// Raises the level to the newest that every ATM reads. One that has never said what it reads holds it back.
+    /// Raises the format level to the newest one that every ATM can read. Does nothing until as
+    /// many ATMs have registered as are configured.
     fn agree_on_level(&mut self) {
         let Some(current) = &self.current else { return };
         let lowest = self.members.values().map(|member| member.reads).min();
@@ -698,8 +702,8 @@ impl State {
         Ok(Response::Noted(true))
     }
 
-    /// Orders end with their ATM, and all of them where a new version would leave nobody to become
-    /// active.
+    /// Forgets disabled ATMs that are no longer configured. Re-enables all ATMs if none could
+    /// become active otherwise.
     fn drop_stale_disabled_atms(&mut self) {
         let Some(current) = &self.current else { return };
         let atms = &current.config.atm_pool.atms;

@@ -1,8 +1,9 @@
-//! Sticky clients: which server the next connection of a client goes to.
+//! Sticky sessions, which send a client's new connections to the server of its previous one.
 //!
-//! A client belongs to the server of its latest connection, from that connection's `Open` until `persist=` has passed
-//! since its last one, or until the server or the service is gone. Nothing is replicated but what connections say anyway,
-//! and the end ([`Unstick`](crate::connections::ConnectionChange::Unstick)).
+//! Each `Open` record ties the client to that connection's server. The tie lasts until `persist=`
+//! has elapsed since the client's last connection, or until the server or service is removed. Only
+//! the expiry needs a sync record of its own
+//! ([`Unstick`](crate::connections::ConnectionChange::Unstick)).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -15,17 +16,17 @@ use crate::prefix::{Prefix, mask_address};
 use crate::sharded::{Fnv, ShardKey, Sharded};
 use conf::{PERSIST_DEFAULT, Service};
 
-/// Who is sticky to what: all clients of one service that agree in the leading bits of `mask=`.
+/// A key in the sticky table. Clients of a service share a key if their addresses match under
+/// `mask=`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StickyKey {
-    /// The virtual service.
     pub service: VirtualServiceId,
-    /// The client's address, masked.
+    /// The client's address, with the service's mask applied.
     pub client: IpAddr,
 }
 
 impl StickyKey {
-    /// Returns what the table is ordered by, on every ATM.
+    /// Returns the key's position in the table's iteration order, which is the same on every ATM.
     pub fn rank(self) -> impl Ord {
         (crate::sharded::shard(&self), self)
     }
@@ -38,32 +39,32 @@ impl ShardKey for StickyKey {
     }
 }
 
-/// How much of a client's address counts: leading bits, 1 to 128, of an IPv4 address at most 32 (`mask=`).
+/// The prefix length (`mask=`) that groups clients for stickiness: 1 to 128 bits, capped at 32 for
+/// IPv4.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClientMask(u8);
 
 impl ClientMask {
-    /// The mask of a service; by default the whole address counts.
+    /// Returns the service's mask, which defaults to the whole address.
     #[must_use]
     pub fn for_service(service: &Service) -> Self {
         Self(service.mask.unwrap_or(128))
     }
 
-    /// The address with the bits that do not count set to zero. An IPv4 address in IPv6 form is taken for what it is.
+    /// Clears the host bits of `client`. An IPv4-mapped address is first converted to IPv4.
     #[must_use]
     pub fn apply(self, client: IpAddr) -> IpAddr {
         mask_address(client.to_canonical(), self.0)
     }
 }
 
-/// What the current configuration says about the clients of one sticky virtual service.
+/// The sticky settings of one virtual service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StickyRule {
-    /// Who counts as one client.
     pub mask: ClientMask,
-    /// How long a client keeps its server after its last connection.
     pub persist: Duration,
-    /// The servers that a client can belong to: all that offer the service, also with weight 0 and also while down.
+    /// The servers that clients may stick to: all that offer the service, even if they are down or
+    /// have weight 0.
     pub servers: BTreeSet<ServerId>,
 }
 
@@ -76,7 +77,7 @@ impl StickyRule {
         }
     }
 
-    /// All the clients that count as this one.
+    /// Returns the network of all clients that share a sticky entry with `client`.
     #[must_use]
     pub fn network(&self, client: IpAddr) -> Prefix {
         let longest = if client.is_ipv4() { 32 } else { 128 };
@@ -84,8 +85,8 @@ impl StickyRule {
     }
 }
 
-/// The rules of all sticky virtual services, compiled from one version of the configuration. Cloning is one reference
-/// count.
+/// The sticky settings of all virtual services in one configuration version. Cloning only
+/// increments a reference count.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StickyRules(Arc<BTreeMap<VirtualServiceId, StickyRule>>);
 
@@ -94,33 +95,33 @@ impl StickyRules {
         Self(Arc::new(rules))
     }
 
-    /// The rule of a service; `None`: it is not sticky.
+    /// Returns the rule for `service`, or `None` if it is not sticky.
     #[must_use]
     pub fn get(&self, service: VirtualServiceId) -> Option<&StickyRule> {
         self.0.get(&service)
     }
 
-    /// The sticky services, with their rules.
+    /// Iterates over the sticky services and their rules.
     pub fn iter(&self) -> impl Iterator<Item = (VirtualServiceId, &StickyRule)> {
         self.0.iter().map(|(service, rule)| (*service, rule))
     }
 
-    /// The entry that a connection of this client sets and follows; `None`: the service is not sticky.
+    /// Returns a client's key in the sticky table, or `None` if the service is not sticky.
     #[must_use]
     pub fn key(&self, service: VirtualServiceId, client: IpAddr) -> Option<StickyKey> {
         let client = self.get(service)?.mask.apply(client);
         Some(StickyKey { service, client })
     }
 
-    /// Whether a client of this service can belong to this server.
+    /// Returns true if clients of `service` may stick to `server`.
     #[must_use]
     pub fn allows(&self, service: VirtualServiceId, server: ServerId) -> bool {
         self.get(service)
             .is_some_and(|rule| rule.servers.contains(&server))
     }
 
-    /// Whether clients that belong to this server under the rules `before` still do under these: the service is still
-    /// sticky by the same mask, and the server still offers it.
+    /// Returns true if entries created under the rules `before` are still valid: the service is
+    /// still sticky with the same mask, and the server still offers it.
     #[must_use]
     pub fn keeps(&self, before: &Self, service: VirtualServiceId, server: ServerId) -> bool {
         let mask = |rules: &Self| rules.get(service).map(|rule| rule.mask);
@@ -128,46 +129,46 @@ impl StickyRules {
     }
 }
 
-/// The replicated table of sticky clients. Cloning is cheap, as it is of the connection table.
+/// The replicated table that maps sticky clients to servers. Cloning is cheap, because shards are
+/// copied on write.
 #[derive(Clone, Debug, Default)]
 pub struct StickyTable {
     servers: Sharded<StickyKey, ServerId>,
-    /// Clients by service and server; no zero entries.
+    /// Number of clients per service and server. Entries are removed when they reach zero.
     counts: BTreeMap<(VirtualServiceId, ServerId), u64>,
 }
 
 impl StickyTable {
-    /// Number of clients that belong to a server.
     pub fn len(&self) -> usize {
         self.servers.len()
     }
 
-    /// Whether there is none.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The server a client belongs to.
+    /// Returns the server that a client is tied to.
     pub fn get(&self, key: &StickyKey) -> Option<ServerId> {
         self.servers.get(key)
     }
 
-    /// All of them, in an order that depends on their keys alone.
+    /// Iterates over all entries. The order depends only on their keys.
     pub fn iter(&self) -> impl Iterator<Item = (StickyKey, ServerId)> + '_ {
         self.servers.iter()
     }
 
-    /// As [`iter`](Self::iter), and frees the table on the way.
+    /// Iterates in the same order as [`iter`](Self::iter), freeing each shard once it has been
+    /// read.
     pub fn into_servers(self) -> impl Iterator<Item = (StickyKey, ServerId)> {
         self.servers.into_shards().flatten()
     }
 
-    /// Clients by service and server.
+    /// Returns the number of sticky clients per service and server.
     pub fn counts(&self) -> &BTreeMap<(VirtualServiceId, ServerId), u64> {
         &self.counts
     }
 
-    /// The client belongs to this server from here on.
+    /// Ties a client to `server`, replacing any previous entry.
     pub(crate) fn set(&mut self, key: StickyKey, server: ServerId) {
         if let Some(old) = self.servers.insert(key, server) {
             count_down(&mut self.counts, (key.service, old));
@@ -181,7 +182,8 @@ impl StickyTable {
         }
     }
 
-    /// Keeps the clients of these pairs of service and server, and walks over them only if another is there.
+    /// Keeps only the clients whose service and server satisfy `keep`. Skips the scan if no client
+    /// needs to be removed.
     pub(crate) fn retain(&mut self, keep: impl Fn(VirtualServiceId, ServerId) -> bool) {
         let all = self.counts.len();
         self.counts

@@ -1,11 +1,12 @@
-//! When a quorum of the voters believes that the leader is gone, and which of them stands for election.
+//! The failure detector. It decides when a quorum suspects that the leader has failed, and which
+//! voter then starts an election (ADR-0007).
 //!
-//! A voter suspects a leader that has fallen silent, or whose host refuses connections to it. Nobody is deposed by one
-//! opinion: a voter stands only when a quorum suspects the leader of the same term, itself among them, and of these the one
-//! with the longest log stands alone, so that no two candidates split the votes.
+//! A voter suspects a leader whose heartbeats have stopped, or whose host refuses connections. A
+//! voter campaigns only if it is part of a quorum that suspects the leader of the same term. Within
+//! that quorum only the voter with the longest log campaigns, which avoids split votes.
 //!
-//! Invariant: nothing here is needed for safety. Votes, lease and lease-wait hold whoever stands whenever; what is decided here
-//! is only how soon a failover begins, and how rarely one begins that nobody needs.
+//! Safety does not depend on this module: Raft and the lease are correct no matter which voter
+//! campaigns, or when. The detector only makes failovers faster and needless ones rarer.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -15,34 +16,33 @@ use crate::Instant;
 use crate::ids::NodeId;
 use crate::lease::{Term, Voters};
 
-/// A voter stands no more often than this on suspicion. A leader that is suspected again and again, for whatever reason,
-/// costs one election in this time; the ordinary election timeout has no such bound and remains.
+/// Minimum interval between two elections that one voter starts on suspicion. This limits the
+/// disruption from a flapping leader. Raft's own election timeout is not affected.
 pub const CAMPAIGN_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// The end of a voter's log: longer logs compare greater.
+/// The position of the last entry in a voter's log. A more up-to-date log compares greater.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LogEnd {
-    /// Term of the last entry.
     pub term: Term,
-    /// Its index.
     pub index: u64,
 }
 
-/// What one voter knows of suspicions against the leader it follows.
+/// One voter's record of which voters suspect the current leader.
 #[derive(Clone, Debug)]
 pub struct FailureDetector {
     me: NodeId,
-    /// What another voter said counts for so long; it says it again while it holds.
+    /// How long a peer's suspicion stays valid. Peers resend it for as long as they suspect the
+    /// leader.
     validity: Duration,
     voters: Voters,
-    /// Term of the leader that is followed.
+    /// The term of the leader that this voter follows.
     followed: Option<Term>,
     own: Option<LogEnd>,
     others: BTreeMap<NodeId, PeerSuspicion>,
     last_campaign: Option<Instant>,
 }
 
-/// What another voter said last.
+/// The latest suspicion received from another voter.
 #[derive(Clone, Copy, Debug)]
 struct PeerSuspicion {
     term: Term,
@@ -51,7 +51,7 @@ struct PeerSuspicion {
 }
 
 impl FailureDetector {
-    /// A voter that follows nobody yet.
+    /// Creates a detector that follows no leader yet. A peer's suspicion expires after `validity`.
     pub fn new(me: NodeId, validity: Duration) -> Self {
         Self {
             me,
@@ -64,7 +64,8 @@ impl FailureDetector {
         }
     }
 
-    /// This voter follows the leader of this term, or none. Its own suspicion was of the former one and is forgotten.
+    /// Sets the term of the current leader, if there is one, and the voters. A change of leader
+    /// clears this voter's own suspicion.
     pub fn follow(&mut self, leader: Option<Term>, voters: Voters) {
         if self.followed != leader {
             self.followed = leader;
@@ -75,17 +76,18 @@ impl FailureDetector {
         self.voters = voters;
     }
 
-    /// This voter, whose log ends here, suspects the leader; or `None`: it has heard from it.
+    /// Sets this voter's own suspicion. Pass the end of its log if it suspects the leader, or
+    /// `None` if it does not.
     pub fn set_own_suspicion(&mut self, log: Option<LogEnd>) {
         self.own = log;
     }
 
-    /// Whether this voter suspects the leader.
     pub fn suspects_leader(&self) -> bool {
         self.own.is_some()
     }
 
-    /// Another voter suspects the leader of this term. Bounded: one entry for each voter.
+    /// Records that voter `from` suspects the leader of `term`. Keeps one entry per voter, and
+    /// ignores non-voters.
     pub fn record_suspicion(&mut self, from: NodeId, term: Term, log: LogEnd, now: Instant) {
         if from != self.me && self.is_voter(from) {
             self.others
@@ -93,7 +95,8 @@ impl FailureDetector {
         }
     }
 
-    /// Whether this voter stands for election now. Having said so, it does not say so again for [`CAMPAIGN_INTERVAL_MIN`].
+    /// Returns true if this voter should start an election now. After that, it returns false for
+    /// [`CAMPAIGN_INTERVAL_MIN`].
     pub fn try_campaign(&mut self, now: Instant) -> bool {
         let due = self
             .last_campaign
@@ -105,7 +108,8 @@ impl FailureDetector {
         campaigns
     }
 
-    /// The voters that suspect the leader, as far as this one has heard, and where their logs end.
+    /// Returns the voters that are known to suspect the current leader, and the end of each one's
+    /// log.
     pub fn suspecting(&self, now: Instant) -> BTreeMap<NodeId, LogEnd> {
         let is_current = |suspicion: &PeerSuspicion| {
             Some(suspicion.term) == self.followed
@@ -122,8 +126,9 @@ impl FailureDetector {
             .collect()
     }
 
-    /// The voter that ought to stand: of a quorum that suspects the leader the one with the longest log, and of equals the
-    /// one with the lowest number. `None`: there is no such quorum, or this voter is not of it.
+    /// Returns the voter that should campaign: the suspecting voter with the longest log, with the
+    /// lowest ID breaking ties. Returns `None` unless a quorum that includes this voter suspects
+    /// the leader.
     fn candidate(&self, now: Instant) -> Option<NodeId> {
         self.followed.and(self.own)?;
         let suspecting = self.suspecting(now);
@@ -162,7 +167,7 @@ mod tests {
         vec![(1..=n).map(NodeId).collect::<BTreeSet<_>>()]
     }
 
-    /// Voter `me` of `n`, which follows the leader of term 7.
+    /// Returns the detector of voter `me` out of `n` voters, following the leader of term 7.
     fn voter(me: u64, n: u64) -> FailureDetector {
         let mut rules = FailureDetector::new(NodeId(me), VALIDITY);
         rules.follow(Some(7), voters(n));
@@ -263,7 +268,8 @@ mod tests {
         assert!(!outsider.try_campaign(ms(0)), "no voter");
     }
 
-    /// Two backups of three, an active ATM that died: whatever is lost or late, at most one of them stands.
+    /// When the leader of three ATMs dies, only one backup campaigns, even if their messages are
+    /// delayed.
     #[test]
     fn at_most_one_of_two_campaigns() {
         for (own, others) in (0..8).flat_map(|a| (0..8).map(move |b| (a, b))) {

@@ -1,33 +1,34 @@
-//! The one clock of the cluster's rules: nanoseconds of CLOCK_BOOTTIME, read by the shell and passed in.
+//! The time type of the model. Callers read `CLOCK_BOOTTIME` and pass the value in.
 
 use std::time::Duration;
 
-/// An instant on this host's boot-time clock (Linux `CLOCK_BOOTTIME`: monotonic, counts suspend), in nanoseconds.
+/// An instant on this host's `CLOCK_BOOTTIME`, in nanoseconds. That clock is monotonic and keeps
+/// running during suspend.
 ///
-/// Instants of two hosts are never compared; only durations travel between hosts.
+/// Instants from different hosts are never compared. Hosts exchange only durations.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Instant(u64);
 
 impl Instant {
-    /// The boot of the host: earlier than any instant that can be read.
+    /// The time at which the host booted, which precedes every clock reading.
     pub const BOOT: Self = Self(0);
 
-    /// An instant from nanoseconds since boot, as the kernel counts them.
+    /// Creates an instant from nanoseconds since boot.
     pub const fn from_nanos(nanos: u64) -> Self {
         Self(nanos)
     }
 
-    /// Nanoseconds since boot.
+    /// Returns the nanoseconds since boot.
     pub const fn as_nanos(self) -> u64 {
         self.0
     }
 
-    /// How long before `self` `earlier` was; zero when it was not before.
+    /// Returns the time elapsed from `earlier` to `self`, or zero if `earlier` is later.
     pub const fn saturating_since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
 
-    /// `self - duration`, not before boot.
+    /// Returns `self - duration`, saturating at [`BOOT`](Self::BOOT).
     #[must_use]
     pub fn saturating_sub(self, duration: Duration) -> Self {
         Self(self.0.saturating_sub(nanos(duration)))
@@ -41,7 +42,7 @@ impl std::ops::Add<Duration> for Instant {
     }
 }
 
-/// A duration in nanoseconds, saturating at 584 years.
+/// Converts a duration to nanoseconds, saturating at about 584 years.
 fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }

@@ -1,4 +1,5 @@
-//! What a version of the configuration means for the state: its servers, its virtual services, and who offers what.
+//! Builds configuration commands, and derives the servers and virtual services of a configuration
+//! version.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -11,7 +12,8 @@ use crate::state::{ConfigVersion, Current, ServerEntry, ServiceEntry};
 use conf::{Diagnostic, Ports, Severity};
 
 impl Control {
-    /// Has a new version reverted unless it is confirmed within so many milliseconds. With 0, it stays.
+    /// Turns an `ApplyConfig` command into a confirmed commit with a timeout of `within_ms`
+    /// milliseconds. A timeout of 0 leaves the command unchanged.
     #[must_use]
     pub fn awaiting_confirmation(self, within_ms: u64) -> Self {
         if within_ms > 0
@@ -31,7 +33,8 @@ impl Control {
         self
     }
 
-    /// Has a change refused if this revision is out of date. With 0, any will do.
+    /// Makes the command conditional on `revision` being up to date. Revision 0 leaves it
+    /// unconditional.
     #[must_use]
     pub fn at_revision(self, revision: u64) -> Self {
         match revision {
@@ -40,11 +43,12 @@ impl Control {
         }
     }
 
-    /// The command that puts a text in force, if `config check` finds no error in it with the addresses of its names.
+    /// Parses and validates a configuration file, and returns the command that applies it. `hosts`
+    /// has the addresses of the file's host names.
     ///
     /// # Errors
     ///
-    /// Everything that was found, warnings too.
+    /// Returns all diagnostics, including warnings, if any of them is an error.
     pub fn apply_text(
         source: impl Into<String>,
         hosts: BTreeMap<String, IpAddr>,
@@ -90,11 +94,11 @@ fn server_entry(current: &Current, server: &conf::Server) -> Option<ServerEntry>
     })
 }
 
-/// Ports that outbound connections have at a virtual address: all that a host may choose (RFC 6056 §3.2).
+/// The VIP ports that outbound connections may use: the full ephemeral range (RFC 6056 §3.2).
 const OUTBOUND_PORTS: RangeInclusive<u16> = 1024..=u16::MAX;
 
-/// Of each address from which servers reach the outside: one service for each protocol, with the ports that no other service has.
-/// Its clients are those whom the servers call.
+/// Creates one TCP and one UDP service for each `Outbound` address, covering the ports that no
+/// other service uses. The outside hosts count as the clients of these services.
 fn outbound_services(current: &Current, services: &[ServiceEntry]) -> Vec<ServiceEntry> {
     let lines = current.config.nat.iter().flat_map(|nat| &nat.outbound);
     let from: BTreeSet<IpAddr> = lines.map(|line| line.from).collect();
@@ -148,14 +152,16 @@ pub(crate) fn wanted_services(current: &Current) -> Vec<ServiceEntry> {
     wanted
 }
 
-/// Servers and weights that offer `service` through the pools of `virtual_host`, in file order.
+/// Returns the servers that offer `service` in the pools of `virtual_host`, with their weights, in
+/// file order.
 pub(crate) fn offers<'a>(
     current: &'a Current,
     virtual_host: &'a str,
     service: &'a str,
 ) -> impl Iterator<Item = (ServerEntry, u16)> + 'a {
     let config = &current.config;
-    // Names are unique; looking for each among a thousand servers would make each verdict cost milliseconds.
+    // Index the servers by name. With a thousand servers, linear searches would add milliseconds to
+    // each verdict.
     let servers: BTreeMap<&str, &conf::Server> = config
         .servers
         .iter()

@@ -1,4 +1,6 @@
-//! The stored form of commands and snapshots, generated from `atm/store/v1/*.proto`. Nothing is written by hand here;
-//! `model::stored` converts it. A crate of its own, as the pure crates must not see the transport.
+//! The stored form of commands and snapshots, generated from `atm/store/v1/*.proto`.
+//!
+//! `model::stored` converts to and from these types. They have their own crate so that the pure
+//! crates do not depend on the gRPC transport.
 
 include!(concat!(env!("OUT_DIR"), "/atm.store.v1.rs"));

@@ -1,4 +1,4 @@
-//! The blocks that declare something: `UserCheck`, `Services`, `Servers`.
+//! Validates the `UserCheck`, `Services` and `Servers` blocks, and `Notify` lines.
 
 use std::ops::Range;
 
@@ -20,7 +20,7 @@ use super::super::values::{self, ValueError};
 use super::options::listed;
 use super::{Checker, NameKind, Singles};
 
-/// Each is a process at every failover.
+/// Maximum number of `Notify` lines. Each one starts a process on every failover.
 const NOTIFY_MAX: usize = 16;
 
 impl<'a> Checker<'a> {
@@ -72,7 +72,8 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// The program of a line, which runs as `user` unless the line names another one.
+    /// Parses a `Check`, `Up` or `Down` line. The program runs as `user` unless the line has a
+    /// `user=` option.
     fn program(
         &mut self,
         singles: &Singles<'_, 'a>,
@@ -280,7 +281,7 @@ impl<'a> Checker<'a> {
             let help = "for instance `tcp:25`";
             return self.accept(word, Err(ValueError::new(Code::BadPort, message, help)));
         };
-        // An empty word has no text to underline.
+        // An empty port list cannot be underlined, so point at the whole token.
         let at = if ports.text.is_empty() { word } else { ports };
         self.accept(at, values::ports(ports.text))
             .map(|ports| (protocol, ports))

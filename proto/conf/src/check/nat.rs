@@ -1,4 +1,4 @@
-//! The `NAT` block: of each line one for each IP version.
+//! Validates the `NAT` block, which allows one `Subnet` and one `Gateway` per IP version.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -13,14 +13,14 @@ use super::super::parse::{ParsedBlock, ParsedStatement};
 use super::super::values::{self, ValueError};
 use super::Checker;
 
-/// Which lines gave a directive in an IP version.
+/// The span of the first line seen for each directive and IP version.
 type FirstLines = BTreeMap<(Directive, &'static str), Range<usize>>;
 
 impl<'a> Checker<'a> {
     pub(super) fn nat(&mut self, block: &ParsedBlock<'a>, first: &mut Option<Range<usize>>) {
         self.no_block_argument(block);
         let mut nat = Nat::default();
-        // The line that gave a directive in each IP version; of several the first counts.
+        // If a directive is repeated for one IP version, the first line wins.
         let mut given = FirstLines::new();
         let mut places = Vec::new();
         for statement in &block.statements {
@@ -42,7 +42,7 @@ impl<'a> Checker<'a> {
         self.draft.nat = Some(nat);
     }
 
-    /// Returns where it stands, if it is one.
+    /// Parses an `Outbound` line, and returns its span if it is valid.
     fn outbound(&mut self, statement: &ParsedStatement<'a>, nat: &mut Nat) -> Option<Range<usize>> {
         self.count(statement, 3, usize::MAX);
         let [servers @ .., from, address] = &statement.arguments[..] else {
@@ -82,7 +82,7 @@ impl<'a> Checker<'a> {
                     }
                 }
             }
-            // A gateway that is wrong is not a missing one: the unspecified addresses stand in for it.
+            // Use placeholders, so that an invalid gateway is not also reported as missing.
             None => {
                 nat.gateway.get_or_insert(Ipv4Addr::UNSPECIFIED);
                 nat.gateway6.get_or_insert(Ipv6Addr::UNSPECIFIED);
@@ -90,7 +90,8 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// Complains of a second line of its IP version.
+    /// Returns true for the first line of a directive and IP version, and reports later ones as
+    /// duplicates.
     fn is_first(
         &mut self,
         line: &ParsedStatement<'a>,
@@ -150,7 +151,7 @@ impl<'a> Checker<'a> {
                 nat.subnet6.get_or_insert(subnet);
                 (IpAddr::V6(subnet.address()), length)
             }
-            // The mask of what is no network is held to the rules of IPv4.
+            // If the network is invalid, validate the mask as IPv4.
             Some(IpAddr::V4(_)) | None => {
                 let length = self.accept(mask, values::mask(mask.text));
                 let (Some(IpAddr::V4(address)), Some(length)) = (address, length) else {

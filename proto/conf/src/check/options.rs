@@ -1,4 +1,4 @@
-//! Flags and `key=value` options at the end of a line.
+//! Parses the flags and `key=value` options at the end of a line.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -16,11 +16,12 @@ use super::super::types::{AgentOptions, CheckTls, OnDown, Replication, Scheduler
 use super::super::values::{self, ValueError};
 use super::Checker;
 
-/// The options of one line: each key once, with the place of its value.
+/// The options of one line, as a map from each key to the token of its value.
 pub(super) type LineOptions<'a> = BTreeMap<&'static str, Token<'a>>;
 
 impl<'a> Checker<'a> {
-    /// Sorts the words after the arguments. A key of `known` that ends with `=` takes a value.
+    /// Parses `words` as options, and reports unknown and duplicate ones. Keys in `known` that end
+    /// with `=` take a value.
     pub(super) fn options(
         &mut self,
         what: &str,
@@ -97,7 +98,7 @@ impl<'a> Checker<'a> {
         self.choice("on-down=", options, &OnDown::NAMES)
     }
 
-    /// Whether it is `reject=silent`.
+    /// Returns true if the line has `reject=silent`.
     pub(super) fn silent(&mut self, options: &LineOptions<'a>) -> bool {
         self.choice("reject=", options, &[("answer", false), ("silent", true)])
     }
@@ -106,7 +107,7 @@ impl<'a> Checker<'a> {
         self.chosen("tls=", options, &CheckTls::NAMES)
     }
 
-    /// `rise=` or `fall=`.
+    /// Parses `rise=` or `fall=`, and returns the default if the option is absent or invalid.
     pub(super) fn rise_or_fall(&mut self, option: &'static str, options: &LineOptions<'a>) -> u32 {
         let given = options.get(option).copied().and_then(|word| {
             self.accept(word, values::number(option, word.text, 1..=RISE_FALL_MAX))
@@ -123,7 +124,8 @@ impl<'a> Checker<'a> {
         self.chosen(option, options, names).unwrap_or_default()
     }
 
-    /// `None` when it is not given, and after a complaint.
+    /// Parses an option that takes one of a fixed set of values. Returns `None` if it is absent or
+    /// invalid.
     fn chosen<T: Copy>(
         &mut self,
         option: &str,

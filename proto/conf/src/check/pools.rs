@@ -1,4 +1,4 @@
-//! The blocks that tie things together: `ServerPool`, `AtmPool`, `VirtualHost`.
+//! Validates the `ServerPool`, `AtmPool` and `VirtualHost` blocks.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -20,13 +20,13 @@ use super::super::types::{AddAtm, AddServer, AtmPool, Host, Offer, ServerPool, V
 use super::super::values::{self, ValueError, print_duration};
 use super::{Checker, NameKind, Singles};
 
-/// A pool while its `AddServer` lines are read.
+/// Accumulates the `AddServer` lines of a server pool.
 struct PoolBuilder<'a> {
     pool: ServerPool,
     places: PoolSpans,
-    /// Index in the pool, by name.
+    /// Maps each server's name to its index in the pool.
     servers: BTreeMap<&'a str, usize>,
-    /// By server and service.
+    /// The span of each offer, keyed by server name and service name.
     offers: BTreeMap<(&'a str, &'a str), Range<usize>>,
 }
 
@@ -71,7 +71,7 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// The timeout and the frequency of a check.
+    /// Parses the timeout and the interval of a health check, and warns if the timeout is longer.
     fn check_times(
         &mut self,
         singles: &Singles<'_, 'a>,
@@ -92,11 +92,11 @@ impl<'a> Checker<'a> {
             CHECK_FREQUENCY_MIN..=CHECK_MAX,
             frequency,
         );
-        // One of the two is written, or they would be the defaults, which fit.
+        // The defaults are consistent, so a conflict means that at least one directive is present.
         let line = directives
             .iter()
             .find_map(|directive| singles.get(directive));
-        // A value that is wrong is too long for nothing.
+        // Skip the warning if either value was already reported as invalid.
         if let (Some(line), true) = (
             line,
             timeout > frequency && self.findings.errors() == errors,
@@ -112,7 +112,7 @@ impl<'a> Checker<'a> {
         values
     }
 
-    /// Several lines of one server are as good as one.
+    /// Adds an `AddServer` line to the pool. Several lines for the same server are merged.
     fn add_server(&mut self, statement: &ParsedStatement<'a>, builder: &mut PoolBuilder<'a>) {
         self.count(statement, 2, usize::MAX);
         let Some((server, offers)) = statement.arguments.split_first() else {
@@ -165,7 +165,8 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// `<service>/<weight>`. A weight that is wrong is taken for 0, so that the service still counts as offered.
+    /// Parses `<service>/<weight>`. An invalid weight becomes 0, so that the service is not also
+    /// reported as unused.
     fn offer(&mut self, word: Token<'a>) -> (Token<'a>, u16) {
         let Some((service, weight)) = word.split('/') else {
             let message = format!("`{}` has no weight", word.text);
@@ -176,7 +177,7 @@ impl<'a> Checker<'a> {
             self.accept::<()>(word, Err(ValueError::new(Code::BadWeight, message, help)));
             return (word, 0);
         };
-        // An empty weight has no text to underline.
+        // An empty weight cannot be underlined, so point at the whole token.
         let at = if weight.text.is_empty() { word } else { weight };
         let weight = self.accept(at, values::weight(weight.text));
         (service, weight.unwrap_or_default())
@@ -264,7 +265,7 @@ impl<'a> Checker<'a> {
                 statement.arguments.get(1..).unwrap_or_default(),
             );
             let Some(host) = self.accept(word, values::host(word.text)) else {
-                // It counts as an ATM, so that a mistyped one is not also a missing one.
+                // Add a placeholder, so that a mistyped ATM is not also reported as missing.
                 pool.atms.push(AddAtm {
                     host: super::no_host(),
                     witness: false,

@@ -1,4 +1,4 @@
-//! The `NAT` block beside the addresses of servers and ATMs.
+//! Checks the `NAT` block against the addresses of servers, ATMs and VIPs.
 
 use std::net::IpAddr;
 
@@ -20,7 +20,7 @@ pub(super) fn check(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
         let Some(address) = address.and_then(HostKey::address).filter(|_| needs_gateway) else {
             continue;
         };
-        // Where there is none at all it is known without addresses, and told there.
+        // A file with no gateway at all was already reported by the reference check.
         if nat.gateways().next().is_some() && nat.gateway_of(address).is_none() {
             let message = format!("no `Gateway` has the IP version of the server {address}");
             report(
@@ -40,12 +40,12 @@ pub(super) fn check(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
     }
 }
 
-/// Servers leave by a virtual address, and reach it by a gateway of its IP version.
+/// Checks that each `Outbound` address is a VIP and has a gateway of the same IP version.
 fn outbound(view: &ResolvedView<'_>, nat: &Nat, report: &mut ProblemSink<'_>) {
     for (i, line) in nat.outbound.iter().enumerate() {
         let from = line.from;
         let mut vips = view.vips.iter().flatten();
-        // One without an address yet may have this one.
+        // An unresolved VIP might still turn out to be this address.
         if !vips.any(|(place, _)| place.address().is_none_or(|vip| vip == from)) {
             let message = format!("{from} is not a virtual address");
             report(
@@ -65,7 +65,7 @@ fn outbound(view: &ResolvedView<'_>, nat: &Nat, report: &mut ProblemSink<'_>) {
     }
 }
 
-/// The subnet of its IP version that an address is not in.
+/// Returns the subnet of the same IP version as `address`, if `address` lies outside it.
 fn outside(nat: &Nat, address: IpAddr) -> Option<String> {
     match address {
         IpAddr::V4(address) => {
@@ -79,7 +79,8 @@ fn outside(nat: &Nat, address: IpAddr) -> Option<String> {
     }
 }
 
-/// The active ATM has the gateways: with one that is somebody's own it would take that one's packets, or claim its own address.
+/// Checks that no gateway is the address of a server or an ATM. The active ATM claims the gateway
+/// addresses, and would take over that host's traffic.
 fn owners(view: &ResolvedView<'_>, nat: &Nat, report: &mut ProblemSink<'_>) {
     let servers = view.servers.iter().enumerate();
     let servers = servers.map(|(i, place)| (place, ConfigPath::ServerHost(i), "a server"));

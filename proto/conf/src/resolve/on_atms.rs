@@ -1,4 +1,4 @@
-//! Servers with the address of an ATM: not every method reaches them (ADR-0012).
+//! Checks the forwarding method of servers that are also ATMs (ADR-0012).
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,8 @@ pub(super) fn check(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
             continue;
         };
         let (subject, atm) = (ConfigPath::ServerMethod(i), ConfigPath::Atm(*atm));
-        // Without its address: what is said here is said again, in the same words, when names have theirs.
+        // Leave the address out of the message, so that it is recognized as a duplicate when the
+        // check runs again with resolved names.
         let name = &server.name;
         match server.method.towards_atm() {
             Some(same) if same == server.method => {}

@@ -1,4 +1,5 @@
-//! Source addresses of full NAT: nobody's but the cluster's, of the server's IP version, and few.
+//! Checks the source addresses for full NAT. Each must be otherwise unused and match its server's
+//! IP version, and their number is limited.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -42,7 +43,7 @@ pub(super) fn check(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
                     .help("give a source address of the server's IP version"),
             );
         }
-        // Said once: the first that is too much is enough to find.
+        // Report only the first address over the limit.
         if distinct.insert(source) && distinct.len() == SOURCE_ADDRESSES_MAX + 1 {
             let message = format!("there are more than {SOURCE_ADDRESSES_MAX} source addresses");
             report(
@@ -54,7 +55,8 @@ pub(super) fn check(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
     }
 }
 
-/// Whose each address is; of several owners the last that is named here.
+/// Maps each address to the server, ATM or virtual host that has it. If several do, the last one in
+/// that order wins.
 fn owners<'c>(view: &ResolvedView<'c>) -> BTreeMap<HostKey<'c>, (ConfigPath, &'static str)> {
     let servers = view.servers.iter().enumerate();
     let servers = servers.filter_map(|(i, place)| {

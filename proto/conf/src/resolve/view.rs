@@ -1,4 +1,4 @@
-//! A configuration with its hosts looked up and its names turned into indices, once for all checks.
+//! An index of a configuration that all address checks share.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -8,7 +8,7 @@ use super::super::places::ConfigPath;
 use super::super::types::{Config, ForwardingMethod, Host, Service};
 use super::Hosts;
 
-/// What a host is known by: its address, or its name while that has none.
+/// Identifies a host by its address, or by its name if that is unresolved.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum HostKey<'c> {
     Address(IpAddr),
@@ -33,20 +33,21 @@ impl HostKey<'_> {
     }
 }
 
-/// A configuration with its hosts looked up and its names resolved to indices, once.
+/// A configuration with its hosts resolved and its name references converted to indices.
 pub(super) struct ResolvedView<'c> {
     pub(super) config: &'c Config,
     pub(super) atms: Vec<Option<HostKey<'c>>>,
     pub(super) servers: Vec<Option<HostKey<'c>>>,
-    /// Virtual addresses of each virtual host.
+    /// The VIPs of each virtual host.
     pub(super) vips: Vec<Vec<(HostKey<'c>, ConfigPath)>>,
-    /// Known server pools of each virtual host, ascending.
+    /// The indices of each virtual host's server pools. Undefined pools are omitted.
     pub(super) pools: Vec<BTreeSet<usize>>,
-    /// What each server pool offers.
+    /// The offers of each server pool.
     pub(super) offers: Vec<Vec<Offered>>,
 }
 
-/// A server offers a service: indices into the configuration, and where it says so.
+/// An offer of a service by a server, as indices into the configuration, with the locations to
+/// report.
 #[derive(Clone, Copy)]
 pub(super) struct Offered {
     pub(super) server: usize,
@@ -59,7 +60,7 @@ impl<'c> ResolvedView<'c> {
     pub(super) fn new(config: &'c Config, hosts: &Hosts) -> Self {
         let place = |host: &'c Host| match host {
             Host::Address(address) => Some(HostKey::Address(*address)),
-            // The stand-in for a host that is wrong.
+            // An empty name is the placeholder for an invalid host.
             Host::Name(name) if name.is_empty() => None,
             Host::Name(name) => Some(
                 hosts
@@ -129,7 +130,7 @@ impl<'c> ResolvedView<'c> {
         }
     }
 
-    /// What a virtual host offers, pool by pool.
+    /// Returns the offers of all server pools of a virtual host.
     pub(super) fn offers_of(&self, host: usize) -> impl Iterator<Item = &Offered> {
         self.pools
             .get(host)

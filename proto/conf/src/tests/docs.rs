@@ -1,4 +1,4 @@
-//! `docs/CONFIGURATION.md` is complete, and its examples are true.
+//! Tests that `docs/CONFIGURATION.md` is complete and that its examples are valid.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,7 @@ use crate::{self as conf, Agent, Code, ForwardingMethod, Replication, Scheduler,
 
 const REFERENCE: &str = include_str!("../../../../docs/CONFIGURATION.md");
 
-/// The text between backticks, and its words.
+/// Returns the reference's inline code spans and the words in them.
 fn code_words() -> BTreeSet<&'static str> {
     let spans = REFERENCE
         .lines()
@@ -195,7 +195,7 @@ fn bounds_and_defaults_are_those_of_the_program() {
     }
 }
 
-/// All the examples, one after the other, are a file.
+/// The examples, concatenated, must form a valid file.
 #[test]
 fn the_examples_are_one_valid_file() {
     let lines = REFERENCE
@@ -207,7 +207,7 @@ fn the_examples_are_one_valid_file() {
         .collect();
     let checked = check("examples", &file);
     let codes: Vec<Code> = checked.diagnostics.iter().map(|found| found.code).collect();
-    // Not every service of the examples has a server.
+    // Some services in the examples have no server, so allow that warning.
     let not_offered = codes.iter().all(|code| *code == Code::ServiceNotOffered);
     assert!(not_offered, "{:#?}", checked.diagnostics);
     assert!(checked.config.is_some());

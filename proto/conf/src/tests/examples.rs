@@ -1,4 +1,4 @@
-//! The files that people start from.
+//! Tests of the example configuration files.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

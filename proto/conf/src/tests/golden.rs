@@ -1,4 +1,4 @@
-//! How problems look to people and to programs.
+//! Golden tests for diagnostics in text and JSON form.
 
 use crate::{Code, Severity, check, render};
 

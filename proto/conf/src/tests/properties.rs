@@ -1,4 +1,4 @@
-//! What holds of every configuration, and of every file.
+//! Property tests for generated configurations and for arbitrary input files.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::Range;
@@ -16,7 +16,7 @@ use proptest::prelude::*;
 
 const TUTORIAL: &[u8] = include_bytes!("data/tutorial.conf");
 
-/// How a thing with the given number is called; names differ if their numbers do.
+/// Returns a name that is unique for `number`, with varying punctuation.
 fn numbered(stem: &str, number: usize) -> String {
     let endings = ["", "_x", "-1", ".org", "+y"];
     format!("{stem}{number}{}", endings[number % endings.len()])
@@ -38,7 +38,7 @@ fn host(prefix: [u8; 2], number: usize, named: bool, v6: bool) -> Host {
 }
 
 fn milliseconds(range: Range<u64>) -> impl Strategy<Value = Duration> {
-    // Round numbers too, which are printed with a unit.
+    // Include round values, which are printed with a unit.
     let end = range.end;
     let start = range.start;
     (
@@ -63,7 +63,7 @@ prop_compose! {
         on_down in prop::sample::select(OnDown::NAMES.to_vec()),
         silent in any::<bool>(),
         tls in option::of(prop::sample::select(CheckTls::NAMES.to_vec())),
-        // Below the highest port, which `config` gives it.
+        // Stay below the port that `config` adds to each service.
         ranges in vec((0..900_u16, 0..100_u16), 0..6),
         check_port in option::of(1..=u16::MAX),
         per_packet in any::<bool>(),
@@ -154,11 +154,11 @@ fn program(path: &str, as_root: bool) -> Program {
     }
 }
 
-/// A server: its method, whether it has a name, is not pinged, and which services it offers with what weight.
+/// A generated server: its method, some flags, and the services that it offers with their weights.
 type RawServer = (usize, bool, bool, bool, Vec<(usize, u16)>);
 
 prop_compose! {
-    /// Valid configurations with every directive, option and kind of host.
+    /// Generates valid configurations that cover every directive, option and kind of host.
     fn config()(
         network_mask in option::of(0..=32_u8),
         nat in option::of((option::of((any::<u32>(), 0..=32_u8)), option::of((any::<u128>(), 0..=128_u8)), any::<[bool; 2]>())),
@@ -193,12 +193,12 @@ prop_compose! {
             let base = u16::try_from(i * 1001).expect("a port");
             let ranges = service.ports.ranges().map(|range| base + range.start()..=base + range.end());
             let ports = ranges.chain([base + 1001..=base + 1001]).collect();
-            // Servers behind NAT cannot serve it, and there are none with IPv6.
+            // `per-packet` rules out NAT servers, and only the IPv6 configurations have none.
             let per_packet = service.per_packet && v6;
             Service { name: numbered("service", i), ports, per_packet, ..service }
         }).collect();
         let methods = |method: usize| match method {
-            // Only the tunnel bridges the two versions of IP.
+            // Only `tunnel` works across IP versions.
             1 if !v6 => ForwardingMethod::Direct,
             2 if !v6 && has_gateway => ForwardingMethod::Nat,
             3 if !v6 => ForwardingMethod::Nat,
@@ -250,7 +250,7 @@ prop_compose! {
                 name: numbered("server", i),
                 host: host([10, 2], i, *named, *v6_server && method == ForwardingMethod::Tunnel),
                 method,
-                // A few, which servers share.
+                // Use only a few source addresses, so that servers share them.
                 source: has_source.then(|| Ipv4Addr::new(10, 6, 0, u8::from(i % 3 == 0)).into()),
                 noping: *noping,
             }
@@ -262,7 +262,7 @@ prop_compose! {
             Host::Address(address) => Some(address),
             Host::Name(_) => None,
         }).next();
-        // The first server reaches the outside, where there is a way.
+        // Give the first server an `Outbound` line if there is a suitable VIP and gateway.
         if let (Some(nat), Some(server)) = (&mut nat, servers.first())
             && let Some(from) = from
             && nat.gateway_of(from).is_some()
@@ -286,7 +286,7 @@ prop_compose! {
     }
 }
 
-/// One change of a file: cut a range, and put bytes in its place.
+/// Generates one mutation of a file, which replaces a byte range with other bytes.
 fn mutation() -> impl Strategy<Value = (usize, usize, Vec<u8>)> {
     let pieces = [
         "\n",
@@ -321,7 +321,8 @@ fn mutated(mutations: &[(usize, usize, Vec<u8>)]) -> Vec<u8> {
     bytes
 }
 
-/// What holds of every file: no configuration without an error named, and every place can be shown.
+/// Checks `bytes`, and asserts that a rejected file has an error and that every diagnostic can be
+/// rendered.
 fn sound(bytes: &[u8]) -> CheckedFile {
     let checked = check_bytes("any", bytes);
     let errors = checked
@@ -336,7 +337,7 @@ fn sound(bytes: &[u8]) -> CheckedFile {
     }
     let shown = render(&checked.diagnostics, "any", &text, false);
     assert_eq!(shown.is_empty(), checked.diagnostics.is_empty());
-    // A shorter text than the one that was checked has no place for the spans.
+    // Rendering must also cope with spans beyond the end of the text.
     let half = &text[..text.floor_char_boundary(text.len() / 2)];
     assert_eq!(
         render(&checked.diagnostics, "any", half, true).is_empty(),
@@ -380,11 +381,11 @@ proptest! {
         let unresolved = config.problems(&std::collections::BTreeMap::new());
         let unresolved = unresolved.iter().filter(|problem| problem.code == Code::UnresolvedHost).count();
         prop_assert!(unresolved >= config.host_names().len());
-        // With or without positions the verdict is the same.
+        // `problems` and `check_resolved` must find the same number of errors.
         let errors = problems.iter().filter(|problem| problem.severity == Severity::Error).count();
         let found = config.check_resolved(&hosts);
         prop_assert_eq!(found.iter().filter(|found| found.severity == Severity::Error).count(), errors);
-        // What needs no addresses has been said by the check, and is not said again.
+        // `check_resolved` must not repeat the diagnostics that `check` reported.
         let checked = check("clusterserver.conf", &print(&config));
         prop_assert!(found.iter().all(|found| !checked.diagnostics.contains(found)));
     }
@@ -403,7 +404,7 @@ proptest! {
     }
 }
 
-/// Bytes that a coverage-guided fuzzer may drive; without one they are random.
+/// A coverage-guided fuzzer can drive this test. Without one, the input is random.
 #[test]
 fn arbitrary_bytes_do_not_panic() {
     bolero::check!().for_each(|bytes: &[u8]| {

@@ -1,4 +1,4 @@
-//! The steps from elected to speaking.
+//! The claim: the steps from winning an election to holding the lease.
 
 use std::time::Duration;
 
@@ -8,28 +8,31 @@ use crate::command::Response;
 use crate::ids::Epoch;
 use crate::lease::Term;
 
-/// Pause before a refused step is tried again. Short: a new leader refuses proposals for the moment it takes to store
-/// its own vote, and every failover waits for that.
+/// Delay before retrying a proposal that Raft did not commit. It is short because it adds to every
+/// failover: a new leader rejects proposals until it has stored its own vote.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(2);
 
-/// Before a successor is looked for, and then another, while the disk does not write. Most disks go
-/// on sooner.
+/// How long the disk must stall during a claim before each attempt to find a successor. Most stalls
+/// end sooner.
 pub(super) const YIELD_DELAY: Duration = Duration::from_millis(100);
 
-/// Pause after a refusal, which trying at once would only repeat.
+/// Delay before retrying a proposal that the state machine refused. An immediate retry would be
+/// refused again.
 const REFUSAL_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(super) struct Claim {
     pub(super) term: Term,
     pub(super) step: ClaimStep,
-    /// A refused step is not tried again before.
+    /// The earliest time at which a failed step may be retried.
     pub(super) retry_at: Instant,
-    /// The planted bug: the claim that comes before the true one.
+    /// Set only by the planted bug `ClaimBeforeApply`, which claims a guessed epoch before the real
+    /// one.
     pub(super) guessed: bool,
-    /// Since when the disk has been seen to stall, or since a successor was looked for.
+    /// Time at which the disk stall was first seen. Reset by each attempt to find a successor.
     pub(super) stalled_since: Option<Instant>,
-    /// The disk has stalled, and somebody else is to claim: a later ownership than this.
+    /// Set when the disk stalls and this ATM looks for a successor. Holds the latest epoch seen by
+    /// then.
     pub(super) yield_after: Option<Epoch>,
 }
 
@@ -64,7 +67,8 @@ impl Claim {
         }
     }
 
-    /// The planted bug: an ownership with a guessed epoch, as soon as older leases have run out.
+    /// Implements the planted bug `ClaimBeforeApply`: skips `BeginEpoch` and the catch-up barrier,
+    /// and goes straight to the lease wait.
     pub(super) fn guess_epoch(&mut self, epoch: Epoch, longest: Duration) {
         self.step = ClaimStep::Query(CommittedEpoch { epoch, longest });
         self.guessed = true;
@@ -84,7 +88,7 @@ impl Claim {
         }
     }
 
-    /// `false`: the claim is given up.
+    /// Applies the result of the step in flight. Returns false if the claim must be abandoned.
     pub(super) fn complete(
         &mut self,
         result: ActionResult,

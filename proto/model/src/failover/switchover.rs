@@ -1,4 +1,4 @@
-//! The steps from speaking to a successor that speaks.
+//! The switchover: the steps by which the active ATM passes the VIPs to a successor.
 
 use std::time::Duration;
 
@@ -7,78 +7,74 @@ use crate::Instant;
 use crate::command::{Control, Response};
 use crate::ids::{Epoch, NodeId};
 
-/// A successor has the whole log within this, or is none; until then this ATM speaks.
+/// Time allowed for the successor to catch up with the log. The active ATM keeps forwarding
+/// meanwhile.
 pub const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Silent, this ATM waits no longer for a successor to get the end of the log: nobody speaks
-/// meanwhile.
+/// Time allowed, after forwarding has stopped, for the successor to receive the last log entries.
+/// It is short because no ATM forwards meanwhile.
 const LAST_ENTRY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// From silence to the successor's ownership. Past that the switchover has failed, and whoever is
-/// elected claims the VIPs.
+/// Time allowed between stopping forwarding and the start of the successor's epoch. After that the
+/// switchover fails, and the winner of the next election claims the VIPs.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Why a switchover did not happen.
+/// The reason why a switchover failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SwitchoverError {
-    /// Only the active ATM can.
+    /// Only the active ATM can start a switchover.
     #[error("this ATM is not active")]
     NotActive,
-    /// No such member.
     #[error("no ATM named {0} in the group (there are: {1})")]
     Unknown(String, String),
-    /// It already is.
     #[error("{0} is already active")]
     AlreadyActive(String),
-    /// Nobody to hand over to.
     #[error("no other ATM is reachable and caught up")]
     NoSuccessor,
-    /// It must not become active.
+    /// The target may not become active, for the given reason.
     #[error("{0} cannot take over: {1}")]
     Ineligible(String, String),
-    /// It did not acknowledge a heartbeat.
+    /// The target did not acknowledge a heartbeat.
     #[error("{0} does not answer; nothing was changed")]
     Unreachable(String),
-    /// It does not have the log yet; this ATM goes on.
+    /// The target did not catch up with the log in time. This ATM stays active.
     #[error("{0} has not caught up within {1:?}; nothing was changed")]
     Behind(String, Duration),
-    /// It was lost on the way.
+    /// The target failed to take over after this ATM had stopped forwarding.
     #[error("{0} did not take over; the ATMs elect another")]
     Lost(String),
-    /// The cluster did not commit it.
+    /// `EndEpoch` was not committed, or the leadership transfer could not be started.
     #[error("the end of the epoch was not committed: {0}")]
     NotCommitted(String),
 }
 
-/// A switchover that happened.
+/// The result of a successful switchover.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SwitchedOver {
-    /// Who was active.
+    /// Name of the previously active ATM.
     pub from: String,
-    /// Who is.
+    /// Name of the newly active ATM.
     pub to: String,
-    /// Its ownership.
+    /// The successor's epoch.
     pub epoch: Epoch,
-    /// From the request to the successor's ownership.
+    /// Time from the request to the start of the successor's epoch.
     pub elapsed: Duration,
 }
 
-/// A member of the group, as a switchover sees it.
+/// A cluster member that is considered as the target of a switchover.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SuccessorCandidate {
-    /// Its number.
     pub id: NodeId,
-    /// Its name.
     pub name: String,
-    /// It acknowledged a heartbeat within the election timeout.
+    /// Whether the member acknowledged a heartbeat recently.
     pub reachable: bool,
-    /// The last entry it is known to have; `None`: nothing is known.
+    /// Index of the last log entry that the member is known to have.
     pub matched: Option<u64>,
-    /// Why it must not become active; `None`: it may.
+    /// The reason why the member may not become active, or `None` if it may.
     pub ineligible: Option<String>,
 }
 
-/// Whether the action of a stage was given out.
+/// The progress of the current stage's action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Progress {
     NotStarted,
@@ -89,12 +85,13 @@ pub(super) enum Progress {
 #[derive(Debug)]
 pub(super) struct SwitchoverState {
     pub(super) owned: OwnedEpoch,
-    /// The disk has stalled: silent from the beginning.
+    /// Whether a stalled disk caused the switchover. In that case this ATM is not forwarding at any
+    /// step.
     pub(super) stalled: bool,
     pub(super) to: NodeId,
     pub(super) name: String,
     pub(super) requested_at: Instant,
-    /// When the packet path fell silent.
+    /// Time at which the dataplane stopped forwarding.
     pub(super) stopped_at: Instant,
     pub(super) step: SwitchoverStep,
     pub(super) progress: Progress,
@@ -133,12 +130,14 @@ impl SwitchoverState {
         }
     }
 
-    /// The ownership that goes on if this is over now.
+    /// Returns the epoch that continues if the switchover fails now, or `None` if forwarding has
+    /// stopped.
     pub(super) fn resumable(&self) -> Option<OwnedEpoch> {
         (self.step == SwitchoverStep::CatchUp && !self.stalled).then_some(self.owned)
     }
 
-    /// `Some`: it is over.
+    /// Applies the result of the step in flight. Returns the outcome once the switchover has
+    /// finished.
     pub(super) fn complete(
         &mut self,
         result: ActionResult,
@@ -186,7 +185,7 @@ impl SwitchoverState {
                 return Some(Err(SwitchoverError::Lost(std::mem::take(&mut self.name))));
             }
             (step, _) => {
-                // An answer to something else: what is under way stays so.
+                // Ignore a result that belongs to another action, and keep waiting.
                 self.progress = Progress::InFlight;
                 step
             }

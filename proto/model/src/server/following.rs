@@ -1,8 +1,8 @@
-//! Whose word a server follows, of all ATMs that tell it what to do.
+//! Selects the plan that a server follows, among the plans that the ATMs send it.
 //!
-//! Invariants: of one group no version is ever followed after a higher one, and of one version nothing that asks for more after
-//! what asks for less; another group is followed only while more of the ATMs that can be heard speak for it than for the one that
-//! is followed.
+//! Invariants: within one cluster, the server never returns to an older version, nor to a larger
+//! plan of the same version. It switches to another cluster only if more of the connected ATMs
+//! belong to that cluster than to the current one.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -13,24 +13,24 @@ use serde::{Deserialize, Serialize};
 use super::{Method, ServerPart};
 use crate::ids::ConfigNumber;
 
-/// What one version of the configuration asks of one host.
+/// The setup that one configuration version requires of one host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodePlan {
-    /// The group of ATMs whose version it is.
+    /// ID of the cluster that committed the version.
     pub group: Vec<u8>,
-    /// The version. 0: none, as what a file says.
+    /// The configuration version, or 0 if the plan comes from a local file.
     pub version: ConfigNumber,
-    /// What the host has to do; `None`: it is no server of this version. As the connections end that were opened under earlier
-    /// versions it becomes less.
+    /// The host's server role, or `None` if it is not a server in this version. The role shrinks as
+    /// connections from earlier versions drain.
     pub part: Option<ServerPart>,
-    /// The ATMs of the version: as AtmPool writes them, and their addresses. Behind them those that
-    /// are about to leave the group, and may still be active: within a version they become fewer.
+    /// Names and addresses of the configured ATMs, followed by ATMs that are leaving the cluster
+    /// but may still be active. Within one version, this list only shrinks.
     pub atms: Vec<(String, IpAddr)>,
 }
 
 impl NodePlan {
-    /// What is said later in the life of a group ranks higher: a higher version, and within a version what asks for less, for
-    /// [remnants](super::remnants) only shrink.
+    /// Returns a key that sorts a cluster's plans from oldest to newest. Within one version the
+    /// smaller plan is newer, because [draining](super::draining) requirements only shrink.
     fn rank(&self) -> (ConfigNumber, Reverse<usize>) {
         let asks = self.part.as_ref().map_or(0, |part| {
             1 + 2 * part.vips.len() + usize::from(part.method == Method::Tunnel)
@@ -39,7 +39,7 @@ impl NodePlan {
     }
 }
 
-/// The word that is followed, and what each ATM said last.
+/// Tracks the latest plan from each connected ATM, and selects the one to follow.
 #[derive(Clone, Debug)]
 pub struct PlanSelector {
     current: NodePlan,
@@ -47,7 +47,7 @@ pub struct PlanSelector {
 }
 
 impl PlanSelector {
-    /// Begins with `current`, until an ATM says something newer.
+    /// Creates a selector that follows `current` until an ATM sends a newer plan.
     #[must_use]
     pub fn new(current: NodePlan) -> Self {
         Self {
@@ -56,25 +56,26 @@ impl PlanSelector {
         }
     }
 
-    /// What is followed.
+    /// Returns the selected plan.
     #[must_use]
     pub fn current(&self) -> &NodePlan {
         &self.current
     }
 
-    /// The ATM at `from` says `plan`. Returns whether another word is followed from now on.
+    /// Records a plan from the ATM at `from`. Returns true if the selected plan changed.
     pub fn receive(&mut self, from: IpAddr, plan: NodePlan) -> bool {
         self.received.insert(from, plan);
         self.reselect()
     }
 
-    /// The ATM at `from` cannot be heard any more. What it said last stays in force, unless the other ATMs are of another group.
+    /// Records that the ATM at `from` has disconnected. Its plan stays selected, unless another
+    /// cluster now has more connected ATMs. Returns true if the selected plan changed.
     pub fn disconnect(&mut self, from: IpAddr) -> bool {
         self.received.remove(&from);
         self.reselect()
     }
 
-    /// The ATMs that can be heard and speak for another group than the one that is followed.
+    /// Returns the connected ATMs that belong to a different cluster than the selected plan.
     #[must_use]
     pub fn foreign_atms(&self) -> Vec<IpAddr> {
         let received = self.received.iter();
@@ -87,7 +88,8 @@ impl PlanSelector {
             let received = self.received.values();
             received.filter(|plan| plan.group == group).count()
         };
-        // Of equally many the group that is followed; of two others the one of the lower address, whichever came first.
+        // The current cluster wins a tie. A tie between two others is broken by the order of the
+        // ATMs' addresses, not by arrival.
         let mut group = self.current.group.as_slice();
         for plan in self.received.values() {
             if votes(&plan.group) > votes(group) {
@@ -175,7 +177,7 @@ mod tests {
         );
         assert!(selector.receive(atm(2), asking(Method::Direct, 1)));
         assert!(selector.receive(atm(1), plan(1, 5)));
-        // A higher version may ask for anything.
+        // A newer version may require more than the previous one.
         let higher = NodePlan {
             version: ConfigNumber(6),
             ..asking(Method::Tunnel, 3)
@@ -186,7 +188,8 @@ mod tests {
 
     #[test]
     fn the_group_with_more_connected_atms_wins() {
-        // A group made anew, with versions from 1 again, while one ATM of the old one still runs.
+        // The cluster was recreated and its versions restart at 1, while one ATM of the old cluster
+        // still runs.
         let mut selector = PlanSelector::new(plan(1, 9));
         assert!(!selector.receive(atm(1), plan(1, 9)));
         assert!(!selector.receive(atm(2), plan(2, 1)), "as many");
@@ -194,7 +197,7 @@ mod tests {
         assert!(selector.receive(atm(3), plan(2, 1)));
         assert_eq!(followed(&selector), (2, 1));
         assert_eq!(selector.foreign_atms(), [atm(1)]);
-        // One ATM alone, when nobody of the old group answers.
+        // A single ATM is enough once no ATM of the old cluster is connected.
         let mut selector = PlanSelector::new(plan(1, 9));
         selector.receive(atm(1), plan(1, 9));
         selector.receive(atm(2), plan(2, 1));

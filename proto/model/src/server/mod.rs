@@ -1,5 +1,5 @@
-//! The server's side of the cluster, as far as it can be decided without looking at a host: what a configuration asks of it,
-//! whose word it follows, and the numbers and texts that `atmd` and `atmctl server setup` have in common.
+//! The pure logic of the server role: what a configuration requires of a server, which ATM's plan
+//! it follows, and the constants and rule sets that `atmd` and `atmctl server setup` share.
 
 mod following;
 mod names;
@@ -18,14 +18,17 @@ pub use plan::{Draining, ServerPart, draining, same_version, senders};
 pub use presence::{AGENT_GONE_REASON, AWAY_MAX, Presence};
 pub use script::{SetupScript, SetupScriptError};
 
-/// How packets reach a server.
+/// The forwarding method that a server must be set up for.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Method {
-    /// Inside IP packets (RFC 2003, RFC 4213, RFC 2473) to an address of the host.
+    /// Packets arrive encapsulated in IP (RFC 2003, RFC 4213, RFC 2473), sent to the host's own
+    /// address.
     Tunnel,
-    /// As they are, to the host's MAC address: only the VIPs and their silence are needed.
+    /// Packets arrive unchanged at the host's MAC address (DSR). The host only needs the VIPs, with
+    /// ARP suppressed.
     Direct,
-    /// With the host's own address as their destination: nothing is needed there, and there are no VIPs.
+    /// Packets arrive with the host's own address as their destination. The host needs no VIPs and
+    /// no setup.
     Nat,
 }

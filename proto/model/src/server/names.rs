@@ -1,27 +1,25 @@
-//! Who a host is in a configuration.
+//! Finds the local host in a configuration, by name or by address.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use conf::{Config, Host, Server};
 
-/// A configuration and the addresses of its names.
+/// A validated configuration together with the addresses of its host names.
 #[derive(Clone, Copy, Debug)]
 pub struct Resolved<'c> {
-    /// Checked.
     pub config: &'c Config,
-    /// Addresses of the names in it.
     pub hosts: &'c BTreeMap<String, IpAddr>,
 }
 
 impl Resolved<'_> {
-    /// The address of a host in it.
+    /// Returns the address of `host`, or `None` if its name is unresolved.
     #[must_use]
     pub fn address(&self, host: &Host) -> Option<IpAddr> {
         host.address(self.hosts)
     }
 
-    /// The ATMs in order of promotion: as AtmPool writes them, and their addresses.
+    /// Returns the names and addresses of the ATMs, in the order of `AtmPool`.
     #[must_use]
     pub fn atms(&self) -> Vec<(String, IpAddr)> {
         let atms = &self.config.atm_pool.atms;
@@ -31,19 +29,18 @@ impl Resolved<'_> {
     }
 }
 
-/// By what a host may be called in a configuration.
+/// The names and addresses by which a configuration may refer to a host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Names {
-    /// The name that its owner gave it; then no other counts.
+    /// A name set explicitly by the operator. If present, the other fields are ignored.
     pub given: Option<String>,
-    /// Its host name, whole and up to the first dot, in lower case.
+    /// The full and the short host name, in lower case.
     pub host_names: Vec<String>,
-    /// Its addresses.
     pub addresses: Vec<IpAddr>,
 }
 
 impl Names {
-    /// Of a host that the system calls `host_name`; `given` is what its owner calls it.
+    /// Builds the names from the system's host name and an optional explicit name.
     #[must_use]
     pub fn from_host(given: Option<&str>, host_name: &str, addresses: Vec<IpAddr>) -> Self {
         let whole = host_name.to_lowercase();
@@ -55,7 +52,8 @@ impl Names {
         }
     }
 
-    /// Whether this host is the one that is written as `host` and has `address`.
+    /// Returns true if the configuration entry `host`, which resolves to `address`, refers to this
+    /// host.
     #[must_use]
     pub fn matches(&self, host: &Host, address: Option<IpAddr>) -> bool {
         let written = host.to_string();
@@ -71,7 +69,7 @@ impl Names {
         }
     }
 
-    /// The `Server` line of this host.
+    /// Returns the first `Server` line that refers to this host.
     #[must_use]
     pub fn server<'c>(&self, file: &Resolved<'c>) -> Option<&'c Server> {
         let given = self.given.as_deref();
@@ -137,7 +135,7 @@ EndVirtualHost
             (Some("mail3"), &[][..], Some("mail3")),
             (Some("10.1.0.13"), &[], Some("mail3")),
             (Some("2001:DB8::11"), &[], Some("web6")),
-            // A given name counts alone.
+            // An explicit name overrides the host's addresses.
             (Some("nobody"), &["10.1.0.13"], None),
             (None, &["192.0.2.1", "10.1.0.13"], Some("mail3")),
             (None, &["192.0.2.1"], None),

@@ -1,45 +1,48 @@
-//! The text of the nftables table of a server: clamps the MSS that the server announces, and guards the kernel's tunnel.
+//! Generates a server's nftables table, which clamps the advertised TCP MSS and filters packets for
+//! the kernel's tunnel devices.
 
 use std::net::IpAddr;
 
 use super::{Mss, TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4};
 
-/// The table's family and name; nothing else of nftables is touched.
+/// Family and name of the server's table. No other nftables table is modified.
 pub const TABLE: &str = "inet atm_server";
 
-/// What the table does.
+/// The parameters of the server's nftables table.
 #[derive(Clone, Debug)]
 pub struct ServerRules<'a> {
-    /// The addresses of this server's answers, of both IP versions.
+    /// The IPv4 and IPv6 VIPs that this server replies from.
     pub vips: &'a [IpAddr],
-    /// What their segments are cut to.
+    /// The limits to which the advertised MSS is clamped.
     pub mss: Mss,
-    /// Set where the kernel unpacks the tunnel: then the table checks what our own decapsulation would check.
+    /// Set if the kernel decapsulates. The table then makes the checks that user-space
+    /// decapsulation would make.
     pub kernel_tunnel: Option<TunnelFilter<'a>>,
 }
 
-/// Who may send to the kernel's tunnel devices.
+/// Restricts the senders that the kernel's tunnel devices accept.
 #[derive(Clone, Copy, Debug)]
 pub struct TunnelFilter<'a> {
-    /// The senders that are accepted, all of the outer IP version; empty for any.
+    /// The allowed senders, all in the tunnel's outer IP version. An empty list allows any sender.
     pub atms: &'a [IpAddr],
-    /// The devices that are ours.
+    /// The tunnel devices that belong to the server role.
     pub devices: Devices,
 }
 
-/// Which of the kernel's devices unpack the tunnel.
+/// The kernel tunnel devices that decapsulate packets on a server.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Devices {
-    /// ipip: IPv4 in IPv4.
+    /// An `ipip` device, for IPv4 in IPv4.
     Ipip,
-    /// ipip and sit: both in IPv4.
+    /// An `ipip` and a `sit` device, for IPv4 and IPv6 in IPv4.
     IpipAndSit,
-    /// ip6tnl: both in IPv6.
+    /// An `ip6tnl` device, for IPv4 and IPv6 in IPv6.
     Ip6tnl,
 }
 
 impl Devices {
-    /// Those that unpack a tunnel to `address`; `ipv6`: a VIP is IPv6.
+    /// Returns the devices needed for a tunnel that ends at `address`. `ipv6` is true if any VIP is
+    /// IPv6.
     #[must_use]
     pub fn needed(address: IpAddr, ipv6: bool) -> Self {
         match address {
@@ -49,27 +52,28 @@ impl Devices {
         }
     }
 
-    /// How nft tells the packets that these devices take. Protocols that none of them takes may belong to a tunnel of
-    /// the host's owner.
+    /// Returns an nft expression that matches the packets for these devices, and the outer address
+    /// family. Other protocols are left alone, as they may belong to an unrelated tunnel.
     fn carriers(self) -> (&'static str, &'static str) {
         match self {
             Self::Ipip => ("ip protocol 4", "ip"),
             Self::IpipAndSit => ("ip protocol { 4, 41 }", "ip"),
-            // Extension headers may stand in front.
+            // Match on `l4proto`, which skips IPv6 extension headers.
             Self::Ip6tnl => ("meta nfproto ipv6 meta l4proto { 4, 41 }", "ip6"),
         }
     }
 }
 
-/// The text of the transaction. The first two lines make the table empty whether or not it is there.
+/// Returns an nft script that replaces the table atomically. Its first two lines delete the table
+/// without failing if it does not exist.
 #[must_use]
 pub fn ruleset(rules: &ServerRules<'_>) -> String {
     let (v4, v6): (Vec<IpAddr>, Vec<IpAddr>) = rules.vips.iter().partition(|vip| vip.is_ipv4());
     let mut text = format!("table {TABLE}\ndelete table {TABLE}\ntable {TABLE} {{\n");
     text += &set("vips", "ipv4_addr", &v4);
     text += &set("vips6", "ipv6_addr", &v6);
-    // Only the server's SYN-ACK tells the client how much to send, and it does not pass the ATM. Nor does the SYN of an FTP server
-    // that opens a connection from the VIP.
+    // Clamp on the server, because its SYN-ACK advertises the MSS and bypasses the ATM. So does the
+    // SYN of an FTP data connection from the VIP.
     text += "  chain output {\n    type filter hook output priority mangle; policy accept;\n";
     text += &clamp("ip saddr @vips", rules.mss.v4);
     if let Some(mss) = rules.mss.v6 {

@@ -1,29 +1,33 @@
-//! The numbers of the server role: names of devices, sizes of packets, values of settings.
+//! Constants and size calculations for the server role: device names, MTU, MSS and sysctl values.
 
 use std::net::IpAddr;
 
-/// VIPs of one host; each costs a comparison per packet and a line in a journal that is rewritten whole.
+/// Maximum number of VIPs on one server. Each costs a comparison per packet, and a line in a
+/// journal that is rewritten in full.
 pub const VIPS_MAX: usize = 1024;
 
-/// The name of the device out of which the tunnel's packets come, whoever unpacks them.
+/// Name of the device that delivers decapsulated packets, whether atmd or the kernel decapsulates
+/// them.
 pub const TUNNEL_DEVICE: &str = "atmtun0";
 
-/// The name of the second device where the kernel unpacks IPv6 in IPv4: it has a kind of its own for that.
+/// Name of the additional `sit` device that the kernel needs to decapsulate IPv6 in IPv4.
 pub const TUNNEL_DEVICE_6IN4: &str = "atmtun1";
 
-/// Values of `arp_ignore` that keep a VIP on `lo` silent (ip-sysctl.rst): 2 is 1 with a further condition and 8 answers
-/// nothing; 3 would answer for a VIP.
+/// The `arp_ignore` values that suppress ARP replies for a VIP on `lo` (ip-sysctl.rst). Value 2 is
+/// a stricter form of 1, and 8 suppresses all replies. Value 3 would still reply for a VIP.
 pub const ARP_IGNORE_SILENT: [i32; 3] = [1, 2, 8];
 
-/// What `arp_ignore` becomes where it is none of these: only addresses of the interface a request came in on are answered for.
+/// The `arp_ignore` value to set if the current one is unsuitable. The host then replies only for
+/// addresses of the receiving interface.
 pub const ARP_IGNORE: i32 = 1;
 
-/// What `arp_announce` has to be at least: the best address for the target is the sender's, so never a VIP of `lo`.
+/// The minimum `arp_announce` value. ARP requests then use the best local address for the target,
+/// and never a VIP on `lo`.
 pub const ARP_ANNOUNCE: i32 = 2;
 
-/// The settings of a tunnel device that takes IPv6 without having an address: no duplicate address detection, no router
-/// solicitations, nothing that somebody at the other end would have to read. ip-sysctl.rst: addr_gen_mode 1 makes no
-/// link-local address.
+/// Sysctls for a tunnel device that receives IPv6 but has no address. They disable link-local
+/// addresses (`addr_gen_mode` 1), duplicate address detection and router solicitations, so the
+/// device sends nothing (ip-sysctl.rst).
 pub const TUNNEL_IPV6: [(&str, i32); 4] = [
     ("addr_gen_mode", 1),
     ("accept_dad", 0),
@@ -31,37 +35,38 @@ pub const TUNNEL_IPV6: [(&str, i32); 4] = [
     ("disable_ipv6", 0),
 ];
 
-/// The headers of IP and TCP without options, as the MSS counts them (RFC 9293 §3.7.1, RFC 8200 §8.3).
+/// Size of the IP and TCP headers without options, which the MSS excludes (RFC 9293 §3.7.1, RFC
+/// 8200 §8.3).
 const HEADERS_V4: u32 = 40;
 const HEADERS_V6: u32 = 60;
-/// The smallest MSS that makes sense: what every host accepts (RFC 9293 §3.7.1) would be 536, but a tunnel may be
-/// smaller; below this only headers travel.
+/// The smallest useful MSS; smaller segments would be mostly headers. Every host accepts 536 bytes
+/// (RFC 9293 §3.7.1), but a tunnel may not have room for that.
 const MSS_MIN: u32 = 88;
-/// The smallest MTU for an IPv4 tunnel (RFC 791 §3.1), and that of any link with IPv6 (RFC 8200 §5): below it the kernel
-/// takes IPv6 off an interface.
+/// Minimum MTUs for an IPv4 tunnel (RFC 791 §3.1) and for an IPv6 link (RFC 8200 §5). The kernel
+/// disables IPv6 on an interface with a smaller MTU.
 const MTU_MIN_V4: u32 = 576;
 const MTU_MIN_V6: u32 = 1280;
 
-/// The largest TCP segments, in bytes, whose packets fit the tunnel.
+/// The largest TCP segment sizes, in bytes, that fit through the tunnel.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Mss {
-    /// In IPv4.
     pub v4: u32,
-    /// In IPv6; `None` where no VIP is IPv6.
+    /// The limit for IPv6, or `None` if the server has no IPv6 VIP.
     pub v6: Option<u32>,
 }
 
-/// The largest TCP segments whose packets still fit a tunnel to `address` over a link of `mtu` bytes; `ipv6`: a VIP is IPv6.
+/// Computes the MSS for a tunnel to `address` over a link with an MTU of `mtu` bytes. `ipv6` is
+/// true if any VIP is IPv6.
 ///
 /// # Errors
-/// The smallest MTU that is enough.
+/// Returns the required MTU if `mtu` is too small.
 pub fn mss(mtu: u32, address: IpAddr, ipv6: bool) -> Result<Mss, u32> {
     if ipv6 && mtu < MTU_MIN_V6 {
         return Err(MTU_MIN_V6);
     }
     let fitting = |headers| {
         let mss = mtu.checked_sub(overhead(address) + headers)?;
-        // The option has 16 bits; only `lo` has an MTU beyond them.
+        // The MSS option has 16 bits. Only `lo` has a larger MTU.
         (mss >= MSS_MIN).then_some(mss.min(u32::from(u16::MAX)))
     };
     Ok(Mss {
@@ -70,8 +75,8 @@ pub fn mss(mtu: u32, address: IpAddr, ipv6: bool) -> Result<Mss, u32> {
     })
 }
 
-/// The MTU of the tunnel device: what fits the tunnel, but never so little that the kernel takes IPv6 off it. Nothing is
-/// ever sent into it, and what comes out of it may be larger.
+/// Returns the MTU for the tunnel device: the link's MTU minus the outer header, but at least the
+/// IPv6 minimum if `ipv6` is true. Rounding up is harmless, because the device only receives.
 #[must_use]
 pub fn tunnel_mtu(mtu: u32, address: IpAddr, ipv6: bool) -> u32 {
     let fitting = mtu.saturating_sub(overhead(address));
@@ -82,19 +87,20 @@ pub fn tunnel_mtu(mtu: u32, address: IpAddr, ipv6: bool) -> u32 {
     }
 }
 
-/// Whether one host of the network can have this address on `lo`.
+/// Returns true if `vip` is an ordinary unicast address that a server can add to `lo`.
 #[must_use]
 pub fn can_be_vip(vip: IpAddr) -> bool {
     let special = vip.is_unspecified() || vip.is_loopback() || vip.is_multicast();
     let version = match vip {
         IpAddr::V4(vip) => !vip.is_broadcast(),
-        // A mapped address is IPv4 to every socket.
+        // Sockets treat an IPv4-mapped address as IPv4.
         IpAddr::V6(vip) => vip.to_ipv4_mapped().is_none() && !vip.is_unicast_link_local(),
     };
     !special && version
 }
 
-/// The outer header: RFC 2003 §3, RFC 4213 §3.2; RFC 2473 §3 without extension headers.
+/// Returns the size of the outer header in bytes (RFC 2003 §3, RFC 4213 §3.2, RFC 2473 §3), without
+/// IPv6 extension headers.
 fn overhead(address: IpAddr) -> u32 {
     match address {
         IpAddr::V4(_) => 20,

@@ -1,5 +1,5 @@
-//! What a configuration asks of a host as a server. Every host decides it by this one function: a server from its file, an
-//! ATM from the replicated version, `atmctl` from whatever file it is given.
+//! Derives a host's server role from a configuration. Servers apply this to their local file, ATMs
+//! to the replicated version, and `atmctl` to the file it is given.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -12,25 +12,27 @@ use crate::state::State;
 use crate::version::offers;
 use conf::{Config, ForwardingMethod, Host, Server, VirtualHost};
 
-/// What a configuration asks of a host.
+/// The setup that a configuration requires of a server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerPart {
-    /// Its `Server` line.
+    /// The server's name on its `Server` line.
     pub name: String,
-    /// Its own address.
+    /// The server's own address.
     pub address: IpAddr,
-    /// The virtual addresses that have to stand on it, in order.
+    /// The VIPs that the server must have on `lo`, sorted.
     pub vips: Vec<IpAddr>,
-    /// How packets reach it.
     pub method: Method,
-    /// The router through which its answers have to go, where services reach it by `nat`.
+    /// The gateway that the server must route its replies through, if it is reached by `nat`
+    /// without `source=`.
     pub nat_gateway: Option<IpAddr>,
 }
 
 impl ServerPart {
-    /// A host may have several `Server` lines, one for each method by which its services are reached; they have its
-    /// address in common. Only the VIPs of services that reach it by `tunnel` or `direct` are to stand on it: with any
-    /// other on its `lo` it would speak to itself where it is a client.
+    /// Returns the role of the server called `name`, or `None` if it is unknown or has no address.
+    ///
+    /// A host may have several `Server` lines with the same address, one per forwarding method. It
+    /// gets only the VIPs that reach it by `tunnel` or `direct`. With any other VIP on `lo`, the
+    /// host's own connections to that VIP would loop back to itself.
     #[must_use]
     pub fn from_config(file: &Resolved<'_>, name: &str) -> Option<Self> {
         let named = file
@@ -77,7 +79,7 @@ impl ServerPart {
             address,
             vips,
             method,
-            // With full NAT answers go to an address of the ATMs, whatever the routes.
+            // With full NAT, replies are addressed to the ATM and need no gateway.
             nat_gateway: nat_gateway.filter(|_| {
                 own.iter()
                     .any(|server| server.method == ForwardingMethod::Nat && server.source.is_none())
@@ -86,19 +88,20 @@ impl ServerPart {
     }
 }
 
-/// What live connections need of a host although the version in force does not ask for it: a server, a service or a method
-/// that left the configuration stays for the connections that it has.
+/// The setup that a host must keep for live connections, although the current configuration no
+/// longer requires it. A removed server, service or method stays until its connections end.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Draining {
-    /// The `Server` lines by which they reach it, of this version or of an earlier one.
+    /// Names of the `Server` lines, current or removed, that the connections use.
     pub names: BTreeSet<String>,
-    /// Their VIPs.
+    /// The VIPs that the connections use.
     pub vips: BTreeSet<IpAddr>,
-    /// Whether any of them comes through the tunnel.
+    /// Whether any of the connections uses the tunnel.
     pub tunnel: bool,
 }
 
-/// Every remnant, by the address of its host. Within one version they only shrink: new connections go where it says.
+/// Returns the draining requirements of each server, keyed by its address. Within one configuration
+/// version they only shrink, because new connections follow that version.
 #[must_use]
 pub fn draining(state: &State) -> BTreeMap<IpAddr, Draining> {
     let mut draining: BTreeMap<IpAddr, Draining> = BTreeMap::new();
@@ -123,7 +126,7 @@ pub fn draining(state: &State) -> BTreeMap<IpAddr, Draining> {
             continue;
         };
         let is_offered = server.configured && names.is_some_and(|of| of.contains(&server.name));
-        // What a server opened to the outside, it opened from its own address.
+        // NAT and outbound connections use the server's own address, so they need no VIP there.
         let by_own_address = server.method == ForwardingMethod::Nat || service.is_outbound();
         if *count == 0 || is_offered || by_own_address {
             continue;
@@ -140,7 +143,8 @@ pub fn draining(state: &State) -> BTreeMap<IpAddr, Draining> {
 }
 
 impl ServerPart {
-    /// What the host that is called by one of `names` has to do: `part`, and what its live connections need besides.
+    /// Extends `part` with whatever the draining connections of the host identified by `names`
+    /// still need.
     #[must_use]
     pub fn with_draining(
         part: Option<Self>,
@@ -171,7 +175,7 @@ impl ServerPart {
         part.vips.extend(&draining.vips);
         part.vips.sort_unstable();
         part.vips.dedup();
-        // A host in the role of the tunnel takes packets that come by its MAC address as well.
+        // A host that is set up for `tunnel` also accepts `direct` packets.
         part.method = match part.method {
             _ if draining.tunnel => Method::Tunnel,
             Method::Tunnel => Method::Tunnel,
@@ -181,7 +185,8 @@ impl ServerPart {
     }
 }
 
-/// Whether one of these servers is in a pool behind the virtual host, or the fallback of a service that such a pool offers.
+/// Returns true if any of `servers` is in a pool of the virtual host, or is the fallback for a
+/// service that such a pool offers.
 fn is_served_by(file: &Resolved<'_>, host: &VirtualHost, servers: &[&str]) -> bool {
     let falls_back: Vec<&str> = fallbacks(file.config)
         .filter(|(_, server)| servers.contains(server))
@@ -199,18 +204,21 @@ fn is_served_by(file: &Resolved<'_>, host: &VirtualHost, servers: &[&str]) -> bo
         })
 }
 
-/// Services with the server that takes their connections when nobody who offers them does. It need not be in a pool.
+/// Returns the name of each service that has a fallback server, and the name of that server. A
+/// fallback need not be in a pool.
 fn fallbacks(config: &Config) -> impl Iterator<Item = (&str, &str)> {
     let services = config.services.iter();
     services.filter_map(|service| Some((service.name.as_str(), service.fallback.as_deref()?)))
 }
 
-/// The addresses that the tunnel of a server at `address` comes from: those of the ATMs in its IP version. A file has one
-/// address of each ATM; where that is of the other version, its name may have more, which `known` has as well.
+/// Returns the ATM addresses from which a server at `address` should accept tunnel packets.
+///
+/// `known` lists all addresses of each ATM. The configuration has only one per ATM, but a host name
+/// may resolve to more. Only addresses in the server's IP version are returned.
 ///
 /// # Errors
-/// The ATM without a known address in that version. Then every sender has to be accepted: the packets of an ATM that is not
-/// known must not be thrown away when it becomes active.
+/// Returns the name of an ATM that has no known address in that IP version. The caller must then
+/// accept any sender, or it would drop that ATM's packets after a failover.
 pub fn senders(known: &[(String, Vec<IpAddr>)], address: IpAddr) -> Result<Vec<IpAddr>, String> {
     let mut senders = Vec::new();
     for (atm, addresses) in known {
@@ -230,7 +238,7 @@ pub fn senders(known: &[(String, Vec<IpAddr>)], address: IpAddr) -> Result<Vec<I
     Ok(senders)
 }
 
-/// Whether two addresses are of the same IP version.
+/// Returns true if both addresses have the same IP version.
 #[must_use]
 pub fn same_version(one: IpAddr, other: IpAddr) -> bool {
     one.is_ipv4() == other.is_ipv4()
@@ -302,7 +310,8 @@ EndVirtualHost
 
     #[test]
     fn each_host_gets_the_vips_that_reach_it_and_no_other() {
-        // `direct` cannot change the IP version, so its pool is behind the IPv4 address alone.
+        // `direct` cannot change the IP version, so its pool gets a virtual host with only an IPv4
+        // address.
         let text = FILE
             .replace("  AddServer web2 http/1\n", "")
             .replace(
@@ -318,7 +327,7 @@ EndVirtualHost
         let web = ["10.1.0.100", "2001:db8::100"];
         for (name, address, vips, method, nat_gateway) in [
             ("web1", "10.1.0.11", &web[..], Method::Tunnel, gateway),
-            // The same host by its other name.
+            // `mail1` is a second name for the host of `web1`.
             ("mail1", "10.1.0.11", &web[..], Method::Tunnel, gateway),
             (
                 "web2",
@@ -352,7 +361,7 @@ EndVirtualHost
         assert_eq!(found.vips, addresses(&["10.1.0.100"]));
     }
 
-    /// `sorry` is in no pool.
+    /// Returns `FILE` with a fallback server `sorry`, which is in no pool.
     fn with_fallback(method: &str) -> String {
         FILE.replace("tcp:80 connect", "tcp:80 connect fallback=sorry")
             .replace("  Address 2001:db8::100\n", "")
@@ -467,7 +476,7 @@ EndVirtualHost
         let (direct, nat) = (Method::Direct, Method::Nat);
         let both = ["10.1.0.100", "10.1.0.101"];
         for (before, names, left, after) in [
-            // Another method, and a VIP that left.
+            // The method changed, or a VIP was removed.
             (
                 Some(part(direct, &both[..1])),
                 &by_name,
@@ -486,7 +495,7 @@ EndVirtualHost
                 draining(&["web1"], &both[..1], false),
                 Some(part(direct, &both[..1])),
             ),
-            // A server that left, by its name and by its address.
+            // A removed server is found by its name or by its address.
             (
                 None,
                 &by_name,

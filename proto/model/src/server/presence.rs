@@ -1,10 +1,12 @@
-//! Whether the `atmd` of a server is there, as one ATM hears it. Pure; time is an argument.
+//! Tracks whether the server agent (`atmd` on a server) is connected to this ATM.
 //!
-//! A check asks a server's own address, and clients ask a VIP. Where `atmd` itself unpacks the tunnel, a host whose `atmd` was killed or
-//! stopped passes every check and serves nobody. What is known of that is what the daemon said while it was there: a server that never
-//! had one, or whose kernel unpacks, is checked and no more.
+//! A health check may probe a server's own address, while clients use a VIP. If the agent
+//! decapsulates in user space and then dies, the server passes such checks but serves no client.
+//! Agents therefore report whether the server depends on them. Health checks alone decide for a
+//! server that has no agent or whose kernel decapsulates.
 //!
-//! Invariant: no host is gone while a connection of it is open, or of which nothing was ever heard.
+//! Invariant: a server is never reported as gone while its agent is connected, or if its agent
+//! never connected.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -12,15 +14,16 @@ use std::time::Duration;
 
 use crate::Instant;
 
-/// How long the daemon of a server may be away, as when it is started anew. Longer than a server takes to come back to an ATM that
-/// could not hear it: one attempt that is not answered (5 s), and the longest pause after it (6.25 s).
+/// How long an agent may be disconnected, for example to restart, before its server is considered
+/// down. This exceeds the worst-case time to reconnect: one unanswered attempt (5 s) plus the
+/// longest backoff (6.25 s).
 pub const AWAY_MAX: Duration = Duration::from_secs(12);
 
-/// Why a host that is gone is down, for people.
+/// The reason shown to operators when a server is down because its agent is gone.
 pub const AGENT_GONE_REASON: &str =
     "its atmd has disconnected, and nothing else decapsulates tunnel packets there: start atmd";
 
-/// The daemons of servers: whether they are there, and are needed.
+/// The connection state of the server agents, keyed by server address.
 #[derive(Clone, Debug, Default)]
 pub struct Presence {
     hosts: BTreeMap<IpAddr, AgentState>,
@@ -28,31 +31,34 @@ pub struct Presence {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct AgentState {
-    /// Connections of its daemon: while one breaks the next may be there already.
+    /// Number of open connections. An agent may reconnect before its old connection is seen to
+    /// close.
     connections: usize,
-    /// The host serves nobody without its daemon.
+    /// Whether the server depends on its agent to serve clients.
     needs_agent: bool,
-    /// Since when the daemon is away.
+    /// Time at which the agent's last connection closed, or `None` while it is connected.
     away_since: Option<Instant>,
 }
 
 impl Presence {
-    /// The daemon of the server at `address` has connected.
+    /// Records that the agent of the server at `address` has connected.
     pub fn connected(&mut self, address: IpAddr) {
         let host = self.hosts.entry(address).or_default();
         host.connections += 1;
         host.away_since = None;
     }
 
-    /// The daemon said how it is, over a connection that is open. `needs_agent`: without it the host serves nobody.
+    /// Records a status report from a connected agent. `needs_agent` is true if the server cannot
+    /// serve clients without it.
     pub fn reported(&mut self, address: IpAddr, needs_agent: bool) {
-        // It may have been forgotten meanwhile, with a version that did not have it.
+        // The entry may be missing if a configuration version briefly omitted this server.
         let host = self.hosts.entry(address).or_default();
         host.needs_agent = needs_agent;
         host.away_since = None;
     }
 
-    /// The daemon's connection goes on, and its host has another address, or is no server any more.
+    /// Records that an open connection no longer belongs to `address`, because the host has moved
+    /// or is no longer a server.
     pub fn moved(&mut self, address: IpAddr) {
         if let Some(host) = self.hosts.get_mut(&address) {
             host.connections = host.connections.saturating_sub(1);
@@ -62,7 +68,7 @@ impl Presence {
         }
     }
 
-    /// A connection of the daemon has ended.
+    /// Records that one of the agent's connections has closed.
     pub fn disconnected(&mut self, address: IpAddr, now: Instant) {
         if let Some(host) = self.hosts.get_mut(&address) {
             host.connections = host.connections.saturating_sub(1);
@@ -72,12 +78,13 @@ impl Presence {
         }
     }
 
-    /// Forgets all but the servers at these addresses.
+    /// Forgets all servers whose addresses are not in `known`.
     pub fn retain(&mut self, known: &BTreeSet<IpAddr>) {
         self.hosts.retain(|address, _| known.contains(address));
     }
 
-    /// The hosts that serve nobody.
+    /// Returns the servers that depend on an agent that has been disconnected for longer than
+    /// [`AWAY_MAX`].
     #[must_use]
     pub fn gone(&self, now: Instant) -> BTreeSet<IpAddr> {
         let hosts = self.hosts.iter();
@@ -96,8 +103,12 @@ mod tests {
         Instant::BOOT + Duration::from_secs(seconds)
     }
 
-    /// What a daemon does, second by second: `+` connects, `u` says that it unpacks, `k` that the kernel does, `x` a
-    /// connection ends, `m` its host moves away, `f` all is forgotten, `.` nothing. Then whether the host is gone, `after` the last of it.
+    /// Replays one event per second, and returns whether the host is gone `after` seconds after the
+    /// last one.
+    ///
+    /// The events are `+` (agent connects), `u` (reports user-space decapsulation), `k` (reports
+    /// kernel decapsulation), `x` (disconnects), `m` (host moves), `f` (all hosts are forgotten)
+    /// and `.` (nothing).
     fn is_gone(events: &str, after: u64) -> bool {
         let host = "10.1.0.1".parse().unwrap();
         let mut presence = Presence::default();

@@ -1,6 +1,7 @@
-//! The server role as commands for a shell: what `atmd` does on a server, for one where nobody wants a daemon.
+//! Generates a shell script that sets up the server role, for servers that do not run `atmd`.
 //!
-//! Invariant: the order is the daemon's. The VIPs come last and go first, so that the host never answers ARP for them.
+//! Invariant: the script uses the same order as the daemon. VIPs are added last and removed first,
+//! so the host never answers ARP for them.
 
 use std::fmt::Write as _;
 use std::net::IpAddr;
@@ -11,49 +12,41 @@ use super::{
     TUNNEL_DEVICE_6IN4, TUNNEL_IPV6, VIPS_MAX, can_be_vip, mss, tunnel_mtu,
 };
 
-/// Where the settings of before are kept until they are put back. A reboot forgets it, and the settings with it.
+/// The file that holds the original sysctl values until they are restored. A reboot clears the file
+/// and resets the sysctls too.
 const SAVED: &str = "/run/atm-server.sysctl";
 
-/// What the commands are made from.
+/// The inputs from which a server setup script is generated.
 #[derive(Clone, Debug)]
 pub struct SetupScript<'a> {
-    /// What the configuration asks of the host.
     pub part: &'a ServerPart,
-    /// The addresses that the tunnel may come from; empty: any.
+    /// The allowed senders of tunnel packets. An empty list allows any sender.
     pub senders: &'a [IpAddr],
-    /// The interface towards the ATMs and the clients.
+    /// The interface that faces the ATMs and the clients.
     pub interface: &'a str,
-    /// Its MTU in bytes.
+    /// The interface's MTU in bytes.
     pub mtu: u32,
 }
 
-/// Why there are no commands.
+/// An error from generating a server setup script.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SetupScriptError {
-    /// It would be more than a word to the shell.
+    /// The interface name is invalid, or unsafe to use in a shell command.
     #[error("{0:?} is not a valid interface name; see `ip link`")]
     Interface(String),
-    /// No TCP segment fits the tunnel.
     #[error("an MTU of {mtu} leaves no room for TCP inside the tunnel: {needed} or more is needed")]
-    Mtu {
-        /// What was given.
-        mtu: u32,
-        /// What is enough.
-        needed: u32,
-    },
-    /// An address that no single host can have.
+    Mtu { mtu: u32, needed: u32 },
     #[error("{0} cannot be a VIP: choose a unicast address of the network")]
     NotUnicast(IpAddr),
-    /// More than one host may serve.
     #[error("{0} VIPs are too many for one server, which can have {VIPS_MAX}")]
     TooManyVips(usize),
 }
 
 impl SetupScript<'_> {
-    /// The commands that make a host the server.
+    /// Returns the shell commands that set up the server.
     ///
     /// # Errors
-    /// Every [`SetupScriptError`]: what the daemon would refuse, too.
+    /// Fails on the same inputs that the daemon would refuse; see [`SetupScriptError`].
     pub fn commands(&self) -> Result<String, SetupScriptError> {
         let ruleset = self.checked_ruleset()?;
         let mut text = self.title("becomes the server");
@@ -76,7 +69,8 @@ impl SetupScript<'_> {
         for vip in &self.part.vips {
             _ = match vip {
                 IpAddr::V4(vip) => writeln!(text, "ip addr replace {vip}/32 dev lo"),
-                // No duplicate address detection: the ATM owns it. Deprecated: no connection of the host comes from it.
+                // Skip duplicate address detection, since the ATM owns the VIP. Mark it deprecated
+                // so that the host never picks it as a source address.
                 IpAddr::V6(vip) => writeln!(
                     text,
                     "ip addr replace {vip}/128 dev lo nodad preferred_lft 0"
@@ -86,10 +80,10 @@ impl SetupScript<'_> {
         Ok(text)
     }
 
-    /// The commands that put the host back as it was before [`commands`](Self::commands).
+    /// Returns the shell commands that undo [`commands`](Self::commands).
     ///
     /// # Errors
-    /// As there.
+    /// Fails on the same inputs as `commands`.
     pub fn undo(&self) -> Result<String, SetupScriptError> {
         let tunnelled = self.checked_ruleset()?.is_some();
         let mut text = self.title("is no longer the server");
@@ -120,7 +114,7 @@ impl SetupScript<'_> {
         Ok(text)
     }
 
-    /// The nft table of a tunnel, and every refusal.
+    /// Validates the inputs, and returns the nft script if the server uses a tunnel.
     fn checked_ruleset(&self) -> Result<Option<String>, SetupScriptError> {
         if !is_plain(self.interface) {
             return Err(SetupScriptError::Interface(self.interface.to_owned()));
@@ -169,7 +163,7 @@ impl SetupScript<'_> {
         text + ".\n"
     }
 
-    /// A route is the owner's to set.
+    /// Returns a comment about the NAT gateway. The script leaves routes to the operator.
     fn gateway(&self) -> String {
         self.part.nat_gateway.map_or_else(String::new, |gateway| {
             format!(
@@ -187,7 +181,8 @@ impl SetupScript<'_> {
             }
         }
         let filters = if self.part.method == Method::Tunnel {
-            // `all` first: on the way back it gets its filter before any interface loses the one it was lent.
+            // Save `all` first, so that the undo script restores its filter before it relaxes any
+            // interface's.
             keys.push("net/ipv4/conf/all/rp_filter".to_owned());
             "\n    sysctl -a -r '^net\\.ipv4\\.conf\\..*\\.rp_filter$' 2> /dev/null"
         } else {
@@ -228,7 +223,7 @@ impl SetupScript<'_> {
                     _ = writeln!(text, "sysctl -w net/ipv6/conf/{device}/{key}={value}");
                 }
             } else {
-                // A kernel without IPv6 has nothing to switch off.
+                // `-e` ignores the missing key on a kernel without IPv6.
                 _ = writeln!(text, "sysctl -e -w net/ipv6/conf/{device}/disable_ipv6=1");
             }
         }
@@ -254,7 +249,8 @@ impl SetupScript<'_> {
     }
 }
 
-/// Without it on `all` no single device can be without one: the kernel takes the larger value of both.
+/// Shell commands that move reverse path filtering from `all` to the individual interfaces. The
+/// kernel uses the larger of the two values, so the tunnel cannot be exempt otherwise.
 const REVERSE_PATH: &str = "
 # Move reverse path filtering from `all` to each interface, so that the tunnel is exempt.
 strict=$(sysctl -n net/ipv4/conf/all/rp_filter)
@@ -269,7 +265,7 @@ fn nft_heredoc(transaction: &str) -> String {
     format!("nft -f - << 'END'\n{transaction}END\n")
 }
 
-/// Whether a name can be one of an interface (IFNAMSIZ with its zero byte) and is one word to every shell.
+/// Returns true if `interface` fits IFNAMSIZ (including the NUL byte) and needs no shell quoting.
 fn is_plain(interface: &str) -> bool {
     let word = |byte: u8| byte.is_ascii_alphanumeric() || b"._-:@".contains(&byte);
     (1..=15).contains(&interface.len())
@@ -300,7 +296,7 @@ mod tests {
         }
     }
 
-    /// Where each of `words` stands first, which has to be in order.
+    /// Asserts that `text` contains all of `words`, in that order.
     fn in_order(text: &str, words: &[&str]) {
         let mut at = 0;
         for word in words {

@@ -1,4 +1,4 @@
-//! Commands that happen seldom.
+//! Converts control commands to and from their protobuf form.
 
 use std::sync::Arc;
 use std::time::Duration;

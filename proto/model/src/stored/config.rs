@@ -1,4 +1,4 @@
-//! `atm/store/v1/config.proto`.
+//! Converts a configuration to and from the messages in `atm/store/v1/config.proto`.
 
 use std::net::IpAddr;
 use std::time::Duration;

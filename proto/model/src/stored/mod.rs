@@ -1,5 +1,5 @@
-//! The stored form of commands and states, both ways. Only this folder knows both the model and `atm/store/v1`, so a field
-//! of the model can be renamed or added without a change of stored bytes.
+//! Converts commands and state to and from their stored protobuf form. Only this module uses
+//! `atm/store/v1`, so the model's types can change without changing the stored bytes.
 
 mod command;
 mod config;
@@ -14,21 +14,20 @@ use prost::Message;
 use crate::health::EventKind;
 use conf::{CheckTls, ForwardingMethod, OnDown, Ports, Protocol, Replication, Scheduler};
 
-/// Stored bytes that no version of this program has written for this one.
+/// An error from decoding a stored message.
 #[derive(Debug, thiserror::Error)]
 pub enum Malformed {
-    /// No protocol buffer.
     #[error("not a valid protobuf message of the expected type")]
     Buffer(#[from] prost::DecodeError),
-    /// This version writes other bytes for what it has read.
+    /// Re-encoding the decoded value does not reproduce the input.
     #[error("it has a field that this version does not know, or is damaged")]
     Other,
-    /// A field is missing, or has a value that it cannot have.
+    /// A field is missing or has an invalid value.
     #[error("the field {0} is missing or wrong")]
     Field(&'static str),
 }
 
-/// A type of the model with a stored form.
+/// A model type that has a stored protobuf form.
 pub(crate) trait Stored: Sized {
     type Form: Message + Default;
     fn to_form(&self) -> Self::Form;
@@ -38,8 +37,9 @@ pub(crate) trait Stored: Sized {
         self.to_form().encode_to_vec()
     }
 
-    /// The inverse of [`to_bytes`](Self::to_bytes), and of nothing else: a field that this version does not know would get lost here,
-    /// and ATMs of two versions would differ (P4).
+    /// Decodes a value, and accepts it only if [`to_bytes`](Self::to_bytes) reproduces the input.
+    /// Otherwise an unknown field would be dropped silently, and ATMs on different versions would
+    /// diverge (P4).
     fn from_bytes(bytes: &[u8]) -> Result<Self, Malformed> {
         let value = Self::from_form(Self::Form::decode(bytes)?)?;
         if value.to_bytes() == bytes {
@@ -58,12 +58,12 @@ fn from_forms<T: Stored>(forms: Vec<T::Form>) -> Result<Vec<T>, Malformed> {
     forms.into_iter().map(T::from_form).collect()
 }
 
-/// A message that has to be there.
+/// Converts a required submessage, and fails if it is missing.
 fn required<T: Stored>(form: Option<T::Form>, field: &'static str) -> Result<T, Malformed> {
     T::from_form(form.ok_or(Malformed::Field(field))?)
 }
 
-/// Numbers that are smaller in the model than on the wire.
+/// Converts a stored `u32` to a narrower integer type, and fails if it is out of range.
 fn narrow<T: TryFrom<u32>>(value: u32, field: &'static str) -> Result<T, Malformed> {
     T::try_from(value).map_err(|_| Malformed::Field(field))
 }
@@ -108,7 +108,8 @@ fn address6(bytes: &[u8]) -> Result<Ipv6Addr, Malformed> {
         .map_err(|_| Malformed::Field("address"))
 }
 
-/// Durations of a configuration are whole milliseconds.
+/// Converts a duration to milliseconds. Durations in a configuration are whole milliseconds, so no
+/// precision is lost.
 fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
@@ -117,7 +118,7 @@ fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// An enum whose values have the same names in the model and in the stored form.
+/// An enum whose variants have the same names in the model and in the stored form.
 trait Named: Sized {
     fn to_number(self) -> i32;
     fn from_number(number: i32) -> Result<Self, Malformed>;

@@ -1,4 +1,5 @@
-//! A state without its connections and sticky clients, which follow it in records of fixed width.
+//! Converts the head of a snapshot to and from its protobuf form. The head is the whole state
+//! except for connections and sticky clients, which follow it as fixed-width records.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -146,7 +147,7 @@ impl Stored for State {
     }
 }
 
-/// A map of what was stored as a list.
+/// Converts a stored list into a map.
 fn all<F, K: Ord, V>(
     forms: Vec<F>,
     from: impl Fn(F) -> Result<(K, V), Malformed>,

@@ -1,4 +1,5 @@
-//! The way from an election to a lease and back, step by step: what is asked for, and in which order (P1, P3).
+//! Tests the order of the failover state machine's actions, from election to lease and back (P1,
+//! P3).
 
 use std::time::Duration;
 
@@ -52,7 +53,7 @@ fn begin() -> Action {
     })
 }
 
-/// One that speaks in epoch 3 since 10 ms.
+/// Returns a state machine that became active in epoch 3, at 10 ms.
 fn active() -> Failover {
     let mut failover = failover();
     assert_eq!(failover.step(leading(TERM), ms(1)), Action::Elected(TERM));
@@ -218,7 +219,7 @@ fn a_switchover_stops_forwarding_then_ends_the_epoch_then_transfers() {
         failover.step(see, ms(1005)),
         Action::AwaitSuccessor(Epoch(3), ms(6003))
     );
-    // Raft's news are not waited for: the successor's ownership is what counts.
+    // Losing Raft leadership does not complete the switchover; only the successor's epoch does.
     assert_eq!(failover.step(following(), ms(1006)), Action::Idle);
     let taken = Some((Epoch(4), "atm3".to_owned()));
     failover.complete(ActionResult::Successor(taken), ms(1010));
@@ -329,7 +330,7 @@ fn a_stalled_disk_stops_forwarding_and_then_switches_over() {
     let refused = failover.switchover(None, &nobody, ms(21));
     assert_eq!(refused, Err(SwitchoverError::NoSuccessor));
     assert_eq!(failover.step(stalled, ms(22)), Action::Idle);
-    // The next claim waits for the disk, and a successor is looked for meanwhile.
+    // The next claim waits for the disk, and looks for a successor meanwhile.
     assert_eq!(failover.step(stalled, ms(23)), Action::Elected(TERM));
     assert_eq!(failover.step(stalled, ms(23)), Action::Wait(ms(25)));
     assert_eq!(failover.step(stalled, ms(123)), Action::FindSuccessor);

@@ -1,4 +1,5 @@
-//! Health as the ATMs agree on it: verdicts, orders, the sorry server, events and scripts.
+//! Tests of the replicated health state: verdicts, admin states, fallback servers, events and
+//! scripts.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -59,7 +60,7 @@ fn example() -> State {
     state
 }
 
-/// About the service at the first of its VIPs.
+/// Applies a verdict for the service at its first VIP.
 fn verdict(state: &mut State, server: ServerId, service: &str, healthy: bool) -> Response {
     let targets = state.targets().into_keys();
     let mut targets = targets.filter(|target| target.server == server);
@@ -193,7 +194,7 @@ fn a_server_serves_the_vips_at_which_it_answers() {
     assert!(!state.is_healthy(S1, "smtp"));
     assert_eq!(state.script_runs().len(), 1);
 
-    // One that works nowhere is not believed to work at a new address.
+    // A service that is down at all of its VIPs also starts as down at a new VIP.
     let three = format!("{both}  Address 10.0.0.101\n");
     config(
         &mut state,
@@ -265,7 +266,7 @@ fn the_fallback_serves_when_no_other_server_does() {
     assert_eq!(state.share(SMTP), [(S1, 2)]);
 }
 
-/// A connection stays where it is while its server passes the checks, whoever takes new ones.
+/// A healthy server keeps its connections even if it takes no new ones.
 #[test]
 fn a_draining_server_keeps_its_connections() {
     let mut state = example();

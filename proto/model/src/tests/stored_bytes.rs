@@ -1,5 +1,5 @@
-//! The bytes of a log entry of each kind and of a snapshot, as each format level has them: every
-//! later version reads them, and writes them in a group of that level.
+//! Golden tests for the stored bytes of each kind of log entry and of a snapshot. Later releases
+//! must read these bytes, and must write the same ones at the same format level.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -16,7 +16,7 @@ use crate::revoked::RevokedKey;
 use crate::state::{IfaceEntry, MemberEntry, State};
 use crate::sticky::StickyKey;
 
-/// Every directive and every option.
+/// A configuration that uses every directive and option.
 const CONFIG: &str = "\
 NetworkMask 255.255.255.0
 NAT
@@ -282,7 +282,7 @@ fn the_first_level_is_written_and_read_as_ever() {
     compare(Level::FIRST, &written);
 }
 
-/// What is written has to be what is kept in `data`.
+/// Asserts that `written` matches the golden file in `data`.
 #[expect(
     clippy::disallowed_methods,
     reason = "a test may read and renew its data, and has failed where it cannot"
@@ -303,7 +303,7 @@ fn compare(level: Level, written: &str) {
     assert_eq!(written.lines().count(), kept.lines().count());
 }
 
-/// An ATM that reads on past what it does not know would have another state than the others.
+/// An ATM that skipped unknown fields would diverge from the others, so decoding must fail.
 #[test]
 fn what_a_newer_version_wrote_is_refused() {
     let (_, command) = commands().swap_remove(3);
@@ -315,7 +315,7 @@ fn what_a_newer_version_wrote_is_refused() {
         "{}",
         refused(&next)
     );
-    // Field 100, a number: a message of protocol buffers may have any.
+    // Append an unknown varint field with number 100, which is still valid protobuf.
     let more = [&bytes[..], &[0xa0, 0x06, 1]].concat();
     assert!(
         refused(&more).contains("does not know"),

@@ -1,4 +1,4 @@
-//! Addresses: in the file, and of its names.
+//! Tests of problems with literal and resolved addresses.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,6 @@ use crate::{Code, check, print};
 use super::{BASE, Case, codes};
 
 pub(crate) const CASES: &[Case] = &[
-    // addresses
     (
         "VirtualHost 10.1.0.100",
         "VirtualHost 10.1.0.1",
@@ -72,7 +71,7 @@ pub(crate) const CASES: &[Case] = &[
         "10.1.1.12 nat",
         &[(Code::OutsideSubnet, "10.1.1.12")],
     ),
-    // With a source address neither gateway nor subnet matter.
+    // A server with `source=` needs neither a gateway nor a matching subnet.
     ("10.1.0.12 nat", "10.1.1.12 nat source=10.1.0.50", &[]),
     (
         "10.1.0.12 nat",
@@ -145,7 +144,7 @@ fn servers_with_a_source_address_need_no_gateway_and_share_it() {
     assert_eq!(check("printed", &printed).config, checked.config);
 }
 
-/// A server's IP version is known once its name has an address.
+/// A server's IP version is known only after its name is resolved.
 #[test]
 fn nat_servers_need_a_gateway_and_a_subnet_of_their_ip_version() {
     let both = "  Gateway 2001:db8::1\n  Subnet 2001:db8::/64\n  Subnet 10.1.0.0/24\n  Gateway 10.1.0.254\n";
@@ -174,7 +173,7 @@ fn nat_servers_need_a_gateway_and_a_subnet_of_their_ip_version() {
     assert_eq!(check("printed", &printed).config, Some(config));
 }
 
-/// An ATM, another server and a virtual host may only turn out to have the address once their names are looked up.
+/// A source address may conflict with an ATM, a server or a VIP only after names are resolved.
 #[test]
 fn a_source_address_is_compared_with_addresses_of_names() {
     let source = BASE
@@ -205,8 +204,8 @@ fn a_source_address_is_compared_with_addresses_of_names() {
     }
 }
 
-/// A server may only turn out to be an ATM once names are looked up; one whose name is an ATM's is known to be one before, and
-/// is told of once.
+/// A server can match an ATM by name or, after resolution, by address. A match by name is reported
+/// only once.
 #[test]
 fn a_server_is_compared_with_atms_by_name_and_by_address() {
     let source = |method: &str, atm: &str| {

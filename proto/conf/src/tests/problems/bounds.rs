@@ -1,4 +1,4 @@
-//! What is too large, too long or too many.
+//! Tests of the limits on sizes and counts.
 
 use std::fmt::Write;
 
@@ -7,7 +7,6 @@ use crate::{Code, FILE_BYTES_MAX, LINE_BYTES_MAX, Severity, check, check_bytes, 
 use super::{BASE, Case, codes};
 
 pub(crate) const CASES: &[Case] = &[
-    // sizes
     (
         "AtmPool ATMs\n",
         "AtmPool ATMs\nNumServices 1\n",
@@ -63,7 +62,7 @@ fn what_is_too_large_is_refused_by_its_size() {
     assert_eq!(codes(&check_bytes("file", fits.as_bytes())), []);
 }
 
-/// What a file leaves to defaults is written out in its canonical form, which must be readable too.
+/// The canonical form spells out all defaults, and must also stay within the size limit.
 #[test]
 fn a_file_whose_canonical_form_is_too_large_is_refused() {
     let mut pools = String::new();
@@ -97,7 +96,7 @@ fn source_addresses_are_few() {
         let mut servers = String::new();
         let mut added = String::new();
         for i in 0..count {
-            // Each address twice: what counts is how many there are.
+            // Use each address twice, since the limit applies to distinct addresses.
             let address = format!("10.4.{}.{}", i / 2 / 250, i / 2 % 250 + 1);
             let host = format!("10.3.{}.{}", i / 250, i % 250 + 1);
             writeln!(servers, "  Server s{i} {host} nat source={address}").unwrap();
@@ -113,7 +112,7 @@ fn source_addresses_are_few() {
     assert_eq!(with(700), [Code::TooManyAddresses]);
 }
 
-/// Work must not grow with the square of the file.
+/// Checking a file must not take quadratic time.
 #[test]
 fn hostile_files_come_to_an_end() {
     let filled = |head: &str, line: &dyn Fn(usize) -> String, tail: &str| {

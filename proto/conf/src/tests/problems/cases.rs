@@ -1,11 +1,12 @@
-//! A piece of the base, what it is replaced by, and what is then found where: words, options, references.
+//! Test cases for keywords, values, options and references. Each case replaces one piece of the
+//! base file and lists the expected diagnostics.
 
 use crate::Code;
 
 use super::Case;
 
 pub(crate) const CASES: &[Case] = &[
-    // lines and blocks
+    // Errors in lines and blocks.
     (
         "NetworkMask",
         "NetworkMsk",
@@ -126,7 +127,7 @@ pub(crate) const CASES: &[Case] = &[
         "AtmPool B\nAddAtm a\nEndAtmPool\nVirtualHost",
         &[(Code::DuplicateBlock, "AtmPool B")],
     ),
-    // names
+    // Errors in names.
     (
         "Service imap",
         "Service smtp",
@@ -200,7 +201,7 @@ pub(crate) const CASES: &[Case] = &[
         "UserCheck HTTP",
         &[(Code::BuiltInAgent, "HTTP"), (Code::UnknownAgent, "mine")],
     ),
-    // values
+    // Errors in values.
     ("/usr/bin/mine", "bin/mine", &[(Code::BadPath, "bin/mine")]),
     (
         "/usr/bin/mine",
@@ -340,7 +341,7 @@ pub(crate) const CASES: &[Case] = &[
         "10.1.0.11 tunel",
         &[(Code::UnknownMethod, "tunel")],
     ),
-    // options
+    // Errors in options.
     (
         "tcp:25 mine",
         "tcp:25 mine stiky",
@@ -411,7 +412,7 @@ pub(crate) const CASES: &[Case] = &[
         "tcp:143 connect tls=implicit",
         &[(Code::OptionWithoutEffect, "implicit")],
     ),
-    // services with several ports
+    // Services with several ports.
     ("tcp:143 imapAgent", "tcp:143,993,4000-4100 imapAgent", &[]),
     (
         "tcp:143 imapAgent",
@@ -446,7 +447,7 @@ pub(crate) const CASES: &[Case] = &[
         "tcp:143 none check-port=1143",
         &[(Code::OptionWithoutEffect, "1143")],
     ),
-    // services without connections
+    // Services with `per-packet`.
     (
         "tcp:143 imapAgent\nEndServices\nServers\n  Server serv1 10.1.0.11 tunnel\n  Server serv2 10.1.0.12 nat",
         "udp:53 dnsAgent per-packet\nEndServices\nServers\n  Server serv1 10.1.0.11 tunnel\n  Server serv2 10.1.0.12 direct",
@@ -483,7 +484,7 @@ pub(crate) const CASES: &[Case] = &[
             (Code::PerPacketNotPossible, "imap"),
         ],
     ),
-    // agents of ours, and what they cannot
+    // Limitations of the built-in agents.
     (
         "tcp:143 imapAgent",
         "udp:143 imapAgent",
@@ -528,7 +529,7 @@ pub(crate) const CASES: &[Case] = &[
         "tcp:80 httpAgent tls=STARTTLS",
         &[(Code::TlsNotSpoken, "STARTTLS")],
     ),
-    // A program of their own may know what ours does not.
+    // A custom program may support what the built-in agents do not.
     ("tcp:25 mine", "udp:25 mine tls=starttls", &[]),
     (
         "EndUserCheck\n",
@@ -577,7 +578,7 @@ pub(crate) const CASES: &[Case] = &[
         "tunnel source=10.1.0.50",
         &[(Code::SourceWithoutNat, "10.1.0.50")],
     ),
-    // sense
+    // Settings that are inconsistent with each other.
     (
         "  Gateway 10.1.0.254\n",
         "",
@@ -588,7 +589,7 @@ pub(crate) const CASES: &[Case] = &[
         "  Gateway 2001:db8::1\n",
         &[(Code::NatWithoutGateway, "10.1.0.12")],
     ),
-    // outbound
+    // Errors in `Outbound` lines.
     (
         "  Gateway 10.1.0.254\n",
         "  Gateway 10.1.0.254\n  Outbound serv1 from 10.1.0.100\n",
@@ -619,7 +620,7 @@ pub(crate) const CASES: &[Case] = &[
         "  Gateway 10.1.0.254\n  Outbound serv1 serv1 from 10.1.0.100\n",
         &[(Code::DuplicateName, "Outbound serv1 serv1 from 10.1.0.100")],
     ),
-    // addresses of virtual hosts
+    // `Address` lines of virtual hosts.
     (
         "  AddAtmPool ATMs\n",
         "  Address 10.1.0.100 dev eth1.7\n  AddAtmPool ATMs\n",
@@ -675,7 +676,7 @@ pub(crate) const CASES: &[Case] = &[
         "tcp:25 smtpAgent",
         &[(Code::AgentNotUsed, "mine")],
     ),
-    // what is not a problem
+    // Valid variations that must produce no diagnostic.
     (
         "NetworkMask 255.255.255.0\n",
         "networkmask /24 # a comment\r\n",

@@ -1,4 +1,4 @@
-//! Every problem that a file can have: its code, and the very text it is found at.
+//! Tests that each kind of problem is reported with the right code and the right span.
 
 mod addresses;
 mod bounds;
@@ -9,7 +9,7 @@ use std::fmt::Write;
 
 use crate::{CheckedFile, Code, Diagnostic, Severity, check, check_bytes, print};
 
-/// Valid, without a warning. Each case replaces one piece of it.
+/// A valid file without warnings. Each test case replaces one piece of it.
 const BASE: &str = "\
 NetworkMask 255.255.255.0
 NAT
@@ -48,7 +48,7 @@ fn the_base_has_no_problem() {
     assert!(checked.config.is_some());
 }
 
-/// What is replaced by what, and what is then found where.
+/// The text to replace, its replacement, and the expected codes with the text that each underlines.
 type Case = (&'static str, &'static str, &'static [(Code, &'static str)]);
 
 fn cases() -> impl Iterator<Item = &'static Case> {
@@ -119,7 +119,7 @@ fn every_code_has_a_case() {
     let in_cases: BTreeSet<Code> = cases()
         .flat_map(|(_, _, expected)| expected.iter().map(|(code, _)| *code))
         .collect();
-    // These have a test of their own.
+    // These codes are covered by dedicated tests.
     let elsewhere = BTreeSet::from([
         Code::FileTooLarge,
         Code::LineTooLong,
@@ -152,7 +152,7 @@ fn an_empty_file_is_told_what_it_needs() {
     }
 }
 
-/// A file of the original may have such a service: it stays a valid one.
+/// TurboLinux files may override a built-in agent in this way, and must stay valid.
 #[test]
 fn a_user_check_overrides_a_built_in_agent() {
     let source = |check: &str| {

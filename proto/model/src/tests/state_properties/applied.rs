@@ -1,4 +1,4 @@
-//! Whatever is committed.
+//! Properties that must hold after any sequence of committed commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -19,7 +19,8 @@ use super::script::{Step, history, shape, step};
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(150))]
 
-    /// P4, also when one of them was restored from a snapshot on the way.
+    /// Replicas of one log are identical (P4), even if they were restored from snapshots along the
+    /// way.
     #[test]
     fn two_replicas_of_one_log_have_the_same_bytes(steps in history(40), restored in any::<[prop::sample::Index; 2]>()) {
         let (mut one, mut other) = (State::default(), State::default());
@@ -29,7 +30,7 @@ proptest! {
             if restored.contains(&at) {
                 other = State::decode(&other.encode()).unwrap();
             }
-            // The other one reads the command from its log.
+            // The second replica gets the command in its stored form.
             let stored = Command::decode(&command.encode(one.level())).unwrap();
             prop_assert_eq!(&stored, &command);
             prop_assert_eq!(one.apply(command), other.apply(stored));
@@ -39,7 +40,7 @@ proptest! {
         prop_assert_eq!(&one, &other);
     }
 
-    /// P6, P7, P8 and the fencing of epochs, after every step of any history.
+    /// Checks P6, P7, P8 and epoch fencing after every step of a random history.
     #[test]
     fn every_step_keeps_the_promises(steps in history(60)) {
         let mut state = State::default();
@@ -60,7 +61,7 @@ proptest! {
         }
     }
 
-    /// P7: whatever is kept can be put back in force, as a version of its own.
+    /// Every version in the history can be applied again as a new version (P7).
     #[test]
     fn every_kept_version_can_be_restored(shapes in prop::collection::vec(shape(), 1..VERSIONS_MAX + 20)) {
         let mut state = State::default();
@@ -83,7 +84,7 @@ proptest! {
         }
     }
 
-    /// A batch comes to the same as its changes one by one.
+    /// Applying a batch is equivalent to applying its changes one by one.
     #[test]
     fn a_batch_is_its_changes_in_order(steps in history(30), last in step()) {
         let mut state = State::default();
@@ -101,7 +102,8 @@ proptest! {
     }
 }
 
-/// No version gives a number of the version before to another thing: records on their way still mean what they meant.
+/// Checks that a new version does not reassign an ID of the previous one, so in-flight records stay
+/// valid.
 fn numbers_keep_their_meaning(before: &State, after: &State) -> Checked {
     for (id, entry) in after.servers() {
         let same = before.servers().get(id).is_none_or(|known| {
@@ -121,7 +123,7 @@ fn numbers_keep_their_meaning(before: &State, after: &State) -> Checked {
     Ok(())
 }
 
-/// A server whose number belonged to another one before is as good as new: nothing that was found of the other holds for it.
+/// Checks that a server does not inherit health state from an earlier server with the same ID.
 fn health_is_of_the_server(before: &State, after: &State, command: &Command) -> Checked {
     for (id, entry) in after.servers() {
         for service in ["smtp", "imap", "dns"] {
@@ -155,14 +157,15 @@ fn nothing_changes_when_refused(before: &State, after: &State, response: &Respon
     Ok(())
 }
 
-/// A server and how it is reached; the port and address that packets come from; VIP, protocol and port.
+/// A connection's server and method, its NAT source address and port, and its VIP, protocol and
+/// port.
 type Route = (
     (ServerId, IpAddr, ForwardingMethod),
     (Option<IpAddr>, Option<NonZeroU16>),
     (IpAddr, Protocol, u16),
 );
 
-/// Where every connection's packets go: what must not change while it lives.
+/// Returns the route of every connection. A route must not change while its connection lives.
 fn routes(state: &State) -> BTreeMap<ConnectionKey, Route> {
     let route = |(key, binding): (ConnectionKey, Binding)| {
         let id = binding.server;
@@ -180,7 +183,7 @@ fn routes(state: &State) -> BTreeMap<ConnectionKey, Route> {
     state.connections().iter().map(route).collect()
 }
 
-/// P8: no configuration moves, breaks or drops a connection; nothing but its own `Close` ends it.
+/// Checks that only a connection's own `Close` removes it, and that no command moves it (P8).
 fn traffic_is_left_alone(before: &State, after: &State, command: &Command) -> Checked {
     let (old, new) = (routes(before), routes(after));
     match command {
@@ -199,7 +202,7 @@ fn traffic_is_left_alone(before: &State, after: &State, command: &Command) -> Ch
     Ok(())
 }
 
-/// P6: full is a refusal, and a smaller limit evicts nobody.
+/// Checks that a full table refuses new connections, and that lowering the limit evicts none (P6).
 fn tables_are_bounded(before: &State, after: &State, response: &Response) -> Checked {
     let len = after.connections().len();
     prop_assert!(len <= after.connections_max().max(before.connections().len()));
@@ -236,7 +239,8 @@ fn tables_are_bounded(before: &State, after: &State, response: &Response) -> Che
     Ok(())
 }
 
-/// The servers tell their connections apart: no two have the same five-tuple, and a source port is where one is needed.
+/// Checks that server-side five-tuples are unique, and that connections have a source port exactly
+/// if they need one.
 fn no_port_is_given_out_twice(state: &State) -> Checked {
     let (mut taken, mut called) = (BTreeSet::new(), BTreeSet::new());
     for (key, binding) in state.connections().iter() {
@@ -246,7 +250,7 @@ fn no_port_is_given_out_twice(state: &State) -> Checked {
         );
         if service.is_outbound() {
             prop_assert!(binding.source_port.is_some());
-            // Nobody outside could tell two such connections apart.
+            // Outbound connections must also look distinct to the outside host.
             let end = (service.vip, key.vip_port, key.client, key.port);
             let outside = (service.protocol, end);
             prop_assert!(called.insert(outside), "{:?} is given out twice", outside);
@@ -269,8 +273,8 @@ fn no_port_is_given_out_twice(state: &State) -> Checked {
     Ok(())
 }
 
-/// What a packet path that carries out what was accepted comes to is what is replicated; a configuration only takes
-/// away, and only what it no longer has; and the table is bounded.
+/// Checks that replaying the accepted changes reproduces the sticky table, that a new configuration
+/// removes only entries that it invalidates, and that the table stays bounded.
 fn clients_stick(before: &State, after: &State, response: &Response) -> Checked {
     let (old, new) = (sticky(before), sticky(after));
     prop_assert!(new.len() <= after.connections_max().max(old.len()));
@@ -320,7 +324,7 @@ fn offered(state: &State, service: VirtualServiceId) -> Vec<ServerId> {
     offered.map(|(server, _)| server).collect()
 }
 
-/// `mask=` as it is written, of a service that is configured and sticky.
+/// Returns the `mask=` option of a service, or `None` unless the service is configured and sticky.
 fn mask(state: &State, service: VirtualServiceId) -> Option<Option<u8>> {
     let entry = state.services().get(&service)?;
     let services = &state.current()?.config.services;
@@ -354,7 +358,8 @@ fn ownerships_only_grow(
             prop_assert_eq!(*epoch, Epoch(old.0 + 1));
             prop_assert_eq!(new, *epoch);
             prop_assert!(after.ownership().is_some_and(|ownership| !ownership.ended));
-            // Nothing to wait for only if the last ownership ended in order, or never was.
+            // The lease wait is zero only if the previous epoch ended cleanly, or if there was
+            // none.
             let owed = before
                 .ownership()
                 .filter(|_| is_open)
@@ -436,7 +441,7 @@ fn the_table_is_full_at_num_connections() {
     assert_eq!(accepted, (1..=4).map(open).collect::<Vec<_>>());
     let full = |port| (*open(port).key().unwrap(), Refusal::TableFull);
     assert_eq!(refused, [full(5), full(6)]);
-    // What is there already is no new connection.
+    // Reopening an existing connection succeeds even when the table is full.
     let again = state.apply(Command::Connections {
         epoch: Epoch(1),
         changes: vec![open(2)],

@@ -1,4 +1,4 @@
-//! What holds of the replicated state, whatever is committed (P4, P6, P7, P8), and of its stored forms, whatever is read (P9).
+//! Property tests of the replicated state (P4, P6, P7, P8) and of decoding its stored forms (P9).
 
 mod applied;
 mod pinned;

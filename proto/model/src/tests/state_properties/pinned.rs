@@ -1,4 +1,4 @@
-//! Source ports and sticky clients, case by case.
+//! Example-based tests of source ports and sticky clients.
 
 use std::net::IpAddr;
 use std::num::NonZeroU16;
@@ -13,7 +13,8 @@ use crate::sticky::StickyKey;
 
 use super::stored::{begin, config};
 
-/// serv1 and serv2 share a source address, serv3 is reached through a tunnel; one service, TCP port 25, of each VIP.
+/// Builds a configuration with one service on TCP port 25 of each VIP. serv1 and serv2 share a
+/// full-NAT source address, and serv3 uses a tunnel.
 fn text(service: &str, servers: &[&str], vips: &[&str], connections: u32) -> String {
     let lines = [
         ("serv1", "10.1.0.11 nat source=10.1.0.50"),
@@ -44,7 +45,7 @@ fn text(service: &str, servers: &[&str], vips: &[&str], connections: u32) -> Str
 const ALL: [&str; 3] = ["serv1/1", "serv2/1", "serv3/1"];
 const SERV3: ServerId = ServerId(3);
 
-/// The state that a configuration and an ownership come to.
+/// Returns a state with this configuration applied and an epoch begun.
 fn state(text: &str) -> State {
     let mut state = State::default();
     configure(&mut state, text);
@@ -119,7 +120,7 @@ fn a_source_port_belongs_to_one_connection_of_a_server() {
     };
     assert_eq!(open(&mut state, key("192.0.2.1", 1), binding(1, 7)), Ok(()));
     for (key, binding, expected) in [
-        // The same record again.
+        // A duplicate record is accepted.
         (key("192.0.2.1", 1), binding(1, 7), Ok(())),
         (
             key("192.0.2.1", 1),
@@ -136,7 +137,7 @@ fn a_source_port_belongs_to_one_connection_of_a_server() {
             binding(1, 7),
             Err(Refusal::SourcePortTaken),
         ),
-        // Whatever VIP it came by, the server sees the same.
+        // The server sees the same five-tuple, whichever VIP the client used.
         (other_vip, binding(1, 7), Err(Refusal::SourcePortTaken)),
         (
             key("192.0.2.2", 1),
@@ -149,7 +150,7 @@ fn a_source_port_belongs_to_one_connection_of_a_server() {
             Err(Refusal::NeedlessSourcePort),
         ),
         (key("192.0.2.2", 1), binding(9, 7), Err(Refusal::Unknown)),
-        // The address is shared, and what the servers see is not.
+        // Another server can use the same source address and port, because the five-tuple differs.
         (key("192.0.2.2", 1), binding(2, 7), Ok(())),
         (key("192.0.2.3", 1), binding(1, 8), Ok(())),
         (key("192.0.2.4", 1), binding(3, 0), Ok(())),
@@ -168,7 +169,7 @@ fn a_source_port_belongs_to_one_connection_of_a_server() {
     assert_eq!(open(&mut state, other_vip, binding(1, 7)), Ok(()));
 }
 
-/// P8: the ports of connections that outlive their server's line are still theirs.
+/// Connections keep their source ports after their server is removed from the configuration (P8).
 #[test]
 fn a_port_is_taken_for_as_long_as_its_connection_lives() {
     let vip = ["10.1.0.100"];
@@ -257,7 +258,7 @@ fn a_client_belongs_to_the_server_of_its_latest_connection() {
         Ok(())
     );
     assert_eq!(of(&state, "192.0.2.0"), Some(ServerId(1)));
-    // Refused connections say nothing, ends neither.
+    // Neither a refused connection nor a close changes the sticky entry.
     assert_eq!(
         open(&mut state, key("192.0.2.78", 2), binding(1, 7)),
         Err(Refusal::SourcePortTaken)
@@ -268,7 +269,7 @@ fn a_client_belongs_to_the_server_of_its_latest_connection() {
         (Some(ServerId(1)), 1)
     );
     let unstick = ConnectionChange::Unstick(client("192.0.2.0"));
-    // An end that comes twice is an end.
+    // `Unstick` is idempotent.
     for _ in 0..2 {
         assert_eq!(apply(&mut state, &[unstick]), (vec![unstick], vec![], 0));
         assert!(state.sticky().is_empty());
@@ -288,7 +289,7 @@ fn a_client_without_room_is_served_and_not_remembered() {
         (vec![opened(3), unstuck, opened(1)], vec![], 1)
     );
     assert_eq!((state.connections().len(), state.sticky().len()), (2, 2));
-    // A smaller table forgets nobody.
+    // Lowering the limit evicts no sticky clients.
     configure(&mut state, &text(" sticky", &ALL, &["10.1.0.100"], 1));
     assert_eq!(state.sticky().len(), 2);
 }
@@ -304,7 +305,7 @@ fn clients_are_forgotten_with_what_they_belong_to() {
             text(" sticky mask=24 persist=9", &ALL, &vip, 100),
             2,
         ),
-        // Weight 0 takes no new clients and keeps those it has.
+        // A server with weight 0 keeps its sticky clients.
         (
             "weight",
             text(
@@ -335,12 +336,12 @@ fn clients_are_forgotten_with_what_they_belong_to() {
         configure(&mut state, &after);
         assert_eq!(state.sticky().len(), left, "{name}");
         assert_eq!(State::decode(&state.encode()).unwrap(), state, "{name}");
-        // Nobody but connections keeps a server that has left.
+        // Only connections keep a removed server in the table; sticky entries do not.
         assert_eq!(state.servers().contains_key(&ServerId(1)), name != "server");
     }
 }
 
-/// A connection that was on its way when its server left makes nobody belong to it.
+/// An in-flight `Open` for a server that was just removed creates no sticky entry.
 #[test]
 fn nobody_sticks_to_a_server_that_has_left() {
     let vip = ["10.1.0.100"];

@@ -1,4 +1,4 @@
-//! Random histories of a cluster: configurations, ownerships, connections, and commands that come too late.
+//! Generates random cluster histories with configurations, epochs, connections and stale commands.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -19,14 +19,15 @@ use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
 
-/// One event. References are relative to the state it meets, so that most of them make sense.
+/// One step of a history. Its references are resolved against the current state, so that most of
+/// them are valid.
 #[derive(Clone, Debug)]
 pub(crate) enum Step {
     Config {
         shape: Shape,
         expected: Option<u64>,
     },
-    /// The current version with another `mask=` of every service that has one.
+    /// Reapplies the current version with a different `mask=` on every service that has one.
     Remask,
     Restore {
         version: prop::sample::Index,
@@ -47,9 +48,9 @@ pub(crate) enum Step {
     Verdict {
         behind: u64,
         server: u16,
-        /// Beyond the services: the server itself.
+        /// An index into `SERVICES`. An index past the end selects the server itself.
         service: usize,
-        /// Which of the service's addresses.
+        /// An index into the service's VIPs.
         vip: usize,
         healthy: bool,
     },
@@ -64,7 +65,7 @@ pub(crate) enum Step {
         step: ScriptStep,
     },
     Note(EventKind),
-    /// An order about clients, or the end of some.
+    /// A command that blocks or unblocks clients, or expires blocks.
     Block(Control),
     Connections {
         behind: u64,
@@ -72,22 +73,24 @@ pub(crate) enum Step {
     },
 }
 
-/// What a configuration says: servers with the last byte of their address and how they are reached, and what they offer.
+/// The outline of a random configuration. Each server has the last byte of its address and a
+/// forwarding method.
 #[derive(Clone, Debug)]
 pub(crate) struct Shape {
     servers: Vec<(u8, usize, bool)>,
-    /// Of each service: its `mask=`, if it is sticky; 0 for none.
+    /// The `mask=` of each service: `None` if it is not sticky, or 0 if it is sticky without a
+    /// mask.
     services: Vec<Option<u8>>,
-    /// Which of [`PORTS`] they have.
+    /// An index into [`PORTS`].
     ports: usize,
     vip: u8,
     num_connections: u32,
     other_member: bool,
-    /// How many of the servers reach the outside.
+    /// The number of servers that may open outbound connections.
     outbound: usize,
 }
 
-/// Servers share the source addresses of full NAT.
+/// The forwarding methods to choose from. Full-NAT servers share their source addresses.
 const METHODS: [&str; 4] = [
     "tunnel",
     "direct",
@@ -97,7 +100,7 @@ const METHODS: [&str; 4] = [
 
 const SERVICES: [&str; 3] = ["smtp", "imap", "dns"];
 
-/// The ports of the services: from version to version they get more and fewer, and hand them to each other.
+/// Alternative port assignments, so that services gain, lose and swap ports between versions.
 const PORTS: [[&str; 3]; 4] = [
     ["tcp:25", "tcp:143", "udp:53"],
     ["tcp:25,587", "tcp:143", "udp:50-60"],
@@ -158,7 +161,7 @@ impl Shape {
 }
 
 impl Step {
-    /// The command that this step comes to in this state.
+    /// Converts this step to a command for the given state.
     pub(crate) fn command(&self, state: &State) -> Command {
         let epoch = |behind: u64| {
             Epoch(
@@ -214,7 +217,7 @@ impl Step {
             } => Control::BeginEpoch {
                 node: NodeId(*node),
                 name: format!("atm{node}"),
-                // One less than the last ownership's at times.
+                // Sometimes use a term below the current owner's.
                 term: (state.ownership().map_or(1, |ownership| ownership.term) + term)
                     .saturating_sub(1),
                 lease: Duration::from_millis(*lease_ms),
@@ -287,7 +290,7 @@ fn service_name(service: usize) -> String {
     known.map_or(HOST, |name| name).to_owned()
 }
 
-/// A service of a server at one of its addresses, or what is never checked.
+/// Picks a check target for the service. Some targets are deliberately not configured.
 fn target(state: &State, server: ServerId, service: &str, vip: usize) -> CheckTarget {
     let all = state.targets().into_keys();
     let mut found: Vec<_> = all
@@ -315,7 +318,7 @@ fn script_step() -> impl Strategy<Value = ScriptStep> {
     ]
 }
 
-/// Networks that often overlap.
+/// Generates commands that block and unblock networks, which often overlap.
 fn block() -> impl Strategy<Value = Control> {
     let clients = || {
         (0..4_u8, 24..=32_u8)
@@ -362,7 +365,7 @@ pub(crate) fn shape() -> impl Strategy<Value = Shape> {
         )
 }
 
-/// Mostly clients that come again: a small world meets its own past.
+/// Generates connection changes from a small set of clients, so that keys often repeat.
 pub(crate) fn change() -> impl Strategy<Value = ConnectionChange> {
     let client = || {
         prop_oneof![
@@ -418,7 +421,7 @@ pub(crate) fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// A history that has a configuration and an ownership early on.
+/// Generates a history that starts with a configuration and an epoch.
 pub(crate) fn history(most: usize) -> impl Strategy<Value = Vec<Step>> {
     let first = (shape(), 50..200_u64).prop_map(|(mut shape, lease_ms)| {
         shape.other_member = false;

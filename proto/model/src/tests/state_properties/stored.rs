@@ -1,4 +1,4 @@
-//! Whatever is read from a disk or a peer.
+//! Tests that decoding tolerates arbitrary bytes from a disk or a peer.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -49,7 +49,7 @@ pub(crate) fn begin() -> Command {
     })
 }
 
-/// Whatever it is, it is refused, or it is a state that can be stored again.
+/// Asserts that `bytes` are either rejected or decode to a state that can be encoded again.
 fn read_snapshot(bytes: &[u8]) {
     if let Ok(state) = State::decode(bytes) {
         let stored = state.encode();
@@ -70,7 +70,7 @@ fn read_command(bytes: &[u8]) {
 fn arbitrary_bytes_are_no_snapshot_that_hurts() {
     bolero::check!().for_each(|bytes: &[u8]| {
         read_snapshot(bytes);
-        // Past the format and the length of the head.
+        // Add a valid level and length, so that the bytes reach the protobuf decoder.
         let mut framed = vec![Level::FIRST.0];
         framed.extend_from_slice(&(bytes.len() as u64).to_be_bytes());
         framed.extend_from_slice(bytes);
@@ -140,7 +140,8 @@ proptest! {
         }
         let bytes = state.encode();
         let cut = cut.index(bytes.len());
-        // Only whole records at the end can be missing unnoticed: the length of the file is the transport's to check.
+        // Only the loss of whole trailing records may go unnoticed. The transport checks the file's
+        // length.
         if let Ok(shorter) = State::decode(&bytes[..cut]) {
             prop_assert_eq!((bytes.len() - cut) % CHANGE_LEN, 0);
             let records = |state: &State| state.connections().len() + state.sticky().len();
