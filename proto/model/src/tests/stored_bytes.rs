@@ -210,10 +210,16 @@ fn commands() -> Vec<(&'static str, Command)> {
         ),
         ("try-config", confirmed_commit.awaiting_confirmation(1_000)),
     ];
-    let note = |kind| Control::Note {
+    // The texts are fixed, so that renaming an event kind does not change the expected bytes.
+    let texts = "server-down server-up service-down service-up ordered order-dropped script-begun \
+        script-ended script-again script-refused active clients-blocked \
+        clients-unblocked config-applied handed-over atm-forgotten atm-joined atm-left \
+        atm-ordered key-revoked clients-forgotten config-confirmed config-reverted";
+    let mut texts = texts.split(' ');
+    let mut note = |kind| Control::Note {
         at_ms: 5_000,
         kind,
-        text: format!("a {kind}"),
+        text: format!("a {}", texts.next().unwrap()),
     };
     let notes = EventKind::ALL.into_iter().map(|kind| ("note", note(kind)));
     let mut commands: Vec<_> = control
@@ -297,7 +303,7 @@ fn compare(level: Level, written: &str) {
     for (written, kept) in written.lines().zip(kept.lines()) {
         assert_eq!(
             written, kept,
-            "what a release wrote must stay readable. Only before the first release: RENEW=1 cargo test -p model --test stored_bytes"
+            "what a release wrote must stay readable. Only before the first release: RENEW=1 cargo test -p model --lib stored_bytes"
         );
     }
     assert_eq!(written.lines().count(), kept.lines().count());
