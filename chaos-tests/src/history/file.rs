@@ -1,7 +1,7 @@
 //! Histories as files of JSON lines.
 
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Read as _, Write};
+use std::io::{self, BufRead, BufReader, Read as _};
 use std::path::Path;
 
 use super::event::Event;
@@ -86,18 +86,6 @@ impl History {
             }
         }
         Ok(Self { events })
-    }
-
-    /// Writes it, one event a line.
-    pub fn write_to(&self, mut to: impl Write) -> Result<(), HistoryError> {
-        for (line, event) in (1..).zip(&self.events) {
-            let text = encode(event, line)?;
-            to.write_all(&text).map_err(|source| HistoryError::Io {
-                what: format!("cannot write line {line} of the history"),
-                source,
-            })?;
-        }
-        Ok(())
     }
 
     /// The time of the first event and of the last.

@@ -62,11 +62,6 @@ pub struct Group {
     dir: PathBuf,
 }
 
-/// Whether groups of this controller can be made.
-pub fn group_available(controller: Controller) -> Result<(), InjectorError> {
-    Group::make(controller, &format!("probe{}", std::process::id())).map(drop)
-}
-
 impl Group {
     /// Makes the group `name` of a lab and moves the process `pid` into it, with all of its threads.
     pub fn of(controller: Controller, name: &str, pid: u32) -> Result<Self, InjectorError> {
@@ -121,13 +116,6 @@ impl Group {
         }
     }
 
-    /// How often it wanted more processor time than it had.
-    pub fn throttled(&self) -> Result<u64, InjectorError> {
-        let text = self.read("cpu.stat")?;
-        let line = text.lines().find_map(|l| l.strip_prefix("nr_throttled "));
-        Ok(line.and_then(|number| number.parse().ok()).unwrap_or(0))
-    }
-
     /// Lets it have so much memory, which the kernel enforces by reclaiming, then by killing.
     pub fn limit_memory(&self, bytes: u64) -> Result<(), InjectorError> {
         match &self.hierarchy {
@@ -136,19 +124,6 @@ impl Group {
                 // Where there is swap it would only be slow.
                 let _ = self.write("memory.swap.max", "0");
                 self.write("memory.max", &bytes.to_string())
-            }
-        }
-    }
-
-    /// How often the limit of memory stood in its way.
-    pub fn memory_refusals(&self) -> Result<u64, InjectorError> {
-        let number = |text: &str| text.trim().parse().unwrap_or(0);
-        match &self.hierarchy {
-            Hierarchy::One(_) => self.read("memory.failcnt").map(|text| number(&text)),
-            Hierarchy::Two(_) => {
-                let text = self.read("memory.events")?;
-                let line = text.lines().find_map(|line| line.strip_prefix("max "));
-                Ok(line.map_or(0, number))
             }
         }
     }

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use super::clock_control::{Clock, FAKED, IN_FORCE, MAGIC, PAGE, REPLACED, index, word};
+use super::clock_control::{Clock, IN_FORCE, MAGIC, PAGE, REPLACED, index, word};
 use super::error::InjectorError;
 use super::raw_page::RawPage;
 use crate::clock::{boottime_ns, monotonic_ns, realtime_ns};
@@ -91,11 +91,6 @@ impl ClockPage {
             0 => None,
             replaced => Some(replaced == 1),
         })
-    }
-
-    /// How often the process was told another time than the machine's.
-    pub fn faked(&self) -> Result<u64, InjectorError> {
-        self.0.read(FAKED)
     }
 
     /// Writes the setting that is not in force, then puts it in force.

@@ -31,9 +31,4 @@ impl InjectorError {
         let what = what.into();
         move |source| Self::Io { what, source }
     }
-
-    /// Whether a test that meets this is skipped: nothing is wrong but the machine.
-    pub fn is_unavailable(&self) -> bool {
-        matches!(self, Self::Unavailable { .. })
-    }
 }

@@ -23,7 +23,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-pub use cgroup::{Controller, Group, group_available};
+pub use cgroup::{Controller, Group};
 pub use clock::{ClockPage, RATE_MAX};
 pub use control::{Class, Mode};
 pub use disk::{Disk, DiskKind, HOLDER, image_available};

@@ -25,8 +25,6 @@ const ASK_PAUSE: Duration = Duration::from_millis(50);
 pub struct Scene<'a> {
     lab: &'a Lab,
     cluster: Option<&'a Cluster>,
-    /// Stands in for an answer of the cluster in a bare lab.
-    appointed: Option<String>,
     holds: Mutex<Holds>,
 }
 
@@ -53,11 +51,6 @@ impl Holds {
         }
         !self.0.contains_key(what)
     }
-
-    /// Whether somebody breaks `what`.
-    pub fn is_held(&self, what: &str) -> bool {
-        self.0.contains_key(what)
-    }
 }
 
 impl<'a> Scene<'a> {
@@ -74,15 +67,8 @@ impl<'a> Scene<'a> {
         Self {
             lab,
             cluster: None,
-            appointed: None,
             holds: Mutex::default(),
         }
-    }
-
-    /// Takes `host` for the active ATM, without asking anybody.
-    pub fn with_active(mut self, host: &str) -> Self {
-        self.appointed = Some(host.to_owned());
-        self
     }
 
     /// The lab.
@@ -165,9 +151,6 @@ impl<'a> Scene<'a> {
 
     /// The ATM that says of itself that it holds the lease; asked of all at once, for a few seconds.
     pub fn active(&self) -> Option<String> {
-        if self.appointed.is_some() {
-            return self.appointed.clone();
-        }
         let cluster = self.cluster?;
         let give_up = Instant::now() + ACTIVE_WAIT;
         loop {

@@ -10,23 +10,22 @@ use rand_pcg::Pcg64;
 
 use crate::lab::{Effect, Frames, PPM};
 
-use super::counters::{Counters, Lost};
 use super::frame::Frame;
 use super::mac_table::MacTable;
 
 /// Frames that wait for one port: those of 100 ms at 40,000 a second.
-pub const QUEUE_FRAMES_MAX: usize = 4096;
+pub(super) const QUEUE_FRAMES_MAX: usize = 4096;
 
 /// Bytes that wait for one port: a thousand frames of 64 KiB.
-pub const QUEUE_BYTES_MAX: usize = 64 << 20;
+pub(super) const QUEUE_BYTES_MAX: usize = 64 << 20;
 
 /// A port of the switch, from 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct PortId(pub usize);
+pub(super) struct PortId(pub(super) usize);
 
 /// The switch without its sockets.
 #[derive(Debug)]
-pub struct Core {
+pub(super) struct Core {
     macs: MacTable,
     /// From each port to each port, row by row.
     ways: Vec<Way>,
@@ -34,7 +33,6 @@ pub struct Core {
     queue: BinaryHeap<Queued>,
     /// Number of the next queued frame: those of one instant leave in the order they came.
     sequence: u64,
-    counters: Counters,
 }
 
 /// The way from one port to another.
@@ -63,7 +61,7 @@ struct Queued {
 
 impl Core {
     /// A switch with `ports` ports.
-    pub fn new(ports: usize, seed: u64) -> Self {
+    pub(super) fn new(ports: usize, seed: u64) -> Self {
         let mut root = Pcg64::seed_from_u64(seed);
         Self {
             macs: MacTable::default(),
@@ -77,12 +75,11 @@ impl Core {
             ports: vec![Waiting::default(); ports],
             queue: BinaryHeap::new(),
             sequence: 0,
-            counters: Counters::default(),
         }
     }
 
     /// Says what happens to frames on every way, instead of what was said before. What already waits is not touched.
-    pub fn impair(&mut self, effects: impl Fn(PortId, PortId) -> Vec<(Frames, Effect)>) {
+    pub(super) fn impair(&mut self, effects: impl Fn(PortId, PortId) -> Vec<(Frames, Effect)>) {
         let ports = self.ports.len();
         for (index, way) in self.ways.iter_mut().enumerate() {
             way.effects = effects(PortId(index / ports), PortId(index % ports));
@@ -90,17 +87,13 @@ impl Core {
     }
 
     /// Takes what came in by `from` at `now` (ns): a virtio-net header and a frame.
-    pub fn receive(&mut self, from: PortId, received: &[u8], now: u64) {
-        self.counters.received += 1;
+    pub(super) fn receive(&mut self, from: PortId, received: &[u8], now: u64) {
         let Some(frame) = Frame::new(received) else {
-            self.counters.lose(Lost::TooShort);
             return;
         };
-        if !self.macs.learn(frame.source(), from) {
-            self.counters.unlearned += 1;
-        }
+        self.macs.learn(frame.source(), from);
         match self.macs.port_of(frame.destination()) {
-            Some(to) if to == from => self.counters.lose(Lost::SamePort),
+            Some(to) if to == from => {}
             Some(to) => self.pass(from, to, &frame, now),
             None => {
                 for to in (0..self.ports.len()).map(PortId).filter(|to| *to != from) {
@@ -121,7 +114,6 @@ impl Core {
             .filter(|(frames, _)| frame.is_one_of(*frames))
             .fold(Effect::default(), |sum, (_, effect)| sum.and(*effect));
         if way.rng.random_ratio(effect.drop_ppm.min(PPM), PPM) {
-            self.counters.lose(Lost::Impaired);
             return;
         }
         let copies = 1 + u32::from(way.rng.random_ratio(effect.duplicate_ppm.min(PPM), PPM));
@@ -131,7 +123,6 @@ impl Core {
             let waiting = &mut self.ports[to.0];
             let bytes = frame.with_header().len();
             if waiting.frames >= QUEUE_FRAMES_MAX || waiting.bytes + bytes > QUEUE_BYTES_MAX {
-                self.counters.lose(Lost::QueueFull);
                 continue;
             }
             waiting.frames += 1;
@@ -146,7 +137,7 @@ impl Core {
     }
 
     /// The next frame that is due at `now`, and the port it leaves by.
-    pub fn take_due(&mut self, now: u64) -> Option<(PortId, Frame)> {
+    pub(super) fn take_due(&mut self, now: u64) -> Option<(PortId, Frame)> {
         if self.queue.peek()?.due > now {
             return None;
         }
@@ -158,27 +149,8 @@ impl Core {
     }
 
     /// When the next frame is due, in ns.
-    pub fn next_due(&self) -> Option<u64> {
+    pub(super) fn next_due(&self) -> Option<u64> {
         self.queue.peek().map(|queued| queued.due)
-    }
-
-    /// Notes how the sending of a frame that was due went.
-    pub fn sent(&mut self, outcome: Result<(), Lost>) {
-        match outcome {
-            Ok(()) => self.counters.sent += 1,
-            Err(why) => self.counters.lose(why),
-        }
-    }
-
-    /// Notes a frame that could not even be read.
-    pub fn unread(&mut self, why: Lost) {
-        self.counters.received += 1;
-        self.counters.lose(why);
-    }
-
-    /// What became of frames so far.
-    pub fn counters(&self) -> Counters {
-        self.counters
     }
 }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use crate::lab::Frames;
 
 /// `struct virtio_net_hdr` (VIRTIO 1.2 §5.1.6), without the number of buffers.
-pub const VNET_HEADER_LEN: usize = 10;
+pub(super) const VNET_HEADER_LEN: usize = 10;
 
 const ETHERNET_LEN: usize = 14;
 const ETHERTYPE_AT: usize = 12;
@@ -18,16 +18,16 @@ const TARGET_AT: usize = ETHERNET_LEN + 24;
 
 /// A frame. Clones share their bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Frame(Arc<[u8]>);
+pub(super) struct Frame(Arc<[u8]>);
 
 impl Frame {
     /// Takes what was received, virtio-net header first. `None`: too short to be a frame.
-    pub fn new(received: &[u8]) -> Option<Self> {
+    pub(super) fn new(received: &[u8]) -> Option<Self> {
         (received.len() >= VNET_HEADER_LEN + ETHERNET_LEN).then(|| Self(received.into()))
     }
 
     /// What is to be sent: the virtio-net header first.
-    pub fn with_header(&self) -> &[u8] {
+    pub(super) fn with_header(&self) -> &[u8] {
         &self.0
     }
 
@@ -37,18 +37,18 @@ impl Frame {
     }
 
     /// Whom it is for.
-    pub fn destination(&self) -> [u8; 6] {
+    pub(super) fn destination(&self) -> [u8; 6] {
         self.ethernet().first_chunk().copied().unwrap_or_default()
     }
 
     /// Who sent it.
-    pub fn source(&self) -> [u8; 6] {
+    pub(super) fn source(&self) -> [u8; 6] {
         let source = self.ethernet().get(6..12);
         source.and_then(|s| s.try_into().ok()).unwrap_or_default()
     }
 
     /// Whether it is one of `frames`.
-    pub fn is_one_of(&self, frames: Frames) -> bool {
+    pub(super) fn is_one_of(&self, frames: Frames) -> bool {
         match frames {
             Frames::All => true,
             Frames::Announcements => self.is_announcement(),

@@ -5,27 +5,22 @@ use std::collections::BTreeMap;
 use super::core::PortId;
 
 /// Addresses that are learned: those of the largest lab many times over. Frames for others are flooded.
-pub const MACS_MAX: usize = 1024;
+pub(super) const MACS_MAX: usize = 1024;
 
 /// Learned addresses. They do not age: a lab is younger than the five minutes of a bridge, and a host that moves sends.
 #[derive(Clone, Debug, Default)]
-pub struct MacTable(BTreeMap<[u8; 6], PortId>);
+pub(super) struct MacTable(BTreeMap<[u8; 6], PortId>);
 
 impl MacTable {
-    /// Notes that `source` sent by `port`. `false`: there was no room.
-    pub fn learn(&mut self, source: [u8; 6], port: PortId) -> bool {
-        if is_group(source) {
-            return true; // Nobody sends by a group's address; nothing is to be learned.
+    /// Records that `source` is behind `port`, if the table has room.
+    pub(super) fn learn(&mut self, source: [u8; 6], port: PortId) {
+        if !is_group(source) && (self.0.len() < MACS_MAX || self.0.contains_key(&source)) {
+            self.0.insert(source, port);
         }
-        if self.0.len() >= MACS_MAX && !self.0.contains_key(&source) {
-            return false;
-        }
-        self.0.insert(source, port);
-        true
     }
 
     /// The port of `destination`; `None`: every port.
-    pub fn port_of(&self, destination: [u8; 6]) -> Option<PortId> {
+    pub(super) fn port_of(&self, destination: [u8; 6]) -> Option<PortId> {
         self.0.get(&destination).copied()
     }
 }

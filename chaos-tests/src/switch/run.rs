@@ -15,7 +15,6 @@ use crate::lab::{Effect, Frames, Impairment, LabError, in_namespace};
 use crate::worker::lock;
 
 use super::core::{Core, PortId};
-use super::counters::{Counters, Lost};
 use super::frame::VNET_HEADER_LEN;
 use super::socket;
 
@@ -86,11 +85,6 @@ impl Switch {
         lock(&self.impairments).keys().cloned().collect()
     }
 
-    /// What became of frames so far.
-    pub fn counters(&self) -> Counters {
-        lock(&self.shared.core).counters()
-    }
-
     fn tell(&self, all: &BTreeMap<String, Vec<Impairment>>) {
         let of = |from: PortId, to: PortId| -> Vec<(Frames, Effect)> {
             let (Some(from), Some(to)) = (self.hosts.get(from.0), self.hosts.get(to.0)) else {
@@ -158,7 +152,7 @@ fn read(shared: &Shared, port: PortId, socket: &OwnedFd, buffer: &mut [u8]) {
             Ok((kept, whole)) if whole <= kept => {
                 lock(&shared.core).receive(port, &buffer[..whole], now);
             }
-            Ok(_) => lock(&shared.core).unread(Lost::TooLong),
+            Ok(_truncated) => {}
             // Told once when a port goes down; reading goes on when it is up again.
             Err(_) => return,
         }
@@ -171,15 +165,7 @@ fn send_due(shared: &Shared, sockets: &[OwnedFd]) {
         let Some((port, frame)) = lock(&shared.core).take_due(now) else {
             return;
         };
-        let outcome = match sockets.get(port.0) {
-            None => Err(Lost::PortDown),
-            Some(socket) => match send(socket, frame.with_header(), SendFlags::DONTWAIT) {
-                Ok(_) => Ok(()),
-                Err(Errno::MSGSIZE) => Err(Lost::TooLong),
-                Err(Errno::NETDOWN | Errno::NXIO | Errno::NODEV) => Err(Lost::PortDown),
-                Err(_) => Err(Lost::Refused),
-            },
-        };
-        lock(&shared.core).sent(outcome);
+        // A port that is down or full drops the frame.
+        let _ = send(&sockets[port.0], frame.with_header(), SendFlags::DONTWAIT);
     }
 }
