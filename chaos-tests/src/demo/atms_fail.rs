@@ -3,12 +3,12 @@
 
 use std::time::{Duration, Instant};
 
+use super::checklist::Stage;
 use super::clients::swaks;
 use super::failover::{Failover, Heard, ms};
 use super::idle::{SESSIONS, Sessions};
 use super::senders::Senders;
 use super::servers_fail::mail_flows;
-use super::stage::Stage;
 use super::traffic::Traffic;
 use crate::cluster::{ClusterError, InjectedFault, SETTLE_MAX, Trouble, wait_until};
 

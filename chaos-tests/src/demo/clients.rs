@@ -5,9 +5,9 @@ use std::fs;
 use std::io;
 use std::time::{Duration, Instant};
 
+use super::checklist::Stage;
 use super::mail_servers::{IMAP, MailServers, POP3, SMTP, Service, server_named, servers_of};
 use super::program::python;
-use super::stage::Stage;
 use crate::cluster::{ClusterError, wait_until};
 use crate::lab::{Lab, LabError};
 

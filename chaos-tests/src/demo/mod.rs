@@ -6,6 +6,7 @@
 //! Where the mail daemons cannot be had it says so, and shows the rest.
 
 mod atms_fail;
+mod checklist;
 mod clients;
 mod configuration;
 mod failover;
@@ -19,7 +20,6 @@ mod screen;
 mod senders;
 mod servers_fail;
 mod silence;
-mod stage;
 mod timeline;
 mod traffic;
 
@@ -42,9 +42,9 @@ use crate::cluster::{Cluster, ClusterError};
 use crate::lab::{Lab, LabError, PortKind, require_decapsulation};
 use crate::lines::{ChurnReport, Report};
 use crate::run::Interrupt;
+use checklist::Stage;
 use idle::{SESSIONS, Sessions};
 use senders::{SENDERS, Senders};
-use stage::Stage;
 use traffic::Traffic;
 
 /// Result of the latest run, in the demo's directory.

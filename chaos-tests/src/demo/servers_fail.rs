@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
+use super::checklist::Stage;
 use super::configuration::CHECKED_MAX;
 use super::mail_servers::{DOVECOT, IMAP, Loss, MailServers, POP3, POSTFIX, SMTP, Service};
 use super::senders::{FLOW_MAX, SENDERS, Senders};
-use super::stage::Stage;
 use crate::cluster::{ClusterError, SETTLE_MAX, Status, wait_until};
 
 /// What is lost, on which server, and what that server then does not offer.

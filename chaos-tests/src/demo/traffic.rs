@@ -4,8 +4,8 @@
 use std::thread;
 use std::time::Duration;
 
+use super::checklist::Stage;
 use super::silence::longest_unanswered;
-use super::stage::Stage;
 use crate::cluster::{ClusterError, OPEN_MAX, SETTLE_MAX};
 use crate::lab::LabError;
 use crate::lines::{Churn, Client, Options, realtime_ns};

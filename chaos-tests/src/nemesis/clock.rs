@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use crate::injectors::clock_page;
 
 use super::error::NemesisError;
-use super::scene::Scene;
-use super::strike::{Bounds, Draw, Drawn, Harm, Place, Strike, Undo};
+use super::inject::{Bounds, Draw, Drawn, Harm, Place, Strike, Undo};
+use super::state::Scene;
 
 /// What happens to the clocks that a daemon sees.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -14,9 +14,9 @@ use crate::injectors::{Class, Disk, Effect, Mode, disk_page};
 use crate::lab::ATMD;
 
 use super::error::NemesisError;
+use super::inject::{Bounds, Draw, Drawn, Harm, Place, Strike, Undo};
 use super::process::{bring_up, keep_down};
-use super::scene::Scene;
-use super::strike::{Bounds, Draw, Drawn, Harm, Place, Strike, Undo};
+use super::state::Scene;
 
 /// What happens to the disk under a data directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -6,12 +6,12 @@ use serde::{Deserialize, Serialize};
 use super::clock::ClockFault;
 use super::disk::DiskFault;
 use super::host::HostFault;
+use super::inject::{Bounds, Draw, Strike};
 use super::network::NetworkFault;
 use super::operation::OperationFault;
 use super::power::PowerFault;
 use super::process::ProcessFault;
 use super::resource::ResourceFault;
-use super::strike::{Bounds, Draw, Strike};
 use super::target::Target;
 
 /// A fault with all of its parameters.

@@ -8,8 +8,8 @@ use rand::prelude::*;
 use rand_pcg::Pcg64;
 
 use super::fault::{Family, Fault};
+use super::inject::{Bounds, Harm};
 use super::schedule::{STEPS_MAX, Schedule};
-use super::strike::{Bounds, Harm};
 
 /// Nothing happens at first: workloads get going.
 const START_MS: u64 = 1_000;

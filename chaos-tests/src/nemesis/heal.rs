@@ -3,7 +3,7 @@
 use crate::injectors;
 use crate::lab::{ATMD, Condition, Lab, LabError, Signal};
 
-use super::scene::Scene;
+use super::state::Scene;
 
 /// What a healing found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -17,10 +17,10 @@ use crate::observer::{RawPort, gratuitous_arp};
 use crate::worker::Worker;
 
 use super::error::NemesisError;
+use super::inject::{Bounds, Draw, Drawn, Harm, Place, Strike, Undo};
 use super::network::impair;
 use super::process::take_down;
-use super::scene::Scene;
-use super::strike::{Bounds, Draw, Drawn, Harm, Place, Strike, Undo};
+use super::state::Scene;
 use super::target::Target;
 
 /// What happens to hosts.

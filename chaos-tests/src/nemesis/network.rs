@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::lab::{DUPLICATE_PPM_MAX, Effect, Frames, Impairment, PPM};
 
 use super::error::NemesisError;
-use super::strike::{Bounds, Draw, Drawn, Harm, Place, Strike, Undo};
+use super::inject::{Bounds, Draw, Drawn, Harm, Place, Strike, Undo};
 use super::target::Target;
 
 /// What happens to frames.

@@ -18,8 +18,8 @@ use crate::injectors::Disk;
 use crate::lab::{ATMD, Signal, with_note};
 
 use super::error::NemesisError;
+use super::inject::{Bounds, Draw, Drawn, Harm, Place, Strike, Undo};
 use super::process::{take_down, wait_until_back};
-use super::strike::{Bounds, Draw, Drawn, Harm, Place, Strike, Undo};
 use super::target::Target;
 
 /// Most changes of one fault: it cannot be stopped while it makes them.

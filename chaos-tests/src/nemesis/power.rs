@@ -12,9 +12,9 @@ use crate::injectors::{Class, Disk, Effect, InjectorError, Mode, Tail, disk_page
 use crate::lab::{ATMD, Condition, LabError, Signal};
 
 use super::error::NemesisError;
+use super::inject::{Bounds, Draw, Drawn, Harm, Place, Strike, Undo};
 use super::process::take_down;
-use super::scene::Scene;
-use super::strike::{Bounds, Draw, Drawn, Harm, Place, Strike, Undo};
+use super::state::Scene;
 use super::target::Target;
 
 /// How long a torn power cut waits for the daemon to write something; then it comes between two writes.

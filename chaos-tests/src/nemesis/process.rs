@@ -10,9 +10,9 @@ use crate::cluster::wait_until;
 use crate::lab::{ATMD, Condition, LabError, Signal};
 
 use super::error::NemesisError;
-use super::scene::Scene;
+use super::inject::{Bounds, Draw, Drawn, Harm, Place, Strike, Undo};
 use super::schedule::FaultId;
-use super::strike::{Bounds, Draw, Drawn, Harm, Place, Strike, Undo};
+use super::state::Scene;
 use super::target::Target;
 
 /// How long a rolling restart waits for an ATM to be back among the others before it goes on to the next.

@@ -9,8 +9,8 @@ use crate::injectors::{Busy, Controller, Group, InjectorError, set_idle};
 use crate::lab::{ATMD, Condition};
 
 use super::error::NemesisError;
+use super::inject::{Bounds, Draw, Drawn, Harm, Place, Strike, Undo};
 use super::process::{bring_up, keep_down};
-use super::strike::{Bounds, Draw, Drawn, Harm, Place, Strike, Undo};
 
 /// What a daemon has too little of.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -14,7 +14,7 @@ use nix::sys::time::{TimeSpec, TimeVal, TimeValLike as _};
 
 use super::event::{Event, SNAP_BYTES, Scope, classify};
 use super::raw::{RawPort, listen};
-use super::voices::{SplitBrain, overlaps};
+use super::split_brain::{SplitBrain, overlaps};
 use crate::lab::{Lab, LabError, OBSERVER_INTERFACE, in_namespace};
 use crate::worker::{Worker, lock};
 

@@ -9,11 +9,11 @@ mod capture;
 mod event;
 mod probe;
 mod raw;
-mod voices;
+mod split_brain;
 
 pub use capture::{EVENTS_MAX, Observation, Observer, Verdict};
 pub use event::{Event, Flow, Kind, Mac, Scope, classify};
 pub use probe::{PROBER_MAC, Prober, arp_request, gratuitous_arp};
 pub use raw::RawPort;
 pub(crate) use raw::link_address;
-pub use voices::{Contradiction, Hearing, OVERLAPS_MAX, SplitBrain, Voice, overlaps, voices};
+pub use split_brain::{Contradiction, Hearing, OVERLAPS_MAX, SplitBrain, Voice, overlaps, voices};

@@ -4,13 +4,13 @@
 //! (`run.svg`) and the lab with the logs. So anybody can judge it again, or make it happen again.
 
 mod error;
+mod faults;
 mod interrupt;
 mod judge;
 mod live;
 mod options;
 mod picture;
 mod progress;
-mod trouble;
 
 use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader};
@@ -76,7 +76,7 @@ fn play(
     let workloads = Workloads::start(cluster.lab(), &recorder, &workloads)?;
     let screen = Screen::new(time);
     let mut live = Live::new(workloads, screen, interrupt.clone());
-    trouble::make(schedule, &cluster, &recorder, &mut live);
+    faults::inject(schedule, &cluster, &recorder, &mut live);
     recorder.fact(Op::Mark {
         text: "all healed".to_owned(),
     });

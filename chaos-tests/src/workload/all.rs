@@ -11,14 +11,14 @@ use std::time::{Duration, Instant};
 use rand::prelude::*;
 use rand_pcg::Pcg64;
 
-use super::asking::{Atm, Task, run_inside, runtime};
+use super::client::{Atm, Task, run_inside, runtime};
 use super::connections::Connections;
 use super::leases::Leases;
 use super::members::{self, Digest};
 use super::pace::Pace;
 use super::probe::{Probed, Probes};
 use super::versions::{self, Shared};
-use super::voice::Voices;
+use super::wire::Voices;
 use crate::history::{Kind, Op, Probe, Recorder};
 use crate::lab::{LINES_PORT, Lab, LabError, in_namespace};
 use crate::worker::{Worker, lock};

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::asking::{Atm, NoAnswer, Task};
+use super::client::{Atm, NoAnswer, Task};
 use super::versions::Shared;
 use crate::history::{Link, Listing, Op};
 

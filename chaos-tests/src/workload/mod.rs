@@ -13,14 +13,14 @@
 //! Nothing is repeated without saying so, every call has a deadline, and an outcome that nobody knows is recorded as that.
 
 mod all;
-mod asking;
+mod client;
 mod connections;
 mod leases;
 mod members;
 mod pace;
 mod probe;
 mod versions;
-mod voice;
+mod wire;
 
 pub use all::{Options, Progress, Workloads};
 pub(crate) use leases::LOG_FILTER;

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use super::asking::{Atm, NoAnswer, Task, Version};
+use super::client::{Atm, NoAnswer, Task, Version};
 use super::pace::Pace;
 use crate::history::{Op, Recorder};
 use crate::lab::{note, with_note};

@@ -17,14 +17,14 @@ const BEFORE: Duration = Duration::from_millis(4);
 const LOOK: Duration = Duration::from_millis(20);
 
 /// Makes `schedule` happen to its end or to an interrupt. Everything is healed when this returns, or stands among what is missing.
-pub(super) fn make(schedule: &Schedule, cluster: &Cluster, recorder: &Recorder, live: &mut Live) {
+pub(super) fn inject(schedule: &Schedule, cluster: &Cluster, recorder: &Recorder, live: &mut Live) {
     let stop = Stop::new();
     let under_way = live.faults.clone();
     let outcome = thread::scope(|scope| {
         let scene = Scene::of(cluster);
         let stopped = stop.clone();
         let begun = Instant::now();
-        let nemesis = scope.spawn(move || {
+        let runner = scope.spawn(move || {
             let tell = |report: Report| note(&report, recorder, &under_way);
             nemesis::run(schedule, &scene, &stopped, &tell)
         });
@@ -35,13 +35,13 @@ pub(super) fn make(schedule: &Schedule, cluster: &Cluster, recorder: &Recorder, 
             }
             live.workloads.before_fault();
         }
-        while !nemesis.is_finished() {
+        while !runner.is_finished() {
             if live.watch_until(Instant::now() + LOOK) {
                 stop.stop();
                 break;
             }
         }
-        nemesis.join()
+        runner.join()
     });
     let outcome = match outcome {
         Ok(outcome) => outcome,

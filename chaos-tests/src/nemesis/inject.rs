@@ -6,8 +6,8 @@ use rand_pcg::Pcg64;
 use crate::lab::{Lab, ROGUE_NAME};
 
 use super::error::NemesisError;
-use super::scene::Scene;
 use super::schedule::FaultId;
+use super::state::Scene;
 use super::target::{Resolved, Target, minority_of};
 
 /// What can be made to happen to hosts.

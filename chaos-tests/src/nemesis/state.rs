@@ -11,8 +11,8 @@ use crate::worker::lock;
 
 use super::error::NemesisError;
 use super::fault::Fault;
+use super::inject::{Place, Undo};
 use super::schedule::FaultId;
-use super::strike::{Place, Undo};
 use super::target::{Resolved, Roster, Target};
 
 /// How long a fault looks for the active ATM before it gives up: longer than a failover of the fast configuration.
