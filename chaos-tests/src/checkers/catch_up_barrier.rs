@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use super::CLOCK_TOLERANCE_NS;
 use super::leases::leases;
 use super::verdict::{Checker, Findings, Verdict, millis};
-use crate::history::{Event, Op, Ownership, Voice};
+use crate::history::{ActivePeriod, Event, Op, Ownership};
 
 /// Judges the begin of every ownership among `events`.
 pub(super) fn check(events: &[Event]) -> Verdict {
@@ -43,14 +43,14 @@ pub(super) fn check(events: &[Event]) -> Verdict {
         }
     }
     for event in events {
-        let Op::Voice(voice) = &event.op else {
+        let Op::ActivePeriod(period) = &event.op else {
             continue;
         };
-        match known.belongs_to(voice) {
+        match known.belongs_to(period) {
             Some(ownership) => gate.compare(
                 ownership,
                 "was heard",
-                Some(voice.first_ns),
+                Some(period.first_ns),
                 CLOCK_TOLERANCE_NS,
             ),
             None => gate.unproved += 1,
@@ -146,20 +146,20 @@ impl<'a> Known<'a> {
         self.failover.get(&(epoch, atm)).copied()
     }
 
-    /// The ownership in which `voice` must have begun, if that is certain.
-    fn belongs_to(&self, voice: &Voice) -> Option<&'a Ownership> {
+    /// The ownership in which `period` must have begun, if that is certain.
+    fn belongs_to(&self, period: &ActivePeriod) -> Option<&'a Ownership> {
         let others = self
             .claims
             .iter()
-            .filter(|(at, _, atm)| *at <= voice.first_ns && *atm != voice.atm)
+            .filter(|(at, _, atm)| *at <= period.first_ns && *atm != period.atm)
             .map(|(_, epoch, _)| *epoch);
         // The first epoch of a cluster is 1 at least.
         let past = others.max().unwrap_or(0);
         let mut next = past;
         loop {
             next += 1;
-            if *self.holders.get(&next)? == voice.atm {
-                return self.ownership(next, &voice.atm);
+            if *self.holders.get(&next)? == period.atm {
+                return self.ownership(next, &period.atm);
             }
         }
     }
@@ -226,8 +226,8 @@ mod tests {
         Op::Ownership(Box::new(ownership))
     }
 
-    fn voice(atm: &str, first: u64) -> Op {
-        Op::Voice(Box::new(Voice {
+    fn period(atm: &str, first: u64) -> Op {
+        Op::ActivePeriod(Box::new(ActivePeriod {
             vip: VIP,
             atm: atm.to_owned(),
             first_ns: first * MS,
@@ -258,9 +258,9 @@ mod tests {
         let sound = vec![
             fact(ownership(1, "a", 100)),
             fact(ownership(2, "b", 1000)),
-            voice("a", 121),
-            voice("b", 1021),
-            voice("a", 2121),
+            period("a", 121),
+            period("b", 1021),
+            period("a", 2121),
             lease("a", 1, 120),
             lease("b", 2, 1020),
             // Epoch 3 was not asked for its timeline: nothing is said of it.
@@ -272,7 +272,7 @@ mod tests {
             },
             lease("a", 3, 2120),
             fact(ownership(4, "b", 3000)),
-            voice("b", 3021),
+            period("b", 3021),
             // Begun and never spoken.
             fact(Ownership {
                 table_index: 0,
@@ -281,7 +281,7 @@ mod tests {
             }),
         ];
         assert_eq!(judge(sound), (Outcome::Holds, vec![]));
-        assert_eq!(judge(vec![voice("a", 1)]).0, Outcome::NothingToCheck);
+        assert_eq!(judge(vec![period("a", 1)]).0, Outcome::NothingToCheck);
     }
 
     #[test]
@@ -310,13 +310,13 @@ mod tests {
                 vec![
                     before.clone(),
                     fact(ownership(2, "a", 1000)),
-                    voice("b", 31),
-                    voice("a", 1005),
+                    period("b", 31),
+                    period("a", 1005),
                 ],
                 "a was heard in epoch 2 5.000 ms before its table",
             ),
             (
-                vec![fact(ownership(1, "a", 1000)), voice("a", 1005)],
+                vec![fact(ownership(1, "a", 1000)), period("a", 1005)],
                 "a was heard in epoch 1 5.000 ms before its table",
             ),
         ] {
@@ -325,7 +325,7 @@ mod tests {
             assert!(found[0].contains(word), "{found:?}");
         }
         // Before even its BeginEpoch: two gates are passed.
-        let early = vec![fact(ownership(1, "a", 1000)), voice("a", 900)];
+        let early = vec![fact(ownership(1, "a", 1000)), period("a", 900)];
         assert_eq!(judge(early).1.len(), 2);
     }
 
@@ -335,8 +335,8 @@ mod tests {
         let ops = vec![
             fact(ownership(1, "b", 10)),
             fact(ownership(3, "a", 1000)),
-            voice("b", 31),
-            voice("a", 500),
+            period("b", 31),
+            period("a", 500),
         ];
         assert_eq!(judge(ops), (Outcome::Holds, vec![]));
     }

@@ -1,5 +1,5 @@
 //! P1, by the wire's word: at every instant at most one ATM speaks for a VIP. What counts as a second voice the
-//! observer decides ([`overlaps`](crate::observer::overlaps)); its findings are taken over.
+//! observer decides ([`split_brains`](crate::observer::overlaps)); its findings are taken over.
 //!
 //! From the wire alone, an ATM that gets the VIP back soon cannot be told from two that announce by turns. Where the ATMs' own leases are
 //! known, they decide that one question: two ownerships, one after the other, are what they look like.
@@ -10,8 +10,8 @@ use std::net::Ipv4Addr;
 use super::CLOCK_TOLERANCE_NS;
 use super::leases::leases;
 use super::verdict::{Checker, Findings, Outcome, Verdict, seconds};
-use crate::history::{Event, Lease, Op, SplitBrain, Voice};
-use crate::observer::{Contradiction, Kind};
+use crate::history::{ActivePeriod, Event, Lease, Op, SplitBrain};
+use crate::observer::{Evidence, Kind};
 
 /// Judges all voices among `events`.
 pub(super) fn check(events: &[Event]) -> Verdict {
@@ -19,12 +19,12 @@ pub(super) fn check(events: &[Event]) -> Verdict {
     let mut holes = Vec::new();
     let (mut frames, mut observations) = (0, 0_u64);
     let mut contradictions = Vec::new();
-    let mut voices = Vec::new();
+    let mut periods = Vec::new();
     for event in events {
         if let Op::SplitBrain(found) = &event.op {
             contradictions.push((event.t_ns, found.as_ref()));
-        } else if let Op::Voice(voice) = &event.op {
-            voices.push(voice.as_ref());
+        } else if let Op::ActivePeriod(period) = &event.op {
+            periods.push(period.as_ref());
         } else if let Op::Observation(seen) = event.op {
             observations += 1;
             frames += seen.frames;
@@ -43,7 +43,7 @@ pub(super) fn check(events: &[Event]) -> Verdict {
             }
         }
     }
-    if observations == 0 && voices.is_empty() && contradictions.is_empty() {
+    if observations == 0 && periods.is_empty() && contradictions.is_empty() {
         return Verdict::nothing(Checker::SingleOwner);
     }
     contradictions.sort_by_key(|(t_ns, _)| *t_ns);
@@ -61,8 +61,8 @@ pub(super) fn check(events: &[Event]) -> Verdict {
             how,
         } = found;
         let did = match how {
-            Contradiction::Spoke(kind) => words(*kind).to_owned(),
-            Contradiction::Alternated(ns) => format!("took it back after {} us", ns / 1000),
+            Evidence::Sent(kind) => words(*kind).to_owned(),
+            Evidence::Alternated(ns) => format!("took it back after {} us", ns / 1000),
         };
         findings.add(
             format!(
@@ -72,7 +72,7 @@ pub(super) fn check(events: &[Event]) -> Verdict {
             [(t_ns, format!("{other} {did}"))],
         );
     }
-    overlapping(voices, &mut findings);
+    overlapping(periods, &mut findings);
     let summary = format!(
         "{frames} frames in {observations} observations, {quick} quick returns proved by leases"
     );
@@ -87,7 +87,7 @@ pub(super) fn check(events: &[Event]) -> Verdict {
 /// Whether `found` at `t_ns` is a VIP that came back soon, and honestly: who spoke did so in a lease that it got after it had lost the
 /// VIP, and the holder's lease, which the loss had begun, had ended before.
 fn quick_failover(t_ns: u64, found: &SplitBrain, leases: &[&Lease]) -> bool {
-    let Contradiction::Alternated(away_ns) = found.how else {
+    let Evidence::Alternated(away_ns) = found.how else {
         return false;
     };
     let lost_ns = t_ns.saturating_sub(away_ns);
@@ -108,41 +108,41 @@ fn quick_failover(t_ns: u64, found: &SplitBrain, leases: &[&Lease]) -> bool {
 }
 
 /// Voices of one observation never overlap, by their making; those of several may.
-fn overlapping(mut voices: Vec<&Voice>, findings: &mut Findings) {
-    voices.sort_by_key(|voice| (voice.first_ns, voice.last_ns));
-    let mut latest: BTreeMap<Ipv4Addr, &Voice> = BTreeMap::new();
-    for voice in voices {
-        let before = *latest.entry(voice.vip).or_insert(voice);
-        if before.atm != voice.atm && before.last_ns > voice.first_ns {
+fn overlapping(mut periods: Vec<&ActivePeriod>, findings: &mut Findings) {
+    periods.sort_by_key(|period| (period.first_ns, period.last_ns));
+    let mut latest: BTreeMap<Ipv4Addr, &ActivePeriod> = BTreeMap::new();
+    for period in periods {
+        let before = *latest.entry(period.vip).or_insert(period);
+        if before.atm != period.atm && before.last_ns > period.first_ns {
             findings.add(
                 format!(
                     "{} and {} spoke for {} at the same time, from {} on",
                     before.atm,
-                    voice.atm,
-                    voice.vip,
-                    seconds(voice.first_ns)
+                    period.atm,
+                    period.vip,
+                    seconds(period.first_ns)
                 ),
-                [describe(before), describe(voice)],
+                [describe(before), describe(period)],
             );
         }
-        if voice.last_ns >= before.last_ns {
-            latest.insert(voice.vip, voice);
+        if period.last_ns >= before.last_ns {
+            latest.insert(period.vip, period);
         }
     }
 }
 
-fn describe(voice: &Voice) -> (u64, String) {
+fn describe(period: &ActivePeriod) -> (u64, String) {
     (
-        voice.first_ns,
-        format!("{} speaks until {}", voice.atm, seconds(voice.last_ns)),
+        period.first_ns,
+        format!("{} speaks until {}", period.atm, seconds(period.last_ns)),
     )
 }
 
 fn words(kind: Kind) -> &'static str {
     match kind {
         Kind::GratuitousArp => "announced itself",
-        Kind::ArpAnswer => "answered ARP",
-        Kind::ArpQuestion => "asked ARP in its name",
+        Kind::ArpReply => "answered ARP",
+        Kind::ArpRequest => "asked ARP in its name",
         Kind::Tunnelled => "forwarded a packet by tunnel",
         Kind::Direct => "forwarded a packet directly",
         Kind::Relayed => "handed a packet on",
@@ -166,8 +166,8 @@ mod tests {
         })
     }
 
-    fn voice(atm: &str, first_ns: u64, last_ns: u64) -> Op {
-        Op::Voice(Box::new(Voice {
+    fn period(atm: &str, first_ns: u64, last_ns: u64) -> Op {
+        Op::ActivePeriod(Box::new(ActivePeriod {
             vip: VIP,
             atm: atm.to_owned(),
             first_ns,
@@ -180,8 +180,8 @@ mod tests {
     fn single_owner_at_a_time_is_accepted() {
         let observed = History::default()
             .fact(9, observation(0))
-            .fact(9, voice("a", 0, 5))
-            .fact(9, voice("b", 5, 9));
+            .fact(9, period("a", 0, 5))
+            .fact(9, period("b", 5, 9));
         assert_eq!(
             judged(Checker::SingleOwner, &observed),
             (Outcome::Holds, vec![])
@@ -198,7 +198,7 @@ mod tests {
             vip: VIP,
             holder: "b".to_owned(),
             other: "a".to_owned(),
-            how: Contradiction::Spoke(Kind::Tunnelled),
+            how: Evidence::Sent(Kind::Tunnelled),
         };
         let observed = History::default()
             .fact(9, observation(0))
@@ -208,12 +208,12 @@ mod tests {
             .fact(9, observation(4))
             .fact(7, Op::SplitBrain(Box::new(found)));
         let apart = History::default()
-            .fact(9, voice("a", 0, 6))
-            .fact(9, voice("b", 5, 9));
+            .fact(9, period("a", 0, 6))
+            .fact(9, period("b", 5, 9));
         let inside = History::default().facts([
-            (9, voice("a", 0, 9)),
-            (9, voice("a", 1, 2)),
-            (9, voice("b", 5, 6)),
+            (9, period("a", 0, 9)),
+            (9, period("a", 1, 2)),
+            (9, period("b", 5, 6)),
         ]);
         for history in [observed, with_holes, apart, inside] {
             let (outcome, found) = judged(Checker::SingleOwner, &history);
@@ -239,7 +239,7 @@ mod tests {
             vip: VIP,
             holder: "b".to_owned(),
             other: "a".to_owned(),
-            how: Contradiction::Alternated(70 * MS),
+            how: Evidence::Alternated(70 * MS),
         };
         let wire = History::default()
             .fact(90 * MS, observation(0))

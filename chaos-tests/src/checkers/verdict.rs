@@ -36,7 +36,7 @@ impl Checker {
     /// Its name as in files.
     pub const fn name(self) -> &'static str {
         match self {
-            Self::SingleOwner => "one-voice",
+            Self::SingleOwner => "single-owner",
             Self::Leases => "leases",
             Self::Epochs => "epochs",
             Self::CatchUpBarrier => "catch-up-barrier",

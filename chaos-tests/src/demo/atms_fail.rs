@@ -3,9 +3,9 @@
 
 use std::time::{Duration, Instant};
 
-use super::checklist::Stage;
+use super::checklist::Checklist;
 use super::clients::swaks;
-use super::failover::{Failover, Heard, ms};
+use super::failover::{Failover, WireTimes, ms};
 use super::idle::{SESSIONS, Sessions};
 use super::senders::Senders;
 use super::servers_fail::mail_flows;
@@ -35,45 +35,45 @@ const SILENCE_MAX: Duration = Duration::from_millis(3500);
 const ANNOUNCED_MAX: Duration = Duration::from_secs(15);
 
 /// The act.
-pub(super) fn act(
-    stage: &mut Stage<'_>,
+pub(super) fn run(
+    checklist: &mut Checklist<'_>,
     traffic: Option<&Traffic>,
     mail: Option<&(Senders<'_>, Sessions<'_>)>,
 ) -> Result<(), ClusterError> {
     for (number, (trouble, case, outage_max)) in (1..).zip(FAULTS) {
-        stage.begin("the active ATM fails", case);
-        let injected = stage.cluster.strike(trouble)?;
+        checklist.begin("the active ATM fails", case);
+        let injected = checklist.cluster.strike(trouble)?;
         if traffic.is_some() {
-            failover(stage, &injected, case, outage_max)?;
+            failover(checklist, &injected, case, outage_max)?;
         }
         if let Some((senders, _)) = mail {
-            mail_flows(stage, senders)?;
+            mail_flows(checklist, senders)?;
         }
 
-        stage.say(&format!("{} comes back", injected.before));
+        checklist.progress(&format!("{} comes back", injected.before));
         let begun = Instant::now();
-        stage.cluster.heal(&injected)?;
-        stage.row(
+        checklist.cluster.heal(&injected)?;
+        checklist.row(
             "the old one is a backup again after",
             format!("{} ms", begun.elapsed().as_millis()),
             format!("<= {} s", SETTLE_MAX.as_secs()),
             begun.elapsed() <= SETTLE_MAX,
         );
         if let Some((_, sessions)) = mail {
-            announced(stage, sessions, number)?;
+            announced(checklist, sessions, number)?;
         }
         if let Some(traffic) = traffic {
-            traffic.goes_on(stage, injected.struck_at, SILENCE_MAX);
+            traffic.goes_on(checklist, injected.struck_at, SILENCE_MAX);
         }
-        let (active, status) = stage.cluster.active()?;
-        stage.row(
+        let (active, status) = checklist.cluster.active()?;
+        checklist.row(
             "still active then",
             active,
             "the same ownership",
             status.epoch == injected.status.epoch,
         );
-        stage.single_owner();
-        stage.done(&format!(
+        checklist.single_owner();
+        checklist.done(&format!(
             "{} took over from {}",
             injected.after, injected.before
         ));
@@ -83,15 +83,15 @@ pub(super) fn act(
 
 /// What the observer heard, and what the next ATM says of itself.
 fn failover(
-    stage: &mut Stage<'_>,
+    checklist: &mut Checklist<'_>,
     injected: &InjectedFault,
     case: &str,
     outage_max: f64,
 ) -> Result<(), ClusterError> {
-    let (cluster, since) = (stage.cluster, injected.struck_at);
+    let (cluster, since) = (checklist.cluster, injected.struck_at);
     let old = cluster.lab().host(&injected.before)?.mac();
-    let heard = wait_until("a packet through the next ATM", SETTLE_MAX, || {
-        Heard::among(&stage.heard(), old, since).ok_or_else(|| "none".to_owned())
+    let observed = wait_until("a packet through the next ATM", SETTLE_MAX, || {
+        WireTimes::among(&checklist.observed(), old, since).ok_or_else(|| "none".to_owned())
     })?;
     let status = cluster.wait_for(
         "its own account",
@@ -102,47 +102,47 @@ fn failover(
             ownership.is_some_and(|ownership| ownership.first_arp_at_ns > 0)
         },
     )?;
-    let first = ms(since, heard.first_new);
-    stage.row(
+    let first = ms(since, observed.first_new);
+    checklist.row(
         "another ATM forwards after",
         format!("{first:.0} ms"),
         format!("<= {FAILOVER_MAX_MS} ms"),
         first <= FAILOVER_MAX_MS,
     );
-    let outage = heard.outage_ms(since);
-    stage.row(
+    let outage = observed.outage_ms(since);
+    checklist.row(
         "no packet was forwarded for",
         format!("{outage:.0} ms"),
         format!("<= {FAILOVER_MAX_MS}, switchover {SWITCHOVER_MAX_MS} ms"),
         outage <= outage_max,
     );
-    stage.outcome.failovers.push(Failover {
+    checklist.outcome.failovers.push(Failover {
         cause: case.to_owned(),
         from: injected.before.clone(),
         to: injected.after.clone(),
-        milestones: heard.milestones(status.last_failover.as_ref(), since),
+        milestones: observed.milestones(status.last_failover.as_ref(), since),
     });
     Ok(())
 }
 
 /// A mail of now, the `count`th one, is announced on all sessions of before.
 fn announced(
-    stage: &mut Stage<'_>,
+    checklist: &mut Checklist<'_>,
     sessions: &Sessions<'_>,
     count: usize,
 ) -> Result<(), ClusterError> {
-    swaks(stage.cluster.lab(), "idle@mail.my.org", "announced")?;
-    let told = wait_until("the mail is announced", ANNOUNCED_MAX, || {
-        match sessions.told_of(count) {
+    swaks(checklist.cluster.lab(), "idle@mail.my.org", "announced")?;
+    let events = wait_until("the mail is announced", ANNOUNCED_MAX, || {
+        match sessions.notified(count) {
             Ok(SESSIONS) => Ok(()),
             other => Err(format!("{other:?}")),
         }
     });
-    stage.row(
+    checklist.row(
         "idle IMAP sessions told of a new mail",
-        format!("{} of {SESSIONS}", sessions.told_of(count)?),
+        format!("{} of {SESSIONS}", sessions.notified(count)?),
         "all",
-        told.is_ok(),
+        events.is_ok(),
     );
     Ok(())
 }

@@ -8,27 +8,27 @@ use super::screen::Screen;
 use crate::cluster::{Cluster, ClusterError};
 use crate::lab::with_causes;
 use crate::lines::realtime_ns;
-use crate::observer::{Event, Observer, Prober, Verdict, overlaps};
+use crate::observer::{Event, Observer, Prober, Verdict, split_brains};
 
 /// Between two questions who has the VIP: an ATM that speaks out of turn for longer is caught.
 const QUESTION_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The running demo.
-pub(super) struct Stage<'a> {
+pub(super) struct Checklist<'a> {
     pub(super) cluster: &'a Cluster,
     pub(super) outcome: Outcome,
     screen: &'a mut Screen,
     prober: Prober,
     observer: Observer,
-    act: String,
+    section: String,
     case: String,
     /// When the case began, in nanoseconds since 1970.
     began: u64,
     /// Number of frames heard when it began.
-    heard: usize,
+    observed: usize,
 }
 
-impl<'a> Stage<'a> {
+impl<'a> Checklist<'a> {
     /// Begins to observe.
     pub(super) fn new(cluster: &'a Cluster, screen: &'a mut Screen) -> Result<Self, ClusterError> {
         Ok(Self {
@@ -37,26 +37,26 @@ impl<'a> Stage<'a> {
             screen,
             prober: Prober::start(cluster.lab(), cluster.vip(), QUESTION_INTERVAL)?,
             observer: Observer::start(cluster.lab())?,
-            act: String::new(),
+            section: String::new(),
             case: String::new(),
             began: realtime_ns(),
-            heard: 0,
+            observed: 0,
         })
     }
 
-    /// The next case of the act `act` begins; an act with one case has no name for it.
-    pub(super) fn begin(&mut self, act: &str, case: &str) {
-        act.clone_into(&mut self.act);
+    /// The next case of the act `section` begins; an act with one case has no name for it.
+    pub(super) fn begin(&mut self, section: &str, case: &str) {
+        section.clone_into(&mut self.section);
         case.clone_into(&mut self.case);
         self.began = realtime_ns();
-        self.heard = self.observer.count();
+        self.observed = self.observer.count();
         let colon = if case.is_empty() { "" } else { ": " };
-        self.screen.step(&format!("{act}{colon}{case}"));
+        self.screen.step(&format!("{section}{colon}{case}"));
     }
 
     /// What is being done.
-    pub(super) fn say(&mut self, text: &str) {
-        self.screen.say(text);
+    pub(super) fn progress(&mut self, text: &str) {
+        self.screen.progress(text);
     }
 
     /// Something was measured.
@@ -68,7 +68,7 @@ impl<'a> Stage<'a> {
         ok: bool,
     ) {
         self.outcome.rows.push(Row {
-            act: self.act.clone(),
+            section: self.section.clone(),
             case: self.case.clone(),
             what: what.into(),
             measured: measured.into(),
@@ -80,7 +80,8 @@ impl<'a> Stage<'a> {
     /// The case is over; `text` says in a few words what came of it.
     pub(super) fn done(&mut self, text: &str) {
         let rows = self.outcome.rows.iter().rev();
-        let mut of_case = rows.take_while(|row| row.act == self.act && row.case == self.case);
+        let mut of_case =
+            rows.take_while(|row| row.section == self.section && row.case == self.case);
         self.screen.done(of_case.all(|row| row.ok), text);
     }
 
@@ -92,13 +93,13 @@ impl<'a> Stage<'a> {
     }
 
     /// What was heard since the case began.
-    pub(super) fn heard(&self) -> Vec<Event> {
-        self.observer.events_from(self.heard)
+    pub(super) fn observed(&self) -> Vec<Event> {
+        self.observer.events_from(self.observed)
     }
 
     /// Judges what was heard since the case began.
     pub(super) fn single_owner(&mut self) {
-        let mut found = overlaps(&self.observer.events_from(0));
+        let mut found = split_brains(&self.observer.events_from(0));
         found.retain(|voices| voices.at >= self.began);
         let measured = match found.first() {
             None => "1".to_owned(),
@@ -124,7 +125,7 @@ impl<'a> Stage<'a> {
             invalid @ Verdict::Invalid { .. } => format!("{invalid:?}"),
         };
         self.outcome.rows.push(Row {
-            act: self.act,
+            section: self.section,
             case: self.case,
             what: "ATMs that spoke for the VIP at once".to_owned(),
             measured,

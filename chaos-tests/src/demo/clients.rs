@@ -5,7 +5,7 @@ use std::fs;
 use std::io;
 use std::time::{Duration, Instant};
 
-use super::checklist::Stage;
+use super::checklist::Checklist;
 use super::mail_servers::{IMAP, MailServers, POP3, SMTP, Service, server_named, servers_of};
 use super::program::python;
 use crate::cluster::{ClusterError, wait_until};
@@ -30,7 +30,10 @@ const DELIVERED_MAX: Duration = Duration::from_secs(10);
 type Client = fn(&Lab) -> Result<String, ClusterError>;
 
 /// They send mail, find it again whichever server they meet, and meet each of them.
-pub(super) fn act(stage: &mut Stage<'_>, servers: &MailServers<'_>) -> Result<(), ClusterError> {
+pub(super) fn run(
+    checklist: &mut Checklist<'_>,
+    servers: &MailServers<'_>,
+) -> Result<(), ClusterError> {
     let rows: [(&str, Service, [Client; 2]); 3] = [
         (
             "swaks and smtplib deliver by SMTP",
@@ -58,20 +61,20 @@ pub(super) fn act(stage: &mut Stage<'_>, servers: &MailServers<'_>) -> Result<()
         ),
     ];
     for (what, service, clients) in rows {
-        stage.say(what);
-        served(stage, what, service, &clients)?;
+        checklist.progress(what);
+        served(checklist, what, service, &clients)?;
     }
-    relayed(stage, servers)
+    relayed(checklist, servers)
 }
 
 /// Each server of `service` serves each of `clients`, and nobody else does.
 fn served(
-    stage: &mut Stage<'_>,
+    checklist: &mut Checklist<'_>,
     what: &str,
     service: Service,
     clients: &[Client],
 ) -> Result<(), ClusterError> {
-    let lab = stage.cluster.lab();
+    let lab = checklist.cluster.lab();
     let wanted: BTreeSet<String> = servers_of(service).into_iter().map(str::to_owned).collect();
     let (mut counts, mut ok) = (BTreeMap::<String, usize>::new(), true);
     for client in clients {
@@ -94,13 +97,13 @@ fn served(
     }
     let counts = counts.iter().map(|(name, count)| format!("{name} {count}"));
     let counts = counts.collect::<Vec<_>>().join(", ");
-    stage.row(what, counts, "each server, nobody else", ok);
+    checklist.row(what, counts, "each server, nobody else", ok);
     Ok(())
 }
 
 /// Mail for the rest of my.org goes on to the host that has it.
-fn relayed(stage: &mut Stage<'_>, servers: &MailServers<'_>) -> Result<(), ClusterError> {
-    stage.say("mail for the rest of my.org");
+fn relayed(checklist: &mut Checklist<'_>, servers: &MailServers<'_>) -> Result<(), ClusterError> {
+    checklist.progress("mail for the rest of my.org");
     let begun = Instant::now();
     swaks(servers.lab, "else@my.org", "relayed")?;
     let arrived = wait_until("the mail for my.org is on serv4", DELIVERED_MAX, || {
@@ -111,7 +114,7 @@ fn relayed(stage: &mut Stage<'_>, servers: &MailServers<'_>) -> Result<(), Clust
             Err(there)
         }
     });
-    stage.row(
+    checklist.row(
         "mail for else@my.org goes on to serv4",
         format!("after {} ms", begun.elapsed().as_millis()),
         format!("<= {} s", DELIVERED_MAX.as_secs()),
@@ -140,7 +143,7 @@ pub(super) fn swaks(lab: &Lab, to: &str, subject: &str) -> Result<String, Cluste
         "--timeout",
         "30",
     ];
-    run(lab, &argv, "Ok: queued as")
+    run_client(lab, &argv, "Ok: queued as")
 }
 
 fn curl(lab: &Lab, url: &str) -> Result<String, ClusterError> {
@@ -153,17 +156,17 @@ fn curl(lab: &Lab, url: &str) -> Result<String, ClusterError> {
         "somebody:secret",
         url,
     ];
-    run(lab, &argv, "Another one.")
+    run_client(lab, &argv, "Another one.")
 }
 
 fn python_client(lab: &Lab, args: &[&str]) -> Result<String, ClusterError> {
     let client = [python(), "-c", CLIENTS_PY, VIP_NAME];
-    run(lab, &[&client, args, &["from-smtplib"]].concat(), "done")
+    run_client(lab, &[&client, args, &["from-smtplib"]].concat(), "done")
 }
 
 /// Runs a client, which has to succeed and to say `word`. Returns who served it: the first server
 /// that it names.
-fn run(lab: &Lab, argv: &[&str], word: &str) -> Result<String, ClusterError> {
+fn run_client(lab: &Lab, argv: &[&str], word: &str) -> Result<String, ClusterError> {
     let output = lab.host("client")?.exec_within(CLIENT_MAX, argv)?;
     let said = [&output.stderr[..], &output.stdout[..]].concat();
     let said = String::from_utf8_lossy(&said);

@@ -29,7 +29,7 @@ pub struct Milestone {
 
 /// What the observer heard of a failover. Times are nanoseconds since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Heard {
+pub(super) struct WireTimes {
     /// The new active ATM.
     pub(super) by: Mac,
     /// Last packet that the old one forwarded.
@@ -40,7 +40,7 @@ pub(super) struct Heard {
     pub(super) first_new: u64,
 }
 
-impl Heard {
+impl WireTimes {
     /// The first failover after `since` by another than `old`, complete with a forwarded packet;
     /// `None`: not yet.
     pub(super) fn among(events: &[Event], old: Mac, since: u64) -> Option<Self> {

@@ -65,7 +65,7 @@ impl<'a> Sessions<'a> {
     /// How many each server has.
     pub(super) fn servers(&self) -> Result<BTreeMap<String, usize>, ClusterError> {
         let mut servers = BTreeMap::new();
-        for event in self.0.told()? {
+        for event in self.0.events()? {
             if let Event::Idle { server, .. } = event {
                 let name = server.split('.').next().unwrap_or_default();
                 *servers.entry(name.to_owned()).or_default() += 1;
@@ -75,30 +75,30 @@ impl<'a> Sessions<'a> {
     }
 
     /// How many were told of `count` mails at least and are still open.
-    pub(super) fn told_of(&self, count: usize) -> Result<usize, ClusterError> {
-        Ok(told_of(&self.0.told()?, count))
+    pub(super) fn notified(&self, count: usize) -> Result<usize, ClusterError> {
+        Ok(notified(&self.0.events()?, count))
     }
 
     /// Ends the waiting; how many sessions then answered a command.
     pub(super) fn finish(self) -> Result<usize, ClusterError> {
-        let told = self.0.finish(OPEN_MAX)?;
+        let events = self.0.finish(OPEN_MAX)?;
         let answered = |event: &&Event| matches!(event, Event::Answered { .. });
-        Ok(told.iter().filter(answered).count())
+        Ok(events.iter().filter(answered).count())
     }
 }
 
-fn told_of(events: &[Event], wanted: usize) -> usize {
-    let mut told = BTreeSet::new();
+fn notified(events: &[Event], wanted: usize) -> usize {
+    let mut sessions = BTreeSet::new();
     for event in events {
         match event {
             Event::Exists { session, count } if *count >= wanted => {
-                told.insert(*session);
+                sessions.insert(*session);
             }
             Event::Closed { session } => {
-                told.remove(session);
+                sessions.remove(session);
             }
             Event::Idle { .. } | Event::Exists { .. } | Event::Answered { .. } => {}
         }
     }
-    told.len()
+    sessions.len()
 }

@@ -270,7 +270,7 @@ impl<'a> MailServers<'a> {
     }
 
     /// Which server greets at the VIP.
-    pub(super) fn greeter(&self, service: Service) -> io::Result<String> {
+    pub(super) fn greeting_server(&self, service: Service) -> io::Result<String> {
         let vip = self.lab.vips().first().copied();
         let line = self.greeting(vip.unwrap_or(Ipv4Addr::UNSPECIFIED), service)?;
         let named = server_named(&line).map(str::to_owned);

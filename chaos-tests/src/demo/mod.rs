@@ -42,7 +42,7 @@ use crate::cluster::{Cluster, ClusterError};
 use crate::lab::{Lab, LabError, PortKind, require_decapsulation};
 use crate::lines::{ChurnReport, Report};
 use crate::run::Interrupt;
-use checklist::Stage;
+use checklist::Checklist;
 use idle::{SESSIONS, Sessions};
 use senders::{SENDERS, Senders};
 use traffic::Traffic;
@@ -223,13 +223,13 @@ pub fn play(args: &DemoArgs, dir: &Path, screen: &mut Screen) -> Result<Outcome,
     let (active, _) = cluster.active()?;
     screen.done(true, &format!("{active} is active"));
 
-    let mut stage = Stage::new(&cluster, screen)?;
-    stage.outcome.mail_left_out = mail_left_out;
-    if let Err(error) = acts(&mut stage, servers.as_ref(), args.combined) {
+    let mut checklist = Checklist::new(&cluster, screen)?;
+    checklist.outcome.mail_left_out = mail_left_out;
+    if let Err(error) = run_sections(&mut checklist, servers.as_ref(), args.combined) {
         // Nobody knows in what state the cluster is now, so the acts after this one are left out.
-        stage.failed(&error);
+        checklist.failed(&error);
     }
-    let mut outcome = stage.end();
+    let mut outcome = checklist.end();
     outcome.ok = !outcome.rows.is_empty() && outcome.rows.iter().all(|row| row.ok);
     outcome.elapsed_ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
     if args.keep {
@@ -239,30 +239,30 @@ pub fn play(args: &DemoArgs, dir: &Path, screen: &mut Screen) -> Result<Outcome,
     Ok(outcome)
 }
 
-fn acts(
-    stage: &mut Stage<'_>,
+fn run_sections(
+    checklist: &mut Checklist<'_>,
     servers: Option<&MailServers<'_>>,
     combined: bool,
 ) -> Result<(), ClusterError> {
-    stage.begin("while nothing fails", "");
-    traffic::time_to_open(stage)?;
+    checklist.begin("while nothing fails", "");
+    traffic::time_to_open(checklist)?;
     if let Some(servers) = servers {
-        clients::act(stage, servers)?;
+        clients::run(checklist, servers)?;
     }
-    stage.done("all servers serve");
+    checklist.done("all servers serve");
     let mail = match servers {
         Some(servers) => {
-            let lab = stage.cluster.lab();
+            let lab = checklist.cluster.lab();
             let senders = Senders::start(lab)?;
-            servers_fail::act(stage, servers, &senders)?;
+            servers_fail::run(checklist, servers, &senders)?;
             Some((senders, Sessions::open(lab)?))
         }
         None => None,
     };
-    stage.begin("connections opened to stay", "");
+    checklist.begin("connections opened to stay", "");
     // Where an ATM that fails is a server as well, that server's connections wait for it
     // (chaos-tests/tests/e2e/forwarding/atm_is_server.rs).
-    let traffic = (!combined).then(|| Traffic::open(stage)).transpose()?;
+    let traffic = (!combined).then(|| Traffic::open(checklist)).transpose()?;
     if let Some((_, sessions)) = &mail {
         let servers = sessions.servers()?;
         let spread = servers
@@ -270,44 +270,44 @@ fn acts(
             .map(|(name, count)| format!("{name} {count}"));
         let spread = spread.collect::<Vec<_>>().join(", ");
         let bound = format!("{SESSIONS} in all, on both servers");
-        stage.row("idle IMAP sessions", spread, bound, servers.len() == 2);
+        checklist.row("idle IMAP sessions", spread, bound, servers.len() == 2);
     }
-    stage.done("all open");
-    atms_fail::act(stage, traffic.as_ref(), mail.as_ref())?;
-    stage.begin("over the whole run", "");
+    checklist.done("all open");
+    atms_fail::run(checklist, traffic.as_ref(), mail.as_ref())?;
+    checklist.begin("over the whole run", "");
     if let Some(traffic) = traffic {
-        traffic.end(stage);
+        traffic.end(checklist);
     }
     if let Some((senders, sessions)) = mail {
         let answered = sessions.finish()?;
-        stage.row(
+        checklist.row(
             "idle IMAP sessions that still answer",
             format!("{answered} of {SESSIONS}"),
             "all",
             answered == SESSIONS,
         );
-        stage.say("counting the mails");
-        count(stage, senders.finish(&servers_fail::KILLED)?);
+        checklist.progress("counting the mails");
+        count(checklist, senders.finish(&servers_fail::KILLED)?);
     }
-    stage.done("judged");
+    checklist.done("judged");
     Ok(())
 }
 
-fn count(stage: &mut Stage<'_>, mails: Mails) {
+fn count(checklist: &mut Checklist<'_>, mails: Mails) {
     let accepted = mails.accepted;
-    stage.row(
+    checklist.row(
         format!("mails accepted from {SENDERS} clients"),
         format!("{accepted}, {} after another try", mails.tried_again),
         format!(">= {MAILS_MIN}, none given up"),
         accepted >= MAILS_MIN && mails.given_up == 0,
     );
-    stage.row(
+    checklist.row(
         "of these in their mailbox",
         format!("{}", accepted - mails.lost.len()),
         "all",
         mails.lost.is_empty(),
     );
-    stage.row(
+    checklist.row(
         "delivered twice without a reason",
         format!(
             "{}; with one: sent again {}, postfix killed {}",
@@ -318,5 +318,5 @@ fn count(stage: &mut Stage<'_>, mails: Mails) {
         "0",
         mails.twice.is_empty(),
     );
-    stage.outcome.mails = Some(mails);
+    checklist.outcome.mails = Some(mails);
 }

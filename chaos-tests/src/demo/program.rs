@@ -14,7 +14,7 @@ use crate::lab::{Condition, Lab, LabError, Signal};
 pub(super) struct Program<'a, T> {
     lab: &'a Lab,
     name: &'static str,
-    tells: PhantomData<T>,
+    event_type: PhantomData<T>,
 }
 
 impl<'a, T: DeserializeOwned> Program<'a, T> {
@@ -30,19 +30,20 @@ impl<'a, T: DeserializeOwned> Program<'a, T> {
         Ok(Self {
             lab,
             name,
-            tells: PhantomData,
+            event_type: PhantomData,
         })
     }
 
     /// What it has told so far.
-    pub(super) fn told(&self) -> Result<Vec<T>, ClusterError> {
+    pub(super) fn events(&self) -> Result<Vec<T>, ClusterError> {
         let log = self.lab.host("client")?.log(self.name);
         let cannot = || LabError::io(format!("understand {}", log.display()));
         let said = fs::read_to_string(&log).map_err(cannot())?;
         // The last line may still be on its way.
         let whole = said.rfind('\n').map_or("", |end| &said[..end]);
-        let told: Result<_, serde_json::Error> = whole.lines().map(serde_json::from_str).collect();
-        Ok(told.map_err(|error| cannot()(error.into()))?)
+        let events: Result<_, serde_json::Error> =
+            whole.lines().map(serde_json::from_str).collect();
+        Ok(events.map_err(|error| cannot()(error.into()))?)
     }
 
     /// Lets it come to its end, which may take `limit`.
@@ -54,7 +55,7 @@ impl<'a, T: DeserializeOwned> Program<'a, T> {
                 other => Err(format!("{other:?}")),
             }
         })?;
-        self.told()
+        self.events()
     }
 }
 

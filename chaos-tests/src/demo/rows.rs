@@ -11,7 +11,8 @@ const CELL_MAX: usize = 48;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Row {
     /// The act it belongs to.
-    pub act: String,
+    #[serde(rename = "act")]
+    pub section: String,
     /// The one of several things that the act does; it has a column of its own.
     pub case: String,
     pub what: String,
@@ -25,11 +26,11 @@ pub struct Row {
 /// many those are.
 pub(super) fn tables(rows: &[Row]) -> String {
     let mut text = String::new();
-    for rows in rows.chunk_by(|one, next| one.act == next.act) {
+    for rows in rows.chunk_by(|one, next| one.section == next.section) {
         write_table(&mut text, &table(rows));
     }
     for row in rows.iter().filter(|row| !row.ok) {
-        let place = [&row.act, &row.case, &row.what].map(String::as_str);
+        let place = [&row.section, &row.case, &row.what].map(String::as_str);
         let place = place.into_iter().filter(|part| !part.is_empty());
         let _ = writeln!(
             text,
@@ -51,8 +52,8 @@ pub(super) fn tables(rows: &[Row]) -> String {
 /// The cells of one act, line by line.
 fn table(rows: &[Row]) -> Vec<Vec<String>> {
     let cases = distinct(rows.iter().map(|row| row.case.as_str()));
-    let act = rows.first().map(|row| row.act.clone());
-    let mut lines = vec![act.into_iter().collect::<Vec<_>>()];
+    let section = rows.first().map(|row| row.section.clone());
+    let mut lines = vec![section.into_iter().collect::<Vec<_>>()];
     lines[0].extend(cases.iter().map(|case| (*case).to_owned()));
     for what in distinct(rows.iter().map(|row| row.what.as_str())) {
         let of_it: Vec<&Row> = rows.iter().filter(|row| row.what == what).collect();

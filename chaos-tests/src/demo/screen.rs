@@ -38,7 +38,7 @@ impl Screen {
     pub(crate) fn step(&mut self, title: &str) {
         title.clone_into(&mut self.title);
         if self.live {
-            self.say("");
+            self.progress("");
         } else {
             let head = self.head();
             self.line(&head);
@@ -46,7 +46,7 @@ impl Screen {
     }
 
     /// What it is doing.
-    pub(crate) fn say(&mut self, text: &str) {
+    pub(crate) fn progress(&mut self, text: &str) {
         if self.live {
             let line: String = format!("{}: {text}", self.head())
                 .chars()

@@ -54,7 +54,7 @@ impl<'a> Senders<'a> {
     /// Waits until as many mails were accepted as there are clients, and tells how long that took.
     pub(super) fn flow(&self) -> Result<Duration, ClusterError> {
         let accepted = || {
-            let sent = self.program.told()?;
+            let sent = self.program.events()?;
             Ok::<_, ClusterError>(sent.iter().filter(|sent| sent.server.is_some()).count())
         };
         let (begun, before) = (Instant::now(), accepted()?);

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::checklist::Stage;
+use super::checklist::Checklist;
 use super::configuration::CHECKED_MAX;
 use super::mail_servers::{DOVECOT, IMAP, Loss, MailServers, POP3, POSTFIX, SMTP, Service};
 use super::senders::{FLOW_MAX, SENDERS, Senders};
@@ -37,40 +37,40 @@ const VERDICT_MAX: Duration = Duration::from_millis(1500);
 const CONNECTIONS: usize = 6;
 
 /// The act.
-pub(super) fn act(
-    stage: &mut Stage<'_>,
+pub(super) fn run(
+    checklist: &mut Checklist<'_>,
     servers: &MailServers<'_>,
     senders: &Senders<'_>,
 ) -> Result<(), ClusterError> {
     for (case, name, loss, services) in FAILURES {
-        stage.begin("a mail server fails", case);
+        checklist.begin("a mail server fails", case);
         let begun = Instant::now();
         servers.strike(name, loss)?;
-        in_rotation(stage, name, services, false)?;
-        in_time(stage, "gets no new connections after", begun);
+        in_rotation(checklist, name, services, false)?;
+        in_time(checklist, "gets no new connections after", begun);
 
-        stage.say("new connections, and mail");
+        checklist.progress("new connections, and mail");
         let greeters = services
             .iter()
-            .flat_map(|service| (0..CONNECTIONS).map(|_| servers.greeter(*service)));
+            .flat_map(|service| (0..CONNECTIONS).map(|_| servers.greeting_server(*service)));
         let others = greeters.filter(|by| by.as_ref().is_ok_and(|by| by != name));
         let (others, all) = (others.count(), CONNECTIONS * services.len());
-        stage.row(
+        checklist.row(
             "new connections served by others",
             format!("{others} of {all}"),
             "all",
             others == all,
         );
-        mail_flows(stage, senders)?;
+        mail_flows(checklist, senders)?;
 
-        stage.say("it comes back");
+        checklist.progress("it comes back");
         servers.heal(name, loss, services)?;
         let begun = Instant::now();
-        in_rotation(stage, name, services, true)?;
-        in_time(stage, "gets them again after its return", begun);
+        in_rotation(checklist, name, services, true)?;
+        in_time(checklist, "gets them again after its return", begun);
         let met = services.iter().filter(|service| {
             let met = wait_until(service.name, SETTLE_MAX, || {
-                match servers.greeter(**service) {
+                match servers.greeting_server(**service) {
                     Ok(by) if by == name => Ok(()),
                     other => Err(format!("{other:?}")),
                 }
@@ -78,21 +78,24 @@ pub(super) fn act(
             met.is_ok()
         });
         let met = met.count();
-        stage.row(
+        checklist.row(
             "its services that serve again",
             format!("{met} of {}", services.len()),
             "all",
             met == services.len(),
         );
-        stage.done("out, and back again");
+        checklist.done("out, and back again");
     }
     Ok(())
 }
 
 /// Every client gets rid of a mail.
-pub(super) fn mail_flows(stage: &mut Stage<'_>, senders: &Senders<'_>) -> Result<(), ClusterError> {
+pub(super) fn mail_flows(
+    checklist: &mut Checklist<'_>,
+    senders: &Senders<'_>,
+) -> Result<(), ClusterError> {
     let took = senders.flow()?;
-    stage.row(
+    checklist.row(
         format!("{SENDERS} more mails accepted within"),
         format!("{} ms", took.as_millis()),
         format!("<= {} s", FLOW_MAX.as_secs()),
@@ -101,9 +104,9 @@ pub(super) fn mail_flows(stage: &mut Stage<'_>, senders: &Senders<'_>) -> Result
     Ok(())
 }
 
-fn in_time(stage: &mut Stage<'_>, what: &str, begun: Instant) {
+fn in_time(checklist: &mut Checklist<'_>, what: &str, begun: Instant) {
     let (took, limit) = (begun.elapsed(), CHECKED_MAX + VERDICT_MAX);
-    stage.row(
+    checklist.row(
         what,
         format!("{} ms", took.as_millis()),
         format!("<= {} ms", limit.as_millis()),
@@ -113,12 +116,12 @@ fn in_time(stage: &mut Stage<'_>, what: &str, begun: Instant) {
 
 /// Waits until the ATMs say of all `services` of the server whether they are up.
 fn in_rotation(
-    stage: &Stage<'_>,
+    checklist: &Checklist<'_>,
     name: &str,
     services: &[Service],
     wanted: bool,
 ) -> Result<(), ClusterError> {
-    let atms = stage.cluster.atms();
+    let atms = checklist.cluster.atms();
     let atms: Vec<&str> = atms.iter().map(String::as_str).collect();
     let what = format!("{name} in rotation: {wanted}");
     let so = |status: &Status| {
@@ -128,6 +131,6 @@ fn in_rotation(
             offer.is_some_and(|offer| offer.healthy == wanted)
         })
     };
-    stage.cluster.wait_for(&what, &atms, SETTLE_MAX, so)?;
+    checklist.cluster.wait_for(&what, &atms, SETTLE_MAX, so)?;
     Ok(())
 }

@@ -4,7 +4,7 @@
 use std::thread;
 use std::time::Duration;
 
-use super::checklist::Stage;
+use super::checklist::Checklist;
 use super::silence::longest_unanswered;
 use crate::cluster::{ClusterError, OPEN_MAX, SETTLE_MAX};
 use crate::lab::LabError;
@@ -31,13 +31,13 @@ const OPENINGS_PER_SECOND: u32 = 100;
 const BEFORE_NS: u64 = 2_000_000_000;
 
 /// How long it takes to open a connection.
-pub(super) fn time_to_open(stage: &mut Stage<'_>) -> Result<(), ClusterError> {
-    stage.say("opening connections");
-    let churn = stage.cluster.churn(OPENINGS_PER_SECOND, 1)?;
+pub(super) fn time_to_open(checklist: &mut Checklist<'_>) -> Result<(), ClusterError> {
+    checklist.progress("opening connections");
+    let churn = checklist.cluster.churn(OPENINGS_PER_SECOND, 1)?;
     thread::sleep(OPENING);
     let report = churn.finish();
     let median = Duration::from_micros(report.open_us_median.into());
-    stage.row(
+    checklist.row(
         "time to open a connection",
         format!(
             "{:.1} ms, median of {}",
@@ -58,29 +58,31 @@ pub(super) struct Traffic {
 
 impl Traffic {
     /// Opens the connections.
-    pub(super) fn open(stage: &mut Stage<'_>) -> Result<Self, ClusterError> {
+    pub(super) fn open(checklist: &mut Checklist<'_>) -> Result<Self, ClusterError> {
         let options = Options::new(CONNECTIONS, LINE_INTERVAL);
-        let lines = Client::open(options, stage.cluster.connector()?)
+        let lines = Client::open(options, checklist.cluster.connector()?)
             .map_err(LabError::io("open connections"))?;
         // The outcome is in the report.
         let _ = lines.wait_open(OPEN_MAX);
         let report = lines.snapshot();
         let spread = report.servers.iter();
         let spread = spread.map(|(name, count)| format!("{name} {count}"));
-        stage.row(
+        checklist.row(
             "connections with numbered lines",
             spread.collect::<Vec<_>>().join(", "),
             format!("{CONNECTIONS} in all"),
             report.opened == CONNECTIONS,
         );
-        let churn = stage.cluster.churn(CHURN_PER_SECOND, CHURN_LINES)?;
+        let churn = checklist.cluster.churn(CHURN_PER_SECOND, CHURN_LINES)?;
         Ok(Self { lines, churn })
     }
 
     /// Waits until lines pass both ways on every connection, and judges what happened to them since
     /// `since`; a connection may have had no answer for `silence_max`.
-    pub(super) fn goes_on(&self, stage: &mut Stage<'_>, since: u64, silence_max: Duration) {
-        let flow = stage.cluster.wait_until_all_flow(&self.lines, SETTLE_MAX);
+    pub(super) fn goes_on(&self, checklist: &mut Checklist<'_>, since: u64, silence_max: Duration) {
+        let flow = checklist
+            .cluster
+            .wait_until_all_flow(&self.lines, SETTLE_MAX);
         let report = self.lines.snapshot();
         let whole = report.per_connection.iter().filter(|connection| {
             let faults = [
@@ -91,7 +93,7 @@ impl Traffic {
             connection.alive && faults == [0; 3]
         });
         let whole = whole.count();
-        stage.row(
+        checklist.row(
             "open connections that lost nothing",
             format!("{whole} of {CONNECTIONS}"),
             "all",
@@ -99,7 +101,7 @@ impl Traffic {
         );
         let events = self.lines.events_since(since.saturating_sub(BEFORE_NS));
         let (longest, _) = longest_unanswered(&events, since, realtime_ns());
-        stage.row(
+        checklist.row(
             "longest silence on any of them",
             format!("{longest:.0} ms"),
             format!("<= {} ms", silence_max.as_millis()),
@@ -108,7 +110,7 @@ impl Traffic {
     }
 
     /// Closes the connections in order, and judges all of them.
-    pub(super) fn end(self, stage: &mut Stage<'_>) {
+    pub(super) fn end(self, checklist: &mut Checklist<'_>) {
         let churn = self.churn.finish();
         let lines = self.lines.finish(SETTLE_MAX);
         let wrong = lines.lost
@@ -117,13 +119,13 @@ impl Traffic {
             + lines.foreign
             + lines.malformed
             + lines.unacknowledged;
-        stage.row(
+        checklist.row(
             "connections still whole at the end",
             format!("{} of {CONNECTIONS}", lines.alive),
             "all",
             lines.is_unbroken(),
         );
-        stage.row(
+        checklist.row(
             "lines lost, repeated, out of order or wrong",
             format!("{wrong} of {}", lines.lines_sent + lines.lines_received),
             "none",
@@ -131,13 +133,13 @@ impl Traffic {
         );
         let broken = churn.talks_broken + churn.talks_unanswered;
         let failed = churn.refused + churn.unanswered;
-        stage.row(
+        checklist.row(
             "short connections meanwhile",
             format!("{}: {broken} broke, {failed} did not open", churn.opened),
             "none, none",
             broken == 0 && failed == 0 && churn.opened > 0,
         );
-        stage.outcome.lines = lines;
-        stage.outcome.churn = churn;
+        checklist.outcome.lines = lines;
+        checklist.outcome.churn = churn;
     }
 }

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
-use crate::observer::Contradiction;
+use crate::observer::Evidence;
 
 /// Which connection: both its ends, as the client sees them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -64,7 +64,7 @@ pub struct Flow {
 
 /// Consecutive frames of one ATM for one VIP.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Voice {
+pub struct ActivePeriod {
     pub vip: Ipv4Addr,
     /// The ATM; the MAC address of something that is none.
     pub atm: String,
@@ -81,7 +81,7 @@ pub struct SplitBrain {
     pub vip: Ipv4Addr,
     pub holder: String,
     pub other: String,
-    pub how: Contradiction,
+    pub how: Evidence,
 }
 
 /// How well an observer saw the time up to the event.

@@ -16,7 +16,7 @@ mod recorder;
 
 pub use event::{Event, HARNESS, Kind};
 pub use facts::{
-    FaultStart, Flow, Lease, Link, Listing, Observation, Ownership, Probe, SplitBrain, Voice,
+    ActivePeriod, FaultStart, Flow, Lease, Link, Listing, Observation, Ownership, Probe, SplitBrain,
 };
 pub use file::{EVENTS_MAX, History, HistoryError, LINE_BYTES_MAX};
 pub(crate) use observed::facts;

@@ -2,30 +2,30 @@
 
 use std::collections::BTreeMap;
 
-use super::facts::{SplitBrain, Voice};
+use super::facts::{ActivePeriod, SplitBrain};
 use super::op::Op;
 use crate::lab::format_mac;
-use crate::observer::{Hearing, Mac};
+use crate::observer::{Detector, Mac};
 
 /// Voices and contradictions with their times. `realtime_offset_ns` is CLOCK_REALTIME, by which the observer stamps frames, minus
 /// CLOCK_MONOTONIC; `names` are those of the ATMs.
 pub(crate) fn facts(
-    heard: Hearing,
+    detector: Detector,
     realtime_offset_ns: i128,
     names: &BTreeMap<Mac, String>,
 ) -> Vec<(u64, Op)> {
     let at = |realtime: u64| u64::try_from(i128::from(realtime) - realtime_offset_ns).unwrap_or(0);
     let name = |mac: Mac| names.get(&mac).cloned().unwrap_or_else(|| format_mac(mac));
-    let (voices, contradictions) = heard.end();
-    let voices = voices.into_iter().map(|voice| {
-        let fact = Voice {
-            vip: voice.vip,
-            atm: name(voice.mac),
-            first_ns: at(voice.first),
-            last_ns: at(voice.last),
-            frames: voice.frames,
+    let (periods, contradictions) = detector.end();
+    let periods = periods.into_iter().map(|period| {
+        let fact = ActivePeriod {
+            vip: period.vip,
+            atm: name(period.mac),
+            first_ns: at(period.first),
+            last_ns: at(period.last),
+            frames: period.frames,
         };
-        (fact.last_ns, Op::Voice(Box::new(fact)))
+        (fact.last_ns, Op::ActivePeriod(Box::new(fact)))
     });
     let contradictions = contradictions.into_iter().map(|found| {
         let fact = SplitBrain {
@@ -36,7 +36,7 @@ pub(crate) fn facts(
         };
         (at(found.at), Op::SplitBrain(Box::new(fact)))
     });
-    voices.chain(contradictions).collect()
+    periods.chain(contradictions).collect()
 }
 
 #[cfg(test)]
@@ -44,19 +44,19 @@ mod tests {
     use std::net::Ipv4Addr;
 
     use super::*;
-    use crate::observer::{Contradiction, Event, Kind};
+    use crate::observer::{Event, Evidence, Kind};
 
     #[test]
     fn voices_and_contradictions_become_facts_on_the_axis_of_the_run() {
         const OFFSET: u64 = 1_700_000_000_000_000_000;
         let (one, two) = ([2, 0, 0, 0, 0, 1], [2, 0, 0, 0, 0, 0xab]);
-        let mut heard = Hearing::default();
+        let mut detector = Detector::default();
         for (at, source, kind) in [
             (10, one, Kind::GratuitousArp),
             (20, one, Kind::Tunnelled),
             (30, two, Kind::Tunnelled),
         ] {
-            heard.hear(&Event {
+            detector.observe(&Event {
                 at: OFFSET + at,
                 source,
                 vip: Ipv4Addr::new(10, 1, 0, 100),
@@ -65,10 +65,10 @@ mod tests {
             });
         }
         let names = BTreeMap::from([(one, "atm1".to_owned())]);
-        let facts = facts(heard, OFFSET.into(), &names);
+        let facts = facts(detector, OFFSET.into(), &names);
         let [
-            (20, Op::Voice(first)),
-            (30, Op::Voice(second)),
+            (20, Op::ActivePeriod(first)),
+            (30, Op::ActivePeriod(second)),
             (30, Op::SplitBrain(found)),
         ] = &facts[..]
         else {
@@ -77,6 +77,6 @@ mod tests {
         assert_eq!((first.atm.as_str(), first.first_ns), ("atm1", 10));
         let second = (second.atm.as_str(), second.frames);
         assert_eq!(second, ("02:00:00:00:00:ab", 1));
-        assert_eq!(found.how, Contradiction::Spoke(Kind::Tunnelled));
+        assert_eq!(found.how, Evidence::Sent(Kind::Tunnelled));
     }
 }

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 
 use super::facts::{
-    FaultStart, Flow, Lease, Link, Listing, Observation, Ownership, Probe, SplitBrain, Voice,
+    ActivePeriod, FaultStart, Flow, Lease, Link, Listing, Observation, Ownership, Probe, SplitBrain,
 };
 
 /// An operation or a fact. In a file it is an object whose field `f` names the variant in kebab-case; variants and fields are
@@ -45,9 +45,9 @@ pub enum Op {
     ConnectionListing(Box<Listing>),
     /// Fact: what has become of one connection so far, or at its end.
     ConnectionFlow(Box<Flow>),
-    /// Fact: consecutive frames of one ATM for one VIP, as [`voices`](crate::observer::voices) sums them up.
-    Voice(Box<Voice>),
-    /// Fact: two ATMs spoke for one VIP, as [`overlaps`](crate::observer::overlaps) found.
+    /// Fact: consecutive frames of one ATM for one VIP, as [`active_periods`](crate::observer::active_periods) sums them up.
+    ActivePeriod(Box<ActivePeriod>),
+    /// Fact: two ATMs spoke for one VIP, as [`split_brains`](crate::observer::overlaps) found.
     SplitBrain(Box<SplitBrain>),
     /// Fact: how well the observer saw.
     Observation(Observation),

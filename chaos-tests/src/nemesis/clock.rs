@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use crate::injectors::clock_page;
 
 use super::error::NemesisError;
-use super::inject::{Bounds, Draw, Drawn, Harm, Place, Strike, Undo};
-use super::state::Scene;
+use super::inject::{Bounds, Draw, Drawn, Impact, Inject, Injection, Undo};
+use super::state::Nemesis;
 
 /// What happens to the clocks that a daemon sees.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,36 +36,37 @@ pub enum ClockFault {
     },
 }
 
-impl Strike for ClockFault {
-    fn kind(&self) -> (&'static str, Harm) {
+impl Inject for ClockFault {
+    fn describe(&self) -> (&'static str, Impact) {
         let name = match self {
             Self::Rate { .. } => "clock-rate",
             Self::Suspend { .. } => "clock-jump",
             Self::Wall { .. } => "wall-clock-step",
         };
-        (name, Harm::Bearable)
+        (name, Impact::Tolerated)
     }
 
-    fn begin(&self, place: &Place<'_>, undo: &mut Undo) -> Result<(), NemesisError> {
-        let scene = place.scene;
-        for host in place.hosts(0) {
-            let page = clock_page(scene.lab(), host)?;
+    fn begin(&self, injection: &Injection<'_>, undo: &mut Undo) -> Result<(), NemesisError> {
+        let nemesis = injection.nemesis;
+        for host in injection.hosts(0) {
+            let page = clock_page(nemesis.lab(), host)?;
             let name = host.clone();
             match *self {
                 Self::Rate { millionths } => {
                     let what = format!("clock rate {host}");
                     let wrong = || Ok(page.set_rate(i64::from(millionths))?);
-                    let right =
-                        move |scene: &Scene<'_>| Ok(clock_page(scene.lab(), &name)?.set_rate(0)?);
-                    scene.hold(what, place.id, undo, wrong, right)?;
+                    let right = move |nemesis: &Nemesis<'_>| {
+                        Ok(clock_page(nemesis.lab(), &name)?.set_rate(0)?)
+                    };
+                    nemesis.hold(what, injection.id, undo, wrong, right)?;
                 }
                 Self::Suspend { ms } => {
                     page.suspend(Duration::from_millis(u64::from(ms)))?;
                 }
                 Self::Wall { ms } => {
                     page.step_wall(ms)?;
-                    undo.push(move |scene| {
-                        Ok(clock_page(scene.lab(), &name)?.step_wall(ms.saturating_neg())?)
+                    undo.push(move |nemesis| {
+                        Ok(clock_page(nemesis.lab(), &name)?.step_wall(ms.saturating_neg())?)
                     });
                 }
             }

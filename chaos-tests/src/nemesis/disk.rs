@@ -14,9 +14,9 @@ use crate::injectors::{Class, Disk, Effect, Mode, disk_page};
 use crate::lab::ATMD;
 
 use super::error::NemesisError;
-use super::inject::{Bounds, Draw, Drawn, Harm, Place, Strike, Undo};
+use super::inject::{Bounds, Draw, Drawn, Impact, Inject, Injection, Undo};
 use super::process::{bring_up, keep_down};
-use super::state::Scene;
+use super::state::Nemesis;
 
 /// What happens to the disk under a data directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,55 +85,56 @@ impl DiskFault {
     }
 }
 
-impl Strike for DiskFault {
-    fn kind(&self) -> (&'static str, Harm) {
+impl Inject for DiskFault {
+    fn describe(&self) -> (&'static str, Impact) {
         match self {
-            Self::SlowSync { .. } => ("slow-fsync", Harm::Bearable),
+            Self::SlowSync { .. } => ("slow-fsync", Impact::Tolerated),
             // One that cannot sync acknowledges nothing.
-            Self::HangSync => ("hanging-fsync", Harm::Down),
-            Self::FailSync => ("failing-fsync", Harm::Down),
-            Self::LyingSync => ("lying-fsync", Harm::Amnesia),
-            Self::FailWrite => ("failing-write", Harm::Down),
-            Self::TornWrite { .. } => ("torn-write", Harm::Down),
-            Self::Full { .. } => ("full-disk", Harm::Down),
-            Self::ReadOnly => ("read-only-disk", Harm::Down),
-            Self::StuckLog => ("stuck-log", Harm::Bearable),
+            Self::HangSync => ("hanging-fsync", Impact::Down),
+            Self::FailSync => ("failing-fsync", Impact::Down),
+            Self::LyingSync => ("lying-fsync", Impact::Amnesia),
+            Self::FailWrite => ("failing-write", Impact::Down),
+            Self::TornWrite { .. } => ("torn-write", Impact::Down),
+            Self::Full { .. } => ("full-disk", Impact::Down),
+            Self::ReadOnly => ("read-only-disk", Impact::Down),
+            Self::StuckLog => ("stuck-log", Impact::Tolerated),
         }
     }
 
-    fn begin(&self, place: &Place<'_>, undo: &mut Undo) -> Result<(), NemesisError> {
-        let scene = place.scene;
-        for host in place.hosts(0) {
-            let (name, id) = (host.clone(), place.id);
+    fn begin(&self, injection: &Injection<'_>, undo: &mut Undo) -> Result<(), NemesisError> {
+        let nemesis = injection.nemesis;
+        for host in injection.hosts(0) {
+            let (name, id) = (host.clone(), injection.id);
             if !matches!(
                 self,
                 Self::SlowSync { .. } | Self::HangSync | Self::LyingSync | Self::StuckLog
             ) {
                 // The daemon may end by itself. While the disk is bad nobody else starts it: it would only end once more.
-                undo.push(move |scene| bring_up(scene, &name, ATMD, id));
-                keep_down(scene, host, id);
+                undo.push(move |nemesis| bring_up(nemesis, &name, ATMD, id));
+                keep_down(nemesis, host, id);
             }
             if let Self::Full { left_kib } = self {
-                fill(scene, host, u64::from(*left_kib) << 10, undo)?;
+                fill(nemesis, host, u64::from(*left_kib) << 10, undo)?;
                 continue;
             }
             let name = host.clone();
             let bad = || {
-                let page = disk_page(scene.lab(), host)?;
-                let mut effects = self.effects(place.seed).into_iter();
+                let page = disk_page(nemesis.lab(), host)?;
+                let mut effects = self.effects(injection.seed).into_iter();
                 Ok(effects.try_for_each(|effect| page.set(&effect))?)
             };
-            let good = move |scene: &Scene<'_>| Ok(disk_page(scene.lab(), &name)?.clear_all()?);
-            scene.hold(format!("disk {host}"), id, undo, bad, good)?;
+            let good =
+                move |nemesis: &Nemesis<'_>| Ok(disk_page(nemesis.lab(), &name)?.clear_all()?);
+            nemesis.hold(format!("disk {host}"), id, undo, bad, good)?;
         }
         Ok(())
     }
 }
 
-fn fill(scene: &Scene<'_>, host: &str, left: u64, undo: &mut Undo) -> Result<(), NemesisError> {
+fn fill(nemesis: &Nemesis<'_>, host: &str, left: u64, undo: &mut Undo) -> Result<(), NemesisError> {
     let name = host.to_owned();
-    undo.push(move |scene| Ok(Disk::at(scene.lab(), &name)?.make_room()?));
-    Ok(Disk::at(scene.lab(), host)?.fill(left)?)
+    undo.push(move |nemesis| Ok(Disk::at(nemesis.lab(), &name)?.make_room()?));
+    Ok(Disk::at(nemesis.lab(), host)?.fill(left)?)
 }
 
 impl Draw for DiskFault {

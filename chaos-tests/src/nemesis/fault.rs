@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use super::clock::ClockFault;
 use super::disk::DiskFault;
 use super::host::HostFault;
-use super::inject::{Bounds, Draw, Strike};
+use super::inject::{Bounds, Draw, Inject};
 use super::network::NetworkFault;
 use super::operation::OperationFault;
 use super::power::PowerFault;
@@ -18,16 +18,16 @@ use super::target::Target;
 ///
 /// As JSON: `{"target":"active","family":"process","kind":"kill"}`. Numbers are whole, so that a schedule reads back as it was written.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Fault {
+pub struct TargetedFault {
     pub target: Target,
     #[serde(flatten)]
-    pub what: What,
+    pub kind: Fault,
 }
 
 /// What happens to those whom a fault strikes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "family", rename_all = "kebab-case")]
-pub enum What {
+pub enum Fault {
     /// Of a daemon: killed, stopped, started again.
     Process(ProcessFault),
     /// Of the network between hosts.
@@ -93,9 +93,9 @@ impl Family {
     ];
 }
 
-impl What {
+impl Fault {
     /// Its family, and what makes it happen.
-    fn by_family(&self) -> (Family, &dyn Strike) {
+    fn by_family(&self) -> (Family, &dyn Inject) {
         match self {
             Self::Process(fault) => (Family::Process, fault),
             Self::Network(fault) => (Family::Network, fault),
@@ -109,53 +109,57 @@ impl What {
     }
 }
 
-impl Fault {
-    /// `what` happens to `target`.
-    pub fn new(target: Target, what: What) -> Self {
-        Self { target, what }
+impl TargetedFault {
+    /// `kind` happens to `target`.
+    pub fn new(target: Target, kind: Fault) -> Self {
+        Self { target, kind }
     }
 
     /// Its family.
     pub fn family(&self) -> Family {
-        self.what.by_family().0
+        self.kind.by_family().0
     }
 
     /// Its name in tables and pictures.
     pub fn name(&self) -> &'static str {
-        self.strike().kind().0
+        self.implementation().describe().0
     }
 
     /// What makes it happen.
-    pub fn strike(&self) -> &dyn Strike {
-        self.what.by_family().1
+    pub fn implementation(&self) -> &dyn Inject {
+        self.kind.by_family().1
     }
 
     /// Whom it strikes, and who else takes part.
     pub fn targets(&self) -> Vec<Target> {
-        let partner = self.strike().partner();
+        let partner = self.implementation().partner();
         [self.target.clone()].into_iter().chain(partner).collect()
     }
 
     /// A fault of `family` that makes sense within `bounds`, and how many ms it should last.
     pub fn draw(family: Family, rng: &mut Pcg64, bounds: &Bounds) -> (Self, u64) {
-        fn of<F: Draw>(rng: &mut Pcg64, bounds: &Bounds, what: fn(F) -> What) -> (Fault, u64) {
+        fn of<F: Draw>(
+            rng: &mut Pcg64,
+            bounds: &Bounds,
+            what: fn(F) -> Fault,
+        ) -> (TargetedFault, u64) {
             let (target, fault, lasts_ms) = F::draw(rng, bounds);
-            (Fault::new(target, what(fault)), lasts_ms)
+            (TargetedFault::new(target, what(fault)), lasts_ms)
         }
         match family {
-            Family::Process => of(rng, bounds, What::Process),
-            Family::Network => of(rng, bounds, What::Network),
-            Family::Host => of(rng, bounds, What::Host),
-            Family::Operation => of(rng, bounds, What::Operation),
-            Family::Disk => of(rng, bounds, What::Disk),
-            Family::Power => of(rng, bounds, What::Power),
-            Family::Resource => of(rng, bounds, What::Resource),
-            Family::Clock => of(rng, bounds, What::Clock),
+            Family::Process => of(rng, bounds, Fault::Process),
+            Family::Network => of(rng, bounds, Fault::Network),
+            Family::Host => of(rng, bounds, Fault::Host),
+            Family::Operation => of(rng, bounds, Fault::Operation),
+            Family::Disk => of(rng, bounds, Fault::Disk),
+            Family::Power => of(rng, bounds, Fault::Power),
+            Family::Resource => of(rng, bounds, Fault::Resource),
+            Family::Clock => of(rng, bounds, Fault::Clock),
         }
     }
 }
 
-impl std::fmt::Display for Fault {
+impl std::fmt::Display for TargetedFault {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(self.name())?;
         self.targets()

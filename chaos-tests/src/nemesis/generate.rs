@@ -7,8 +7,8 @@
 use rand::prelude::*;
 use rand_pcg::Pcg64;
 
-use super::fault::{Family, Fault};
-use super::inject::{Bounds, Harm};
+use super::fault::{Family, TargetedFault};
+use super::inject::{Bounds, Impact};
 use super::schedule::{STEPS_MAX, Schedule};
 
 /// Nothing happens at first: workloads get going.
@@ -48,7 +48,7 @@ pub fn generate(seed: u64, families: &[Family], bounds: &Bounds, length_ms: u64)
             let Some(&family) = families.choose(&mut rng) else {
                 return schedule;
             };
-            let (fault, lasts_ms) = Fault::draw(family, &mut rng, bounds);
+            let (fault, lasts_ms) = TargetedFault::draw(family, &mut rng, bounds);
             let until = (now + lasts_ms).min(storm_end);
             let candidate = Planned::new(&fault, now, until, bounds);
             if candidate.fits(&planned, bounds) {
@@ -69,25 +69,25 @@ struct Planned {
     until_ms: u64,
     /// When the ATMs that it took are back.
     gone_ms: u64,
-    harm: Harm,
+    impact: Impact,
     /// ATMs that it takes down.
     down: usize,
 }
 
 impl Planned {
-    fn new(fault: &Fault, from_ms: u64, until_ms: u64, bounds: &Bounds) -> Self {
-        let (_, harm) = fault.strike().kind();
-        let struck: usize = fault
+    fn new(fault: &TargetedFault, from_ms: u64, until_ms: u64, bounds: &Bounds) -> Self {
+        let (_, impact) = fault.implementation().describe();
+        let injected: usize = fault
             .targets()
             .iter()
             .map(|target| target.atms_max(bounds.atms))
             .sum();
-        let down = if harm == Harm::Bearable {
+        let down = if impact == Impact::Tolerated {
             0
         } else {
-            struck.min(bounds.atms)
+            injected.min(bounds.atms)
         };
-        let back = if harm == Harm::Amnesia || down > bounds.down_max() {
+        let back = if impact == Impact::Amnesia || down > bounds.down_max() {
             REJOIN_MS
         } else {
             RETURN_MS
@@ -96,7 +96,7 @@ impl Planned {
             from_ms,
             until_ms,
             gone_ms: if down > 0 { until_ms + back } else { until_ms },
-            harm,
+            impact,
             down,
         }
     }
@@ -111,7 +111,7 @@ impl Planned {
         if under_way.count() >= OVERLAP_MAX {
             return false;
         }
-        if self.harm == Harm::Amnesia && self.down > bounds.down_max() {
+        if self.impact == Impact::Amnesia && self.down > bounds.down_max() {
             return false;
         }
         let others: Vec<&Self> = planned
@@ -121,7 +121,8 @@ impl Planned {
         if self.down == 0 || others.is_empty() {
             return true;
         }
-        let alone = |fault: &Self| fault.harm == Harm::Amnesia || fault.down > bounds.down_max();
+        let alone =
+            |fault: &Self| fault.impact == Impact::Amnesia || fault.down > bounds.down_max();
         let sum: usize = others.iter().map(|other| other.down).sum();
         !alone(self)
             && !others.iter().any(|other| alone(other))
@@ -205,7 +206,7 @@ mod tests {
                     bounds.atms,
                     fault.from_ms
                 );
-                let amnesia = present.iter().any(|other| other.harm == Harm::Amnesia);
+                let amnesia = present.iter().any(|other| other.impact == Impact::Amnesia);
                 assert!(!amnesia || present.len() == 1, "seed {seed}");
             }
         }

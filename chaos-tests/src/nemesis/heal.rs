@@ -3,7 +3,7 @@
 use crate::injectors;
 use crate::lab::{ATMD, Condition, Lab, LabError, Signal};
 
-use super::state::Scene;
+use super::state::Nemesis;
 
 /// What a healing found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -17,8 +17,8 @@ pub struct Healed {
 /// Ends every impairment of the network and of disks and clocks, revives every link, continues and starts every daemon.
 ///
 /// Needs no memory of the faults, so it also heals what an interrupted run left. Idempotent.
-pub fn heal_all(scene: &Scene<'_>) -> Healed {
-    let lab = scene.lab();
+pub fn heal_all(nemesis: &Nemesis<'_>) -> Healed {
+    let lab = nemesis.lab();
     let mut healed = Healed::default();
     if let Err(error) = lab.heal_network() {
         healed.failed.push(error.to_string());

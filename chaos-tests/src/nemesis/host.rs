@@ -17,10 +17,10 @@ use crate::observer::{RawPort, gratuitous_arp};
 use crate::worker::Worker;
 
 use super::error::NemesisError;
-use super::inject::{Bounds, Draw, Drawn, Harm, Place, Strike, Undo};
+use super::inject::{Bounds, Draw, Drawn, Impact, Inject, Injection, Undo};
 use super::network::impair;
 use super::process::take_down;
-use super::state::Scene;
+use super::state::Nemesis;
 use super::target::Target;
 
 /// What happens to hosts.
@@ -59,17 +59,17 @@ pub enum HostFault {
     },
 }
 
-impl Strike for HostFault {
-    fn kind(&self) -> (&'static str, Harm) {
+impl Inject for HostFault {
+    fn describe(&self) -> (&'static str, Impact) {
         match self {
-            Self::LinkDown => ("link-down", Harm::Bearable),
-            Self::SilentCut => ("silent-cut", Harm::Bearable),
-            Self::ClientsCut => ("clients-cut", Harm::Bearable),
-            Self::VipsTaken => ("vips-taken", Harm::Bearable),
-            Self::Crash => ("crash", Harm::Down),
-            Self::SmallMtu { .. } => ("small-mtu", Harm::Bearable),
-            Self::Rogue { .. } => ("rogue", Harm::Bearable),
-            Self::StaleNeighbour { .. } => ("stale-neighbour", Harm::Bearable),
+            Self::LinkDown => ("link-down", Impact::Tolerated),
+            Self::SilentCut => ("silent-cut", Impact::Tolerated),
+            Self::ClientsCut => ("clients-cut", Impact::Tolerated),
+            Self::VipsTaken => ("vips-taken", Impact::Tolerated),
+            Self::Crash => ("crash", Impact::Down),
+            Self::SmallMtu { .. } => ("small-mtu", Impact::Tolerated),
+            Self::Rogue { .. } => ("rogue", Impact::Tolerated),
+            Self::StaleNeighbour { .. } => ("stale-neighbour", Impact::Tolerated),
         }
     }
 
@@ -81,34 +81,36 @@ impl Strike for HostFault {
         }
     }
 
-    fn begin(&self, place: &Place<'_>, undo: &mut Undo) -> Result<(), NemesisError> {
-        let scene = place.scene;
-        let hosts = place.hosts(0);
+    fn begin(&self, injection: &Injection<'_>, undo: &mut Undo) -> Result<(), NemesisError> {
+        let nemesis = injection.nemesis;
+        let hosts = injection.hosts(0);
         match self {
             Self::LinkDown => hosts.iter().try_for_each(|host| {
                 let (what, name) = (format!("link {host}"), host.clone());
-                let down = || Ok(scene.lab().set_carrier(host, false)?);
-                let up = move |scene: &Scene<'_>| Ok(scene.lab().set_carrier(&name, true)?);
-                scene.hold(what, place.id, undo, down, up)
+                let down = || Ok(nemesis.lab().set_carrier(host, false)?);
+                let up = move |nemesis: &Nemesis<'_>| Ok(nemesis.lab().set_carrier(&name, true)?);
+                nemesis.hold(what, injection.id, undo, down, up)
             }),
-            Self::SilentCut => isolate(place, Frames::All, undo),
+            Self::SilentCut => isolate(injection, Frames::All, undo),
             Self::ClientsCut => {
-                let roster = scene.roster();
+                let roster = nemesis.roster();
                 let is_no_atm = |host: &&String| !roster.atms.contains(host);
                 let others: Vec<String> = roster.hosts.iter().filter(is_no_atm).cloned().collect();
                 let there = Impairment::cut(hosts, &others);
-                impair(place, vec![there.reversed(), there], undo)
+                impair(injection, vec![there.reversed(), there], undo)
             }
             Self::VipsTaken => hosts.iter().try_for_each(|host| {
                 let take =
                     "ip addr flush dev lo scope global; ip link set atmtun0 down 2>/dev/null; true";
-                shell(scene, host, take)
+                shell(nemesis, host, take)
             }),
             Self::Crash => {
-                isolate(place, Frames::All, undo)?;
-                hosts.iter().try_for_each(|host| crash(host, place, undo))
+                isolate(injection, Frames::All, undo)?;
+                hosts
+                    .iter()
+                    .try_for_each(|host| crash(host, injection, undo))
             }
-            Self::SmallMtu { bytes } => isolate(place, Frames::LongerThan(*bytes), undo),
+            Self::SmallMtu { bytes } => isolate(injection, Frames::LongerThan(*bytes), undo),
             Self::Rogue {
                 announce_every_ms,
                 answers,
@@ -116,22 +118,22 @@ impl Strike for HostFault {
                 let every = Duration::from_millis(u64::from((*announce_every_ms).max(1)));
                 // Undone the other way round: who forgets the rogue asks again at once, and it must not answer any more.
                 hosts.iter().try_for_each(|host| {
-                    announce_vips(scene, host, every, undo)?;
+                    announce_vips(nemesis, host, every, undo)?;
                     if *answers {
-                        answer_for_vips(scene, host, undo)?;
+                        answer_for_vips(nemesis, host, undo)?;
                     }
                     Ok(())
                 })
             }
             Self::StaleNeighbour { stuck, .. } => {
-                let Some(at) = place.hosts(1).first() else {
+                let Some(at) = injection.hosts(1).first() else {
                     return Ok(());
                 };
-                let mac = format_mac(scene.lab().host(at)?.mac());
+                let mac = format_mac(nemesis.lab().host(at)?.mac());
                 hosts
                     .iter()
                     .filter(|host| *host != at)
-                    .try_for_each(|host| misremember(scene, host, &mac, *stuck, undo))
+                    .try_for_each(|host| poison_neighbours(nemesis, host, &mac, *stuck, undo))
             }
         }
     }
@@ -173,9 +175,9 @@ impl Draw for HostFault {
 }
 
 /// Loses `frames` between the struck hosts and all others, in both directions.
-fn isolate(place: &Place<'_>, frames: Frames, undo: &mut Undo) -> Result<(), NemesisError> {
-    let struck = place.hosts(0);
-    let all = place.scene.roster().hosts;
+fn isolate(injection: &Injection<'_>, frames: Frames, undo: &mut Undo) -> Result<(), NemesisError> {
+    let injected = injection.hosts(0);
+    let all = injection.nemesis.roster().hosts;
     let there = |host: &String| {
         let others: Vec<String> = all.iter().filter(|other| *other != host).cloned().collect();
         Impairment {
@@ -183,15 +185,15 @@ fn isolate(place: &Place<'_>, frames: Frames, undo: &mut Undo) -> Result<(), Nem
             ..Impairment::cut(std::slice::from_ref(host), &others)
         }
     };
-    let impairments = struck.iter().map(there);
+    let impairments = injected.iter().map(there);
     let both = impairments.flat_map(|there| [there.reversed(), there]);
-    impair(place, both.collect(), undo)
+    impair(injection, both.collect(), undo)
 }
 
 /// Kills whatever the lab runs on `host`.
-fn crash(host: &str, place: &Place<'_>, undo: &mut Undo) -> Result<(), NemesisError> {
-    let scene = place.scene;
-    let record = scene.lab().record();
+fn crash(host: &str, injection: &Injection<'_>, undo: &mut Undo) -> Result<(), NemesisError> {
+    let nemesis = injection.nemesis;
+    let record = nemesis.lab().record();
     // What holds its disk mounted is no program of the host: a disk outlives a crash.
     let processes = record
         .processes
@@ -199,34 +201,34 @@ fn crash(host: &str, place: &Place<'_>, undo: &mut Undo) -> Result<(), NemesisEr
         .filter(|p| p.host == host && p.name != HOLDER);
     processes
         .map(|process| &process.name)
-        .try_for_each(|name| take_down(scene, host, name, place.id, Signal::KILL, undo))
+        .try_for_each(|name| take_down(nemesis, host, name, injection.id, Signal::KILL, undo))
 }
 
 /// Gives `host` the VIPs. It answers for them, and whatever else it gets for them ends there.
-fn answer_for_vips(scene: &Scene<'_>, host: &str, undo: &mut Undo) -> Result<(), NemesisError> {
+fn answer_for_vips(nemesis: &Nemesis<'_>, host: &str, undo: &mut Undo) -> Result<(), NemesisError> {
     let name = host.to_owned();
-    undo.push(move |scene| {
+    undo.push(move |nemesis| {
         // As long as it has an address it must not be able to reset: first the addresses, then what silences it.
         let mut script = String::new();
-        for vip in scene.lab().vips() {
+        for vip in nemesis.lab().vips() {
             script += &format!("ip addr del {vip}/32 dev eth0 2>/dev/null\n");
         }
         script += "nft 'table ip swallow; delete table ip swallow'\n";
-        shell(scene, &name, &script)
+        shell(nemesis, &name, &script)
     });
     let mut script = String::from("set -e\n");
-    for vip in scene.lab().vips() {
+    for vip in nemesis.lab().vips() {
         // A reset from here would break connections that are none of its own; it is a hole, not an enemy.
         script += &format!(
             "nft 'table ip swallow {{ chain out {{ type filter hook output priority 0; ip saddr {vip} drop; }}; }}'\n\
              ip addr replace {vip}/32 dev eth0\n"
         );
     }
-    shell(scene, host, &script)
+    shell(nemesis, host, &script)
 }
 
 /// How often a thread that announces looks whether it shall end.
-const LOOK: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Sends `frames` every so often.
 fn announcer(port: RawPort, frames: Vec<Vec<u8>>, every: Duration) -> io::Result<Worker> {
@@ -240,74 +242,74 @@ fn announcer(port: RawPort, frames: Vec<Vec<u8>>, every: Duration) -> io::Result
                 }
                 due += every;
             }
-            thread::sleep(LOOK.min(every));
+            thread::sleep(POLL_INTERVAL.min(every));
         }
     })
 }
 
 /// Announces the VIPs at `host`. Those who believed it forget it at the end.
 fn announce_vips(
-    scene: &Scene<'_>,
+    nemesis: &Nemesis<'_>,
     host: &str,
     every: Duration,
     undo: &mut Undo,
 ) -> Result<(), NemesisError> {
-    let lab = scene.lab();
-    let place = lab.host(host)?;
-    let port = RawPort::open(place.namespace(), "eth0")?;
-    let claim = |vip: Ipv4Addr| [false, true].map(|reply| gratuitous_arp(place.mac(), vip, reply));
+    let lab = nemesis.lab();
+    let host = lab.host(host)?;
+    let port = RawPort::open(host.namespace(), "eth0")?;
+    let claim = |vip: Ipv4Addr| [false, true].map(|reply| gratuitous_arp(host.mac(), vip, reply));
     let frames = lab.vips().into_iter().flat_map(claim).collect();
     let announcer = announcer(port, frames, every);
     let mut announcer = Some(announcer.map_err(NemesisError::io("start a thread"))?);
-    undo.push(move |scene| {
+    undo.push(move |nemesis| {
         drop(announcer.take());
-        let everybody = scene.roster().hosts;
+        let everybody = nemesis.roster().hosts;
         everybody
             .iter()
-            .try_for_each(|host| forget_vips(scene, host))
+            .try_for_each(|host| forget_vips(nemesis, host))
     });
     Ok(())
 }
 
 /// Writes the VIPs into the neighbours of `host`.
-fn misremember(
-    scene: &Scene<'_>,
+fn poison_neighbours(
+    nemesis: &Nemesis<'_>,
     host: &str,
     mac: &str,
     stuck: bool,
     undo: &mut Undo,
 ) -> Result<(), NemesisError> {
     let name = host.to_owned();
-    undo.push(move |scene| forget_vips(scene, &name));
+    undo.push(move |nemesis| forget_vips(nemesis, &name));
     let state = if stuck { "permanent" } else { "reachable" };
     let mut script = String::from("set -e\n");
-    for vip in scene.lab().vips() {
+    for vip in nemesis.lab().vips() {
         script += &format!("ip neigh replace {vip} lladdr {mac} dev eth0 nud {state}\n");
     }
-    shell(scene, host, &script)
+    shell(nemesis, host, &script)
 }
 
 /// Makes `host` ask anew where the VIPs are.
-fn forget_vips(scene: &Scene<'_>, host: &str) -> Result<(), NemesisError> {
+fn forget_vips(nemesis: &Nemesis<'_>, host: &str) -> Result<(), NemesisError> {
     let mut script = String::new();
-    for vip in scene.lab().vips() {
+    for vip in nemesis.lab().vips() {
         // There may be none: that is what is wanted.
         script += &format!("ip neigh del {vip} dev eth0 2>/dev/null\n");
     }
     script += "true\n";
-    shell(scene, host, &script)
+    shell(nemesis, host, &script)
 }
 
 /// Runs a script of commands that end at once.
-fn shell(scene: &Scene<'_>, host: &str, script: &str) -> Result<(), NemesisError> {
+fn shell(nemesis: &Nemesis<'_>, host: &str, script: &str) -> Result<(), NemesisError> {
     const LIMIT: Duration = Duration::from_secs(20);
-    let place = scene.lab().host(host)?;
-    let Output { status, stderr, .. } = place.exec_within(LIMIT, ["sh", "-c", script])?;
+    let inside = nemesis.lab().host(host)?;
+    let Output { status, stderr, .. } = inside.exec_within(LIMIT, ["sh", "-c", script])?;
     if status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&stderr).trim().to_owned();
+    let stderr = String::from_utf8_lossy(&stderr).trim().to_owned();
     Err(NemesisError::Ineffective(format!(
-        "a command on {host} failed ({status}): {said}"
+        "a command on {host} failed ({status}): {stderr}"
     )))
 }

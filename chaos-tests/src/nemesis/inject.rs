@@ -7,14 +7,14 @@ use crate::lab::{Lab, ROGUE_NAME};
 
 use super::error::NemesisError;
 use super::schedule::FaultId;
-use super::state::Scene;
+use super::state::Nemesis;
 use super::target::{Resolved, Target, minority_of};
 
 /// What can be made to happen to hosts.
-pub trait Strike {
+pub trait Inject {
     /// Its name in tables and pictures, as `kill` or `slow-fsync`: the same for all parameters. And what the ATMs that it
     /// strikes lose while it lasts; generators keep the sum within what the cluster promises to survive.
-    fn kind(&self) -> (&'static str, Harm);
+    fn describe(&self) -> (&'static str, Impact);
 
     /// Who else takes part in it. They are resolved together with those whom it strikes, right before [`Self::begin`].
     fn partner(&self) -> Option<Target> {
@@ -23,7 +23,7 @@ pub trait Strike {
 
     /// Makes it happen. Before each thing that it breaks it hands `undo` what restores it: after an error what was handed
     /// over until then is run.
-    fn begin(&self, place: &Place<'_>, undo: &mut Undo) -> Result<(), NemesisError>;
+    fn begin(&self, injection: &Injection<'_>, undo: &mut Undo) -> Result<(), NemesisError>;
 }
 
 /// A family that faults can be drawn from.
@@ -86,9 +86,9 @@ impl Bounds {
 
 /// What a struck ATM loses while a fault lasts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Harm {
+pub enum Impact {
     /// Time, packets, or nothing at all: as many ATMs as one likes may suffer it.
-    Bearable,
+    Tolerated,
     /// It does not run: at most a minority at one time; a fault that takes down more by design (all restarted) is alone.
     Down,
     /// What it had stored: at most a minority, and nobody else may be down meanwhile.
@@ -97,24 +97,24 @@ pub enum Harm {
 
 /// Where a fault strikes.
 #[derive(Clone, Copy)]
-pub struct Place<'a> {
-    pub scene: &'a Scene<'a>,
+pub struct Injection<'a> {
+    pub nemesis: &'a Nemesis<'a>,
     /// The fault's number in its schedule.
     pub id: FaultId,
     /// The schedule's seed and the number mixed: for what the fault leaves to chance.
     pub seed: u64,
-    /// Whom it strikes, and its [`Strike::partner`].
+    /// Whom it strikes, and its [`Inject::partner`].
     pub resolved: &'a [Resolved],
 }
 
-impl Place<'_> {
+impl Injection<'_> {
     /// 0: the hosts that it strikes. 1: those that take part.
     pub fn hosts(&self, n: usize) -> &[String] {
         self.resolved.get(n).map_or(&[], |r| &r.hosts[..])
     }
 }
 
-type UndoStep = Box<dyn FnMut(&Scene<'_>) -> Result<(), NemesisError> + Send>;
+type UndoStep = Box<dyn FnMut(&Nemesis<'_>) -> Result<(), NemesisError> + Send>;
 
 /// How a fault is undone: steps that run latest first, each until it succeeds once.
 #[derive(Default)]
@@ -126,7 +126,7 @@ impl Undo {
     /// Adds a step. It may be run again after an error, and must then do no harm.
     pub fn push(
         &mut self,
-        step: impl FnMut(&Scene<'_>) -> Result<(), NemesisError> + Send + 'static,
+        step: impl FnMut(&Nemesis<'_>) -> Result<(), NemesisError> + Send + 'static,
     ) {
         self.steps.push(Box::new(step));
     }
@@ -137,11 +137,11 @@ impl Undo {
     }
 
     /// Runs every step, also behind one that fails; those that fail stay for another call.
-    pub fn run(&mut self, scene: &Scene<'_>) -> Result<(), NemesisError> {
+    pub fn run(&mut self, nemesis: &Nemesis<'_>) -> Result<(), NemesisError> {
         let mut failed = Vec::new();
         let mut first = Ok(());
         for mut step in std::mem::take(&mut self.steps).into_iter().rev() {
-            if let Err(error) = step(scene) {
+            if let Err(error) = step(nemesis) {
                 failed.push(step);
                 first = first.and(Err(error));
             }

@@ -1,6 +1,6 @@
 //! The nemesis: faults and their order in time as data, and what makes them happen.
 //!
-//! A [`Schedule`] says when which [`Fault`] begins and ends; it is drawn from one seed, written as JSON, and replayed by anybody.
+//! A [`Schedule`] says when which [`TargetedFault`] begins and ends; it is drawn from one seed, written as JSON, and replayed by anybody.
 //! Targets are symbolic (`active`, `backup(1)`) and become hosts at the moment the fault strikes.
 //!
 //! Invariant: every fault has an end that restores what it broke, whatever else went wrong meanwhile.
@@ -26,11 +26,11 @@ mod target;
 pub use clock::ClockFault;
 pub use disk::DiskFault;
 pub use error::NemesisError;
-pub use fault::{Family, Fault, What};
+pub use fault::{Family, Fault, TargetedFault};
 pub use generate::generate;
 pub use heal::{Healed, heal_all};
 pub use host::HostFault;
-pub use inject::{Bounds, Draw, Drawn, Harm, Place, Strike, Undo};
+pub use inject::{Bounds, Draw, Drawn, Impact, Inject, Injection, Undo};
 pub use network::{Disturbance, NetworkFault};
 pub use operation::{CHANGES_MAX, OperationFault};
 pub use power::PowerFault;
@@ -38,5 +38,5 @@ pub use process::ProcessFault;
 pub use resource::ResourceFault;
 pub use runner::{Edge, Outcome, Report, Stop, run};
 pub use schedule::{Action, FaultId, STEPS_MAX, Schedule, ScheduleError, Step};
-pub use state::{Holds, Scene};
+pub use state::{Holds, Nemesis};
 pub use target::{Resolved, Roster, Target, TargetError};

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::lab::{DUPLICATE_PPM_MAX, Effect, Frames, Impairment, PPM};
 
 use super::error::NemesisError;
-use super::inject::{Bounds, Draw, Drawn, Harm, Place, Strike, Undo};
+use super::inject::{Bounds, Draw, Drawn, Impact, Inject, Injection, Undo};
 use super::target::Target;
 
 /// What happens to frames.
@@ -76,8 +76,8 @@ impl From<Disturbance> for Effect {
     }
 }
 
-impl Strike for NetworkFault {
-    fn kind(&self) -> (&'static str, Harm) {
+impl Inject for NetworkFault {
+    fn describe(&self) -> (&'static str, Impact) {
         let name = match self {
             Self::Cut { both_ways, .. } if *both_ways => "cut",
             Self::Cut { .. } => "one-way-cut",
@@ -86,7 +86,7 @@ impl Strike for NetworkFault {
             Self::Disturb { how, .. } => how.name(),
             Self::LostAnnouncements => "lost-announcements",
         };
-        (name, Harm::Bearable)
+        (name, Impact::Tolerated)
     }
 
     fn partner(&self) -> Option<Target> {
@@ -98,8 +98,8 @@ impl Strike for NetworkFault {
         }
     }
 
-    fn begin(&self, place: &Place<'_>, undo: &mut Undo) -> Result<(), NemesisError> {
-        let (first, second) = (place.hosts(0), place.hosts(1));
+    fn begin(&self, injection: &Injection<'_>, undo: &mut Undo) -> Result<(), NemesisError> {
+        let (first, second) = (injection.hosts(0), injection.hosts(1));
         let impairments = match self {
             Self::Cut { both_ways, .. } => {
                 let cut = Impairment::cut(first, second);
@@ -132,20 +132,20 @@ impl Strike for NetworkFault {
                 ..Impairment::cut(second, first)
             }],
         };
-        impair(place, impairments, undo)
+        impair(injection, impairments, undo)
     }
 }
 
 /// Puts `impairments` in place under the fault's own name.
 pub(super) fn impair(
-    place: &Place<'_>,
+    injection: &Injection<'_>,
     impairments: Vec<Impairment>,
     undo: &mut Undo,
 ) -> Result<(), NemesisError> {
-    let name = place.id.to_string();
+    let name = injection.id.to_string();
     let ended = name.clone();
-    undo.push(move |scene| Ok(scene.lab().unimpair(&ended)?));
-    Ok(place.scene.lab().impair(&name, &impairments)?)
+    undo.push(move |nemesis| Ok(nemesis.lab().unimpair(&ended)?));
+    Ok(injection.nemesis.lab().impair(&name, &impairments)?)
 }
 
 impl Disturbance {

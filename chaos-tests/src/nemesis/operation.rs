@@ -18,7 +18,7 @@ use crate::injectors::Disk;
 use crate::lab::{ATMD, Signal, with_note};
 
 use super::error::NemesisError;
-use super::inject::{Bounds, Draw, Drawn, Harm, Place, Strike, Undo};
+use super::inject::{Bounds, Draw, Drawn, Impact, Inject, Injection, Undo};
 use super::process::{take_down, wait_until_back};
 use super::target::Target;
 
@@ -47,12 +47,12 @@ pub enum OperationFault {
     LostDirectory,
 }
 
-impl Strike for OperationFault {
-    fn kind(&self) -> (&'static str, Harm) {
+impl Inject for OperationFault {
+    fn describe(&self) -> (&'static str, Impact) {
         match self {
-            Self::Failover { .. } => ("failover", Harm::Bearable),
-            Self::ConfigChurn { .. } => ("config-churn", Harm::Bearable),
-            Self::LostDirectory => ("lost-directory", Harm::Amnesia),
+            Self::Failover { .. } => ("failover", Impact::Tolerated),
+            Self::ConfigChurn { .. } => ("config-churn", Impact::Tolerated),
+            Self::LostDirectory => ("lost-directory", Impact::Amnesia),
         }
     }
 
@@ -63,19 +63,19 @@ impl Strike for OperationFault {
         }
     }
 
-    fn begin(&self, place: &Place<'_>, undo: &mut Undo) -> Result<(), NemesisError> {
-        let scene = place.scene;
+    fn begin(&self, injection: &Injection<'_>, undo: &mut Undo) -> Result<(), NemesisError> {
+        let nemesis = injection.nemesis;
         match self {
-            Self::Failover { .. } => failover(scene.cluster("failover")?, place),
+            Self::Failover { .. } => failover(nemesis.cluster("failover")?, injection),
             Self::ConfigChurn { changes, every_ms } => {
-                let cluster = scene.cluster("config-churn")?;
+                let cluster = nemesis.cluster("config-churn")?;
                 let pause = Duration::from_millis(u64::from(*every_ms));
-                churn(cluster, place, (*changes).min(CHANGES_MAX), pause)
+                churn(cluster, injection, (*changes).min(CHANGES_MAX), pause)
             }
-            Self::LostDirectory => place
+            Self::LostDirectory => injection
                 .hosts(0)
                 .iter()
-                .try_for_each(|host| lose_directory(host, place, undo)),
+                .try_for_each(|host| lose_directory(host, injection, undo)),
         }
     }
 }
@@ -103,11 +103,11 @@ impl Draw for OperationFault {
     }
 }
 
-fn failover(cluster: &Cluster, place: &Place<'_>) -> Result<(), NemesisError> {
-    let Some(active) = place.hosts(0).first() else {
+fn failover(cluster: &Cluster, injection: &Injection<'_>) -> Result<(), NemesisError> {
+    let Some(active) = injection.hosts(0).first() else {
         return Ok(());
     };
-    let to = place.hosts(1).first().map(|host| cluster.name_of(host));
+    let to = injection.hosts(1).first().map(|host| cluster.name_of(host));
     let to = to.transpose()?;
     let mut args = vec!["failover"];
     if let Some(name) = &to {
@@ -126,17 +126,17 @@ fn failover(cluster: &Cluster, place: &Place<'_>) -> Result<(), NemesisError> {
 /// Asks the host that was active: wherever the lease goes meanwhile, it relays.
 fn churn(
     cluster: &Cluster,
-    place: &Place<'_>,
+    injection: &Injection<'_>,
     changes: u32,
     pause: Duration,
 ) -> Result<(), NemesisError> {
-    let Some(host) = place.hosts(0).first() else {
+    let Some(host) = injection.hosts(0).first() else {
         return Ok(());
     };
     let mut applied = 0;
     let mut last = None;
     for change in 0..changes {
-        match change_comment(cluster, host, &format!("{}-{change}", place.id)) {
+        match change_comment(cluster, host, &format!("{}-{change}", injection.id)) {
             Ok(()) => applied += 1,
             // Between two leaders there is nobody to apply it; the next one may pass.
             Err(error) => last = Some(error),
@@ -164,9 +164,13 @@ fn change_comment(cluster: &Cluster, host: &str, mark: &str) -> Result<(), Nemes
     )))
 }
 
-fn lose_directory(host: &str, place: &Place<'_>, undo: &mut Undo) -> Result<(), NemesisError> {
-    let scene = place.scene;
-    let cluster = scene.cluster("lost-directory")?;
+fn lose_directory(
+    host: &str,
+    injection: &Injection<'_>,
+    undo: &mut Undo,
+) -> Result<(), NemesisError> {
+    let nemesis = injection.nemesis;
+    let cluster = nemesis.cluster("lost-directory")?;
     // While another ATM has no vote yet, this directory is not a minority.
     let all_vote = |status: &Status| status.active.is_some() && status.membership_change.is_empty();
     let settled = cluster.wait_for(
@@ -178,21 +182,21 @@ fn lose_directory(host: &str, place: &Place<'_>, undo: &mut Undo) -> Result<(), 
     settled.map_err(|why| NemesisError::Ineffective(why.to_string()))?;
     let (written, name) = (cluster.name_of(host)?, host.to_owned());
     let mut start = Undo::default();
-    let down = take_down(scene, host, ATMD, place.id, Signal::KILL, &mut start);
+    let down = take_down(nemesis, host, ATMD, injection.id, Signal::KILL, &mut start);
     let to_forget = Arc::new(AtomicBool::new(false));
     let lost = Arc::clone(&to_forget);
-    undo.push(move |scene| {
+    undo.push(move |nemesis| {
         // In this order: a daemon that the others still know by its old directory does not start with a new one.
         if lost.load(Ordering::Relaxed) {
-            forget(scene.cluster("lost-directory")?, &name, &written)?;
+            forget(nemesis.cluster("lost-directory")?, &name, &written)?;
             lost.store(false, Ordering::Relaxed);
         }
-        start.run(scene)?;
-        wait_until_back(scene, &name)
+        start.run(nemesis)?;
+        wait_until_back(nemesis, &name)
     });
     down?;
     to_forget.store(true, Ordering::Relaxed);
-    let data = Disk::at(scene.lab(), host)?.data()?;
+    let data = Disk::at(nemesis.lab(), host)?.data()?;
     empty(&data).map_err(NemesisError::io(format!("empty {}", data.display())))
 }
 
@@ -215,15 +219,15 @@ fn empty(directory: &Path) -> io::Result<()> {
 
 /// Lets the group forget the lost directory, asked of each other ATM until one of them has done it.
 fn forget(cluster: &Cluster, host: &str, written: &str) -> Result<(), NemesisError> {
-    let mut said = String::from("there is no other ATM");
+    let mut stderr = String::from("there is no other ATM");
     for other in cluster.others(host) {
         let answer = cluster.atmctl(&other, &["atm", "forget", written])?;
         if answer.code == Some(0) {
             return Ok(());
         }
-        said = answer.stderr.trim().to_owned();
+        stderr = answer.stderr.trim().to_owned();
     }
     Err(NemesisError::Ineffective(format!(
-        "atm forget {written}: {said}"
+        "atm forget {written}: {stderr}"
     )))
 }

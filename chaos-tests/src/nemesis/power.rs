@@ -12,9 +12,9 @@ use crate::injectors::{Class, Disk, Effect, InjectorError, Mode, Tail, disk_page
 use crate::lab::{ATMD, Condition, LabError, Signal};
 
 use super::error::NemesisError;
-use super::inject::{Bounds, Draw, Drawn, Harm, Place, Strike, Undo};
+use super::inject::{Bounds, Draw, Drawn, Impact, Inject, Injection, Undo};
 use super::process::take_down;
-use super::state::Scene;
+use super::state::Nemesis;
 use super::target::Target;
 
 /// How long a torn power cut waits for the daemon to write something; then it comes between two writes.
@@ -33,22 +33,22 @@ pub enum PowerFault {
     },
 }
 
-impl Strike for PowerFault {
-    fn kind(&self) -> (&'static str, Harm) {
+impl Inject for PowerFault {
+    fn describe(&self) -> (&'static str, Impact) {
         // Nothing that was promised is lost with an honest disk.
         match self {
-            Self::Cut => ("power-cut", Harm::Down),
-            Self::Torn { .. } => ("torn-power-cut", Harm::Down),
+            Self::Cut => ("power-cut", Impact::Down),
+            Self::Torn { .. } => ("torn-power-cut", Impact::Down),
         }
     }
 
-    fn begin(&self, place: &Place<'_>, undo: &mut Undo) -> Result<(), NemesisError> {
-        let scene = place.scene;
-        let hosts = place.hosts(0);
+    fn begin(&self, injection: &Injection<'_>, undo: &mut Undo) -> Result<(), NemesisError> {
+        let nemesis = injection.nemesis;
+        let hosts = injection.hosts(0);
         let tail = match self {
             Self::Cut => {
                 for host in hosts {
-                    match scene.lab().signal(host, ATMD, Signal::KILL) {
+                    match nemesis.lab().signal(host, ATMD, Signal::KILL) {
                         Ok(()) | Err(LabError::NotRunning { .. }) => {}
                         Err(error) => return Err(error.into()),
                     }
@@ -56,18 +56,18 @@ impl Strike for PowerFault {
                 Tail::Lost
             }
             Self::Torn { keep } => {
-                tear(scene, hosts, u64::from(*keep))?;
+                tear(nemesis, hosts, u64::from(*keep))?;
                 // The library has torn the write already; without a disk image the records know only whole ones.
                 Tail::Torn(1000)
             }
         };
         for host in hosts {
-            take_down(scene, host, ATMD, place.id, Signal::KILL, undo)?;
+            take_down(nemesis, host, ATMD, injection.id, Signal::KILL, undo)?;
         }
         for host in hosts {
-            let disk = Disk::at(scene.lab(), host)?;
+            let disk = Disk::at(nemesis.lab(), host)?;
             disk.cut_power(tail)?;
-            match disk_page(scene.lab(), host) {
+            match disk_page(nemesis.lab(), host) {
                 // Nothing hangs any more.
                 Ok(page) => page.forget_hanging()?,
                 Err(InjectorError::NoInjectors { .. }) => {}
@@ -79,9 +79,9 @@ impl Strike for PowerFault {
 }
 
 /// Has each daemon die in the middle of its next write to the log.
-fn tear(scene: &Scene<'_>, hosts: &[String], keep: u64) -> Result<(), NemesisError> {
+fn tear(nemesis: &Nemesis<'_>, hosts: &[String], keep: u64) -> Result<(), NemesisError> {
     for host in hosts {
-        disk_page(scene.lab(), host)?.set(&Effect {
+        disk_page(nemesis.lab(), host)?.set(&Effect {
             keep,
             times: 1,
             name: ".jnl".to_owned(),
@@ -90,12 +90,12 @@ fn tear(scene: &Scene<'_>, hosts: &[String], keep: u64) -> Result<(), NemesisErr
     }
     for host in hosts {
         let died = crate::cluster::wait_until("a torn write", WRITE_MAX, || {
-            match scene.lab().condition(host, ATMD) {
+            match nemesis.lab().condition(host, ATMD) {
                 Ok(Condition::Dead) => Ok(()),
                 other => Err(format!("{other:?}")),
             }
         });
-        disk_page(scene.lab(), host)?.clear(Class::Write)?;
+        disk_page(nemesis.lab(), host)?.clear(Class::Write)?;
         // One that writes nothing loses nothing.
         drop(died);
     }

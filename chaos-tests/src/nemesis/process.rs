@@ -10,9 +10,9 @@ use crate::cluster::wait_until;
 use crate::lab::{ATMD, Condition, LabError, Signal};
 
 use super::error::NemesisError;
-use super::inject::{Bounds, Draw, Drawn, Harm, Place, Strike, Undo};
+use super::inject::{Bounds, Draw, Drawn, Impact, Inject, Injection, Undo};
 use super::schedule::FaultId;
-use super::state::Scene;
+use super::state::Nemesis;
 use super::target::Target;
 
 /// How long a rolling restart waits for an ATM to be back among the others before it goes on to the next.
@@ -37,41 +37,41 @@ pub enum ProcessFault {
     RollingRestart,
 }
 
-impl Strike for ProcessFault {
-    fn kind(&self) -> (&'static str, Harm) {
+impl Inject for ProcessFault {
+    fn describe(&self) -> (&'static str, Impact) {
         match self {
-            Self::Kill => ("kill", Harm::Down),
-            Self::Terminate => ("terminate", Harm::Down),
-            Self::Stop => ("stop", Harm::Bearable),
-            Self::Restart => ("restart", Harm::Down),
-            Self::RollingRestart => ("rolling-restart", Harm::Down),
+            Self::Kill => ("kill", Impact::Down),
+            Self::Terminate => ("terminate", Impact::Down),
+            Self::Stop => ("stop", Impact::Tolerated),
+            Self::Restart => ("restart", Impact::Down),
+            Self::RollingRestart => ("rolling-restart", Impact::Down),
         }
     }
 
-    fn begin(&self, place: &Place<'_>, undo: &mut Undo) -> Result<(), NemesisError> {
-        let scene = place.scene;
-        let (hosts, id) = (place.hosts(0), place.id);
+    fn begin(&self, injection: &Injection<'_>, undo: &mut Undo) -> Result<(), NemesisError> {
+        let nemesis = injection.nemesis;
+        let (hosts, id) = (injection.hosts(0), injection.id);
         match self {
             Self::Kill => hosts
                 .iter()
-                .try_for_each(|host| take_down(scene, host, ATMD, id, Signal::KILL, undo)),
+                .try_for_each(|host| take_down(nemesis, host, ATMD, id, Signal::KILL, undo)),
             Self::Terminate => hosts
                 .iter()
-                .try_for_each(|host| take_down(scene, host, ATMD, id, Signal::TERM, undo)),
+                .try_for_each(|host| take_down(nemesis, host, ATMD, id, Signal::TERM, undo)),
             Self::Stop => hosts
                 .iter()
-                .try_for_each(|host| stop(scene, host, id, undo)),
+                .try_for_each(|host| stop(nemesis, host, id, undo)),
             Self::Restart => {
                 for host in hosts {
-                    take_down(scene, host, ATMD, id, Signal::KILL, undo)?;
+                    take_down(nemesis, host, ATMD, id, Signal::KILL, undo)?;
                 }
-                undo.run(scene)
+                undo.run(nemesis)
             }
             Self::RollingRestart => {
                 for host in hosts {
-                    take_down(scene, host, ATMD, id, Signal::TERM, undo)?;
-                    undo.run(scene)?;
-                    wait_until_back(scene, host)?;
+                    take_down(nemesis, host, ATMD, id, Signal::TERM, undo)?;
+                    undo.run(nemesis)?;
+                    wait_until_back(nemesis, host)?;
                 }
                 Ok(())
             }
@@ -108,7 +108,7 @@ fn down(host: &str, process: &str) -> String {
 
 /// Ends `process` of `host` and hands `undo` its next start. One that is down already is only kept down.
 pub(super) fn take_down(
-    scene: &Scene<'_>,
+    nemesis: &Nemesis<'_>,
     host: &str,
     process: &str,
     id: FaultId,
@@ -116,10 +116,10 @@ pub(super) fn take_down(
     undo: &mut Undo,
 ) -> Result<(), NemesisError> {
     let (on, name) = (host.to_owned(), process.to_owned());
-    undo.push(move |scene| bring_up(scene, &on, &name, id));
-    let lab = scene.lab();
+    undo.push(move |nemesis| bring_up(nemesis, &on, &name, id));
+    let lab = nemesis.lab();
     {
-        let mut holds = scene.holds();
+        let mut holds = nemesis.holds();
         holds.hold(&down(host, process), id);
         let sent = match signal {
             Signal::KILL => lab.kill(host, process),
@@ -143,22 +143,22 @@ pub(super) fn take_down(
 }
 
 /// Has nobody but the fault `id` start the daemon on `host` if it ends: [`bring_up`] does.
-pub(super) fn keep_down(scene: &Scene<'_>, host: &str, id: FaultId) {
-    scene.holds().hold(&down(host, ATMD), id);
+pub(super) fn keep_down(nemesis: &Nemesis<'_>, host: &str, id: FaultId) {
+    nemesis.holds().hold(&down(host, ATMD), id);
 }
 
 /// Starts `process` of `host` as it was started before, unless another fault keeps it down or it runs.
 pub(super) fn bring_up(
-    scene: &Scene<'_>,
+    nemesis: &Nemesis<'_>,
     host: &str,
     process: &str,
     id: FaultId,
 ) -> Result<(), NemesisError> {
-    let mut holds = scene.holds();
+    let mut holds = nemesis.holds();
     if !holds.release(&down(host, process), id) {
         return Ok(());
     }
-    let lab = scene.lab();
+    let lab = nemesis.lab();
     match lab.condition(host, process)? {
         Condition::Running => {}
         // SIGTERM of a stopped process is still to come: it ends when it goes on, and would not be started then.
@@ -167,23 +167,28 @@ pub(super) fn bring_up(
     Ok(())
 }
 
-fn stop(scene: &Scene<'_>, host: &str, id: FaultId, undo: &mut Undo) -> Result<(), NemesisError> {
-    fn signal(scene: &Scene<'_>, host: &str, signal: Signal) -> Result<(), NemesisError> {
-        match scene.lab().signal(host, ATMD, signal) {
+fn stop(
+    nemesis: &Nemesis<'_>,
+    host: &str,
+    id: FaultId,
+    undo: &mut Undo,
+) -> Result<(), NemesisError> {
+    fn signal(nemesis: &Nemesis<'_>, host: &str, signal: Signal) -> Result<(), NemesisError> {
+        match nemesis.lab().signal(host, ATMD, signal) {
             // Another fault has killed it meanwhile, and starts it.
             Ok(()) | Err(LabError::NotRunning { .. }) => Ok(()),
             Err(error) => Err(error.into()),
         }
     }
     let name = host.to_owned();
-    let stop = || signal(scene, host, Signal::STOP);
-    let go_on = move |scene: &Scene<'_>| signal(scene, &name, Signal::CONT);
-    scene.hold(format!("stopped {host}"), id, undo, stop, go_on)
+    let stop = || signal(nemesis, host, Signal::STOP);
+    let go_on = move |nemesis: &Nemesis<'_>| signal(nemesis, &name, Signal::CONT);
+    nemesis.hold(format!("stopped {host}"), id, undo, stop, go_on)
 }
 
 /// Waits until some ATM says that the one on `host` has caught up.
-pub(super) fn wait_until_back(scene: &Scene<'_>, host: &str) -> Result<(), NemesisError> {
-    let cluster = scene.cluster("rolling-restart")?;
+pub(super) fn wait_until_back(nemesis: &Nemesis<'_>, host: &str) -> Result<(), NemesisError> {
+    let cluster = nemesis.cluster("rolling-restart")?;
     let name = cluster.name_of(host)?;
     let mut asked = cluster.others(host);
     if asked.is_empty() {

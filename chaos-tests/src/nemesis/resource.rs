@@ -9,7 +9,7 @@ use crate::injectors::{Busy, Controller, Group, InjectorError, set_idle};
 use crate::lab::{ATMD, Condition};
 
 use super::error::NemesisError;
-use super::inject::{Bounds, Draw, Drawn, Harm, Place, Strike, Undo};
+use super::inject::{Bounds, Draw, Drawn, Impact, Inject, Injection, Undo};
 use super::process::{bring_up, keep_down};
 
 /// What a daemon has too little of.
@@ -37,26 +37,26 @@ pub enum ResourceFault {
     Descriptors,
 }
 
-impl Strike for ResourceFault {
-    fn kind(&self) -> (&'static str, Harm) {
+impl Inject for ResourceFault {
+    fn describe(&self) -> (&'static str, Impact) {
         match self {
-            Self::Cpu { .. } => ("cpu-limit", Harm::Bearable),
-            Self::Starve => ("cpu-starvation", Harm::Bearable),
-            Self::Memory { .. } => ("memory-limit", Harm::Down),
-            Self::Freeze => ("freeze", Harm::Bearable),
-            Self::Descriptors => ("no-descriptors", Harm::Down),
+            Self::Cpu { .. } => ("cpu-limit", Impact::Tolerated),
+            Self::Starve => ("cpu-starvation", Impact::Tolerated),
+            Self::Memory { .. } => ("memory-limit", Impact::Down),
+            Self::Freeze => ("freeze", Impact::Tolerated),
+            Self::Descriptors => ("no-descriptors", Impact::Down),
         }
     }
 
-    fn begin(&self, place: &Place<'_>, undo: &mut Undo) -> Result<(), NemesisError> {
-        let scene = place.scene;
-        for host in place.hosts(0) {
-            if scene.lab().condition(host, ATMD)? == Condition::Dead {
+    fn begin(&self, injection: &Injection<'_>, undo: &mut Undo) -> Result<(), NemesisError> {
+        let nemesis = injection.nemesis;
+        for host in injection.hosts(0) {
+            if nemesis.lab().condition(host, ATMD)? == Condition::Dead {
                 // Another fault keeps it down: it has nothing that could be taken away.
                 continue;
             }
-            let pid = scene.lab().record().process(host, ATMD)?.identity.pid;
-            let group = format!("{}-{host}-{}", scene.lab().prefix(), place.id);
+            let pid = nemesis.lab().record().process(host, ATMD)?.identity.pid;
+            let group = format!("{}-{host}-{}", nemesis.lab().prefix(), injection.id);
             match self {
                 Self::Cpu { thousandths } => {
                     match limit_cpu(&group, pid, u32::from(*thousandths), undo) {
@@ -66,16 +66,16 @@ impl Strike for ResourceFault {
                 }
                 Self::Starve => starve(pid, undo)?,
                 Self::Memory { more_kib } => {
-                    let (name, id) = (host.clone(), place.id);
-                    undo.push(move |scene| bring_up(scene, &name, ATMD, id));
-                    keep_down(scene, host, id);
+                    let (name, id) = (host.clone(), injection.id);
+                    undo.push(move |nemesis| bring_up(nemesis, &name, ATMD, id));
+                    keep_down(nemesis, host, id);
                     limit_memory(&group, pid, u64::from(*more_kib) << 10, undo)?;
                 }
                 Self::Freeze => freeze(&group, pid, undo)?,
                 Self::Descriptors => {
-                    let (name, id) = (host.clone(), place.id);
-                    undo.push(move |scene| bring_up(scene, &name, ATMD, id));
-                    keep_down(scene, host, id);
+                    let (name, id) = (host.clone(), injection.id);
+                    undo.push(move |nemesis| bring_up(nemesis, &name, ATMD, id));
+                    keep_down(nemesis, host, id);
                     limit_descriptors(pid, undo)?;
                 }
             }

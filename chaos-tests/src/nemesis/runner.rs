@@ -12,11 +12,11 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use super::error::NemesisError;
-use super::fault::Fault;
+use super::fault::TargetedFault;
 use super::heal::{Healed, heal_all};
-use super::inject::{Place, Undo};
+use super::inject::{Injection, Undo};
 use super::schedule::{FaultId, Schedule};
-use super::state::Scene;
+use super::state::Nemesis;
 use super::target::Resolved;
 use crate::clock::monotonic_ns;
 use crate::worker::lock;
@@ -33,7 +33,7 @@ pub struct Report {
     /// Which fault of the schedule.
     pub id: FaultId,
     pub edge: Edge,
-    pub fault: Fault,
+    pub fault: TargetedFault,
     /// When the schedule wanted it, in ms from its start.
     pub planned_ms: u64,
     /// CLOCK_MONOTONIC in ns when the first thing was touched.
@@ -57,11 +57,11 @@ pub enum Edge {
 /// What became of a schedule.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Outcome {
-    pub struck: usize,
+    pub injected: usize,
     /// Faults that did not, and why: nobody was active, the system refused.
     pub missed: Vec<(FaultId, String)>,
     /// Ends that failed to the last. What they left was healed by force, if it is not in `healed.failed`.
-    pub unmended: Vec<(FaultId, String)>,
+    pub unhealed: Vec<(FaultId, String)>,
     /// What the last healing found.
     pub healed: Healed,
 }
@@ -97,7 +97,7 @@ impl Stop {
     }
 }
 
-/// Runs `schedule` in `scene` from now on, until its length has passed or `stop` says so, and heals everything.
+/// Runs `schedule` in `nemesis` from now on, until its length has passed or `stop` says so, and heals everything.
 ///
 /// Blocks; the caller gives it a thread (`std::thread::scope`). `on_report` is called from the faults' threads, at each
 /// begin and each end, in the order in which they were done.
@@ -106,7 +106,7 @@ impl Stop {
 /// Goes on with a panic of `on_report`, after everything is healed.
 pub fn run(
     schedule: &Schedule,
-    scene: &Scene<'_>,
+    nemesis: &Nemesis<'_>,
     stop: &Stop,
     on_report: &(dyn Fn(Report) + Sync),
 ) -> Outcome {
@@ -115,11 +115,11 @@ pub fn run(
     let run = Run {
         seed: schedule.seed,
         started,
-        scene,
+        nemesis,
         stop,
         on_report,
         outcome: &outcome,
-        telling: Mutex::new(()),
+        reporting: Mutex::new(()),
     };
     let ran = catch_unwind(AssertUnwindSafe(|| {
         thread::scope(|threads| {
@@ -134,7 +134,7 @@ pub fn run(
         });
     }));
     let mut outcome = std::mem::take(&mut *lock(&outcome));
-    outcome.healed = heal_all(scene);
+    outcome.healed = heal_all(nemesis);
     if let Err(panic) = ran {
         std::panic::resume_unwind(panic);
     }
@@ -145,16 +145,16 @@ pub fn run(
 struct Run<'a> {
     seed: u64,
     started: Instant,
-    scene: &'a Scene<'a>,
+    nemesis: &'a Nemesis<'a>,
     stop: &'a Stop,
     on_report: &'a (dyn Fn(Report) + Sync),
     outcome: &'a Mutex<Outcome>,
     /// Held while a report is told: reports have an order.
-    telling: Mutex<()>,
+    reporting: Mutex<()>,
 }
 
 impl Run<'_> {
-    fn one(&self, id: FaultId, fault: &Fault, from_ms: u64, until_ms: u64) {
+    fn one(&self, id: FaultId, fault: &TargetedFault, from_ms: u64, until_ms: u64) {
         let mut under_way = UnderWay {
             run: self,
             undo: Undo::default(),
@@ -163,7 +163,7 @@ impl Run<'_> {
         let (resolved, begun) = self.begin(id, fault, &mut under_way.undo);
         let error = begun.err();
         match &error {
-            None => lock(self.outcome).struck += 1,
+            None => lock(self.outcome).injected += 1,
             Some(why) => lock(self.outcome).missed.push((id, why.clone())),
         }
         let report = |edge, planned_ms, t_ns, error| Report {
@@ -177,7 +177,7 @@ impl Run<'_> {
             error,
         };
         let missed = error.is_some();
-        self.tell(report(Edge::Begin, from_ms, t_ns, error));
+        self.report(report(Edge::Begin, from_ms, t_ns, error));
 
         // What could be applied of a fault that failed is undone at once.
         if !missed {
@@ -187,30 +187,30 @@ impl Run<'_> {
         let t_ns = monotonic_ns();
         let error = self.end(&mut under_way.undo);
         if let Some(why) = &error {
-            lock(self.outcome).unmended.push((id, why.clone()));
+            lock(self.outcome).unhealed.push((id, why.clone()));
         }
-        self.tell(report(Edge::End, until_ms, t_ns, error));
+        self.report(report(Edge::End, until_ms, t_ns, error));
     }
 
     /// Resolves and begins; a panic of the fault is an error of it.
     fn begin(
         &self,
         id: FaultId,
-        fault: &Fault,
+        fault: &TargetedFault,
         undo: &mut Undo,
     ) -> (Vec<Resolved>, Result<(), String>) {
-        let resolved = match self.scene.resolve(&fault.targets()) {
+        let resolved = match self.nemesis.resolve(&fault.targets()) {
             Ok(resolved) => resolved,
             Err(error) => return (Vec::new(), Err(error.to_string())),
         };
-        let place = Place {
-            scene: self.scene,
+        let injection = Injection {
+            nemesis: self.nemesis,
             id,
             seed: self.seed ^ u64::from(id.0).wrapping_mul(0x9e37_79b9_7f4a_7c15),
             resolved: &resolved,
         };
-        let begun = said(catch_unwind(AssertUnwindSafe(|| {
-            fault.strike().begin(&place, undo)
+        let begun = flatten_panic(catch_unwind(AssertUnwindSafe(|| {
+            fault.implementation().begin(&injection, undo)
         })));
         (resolved, begun)
     }
@@ -222,7 +222,7 @@ impl Run<'_> {
             if attempt > 0 {
                 thread::sleep(UNDO_PAUSE);
             }
-            last = said(catch_unwind(AssertUnwindSafe(|| undo.run(self.scene)))).err();
+            last = flatten_panic(catch_unwind(AssertUnwindSafe(|| undo.run(self.nemesis)))).err();
             if last.is_none() {
                 break;
             }
@@ -230,8 +230,8 @@ impl Run<'_> {
         last
     }
 
-    fn tell(&self, report: Report) {
-        let _order = lock(&self.telling);
+    fn report(&self, report: Report) {
+        let _order = lock(&self.reporting);
         (self.on_report)(report);
     }
 }
@@ -255,7 +255,9 @@ impl Drop for UnderWay<'_> {
     }
 }
 
-fn said(outcome: Result<Result<(), NemesisError>, Box<dyn Any + Send>>) -> Result<(), String> {
+fn flatten_panic(
+    outcome: Result<Result<(), NemesisError>, Box<dyn Any + Send>>,
+) -> Result<(), String> {
     match outcome {
         Ok(done) => done.map_err(|error| error.to_string()),
         Err(panic) => {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::fault::{Fault, What};
+use super::fault::{Fault, TargetedFault};
 
 /// Steps of one schedule: a fault every second begins and ends for 8 hours.
 pub const STEPS_MAX: usize = 57_600;
@@ -47,7 +47,7 @@ pub struct Step {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Action {
-    Begin(FaultId, Fault),
+    Begin(FaultId, TargetedFault),
     End(FaultId),
 }
 
@@ -81,7 +81,7 @@ impl Schedule {
     }
 
     /// Adds `fault` from `from_ms` until `until_ms`, cut to the schedule's length, under the next free number.
-    pub fn add(&mut self, from_ms: u64, until_ms: u64, fault: Fault) -> FaultId {
+    pub fn add(&mut self, from_ms: u64, until_ms: u64, fault: TargetedFault) -> FaultId {
         let numbers = self.steps.iter().map(|step| match &step.action {
             Action::Begin(id, _) | Action::End(id) => id.0 + 1,
         });
@@ -112,12 +112,12 @@ impl Schedule {
     /// Whether a fault of it needs a lab with the userspace switch.
     pub fn needs_switch(&self) -> bool {
         self.faults().iter().any(
-            |(_, fault, ..)| matches!(&fault.what, What::Network(fault) if fault.needs_switch()),
+            |(_, fault, ..)| matches!(&fault.kind, Fault::Network(fault) if fault.needs_switch()),
         )
     }
 
     /// Every fault with its number, begin and end in ms, in order of begin. Only of a checked schedule is it complete.
-    pub fn faults(&self) -> Vec<(FaultId, &Fault, u64, u64)> {
+    pub fn faults(&self) -> Vec<(FaultId, &TargetedFault, u64, u64)> {
         let ends: BTreeMap<FaultId, u64> = self
             .steps
             .iter()

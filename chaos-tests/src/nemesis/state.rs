@@ -10,8 +10,8 @@ use crate::lab::Lab;
 use crate::worker::lock;
 
 use super::error::NemesisError;
-use super::fault::Fault;
-use super::inject::{Place, Undo};
+use super::fault::TargetedFault;
+use super::inject::{Injection, Undo};
 use super::schedule::FaultId;
 use super::target::{Resolved, Roster, Target};
 
@@ -19,10 +19,10 @@ use super::target::{Resolved, Roster, Target};
 const ACTIVE_WAIT: Duration = Duration::from_secs(5);
 
 /// Between two rounds of asking.
-const ASK_PAUSE: Duration = Duration::from_millis(50);
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// Where faults happen.
-pub struct Scene<'a> {
+pub struct Nemesis<'a> {
     lab: &'a Lab,
     cluster: Option<&'a Cluster>,
     holds: Mutex<Holds>,
@@ -53,17 +53,17 @@ impl Holds {
     }
 }
 
-impl<'a> Scene<'a> {
+impl<'a> Nemesis<'a> {
     /// Faults in a running cluster.
-    pub fn of(cluster: &'a Cluster) -> Self {
+    pub fn new(cluster: &'a Cluster) -> Self {
         Self {
             cluster: Some(cluster),
-            ..Self::of_lab(cluster.lab())
+            ..Self::for_lab(cluster.lab())
         }
     }
 
     /// Faults in a bare lab, where nobody is active.
-    pub fn of_lab(lab: &'a Lab) -> Self {
+    pub fn for_lab(lab: &'a Lab) -> Self {
         Self {
             lab,
             cluster: None,
@@ -93,13 +93,13 @@ impl<'a> Scene<'a> {
         id: FaultId,
         undo: &mut Undo,
         begin: impl FnOnce() -> Result<(), NemesisError>,
-        mut end: impl FnMut(&Scene<'_>) -> Result<(), NemesisError> + Send + 'static,
+        mut end: impl FnMut(&Nemesis<'_>) -> Result<(), NemesisError> + Send + 'static,
     ) -> Result<(), NemesisError> {
         let held = what.clone();
-        undo.push(move |scene| {
-            let mut holds = scene.holds();
+        undo.push(move |nemesis| {
+            let mut holds = nemesis.holds();
             if holds.release(&held, id) {
-                end(scene)?;
+                end(nemesis)?;
             }
             Ok(())
         });
@@ -118,20 +118,24 @@ impl<'a> Scene<'a> {
     }
 
     /// Makes `fault` happen now. Returns whom it struck, and its end.
-    pub fn strike(&self, id: FaultId, fault: &Fault) -> Result<(Vec<String>, Undo), NemesisError> {
+    pub fn inject(
+        &self,
+        id: FaultId,
+        fault: &TargetedFault,
+    ) -> Result<(Vec<String>, Undo), NemesisError> {
         let resolved = self.resolve(&fault.targets())?;
-        let place = Place {
-            scene: self,
+        let injection = Injection {
+            nemesis: self,
             id,
             seed: u64::from(id.0),
             resolved: &resolved,
         };
         let mut undo = Undo::default();
-        if let Err(error) = fault.strike().begin(&place, &mut undo) {
+        if let Err(error) = fault.implementation().begin(&injection, &mut undo) {
             undo.run(self)?;
             return Err(error);
         }
-        Ok((place.hosts(0).to_vec(), undo))
+        Ok((injection.hosts(0).to_vec(), undo))
     }
 
     /// Who there is; nobody is asked who is active.
@@ -154,19 +158,19 @@ impl<'a> Scene<'a> {
         let cluster = self.cluster?;
         let give_up = Instant::now() + ACTIVE_WAIT;
         loop {
-            if let Some(active) = ask_all(cluster) {
+            if let Some(active) = find_active(cluster) {
                 return Some(active);
             }
             if Instant::now() >= give_up {
                 return None;
             }
-            thread::sleep(ASK_PAUSE);
+            thread::sleep(RETRY_PAUSE);
         }
     }
 }
 
 /// The first ATM that answers that it is the active one itself: what others say of it may be old.
-fn ask_all(cluster: &Cluster) -> Option<String> {
+fn find_active(cluster: &Cluster) -> Option<String> {
     let (answers, heard) = mpsc::channel();
     thread::scope(|scope| {
         for host in cluster.atms() {

@@ -14,7 +14,7 @@ use nix::sys::time::{TimeSpec, TimeVal, TimeValLike as _};
 
 use super::event::{Event, SNAP_BYTES, Scope, classify};
 use super::raw::{RawPort, listen};
-use super::split_brain::{SplitBrain, overlaps};
+use super::split_brain::{SplitBrain, split_brains};
 use crate::lab::{Lab, LabError, OBSERVER_INTERFACE, in_namespace};
 use crate::worker::{Worker, lock};
 
@@ -91,7 +91,7 @@ pub enum Verdict {
 impl Observation {
     /// Judges it.
     pub fn verdict(&self) -> Verdict {
-        let found = overlaps(&self.events);
+        let found = split_brains(&self.events);
         if !found.is_empty() {
             return Verdict::SplitBrain(found);
         }

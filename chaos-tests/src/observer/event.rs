@@ -30,9 +30,9 @@ pub enum Kind {
     /// "The VIP is at my address", unasked: sender and target protocol address are the VIP (RFC 5227 §1.1, RFC 2002 §4.6).
     GratuitousArp,
     /// "The VIP is at my address", asked.
-    ArpAnswer,
+    ArpReply,
     /// A question asked in the VIP's name; hosts learn from it as from an answer (RFC 826).
-    ArpQuestion,
+    ArpRequest,
     /// A packet for the VIP inside IPIP (RFC 2003), on its way to a server.
     Tunnelled,
     /// A packet for the VIP, not encapsulated, on its way to a server.
@@ -126,8 +126,8 @@ fn arp(packet: &[u8], scope: &Scope) -> Option<(Ipv4Addr, Kind)> {
     let target = address(packet, 24)?;
     let kind = match (target == sender, word(packet, 6)?) {
         (true, 1 | 2) => Kind::GratuitousArp,
-        (false, 1) => Kind::ArpQuestion,
-        (false, 2) => Kind::ArpAnswer,
+        (false, 1) => Kind::ArpRequest,
+        (false, 2) => Kind::ArpReply,
         _ => return None,
     };
     Some((sender, kind))
@@ -138,7 +138,7 @@ fn advertisement(packet: &[u8], scope: &Scope) -> Option<(Ipv4Addr, Kind)> {
     let target: [u8; 16] = *packet.get(48..)?.first_chunk()?;
     let kind = match (packet[6], packet[40], packet[24]) {
         (58, 136, 0xff) => Kind::GratuitousArp,
-        (58, 136, _) => Kind::ArpAnswer,
+        (58, 136, _) => Kind::ArpReply,
         _ => return None,
     };
     Some((known(twin_of(target.into())?, scope)?, kind))
@@ -261,11 +261,11 @@ mod tests {
                 gratuitous_arp(A, VIP, true),
                 Some(Kind::GratuitousArp),
             ),
-            ("answer", answer, Some(Kind::ArpAnswer)),
+            ("answer", answer, Some(Kind::ArpReply)),
             (
                 "question in the VIP's name",
                 question,
-                Some(Kind::ArpQuestion),
+                Some(Kind::ArpRequest),
             ),
             ("question about the VIP", arp_request(A, CLIENT, VIP), None),
             (

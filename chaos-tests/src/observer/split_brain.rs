@@ -16,7 +16,7 @@ use super::event::{Event, Kind, Mac};
 const OWNERSHIP_NS_MIN: u64 = 100_000_000;
 
 /// Contradictions reported at most; one is enough to fail, and a broken lease would give one per packet.
-pub const OVERLAPS_MAX: usize = 1000;
+pub const SPLIT_BRAINS_MAX: usize = 1000;
 
 /// Two ATMs spoke for one VIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,22 +26,22 @@ pub struct SplitBrain {
     pub vip: Ipv4Addr,
     pub holder: Mac,
     pub other: Mac,
-    pub kind: Contradiction,
+    pub kind: Evidence,
 }
 
 /// How two voices were noticed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Contradiction {
+pub enum Evidence {
     /// A frame of this kind from an ATM that does not hold the VIP.
-    Spoke(Kind),
+    Sent(Kind),
     /// A failover by the ATM that lost the VIP only this many nanoseconds before.
     Alternated(u64),
 }
 
 /// Consecutive frames of one ATM for one VIP. Times are nanoseconds since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Voice {
+pub struct ActivePeriod {
     pub vip: Ipv4Addr,
     pub mac: Mac,
     pub first: u64,
@@ -53,47 +53,49 @@ pub struct Voice {
 }
 
 /// Who spoke when, in the order of their first frames. Relayed frames are no voice. `events` need no order.
-pub fn voices(events: &[Event]) -> Vec<Voice> {
-    heard(events).end().0
+pub fn active_periods(events: &[Event]) -> Vec<ActivePeriod> {
+    detect(events).end().0
 }
 
-/// Every contradiction in `events`, earliest first, at most [`OVERLAPS_MAX`]. `events` need no order.
-pub fn overlaps(events: &[Event]) -> Vec<SplitBrain> {
-    heard(events).end().1
+/// Every contradiction in `events`, earliest first, at most [`SPLIT_BRAINS_MAX`]. `events` need no order.
+pub fn split_brains(events: &[Event]) -> Vec<SplitBrain> {
+    detect(events).end().1
 }
 
 /// Frames of several processors may arrive slightly out of order.
-fn heard(events: &[Event]) -> Hearing {
+fn detect(events: &[Event]) -> Detector {
     let mut ordered: Vec<_> = events.iter().collect();
     ordered.sort_by_key(|event| event.at);
-    let mut hearing = Hearing::default();
-    ordered.into_iter().for_each(|event| hearing.hear(event));
-    hearing
+    let mut detector = Detector::default();
+    ordered
+        .into_iter()
+        .for_each(|event| detector.observe(event));
+    detector
 }
 
 /// Judges one frame after the other, in the order of their times; hours of traffic become a few voices.
 ///
 /// The first ATM heard counts as the holder, whatever it says: an observation may begin in the middle of an ownership.
 #[derive(Debug, Default)]
-pub struct Hearing {
-    over: Vec<Voice>,
-    current: BTreeMap<Ipv4Addr, Voice>,
+pub struct Detector {
+    over: Vec<ActivePeriod>,
+    current: BTreeMap<Ipv4Addr, ActivePeriod>,
     holders: BTreeMap<Ipv4Addr, Mac>,
     lost: BTreeMap<(Ipv4Addr, Mac), u64>,
     found: Vec<SplitBrain>,
 }
 
-impl Hearing {
+impl Detector {
     /// The next frame.
-    pub fn hear(&mut self, event: &Event) {
+    pub fn observe(&mut self, event: &Event) {
         if event.kind == Kind::Relayed {
             return;
         }
         match self.current.get_mut(&event.vip) {
-            Some(voice) if voice.mac == event.source => voice.hear(event),
+            Some(period) if period.mac == event.source => period.observe(event),
             _ => self
                 .over
-                .extend(self.current.insert(event.vip, Voice::begin(event))),
+                .extend(self.current.insert(event.vip, ActivePeriod::begin(event))),
         }
         let holder = *self.holders.entry(event.vip).or_insert(event.source);
         if holder == event.source {
@@ -105,12 +107,12 @@ impl Hearing {
             let lost = self.lost.get(&(event.vip, event.source));
             lost.map(|at| event.at - at)
                 .filter(|away| *away < OWNERSHIP_NS_MIN)
-                .map(Contradiction::Alternated)
+                .map(Evidence::Alternated)
         } else {
-            Some(Contradiction::Spoke(event.kind))
+            Some(Evidence::Sent(event.kind))
         };
         if let Some(kind) = contradiction
-            && self.found.len() < OVERLAPS_MAX
+            && self.found.len() < SPLIT_BRAINS_MAX
         {
             self.found.push(SplitBrain {
                 at: event.at,
@@ -122,17 +124,17 @@ impl Hearing {
         }
     }
 
-    /// Who spoke, in the order of their first frames, and the first [`OVERLAPS_MAX`] contradictions.
-    pub fn end(mut self) -> (Vec<Voice>, Vec<SplitBrain>) {
+    /// Who spoke, in the order of their first frames, and the first [`SPLIT_BRAINS_MAX`] contradictions.
+    pub fn end(mut self) -> (Vec<ActivePeriod>, Vec<SplitBrain>) {
         self.over.extend(self.current.into_values());
-        self.over.sort_by_key(|voice| voice.first);
+        self.over.sort_by_key(|period| period.first);
         (self.over, self.found)
     }
 }
 
-impl Voice {
+impl ActivePeriod {
     fn begin(event: &Event) -> Self {
-        let mut voice = Self {
+        let mut period = Self {
             vip: event.vip,
             mac: event.source,
             first: event.at,
@@ -140,11 +142,11 @@ impl Voice {
             first_claim: None,
             frames: 0,
         };
-        voice.hear(event);
-        voice
+        period.observe(event);
+        period
     }
 
-    fn hear(&mut self, event: &Event) {
+    fn observe(&mut self, event: &Event) {
         self.last = event.at;
         self.frames += 1;
         if event.kind == Kind::GratuitousArp {
@@ -165,7 +167,7 @@ mod tests {
     }
 
     /// Events from words such as `A0!` (gratuitous ARP by A at 0 ms), `B5?` (answer), `A7>` (tunnelled), `A7=` (relayed).
-    fn heard(text: &str) -> Vec<Event> {
+    fn parse(text: &str) -> Vec<Event> {
         let event = |word: &str| {
             let (name, rest) = word.split_at(1);
             let (time, kind) = rest.split_at(rest.len() - 1);
@@ -175,7 +177,7 @@ mod tests {
                 vip: VIP,
                 kind: match kind {
                     "!" => Kind::GratuitousArp,
-                    "?" => Kind::ArpAnswer,
+                    "?" => Kind::ArpReply,
                     ">" => Kind::Tunnelled,
                     "=" => Kind::Relayed,
                     other => panic!("{other}"),
@@ -186,8 +188,8 @@ mod tests {
         text.split_whitespace().map(event).collect()
     }
 
-    fn judged(text: &str) -> Vec<(u64, Contradiction)> {
-        overlaps(&heard(text))
+    fn judged(text: &str) -> Vec<(u64, Evidence)> {
+        split_brains(&parse(text))
             .iter()
             .map(|t| (t.at / MS, t.kind))
             .collect()
@@ -223,27 +225,27 @@ mod tests {
 
     #[test]
     fn split_brains_are_found() {
-        use Contradiction::{Alternated, Spoke};
+        use Evidence::{Alternated, Sent};
         for (name, text, expected) in [
             (
                 "forwards after it lost the VIP",
                 "A0! A5> B10! A11>",
-                vec![(11, Spoke(Kind::Tunnelled))],
+                vec![(11, Sent(Kind::Tunnelled))],
             ),
             (
                 "answers after it lost the VIP",
                 "A0! B1000! B1001> A5000?",
-                vec![(5000, Spoke(Kind::ArpAnswer))],
+                vec![(5000, Sent(Kind::ArpReply))],
             ),
             (
                 "speaks before it claims",
                 "A0! A5> B10> B11!",
-                vec![(10, Spoke(Kind::Tunnelled))],
+                vec![(10, Sent(Kind::Tunnelled))],
             ),
             (
                 "a holder never announced",
                 "A0> B1> A2>",
-                vec![(1, Spoke(Kind::Tunnelled))],
+                vec![(1, Sent(Kind::Tunnelled))],
             ),
             (
                 "announce by turns",
@@ -263,10 +265,7 @@ mod tests {
             (
                 "both to the end",
                 "A0! A5> B1000! A1001> B1002> A1003>",
-                vec![
-                    (1001, Spoke(Kind::Tunnelled)),
-                    (1003, Spoke(Kind::Tunnelled)),
-                ],
+                vec![(1001, Sent(Kind::Tunnelled)), (1003, Sent(Kind::Tunnelled))],
             ),
         ] {
             assert_eq!(judged(text), expected, "{name}");
@@ -275,13 +274,13 @@ mod tests {
 
     #[test]
     fn vips_are_judged_apart() {
-        let mut events = heard("A0! A5>");
-        let mut second = heard("B1! B6>");
+        let mut events = parse("A0! A5>");
+        let mut second = parse("B1! B6>");
         second
             .iter_mut()
             .for_each(|e| e.vip = Ipv4Addr::new(10, 1, 0, 101));
         events.extend(second);
-        assert_eq!(overlaps(&events), []);
+        assert_eq!(split_brains(&events), []);
     }
 
     #[test]
@@ -290,12 +289,12 @@ mod tests {
         for at in 2..3000 {
             text += &format!("A{at}> ");
         }
-        assert_eq!(overlaps(&heard(&text)).len(), OVERLAPS_MAX);
+        assert_eq!(split_brains(&parse(&text)).len(), SPLIT_BRAINS_MAX);
     }
 
     #[test]
     fn voices_give_the_timeline_of_a_failover() {
-        let found = voices(&heard("A0! A5> A900> A901? B1000! B1003> B1004= B1009>"));
+        let found = active_periods(&parse("A0! A5> A900> A901? B1000! B1003> B1004= B1009>"));
         let [a, b] = found.as_slice() else {
             panic!("{found:?}")
         };

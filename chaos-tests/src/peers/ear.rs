@@ -7,7 +7,7 @@ use super::rig::vip_of;
 use crate::clock::realtime_ns;
 use crate::cluster::wait_until;
 use crate::lab::{Lab, LabError};
-use crate::observer::{Event, Kind, Mac, OVERLAPS_MAX, Observer, Prober, overlaps};
+use crate::observer::{Event, Kind, Mac, Observer, Prober, SPLIT_BRAINS_MAX, split_brains};
 
 /// How often every router that believes to hold the VIP has to say so.
 const ASKED_EVERY: Duration = Duration::from_millis(2);
@@ -86,12 +86,12 @@ fn only_owner(events: &[Event], from: u64, to: u64) -> Option<Mac> {
 
 /// For how many nanoseconds two routers spoke, and whether they still did at `end`.
 pub(super) fn split_brain(events: &[Event], end: u64) -> (u64, bool) {
-    let found = overlaps(events);
+    let found = split_brains(events);
     let (Some(first), Some(last)) = (found.first(), found.last()) else {
         return (0, false);
     };
     let asked_every = u64::try_from(ASKED_EVERY.as_nanos()).unwrap_or(u64::MAX);
     let at_the_end = |at: u64| at <= end && at + BREATH_NS >= end;
-    let lasts = found.len() == OVERLAPS_MAX || found.iter().any(|found| at_the_end(found.at));
+    let lasts = found.len() == SPLIT_BRAINS_MAX || found.iter().any(|found| at_the_end(found.at));
     (last.at - first.at + asked_every, lasts)
 }

@@ -7,26 +7,26 @@ use std::time::{Duration, Instant};
 use super::live::{Live, UnderWay};
 use crate::cluster::Cluster;
 use crate::history::{FaultStart, Op, Recorder};
-use crate::nemesis::{self, Edge, Report, Scene, Schedule, Stop};
+use crate::nemesis::{self, Edge, Nemesis, Report, Schedule, Stop};
 use crate::worker::lock;
 
 /// How long before a fault connections are opened. Opening one takes a millisecond, so the fault strikes in their middle.
 const BEFORE: Duration = Duration::from_millis(4);
 
 /// Between two looks whether the nemesis is done.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Makes `schedule` happen to its end or to an interrupt. Everything is healed when this returns, or stands among what is missing.
 pub(super) fn inject(schedule: &Schedule, cluster: &Cluster, recorder: &Recorder, live: &mut Live) {
     let stop = Stop::new();
     let under_way = live.faults.clone();
     let outcome = thread::scope(|scope| {
-        let scene = Scene::of(cluster);
+        let nemesis = Nemesis::new(cluster);
         let stopped = stop.clone();
         let begun = Instant::now();
         let runner = scope.spawn(move || {
-            let tell = |report: Report| note(&report, recorder, &under_way);
-            nemesis::run(schedule, &scene, &stopped, &tell)
+            let on_report = |report: Report| note(&report, recorder, &under_way);
+            nemesis::run(schedule, &nemesis, &stopped, &on_report)
         });
         for (_, _, from_ms, _) in schedule.faults() {
             let at = begun + Duration::from_millis(from_ms);
@@ -36,7 +36,7 @@ pub(super) fn inject(schedule: &Schedule, cluster: &Cluster, recorder: &Recorder
             live.workloads.before_fault();
         }
         while !runner.is_finished() {
-            if live.watch_until(Instant::now() + LOOK) {
+            if live.watch_until(Instant::now() + POLL_INTERVAL) {
                 stop.stop();
                 break;
             }
@@ -47,7 +47,7 @@ pub(super) fn inject(schedule: &Schedule, cluster: &Cluster, recorder: &Recorder
         Ok(outcome) => outcome,
         Err(panic) => std::panic::resume_unwind(panic),
     };
-    for (id, why) in outcome.unmended {
+    for (id, why) in outcome.unhealed {
         live.missing
             .push(format!("fault {id} was not undone: {why}"));
     }

@@ -137,15 +137,15 @@ fn rows(history: &History) -> Vec<(String, Vec<Bar>)> {
                 thin: false,
             };
             (&lease.atm, bar)
-        } else if let Op::Voice(voice) = &event.op {
+        } else if let Op::ActivePeriod(period) = &event.op {
             let bar = Bar {
-                from_ns: voice.first_ns,
-                to_ns: voice.last_ns,
-                label: format!("speaks for {}, {} frames", voice.vip, voice.frames),
+                from_ns: period.first_ns,
+                to_ns: period.last_ns,
+                label: format!("speaks for {}, {} frames", period.vip, period.frames),
                 colour: VOICE,
                 thin: true,
             };
-            (&voice.atm, bar)
+            (&period.atm, bar)
         } else {
             continue;
         };

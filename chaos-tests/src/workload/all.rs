@@ -16,9 +16,9 @@ use super::connections::Connections;
 use super::leases::Leases;
 use super::members::{self, Digest};
 use super::pace::Pace;
-use super::probe::{Probed, Probes};
+use super::probe::{ProbeResult, Probes};
 use super::versions::{self, Shared};
-use super::wire::Voices;
+use super::wire::WireMonitor;
 use crate::history::{Kind, Op, Probe, Recorder};
 use crate::lab::{LINES_PORT, Lab, LabError, in_namespace};
 use crate::worker::{Worker, lock};
@@ -27,7 +27,7 @@ use crate::worker::{Worker, lock};
 const CALL_MAX: Duration = Duration::from_secs(4);
 
 /// Between two looks at what is still missing at the end.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// What the workloads shall do.
 #[derive(Clone, Debug)]
@@ -78,7 +78,7 @@ pub struct Workloads {
     connections: Connections,
     probes: Option<Probes>,
     outages: Arc<Mutex<Outages>>,
-    voices: Voices,
+    wire: WireMonitor,
     leases: Leases,
 }
 
@@ -99,22 +99,22 @@ impl Workloads {
                 (name, namespace, host.admin_socket())
             })
             .collect();
-        let voices = Voices::start(lab)?;
+        let wire = WireMonitor::start(lab)?;
 
         let client = lab.host("client")?.namespace().to_owned();
         let vip = lab.vips().first().copied();
         let vip = vip.unwrap_or(Ipv4Addr::UNSPECIFIED);
         let service = SocketAddr::from((vip, LINES_PORT));
         let outages: Arc<Mutex<Outages>> = Arc::default();
-        let hear = {
+        let on_result = {
             let (recorder, process) = (recorder.clone(), recorder.process());
             let outages = Arc::clone(&outages);
-            move |probed: Probed| {
-                lock(&outages).take(&probed);
-                record(&recorder, process, &probed);
+            move |result: ProbeResult| {
+                lock(&outages).take(&result);
+                record(&recorder, process, &result);
             }
         };
-        let probes = Probes::start(&client, service, options.probe_interval, hear)?;
+        let probes = Probes::start(&client, service, options.probe_interval, on_result)?;
         let connections = Connections::start(&client, service, recorder.clone(), rng.next_u64())
             .map_err(LabError::io("start the connections"))?;
 
@@ -133,14 +133,14 @@ impl Workloads {
             connections,
             probes: Some(probes),
             outages,
-            voices,
+            wire,
             leases,
         })
     }
 
     /// To be called every second or so: takes over what was observed.
     pub fn follow(&mut self) -> io::Result<()> {
-        self.voices.follow();
+        self.wire.follow();
         self.leases.follow()
     }
 
@@ -175,7 +175,7 @@ impl Workloads {
         let by = Instant::now() + limit;
         loop {
             let missing = match self.same_state() {
-                Ok(applied) => match self.tell_all(applied) {
+                Ok(applied) => match self.read_all(applied) {
                     Ok(()) => return Ok(()),
                     Err(missing) => missing,
                 },
@@ -184,7 +184,7 @@ impl Workloads {
             if Instant::now() >= by {
                 return Err(missing);
             }
-            std::thread::sleep(LOOK);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
@@ -193,7 +193,7 @@ impl Workloads {
         self.settle();
         let recorder = self.shared.recorder.clone();
         drop(self.connections);
-        self.voices.finish(&recorder);
+        self.wire.finish(&recorder);
         self.leases.finish()
     }
 
@@ -232,7 +232,7 @@ impl Workloads {
         }
     }
 
-    fn tell_all(&self, applied: u64) -> Result<(), String> {
+    fn read_all(&self, applied: u64) -> Result<(), String> {
         let told = self.each(|host, atm| {
             let shared = self.shared.clone();
             Box::pin(async move {
@@ -252,7 +252,7 @@ impl Workloads {
     /// Asks each ATM from inside of its host, and returns all answers or the first that is missing.
     fn each<T: Send>(
         &self,
-        ask: impl Fn(String, Atm) -> Asking<T> + Send + Sync,
+        ask: impl Fn(String, Atm) -> Call<T> + Send + Sync,
     ) -> Result<Vec<T>, String> {
         let mut answers = Vec::new();
         for (host, namespace, socket) in &self.hosts {
@@ -269,7 +269,7 @@ impl Workloads {
     }
 }
 
-type Asking<T> = Pin<Box<dyn Future<Output = Result<T, String>> + Send>>;
+type Call<T> = Pin<Box<dyn Future<Output = Result<T, String>> + Send>>;
 
 /// What runs inside of one ATM's host. Each task has a channel of its own: one that hangs keeps nobody
 /// else waiting.
@@ -282,17 +282,17 @@ fn tasks(shared: &Shared, host: &str, socket: &Path, paces: [Pace; 3]) -> Vec<Ta
     clients.chain(digests).collect()
 }
 
-fn record(recorder: &Recorder, process: u64, probed: &Probed) {
+fn record(recorder: &Recorder, process: u64, result: &ProbeResult) {
     let probe = Probe {
         probe: "connect".to_owned(),
-        latency_ns: probed.ended_ns.saturating_sub(probed.begun_ns),
+        latency_ns: result.ended_ns.saturating_sub(result.begun_ns),
     };
-    let kind = if probed.answered {
+    let kind = if result.answered {
         Kind::Ok
     } else {
         Kind::Fail
     };
-    recorder.record(probed.ended_ns, process, kind, Op::Probe(probe));
+    recorder.record(result.ended_ns, process, kind, Op::Probe(probe));
 }
 
 /// Outages as they come, for whoever watches; the checker has its own eyes.
@@ -303,10 +303,10 @@ struct Outages {
 }
 
 impl Outages {
-    fn take(&mut self, probed: &Probed) {
-        if !probed.answered && !self.now {
+    fn take(&mut self, result: &ProbeResult) {
+        if !result.answered && !self.now {
             self.count += 1;
         }
-        self.now = !probed.answered;
+        self.now = !result.answered;
     }
 }

@@ -44,7 +44,7 @@ const FINISH_MAX: Duration = Duration::from_secs(90);
 
 /// The workload while it runs.
 pub(crate) struct Connections {
-    orders: Sender<AdminState>,
+    commands: Sender<Command>,
     keeper: Option<JoinHandle<()>>,
     counts: Arc<Counts>,
 }
@@ -56,7 +56,7 @@ pub(crate) struct Counts {
     pub(crate) broken: AtomicU64,
 }
 
-enum AdminState {
+enum Command {
     Burst,
     /// Opens and closes no more; acknowledged when none is half open or half closed.
     Settle(Sender<()>),
@@ -71,7 +71,7 @@ impl Connections {
         recorder: Recorder,
         seed: u64,
     ) -> io::Result<Self> {
-        let (orders, taken) = channel();
+        let (commands, taken) = channel();
         let counts = Arc::new(Counts::default());
         let keeper = Keeper {
             maker: Maker {
@@ -89,7 +89,7 @@ impl Connections {
             .name("connections".to_owned())
             .spawn(move || keeper.run(&taken))?;
         Ok(Self {
-            orders,
+            commands,
             keeper: Some(keeper),
             counts,
         })
@@ -101,14 +101,14 @@ impl Connections {
 
     /// Opens some at once.
     pub(crate) fn burst(&self) {
-        // Nobody takes orders any more only when the keeper is gone, and then the run has failed already.
-        let _ = self.orders.send(AdminState::Burst);
+        // Nobody takes commands any more only when the keeper is gone, and then the run has failed already.
+        let _ = self.commands.send(Command::Burst);
     }
 
     /// Opens and closes no more, and returns when none is half open or half closed: no table changes by them from now on.
     pub(crate) fn settle(&self) {
         let (done, is_done) = channel();
-        if self.orders.send(AdminState::Settle(done)).is_ok() {
+        if self.commands.send(Command::Settle(done)).is_ok() {
             let _ = is_done.recv();
         }
     }
@@ -117,7 +117,7 @@ impl Connections {
 impl Drop for Connections {
     /// Closes everything and records what became of it.
     fn drop(&mut self) {
-        let _ = self.orders.send(AdminState::Finish);
+        let _ = self.commands.send(Command::Finish);
         if let Some(keeper) = self.keeper.take() {
             let _ = keeper.join();
         }
@@ -132,7 +132,7 @@ struct Keeper {
 }
 
 impl Keeper {
-    fn run(mut self, orders: &Receiver<AdminState>) {
+    fn run(mut self, commands: &Receiver<Command>) {
         let lasting = self.maker.open(LASTING);
         let mut due = Instant::now();
         let mut opens = true;
@@ -148,16 +148,16 @@ impl Keeper {
             let next = self.live.iter().map(|(until, _)| *until).min();
             let wait = next.map_or(due, |next| next.min(due));
             let wait = if opens { wait } else { now + GROUP_INTERVAL };
-            match orders.recv_timeout(wait.saturating_duration_since(Instant::now())) {
+            match commands.recv_timeout(wait.saturating_duration_since(Instant::now())) {
                 Err(RecvTimeoutError::Timeout) => {}
-                Ok(AdminState::Burst) if opens => self.begin(BURST),
-                Ok(AdminState::Burst) => {}
-                Ok(AdminState::Settle(done)) => {
+                Ok(Command::Burst) if opens => self.begin(BURST),
+                Ok(Command::Burst) => {}
+                Ok(Command::Settle(done)) => {
                     opens = false;
                     self.rest();
                     let _ = done.send(());
                 }
-                Ok(AdminState::Finish) | Err(RecvTimeoutError::Disconnected) => break,
+                Ok(Command::Finish) | Err(RecvTimeoutError::Disconnected) => break,
             }
         }
         self.end_all();

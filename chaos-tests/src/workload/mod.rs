@@ -24,4 +24,4 @@ mod wire;
 
 pub use all::{Options, Progress, Workloads};
 pub(crate) use leases::LOG_FILTER;
-pub use probe::{PATIENCE, Probed, Probes};
+pub use probe::{PROBE_TIMEOUT, ProbeResult, Probes};

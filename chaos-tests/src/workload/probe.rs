@@ -17,7 +17,7 @@ use crate::lab::LabError;
 use crate::worker::Worker;
 
 /// How long a probe waits. Longer than a held SYN ever takes in a cluster that works, shorter than the first repeated SYN.
-pub const PATIENCE: Duration = Duration::from_millis(500);
+pub const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A greeting that asks for no lines within the life of a probe.
 const HELLO: &[u8] = b"HELLO probe 60000\n";
@@ -27,7 +27,7 @@ const WELCOME: &[u8] = b"WELCOME ";
 
 /// One probe that is over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Probed {
+pub struct ProbeResult {
     /// Its number, from 0.
     pub number: u64,
     /// When the SYN was sent: nanoseconds of the monotonic clock.
@@ -44,12 +44,12 @@ pub struct Probes {
 }
 
 impl Probes {
-    /// Probes `address` from the network namespace `namespace` every `interval`, and tells `hear` of each probe.
+    /// Probes `address` from the network namespace `namespace` every `interval`, and tells `on_result` of each probe.
     pub fn start(
         namespace: &str,
         address: SocketAddr,
         interval: Duration,
-        hear: impl FnMut(Probed) + Send + 'static,
+        on_result: impl FnMut(ProbeResult) + Send + 'static,
     ) -> Result<Self, LabError> {
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC);
         let series = Series {
@@ -57,7 +57,7 @@ impl Probes {
             interval,
             epoll: epoll.map_err(|error| LabError::io("start the probes")(error.into()))?,
             under_way: BTreeMap::new(),
-            hear,
+            on_result,
         };
         let worker = Worker::start_inside(namespace, "probes", move |stop| series.run(stop))?;
         Ok(Self { _worker: worker })
@@ -68,9 +68,9 @@ struct Series<H> {
     address: SocketAddr,
     interval: Duration,
     epoll: OwnedFd,
-    /// By number, hence by age. At most [`PATIENCE`] / interval.
+    /// By number, hence by age. At most [`PROBE_TIMEOUT`] / interval.
     under_way: BTreeMap<u64, Probe>,
-    hear: H,
+    on_result: H,
 }
 
 struct Probe {
@@ -82,7 +82,7 @@ struct Probe {
     welcomed: usize,
 }
 
-impl<H: FnMut(Probed)> Series<H> {
+impl<H: FnMut(ProbeResult)> Series<H> {
     fn run(mut self, stop: &AtomicBool) {
         let mut due = Instant::now();
         let mut number = 0;
@@ -126,7 +126,7 @@ impl<H: FnMut(Probed)> Series<H> {
                 self.under_way.insert(number, probe);
             }
             // No route, no port: as unavailable as it gets.
-            Err(_) => (self.hear)(Probed {
+            Err(_) => (self.on_result)(ProbeResult {
                 number,
                 begun_ns,
                 ended_ns: monotonic_ns(),
@@ -149,7 +149,7 @@ impl<H: FnMut(Probed)> Series<H> {
 
     fn give_up(&mut self) {
         while let Some((number, probe)) = self.under_way.first_key_value()
-            && probe.begun.elapsed() >= PATIENCE
+            && probe.begun.elapsed() >= PROBE_TIMEOUT
         {
             let number = *number;
             self.end(number, false);
@@ -158,7 +158,7 @@ impl<H: FnMut(Probed)> Series<H> {
 
     fn end(&mut self, number: u64, answered: bool) {
         if let Some(probe) = self.under_way.remove(&number) {
-            (self.hear)(Probed {
+            (self.on_result)(ProbeResult {
                 number,
                 begun_ns: probe.begun_ns,
                 ended_ns: monotonic_ns(),

@@ -6,31 +6,31 @@ use std::time::Duration;
 use crate::clock::{monotonic_ns, realtime_ns};
 use crate::history::{Observation, Op, Recorder, facts};
 use crate::lab::{Lab, LabError};
-use crate::observer::{Event, Hearing, Mac, Observer, Prober};
+use crate::observer::{Detector, Event, Mac, Observer, Prober};
 
 /// How often every ATM that believes in itself is asked to say so.
-const ASK_INTERVAL: Duration = Duration::from_millis(10);
+const PROBE_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Frames of several processors may reach the observer this much out of order.
 const DISORDER_NS: u64 = 50_000_000;
 
 /// The observation while it runs.
-pub(crate) struct Voices {
+pub(crate) struct WireMonitor {
     observer: Observer,
     _prober: Prober,
-    heard: Heard,
+    buffer: ReorderBuffer,
     names: BTreeMap<Mac, String>,
 }
 
 /// What was heard so far, and frames that may still be overtaken by earlier ones.
 #[derive(Default)]
-struct Heard {
-    hearing: Hearing,
+struct ReorderBuffer {
+    detector: Detector,
     waiting: Vec<Event>,
     frames: u64,
 }
 
-impl Voices {
+impl WireMonitor {
     /// Begins to observe.
     pub(crate) fn start(lab: &Lab) -> Result<Self, LabError> {
         let observer = Observer::start(lab)?;
@@ -39,8 +39,8 @@ impl Voices {
         let atms = lab.hosts().into_iter().filter(|host| host.is_atm());
         Ok(Self {
             observer,
-            _prober: Prober::start(lab, vip, ASK_INTERVAL)?,
-            heard: Heard::default(),
+            _prober: Prober::start(lab, vip, PROBE_INTERVAL)?,
+            buffer: ReorderBuffer::default(),
             names: atms
                 .map(|host| (host.mac(), host.name().to_owned()))
                 .collect(),
@@ -49,27 +49,27 @@ impl Voices {
 
     /// Takes over what was heard, so that the observer's memory stays small. To be called every second or so.
     pub(crate) fn follow(&mut self) {
-        self.heard.take(self.observer.take(), DISORDER_NS);
+        self.buffer.take(self.observer.take(), DISORDER_NS);
     }
 
     /// Ends the observation and records what was heard.
     pub(crate) fn finish(self, recorder: &Recorder) {
-        let (mut heard, rest) = (self.heard, self.observer.stop());
-        heard.take(rest.events, 0);
+        let (mut buffer, rest) = (self.buffer, self.observer.stop());
+        buffer.take(rest.events, 0);
         recorder.fact(Op::Observation(Observation {
-            frames: heard.frames,
+            frames: buffer.frames,
             overflow: rest.overflow,
             missed: rest.missed,
             complete: rest.complete,
         }));
         let offset_ns = i128::from(realtime_ns()) - i128::from(monotonic_ns());
-        for (t_ns, fact) in facts(heard.hearing, offset_ns, &self.names) {
+        for (t_ns, fact) in facts(buffer.detector, offset_ns, &self.names) {
             recorder.fact_at(t_ns, fact);
         }
     }
 }
 
-impl Heard {
+impl ReorderBuffer {
     /// Judges all frames but those of the last `disorder_ns`.
     fn take(&mut self, events: Vec<Event>, disorder_ns: u64) {
         self.frames += events.len() as u64;
@@ -79,7 +79,7 @@ impl Heard {
         let settled = last.saturating_sub(disorder_ns);
         let end = self.waiting.partition_point(|event| event.at <= settled);
         for event in self.waiting.drain(..end) {
-            self.hearing.hear(&event);
+            self.detector.observe(&event);
         }
     }
 }
@@ -100,17 +100,17 @@ mod tests {
             kind,
             flow: None,
         };
-        let mut heard = Heard::default();
+        let mut buffer = ReorderBuffer::default();
         let failover = event(1000, 2, Kind::GratuitousArp);
-        heard.take(vec![event(0, 1, Kind::Tunnelled), failover], DISORDER_NS);
+        buffer.take(vec![event(0, 1, Kind::Tunnelled), failover], DISORDER_NS);
         // The old ATM's last frame took another way.
         let late = event(990, 1, Kind::Tunnelled);
-        heard.take(vec![late, event(2000, 2, Kind::Tunnelled)], DISORDER_NS);
-        heard.take(Vec::new(), 0);
-        let (voices, contradictions) = heard.hearing.end();
+        buffer.take(vec![late, event(2000, 2, Kind::Tunnelled)], DISORDER_NS);
+        buffer.take(Vec::new(), 0);
+        let (voices, contradictions) = buffer.detector.end();
         assert_eq!((voices.len(), contradictions.len()), (2, 0), "{voices:?}");
         assert_eq!(
-            (voices[0].frames, voices[1].frames, heard.frames),
+            (voices[0].frames, voices[1].frames, buffer.frames),
             (2, 2, 4)
         );
     }

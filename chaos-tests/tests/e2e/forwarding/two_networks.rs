@@ -7,7 +7,7 @@ use std::time::Duration;
 use chaos_tests::cluster::{Cluster, SETTLE_MAX, Trouble, steady_configuration_on, wait_until};
 use chaos_tests::forwarding::{Family, Path, Rig, SCENARIOS, none_lost};
 use chaos_tests::lab::{Lab, has_ipv6, ready};
-use chaos_tests::observer::{Observer, Prober, Verdict, voices};
+use chaos_tests::observer::{Observer, Prober, Verdict, active_periods};
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -37,14 +37,14 @@ fn single_owner_on_both_sides(networks: usize, trouble: Trouble) {
 
     drop(prober);
     let observation = observer.stop();
-    let heard = voices(&observation.events);
+    let heard = active_periods(&observation.events);
     assert_eq!(observation.verdict(), Verdict::SingleOwner, "{heard:#?}");
     // The gateway went with the virtual address, and never alone.
     let new = cluster.lab().host(&injected.after).unwrap().mac();
     let claimed = |address| {
         heard
             .iter()
-            .any(|voice| (voice.vip, voice.mac) == (address, new))
+            .any(|period| (period.vip, period.mac) == (address, new))
     };
     let gateway = cluster.lab().record().gateway.unwrap();
     assert!(claimed(cluster.vip()) && claimed(gateway), "{heard:#?}");
@@ -115,7 +115,7 @@ fn loses_either_iface(cluster: &Cluster) {
             .unwrap();
     }
     let observation = observer.stop();
-    let heard = voices(&observation.events);
+    let heard = active_periods(&observation.events);
     assert_eq!(observation.verdict(), Verdict::SingleOwner, "{heard:#?}");
     // The virtual address and the gateway have each moved twice.
     assert!(heard.len() >= 4, "{heard:#?}");

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use chaos_tests::cluster::{Cluster, SETTLE_MAX, Trouble};
 use chaos_tests::lab::ready;
-use chaos_tests::observer::{Kind, Observer, Prober, Verdict, voices};
+use chaos_tests::observer::{Kind, Observer, Prober, Verdict, active_periods};
 
 /// Every ATM that believes in itself is asked for the VIP this often.
 const PROBE_INTERVAL: Duration = Duration::from_millis(2);
@@ -32,20 +32,20 @@ fn single_owner_under(trouble: Trouble) {
     drop(prober);
     let observation = observer.stop();
     let verdict = observation.verdict();
-    let heard = voices(&observation.events);
+    let heard = active_periods(&observation.events);
     assert_eq!(verdict, Verdict::SingleOwner, "{heard:#?}");
 
     // It proves something only if both ATMs spoke, in this order, and were asked and given packets. A failover for want of
     // processor time in between breaks no promise.
     let mac = |host: &str| cluster.lab().host(host).unwrap().mac();
     let speakers = [mac(&injected.before), mac(&injected.after)];
-    let first = |speaker| heard.iter().position(|voice| voice.mac == speaker);
-    let last = |speaker| heard.iter().rposition(|voice| voice.mac == speaker);
+    let first = |speaker| heard.iter().position(|period| period.mac == speaker);
+    let last = |speaker| heard.iter().rposition(|period| period.mac == speaker);
     assert!(
         first(speakers[0]).is_some() && first(speakers[0]) < last(speakers[1]),
         "{heard:#?}"
     );
-    for kind in [Kind::ArpAnswer, Kind::Tunnelled] {
+    for kind in [Kind::ArpReply, Kind::Tunnelled] {
         for speaker in &speakers {
             let said = observation
                 .events

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use chaos_tests::cluster::{Cluster, SETTLE_MAX, Trouble, steady_configuration, wait_until};
 use chaos_tests::lab::{Lab, ready};
-use chaos_tests::observer::{Observer, Prober, Verdict, overlaps};
+use chaos_tests::observer::{Observer, Prober, Verdict, split_brains};
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -33,7 +33,7 @@ fn split_brain_under(trouble: Trouble) {
     // Found while it happens, or the wait says what was heard instead.
     wait_until("two voices", SETTLE_MAX, || {
         let heard = observer.events_from(0);
-        if overlaps(&heard).is_empty() {
+        if split_brains(&heard).is_empty() {
             return Err(format!("one voice in {} frames", heard.len()));
         }
         Ok(())

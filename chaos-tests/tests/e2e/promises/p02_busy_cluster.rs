@@ -4,7 +4,7 @@ use chaos_tests::cluster::{Cluster, SETTLE_MAX, Trouble, steady_configuration, w
 use chaos_tests::injectors::Injectors;
 use chaos_tests::lab::{ATMD, Fault, Lab, program, ready};
 use chaos_tests::lines::Churn;
-use chaos_tests::nemesis::{self, DiskFault, FaultId, Scene, Target, What};
+use chaos_tests::nemesis::{self, DiskFault, FaultId, Nemesis, Target};
 
 /// New connections a second, and the lines of each.
 const OPENINGS: u32 = 600;
@@ -56,19 +56,19 @@ fn either_backup_may_stop_or_slow_down() {
             is_well.then_some(()).ok_or(said)
         })
         .unwrap();
-        let scene = Scene::of(cluster);
+        let nemesis = Nemesis::new(cluster);
         for (id, backup) in (1..).zip(cluster.others(&cluster.active().unwrap().0)) {
             cluster.lab().fault(Fault::Stop, &backup).unwrap();
             go_on();
             cluster.lab().fault(Fault::Cont, &backup).unwrap();
-            let slow = What::Disk(DiskFault::SlowSync {
+            let slow = nemesis::Fault::Disk(DiskFault::SlowSync {
                 ms: 100,
                 jitter_ms: 0,
             });
-            let slow = nemesis::Fault::new(Target::Host(backup), slow);
-            let (_, mut undo) = scene.strike(FaultId(id), &slow).unwrap();
+            let slow = nemesis::TargetedFault::new(Target::Host(backup), slow);
+            let (_, mut undo) = nemesis.inject(FaultId(id), &slow).unwrap();
             go_on();
-            undo.run(&scene).unwrap();
+            undo.run(&nemesis).unwrap();
         }
     });
 }
@@ -82,15 +82,15 @@ fn either_backup_takes_over() {
         for _ in 0..2 {
             // A backup with a slow disk is the one that the leader lets fall behind.
             let (active, _) = cluster.active().unwrap();
-            let (scene, late) = (Scene::of(cluster), cluster.others(&active).remove(0));
-            let slow = What::Disk(DiskFault::SlowSync {
+            let (nemesis, late) = (Nemesis::new(cluster), cluster.others(&active).remove(0));
+            let slow = nemesis::Fault::Disk(DiskFault::SlowSync {
                 ms: 10,
                 jitter_ms: 0,
             });
-            let slow = nemesis::Fault::new(Target::Host(late.clone()), slow);
-            let (_, mut undo) = scene.strike(FaultId(1), &slow).unwrap();
+            let slow = nemesis::TargetedFault::new(Target::Host(late.clone()), slow);
+            let (_, mut undo) = nemesis.inject(FaultId(1), &slow).unwrap();
             go_on();
-            undo.run(&scene).unwrap();
+            undo.run(&nemesis).unwrap();
             let name = cluster.name_of(&late).unwrap();
             wait_until("the switchover", SETTLE_MAX, || {
                 let answer = cluster.atmctl(&active, &["failover", "--to", &name]);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use chaos_tests::cluster::{Cluster, SETTLE_MAX, Trouble};
 use chaos_tests::lab::ready;
-use chaos_tests::observer::{Kind, Observer, Prober, voices};
+use chaos_tests::observer::{Kind, Observer, Prober, active_periods};
 
 const CONNECTIONS: usize = 80;
 
@@ -60,16 +60,16 @@ fn the_gate_holds_under(trouble: Trouble) {
 
     // The same as the wire tells it: not one frame, of whatever kind, before the lease began.
     let mac = cluster.lab().host(&injected.after).unwrap().mac();
-    let heard = voices(&observation.events);
-    let voice = heard.iter().rfind(|voice| voice.mac == mac).unwrap();
+    let heard = active_periods(&observation.events);
+    let period = heard.iter().rfind(|period| period.mac == mac).unwrap();
     assert!(
-        voice.first + CLOCKS_AGREE_NS >= claimed,
+        period.first + CLOCKS_AGREE_NS >= claimed,
         "{} before {claimed}: {heard:#?}",
-        voice.first
+        period.first
     );
     assert_eq!(
-        voice.first_claim,
-        Some(voice.first),
+        period.first_claim,
+        Some(period.first),
         "its first frame announces it: {heard:#?}"
     );
 

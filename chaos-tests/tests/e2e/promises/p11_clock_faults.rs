@@ -3,7 +3,9 @@
 use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration};
 use chaos_tests::injectors::{Injectors, clock_page};
 use chaos_tests::lab::{ATMD, Lab, program, ready, skipped};
-use chaos_tests::nemesis::{ClockFault, Fault, FaultId, ResourceFault, Scene, Target, What};
+use chaos_tests::nemesis::{
+    ClockFault, Fault, FaultId, Nemesis, ResourceFault, Target, TargetedFault,
+};
 
 #[test]
 fn wrong_clocks_and_pauses_break_no_connection() {
@@ -23,18 +25,18 @@ fn wrong_clocks_and_pauses_break_no_connection() {
         skipped("the vDSO cannot be changed");
         return;
     }
-    let scene = Scene::of(&cluster);
+    let nemesis = Nemesis::new(&cluster);
     let lines = cluster.lines(20).unwrap();
     let under = |fault| {
-        let fault = Fault::new(Target::Active, fault);
-        let (_, mut undo) = scene.strike(FaultId(1), &fault).unwrap();
+        let fault = TargetedFault::new(Target::Active, fault);
+        let (_, mut undo) = nemesis.inject(FaultId(1), &fault).unwrap();
         cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-        undo.run(&scene).unwrap();
+        undo.run(&nemesis).unwrap();
         cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
     };
     let (before, status) = cluster.active().unwrap();
     for ms in [3_600_000, -3_600_000] {
-        under(What::Clock(ClockFault::Wall { ms }));
+        under(Fault::Clock(ClockFault::Wall { ms }));
     }
     let (after, now) = cluster.active().unwrap();
     assert_eq!(
@@ -43,10 +45,10 @@ fn wrong_clocks_and_pauses_break_no_connection() {
         "a wall clock that steps is nobody's business"
     );
     for millionths in [50_000, -50_000] {
-        under(What::Clock(ClockFault::Rate { millionths }));
+        under(Fault::Clock(ClockFault::Rate { millionths }));
     }
-    under(What::Clock(ClockFault::Suspend { ms: 5_000 }));
-    under(What::Resource(ResourceFault::Starve));
+    under(Fault::Clock(ClockFault::Suspend { ms: 5_000 }));
+    under(Fault::Resource(ResourceFault::Starve));
     let report = lines.finish(SETTLE_MAX);
     assert!(report.is_unbroken(), "{report:#?}");
 }

@@ -9,7 +9,7 @@ use chaos_tests::cluster::{Applied, Cluster, SETTLE_MAX, steady_configuration, w
 use chaos_tests::injectors::{Class, Count, Disk, DiskKind, Injectors, disk_page};
 use chaos_tests::lab::{ATMD, Condition, Lab, program, ready};
 use chaos_tests::nemesis::{
-    DiskFault, Fault, FaultId, PowerFault, Scene, Target, Undo, What, heal_all,
+    DiskFault, Fault, FaultId, Nemesis, PowerFault, Target, TargetedFault, Undo, heal_all,
 };
 
 /// A cluster whose ATMs have disks that can fail.
@@ -23,9 +23,9 @@ fn cluster_of(text: String, injectors: &Injectors) -> Cluster {
 }
 
 /// Begins a fault; returns whom it struck, and its end.
-fn begin(scene: &Scene<'_>, number: u32, on: Target, what: What) -> (Vec<String>, Undo) {
-    let fault = Fault::new(on, what);
-    scene.strike(FaultId(number), &fault).unwrap()
+fn begin(nemesis: &Nemesis<'_>, number: u32, on: Target, what: Fault) -> (Vec<String>, Undo) {
+    let fault = TargetedFault::new(on, what);
+    nemesis.inject(FaultId(number), &fault).unwrap()
 }
 
 /// Applies one more version of the configuration and returns its number.
@@ -43,16 +43,16 @@ fn an_active_atm_whose_disk_hangs_falls_silent_and_another_takes_over() {
         return;
     }
     let cluster = cluster(&Injectors::for_disk_faults());
-    let scene = Scene::of(&cluster);
+    let nemesis = Nemesis::new(&cluster);
     let lines = cluster.lines(20).unwrap();
     let (active, before) = cluster.active().unwrap();
 
     // Nobody waits for whoever reads the log.
     let (_, mut undo) = begin(
-        &scene,
+        &nemesis,
         3,
         Target::Host(active.clone()),
-        What::Disk(DiskFault::StuckLog),
+        Fault::Disk(DiskFault::StuckLog),
     );
     apply(&cluster, &active, "while the log is stuck");
     let struck = disk_page(cluster.lab(), &active).unwrap();
@@ -61,14 +61,14 @@ fn an_active_atm_whose_disk_hangs_falls_silent_and_another_takes_over() {
         .wait(Class::Log, "its log hangs", SETTLE_MAX, hangs)
         .unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-    undo.run(&scene).unwrap();
+    undo.run(&nemesis).unwrap();
 
     // Slow, but patient enough: nobody is deposed for it.
-    let slow = What::Disk(DiskFault::SlowSync {
+    let slow = Fault::Disk(DiskFault::SlowSync {
         ms: 20,
         jitter_ms: 20,
     });
-    let (slowed, mut undo) = begin(&scene, 1, Target::Active, slow);
+    let (slowed, mut undo) = begin(&nemesis, 1, Target::Active, slow);
     let version = apply(&cluster, &slowed[0], "through a slow disk");
     let struck = disk_page(cluster.lab(), &slowed[0]).unwrap();
     struck
@@ -76,13 +76,18 @@ fn an_active_atm_whose_disk_hangs_falls_silent_and_another_takes_over() {
             count.struck > 0
         })
         .unwrap();
-    undo.run(&scene).unwrap();
+    undo.run(&nemesis).unwrap();
 
     let (active, before) = match cluster.active().unwrap() {
         (host, status) if host == active => (host, before.epoch.max(status.epoch)),
         (host, status) => (host, status.epoch),
     };
-    let (struck, mut undo) = begin(&scene, 2, Target::Active, What::Disk(DiskFault::HangSync));
+    let (struck, mut undo) = begin(
+        &nemesis,
+        2,
+        Target::Active,
+        Fault::Disk(DiskFault::HangSync),
+    );
     assert_eq!(struck, std::slice::from_ref(&active));
     // A connection that opens has something written.
     let churn = cluster.churn(20, 3).unwrap();
@@ -107,7 +112,7 @@ fn an_active_atm_whose_disk_hangs_falls_silent_and_another_takes_over() {
         .unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
 
-    undo.run(&scene).unwrap();
+    undo.run(&nemesis).unwrap();
     let whole = cluster.wait_until_whole(SETTLE_MAX).unwrap();
     assert_eq!(whole.config_version, version);
     let log = cluster.log(&active).unwrap();
@@ -127,8 +132,8 @@ fn slow_disks_at_all_backups_depose_nobody() {
         disk: DiskKind::Memory { mib: 80 },
         ..Injectors::for_disk_faults()
     });
-    let scene = Scene::of(&cluster);
-    let slow = What::Disk(DiskFault::SlowSync {
+    let nemesis = Nemesis::new(&cluster);
+    let slow = Fault::Disk(DiskFault::SlowSync {
         ms: 600,
         jitter_ms: 0,
     });
@@ -138,10 +143,10 @@ fn slow_disks_at_all_backups_depose_nobody() {
         let before = cluster.wait_until_whole(SETTLE_MAX).unwrap();
         let active = cluster.active().unwrap().0;
         let number = numbers.next().unwrap();
-        let (_, mut undo) = begin(&scene, number, Target::BackupMajority, slow.clone());
+        let (_, mut undo) = begin(&nemesis, number, Target::BackupMajority, slow.clone());
         let text = format!("# {number}\n{}", steady_configuration(3, 3).unwrap());
         let answer = cluster.apply(&active, &text, &[]).unwrap();
-        undo.run(&scene).unwrap();
+        undo.run(&nemesis).unwrap();
         let after = cluster.wait_until_whole(SETTLE_MAX).unwrap();
         let has_stayed = answer.code == Some(0) && after.epoch == before.epoch;
         has_stayed
@@ -162,7 +167,7 @@ fn a_backup_whose_disk_is_full_says_so_and_comes_back() {
         ..Injectors::default()
     };
     let cluster = cluster_of(steady_configuration(3, 3).unwrap(), &injectors);
-    let scene = Scene::of(&cluster);
+    let nemesis = Nemesis::new(&cluster);
     let lines = cluster.lines(20).unwrap();
     let (active, before) = cluster.active().unwrap();
     for (number, fault, said) in [
@@ -174,7 +179,7 @@ fn a_backup_whose_disk_is_full_says_so_and_comes_back() {
         (2, DiskFault::FailSync, "Input/output error"),
         (3, DiskFault::ReadOnly, "Read-only file system"),
     ] {
-        let (struck, mut undo) = begin(&scene, number, Target::Backup(1), What::Disk(fault));
+        let (struck, mut undo) = begin(&nemesis, number, Target::Backup(1), Fault::Disk(fault));
         let struck = &struck[0];
         // The others are a majority: the change is committed all the same.
         let version = apply(&cluster, &active, &format!("version of fault {number}"));
@@ -185,10 +190,10 @@ fn a_backup_whose_disk_is_full_says_so_and_comes_back() {
         })
         .unwrap();
         cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-        undo.run(&scene).unwrap();
+        undo.run(&nemesis).unwrap();
         let whole = cluster.wait_until_whole(SETTLE_MAX).or_else(|_| {
             // It was about to end when its disk was mended, and is started now.
-            let _tried = heal_all(&scene);
+            let _tried = heal_all(&nemesis);
             cluster.wait_until_whole(SETTLE_MAX)
         });
         let whole = whole.unwrap();
@@ -211,7 +216,7 @@ fn a_power_cut_of_one_or_of_all_loses_nothing_that_was_acknowledged() {
     let injectors = Injectors::for_disk_faults();
     let _ = writeln!(std::io::stderr(), "power cuts of {:?}", injectors.disk);
     let cluster = cluster(&injectors);
-    let scene = Scene::of(&cluster);
+    let nemesis = Nemesis::new(&cluster);
     let lines = cluster.lines(30).unwrap();
     let mut epoch = 0;
     for (number, on, fault) in [
@@ -224,13 +229,13 @@ fn a_power_cut_of_one_or_of_all_loses_nothing_that_was_acknowledged() {
         let known = cluster.connections(&active).unwrap();
         // Something is always being written.
         let churn = cluster.churn(50, 2).unwrap();
-        let (struck, mut undo) = begin(&scene, number, on, What::Power(fault));
+        let (struck, mut undo) = begin(&nemesis, number, on, Fault::Power(fault));
         for host in &struck {
             let condition = cluster.lab().condition(host, ATMD).unwrap();
             assert_eq!(condition, Condition::Dead, "{host}");
         }
         drop(churn);
-        undo.run(&scene).unwrap();
+        undo.run(&nemesis).unwrap();
         let whole = cluster.wait_until_whole(SETTLE_MAX).unwrap();
         assert_eq!(whole.config_version, version);
         assert!(whole.epoch > epoch, "{whole:?}");

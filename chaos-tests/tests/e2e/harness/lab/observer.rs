@@ -8,8 +8,8 @@ use std::time::Duration;
 use crate::harness::lab::probing::lab;
 use chaos_tests::lab::{Fault, Lab, OBSERVER_INTERFACE};
 use chaos_tests::observer::{
-    Contradiction, Kind, Mac, Observation, Observer, PROBER_MAC, Prober, RawPort, Verdict,
-    gratuitous_arp, voices,
+    Evidence, Kind, Mac, Observation, Observer, PROBER_MAC, Prober, RawPort, Verdict,
+    active_periods, gratuitous_arp,
 };
 
 const VIP: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 100);
@@ -83,15 +83,18 @@ fn an_orderly_failover_is_single_owner() {
     let observation = observer.stop();
     assert_eq!(observation.verdict(), Verdict::SingleOwner);
 
-    let speakers: Vec<_> = voices(&observation.events).iter().map(|v| v.mac).collect();
+    let speakers: Vec<_> = active_periods(&observation.events)
+        .iter()
+        .map(|v| v.mac)
+        .collect();
     assert_eq!(speakers, [first.mac, second.mac, first.mac]);
     let of_first = observation.events.iter().filter(|e| e.source == first.mac);
     let kinds: Vec<Kind> = of_first.map(|event| event.kind).collect();
-    use Kind::{ArpAnswer, GratuitousArp as Claim, Tunnelled};
+    use Kind::{ArpReply, GratuitousArp as Claim, Tunnelled};
     assert_eq!(
         kinds,
         [
-            Claim, Claim, Tunnelled, ArpAnswer, Claim, Claim, Claim, Claim, Tunnelled
+            Claim, Claim, Tunnelled, ArpReply, Claim, Claim, Claim, Claim, Tunnelled
         ]
     );
     let flows: Vec<_> = observation.events.iter().filter_map(|e| e.flow).collect();
@@ -110,7 +113,7 @@ fn whoever_speaks_after_it_lost_the_vip_is_a_second_voice() {
     type Speaks<'a> = &'a dyn Fn(&Speaker);
     let cases: [(Speaks<'_>, Kind, bool); 3] = [
         (&forwards, Kind::Tunnelled, false),
-        (&Speaker::answer, Kind::ArpAnswer, false),
+        (&Speaker::answer, Kind::ArpReply, false),
         // Nobody else hears it, and the observer does.
         (&forwards, Kind::Tunnelled, true),
     ];
@@ -130,7 +133,7 @@ fn whoever_speaks_after_it_lost_the_vip_is_a_second_voice() {
             panic!("one voice")
         };
         let found: Vec<_> = found.iter().map(|f| (f.holder, f.other, f.kind)).collect();
-        let expected = (second.mac, first.mac, Contradiction::Spoke(kind));
+        let expected = (second.mac, first.mac, Evidence::Sent(kind));
         assert_eq!(found, [expected]);
     }
 }
@@ -149,7 +152,7 @@ fn a_prober_asks_and_its_answers_reach_no_client() {
     let observation = observer.stop();
     assert_eq!(observation.verdict(), Verdict::SingleOwner);
     let events = observation.events.iter();
-    let answers = events.filter(|e| e.kind == Kind::ArpAnswer && e.source == holder.mac());
+    let answers = events.filter(|e| e.kind == Kind::ArpReply && e.source == holder.mac());
     assert!(answers.count() >= 10, "in 300 ms");
     let client = lab.host("client").unwrap();
     let learned = client.said(["ip", "neigh", "show", "10.1.0.100"]).unwrap();
