@@ -17,9 +17,9 @@ use std::process::ExitCode;
 use std::thread::sleep;
 use std::time::Duration;
 
-use chaos_tests::cluster::Trouble;
 use chaos_tests::flood::Flood;
 use chaos_tests::lab::{Privileges, available, tool_path};
+use chaos_tests::nemesis::Fault;
 use clap::{Parser, ValueEnum};
 
 use flows::Flows;
@@ -196,9 +196,9 @@ fn measure(offload: &str, wants: &dyn Fn(Part) -> bool, samples: &mut Samples) {
 
 fn measure_failover(rig: &Rig, name: &str, samples: &mut Samples) {
     const OUTAGE: &str = "Outage after kill -9, ms";
-    samples.add(OUTAGE, &format!("idle, {name}"), outage(rig, Trouble::Kill));
+    samples.add(OUTAGE, &format!("idle, {name}"), outage(rig, Fault::KILL));
     let flows = Flows::open(rig, TUNNEL);
-    let loaded = flows.while_more_come(|| outage(rig, Trouble::Kill));
+    let loaded = flows.while_more_come(|| outage(rig, Fault::KILL));
     samples.add(OUTAGE, &format!("under load, {name}"), loaded);
     samples.add(
         "Open connections that this failover lost",
@@ -210,11 +210,11 @@ fn measure_failover(rig: &Rig, name: &str, samples: &mut Samples) {
 fn measure_fast_profile(samples: &mut Samples) {
     let rig = Rig::start_with("realtime = 20\nlock_memory = true\n", true);
     for _ in 0..3 {
-        for (name, trouble) in [("kill -9", Trouble::Kill), ("silent cut", Trouble::Cut)] {
+        for (name, fault) in [("kill -9", Fault::KILL), ("silent cut", Fault::CUT)] {
             samples.add(
                 "Outage with the fast profile, ms",
                 name,
-                outage(&rig, trouble),
+                outage(&rig, fault),
             );
         }
     }
@@ -242,17 +242,17 @@ fn measure_trust(samples: &mut Samples) {
             samples.add(
                 "Keys: outage after kill -9, ms",
                 name,
-                outage(&rig, Trouble::Kill),
+                outage(&rig, Fault::KILL),
             );
         }
     }
 }
 
 /// Strikes the active ATM and brings it back. Returns how long a client got no answer, in ms.
-fn outage(rig: &Rig, trouble: Trouble) -> f64 {
+fn outage(rig: &Rig, fault: Fault) -> f64 {
     let (injected, silence) = sockets::longest_silence(rig, || {
         sleep(Duration::from_millis(200));
-        rig.cluster.strike(trouble).unwrap()
+        rig.cluster.fail_over(fault).unwrap()
     });
     rig.cluster.heal(&injected).unwrap();
     silence.as_secs_f64() * 1e3

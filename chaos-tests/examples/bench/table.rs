@@ -9,7 +9,8 @@ use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
 use chaos_tests::cluster::{SETTLE_MAX, Status};
-use chaos_tests::lab::{ATMD, Fault};
+use chaos_tests::lab::ATMD;
+use chaos_tests::nemesis::Fault;
 
 use crate::flows::{FLOWS, Flows, busy_time, pace};
 use crate::page::Samples;
@@ -186,7 +187,7 @@ fn kernel_memory() -> f64 {
 fn join(rig: &Rig, host: &str) -> f64 {
     let (cluster, active) = (&rig.cluster, rig.active());
     let name = cluster.name_of(host).unwrap();
-    cluster.lab().fault(Fault::Kill, host).unwrap();
+    cluster.lab().inject(Fault::KILL, host).unwrap();
     fs::remove_dir_all(cluster.lab().host(host).unwrap().dir().join("data")).unwrap();
     assert_eq!(
         cluster
@@ -199,7 +200,7 @@ fn join(rig: &Rig, host: &str) -> f64 {
         cluster.status(&active).unwrap().applied_index,
         Instant::now(),
     );
-    cluster.lab().fault(Fault::Restart, host).unwrap();
+    cluster.lab().inject(Fault::RESTART, host).unwrap();
     let has_them = |status: &Status| {
         status.membership_change.is_empty()
             && status

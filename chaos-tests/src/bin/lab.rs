@@ -10,9 +10,10 @@ use std::process::{Command, ExitCode, ExitStatus};
 use chaos_tests::cluster::ClusterError;
 use chaos_tests::demo::{self, DemoArgs, MailServers};
 use chaos_tests::lab::{
-    self, Fault, Lab, LabError, PortKind, Privileges, RECORD_FILE, Record, available,
+    self, Lab, LabError, PortKind, Privileges, RECORD_FILE, Record, available,
     enter_user_namespace, join_user_namespace, left_out, program, with_causes,
 };
+use chaos_tests::nemesis::{Fault, HostFault};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
 /// EX_UNAVAILABLE of sysexits(3).
@@ -58,7 +59,7 @@ enum Action {
         #[command(flatten)]
         at: At,
         #[arg(value_enum)]
-        fault: Fault,
+        fault: FaultVerb,
         /// atm1…, serv1…, client.
         host: String,
     },
@@ -139,6 +140,61 @@ enum Scenario {
     Mail,
 }
 
+/// The words that `lab fault` accepts.
+#[derive(Clone, Copy, ValueEnum)]
+enum FaultVerb {
+    /// Kill the host's atmd with SIGKILL.
+    Kill,
+    /// Pause atmd with SIGSTOP.
+    Stop,
+    /// Resume atmd with SIGCONT.
+    Cont,
+    /// Start atmd again with its original arguments. Kills it first if it is running.
+    Restart,
+    /// Drop all frames to and from the host. The carrier stays up.
+    Cut,
+    /// Drop all frames between this ATM and the other ATMs.
+    CutPeers,
+    /// Drop all frames between this ATM and the servers and clients.
+    CutClients,
+    /// Drop all frames from the host.
+    Mute,
+    /// Drop all frames to the host.
+    Deaf,
+    /// Drop a third of the frames to and from the host.
+    Lossy,
+    /// Take the carrier of the host's link down.
+    LinkDown,
+    /// Silently drop packets over 576 bytes to and from the host.
+    SmallMtu,
+    /// Drop the host's gratuitous ARP. Its ARP replies pass.
+    NoAnnouncements,
+    /// Undo all faults of the host's link.
+    Heal,
+}
+
+impl FaultVerb {
+    fn apply(self, lab: &Lab, host: &str) -> Result<(), ClusterError> {
+        let fault = match self {
+            Self::Kill => Fault::KILL,
+            Self::Stop => Fault::STOP,
+            Self::Restart => Fault::RESTART,
+            Self::Cut => Fault::CUT,
+            Self::CutPeers => Fault::CUT_PEERS,
+            Self::CutClients => Fault::CUT_CLIENTS,
+            Self::LinkDown => Fault::LINK_DOWN,
+            Self::Mute => Fault::Host(HostFault::Mute),
+            Self::Deaf => Fault::Host(HostFault::Deaf),
+            Self::Lossy => Fault::Host(HostFault::Lossy),
+            Self::SmallMtu => Fault::Host(HostFault::SmallMtu { bytes: 576 }),
+            Self::NoAnnouncements => Fault::Host(HostFault::NoAnnouncements),
+            Self::Cont => return Ok(lab.resume(host)?),
+            Self::Heal => return Ok(lab.heal_link(host)?),
+        };
+        lab.inject(fault, host)
+    }
+}
+
 /// Gets this process to where it may touch the lab; without root that is a user namespace, by re-executing itself.
 fn settle_privileges(command: &Action) -> Result<(), LabError> {
     if available()? != Privileges::NeedsUserNamespace {
@@ -182,10 +238,10 @@ fn run(command: Action) -> Result<ExitCode, LabError> {
         Action::Demo(args) => demo::run(&args).or_else(failure),
         Action::Up(up) => self::up(up),
         Action::Exec { at, host, command } => exec(&at.dir, &host, &command),
-        Action::Fault { at, fault, host } => {
-            Lab::open(&at.dir)?.fault(fault, &host)?;
-            Ok(ExitCode::SUCCESS)
-        }
+        Action::Fault { at, fault, host } => fault
+            .apply(&Lab::open(&at.dir)?, &host)
+            .map(|()| ExitCode::SUCCESS)
+            .or_else(failure),
         Action::Status { at, output } => status(&Lab::open(&at.dir)?, output),
         Action::Down {
             all_stale: true, ..

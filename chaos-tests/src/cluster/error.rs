@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crate::injectors::InjectorError;
 use crate::lab::{LabError, with_causes};
+use crate::nemesis::TargetError;
 
 /// Why a step of a test could not be done; the text is what a failed test shows.
 #[derive(Debug, thiserror::Error)]
@@ -16,6 +17,13 @@ pub enum ClusterError {
     },
     #[error(transparent)]
     Injectors(#[from] InjectorError),
+    #[error(transparent)]
+    Target(#[from] TargetError),
+    #[error("{0} needs a running cluster")]
+    NeedsCluster(&'static str),
+    /// A fault could not be injected or healed.
+    #[error("{0}")]
+    Ineffective(String),
     #[error("not within {limit:?}: {what}; last seen: {last}")]
     Late {
         what: String,
@@ -31,4 +39,11 @@ pub enum ClusterError {
     },
     #[error("cannot {what}: {source}")]
     Workload { what: String, source: io::Error },
+}
+
+impl ClusterError {
+    /// Wraps an [`io::Error`] for `map_err`. `what` follows the word "cannot" in the message.
+    pub(crate) fn io(what: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
+        move |source| LabError::io(what)(source).into()
+    }
 }

@@ -1,5 +1,6 @@
 //! The faults that every promise is tried under, and their end.
 
+use std::sync::Mutex;
 use std::time::Duration;
 
 use super::error::ClusterError;
@@ -7,7 +8,8 @@ use super::running::Cluster;
 use super::status::{AtmStatus, Status};
 use super::wait::wait_until;
 use crate::clock::realtime_ns;
-use crate::lab::{ATMD, Condition, Fault, Signal};
+use crate::nemesis::{Fault, Nemesis, Target, Undo};
+use crate::worker::lock;
 
 /// How long a failover, or the return of an ATM, may take on a loaded machine. How long it does take is another test.
 pub const SETTLE_MAX: Duration = Duration::from_secs(20);
@@ -15,27 +17,11 @@ pub const SETTLE_MAX: Duration = Duration::from_secs(20);
 /// How often a fault is tried that another failover came before.
 const ATTEMPTS_MAX: usize = 5;
 
-/// What happens to the active ATM.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Trouble {
-    /// `kill -9`, later started again.
-    Kill,
-    /// SIGSTOP, later SIGCONT.
-    Stop,
-    /// Cut off from the other ATMs but not from clients and servers, later healed.
-    CutPeers,
-    /// Cut off from everybody, later healed.
-    Cut,
-    /// `atmctl failover`: nothing to mend.
-    Failover,
-}
-
 /// A fault that was applied and has had its effect: another ATM is active.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub struct InjectedFault {
-    pub trouble: Trouble,
     /// When it was applied, in nanoseconds since 1970.
-    pub struck_at: u64,
+    pub injected_at: u64,
     /// Host of the ATM that was active.
     pub before: String,
     /// The ownership that ended.
@@ -43,6 +29,7 @@ pub struct InjectedFault {
     /// Host of the ATM that is active.
     pub after: String,
     pub status: Status,
+    undo: Mutex<Undo>,
 }
 
 impl Cluster {
@@ -50,14 +37,14 @@ impl Cluster {
     ///
     /// A failover that came before the fault, for want of processor time, is none of it: then the fault is mended and tried
     /// again on the ATM that is active now.
-    pub fn strike(&self, trouble: Trouble) -> Result<InjectedFault, ClusterError> {
+    pub fn fail_over(&self, fault: Fault) -> Result<InjectedFault, ClusterError> {
         let mut early = None;
         for _ in 0..ATTEMPTS_MAX {
-            let injected = self.strike_once(trouble)?;
+            let injected = self.fail_over_once(fault.clone())?;
             let ownership = injected.status.last_failover;
             let elected_at =
                 ownership.map_or(0, |ownership| ownership.unix_ns(ownership.elected_at_ns));
-            if elected_at > injected.struck_at {
+            if elected_at > injected.injected_at {
                 return Ok(injected);
             }
             self.heal(&injected)?;
@@ -70,22 +57,12 @@ impl Cluster {
         })
     }
 
-    fn strike_once(&self, trouble: Trouble) -> Result<InjectedFault, ClusterError> {
+    fn fail_over_once(&self, fault: Fault) -> Result<InjectedFault, ClusterError> {
         let (before, status) = self.active()?;
         let epoch = status.epoch;
-        let struck_at = realtime_ns();
-        match trouble {
-            Trouble::Kill => self.lab().fault(Fault::Kill, &before)?,
-            Trouble::Stop => self.lab().fault(Fault::Stop, &before)?,
-            Trouble::CutPeers => self.lab().fault(Fault::CutPeers, &before)?,
-            Trouble::Cut => self.lab().fault(Fault::Cut, &before)?,
-            Trouble::Failover => {
-                let answer = self.atmctl(&before, &["failover"])?;
-                if answer.code != Some(0) {
-                    return Err(answer.wrong(answer.stderr.clone()));
-                }
-            }
-        }
+        let injected_at = realtime_ns();
+        self.lab().require_target(&fault, &before)?;
+        let (_, undo) = Nemesis::new(self).inject(Target::Host(before.clone()), fault)?;
         let survivors = self.others(&before);
         let name = self.name_of(&before)?;
         let status = self.wait_for("another active ATM", &survivors, SETTLE_MAX, |status| {
@@ -97,12 +74,12 @@ impl Cluster {
         })?;
         let after = self.host_of(status.active.as_deref().unwrap_or_default())?;
         Ok(InjectedFault {
-            trouble,
-            struck_at,
+            injected_at,
             before,
             epoch,
             after,
             status,
+            undo: Mutex::new(undo),
         })
     }
 
@@ -123,30 +100,17 @@ impl Cluster {
 
     /// Ends atmd of `host` in order; it is gone when this returns.
     pub fn end(&self, host: &str) -> Result<(), ClusterError> {
-        self.lab().signal(host, ATMD, Signal::TERM)?;
-        wait_until("the end of atmd", SETTLE_MAX, || {
-            match self.lab().condition(host, ATMD) {
-                Ok(Condition::Dead) => Ok(()),
-                Ok(other) => Err(format!("{other:?} on {host}")),
-                Err(error) => Err(error.to_string()),
-            }
-        })
+        self.lab().inject(Fault::TERMINATE, host)
     }
 
     /// Ends the fault, without waiting for anything.
-    pub fn resume(&self, injected: &InjectedFault) -> Result<(), ClusterError> {
-        match injected.trouble {
-            Trouble::Kill => self.lab().fault(Fault::Restart, &injected.before)?,
-            Trouble::Stop => self.lab().fault(Fault::Cont, &injected.before)?,
-            Trouble::CutPeers | Trouble::Cut => self.lab().fault(Fault::Heal, &injected.before)?,
-            Trouble::Failover => {}
-        }
-        Ok(())
+    pub fn end_fault(&self, injected: &InjectedFault) -> Result<(), ClusterError> {
+        lock(&injected.undo).run(&Nemesis::new(self))
     }
 
     /// Ends the fault and waits until the struck ATM is a backup that has caught up: the active one is not preempted.
     pub fn heal(&self, injected: &InjectedFault) -> Result<Status, ClusterError> {
-        self.resume(injected)?;
+        self.end_fault(injected)?;
         let name = self.name_of(&injected.before)?;
         let survivors = self.others(&injected.before);
         let is_active = |status: &Status| status.active.is_some();

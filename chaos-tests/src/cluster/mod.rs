@@ -15,7 +15,7 @@ pub use configuration::{
     fast_configuration, steady_configuration, steady_configuration_on, with_heartbeats,
 };
 pub use error::ClusterError;
-pub use fault::{InjectedFault, SETTLE_MAX, Trouble};
+pub use fault::{InjectedFault, SETTLE_MAX};
 pub use running::{Answer, Cluster, on_every_address};
 pub use status::{
     Applied, AtmStatus, FailoverTimeline, Problem, Role, ServerReport, ServerService, Status,

@@ -10,7 +10,8 @@ use super::idle::{SESSIONS, Sessions};
 use super::senders::Senders;
 use super::servers_fail::mail_flows;
 use super::traffic::Traffic;
-use crate::cluster::{ClusterError, InjectedFault, SETTLE_MAX, Trouble, wait_until};
+use crate::cluster::{ClusterError, InjectedFault, SETTLE_MAX, wait_until};
+use crate::nemesis::Fault;
 
 /// First client packet through the next ATM, after the fault. A single run on a busy machine:
 /// elections wait for disks and for the processor.
@@ -20,11 +21,11 @@ const FAILOVER_MAX_MS: f64 = 1500.0;
 const SWITCHOVER_MAX_MS: f64 = 500.0;
 
 /// What happens to the active ATM, and for how long no packet may be forwarded.
-const FAULTS: [(Trouble, &str, f64); 4] = [
-    (Trouble::Kill, "kill -9", FAILOVER_MAX_MS),
-    (Trouble::Stop, "SIGSTOP", FAILOVER_MAX_MS),
-    (Trouble::CutPeers, "cut off", FAILOVER_MAX_MS),
-    (Trouble::Failover, "switchover", SWITCHOVER_MAX_MS),
+const FAULTS: [(Fault, &str, f64); 4] = [
+    (Fault::KILL, "kill -9", FAILOVER_MAX_MS),
+    (Fault::STOP, "SIGSTOP", FAILOVER_MAX_MS),
+    (Fault::CUT_PEERS, "cut off", FAILOVER_MAX_MS),
+    (Fault::SWITCHOVER, "switchover", SWITCHOVER_MAX_MS),
 ];
 
 /// The longest failover, and then the last retransmission that it can have swallowed: sent after
@@ -40,9 +41,9 @@ pub(super) fn run(
     traffic: Option<&Traffic>,
     mail: Option<&(Senders<'_>, Sessions<'_>)>,
 ) -> Result<(), ClusterError> {
-    for (number, (trouble, case, outage_max)) in (1..).zip(FAULTS) {
+    for (number, (fault, case, outage_max)) in (1..).zip(FAULTS) {
         checklist.begin("the active ATM fails", case);
-        let injected = checklist.cluster.strike(trouble)?;
+        let injected = checklist.cluster.fail_over(fault)?;
         if traffic.is_some() {
             failover(checklist, &injected, case, outage_max)?;
         }
@@ -63,7 +64,7 @@ pub(super) fn run(
             announced(checklist, sessions, number)?;
         }
         if let Some(traffic) = traffic {
-            traffic.goes_on(checklist, injected.struck_at, SILENCE_MAX);
+            traffic.goes_on(checklist, injected.injected_at, SILENCE_MAX);
         }
         let (active, status) = checklist.cluster.active()?;
         checklist.row(
@@ -88,7 +89,7 @@ fn failover(
     case: &str,
     outage_max: f64,
 ) -> Result<(), ClusterError> {
-    let (cluster, since) = (checklist.cluster, injected.struck_at);
+    let (cluster, since) = (checklist.cluster, injected.injected_at);
     let old = cluster.lab().host(&injected.before)?.mac();
     let observed = wait_until("a packet through the next ATM", SETTLE_MAX, || {
         WireTimes::among(&checklist.observed(), old, since).ok_or_else(|| "none".to_owned())

@@ -10,9 +10,8 @@ use std::time::Duration;
 
 use super::configuration::configuration;
 use crate::cluster::{ClusterError, wait_until};
-use crate::lab::{
-    ATMD, Builder, Fault, Lab, LabError, MachineSpec, Privileges, available, tool_path,
-};
+use crate::lab::{Builder, Lab, LabError, MachineSpec, Privileges, available, tool_path};
+use crate::nemesis::Fault;
 
 /// Programs by name and files by path, and the package of Debian that each is in.
 const NEEDED: [(&str, &str); 7] = [
@@ -219,19 +218,20 @@ impl<'a> MailServers<'a> {
     }
 
     /// Takes `loss` from the server `name`.
-    pub(super) fn strike(&self, name: &str, loss: Loss) -> Result<(), LabError> {
+    pub(super) fn inject(&self, name: &str, loss: Loss) -> Result<(), ClusterError> {
         let host = self.host_of(name);
         match loss {
             Loss::Power => {
-                self.lab.fault(Fault::LinkDown, &host)?;
-                self.lab.kill(&host, ATMD)?;
-                self.lab.power_off(&host)
+                self.lab.inject(Fault::LINK_DOWN, &host)?;
+                self.lab.inject(Fault::KILL, &host)?;
+                self.lab.power_off(&host)?;
             }
             Loss::Daemon(daemon) => {
                 let kill = format!("kill -9 $(head -n 1 {})", daemon.pid_file);
-                self.lab.host(&host)?.said(["sh", "-c", &kill]).map(drop)
+                self.lab.host(&host)?.said(["sh", "-c", &kill])?;
             }
         }
+        Ok(())
     }
 
     /// Gives it back; the services greet when this returns.
@@ -244,8 +244,8 @@ impl<'a> MailServers<'a> {
         let host = self.host_of(name);
         match loss {
             Loss::Power => {
-                self.lab.fault(Fault::Heal, &host)?;
-                self.lab.fault(Fault::Restart, &host)?;
+                self.lab.heal_link(&host)?;
+                self.lab.inject(Fault::RESTART, &host)?;
                 self.start_machine(name)?;
             }
             Loss::Daemon(daemon) => {

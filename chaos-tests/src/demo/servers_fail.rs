@@ -45,7 +45,7 @@ pub(super) fn run(
     for (case, name, loss, services) in FAILURES {
         checklist.begin("a mail server fails", case);
         let begun = Instant::now();
-        servers.strike(name, loss)?;
+        servers.inject(name, loss)?;
         in_rotation(checklist, name, services, false)?;
         in_time(checklist, "gets no new connections after", begun);
 

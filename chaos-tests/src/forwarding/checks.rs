@@ -10,9 +10,10 @@ use super::programs::{DNS_ADDRESSES, DNS_NAME, dnsmasq};
 use super::quic::Sessions;
 use super::rig::Rig;
 use super::scenario::{Family, Method, Path};
-use crate::cluster::{LINES_INTERVAL, OPEN_MAX, SETTLE_MAX, Trouble};
+use crate::cluster::{LINES_INTERVAL, OPEN_MAX, SETTLE_MAX};
 use crate::lab::{CLIENT_ROUTER_NAME, LINES_PORT, SERVER_ROUTER_NAME, in_namespace};
 use crate::lines::{Client, Options};
+use crate::nemesis::Fault;
 use crate::services::{Flow, Response, ask_txt, content, digest, get, put};
 
 /// A check: `None`, it holds; `Some`, it was left out, and why.
@@ -278,7 +279,7 @@ fn known_mtu(rig: &Rig, target: IpAddr) -> Result<Option<u16>, String> {
 
 /// Connections, flows of UDP and QUIC connections that are open while the active ATM is struck go
 /// on, each with the server it had.
-pub fn none_lost(rig: &Rig, trouble: Trouble) -> Result<Option<String>, String> {
+pub fn none_lost(rig: &Rig, fault: Fault) -> Result<Option<String>, String> {
     let cluster = rig.cluster();
     let lines = cluster.lines(LINES).map_err(text)?;
     let mut flows = Vec::new();
@@ -290,7 +291,7 @@ pub fn none_lost(rig: &Rig, trouble: Trouble) -> Result<Option<String>, String> 
     }
     let mut sessions = Sessions::open(rig, SESSION_MAX)?;
     sessions.exchange(SESSION_MAX)?;
-    let injected = cluster.strike(trouble).map_err(text)?;
+    let injected = cluster.fail_over(fault).map_err(text)?;
     for flow in &mut flows {
         flow.exchange(SMALL_BYTES, SETTLE_MAX)?;
     }

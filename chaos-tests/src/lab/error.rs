@@ -54,7 +54,7 @@ pub enum LabError {
         log: PathBuf,
         tail: String,
     },
-    #[error("cut-peers is for ATMs, and {0} is none")]
+    #[error("cut-peers and cut-clients apply to ATMs, and {0} is not an ATM")]
     NotAnAtm(String),
     #[error("a lab (prefix {prefix}) is already up in {dir}; end it with `lab down --dir {dir}`", dir = dir.display())]
     AlreadyUp { dir: PathBuf, prefix: String },

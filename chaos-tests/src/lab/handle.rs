@@ -226,12 +226,18 @@ impl Lab {
         self.kill_in(host, name, &BTreeSet::from([namespace]))
     }
 
-    fn kill_in(&self, host: &str, name: &str, namespaces: &BTreeSet<u64>) -> Result<(), LabError> {
+    /// Returns the identity of the process `name` of `host`, or an error if it has exited.
+    pub(crate) fn require_alive(&self, host: &str, name: &str) -> Result<Identity, LabError> {
         self.reap();
         let identity = self.reread()?.process(host, name)?.identity;
         if !identity.is_alive() {
             return Err(not_running(host, name, identity));
         }
+        Ok(identity)
+    }
+
+    fn kill_in(&self, host: &str, name: &str, namespaces: &BTreeSet<u64>) -> Result<(), LabError> {
+        let identity = self.require_alive(host, name)?;
         let survivors = end_sessions(&[identity], namespaces, &mut || self.reap());
         survived(host, &survivors)
     }

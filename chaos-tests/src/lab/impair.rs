@@ -4,6 +4,8 @@
 
 use std::fmt::Write as _;
 
+use serde::{Deserialize, Serialize};
+
 use super::error::LabError;
 use super::handle::Lab;
 use super::network::{self, bridge_port, bridge_ports, format_mac};
@@ -38,7 +40,8 @@ pub enum Frames {
 }
 
 /// What happens to a frame. Zero everywhere is nothing.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Effect {
     /// Lost, in parts per million.
     pub drop_ppm: u32,
@@ -150,6 +153,28 @@ impl Lab {
             nothing if nothing.is_empty() => Ok(()),
             text => network::nft(&record.switch(), &text),
         }
+    }
+
+    /// Takes the carrier of the link of `host` away, or gives it back.
+    pub fn set_carrier(&self, host: &str, up: bool) -> Result<(), LabError> {
+        let record = self.record();
+        network::set_carrier(&record, &[record.host(host)?], up)
+    }
+
+    /// As [`Self::set_carrier`], for one of its interfaces.
+    pub fn set_carrier_of(&self, host: &str, interface: &str, up: bool) -> Result<(), LabError> {
+        let record = self.record();
+        network::set_carrier_of(&record, record.host(host)?, interface, up)
+    }
+
+    /// Ends every cut and every impairment, and revives every link.
+    pub fn heal_network(&self) -> Result<(), LabError> {
+        let record = self.record();
+        for name in self.impaired()? {
+            self.unimpair(&name)?;
+        }
+        let all: Vec<_> = record.hosts.iter().collect();
+        network::set_carrier(&record, &all, true)
     }
 
     /// Names of what is in place.

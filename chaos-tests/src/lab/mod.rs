@@ -1,10 +1,10 @@
 //! The lab: hosts as network namespaces on one bridge, real binaries in them, and faults.
 //!
 //! ```no_run
-//! use chaos_tests::lab::{Fault, Lab};
-//! # fn main() -> Result<(), chaos_tests::lab::LabError> {
+//! use chaos_tests::{lab::Lab, nemesis::Fault};
+//! # fn main() -> Result<(), chaos_tests::cluster::ClusterError> {
 //! let lab = Lab::builder().atms(3).servers(3).client().start()?;
-//! lab.fault(Fault::Cut, "atm1")?;
+//! lab.inject(Fault::CUT, "atm1")?;
 //! let output = lab.host("client")?.exec(["ip", "addr"])?;
 //! # Ok(()) }
 //! ```
@@ -18,7 +18,6 @@ mod configuration;
 mod decapsulation;
 mod default_conf;
 mod error;
-mod fault;
 mod handle;
 mod host;
 mod impair;
@@ -41,7 +40,6 @@ pub use configuration::{note, read_configuration, with_note};
 pub use decapsulation::{NoDecapsulation, kernel_has_ipip, require_decapsulation};
 pub use default_conf::{ATMS_MAX, LINES_PORT, NETWORKS_MAX, SERVERS_MAX, default_configuration};
 pub use error::{LabError, PlanError, with_causes};
-pub use fault::Fault;
 pub use handle::{Lab, PROCESSES_MAX};
 pub use host::{EXEC_SECONDS_MAX, Host};
 pub use impair::{DUPLICATE_PPM_MAX, Effect, Frames, Impairment, PPM};

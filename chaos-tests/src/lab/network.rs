@@ -8,7 +8,6 @@ use std::net::Ipv4Addr;
 use std::process::Stdio;
 
 use super::error::LabError;
-use super::fault::Fault;
 use super::netns;
 use super::place::{Network, PREFIX_LENGTH_V6, Segment, has_ipv6, twin};
 use super::plan::{CLIENT_NAME, PREFIX_LENGTH};
@@ -319,15 +318,13 @@ pub(crate) fn links(record: &Record, impaired: &[String]) -> Result<Vec<Link>, L
         flags.any(|flag| flag == "UP")
     };
     let link = |host: &HostRecord| {
-        let is_impaired = |fault: Fault| {
-            let name = fault.impairment_of(&host.name);
-            name.is_some_and(|name| impaired.contains(&name))
-        };
+        // `Lab::inject` gives impairments these names.
+        let is_impaired = |label| impaired.contains(&format!("{label}_{}", host.name));
         if !is_up(host) {
             Link::Down
-        } else if is_impaired(Fault::Cut) {
+        } else if is_impaired("cut") {
             Link::Cut
-        } else if is_impaired(Fault::CutPeers) {
+        } else if is_impaired("peers") {
             Link::CutPeers
         } else {
             Link::Up

@@ -9,9 +9,9 @@ use rand::prelude::*;
 use rand_pcg::Pcg64;
 use serde::{Deserialize, Serialize};
 
+use crate::cluster::ClusterError;
 use crate::injectors::clock_page;
 
-use super::error::NemesisError;
 use super::inject::{Bounds, Draw, Drawn, Impact, Inject, Injection, Undo};
 use super::state::Nemesis;
 
@@ -46,7 +46,7 @@ impl Inject for ClockFault {
         (name, Impact::Tolerated)
     }
 
-    fn begin(&self, injection: &Injection<'_>, undo: &mut Undo) -> Result<(), NemesisError> {
+    fn begin(&self, injection: &Injection<'_>, undo: &mut Undo) -> Result<(), ClusterError> {
         let nemesis = injection.nemesis;
         for host in injection.hosts(0) {
             let page = clock_page(nemesis.lab(), host)?;

@@ -9,11 +9,11 @@ use rand_pcg::Pcg64;
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
+use crate::cluster::ClusterError;
 use crate::injectors::{Class, Disk, Effect, Mode, disk_page};
 
 use crate::lab::ATMD;
 
-use super::error::NemesisError;
 use super::inject::{Bounds, Draw, Drawn, Impact, Inject, Injection, Undo};
 use super::process::{bring_up, keep_down};
 use super::state::Nemesis;
@@ -101,7 +101,7 @@ impl Inject for DiskFault {
         }
     }
 
-    fn begin(&self, injection: &Injection<'_>, undo: &mut Undo) -> Result<(), NemesisError> {
+    fn begin(&self, injection: &Injection<'_>, undo: &mut Undo) -> Result<(), ClusterError> {
         let nemesis = injection.nemesis;
         for host in injection.hosts(0) {
             let (name, id) = (host.clone(), injection.id);
@@ -131,7 +131,7 @@ impl Inject for DiskFault {
     }
 }
 
-fn fill(nemesis: &Nemesis<'_>, host: &str, left: u64, undo: &mut Undo) -> Result<(), NemesisError> {
+fn fill(nemesis: &Nemesis<'_>, host: &str, left: u64, undo: &mut Undo) -> Result<(), ClusterError> {
     let name = host.to_owned();
     undo.push(move |nemesis| Ok(Disk::at(nemesis.lab(), &name)?.make_room()?));
     Ok(Disk::at(nemesis.lab(), host)?.fill(left)?)

@@ -94,6 +94,16 @@ impl Family {
 }
 
 impl Fault {
+    pub const KILL: Self = Self::Process(ProcessFault::Kill);
+    pub const STOP: Self = Self::Process(ProcessFault::Stop);
+    pub const TERMINATE: Self = Self::Process(ProcessFault::Terminate);
+    pub const RESTART: Self = Self::Process(ProcessFault::Restart);
+    pub const CUT: Self = Self::Host(HostFault::SilentCut);
+    pub const CUT_PEERS: Self = Self::Host(HostFault::PeersCut);
+    pub const CUT_CLIENTS: Self = Self::Host(HostFault::ClientsCut);
+    pub const LINK_DOWN: Self = Self::Host(HostFault::LinkDown);
+    pub const SWITCHOVER: Self = Self::Operation(OperationFault::Failover { to: None });
+
     /// Its family, and what makes it happen.
     fn by_family(&self) -> (Family, &dyn Inject) {
         match self {

@@ -11,12 +11,12 @@ use rand::prelude::*;
 use rand_pcg::Pcg64;
 use serde::{Deserialize, Serialize};
 
+use crate::cluster::ClusterError;
 use crate::injectors::HOLDER;
-use crate::lab::{Frames, Impairment, ROGUE_NAME, Signal, format_mac};
+use crate::lab::{Frames, Impairment, LabError, PPM, ROGUE_NAME, Signal, format_mac};
 use crate::observer::{RawPort, gratuitous_arp};
 use crate::worker::Worker;
 
-use super::error::NemesisError;
 use super::inject::{Bounds, Draw, Drawn, Impact, Inject, Injection, Undo};
 use super::network::impair;
 use super::process::take_down;
@@ -33,6 +33,16 @@ pub enum HostFault {
     SilentCut,
     /// No frame passes between an ATM and whoever is none: the other ATMs hear it.
     ClientsCut,
+    /// Cuts an ATM off from the other ATMs. Clients and servers still reach it.
+    PeersCut,
+    /// Drops every frame that the host sends.
+    Mute,
+    /// Drops every frame that is sent to the host.
+    Deaf,
+    /// Drops a third of the frames to and from the host.
+    Lossy,
+    /// Drops the host's gratuitous ARP. Its ARP replies pass.
+    NoAnnouncements,
     /// A network manager takes the VIPs away from a server and sets its tunnel down. It has to put
     /// them back by itself.
     VipsTaken,
@@ -59,12 +69,38 @@ pub enum HostFault {
     },
 }
 
+impl HostFault {
+    /// Returns the name under which `lab status` shows this fault of `host`. Injecting such a fault
+    /// twice replaces the first, and [`Lab::heal_link`](crate::lab::Lab::heal_link) finds it.
+    pub(super) fn impairment_name(&self, host: &str) -> Option<String> {
+        let label = match self {
+            Self::SilentCut | Self::Crash => "cut",
+            Self::PeersCut => "peers",
+            Self::ClientsCut => "clients",
+            Self::Mute => "mute",
+            Self::Deaf => "deaf",
+            Self::Lossy => "lossy",
+            Self::SmallMtu { .. } => "mtu",
+            Self::NoAnnouncements => "silent",
+            Self::LinkDown | Self::VipsTaken | Self::Rogue { .. } | Self::StaleNeighbour { .. } => {
+                return None;
+            }
+        };
+        Some(format!("{label}_{host}"))
+    }
+}
+
 impl Inject for HostFault {
     fn describe(&self) -> (&'static str, Impact) {
         match self {
             Self::LinkDown => ("link-down", Impact::Tolerated),
             Self::SilentCut => ("silent-cut", Impact::Tolerated),
             Self::ClientsCut => ("clients-cut", Impact::Tolerated),
+            Self::PeersCut => ("peers-cut", Impact::Tolerated),
+            Self::Mute => ("mute", Impact::Tolerated),
+            Self::Deaf => ("deaf", Impact::Tolerated),
+            Self::Lossy => ("lossy", Impact::Tolerated),
+            Self::NoAnnouncements => ("no-announcements", Impact::Tolerated),
             Self::VipsTaken => ("vips-taken", Impact::Tolerated),
             Self::Crash => ("crash", Impact::Down),
             Self::SmallMtu { .. } => ("small-mtu", Impact::Tolerated),
@@ -81,7 +117,7 @@ impl Inject for HostFault {
         }
     }
 
-    fn begin(&self, injection: &Injection<'_>, undo: &mut Undo) -> Result<(), NemesisError> {
+    fn begin(&self, injection: &Injection<'_>, undo: &mut Undo) -> Result<(), ClusterError> {
         let nemesis = injection.nemesis;
         let hosts = injection.hosts(0);
         match self {
@@ -91,13 +127,27 @@ impl Inject for HostFault {
                 let up = move |nemesis: &Nemesis<'_>| Ok(nemesis.lab().set_carrier(&name, true)?);
                 nemesis.hold(what, injection.id, undo, down, up)
             }),
-            Self::SilentCut => isolate(injection, Frames::All, undo),
-            Self::ClientsCut => {
-                let roster = nemesis.roster();
-                let is_no_atm = |host: &&String| !roster.atms.contains(host);
-                let others: Vec<String> = roster.hosts.iter().filter(is_no_atm).cloned().collect();
-                let there = Impairment::cut(hosts, &others);
-                impair(injection, vec![there.reversed(), there], undo)
+            Self::SilentCut => isolate(injection, undo, both_ways),
+            Self::PeersCut | Self::ClientsCut => {
+                let atms = nemesis.roster().atms;
+                if let Some(host) = hosts.iter().find(|host| !atms.contains(host)) {
+                    return Err(LabError::NotAnAtm(host.clone()).into());
+                }
+                isolate(injection, undo, |mut cut| {
+                    cut.to
+                        .retain(|host| atms.contains(host) == (*self == Self::PeersCut));
+                    both_ways(cut)
+                })
+            }
+            Self::Mute => isolate(injection, undo, |cut| vec![cut]),
+            Self::Deaf => isolate(injection, undo, |cut| vec![cut.reversed()]),
+            Self::Lossy => isolate(injection, undo, |mut cut| {
+                cut.effect.drop_ppm = PPM / 3;
+                both_ways(cut)
+            }),
+            Self::NoAnnouncements => {
+                let frames = Frames::Announcements;
+                isolate(injection, undo, |cut| vec![Impairment { frames, ..cut }])
             }
             Self::VipsTaken => hosts.iter().try_for_each(|host| {
                 let take =
@@ -105,12 +155,17 @@ impl Inject for HostFault {
                 shell(nemesis, host, take)
             }),
             Self::Crash => {
-                isolate(injection, Frames::All, undo)?;
+                isolate(injection, undo, both_ways)?;
                 hosts
                     .iter()
                     .try_for_each(|host| crash(host, injection, undo))
             }
-            Self::SmallMtu { bytes } => isolate(injection, Frames::LongerThan(*bytes), undo),
+            Self::SmallMtu { bytes } => {
+                let frames = Frames::LongerThan(*bytes);
+                isolate(injection, undo, |cut| {
+                    both_ways(Impairment { frames, ..cut })
+                })
+            }
             Self::Rogue {
                 announce_every_ms,
                 answers,
@@ -174,24 +229,27 @@ impl Draw for HostFault {
     }
 }
 
-/// Loses `frames` between the struck hosts and all others, in both directions.
-fn isolate(injection: &Injection<'_>, frames: Frames, undo: &mut Undo) -> Result<(), NemesisError> {
-    let injected = injection.hosts(0);
+/// Impairs the traffic of each target host. `shape` derives the impairments from a one-way cut from
+/// that host to all others.
+fn isolate(
+    injection: &Injection<'_>,
+    undo: &mut Undo,
+    shape: impl Fn(Impairment) -> Vec<Impairment>,
+) -> Result<(), ClusterError> {
     let all = injection.nemesis.roster().hosts;
-    let there = |host: &String| {
+    let impairments = injection.hosts(0).iter().flat_map(|host| {
         let others: Vec<String> = all.iter().filter(|other| *other != host).cloned().collect();
-        Impairment {
-            frames,
-            ..Impairment::cut(std::slice::from_ref(host), &others)
-        }
-    };
-    let impairments = injected.iter().map(there);
-    let both = impairments.flat_map(|there| [there.reversed(), there]);
-    impair(injection, both.collect(), undo)
+        shape(Impairment::cut(std::slice::from_ref(host), &others))
+    });
+    impair(injection, impairments.collect(), undo)
+}
+
+fn both_ways(one_way: Impairment) -> Vec<Impairment> {
+    vec![one_way.reversed(), one_way]
 }
 
 /// Kills whatever the lab runs on `host`.
-fn crash(host: &str, injection: &Injection<'_>, undo: &mut Undo) -> Result<(), NemesisError> {
+fn crash(host: &str, injection: &Injection<'_>, undo: &mut Undo) -> Result<(), ClusterError> {
     let nemesis = injection.nemesis;
     let record = nemesis.lab().record();
     // What holds its disk mounted is no program of the host: a disk outlives a crash.
@@ -205,7 +263,7 @@ fn crash(host: &str, injection: &Injection<'_>, undo: &mut Undo) -> Result<(), N
 }
 
 /// Gives `host` the VIPs. It answers for them, and whatever else it gets for them ends there.
-fn answer_for_vips(nemesis: &Nemesis<'_>, host: &str, undo: &mut Undo) -> Result<(), NemesisError> {
+fn answer_for_vips(nemesis: &Nemesis<'_>, host: &str, undo: &mut Undo) -> Result<(), ClusterError> {
     let name = host.to_owned();
     undo.push(move |nemesis| {
         // As long as it has an address it must not be able to reset: first the addresses, then what silences it.
@@ -253,14 +311,14 @@ fn announce_vips(
     host: &str,
     every: Duration,
     undo: &mut Undo,
-) -> Result<(), NemesisError> {
+) -> Result<(), ClusterError> {
     let lab = nemesis.lab();
     let host = lab.host(host)?;
     let port = RawPort::open(host.namespace(), "eth0")?;
     let claim = |vip: Ipv4Addr| [false, true].map(|reply| gratuitous_arp(host.mac(), vip, reply));
     let frames = lab.vips().into_iter().flat_map(claim).collect();
     let announcer = announcer(port, frames, every);
-    let mut announcer = Some(announcer.map_err(NemesisError::io("start a thread"))?);
+    let mut announcer = Some(announcer.map_err(ClusterError::io("start a thread"))?);
     undo.push(move |nemesis| {
         drop(announcer.take());
         let everybody = nemesis.roster().hosts;
@@ -278,7 +336,7 @@ fn poison_neighbours(
     mac: &str,
     stuck: bool,
     undo: &mut Undo,
-) -> Result<(), NemesisError> {
+) -> Result<(), ClusterError> {
     let name = host.to_owned();
     undo.push(move |nemesis| forget_vips(nemesis, &name));
     let state = if stuck { "permanent" } else { "reachable" };
@@ -290,7 +348,7 @@ fn poison_neighbours(
 }
 
 /// Makes `host` ask anew where the VIPs are.
-fn forget_vips(nemesis: &Nemesis<'_>, host: &str) -> Result<(), NemesisError> {
+fn forget_vips(nemesis: &Nemesis<'_>, host: &str) -> Result<(), ClusterError> {
     let mut script = String::new();
     for vip in nemesis.lab().vips() {
         // There may be none: that is what is wanted.
@@ -301,7 +359,7 @@ fn forget_vips(nemesis: &Nemesis<'_>, host: &str) -> Result<(), NemesisError> {
 }
 
 /// Runs a script of commands that end at once.
-fn shell(nemesis: &Nemesis<'_>, host: &str, script: &str) -> Result<(), NemesisError> {
+fn shell(nemesis: &Nemesis<'_>, host: &str, script: &str) -> Result<(), ClusterError> {
     const LIMIT: Duration = Duration::from_secs(20);
     let inside = nemesis.lab().host(host)?;
     let Output { status, stderr, .. } = inside.exec_within(LIMIT, ["sh", "-c", script])?;
@@ -309,7 +367,7 @@ fn shell(nemesis: &Nemesis<'_>, host: &str, script: &str) -> Result<(), NemesisE
         return Ok(());
     }
     let stderr = String::from_utf8_lossy(&stderr).trim().to_owned();
-    Err(NemesisError::Ineffective(format!(
+    Err(ClusterError::Ineffective(format!(
         "a command on {host} failed ({status}): {stderr}"
     )))
 }

@@ -3,9 +3,9 @@
 use rand::prelude::*;
 use rand_pcg::Pcg64;
 
+use crate::cluster::ClusterError;
 use crate::lab::{Lab, ROGUE_NAME};
 
-use super::error::NemesisError;
 use super::schedule::FaultId;
 use super::state::Nemesis;
 use super::target::{Resolved, Target, minority_of};
@@ -23,7 +23,7 @@ pub trait Inject {
 
     /// Makes it happen. Before each thing that it breaks it hands `undo` what restores it: after an error what was handed
     /// over until then is run.
-    fn begin(&self, injection: &Injection<'_>, undo: &mut Undo) -> Result<(), NemesisError>;
+    fn begin(&self, injection: &Injection<'_>, undo: &mut Undo) -> Result<(), ClusterError>;
 }
 
 /// A family that faults can be drawn from.
@@ -101,6 +101,8 @@ pub struct Injection<'a> {
     pub nemesis: &'a Nemesis<'a>,
     /// The fault's number in its schedule.
     pub id: FaultId,
+    /// The name under which the lab records the fault's impairments.
+    pub name: &'a str,
     /// The schedule's seed and the number mixed: for what the fault leaves to chance.
     pub seed: u64,
     /// Whom it strikes, and its [`Inject::partner`].
@@ -114,7 +116,7 @@ impl Injection<'_> {
     }
 }
 
-type UndoStep = Box<dyn FnMut(&Nemesis<'_>) -> Result<(), NemesisError> + Send>;
+type UndoStep = Box<dyn FnMut(&Nemesis<'_>) -> Result<(), ClusterError> + Send>;
 
 /// How a fault is undone: steps that run latest first, each until it succeeds once.
 #[derive(Default)]
@@ -126,7 +128,7 @@ impl Undo {
     /// Adds a step. It may be run again after an error, and must then do no harm.
     pub fn push(
         &mut self,
-        step: impl FnMut(&Nemesis<'_>) -> Result<(), NemesisError> + Send + 'static,
+        step: impl FnMut(&Nemesis<'_>) -> Result<(), ClusterError> + Send + 'static,
     ) {
         self.steps.push(Box::new(step));
     }
@@ -137,7 +139,7 @@ impl Undo {
     }
 
     /// Runs every step, also behind one that fails; those that fail stay for another call.
-    pub fn run(&mut self, nemesis: &Nemesis<'_>) -> Result<(), NemesisError> {
+    pub fn run(&mut self, nemesis: &Nemesis<'_>) -> Result<(), ClusterError> {
         let mut failed = Vec::new();
         let mut first = Ok(());
         for mut step in std::mem::take(&mut self.steps).into_iter().rev() {

@@ -7,12 +7,12 @@
 
 mod clock;
 mod disk;
-mod error;
 mod fault;
 mod generate;
 mod heal;
 mod host;
 mod inject;
+mod manual;
 mod network;
 mod operation;
 mod power;
@@ -25,13 +25,12 @@ mod target;
 
 pub use clock::ClockFault;
 pub use disk::DiskFault;
-pub use error::NemesisError;
 pub use fault::{Family, Fault, TargetedFault};
 pub use generate::generate;
 pub use heal::{Healed, heal_all};
 pub use host::HostFault;
 pub use inject::{Bounds, Draw, Drawn, Impact, Inject, Injection, Undo};
-pub use network::{Disturbance, NetworkFault};
+pub use network::NetworkFault;
 pub use operation::{CHANGES_MAX, OperationFault};
 pub use power::PowerFault;
 pub use process::ProcessFault;

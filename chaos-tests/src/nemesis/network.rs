@@ -4,9 +4,9 @@ use rand::prelude::*;
 use rand_pcg::Pcg64;
 use serde::{Deserialize, Serialize};
 
-use crate::lab::{DUPLICATE_PPM_MAX, Effect, Frames, Impairment, PPM};
+use crate::cluster::ClusterError;
+use crate::lab::{Effect, Frames, Impairment, PPM};
 
-use super::error::NemesisError;
 use super::inject::{Bounds, Draw, Drawn, Impact, Inject, Injection, Undo};
 use super::target::Target;
 
@@ -29,49 +29,18 @@ pub enum NetworkFault {
     Disturb {
         to: Target,
         #[serde(flatten)]
-        how: Disturbance,
+        how: Effect,
     },
     /// They do not hear the gratuitous ARP of the ATMs; requests are answered.
     LostAnnouncements,
-}
-
-/// How frames suffer. What is left out is zero.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Disturbance {
-    /// Lost, in parts per million.
-    pub drop_ppm: u32,
-    /// Delivered twice, in parts per million.
-    pub duplicate_ppm: u32,
-    /// Late by so much, in us.
-    pub delay_us: u32,
-    /// And by up to so much more, in us.
-    pub jitter_us: u32,
-    /// Overtaken, in parts per million.
-    pub reorder_ppm: u32,
-    /// How long an overtaken one is held back, in us.
-    pub reorder_us: u32,
 }
 
 impl NetworkFault {
     /// Whether only the userspace switch can do it.
     pub fn needs_switch(&self) -> bool {
         match self {
-            Self::Disturb { how, .. } => Effect::from(*how).needs_switch(),
+            Self::Disturb { how, .. } => how.needs_switch(),
             Self::Cut { .. } | Self::Bridge | Self::Shatter | Self::LostAnnouncements => false,
-        }
-    }
-}
-
-impl From<Disturbance> for Effect {
-    fn from(how: Disturbance) -> Self {
-        Self {
-            drop_ppm: how.drop_ppm.min(PPM),
-            duplicate_ppm: how.duplicate_ppm.min(DUPLICATE_PPM_MAX),
-            delay_us: how.delay_us,
-            jitter_us: how.jitter_us,
-            reorder_ppm: how.reorder_ppm.min(PPM),
-            reorder_us: how.reorder_us,
         }
     }
 }
@@ -98,7 +67,7 @@ impl Inject for NetworkFault {
         }
     }
 
-    fn begin(&self, injection: &Injection<'_>, undo: &mut Undo) -> Result<(), NemesisError> {
+    fn begin(&self, injection: &Injection<'_>, undo: &mut Undo) -> Result<(), ClusterError> {
         let (first, second) = (injection.hosts(0), injection.hosts(1));
         let impairments = match self {
             Self::Cut { both_ways, .. } => {
@@ -122,7 +91,7 @@ impl Inject for NetworkFault {
             }
             Self::Disturb { how, .. } => {
                 let there = Impairment {
-                    effect: (*how).into(),
+                    effect: *how,
                     ..Impairment::cut(first, second)
                 };
                 vec![there.reversed(), there]
@@ -141,14 +110,14 @@ pub(super) fn impair(
     injection: &Injection<'_>,
     impairments: Vec<Impairment>,
     undo: &mut Undo,
-) -> Result<(), NemesisError> {
-    let name = injection.id.to_string();
+) -> Result<(), ClusterError> {
+    let name = injection.name.to_owned();
     let ended = name.clone();
     undo.push(move |nemesis| Ok(nemesis.lab().unimpair(&ended)?));
     Ok(injection.nemesis.lab().impair(&name, &impairments)?)
 }
 
-impl Disturbance {
+impl Effect {
     fn name(&self) -> &'static str {
         let parts = [
             (self.drop_ppm, "loss"),
@@ -218,12 +187,12 @@ impl Draw for NetworkFault {
                 } else {
                     NonAtms
                 };
-                let how = Disturbance::draw(rng, bounds);
+                let how = Effect::draw(rng, bounds);
                 (AllAtms, Self::Disturb { to, how })
             }
             12 => {
                 let (target, to) = (bounds.some_atm(rng), OtherAtms);
-                let how = Disturbance::draw(rng, bounds);
+                let how = Effect::draw(rng, bounds);
                 (target, Self::Disturb { to, how })
             }
             13.. => (NonAtms, Self::LostAnnouncements),

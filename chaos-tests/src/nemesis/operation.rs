@@ -13,11 +13,10 @@ use rand::prelude::*;
 use rand_pcg::Pcg64;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{Cluster, SETTLE_MAX, Status};
+use crate::cluster::{Cluster, ClusterError, SETTLE_MAX, Status};
 use crate::injectors::Disk;
 use crate::lab::{ATMD, Signal, with_note};
 
-use super::error::NemesisError;
 use super::inject::{Bounds, Draw, Drawn, Impact, Inject, Injection, Undo};
 use super::process::{take_down, wait_until_back};
 use super::target::Target;
@@ -63,7 +62,7 @@ impl Inject for OperationFault {
         }
     }
 
-    fn begin(&self, injection: &Injection<'_>, undo: &mut Undo) -> Result<(), NemesisError> {
+    fn begin(&self, injection: &Injection<'_>, undo: &mut Undo) -> Result<(), ClusterError> {
         let nemesis = injection.nemesis;
         match self {
             Self::Failover { .. } => failover(nemesis.cluster("failover")?, injection),
@@ -103,7 +102,7 @@ impl Draw for OperationFault {
     }
 }
 
-fn failover(cluster: &Cluster, injection: &Injection<'_>) -> Result<(), NemesisError> {
+fn failover(cluster: &Cluster, injection: &Injection<'_>) -> Result<(), ClusterError> {
     let Some(active) = injection.hosts(0).first() else {
         return Ok(());
     };
@@ -117,7 +116,7 @@ fn failover(cluster: &Cluster, injection: &Injection<'_>) -> Result<(), NemesisE
     if answer.code == Some(0) {
         return Ok(());
     }
-    Err(NemesisError::Ineffective(format!(
+    Err(ClusterError::Ineffective(format!(
         "failover: {}",
         answer.stderr.trim()
     )))
@@ -129,7 +128,7 @@ fn churn(
     injection: &Injection<'_>,
     changes: u32,
     pause: Duration,
-) -> Result<(), NemesisError> {
+) -> Result<(), ClusterError> {
     let Some(host) = injection.hosts(0).first() else {
         return Ok(());
     };
@@ -150,7 +149,7 @@ fn churn(
 }
 
 /// Applies the version in force with another comment, if it still is in force then.
-fn change_comment(cluster: &Cluster, host: &str, mark: &str) -> Result<(), NemesisError> {
+fn change_comment(cluster: &Cluster, host: &str, mark: &str) -> Result<(), ClusterError> {
     let shown: GetConfigResponse = cluster.atmctl(host, &["config", "show"])?.json()?;
     let text = with_note(&shown.source, "churn", mark);
     let version = shown.version.to_string();
@@ -158,7 +157,7 @@ fn change_comment(cluster: &Cluster, host: &str, mark: &str) -> Result<(), Nemes
     if answer.code == Some(0) {
         return Ok(());
     }
-    Err(NemesisError::Ineffective(format!(
+    Err(ClusterError::Ineffective(format!(
         "config apply: {}",
         answer.stderr.trim()
     )))
@@ -168,7 +167,7 @@ fn lose_directory(
     host: &str,
     injection: &Injection<'_>,
     undo: &mut Undo,
-) -> Result<(), NemesisError> {
+) -> Result<(), ClusterError> {
     let nemesis = injection.nemesis;
     let cluster = nemesis.cluster("lost-directory")?;
     // While another ATM has no vote yet, this directory is not a minority.
@@ -179,7 +178,7 @@ fn lose_directory(
         SETTLE_MAX,
         all_vote,
     );
-    settled.map_err(|why| NemesisError::Ineffective(why.to_string()))?;
+    settled.map_err(|why| ClusterError::Ineffective(why.to_string()))?;
     let (written, name) = (cluster.name_of(host)?, host.to_owned());
     let mut start = Undo::default();
     let down = take_down(nemesis, host, ATMD, injection.id, Signal::KILL, &mut start);
@@ -197,7 +196,7 @@ fn lose_directory(
     down?;
     to_forget.store(true, Ordering::Relaxed);
     let data = Disk::at(nemesis.lab(), host)?.data()?;
-    empty(&data).map_err(NemesisError::io(format!("empty {}", data.display())))
+    empty(&data).map_err(ClusterError::io(format!("empty {}", data.display())))
 }
 
 /// Removes what is in a directory, for good: a power cut does not bring it back. The directory may be where a disk is mounted, and stays.
@@ -218,7 +217,7 @@ fn empty(directory: &Path) -> io::Result<()> {
 }
 
 /// Lets the group forget the lost directory, asked of each other ATM until one of them has done it.
-fn forget(cluster: &Cluster, host: &str, written: &str) -> Result<(), NemesisError> {
+fn forget(cluster: &Cluster, host: &str, written: &str) -> Result<(), ClusterError> {
     let mut stderr = String::from("there is no other ATM");
     for other in cluster.others(host) {
         let answer = cluster.atmctl(&other, &["atm", "forget", written])?;
@@ -227,7 +226,7 @@ fn forget(cluster: &Cluster, host: &str, written: &str) -> Result<(), NemesisErr
         }
         stderr = answer.stderr.trim().to_owned();
     }
-    Err(NemesisError::Ineffective(format!(
+    Err(ClusterError::Ineffective(format!(
         "atm forget {written}: {stderr}"
     )))
 }

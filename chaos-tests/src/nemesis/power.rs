@@ -8,10 +8,10 @@ use rand::prelude::*;
 use rand_pcg::Pcg64;
 use serde::{Deserialize, Serialize};
 
+use crate::cluster::ClusterError;
 use crate::injectors::{Class, Disk, Effect, InjectorError, Mode, Tail, disk_page};
 use crate::lab::{ATMD, Condition, LabError, Signal};
 
-use super::error::NemesisError;
 use super::inject::{Bounds, Draw, Drawn, Impact, Inject, Injection, Undo};
 use super::process::take_down;
 use super::state::Nemesis;
@@ -42,7 +42,7 @@ impl Inject for PowerFault {
         }
     }
 
-    fn begin(&self, injection: &Injection<'_>, undo: &mut Undo) -> Result<(), NemesisError> {
+    fn begin(&self, injection: &Injection<'_>, undo: &mut Undo) -> Result<(), ClusterError> {
         let nemesis = injection.nemesis;
         let hosts = injection.hosts(0);
         let tail = match self {
@@ -79,7 +79,7 @@ impl Inject for PowerFault {
 }
 
 /// Has each daemon die in the middle of its next write to the log.
-fn tear(nemesis: &Nemesis<'_>, hosts: &[String], keep: u64) -> Result<(), NemesisError> {
+fn tear(nemesis: &Nemesis<'_>, hosts: &[String], keep: u64) -> Result<(), ClusterError> {
     for host in hosts {
         disk_page(nemesis.lab(), host)?.set(&Effect {
             keep,

@@ -6,10 +6,9 @@ use rand::prelude::*;
 use rand_pcg::Pcg64;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::wait_until;
+use crate::cluster::{ClusterError, wait_until};
 use crate::lab::{ATMD, Condition, LabError, Signal};
 
-use super::error::NemesisError;
 use super::inject::{Bounds, Draw, Drawn, Impact, Inject, Injection, Undo};
 use super::schedule::FaultId;
 use super::state::Nemesis;
@@ -48,7 +47,7 @@ impl Inject for ProcessFault {
         }
     }
 
-    fn begin(&self, injection: &Injection<'_>, undo: &mut Undo) -> Result<(), NemesisError> {
+    fn begin(&self, injection: &Injection<'_>, undo: &mut Undo) -> Result<(), ClusterError> {
         let nemesis = injection.nemesis;
         let (hosts, id) = (injection.hosts(0), injection.id);
         match self {
@@ -114,7 +113,7 @@ pub(super) fn take_down(
     id: FaultId,
     signal: Signal,
     undo: &mut Undo,
-) -> Result<(), NemesisError> {
+) -> Result<(), ClusterError> {
     let (on, name) = (host.to_owned(), process.to_owned());
     undo.push(move |nemesis| bring_up(nemesis, &on, &name, id));
     let lab = nemesis.lab();
@@ -153,7 +152,7 @@ pub(super) fn bring_up(
     host: &str,
     process: &str,
     id: FaultId,
-) -> Result<(), NemesisError> {
+) -> Result<(), ClusterError> {
     let mut holds = nemesis.holds();
     if !holds.release(&down(host, process), id) {
         return Ok(());
@@ -172,8 +171,8 @@ fn stop(
     host: &str,
     id: FaultId,
     undo: &mut Undo,
-) -> Result<(), NemesisError> {
-    fn signal(nemesis: &Nemesis<'_>, host: &str, signal: Signal) -> Result<(), NemesisError> {
+) -> Result<(), ClusterError> {
+    fn signal(nemesis: &Nemesis<'_>, host: &str, signal: Signal) -> Result<(), ClusterError> {
         match nemesis.lab().signal(host, ATMD, signal) {
             // Another fault has killed it meanwhile, and starts it.
             Ok(()) | Err(LabError::NotRunning { .. }) => Ok(()),
@@ -187,7 +186,7 @@ fn stop(
 }
 
 /// Waits until some ATM says that the one on `host` has caught up.
-pub(super) fn wait_until_back(nemesis: &Nemesis<'_>, host: &str) -> Result<(), NemesisError> {
+pub(super) fn wait_until_back(nemesis: &Nemesis<'_>, host: &str) -> Result<(), ClusterError> {
     let cluster = nemesis.cluster("rolling-restart")?;
     let name = cluster.name_of(host)?;
     let mut asked = cluster.others(host);

@@ -5,10 +5,10 @@ use rand_pcg::Pcg64;
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use serde::{Deserialize, Serialize};
 
+use crate::cluster::ClusterError;
 use crate::injectors::{Busy, Controller, Group, InjectorError, set_idle};
 use crate::lab::{ATMD, Condition};
 
-use super::error::NemesisError;
 use super::inject::{Bounds, Draw, Drawn, Impact, Inject, Injection, Undo};
 use super::process::{bring_up, keep_down};
 
@@ -48,7 +48,7 @@ impl Inject for ResourceFault {
         }
     }
 
-    fn begin(&self, injection: &Injection<'_>, undo: &mut Undo) -> Result<(), NemesisError> {
+    fn begin(&self, injection: &Injection<'_>, undo: &mut Undo) -> Result<(), ClusterError> {
         let nemesis = injection.nemesis;
         for host in injection.hosts(0) {
             if nemesis.lab().condition(host, ATMD)? == Condition::Dead {
@@ -91,7 +91,7 @@ fn limit_cpu(name: &str, pid: u32, thousandths: u32, undo: &mut Undo) -> Result<
     Ok(())
 }
 
-fn freeze(name: &str, pid: u32, undo: &mut Undo) -> Result<(), NemesisError> {
+fn freeze(name: &str, pid: u32, undo: &mut Undo) -> Result<(), ClusterError> {
     let group = Group::of(Controller::Freezer, name, pid)?;
     // Dropped after an error it thaws.
     group.freeze()?;
@@ -108,7 +108,7 @@ fn release(group: Group, undo: &mut Undo) {
     });
 }
 
-fn starve(pid: u32, undo: &mut Undo) -> Result<(), NemesisError> {
+fn starve(pid: u32, undo: &mut Undo) -> Result<(), ClusterError> {
     let busy = Busy::start()?;
     let mut busy = Some(busy);
     undo.push(move |_| {
@@ -123,14 +123,14 @@ fn starve(pid: u32, undo: &mut Undo) -> Result<(), NemesisError> {
 }
 
 /// What is open stays open.
-fn limit_descriptors(pid: u32, undo: &mut Undo) -> Result<(), NemesisError> {
+fn limit_descriptors(pid: u32, undo: &mut Undo) -> Result<(), ClusterError> {
     let process = i32::try_from(pid).ok().and_then(Pid::from_raw);
     let none = Rlimit {
         current: Some(0),
         maximum: None,
     };
     let before = prlimit(process, Resource::Nofile, none)
-        .map_err(|errno| NemesisError::io("limit the descriptors")(errno.into()))?;
+        .map_err(|errno| ClusterError::io("limit the descriptors")(errno.into()))?;
     undo.push(move |_| {
         // One that has ended has no limit any more.
         let _ = prlimit(process, Resource::Nofile, before);
@@ -139,9 +139,9 @@ fn limit_descriptors(pid: u32, undo: &mut Undo) -> Result<(), NemesisError> {
     Ok(())
 }
 
-fn limit_memory(name: &str, pid: u32, more: u64, undo: &mut Undo) -> Result<(), NemesisError> {
+fn limit_memory(name: &str, pid: u32, more: u64, undo: &mut Undo) -> Result<(), ClusterError> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).map_err(
-        NemesisError::io(format!("ask for the memory of process {pid}")),
+        ClusterError::io(format!("ask for the memory of process {pid}")),
     )?;
     let kib = |field: &str| {
         let line = status.lines().find_map(|line| line.strip_prefix(field));
@@ -169,7 +169,7 @@ fn limit_memory(name: &str, pid: u32, more: u64, undo: &mut Undo) -> Result<(), 
             let bytes = (kib("VmSize:") << 10).saturating_add(more);
             prlimit(process, Resource::As, limit(Some(bytes)))
                 .map(drop)
-                .map_err(|errno| NemesisError::io("limit the address space")(errno.into()))
+                .map_err(|errno| ClusterError::io("limit the address space")(errno.into()))
         }
         Err(other) => Err(other.into()),
     }

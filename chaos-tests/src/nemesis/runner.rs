@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use super::error::NemesisError;
 use super::fault::TargetedFault;
 use super::heal::{Healed, heal_all};
 use super::inject::{Injection, Undo};
@@ -19,6 +18,7 @@ use super::schedule::{FaultId, Schedule};
 use super::state::Nemesis;
 use super::target::Resolved;
 use crate::clock::monotonic_ns;
+use crate::cluster::ClusterError;
 use crate::worker::lock;
 
 /// How often the end of a fault is tried: what another fault still breaks may stand in its way.
@@ -206,6 +206,7 @@ impl Run<'_> {
         let injection = Injection {
             nemesis: self.nemesis,
             id,
+            name: &id.to_string(),
             seed: self.seed ^ u64::from(id.0).wrapping_mul(0x9e37_79b9_7f4a_7c15),
             resolved: &resolved,
         };
@@ -256,7 +257,7 @@ impl Drop for UnderWay<'_> {
 }
 
 fn flatten_panic(
-    outcome: Result<Result<(), NemesisError>, Box<dyn Any + Send>>,
+    outcome: Result<Result<(), ClusterError>, Box<dyn Any + Send>>,
 ) -> Result<(), String> {
     match outcome {
         Ok(done) => done.map_err(|error| error.to_string()),

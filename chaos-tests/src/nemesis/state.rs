@@ -1,16 +1,16 @@
 //! What faults act on: a lab, perhaps with a running cluster in it, and what the faults under way hold in it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Mutex, MutexGuard, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, ClusterError};
 use crate::lab::Lab;
 use crate::worker::lock;
 
-use super::error::NemesisError;
-use super::fault::TargetedFault;
+use super::fault::{Fault, TargetedFault};
 use super::inject::{Injection, Undo};
 use super::schedule::FaultId;
 use super::target::{Resolved, Roster, Target};
@@ -77,8 +77,8 @@ impl<'a> Nemesis<'a> {
     }
 
     /// The cluster in it; `what` needs it.
-    pub fn cluster(&self, what: &'static str) -> Result<&'a Cluster, NemesisError> {
-        self.cluster.ok_or(NemesisError::NeedsCluster(what))
+    pub fn cluster(&self, what: &'static str) -> Result<&'a Cluster, ClusterError> {
+        self.cluster.ok_or(ClusterError::NeedsCluster(what))
     }
 
     /// What faults hold. Whoever breaks or mends something that another fault may break as well does it under this lock.
@@ -92,9 +92,9 @@ impl<'a> Nemesis<'a> {
         what: String,
         id: FaultId,
         undo: &mut Undo,
-        begin: impl FnOnce() -> Result<(), NemesisError>,
-        mut end: impl FnMut(&Nemesis<'_>) -> Result<(), NemesisError> + Send + 'static,
-    ) -> Result<(), NemesisError> {
+        begin: impl FnOnce() -> Result<(), ClusterError>,
+        mut end: impl FnMut(&Nemesis<'_>) -> Result<(), ClusterError> + Send + 'static,
+    ) -> Result<(), ClusterError> {
         let held = what.clone();
         undo.push(move |nemesis| {
             let mut holds = nemesis.holds();
@@ -109,7 +109,7 @@ impl<'a> Nemesis<'a> {
     }
 
     /// The hosts of `targets` at this moment. May take some seconds while nobody is active.
-    pub fn resolve(&self, targets: &[Target]) -> Result<Vec<Resolved>, NemesisError> {
+    pub fn resolve(&self, targets: &[Target]) -> Result<Vec<Resolved>, ClusterError> {
         let mut roster = self.roster();
         if targets.iter().any(Target::needs_active) {
             roster.active = self.active();
@@ -117,16 +117,27 @@ impl<'a> Nemesis<'a> {
         Ok(roster.resolve(targets)?)
     }
 
-    /// Makes `fault` happen now. Returns whom it struck, and its end.
+    /// Injects `fault` into `target` now. Returns the affected hosts and the steps that heal it.
+    ///
+    /// After an error, the parts of the fault that were applied have been undone.
     pub fn inject(
         &self,
-        id: FaultId,
-        fault: &TargetedFault,
-    ) -> Result<(Vec<String>, Undo), NemesisError> {
+        target: Target,
+        fault: Fault,
+    ) -> Result<(Vec<String>, Undo), ClusterError> {
+        // Unique in the process, so that the faults of two nemeses in one lab never share a name.
+        static NEXT_ID: AtomicU32 = AtomicU32::new(1);
+        let id = FaultId(NEXT_ID.fetch_add(1, Ordering::Relaxed));
+        let name = match (&target, &fault) {
+            (Target::Host(host), Fault::Host(fault)) => fault.impairment_name(host),
+            _ => None,
+        };
+        let fault = TargetedFault::new(target, fault);
         let resolved = self.resolve(&fault.targets())?;
         let injection = Injection {
             nemesis: self,
             id,
+            name: &name.unwrap_or_else(|| id.to_string()),
             seed: u64::from(id.0),
             resolved: &resolved,
         };

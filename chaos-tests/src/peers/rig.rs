@@ -6,7 +6,8 @@ use super::PeersError;
 use super::contender::{Contender, Kind, Strike};
 use super::pair::Pair;
 use crate::cluster::{Cluster, FailoverTimeline, SETTLE_MAX, with_heartbeats};
-use crate::lab::{ATMD, Condition, Fault, Lab, Privileges, Signal, available, tool_path};
+use crate::lab::{ATMD, Condition, Lab, Privileges, Signal, available, tool_path};
+use crate::nemesis::Fault;
 
 /// ATMs and servers of this product's labs.
 const ATMS: usize = 3;
@@ -52,22 +53,22 @@ impl Rig {
         match strike {
             Strike::Crash | Strike::Kill => {
                 if strike == Strike::Crash {
-                    lab.fault(Fault::Cut, victim)?;
+                    lab.inject(Fault::CUT, victim)?;
                 }
                 // Stopped first, so that none of them notices the death of another one and acts on it.
                 all(Signal::STOP);
                 all(Signal::KILL);
             }
             Strike::Stop => all(Signal::STOP),
-            Strike::LinkDown => lab.fault(Fault::LinkDown, victim)?,
-            Strike::Partition => lab.fault(Fault::CutPeers, victim)?,
+            Strike::LinkDown => lab.inject(Fault::LINK_DOWN, victim)?,
+            Strike::Partition => lab.inject(Fault::CUT_PEERS, victim)?,
         }
         Ok(())
     }
 
     /// Ends what can be ended: cuts, and stops of processes that live.
     pub(super) fn relieve(&self, victim: &str) -> Result<(), PeersError> {
-        self.lab().fault(Fault::Heal, victim)?;
+        self.lab().heal_link(victim)?;
         for process in self.lab().processes_of(victim)? {
             process.signal(Signal::CONT);
         }
@@ -92,7 +93,7 @@ impl Rig {
             Self::Others(pair) => return pair.begin_again(),
         };
         if cluster.lab().condition(victim, ATMD)? == Condition::Dead {
-            cluster.lab().fault(Fault::Restart, victim)?;
+            cluster.lab().inject(Fault::RESTART, victim)?;
         }
         let what = "an active ATM and backups that caught up";
         cluster.wait_for(what, &cluster.atms(), SETTLE_MAX, |status| {

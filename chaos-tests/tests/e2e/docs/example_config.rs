@@ -3,9 +3,10 @@
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, Trouble};
-use chaos_tests::lab::{Fault, Lab, ready};
+use chaos_tests::cluster::{Cluster, SETTLE_MAX};
+use chaos_tests::lab::{Lab, ready};
 use chaos_tests::lines::{Client, Options, Server, ServerArgs};
+use chaos_tests::nemesis::Fault;
 
 /// Its smtp: any service will do, and numbered lines are spoken on it here.
 const SERVICE_PORT: u16 = 25;
@@ -18,7 +19,7 @@ fn the_tutorials_heartbeats_take_over_as_well() {
     // The lab's own configuration has them: 1 s, 3 lost.
     let cluster = Cluster::start_with(Lab::builder()).unwrap();
     let lines = cluster.lines(40).unwrap();
-    let injected = cluster.strike(Trouble::Kill).unwrap();
+    let injected = cluster.fail_over(Fault::KILL).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
     cluster.heal(&injected).unwrap();
     let report = lines.finish(SETTLE_MAX);
@@ -71,7 +72,7 @@ fn the_tutorials_file_runs_with_its_single_atm() {
     assert_eq!(spread.get("serv2"), Some(&10), "{spread:?}");
 
     // A group of one is its own quorum after a crash as well, and its connections go on.
-    cluster.lab().fault(Fault::Restart, "atm1").unwrap();
+    cluster.lab().inject(Fault::RESTART, "atm1").unwrap();
     let after = cluster
         .wait_for("active again", &["atm1"], SETTLE_MAX, |now| {
             now.active.is_some() && now.epoch > status.epoch

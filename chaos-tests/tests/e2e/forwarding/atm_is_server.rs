@@ -8,13 +8,13 @@ use std::net::{IpAddr, TcpStream};
 use std::time::Duration;
 
 use chaos_tests::cluster::{
-    Cluster, ClusterError, InjectedFault, OPEN_MAX, SETTLE_MAX, Trouble, on_every_address,
-    wait_until,
+    Cluster, ClusterError, InjectedFault, OPEN_MAX, SETTLE_MAX, on_every_address, wait_until,
 };
 use chaos_tests::lab::{
     LINES_PORT, Lab, format_mac, has_ipv6, ready, require_decapsulation, skipped,
 };
 use chaos_tests::lines::Report;
+use chaos_tests::nemesis::Fault;
 use chaos_tests::observer::{Observer, Verdict};
 use chaos_tests::services::{HttpServer, Response, content, digest, get, put};
 
@@ -344,7 +344,7 @@ fn a_killed_atm_keeps_the_connections_of_its_own_server() {
         Ok(())
     })
     .unwrap();
-    let injected = cluster.strike(Trouble::Kill).unwrap();
+    let injected = cluster.fail_over(Fault::KILL).unwrap();
     cluster
         .wait_until_flow(&lines, Some(&injected.before), SETTLE_MAX)
         .unwrap();
@@ -442,10 +442,7 @@ fn a_backups_kernel_does_not_answer_stragglers() {
     cluster
         .wait_until_flow(&lines, Some(&backup), SETTLE_MAX)
         .unwrap();
-    cluster
-        .lab()
-        .fault(chaos_tests::lab::Fault::Restart, &backup)
-        .unwrap();
+    cluster.lab().inject(Fault::RESTART, &backup).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
     let report = lines.finish(SETTLE_MAX);
     assert!(report.is_unbroken(), "{report:#?}");

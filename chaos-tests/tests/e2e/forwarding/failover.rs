@@ -1,9 +1,9 @@
 //! Connections and flows of UDP that are open while the active ATM is killed, or hands over, go on with the server they had: by
 //! every forwarding method, with IPv4 and with IPv6.
 
-use chaos_tests::cluster::Trouble;
 use chaos_tests::forwarding::{Check, Method, Path, Rig, Scenario, none_lost, run};
 use chaos_tests::lab::ready;
+use chaos_tests::nemesis::Fault;
 
 const CHECKS: [(&str, Check); 2] = [
     ("kill -9 loses nothing", kill),
@@ -11,11 +11,11 @@ const CHECKS: [(&str, Check); 2] = [
 ];
 
 fn kill(rig: &Rig) -> Result<Option<String>, String> {
-    none_lost(rig, Trouble::Kill)
+    none_lost(rig, Fault::KILL)
 }
 
 fn switchover(rig: &Rig) -> Result<Option<String>, String> {
-    none_lost(rig, Trouble::Failover)
+    none_lost(rig, Fault::SWITCHOVER)
 }
 
 fn survives(wanted: impl Fn(&Scenario) -> bool) {

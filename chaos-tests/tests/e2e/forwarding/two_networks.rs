@@ -4,9 +4,10 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, Trouble, steady_configuration_on, wait_until};
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration_on, wait_until};
 use chaos_tests::forwarding::{Family, Path, Rig, SCENARIOS, none_lost};
 use chaos_tests::lab::{Lab, has_ipv6, ready};
+use chaos_tests::nemesis::Fault;
 use chaos_tests::observer::{Observer, Prober, Verdict, active_periods};
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(2);
@@ -20,7 +21,7 @@ fn cluster(networks: usize) -> Cluster {
 }
 
 /// Strikes the active ATM and mends it: connections live, and one voice speaks on each network.
-fn single_owner_on_both_sides(networks: usize, trouble: Trouble) {
+fn single_owner_on_both_sides(networks: usize, fault: Fault) {
     if !ready() {
         return;
     }
@@ -30,7 +31,7 @@ fn single_owner_on_both_sides(networks: usize, trouble: Trouble) {
     let lines = cluster.lines(CONNECTIONS).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
 
-    let injected = cluster.strike(trouble).unwrap();
+    let injected = cluster.fail_over(fault).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
     cluster.heal(&injected).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
@@ -54,17 +55,17 @@ fn single_owner_on_both_sides(networks: usize, trouble: Trouble) {
 
 #[test]
 fn connections_between_two_networks_survive_the_loss_of_the_active_atm() {
-    single_owner_on_both_sides(2, Trouble::Kill);
+    single_owner_on_both_sides(2, Fault::KILL);
 }
 
 #[test]
 fn connections_between_two_networks_survive_a_switchover() {
-    single_owner_on_both_sides(2, Trouble::Failover);
+    single_owner_on_both_sides(2, Fault::SWITCHOVER);
 }
 
 #[test]
 fn atms_with_a_network_of_their_own_are_cut_off_from_one_another() {
-    single_owner_on_both_sides(3, Trouble::Cut);
+    single_owner_on_both_sides(3, Fault::CUT);
 }
 
 #[test]
@@ -84,8 +85,8 @@ fn with_ipv6_single_owner_speaks_through_every_fault() {
     let scenario = all.find(|row| row.path == Path::TwoNetworks && row.family == Family::V6);
     let rig = Rig::start(scenario.unwrap()).unwrap();
     let observer = Observer::start(rig.cluster().lab()).unwrap();
-    for trouble in [Trouble::Kill, Trouble::Failover] {
-        none_lost(&rig, trouble).unwrap();
+    for fault in [Fault::KILL, Fault::SWITCHOVER] {
+        none_lost(&rig, fault).unwrap();
     }
     assert_eq!(observer.stop().verdict(), Verdict::SingleOwner);
     loses_either_iface(rig.cluster());
@@ -294,7 +295,7 @@ fn servers_reach_the_outside_in_the_name_of_the_virtual_address() {
         talk(&seen, &mut inside, "before");
         pairs.push((seen, inside));
     }
-    let injected = cluster.strike(Trouble::Kill).unwrap();
+    let injected = cluster.fail_over(Fault::KILL).unwrap();
     for (seen, inside) in &mut pairs {
         talk(seen, inside, "after the loss of the active ATM");
     }

@@ -5,9 +5,10 @@
 use std::time::{Duration, Instant};
 
 use chaos_tests::clock::realtime_ns;
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, Trouble, fast_configuration, wait_until};
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, fast_configuration, wait_until};
 use chaos_tests::lab::Lab;
 use chaos_tests::lab::ready;
+use chaos_tests::nemesis::Fault;
 use chaos_tests::observer::{Kind, Observer};
 
 const KILLS: usize = 10;
@@ -47,7 +48,7 @@ fn a_failover_after_kill_takes_at_most_600_ms_at_the_median() {
         cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
         let observer = Observer::start(cluster.lab()).unwrap();
         let killed = realtime_ns();
-        let injected = cluster.strike(Trouble::Kill).unwrap();
+        let injected = cluster.fail_over(Fault::KILL).unwrap();
         cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
         let mac = cluster.lab().host(&injected.after).unwrap().mac();
         let events = observer.stop().events;

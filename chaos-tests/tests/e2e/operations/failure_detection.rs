@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use chaos_tests::clock::realtime_ns;
 use chaos_tests::cluster::{
-    Cluster, SETTLE_MAX, Trouble, steady_configuration, wait_until, with_heartbeats,
+    Cluster, SETTLE_MAX, steady_configuration, wait_until, with_heartbeats,
 };
-use chaos_tests::lab::{Fault, Impairment, Lab, ready};
+use chaos_tests::lab::{Impairment, Lab, ready};
+use chaos_tests::nemesis::Fault;
 
 const HEARTBEAT: Duration = Duration::from_secs(1);
 const LOST: u32 = 3;
@@ -25,16 +26,16 @@ fn a_refused_connection_is_an_election_at_once_and_a_stopped_process_is_none() {
     }
     let conf = with_heartbeats(3, 1, HEARTBEAT, LOST).unwrap();
     let cluster = Cluster::start_with(Lab::builder().conf(conf)).unwrap();
-    let elected_after = |trouble| {
+    let elected_after = |fault| {
         let struck = realtime_ns();
-        let injected = cluster.strike(trouble).unwrap();
+        let injected = cluster.fail_over(fault).unwrap();
         let ownership = injected.status.last_failover.unwrap();
         let elected = ownership.unix_ns(ownership.elected_at_ns);
         cluster.heal(&injected).unwrap();
         Duration::from_nanos(elected.saturating_sub(struck))
     };
-    let killed = elected_after(Trouble::Kill);
-    let stopped = elected_after(Trouble::Stop);
+    let killed = elected_after(Fault::KILL);
+    let stopped = elected_after(Fault::STOP);
     println!("elected after kill -9: {killed:?}, after SIGSTOP: {stopped:?}");
     assert!(killed < BY_REFUSAL_MAX, "{killed:?}");
     assert!(
@@ -54,12 +55,14 @@ fn a_pause_within_the_allowed_silence_is_no_failover() {
     let cluster = Cluster::start_with(Lab::builder().conf(conf)).unwrap();
     let (active, before) = cluster.active().unwrap();
     for paused in [vec![active.clone()], cluster.others(&active)] {
-        for (fault, then) in [(Fault::Stop, lost * 3 / 4), (Fault::Cont, lost + 5)] {
-            for host in &paused {
-                cluster.lab().fault(fault, host).unwrap();
-            }
-            sleep(heartbeat * then);
+        for host in &paused {
+            cluster.lab().inject(Fault::STOP, host).unwrap();
         }
+        sleep(heartbeat * (lost * 3 / 4));
+        for host in &paused {
+            cluster.lab().resume(host).unwrap();
+        }
+        sleep(heartbeat * (lost + 5));
         assert_eq!(
             cluster.active().unwrap().1.epoch,
             before.epoch,
@@ -79,7 +82,7 @@ fn a_leader_that_reaches_only_one_of_four_backups_makes_way() {
     let cluster = Cluster::start_with(Lab::builder().conf(conf)).unwrap();
     let (leader, before) = cluster.active().unwrap();
     let backups = cluster.others(&leader);
-    cluster.lab().fault(Fault::Cut, &backups[3]).unwrap();
+    cluster.lab().inject(Fault::CUT, &backups[3]).unwrap();
     let cut = Impairment::cut(std::slice::from_ref(&leader), &backups[1..]);
     let cuts = [cut.reversed(), cut];
     cluster.lab().impair("bridge", &cuts).unwrap();

@@ -3,11 +3,12 @@
 use std::fs;
 
 use chaos_tests::cluster::{Cluster, SETTLE_MAX, wait_until};
-use chaos_tests::lab::{Fault, ready};
+use chaos_tests::lab::ready;
+use chaos_tests::nemesis::Fault;
 
 /// Kills an ATM and removes its directory. No start yet.
 fn lose(cluster: &Cluster, host: &str) {
-    cluster.lab().fault(Fault::Kill, host).unwrap();
+    cluster.lab().inject(Fault::KILL, host).unwrap();
     let dir = cluster.lab().host(host).unwrap().dir().join("data");
     fs::remove_dir_all(dir).unwrap();
 }
@@ -22,7 +23,7 @@ fn a_directory_lost_soon_after_the_founding_does_not_stop_the_leader() {
     let lost = cluster.others(&active).remove(0);
     let name = cluster.name_of(&lost).unwrap();
     lose(&cluster, &lost);
-    cluster.lab().fault(Fault::Restart, &lost).unwrap();
+    cluster.lab().inject(Fault::RESTART, &lost).unwrap();
     wait_until("it waits", SETTLE_MAX, || {
         let log = cluster.log(&lost).unwrap();
         if log.contains("another data directory") {
@@ -56,7 +57,7 @@ fn a_forgotten_directory_is_replaced_and_the_atm_votes_again() {
     lose(&cluster, &lost);
     let forgotten = cluster.atmctl(&active, &["atm", "forget", &name]).unwrap();
     assert_eq!(forgotten.code, Some(0), "{forgotten:?}");
-    cluster.lab().fault(Fault::Restart, &lost).unwrap();
+    cluster.lab().inject(Fault::RESTART, &lost).unwrap();
     let joined = cluster
         .wait_for("the group is whole", &[&active], SETTLE_MAX, |status| {
             status.all_caught_up() && status.membership_change.is_empty()
@@ -65,7 +66,7 @@ fn a_forgotten_directory_is_replaced_and_the_atm_votes_again() {
     assert_eq!((joined.active, joined.epoch), (before.active, before.epoch));
 
     // Without the active one, two of three are left: nobody is elected unless the ATM that joined anew votes.
-    cluster.lab().fault(Fault::Kill, &active).unwrap();
+    cluster.lab().inject(Fault::KILL, &active).unwrap();
     let third = cluster
         .others(&active)
         .into_iter()

@@ -4,8 +4,9 @@ use std::fs;
 use std::net::TcpListener;
 use std::time::Duration;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, Trouble, steady_configuration, wait_until};
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration, wait_until};
 use chaos_tests::lab::{Lab, program, ready, write_program};
+use chaos_tests::nemesis::Fault;
 use serde_json::Value;
 use trust::{Authority, Identity, Role};
 
@@ -61,7 +62,7 @@ fn an_unconfirmed_version_is_reverted_although_its_atm_has_died() {
         "version 2 stays",
     );
     assert_eq!(apply("# mistake", "4s"), Some(0));
-    let successor = cluster.strike(Trouble::Kill).unwrap().after;
+    let successor = cluster.fail_over(Fault::KILL).unwrap().after;
     expect(&cluster, &successor, "atmctl config show", "# kept");
     expect(
         &cluster,
@@ -100,7 +101,7 @@ fn a_notify_program_hears_of_roles_and_events_while_another_one_hangs() {
     is_told(&active, "MASTER");
     run(&cluster, &active, "atmctl server disable serv1");
     is_told(&active, "EVENT");
-    let injected = cluster.strike(Trouble::Kill).unwrap();
+    let injected = cluster.fail_over(Fault::KILL).unwrap();
     is_told(&injected.after, "MASTER");
     cluster.heal(&injected).unwrap();
     is_told(&active, "BACKUP");

@@ -3,7 +3,8 @@
 use std::fs;
 
 use chaos_tests::cluster::{Applied, Cluster, SETTLE_MAX, steady_configuration, wait_until};
-use chaos_tests::lab::{Fault, OBSERVER_INTERFACE, Signal, ready};
+use chaos_tests::lab::{OBSERVER_INTERFACE, Signal, ready};
+use chaos_tests::nemesis::Fault;
 
 #[test]
 fn nothing_committed_is_lost_when_all_atms_are_killed_at_once() {
@@ -40,7 +41,7 @@ fn nothing_committed_is_lost_when_all_atms_are_killed_at_once() {
     assert!(text.contains(&line), "{text}");
     fs::write(&file, text.replace(&line, "")).unwrap();
     for atm in &atms {
-        cluster.lab().fault(Fault::Restart, atm).unwrap();
+        cluster.lab().inject(Fault::RESTART, atm).unwrap();
     }
     let after = cluster.wait_until_whole(SETTLE_MAX).unwrap();
     assert_eq!(Some(after.config_version), applied.version);
@@ -62,10 +63,10 @@ fn an_atm_that_missed_much_catches_up_and_preempts_nobody() {
     let cluster = Cluster::start().unwrap();
     let (active, status) = cluster.active().unwrap();
     let absent = cluster.others(&active).remove(0);
-    cluster.lab().fault(Fault::Kill, &absent).unwrap();
+    cluster.lab().inject(Fault::KILL, &absent).unwrap();
     let lines = cluster.lines(40).unwrap();
     let known = cluster.connections(&active).unwrap();
-    cluster.lab().fault(Fault::Restart, &absent).unwrap();
+    cluster.lab().inject(Fault::RESTART, &absent).unwrap();
     let after = cluster
         .wait_for("the absent ATM is back", &[&active], SETTLE_MAX, |status| {
             status.all_caught_up()
@@ -139,8 +140,8 @@ fn a_server_role_that_was_killed_is_cleaned_up_by_the_next_start_and_by_its_orde
     let running = running.each_ref().map(String::as_str);
     assert!(running[0].contains(&format!("{vip}/32")), "{running:#?}");
 
-    cluster.lab().fault(Fault::Kill, "serv1").unwrap();
-    cluster.lab().fault(Fault::Restart, "serv1").unwrap();
+    cluster.lab().inject(Fault::KILL, "serv1").unwrap();
+    cluster.lab().inject(Fault::RESTART, "serv1").unwrap();
     wait_for_state(&cluster, "the server role as it was", running);
     let lines = cluster.lines(30).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
@@ -153,8 +154,8 @@ fn a_server_role_that_was_killed_is_cleaned_up_by_the_next_start_and_by_its_orde
     drop(lines);
 
     // Killed once more, so that the orderly end has to undo what another process did.
-    cluster.lab().fault(Fault::Kill, "serv1").unwrap();
-    cluster.lab().fault(Fault::Restart, "serv1").unwrap();
+    cluster.lab().inject(Fault::KILL, "serv1").unwrap();
+    cluster.lab().inject(Fault::RESTART, "serv1").unwrap();
     wait_for_state(&cluster, "the server role once more", running);
     cluster
         .lab()

@@ -6,9 +6,10 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use chaos_tests::cluster::{
-    Applied, Cluster, SETTLE_MAX, ServerReport, Status, Trouble, steady_configuration, wait_until,
+    Applied, Cluster, SETTLE_MAX, ServerReport, Status, steady_configuration, wait_until,
 };
-use chaos_tests::lab::{ATMD, Fault, LINES_PORT, Lab, program, read_configuration, ready, skipped};
+use chaos_tests::lab::{ATMD, LINES_PORT, Lab, program, read_configuration, ready, skipped};
+use chaos_tests::nemesis::Fault;
 use conf::print;
 
 /// The second virtual host's address, and what stands for it.
@@ -328,11 +329,11 @@ fn a_killed_server_is_cleaned_and_starts_with_the_last_version_where_no_atm_answ
     until_vip(&cluster, host, &first, true);
     cluster.end(host).unwrap();
     let clean = snapshot(&cluster, host);
-    lab.fault(Fault::Restart, host).unwrap();
+    lab.inject(Fault::RESTART, host).unwrap();
     apply(&cluster, &with_second(&text));
     until_vip(&cluster, host, SECOND, true);
 
-    lab.fault(Fault::Kill, host).unwrap();
+    lab.inject(Fault::KILL, host).unwrap();
     assert!(has_vip(&cluster, host, SECOND), "a kill takes nothing back");
     let atmd = program(ATMD).unwrap();
     let config = lab.host(host).unwrap().dir().join("atmd.toml");
@@ -352,22 +353,22 @@ fn a_killed_server_is_cleaned_and_starts_with_the_last_version_where_no_atm_answ
 
     // The last version knows two VIPs, and there is no file any more.
     fs::remove_file(lab.host(host).unwrap().dir().join("clusterserver.conf")).unwrap();
-    lab.fault(Fault::Cut, host).unwrap();
-    lab.fault(Fault::Restart, host).unwrap();
+    lab.inject(Fault::CUT, host).unwrap();
+    lab.inject(Fault::RESTART, host).unwrap();
     for vip in [first.as_str(), SECOND] {
         until_vip(&cluster, host, vip, true);
     }
     // What was agreed meanwhile is made up for.
     apply(&cluster, &text);
     assert!(has_vip(&cluster, host, SECOND));
-    lab.fault(Fault::Heal, host).unwrap();
+    lab.heal_link(host).unwrap();
     until_vip(&cluster, host, SECOND, false);
     assert!(has_vip(&cluster, host, &first));
 
     // After a kill the next start is as good, and its end leaves nothing.
     let started = |log: &str| log.matches("this server follows an ATM").count();
     let before = started(&cluster.log(host).unwrap());
-    lab.fault(Fault::Restart, host).unwrap();
+    lab.inject(Fault::RESTART, host).unwrap();
     wait_until("a server that follows again", FOLLOW_MAX, || {
         let log = cluster.log(host).unwrap();
         (started(&log) > before).then_some(()).ok_or(log)
@@ -412,7 +413,7 @@ fn a_server_whose_daemon_is_gone_gets_no_new_connections_until_it_is_back() {
     let lasting = cluster.lines(9).unwrap();
     cluster.wait_until_all_flow(&lasting, SETTLE_MAX).unwrap();
 
-    lab.fault(Fault::Kill, host).unwrap();
+    lab.inject(Fault::KILL, host).unwrap();
     let status = is_up(false).unwrap();
     let reason = served(&status).unwrap().down.unwrap().reason;
     assert!(
@@ -430,7 +431,7 @@ fn a_server_whose_daemon_is_gone_gets_no_new_connections_until_it_is_back() {
     );
 
     // Another active ATM has missed it as well, and says so when it judges.
-    let injected = cluster.strike(Trouble::Kill).unwrap();
+    let injected = cluster.fail_over(Fault::KILL).unwrap();
     let judged = Instant::now() + JUDGED_WITHIN;
     while Instant::now() < judged {
         let status = cluster.status(&injected.after).unwrap();
@@ -441,7 +442,7 @@ fn a_server_whose_daemon_is_gone_gets_no_new_connections_until_it_is_back() {
     cluster.heal(&injected).unwrap();
 
     // What was open there waits, and goes on.
-    lab.fault(Fault::Restart, host).unwrap();
+    lab.inject(Fault::RESTART, host).unwrap();
     is_up(true).unwrap();
     cluster
         .wait_until_all_flow(&lasting, REPEATED_WITHIN)

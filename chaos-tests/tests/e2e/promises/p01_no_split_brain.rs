@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, Trouble};
+use chaos_tests::cluster::{Cluster, SETTLE_MAX};
 use chaos_tests::lab::ready;
+use chaos_tests::nemesis::Fault;
 use chaos_tests::observer::{Kind, Observer, Prober, Verdict, active_periods};
 
 /// Every ATM that believes in itself is asked for the VIP this often.
@@ -12,7 +13,7 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(2);
 const CONNECTIONS: usize = 40;
 
 /// Strikes the active ATM under traffic, mends it, and judges everything that any ATM said meanwhile.
-fn single_owner_under(trouble: Trouble) {
+fn single_owner_under(fault: Fault) {
     if !ready() {
         return;
     }
@@ -23,7 +24,7 @@ fn single_owner_under(trouble: Trouble) {
     let churn = cluster.churn(100, 10).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
 
-    let injected = cluster.strike(trouble).unwrap();
+    let injected = cluster.fail_over(fault).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
     cluster.heal(&injected).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
@@ -58,25 +59,25 @@ fn single_owner_under(trouble: Trouble) {
 
 #[test]
 fn single_owner_when_the_active_atm_is_killed_and_returns() {
-    single_owner_under(Trouble::Kill);
+    single_owner_under(Fault::KILL);
 }
 
 #[test]
 fn single_owner_when_the_active_atm_is_stopped_and_continued() {
-    single_owner_under(Trouble::Stop);
+    single_owner_under(Fault::STOP);
 }
 
 #[test]
 fn single_owner_when_the_active_atm_is_cut_off_from_the_others_and_sees_the_clients() {
-    single_owner_under(Trouble::CutPeers);
+    single_owner_under(Fault::CUT_PEERS);
 }
 
 #[test]
 fn single_owner_when_the_active_atm_is_cut_off_from_everybody() {
-    single_owner_under(Trouble::Cut);
+    single_owner_under(Fault::CUT);
 }
 
 #[test]
 fn single_owner_at_a_planned_switchover() {
-    single_owner_under(Trouble::Failover);
+    single_owner_under(Fault::SWITCHOVER);
 }

@@ -4,13 +4,14 @@ use crate::planted;
 
 use std::time::Duration;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, Trouble, steady_configuration, wait_until};
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration, wait_until};
 use chaos_tests::lab::{Lab, ready};
+use chaos_tests::nemesis::Fault;
 use chaos_tests::observer::{Observer, Prober, Verdict, split_brains};
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(2);
 
-fn split_brain_under(trouble: Trouble) {
+fn split_brain_under(fault: Fault) {
     if !ready() {
         return;
     }
@@ -26,9 +27,9 @@ fn split_brain_under(trouble: Trouble) {
     let prober = Prober::start(cluster.lab(), cluster.vip(), PROBE_INTERVAL).unwrap();
     let lines = cluster.lines(20).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-    let injected = cluster.strike(trouble).unwrap();
-    if trouble == Trouble::Stop {
-        cluster.resume(&injected).unwrap();
+    let injected = cluster.fail_over(fault.clone()).unwrap();
+    if fault == Fault::STOP {
+        cluster.end_fault(&injected).unwrap();
     }
     // Found while it happens, or the wait says what was heard instead.
     wait_until("two voices", SETTLE_MAX, || {
@@ -56,10 +57,10 @@ fn split_brain_under(trouble: Trouble) {
 
 #[test]
 fn without_the_lease_a_cut_makes_split_brain() {
-    split_brain_under(Trouble::CutPeers);
+    split_brain_under(Fault::CUT_PEERS);
 }
 
 #[test]
 fn without_the_lease_a_stopped_atm_that_continues_is_a_second_voice() {
-    split_brain_under(Trouble::Stop);
+    split_brain_under(Fault::STOP);
 }

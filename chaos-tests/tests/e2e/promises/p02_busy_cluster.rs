@@ -1,17 +1,17 @@
 //! P2 and P8 where entries wait for more records, and one backup gets them late (ADR-0025).
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, Trouble, steady_configuration, wait_until};
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration, wait_until};
 use chaos_tests::injectors::Injectors;
-use chaos_tests::lab::{ATMD, Fault, Lab, program, ready};
+use chaos_tests::lab::{ATMD, Lab, program, ready};
 use chaos_tests::lines::Churn;
-use chaos_tests::nemesis::{self, DiskFault, FaultId, Nemesis, Target};
+use chaos_tests::nemesis::{DiskFault, Fault, Nemesis, Target};
 
 /// New connections a second, and the lines of each.
 const OPENINGS: u32 = 600;
 const LINES: u64 = 4;
 
 /// Runs `trouble` while connections come and go. It gets a function that waits for more of them.
-fn nothing_is_lost(configuration: String, trouble: impl FnOnce(&Cluster, &dyn Fn())) {
+fn nothing_is_lost(configuration: String, fault: impl FnOnce(&Cluster, &dyn Fn())) {
     let injectors = Injectors {
         faulty_disk: true,
         ..Injectors::default()
@@ -20,7 +20,7 @@ fn nothing_is_lost(configuration: String, trouble: impl FnOnce(&Cluster, &dyn Fn
     let cluster = Cluster::start_with_injectors(lab, &atmd, &[], &injectors).unwrap();
     let churn = cluster.churn(OPENINGS, LINES).unwrap();
     wait_for_more(&churn);
-    trouble(&cluster, &|| wait_for_more(&churn));
+    fault(&cluster, &|| wait_for_more(&churn));
     wait_for_more(&churn);
     let report = churn.finish();
     assert_eq!(
@@ -57,16 +57,15 @@ fn either_backup_may_stop_or_slow_down() {
         })
         .unwrap();
         let nemesis = Nemesis::new(cluster);
-        for (id, backup) in (1..).zip(cluster.others(&cluster.active().unwrap().0)) {
-            cluster.lab().fault(Fault::Stop, &backup).unwrap();
+        for backup in cluster.others(&cluster.active().unwrap().0) {
+            cluster.lab().inject(Fault::STOP, &backup).unwrap();
             go_on();
-            cluster.lab().fault(Fault::Cont, &backup).unwrap();
-            let slow = nemesis::Fault::Disk(DiskFault::SlowSync {
+            cluster.lab().resume(&backup).unwrap();
+            let slow = Fault::Disk(DiskFault::SlowSync {
                 ms: 100,
                 jitter_ms: 0,
             });
-            let slow = nemesis::TargetedFault::new(Target::Host(backup), slow);
-            let (_, mut undo) = nemesis.inject(FaultId(id), &slow).unwrap();
+            let (_, mut undo) = nemesis.inject(Target::Host(backup), slow).unwrap();
             go_on();
             undo.run(&nemesis).unwrap();
         }
@@ -83,12 +82,11 @@ fn either_backup_takes_over() {
             // A backup with a slow disk is the one that the leader lets fall behind.
             let (active, _) = cluster.active().unwrap();
             let (nemesis, late) = (Nemesis::new(cluster), cluster.others(&active).remove(0));
-            let slow = nemesis::Fault::Disk(DiskFault::SlowSync {
+            let slow = Fault::Disk(DiskFault::SlowSync {
                 ms: 10,
                 jitter_ms: 0,
             });
-            let slow = nemesis::TargetedFault::new(Target::Host(late.clone()), slow);
-            let (_, mut undo) = nemesis.inject(FaultId(1), &slow).unwrap();
+            let (_, mut undo) = nemesis.inject(Target::Host(late.clone()), slow).unwrap();
             go_on();
             undo.run(&nemesis).unwrap();
             let name = cluster.name_of(&late).unwrap();
@@ -99,7 +97,7 @@ fn either_backup_takes_over() {
             })
             .unwrap();
             go_on();
-            let injected = cluster.strike(Trouble::Kill).unwrap();
+            let injected = cluster.fail_over(Fault::KILL).unwrap();
             go_on();
             cluster.heal(&injected).unwrap();
         }
@@ -115,7 +113,7 @@ fn a_backup_takes_over_beside_a_witness() {
     let with_witness = configuration.replace("AddAtm 10.1.0.3\n", "AddAtm 10.1.0.3 witness\n");
     assert_ne!(with_witness, configuration);
     nothing_is_lost(with_witness, |cluster, go_on| {
-        let injected = cluster.strike(Trouble::Kill).unwrap();
+        let injected = cluster.fail_over(Fault::KILL).unwrap();
         go_on();
         cluster.heal(&injected).unwrap();
     });

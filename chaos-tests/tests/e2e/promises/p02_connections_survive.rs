@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, Trouble, wait_until};
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, wait_until};
 use chaos_tests::lab::ready;
 use chaos_tests::lines::Churn;
+use chaos_tests::nemesis::Fault;
 
 const CONNECTIONS: usize = 60;
 
@@ -16,7 +17,7 @@ const LINES: u64 = 150;
 /// Short connections opened before the fault, and after it.
 const CHURNED: u64 = 100;
 
-fn nothing_is_lost_under(trouble: Trouble) {
+fn nothing_is_lost_under(fault: Fault) {
     if !ready() {
         return;
     }
@@ -37,7 +38,7 @@ fn nothing_is_lost_under(trouble: Trouble) {
 
     let churn = cluster.churn(OPENINGS, LINES).unwrap();
     wait_for_openings(&churn, CHURNED);
-    let injected = cluster.strike(trouble).unwrap();
+    let injected = cluster.fail_over(fault.clone()).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
     cluster.heal(&injected).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
@@ -60,7 +61,7 @@ fn nothing_is_lost_under(trouble: Trouble) {
     assert!(report.is_unbroken(), "{report:#?}");
     assert_eq!((report.alive, report.unacknowledged), (CONNECTIONS, 0));
     println!(
-        "{trouble:?}: {} connections opened meanwhile, longest stall {} ms",
+        "{fault:?}: {} connections opened meanwhile, longest stall {} ms",
         churned.opened, report.longest_stall_ms
     );
 }
@@ -75,25 +76,25 @@ fn wait_for_openings(churn: &Churn, number: u64) {
 
 #[test]
 fn nothing_acknowledged_is_lost_when_the_active_atm_is_killed_and_returns() {
-    nothing_is_lost_under(Trouble::Kill);
+    nothing_is_lost_under(Fault::KILL);
 }
 
 #[test]
 fn nothing_acknowledged_is_lost_when_the_active_atm_is_stopped_and_continued() {
-    nothing_is_lost_under(Trouble::Stop);
+    nothing_is_lost_under(Fault::STOP);
 }
 
 #[test]
 fn nothing_acknowledged_is_lost_when_the_active_atm_is_cut_off_from_the_others() {
-    nothing_is_lost_under(Trouble::CutPeers);
+    nothing_is_lost_under(Fault::CUT_PEERS);
 }
 
 #[test]
 fn nothing_acknowledged_is_lost_when_the_active_atm_is_cut_off_from_everybody() {
-    nothing_is_lost_under(Trouble::Cut);
+    nothing_is_lost_under(Fault::CUT);
 }
 
 #[test]
 fn nothing_acknowledged_is_lost_at_a_planned_switchover() {
-    nothing_is_lost_under(Trouble::Failover);
+    nothing_is_lost_under(Fault::SWITCHOVER);
 }

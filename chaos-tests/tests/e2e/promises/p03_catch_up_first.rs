@@ -4,8 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, Trouble};
+use chaos_tests::cluster::{Cluster, SETTLE_MAX};
 use chaos_tests::lab::ready;
+use chaos_tests::nemesis::Fault;
 use chaos_tests::observer::{Kind, Observer, Prober, active_periods};
 
 const CONNECTIONS: usize = 80;
@@ -15,7 +16,7 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(2);
 /// What converting an instant between two clocks may cost: the clocks are read one after the other, and one of them is slewed.
 const CLOCKS_AGREE_NS: u64 = 200_000;
 
-fn the_gate_holds_under(trouble: Trouble) {
+fn the_gate_holds_under(fault: Fault) {
     if !ready() {
         return;
     }
@@ -28,7 +29,7 @@ fn the_gate_holds_under(trouble: Trouble) {
     let atms = cluster.atms();
     let unknown_before: BTreeMap<_, _> = atms.iter().map(|h| (h.clone(), unknown(h))).collect();
 
-    let injected = cluster.strike(trouble).unwrap();
+    let injected = cluster.fail_over(fault).unwrap();
     let ownership = injected.status.last_failover.unwrap();
     let told = [
         ownership.committed_at_ns,
@@ -91,25 +92,25 @@ fn the_gate_holds_under(trouble: Trouble) {
 
 #[test]
 fn the_catch_up_barrier_holds_when_the_active_atm_is_killed() {
-    the_gate_holds_under(Trouble::Kill);
+    the_gate_holds_under(Fault::KILL);
 }
 
 #[test]
 fn the_catch_up_barrier_holds_when_the_active_atm_is_stopped() {
-    the_gate_holds_under(Trouble::Stop);
+    the_gate_holds_under(Fault::STOP);
 }
 
 #[test]
 fn the_catch_up_barrier_holds_when_the_active_atm_is_cut_off_from_the_others() {
-    the_gate_holds_under(Trouble::CutPeers);
+    the_gate_holds_under(Fault::CUT_PEERS);
 }
 
 #[test]
 fn the_catch_up_barrier_holds_when_the_active_atm_is_cut_off_from_everybody() {
-    the_gate_holds_under(Trouble::Cut);
+    the_gate_holds_under(Fault::CUT);
 }
 
 #[test]
 fn the_catch_up_barrier_holds_at_a_planned_switchover() {
-    the_gate_holds_under(Trouble::Failover);
+    the_gate_holds_under(Fault::SWITCHOVER);
 }

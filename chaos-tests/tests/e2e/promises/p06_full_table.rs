@@ -11,11 +11,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
-use chaos_tests::cluster::{
-    Cluster, OPEN_MAX, SETTLE_MAX, Trouble, on_every_address, steady_configuration,
-};
+use chaos_tests::cluster::{Cluster, OPEN_MAX, SETTLE_MAX, on_every_address, steady_configuration};
 use chaos_tests::lab::{LINES_PORT, Lab, connector, read_configuration, ready};
 use chaos_tests::lines::{Client, Options};
+use chaos_tests::nemesis::Fault;
 use dataplane_core::testing::{Packet, SYN};
 use rustix::net::{
     AddressFamily, SendFlags, SocketFlags, SocketType, ipproto, sendto, socket_with,
@@ -111,7 +110,7 @@ fn crowd(places: u32, waiting: usize, count: u64, rate: u32, new: usize) {
     assert!(idle.wait_open(OPEN_MAX * 4), "{:#?}", idle.snapshot());
     assert_eq!(come_and_go(&cluster, count, rate), 0);
 
-    let injected = cluster.strike(Trouble::Kill).unwrap();
+    let injected = cluster.fail_over(Fault::KILL).unwrap();
     let begun = Instant::now();
     let options = Options::new(new, SILENCE);
     let arrivals = Client::open(options, cluster.connector().unwrap()).unwrap();

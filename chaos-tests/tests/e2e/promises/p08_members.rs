@@ -7,7 +7,8 @@ use std::thread;
 use std::time::Duration;
 
 use chaos_tests::cluster::{Cluster, Role, SETTLE_MAX, Status, steady_configuration, wait_until};
-use chaos_tests::lab::{ATMD, Fault, Lab, program, ready};
+use chaos_tests::lab::{ATMD, Lab, program, ready};
+use chaos_tests::nemesis::Fault;
 use chaos_tests::observer::{Observer, Prober, Verdict, active_periods};
 
 const CONNECTIONS: usize = 300;
@@ -103,7 +104,7 @@ fn an_atm_that_was_away_follows_a_leader_that_joined_meanwhile() {
     let cluster = Cluster::start_with(Lab::builder().conf(with(&all))).unwrap();
     become_these(&cluster, &all[..3]);
     cluster.switchover("atm1").unwrap();
-    cluster.lab().fault(Fault::Cut, "atm3").unwrap();
+    cluster.lab().inject(Fault::CUT, "atm3").unwrap();
     become_these(&cluster, &all);
     wait_until("atm4 active", SETTLE_MAX, || {
         let answer = cluster
@@ -112,7 +113,7 @@ fn an_atm_that_was_away_follows_a_leader_that_joined_meanwhile() {
         (answer.code == Some(0)).then_some(()).ok_or(answer.stderr)
     })
     .unwrap();
-    cluster.lab().fault(Fault::Heal, "atm3").unwrap();
+    cluster.lab().heal_link("atm3").unwrap();
     cluster.wait_until_whole(SETTLE_MAX).unwrap();
 }
 
@@ -134,13 +135,13 @@ fn two_atms_and_a_witness_survive_the_loss_of_either_and_the_witness_never_speak
         .join("atmd.toml");
     let text = fs::read_to_string(&settings).unwrap();
     fs::write(&settings, text.replace("interface = \"eth0\"\n", "")).unwrap();
-    cluster.lab().fault(Fault::Kill, &witness).unwrap();
-    cluster.lab().fault(Fault::Restart, &witness).unwrap();
+    cluster.lab().inject(Fault::KILL, &witness).unwrap();
+    cluster.lab().inject(Fault::RESTART, &witness).unwrap();
     cluster.wait_until_whole(SETTLE_MAX).unwrap();
     for _ in 0..2 {
         let (active, before) = cluster.active().unwrap();
         assert_eq!(before.atm("10.1.0.3").unwrap().role(), Role::Witness);
-        cluster.lab().fault(Fault::Kill, &active).unwrap();
+        cluster.lab().inject(Fault::KILL, &active).unwrap();
         cluster
             .wait_for(
                 "the other ATM is active",
@@ -150,7 +151,7 @@ fn two_atms_and_a_witness_survive_the_loss_of_either_and_the_witness_never_speak
             )
             .unwrap();
         cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-        cluster.lab().fault(Fault::Restart, &active).unwrap();
+        cluster.lab().inject(Fault::RESTART, &active).unwrap();
         cluster.wait_until_whole(SETTLE_MAX).unwrap();
     }
     // Alone with a dead ATM's log it leads, and says nothing.
@@ -184,7 +185,7 @@ fn the_last_atm_of_three_makes_a_new_group_that_the_others_join() {
             String::from_utf8_lossy(&said).into_owned(),
         )
     };
-    cluster.lab().fault(Fault::Kill, &last).unwrap();
+    cluster.lab().inject(Fault::KILL, &last).unwrap();
     let (code, said) = recover();
     assert!(
         code == Some(69) && said.contains("10.1.0.100"),
@@ -193,13 +194,13 @@ fn the_last_atm_of_three_makes_a_new_group_that_the_others_join() {
 
     let others = cluster.others(&last);
     for other in &others {
-        cluster.lab().fault(Fault::Kill, other).unwrap();
+        cluster.lab().inject(Fault::KILL, other).unwrap();
         let dir = cluster.lab().host(other).unwrap().dir();
         fs::remove_dir_all(dir.join("data")).unwrap();
     }
     let (code, said) = recover();
     assert_eq!(code, Some(0), "{said}");
-    cluster.lab().fault(Fault::Restart, &last).unwrap();
+    cluster.lab().inject(Fault::RESTART, &last).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
     let events = cluster.atmctl(&last, &["events"]).unwrap().stdout;
     assert!(
@@ -207,7 +208,7 @@ fn the_last_atm_of_three_makes_a_new_group_that_the_others_join() {
         "{events}"
     );
     for other in &others {
-        cluster.lab().fault(Fault::Restart, other).unwrap();
+        cluster.lab().inject(Fault::RESTART, other).unwrap();
     }
     cluster
         .wait_for("all are back", &[&last], SETTLE_MAX, |status| {
@@ -249,7 +250,7 @@ fn who_has_left_founds_no_second_group_and_who_is_to_leave_serves_until_others_c
         wait.then_some(()).ok_or(logs.concat())
     })
     .unwrap();
-    cluster.lab().fault(Fault::Kill, &first).unwrap();
+    cluster.lab().inject(Fault::KILL, &first).unwrap();
     // Longer than the last of them would stand in for the first.
     thread::sleep(Duration::from_secs(6));
     for other in &others {
@@ -258,7 +259,7 @@ fn who_has_left_founds_no_second_group_and_who_is_to_leave_serves_until_others_c
         let begun = log.matches("group founded").count();
         assert!(begun == 0, "{other}: {log}");
     }
-    cluster.lab().fault(Fault::Restart, &first).unwrap();
+    cluster.lab().inject(Fault::RESTART, &first).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
     let report = lines.finish(SETTLE_MAX);
     assert!(report.is_unbroken(), "{report:#?}");

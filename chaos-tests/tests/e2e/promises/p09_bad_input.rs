@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration, wait_until};
-use chaos_tests::lab::{ATMD, Condition, Fault, Lab, PEER_PORT, program, ready};
+use chaos_tests::lab::{ATMD, Condition, Lab, PEER_PORT, program, ready};
+use chaos_tests::nemesis::Fault;
 
 /// sysexits.h.
 const UNAVAILABLE: i32 = 69;
@@ -111,7 +112,7 @@ impl Bench {
             }
         })
         .unwrap();
-        self.lab.fault(Fault::Kill, host).unwrap();
+        self.lab.inject(Fault::KILL, host).unwrap();
     }
 
     /// Addresses, links and packet filters of a host.
@@ -407,10 +408,10 @@ fn a_known_member_that_lost_its_data_directory_waits_and_says_why() {
         .unwrap();
     let (active, status) = cluster.active().unwrap();
     let lost = cluster.others(&active).remove(0);
-    cluster.lab().fault(Fault::Kill, &lost).unwrap();
+    cluster.lab().inject(Fault::KILL, &lost).unwrap();
     let dir = cluster.lab().host(&lost).unwrap().dir();
     fs::remove_dir_all(dir.join("data")).unwrap();
-    cluster.lab().fault(Fault::Restart, &lost).unwrap();
+    cluster.lab().inject(Fault::RESTART, &lost).unwrap();
     wait_until("it says why it waits", SETTLE_MAX, || {
         let log = cluster.log(&lost).unwrap();
         let words = [
@@ -461,7 +462,7 @@ fn an_atm_with_another_configuration_waits_and_names_the_other() {
         bench.file("atm2", "clusterserver.conf"),
     )
     .unwrap();
-    bench.lab.fault(Fault::Restart, "atm2").unwrap();
+    bench.lab.inject(Fault::RESTART, "atm2").unwrap();
     wait_until("a lease once the files are equal", SETTLE_MAX, || {
         let logs = [bench.log("atm1"), bench.log("atm2")].concat();
         if logs.contains("lease acquired") {

@@ -3,9 +3,7 @@
 use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration};
 use chaos_tests::injectors::{Injectors, clock_page};
 use chaos_tests::lab::{ATMD, Lab, program, ready, skipped};
-use chaos_tests::nemesis::{
-    ClockFault, Fault, FaultId, Nemesis, ResourceFault, Target, TargetedFault,
-};
+use chaos_tests::nemesis::{ClockFault, Fault, Nemesis, ResourceFault, Target};
 
 #[test]
 fn wrong_clocks_and_pauses_break_no_connection() {
@@ -28,8 +26,7 @@ fn wrong_clocks_and_pauses_break_no_connection() {
     let nemesis = Nemesis::new(&cluster);
     let lines = cluster.lines(20).unwrap();
     let under = |fault| {
-        let fault = TargetedFault::new(Target::Active, fault);
-        let (_, mut undo) = nemesis.inject(FaultId(1), &fault).unwrap();
+        let (_, mut undo) = nemesis.inject(Target::Active, fault).unwrap();
         cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
         undo.run(&nemesis).unwrap();
         cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();

@@ -8,9 +8,7 @@ use std::path::Path;
 use chaos_tests::cluster::{Applied, Cluster, SETTLE_MAX, steady_configuration, wait_until};
 use chaos_tests::injectors::{Class, Count, Disk, DiskKind, Injectors, disk_page};
 use chaos_tests::lab::{ATMD, Condition, Lab, program, ready};
-use chaos_tests::nemesis::{
-    DiskFault, Fault, FaultId, Nemesis, PowerFault, Target, TargetedFault, Undo, heal_all,
-};
+use chaos_tests::nemesis::{DiskFault, Fault, Nemesis, PowerFault, Target, heal_all};
 
 /// A cluster whose ATMs have disks that can fail.
 fn cluster(injectors: &Injectors) -> Cluster {
@@ -20,12 +18,6 @@ fn cluster(injectors: &Injectors) -> Cluster {
 fn cluster_of(text: String, injectors: &Injectors) -> Cluster {
     let builder = Lab::builder().conf(text);
     Cluster::start_with_injectors(builder, &program(ATMD).unwrap(), &[], injectors).unwrap()
-}
-
-/// Begins a fault; returns whom it struck, and its end.
-fn begin(nemesis: &Nemesis<'_>, number: u32, on: Target, what: Fault) -> (Vec<String>, Undo) {
-    let fault = TargetedFault::new(on, what);
-    nemesis.inject(FaultId(number), &fault).unwrap()
 }
 
 /// Applies one more version of the configuration and returns its number.
@@ -48,12 +40,12 @@ fn an_active_atm_whose_disk_hangs_falls_silent_and_another_takes_over() {
     let (active, before) = cluster.active().unwrap();
 
     // Nobody waits for whoever reads the log.
-    let (_, mut undo) = begin(
-        &nemesis,
-        3,
-        Target::Host(active.clone()),
-        Fault::Disk(DiskFault::StuckLog),
-    );
+    let (_, mut undo) = nemesis
+        .inject(
+            Target::Host(active.clone()),
+            Fault::Disk(DiskFault::StuckLog),
+        )
+        .unwrap();
     apply(&cluster, &active, "while the log is stuck");
     let struck = disk_page(cluster.lab(), &active).unwrap();
     let hangs = |count: Count| count.hanging > 0;
@@ -68,7 +60,7 @@ fn an_active_atm_whose_disk_hangs_falls_silent_and_another_takes_over() {
         ms: 20,
         jitter_ms: 20,
     });
-    let (slowed, mut undo) = begin(&nemesis, 1, Target::Active, slow);
+    let (slowed, mut undo) = nemesis.inject(Target::Active, slow).unwrap();
     let version = apply(&cluster, &slowed[0], "through a slow disk");
     let struck = disk_page(cluster.lab(), &slowed[0]).unwrap();
     struck
@@ -82,12 +74,9 @@ fn an_active_atm_whose_disk_hangs_falls_silent_and_another_takes_over() {
         (host, status) if host == active => (host, before.epoch.max(status.epoch)),
         (host, status) => (host, status.epoch),
     };
-    let (struck, mut undo) = begin(
-        &nemesis,
-        2,
-        Target::Active,
-        Fault::Disk(DiskFault::HangSync),
-    );
+    let (struck, mut undo) = nemesis
+        .inject(Target::Active, Fault::Disk(DiskFault::HangSync))
+        .unwrap();
     assert_eq!(struck, std::slice::from_ref(&active));
     // A connection that opens has something written.
     let churn = cluster.churn(20, 3).unwrap();
@@ -143,7 +132,9 @@ fn slow_disks_at_all_backups_depose_nobody() {
         let before = cluster.wait_until_whole(SETTLE_MAX).unwrap();
         let active = cluster.active().unwrap().0;
         let number = numbers.next().unwrap();
-        let (_, mut undo) = begin(&nemesis, number, Target::BackupMajority, slow.clone());
+        let (_, mut undo) = nemesis
+            .inject(Target::BackupMajority, slow.clone())
+            .unwrap();
         let text = format!("# {number}\n{}", steady_configuration(3, 3).unwrap());
         let answer = cluster.apply(&active, &text, &[]).unwrap();
         undo.run(&nemesis).unwrap();
@@ -179,7 +170,9 @@ fn a_backup_whose_disk_is_full_says_so_and_comes_back() {
         (2, DiskFault::FailSync, "Input/output error"),
         (3, DiskFault::ReadOnly, "Read-only file system"),
     ] {
-        let (struck, mut undo) = begin(&nemesis, number, Target::Backup(1), Fault::Disk(fault));
+        let (struck, mut undo) = nemesis
+            .inject(Target::Backup(1), Fault::Disk(fault))
+            .unwrap();
         let struck = &struck[0];
         // The others are a majority: the change is committed all the same.
         let version = apply(&cluster, &active, &format!("version of fault {number}"));
@@ -229,7 +222,7 @@ fn a_power_cut_of_one_or_of_all_loses_nothing_that_was_acknowledged() {
         let known = cluster.connections(&active).unwrap();
         // Something is always being written.
         let churn = cluster.churn(50, 2).unwrap();
-        let (struck, mut undo) = begin(&nemesis, number, on, Fault::Power(fault));
+        let (struck, mut undo) = nemesis.inject(on, Fault::Power(fault)).unwrap();
         for host in &struck {
             let condition = cluster.lab().condition(host, ATMD).unwrap();
             assert_eq!(condition, Condition::Dead, "{host}");

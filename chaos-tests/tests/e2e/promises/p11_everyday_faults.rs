@@ -5,7 +5,8 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use chaos_tests::cluster::{Cluster, SETTLE_MAX, ServerService, steady_configuration, wait_until};
-use chaos_tests::lab::{Fault, Lab, Signal, read_configuration, ready};
+use chaos_tests::lab::{Lab, Signal, read_configuration, ready};
+use chaos_tests::nemesis::Fault;
 use conf::ForwardingMethod;
 use serde_json::Value;
 
@@ -31,7 +32,7 @@ fn an_atm_that_has_lost_its_clients_hands_over_to_one_that_has_not() {
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
     let (before, _) = cluster.active().unwrap();
     let (name, others) = (cluster.name_of(&before).unwrap(), cluster.others(&before));
-    cluster.lab().fault(Fault::CutClients, &before).unwrap();
+    cluster.lab().inject(Fault::CUT_CLIENTS, &before).unwrap();
     cluster
         .wait_for("another one is active", &others, SETTLE_MAX, |status| {
             let active = status.active.as_ref();
@@ -44,7 +45,7 @@ fn an_atm_that_has_lost_its_clients_hands_over_to_one_that_has_not() {
     // One that reaches the servers is right, however many others do not.
     let (active, _) = cluster.active().unwrap();
     let second = others.iter().find(|other| **other != active).unwrap();
-    cluster.lab().fault(Fault::CutClients, second).unwrap();
+    cluster.lab().inject(Fault::CUT_CLIENTS, second).unwrap();
     cluster
         .wait_for("two are unfit", &others, SETTLE_MAX, |status| {
             status
@@ -63,7 +64,7 @@ fn an_atm_that_has_lost_its_clients_hands_over_to_one_that_has_not() {
 
     // Where none is better off than the others, the role stays where it is.
     for other in &others {
-        cluster.lab().fault(Fault::CutClients, other).unwrap();
+        cluster.lab().inject(Fault::CUT_CLIENTS, other).unwrap();
     }
     let all_are_unfit = || {
         cluster.wait_for("all are unfit", &others, SETTLE_MAX, |status| {
@@ -293,11 +294,11 @@ fn the_log_stands_still_while_an_atm_hears_nothing(cluster: &Cluster) {
     let (active, _) = cluster.active().unwrap();
     let deaf = cluster.others(&active).remove(0);
     let host = cluster.lab().host(&deaf).unwrap();
-    cluster.lab().fault(Fault::Kill, &deaf).unwrap();
+    cluster.lab().inject(Fault::KILL, &deaf).unwrap();
     let filter =
         "table inet fw { chain in { type filter hook input priority 0; tcp dport 7410 drop; }; }";
     host.said(["nft", filter]).unwrap();
-    cluster.lab().fault(Fault::Restart, &deaf).unwrap();
+    cluster.lab().inject(Fault::RESTART, &deaf).unwrap();
     wait_until("it takes part", SETTLE_MAX, || {
         let log = cluster.log(&deaf).map_err(|error| error.to_string())?;
         let starts = log.matches("Raft started").count();

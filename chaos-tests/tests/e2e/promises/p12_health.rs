@@ -10,10 +10,11 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use chaos_tests::cluster::{
-    Cluster, SETTLE_MAX, ServerService, Status, Trouble, eventually, steady_configuration,
+    Cluster, SETTLE_MAX, ServerService, Status, eventually, steady_configuration,
     wait_until,
 };
 use chaos_tests::lab::{LINES_PORT, Lab, read_configuration, ready, skipped, write_program};
+use chaos_tests::nemesis::Fault;
 use conf::{Agent, OnDown, Program, UserCheck, print};
 use proto::admin::v1::Event;
 
@@ -271,7 +272,7 @@ fn orders_take_servers_out_of_rotation_and_outlast_a_failover() {
         "how many are left"
     );
     assert_eq!(scene.servers_of_new(4), names(&["serv2"]));
-    let injected = scene.cluster.strike(Trouble::Kill).unwrap();
+    let injected = scene.cluster.fail_over(Fault::KILL).unwrap();
     scene
         .cluster
         .wait_until_all_flow(&lasting, SETTLE_MAX)
@@ -307,7 +308,7 @@ fn a_blocked_client_stays_out_across_a_failover_until_its_time_is_over() {
     let lasting = scene.cluster.lines(2).unwrap();
     let began = Instant::now();
     scene.atmctl(&["client", "block", "10.1.0.200", "--for", "5s"]);
-    let injected = scene.cluster.strike(Trouble::Kill).unwrap();
+    let injected = scene.cluster.fail_over(Fault::KILL).unwrap();
     let (active, _) = scene.cluster.active().unwrap();
     let dropped = || scene.cluster.counter(&active, "client-blocked").unwrap() > 0;
     eventually("a packet is dropped", SETTLE_MAX, dropped).unwrap();
@@ -469,7 +470,7 @@ fn a_script_whose_atm_died_runs_again_and_says_so() {
     };
     assert_eq!(ran(1).len(), 1);
     fs::remove_file(scene.dir.path().join("linger")).unwrap();
-    let injected = scene.cluster.strike(Trouble::Kill).unwrap();
+    let injected = scene.cluster.fail_over(Fault::KILL).unwrap();
     assert_eq!(ran(2).len(), 2);
     let again = wait_until("the events say so", SETTLE_MAX, || {
         let events = scene.events();

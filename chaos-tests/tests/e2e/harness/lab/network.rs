@@ -1,7 +1,8 @@
 //! Hosts reach one another, by the bridge and by the userspace switch, but for what the faults of one host's link name.
 
 use crate::harness::lab::probing::{introduce, look, passes};
-use chaos_tests::lab::{Fault, Lab, LabError, Link, ready};
+use chaos_tests::lab::{Lab, Link, ready};
+use chaos_tests::nemesis::{Fault, HostFault};
 
 #[test]
 fn faults_of_a_link_cut_what_they_name_and_nothing_else() {
@@ -25,42 +26,42 @@ fn faults_of_a_link_cut_what_they_name_and_nothing_else() {
         introduce(&lab);
         for (fault, link, carrier, cut, open) in [
             (
-                Fault::Cut,
+                Fault::CUT,
                 Link::Cut,
                 "1",
                 "atm1>atm2 atm2>atm1 atm1>client client>atm1 serv1>atm1",
                 "atm2>client atm3>serv1",
             ),
             (
-                Fault::CutPeers,
+                Fault::CUT_PEERS,
                 Link::CutPeers,
                 "1",
                 "atm1>atm2 atm2>atm1 atm3>atm1",
                 "atm1>serv1 serv1>atm1 client>atm1 atm2>atm3",
             ),
             (
-                Fault::CutClients,
+                Fault::CUT_CLIENTS,
                 Link::Up,
                 "1",
                 "atm1>client client>atm1 serv1>atm1",
                 "atm1>atm2 atm3>atm1 client>atm2",
             ),
             (
-                Fault::Mute,
+                Fault::Host(HostFault::Mute),
                 Link::Up,
                 "1",
                 "atm1>atm2 atm1>client",
                 "atm2>atm1 client>atm1",
             ),
             (
-                Fault::Deaf,
+                Fault::Host(HostFault::Deaf),
                 Link::Up,
                 "1",
                 "atm2>atm1 client>atm1",
                 "atm1>atm2 atm1>client",
             ),
             (
-                Fault::LinkDown,
+                Fault::LINK_DOWN,
                 Link::Down,
                 "0",
                 "client>atm1 atm1>serv1",
@@ -74,18 +75,18 @@ fn faults_of_a_link_cut_what_they_name_and_nothing_else() {
             };
             // Twice is once.
             for _ in 0..2 {
-                lab.fault(fault, "atm1").unwrap();
+                lab.inject(fault.clone(), "atm1").unwrap();
             }
             assert_eq!(state(), (link, format!("{carrier}\n")), "{fault:?}");
             look(&lab, &format!("{fault:?}"), cut, open);
             for _ in 0..2 {
-                lab.fault(Fault::Heal, "atm1").unwrap();
+                lab.heal_link("atm1").unwrap();
             }
             introduce(&lab);
             look(&lab, &format!("{fault:?} is healed"), "", cut);
             assert_eq!(state(), (Link::Up, "1\n".to_owned()), "{fault:?} is healed");
         }
-        let refused = lab.fault(Fault::CutPeers, "serv1").unwrap_err();
-        assert!(matches!(refused, LabError::NotAnAtm(_)), "{refused}");
+        let refused = lab.inject(Fault::CUT_PEERS, "serv1").unwrap_err();
+        assert!(refused.to_string().contains("not an ATM"), "{refused}");
     }
 }

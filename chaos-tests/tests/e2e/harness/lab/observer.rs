@@ -6,7 +6,8 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use crate::harness::lab::probing::lab;
-use chaos_tests::lab::{Fault, Lab, OBSERVER_INTERFACE};
+use chaos_tests::lab::{Lab, OBSERVER_INTERFACE};
+use chaos_tests::nemesis::Fault;
 use chaos_tests::observer::{
     Evidence, Kind, Mac, Observation, Observer, PROBER_MAC, Prober, RawPort, Verdict,
     active_periods, gratuitous_arp,
@@ -122,7 +123,7 @@ fn whoever_speaks_after_it_lost_the_vip_is_a_second_voice() {
         first.claim();
         speaks(&first);
         if cut {
-            lab.fault(Fault::Cut, "atm1").unwrap();
+            lab.inject(Fault::CUT, "atm1").unwrap();
         }
         sleep(OWNERSHIP);
         second.claim();

@@ -2,9 +2,10 @@
 
 use std::time::{Duration, SystemTime};
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, Status, Trouble, wait_until};
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, Status, wait_until};
 use chaos_tests::flood::Flood;
-use chaos_tests::lab::{ATMD, Condition, Fault, Lab, PEER_PORT, ready};
+use chaos_tests::lab::{ATMD, Condition, Lab, PEER_PORT, ready};
+use chaos_tests::nemesis::Fault;
 use futures_util::stream;
 use hyper_util::rt::TokioIo;
 use model::server::AWAY_MAX;
@@ -293,7 +294,7 @@ fn a_cluster_gets_a_new_authority_and_outlives_the_key_of_its_server() {
     give(&atms, &new(), YEAR);
     assert_eq!([&both_old, &both_new].map(is_heard), [false, true]);
     for atm in &atms {
-        cluster.lab().fault(Fault::Restart, atm).unwrap();
+        cluster.lab().inject(Fault::RESTART, atm).unwrap();
         cluster.wait_until_whole(SETTLE_MAX).unwrap();
     }
     let follows = |status: &Status| status.servers[0].report.is_some();
@@ -331,7 +332,7 @@ fn floods_stop_neither_clients_nor_a_failover() {
     })
     .unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-    let injected = cluster.strike(Trouble::Stop).unwrap();
+    let injected = cluster.fail_over(Fault::STOP).unwrap();
     cluster.heal(&injected).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
     drop(flood);

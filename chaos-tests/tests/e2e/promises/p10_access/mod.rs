@@ -6,7 +6,8 @@ use std::fs;
 use std::path::Path;
 
 use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration, wait_until};
-use chaos_tests::lab::{Fault, Host, Lab, PEER_PORT, program, ready};
+use chaos_tests::lab::{Host, Lab, PEER_PORT, program, ready};
+use chaos_tests::nemesis::Fault;
 use futures_util::stream;
 use proto::admin::v1 as admin;
 use proto::admin::v1::admin_service_client::AdminServiceClient;
@@ -199,7 +200,7 @@ fn a_running_cluster_gets_its_first_keys_and_then_demands_them() {
     })
     .unwrap();
     for host in &daemons {
-        cluster.lab().fault(Fault::Restart, host).unwrap();
+        cluster.lab().inject(Fault::RESTART, host).unwrap();
         cluster.wait_until_whole(SETTLE_MAX).unwrap();
         cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
     }
