@@ -17,6 +17,7 @@ mod versions;
 
 pub use availability::{Distribution, outages};
 pub(crate) use availability::{fault_spans, silences};
+pub(crate) use single_owner::check as check_single_owner;
 pub use verdict::{Checker, FINDINGS_MAX, Finding, Moment, Outcome, Verdict, Verdicts};
 
 use crate::history::{History, pairs};

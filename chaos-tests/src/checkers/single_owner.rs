@@ -14,7 +14,7 @@ use crate::history::{ActivePeriod, Event, Lease, Op, SplitBrain};
 use crate::observer::{Evidence, Kind};
 
 /// Judges all voices among `events`.
-pub(super) fn check(events: &[Event]) -> Verdict {
+pub(crate) fn check(events: &[Event]) -> Verdict {
     let mut findings = Findings::default();
     let mut holes = Vec::new();
     let (mut frames, mut observations) = (0, 0_u64);

@@ -5,10 +5,11 @@ use std::time::Duration;
 use super::Outcome;
 use super::rows::Row;
 use super::screen::Screen;
+use crate::checkers;
 use crate::cluster::{Cluster, ClusterError};
 use crate::lab::with_causes;
 use crate::lines::realtime_ns;
-use crate::observer::{Event, Observer, Prober, Verdict, split_brains};
+use crate::observer::{Event, Observer, Prober, split_brains};
 
 /// Between two questions who has the VIP: an ATM that speaks out of turn for longer is caught.
 const QUESTION_INTERVAL: Duration = Duration::from_millis(5);
@@ -119,10 +120,10 @@ impl<'a> Checklist<'a> {
         let observation = self.observer.stop();
         let verdict = observation.verdict();
         self.outcome.frames_heard = observation.events.len();
-        let measured = match &verdict {
-            Verdict::SingleOwner => format!("1, in {} frames", observation.events.len()),
-            Verdict::SplitBrain(found) => format!("2, {} times", found.len()),
-            invalid @ Verdict::Invalid { .. } => format!("{invalid:?}"),
+        let ok = verdict.outcome == checkers::Outcome::Holds;
+        let measured = match ok {
+            true => format!("1, in {} frames", observation.events.len()),
+            false => verdict.to_string(),
         };
         self.outcome.rows.push(Row {
             section: self.section,
@@ -130,7 +131,7 @@ impl<'a> Checklist<'a> {
             what: "ATMs that spoke for the VIP at once".to_owned(),
             measured,
             bound: "1, no frame missed".to_owned(),
-            ok: verdict == Verdict::SingleOwner,
+            ok,
         });
         self.outcome
     }

@@ -1,5 +1,6 @@
 //! Recording: a thread with a packet socket on the client's second interface.
 
+use std::collections::BTreeMap;
 use std::io::{self, IoSliceMut};
 use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,7 +15,10 @@ use nix::sys::time::{TimeSpec, TimeVal, TimeValLike as _};
 
 use super::event::{Event, SNAP_BYTES, Scope, classify};
 use super::raw::{RawPort, listen};
-use super::split_brain::{SplitBrain, split_brains};
+use super::split_brain::{active_periods, detect};
+use crate::checkers::{Outcome, Verdict, check_single_owner};
+use crate::clock::realtime_ns;
+use crate::history::{self, HARNESS, Op, facts};
 use crate::lab::{Lab, LabError, OBSERVER_INTERFACE, in_namespace};
 use crate::worker::{Worker, lock};
 
@@ -72,43 +76,32 @@ pub struct Observation {
     pub complete: bool,
 }
 
-/// The judgement over an observation.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
-    /// At no time did two ATMs speak for a VIP.
-    SingleOwner,
-    /// They did; what and when.
-    SplitBrain(Vec<SplitBrain>),
-    /// Something was not seen, and what was seen is in order: nothing is proved.
-    Invalid {
-        overflow: u64,
-        missed: u64,
-        /// Whether the end mark was heard.
-        complete: bool,
-    },
-}
-
 impl Observation {
-    /// Judges it.
+    /// Runs the single-owner checker on this observation.
     pub fn verdict(&self) -> Verdict {
-        let found = split_brains(&self.events);
-        if !found.is_empty() {
-            return Verdict::SplitBrain(found);
-        }
-        if self.overflow > 0 || self.missed > 0 || !self.complete {
-            let Self {
-                overflow,
-                missed,
-                complete,
-                ..
-            } = *self;
-            return Verdict::Invalid {
-                overflow,
-                missed,
-                complete,
-            };
-        }
-        Verdict::SingleOwner
+        let summary = history::Observation {
+            frames: self.events.len() as u64,
+            overflow: self.overflow,
+            missed: self.missed,
+            complete: self.complete,
+        };
+        let facts = facts(detect(&self.events), 0, &BTreeMap::new()).into_iter();
+        let facts = facts.chain([(realtime_ns(), Op::Observation(summary))]);
+        let events = facts.map(|(t_ns, op)| history::Event {
+            t_ns,
+            process: HARNESS,
+            kind: history::Kind::Info,
+            op,
+        });
+        check_single_owner(&events.collect::<Vec<_>>())
+    }
+
+    /// Panics unless the observation is complete and shows no split brain.
+    #[track_caller]
+    pub fn assert_single_owner(&self) {
+        let verdict = self.verdict();
+        let periods = active_periods(&self.events);
+        assert_eq!(verdict.outcome, Outcome::Holds, "{verdict}\n{periods:#?}");
     }
 }
 

@@ -11,7 +11,7 @@ mod probe;
 mod raw;
 mod split_brain;
 
-pub use capture::{EVENTS_MAX, Observation, Observer, Verdict};
+pub use capture::{EVENTS_MAX, Observation, Observer};
 pub use event::{Event, Flow, Kind, Mac, Scope, classify};
 pub use probe::{PROBER_MAC, Prober, arp_request, gratuitous_arp};
 pub use raw::RawPort;

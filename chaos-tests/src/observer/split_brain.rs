@@ -63,7 +63,7 @@ pub fn split_brains(events: &[Event]) -> Vec<SplitBrain> {
 }
 
 /// Frames of several processors may arrive slightly out of order.
-fn detect(events: &[Event]) -> Detector {
+pub(super) fn detect(events: &[Event]) -> Detector {
     let mut ordered: Vec<_> = events.iter().collect();
     ordered.sort_by_key(|event| event.at);
     let mut detector = Detector::default();

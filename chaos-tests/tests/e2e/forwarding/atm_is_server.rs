@@ -15,7 +15,7 @@ use chaos_tests::lab::{
 };
 use chaos_tests::lines::Report;
 use chaos_tests::nemesis::Fault;
-use chaos_tests::observer::{Observer, Verdict};
+use chaos_tests::observer::Observer;
 use chaos_tests::services::{HttpServer, Response, content, digest, get, put};
 
 /// The hosts that serve: three ATMs, and one that is no ATM.
@@ -289,8 +289,8 @@ fn roles_swap(layout: &Layout) {
     let report = lines.finish(SETTLE_MAX);
     assert!(report.is_unbroken(), "{report:#?}");
     rig.resets_would_have_been_seen();
-    let verdict = observer.stop().verdict();
-    assert_eq!(verdict, Verdict::SingleOwner);
+    observer.stop().assert_single_owner();
+
     for host in cluster.atms() {
         for refused in ["send-deliver-failed", "send-deliver-too-long"] {
             assert_eq!(
@@ -371,8 +371,7 @@ fn a_killed_atm_keeps_the_connections_of_its_own_server() {
     let report = lines.finish(SETTLE_MAX);
     assert!(report.is_unbroken(), "{report:#?}");
     rig.resets_would_have_been_seen();
-    let verdict = observer.stop().verdict();
-    assert_eq!(verdict, Verdict::SingleOwner);
+    observer.stop().assert_single_owner();
 }
 
 /// The tables of a ruleset in order, without what was counted.

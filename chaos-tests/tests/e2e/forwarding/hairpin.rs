@@ -12,7 +12,7 @@ use chaos_tests::lab::{
     Host, LINES_PORT, Lab, connector, has_ipv6, ready, require_decapsulation, skipped, twin,
 };
 use chaos_tests::lines::{Client, Options};
-use chaos_tests::observer::{Observer, Verdict};
+use chaos_tests::observer::Observer;
 use chaos_tests::services::{HttpServer, content, digest, get, put};
 
 /// One server for each way to be reached, the first one on an ATM, and the port of a service that only this server offers.
@@ -146,7 +146,7 @@ fn every_host_uses_every_service(at: fn(Ipv4Addr) -> IpAddr) {
         let report = lines.finish(SETTLE_MAX);
         assert!(report.is_unbroken(), "{}: {report:#?}", host.name());
     }
-    assert_eq!(observer.stop().verdict(), Verdict::SingleOwner);
+    observer.stop().assert_single_owner();
 
     for host in hosts.iter().filter(|host| host.is_atm()) {
         cluster.end(host.name()).unwrap();

@@ -6,7 +6,7 @@ use std::time::Duration;
 use chaos_tests::cluster::{Cluster, SETTLE_MAX, wait_until};
 use chaos_tests::forwarding::{Family, Method, Path, SCENARIOS, Scenario, configuration};
 use chaos_tests::lab::{Lab, format_mac, has_ipv6, read_configuration, ready, skipped};
-use chaos_tests::observer::{Kind, Observer, RawPort, Verdict, gratuitous_arp};
+use chaos_tests::observer::{Kind, Observer, RawPort, gratuitous_arp};
 use serde_json::Value;
 
 /// `host` takes `address` to be at the Ethernet address of the ATM `at`, whatever it hears.
@@ -51,8 +51,8 @@ fn a_client_with_a_stale_entry_goes_on_talking_after_a_failover() {
 
     // Who passes packets on is no second voice.
     let observation = observer.stop();
-    let verdict = observation.verdict();
-    assert_eq!(verdict, Verdict::SingleOwner);
+    observation.assert_single_owner();
+
     let mac = |host: &str| cluster.lab().host(host).unwrap().mac();
     let said = |host: &str, kind: Kind| {
         let events = observation.events.iter();

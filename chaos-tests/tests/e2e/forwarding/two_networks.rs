@@ -8,7 +8,7 @@ use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration_on, wait_un
 use chaos_tests::forwarding::{Family, Path, Rig, SCENARIOS, none_lost};
 use chaos_tests::lab::{Lab, has_ipv6, ready};
 use chaos_tests::nemesis::Fault;
-use chaos_tests::observer::{Observer, Prober, Verdict, active_periods};
+use chaos_tests::observer::{Observer, Prober, active_periods};
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -39,7 +39,7 @@ fn single_owner_on_both_sides(networks: usize, fault: Fault) {
     drop(prober);
     let observation = observer.stop();
     let heard = active_periods(&observation.events);
-    assert_eq!(observation.verdict(), Verdict::SingleOwner, "{heard:#?}");
+    observation.assert_single_owner();
     // The gateway went with the virtual address, and never alone.
     let new = cluster.lab().host(&injected.after).unwrap().mac();
     let claimed = |address| {
@@ -88,7 +88,7 @@ fn with_ipv6_single_owner_speaks_through_every_fault() {
     for fault in [Fault::KILL, Fault::SWITCHOVER] {
         none_lost(&rig, fault).unwrap();
     }
-    assert_eq!(observer.stop().verdict(), Verdict::SingleOwner);
+    observer.stop().assert_single_owner();
     loses_either_iface(rig.cluster());
 }
 
@@ -117,7 +117,7 @@ fn loses_either_iface(cluster: &Cluster) {
     }
     let observation = observer.stop();
     let heard = active_periods(&observation.events);
-    assert_eq!(observation.verdict(), Verdict::SingleOwner, "{heard:#?}");
+    observation.assert_single_owner();
     // The virtual address and the gateway have each moved twice.
     assert!(heard.len() >= 4, "{heard:#?}");
     let report = lines.finish(SETTLE_MAX);

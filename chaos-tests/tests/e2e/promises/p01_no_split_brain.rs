@@ -5,7 +5,7 @@ use std::time::Duration;
 use chaos_tests::cluster::{Cluster, SETTLE_MAX};
 use chaos_tests::lab::ready;
 use chaos_tests::nemesis::Fault;
-use chaos_tests::observer::{Kind, Observer, Prober, Verdict, active_periods};
+use chaos_tests::observer::{Kind, Observer, Prober, active_periods};
 
 /// Every ATM that believes in itself is asked for the VIP this often.
 const PROBE_INTERVAL: Duration = Duration::from_millis(2);
@@ -32,9 +32,8 @@ fn single_owner_under(fault: Fault) {
     drop(churn);
     drop(prober);
     let observation = observer.stop();
-    let verdict = observation.verdict();
+    observation.assert_single_owner();
     let heard = active_periods(&observation.events);
-    assert_eq!(verdict, Verdict::SingleOwner, "{heard:#?}");
 
     // It proves something only if both ATMs spoke, in this order, and were asked and given packets. A failover for want of
     // processor time in between breaks no promise.

@@ -4,10 +4,11 @@ use crate::planted;
 
 use std::time::Duration;
 
+use chaos_tests::checkers::Outcome;
 use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration, wait_until};
 use chaos_tests::lab::{Lab, ready};
 use chaos_tests::nemesis::Fault;
-use chaos_tests::observer::{Observer, Prober, Verdict, split_brains};
+use chaos_tests::observer::{Observer, Prober, split_brains};
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -41,10 +42,9 @@ fn split_brain_under(fault: Fault) {
     })
     .unwrap();
     drop(prober);
-    let verdict = observer.stop().verdict();
-    let Verdict::SplitBrain(found) = verdict else {
-        panic!("{verdict:?}")
-    };
+    let observation = observer.stop();
+    assert_eq!(observation.verdict().outcome, Outcome::Violated);
+    let found = split_brains(&observation.events);
     let mac = |host: &str| cluster.lab().host(host).unwrap().mac();
     let pair = [mac(&injected.before), mac(&injected.after)];
     assert!(

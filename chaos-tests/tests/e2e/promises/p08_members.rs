@@ -9,7 +9,7 @@ use std::time::Duration;
 use chaos_tests::cluster::{Cluster, Role, SETTLE_MAX, Status, steady_configuration, wait_until};
 use chaos_tests::lab::{ATMD, Lab, program, ready};
 use chaos_tests::nemesis::Fault;
-use chaos_tests::observer::{Observer, Prober, Verdict, active_periods};
+use chaos_tests::observer::{Observer, Prober};
 
 const CONNECTIONS: usize = 300;
 const PROBE_INTERVAL: Duration = Duration::from_millis(2);
@@ -91,8 +91,7 @@ fn the_group_grows_shrinks_and_is_replaced_without_a_lost_line() {
     let report = lines.finish(SETTLE_MAX);
     assert!(report.is_unbroken(), "{report:#?}");
     let observation = observer.stop();
-    let heard = active_periods(&observation.events);
-    assert_eq!(observation.verdict(), Verdict::SingleOwner, "{heard:#?}");
+    observation.assert_single_owner();
 }
 
 #[test]

@@ -6,11 +6,12 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use crate::harness::lab::probing::lab;
+use chaos_tests::checkers::Outcome;
 use chaos_tests::lab::{Lab, OBSERVER_INTERFACE};
 use chaos_tests::nemesis::Fault;
 use chaos_tests::observer::{
-    Evidence, Kind, Mac, Observation, Observer, PROBER_MAC, Prober, RawPort, Verdict,
-    active_periods, gratuitous_arp,
+    Evidence, Kind, Mac, Observation, Observer, PROBER_MAC, Prober, RawPort, active_periods,
+    gratuitous_arp, split_brains,
 };
 
 const VIP: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 100);
@@ -82,7 +83,7 @@ fn an_orderly_failover_is_single_owner() {
     first.claim();
     first.forward(40002);
     let observation = observer.stop();
-    assert_eq!(observation.verdict(), Verdict::SingleOwner);
+    observation.assert_single_owner();
 
     let speakers: Vec<_> = active_periods(&observation.events)
         .iter()
@@ -130,9 +131,9 @@ fn whoever_speaks_after_it_lost_the_vip_is_a_second_voice() {
         speaks(&second);
         sleep(Duration::from_millis(20));
         speaks(&first);
-        let Verdict::SplitBrain(found) = observer.stop().verdict() else {
-            panic!("one voice")
-        };
+        let observation = observer.stop();
+        assert_eq!(observation.verdict().outcome, Outcome::Violated);
+        let found = split_brains(&observation.events);
         let found: Vec<_> = found.iter().map(|f| (f.holder, f.other, f.kind)).collect();
         let expected = (second.mac, first.mac, Evidence::Sent(kind));
         assert_eq!(found, [expected]);
@@ -151,7 +152,7 @@ fn a_prober_asks_and_its_answers_reach_no_client() {
     sleep(Duration::from_millis(300));
     drop(prober);
     let observation = observer.stop();
-    assert_eq!(observation.verdict(), Verdict::SingleOwner);
+    observation.assert_single_owner();
     let events = observation.events.iter();
     let answers = events.filter(|e| e.kind == Kind::ArpReply && e.source == holder.mac());
     assert!(answers.count() >= 10, "in 300 ms");
@@ -189,6 +190,9 @@ fn an_observation_with_a_hole_or_without_its_end_proves_nothing() {
             ..Observation::default()
         };
         let verdict = observation.verdict();
-        assert!(matches!(verdict, Verdict::Invalid { .. }), "{verdict:?}");
+        assert!(
+            matches!(verdict.outcome, Outcome::Invalid(_)),
+            "{verdict:?}"
+        );
     }
 }
