@@ -2,6 +2,14 @@
 
 use std::net::Ipv4Addr;
 
+use pnet_packet::Packet as _;
+use pnet_packet::arp::{ArpHardwareTypes, ArpOperations, ArpPacket};
+use pnet_packet::ethernet::{EtherTypes, EthernetPacket};
+use pnet_packet::icmpv6::Icmpv6Types;
+use pnet_packet::icmpv6::ndp::NeighborAdvertPacket;
+use pnet_packet::ip::IpNextHeaderProtocols as Protocols;
+use pnet_packet::ipv4::Ipv4Packet;
+use pnet_packet::ipv6::Ipv6Packet;
 use serde::{Deserialize, Serialize};
 
 use crate::lab::twin_of;
@@ -62,143 +70,94 @@ pub struct Scope {
     pub addresses: Vec<Ipv4Addr>,
 }
 
-const ETHERNET_HEADER: usize = 14;
-const ETHERTYPE_IPV4: u16 = 0x0800;
-const ETHERTYPE_IPV6: u16 = 0x86dd;
-const ETHERTYPE_ARP: u16 = 0x0806;
-const PROTOCOL_IPIP: u8 = 4;
-const PROTOCOL_TCP: u8 = 6;
-const PROTOCOL_UDP: u8 = 17;
+/// Bytes of a frame that [`classify`] needs: Ethernet, two IPv4 headers with options, two ports.
+pub(crate) const SNAP_BYTES: usize = 14 + 60 + 60 + 4;
 
-/// Bytes of a frame that [`classify`] may look at: Ethernet, two IPv4 headers with all options, two ports.
-pub(crate) const SNAP_BYTES: usize = ETHERNET_HEADER + 60 + 60 + 4;
-
-/// What `frame`, seen at `at`, says for a VIP of `scope`; `None` for all other frames and for malformed ones.
+/// Returns the event for `frame`, captured at `at`, or `None` if the frame is malformed or concerns
+/// no VIP of `scope`.
+///
+/// Parses with `pnet_packet`, so a bug in the product's parser cannot hide a split brain.
 pub fn classify(frame: &[u8], at: u64, scope: &Scope) -> Option<Event> {
-    let destination: Mac = *frame.first_chunk()?;
-    let source: Mac = *frame.get(6..)?.first_chunk()?;
-    let payload = frame.get(ETHERNET_HEADER..)?;
-    let (vip, kind, flow) = match word(frame, 12)? {
-        ETHERTYPE_ARP => {
-            let (vip, kind) = arp(payload, scope)?;
-            (vip, kind, None)
+    let ethernet = EthernetPacket::new(frame)?;
+    let (vip, kind, flow) = match ethernet.get_ethertype() {
+        EtherTypes::Arp => arp(ethernet.payload()).map(|(vip, kind)| (vip, kind, None))?,
+        EtherTypes::Ipv6 => {
+            advertisement(ethernet.payload()).map(|(vip, kind)| (vip, kind, None))?
         }
-        ETHERTYPE_IPV6 => {
-            let (vip, kind) = advertisement(payload, scope)?;
-            (vip, kind, None)
-        }
-        ETHERTYPE_IPV4 => {
-            let outer = Ipv4::parse(payload)?;
-            if outer.protocol == PROTOCOL_IPIP {
-                // A later fragment of a tunnelled packet holds no inner header; the first one speaks for it.
-                let inner = Ipv4::parse(outer.payload.filter(|_| !outer.later_fragment)?)?;
-                let kind = match scope.addresses.contains(&inner.source) {
-                    true => Kind::Relayed,
-                    false => Kind::Tunnelled,
-                };
-                (known(inner.destination, scope)?, kind, inner.flow())
-            } else {
-                let is_handed_on = scope.atms.contains(&destination);
-                let kind = match is_handed_on || scope.addresses.contains(&outer.source) {
-                    true => Kind::Relayed,
-                    false => Kind::Direct,
-                };
-                (known(outer.destination, scope)?, kind, outer.flow())
+        EtherTypes::Ipv4 => {
+            let (mut header, mut payload) = ipv4(ethernet.payload())?;
+            let mut kind = Kind::Direct;
+            if header.get_next_level_protocol() == Protocols::Ipv4 {
+                (header, payload) = ipv4(payload)?;
+                kind = Kind::Tunnelled;
+            } else if scope.atms.contains(&ethernet.get_destination().octets()) {
+                kind = Kind::Relayed;
             }
+            if scope.addresses.contains(&header.get_source()) {
+                kind = Kind::Relayed;
+            }
+            (header.get_destination(), kind, flow(&header, payload))
         }
         _ => return None,
     };
-    Some(Event {
+    scope.vips.contains(&vip).then(|| Event {
         at,
-        source,
+        source: ethernet.get_source().octets(),
         vip,
         kind,
         flow,
     })
 }
 
-/// An ARP packet for IPv4 over Ethernet (RFC 826) whose sender is a VIP.
-fn arp(packet: &[u8], scope: &Scope) -> Option<(Ipv4Addr, Kind)> {
-    if packet.get(..6)? != [0, 1, 8, 0, 6, 4] {
-        return None;
-    }
-    let sender = known(address(packet, 14)?, scope)?;
-    let target = address(packet, 24)?;
-    let kind = match (target == sender, word(packet, 6)?) {
-        (true, 1 | 2) => Kind::GratuitousArp,
-        (false, 1) => Kind::ArpRequest,
-        (false, 2) => Kind::ArpReply,
+/// Returns the sender and kind of an ARP packet for IPv4 over Ethernet (RFC 826).
+fn arp(packet: &[u8]) -> Option<(Ipv4Addr, Kind)> {
+    let arp = ArpPacket::new(packet).filter(|arp| {
+        arp.get_hardware_type() == ArpHardwareTypes::Ethernet
+            && arp.get_protocol_type() == EtherTypes::Ipv4
+            && (arp.get_hw_addr_len(), arp.get_proto_addr_len()) == (6, 4)
+    })?;
+    let sender = arp.get_sender_proto_addr();
+    let kind = match (arp.get_target_proto_addr() == sender, arp.get_operation()) {
+        (true, ArpOperations::Request | ArpOperations::Reply) => Kind::GratuitousArp,
+        (false, ArpOperations::Request) => Kind::ArpRequest,
+        (false, ArpOperations::Reply) => Kind::ArpReply,
         _ => return None,
     };
     Some((sender, kind))
 }
 
-/// A neighbour advertisement (RFC 4861 §4.4) of a VIP. It counts as ARP for the VIP's IPv4 twin.
-fn advertisement(packet: &[u8], scope: &Scope) -> Option<(Ipv4Addr, Kind)> {
-    let target: [u8; 16] = *packet.get(48..)?.first_chunk()?;
-    let kind = match (packet[6], packet[40], packet[24]) {
-        (58, 136, 0xff) => Kind::GratuitousArp,
-        (58, 136, _) => Kind::ArpReply,
-        _ => return None,
+/// Treats a neighbour advertisement (RFC 4861 §4.4) as ARP for the IPv4 twin of its target.
+fn advertisement(packet: &[u8]) -> Option<(Ipv4Addr, Kind)> {
+    let ip = Ipv6Packet::new(packet).filter(|ip| ip.get_next_header() == Protocols::Icmpv6)?;
+    let advert = NeighborAdvertPacket::new(ip.payload())
+        .filter(|advert| advert.get_icmpv6_type() == Icmpv6Types::NeighborAdvert)?;
+    let kind = match ip.get_destination().is_multicast() {
+        true => Kind::GratuitousArp,
+        false => Kind::ArpReply,
     };
-    Some((known(twin_of(target.into())?, scope)?, kind))
+    Some((twin_of(advert.get_target_addr())?, kind))
 }
 
-/// An IPv4 header (RFC 791 §3.1) and as much of what follows as was captured.
-struct Ipv4<'a> {
-    protocol: u8,
-    source: Ipv4Addr,
-    destination: Ipv4Addr,
-    later_fragment: bool,
-    payload: Option<&'a [u8]>,
+/// Splits an IPv4 packet (RFC 791 §3.1) into its header and the captured start of its payload,
+/// which is empty for any fragment but the first. Ignores the total length, which GSO may zero.
+fn ipv4(bytes: &[u8]) -> Option<(Ipv4Packet<'_>, &[u8])> {
+    let header =
+        Ipv4Packet::new(bytes).filter(|ip| ip.get_version() == 4 && ip.get_header_length() >= 5)?;
+    let payload = bytes.get(usize::from(header.get_header_length()) * 4..);
+    let payload = payload.filter(|_| header.get_fragment_offset() == 0);
+    Some((header, payload.unwrap_or_default()))
 }
 
-impl<'a> Ipv4<'a> {
-    fn parse(bytes: &'a [u8]) -> Option<Self> {
-        let first = *bytes.first()?;
-        let header = usize::from(first & 0x0f) * 4;
-        if first >> 4 != 4 || header < 20 {
-            return None;
-        }
-        Some(Self {
-            protocol: *bytes.get(9)?,
-            source: address(bytes, 12)?,
-            destination: address(bytes, 16)?,
-            later_fragment: word(bytes, 6)? & 0x1fff != 0,
-            payload: bytes.get(header..),
-        })
-    }
-
-    fn flow(&self) -> Option<Flow> {
-        if self.later_fragment || !matches!(self.protocol, PROTOCOL_TCP | PROTOCOL_UDP) {
-            return None;
-        }
-        let ports = self.payload?;
-        Some(Flow {
-            protocol: self.protocol,
-            client: self.source,
-            client_port: word(ports, 0)?,
-            service_port: word(ports, 2)?,
-        })
-    }
-}
-
-fn known(address: Ipv4Addr, scope: &Scope) -> Option<Ipv4Addr> {
-    scope.vips.contains(&address).then_some(address)
-}
-
-fn word(bytes: &[u8], at: usize) -> Option<u16> {
-    bytes
-        .get(at..)?
-        .first_chunk()
-        .map(|b| u16::from_be_bytes(*b))
-}
-
-fn address(bytes: &[u8], at: usize) -> Option<Ipv4Addr> {
-    bytes
-        .get(at..)?
-        .first_chunk::<4>()
-        .map(|b| Ipv4Addr::from(*b))
+fn flow(header: &Ipv4Packet<'_>, payload: &[u8]) -> Option<Flow> {
+    let protocol = header.get_next_level_protocol();
+    // TCP and UDP both start with the two ports, and the capture may end right after them.
+    let [a, b, c, d] = *payload.first_chunk()?;
+    matches!(protocol, Protocols::Tcp | Protocols::Udp).then(|| Flow {
+        protocol: protocol.0,
+        client: header.get_source(),
+        client_port: u16::from_be_bytes([a, b]),
+        service_port: u16::from_be_bytes([c, d]),
+    })
 }
 
 #[cfg(test)]

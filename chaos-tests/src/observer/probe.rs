@@ -5,6 +5,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
+use pnet_packet::arp::{ArpHardwareTypes, ArpOperation, ArpOperations, MutableArpPacket};
+use pnet_packet::ethernet::EtherTypes;
+
 use super::event::Mac;
 use super::raw::RawPort;
 use crate::lab::{Lab, LabError};
@@ -41,25 +44,41 @@ impl Prober {
 
 /// A broadcast frame that asks who has `target` (RFC 826).
 pub fn arp_request(source: Mac, sender: Ipv4Addr, target: Ipv4Addr) -> Vec<u8> {
-    arp(1, source, sender, [0; 6], target)
+    arp(ArpOperations::Request, source, sender, [0; 6], target)
 }
 
 /// A broadcast frame that announces `address` at `source`, as a request or as a reply (RFC 2002 §4.6).
 pub fn gratuitous_arp(source: Mac, address: Ipv4Addr, reply: bool) -> Vec<u8> {
     if reply {
-        arp(2, source, address, source, address)
+        arp(ArpOperations::Reply, source, address, source, address)
     } else {
-        arp(1, source, address, [0; 6], address)
+        arp(ArpOperations::Request, source, address, [0; 6], address)
     }
 }
 
-fn arp(operation: u8, source: Mac, sender: Ipv4Addr, target_mac: Mac, target: Ipv4Addr) -> Vec<u8> {
-    let mut frame = vec![0xff; 6];
-    frame.extend(source);
-    frame.extend([0x08, 0x06, 0, 1, 8, 0, 6, 4, 0, operation]);
-    frame.extend(source);
-    frame.extend(sender.octets());
-    frame.extend(target_mac);
-    frame.extend(target.octets());
-    frame
+fn arp(
+    operation: ArpOperation,
+    source: Mac,
+    sender: Ipv4Addr,
+    target_mac: Mac,
+    target: Ipv4Addr,
+) -> Vec<u8> {
+    let mut packet = [0; MutableArpPacket::minimum_packet_size()];
+    let mut arp = MutableArpPacket::new(&mut packet).expect("the buffer has the minimum size");
+    arp.set_hardware_type(ArpHardwareTypes::Ethernet);
+    arp.set_protocol_type(EtherTypes::Ipv4);
+    arp.set_hw_addr_len(6);
+    arp.set_proto_addr_len(4);
+    arp.set_operation(operation);
+    arp.set_sender_hw_addr(source.into());
+    arp.set_sender_proto_addr(sender);
+    arp.set_target_hw_addr(target_mac.into());
+    arp.set_target_proto_addr(target);
+    [
+        &[0xff; 6][..],
+        &source,
+        &EtherTypes::Arp.0.to_be_bytes(),
+        &packet,
+    ]
+    .concat()
 }
