@@ -43,6 +43,7 @@ pub(super) fn run(
 ) -> Result<(), ClusterError> {
     for (number, (fault, case, outage_max)) in (1..).zip(FAULTS) {
         checklist.begin("the active ATM fails", case);
+        traffic.inspect(|traffic| traffic.begin_case());
         let injected = checklist.cluster.fail_over(fault)?;
         if traffic.is_some() {
             failover(checklist, &injected, case, outage_max)?;
@@ -54,17 +55,16 @@ pub(super) fn run(
         checklist.progress(&format!("{} comes back", injected.before));
         let begun = Instant::now();
         checklist.cluster.heal(&injected)?;
-        checklist.row(
+        checklist.within(
             "the old one is a backup again after",
-            format!("{} ms", begun.elapsed().as_millis()),
-            format!("<= {} s", SETTLE_MAX.as_secs()),
-            begun.elapsed() <= SETTLE_MAX,
+            begun.elapsed(),
+            SETTLE_MAX,
         );
         if let Some((_, sessions)) = mail {
             announced(checklist, sessions, number)?;
         }
         if let Some(traffic) = traffic {
-            traffic.goes_on(checklist, injected.injected_at, SILENCE_MAX);
+            traffic.goes_on(checklist, SILENCE_MAX);
         }
         let (active, status) = checklist.cluster.active()?;
         checklist.row(

@@ -78,6 +78,25 @@ impl<'a> Checklist<'a> {
         });
     }
 
+    /// Adds a row that passes if `took` is at most `limit`.
+    pub(super) fn within(&mut self, what: &str, took: Duration, limit: Duration) {
+        let bound = match limit.subsec_millis() {
+            0 => format!("<= {} s", limit.as_secs()),
+            _ => format!("<= {} ms", limit.as_millis()),
+        };
+        self.row(
+            what,
+            format!("{} ms", took.as_millis()),
+            bound,
+            took <= limit,
+        );
+    }
+
+    /// Adds a row that passes if `count` equals `all`.
+    pub(super) fn all_of(&mut self, what: &str, count: usize, all: usize) {
+        self.row(what, format!("{count} of {all}"), "all", count == all);
+    }
+
     /// The case is over; `text` says in a few words what came of it.
     pub(super) fn done(&mut self, text: &str) {
         let rows = self.outcome.rows.iter().rev();

@@ -19,7 +19,6 @@ mod rows;
 mod screen;
 mod senders;
 mod servers_fail;
-mod silence;
 mod timeline;
 mod traffic;
 
@@ -213,7 +212,6 @@ pub fn play(args: &DemoArgs, dir: &Path, screen: &mut Screen) -> Result<Outcome,
         }
     };
     let atms = cluster.atms();
-    let atms: Vec<&str> = atms.iter().map(String::as_str).collect();
     let what = "every service in rotation";
     cluster.wait_for(what, &atms, ROTATION_MAX, |status| {
         let offers = status.servers.iter().flat_map(|server| &server.services);
@@ -280,12 +278,7 @@ fn run_sections(
     }
     if let Some((senders, sessions)) = mail {
         let answered = sessions.finish()?;
-        checklist.row(
-            "idle IMAP sessions that still answer",
-            format!("{answered} of {SESSIONS}"),
-            "all",
-            answered == SESSIONS,
-        );
+        checklist.all_of("idle IMAP sessions that still answer", answered, SESSIONS);
         checklist.progress("counting the mails");
         count(checklist, senders.finish(&servers_fail::KILLED)?);
     }

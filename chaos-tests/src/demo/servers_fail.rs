@@ -42,12 +42,13 @@ pub(super) fn run(
     servers: &MailServers<'_>,
     senders: &Senders<'_>,
 ) -> Result<(), ClusterError> {
+    let limit = CHECKED_MAX + VERDICT_MAX;
     for (case, name, loss, services) in FAILURES {
         checklist.begin("a mail server fails", case);
         let begun = Instant::now();
         servers.inject(name, loss)?;
         in_rotation(checklist, name, services, false)?;
-        in_time(checklist, "gets no new connections after", begun);
+        checklist.within("gets no new connections after", begun.elapsed(), limit);
 
         checklist.progress("new connections, and mail");
         let greeters = services
@@ -55,19 +56,14 @@ pub(super) fn run(
             .flat_map(|service| (0..CONNECTIONS).map(|_| servers.greeting_server(*service)));
         let others = greeters.filter(|by| by.as_ref().is_ok_and(|by| by != name));
         let (others, all) = (others.count(), CONNECTIONS * services.len());
-        checklist.row(
-            "new connections served by others",
-            format!("{others} of {all}"),
-            "all",
-            others == all,
-        );
+        checklist.all_of("new connections served by others", others, all);
         mail_flows(checklist, senders)?;
 
         checklist.progress("it comes back");
         servers.heal(name, loss, services)?;
         let begun = Instant::now();
         in_rotation(checklist, name, services, true)?;
-        in_time(checklist, "gets them again after its return", begun);
+        checklist.within("gets them again after its return", begun.elapsed(), limit);
         let met = services.iter().filter(|service| {
             let met = wait_until(service.name, SETTLE_MAX, || {
                 match servers.greeting_server(**service) {
@@ -77,13 +73,7 @@ pub(super) fn run(
             });
             met.is_ok()
         });
-        let met = met.count();
-        checklist.row(
-            "its services that serve again",
-            format!("{met} of {}", services.len()),
-            "all",
-            met == services.len(),
-        );
+        checklist.all_of("its services that serve again", met.count(), services.len());
         checklist.done("out, and back again");
     }
     Ok(())
@@ -95,23 +85,12 @@ pub(super) fn mail_flows(
     senders: &Senders<'_>,
 ) -> Result<(), ClusterError> {
     let took = senders.flow()?;
-    checklist.row(
-        format!("{SENDERS} more mails accepted within"),
-        format!("{} ms", took.as_millis()),
-        format!("<= {} s", FLOW_MAX.as_secs()),
-        took <= FLOW_MAX,
+    checklist.within(
+        &format!("{SENDERS} more mails accepted within"),
+        took,
+        FLOW_MAX,
     );
     Ok(())
-}
-
-fn in_time(checklist: &mut Checklist<'_>, what: &str, begun: Instant) {
-    let (took, limit) = (begun.elapsed(), CHECKED_MAX + VERDICT_MAX);
-    checklist.row(
-        what,
-        format!("{} ms", took.as_millis()),
-        format!("<= {} ms", limit.as_millis()),
-        took <= limit,
-    );
 }
 
 /// Waits until the ATMs say of all `services` of the server whether they are up.
@@ -122,7 +101,6 @@ fn in_rotation(
     wanted: bool,
 ) -> Result<(), ClusterError> {
     let atms = checklist.cluster.atms();
-    let atms: Vec<&str> = atms.iter().map(String::as_str).collect();
     let what = format!("{name} in rotation: {wanted}");
     let so = |status: &Status| {
         let server = status.server(name);

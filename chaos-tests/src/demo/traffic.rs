@@ -5,10 +5,9 @@ use std::thread;
 use std::time::Duration;
 
 use super::checklist::Checklist;
-use super::silence::longest_unanswered;
 use crate::cluster::{ClusterError, OPEN_MAX, SETTLE_MAX};
 use crate::lab::LabError;
-use crate::lines::{Churn, Client, Options, realtime_ns};
+use crate::lines::{Churn, Client, Options};
 
 /// Connections that stay open.
 const CONNECTIONS: usize = 100;
@@ -26,9 +25,6 @@ const CHURN_LINES: u64 = 3;
 /// For so long connections are opened to find that out, so many a second.
 const OPENING: Duration = Duration::from_secs(2);
 const OPENINGS_PER_SECOND: u32 = 100;
-
-/// Acknowledgements are looked at from so long before a fault: several intervals of lines.
-const BEFORE_NS: u64 = 2_000_000_000;
 
 /// How long it takes to open a connection.
 pub(super) fn time_to_open(checklist: &mut Checklist<'_>) -> Result<(), ClusterError> {
@@ -77,9 +73,14 @@ impl Traffic {
         Ok(Self { lines, churn })
     }
 
+    /// Starts the period that the next [`Self::goes_on`] checks.
+    pub(super) fn begin_case(&self) {
+        self.lines.take_longest_ack_gap();
+    }
+
     /// Waits until lines pass both ways on every connection, and judges what happened to them since
     /// `since`; a connection may have had no answer for `silence_max`.
-    pub(super) fn goes_on(&self, checklist: &mut Checklist<'_>, since: u64, silence_max: Duration) {
+    pub(super) fn goes_on(&self, checklist: &mut Checklist<'_>, silence_max: Duration) {
         let flow = checklist
             .cluster
             .wait_until_all_flow(&self.lines, SETTLE_MAX);
@@ -99,14 +100,8 @@ impl Traffic {
             "all",
             flow.is_ok() && whole == CONNECTIONS,
         );
-        let events = self.lines.events_since(since.saturating_sub(BEFORE_NS));
-        let (longest, _) = longest_unanswered(&events, since, realtime_ns());
-        checklist.row(
-            "longest silence on any of them",
-            format!("{longest:.0} ms"),
-            format!("<= {} ms", silence_max.as_millis()),
-            longest <= silence_max.as_secs_f64() * 1e3,
-        );
+        let longest = self.lines.take_longest_ack_gap();
+        checklist.within("longest silence on any of them", longest, silence_max);
     }
 
     /// Closes the connections in order, and judges all of them.

@@ -12,7 +12,7 @@ use rustix::event::{Timespec, epoll};
 
 use super::link::raise_descriptor_limit;
 use super::protocol::is_name;
-use super::report::{LineEvent, Report};
+use super::report::Report;
 use super::run::Run;
 use crate::worker::lock;
 
@@ -149,11 +149,18 @@ impl Client {
         lock(&self.shared.run).report(Instant::now())
     }
 
-    /// The lines that came at or after `since_ns` (nanoseconds since 1970), as far as they are kept (the last million).
-    pub fn events_since(&self, since_ns: u64) -> Vec<LineEvent> {
-        let run = lock(&self.shared.run);
-        let from = run.events.partition_point(|event| event.at_ns < since_ns);
-        run.events.iter().skip(from).copied().collect()
+    /// Returns the longest time that any connection went without an acknowledgement since the last
+    /// call, including a gap that is still open.
+    ///
+    /// A server's own lines may keep arriving while its client is cut off, but an acknowledgement
+    /// proves that both directions work.
+    pub fn take_longest_ack_gap(&self) -> Duration {
+        let mut run = lock(&self.shared.run);
+        let gaps = run.connections.values_mut().map(|connection| {
+            let open = connection.last_ack.map(|at| at.elapsed());
+            std::mem::take(&mut connection.longest_ack_gap).max(open.unwrap_or_default())
+        });
+        gaps.max().unwrap_or_default()
     }
 
     /// Sends no more lines, waits until each server has told what it saw, at most for `deadline`, closes in order and

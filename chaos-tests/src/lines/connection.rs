@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use super::link::{Input, Link, due_after};
 use super::protocol::{FromClient, FromServer};
-use super::report::{ConnectionReport, LineKind, Report};
+use super::report::{ConnectionReport, Report};
 use super::run::Run;
 use super::sequence::Sequence;
 
@@ -23,6 +23,8 @@ pub(super) struct Connection {
     pub(super) malformed: u64,
     pub(super) last_line: Instant,
     pub(super) longest_stall: Duration,
+    pub(super) last_ack: Option<Instant>,
+    pub(super) longest_ack_gap: Duration,
     pub(super) said_bye: bool,
     pub(super) ended: Option<Ended>,
 }
@@ -34,14 +36,14 @@ pub(super) enum Ended {
 }
 
 impl Connection {
-    /// Reads what came, and says which numbered lines and acknowledgements it were.
-    pub(super) fn read(&mut self, epoll: &OwnedFd, now: Instant) -> Vec<(LineKind, u64)> {
+    /// Reads what came, and returns whether it included a numbered line or an acknowledgement.
+    pub(super) fn read(&mut self, epoll: &OwnedFd, now: Instant) -> bool {
         let Some(link) = &mut self.link else {
-            return Vec::new();
+            return false;
         };
         let input = link.fill();
         let lines = link.lines();
-        let mut came = Vec::new();
+        let mut came = false;
         match lines {
             Ok(lines) => {
                 for line in lines {
@@ -49,7 +51,7 @@ impl Connection {
                         .longest_stall
                         .max(now.saturating_duration_since(self.last_line));
                     self.last_line = now;
-                    came.extend(self.line(&line));
+                    came |= self.line(&line, now);
                 }
             }
             Err(error) => {
@@ -65,11 +67,11 @@ impl Connection {
         came
     }
 
-    pub(super) fn line(&mut self, line: &str) -> Option<(LineKind, u64)> {
+    pub(super) fn line(&mut self, line: &str, now: Instant) -> bool {
         match FromServer::parse(line) {
             Some(FromServer::Numbered { token, number }) if token == self.token => {
                 self.lines.take(number);
-                return Some((LineKind::Line, number));
+                return true;
             }
             Some(FromServer::Numbered { .. }) => self.foreign += 1,
             Some(FromServer::Seen { number }) => {
@@ -78,7 +80,9 @@ impl Connection {
                     self.foreign += 1;
                 } else {
                     self.acknowledgements.take(number);
-                    return Some((LineKind::Acknowledgement, number));
+                    let gap = now - self.last_ack.replace(now).unwrap_or(now);
+                    self.longest_ack_gap = self.longest_ack_gap.max(gap);
+                    return true;
                 }
             }
             Some(FromServer::Welcome { server }) if self.server.is_none() => {
@@ -94,7 +98,7 @@ impl Connection {
             }
             Some(FromServer::Welcome { .. } | FromServer::End { .. }) | None => self.malformed += 1,
         }
-        None
+        false
     }
 
     /// Sends the next line; says whether there will be another.

@@ -28,5 +28,5 @@ mod server;
 pub use crate::clock::realtime_ns;
 pub use churn::{Churn, ChurnOptions, ChurnReport};
 pub use client::{Client, Options, tcp_connector};
-pub use report::{ConnectionReport, LineEvent, LineKind, Report, Silence};
+pub use report::{ConnectionReport, Report, Silence};
 pub use server::{LinesError, Server, ServerArgs};

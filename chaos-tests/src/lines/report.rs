@@ -48,8 +48,6 @@ pub struct Report {
     pub open_failures: Vec<String>,
     /// How many connections each server has.
     pub servers: BTreeMap<String, usize>,
-    /// The oldest events that were dropped to make room.
-    pub events_dropped: u64,
     /// Each connection, in the order of their numbers.
     pub per_connection: Vec<ConnectionReport>,
 }
@@ -94,27 +92,6 @@ pub struct ConnectionReport {
     pub longest_stall_ms: u64,
     /// How it ended, if it has.
     pub ended: Option<String>,
-}
-
-/// What kind of line came.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub enum LineKind {
-    /// A numbered line of the server.
-    Line,
-    /// The acknowledgement of a line of ours.
-    Acknowledgement,
-}
-
-/// One line that came.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub struct LineEvent {
-    /// When, in nanoseconds since 1970.
-    pub at_ns: u64,
-    /// Number of the connection, counted from 0.
-    pub connection: u32,
-    pub kind: LineKind,
-    pub number: u64,
 }
 
 /// A time in which nothing came.

@@ -1,6 +1,6 @@
 //! All connections of one client: what is due, what came, and what it adds up to.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::TcpStream;
 use std::os::fd::OwnedFd;
@@ -10,12 +10,10 @@ use super::client::Options;
 use super::connection::Connection;
 use super::link::Link;
 use super::protocol::{FromClient, interval_in_bounds};
-use super::report::{LineEvent, Report, Silence};
+use super::report::{Report, Silence};
 use super::sequence::Sequence;
 use crate::clock::realtime_ns;
 
-/// Events that are kept, 24 to 32 bytes each: four minutes of 100 connections at 50 ms.
-const EVENTS_MAX: usize = 1_000_000;
 /// How soon the loop notices a new connection or the wish to finish.
 const TURN_MAX: Duration = Duration::from_millis(5);
 /// Reasons of failed openings that are kept.
@@ -29,8 +27,6 @@ pub(super) struct Run {
     pub(super) due: BTreeSet<(Instant, u64)>,
     pub(super) open_failures: Vec<String>,
     pub(super) failed: usize,
-    pub(super) events: VecDeque<LineEvent>,
-    pub(super) events_dropped: u64,
     /// When the last line came on any connection, by both clocks.
     pub(super) last_line: Option<(Instant, u64)>,
     pub(super) longest_silence: Option<(Duration, Silence)>,
@@ -50,8 +46,6 @@ impl Run {
             due: BTreeSet::new(),
             open_failures: Vec::new(),
             failed: 0,
-            events: VecDeque::new(),
-            events_dropped: 0,
             last_line: None,
             longest_silence: None,
             finish_by: None,
@@ -117,6 +111,8 @@ impl Run {
                     malformed: 0,
                     last_line: now,
                     longest_stall: Duration::ZERO,
+                    last_ack: None,
+                    longest_ack_gap: Duration::ZERO,
                     said_bye: false,
                     ended: None,
                 };
@@ -142,22 +138,9 @@ impl Run {
         let at_ns = realtime_ns();
         let came = connection.read(epoll, now);
         let after = (connection.server.is_some(), connection.ended.is_some());
-        if !came.is_empty() {
+        if came {
             self.note_silence(now, at_ns);
             self.last_line = Some((now, at_ns));
-        }
-        for (kind, number) in came {
-            if self.events.len() >= EVENTS_MAX {
-                self.events.pop_front();
-                self.events_dropped += 1;
-            }
-            let connection = u32::try_from(key).unwrap_or(u32::MAX);
-            self.events.push_back(LineEvent {
-                at_ns,
-                connection,
-                kind,
-                number,
-            });
         }
         before != after
     }
@@ -200,7 +183,6 @@ impl Run {
         let mut report = Report {
             connections: self.options.count,
             open_failures: self.open_failures.clone(),
-            events_dropped: self.events_dropped,
             longest_silence: self.silence(now),
             ..Report::default()
         };
