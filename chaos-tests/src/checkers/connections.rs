@@ -88,7 +88,7 @@ pub(super) fn check(events: &[Event], operations: &[Operation<'_>]) -> Verdict {
     }
     same_index(&tables, &mut findings);
     let summary = format!(
-        "{} connections acknowledged, {shown} of them certain in some of {} tables ({compared} comparisons), {} reports of bytes, {excused} excused: their server was struck",
+        "{} connections acknowledged, {shown} of them certain in some of {} tables ({compared} comparisons), {} reports of bytes, {excused} excused: a fault hit their server",
         connections.len(),
         tables.len(),
         flows.len()

@@ -32,7 +32,7 @@ pub(crate) fn check(events: &[Event]) -> Verdict {
                 let end = if seen.complete {
                     ""
                 } else {
-                    ", its end mark was not heard"
+                    ", and its end marker never arrived"
                 };
                 holes.push(format!(
                     "the observation up to {} has holes: {} frames missed, {} not kept{end}",
@@ -66,7 +66,7 @@ pub(crate) fn check(events: &[Event]) -> Verdict {
         };
         findings.add(
             format!(
-                "{other} spoke for {vip}, which {holder} held, at {}: {did}",
+                "{other} acted as owner of {vip}, which {holder} held, at {}: {did}",
                 seconds(t_ns)
             ),
             [(t_ns, format!("{other} {did}"))],
@@ -116,7 +116,7 @@ fn overlapping(mut periods: Vec<&ActivePeriod>, findings: &mut Findings) {
         if before.atm != period.atm && before.last_ns > period.first_ns {
             findings.add(
                 format!(
-                    "{} and {} spoke for {} at the same time, from {} on",
+                    "{} and {} were active for {} at the same time, from {} on",
                     before.atm,
                     period.atm,
                     period.vip,
@@ -134,18 +134,18 @@ fn overlapping(mut periods: Vec<&ActivePeriod>, findings: &mut Findings) {
 fn describe(period: &ActivePeriod) -> (u64, String) {
     (
         period.first_ns,
-        format!("{} speaks until {}", period.atm, seconds(period.last_ns)),
+        format!("{} is active until {}", period.atm, seconds(period.last_ns)),
     )
 }
 
 fn words(kind: Kind) -> &'static str {
     match kind {
-        Kind::GratuitousArp => "announced itself",
+        Kind::GratuitousArp => "sent gratuitous ARP",
         Kind::ArpReply => "answered ARP",
-        Kind::ArpRequest => "asked ARP in its name",
+        Kind::ArpRequest => "sent an ARP request from the VIP",
         Kind::Tunnelled => "forwarded a packet by tunnel",
         Kind::Direct => "forwarded a packet directly",
-        Kind::Relayed => "handed a packet on",
+        Kind::Relayed => "relayed a packet",
     }
 }
 
@@ -264,7 +264,7 @@ mod tests {
                 Outcome::Violated,
             ),
             (
-                "a spoke before its lease",
+                "a sent before its lease",
                 failover(82 * MS, 60 * MS),
                 Outcome::Violated,
             ),

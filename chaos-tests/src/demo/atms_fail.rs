@@ -56,7 +56,7 @@ pub(super) fn run(
         let begun = Instant::now();
         checklist.cluster.heal(&injected)?;
         checklist.within(
-            "the old one is a backup again after",
+            "the old ATM is a backup again after",
             begun.elapsed(),
             SETTLE_MAX,
         );
@@ -68,9 +68,9 @@ pub(super) fn run(
         }
         let (active, status) = checklist.cluster.active()?;
         checklist.row(
-            "still active then",
+            "active ATM afterwards",
             active,
-            "the same ownership",
+            "no second failover",
             status.epoch == injected.status.epoch,
         );
         checklist.single_owner();
@@ -95,7 +95,7 @@ fn failover(
         WireTimes::among(&checklist.observed(), old, since).ok_or_else(|| "none".to_owned())
     })?;
     let status = cluster.wait_for(
-        "its own account",
+        "the failover times of the new active ATM",
         &[&injected.after],
         SETTLE_MAX,
         |status| {
@@ -140,7 +140,7 @@ fn announced(
         }
     });
     checklist.row(
-        "idle IMAP sessions told of a new mail",
+        "idle IMAP sessions notified of new mail",
         format!("{} of {SESSIONS}", sessions.notified(count)?),
         "all",
         events.is_ok(),

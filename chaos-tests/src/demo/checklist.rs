@@ -12,7 +12,7 @@ use crate::lines::realtime_ns;
 use crate::observer::{Event, Observer, Prober, split_brains};
 
 /// Between two questions who has the VIP: an ATM that speaks out of turn for longer is caught.
-const QUESTION_INTERVAL: Duration = Duration::from_millis(5);
+const PROBE_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The running demo.
 pub(super) struct Checklist<'a> {
@@ -36,7 +36,7 @@ impl<'a> Checklist<'a> {
             cluster,
             outcome: Outcome::default(),
             screen,
-            prober: Prober::start(cluster.lab(), cluster.vip(), QUESTION_INTERVAL)?,
+            prober: Prober::start(cluster.lab(), cluster.vip(), PROBE_INTERVAL)?,
             observer: Observer::start(cluster.lab())?,
             section: String::new(),
             case: String::new(),
@@ -109,7 +109,7 @@ impl<'a> Checklist<'a> {
     pub(super) fn failed(&mut self, error: &ClusterError) {
         let text = with_causes(error);
         self.screen.done(false, &text);
-        self.row("goes on", text, "no error", false);
+        self.row("the demo continues", text, "no error", false);
     }
 
     /// What was heard since the case began.
@@ -120,13 +120,13 @@ impl<'a> Checklist<'a> {
     /// Judges what was heard since the case began.
     pub(super) fn single_owner(&mut self) {
         let mut found = split_brains(&self.observer.events_from(0));
-        found.retain(|voices| voices.at >= self.began);
+        found.retain(|split| split.at >= self.began);
         let measured = match found.first() {
             None => "1".to_owned(),
             Some(first) => format!("2, {} times; first {first:?}", found.len()),
         };
         self.row(
-            "ATMs that spoke for the VIP at once",
+            "ATMs that owned the VIP at once",
             measured,
             "1",
             found.is_empty(),
@@ -147,7 +147,7 @@ impl<'a> Checklist<'a> {
         self.outcome.rows.push(Row {
             section: self.section,
             case: self.case,
-            what: "ATMs that spoke for the VIP at once".to_owned(),
+            what: "ATMs that owned the VIP at once".to_owned(),
             measured,
             bound: "1, no frame missed".to_owned(),
             ok,

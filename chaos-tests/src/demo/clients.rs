@@ -97,7 +97,7 @@ fn served(
     }
     let counts = counts.iter().map(|(name, count)| format!("{name} {count}"));
     let counts = counts.collect::<Vec<_>>().join(", ");
-    checklist.row(what, counts, "each server, nobody else", ok);
+    checklist.row(what, counts, "every server, no other", ok);
     Ok(())
 }
 

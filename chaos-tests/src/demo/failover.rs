@@ -85,7 +85,7 @@ impl WireTimes {
             ("last packet through the old ATM", "wire", self.last_old),
             atm("last message from the old leader", |t| t.last_contact_at_ns),
             atm("new leader elected", |t| t.elected_at_ns),
-            atm("new ownership committed", |t| t.committed_at_ns),
+            atm("new epoch committed", |t| t.committed_at_ns),
             atm("connection table installed", |t| t.table_at_ns),
             atm("last older lease expired", |t| t.wait_until_ns),
             atm("lease claimed", |t| t.claimed_at_ns),

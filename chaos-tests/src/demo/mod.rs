@@ -66,8 +66,8 @@ const MAILS_MIN: usize = 200;
 
 /// What a reader has to know of the tables.
 const LEGEND: &str = "\
-Three ATMs share one virtual address, the VIP. The active one passes connections on to the servers.
-Each line says what was measured, what it has to be, and whether it is.
+Three ATMs share one virtual address, the VIP. The active ATM forwards connections to the servers.
+Each line shows a measurement, its limit, and whether it passed.
 ";
 
 /// How the demo shall run.
@@ -257,7 +257,7 @@ fn run_sections(
         }
         None => None,
     };
-    checklist.begin("connections opened to stay", "");
+    checklist.begin("long-lived connections", "");
     // Where an ATM that fails is a server as well, that server's connections wait for it
     // (chaos-tests/tests/e2e/forwarding/atm_is_server.rs).
     let traffic = (!combined).then(|| Traffic::open(checklist)).transpose()?;
@@ -282,7 +282,7 @@ fn run_sections(
         checklist.progress("counting the mails");
         count(checklist, senders.finish(&servers_fail::KILLED)?);
     }
-    checklist.done("judged");
+    checklist.done("checked");
     Ok(())
 }
 

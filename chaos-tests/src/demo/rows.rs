@@ -34,7 +34,7 @@ pub(super) fn tables(rows: &[Row]) -> String {
         let place = place.into_iter().filter(|part| !part.is_empty());
         let _ = writeln!(
             text,
-            "FAILED: {}: {}; has to be: {}",
+            "FAILED: {}: {}; expected: {}",
             place.collect::<Vec<_>>().join(": "),
             row.measured,
             row.bound

@@ -115,7 +115,7 @@ impl Traffic {
             + lines.malformed
             + lines.unacknowledged;
         checklist.row(
-            "connections still whole at the end",
+            "connections still intact at the end",
             format!("{} of {CONNECTIONS}", lines.alive),
             "all",
             lines.is_unbroken(),

@@ -28,7 +28,7 @@ pub enum HistoryError {
         #[source]
         source: io::Error,
     },
-    #[error("line {line} of the history is no event")]
+    #[error("line {line} of the history is not an event")]
     Malformed {
         line: u64,
         #[source]

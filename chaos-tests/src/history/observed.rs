@@ -47,7 +47,7 @@ mod tests {
     use crate::observer::{Event, Evidence, Kind};
 
     #[test]
-    fn voices_and_contradictions_become_facts_on_the_axis_of_the_run() {
+    fn periods_and_split_brains_become_facts_on_the_axis_of_the_run() {
         const OFFSET: u64 = 1_700_000_000_000_000_000;
         let (one, two) = ([2, 0, 0, 0, 0, 1], [2, 0, 0, 0, 0, 0xab]);
         let mut detector = Detector::default();

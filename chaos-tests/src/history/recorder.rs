@@ -36,7 +36,7 @@ struct Sink {
 
 /// The history is not whole: it proves nothing.
 #[derive(Debug, thiserror::Error)]
-#[error("the history is not whole: {written} events are in it, {refused} are not")]
+#[error("the history is incomplete: {written} events were written, {refused} were not")]
 pub struct RecordError {
     pub written: u64,
     pub refused: u64,

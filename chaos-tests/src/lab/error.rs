@@ -37,9 +37,7 @@ pub enum LabError {
         process: String,
         pid: u32,
     },
-    #[error(
-        "on {host} these were killed and have not ended: pids {pids:?}; /proc/PID/stack says what holds them"
-    )]
+    #[error("processes {pids:?} on {host} survived SIGKILL; /proc/PID/stack shows where they hang")]
     Survived { host: String, pids: Vec<u32> },
     #[error("{process} on {host} is already running as pid {pid}")]
     AlreadyRunning {
@@ -73,7 +71,7 @@ pub enum LabError {
     #[error("a lab records at most {0} processes")]
     TooManyProcesses(usize),
     #[error(
-        "{0:?} is no name: use 1 to 32 letters, digits, - or _; for an impairment small letters, digits and _"
+        "{0:?} is not a valid name: use 1 to 32 letters, digits, - or _; for an impairment, lower-case letters, digits and _"
     )]
     BadName(String),
     #[error(
@@ -94,7 +92,7 @@ pub enum LabError {
     },
     #[error("{host} has no interface {interface}")]
     NoInterface { host: String, interface: String },
-    #[error("{0} is no router of this lab")]
+    #[error("{0} is not a router in this lab")]
     NotARouter(String),
     #[error("{0} of a million frames duplicated are more than {max}", max = super::DUPLICATE_PPM_MAX)]
     TooManyCopies(u32),

@@ -61,10 +61,10 @@ pub struct Roster {
 pub enum TargetError {
     #[error("{0}: no ATM is known to be active")]
     NoActive(Target),
-    #[error("{0} is no host of this lab")]
+    #[error("{0} is not a host in this lab")]
     Nobody(Target),
     #[error(
-        "{0:?} is no target: active, backup(n), atm(n), all-atms, other-atms, minority, majority, active-minority, \
+        "{0:?} is not a target; use active, backup(n), atm(n), all-atms, other-atms, minority, majority, active-minority, \
          backup-majority, server(n), all-servers, non-atms, or the name of a host"
     )]
     Unknown(String),

@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn voices_give_the_timeline_of_a_failover() {
+    fn periods_give_the_timeline_of_a_failover() {
         let found = active_periods(&parse("A0! A5> A900> A901? B1000! B1003> B1004= B1009>"));
         let [a, b] = found.as_slice() else {
             panic!("{found:?}")

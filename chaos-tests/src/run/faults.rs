@@ -60,7 +60,7 @@ pub(super) fn inject(schedule: &Schedule, cluster: &Cluster, recorder: &Recorder
     }
     for (id, why) in outcome.missed {
         recorder.fact(Op::Mark {
-            text: format!("fault {id} did not strike: {why}"),
+            text: format!("fault {id} was not injected: {why}"),
         });
     }
 }

@@ -20,7 +20,7 @@ const TOP: f64 = 30.0;
 const FAULT: &str = "#E69F00";
 const SILENCE: &str = "#D55E00";
 const LEASE: &str = "#56B4E9";
-const VOICE: &str = "#000";
+const ACTIVE: &str = "#000";
 
 /// A bar or, if it is `thin`, a line at its foot.
 struct Bar {
@@ -85,7 +85,7 @@ pub(super) fn draw(history: &History, (from_ns, to_ns): (u64, u64)) -> String {
             && (from_ns..=to_ns).contains(&event.t_ns)
         {
             let hover = format!(
-                "{} speaks, {} holds {}",
+                "{} sends, {} holds {}",
                 found.other, found.holder, found.vip
             );
             svg.line(
@@ -141,8 +141,8 @@ fn rows(history: &History) -> Vec<(String, Vec<Bar>)> {
             let bar = Bar {
                 from_ns: period.first_ns,
                 to_ns: period.last_ns,
-                label: format!("speaks for {}, {} frames", period.vip, period.frames),
-                colour: VOICE,
+                label: format!("active for {}, {} frames", period.vip, period.frames),
+                colour: ACTIVE,
                 thin: true,
             };
             (&period.atm, bar)

@@ -238,10 +238,10 @@ impl Workloads {
             Box::pin(async move {
                 let process = shared.recorder.process();
                 if versions::read(&shared, &atm, process, true).await.is_none() {
-                    return Err(format!("{host} does not tell its version"));
+                    return Err(format!("{host} does not report its version"));
                 }
                 if !members::listing(&shared, &host, &atm, applied).await {
-                    return Err(format!("{host} does not tell its connections"));
+                    return Err(format!("{host} does not list its connections"));
                 }
                 Ok(())
             })

@@ -107,10 +107,10 @@ mod tests {
         let late = event(990, 1, Kind::Tunnelled);
         buffer.take(vec![late, event(2000, 2, Kind::Tunnelled)], DISORDER_NS);
         buffer.take(Vec::new(), 0);
-        let (voices, contradictions) = buffer.detector.end();
-        assert_eq!((voices.len(), contradictions.len()), (2, 0), "{voices:?}");
+        let (periods, contradictions) = buffer.detector.end();
+        assert_eq!((periods.len(), contradictions.len()), (2, 0), "{periods:?}");
         assert_eq!(
-            (voices[0].frames, voices[1].frames, buffer.frames),
+            (periods[0].frames, periods[1].frames, buffer.frames),
             (2, 2, 4)
         );
     }

@@ -89,7 +89,7 @@ impl Setting {
 fn time(text: &str) -> Result<Duration, String> {
     /// A week: no machine is left alone with it for longer.
     const SECONDS_MAX: u64 = 7 * 24 * 3600;
-    let wrong = || format!("{text:?} is no time: 30s, 10m or 8h");
+    let wrong = || format!("{text:?} is not a duration such as 30s, 10m or 8h");
     let unit = text.chars().next_back().ok_or_else(wrong)?;
     let seconds = match unit {
         's' => 1,

@@ -33,10 +33,10 @@ fn split_brain_under(fault: Fault) {
         cluster.end_fault(&injected).unwrap();
     }
     // Found while it happens, or the wait says what was heard instead.
-    wait_until("two voices", SETTLE_MAX, || {
+    wait_until("a split brain", SETTLE_MAX, || {
         let heard = observer.events_from(0);
         if split_brains(&heard).is_empty() {
-            return Err(format!("one voice in {} frames", heard.len()));
+            return Err(format!("a single owner in {} frames", heard.len()));
         }
         Ok(())
     })

@@ -108,7 +108,7 @@ fn an_orderly_failover_is_single_owner() {
 }
 
 #[test]
-fn whoever_speaks_after_it_lost_the_vip_is_a_second_voice() {
+fn sending_after_losing_the_vip_is_a_split_brain() {
     let Some(lab) = lab(2) else { return };
     let (first, second) = (Speaker::on(&lab, "atm1"), Speaker::on(&lab, "atm2"));
     let forwards = |speaker: &Speaker| speaker.forward(40001);
