@@ -7,12 +7,12 @@ pub fn monotonic_ns() -> u64 {
     read(ClockId::Monotonic)
 }
 
-/// CLOCK_BOOTTIME: what daemons tell instants of.
+/// CLOCK_BOOTTIME, which daemons use in their logs.
 pub fn boottime_ns() -> u64 {
     read(ClockId::Boottime)
 }
 
-/// CLOCK_REALTIME, since 1970: what frames are stamped with.
+/// CLOCK_REALTIME, which stamps captured frames.
 pub fn realtime_ns() -> u64 {
     read(ClockId::Realtime)
 }

@@ -1,4 +1,4 @@
-//! Floods the Peer ports of a lab with everything that has brought servers of HTTP/2 down.
+//! Floods a lab's peer ports with known attacks on HTTP/2 servers.
 
 use std::io;
 use std::net::SocketAddr;
@@ -17,7 +17,7 @@ use crate::worker::Worker;
 /// A flood ends by itself after this.
 const FLOOD_MAX: Duration = Duration::from_secs(120);
 
-/// Between two connections. The attacker shares its processors with the ATMs.
+/// Pause between connections, because the attacker shares its CPUs with the ATMs.
 const PAUSE: Duration = Duration::from_millis(1);
 
 /// The attacker keeps each connection for this long.

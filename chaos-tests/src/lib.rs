@@ -1,4 +1,5 @@
-//! Everything that tests the cluster as a whole: a lab of network namespaces, faults, observers, workloads, checkers.
+//! The harness for whole-cluster tests: a lab of network namespaces, a nemesis, an observer,
+//! workloads and checkers.
 
 pub mod bugs;
 pub mod checkers;

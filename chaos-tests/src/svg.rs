@@ -1,4 +1,4 @@
-//! A small SVG: shapes on a white page, each with what it says to those who point at it.
+//! A minimal SVG writer with tooltips.
 
 use std::fmt::Write as _;
 

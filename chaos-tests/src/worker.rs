@@ -1,4 +1,4 @@
-//! Threads that work until whoever started them lets go, and the data that they share.
+//! Background threads that stop when their handle is dropped.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,7 +7,7 @@ use std::thread::{self, JoinHandle};
 
 use crate::lab::{LabError, enter};
 
-/// A thread. When this is dropped the thread is told to stop, and waited for.
+/// A thread. Dropping this sets its stop flag and joins it.
 #[derive(Debug)]
 pub(crate) struct Worker {
     stop: Arc<AtomicBool>,
@@ -15,7 +15,7 @@ pub(crate) struct Worker {
 }
 
 impl Worker {
-    /// Runs `work`, which returns soon after its argument has become true.
+    /// Runs `work`, which must return soon after its flag is set.
     pub(crate) fn start(
         name: &str,
         work: impl FnOnce(&AtomicBool) + Send + 'static,
@@ -63,7 +63,7 @@ impl Drop for Worker {
     }
 }
 
-/// What `mutex` guards. What a thread that panicked has left there is plain data, too.
+/// Locks `mutex` and ignores poisoning, because the guarded values are plain data.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

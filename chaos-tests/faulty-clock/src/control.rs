@@ -1,5 +1,6 @@
-//! The page through which a test sets the clocks of one process. A file of one page, mapped by the library and written by the
-//! test, which includes this very file. Each word is a native 64-bit number.
+//! The page through which a test sets the clocks of one process. A file of one page, mapped by the
+//! library and written by the test, which includes this very file. Each word is a native 64-bit
+//! number.
 
 /// Names the page to the library; without it the clocks are the machine's.
 pub const ENV_CONTROL: &str = "FAULTY_CLOCK_CONTROL";

@@ -28,8 +28,8 @@ fn map(path: &[u8]) -> Option<&'static Page> {
     // SAFETY: the path ends with a zero, and lives longer than the call.
     let file = unsafe { libc::syscall(libc::SYS_openat, libc::AT_FDCWD, path.as_ptr(), flags, 0) };
     let file = c_int::try_from(file).ok().filter(|file| *file >= 0)?;
-    // SAFETY: no address is asked for, so no existing mapping is touched; touching beyond a short file is excluded by the
-    // test, which makes files of one page only.
+    // SAFETY: no address is asked for, so no existing mapping is touched; touching beyond a short
+    // file is excluded by the test, which makes files of one page only.
     let base = unsafe {
         libc::mmap(
             std::ptr::null_mut(),
@@ -45,7 +45,8 @@ fn map(path: &[u8]) -> Option<&'static Page> {
     if base == libc::MAP_FAILED {
         return None;
     }
-    // SAFETY: a page, page aligned, never unmapped, and every word of it is only reached through atomics.
+    // SAFETY: a page, page aligned, never unmapped, and every word of it is only reached through
+    // atomics.
     Some(unsafe { &*base.cast::<Page>() })
 }
 
@@ -60,7 +61,8 @@ fn kind(id: clockid_t) -> Option<Clock> {
     }
 }
 
-/// Reads the machine's clock by a system call and says what it says here. -1 and errno where the kernel refuses.
+/// Reads the machine's clock by a system call and says what it says here. -1 and errno where the
+/// kernel refuses.
 fn read(id: clockid_t, out: *mut timespec, fakes: impl Fn(Clock) -> bool) -> c_int {
     let mut time = timespec {
         tv_sec: 0,
@@ -86,13 +88,15 @@ fn read(id: clockid_t, out: *mut timespec, fakes: impl Fn(Clock) -> bool) -> c_i
 }
 
 /// clock_gettime(2) of the C library: every clock.
-// SAFETY: the name is the C library's, and so are the arguments' types: callers get what they expect.
+// SAFETY: the name is the C library's, and so are the arguments' types: callers get what they
+// expect.
 #[unsafe(no_mangle)]
 pub(crate) extern "C" fn clock_gettime(id: clockid_t, out: *mut timespec) -> c_int {
     read(id, out, |_| true)
 }
 
-/// `__vdso_clock_gettime`: CLOCK_REALTIME is the machine's. It returns the errno, negative, and leaves errno alone.
+/// `__vdso_clock_gettime`: CLOCK_REALTIME is the machine's. It returns the errno, negative, and
+/// leaves errno alone.
 extern "C" fn vdso_clock_gettime(id: clockid_t, out: *mut timespec) -> c_int {
     // SAFETY: the C library gives each thread an errno of its own, valid as long as the thread.
     let errno = unsafe { libc::__errno_location() };
@@ -109,7 +113,8 @@ extern "C" fn vdso_clock_gettime(id: clockid_t, out: *mut timespec) -> c_int {
 }
 
 /// Runs before `main`, while there is one thread.
-// SAFETY: the C runtime calls the functions of this section once, with arguments that this one does not look at.
+// SAFETY: the C runtime calls the functions of this section once, with arguments that this one does
+// not look at.
 #[unsafe(link_section = ".init_array")]
 #[used]
 static AT_START: extern "C" fn() = at_start;
@@ -152,7 +157,8 @@ mod vdso {
         Vec::new()
     }
 
-    /// Has calls of the function `name` go to `to`. False: there is none, or its code cannot be written.
+    /// Has calls of the function `name` go to `to`. False: there is none, or its code cannot be
+    /// written.
     pub(super) fn replace(name: &str, to: *const c_void) -> bool {
         let code = jump(to.expose_provenance() as u64);
         let Some(Function { image, len, entry }) = find(name).filter(|_| !code.is_empty()) else {
@@ -170,7 +176,8 @@ mod vdso {
             return false;
         }
         let target = std::ptr::with_exposed_provenance_mut::<u8>(entry);
-        // SAFETY: the pages were made writable above, and `code` is shorter than the function, which is a hundred bytes long.
+        // SAFETY: the pages were made writable above, and `code` is shorter than the function,
+        // which is a hundred bytes long.
         unsafe { std::ptr::copy_nonoverlapping(code.as_ptr(), target, code.len()) };
         // SAFETY: as the first call; a failure leaves them writable, which is no harm.
         unsafe { libc::mprotect(base, len, libc::PROT_READ | libc::PROT_EXEC) };
@@ -193,7 +200,8 @@ mod vdso {
         let base = unsafe { libc::getauxval(libc::AT_SYSINFO_EHDR) };
         let base = usize::try_from(base).ok().filter(|base| *base != 0)?;
         let at = |offset: usize| std::ptr::with_exposed_provenance::<u8>(base.wrapping_add(offset));
-        // SAFETY: the kernel maps a well-formed ELF image there, for the life of the process; all offsets below are its own.
+        // SAFETY: the kernel maps a well-formed ELF image there, for the life of the process; all
+        // offsets below are its own.
         let header = unsafe { at(0).cast::<libc::Elf64_Ehdr>().read() };
         let (mut load, mut len, mut dynamic) = (0, 0, None);
         for n in 0..usize::from(header.e_phnum) {

@@ -1,7 +1,8 @@
 //! The page through which a test steers the preloaded library and hears what it did.
 //!
-//! A file of one page, mapped by the library and written by the test, which includes this very file. Each word is a native
-//! `u64` that is read and written whole; [`word::MODE`] is written last, so that a fault begins with its parameters in place.
+//! A file of one page, mapped by the library and written by the test, which includes this very
+//! file. Each word is a native `u64` that is read and written whole; [`word::MODE`] is written
+//! last, so that a fault begins with its parameters in place.
 
 /// Names the control page to the library; without it every operation passes.
 pub const ENV_CONTROL: &str = "FAULTY_DISK_CONTROL";
@@ -21,7 +22,8 @@ pub const MAGIC: u64 = 0x4154_4d44_4953_4b31;
 /// Word of the seed of all jitter.
 pub const SEED: usize = 1;
 
-/// Words from here on hold a text: only files whose path contains it are concerned. Empty: all below the directory.
+/// Words from here on hold a text: only files whose path contains it are concerned. Empty: all
+/// below the directory.
 pub const NAME: usize = 64;
 
 /// Bytes of that text at most, with the zero that ends it.

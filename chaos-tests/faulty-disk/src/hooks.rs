@@ -1,5 +1,5 @@
-//! What the process calls instead of the C library. The real operations are made by `syscall(2)`, so nothing here can call
-//! itself, and the library's own writes are never struck.
+//! What the process calls instead of the C library. The real operations are made by `syscall(2)`,
+//! so nothing here can call itself, and the library's own writes are never struck.
 #![expect(
     unsafe_code,
     reason = "functions of the C library are replaced, with its types and by its names"
@@ -151,7 +151,8 @@ fn synced(file: c_int, real: impl FnOnce() -> c_long) -> c_int {
     result
 }
 
-/// A write of these buffers at `at`, or where the file stands. `real` is given as many of them as are to be written.
+/// A write of these buffers at `at`, or where the file stands. `real` is given as many of them as
+/// are to be written.
 fn written(
     file: c_int,
     buffers: &[iovec],
@@ -230,7 +231,8 @@ macro_rules! replaced {
     ($($(#[$doc:meta])* fn $name:ident($($argument:ident: $type:ty),*) -> $result:ty $body:block)*) => {
         $(
             $(#[$doc])*
-            // SAFETY: the name is the C library's, and so are the arguments' types: callers get what they expect.
+            // SAFETY: the name is the C library's, and so are the arguments' types: callers get
+            // what they expect.
             #[unsafe(no_mangle)]
             pub(crate) extern "C" fn $name($($argument: $type),*) -> $result $body
         )*
@@ -309,7 +311,8 @@ replaced! {
         let here = c_long::from(libc::AT_FDCWD);
         whole(Class::Change, fate_of_path(path), || sys::call(libc::SYS_unlinkat, [here, sys::word(path), 0, 0]))
     }
-    /// open(2). The third argument is read only where the flags say there is one; passing it on otherwise is harmless.
+    /// open(2). The third argument is read only where the flags say there is one; passing it on
+    /// otherwise is harmless.
     fn open(path: *const c_char, flags: c_int, mode: mode_t) -> c_int {
         opened(path, flags, || sys::call(libc::SYS_openat, [libc::AT_FDCWD.into(), sys::word(path), flags.into(), mode.into()]))
     }
@@ -325,7 +328,8 @@ replaced! {
     }
 }
 
-/// Opening for writing is a change; for reading it is none. A lie about it would be a descriptor that is none, so it fails.
+/// Opening for writing is a change; for reading it is none. A lie about it would be a descriptor
+/// that is none, so it fails.
 fn opened(path: *const c_char, flags: c_int, real: impl FnOnce() -> c_long) -> c_int {
     let writes = flags & (libc::O_WRONLY | libc::O_RDWR | libc::O_CREAT | libc::O_TRUNC) != 0;
     let told = if writes { fate_of_path(path) } else { None };
@@ -341,8 +345,9 @@ pub(crate) mod sys {
 
     /// A system call that takes up to four words.
     pub(super) fn call(number: c_long, [a, b, c, d]: [c_long; 4]) -> c_long {
-        // SAFETY: the words are those the process handed to the C library's function of the same call; what the kernel makes
-        // of a bad one is the process's own affair, as it would be without this library.
+        // SAFETY: the words are those the process handed to the C library's function of the same
+        // call; what the kernel makes of a bad one is the process's own affair, as it would be
+        // without this library.
         unsafe { libc::syscall(number, a, b, c, d, 0, 0) }
     }
 
@@ -381,7 +386,8 @@ pub(crate) mod sys {
         if count == 0 || buffers.is_null() {
             return Some(&[]);
         }
-        // SAFETY: writev(2) demands an array of `count` buffers, and the caller waits for this call to return.
+        // SAFETY: writev(2) demands an array of `count` buffers, and the caller waits for this call
+        // to return.
         Some(unsafe { std::slice::from_raw_parts(buffers, count) })
     }
 
@@ -390,7 +396,8 @@ pub(crate) mod sys {
         if path.is_null() {
             return None;
         }
-        // SAFETY: every caller's function demands a string with a zero at its end, and waits for this call to return.
+        // SAFETY: every caller's function demands a string with a zero at its end, and waits for
+        // this call to return.
         Some(unsafe { CStr::from_ptr(path) }.to_bytes())
     }
 
@@ -465,7 +472,8 @@ pub(crate) mod sys {
         if base == libc::MAP_FAILED {
             return None;
         }
-        // SAFETY: a page, page aligned, never unmapped, and every word of it is only reached through atomics.
+        // SAFETY: a page, page aligned, never unmapped, and every word of it is only reached
+        // through atomics.
         Some(unsafe { &*base.cast::<[AtomicU64; PAGE / 8]>() })
     }
 
@@ -529,7 +537,8 @@ pub(crate) mod sys {
         });
     }
 
-    /// Reads from `offset` until `buffer` is full or the file ends. The descriptor may be open for writing only.
+    /// Reads from `offset` until `buffer` is full or the file ends. The descriptor may be open for
+    /// writing only.
     pub(crate) fn read_at(file: c_int, buffer: &mut [u8], offset: u64) -> usize {
         if buffer.is_empty() {
             return 0;

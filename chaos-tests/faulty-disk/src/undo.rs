@@ -1,8 +1,10 @@
-//! What unsynced writes have replaced: one file of records for each inode, emptied when the inode is synced.
+//! What unsynced writes have replaced: one file of records for each inode, emptied when the inode
+//! is synced.
 //!
-//! A record is complete before its write is done, so after a `kill -9` the records taken back from the last to the first give
-//! the file as it was synced last. Layout of a record, native words: offset, length of what was written, size of the file
-//! before, length of the bytes that stood there, then these bytes.
+//! A record is complete before its write is done, so after a `kill -9` the records taken back from
+//! the last to the first give the file as it was synced last. Layout of a record, native words:
+//! offset, length of what was written, size of the file before, length of the bytes that stood
+//! there, then these bytes.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -11,7 +13,8 @@ use crate::hooks::sys;
 /// Words in front of each record's bytes.
 const WORDS: usize = 4;
 
-/// What a truncation throws away is kept up to here: far more than any log file of a test holds beyond its zeros.
+/// What a truncation throws away is kept up to here: far more than any log file of a test holds
+/// beyond its zeros.
 const KEPT_MAX: u64 = 128 << 20;
 
 /// One writer or syncer at a time; no system call of the process itself happens under it.

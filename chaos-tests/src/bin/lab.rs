@@ -1,4 +1,4 @@
-//! `lab`: hosts as network namespaces on one machine, the project's binaries in them, faults.
+//! The `lab` command: runs a cluster in network namespaces and injects faults.
 
 use std::env;
 use std::ffi::OsString;
@@ -27,10 +27,10 @@ fn main() -> ExitCode {
     }
 }
 
-/// Run a cluster on one machine: each host is a network namespace.
+/// Run a cluster on one machine, with a network namespace for each host.
 ///
-/// As root, or in a user namespace of its own. `lab up` prints what to try. The log of each host is HOST/atmd.log in the
-/// directory of the lab.
+/// Runs as root or in a user namespace. `lab up` prints commands to try. Each host logs to
+/// HOST/atmd.log in the lab's directory.
 #[derive(Parser)]
 #[command(name = "lab", version)]
 struct Arguments {
@@ -40,11 +40,11 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Action {
-    /// Show everything on one screen: a clustered mail server and 100 connections, while servers and ATMs fail.
+    /// Run the demo: a mail cluster and 100 connections, while servers and ATMs fail.
     Demo(DemoArgs),
     /// Build the hosts and start atmd on them. The lab stays until `lab down`.
     Up(Up),
-    /// Run a command on a host, and exit as it does.
+    /// Run a command on a host and return its exit code.
     Exec {
         #[command(flatten)]
         at: At,
@@ -54,7 +54,7 @@ enum Action {
         #[arg(last = true, required = true)]
         command: Vec<String>,
     },
-    /// Break something on a host, or repair it.
+    /// Inject a fault into a host, or heal it.
     Fault {
         #[command(flatten)]
         at: At,
@@ -70,11 +70,11 @@ enum Action {
         #[arg(long, value_enum, default_value_t = Output::Table)]
         output: Output,
     },
-    /// End the lab.
+    /// Tear the lab down.
     Down {
         #[command(flatten)]
         at: At,
-        /// End every lab whose owner died without ending it.
+        /// Tear down every lab whose owner has died.
         #[arg(long, conflicts_with = "dir")]
         all_stale: bool,
     },
@@ -87,7 +87,7 @@ struct Up {
     /// The clusterserver.conf to run; names in it become hosts of the lab.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["atms", "servers"])]
     conf: Option<PathBuf>,
-    /// Set up everything that the tutorial of this name has.
+    /// Set up the tutorial of this name.
     #[arg(long, value_enum, conflicts_with_all = ["conf", "atms", "servers", "no_daemons", "client_router"])]
     scenario: Option<Scenario>,
     /// With --scenario: each ATM is also a server.
@@ -99,7 +99,7 @@ struct Up {
     /// Number of servers, 1 to 64.
     #[arg(long, value_name = "N", default_value_t = 3)]
     servers: usize,
-    /// Networks of each ATM: 2 puts the servers behind NAT in one of their own, 3 also the ATMs.
+    /// Networks per ATM: 2 gives NAT servers their own network, and 3 also gives the ATMs one.
     #[arg(
         long,
         value_name = "N",
@@ -113,7 +113,7 @@ struct Up {
     /// Put a router with this MTU, 1280 to 1500, between the client and the cluster.
     #[arg(long, value_name = "MTU")]
     client_router: Option<u16>,
-    /// Put a router with this MTU before the servers that --conf has in another network.
+    /// Put a router with this MTU in front of the servers that --conf places in another network.
     #[arg(long, value_name = "MTU", requires = "conf")]
     server_router: Option<u16>,
     /// Build the hosts without starting atmd.
@@ -195,7 +195,7 @@ impl FaultVerb {
     }
 }
 
-/// Gets this process to where it may touch the lab; without root that is a user namespace, by re-executing itself.
+/// Re-executes this process in the lab's user namespace if it is not root.
 fn settle_privileges(command: &Action) -> Result<(), LabError> {
     if available()? != Privileges::NeedsUserNamespace {
         return Ok(());
@@ -302,7 +302,7 @@ fn up(up: Up) -> Result<ExitCode, LabError> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// The clustered mail server, to look at.
+/// Starts the mail cluster as a persistent lab.
 fn mail_up(up: &Up) -> Result<ExitCode, ClusterError> {
     if let Some(reason) = demo::mail_lacks() {
         eprintln!("error: {reason}");
@@ -311,7 +311,7 @@ fn mail_up(up: &Up) -> Result<ExitCode, ClusterError> {
     let builder = demo::builder(up.combined).port(up.port).dir(&up.at.dir);
     let lab = builder.persistent().start()?;
     if let Err(error) = MailServers::start(&lab, up.combined) {
-        // Half a scenario is of no use to anybody, and would be in the way of the next attempt.
+        // A half-built scenario would block the next attempt.
         lab.down();
         return Err(error);
     }
@@ -329,7 +329,7 @@ fn mail_up(up: &Up) -> Result<ExitCode, ClusterError> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// What the lab has no error for is said here.
+/// Passes on a lab error, and prints any other.
 fn failure(error: ClusterError) -> Result<ExitCode, LabError> {
     if let ClusterError::Lab { source } = error {
         return Err(source);
@@ -338,7 +338,7 @@ fn failure(error: ClusterError) -> Result<ExitCode, LabError> {
     Ok(ExitCode::FAILURE)
 }
 
-/// The option that names the directory again, where it is not the default.
+/// Returns the `--dir` option for suggested commands, or nothing for the default.
 fn said_dir(at: &At) -> String {
     if at.dir == Path::new("lab-run") {
         String::new()
@@ -351,7 +351,7 @@ fn exec(dir: &Path, host: &str, argv: &[String]) -> Result<ExitCode, LabError> {
     let lab = Lab::open(dir)?;
     let mut inside = argv.to_vec();
     if let Ok(ours) = program(&argv[0]) {
-        // Our programs need no path: they are not installed.
+        // Find this project's programs even though they are not installed.
         inside[0] = ours.to_string_lossy().into_owned();
     }
     let mut command: Command = lab.host(host)?.foreground(&inside)?;
@@ -359,7 +359,7 @@ fn exec(dir: &Path, host: &str, argv: &[String]) -> Result<ExitCode, LabError> {
         what: format!("run {}", argv[0]),
         source,
     })?;
-    // As a shell reports a command that a signal ended.
+    // Report death by a signal as a shell does.
     let code = status
         .code()
         .or_else(|| status.signal().map(|s| 128 + s))
@@ -376,7 +376,7 @@ fn status(lab: &Lab, output: Output) -> Result<ExitCode, LabError> {
         })?,
         Output::Table => status.to_string(),
     };
-    // A reader that has seen enough (`| head`) is no failure.
+    // Ignore a closed pipe, as with `| head`.
     let _ = writeln!(io::stdout(), "{}", text.trim_end());
     Ok(ExitCode::SUCCESS)
 }

@@ -1,4 +1,4 @@
-//! How long the service was away: the gaps between answered probes, fault by fault as a distribution; and whether it came back.
+//! Measures outages as the gaps between answered probes, and checks that the service recovered.
 
 use std::collections::BTreeMap;
 
@@ -14,47 +14,44 @@ pub(crate) struct FaultSpan {
     pub fault: String,
     pub target: String,
     pub from_ns: u64,
-    /// Its end; that of the history if it has none.
+    /// End of the fault, or of the history if it was never healed.
     pub to_ns: u64,
     /// Whether its end was recorded.
     pub ended: bool,
 }
 
-/// The longest time without an answer around one fault.
+/// The longest gap in answered probes around one fault.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outage {
-    /// Number of the fault.
     pub id: u64,
     pub fault: String,
     /// The series of probes.
     pub probe: String,
-    /// When the last answered probe before it was sent.
+    /// Send time of the last answered probe before the gap.
     pub from_ns: u64,
-    /// When the first answered probe after it was sent; the end of the history if there is none.
+    /// Send time of the first answered probe after the gap, or the end of the history.
     pub to_ns: u64,
 }
 
 impl Outage {
-    /// How long, in nanoseconds. Without any loss it is the interval between two probes.
+    /// Returns the length. Without loss, this is the probe interval.
     pub const fn length_ns(&self) -> u64 {
         self.to_ns.saturating_sub(self.from_ns)
     }
 }
 
-/// Lengths summed up; in nanoseconds, percentiles by the nearest rank.
+/// A summary of durations, with nearest-rank percentiles.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Distribution {
     pub count: usize,
     pub min_ns: u64,
-    /// Half of them are no longer.
     pub median_ns: u64,
-    /// 99 of 100 are no longer.
     pub p99_ns: u64,
     pub max_ns: u64,
 }
 
 impl Distribution {
-    /// Of `lengths`, in any order; `None` of nothing.
+    /// Summarizes `lengths`, in any order. Returns `None` if there are none.
     pub fn of(lengths: impl IntoIterator<Item = u64>) -> Option<Self> {
         let mut lengths: Vec<_> = lengths.into_iter().collect();
         lengths.sort_unstable();
@@ -72,19 +69,19 @@ impl Distribution {
     }
 }
 
-/// Everything about availability in a history.
+/// The availability figures of a history.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Outages {
     /// The longest gap of each fault and each series of probes.
     pub each: Vec<Outage>,
-    /// The same by kind of fault, all series together.
+    /// The gaps by kind of fault, over all series.
     pub by_fault: BTreeMap<String, Distribution>,
-    /// For each series the share of its time in which it was answered: 1 less the sum of all gaps of more than three usual
-    /// intervals, by the time from its first probe to its last.
+    /// The share of time in which each series was answered. A gap of more than three usual
+    /// intervals is an outage.
     pub share: BTreeMap<String, f64>,
 }
 
-/// The faults of `history`, in the order of their begins.
+/// Returns the faults of `history`, sorted by start.
 pub(crate) fn fault_spans(history: &History) -> Vec<FaultSpan> {
     let Some((_, end)) = history.span() else {
         return Vec::new();
@@ -111,13 +108,13 @@ pub(crate) fn fault_spans(history: &History) -> Vec<FaultSpan> {
     spans
 }
 
-/// How long after the end of a fault a gap still counts as its outage, unless another fault begins earlier.
+/// How long after a fault's end a gap is still attributed to it, unless another fault starts first.
 const SETTLE_NS: u64 = 5_000_000_000;
 
 /// After the last fault the service must answer again within this time.
 const RECOVERY_NS_MAX: u64 = 30_000_000_000;
 
-/// Gaps of no more than this many usual intervals are no outages.
+/// Longest gap that is not an outage, in usual intervals.
 const USUAL_MAX: u64 = 3;
 
 /// The answered probes of one series, by the time they were sent.
@@ -129,9 +126,9 @@ struct Series<'a> {
     sent: usize,
 }
 
-/// The outages of `history`. A gap belongs to every fault whose time it touches. The time of a fault is from its begin to
-/// `SETTLE_NS` after its end, or to the begin of the next; the probe before that begin was answered last, so the gap that
-/// it causes begins a little earlier.
+/// Returns the outages of `history`. A gap belongs to every fault whose window it touches. The
+/// window runs from the fault's start until `SETTLE_NS` after its end, or until shortly before the
+/// next fault, whose gap starts at the last probe before it.
 pub fn outages(history: &History) -> Outages {
     let spans = fault_spans(history);
     let mut found = Outages::default();
@@ -177,7 +174,7 @@ pub fn outages(history: &History) -> Outages {
     found
 }
 
-/// Every outage of `history`, whatever caused it: the series of probes, the begin and the end.
+/// Returns every outage, regardless of cause, as its series, start and end.
 pub(crate) fn silences(history: &History) -> Vec<(String, u64, u64)> {
     let of = |series: &Series<'_>| {
         let name = series.name.to_owned();
@@ -233,7 +230,7 @@ impl Series<'_> {
         self.last.saturating_sub(self.first) / intervals
     }
 
-    /// Those of `gaps` that are no ordinary intervals.
+    /// Returns the gaps that are long enough to be outages.
     fn silences(&self, gaps: &[(u64, u64)]) -> Vec<(u64, u64)> {
         let usual = self.usual().saturating_mul(USUAL_MAX);
         let long = gaps.iter().filter(|(from, to)| to - from > usual);
@@ -251,7 +248,7 @@ impl Series<'_> {
     }
 }
 
-/// Judges the availability in `history`: that it came back after the last fault. How long it was away is only reported.
+/// Checks that the service recovered after the last fault. Outage lengths are only reported.
 pub(super) fn check(history: &History) -> Verdict {
     let all = series(history);
     if all.is_empty() {
@@ -265,7 +262,7 @@ pub(super) fn check(history: &History) -> Verdict {
     for series in &all {
         let demanded = over.max(series.first).saturating_add(RECOVERY_NS_MAX);
         let silent = series.answered.last().is_none_or(|last| *last < over);
-        // Without an answer since the faults, and with enough time for one.
+        // No probe was answered after the faults, although there was enough time.
         if healed && silent && series.last >= demanded {
             findings.add(
                 format!("{} is not answered again: the faults ended at {}, the last probe was sent after {}", series.name, seconds(over), seconds(series.last)),

@@ -1,8 +1,10 @@
-//! P3: a new active ATM speaks only after it has applied its BeginEpoch, hence everything before, and its forwarding table
-//! holds that.
+//! Checks P3: a new active ATM sends only after it has applied its BeginEpoch, and so all earlier
+//! entries, and has installed them in its forwarding table.
 //!
-//! Two things are compared with an ownership's timeline: the begin of its lease, and the voices that were heard. A voice belongs to the first epoch of its ATM after all epochs that others had claimed by then, provided that every
-//! epoch in between is known to be another's; otherwise it is counted as unproved.
+//! Each ownership's timeline is compared with the start of its lease and with the captured active
+//! periods. A period belongs to its ATM's first epoch after all those that others had claimed by
+//! then, provided that every epoch in between is known to be another ATM's. Otherwise it is counted
+//! as unproved.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +13,7 @@ use super::leases::leases;
 use super::verdict::{Checker, Findings, Verdict, millis};
 use crate::history::{ActivePeriod, Event, Op, Ownership};
 
-/// Judges the begin of every ownership among `events`.
+/// Checks the start of every ownership in `events`.
 pub(super) fn check(events: &[Event]) -> Verdict {
     let known = Known::among(events);
     if known.failover.is_empty() {
@@ -33,7 +35,7 @@ pub(super) fn check(events: &[Event]) -> Verdict {
                 timeline(ownership),
             );
         }
-        // These are instants of one clock.
+        // These times come from one clock, so no tolerance applies.
         gate.compare(ownership, "began its lease", ownership.claimed_ns, 0);
     }
     for (&(epoch, atm), &from) in &lease_begins(events) {
@@ -65,12 +67,11 @@ pub(super) fn check(events: &[Event]) -> Verdict {
     gate.findings.verdict(Checker::CatchUpBarrier, summary)
 }
 
-/// What is known of epochs.
 struct Known<'a> {
     /// Timelines, by epoch and ATM.
     failover: BTreeMap<(u64, &'a str), &'a Ownership>,
     holders: BTreeMap<u64, &'a str>,
-    /// From when on an epoch was active.
+    /// The time at which each epoch became active.
     claims: Vec<(u64, u64, &'a str)>,
 }
 
@@ -125,7 +126,7 @@ impl<'a> Known<'a> {
             if let Op::Ownership(ownership) = &event.op {
                 known.holders.insert(ownership.epoch, &ownership.atm);
                 let key = (ownership.epoch, ownership.atm.as_str());
-                // A timeline is read again and again, and fills up.
+                // A timeline is read repeatedly, and later reads are more complete.
                 known.failover.insert(key, ownership);
                 let begins = ownership.claimed_ns.into_iter();
                 known
@@ -146,14 +147,14 @@ impl<'a> Known<'a> {
         self.failover.get(&(epoch, atm)).copied()
     }
 
-    /// The ownership in which `period` must have begun, if that is certain.
+    /// Returns the ownership in which `period` started, if that is certain.
     fn belongs_to(&self, period: &ActivePeriod) -> Option<&'a Ownership> {
         let others = self
             .claims
             .iter()
             .filter(|(at, _, atm)| *at <= period.first_ns && *atm != period.atm)
             .map(|(_, epoch, _)| *epoch);
-        // The first epoch of a cluster is 1 at least.
+        // Epochs start at 1.
         let past = others.max().unwrap_or(0);
         let mut next = past;
         loop {
@@ -165,7 +166,7 @@ impl<'a> Known<'a> {
     }
 }
 
-/// When each ATM first held the lease of each epoch.
+/// Returns when each ATM first held the lease of each epoch.
 fn lease_begins(events: &[Event]) -> BTreeMap<(u64, &str), u64> {
     let mut begins: BTreeMap<(u64, &str), u64> = BTreeMap::new();
     for lease in leases(events).filter(|lease| lease.from_ns < lease.end_ns()) {
@@ -209,7 +210,8 @@ mod tests {
     const VIP: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 100);
     const MS: u64 = 1_000_000;
 
-    /// An ownership that applied at `applied`, whose table held it 10 ms later, and that claimed 20 ms later.
+    /// An ownership that applied at `applied`, whose table held it 10 ms later, and that claimed 20
+    /// ms later.
     fn ownership(epoch: u64, atm: &str, applied: u64) -> Ownership {
         Ownership {
             atm: atm.to_owned(),
@@ -263,7 +265,7 @@ mod tests {
             period("a", 2121),
             lease("a", 1, 120),
             lease("b", 2, 1020),
-            // Epoch 3 was not asked for its timeline: nothing is said of it.
+            // Epoch 3 has no timeline, so it is not checked.
             Op::Epoch {
                 epoch: 3,
                 atm: "a".to_owned(),
@@ -273,7 +275,7 @@ mod tests {
             lease("a", 3, 2120),
             fact(ownership(4, "b", 3000)),
             period("b", 3021),
-            // Begun and never spoken.
+            // This epoch began but never sent.
             fact(Ownership {
                 table_index: 0,
                 claimed_ns: None,
@@ -324,14 +326,14 @@ mod tests {
             assert_eq!((outcome, found.len()), (Outcome::Violated, 1), "{found:?}");
             assert!(found[0].contains(word), "{found:?}");
         }
-        // Before even its BeginEpoch: two gates are passed.
+        // Sending before BeginEpoch violates both conditions.
         let early = vec![fact(ownership(1, "a", 1000)), period("a", 900)];
         assert_eq!(judge(early).1.len(), 2);
     }
 
     #[test]
     fn a_frame_that_may_belong_to_another_epoch_accuses_nobody() {
-        // Epoch 2 is unknown: it may be a's, and its speech may be of that.
+        // Epoch 2 is unknown, so it may be a's and explain the period.
         let ops = vec![
             fact(ownership(1, "b", 10)),
             fact(ownership(3, "a", 1000)),

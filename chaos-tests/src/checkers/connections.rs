@@ -1,9 +1,9 @@
-//! P2 and P8: a connection whose client got its SYN-ACK keeps its server, in the table of every ATM that has applied its record, and
-//! its bytes flow until its client closes it.
+//! Checks P2 and P8: once a client has its SYN-ACK, the connection keeps its server in the table of
+//! every ATM that has applied its record, and its data flows until the client closes it.
 //!
-//! A client does not know at which index its connection stands in the log. It is bounded from above by the tables themselves:
-//! a listing behind a barrier that began after the SYN-ACK includes it, and a listing that shows it does. From the least of these indices
-//! on every listing must show it. Until then, an ATM may lag.
+//! A client does not know the log index of its connection, but listings give upper bounds: any
+//! listing that shows it, and any linearizable listing that started after the SYN-ACK. Every
+//! listing at or after the lowest bound must show it. Before that, an ATM may lag.
 
 use std::collections::BTreeMap;
 
@@ -14,14 +14,16 @@ use crate::history::{Event, Flow, Link, Listing, Op, Operation, Outcome as Done}
 struct Connection<'a> {
     link: Link,
     process: u64,
-    /// Known from what it says itself, or else from the first table.
+    /// The server, as reported by the connection or else by the first table.
     server: Option<&'a str>,
     open_ns: u64,
-    /// From here on nothing is demanded: its client closes it, or opens another one from the same port.
+    /// Time at which the client closes the connection or reuses its port. Nothing is required after
+    /// that.
     until_ns: u64,
-    /// Whether no earlier connection had the same ends, so that nothing else can stand in a table for it.
+    /// Whether this is the first connection with these endpoints, so that a table entry cannot be
+    /// an older one.
     first: bool,
-    /// An index at which it is certainly in the log.
+    /// An index by which the connection is certainly in the log.
     index: Option<u64>,
 }
 
@@ -33,7 +35,7 @@ struct Table<'a> {
     return_ns: u64,
 }
 
-/// Judges every connection among `events`, of which `operations` are.
+/// Checks every connection. `operations` must be paired from `events`.
 pub(super) fn check(events: &[Event], operations: &[Operation<'_>]) -> Verdict {
     let mut connections = opened(operations);
     let tables = listed(operations);
@@ -63,7 +65,7 @@ pub(super) fn check(events: &[Event], operations: &[Operation<'_>]) -> Verdict {
             excused += 1;
             continue;
         }
-        // The latest of those with these ends; they were opened in this order.
+        // Take the latest connection with these endpoints; they are in opening order.
         let same = by_link.get(&flow.connection).map_or(&[][..], Vec::as_slice);
         let opened = |at: &&usize| {
             connections
@@ -99,10 +101,10 @@ pub(super) fn check(events: &[Event], operations: &[Operation<'_>]) -> Verdict {
 /// Every acknowledged connection.
 fn opened<'a>(operations: &[Operation<'a>]) -> Vec<Connection<'a>> {
     let mut connections: Vec<Connection<'a>> = Vec::new();
-    // For each pair of ends the connection that has them, as an index.
+    // The index of the current connection for each pair of endpoints.
     let mut latest: BTreeMap<Link, usize> = BTreeMap::new();
     let mut ordered: Vec<_> = operations.iter().collect();
-    // By what is known when: an opening when its port is, a closing when it begins.
+    // Sort an open by its completion, when the port is known, and a close by its invocation.
     ordered.sort_by_key(|operation| match operation.outcome {
         Done::Ok {
             return_ns,
@@ -167,7 +169,7 @@ fn listed<'a>(operations: &[Operation<'a>]) -> Vec<Table<'a>> {
     tables.collect()
 }
 
-/// When which host was struck by a fault: a connection does not survive the loss of its server.
+/// Returns the time and host of each fault. A connection need not survive the loss of its server.
 fn struck(events: &[Event]) -> Vec<(u64, &str)> {
     let faults = events.iter().filter_map(|event| {
         if let Op::FaultStart(fault) = &event.op {
@@ -232,7 +234,7 @@ fn lives_through(connection: &Connection<'_>, table: &Table<'_>) -> bool {
     connection.open_ns < table.call_ns && table.return_ns < connection.until_ns
 }
 
-/// Finds the least index known to be at or behind the connection's record.
+/// Finds the lowest index known to include the connection's record.
 fn bound_index(connection: &mut Connection<'_>, tables: &[Table<'_>]) {
     let proofs = tables.iter().filter(|table| {
         let shown = table.servers.get(&connection.link).copied();
@@ -245,7 +247,7 @@ fn bound_index(connection: &mut Connection<'_>, tables: &[Table<'_>]) {
     connection.index = proofs.map(|table| table.listing.applied).min();
 }
 
-/// Whether `table` had to show the connection, of which it is judged then.
+/// Checks `table` against the connection. Returns whether the table had to show it.
 fn judge_table<'a>(
     connection: &mut Connection<'a>,
     table: &Table<'a>,
@@ -259,7 +261,7 @@ fn judge_table<'a>(
     } = table.listing;
     let shown = table.servers.get(&connection.link).copied();
     let certain = *barrier || connection.index.is_some_and(|index| *applied >= index);
-    // The entry of an earlier connection with the same ends may still stand there.
+    // The table may still hold an earlier connection with the same endpoints.
     let only_its_own = connection.first && shown.is_some();
     if !certain && !only_its_own {
         return false;
@@ -306,7 +308,7 @@ fn opening(connection: &Connection<'_>) -> (u64, String) {
     )
 }
 
-/// P4 for tables: those of the same exact index are the same.
+/// Checks P4 for tables: listings at the same index must be equal.
 fn same_index(tables: &[Table<'_>], findings: &mut Findings) {
     let mut first: BTreeMap<u64, &Table<'_>> = BTreeMap::new();
     for table in tables {

@@ -1,11 +1,10 @@
-//! P4: two ATMs at the same applied index have the same state.
+//! Checks P4: two ATMs at the same applied index have the same state.
 
 use std::collections::BTreeMap;
 
 use super::verdict::{Checker, Findings, Verdict};
 use crate::history::{Event, Op};
 
-/// Judges every digest among `events`.
 pub(super) fn check(events: &[Event]) -> Verdict {
     let mut first: BTreeMap<u64, (u64, &str, &str)> = BTreeMap::new();
     let (mut digests, mut compared) = (0_u64, 0_u64);

@@ -1,4 +1,5 @@
-//! An epoch is the number of one ownership: it has one holder and one place in the log, and it grows with the log and with time.
+//! Checks that each epoch has one holder and one log index, and that epochs increase with the log
+//! and with time.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +7,6 @@ use super::leases::leases;
 use super::verdict::{Checker, Findings, Verdict, seconds};
 use crate::history::{Event, Op};
 
-/// What is known of an epoch.
 #[derive(Clone, Copy)]
 struct Known<'a> {
     atm: &'a str,
@@ -15,7 +15,6 @@ struct Known<'a> {
     source: &'a str,
 }
 
-/// Judges every epoch among `events`.
 pub(super) fn check(events: &[Event]) -> Verdict {
     let mut findings = Findings::default();
     let mut known: BTreeMap<u64, Known<'_>> = BTreeMap::new();
@@ -111,7 +110,7 @@ pub(super) fn check(events: &[Event]) -> Verdict {
     findings.verdict(Checker::Epochs, summary)
 }
 
-/// From when on each ATM was active in each epoch, by its own word.
+/// Returns when each ATM reported becoming active in each epoch.
 fn held_from(events: &[Event]) -> BTreeMap<(u64, &str), u64> {
     let mut held: BTreeMap<(u64, &str), u64> = BTreeMap::new();
     let leases = leases(events)
@@ -198,7 +197,7 @@ mod tests {
             // A lagging ATM learns of it later.
             epoch(1, "a", 10, "c"),
             ownership(3, "a", 30, Some(500)),
-            // Begun, and lost before it was held.
+            // This epoch began but was lost before it was held.
             ownership(4, "b", 40, None),
             ownership(5, "a", 50, Some(700)),
             lease(3, "a", 500),

@@ -1,11 +1,11 @@
-//! P1, by the ATMs' own word: the intervals in which they were allowed to speak never overlap.
+//! Checks P1 from the ATMs' own logs: their lease intervals never overlap.
 
 use std::collections::BTreeMap;
 
 use super::verdict::{Checker, Findings, Verdict, millis, seconds};
 use crate::history::{Event, Lease, Op};
 
-/// Whose interval it is.
+/// The ATM and epoch of an interval.
 type Owner<'a> = (&'a str, u64);
 
 /// An interval seen, with its exclusive end.
@@ -16,7 +16,8 @@ struct Held<'a> {
     end: u64,
 }
 
-/// Judges every lease among `events`. Those of one ATM and epoch may overlap: they are one lease, extended.
+/// Checks every lease in `events`. Intervals of one ATM and epoch may overlap, because they extend
+/// one lease.
 pub(super) fn check(events: &[Event]) -> Verdict {
     let mut intervals: Vec<_> = leases(events)
         .map(|lease| Held {
@@ -31,7 +32,7 @@ pub(super) fn check(events: &[Event]) -> Verdict {
     }
     intervals.sort_by_key(|held| (held.from, held.end));
     let mut findings = Findings::default();
-    // For each owner the interval that lasts longest so far. Only owners whose lease has not ended stay in it.
+    // The latest-ending interval of each owner whose lease has not expired.
     let mut open: BTreeMap<Owner<'_>, Held<'_>> = BTreeMap::new();
     for held in &intervals {
         open.retain(|_, other| other.end > held.from);

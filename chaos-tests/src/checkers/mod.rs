@@ -1,7 +1,8 @@
-//! The judgement over a history: one checker per promise, each a pure function from the events to a [`Verdict`] with evidence.
+//! Checkers, as in Jepsen: one pure function per promise, from a history to a [`Verdict`] with
+//! evidence.
 //!
-//! A checker says "holds" only of what it has seen: without events of its kind it says so, and an
-//! observation with holes proves nothing and is no success.
+//! A checker passes only on evidence. It reports when the history has no relevant events, and an
+//! incomplete capture makes its verdict invalid.
 
 mod availability;
 mod catch_up_barrier;
@@ -22,11 +23,11 @@ pub use verdict::{Checker, FINDINGS_MAX, Finding, Moment, Outcome, Verdict, Verd
 
 use crate::history::{History, pairs};
 
-/// How far instants of the observer and of an ATM may differ for the same moment: the kernel stamps a frame by the wall clock, which a
-/// time server may slew by 0.5 ms per second between two measurements of its offset.
+/// Tolerance between the observer's and an ATM's time for one instant. Frames carry wall-clock
+/// timestamps, and NTP may slew that clock by 0.5 ms per second.
 const CLOCK_TOLERANCE_NS: u64 = 1_000_000;
 
-/// Judges `history`.
+/// Runs all checkers on `history`.
 pub fn check_all(history: &History) -> Verdicts {
     let events = &history.events;
     let (versions, connections) = match pairs(events) {

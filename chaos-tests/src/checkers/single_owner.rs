@@ -1,8 +1,8 @@
-//! P1, by the wire's word: at every instant at most one ATM speaks for a VIP. What counts as a second voice the
-//! observer decides ([`split_brains`](crate::observer::overlaps)); its findings are taken over.
+//! Checks P1 from the capture: at most one ATM sends for a VIP at any time.
+//! [`split_brains`](crate::observer::split_brains) finds the candidates.
 //!
-//! From the wire alone, an ATM that gets the VIP back soon cannot be told from two that announce by turns. Where the ATMs' own leases are
-//! known, they decide that one question: two ownerships, one after the other, are what they look like.
+//! The capture alone cannot distinguish an ATM that quickly regains the VIP from two that announce
+//! in turn. If the ATMs' leases are known, they settle that case.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -13,7 +13,7 @@ use super::verdict::{Checker, Findings, Outcome, Verdict, seconds};
 use crate::history::{ActivePeriod, Event, Lease, Op, SplitBrain};
 use crate::observer::{Evidence, Kind};
 
-/// Judges all voices among `events`.
+/// Checks all active periods and split brains in `events`.
 pub(crate) fn check(events: &[Event]) -> Verdict {
     let mut findings = Findings::default();
     let mut holes = Vec::new();
@@ -84,8 +84,8 @@ pub(crate) fn check(events: &[Event]) -> Verdict {
     verdict
 }
 
-/// Whether `found` at `t_ns` is a VIP that came back soon, and honestly: who spoke did so in a lease that it got after it had lost the
-/// VIP, and the holder's lease, which the loss had begun, had ended before.
+/// Returns whether `found` is a legitimate quick return of the VIP. The sender must hold a lease
+/// acquired after it lost the VIP, and the lease in between must have ended first.
 fn quick_failover(t_ns: u64, found: &SplitBrain, leases: &[&Lease]) -> bool {
     let Evidence::Alternated(away_ns) = found.how else {
         return false;
@@ -107,7 +107,7 @@ fn quick_failover(t_ns: u64, found: &SplitBrain, leases: &[&Lease]) -> bool {
     })
 }
 
-/// Voices of one observation never overlap, by their making; those of several may.
+/// Reports overlapping periods. These can come only from different observations.
 fn overlapping(mut periods: Vec<&ActivePeriod>, findings: &mut Findings) {
     periods.sort_by_key(|period| (period.first_ns, period.last_ns));
     let mut latest: BTreeMap<Ipv4Addr, &ActivePeriod> = BTreeMap::new();
@@ -203,7 +203,7 @@ mod tests {
         let observed = History::default()
             .fact(9, observation(0))
             .fact(7, Op::SplitBrain(Box::new(found.clone())));
-        // What was heard through holes was heard all the same.
+        // A split brain is a violation even in an incomplete capture.
         let with_holes = History::default()
             .fact(9, observation(4))
             .fact(7, Op::SplitBrain(Box::new(found)));
@@ -231,7 +231,8 @@ mod tests {
         })
     }
 
-    /// a held, b took it at 10 ms, a took it back at 80 ms. What it comes to depends on the leases.
+    /// a holds the VIP, b takes it at 10 ms, and a takes it back at 80 ms. The leases decide the
+    /// verdict.
     #[test]
     fn a_quick_return_is_judged_by_the_leases() {
         const MS: u64 = 1_000_000;

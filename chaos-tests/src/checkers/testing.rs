@@ -3,7 +3,7 @@
 use super::{Checker, Outcome, check_all};
 use crate::history::{Event, HARNESS, Kind, Op};
 
-/// A history in the making.
+/// A builder for histories.
 #[derive(Clone, Default)]
 pub(super) struct History {
     events: Vec<Event>,
@@ -36,7 +36,7 @@ impl History {
     }
 }
 
-/// What `checker` says of `history`, and what each finding says.
+/// Returns the outcome and the findings of `checker` for `history`.
 pub(super) fn judged(checker: Checker, history: &History) -> (Outcome, Vec<String>) {
     let verdicts = check_all(&history.build());
     let verdict = verdicts.of(checker).unwrap().clone();

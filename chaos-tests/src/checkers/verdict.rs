@@ -1,26 +1,25 @@
-//! What a checker says.
+//! The results of checkers.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Findings kept per checker; a broken promise is often broken by every operation after it.
+/// Most findings kept per checker. One violation often makes every later operation fail too.
 pub const FINDINGS_MAX: usize = 100;
 
-/// Moments of a finding that are printed; the file of the judgement has all of them.
+/// Most moments printed per finding. The JSON file has all of them.
 const MOMENTS_SHOWN: usize = 8;
 
-/// Which checker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Checker {
-    /// At no time two ATMs spoke for one VIP (P1).
+    /// No two ATMs ever sent for one VIP at the same time (P1).
     SingleOwner,
     /// Lease intervals never overlap (P1).
     Leases,
     /// Epochs are unique, have one holder, and grow with the log and with time.
     Epochs,
-    /// An epoch's first speech comes after its BeginEpoch was applied and the table held it (P3).
+    /// An ATM sends in an epoch only after its table includes that epoch's BeginEpoch (P3).
     CatchUpBarrier,
     /// Same index, same state (P4).
     Digests,
@@ -28,12 +27,12 @@ pub enum Checker {
     Connections,
     /// Versions of the configuration are one linear history, and no acknowledged one is lost (P7).
     Versions,
-    /// How long the service was away, fault by fault, and that it came back.
+    /// The service recovers after the faults. Outages are measured per fault.
     Availability,
 }
 
 impl Checker {
-    /// Its name as in files.
+    /// Returns the name that is used in files.
     pub const fn name(self) -> &'static str {
         match self {
             Self::SingleOwner => "single-owner",
@@ -54,17 +53,17 @@ impl fmt::Display for Checker {
     }
 }
 
-/// What a checker came to.
+/// The conclusion of a checker.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", tag = "outcome", content = "why")]
 pub enum Outcome {
-    /// What was seen keeps the promise.
+    /// The history satisfies the promise.
     Holds,
     /// The promise was broken; the findings say when.
     Violated,
-    /// The history has holes or contradicts itself: nothing is proved.
+    /// The history is incomplete or inconsistent, so it proves nothing.
     Invalid(String),
-    /// The history has nothing of the kind.
+    /// The history has no relevant events.
     NothingToCheck,
 }
 
@@ -72,31 +71,29 @@ pub enum Outcome {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Moment {
     pub t_ns: u64,
-    /// What happened then, in words.
     pub what: String,
 }
 
-/// One breach, with what proves it.
+/// One violation and its evidence.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finding {
-    /// What was broken, in a sentence.
+    /// A sentence that describes the violation.
     pub what: String,
-    /// The moments that show it, in order of time.
+    /// The evidence, sorted by time.
     pub moments: Vec<Moment>,
 }
 
-/// What one checker says of a history.
+/// The result of one checker.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Verdict {
     pub checker: Checker,
-    /// What it came to.
     #[serde(flatten)]
     pub outcome: Outcome,
-    /// How much it looked at, in words.
+    /// A description of how much was checked.
     pub summary: String,
-    /// The first [`FINDINGS_MAX`] breaches.
+    /// The first [`FINDINGS_MAX`] violations.
     pub findings: Vec<Finding>,
-    /// How many more there were.
+    /// Number of further violations.
     pub more: u64,
 }
 
@@ -112,7 +109,7 @@ impl Verdict {
         }
     }
 
-    /// Nothing of its kind was seen.
+    /// Returns the verdict for a history without relevant events.
     pub(super) fn nothing(checker: Checker) -> Self {
         Self {
             outcome: Outcome::NothingToCheck,
@@ -150,12 +147,12 @@ impl fmt::Display for Verdict {
     }
 }
 
-/// What all checkers say.
+/// The results of all checkers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Verdicts(pub Vec<Verdict>);
 
 impl Verdicts {
-    /// Whether nothing was broken or invalid. A checker that had nothing to check does not count.
+    /// Returns whether no verdict is violated or invalid.
     pub fn passed(&self) -> bool {
         self.0
             .iter()
@@ -171,7 +168,7 @@ impl Verdicts {
         broken.map(|verdict| verdict.checker)
     }
 
-    /// What `checker` says.
+    /// Returns the verdict of `checker`.
     pub fn of(&self, checker: Checker) -> Option<&Verdict> {
         self.0.iter().find(|verdict| verdict.checker == checker)
     }
@@ -185,7 +182,7 @@ impl fmt::Display for Verdicts {
     }
 }
 
-/// Breaches on their way to a verdict.
+/// Collects violations for a verdict.
 #[derive(Debug, Default)]
 pub(super) struct Findings {
     kept: Vec<Finding>,
@@ -193,7 +190,7 @@ pub(super) struct Findings {
 }
 
 impl Findings {
-    /// Adds a breach, shown by `moments`.
+    /// Adds a violation with `moments` as its evidence.
     pub(super) fn add(&mut self, what: String, moments: impl IntoIterator<Item = (u64, String)>) {
         if self.kept.len() == FINDINGS_MAX {
             self.more += 1;
@@ -211,7 +208,7 @@ impl Findings {
         self.kept.is_empty()
     }
 
-    /// Holds if there is no breach.
+    /// Returns the verdict, which holds if nothing was added.
     pub(super) fn verdict(self, checker: Checker, summary: String) -> Verdict {
         let outcome = if self.is_empty() {
             Outcome::Holds
@@ -228,7 +225,7 @@ impl Findings {
     }
 }
 
-/// A time for people: seconds with microseconds.
+/// Formats a time as seconds with six decimals.
 pub(super) fn seconds(t_ns: u64) -> String {
     format!(
         "{}.{:06} s",
@@ -237,7 +234,7 @@ pub(super) fn seconds(t_ns: u64) -> String {
     )
 }
 
-/// A length for people: milliseconds with microseconds.
+/// Formats a duration as milliseconds with three decimals.
 pub(super) fn millis(ns: u64) -> String {
     format!("{}.{:03} ms", ns / 1_000_000, ns % 1_000_000 / 1000)
 }

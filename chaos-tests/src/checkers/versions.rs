@@ -1,25 +1,25 @@
-//! The versions of the configuration behave as one register with compare-and-set: every change and
-//! every read took effect at one instant between its invocation and its completion (linearizability,
-//! Herlihy & Wing 1990).
+//! Checks that configuration versions behave as one compare-and-set register: every change and read
+//! took effect at one instant between its invocation and its completion (linearizability, Herlihy &
+//! Wing 1990).
 //!
-//! For an ordinary register this takes a search for an order. Here each result says its own place in
-//! the order: the number of a version. So four rules are enough:
+//! An ordinary register needs a search for a valid order. Here each result includes its version
+//! number, which fixes its position, so four rules suffice:
 //!
 //! 1. A change that expected version n became version n + 1, and no version has two values.
-//! 2. A value that is read was written: its change had begun by then, was not refused, and has no
-//!    later place than the version that was read.
+//! 2. A value that is read was written. Its change had begun, was not refused, and is not later
+//!    than the version read.
 //! 3. No version has the value of a change that a later change had replaced.
-//! 4. An operation that begins after another one has ended sees at least its version, and a change
-//!    gets a later one.
+//! 4. An operation that begins after another has ended sees at least its version, and a change gets
+//!    a later one.
 //!
-//! Nothing escapes them. If all hold, sort the operations by version, the change before the reads of
-//! what it made, reads of one version by their begin. Each finds there what it was told (1 to 3), and
-//! none stands before one that had ended when it began (4): this is a linear order. If one rule does
-//! not hold, there is no linear order, because the numbers allow no other one than this.
+//! The rules are complete. If all hold, sort the operations by version, with each change before its
+//! reads and the reads by invocation. Each operation then sees its result (1 to 3), and none
+//! precedes one that ended before it began (4), so this is a linearization. If a rule fails there
+//! is none, because the version numbers allow no other order.
 //!
-//! Operators whose changes are not in the history (the nemesis is one) take numbers, too; they keep
-//! the value that they find. A change whose outcome nobody knows has happened if somebody read its
-//! value. A refusal demands nothing: another version may have been in force for a moment.
+//! Changes outside the history, such as those of the nemesis, use up version numbers but keep the
+//! value. A change with an unknown outcome took effect if its value was read. A refusal implies
+//! nothing, because another version may have been current for a moment.
 
 use std::collections::BTreeMap;
 
@@ -32,11 +32,11 @@ struct Placed<'a> {
     version: u64,
     value: u64,
     changes: bool,
-    /// `None`: nobody knows.
+    /// `None` if the outcome is unknown.
     ended_ns: Option<u64>,
 }
 
-/// Judges the versions among `operations`.
+/// Checks the reads and changes in `operations`.
 pub(super) fn check(operations: &[Operation<'_>]) -> Verdict {
     let mut changes = BTreeMap::new();
     for operation in operations {
@@ -81,7 +81,8 @@ pub(super) fn check(operations: &[Operation<'_>]) -> Verdict {
     verdict
 }
 
-/// The operations whose place is known, in the order of their begins. A change without a known outcome has one if it was read.
+/// Returns the operations with a known version, sorted by invocation. A change with an unknown
+/// outcome has one if it was read.
 fn placed<'a>(operations: &'a [Operation<'a>]) -> Vec<Placed<'a>> {
     let read = |value: u64| {
         operations.iter().any(|operation| match operation.outcome {
@@ -225,7 +226,7 @@ fn time(placed: &[Placed<'_>], findings: &mut Findings) {
 }
 
 impl Placed<'_> {
-    /// For a finding.
+    /// Describes the operation for a finding.
     fn says(&self) -> (u64, String) {
         let word = if self.changes { "makes" } else { "reads" };
         let end = self.ended_ns.map_or("its end unknown".to_owned(), |at| {
@@ -246,9 +247,9 @@ mod tests {
     use crate::checkers::testing::{History, judged};
     use crate::history::Kind::{Fail, Info, Invoke, Ok};
 
-    /// A history from words, each an operation of a process of its own and its begin and end:
-    /// `9-10:read3=30` reads version 3 with the value 30; `3-4:from1=10` changes version 1 to the value
-    /// 10, `!` behind it: it is refused, `?`: nobody knows, `>4`: it becomes version 4.
+    /// Parses a history with one process per operation. `9-10:read3=30` reads version 3 with value
+    /// 30 between times 9 and 10. `3-4:from1=10` changes version 1 to value 10. A suffix `!` means
+    /// refused, `?` unknown, and `>4` that it became version 4.
     fn history(text: &str) -> History {
         let number = |text: &str| -> u64 { text.parse().unwrap() };
         let add = |history: History, word: &str| {

@@ -1,4 +1,4 @@
-//! The counters of one ATM's packet path.
+//! Reads an ATM's dataplane counters.
 
 use proto::admin::v1::GetCountersResponse;
 

@@ -1,4 +1,4 @@
-//! What keeps a cluster under test from being asked or waited for.
+//! The error type of cluster tests and of the nemesis.
 
 use std::io;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use crate::injectors::InjectorError;
 use crate::lab::{LabError, with_causes};
 use crate::nemesis::TargetError;
 
-/// Why a step of a test could not be done; the text is what a failed test shows.
+/// A step of a test that failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ClusterError {
     #[error("{}", with_causes(source))]

@@ -1,4 +1,4 @@
-//! The faults that every promise is tried under, and their end.
+//! Causes failovers by injecting a fault into the active ATM.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -11,32 +11,32 @@ use crate::clock::realtime_ns;
 use crate::nemesis::{Fault, Nemesis, Target, Undo};
 use crate::worker::lock;
 
-/// How long a failover, or the return of an ATM, may take on a loaded machine. How long it does take is another test.
+/// Time limit for a failover or an ATM's return on a busy machine. Other tests measure the speed.
 pub const SETTLE_MAX: Duration = Duration::from_secs(20);
 
-/// How often a fault is tried that another failover came before.
+/// Attempts to cause a failover, in case spontaneous ones come first.
 const ATTEMPTS_MAX: usize = 5;
 
-/// A fault that was applied and has had its effect: another ATM is active.
+/// A fault that has caused a failover.
 #[derive(Debug)]
 pub struct InjectedFault {
-    /// When it was applied, in nanoseconds since 1970.
+    /// Time of the injection, in nanoseconds since 1970.
     pub injected_at: u64,
     /// Host of the ATM that was active.
     pub before: String,
-    /// The ownership that ended.
+    /// The epoch that ended.
     pub epoch: u64,
-    /// Host of the ATM that is active.
+    /// Host of the new active ATM.
     pub after: String,
     pub status: Status,
     undo: Mutex<Undo>,
 }
 
 impl Cluster {
-    /// Strikes the active ATM and waits until another one is active.
+    /// Injects `fault` into the active ATM and waits until another ATM is active.
     ///
-    /// A failover that came before the fault, for want of processor time, is none of it: then the fault is mended and tried
-    /// again on the ATM that is active now.
+    /// If a lack of CPU caused a failover just before the injection, this heals the fault and tries
+    /// again on the new active ATM.
     pub fn fail_over(&self, fault: Fault) -> Result<InjectedFault, ClusterError> {
         let mut early = None;
         for _ in 0..ATTEMPTS_MAX {
@@ -83,8 +83,8 @@ impl Cluster {
         })
     }
 
-    /// Hands over to the ATM on `host`, and waits until the others have caught up. On a loaded machine another failover may
-    /// come in between; then it is asked for again.
+    /// Switches over to the ATM on `host` and waits until the others have caught up. Retries if
+    /// another failover intervenes.
     pub fn switchover(&self, host: &str) -> Result<(), ClusterError> {
         let name = self.name_of(host)?;
         wait_until(&format!("{host} active"), SETTLE_MAX, || {
@@ -98,25 +98,25 @@ impl Cluster {
         self.wait_until_whole(SETTLE_MAX).map(drop)
     }
 
-    /// Ends atmd of `host` in order; it is gone when this returns.
+    /// Stops atmd on `host` with SIGTERM and waits for it to exit.
     pub fn end(&self, host: &str) -> Result<(), ClusterError> {
         self.lab().inject(Fault::TERMINATE, host)
     }
 
-    /// Ends the fault, without waiting for anything.
+    /// Heals the fault without waiting for the cluster to recover.
     pub fn end_fault(&self, injected: &InjectedFault) -> Result<(), ClusterError> {
         lock(&injected.undo).run(&Nemesis::new(self))
     }
 
-    /// Ends the fault and waits until the struck ATM is a backup that has caught up: the active one is not preempted.
+    /// Heals the fault and waits until its ATM has caught up as a backup. It does not preempt the
+    /// active ATM.
     pub fn heal(&self, injected: &InjectedFault) -> Result<Status, ClusterError> {
         self.end_fault(injected)?;
         let name = self.name_of(&injected.before)?;
         let survivors = self.others(&injected.before);
         let is_active = |status: &Status| status.active.is_some();
         let there = self.wait_for("an active ATM", &survivors, SETTLE_MAX, is_active)?;
-        // With traffic there is always an entry on its way: what counts is what there was when it
-        // came back.
+        // Under load the log keeps growing, so compare with the index at the time of the return.
         let has_it = |atm: &AtmStatus| atm.reachable && atm.applied_index >= there.applied_index;
         let what = "the struck ATM back as a backup that has caught up";
         self.wait_for(what, &survivors, SETTLE_MAX, |status| {

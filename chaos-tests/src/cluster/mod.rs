@@ -1,6 +1,7 @@
-//! A running cluster under test: a lab whose servers serve numbered lines, asked through the real `atmctl`.
+//! A cluster under test: a lab whose servers serve numbered lines, controlled through the real
+//! `atmctl`.
 //!
-//! Nothing here waits for a fixed time: every wait has a condition and a deadline, and says what did not come true.
+//! Every wait has a condition and a deadline, and its error shows the last state seen.
 
 mod configuration;
 mod counters;

@@ -1,4 +1,4 @@
-//! A lab with a running cluster in it, and asking it.
+//! Starts a cluster in a lab and queries it.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -19,33 +19,34 @@ use crate::injectors::Injectors;
 use crate::lab::{ATMD, Builder, LINES_PORT, Lab, LabError, has_ipv6, program};
 use crate::lines::{Server, ServerArgs};
 
-/// How long a fresh group may take to have an active ATM on a loaded machine.
+/// Time limit for a new cluster to elect an active ATM on a busy machine.
 const START_MAX: Duration = Duration::from_secs(30);
 
-/// How long one `atmctl` may take: its own limit for one ATM, and a loaded machine.
+/// Time limit for one `atmctl`: its own timeout plus slack for a busy machine.
 const ATMCTL_MAX: Duration = Duration::from_secs(20);
 
 /// A running cluster: ATMs, servers with `lines` behind the VIP, and a client.
 pub struct Cluster {
-    /// Before the lab: they end while their hosts still exist.
+    /// Declared before the lab, so that they stop while their hosts still exist.
     _servers: Vec<Server>,
     lab: Lab,
     pub(super) atmctl: PathBuf,
 }
 
 impl Cluster {
-    /// Three ATMs, three servers and a client with [`steady_configuration`], once one ATM is active and the others have caught up.
+    /// Three ATMs, three servers and a client with [`steady_configuration`], once one ATM is active
+    /// and the others have caught up.
     pub fn start() -> Result<Self, ClusterError> {
         let text = steady_configuration(3, 3)?;
         Self::start_with(Lab::builder().conf(text))
     }
 
-    /// As [`Self::start`], of another lab; it gets a client and daemons in any case.
+    /// Like [`Self::start`], with a custom lab. It always gets a client and daemons.
     pub fn start_with(builder: Builder) -> Result<Self, ClusterError> {
         Self::start_running(builder, &program(ATMD)?, &[])
     }
 
-    /// As [`Self::start_with`], with another program as atmd, and variables in its environment.
+    /// Like [`Self::start_with`], with another atmd binary and extra environment variables.
     pub fn start_running(
         builder: Builder,
         daemon: &Path,
@@ -54,7 +55,7 @@ impl Cluster {
         Self::start_with_injectors(builder, daemon, env, &Injectors::default())
     }
 
-    /// As [`Self::start_running`], with what faults of the ATMs' resources need.
+    /// Like [`Self::start_running`], with the injectors that disk and clock faults need.
     pub fn start_with_injectors(
         builder: Builder,
         daemon: &Path,
@@ -66,7 +67,8 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// As [`Self::start_with`], after `prepare` has changed the hosts: their interfaces, or their atmd.toml.
+    /// As [`Self::start_with`], after `prepare` has changed the hosts: their interfaces, or their
+    /// atmd.toml.
     pub fn start_prepared(
         builder: Builder,
         prepare: impl FnOnce(&Lab) -> Result<(), LabError>,
@@ -92,7 +94,7 @@ impl Cluster {
         injectors: &Injectors,
         prepare: impl FnOnce(&Lab) -> Result<(), LabError>,
     ) -> Result<Self, ClusterError> {
-        // Looked for before anything is made.
+        // Fail on a missing binary before building anything.
         let atmctl = program("atmctl")?;
         let lab = builder.client().without_daemons().start()?;
         prepare(&lab)?;
@@ -130,12 +132,11 @@ impl Cluster {
         })
     }
 
-    /// The lab it runs in.
     pub fn lab(&self) -> &Lab {
         &self.lab
     }
 
-    /// Its first virtual address, of either IP version.
+    /// Returns the first VIP of either IP version.
     pub fn target(&self) -> IpAddr {
         let addresses = self.lab.virtual_addresses();
         addresses.first().copied().unwrap_or(self.vip().into())
@@ -157,7 +158,7 @@ impl Cluster {
         })
     }
 
-    /// Its first IPv4 VIP.
+    /// Returns the first IPv4 VIP.
     pub fn vip(&self) -> Ipv4Addr {
         self.lab
             .vips()
@@ -184,7 +185,7 @@ impl Cluster {
             .collect()
     }
 
-    /// The host of the ATM that the configuration writes as `name`.
+    /// Returns the host of the ATM that the configuration calls `name`.
     pub fn host_of(&self, name: &str) -> Result<String, ClusterError> {
         let record = self.lab.record();
         let found = record
@@ -207,7 +208,7 @@ impl Cluster {
         })
     }
 
-    /// How the configuration writes the ATM on `host`.
+    /// Returns the configuration's name for the ATM on `host`.
     pub fn name_of(&self, host: &str) -> Result<String, ClusterError> {
         Ok(self
             .lab
@@ -218,8 +219,7 @@ impl Cluster {
             .unwrap_or_default())
     }
 
-    /// Runs `atmctl` on `host` with JSON as output.
-    /// An exit code other than 0 is an answer.
+    /// Runs `atmctl` on `host` with JSON output. A nonzero exit code is not an error.
     pub fn atmctl(&self, host: &str, args: &[&str]) -> Result<Answer, ClusterError> {
         let program = self.atmctl.to_string_lossy();
         let argv = [&[program.as_ref(), "--output", "json"], args].concat();
@@ -238,7 +238,7 @@ impl Cluster {
         self.atmctl(host, &["--timeout", "2", "status"])?.json()
     }
 
-    /// Asks `hosts` in turn until an answer of one of them holds.
+    /// Polls the status of `hosts` in turn until one satisfies `holds`.
     pub fn wait_for(
         &self,
         what: &str,
@@ -267,8 +267,8 @@ impl Cluster {
         self.wait_until_caught_up(what, &self.atms(), limit, |_| true)
     }
 
-    /// Asks `hosts` until an ATM is active, and the ATMs that are meant have applied what the log
-    /// had when all of them first answered. Under load, a later entry is always on its way.
+    /// Polls `hosts` until an ATM is active and the selected ATMs have applied the log as it was
+    /// when they all first responded. Under load, the log keeps growing.
     pub(crate) fn wait_until_caught_up(
         &self,
         what: &str,
@@ -288,8 +288,8 @@ impl Cluster {
         })
     }
 
-    /// `atmctl config apply` of `text` on `host`, with `further` options.
-    /// A refusal is an answer.
+    /// Runs `atmctl config apply` with `text` and the options `further` on `host`. A refusal is not
+    /// an error.
     pub fn apply(&self, host: &str, text: &str, further: &[&str]) -> Result<Answer, ClusterError> {
         static NUMBER: AtomicU64 = AtomicU64::new(0);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
@@ -300,12 +300,12 @@ impl Cluster {
             host,
             &[&["config", "apply", path.as_ref()], further].concat(),
         );
-        // A long run applies thousands.
+        // A long run would leave thousands of these files.
         let _ = fs::remove_file(&file);
         answer
     }
 
-    /// The host of the active ATM, and the whole status.
+    /// Waits for an active ATM, and returns its host and the status.
     pub fn active(&self) -> Result<(String, Status), ClusterError> {
         let active = |status: &Status| status.active.is_some();
         let status = self.wait_for("an active ATM", &self.atms(), START_MAX, active)?;
@@ -313,7 +313,7 @@ impl Cluster {
         Ok((host, status))
     }
 
-    /// The server of every connection that the ATM on `host` knows of, by the client's address and port.
+    /// Returns the connections known to the ATM on `host`, as a map from client address to server.
     pub fn connections(&self, host: &str) -> Result<BTreeMap<String, String>, ClusterError> {
         let list: ListConnectionsResponse =
             self.atmctl(host, &["connections", "--local"])?.json()?;
@@ -333,7 +333,7 @@ impl Cluster {
         Some(1024 * line.split_whitespace().nth(1)?.parse::<u64>().ok()?)
     }
 
-    /// The log of the atmd on `host`, of all its runs.
+    /// Returns the log of atmd on `host`, including earlier runs.
     pub fn log(&self, host: &str) -> Result<String, ClusterError> {
         let path = self.lab.host(host)?.log(ATMD);
         Ok(fs::read(path)
@@ -342,7 +342,7 @@ impl Cluster {
     }
 }
 
-/// Where to listen so that clients of both IP versions come in.
+/// Returns the wildcard address that accepts both IP versions, where the kernel has IPv6.
 pub fn on_every_address(port: u16) -> SocketAddr {
     if has_ipv6() {
         SocketAddr::from(([0_u16; 8], port))
@@ -351,7 +351,7 @@ pub fn on_every_address(port: u16) -> SocketAddr {
     }
 }
 
-/// What an `atmctl` answered.
+/// The exit code and output of `atmctl`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Answer {
     host: String,
@@ -362,7 +362,7 @@ pub struct Answer {
 }
 
 impl Answer {
-    /// Its result, if it succeeded.
+    /// Parses the output. Fails if the exit code is nonzero.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, ClusterError> {
         if self.code != Some(0) {
             return Err(self.wrong(self.stderr.clone()));
@@ -370,7 +370,7 @@ impl Answer {
         self.json_of_any()
     }
 
-    /// Its result, whatever its exit code.
+    /// Parses the output regardless of the exit code.
     pub fn json_of_any<T: DeserializeOwned>(&self) -> Result<T, ClusterError> {
         serde_json::from_str(&self.stdout)
             .map_err(|error| self.wrong(format!("{error}: {}{}", self.stdout, self.stderr)))

@@ -1,4 +1,4 @@
-//! Connections of the client to the service `lines` of the first virtual address.
+//! Traffic from the client to the service `lines` on the first VIP.
 
 use std::fs;
 use std::io;
@@ -11,13 +11,13 @@ use super::wait::wait_until;
 use crate::lab::{LINES_PORT, connector};
 use crate::lines::{Churn, ChurnOptions, Client, Options};
 
-/// Between two lines of a connection, in each direction.
+/// Interval between a connection's lines, in each direction.
 pub const LINES_INTERVAL: Duration = Duration::from_millis(20);
 
-/// More than what may have been under way when the waiting began.
+/// Lines that prove progress: more than can have been in flight when the wait began.
 const LINES_ENOUGH: u64 = 5;
 
-/// How long opening a connection may take: a SYN that met a failover is repeated after 1, 3 and 7 s.
+/// Time limit for connecting. A SYN lost in a failover is retransmitted after 1, 3 and 7 s.
 pub const OPEN_MAX: Duration = Duration::from_secs(15);
 
 impl Cluster {
@@ -40,7 +40,8 @@ impl Cluster {
         })
     }
 
-    /// Opens `rate` connections a second until it is finished, each of which exchanges `lines` lines, two milliseconds apart.
+    /// Opens `rate` connections a second until it is finished, each of which exchanges `lines`
+    /// lines, two milliseconds apart.
     pub fn churn(&self, rate: u32, lines: u64) -> Result<Churn, ClusterError> {
         let options = ChurnOptions {
             lines,
@@ -64,7 +65,7 @@ impl Cluster {
         self.wait_until_flow(client, None, limit)
     }
 
-    /// As [`Self::wait_until_all_flow`], on every connection whose server is not `but`.
+    /// Like [`Self::wait_until_all_flow`], but ignores connections to the server `but`.
     pub fn wait_until_flow(
         &self,
         client: &Client,
@@ -97,8 +98,8 @@ impl Cluster {
         outcome
     }
 
-    /// Writes what each host knows of its sockets, neighbours and packets into its directory, which
-    /// a failed test keeps: why a single connection is silent cannot be told afterwards.
+    /// Saves each host's sockets, neighbours and counters in its directory, to help debug a stalled
+    /// connection after the test has failed.
     fn write_down_sockets(&self) {
         let ask = format!(
             "ss -tinmo; ip -s neigh; nstat -az; {} counters",
@@ -112,7 +113,7 @@ impl Cluster {
         }
     }
 
-    /// Opens connections from the client's namespace, on any thread that does nothing else.
+    /// Returns a connector for the client's namespace. It moves the calling thread there for good.
     pub fn connector(
         &self,
     ) -> Result<impl Fn() -> io::Result<TcpStream> + Send + Sync + 'static, ClusterError> {

@@ -1,16 +1,17 @@
-//! Waiting for a condition with a deadline.
+//! Polls for a condition with a deadline.
 
 use std::thread;
 use std::time::{Duration, Instant};
 
 use super::error::ClusterError;
 
-/// Between two looks, at least: short against every interval under test.
+/// Shortest pause between polls, well below any interval under test.
 const PAUSE: Duration = Duration::from_millis(5);
-/// And at most.
+/// Longest pause between polls.
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
-/// Looks until `look` gives a value, at most for `limit`. `Err` of `look` is what was seen instead.
+/// Calls `look` until it returns `Ok`, for at most `limit`. Its last `Err` goes into the timeout
+/// error.
 pub fn wait_until<T>(
     what: &str,
     limit: Duration,
@@ -28,13 +29,13 @@ pub fn wait_until<T>(
                     last,
                 });
             }
-            // Whoever waits leaves the processor to those it waits for, whatever a look costs.
+            // Pause in proportion to a poll's cost, which leaves the CPU to the daemons.
             Err(_) => thread::sleep((3 * begun.elapsed()).clamp(PAUSE, PAUSE_MAX)),
         }
     }
 }
 
-/// Looks until it `holds`, at most for `limit`.
+/// Polls until `holds` returns `true`, for at most `limit`.
 pub fn eventually(
     what: &str,
     limit: Duration,

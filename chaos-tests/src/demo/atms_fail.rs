@@ -1,5 +1,4 @@
-//! Four ways to lose the active ATM: killed, stopped, cut off from its peers, and told to hand
-//! over.
+//! Loses the active ATM in four ways: kill, pause, partition and switchover.
 
 use std::time::{Duration, Instant};
 
@@ -13,14 +12,14 @@ use super::traffic::Traffic;
 use crate::cluster::{ClusterError, InjectedFault, SETTLE_MAX, wait_until};
 use crate::nemesis::Fault;
 
-/// First client packet through the next ATM, after the fault. A single run on a busy machine:
-/// elections wait for disks and for the processor.
+/// Limit from the fault to the first forwarded packet. It is generous because elections on a busy
+/// machine wait for disk and CPU.
 const FAILOVER_MAX_MS: f64 = 1500.0;
 
-/// The same of a planned switchover: two commits and one election, unhurried.
+/// Limit on the outage of a switchover, which takes two commits and one election.
 const SWITCHOVER_MAX_MS: f64 = 500.0;
 
-/// What happens to the active ATM, and for how long no packet may be forwarded.
+/// Each fault with its label and the longest allowed outage in ms.
 const FAULTS: [(Fault, &str, f64); 4] = [
     (Fault::KILL, "kill -9", FAILOVER_MAX_MS),
     (Fault::STOP, "SIGSTOP", FAILOVER_MAX_MS),
@@ -28,14 +27,13 @@ const FAULTS: [(Fault, &str, f64); 4] = [
     (Fault::SWITCHOVER, "switchover", SWITCHOVER_MAX_MS),
 ];
 
-/// The longest failover, and then the last retransmission that it can have swallowed: sent after
-/// 3.0 s.
+/// Longest allowed stall: the longest failover can lose a retransmission, and TCP sends the next
+/// after 3.0 s.
 const SILENCE_MAX: Duration = Duration::from_millis(3500);
 
-/// A mail is announced by then: dovecot looks every 5 s where it is not told.
+/// Limit for notifying a session of new mail. Dovecot polls every 5 s at worst.
 const ANNOUNCED_MAX: Duration = Duration::from_secs(15);
 
-/// The act.
 pub(super) fn run(
     checklist: &mut Checklist<'_>,
     traffic: Option<&Traffic>,
@@ -82,7 +80,7 @@ pub(super) fn run(
     Ok(())
 }
 
-/// What the observer heard, and what the next ATM says of itself.
+/// Measures a failover from the capture and from the new active ATM's status.
 fn failover(
     checklist: &mut Checklist<'_>,
     injected: &InjectedFault,
@@ -126,7 +124,7 @@ fn failover(
     Ok(())
 }
 
-/// A mail of now, the `count`th one, is announced on all sessions of before.
+/// Sends mail number `count` and checks that every idle session is notified.
 fn announced(
     checklist: &mut Checklist<'_>,
     sessions: &Sessions<'_>,

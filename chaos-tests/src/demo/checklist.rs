@@ -1,4 +1,4 @@
-//! What all acts share: the cluster, the observer that listens all the time, the screen, the rows.
+//! Collects the demo's checks, shows progress, and runs the observer throughout.
 
 use std::time::Duration;
 
@@ -11,10 +11,9 @@ use crate::lab::with_causes;
 use crate::lines::realtime_ns;
 use crate::observer::{Event, Observer, Prober, split_brains};
 
-/// Between two questions who has the VIP: an ATM that speaks out of turn for longer is caught.
+/// Interval between ARP probes. Any longer split brain is detected.
 const PROBE_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The running demo.
 pub(super) struct Checklist<'a> {
     pub(super) cluster: &'a Cluster,
     pub(super) outcome: Outcome,
@@ -23,14 +22,14 @@ pub(super) struct Checklist<'a> {
     observer: Observer,
     section: String,
     case: String,
-    /// When the case began, in nanoseconds since 1970.
+    /// Start of the current case, in nanoseconds since 1970.
     began: u64,
-    /// Number of frames heard when it began.
+    /// Number of frames captured before the current case.
     observed: usize,
 }
 
 impl<'a> Checklist<'a> {
-    /// Begins to observe.
+    /// Starts the observer.
     pub(super) fn new(cluster: &'a Cluster, screen: &'a mut Screen) -> Result<Self, ClusterError> {
         Ok(Self {
             cluster,
@@ -45,7 +44,7 @@ impl<'a> Checklist<'a> {
         })
     }
 
-    /// The next case of the act `section` begins; an act with one case has no name for it.
+    /// Starts a case. `case` is empty if the section has only one.
     pub(super) fn begin(&mut self, section: &str, case: &str) {
         section.clone_into(&mut self.section);
         case.clone_into(&mut self.case);
@@ -55,12 +54,11 @@ impl<'a> Checklist<'a> {
         self.screen.step(&format!("{section}{colon}{case}"));
     }
 
-    /// What is being done.
     pub(super) fn progress(&mut self, text: &str) {
         self.screen.progress(text);
     }
 
-    /// Something was measured.
+    /// Records a check.
     pub(super) fn row(
         &mut self,
         what: impl Into<String>,
@@ -97,7 +95,7 @@ impl<'a> Checklist<'a> {
         self.row(what, format!("{count} of {all}"), "all", count == all);
     }
 
-    /// The case is over; `text` says in a few words what came of it.
+    /// Ends the case and prints `text` as its summary.
     pub(super) fn done(&mut self, text: &str) {
         let rows = self.outcome.rows.iter().rev();
         let mut of_case =
@@ -105,19 +103,19 @@ impl<'a> Checklist<'a> {
         self.screen.done(of_case.all(|row| row.ok), text);
     }
 
-    /// The demo cannot go on.
+    /// Records an error that ends the demo.
     pub(super) fn failed(&mut self, error: &ClusterError) {
         let text = with_causes(error);
         self.screen.done(false, &text);
         self.row("the demo continues", text, "no error", false);
     }
 
-    /// What was heard since the case began.
+    /// Returns the frames captured during the current case.
     pub(super) fn observed(&self) -> Vec<Event> {
         self.observer.events_from(self.observed)
     }
 
-    /// Judges what was heard since the case began.
+    /// Checks the current case for split brain.
     pub(super) fn single_owner(&mut self) {
         let mut found = split_brains(&self.observer.events_from(0));
         found.retain(|split| split.at >= self.began);
@@ -133,7 +131,7 @@ impl<'a> Checklist<'a> {
         );
     }
 
-    /// Ends the observation and judges all of it.
+    /// Stops the observer and runs the single-owner checker on the whole capture.
     pub(super) fn end(mut self) -> Outcome {
         drop(self.prober);
         let observation = self.observer.stop();

@@ -1,4 +1,4 @@
-//! Public clients that use the cluster as anybody would: swaks, curl, Python's library.
+//! Uses the cluster with ordinary mail clients: swaks, curl and Python's standard library.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -11,25 +11,23 @@ use super::program::python;
 use crate::cluster::{ClusterError, wait_until};
 use crate::lab::{Lab, LabError};
 
-/// What clients are told to reach.
 pub(super) const VIP_NAME: &str = "mail.my.org";
 
-/// The clients of Python's library.
 const CLIENTS_PY: &str = include_str!("../../mail/clients.py");
 
-/// Longest run of one client, its own time limits included.
+/// Time limit for one client, including its own timeouts.
 const CLIENT_MAX: Duration = Duration::from_secs(60);
 
-/// Two servers by turns, while ATMs check them: a few attempts reach both.
+/// Attempts to reach both servers. Health checks disturb the round robin, so two may not suffice.
 const TRIES: usize = 8;
 
-/// A mail that was accepted is in its mailbox by then.
+/// Time limit for an accepted mail to reach its mailbox.
 const DELIVERED_MAX: Duration = Duration::from_secs(10);
 
-/// A client that does one thing, and says which server did it.
+/// Runs one client and returns the name of the server that handled it.
 type Client = fn(&Lab) -> Result<String, ClusterError>;
 
-/// They send mail, find it again whichever server they meet, and meet each of them.
+/// Sends mail, reads it back through every server, and checks relaying.
 pub(super) fn run(
     checklist: &mut Checklist<'_>,
     servers: &MailServers<'_>,
@@ -67,7 +65,7 @@ pub(super) fn run(
     relayed(checklist, servers)
 }
 
-/// Each server of `service` serves each of `clients`, and nobody else does.
+/// Checks that each of `clients` reaches every server of `service` and no other.
 fn served(
     checklist: &mut Checklist<'_>,
     what: &str,
@@ -101,7 +99,7 @@ fn served(
     Ok(())
 }
 
-/// Mail for the rest of my.org goes on to the host that has it.
+/// Checks that mail for the rest of my.org is relayed to serv4.
 fn relayed(checklist: &mut Checklist<'_>, servers: &MailServers<'_>) -> Result<(), ClusterError> {
     checklist.progress("mail for the rest of my.org");
     let begun = Instant::now();
@@ -123,7 +121,7 @@ fn relayed(checklist: &mut Checklist<'_>, servers: &MailServers<'_>) -> Result<(
     Ok(())
 }
 
-/// swaks delivers a mail.
+/// Sends a mail with swaks.
 pub(super) fn swaks(lab: &Lab, to: &str, subject: &str) -> Result<String, ClusterError> {
     let subject = format!("Subject: {subject}");
     let argv = [
@@ -164,8 +162,8 @@ fn python_client(lab: &Lab, args: &[&str]) -> Result<String, ClusterError> {
     run_client(lab, &[&client, args, &["from-smtplib"]].concat(), "done")
 }
 
-/// Runs a client, which has to succeed and to say `word`. Returns who served it: the first server
-/// that it names.
+/// Runs a client, which must succeed and print `word`. Returns the first server named in its
+/// output.
 fn run_client(lab: &Lab, argv: &[&str], word: &str) -> Result<String, ClusterError> {
     let output = lab.host("client")?.exec_within(CLIENT_MAX, argv)?;
     let said = [&output.stderr[..], &output.stdout[..]].concat();
@@ -176,10 +174,10 @@ fn run_client(lab: &Lab, argv: &[&str], word: &str) -> Result<String, ClusterErr
     {
         return Ok(server.to_owned());
     }
-    // Nobody wants to read a whole program in an error.
+    // Leave inline scripts out of the error message.
     let shown = argv.iter().filter(|word| !word.contains('\n'));
     let shown = shown.copied().collect::<Vec<_>>().join(" ");
-    // The end of the conversation says what went wrong.
+    // The last lines of the output explain the failure.
     let lines: Vec<&str> = said.lines().collect();
     let end = lines[lines.len().saturating_sub(5)..].join(" | ");
     let cannot = LabError::io(format!("run `{shown}`"));

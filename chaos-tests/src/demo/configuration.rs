@@ -1,12 +1,12 @@
-//! The configuration of the demo: the tutorial's, with times that one can wait for and a service
-//! for numbered lines.
+//! The demo's configuration: the tutorial's, with shorter intervals and a service for numbered
+//! lines.
 
 use std::time::Duration;
 
 /// The file that the tutorial explains.
 const EXAMPLE: &str = include_str!("../../../docs/examples/mail-cluster.conf");
 
-/// What is written there, and here.
+/// Replacements applied to the tutorial's text.
 const CHANGES: [(&str, &str); 9] = [
     (
         "EndServices",
@@ -23,11 +23,10 @@ const CHANGES: [(&str, &str); 9] = [
     ("HeartBeatDelay 1", "HeartBeatDelay 100ms"),
 ];
 
-/// A service that fails has failed its next check after this: CheckPortFrequency and
-/// CheckPortTimeout.
+/// Time for a health check to detect a failure: CheckPortFrequency plus CheckPortTimeout.
 pub(super) const CHECKED_MAX: Duration = Duration::from_millis(1500);
 
-/// Its text; `combined`: each ATM is a server, too.
+/// Returns the configuration. With `combined`, each ATM is also a server.
 pub(super) fn configuration(combined: bool) -> String {
     let mut text = EXAMPLE.to_owned();
     for (there, here) in CHANGES {

@@ -1,19 +1,19 @@
-//! One failover, from what the observer heard and what the new ATM says of itself. Pure.
+//! The timeline of a failover, built from the capture and the new active ATM's status. No I/O.
 
 use serde::Serialize;
 
 use crate::cluster::FailoverTimeline;
 use crate::observer::{Event, Kind, Mac};
 
-/// One failover by phase.
+/// A failover and its phases.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Failover {
-    /// What was done to the old active ATM.
+    /// The fault that hit the old active ATM.
     pub cause: String,
     /// The old active ATM's host.
     pub from: String,
     pub to: String,
-    /// What happened, in the order in which the phases follow each other.
+    /// The phases, in their logical order.
     pub milestones: Vec<Milestone>,
 }
 
@@ -21,28 +21,28 @@ pub struct Failover {
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct Milestone {
     pub name: &'static str,
-    /// Who says so: `wire` (the observer) or `atm` (the new active one).
+    /// The source of the time: `wire` (the observer) or `atm` (the new active ATM).
     pub seen_by: &'static str,
-    /// Milliseconds after the fault; negative: before it.
+    /// Milliseconds after the fault; negative if before it.
     pub at_ms: f64,
 }
 
-/// What the observer heard of a failover. Times are nanoseconds since 1970.
+/// The captured times of a failover, in nanoseconds since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct WireTimes {
     /// The new active ATM.
     pub(super) by: Mac,
-    /// Last packet that the old one forwarded.
+    /// Last packet forwarded by the old ATM.
     pub(super) last_old: Option<u64>,
-    /// First gratuitous ARP of the new one.
+    /// First gratuitous ARP of the new ATM.
     pub(super) claim: u64,
-    /// First packet that it forwarded.
+    /// First packet forwarded by the new ATM.
     pub(super) first_new: u64,
 }
 
 impl WireTimes {
-    /// The first failover after `since` by another than `old`, complete with a forwarded packet;
-    /// `None`: not yet.
+    /// Finds the first failover away from `old` after `since`. Returns `None` until the new ATM has
+    /// forwarded a packet.
     pub(super) fn among(events: &[Event], old: Mac, since: u64) -> Option<Self> {
         let forwards = |event: &Event| matches!(event.kind, Kind::Tunnelled | Kind::Direct);
         let claim = events.iter().find(|event| {
@@ -68,15 +68,15 @@ impl WireTimes {
         ms(self.last_old.unwrap_or(since), self.first_new)
     }
 
-    /// Every milestone that is known, in milliseconds after `since`; without `ownership` only what was
-    /// heard.
+    /// Returns the known milestones, relative to `since`. Without `ownership`, these are only the
+    /// captured ones.
     pub(super) fn milestones(
         &self,
         ownership: Option<&FailoverTimeline>,
         since: u64,
     ) -> Vec<Milestone> {
         let atm = |name, instant: fn(&FailoverTimeline) -> u64| {
-            // 0: not yet.
+            // Zero means that the phase has not happened yet.
             let known = ownership.filter(|ownership| instant(ownership) > 0);
             let at = known.map(|ownership| ownership.unix_ns(instant(ownership)));
             (name, "atm", at)
@@ -107,7 +107,7 @@ impl WireTimes {
     }
 }
 
-/// From `from` to `to`, both in nanoseconds, in milliseconds; negative if `to` is earlier.
+/// Returns `to - from` in milliseconds, given both in nanoseconds.
 pub(super) fn ms(from: u64, to: u64) -> f64 {
     let distance = std::time::Duration::from_nanos(to.abs_diff(from)).as_secs_f64() * 1e3;
     if to < from { -distance } else { distance }

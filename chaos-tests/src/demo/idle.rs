@@ -1,4 +1,4 @@
-//! IMAP sessions that wait in IDLE (RFC 2177): connections on which nothing is said for long.
+//! IMAP sessions in IDLE (RFC 2177), as an example of connections that stay silent for a long time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,16 +12,15 @@ use crate::lab::Lab;
 
 const IDLE_PY: &str = include_str!("../../mail/idle.py");
 
-/// Two for each server of IMAP.
+/// Two sessions for each IMAP server.
 pub(super) const SESSIONS: usize = 4;
 
-/// The mailbox that they watch.
 const USER: &str = "idle";
 
-/// To open all of them, or to end them, on a loaded machine.
+/// Time limit for opening or closing all sessions.
 const OPEN_MAX: Duration = Duration::from_secs(30);
 
-/// What a session tells.
+/// An event that idle.py prints.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(tag = "event", rename_all = "lowercase")]
 enum Event {
@@ -29,26 +28,24 @@ enum Event {
         session: usize,
         server: String,
     },
-    /// There are so many mails.
+    /// The server reported `count` mails.
     Exists {
         session: usize,
         count: usize,
     },
-    /// It answered a command after all that waiting.
+    /// The session answered a command after idling.
     Answered {
         session: usize,
     },
-    /// Its connection is gone.
     Closed {
         session: usize,
     },
 }
 
-/// The sessions.
 pub(super) struct Sessions<'a>(Program<'a, Event>);
 
 impl<'a> Sessions<'a> {
-    /// Opens them through the VIP; all wait when this returns.
+    /// Opens the sessions through the VIP and waits until all are idle.
     pub(super) fn open(lab: &'a Lab) -> Result<Self, ClusterError> {
         let args = [VIP_NAME, USER, &SESSIONS.to_string()];
         let sessions = Self(Program::start(lab, "idle", IDLE_PY, &args)?);
@@ -62,7 +59,7 @@ impl<'a> Sessions<'a> {
         Ok(sessions)
     }
 
-    /// How many each server has.
+    /// Returns the number of sessions on each server.
     pub(super) fn servers(&self) -> Result<BTreeMap<String, usize>, ClusterError> {
         let mut servers = BTreeMap::new();
         for event in self.0.events()? {
@@ -74,12 +71,12 @@ impl<'a> Sessions<'a> {
         Ok(servers)
     }
 
-    /// How many were told of `count` mails at least and are still open.
+    /// Returns how many open sessions were notified of at least `count` mails.
     pub(super) fn notified(&self, count: usize) -> Result<usize, ClusterError> {
         Ok(notified(&self.0.events()?, count))
     }
 
-    /// Ends the waiting; how many sessions then answered a command.
+    /// Ends IDLE and returns how many sessions then answered a command.
     pub(super) fn finish(self) -> Result<usize, ClusterError> {
         let events = self.0.finish(OPEN_MAX)?;
         let answered = |event: &&Event| matches!(event, Event::Answered { .. });

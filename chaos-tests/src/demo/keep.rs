@@ -9,7 +9,7 @@ use super::Screen;
 use crate::cluster::{Cluster, ClusterError, OPEN_MAX};
 use crate::lab::{LabError, connector};
 
-/// Keeps some traffic going, and passes a port of the loopback on to a backup's console.
+/// Keeps traffic flowing and forwards a loopback port to a backup's console.
 pub(super) fn offer_console(cluster: &Cluster, screen: &mut Screen) -> Result<(), ClusterError> {
     let (lab, (active, _)) = (cluster.lab(), cluster.active()?);
     let backup = cluster.others(&active).remove(0);

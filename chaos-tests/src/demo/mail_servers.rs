@@ -1,5 +1,5 @@
-//! The mail servers of the tutorial: postfix and dovecot of Debian on three machines that share
-//! their mailboxes, and on serv4 something that takes the mail for the rest of my.org.
+//! The tutorial's mail servers: Debian's postfix and dovecot on three machines with shared
+//! mailboxes, and a mail sink on serv4 for the rest of my.org.
 
 use std::fs;
 use std::io::{self, BufRead as _, BufReader};
@@ -13,7 +13,7 @@ use crate::cluster::{ClusterError, wait_until};
 use crate::lab::{Builder, Lab, LabError, MachineSpec, Privileges, available, tool_path};
 use crate::nemesis::Fault;
 
-/// Programs by name and files by path, and the package of Debian that each is in.
+/// Required programs or files, each with its Debian package.
 const NEEDED: [(&str, &str); 7] = [
     ("postfix", "postfix"),
     ("/usr/lib/dovecot/imap", "dovecot-imapd"),
@@ -24,19 +24,18 @@ const NEEDED: [(&str, &str); 7] = [
     ("hostname", "hostname"),
 ];
 
-/// Makes a machine a mail server.
 const SERVER_SH: &str = include_str!("../../mail/server.sh");
 
-/// Owner of all mailboxes, as postfix and dovecot are told.
+/// User id that owns all mailboxes.
 const VMAIL: u32 = 5000;
 
 /// The host that is neither ATM nor server of the cluster.
 const REST_OF_MY_ORG: &str = "serv4";
 
-/// A daemon that starts serves within a second; a loaded machine needs many.
+/// Time limit for a daemon to start serving. It takes a second on an idle machine.
 const SERVE_MAX: Duration = Duration::from_secs(90);
 
-/// How long a greeting may take of a daemon that serves.
+/// Time limit for a running daemon's greeting.
 const GREETING_MAX: Duration = Duration::from_secs(10);
 
 /// A service of the mail cluster.
@@ -60,7 +59,7 @@ pub(super) const IMAP: Service = Service {
     port: 143,
 };
 
-/// What each server offers, as the configuration says, and what of it dovecot serves.
+/// Each server with its services and its dovecot protocols.
 const SERVERS: [(&str, [Service; 2], &str); 3] = [
     ("serv1", [SMTP, POP3], "pop3"),
     ("serv2", [SMTP, IMAP], "imap"),
@@ -77,7 +76,6 @@ pub(super) fn servers_of(service: Service) -> Vec<&'static str> {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Daemon {
     name: &'static str,
-    /// Where its first process says who it is.
     pid_file: &'static str,
     start: &'static str,
 }
@@ -95,8 +93,8 @@ pub(super) const DOVECOT: Daemon = Daemon {
 };
 
 impl Daemon {
-    /// The line of a script that starts it. What it starts in turn keeps its output open, and a
-    /// pipe would be waited for.
+    /// Returns the shell line that starts the daemon. Output goes to a file, because the daemon's
+    /// children would keep a pipe open.
     fn start(self) -> String {
         let Self { name, start, .. } = self;
         let log = format!("/var/log/start-{name}.log");
@@ -104,16 +102,16 @@ impl Daemon {
     }
 }
 
-/// What a mail server loses.
+/// A failure of a mail server.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Loss {
-    /// Everything on the computer ends at once, and its link is dead; the disk stays as it was.
+    /// A power cut: all processes die and the link goes down. The disk survives.
     Power,
-    /// `kill -9` of its first process.
+    /// SIGKILL for the daemon's main process.
     Daemon(Daemon),
 }
 
-/// Why real mail daemons cannot run on this machine; `None`: they can.
+/// Returns the reason why the mail daemons cannot run here, if any.
 pub fn mail_lacks() -> Option<String> {
     if available() != Ok(Privileges::Root) {
         return Some("real mail daemons need root".to_owned());
@@ -128,7 +126,8 @@ pub fn mail_lacks() -> Option<String> {
     (!missing.is_empty()).then(|| format!("packages are missing; as root: apt-get install {list}"))
 }
 
-/// The hosts of the tutorial, without their mail servers; `combined`: each ATM is a server, too.
+/// Returns a builder for the tutorial's hosts, without mail daemons. With `combined`, each ATM is
+/// also a server.
 pub fn builder(combined: bool) -> Builder {
     let mut builder = Lab::builder()
         .conf_named("mail-cluster.conf", configuration(combined))
@@ -151,12 +150,12 @@ pub struct MailServers<'a> {
 }
 
 impl<'a> MailServers<'a> {
-    /// Starts them, and what stands for the rest of my.org; all serve when this returns.
+    /// Starts the mail servers and the sink, and waits until they serve.
     pub fn start(lab: &'a Lab, combined: bool) -> Result<Self, ClusterError> {
         let servers = Self { lab, combined };
         let mailboxes = servers.mailboxes();
         let cannot = || LabError::io(format!("make {}", mailboxes.display()));
-        // Mail of an earlier lab in this directory must not be taken for this one's.
+        // Remove mail left by an earlier lab in this directory.
         let _ = fs::remove_dir_all(&mailboxes);
         fs::create_dir_all(&mailboxes).map_err(cannot())?;
         chown(&mailboxes, Some(VMAIL), Some(VMAIL)).map_err(cannot())?;
@@ -182,7 +181,7 @@ impl<'a> MailServers<'a> {
         Ok(servers)
     }
 
-    /// What all servers see as /var/mail.
+    /// Returns the directory that all servers mount as /var/mail.
     fn mailboxes(&self) -> PathBuf {
         self.lab.dir().join("mailboxes")
     }
@@ -192,7 +191,6 @@ impl<'a> MailServers<'a> {
         self.lab.dir().join(REST_OF_MY_ORG).join("mail")
     }
 
-    /// The host of the server `name`.
     fn host_of(&self, name: &str) -> String {
         if self.combined {
             name.replace("serv", "atm")
@@ -217,7 +215,7 @@ impl<'a> MailServers<'a> {
         self.lab.start_machine(&self.host_of(name), &spec)
     }
 
-    /// Takes `loss` from the server `name`.
+    /// Injects `loss` into the server `name`.
     pub(super) fn inject(&self, name: &str, loss: Loss) -> Result<(), ClusterError> {
         let host = self.host_of(name);
         match loss {
@@ -234,7 +232,7 @@ impl<'a> MailServers<'a> {
         Ok(())
     }
 
-    /// Gives it back; the services greet when this returns.
+    /// Heals `loss` and waits until the services send their greetings.
     pub(super) fn heal(
         &self,
         name: &str,
@@ -269,7 +267,7 @@ impl<'a> MailServers<'a> {
         Ok(())
     }
 
-    /// Which server greets at the VIP.
+    /// Connects to the VIP and returns the name of the server that greets.
     pub(super) fn greeting_server(&self, service: Service) -> io::Result<String> {
         let vip = self.lab.vips().first().copied();
         let line = self.greeting(vip.unwrap_or(Ipv4Addr::UNSPECIFIED), service)?;
@@ -277,7 +275,7 @@ impl<'a> MailServers<'a> {
         named.ok_or_else(|| io::Error::other(format!("a greeting without a name: {line}")))
     }
 
-    /// The first line that the client is told.
+    /// Returns the first line that the service sends.
     fn greeting(&self, address: Ipv4Addr, service: Service) -> io::Result<String> {
         let to = SocketAddr::from((IpAddr::from(address), service.port));
         let connect = || TcpStream::connect_timeout(&to, GREETING_MAX);
@@ -293,7 +291,7 @@ impl<'a> MailServers<'a> {
     }
 }
 
-/// The server whose name is the first among the words of what was said.
+/// Returns the first server name in `said`.
 pub(super) fn server_named(said: &str) -> Option<&str> {
     let words = said.split_ascii_whitespace();
     let mut names = words.filter_map(|word| word.strip_suffix(".my.org"));

@@ -1,24 +1,24 @@
-//! Whether every accepted mail is there, and only once. Pure.
+//! Checks that every accepted mail was delivered exactly once. No I/O.
 //!
-//! Twice is right in two cases only: its sender saw no answer and sent it again (RFC 5321 section
-//! 4.5.3.2.6 has senders do so), or postfix on the server that had accepted it was killed between
-//! delivering it and noting that it had (the queue of the same server, the same name in it). Each
-//! repeated name needs that excuse of its own server.
+//! A duplicate is legitimate in two cases. The sender saw no response and sent the mail again (RFC
+//! 5321 section 4.5.3.2.6). Or postfix was killed between delivering the mail and recording that,
+//! in which case the copies have the same server and queue id, and that server must be one that was
+//! killed.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// A mail that a client has got rid of, or given up.
+/// A mail that a client has sent or given up on.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 pub(super) struct Sent {
-    /// Its subject, which no other mail has.
+    /// A unique subject.
     pub(super) subject: String,
-    /// Who said 250 after its DATA; `None`: nobody within the client's patience.
+    /// The server that accepted it with 250, or `None` if the client gave up.
     pub(super) server: Option<String>,
-    /// How often all of it was sent and no answer came.
+    /// Attempts that sent the whole mail but got no response.
     pub(super) unknown: usize,
-    /// How often it was not taken.
+    /// Attempts that certainly failed.
     pub(super) failed: usize,
 }
 
@@ -27,32 +27,30 @@ pub(super) struct Sent {
 pub(super) struct Found {
     pub(super) subject: String,
     pub(super) server: String,
-    /// What it was called there.
     pub(super) queue_id: String,
 }
 
-/// What became of the mails that were sent while ATMs and servers failed.
+/// Counts of the mails sent while ATMs and servers failed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Mails {
-    /// A client has read 250 after their DATA.
+    /// Mails whose client read 250 after DATA.
     pub accepted: usize,
     pub found: usize,
-    /// Accepted and not in their mailbox.
+    /// Subjects of accepted mails that were not delivered.
     pub lost: Vec<String>,
-    /// In their mailbox more than once without a reason.
+    /// Subjects of mails with unexplained duplicates.
     pub twice: Vec<String>,
-    /// In their mailbox once more because their sender saw no answer and sent them again.
+    /// Duplicates caused by a sender that saw no response and retried.
     pub sent_twice: usize,
-    /// In their mailbox once more because postfix was killed while it delivered them.
+    /// Duplicates caused by killing postfix during delivery.
     pub redelivered: usize,
-    /// Their client had to try more than once.
+    /// Mails that needed more than one attempt.
     pub tried_again: usize,
-    /// Their client lost its patience.
+    /// Mails that the client gave up on.
     pub given_up: usize,
 }
 
-/// Compares what was accepted with what is in the mailboxes; `killed`: the servers whose postfix
-/// was killed meanwhile, by host name.
+/// Compares the sent mails with those found. `killed` names the hosts whose postfix was killed.
 pub(super) fn judge(sent: &[Sent], found: &[Found], killed: &[&str]) -> Mails {
     let mut copies: BTreeMap<&str, Vec<&Found>> = BTreeMap::new();
     for mail in found {
@@ -135,8 +133,8 @@ mod tests {
     fn twice_is_right_only_after_an_answer_that_nobody_saw_or_in_a_queue_that_killed() {
         type Case<'a> = (&'a str, &'a [(&'a str, &'a str)], usize, Option<[usize; 2]>);
         let (one, another) = (("s1", "1"), ("s2", "9"));
-        // Name, copies, answers that nobody saw; sent twice and redelivered, or `twice`. s1 was
-        // killed.
+        // Name, copies, unanswered attempts, and the expected (sent twice, redelivered) unless it
+        // is a failure. s1 was killed.
         let cases: [Case<'_>; 9] = [
             ("once", &[one], 0, Some([0, 0])),
             ("no answer, sent again", &[one, another], 1, Some([1, 0])),

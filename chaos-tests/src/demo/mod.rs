@@ -1,9 +1,8 @@
-//! The demo: the whole promise on one screen. The tutorial's clustered mail server with postfix and
-//! dovecot, used by public clients, and 100 connections with numbered lines, while servers and ATMs
-//! fail and an observer listens whether two ATMs ever speak at once.
+//! The demo runs the tutorial's mail cluster with real clients, plus 100 connections with numbered
+//! lines, while the nemesis fails servers and ATMs. The observer checks for split brain throughout.
 //!
-//! Every line of the tables at the end was measured; the demo succeeds only if every one held.
-//! Where the mail daemons cannot be had it says so, and shows the rest.
+//! Every line of the final tables is a measurement, and the demo succeeds only if all pass. If the
+//! mail daemons are not available, it reports that and runs the rest.
 
 mod atms_fail;
 mod checklist;
@@ -49,32 +48,31 @@ use traffic::Traffic;
 /// Result of the latest run, in the demo's directory.
 pub const RESULT_FILE: &str = "demo.json";
 
-/// Exit code of sysexits(3) where this machine cannot run the demo.
+/// EX_UNAVAILABLE of sysexits(3): this machine cannot run the demo.
 const EXIT_UNAVAILABLE: u8 = 69;
 
 /// Exit code of a program that Ctrl-C ended, as a shell reports it.
 const EXIT_INTERRUPTED: i32 = 130;
 
-/// How soon Ctrl-C is noticed.
+/// Interval for polling the Ctrl-C flag.
 const NOTICE: Duration = Duration::from_millis(50);
 
-/// How long services that greet may take to come into rotation: some checks, on a loaded machine.
+/// Time limit for running services to pass their health checks.
 const ROTATION_MAX: Duration = Duration::from_secs(30);
 
-/// Mails at least, so that something is proved: ten of each client.
+/// Fewest mails for a meaningful result: ten per client.
 const MAILS_MIN: usize = 200;
 
-/// What a reader has to know of the tables.
 const LEGEND: &str = "\
 Three ATMs share one virtual address, the VIP. The active ATM forwards connections to the servers.
 Each line shows a measurement, its limit, and whether it passed.
 ";
 
-/// How the demo shall run.
+/// Options of `lab demo`.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct DemoArgs {
-    /// Directory of the result (demo.json) and, when a check fails, of the logs [default: a new one
-    /// for temporary files]
+    /// Directory for the result (demo.json) and, if a check fails, the logs [default: a new
+    /// temporary directory]
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
     /// Three computers instead of six: each ATM is a server, too
@@ -86,46 +84,42 @@ pub struct DemoArgs {
     /// How atmd reads and writes frames
     #[arg(long, value_enum, default_value_t = PortKind::Ring)]
     pub port: PortKind,
-    /// What goes to standard output at the end; progress then goes to standard error with json
+    /// Format of the result; with json, progress goes to standard error
     #[arg(long, value_enum, default_value_t = Output::Table)]
     pub output: Output,
 }
 
-/// The form of the result.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum Output {
-    /// For people.
     #[default]
     Table,
-    /// For programs.
     Json,
 }
 
-/// The result of a run. Serialized names are stable: programs read them.
+/// The result of a run. Programs read the JSON form, so keep its names stable.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Outcome {
-    /// Whether every row held.
+    /// Whether every check passed.
     pub ok: bool,
-    /// Why there were no mail servers.
+    /// The reason why the mail servers were skipped, if they were.
     pub mail_left_out: Option<String>,
-    /// Every check, in the order of the acts.
+    /// Every check, in order.
     pub rows: Vec<Row>,
     /// Every failover, by phase.
     pub failovers: Vec<Failover>,
     /// The numbered lines of the 100 connections.
     pub lines: Report,
-    /// Connections that came and went meanwhile.
+    /// The short connections.
     pub churn: ChurnReport,
-    /// What became of the mails that were sent all the time.
     pub mails: Option<Mails>,
-    /// Frames that spoke for the VIP.
+    /// Number of frames that the observer captured.
     pub frames_heard: usize,
-    /// How long everything took.
     pub elapsed_ms: u64,
 }
 
 impl Outcome {
-    /// The first failover by phases, and every check; the others' phases are in the JSON.
+    /// Formats the first failover's timeline and all checks. The other timelines are only in the
+    /// JSON.
     pub fn table(&self) -> String {
         let timeline = self.failovers.first().map(timeline::draw);
         let seconds = Duration::from_millis(self.elapsed_ms).as_secs_f64();
@@ -134,8 +128,8 @@ impl Outcome {
     }
 }
 
-/// Runs the demo to its end and tears everything down: 0 if every row held, 1 if one did not, 69
-/// where this machine cannot run it, 130 after Ctrl-C.
+/// Runs the demo and tears it down. Exits with 0 if all checks pass, 1 if one fails, 69 if this
+/// machine cannot run it, and 130 after Ctrl-C.
 pub fn run(args: &DemoArgs) -> Result<ExitCode, ClusterError> {
     let mut screen = Screen::new(args.output);
     if let Err(reason) = require_decapsulation() {
@@ -158,12 +152,11 @@ pub fn run(args: &DemoArgs) -> Result<ExitCode, ClusterError> {
         Output::Json => json,
         Output::Table => outcome.table(),
     };
-    // A reader that has seen enough is no failure.
+    // Ignore a closed pipe.
     let _ = writeln!(io::stdout(), "{result}");
     screen.line(&format!("result: {}", file.display()));
     if outcome.ok {
-        // Nobody needs the logs of a run in which everything held. The next run empties what cannot
-        // be removed.
+        // Logs are kept only after a failure. The next run clears whatever cannot be removed now.
         let _ = fs::remove_dir_all(lab);
         return Ok(ExitCode::SUCCESS);
     }
@@ -174,16 +167,16 @@ pub fn run(args: &DemoArgs) -> Result<ExitCode, ClusterError> {
     Ok(ExitCode::FAILURE)
 }
 
-/// Ctrl-C and SIGTERM end the lab in `dir` and then this process. A second one ends it at once, and
-/// the lab's janitor cleans up.
+/// Makes Ctrl-C and SIGTERM tear down the lab in `dir` and exit. A second signal exits at once and
+/// leaves the cleanup to the lab's janitor.
 fn tear_down_when_interrupted(dir: PathBuf) -> io::Result<()> {
     let interrupt = Interrupt::listen()?;
     thread::Builder::new().spawn(move || {
         while !interrupt.is_wanted() {
             thread::sleep(NOTICE);
         }
-        // The demo prints before it exits. While these are locked it can neither complain about
-        // what is torn down nor exit too early.
+        // The main thread prints before it exits. Holding these locks keeps it from reporting
+        // errors about the teardown, and from exiting early.
         let (_output, mut errors) = (io::stdout().lock(), io::stderr().lock());
         if let Ok(lab) = Lab::open(&dir) {
             lab.down();
@@ -194,11 +187,10 @@ fn tear_down_when_interrupted(dir: PathBuf) -> io::Result<()> {
     Ok(())
 }
 
-/// Brings the cluster up in `dir`, plays every act, tears everything down.
+/// Starts the cluster in `dir`, runs every section, and tears it down.
 pub fn play(args: &DemoArgs, dir: &Path, screen: &mut Screen) -> Result<Outcome, ClusterError> {
     let begun = Instant::now();
-    // What a build has just written would be flushed under the ATMs, and an ATM whose disk stalls
-    // hands over.
+    // Flush a recent build's writes now. They could stall an ATM's disk and cause a switchover.
     rustix::fs::sync();
     screen.step("three ATMs, three servers and a client, each a network namespace");
     let mail_left_out = mail_lacks();
@@ -224,7 +216,7 @@ pub fn play(args: &DemoArgs, dir: &Path, screen: &mut Screen) -> Result<Outcome,
     let mut checklist = Checklist::new(&cluster, screen)?;
     checklist.outcome.mail_left_out = mail_left_out;
     if let Err(error) = run_sections(&mut checklist, servers.as_ref(), args.combined) {
-        // Nobody knows in what state the cluster is now, so the acts after this one are left out.
+        // The cluster's state is unknown after an error, so the remaining sections are skipped.
         checklist.failed(&error);
     }
     let mut outcome = checklist.end();
@@ -258,8 +250,8 @@ fn run_sections(
         None => None,
     };
     checklist.begin("long-lived connections", "");
-    // Where an ATM that fails is a server as well, that server's connections wait for it
-    // (chaos-tests/tests/e2e/forwarding/atm_is_server.rs).
+    // If the failing ATM is also a server, its connections stall until it returns;
+    // `forwarding::atm_is_server` tests that.
     let traffic = (!combined).then(|| Traffic::open(checklist)).transpose()?;
     if let Some((_, sessions)) = &mail {
         let servers = sessions.servers()?;

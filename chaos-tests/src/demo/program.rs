@@ -1,4 +1,4 @@
-//! A Python program that runs on the client for a while and tells of events, one line of JSON each.
+//! Runs a Python program on the client and reads its events, one JSON line each.
 
 use std::fs;
 use std::marker::PhantomData;
@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use crate::cluster::{ClusterError, wait_until};
 use crate::lab::{Condition, Lab, LabError, Signal};
 
-/// The program `name`, which tells `T`s.
+/// A running program that prints events of type `T`.
 pub(super) struct Program<'a, T> {
     lab: &'a Lab,
     name: &'static str,
@@ -18,7 +18,6 @@ pub(super) struct Program<'a, T> {
 }
 
 impl<'a, T: DeserializeOwned> Program<'a, T> {
-    /// Starts `text`.
     pub(super) fn start(
         lab: &'a Lab,
         name: &'static str,
@@ -34,19 +33,19 @@ impl<'a, T: DeserializeOwned> Program<'a, T> {
         })
     }
 
-    /// What it has told so far.
+    /// Returns the events printed so far.
     pub(super) fn events(&self) -> Result<Vec<T>, ClusterError> {
         let log = self.lab.host("client")?.log(self.name);
         let cannot = || LabError::io(format!("understand {}", log.display()));
         let said = fs::read_to_string(&log).map_err(cannot())?;
-        // The last line may still be on its way.
+        // The last line may be incomplete.
         let whole = said.rfind('\n').map_or("", |end| &said[..end]);
         let events: Result<_, serde_json::Error> =
             whole.lines().map(serde_json::from_str).collect();
         Ok(events.map_err(|error| cannot()(error.into()))?)
     }
 
-    /// Lets it come to its end, which may take `limit`.
+    /// Sends SIGTERM, waits up to `limit` for the exit, and returns all events.
     pub(super) fn finish(self, limit: Duration) -> Result<Vec<T>, ClusterError> {
         self.lab.signal("client", self.name, Signal::TERM)?;
         wait_until(&format!("the end of {}", self.name), limit, || {
@@ -59,7 +58,7 @@ impl<'a, T: DeserializeOwned> Program<'a, T> {
     }
 }
 
-/// Python as Debian has it, which starts faster than what a version manager puts before it.
+/// Prefers Debian's Python, which starts faster than a version manager's shim.
 pub(super) fn python() -> &'static str {
     let debian = "/usr/bin/python3";
     if Path::new(debian).is_file() {

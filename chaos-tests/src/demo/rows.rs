@@ -1,29 +1,26 @@
-//! What was measured, and the tables at the end. Pure.
+//! The demo's checks and their tables. No I/O.
 
 use std::fmt::Write as _;
 
 use serde::Serialize;
 
-/// Longest cell, in characters; what a check that failed has to say is told whole below the tables.
+/// Longest cell, in characters. Failed checks are printed in full below the tables.
 const CELL_MAX: usize = 48;
 
-/// Something measured, and what it has to be.
+/// One check: a measurement and its bound.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Row {
-    /// The act it belongs to.
     #[serde(rename = "act")]
     pub section: String,
-    /// The one of several things that the act does; it has a column of its own.
+    /// The case within the section. Each case is a column.
     pub case: String,
     pub what: String,
     pub measured: String,
-    /// What it has to be.
     pub bound: String,
     pub ok: bool,
 }
 
-/// A table for each act, with a column for each of its cases; then every check that failed, and how
-/// many those are.
+/// Formats one table per section, then the failed checks and a summary line.
 pub(super) fn tables(rows: &[Row]) -> String {
     let mut text = String::new();
     for rows in rows.chunk_by(|one, next| one.section == next.section) {
@@ -49,7 +46,7 @@ pub(super) fn tables(rows: &[Row]) -> String {
     text
 }
 
-/// The cells of one act, line by line.
+/// Returns the cells of one section, row by row.
 fn table(rows: &[Row]) -> Vec<Vec<String>> {
     let cases = distinct(rows.iter().map(|row| row.case.as_str()));
     let section = rows.first().map(|row| row.section.clone());
@@ -86,7 +83,7 @@ fn write_table(text: &mut String, lines: &[Vec<String>]) {
     }
 }
 
-/// Each of `all` once, in the order in which they come first.
+/// Removes duplicates and keeps the order.
 fn distinct<'a>(all: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
     let mut found = Vec::new();
     for one in all {

@@ -1,4 +1,4 @@
-//! Progress while the demo works: one live line per act on a terminal, plain lines otherwise.
+//! Shows the demo's progress: one updating line per step on a terminal, plain lines otherwise.
 
 use std::io::{self, IsTerminal as _, Write};
 use std::time::Instant;
@@ -11,7 +11,6 @@ const LIVE_COLUMNS_MAX: usize = 79;
 /// Carriage return and "erase in line" (ECMA-48 §8.3.41).
 const ERASE: &str = "\r\x1b[K";
 
-/// Where progress goes.
 pub struct Screen {
     out: Box<dyn Write>,
     live: bool,
@@ -20,7 +19,7 @@ pub struct Screen {
 }
 
 impl Screen {
-    /// Standard output, or standard error where standard output is for the JSON.
+    /// Writes to standard output, or to standard error if the result is JSON.
     pub fn new(output: Output) -> Self {
         let (out, live): (Box<dyn Write>, bool) = match output {
             Output::Table => (Box::new(io::stdout()), io::stdout().is_terminal()),
@@ -34,7 +33,7 @@ impl Screen {
         }
     }
 
-    /// The next step begins.
+    /// Starts a step.
     pub(crate) fn step(&mut self, title: &str) {
         title.clone_into(&mut self.title);
         if self.live {
@@ -45,7 +44,7 @@ impl Screen {
         }
     }
 
-    /// What it is doing.
+    /// Shows what the current step is doing.
     pub(crate) fn progress(&mut self, text: &str) {
         if self.live {
             let line: String = format!("{}: {text}", self.head())
@@ -58,7 +57,7 @@ impl Screen {
         }
     }
 
-    /// It is over.
+    /// Ends the current step.
     pub(crate) fn done(&mut self, held: bool, text: &str) {
         let word = if held { "ok" } else { "FAILED" };
         if self.live {
@@ -69,7 +68,7 @@ impl Screen {
         }
     }
 
-    /// A line that stays.
+    /// Prints a permanent line.
     pub(crate) fn line(&mut self, text: &str) {
         let erase = if self.live { ERASE } else { "" };
         self.write(&format!("{erase}{text}\n"));
@@ -84,7 +83,7 @@ impl Screen {
     }
 
     fn write(&mut self, text: &str) {
-        // Whoever stopped reading wants no more progress; the demo goes on to its end.
+        // Ignore a closed pipe, so that the demo still finishes.
         let _ = self.out.write_all(text.as_bytes());
         let _ = self.out.flush();
     }

@@ -1,4 +1,4 @@
-//! Clients that send mail all the time, and the count at the end.
+//! Clients that send mail continuously, and the final count of their mails.
 
 use std::time::{Duration, Instant};
 
@@ -11,39 +11,34 @@ use crate::lab::{Lab, LabError};
 const SENDERS_PY: &str = include_str!("../../mail/senders.py");
 const COLLECT_PY: &str = include_str!("../../mail/collect.py");
 
-/// So many, each with a mailbox of its own: u1, u2, …
+/// Number of clients. Their mailboxes are u1, u2 and so on.
 pub(super) const SENDERS: usize = 20;
 
-/// Between two mails of one client, in milliseconds: twenty mails a second in all.
+/// Pause between one client's mails, which gives twenty mails a second in total.
 const PAUSE_MS: &str = "1000";
 
-/// A client waits so many seconds for an answer; it gives a mail up after twelve times as long, a
-/// minute.
+/// Response timeout. A client gives up on a mail after twelve times as long.
 const ANSWER_SECONDS: &str = "5";
 
-/// So a client that has given up has ended.
+/// Time limit for the clients to exit. It exceeds the time to give up on a mail.
 const FINISH_MAX: Duration = Duration::from_secs(90);
 
-/// Mail flows again by then: a failover, and the clients' patience with a connection of before.
+/// Time limit for mail to flow again: a failover plus the clients' timeout on an old connection.
 pub(super) const FLOW_MAX: Duration = Duration::from_secs(20);
 
-/// A queue that was left by a power cut is delivered by then.
+/// Time limit for delivering the queue that a power cut left behind.
 const DELIVERED_MAX: Duration = Duration::from_secs(60);
 
-/// Between two tries to have what is left in the queues delivered.
 const FLUSH_EVERY: Duration = Duration::from_secs(1);
 
-/// Between two looks at what they have told.
 const LOOK: Duration = Duration::from_millis(50);
 
-/// The clients.
 pub(super) struct Senders<'a> {
     lab: &'a Lab,
     program: Program<'a, Sent>,
 }
 
 impl<'a> Senders<'a> {
-    /// Starts them all.
     pub(super) fn start(lab: &'a Lab) -> Result<Self, ClusterError> {
         let count = SENDERS.to_string();
         let args = [VIP_NAME, &count, PAUSE_MS, ANSWER_SECONDS];
@@ -51,7 +46,7 @@ impl<'a> Senders<'a> {
         Ok(Self { lab, program })
     }
 
-    /// Waits until as many mails were accepted as there are clients, and tells how long that took.
+    /// Waits until [`SENDERS`] more mails are accepted, and returns how long that took.
     pub(super) fn flow(&self) -> Result<Duration, ClusterError> {
         let accepted = || {
             let sent = self.program.events()?;
@@ -69,8 +64,8 @@ impl<'a> Senders<'a> {
         Ok(begun.elapsed())
     }
 
-    /// Lets each end with the mail it is at, and looks for all of them in the mailboxes; postfix
-    /// was `killed` on these hosts.
+    /// Stops the clients and looks for their mails in the mailboxes. `killed` names the hosts whose
+    /// postfix was killed.
     pub(super) fn finish(self, killed: &[&str]) -> Result<Mails, ClusterError> {
         let sent = self.program.finish(FINISH_MAX)?;
         let by = Instant::now() + DELIVERED_MAX;
@@ -79,8 +74,8 @@ impl<'a> Senders<'a> {
             if mails.lost.is_empty() || Instant::now() > by {
                 return Ok(mails);
             }
-            // What a killed postfix was delivering is locked until its last child has ended, and
-            // postfix looks at its queue every five minutes only.
+            // A killed postfix leaves mails locked until its last child exits, and rescans its
+            // queue only every five minutes.
             for host in killed {
                 self.lab.host(host)?.said(["/usr/sbin/postqueue", "-f"])?;
             }

@@ -8,7 +8,7 @@ use super::mail_servers::{DOVECOT, IMAP, Loss, MailServers, POP3, POSTFIX, SMTP,
 use super::senders::{FLOW_MAX, SENDERS, Senders};
 use crate::cluster::{ClusterError, SETTLE_MAX, Status, wait_until};
 
-/// What is lost, on which server, and what that server then does not offer.
+/// Each case's label, server, failure, and the services that it takes down.
 const FAILURES: [(&str, &str, Loss, &[Service]); 3] = [
     ("serv1: power cut", "serv1", Loss::Power, &[SMTP, POP3]),
     (
@@ -25,18 +25,17 @@ const FAILURES: [(&str, &str, Loss, &[Service]); 3] = [
     ),
 ];
 
-/// The hosts whose postfix was killed by that.
+/// The hosts whose postfix these failures kill.
 pub(super) const KILLED: [&str; 2] = ["serv1.my.org", "serv2.my.org"];
 
-/// What a health verdict may take beyond the check itself: each ATM reports, and the verdict is
-/// committed. Some milliseconds; on a machine that is busy with other things the check itself, and
-/// the end of the daemon's children, take their time.
+/// Allowance beyond the health check itself, for the ATMs to report and commit the verdict. That
+/// takes milliseconds, but a busy machine also delays the check and the exit of the daemon's
+/// children.
 const VERDICT_MAX: Duration = Duration::from_millis(1500);
 
-/// Connections to each service that have to go to the other server.
+/// Connections per service that must reach the other server.
 const CONNECTIONS: usize = 6;
 
-/// The act.
 pub(super) fn run(
     checklist: &mut Checklist<'_>,
     servers: &MailServers<'_>,
@@ -79,7 +78,7 @@ pub(super) fn run(
     Ok(())
 }
 
-/// Every client gets rid of a mail.
+/// Checks that mail is still being accepted.
 pub(super) fn mail_flows(
     checklist: &mut Checklist<'_>,
     senders: &Senders<'_>,
@@ -93,7 +92,7 @@ pub(super) fn mail_flows(
     Ok(())
 }
 
-/// Waits until the ATMs say of all `services` of the server whether they are up.
+/// Waits until the health of all `services` on the server equals `wanted`.
 fn in_rotation(
     checklist: &Checklist<'_>,
     name: &str,

@@ -1,4 +1,4 @@
-//! A failover drawn as text: one bar per phase, all on one scale. Pure.
+//! Draws a failover as text, with one bar per phase. No I/O.
 
 use std::fmt::Write as _;
 
@@ -7,7 +7,7 @@ use super::failover::Failover;
 /// Columns of the bars; with labels and figures a line fits into 100 columns.
 const BAR_COLUMNS: usize = 44;
 
-/// `failover` as lines; the scale runs from the fault to the last milestone.
+/// Draws `failover` on a scale from the fault to the last milestone.
 pub(super) fn draw(failover: &Failover) -> String {
     let Failover {
         cause,
@@ -24,7 +24,7 @@ pub(super) fn draw(failover: &Failover) -> String {
     for milestone in milestones {
         let begin = column(before, end);
         let stop = column(milestone.at_ms, end);
-        // A phase that was over before the one above it has no length of its own.
+        // A phase that ended before the previous one has no length.
         let bar = if stop > begin {
             format!("{}{}", " ".repeat(begin), "#".repeat(stop - begin))
         } else {
@@ -41,12 +41,12 @@ pub(super) fn draw(failover: &Failover) -> String {
     text
 }
 
-/// Where `at` of `0..=end` is among the columns of the bars.
+/// Maps `at` in `0..=end` to a column.
 fn column(at: f64, end: f64) -> usize {
     if end <= 0.0 {
         return 0;
     }
-    // Counted, not cast: the number of columns is small.
+    // Counting the few columns avoids a lossy cast.
     (0..BAR_COLUMNS)
         .take_while(|column| {
             let reached = f64::from(u32::try_from(*column).unwrap_or(u32::MAX)) + 0.5;

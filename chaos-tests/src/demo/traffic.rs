@@ -1,5 +1,5 @@
-//! 100 connections with numbered lines both ways that stay open while ATMs fail, and short ones
-//! that come and go, so that a first packet is always on its way.
+//! The demo's traffic: 100 long-lived connections with numbered lines, and a stream of short
+//! connections so that a SYN is always in flight.
 
 use std::thread;
 use std::time::Duration;
@@ -9,24 +9,22 @@ use crate::cluster::{ClusterError, OPEN_MAX, SETTLE_MAX};
 use crate::lab::LabError;
 use crate::lines::{Churn, Client, Options};
 
-/// Connections that stay open.
 const CONNECTIONS: usize = 100;
 
-/// Between two lines of one connection: together the connections send one each millisecond in each
-/// direction.
+/// Interval between a connection's lines. All connections together send one line per millisecond
+/// each way.
 const LINE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Short connections per second, and the lines of each. A first packet that is lost is sent again
-/// only after a second (RFC 6298 section 2.1), so each lost one needs another right behind it: this
-/// is how precisely the demo sees the end of an outage.
+/// Rate of short connections. A lost SYN is retransmitted only after a second (RFC 6298 section
+/// 2.1), so this rate sets how precisely the demo sees the end of an outage.
 const CHURN_PER_SECOND: u32 = 50;
 const CHURN_LINES: u64 = 3;
 
-/// For so long connections are opened to find that out, so many a second.
+/// Duration and rate for measuring the time to connect.
 const OPENING: Duration = Duration::from_secs(2);
 const OPENINGS_PER_SECOND: u32 = 100;
 
-/// How long it takes to open a connection.
+/// Measures the time to open a connection.
 pub(super) fn time_to_open(checklist: &mut Checklist<'_>) -> Result<(), ClusterError> {
     checklist.progress("opening connections");
     let churn = checklist.cluster.churn(OPENINGS_PER_SECOND, 1)?;
@@ -53,12 +51,11 @@ pub(super) struct Traffic {
 }
 
 impl Traffic {
-    /// Opens the connections.
     pub(super) fn open(checklist: &mut Checklist<'_>) -> Result<Self, ClusterError> {
         let options = Options::new(CONNECTIONS, LINE_INTERVAL);
         let lines = Client::open(options, checklist.cluster.connector()?)
             .map_err(LabError::io("open connections"))?;
-        // The outcome is in the report.
+        // The report shows whether all opened.
         let _ = lines.wait_open(OPEN_MAX);
         let report = lines.snapshot();
         let spread = report.servers.iter();
@@ -78,8 +75,8 @@ impl Traffic {
         self.lines.take_longest_ack_gap();
     }
 
-    /// Waits until lines pass both ways on every connection, and judges what happened to them since
-    /// `since`; a connection may have had no answer for `silence_max`.
+    /// Waits until lines flow on every connection, then checks that none was lost and that no
+    /// connection stalled for longer than `silence_max`.
     pub(super) fn goes_on(&self, checklist: &mut Checklist<'_>, silence_max: Duration) {
         let flow = checklist
             .cluster
@@ -104,7 +101,7 @@ impl Traffic {
         checklist.within("longest silence on any of them", longest, silence_max);
     }
 
-    /// Closes the connections in order, and judges all of them.
+    /// Closes the connections gracefully and checks the totals.
     pub(super) fn end(self, checklist: &mut Checklist<'_>) {
         let churn = self.churn.finish();
         let lines = self.lines.finish(SETTLE_MAX);

@@ -1,4 +1,4 @@
-//! What must hold on every way through a cluster. Each check is one function.
+//! The checks that every forwarding scenario must pass.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -16,7 +16,7 @@ use crate::lines::{Client, Options};
 use crate::nemesis::Fault;
 use crate::services::{Flow, Response, ask_txt, content, digest, get, put};
 
-/// A check: `None`, it holds; `Some`, it was left out, and why.
+/// A check returns `Ok(None)` if it passes, and `Ok(Some(reason))` if it is skipped.
 pub type Check = fn(&Rig) -> Result<Option<String>, String>;
 
 /// The checks of the ordinary services.
@@ -32,23 +32,23 @@ pub const UDP: [(&str, Check); 2] = [("UDP", udp), ("UDP in fragments", udp_frag
 /// See `dns`.
 pub const DNS: (&str, Check) = ("DNS", dns);
 
-/// Bytes of one bulk transfer: hundreds of full windows' worth of segments, in less than a second.
+/// Size of a bulk transfer: many windows, but under a second.
 const BULK_BYTES: usize = 4 << 20;
 
-/// One answer over UDP, on a loaded machine.
+/// Time limit for a UDP reply on a busy machine.
 const SESSION_MAX: Duration = Duration::from_secs(10);
 
 /// Rounds over all servers; with equal weights each server is met in each of them.
 const ROUNDS: usize = 2;
 
-/// A datagram that fits into every packet, and one that fits into none: three fragments at least.
+/// Size of a datagram that needs no fragmentation. The large one needs at least three fragments.
 const SMALL_BYTES: usize = 512;
 const LARGE_BYTES: usize = 4000;
 
 /// Every link carries IPv6 packets of this size (RFC 8200 section 5).
 const IPV6_MTU_MIN: u16 = 1280;
 
-/// Connections and flows that are open while an ATM is struck.
+/// Connections and flows that stay open during a failover.
 const LINES: usize = 40;
 const FLOWS: usize = 20;
 
@@ -71,14 +71,14 @@ fn all_servers_serve(rig: &Rig) -> Result<Option<String>, String> {
     Ok(None)
 }
 
-/// Content that is sent to the servers arrives whole.
+/// Checks that an upload arrives intact.
 fn bulk_up(rig: &Rig) -> Result<Option<String>, String> {
     let content = content(1, BULK_BYTES);
     let expected = digest(&content).into_bytes();
     bulk(rig, &expected, |stream| put(stream, &content))
 }
 
-/// Content that servers send arrives whole.
+/// Checks that a download arrives intact.
 fn bulk_down(rig: &Rig) -> Result<Option<String>, String> {
     let path = format!("/content/2/{BULK_BYTES}");
     let expected = content(2, BULK_BYTES);
@@ -107,8 +107,7 @@ fn bulk(
     Ok(None)
 }
 
-/// Both sides talk at the same time, at every virtual address and with every server: each of their
-/// numbered lines arrives once, unchanged and in order.
+/// Checks that numbered lines arrive once and in order both ways, on every VIP and server.
 fn conversation(rig: &Rig) -> Result<Option<String>, String> {
     let client = rig.cluster().lab().host("client").map_err(text)?;
     for target in rig.targets_at(LINES_PORT) {
@@ -119,7 +118,7 @@ fn conversation(rig: &Rig) -> Result<Option<String>, String> {
         };
         let options = Options::new(ROUNDS * servers(rig), LINES_INTERVAL);
         let lines = Client::open(options, connect).map_err(text)?;
-        // Whether all were opened is in the report.
+        // The report shows whether all opened.
         let _ = lines.wait_open(OPEN_MAX);
         rig.cluster()
             .wait_until_all_flow(&lines, SETTLE_MAX)
@@ -138,7 +137,7 @@ fn udp(rig: &Rig) -> Result<Option<String>, String> {
     flows(rig, SMALL_BYTES)
 }
 
-/// The same of datagrams that travel in fragments.
+/// Like [`udp`], with fragmented datagrams.
 fn udp_fragments(rig: &Rig) -> Result<Option<String>, String> {
     flows(rig, LARGE_BYTES)
 }
@@ -188,7 +187,7 @@ fn dns(rig: &Rig) -> Result<Option<String>, String> {
     Ok(None)
 }
 
-/// No lookup loses an answer; if one does, the ATM's counters say what became of frames.
+/// Checks that no lookup loses a reply. The error includes the ATM's counters.
 fn look_up(rig: &Rig, server: IpAddr) -> Result<(), String> {
     let cluster = rig.cluster();
     let file = cluster
@@ -214,8 +213,8 @@ fn look_up(rig: &Rig, server: IpAddr) -> Result<(), String> {
     ))
 }
 
-/// Bulk content passes a router with a smaller path MTU in both directions, and the client has been
-/// told: its route to the VIP shows the largest packet that gets through.
+/// Checks that bulk data crosses a router with a smaller MTU both ways, and that the client learns
+/// the path MTU.
 pub fn content_passes_path_mtu(rig: &Rig) -> Result<Option<String>, String> {
     let lab = rig.cluster().lab();
     let (router, beyond_the_atm) = match rig.scenario().path {
@@ -233,7 +232,7 @@ pub fn content_passes_path_mtu(rig: &Rig) -> Result<Option<String>, String> {
             let known = known_mtu(rig, target)?;
             let expected = match target {
                 IpAddr::V4(_) => mtu - beyond_the_atm,
-                // No IPv6 client is told less (RFC 8200 section 5): the tunnel goes in fragments.
+                // An IPv6 client is never given less (RFC 8200 section 5), so the tunnel fragments.
                 IpAddr::V6(_) => (mtu - beyond_the_atm).max(IPV6_MTU_MIN),
             };
             if known != Some(expected) {
@@ -246,8 +245,8 @@ pub fn content_passes_path_mtu(rig: &Rig) -> Result<Option<String>, String> {
     Ok(None)
 }
 
-/// Lets every host forget the path MTUs it was told. Whoever knows one announces it in its MSS, and
-/// the other side has nothing left to learn.
+/// Flushes every host's cached path MTUs. A host that knows one advertises it in its MSS, which
+/// leaves the peer nothing to learn.
 fn forget_path_mtus(rig: &Rig) -> Result<(), String> {
     for host in rig.cluster().lab().hosts() {
         let both = "ip route flush cache; ip -6 route flush cache";
@@ -256,8 +255,8 @@ fn forget_path_mtus(rig: &Rig) -> Result<(), String> {
     Ok(())
 }
 
-/// What the tunnel adds to a packet, in bytes: an IPv4 header without options (RFC 791 section
-/// 3.1), or one of IPv6 (RFC 8200 section 3).
+/// Returns the tunnel overhead in bytes: an IPv4 header without options (RFC 791 section 3.1) or an
+/// IPv6 header (RFC 8200 section 3).
 fn overhead(rig: &Rig) -> u16 {
     match (rig.scenario().has(Method::Tunnel), rig.scenario().family) {
         (false, _) => 0,
@@ -277,8 +276,8 @@ fn known_mtu(rig: &Rig, target: IpAddr) -> Result<Option<u16>, String> {
     Ok(words.nth(1).and_then(|mtu| mtu.parse().ok()))
 }
 
-/// Connections, flows of UDP and QUIC connections that are open while the active ATM is struck go
-/// on, each with the server it had.
+/// Checks that TCP connections, UDP flows and QUIC connections keep their servers when `fault`
+/// causes a failover.
 pub fn none_lost(rig: &Rig, fault: Fault) -> Result<Option<String>, String> {
     let cluster = rig.cluster();
     let lines = cluster.lines(LINES).map_err(text)?;
@@ -299,7 +298,7 @@ pub fn none_lost(rig: &Rig, fault: Fault) -> Result<Option<String>, String> {
     cluster
         .wait_until_all_flow(&lines, SETTLE_MAX)
         .map_err(text)?;
-    // A new connection is taken as well.
+    // New connections must work too.
     all_servers_serve(rig)?;
     cluster.heal(&injected).map_err(text)?;
     let report = lines.finish(SETTLE_MAX);

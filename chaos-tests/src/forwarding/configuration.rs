@@ -31,7 +31,7 @@ const CLUSTER: Network = Network([10, 1, 0]);
 const PRIVATE: Network = Network([192, 168, 7]);
 const BEYOND: Network = Network([10, 5, 0]);
 
-/// Host parts: the VIP, what full NAT puts in the client's place, the gateway of NAT servers, the first server.
+/// Host parts of the VIP, the SNAT address, the NAT gateway and the first server.
 const VIP: u8 = 100;
 const SOURCE: u8 = 90;
 const GATEWAY: u8 = 1;
@@ -50,7 +50,7 @@ pub fn configuration(scenario: &Scenario) -> String {
         };
         let _ = write!(text, "NAT\n Subnet {subnet}\n Gateway {gateway}\n");
         if scenario.path == Path::TwoNetworks {
-            // Their gateway is the way of all of them to clients.
+            // The NAT servers reach all clients through this gateway.
             let vip = address(family, CLUSTER.host(VIP));
             let servers = 1..=scenario.servers.len();
             let names: String = servers.map(|n| format!(" serv{n}")).collect();

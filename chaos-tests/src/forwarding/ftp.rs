@@ -1,4 +1,5 @@
-//! A real FTP server and real clients: each transfer is a connection of its own, which has to reach the server of the session.
+//! FTP with a real server and clients. Each transfer uses a separate connection, which must reach
+//! the session's server.
 
 use std::fs;
 use std::io;
@@ -12,10 +13,10 @@ use crate::cluster::{SETTLE_MAX, wait_until};
 use crate::lab::{Host, tool_path};
 use crate::services::content;
 
-/// Files go both ways, by every way of opening a transfer's connection that the forwarding method allows.
+/// Transfers files both ways, in each mode that the forwarding method allows.
 pub const FTP: (&str, Check) = ("FTP", ftp);
 
-/// The ports and the agent of the service, as its line has them.
+/// The service's ports and agent, as written in the configuration.
 pub(super) const SERVICE: &str = "tcp:20,21,30000-30100 ftpAgent sticky";
 
 /// Bytes of a file: hundreds of segments.
@@ -52,7 +53,7 @@ const CLIENTS: [Client; 4] = [
     },
 ];
 
-/// Takes the arguments of curl after a word for who opens the connections.
+/// A client that takes curl's arguments, after a word that selects active or passive mode.
 const FTPLIB: &str = "
 import ftplib, sys, urllib.parse
 mode, *send, url = sys.argv[1:]
@@ -72,7 +73,7 @@ fn vsftpd() -> Option<PathBuf> {
     tool_path("vsftpd")
 }
 
-/// Starts vsftpd, which has its own name in the file `name`; nothing where it is not installed.
+/// Starts vsftpd, if it is installed. It serves its own name in the file `name`.
 pub(super) fn start(host: &Host<'_>, method: Method, vips: &[IpAddr]) -> Result<(), RigError> {
     let Some(program) = vsftpd() else {
         return Ok(());
@@ -119,7 +120,7 @@ fn ftp(rig: &Rig) -> Result<Option<String>, String> {
     for target in rig.targets() {
         let session = |client: &Client| exchange(rig, client, target, &file, &sent);
         let serves = || session(&CLIENTS[0]);
-        // It may not have been found up yet.
+        // The health check may not have passed yet.
         let server =
             wait_until("FTP", SETTLE_MAX * 2, serves).map_err(|error| error.to_string())?;
         for client in CLIENTS
@@ -138,12 +139,12 @@ fn ftp(rig: &Rig) -> Result<Option<String>, String> {
     Ok(None)
 }
 
-/// A server behind NAT cannot open a connection in the name of the VIP.
+/// Returns whether `client` can work. A server behind NAT cannot connect from the VIP.
 fn is_possible(scenario: &Scenario, client: &Client) -> bool {
     !client.active || !(scenario.has(Method::Nat) || scenario.has(Method::NatSource))
 }
 
-/// Sends the file, fetches it, and returns the name of who served.
+/// Uploads and downloads the file, and returns the server's name.
 fn exchange(
     rig: &Rig,
     client: &Client,

@@ -1,4 +1,4 @@
-//! The life of a connection as clients meet it: its first flight, a long silence, and none at all.
+//! Checks of a connection's life cycle: its first packets, a long idle time, and refusal.
 
 use std::io;
 use std::net::{SocketAddr, TcpStream, UdpSocket};
@@ -13,11 +13,11 @@ use super::rig::Rig;
 use crate::cluster::OPEN_MAX;
 use crate::services::{get, towards};
 
-/// Comes first: what `silence` looks at later falls silent while the other checks run.
+/// Opens the connections that `silence` tests later. It runs first, so they idle during the other
+/// checks.
 pub const FALL_SILENT: (&str, Check) =
     ("connections to be silent", |rig| rig.silent().map(|_| None));
 
-/// The checks of it.
 pub const LIFE: [(&str, Check); 3] = [
     ("a first flight in one frame", first_flight),
     ("a port without a service", refusal),
@@ -31,8 +31,7 @@ const CLOSED: u16 = 9;
 const FLIGHT: usize = 3;
 const DATAGRAM_BYTES: u16 = 1200;
 
-/// All datagrams that a client sends before its first answer arrive, though its kernel makes one
-/// frame of them.
+/// Checks that all datagrams sent before the first reply arrive, even as one GSO frame.
 fn first_flight(rig: &Rig) -> Result<Option<String>, String> {
     for target in rig.targets_at(Ports::ECHO) {
         inside(rig, || fly(target))?.map_err(|error| format!("at {target}: {error}"))?;
@@ -51,7 +50,7 @@ fn fly(target: SocketAddr) -> io::Result<()> {
     Ok(())
 }
 
-/// Connections that say nothing while other checks run.
+/// Connections that stay idle while other checks run.
 pub(super) struct Silent {
     streams: Vec<TcpStream>,
     since: Instant,
@@ -68,8 +67,7 @@ impl Silent {
     }
 }
 
-/// A connection that says nothing for longer than it has its place for certain keeps it while there
-/// is room.
+/// Checks that a connection outlives its idle timeout while the table has room.
 fn silence(rig: &Rig) -> Result<Option<String>, String> {
     let silent = rig.silent()?;
     sleep((CONNECTION_TIMEOUT * 3).saturating_sub(silent.since.elapsed()));
@@ -79,7 +77,7 @@ fn silence(rig: &Rig) -> Result<Option<String>, String> {
     Ok(None)
 }
 
-/// Whoever asks for what is not there is told so at once.
+/// Checks that a connection to a closed port is refused at once.
 fn refusal(rig: &Rig) -> Result<Option<String>, String> {
     for target in rig.targets_at(CLOSED) {
         let connect = || TcpStream::connect_timeout(&target, OPEN_MAX).map(drop);

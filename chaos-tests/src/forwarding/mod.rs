@@ -1,7 +1,7 @@
-//! Forwarding as clients see it: which ways there are through a cluster, and what must hold on each of them.
+//! Forwarding scenarios, and the checks that each must pass.
 //!
-//! [`SCENARIOS`] is the table: forwarding methods, IP versions, what lies in between. A scenario becomes a running cluster with
-//! programs on its servers ([`Rig`]); a check is one function that is given a rig.
+//! [`SCENARIOS`] lists the combinations of forwarding method, IP version and topology. A [`Rig`]
+//! runs one as a cluster with programs on its servers, and a check is a function of a rig.
 
 mod checks;
 mod configuration;

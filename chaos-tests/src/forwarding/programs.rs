@@ -1,4 +1,4 @@
-//! What runs on the servers of a scenario.
+//! The programs that run on a scenario's servers.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::PathBuf;
@@ -17,7 +17,7 @@ use crate::services::{EchoServer, HttpServer};
 pub(super) const DNS_NAME: &str = "id.my.org";
 pub(super) const DNS_ADDRESSES: [&str; 2] = ["192.0.2.1", "2001:db8::1"];
 
-/// A server has its VIPs when its daemon has started; this long at most on a loaded machine.
+/// Time limit for a server's daemon to add the VIPs.
 const ADDRESS_MAX: Duration = SETTLE_MAX;
 
 /// Running programs. Dropping it ends them; dnsmasq ends with the lab.
@@ -70,7 +70,8 @@ impl Programs {
     }
 }
 
-/// To which addresses packets come on this server: with NAT to its own, else to the VIPs.
+/// Returns the addresses on which the server receives traffic: its own with NAT, otherwise the
+/// VIPs.
 fn served_addresses(
     scenario: &Scenario,
     method: Method,
@@ -84,8 +85,8 @@ fn served_addresses(
     }
 }
 
-/// Starts dnsmasq on `addresses`, each with a socket of its own, so that answers come from the address that was asked; nothing
-/// where it is not installed.
+/// Starts dnsmasq, if it is installed. It binds each of `addresses` separately, so that replies
+/// come from the queried address.
 fn start_dns(host: &Host<'_>, addresses: &[IpAddr]) -> Result<(), RigError> {
     let what = format!("{addresses:?} on {}", host.name());
     wait_until(&what, ADDRESS_MAX, || {
@@ -108,7 +109,7 @@ fn start_dns(host: &Host<'_>, addresses: &[IpAddr]) -> Result<(), RigError> {
         "--no-resolv".to_owned(),
         "--no-hosts".to_owned(),
         "--pid-file".to_owned(),
-        // Without root there is nobody else to become.
+        // A user namespace has no other user to switch to.
         "--user=root".to_owned(),
         "--log-facility=-".to_owned(),
         "--bind-interfaces".to_owned(),

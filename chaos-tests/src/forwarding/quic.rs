@@ -1,5 +1,4 @@
-//! A real QUIC server and real clients. Their kernels take a whole flight of datagrams in one piece
-//! (GSO).
+//! QUIC with a real server and clients, which send batches of datagrams with GSO.
 
 use std::future::Future;
 use std::io;
@@ -35,7 +34,7 @@ static IDENTITY: LazyLock<(CertificateDer<'static>, PrivatePkcs8KeyDer<'static>)
 pub(super) struct QuicServer(#[expect(dead_code, reason = "it runs")] Runtime);
 
 impl QuicServer {
-    /// Sends back what clients send to `address`, behind `name` and a blank.
+    /// Echoes what clients send to `address`, prefixed with `name` and a space.
     pub(super) fn start(address: SocketAddr, name: &str) -> io::Result<Self> {
         let (certificate, key) = &*IDENTITY;
         let key = PrivateKeyDer::Pkcs8(key.clone_key());
@@ -51,7 +50,7 @@ impl QuicServer {
 async fn serve(endpoint: Endpoint, name: Arc<str>) {
     while let Some(incoming) = endpoint.accept().await {
         let name = Arc::clone(&name);
-        // Whoever it concerns sees how it ended.
+        // The client notices any error.
         tokio::spawn(async move {
             let Ok(connection) = incoming.await else {
                 return;
@@ -72,7 +71,7 @@ pub(super) struct Sessions {
 }
 
 impl Sessions {
-    /// Some to each virtual address.
+    /// Opens several connections to each VIP.
     pub(super) fn open(rig: &Rig, limit: Duration) -> Result<Self, String> {
         let runtime = runtime().map_err(text)?;
         let mut open = Vec::new();
@@ -91,7 +90,7 @@ impl Sessions {
         Ok(Self { runtime, open })
     }
 
-    /// Each gets back what it sends, from the server that it had before.
+    /// Checks that each connection gets its data echoed by the same server as before.
     pub(super) fn exchange(&mut self, limit: Duration) -> Result<(), String> {
         for (connection, server) in &mut self.open {
             let met = within(&self.runtime, limit, exchange(connection))?;

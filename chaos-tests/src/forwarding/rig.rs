@@ -12,14 +12,14 @@ use crate::lab::{Lab, LabError, has_ipv6, require_decapsulation};
 
 /// A running scenario.
 pub struct Rig {
-    /// Before the cluster: they end while their hosts still exist.
+    /// Declared before the cluster, so that they stop while their hosts still exist.
     _programs: Programs,
     cluster: Cluster,
     scenario: Scenario,
     silent: OnceLock<Result<Silent, String>>,
 }
 
-/// Why a scenario does not run.
+/// An error in starting a scenario.
 #[derive(Debug, thiserror::Error)]
 pub enum RigError {
     #[error(transparent)]
@@ -35,7 +35,7 @@ impl From<LabError> for RigError {
 }
 
 impl Rig {
-    /// What this machine lacks for `scenario`.
+    /// Returns the reason why this machine cannot run `scenario`, if any.
     pub fn lacks(scenario: &Scenario) -> Option<String> {
         if scenario.has_ipv6() && !has_ipv6() {
             return Some("this kernel has no IPv6".to_owned());
@@ -45,7 +45,6 @@ impl Rig {
         reason.map(|reason| reason.to_string())
     }
 
-    /// Starts `scenario`.
     pub fn start(scenario: &Scenario) -> Result<Self, RigError> {
         let builder = Lab::builder().conf(configuration(scenario));
         let builder = match scenario.path {
@@ -63,17 +62,14 @@ impl Rig {
         })
     }
 
-    /// The cluster.
     pub fn cluster(&self) -> &Cluster {
         &self.cluster
     }
 
-    /// What it runs.
     pub fn scenario(&self) -> &Scenario {
         &self.scenario
     }
 
-    /// Its virtual addresses.
     pub fn targets(&self) -> Vec<IpAddr> {
         self.cluster.lab().virtual_addresses()
     }
@@ -84,13 +80,13 @@ impl Rig {
         self.targets().into_iter().map(at).collect()
     }
 
-    /// Connections that have said nothing since this was first called.
+    /// Returns connections that have been idle since the first call.
     pub(super) fn silent(&self) -> Result<&Silent, String> {
         let silent = self.silent.get_or_init(|| Silent::begin(self));
         silent.as_ref().map_err(Clone::clone)
     }
 
-    /// Copies the logs of the daemons to where they outlive the lab, and says where.
+    /// Copies the daemons' logs to a directory that outlives the lab, and prints its path.
     pub fn keep_logs(&self) {
         let lab = self.cluster.lab();
         let to = std::env::temp_dir().join(format!("atm-failed-{}", lab.prefix()));

@@ -6,40 +6,36 @@ use super::checks::Check;
 use super::rig::Rig;
 use crate::lab::skipped;
 
-/// How a server gets its packets.
+/// A forwarding method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Method {
-    /// In another IP packet.
+    /// IP-in-IP encapsulation.
     Tunnel,
-    /// With another MAC address.
+    /// Direct server return: only the MAC address changes.
     Direct,
-    /// With another destination; answers come back because the cluster is the server's gateway.
+    /// Destination NAT. Replies return because the cluster is the server's gateway.
     Nat,
-    /// With another destination and another source; the server needs no route to clients.
+    /// Destination and source NAT. The server needs no route to the clients.
     NatSource,
 }
 
 /// An IP version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Family {
-    /// IPv4.
     V4,
-    /// IPv6.
     V6,
 }
 
 /// Virtual addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Vips {
-    /// One of IPv4.
     V4,
-    /// One of IPv6.
     V6,
-    /// One of each, of the same virtual host.
+    /// One VIP of each IP version, for the same virtual host.
     Both,
 }
 
-/// What lies between clients, cluster and servers.
+/// The topology between clients, cluster and servers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Path {
     Flat,
@@ -47,18 +43,17 @@ pub enum Path {
     ClientRouter,
     /// A router between the cluster and the servers.
     ServerRouter,
-    /// The ATMs: they have two interfaces, and the servers no other way to the client.
+    /// The ATMs have two interfaces and are the servers' only path to the client.
     TwoNetworks,
 }
 
-/// One way through a cluster.
+/// One combination of forwarding methods, IP versions and topology.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Scenario {
-    /// How each server gets its packets; one server each.
+    /// The forwarding method of each server.
     pub servers: &'static [Method],
     pub vips: Vips,
     pub family: Family,
-    /// What lies in between.
     pub path: Path,
 }
 
@@ -66,7 +61,7 @@ use Family::{V4, V6};
 use Method::{Direct, Nat, NatSource, Tunnel};
 use Path::{ClientRouter, Flat, ServerRouter, TwoNetworks};
 
-/// Every scenario. Pools of one method have two servers, so that it is seen who serves whom.
+/// All scenarios. Single-method pools have two servers, so that scheduling is visible.
 pub const SCENARIOS: &[Scenario] = &[
     row(&[Tunnel, Tunnel], Vips::V4, V4, Flat),
     row(&[Tunnel, Tunnel], Vips::V6, V6, Flat),
@@ -108,12 +103,12 @@ const fn row(servers: &'static [Method], vips: Vips, family: Family, path: Path)
 }
 
 impl Scenario {
-    /// Whether any address of it is one of IPv6.
+    /// Returns whether the scenario uses IPv6.
     pub fn has_ipv6(&self) -> bool {
         self.family == V6 || self.vips != Vips::V4
     }
 
-    /// Whether any of its servers gets its packets like this.
+    /// Returns whether any server uses `method`.
     pub fn has(&self, method: Method) -> bool {
         self.servers.contains(&method)
     }
@@ -144,7 +139,7 @@ impl fmt::Display for Scenario {
 }
 
 impl Method {
-    /// As a `Server` line says it, but for an address.
+    /// Returns the method's keywords for a `Server` line, without an address.
     pub(super) fn words(self) -> &'static str {
         match self {
             Tunnel => "tunnel",
@@ -155,10 +150,11 @@ impl Method {
     }
 }
 
-/// Runs `checks` on every scenario that `wanted` picks, and says of each what became of it.
+/// Runs `checks` on every scenario that `wanted` selects, and prints each result.
 ///
 /// # Panics
-/// If a check fails, after all scenarios were run: with every failure. If no scenario was picked.
+///
+/// Panics at the end if any check failed, or if no scenario was selected.
 pub fn run(wanted: impl Fn(&Scenario) -> bool, checks: &[(&str, Check)]) {
     let mut failures = Vec::new();
     let mut picked = 0;

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::observer::Evidence;
 
-/// Which connection: both its ends, as the client sees them.
+/// The endpoints of a connection, as the client sees them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Link {
     /// The client's address and port.
@@ -24,7 +24,8 @@ pub struct Listing {
     /// Result: the index that the ATM had applied.
     #[serde(default)]
     pub applied: u64,
-    /// Result: whether the ATM had applied everything that was committed when it was asked (a linearizable read).
+    /// Result: whether the ATM had applied everything that was committed when it was asked (a
+    /// linearizable read).
     #[serde(default)]
     pub barrier: bool,
     /// Result: every connection and its server.
@@ -32,13 +33,13 @@ pub struct Listing {
     pub connections: Vec<(Link, String)>,
 }
 
-/// What has become of a connection.
+/// The state of a connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Flow {
     pub connection: Link,
     /// The server that answers on it.
     pub server: String,
-    /// Whether it lives, or ended because its client closed it.
+    /// Whether the connection is open, or was closed by its client.
     pub alive: bool,
     /// How it ended, if it did.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -46,7 +47,7 @@ pub struct Flow {
     /// Numbered lines sent to the server.
     #[serde(default)]
     pub sent: u64,
-    /// Of those, acknowledged by the server.
+    /// Sent lines that the server acknowledged.
     #[serde(default)]
     pub acknowledged: u64,
     #[serde(default)]
@@ -66,16 +67,15 @@ pub struct Flow {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ActivePeriod {
     pub vip: Ipv4Addr,
-    /// The ATM; the MAC address of something that is none.
+    /// The ATM's name, or the MAC address of a sender that is not an ATM.
     pub atm: String,
-    /// Its first frame, in nanoseconds.
+    /// Time of the first frame.
     pub first_ns: u64,
     pub last_ns: u64,
-    /// Number of its frames.
     pub frames: u64,
 }
 
-/// Two ATMs spoke for one VIP, at the time of the event.
+/// Two ATMs acted as owner of one VIP at the time of the event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SplitBrain {
     pub vip: Ipv4Addr,
@@ -84,21 +84,22 @@ pub struct SplitBrain {
     pub how: Evidence,
 }
 
-/// How well an observer saw the time up to the event.
+/// The completeness of a capture up to the event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Observation {
     pub frames: u64,
-    /// Frames beyond its memory.
+    /// Frames discarded because the observer's buffer was full.
     #[serde(default)]
     pub overflow: u64,
-    /// Frames the kernel dropped because it was too slow.
+    /// Frames that the kernel dropped because the observer was too slow.
     #[serde(default)]
     pub missed: u64,
-    /// Whether it heard its end mark.
+    /// Whether the end marker arrived.
     pub complete: bool,
 }
 
-/// An interval `from_ns..until_ns` in which an ATM was allowed to speak. An extended lease is one interval or several.
+/// An interval `from_ns..until_ns` in which an ATM held the lease. An extended lease may be several
+/// intervals.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
     pub atm: String,
@@ -106,54 +107,53 @@ pub struct Lease {
     pub from_ns: u64,
     /// The deadline, exclusive.
     pub until_ns: u64,
-    /// When the ATM gave it up before the deadline.
+    /// Time at which the ATM gave the lease up early.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revoked_ns: Option<u64>,
 }
 
 impl Lease {
-    /// The end that counts, exclusive.
+    /// Returns the effective end, exclusive.
     pub fn end_ns(&self) -> u64 {
         self.revoked_ns
             .map_or(self.until_ns, |at| at.min(self.until_ns))
     }
 }
 
-/// How an ownership began, all instants as the ATM itself noted them.
+/// The start of an ownership, as timed by the ATM itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ownership {
     pub atm: String,
     pub epoch: u64,
-    /// Log index of its BeginEpoch.
+    /// Log index of the BeginEpoch entry.
     pub index: u64,
-    /// When the ATM had applied that index.
+    /// Time at which the ATM had applied that index.
     pub applied_ns: u64,
-    /// The index that its forwarding table held at `table_ns`.
+    /// The index that the forwarding table included at `table_ns`.
     pub table_index: u64,
-    /// When its forwarding table held that.
     pub table_ns: u64,
-    /// When its lease began.
+    /// Start of the lease.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub claimed_ns: Option<u64>,
 }
 
-/// One sample of availability. The event's time is when the answer came, or when waiting for it ended.
+/// One availability sample. The event's time is that of the response or the timeout.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Probe {
-    /// Which series it belongs to, such as `ping` or `connect`.
+    /// The name of the series, such as `connect`.
     pub probe: String,
     /// From sending to the event's time, in nanoseconds.
     pub latency_ns: u64,
 }
 
-/// A fault that begins.
+/// The injection of a fault.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FaultStart {
-    /// Its number in this run; [`FaultStop`](super::Op::FaultStop) has the same.
+    /// The fault's number, which [`FaultStop`](super::Op::FaultStop) repeats.
     pub id: u64,
-    /// Its kind in a word or two, such as `kill` or `cut-peers`: outages are summed up by it.
+    /// The fault's name, such as `kill`. Outages are grouped by it.
     pub fault: String,
-    /// On whom, such as `atm1`; empty: the whole cluster.
+    /// The affected hosts, such as `atm1`. Empty means the whole cluster.
     #[serde(default)]
     pub target: String,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]

@@ -9,17 +9,17 @@ use super::event::Event;
 /// The longest line read or written: a listing of 100,000 connections is 9 MB.
 pub const LINE_BYTES_MAX: usize = 16 << 20;
 
-/// Events read or written at most: 100 bytes each in memory and somewhat more on disk, so about 1 GB. An hour of 1000 probes a second is
-/// 3.6 million.
+/// Events read or written at most: 100 bytes each in memory and somewhat more on disk, so about 1
+/// GB. An hour of 1000 probes a second is 3.6 million.
 pub const EVENTS_MAX: usize = 8_000_000;
 
-/// A whole history, in the order in which it was recorded: in order for each process, nearly so between them.
+/// A history in recording order, which is exact within a process and approximate between processes.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct History {
     pub events: Vec<Event>,
 }
 
-/// Why a history cannot be read or written.
+/// An error in reading or writing a history.
 #[derive(Debug, thiserror::Error)]
 pub enum HistoryError {
     #[error("{what}")]
@@ -52,7 +52,7 @@ impl History {
         Self::read_from(BufReader::with_capacity(1 << 20, file))
     }
 
-    /// Reads a history to its end. Empty lines are passed over.
+    /// Reads a whole history, skipping empty lines.
     pub fn read_from(mut from: impl BufRead) -> Result<Self, HistoryError> {
         let mut events = Vec::new();
         let mut text = Vec::new();
@@ -95,7 +95,7 @@ impl History {
     }
 }
 
-/// `event` as a line with its end.
+/// Encodes `event` as one line, including the newline.
 pub(super) fn encode(event: &Event, line: u64) -> Result<Vec<u8>, HistoryError> {
     let mut text =
         serde_json::to_vec(event).map_err(|source| HistoryError::Malformed { line, source })?;

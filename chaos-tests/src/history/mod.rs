@@ -1,10 +1,10 @@
-//! What happened in a run: every operation with its outcome, every fault, and what was seen of the cluster, on one time axis.
+//! Histories, as in Jepsen: every operation, fault and observation of a run on one time axis.
 //!
-//! A history is a file of JSON lines, one [`Event`] each, written by a [`Recorder`] while the run goes on and read by
-//! [`History::read`] afterwards; the checkers judge it and the report draws it. All times are
-//! nanoseconds of CLOCK_MONOTONIC of the harness ([`monotonic_ns`](crate::clock::monotonic_ns)), or of the simulated time.
+//! A history is a file of JSON lines, one [`Event`] each. A [`Recorder`] writes it during the run,
+//! and [`History::read`] loads it for the checkers and the report. Times are nanoseconds of
+//! CLOCK_MONOTONIC ([`monotonic_ns`](crate::clock::monotonic_ns)).
 //!
-//! Reading and writing are all it does: what an event means for a promise is the checkers' business.
+//! This module only reads and writes events. The checkers interpret them.
 
 mod event;
 mod facts;

@@ -1,4 +1,4 @@
-//! What the observer heard, as facts of a history.
+//! Converts the observer's results into facts of a history.
 
 use std::collections::BTreeMap;
 
@@ -7,8 +7,9 @@ use super::op::Op;
 use crate::lab::format_mac;
 use crate::observer::{Detector, Mac};
 
-/// Voices and contradictions with their times. `realtime_offset_ns` is CLOCK_REALTIME, by which the observer stamps frames, minus
-/// CLOCK_MONOTONIC; `names` are those of the ATMs.
+/// Returns the active periods and split brains with their times. `realtime_offset_ns` is
+/// CLOCK_REALTIME, which stamps the frames, minus CLOCK_MONOTONIC. `names` maps MAC addresses to
+/// ATMs.
 pub(crate) fn facts(
     detector: Detector,
     realtime_offset_ns: i128,

@@ -1,4 +1,4 @@
-//! What can be done or seen: the vocabulary of all workloads and observers.
+//! The operations and facts that a history can contain.
 
 use std::net::SocketAddr;
 
@@ -8,10 +8,12 @@ use super::facts::{
     ActivePeriod, FaultStart, Flow, Lease, Link, Listing, Observation, Ownership, Probe, SplitBrain,
 };
 
-/// An operation or a fact. In a file it is an object whose field `f` names the variant in kebab-case; variants and fields are
-/// only ever added, and fields that a reader does not know are passed over.
+/// An operation or a fact. In a file it is an object whose field `f` names the variant in
+/// kebab-case; variants and fields are only ever added, and fields that a reader does not know are
+/// passed over.
 ///
-/// *Client operations* are invoked by a process and completed by the same one. Results are absent on invocation and count on completion. *Facts* are [`Info`](super::Kind::Info) of the
+/// *Client operations* are invoked by a process and completed by the same one. Results are absent
+/// on invocation and count on completion. *Facts* are [`Info`](super::Kind::Info) of the
 /// [`HARNESS`](super::HARNESS).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "f", rename_all = "kebab-case")]
@@ -24,7 +26,8 @@ pub enum Op {
         #[serde(default)]
         value: u64,
     },
-    /// Client operation: puts another value into the configuration if the expected version is in force.
+    /// Client operation: puts another value into the configuration if the expected version is in
+    /// force.
     VersionChange {
         expected: u64,
         /// The value; each is written once in a run.
@@ -33,7 +36,8 @@ pub enum Op {
         #[serde(default)]
         version: u64,
     },
-    /// Client operation: opens a connection. [`Ok`](super::Kind::Ok) as soon as the client has its SYN-ACK.
+    /// Client operation: opens a connection. [`Ok`](super::Kind::Ok) as soon as the client has its
+    /// SYN-ACK.
     ConnectionOpen {
         /// Result: which connection it is.
         #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -43,13 +47,14 @@ pub enum Op {
     ConnectionClose { connection: Link },
     /// Client operation: asks an ATM for its connection table.
     ConnectionListing(Box<Listing>),
-    /// Fact: what has become of one connection so far, or at its end.
+    /// Fact: the state of one connection, so far or at its end.
     ConnectionFlow(Box<Flow>),
-    /// Fact: consecutive frames of one ATM for one VIP, as [`active_periods`](crate::observer::active_periods) sums them up.
+    /// Fact: consecutive frames of one ATM for one VIP; see
+    /// [`active_periods`](crate::observer::active_periods).
     ActivePeriod(Box<ActivePeriod>),
-    /// Fact: two ATMs spoke for one VIP, as [`split_brains`](crate::observer::overlaps) found.
+    /// Fact: a split brain; see [`split_brains`](crate::observer::split_brains).
     SplitBrain(Box<SplitBrain>),
-    /// Fact: how well the observer saw.
+    /// Fact: the completeness of the capture.
     Observation(Observation),
     /// Fact: an interval in which an ATM held the lease, from its own trace.
     Lease(Lease),
@@ -60,7 +65,7 @@ pub enum Op {
         atm: String,
         /// Log index of its BeginEpoch.
         index: u64,
-        /// The ATM that said so.
+        /// The ATM that reported it.
         seen_by: String,
     },
     /// Fact: how an ownership began, from the timeline of the ATM that holds it.
@@ -69,16 +74,17 @@ pub enum Op {
     Digest {
         atm: String,
         applied: u64,
-        /// The digest, in whatever writing; two of the same state are the same text.
+        /// The digest as text. Equal states have equal digests.
         digest: String,
     },
-    /// Client operation without invocation: one sample of availability. [`Ok`](super::Kind::Ok) answered, [`Fail`](super::Kind::Fail) not.
+    /// Client operation without invocation: one sample of availability. [`Ok`](super::Kind::Ok)
+    /// answered, [`Fail`](super::Kind::Fail) not.
     Probe(Probe),
     /// Fact: a fault begins.
     FaultStart(Box<FaultStart>),
     /// Fact: a fault is over.
     FaultStop {
-        /// The number it began with.
+        /// The id from the fault's start.
         id: u64,
     },
     /// Fact: something worth a line in the report, such as `all healed`.
@@ -86,7 +92,8 @@ pub enum Op {
 }
 
 impl Op {
-    /// Whether clients invoke it, so that it is paired with a completion; see [`pairs`](super::pairs).
+    /// Returns whether clients invoke this operation, so that it has a completion; see
+    /// [`pairs`](super::pairs).
     pub const fn is_invoked(&self) -> bool {
         matches!(
             self,
@@ -98,8 +105,9 @@ impl Op {
         )
     }
 
-    /// Whether `self` may complete `invoked`: the same operation with the same arguments. Results are not compared, nor the
-    /// connection of a [`ConnectionOpen`](Op::ConnectionOpen), whose port the kernel chooses.
+    /// Whether `self` may complete `invoked`: the same operation with the same arguments. Results
+    /// are not compared, nor the connection of a [`ConnectionOpen`](Op::ConnectionOpen), whose port
+    /// the kernel chooses.
     pub fn completes(&self, invoked: &Self) -> bool {
         match (self, invoked) {
             (Self::VersionRead { .. }, Self::VersionRead { .. })

@@ -1,4 +1,4 @@
-//! Invocations and what became of them.
+//! Pairs invocations with their completions.
 
 use std::collections::BTreeMap;
 
@@ -9,30 +9,27 @@ use super::op::Op;
 #[derive(Clone, Debug, PartialEq)]
 pub struct Operation<'a> {
     pub process: u64,
-    /// What was asked for.
     pub invoked: &'a Op,
     pub call_ns: u64,
-    /// What became of it.
     pub outcome: Outcome<'a>,
 }
 
-/// What became of an operation.
+/// The outcome of an operation.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Outcome<'a> {
-    /// It took effect by then, with this result.
+    /// The operation took effect by `return_ns`.
     Ok {
-        /// When that was known.
         return_ns: u64,
         /// The operation with its result.
         result: &'a Op,
     },
-    /// It took no effect.
+    /// The operation had no effect.
     Fail,
-    /// It may take effect at any time after its invocation, or never.
+    /// The operation may take effect at any time after its invocation, or never.
     Unknown,
 }
 
-/// A history that no processes can have produced.
+/// An inconsistency that no real run can produce.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PairError {
     #[error("process {process} invokes a second operation at {t_ns} ns")]
@@ -43,8 +40,8 @@ pub enum PairError {
     Backwards { process: u64, t_ns: u64 },
 }
 
-/// Every client operation of `events`, in the order of invocation times. One that never completes is
-/// [`Unknown`](Outcome::Unknown).
+/// Every client operation of `events`, in the order of invocation times. One that never completes
+/// is [`Unknown`](Outcome::Unknown).
 pub fn pairs(events: &[Event]) -> Result<Vec<Operation<'_>>, PairError> {
     let mut operations: Vec<Operation<'_>> = Vec::new();
     let mut under_way: BTreeMap<u64, usize> = BTreeMap::new();

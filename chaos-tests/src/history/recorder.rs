@@ -1,4 +1,4 @@
-//! Writing a history while the run goes on.
+//! Writes a history during a run.
 
 use std::fs::File;
 use std::io::{BufWriter, Write};
@@ -12,11 +12,11 @@ use super::op::Op;
 use crate::clock::monotonic_ns;
 use crate::worker::lock;
 
-/// Bytes gathered before they are written: some thousand events a system call.
+/// Size of the write buffer: a few thousand events per system call.
 const BUFFER_BYTES: usize = 1 << 20;
 
-/// Writes events as lines, from any number of threads: clones write to the same history. An event costs its encoding and a
-/// short lock; what cannot be written is counted and told by [`finish`](Self::finish), never silently left out.
+/// Writes events as lines from any thread. Clones write to the same history. Events that cannot be
+/// written are counted and reported by [`finish`](Self::finish).
 #[derive(Clone)]
 pub struct Recorder {
     shared: Arc<Shared>,
@@ -34,7 +34,7 @@ struct Sink {
     error: Option<HistoryError>,
 }
 
-/// The history is not whole: it proves nothing.
+/// Some events could not be written, so the history proves nothing.
 #[derive(Debug, thiserror::Error)]
 #[error("the history is incomplete: {written} events were written, {refused} were not")]
 pub struct RecordError {
@@ -45,7 +45,7 @@ pub struct RecordError {
 }
 
 impl Recorder {
-    /// Begins a history in a new file at `path`; one that is there is replaced.
+    /// Creates a history at `path`, replacing any existing file.
     pub fn create(path: &Path) -> Result<Self, HistoryError> {
         let file = File::create(path).map_err(|source| HistoryError::Io {
             what: format!("cannot create {}", path.display()),
@@ -54,7 +54,7 @@ impl Recorder {
         Ok(Self::to(BufWriter::with_capacity(BUFFER_BYTES, file)))
     }
 
-    /// Begins a history that is written to `to`, which should gather small writes.
+    /// Writes a history to `to`, which should be buffered.
     pub fn to(to: impl Write + Send + 'static) -> Self {
         let sink = Sink {
             to: Box::new(to),
@@ -70,7 +70,7 @@ impl Recorder {
         }
     }
 
-    /// A process number that nobody has.
+    /// Returns an unused process number.
     pub fn process(&self) -> u64 {
         self.shared.next_process.fetch_add(1, Ordering::Relaxed)
     }
@@ -85,12 +85,13 @@ impl Recorder {
         self.record(monotonic_ns(), process, Kind::Ok, op);
     }
 
-    /// Records that `op` of `process` has taken no effect and never will. Where there is doubt, it is [`info`](Self::info).
+    /// Records that `op` of `process` has taken no effect and never will. Where there is doubt, it
+    /// is [`info`](Self::info).
     pub fn fail(&self, process: u64, op: Op) {
         self.record(monotonic_ns(), process, Kind::Fail, op);
     }
 
-    /// Records that nobody knows what becomes of `op` of `process`.
+    /// Records that the outcome of `op` of `process` is unknown.
     pub fn info(&self, process: u64, op: Op) {
         self.record(monotonic_ns(), process, Kind::Info, op);
     }
@@ -113,7 +114,7 @@ impl Recorder {
             kind,
             op,
         };
-        // The line's number in errors is what would be its number if nobody else wrote meanwhile; close enough to find it.
+        // The line number in errors is approximate, because other threads may write meanwhile.
         let text = encode(&event, self.sink().written + 1);
         self.sink().write(text);
     }

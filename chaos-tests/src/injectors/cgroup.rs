@@ -1,7 +1,7 @@
-//! Control groups of both versions: less processor time, less memory, or none of either for one process.
+//! Limits or freezes one process with cgroups, version 1 or 2.
 //!
-//! A group carries the lab's prefix and the host's name. It is removed when its fault ends; what a killed harness left behind is
-//! removed by the next that makes one.
+//! A group's name contains the lab's prefix and the host. It is removed when its fault is healed
+//! or, if the harness was killed, when the next group is created.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,21 +10,21 @@ use std::time::{Duration, Instant};
 
 use super::error::InjectorError;
 
-/// Begins the name of every group of a lab.
+/// Prefix of the names of the lab's groups.
 const NAME: &str = "atm-lab-";
 
-/// Microseconds in which a share of processor time is measured: the kernel's own default.
+/// The CPU quota period; this is the kernel's default.
 const PERIOD_US: u64 = 100_000;
 
 /// How long the kernel may take to freeze a process that is in a system call.
 const FREEZE_MAX: Duration = Duration::from_secs(5);
 
-/// What a group limits.
+/// The resource that a group limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Controller {
     Cpu,
     Memory,
-    /// Everything: frozen processes do not run.
+    /// Suspends the processes entirely.
     Freezer,
 }
 
@@ -46,7 +46,7 @@ impl Controller {
     }
 }
 
-/// Where a controller is found.
+/// The mount point of a controller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Hierarchy {
     /// cgroup-v1: a hierarchy of its own.
@@ -63,7 +63,8 @@ pub struct Group {
 }
 
 impl Group {
-    /// Makes the group `name` of a lab and moves the process `pid` into it, with all of its threads.
+    /// Makes the group `name` of a lab and moves the process `pid` into it, with all of its
+    /// threads.
     pub fn of(controller: Controller, name: &str, pid: u32) -> Result<Self, InjectorError> {
         let group = Self::make(controller, name)?;
         group.write("cgroup.procs", &pid.to_string())?;
@@ -104,7 +105,7 @@ impl Group {
         Ok(Self { hierarchy, dir })
     }
 
-    /// Gives it so many thousandths of one processor, at least 10.
+    /// Limits the group to `thousandths` of one CPU, at least 10.
     pub fn limit_cpu(&self, thousandths: u32) -> Result<(), InjectorError> {
         let quota = PERIOD_US * u64::from(thousandths.max(10)) / 1000;
         match &self.hierarchy {
@@ -116,19 +117,19 @@ impl Group {
         }
     }
 
-    /// Lets it have so much memory, which the kernel enforces by reclaiming, then by killing.
+    /// Limits the group's memory. The kernel enforces this by reclaiming, then by killing.
     pub fn limit_memory(&self, bytes: u64) -> Result<(), InjectorError> {
         match &self.hierarchy {
             Hierarchy::One(_) => self.write("memory.limit_in_bytes", &bytes.to_string()),
             Hierarchy::Two(_) => {
-                // Where there is swap it would only be slow.
+                // With swap, the process would only slow down.
                 let _ = self.write("memory.swap.max", "0");
                 self.write("memory.max", &bytes.to_string())
             }
         }
     }
 
-    /// Stops every process in it, without a signal that they could see; returns once they stand still.
+    /// Freezes the group's processes without a signal, and waits until they have stopped.
     pub fn freeze(&self) -> Result<(), InjectorError> {
         let (file, frozen) = match &self.hierarchy {
             Hierarchy::One(_) => {
@@ -171,7 +172,7 @@ impl Drop for Group {
     }
 }
 
-/// Lets its processes go, free of every limit, and removes the group.
+/// Moves the processes out of the group and removes it.
 fn dissolve(hierarchy: &Hierarchy, dir: &Path) {
     let (Hierarchy::One(root) | Hierarchy::Two(root)) = hierarchy;
     let _ = fs::write(dir.join("freezer.state"), "THAWED");
@@ -180,18 +181,18 @@ fn dissolve(hierarchy: &Hierarchy, dir: &Path) {
     }
     let pids = fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default();
     for pid in pids.lines() {
-        // One that has ended meanwhile is no longer there to be moved.
+        // This fails if the process has exited.
         let _ = fs::write(root.join("cgroup.procs"), pid);
     }
     let _ = fs::remove_dir(dir);
 }
 
-/// Removes what harnesses that were killed have left: groups of a lab without a process. Others' stay.
+/// Removes empty lab groups that a killed harness left behind.
 fn sweep(root: &Path) {
     for entry in fs::read_dir(root).into_iter().flatten().flatten() {
         let ours = entry.file_name().to_string_lossy().starts_with(NAME);
         let age = entry.metadata().and_then(|m| m.modified()).ok();
-        // A group that somebody makes right now is still empty.
+        // A group that is just being created is also empty.
         let old = age
             .and_then(|time| time.elapsed().ok())
             .is_some_and(|age| age > Duration::from_secs(60));
@@ -202,7 +203,8 @@ fn sweep(root: &Path) {
     }
 }
 
-/// The first mounted hierarchy that has this controller. `two` reads the controllers of a cgroup-v2 mount.
+/// Finds the first mounted hierarchy with this controller. `two` reads the controllers of a
+/// cgroup-v2 mount.
 fn find(mounts: &str, controller: &str, two: impl Fn(&Path) -> String) -> Option<Hierarchy> {
     let mut second = None;
     for line in mounts.lines() {

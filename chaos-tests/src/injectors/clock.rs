@@ -1,4 +1,4 @@
-//! The clocks of one process, by the library `faulty-clock`.
+//! Controls one process's clocks through the `faulty-clock` library.
 
 use std::path::Path;
 use std::time::Duration;
@@ -8,10 +8,10 @@ use super::error::InjectorError;
 use super::raw_page::RawPage;
 use crate::clock::{boottime_ns, monotonic_ns, realtime_ns};
 
-/// How much faster or slower a clock may run, in millionths: twice what the lease allows for.
+/// Largest rate error, in parts per million: twice what the lease tolerates.
 pub const RATE_MAX: i64 = 100_000;
 
-/// The clocks of one process.
+/// The control page for one process's clocks.
 #[derive(Debug)]
 pub struct ClockPage(RawPage);
 
@@ -24,7 +24,7 @@ struct Setting {
 }
 
 impl Setting {
-    /// What is added at the instant `now` of the machine's clock.
+    /// Returns the offset at the real time `now`.
     fn ahead_at(self, now: u64) -> i64 {
         let run = i128::from(now) - i128::from(self.since);
         let ahead = i128::from(self.ahead) + run * i128::from(self.rate) / 1_000_000;
@@ -33,18 +33,18 @@ impl Setting {
 }
 
 impl ClockPage {
-    /// Makes a page on which every clock is the machine's.
+    /// Creates a page on which all clocks are correct.
     pub fn create(path: &Path) -> Result<Self, InjectorError> {
         RawPage::create(path, MAGIC, PAGE).map(Self)
     }
 
-    /// The page that somebody made.
+    /// Opens an existing page.
     pub fn open(path: &Path) -> Result<Self, InjectorError> {
         RawPage::open(path).map(Self)
     }
 
-    /// Has CLOCK_MONOTONIC and CLOCK_BOOTTIME run `rate` millionths faster (slower: below 0) from now on, without a jump; at
-    /// most [`RATE_MAX`] either way.
+    /// Makes CLOCK_MONOTONIC and CLOCK_BOOTTIME run `rate` parts per million fast (slow if
+    /// negative), without a jump. The limit is ±[`RATE_MAX`].
     pub fn set_rate(&self, rate: i64) -> Result<(), InjectorError> {
         let rate = rate.clamp(-RATE_MAX, RATE_MAX);
         self.change(|clock, now, setting| match clock {
@@ -57,8 +57,8 @@ impl ClockPage {
         })
     }
 
-    /// Has CLOCK_BOOTTIME jump ahead, and CLOCK_REALTIME with it, as after a suspend of this length. It stays ahead: no
-    /// kernel lets that clock run backwards.
+    /// Moves CLOCK_BOOTTIME and CLOCK_REALTIME forward as a suspend does. This is permanent,
+    /// because CLOCK_BOOTTIME never runs backwards.
     pub fn suspend(&self, by: Duration) -> Result<(), InjectorError> {
         let by = i64::try_from(by.as_nanos()).unwrap_or(i64::MAX);
         self.change(|clock, now, setting| match clock {
@@ -71,7 +71,7 @@ impl ClockPage {
         })
     }
 
-    /// Has CLOCK_REALTIME step by so many ms, either way, as an operator or a time server would.
+    /// Steps CLOCK_REALTIME by `ms` either way, as an operator or a time server would.
     pub fn step_wall(&self, ms: i64) -> Result<(), InjectorError> {
         self.change(|clock, now, setting| match clock {
             Clock::Realtime => Setting {
@@ -85,7 +85,8 @@ impl ClockPage {
         })
     }
 
-    /// Whether the process reads CLOCK_BOOTTIME here, whatever way it takes; `None` before it has started.
+    /// Returns whether the library intercepts every read of CLOCK_BOOTTIME, or `None` before the
+    /// process has started.
     pub fn replaces_all(&self) -> Result<Option<bool>, InjectorError> {
         Ok(match self.0.read(REPLACED)? {
             0 => None,
@@ -93,7 +94,7 @@ impl ClockPage {
         })
     }
 
-    /// Writes the setting that is not in force, then puts it in force.
+    /// Writes the inactive setting, then switches to it.
     fn change(&self, next: impl Fn(Clock, u64, Setting) -> Setting) -> Result<(), InjectorError> {
         let in_force = self.0.read(IN_FORCE)?;
         let other = 1 - in_force.min(1);

@@ -1,11 +1,12 @@
-//! The disk of one host: its data directory, a small file system in memory, or a disk image.
+//! A host's disk: a plain directory, a small tmpfs, or a disk image.
 //!
-//! A process of the lab (`disk`) holds the file system in a mount namespace of its own, and the daemon is started inside it. So
-//! nothing is mounted anywhere else, the file system outlives the daemon, and it goes with the lab, however that ends.
+//! The lab process `disk` holds the file system in its own mount namespace, and the daemon starts
+//! inside it. The file system therefore outlives the daemon, is invisible elsewhere, and disappears
+//! with the lab.
 //!
-//! A power cut is `kill -9` and a copy of the image: what the kernel has not written to it is not in the copy. The journal of
-//! the image commits every ten minutes, so only what was synced is there. The copy is compared once more with the image, so that
-//! it is the image of one instant.
+//! A power cut kills the daemon and copies the image, which omits whatever the kernel has not
+//! written back. The image's journal commits only every ten minutes, so only synced data is there.
+//! The copy is compared with the image again to make sure that it is a consistent snapshot.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -24,28 +25,28 @@ use crate::lab::{ATMD, Condition, Lab, LabError, Privileges, available, tool};
 /// Name of the process that holds a file system.
 pub const HOLDER: &str = "disk";
 
-/// How long mounting may take on a loaded machine: journal replay of a few hundred MiB at most.
+/// Time limit for mounting on a busy machine, including journal replay.
 const MOUNT_MAX: Duration = Duration::from_secs(15);
 
-/// How often an image is copied that is being written to.
+/// Attempts to copy an image that is being written.
 const COPIES_MAX: usize = 10;
 
 /// File that fills a disk.
 const FILLER: &str = "filler";
 
-/// What a data directory is.
+/// The storage behind a data directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum DiskKind {
     /// A directory of the machine's own file system.
     #[default]
     Directory,
-    /// A file system in memory of this size, which can be changed.
+    /// A resizable tmpfs.
     Memory {
         /// MiB, at least 1.
         mib: u32,
     },
-    /// ext4 in a file, which forgets what was not synced when its power is cut.
+    /// An ext4 image, which loses unsynced data in a power cut.
     Image {
         /// MiB, at least 16.
         mib: u32,
@@ -61,7 +62,7 @@ pub struct Disk<'a> {
 }
 
 impl<'a> Disk<'a> {
-    /// Makes and mounts it. The result stands in front of the daemon's command line.
+    /// Creates and mounts the disk. Returns the prefix for the daemon's command line.
     pub(super) fn install(
         lab: &'a Lab,
         host: &str,
@@ -85,7 +86,7 @@ impl<'a> Disk<'a> {
             }
         };
         disk.hold(&script)?;
-        // Through a file, so that the next start finds the next holder.
+        // Read the pid from a file, so that a restart finds a new holder.
         let enter = "exec nsenter --target \"$(cat \"$0\")\" --mount -- \"$@\"";
         let holder = disk.holder_file();
         Ok(["sh", "-c", enter, &holder.to_string_lossy()]
@@ -104,7 +105,8 @@ impl<'a> Disk<'a> {
         })
     }
 
-    /// The data directory as the harness reaches it; valid until the next power cut.
+    /// Returns the path of the data directory for the harness. It is valid until the next power
+    /// cut.
     pub fn data(&self) -> Result<PathBuf, InjectorError> {
         if !self.is_mounted() {
             return Ok(self.data.clone());
@@ -123,7 +125,7 @@ impl<'a> Disk<'a> {
         Ok(stat.f_bfree.saturating_mul(stat.f_frsize))
     }
 
-    /// Leaves only `left` bytes to be written: a file system in memory is made smaller, an image is filled.
+    /// Leaves only `left` bytes free, by shrinking a tmpfs or filling an image.
     pub fn fill(&self, left: u64) -> Result<(), InjectorError> {
         let data = self.data()?;
         if self.is_memory() {
@@ -163,7 +165,7 @@ impl<'a> Disk<'a> {
         }
     }
 
-    /// The size of a file system in memory, from now on. One that is smaller than what it holds is refused by the kernel.
+    /// Resizes a tmpfs. The kernel refuses a size below the current usage.
     fn resize(&self, bytes: u64) -> Result<(), InjectorError> {
         let pid = self.lab.record().process(&self.host, HOLDER)?.identity.pid;
         let mut command = tool("nsenter");
@@ -174,7 +176,7 @@ impl<'a> Disk<'a> {
         run(&mut command)
     }
 
-    /// What a power cut leaves of the disk of a daemon that is dead; it can be started again afterwards.
+    /// Applies a power cut to the disk. The daemon must be dead, and can be restarted afterwards.
     pub fn cut_power(&self, tail: Tail) -> Result<(), InjectorError> {
         if self.lab.condition(&self.host, ATMD)? != Condition::Dead {
             return Err(InjectorError::Late {
@@ -193,14 +195,14 @@ impl<'a> Disk<'a> {
             });
         }
         if let Tail::Torn(_) = tail {
-            // What a killed process left half written is written back, as the kernel may do at any moment.
+            // Write back the killed process's partial writes, as the kernel might at any time.
             let data = self.data()?;
             let file = fs::File::open(&data).and_then(|dir| syncfs(&dir).map_err(Into::into));
             file.map_err(InjectorError::io(format!("sync {}", data.display())))?;
         }
         let copy = self.dir.join("disk.img.copy");
         self.copy_image(&copy)?;
-        // The old file system writes the rest into the old image, which nobody can name any more.
+        // The old mount flushes the rest into the old image, which is now unlinked.
         fs::rename(&copy, self.image())
             .map_err(InjectorError::io(format!("rename {}", copy.display())))?;
         match self.lab.kill(&self.host, HOLDER) {
@@ -231,7 +233,7 @@ impl<'a> Disk<'a> {
         fs::File::create(&image)
             .and_then(|file| file.set_len(u64::from(mib) << 20))
             .map_err(InjectorError::io(format!("create {}", image.display())))?;
-        // A small journal, and nothing that the kernel would still have to do in the background.
+        // Use a small journal and no background initialization.
         run(tool("mkfs.ext4")
             .args(["-q", "-F", "-m", "0", "-J", "size=4"])
             .args(["-E", "nodiscard,lazy_itable_init=0,lazy_journal_init=0"])
@@ -290,7 +292,7 @@ impl<'a> Disk<'a> {
         self.dir.join("disk.img")
     }
 
-    /// Bytes of a file system in memory, as it was made.
+    /// Returns the file that stores the original size of a tmpfs.
     fn size_file(&self) -> PathBuf {
         self.dir.join("disk-size")
     }
@@ -300,7 +302,7 @@ impl<'a> Disk<'a> {
     }
 }
 
-/// Whether disk images can be mounted.
+/// Fails unless disk images can be mounted.
 pub fn image_available() -> Result<(), InjectorError> {
     let unavailable = |why: String| InjectorError::Unavailable {
         what: "a disk image that loses what was not synced",

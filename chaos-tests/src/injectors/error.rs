@@ -1,10 +1,10 @@
-//! Why a fault of a host's resources cannot be had here.
+//! The errors of the fault injectors.
 
 use std::io;
 
 use crate::lab::LabError;
 
-/// A resource of a host that cannot be had, or not be changed.
+/// An injector that is unavailable or has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum InjectorError {
     #[error("{what} is not available here: {why}")]
@@ -26,7 +26,7 @@ pub enum InjectorError {
 }
 
 impl InjectorError {
-    /// Wraps an [`io::Error`] for `map_err`; `what` reads after "cannot".
+    /// Wraps an [`io::Error`] for `map_err`. `what` follows the word "cannot" in the message.
     pub(crate) fn io(what: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
         let what = what.into();
         move |source| Self::Io { what, source }

@@ -1,9 +1,9 @@
-//! What a host's daemon is started with, so that its resources can be made to fail: a disk of its own, libraries between it
-//! and its disk and clock, control groups.
+//! Injectors let a daemon's resources fail: a private disk, preloaded libraries for disk and clock,
+//! and cgroups.
 //!
-//! Nothing here is kept in memory: all of it lies in the host's directory (`HOST/equipment/`) or belongs to processes of the
-//! lab, so faults find it from the name of the host alone, and it goes with the lab. What a machine does not have is named as
-//! [`InjectorError::Unavailable`].
+//! All their state is in the host's directory or in processes of the lab. A fault therefore needs
+//! only the host's name, and the state disappears with the lab. A feature that the machine lacks
+//! yields [`InjectorError::Unavailable`].
 
 mod cgroup;
 mod clock;
@@ -34,14 +34,14 @@ pub use unsynced::{Tail, lose_unsynced};
 
 use crate::lab::{Host, Lab, program};
 
-/// File of the library that stands between a daemon and its disk.
+/// The library that intercepts a daemon's disk operations.
 const FAULTY_DISK: &str = "libfaulty_disk.so";
 
-/// File of the library that gives a daemon clocks of its own.
+/// The library that fakes a daemon's clocks.
 const FAULTY_CLOCK: &str = "libfaulty_clock.so";
 
-/// Takes what it needs for the kernel's gate from a daemon: the kernel compares frames with the machine's clock, and the daemon
-/// would tell it deadlines by its own. On a real host the two are one.
+/// Drops the capabilities for the BPF egress gate. The gate compares deadlines with the real clock,
+/// which a daemon with faked clocks does not share.
 const WITHOUT_GATE: [&str; 4] = [
     "setpriv",
     "--bounding-set=-bpf,-sys_admin",
@@ -49,22 +49,23 @@ const WITHOUT_GATE: [&str; 4] = [
     "--",
 ];
 
-/// What the daemon of a host is started with.
+/// The injectors that a daemon starts with.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Injectors {
-    /// What its data directory is.
     pub disk: DiskKind,
-    /// The library between it and its disk.
+    /// Whether to preload `faulty-disk`.
     pub faulty_disk: bool,
-    /// That library also keeps what unsynced writes replace, for a power cut without a disk image. Slows writes down.
+    /// Whether `faulty-disk` records what unsynced writes replace, for power cuts without an image.
+    /// This slows writes.
     pub keep_unsynced: bool,
-    /// The library that gives it clocks of its own. It then does without the kernel's gate at its interface.
+    /// Whether to preload `faulty-clock`. The daemon then runs without the BPF egress gate.
     pub faulty_clock: bool,
 }
 
 impl Injectors {
-    /// What every fault of a disk needs: an image where this machine can mount one, else records of unsynced writes.
+    /// Returns the injectors for all disk faults: an image if the machine can mount one, otherwise
+    /// records of unsynced writes.
     pub fn for_disk_faults() -> Self {
         let image = image_available().is_ok();
         Self {
@@ -79,7 +80,8 @@ impl Injectors {
         }
     }
 
-    /// Puts it in place for `host`, whose daemon does not run yet. The result stands in front of the daemon's command line.
+    /// Sets up the injectors for `host` before its daemon starts. Returns the prefix for the
+    /// daemon's command line.
     pub fn install(&self, lab: &Lab, host: &str) -> Result<Vec<String>, InjectorError> {
         let place = lab.host(host)?;
         let dir = injectors_dir(&place);
@@ -110,7 +112,7 @@ impl Injectors {
             prefix.extend(WITHOUT_GATE.map(str::to_owned));
         }
         if !libraries.is_empty() {
-            // Set for the daemon alone, not for what starts it.
+            // Preload only into the daemon, not into the programs that start it.
             let libraries = libraries
                 .iter()
                 .map(|library| library.display().to_string());
@@ -125,7 +127,7 @@ impl Injectors {
     }
 }
 
-/// The page of the library between the daemon of `host` and its disk.
+/// Opens the control page of `faulty-disk` for `host`.
 pub fn disk_page(lab: &Lab, host: &str) -> Result<DiskPage, InjectorError> {
     let path = page_file(&lab.host(host)?);
     if !path.is_file() {
@@ -137,7 +139,7 @@ pub fn disk_page(lab: &Lab, host: &str) -> Result<DiskPage, InjectorError> {
     DiskPage::open(&path)
 }
 
-/// The clocks of the daemon of `host`.
+/// Opens the control page of `faulty-clock` for `host`.
 pub fn clock_page(lab: &Lab, host: &str) -> Result<ClockPage, InjectorError> {
     let path = clock_file(&lab.host(host)?);
     if !path.is_file() {
@@ -149,7 +151,7 @@ pub fn clock_page(lab: &Lab, host: &str) -> Result<ClockPage, InjectorError> {
     ClockPage::open(&path)
 }
 
-/// Ends every fault of the disk and the clocks of `host`, whoever began it; no error where it has none of either.
+/// Heals all disk and clock faults of `host`, if it has any.
 pub fn heal(lab: &Lab, host: &str) -> Result<(), InjectorError> {
     let place = lab.host(host)?;
     if page_file(&place).is_file() {
@@ -164,7 +166,7 @@ pub fn heal(lab: &Lab, host: &str) -> Result<(), InjectorError> {
     }
 }
 
-/// Where a host's equipment lies.
+/// Returns the directory of a host's injectors.
 fn injectors_dir(host: &Host<'_>) -> PathBuf {
     host.dir().join("equipment")
 }

@@ -1,4 +1,4 @@
-//! The page that steers the library `faulty-disk` in one process.
+//! Controls one process's disk through the `faulty-disk` library.
 
 use std::path::Path;
 use std::thread;
@@ -8,38 +8,37 @@ use super::control::{Class, MAGIC, Mode, NAME, NAME_MAX, PAGE, SEED, word};
 use super::error::InjectorError;
 use super::raw_page::RawPage;
 
-/// Between two looks at a count.
 const PAUSE: Duration = Duration::from_millis(2);
 
-/// The disk of one process, as far as it is reached through system calls.
+/// The control page for one process's disk operations.
 #[derive(Debug)]
 pub struct DiskPage(RawPage);
 
-/// What becomes of the operations of one class.
+/// A fault for one class of operations.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Effect {
     pub class: Class,
-    /// What is done to them.
     pub mode: Mode,
-    /// The errno of what fails.
+    /// The errno of a failed operation.
     pub errno: i32,
-    /// A slow operation takes this much longer.
+    /// Delay of a slow operation.
     pub delay: Duration,
-    /// And at most this much more, by the seed.
+    /// Largest extra random delay.
     pub jitter: Duration,
     pub seed: u64,
-    /// So many operations pass first.
+    /// Number of operations that pass before the fault starts.
     pub skip: u64,
-    /// So many are struck; 0: all.
+    /// Number of operations affected; 0 means all.
     pub times: u64,
-    /// Of a torn write so many thousandths are written.
+    /// Share of a torn write that is written, in thousandths.
     pub keep: u64,
-    /// Only files whose path contains this; at most 255 bytes count.
+    /// Affects only files whose path contains this. At most 255 bytes are used.
     pub name: String,
 }
 
 impl Effect {
-    /// `mode` for every operation of `class`, failing with EIO where it fails and half written where it is torn.
+    /// Applies `mode` to every operation of `class`. Failures return EIO, and torn writes keep
+    /// half.
     pub fn new(class: Class, mode: Mode) -> Self {
         Self {
             class,
@@ -56,14 +55,14 @@ impl Effect {
     }
 }
 
-/// What the library has counted of one class.
+/// The library's counters for one class.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Count {
-    /// Operations, of all processes with this page.
+    /// Operations of all processes that use this page.
     pub seen: u64,
-    /// Those that a fault struck.
+    /// Operations that a fault affected.
     pub struck: u64,
-    /// Those that hang now.
+    /// Operations that are currently blocked.
     pub hanging: u64,
 }
 
@@ -73,12 +72,12 @@ impl DiskPage {
         RawPage::create(path, MAGIC, PAGE).map(Self)
     }
 
-    /// The page that somebody made.
+    /// Opens an existing page.
     pub fn open(path: &Path) -> Result<Self, InjectorError> {
         RawPage::open(path).map(Self)
     }
 
-    /// Begins a fault; what was in force for its class ends. The name and the seed are one for all classes.
+    /// Starts a fault, replacing the one of its class. All classes share one file name and seed.
     pub fn set(&self, effect: &Effect) -> Result<(), InjectorError> {
         let mut name = [0_u8; NAME_MAX];
         let text = effect.name.as_bytes();
@@ -103,7 +102,7 @@ impl DiskPage {
         Ok(())
     }
 
-    /// Lets every operation of this class pass; what hangs goes on.
+    /// Ends the fault of this class and releases blocked operations.
     pub fn clear(&self, class: Class) -> Result<(), InjectorError> {
         self.0.write(class.word(word::MODE), Mode::Pass as u64)
     }
@@ -115,14 +114,13 @@ impl DiskPage {
             .try_for_each(|class| self.clear(class))
     }
 
-    /// A process that was killed hangs no more.
+    /// Resets the count of blocked operations after the process was killed.
     pub fn forget_hanging(&self) -> Result<(), InjectorError> {
         Class::ALL
             .into_iter()
             .try_for_each(|class| self.0.write(class.word(word::HANGING), 0))
     }
 
-    /// What was counted.
     pub fn count(&self, class: Class) -> Result<Count, InjectorError> {
         Ok(Count {
             seen: self.0.read(class.word(word::SEEN))?,
@@ -131,7 +129,7 @@ impl DiskPage {
         })
     }
 
-    /// Waits until the count of a class is as `holds` says.
+    /// Waits until the counters of `class` satisfy `holds`.
     pub fn wait(
         &self,
         class: Class,

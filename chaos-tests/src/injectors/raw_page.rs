@@ -1,4 +1,4 @@
-//! A page of memory that a library preloaded into another process reads: a file of words.
+//! A file of 64-bit words that a preloaded library maps into another process.
 
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::FileExt as _;
@@ -13,7 +13,7 @@ pub(super) struct RawPage {
 }
 
 impl RawPage {
-    /// `bytes` long: `magic`, then zeros.
+    /// Creates a page of `bytes` bytes: `magic`, then zeros.
     pub(super) fn create(path: &Path, magic: u64, bytes: usize) -> Result<Self, InjectorError> {
         let mut page = vec![0_u8; bytes];
         page[..8].copy_from_slice(&magic.to_ne_bytes());
@@ -33,7 +33,7 @@ impl RawPage {
         self.write_bytes(index, &value.to_ne_bytes())
     }
 
-    /// From the word `index` on.
+    /// Writes `bytes`, starting at the word `index`.
     pub(super) fn write_bytes(&self, index: usize, bytes: &[u8]) -> Result<(), InjectorError> {
         let what = InjectorError::io(format!("write {}", self.path.display()));
         self.file

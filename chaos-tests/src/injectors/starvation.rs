@@ -1,4 +1,5 @@
-//! Starvation without control groups: others keep every processor busy, and the daemon runs when nobody else wants to.
+//! CPU starvation without cgroups: busy threads occupy every CPU, and the daemon runs at idle
+//! priority.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -13,7 +14,7 @@ use crate::worker::Worker;
 /// Busy threads at most, whatever the machine has.
 const THREADS_MAX: usize = 64;
 
-/// Threads that do nothing, as fast as they can, each on a processor of its own; they end when it is dropped.
+/// Spinning threads, one per CPU. They stop when this is dropped.
 #[derive(Debug)]
 pub struct Busy {
     _workers: Vec<Worker>,
@@ -28,7 +29,7 @@ impl Busy {
             Worker::start(&format!("busy-{cpu}"), move |stop| {
                 let mut only = CpuSet::new();
                 only.set(cpu);
-                // Not pinned it is as busy, only somewhere else.
+                // An unpinned thread still adds load.
                 let _ = sched_setaffinity(None, &only);
                 while !stop.load(Ordering::Relaxed) {
                     std::hint::spin_loop();
@@ -43,7 +44,7 @@ impl Busy {
     }
 }
 
-/// Lets all threads of a process run only when nobody else wants to (SCHED_IDLE), or like everybody.
+/// Switches all threads of a process to SCHED_IDLE, or back to the normal policy.
 pub fn set_idle(pid: u32, idle: bool) -> Result<(), InjectorError> {
     if run(tool("chrt").arg("--version")).is_err() {
         return Err(InjectorError::Unavailable {

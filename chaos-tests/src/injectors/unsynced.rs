@@ -1,4 +1,4 @@
-//! What a power cut leaves, where the library `faulty-disk` kept what unsynced writes had replaced.
+//! Simulates a power cut by rolling back the unsynced writes that `faulty-disk` recorded.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -8,15 +8,15 @@ use std::path::{Path, PathBuf};
 
 use super::error::InjectorError;
 
-/// Files below a data directory at most: far more than any log has, and an end to a loop of links.
+/// Most files under a data directory. This also stops a loop of symbolic links.
 const FILES_MAX: usize = 100_000;
 
-/// What becomes of the last write of each file that was not synced. All before it is lost in either case, or kept.
+/// How much of a file's unsynced writes survives a power cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tail {
-    /// Nothing that was not synced is left.
+    /// All unsynced writes are lost.
     Lost,
-    /// Everything but the last write was written back by chance, and of the last so many thousandths.
+    /// All survive but the last, of which this many thousandths survive.
     Torn(u64),
 }
 
@@ -27,13 +27,14 @@ struct Written {
     len: u64,
     /// Size of the file before.
     size: u64,
-    /// What stood there before.
+    /// The bytes that the write replaced.
     old: Vec<u8>,
 }
 
-/// Takes back every write below `data` that was not synced, by the records in `undo`, and forgets the records.
+/// Rolls back the unsynced writes under `data` using the records in `undo`, then deletes the
+/// records.
 ///
-/// The process that wrote is dead. Returns how many writes were taken back, whole or in part.
+/// The writing process must be dead. Returns the number of writes rolled back, fully or partly.
 pub fn lose_unsynced(undo: &Path, data: &Path, tail: Tail) -> Result<usize, InjectorError> {
     let mut files = BTreeMap::new();
     find(data, &mut files).map_err(InjectorError::io(format!("read {}", data.display())))?;
@@ -58,7 +59,7 @@ pub fn lose_unsynced(undo: &Path, data: &Path, tail: Tail) -> Result<usize, Inje
     Ok(taken)
 }
 
-/// The complete records; the write of one that is cut short was never made.
+/// Parses the complete records. The write of a truncated record never happened.
 fn parse(mut bytes: &[u8]) -> Vec<Written> {
     let mut records = Vec::new();
     while let Some((offset, rest)) = take_word(bytes) {
@@ -108,7 +109,7 @@ fn take_back(path: &Path, records: &[Written], tail: Tail) -> io::Result<usize> 
     }
 }
 
-/// Takes back all of a write but its first `kept` bytes.
+/// Rolls back a write except for its first `kept` bytes.
 fn restore(file: &File, record: &Written, kept: u64) -> io::Result<()> {
     if let Some(old) = usize::try_from(kept)
         .ok()

@@ -1,4 +1,4 @@
-//! Building a lab from a configuration.
+//! Builds a lab from a configuration.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -21,21 +21,20 @@ use super::record::{HostRecord, PortKind, RECORD_FILE, Record, boot_id, reserve_
 use super::spawn::{ATMD, HOSTS_FILE, Janitor, Spawner, program};
 use super::teardown::{end, end_stale_labs};
 
-/// How long a daemon has to fail over its own files before it counts as running.
+/// How long a new daemon must survive to be considered started.
 const SETTLE: Duration = Duration::from_millis(300);
 
-/// Settings of every host's kernel. A new namespace may inherit the machine's, and a host of a lab is no router unless it is
-/// built as one.
+/// Kernel settings for every host. A new namespace may inherit the machine's, such as IP
+/// forwarding.
 const SYSCTLS: [(&str, &str); 4] = [
     ("/proc/sys/net/ipv4/ip_forward", "0"),
     ("/proc/sys/net/ipv4/conf/all/rp_filter", "0"),
     ("/proc/sys/net/ipv4/conf/default/rp_filter", "0"),
-    // Connections shall recover from an outage alike on every machine. Every kernel has this one, and
-    // lets everybody use it.
+    // Reno is available everywhere, so connections recover alike on every machine.
     ("/proc/sys/net/ipv4/tcp_congestion_control", "reno"),
 ];
 
-/// What a lab shall be.
+/// Options for a new lab.
 #[derive(Clone, Debug)]
 pub struct Builder {
     atms: usize,
@@ -74,13 +73,13 @@ impl Default for Builder {
 }
 
 impl Builder {
-    /// Number of ATMs, 1..=7; default 3. Without meaning when a configuration is given.
+    /// Sets the number of ATMs, 1 to 7; default 3. Ignored if a configuration is given.
     pub fn atms(mut self, atms: usize) -> Self {
         self.atms = atms;
         self
     }
 
-    /// Number of servers, 1..=64; default 3. Without meaning when a configuration is given.
+    /// Sets the number of servers, 1 to 64; default 3. Ignored if a configuration is given.
     pub fn servers(mut self, servers: usize) -> Self {
         self.servers = servers;
         self
@@ -92,22 +91,22 @@ impl Builder {
         self
     }
 
-    /// Puts the client behind the host `router`, in a network of its own. The router passes no packet on that is larger than
-    /// `path_mtu` bytes, in neither direction, and says so; `None`: its links carry what all others do.
+    /// Puts the client in its own network behind the host `router`. The router rejects packets over
+    /// `path_mtu` bytes in both directions with an ICMP error; `None` sets no extra limit.
     pub fn client_behind_router(mut self, path_mtu: Option<u16>) -> Self {
         self.around.client_router = Some(Router { path_mtu });
         self
     }
 
-    /// Puts the servers that the configuration has in another network than the ATMs' behind the host `srouter`; `path_mtu` as of
+    /// Puts the servers outside the ATMs' network behind the host `srouter`. For `path_mtu`, see
     /// [`Self::client_behind_router`].
     pub fn servers_behind_router(mut self, path_mtu: Option<u16>) -> Self {
         self.around.server_router = Some(Router { path_mtu });
         self
     }
 
-    /// Gives each ATM 1 to 3 interfaces: servers behind NAT have a network of their own with 2, and the ATMs one for
-    /// themselves with 3.
+    /// Gives each ATM 1 to 3 interfaces. With 2, NAT servers get their own network; with 3, so do
+    /// the ATMs.
     pub fn networks(mut self, networks: usize) -> Self {
         self.around.ifaces = networks;
         self
@@ -125,14 +124,15 @@ impl Builder {
         self
     }
 
-    /// Gives the host `host` one more name, which every host of the lab resolves.
+    /// Adds an alias for `host` to the lab's hosts file.
     pub fn name(mut self, host: impl Into<String>, name: impl Into<String>) -> Self {
         self.names.push((host.into(), name.into()));
         self
     }
 
-    /// Connects the hosts by the userspace switch instead of the kernel's bridge: only it can delay frames. What it leaves
-    /// to chance follows from `seed`. It runs in this process, so such a lab cannot be persistent.
+    /// Connects the hosts through the userspace switch, which can delay frames, instead of a
+    /// bridge. `seed` seeds its random choices. The switch runs in this process, so the lab cannot
+    /// be persistent.
     pub fn switch(mut self, seed: u64) -> Self {
         self.switch = Some(seed);
         self
@@ -149,7 +149,7 @@ impl Builder {
         self
     }
 
-    /// The port the ATMs use; default [`PortKind::Ring`].
+    /// Sets the ATMs' packet port; default [`PortKind::Ring`].
     pub fn port(mut self, port: PortKind) -> Self {
         self.port = port;
         self
@@ -161,7 +161,8 @@ impl Builder {
         self
     }
 
-    /// Keeps files and logs in `dir`, which stays; default a temporary directory that goes with the lab.
+    /// Keeps files and logs in `dir`. By default they go in a temporary directory that is removed
+    /// with the lab.
     pub fn dir(mut self, dir: impl Into<PathBuf>) -> Self {
         self.dir = Some(dir.into());
         self
@@ -173,13 +174,14 @@ impl Builder {
         self
     }
 
-    /// The lab outlives this process, until somebody calls [`Lab::down`].
+    /// Lets the lab outlive this process, until [`Lab::down`] is called.
     pub fn persistent(mut self) -> Self {
         self.persistent = true;
         self
     }
 
-    /// Ends stale labs, then builds this one and starts its daemons. A lab that cannot be built leaves only its logs.
+    /// Removes stale labs, then builds this one and starts its daemons. After an error, only the
+    /// logs remain.
     pub fn start(self) -> Result<Lab, LabError> {
         if available()? == Privileges::NeedsUserNamespace {
             return Err(Unavailable::not_entered().into());
@@ -208,7 +210,7 @@ impl Builder {
         if self.switch.is_some() && plan.hosts.iter().any(|host| !host.place.others.is_empty()) {
             return Err(LabError::NeedsBridge);
         }
-        // Looked for before anything is made.
+        // Fail on a missing binary before building anything.
         let daemon = if self.daemons {
             Some(program(ATMD)?)
         } else {
@@ -226,7 +228,7 @@ impl Builder {
         Ok(lab)
     }
 
-    /// Writes the record before anything it speaks of exists.
+    /// Writes the record before creating anything, so that a later run can clean up.
     fn reserve(&self, plan: &Plan) -> Result<Lab, LabError> {
         let given = self.dir.as_deref().map(own_directory).transpose()?;
         let prefix = reserve_prefix()?;
@@ -239,7 +241,7 @@ impl Builder {
                 name: host.name.clone(),
                 namespace: format!("{prefix}-{}", host.name),
                 address: host.address,
-                // Locally administered, and readable: the address is in it.
+                // A locally administered MAC address that contains the IP address.
                 mac: [2, 0, a, b, c, d],
                 atm: host.atm,
                 server: host.server,
@@ -313,7 +315,7 @@ impl Builder {
                 Ok::<(), LabError>(())
             })??;
             let dir = record.host_dir(&host.name);
-            // What an earlier lab in this directory left must not be taken for this one's.
+            // Remove files left by an earlier lab in this directory.
             let _ = fs::remove_dir_all(&dir);
             fs::create_dir_all(&dir).map_err(LabError::io(format!("create {}", dir.display())))?;
             if let Some(written) = &host.written {
@@ -362,7 +364,8 @@ fn start_daemons(lab: &Lab, daemon: &Path) -> Result<(), LabError> {
     Ok(())
 }
 
-/// `dir`, absolute; refused if a living lab is in it, swept if a dead one is.
+/// Returns `dir` as an absolute path. Fails if a running lab uses it, and cleans up after a dead
+/// one.
 fn own_directory(dir: &Path) -> Result<PathBuf, LabError> {
     let dir = std::path::absolute(dir).map_err(LabError::io(format!("use {}", dir.display())))?;
     match Record::read(&dir.join(RECORD_FILE)) {
@@ -385,7 +388,7 @@ fn own_directory(dir: &Path) -> Result<PathBuf, LabError> {
     Ok(dir)
 }
 
-/// In a user namespace something has to keep it alive between two calls of `lab`.
+/// Starts the process that keeps a user namespace alive between calls of `lab`.
 fn anchor() -> Result<Option<Identity>, LabError> {
     if available()? != Privileges::UserNamespace {
         return Ok(None);

@@ -1,10 +1,10 @@
-//! Reading a configuration for the lab, and notes in its text.
+//! Parses a lab's configuration, and reads and writes marker comments in it.
 
 use conf::{Config, Severity, check, render};
 
 use super::error::PlanError;
 
-/// The configuration in `text`; `file` is its name in messages. Warnings are left to `atmd` and `atmctl`.
+/// Parses `text`, calling it `file` in errors. Ignores warnings.
 pub fn read_configuration(file: &str, text: &str) -> Result<Config, PlanError> {
     let checked = check(file, text);
     checked.config.ok_or_else(|| {
@@ -17,7 +17,7 @@ pub fn read_configuration(file: &str, text: &str) -> Result<Config, PlanError> {
     })
 }
 
-/// What the comment `# NAME ...` of a configuration says; `None`: there is none.
+/// Returns the value of the comment `# NAME VALUE`, if there is one.
 pub fn note<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     text.lines().find_map(|line| {
         line.strip_prefix("# ")?
@@ -26,7 +26,7 @@ pub fn note<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     })
 }
 
-/// The same configuration with the comment `# NAME VALUE` at its end, instead of the one it had.
+/// Returns `text` with the comment `# NAME VALUE` at its end, replacing any earlier one.
 pub fn with_note(text: &str, name: &str, value: &str) -> String {
     let others = text.lines().filter(|line| note(line, name).is_none());
     let others: String = others.map(|line| format!("{line}\n")).collect();

@@ -1,17 +1,17 @@
-//! What a machine must have so that packets come out of the tunnel on servers.
+//! Checks that the lab's servers can decapsulate tunnelled packets on this machine.
 
 use std::fs::OpenOptions;
 use std::io;
 use std::process::{Command, Stdio};
 
-/// Servers of a lab cannot take packets out of the tunnel here.
+/// The machine supports neither IPIP nor TUN devices.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "servers need a TUN device, and /dev/net/tun cannot be opened ({0}); run as root, or `chmod 0666 /dev/net/tun`"
 )]
 pub struct NoDecapsulation(#[source] io::Error);
 
-/// Servers take packets out of the tunnel by the kernel's ipip or through a TUN device; without either nothing arrives.
+/// Fails unless servers can decapsulate, with the kernel's ipip or through a TUN device.
 pub fn require_decapsulation() -> Result<(), NoDecapsulation> {
     let tun = OpenOptions::new()
         .read(true)
@@ -25,7 +25,7 @@ pub fn require_decapsulation() -> Result<(), NoDecapsulation> {
 
 /// Returns whether the kernel can create IPIP devices.
 pub fn kernel_has_ipip() -> bool {
-    // A namespace of its own: the attempt leaves nothing behind.
+    // Try it in a new namespace, which leaves nothing behind.
     Command::new("unshare")
         .args(["-n", "ip", "link", "add", "probe", "type", "ipip"])
         .args(["local", "127.0.0.1"])

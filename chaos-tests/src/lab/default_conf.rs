@@ -1,4 +1,5 @@
-//! The configuration of a lab that was given none: the mail cluster of `docs/examples`, for any number of ATMs and servers.
+//! A lab's default configuration: the mail cluster of `docs/examples`, for any number of ATMs and
+//! servers.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -11,27 +12,30 @@ use conf::{
 use super::configuration::read_configuration;
 use super::error::PlanError;
 
-/// A cluster has at most seven ATMs: more voters make every commit wait for more disks and tolerate no likelier fault.
+/// Most ATMs in a cluster. More voters slow every commit and add little fault tolerance.
 pub const ATMS_MAX: usize = 7;
 
-/// Servers of one lab: their addresses, .11 to .74, stay clear of the VIP (.100) and of the client (.200).
+/// Most servers in a lab. Their addresses, .11 to .74, avoid the VIP (.100) and the client (.200).
 pub const SERVERS_MAX: usize = 64;
 
-/// Clients, servers and ATMs each have one.
+/// Most networks in a lab: one each for clients, servers and ATMs.
 pub const NETWORKS_MAX: usize = 3;
 
-/// Port of the service `lines`, which every server offers: two sides that send each other numbered lines.
+/// Port of the service `lines`, which every server offers; see [`crate::lines`].
 pub const LINES_PORT: u16 = 7000;
 
-/// The example that everything but the number of hosts is taken from.
+/// The example that supplies everything but the number of hosts.
 const EXAMPLE: &str = include_str!("../../../docs/examples/three-atms.conf");
 
-/// Text of a `clusterserver.conf` with `atms` ATMs (10.1.0.1 …) and `servers` servers (10.1.0.11 …), VIP 10.1.0.100.
+/// Text of a `clusterserver.conf` with `atms` ATMs (10.1.0.1 …) and `servers` servers (10.1.0.11
+/// …), VIP 10.1.0.100.
 ///
-/// Servers offer what those of the example offer, in turn, and `lines`; the last one also what none before it did. Services
-/// are checked by a plain connect: the hosts of a lab have no agent programs installed.
+/// Servers offer what those of the example offer, in turn, and `lines`; the last one also what none
+/// before it did. Services are checked by a plain connect: the hosts of a lab have no agent
+/// programs installed.
 ///
-/// With two networks the servers are behind NAT in 172.16.0.0/24; with three the ATMs are 10.3.0.1 and so on.
+/// With two networks the servers are behind NAT in 172.16.0.0/24; with three the ATMs are 10.3.0.1
+/// and so on.
 pub fn default_configuration(
     atms: usize,
     servers: usize,

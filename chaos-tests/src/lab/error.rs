@@ -1,4 +1,4 @@
-//! What can go wrong in the lab, each with the way out in its text.
+//! The lab's errors.
 
 use std::error::Error;
 use std::io;
@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use super::privileges::Unavailable;
 
-/// A refusal or failure of the lab.
 #[derive(Debug, thiserror::Error)]
 pub enum LabError {
     #[error("no namespaces: {0}")]
@@ -99,7 +98,8 @@ pub enum LabError {
 }
 
 impl LabError {
-    /// Exit code of sysexits(3) for a program that ends with this error: 69 unavailable, 78 configuration, else 1.
+    /// Returns the exit code from sysexits(3): 69 if unavailable, 78 for a bad configuration,
+    /// otherwise 1.
     pub fn exit_code(&self) -> u8 {
         match self {
             Self::Unavailable(_) | Self::NoLab { .. } => 69,
@@ -129,14 +129,14 @@ impl LabError {
         }
     }
 
-    /// Wraps an [`io::Error`] for `map_err`; `what` reads after "cannot".
+    /// Wraps an [`io::Error`] for `map_err`. `what` follows the word "cannot" in the message.
     pub(crate) fn io(what: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
         let what = what.into();
         move |source| Self::Io { what, source }
     }
 }
 
-/// The text of `error` and of every cause that it does not tell by itself: a transparent layer repeats its cause.
+/// Formats `error` with its causes, skipping those that its message already includes.
 pub fn with_causes(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
@@ -150,7 +150,7 @@ pub fn with_causes(error: &dyn Error) -> String {
     text
 }
 
-/// Why a configuration cannot be laid out on one bridge.
+/// The reason why a configuration cannot be laid out as a lab.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
     #[error("the file is not valid:\n{0}")]

@@ -1,4 +1,4 @@
-//! A lab that is up: its hosts, the processes in them, its end.
+//! A running lab: its hosts, their processes, and its teardown.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -21,39 +21,39 @@ use super::teardown::{end, end_sessions, survived};
 use crate::switch::Switch;
 use crate::worker::lock;
 
-/// Processes recorded per lab: every host of the largest lab with two of them.
+/// Most processes recorded per lab: two for every host of the largest lab.
 pub const PROCESSES_MAX: usize = 256;
 
-/// A lab. Dropped by its owner it ends, unless it is persistent.
+/// A running lab. Dropping it in the process that built it tears it down, unless it is persistent.
 pub struct Lab {
     record: Mutex<Record>,
     children: Mutex<Vec<Child>>,
     /// `Some` in the process that built the lab.
     owned: Option<Owned>,
-    /// What connects the hosts, where it is not the bridge.
+    /// The userspace switch, if the lab has one.
     switch: OnceLock<Switch>,
 }
 
-/// What only the owner of a lab has.
+/// State that exists only in the process that built the lab.
 pub(crate) struct Owned {
-    /// Whether processes end with this one; not so where the lab is to persist once it is built.
+    /// Whether the lab's processes die with this one. False for a lab that will persist.
     pub(crate) binding: bool,
     pub(crate) spawner: Spawner,
     pub(crate) janitor: Option<Janitor>,
 }
 
 impl Lab {
-    /// Begins a lab with three ATMs and three servers.
+    /// Returns a builder, which defaults to three ATMs and three servers.
     pub fn builder() -> Builder {
         Builder::default()
     }
 
-    /// The lab whose record is in `dir`, built by another process.
+    /// Opens the lab that another process built in `dir`.
     pub fn open(dir: &Path) -> Result<Self, LabError> {
         let dir =
             std::path::absolute(dir).map_err(LabError::io(format!("use {}", dir.display())))?;
         let record = match Record::read(&dir.join(RECORD_FILE)) {
-            // The registry still knows a lab whose directory somebody has removed.
+            // The registry still lists a lab whose directory was deleted.
             Err(LabError::NoLab { .. }) => registered()
                 .into_iter()
                 .find(|r| r.dir == dir)
@@ -80,17 +80,16 @@ impl Lab {
         }
     }
 
-    /// A copy of what is recorded.
+    /// Returns a copy of the lab's record.
     pub fn record(&self) -> Record {
         lock(&self.record).clone()
     }
 
-    /// Its directory.
     pub fn dir(&self) -> PathBuf {
         lock(&self.record).dir.clone()
     }
 
-    /// Begins the names of its namespaces.
+    /// Returns the prefix of the lab's namespace names.
     pub fn prefix(&self) -> String {
         lock(&self.record).prefix.clone()
     }
@@ -105,7 +104,7 @@ impl Lab {
         lock(&self.record).virtual_addresses.clone()
     }
 
-    /// Gives the router `name` another path MTU; `None`: as large as its links carry.
+    /// Sets the path MTU of the router `name`; `None` removes the limit.
     pub fn set_path_mtu(&self, name: &str, mtu: Option<u16>) -> Result<(), LabError> {
         if let Some(mtu) = mtu {
             check_path_mtu(mtu)?;
@@ -113,7 +112,6 @@ impl Lab {
         network::set_path_mtu(lock(&self.record).host(name)?, mtu)
     }
 
-    /// The host called `name`.
     pub fn host(&self, name: &str) -> Result<Host<'_>, LabError> {
         let record = lock(&self.record).host(name)?.clone();
         Ok(Host::new(self, record))
@@ -205,7 +203,7 @@ impl Lab {
         Err(not_running(host, name, identity))
     }
 
-    /// Every living process of `host`: those that were started and what they started in turn.
+    /// Returns the live processes of `host`, including descendants.
     pub fn processes_of(&self, host: &str) -> Result<Vec<Identity>, LabError> {
         self.reap();
         let record = self.reread()?;
@@ -215,12 +213,12 @@ impl Lab {
         Ok(members(&leaders, &BTreeSet::from([namespace])))
     }
 
-    /// `kill -9` of the process `name` of `host`; it is gone when this returns.
+    /// Kills the process `name` of `host` with SIGKILL and waits until it is gone.
     pub fn kill(&self, host: &str, name: &str) -> Result<(), LabError> {
         self.kill_in(host, name, &BTreeSet::new())
     }
 
-    /// As [`Self::kill`], with all that it has started on `host`.
+    /// Like [`Self::kill`], but also kills its descendants on `host`.
     pub(crate) fn kill_all(&self, host: &str, name: &str) -> Result<(), LabError> {
         let namespace = namespace_inode(&self.record(), host)?;
         self.kill_in(host, name, &BTreeSet::from([namespace]))
@@ -242,7 +240,8 @@ impl Lab {
         survived(host, &survivors)
     }
 
-    /// Starts the process `name` of `host` again as it was started before, killing it first if it runs.
+    /// Starts the process `name` of `host` again as it was started before, killing it first if it
+    /// runs.
     pub fn restart(&self, host: &str, name: &str) -> Result<ProcessRecord, LabError> {
         match self.kill(host, name) {
             Ok(()) | Err(LabError::NotRunning { .. }) => {}
@@ -252,13 +251,13 @@ impl Lab {
         self.spawn(host, name, &old.argv, &old.env)
     }
 
-    /// What the process `name` of `host` is doing.
+    /// Returns the state of the process `name` of `host`.
     pub fn condition(&self, host: &str, name: &str) -> Result<Condition, LabError> {
         self.reap();
         Ok(self.reread()?.process(host, name)?.identity.condition())
     }
 
-    /// Ends the lab whoever built it, and whether or not it is persistent.
+    /// Tears the lab down, even if it is persistent or another process built it.
     pub fn down(mut self) {
         self.end();
     }
@@ -279,7 +278,7 @@ impl Lab {
         Ok(())
     }
 
-    /// The userspace switch that connects the hosts; `None`: the bridge does.
+    /// Returns the userspace switch, or `None` if the lab uses a bridge.
     pub fn switch(&self) -> Result<Option<&Switch>, LabError> {
         match self.switch.get() {
             None if lock(&self.record).switched => Err(LabError::SwitchElsewhere),
@@ -287,7 +286,7 @@ impl Lab {
         }
     }
 
-    /// Connects the hosts, whose links exist.
+    /// Starts the userspace switch. The links must exist already.
     pub(crate) fn start_switch(&self, seed: u64) -> Result<(), LabError> {
         let record = self.record();
         let ports: Vec<(String, String)> = record
@@ -296,7 +295,7 @@ impl Lab {
             .map(|host| (host.name.clone(), bridge_port(&host.name)))
             .collect();
         let switch = Switch::start(&record.switch(), &ports, seed)?;
-        // Called once, by the builder: there is none yet.
+        // The builder calls this only once.
         let _ = self.switch.set(switch);
         Ok(())
     }
@@ -315,7 +314,7 @@ impl Lab {
         lock(&self.children).retain_mut(|child| matches!(child.try_wait(), Ok(None)));
     }
 
-    /// Other processes (`lab fault --dir`) may start processes in the same lab: the record is read again under a lock.
+    /// Locks the record, which other processes such as `lab fault` may also change.
     fn lock_record(&self) -> Result<File, LabError> {
         let path = self.dir().join("lab.lock");
         let cannot = || LabError::io(format!("lock {}", path.display()));
@@ -336,7 +335,7 @@ impl Lab {
 
     fn end(&mut self) {
         let record = self.reread().unwrap_or_else(|_| self.record());
-        // Its sockets would keep the namespace.
+        // The switch's sockets would keep the namespace alive.
         drop(self.switch.take());
         end(&record, || self.reap());
         if let Some(janitor) = self.owned.take().and_then(|owned| owned.janitor) {
@@ -352,7 +351,7 @@ impl Drop for Lab {
         }
         if std::thread::panicking() {
             let dir = self.dir();
-            // The logs are what one wants to see after a failed test.
+            // Keep the logs of a failed test.
             eprintln!("lab: logs are kept in {}", dir.display());
             let mut record = lock(&self.record);
             record.dir_is_temporary = false;
@@ -364,7 +363,6 @@ impl Drop for Lab {
 
 /// The last lines of a file, for an error message.
 pub(crate) fn tail(path: &Path) -> String {
-    /// As many lines as one screen takes beside everything else.
     const LINES_MAX: usize = 10;
     let text = fs::read(path)
         .map(|b| String::from_utf8_lossy(&b).into_owned())
@@ -381,7 +379,7 @@ fn not_running(host: &str, process: &str, identity: Identity) -> LabError {
     }
 }
 
-/// By which number processes in the network namespace of `host` tell it.
+/// Returns the inode that identifies the network namespace of `host`.
 fn namespace_inode(record: &Record, host: &str) -> Result<u64, LabError> {
     let path = Path::new("/run/netns").join(&record.host(host)?.namespace);
     let cannot = LabError::io(format!("see {}", path.display()));

@@ -1,4 +1,4 @@
-//! One host of a lab: its identity, commands and processes in it.
+//! One host of a lab: its addresses, and running commands on it.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::os::unix::process::CommandExt as _;
@@ -17,7 +17,7 @@ use super::process::Signal;
 use super::record::{HostRecord, ProcessRecord};
 use super::spawn::{ATMD, Mode, command_in};
 
-/// Longest run of a command given to [`Host::exec`], in seconds: a test that hangs shall say so.
+/// Time limit for [`Host::exec`], so that a hanging test fails.
 pub const EXEC_SECONDS_MAX: u64 = 120;
 
 /// One host of a lab.
@@ -32,12 +32,10 @@ impl<'a> Host<'a> {
         Self { lab, record }
     }
 
-    /// Its name.
     pub fn name(&self) -> &str {
         &self.record.name
     }
 
-    /// Its network namespace.
     pub fn namespace(&self) -> &str {
         &self.record.namespace
     }
@@ -57,28 +55,28 @@ impl<'a> Host<'a> {
         self.record.mac
     }
 
-    /// Whether it is listed in the ATM pool.
+    /// Returns whether the host is in the ATM pool.
     pub fn is_atm(&self) -> bool {
         self.record.atm
     }
 
-    /// Whether it is listed under Servers.
+    /// Returns whether the host is listed under Servers.
     pub fn is_server(&self) -> bool {
         self.record.server
     }
 
-    /// Directory of its files and logs.
+    /// Returns the directory of the host's files and logs.
     pub fn dir(&self) -> PathBuf {
         self.lab.dir().join(&self.record.name)
     }
 
-    /// The socket of its Admin service, from the outside.
+    /// Returns the path of the host's admin socket, as seen from outside the host.
     pub fn admin_socket(&self) -> PathBuf {
         self.lab.record().sockets(self.name()).join("admin.sock")
     }
 
-    /// Runs a command to its end, at most [`EXEC_SECONDS_MAX`], and returns its outputs and status. On a host that is a machine
-    /// of its own it runs there.
+    /// Runs a command for at most [`EXEC_SECONDS_MAX`] and returns its output and status. If the
+    /// host is a machine, the command runs inside it.
     pub fn exec<S: AsRef<str>>(
         &self,
         argv: impl IntoIterator<Item = S>,
@@ -86,7 +84,7 @@ impl<'a> Host<'a> {
         self.exec_within(Duration::from_secs(EXEC_SECONDS_MAX), argv)
     }
 
-    /// Like [`Self::exec`], at most for `limit`; then the command and what it started in its process group are killed.
+    /// Like [`Self::exec`], but kills the command's process group after `limit`.
     pub fn exec_within<S: AsRef<str>>(
         &self,
         limit: Duration,
@@ -109,7 +107,8 @@ impl<'a> Host<'a> {
         std::thread::scope(|scope| {
             let watchdog = scope.spawn(move || {
                 let late = finished.recv_timeout(limit) == Err(RecvTimeoutError::Timeout);
-                // The child is not waited for before its pipes close, so the number of the group is still its own.
+                // The child is not reaped until its pipes close, so its group id cannot have been
+                // reused.
                 if late && let Some(group) = group {
                     let _ = kill_process_group(group, Signal::KILL);
                 }
@@ -128,7 +127,7 @@ impl<'a> Host<'a> {
         })
     }
 
-    /// What a command here writes to its standard output.
+    /// Runs a command and returns its standard output.
     pub fn said<S: AsRef<str>>(
         &self,
         argv: impl IntoIterator<Item = S>,
@@ -157,7 +156,7 @@ impl<'a> Host<'a> {
         ))
     }
 
-    /// `argv`, with what takes it into the machine that the host is, if it is one.
+    /// Prefixes `argv` with the command that enters the host's machine, if it has one.
     fn inside(&self, argv: Vec<String>) -> Result<Vec<String>, LabError> {
         Ok(match self.lab.machine(self.name())? {
             Some(machine) => machine.command(argv),
@@ -176,7 +175,7 @@ impl<'a> Host<'a> {
         self.lab.spawn(self.name(), name, &argv, env)
     }
 
-    /// Sends `signal` to its atmd.
+    /// Sends `signal` to the host's atmd.
     pub fn signal(&self, signal: Signal) -> Result<(), LabError> {
         self.lab.signal(self.name(), ATMD, signal)
     }
@@ -186,7 +185,7 @@ impl<'a> Host<'a> {
         netns::in_namespace(self.namespace(), work)
     }
 
-    /// Log of its process `name`.
+    /// Returns the log file of the process `name`.
     pub fn log(&self, name: &str) -> PathBuf {
         self.lab.record().log(self.name(), name)
     }

@@ -1,6 +1,6 @@
-//! Impairments of the network: what becomes of frames on their way from some hosts to others. Data, and the text for `nft`.
+//! Network impairments between sets of hosts, and the `nft` rules that implement them.
 //!
-//! Each impairment has a name of its own and a table of its own, so that several of them add up and each ends alone.
+//! Each named impairment has its own table, so several can be combined and removed separately.
 
 use std::fmt::Write as _;
 
@@ -11,49 +11,47 @@ use super::handle::Lab;
 use super::network::{self, bridge_port, bridge_ports, format_mac};
 use super::record::Record;
 
-/// Whole, in parts per million.
+/// 100 %, in parts per million.
 pub const PPM: u32 = 1_000_000;
 
-/// Most frames that may be duplicated, in parts per million: a copy may be copied again, so all of them would never end.
+/// Highest duplication rate. A copy may be duplicated again, so 100 % would never end.
 pub const DUPLICATE_PPM_MAX: u32 = 500_000;
 
-/// What happens to frames of some hosts.
+/// An effect on the frames from one set of hosts to another.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Impairment {
-    /// Hosts that send them.
     pub from: Vec<String>,
-    /// Hosts that they are on their way to.
     pub to: Vec<String>,
     pub frames: Frames,
-    /// What happens to these.
     pub effect: Effect,
 }
 
-/// Which frames suffer.
+/// Selects the frames that an impairment affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Frames {
     All,
-    /// Gratuitous ARP: sender and target are the same address (RFC 5227 §1.1 calls it an announcement).
+    /// Gratuitous ARP: sender and target are the same address (RFC 5227 §1.1 calls it an
+    /// announcement).
     Announcements,
-    /// Those whose packet is longer than so many bytes; large frames of the hosts' offloads count as they are.
+    /// Frames whose packet is longer than this many bytes. A GSO frame is measured unsegmented.
     LongerThan(u16),
 }
 
-/// What happens to a frame. Zero everywhere is nothing.
+/// Random effects on frames. The default has no effect.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Effect {
-    /// Lost, in parts per million.
+    /// Loss rate.
     pub drop_ppm: u32,
-    /// Delivered twice, in parts per million, at most [`DUPLICATE_PPM_MAX`].
+    /// Duplication rate, at most [`DUPLICATE_PPM_MAX`].
     pub duplicate_ppm: u32,
-    /// Later by so much, in us. Only with the userspace switch, like everything below.
+    /// Fixed delay. This and the fields below need the userspace switch.
     pub delay_us: u32,
-    /// Later by up to so much more, in us; the order stays.
+    /// Largest extra random delay. It does not reorder frames.
     pub jitter_us: u32,
-    /// Overtaken by those behind it, in parts per million.
+    /// Share of frames that are held back so that later ones overtake them.
     pub reorder_ppm: u32,
-    /// How long one that is overtaken is held back, in us.
+    /// How long such a frame is held back.
     pub reorder_us: u32,
 }
 
@@ -68,12 +66,12 @@ impl Effect {
         reorder_us: 0,
     };
 
-    /// Whether the bridge cannot do it.
+    /// Returns whether the effect needs the userspace switch.
     pub fn needs_switch(&self) -> bool {
         self.delay_us > 0 || self.jitter_us > 0 || self.reorder_ppm > 0
     }
 
-    /// Both at once: chances of losses and copies are independent, times add up.
+    /// Combines two effects. Probabilities are independent, and delays add up.
     pub fn and(self, other: Self) -> Self {
         Self {
             drop_ppm: either(self.drop_ppm, other.drop_ppm),
@@ -86,7 +84,7 @@ impl Effect {
     }
 }
 
-/// The chance of one of two independent events, in parts per million.
+/// Returns the probability of at least one of two independent events, in parts per million.
 fn either(one: u32, other: u32) -> u32 {
     let whole = u64::from(PPM);
     let miss = |ppm: u32| whole.saturating_sub(u64::from(ppm));
@@ -104,7 +102,7 @@ impl Impairment {
         }
     }
 
-    /// The same in the other direction.
+    /// Returns the impairment for the opposite direction.
     pub fn reversed(&self) -> Self {
         Self {
             from: self.to.clone(),
@@ -115,7 +113,7 @@ impl Impairment {
 }
 
 impl Lab {
-    /// Puts `impairments` in place as `name`, instead of what was there under this name. Those of other names stay.
+    /// Applies `impairments` under `name`, replacing any of that name.
     pub fn impair(&self, name: &str, impairments: &[Impairment]) -> Result<(), LabError> {
         check_name(name)?;
         let record = self.record();
@@ -141,7 +139,7 @@ impl Lab {
         )
     }
 
-    /// Ends what [`Self::impair`] put in place as `name`; no error if there is nothing.
+    /// Removes the impairments called `name`, if there are any.
     pub fn unimpair(&self, name: &str) -> Result<(), LabError> {
         check_name(name)?;
         if let Some(switch) = self.switch()? {
@@ -155,7 +153,7 @@ impl Lab {
         }
     }
 
-    /// Takes the carrier of the link of `host` away, or gives it back.
+    /// Sets the carrier of all links of `host` up or down.
     pub fn set_carrier(&self, host: &str, up: bool) -> Result<(), LabError> {
         let record = self.record();
         network::set_carrier(&record, &[record.host(host)?], up)
@@ -167,7 +165,7 @@ impl Lab {
         network::set_carrier_of(&record, record.host(host)?, interface, up)
     }
 
-    /// Ends every cut and every impairment, and revives every link.
+    /// Removes all impairments and brings all links up.
     pub fn heal_network(&self) -> Result<(), LabError> {
         let record = self.record();
         for name in self.impaired()? {
@@ -177,7 +175,7 @@ impl Lab {
         network::set_carrier(&record, &all, true)
     }
 
-    /// Names of what is in place.
+    /// Returns the names of the impairments in effect.
     pub fn impaired(&self) -> Result<Vec<String>, LabError> {
         if let Some(switch) = self.switch()? {
             return Ok(switch.impaired());
@@ -192,7 +190,7 @@ impl Lab {
     }
 }
 
-/// Begins the name of every table of an impairment.
+/// Prefix of the impairments' table names.
 const TABLE: &str = "i_";
 
 fn check_name(name: &str) -> Result<(), LabError> {
@@ -207,12 +205,13 @@ fn check_name(name: &str) -> Result<(), LabError> {
     }
 }
 
-/// What `nft list tables` says of the bridge.
+/// Returns the output of `nft list tables` in the bridge's namespace.
 fn tables(record: &Record) -> Result<String, LabError> {
     network::in_namespace(&record.switch(), "nft", &["list", "tables"])
 }
 
-/// Deletes those tables of `name` that are `there`. The others are not named: a kernel without their family would refuse it all.
+/// Returns commands that delete the tables of `name` listed in `there`. Naming a missing table
+/// would fail the whole batch on a kernel without its family.
 fn removal(name: &str, there: &str) -> String {
     let mut text = String::new();
     for family in ["bridge", "netdev"] {
@@ -224,8 +223,8 @@ fn removal(name: &str, there: &str) -> String {
     text
 }
 
-/// Losses are decided in the bridge, copies where a frame leaves for its receiver: behind the bridge, so that what is lost
-/// is not copied.
+/// Returns the rules. Frames are dropped in the bridge and duplicated at egress, so a dropped frame
+/// is never duplicated.
 fn ruleset(record: &Record, name: &str, impairments: &[Impairment], there: &str) -> String {
     let mut text = removal(name, there);
     let _ = write!(
@@ -257,7 +256,7 @@ fn ruleset(record: &Record, name: &str, impairments: &[Impairment], there: &str)
     text
 }
 
-/// The rules that copy what goes to a host, by host.
+/// Returns the duplication rules for each receiving host.
 fn copies(record: &Record, impairments: &[Impairment]) -> Vec<(String, String)> {
     let mut chains: Vec<(String, String)> = Vec::new();
     for impairment in impairments {
@@ -284,7 +283,7 @@ fn copies(record: &Record, impairments: &[Impairment]) -> Vec<(String, String)> 
     chains
 }
 
-/// Those of all interfaces.
+/// Returns the bridge ports of all interfaces of `hosts` as an nft set.
 fn ports(record: &Record, hosts: &[String]) -> Option<String> {
     let known = hosts.iter().filter_map(|name| record.host(name).ok());
     let ports: Vec<String> = known
@@ -294,7 +293,8 @@ fn ports(record: &Record, hosts: &[String]) -> Option<String> {
     (!ports.is_empty()).then(|| format!("{{ {} }}", ports.join(", ")))
 }
 
-/// One match for each rule that is needed; nft cannot compare two fields of a frame with one another.
+/// Returns one match per rule needed. nft cannot compare two fields of a frame, so gratuitous ARP
+/// takes one per VIP.
 fn match_of(record: &Record, frames: Frames) -> Vec<String> {
     match frames {
         Frames::All => vec![String::new()],
@@ -307,7 +307,7 @@ fn match_of(record: &Record, frames: Frames) -> Vec<String> {
     }
 }
 
-/// `None`: never.
+/// Returns the match for a probability, or `None` if it is zero.
 fn chance(ppm: u32) -> Option<String> {
     match ppm {
         0 => None,

@@ -14,7 +14,8 @@ use super::plan::KEY_FILE;
 const VALID: Duration = Duration::from_hours(365 * 24);
 
 impl Lab {
-    /// Gives each ATM this authority, and each server a key of it, in place of what they had.
+    /// Installs this authority on each ATM and a key issued by it on each server, replacing their
+    /// keys.
     pub fn give_keys(&self, authority: &Authority) -> Result<(), LabError> {
         let hosts = self.record().hosts;
         hosts
@@ -22,7 +23,7 @@ impl Lab {
             .try_for_each(|host| self.give_key(&host.name, authority, VALID))
     }
 
-    /// The same for one host. The key of a server is valid for this long.
+    /// Like [`Self::give_keys`], for one host and with a given validity for a server's key.
     pub fn give_key(
         &self,
         host: &str,
@@ -44,7 +45,7 @@ impl Lab {
         fs::rename(&new, &path).map_err(LabError::io(format!("make {}", path.display())))
     }
 
-    /// A person's key.
+    /// Issues a key for a user.
     pub fn key_of(
         &self,
         authority: &Authority,

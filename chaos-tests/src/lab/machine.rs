@@ -1,8 +1,9 @@
-//! A host that is a machine of its own: besides its network it has its own files, processes and host name.
+//! Machines: hosts that also have their own file system, processes and host name.
 //!
-//! Its first process lays an overlay over the file system of the real machine: it starts as a copy of it, and what is written
-//! there nobody else sees. What was written stays in the host's directory, so [`Lab::power_off`] is a power cut with a disk that
-//! survives it, and [`Lab::start_machine`] starts from that disk. Needs root: users and owners are those of the real machine.
+//! A machine's init process mounts an overlay on the real file system, so it starts as a private
+//! copy. Its writes go to the host's directory. [`Lab::power_off`] therefore acts as a power cut,
+//! and [`Lab::start_machine`] boots from the same disk. Machines need root, because they use the
+//! real machine's users.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,28 +15,26 @@ use super::handle::{Lab, tail};
 use super::process::{Condition, Identity};
 use super::spawn::program;
 
-/// Name of the first process of a machine, as a process of the lab.
+/// The lab's name for a machine's init process.
 pub const MACHINE: &str = "machine";
 
-/// What its first process runs.
 const INIT: &str = include_str!("machine.sh");
 
-/// What it says when it is ready.
+/// The line that the init process prints when it is ready.
 const READY: &str = "machine ready";
 
-/// Mounting an overlay and running the set-up takes some hundred milliseconds; a loaded computer a multiple.
+/// Time limit for booting, which takes under a second on an idle computer.
 const START_MAX: Duration = Duration::from_secs(60);
 
-/// Between two looks at its log.
 const LOOK: Duration = Duration::from_millis(5);
 
-/// How a machine shall be.
+/// The settings of a machine.
 #[derive(Clone, Debug, Default)]
 pub struct MachineSpec {
     pub hostname: String,
-    /// Directories of the real machine that it sees at another place: what is there, where.
+    /// Bind mounts, as pairs of a real directory and its path in the machine.
     pub binds: Vec<(PathBuf, PathBuf)>,
-    /// Run by a shell in it each time it starts; it is ready when this has ended well.
+    /// A shell script that runs at every boot. The machine is ready when it succeeds.
     pub setup: String,
 }
 
@@ -47,14 +46,14 @@ pub(crate) struct Machine {
 }
 
 impl Machine {
-    /// `argv` as a command that runs in it.
+    /// Wraps `argv` so that it runs inside the machine.
     pub(crate) fn command(self, argv: Vec<String>) -> Vec<String> {
         let pid = self.holder.pid;
         let mut words = vec![
             "nsenter".to_owned(),
             format!("--mount=/proc/{pid}/ns/mnt"),
             format!("--uts=/proc/{pid}/ns/uts"),
-            // Its own process namespace is the one of its children.
+            // The machine's PID namespace is that of the holder's children.
             format!("--pid=/proc/{pid}/ns/pid_for_children"),
             "--".to_owned(),
         ];
@@ -64,7 +63,7 @@ impl Machine {
 }
 
 impl Lab {
-    /// Makes `host` a machine of its own, or switches it on again with the disk it had.
+    /// Boots `host` as a machine, reusing its disk if it has one.
     pub fn start_machine(&self, host: &str, spec: &MachineSpec) -> Result<(), LabError> {
         let record = self.record();
         let dir = record.host_dir(host);
@@ -77,7 +76,8 @@ impl Lab {
         }
         let said_before = fs::read(&log).map_or(0, |bytes| bytes.len());
         let mut argv: Vec<String> = [
-            // The kernel ends all of it when this process ends, and this one when the lab's owner does.
+            // The kernel kills the machine when this process exits, and this process when the lab's
+            // owner does.
             "unshare",
             "--mount",
             "--uts",
@@ -117,13 +117,13 @@ impl Lab {
         }
     }
 
-    /// `kill -9` of everything that runs on the machine `host`; all of it is gone when this returns, and the disk is as it was.
+    /// Kills every process of the machine `host` and waits until they are gone. Its disk survives.
     pub fn power_off(&self, host: &str) -> Result<(), LabError> {
-        // Its first process is one that was started, and ends last of all that are in its namespace.
+        // The init process is the last in its namespace to exit.
         self.kill_all(host, MACHINE)
     }
 
-    /// The machine that `host` is, if it is one and runs.
+    /// Returns the running machine of `host`, if it has one.
     pub(crate) fn machine(&self, host: &str) -> Result<Option<Machine>, LabError> {
         let record = self.record();
         match record.process(host, MACHINE) {

@@ -9,9 +9,9 @@
 //! # Ok(()) }
 //! ```
 //!
-//! Invariant: what a lab makes carries its prefix or stands in its record, and ends with its owner: at drop, by its
-//! janitor when the owner is killed, at the latest when the next lab starts. Only labs of `lab up` persist. Nothing else
-//! on the machine is touched.
+//! Invariant: what a lab makes carries its prefix or stands in its record, and ends with its owner:
+//! at drop, by its janitor when the owner is killed, at the latest when the next lab starts. Only
+//! labs of `lab up` persist. Nothing else on the machine is touched.
 
 mod builder;
 mod configuration;

@@ -1,4 +1,4 @@
-//! Running Rust code inside a host's network namespace.
+//! Runs Rust code inside a host's network namespace.
 
 use std::cell::Cell;
 use std::fs::File;
@@ -14,7 +14,8 @@ use super::error::LabError;
 
 /// Runs `work` on a thread that has entered the network namespace called `namespace`.
 ///
-/// Sockets opened by `work` stay in that namespace wherever they are used afterwards. Panics of `work` go on in the caller.
+/// Sockets opened by `work` stay in that namespace wherever they are used afterwards. Panics of
+/// `work` go on in the caller.
 pub fn in_namespace<T: Send>(
     namespace: &str,
     work: impl FnOnce() -> T + Send,
@@ -30,7 +31,8 @@ pub fn in_namespace<T: Send>(
     })
 }
 
-/// Opens connections to `to` from the network namespace `namespace`, on any thread that does nothing else: it stays there.
+/// Returns a function that connects to `to` from `namespace`. It moves the calling thread there for
+/// good.
 pub fn connector(
     namespace: &str,
     to: SocketAddr,
@@ -49,7 +51,7 @@ pub fn connector(
     }
 }
 
-/// Moves the calling thread for good.
+/// Moves the calling thread into `namespace` for good.
 pub(crate) fn enter(namespace: &str) -> Result<(), LabError> {
     let path = Path::new("/run/netns").join(namespace);
     let file = File::open(&path).map_err(LabError::io(format!("open {}", path.display())))?;

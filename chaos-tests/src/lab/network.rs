@@ -1,4 +1,4 @@
-//! Namespaces, links, the bridge and its filters: texts for `ip -batch` and `nft -f -`, and running them.
+//! Creates namespaces, links, bridges and filters with `ip -batch` and `nft -f -`.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -30,7 +30,7 @@ pub(crate) fn build(record: &Record) -> Result<(), LabError> {
         let observes = observing(record).is_some_and(|client| client.name == host.name);
         ip_batch(Some(&host.namespace), &host_settings(host, ipv6, observes))?;
         if record.switched && host.atm {
-            // The switch reads packet sockets, which cannot describe an uncut frame in a tunnel.
+            // The switch reads packet sockets, which cannot describe a tunnelled GSO frame.
             ip_batch(Some(&host.namespace), "link set eth0 gso_max_segs 1\n")?;
         }
         if host.place.path_mtu.is_some() {
@@ -44,7 +44,7 @@ pub(crate) fn build(record: &Record) -> Result<(), LabError> {
     Ok(())
 }
 
-/// Removes the namespaces; links and filters go with them. Missing ones are no error.
+/// Removes the namespaces, and with them all links and filters. Ignores missing ones.
 pub(crate) fn destroy(record: &Record) {
     for namespace in record.namespaces() {
         let _ = tool("ip")
@@ -86,7 +86,8 @@ fn creation(record: &Record) -> String {
         );
     }
     for host in &record.hosts {
-        // One Ethernet address for all of them, as VLANs of one card have it: a host is known by it on every network.
+        // All interfaces share one MAC address, like VLANs on one card, so it identifies the host
+        // on every network.
         for (port, (interface, _)) in bridge_ports(host).zip(host.place.interfaces()) {
             let _ = writeln!(
                 batch,
@@ -107,7 +108,7 @@ fn creation(record: &Record) -> String {
 }
 
 fn switch_settings(record: &Record) -> String {
-    // A switch has no address of its own, so none is generated for its ports: they stay silent.
+    // Disable IPv6 address generation on the switch's ports, so that they send nothing.
     let mut batch = String::new();
     for bridge in bridges(record) {
         let _ = writeln!(
@@ -150,8 +151,8 @@ fn bridges(record: &Record) -> BTreeSet<&'static str> {
         .collect()
 }
 
-/// No duplicate address detection: the plan gives no address twice, and a link-local address that is still tentative keeps a
-/// router from asking for its neighbours for a second or two.
+/// Disables duplicate address detection. The plan has no duplicates, and a tentative link-local
+/// address blocks a router's neighbour discovery for a second or two.
 fn trust_own_addresses(host: &HostRecord) -> Result<(), LabError> {
     netns::in_namespace(&host.namespace, || {
         let interfaces = host.place.interfaces().map(|(name, _)| name);
@@ -205,8 +206,8 @@ fn host_settings(host: &HostRecord, ipv6: bool, observes: bool) -> String {
     batch
 }
 
-/// Lets a router pass packets of at most `mtu` bytes on. The links stay as they are: only its routes to the two networks know,
-/// so it is the router that says so, as it would before a narrower link in between.
+/// Limits the packets that a router forwards to `mtu` bytes. Only its routes change, so it sends
+/// the ICMP errors as if a narrower link followed.
 pub(crate) fn set_path_mtu(host: &HostRecord, mtu: Option<u16>) -> Result<(), LabError> {
     let Some((_, second)) = host.place.others.first().filter(|_| host.place.router) else {
         return Err(LabError::NotARouter(host.name.clone()));
@@ -217,7 +218,7 @@ pub(crate) fn set_path_mtu(host: &HostRecord, mtu: Option<u16>) -> Result<(), La
         let (mut limit, mut locked) = (String::new(), String::new());
         if let Some(mtu) = mtu {
             limit = format!(" mtu {mtu}");
-            // The kernel looks at the MTU of an IPv6 route only if it is locked; else forwarding goes by that of the link.
+            // IPv6 forwarding uses a route's MTU only if it is locked.
             locked = format!(" mtu lock {mtu}");
         }
         let _ = writeln!(batch, "route replace {v4} dev {interface}{limit}");
@@ -241,7 +242,8 @@ table netdev observer {
 }
 ";
 
-/// Copies what ATMs send to the observer. The hook runs before the bridge, so frames of a cut port are copied as well.
+/// Copies what ATMs send to the observer. The hook runs before the bridge, so frames of a cut port
+/// are copied as well.
 fn mirror(record: &Record) -> String {
     let mut text = String::from("\ntable netdev mirror {\n");
     for host in record.hosts.iter().filter(|h| h.atm) {
@@ -258,7 +260,7 @@ fn mirror(record: &Record) -> String {
     text
 }
 
-/// Carrier of each host, on all its interfaces: the other ends of its links go down, or up again.
+/// Sets the carrier of all interfaces of `hosts`, by setting the bridge's ends up or down.
 pub(crate) fn set_carrier(
     record: &Record,
     hosts: &[&HostRecord],
@@ -292,20 +294,20 @@ pub(crate) fn set_carrier_of(
     )
 }
 
-/// How a host is connected.
+/// The state of a host's link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Link {
     Up,
-    /// To nobody; its carrier stays.
+    /// All frames are dropped, but the carrier is up.
     Cut,
-    /// To nobody, and it sees no carrier.
+    /// The carrier is down.
     Down,
-    /// To everybody but the other ATMs.
+    /// Frames to and from the other ATMs are dropped.
     CutPeers,
 }
 
-/// How every host of `record` is connected, in the record's order; `impaired` are the names of its impairments.
+/// Returns the link state of each host of `record`. `impaired` names the impairments in effect.
 pub(crate) fn links(record: &Record, impaired: &[String]) -> Result<Vec<Link>, LabError> {
     let listed = in_namespace(&record.switch(), "ip", &["-json", "link"])?;
     let ports: Vec<serde_json::Value> = serde_json::from_str(&listed).unwrap_or_default();
@@ -333,7 +335,7 @@ pub(crate) fn links(record: &Record, impaired: &[String]) -> Result<Vec<Link>, L
     Ok(record.hosts.iter().map(link).collect())
 }
 
-/// Six bytes as `02:00:0a:01:00:01`.
+/// Formats a MAC address as `02:00:0a:01:00:01`.
 pub fn format_mac(mac: [u8; 6]) -> String {
     mac.map(|byte| format!("{byte:02x}")).join(":")
 }
@@ -372,7 +374,7 @@ fn run(program: &str, args: &[&str], input: &str) -> Result<String, LabError> {
         .spawn()
         .map_err(cannot_run())?;
     if let Some(mut stdin) = child.stdin.take() {
-        // A command that gave up early closes its input; its exit status tells the story.
+        // The write fails if the command exits early; its status reports why.
         let _ = stdin.write_all(input.as_bytes());
     }
     let output = child.wait_with_output().map_err(cannot_run())?;

@@ -1,7 +1,8 @@
-//! Where in the lab a host stands: its segment, its further addresses, its routes; and the IPv6 twin of every address. Pure.
+//! A host's place in the network (segment, extra addresses and routes), and the IPv6 twin of each
+//! IPv4 address. No I/O.
 //!
-//! Invariant: a host's IPv6 addresses are the twins of its IPv4 addresses, so whatever is laid out for one version holds for
-//! the other.
+//! Invariant: a host's IPv6 addresses are the twins of its IPv4 addresses, so one layout serves
+//! both versions.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::Path;
@@ -14,29 +15,28 @@ pub const PREFIX_LENGTH_V6: u8 = 64;
 /// First part of every IPv6 address of the lab: a unique local one (RFC 4193 section 3.1, L = 1).
 const ULA: u16 = 0xfd00;
 
-/// Smallest and largest path MTU that a router of the lab can be given: every IPv6 link carries the one (RFC 8200 section 5),
-/// an ordinary Ethernet link no more than the other.
+/// Smallest path MTU of a lab's router: the IPv6 minimum (RFC 8200 section 5).
 pub const PATH_MTU_MIN: u16 = 1280;
-/// See [`PATH_MTU_MIN`].
+/// Largest path MTU of a lab's router: that of ordinary Ethernet.
 pub const PATH_MTU_MAX: u16 = 1500;
 
 /// An Ethernet network of the lab: one bridge.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Segment {
-    /// ATMs, the servers without a router before them, NAT servers in their own subnet.
+    /// The ATMs, and the servers that are not behind a router, including NAT servers.
     #[default]
     Cluster,
     /// Clients behind a router.
     Clients,
     /// Servers behind a router, or behind the ATMs.
     Servers,
-    /// ATMs alone: consensus.
+    /// The ATMs' own network for Raft.
     Peers,
 }
 
 impl Segment {
-    /// Name of its bridge, in the namespace of the switch.
+    /// Returns the name of the segment's bridge.
     pub(crate) fn bridge(self) -> &'static str {
         match self {
             Self::Cluster => "br0",
@@ -58,7 +58,7 @@ impl Network {
         Self([a, b, c])
     }
 
-    /// Its host number `host`.
+    /// Returns the address with the host part `host`.
     pub fn host(self, host: u8) -> Ipv4Addr {
         let [a, b, c] = self.0;
         Ipv4Addr::new(a, b, c, host)
@@ -74,16 +74,16 @@ impl Network {
     }
 }
 
-/// A route by way of a host of the same network, for both IP versions.
+/// A route through a host on the same network, for both IP versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Route {
-    /// Where to; `None`: everywhere else.
+    /// The destination, or `None` for the default route.
     pub to: Option<Network>,
-    /// The next hop; its twin for IPv6.
+    /// The next hop. IPv6 uses its twin.
     pub via: Ipv4Addr,
 }
 
-/// What a host has besides its address on `eth0`.
+/// A host's network settings, apart from the address of `eth0`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Place {
@@ -93,16 +93,16 @@ pub struct Place {
     pub further: Vec<Ipv4Addr>,
     /// Segments and addresses of `eth1` and so on.
     pub others: Vec<(Segment, Ipv4Addr)>,
-    /// The host passes packets on.
+    /// Whether the host forwards packets.
     pub router: bool,
     pub routes: Vec<Route>,
-    /// Of a router: the largest packet that it passes on, in bytes, in both directions; a larger one is answered with the ICMP
-    /// error that says so. `None`: as large as its links carry.
+    /// The largest packet that a router forwards, in bytes. Larger ones get an ICMP error. `None`
+    /// sets no extra limit.
     pub path_mtu: Option<u16>,
 }
 
 impl Place {
-    /// Each interface with its segment; its addresses are the host's, and those of `others`.
+    /// Returns the name and segment of each interface.
     pub(crate) fn interfaces(&self) -> impl Iterator<Item = (String, Segment)> {
         let others = self.others.iter().map(|(segment, _)| *segment);
         let all = std::iter::once(self.segment).chain(others);
@@ -110,12 +110,13 @@ impl Place {
     }
 }
 
-/// Whether the machine's kernel has IPv6; without it the lab is an IPv4 one.
+/// Returns whether the kernel has IPv6. Without it, the lab uses only IPv4.
 pub fn has_ipv6() -> bool {
     Path::new("/proc/net/if_inet6").exists()
 }
 
-/// The IPv6 address that goes with `address`: `fd00:10:1::11` for `10.1.0.11`. Each byte's decimal digits stand as they are.
+/// Returns the IPv6 twin of `address`, which keeps its decimal digits: `fd00:10:1::11` for
+/// `10.1.0.11`.
 pub fn twin(address: Ipv4Addr) -> Ipv6Addr {
     let [a, b, c, d] = address.octets().map(spelled);
     Ipv6Addr::new(ULA, a, b, c, 0, 0, 0, d)

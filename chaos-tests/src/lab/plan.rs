@@ -1,7 +1,7 @@
-//! The hosts a configuration asks for: names, addresses, roles. Pure.
+//! Derives a lab's hosts, with their names, addresses and roles, from a configuration. No I/O.
 //!
-//! Invariant: no two hosts share an address, no host has a VIP, and all of it lies in one /24: all but NAT servers, which are in
-//! that of their gateway, and what stands behind a router.
+//! Invariant: no two hosts share an address, and no host has a VIP. All are in one /24, except NAT
+//! servers, which are in their gateway's, and hosts behind a router.
 
 mod addresses;
 
@@ -25,17 +25,18 @@ pub const PEER_PORT: u16 = 7410;
 /// The keys of a host, in its directory.
 pub(crate) const KEY_FILE: &str = "cluster.key";
 
-/// Host part of the first ATM, server, VIP and of the client, where the file gives names instead of addresses.
+/// Host part of the first ATM, server, VIP and of the client, where the file gives names instead of
+/// addresses.
 const FIRST_ATM: u8 = 1;
 const FIRST_SERVER: u8 = 11;
 const FIRST_VIP: u8 = 100;
 const CLIENT: u8 = 200;
 const ROGUE: u8 = 201;
 
-/// Host part of the first host that has no part in the cluster: right behind a few servers.
+/// Host part of the first host outside the cluster.
 const FIRST_FURTHER: u8 = 31;
 
-/// Host part of a router's addresses: before the servers on the cluster's side, and everywhere else.
+/// Host part of the servers' router on the cluster's side.
 const SERVER_ROUTER: u8 = 253;
 const ROUTER: u8 = 254;
 
@@ -54,7 +55,7 @@ pub const CLIENT_ROUTER_NAME: &str = "router";
 /// Name of the router between the cluster and the servers.
 pub const SERVER_ROUTER_NAME: &str = "srouter";
 
-/// What there is besides the hosts of the configuration.
+/// The parts of a lab that the configuration does not describe.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Surroundings {
     /// The host `client`.
@@ -63,8 +64,8 @@ pub struct Surroundings {
     pub client_router: Option<Router>,
     /// A router between the cluster and the servers in another network than the ATMs'.
     pub server_router: Option<Router>,
-    /// How many interfaces each ATM has, up to 3: on the clients' network, on that of servers behind NAT, and on
-    /// one where the ATMs are alone.
+    /// Interfaces per ATM, up to 3: for the clients' network, the NAT servers' network, and the
+    /// ATMs' own.
     pub ifaces: usize,
 }
 
@@ -75,22 +76,21 @@ pub struct Router {
     pub path_mtu: Option<u16>,
 }
 
-/// Everything that has to be built for one configuration.
+/// The layout of a lab for one configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
-    /// The hosts: ATMs, servers that are no ATMs, the client, the rogue.
+    /// The hosts: ATMs, other servers, the client and the rogue.
     pub hosts: Vec<HostPlan>,
     /// IPv4 addresses of the virtual hosts, in file order.
     pub vips: Vec<Ipv4Addr>,
-    /// `Gateway` of the NAT block: the active ATM has it as well.
+    /// `Gateway` of the NAT block, which the active ATM also owns.
     pub gateway: Option<Ipv4Addr>,
     /// All addresses of the virtual hosts, in file order.
     pub virtual_addresses: Vec<IpAddr>,
-    /// What each name in the file resolves to.
+    /// The address of each name in the configuration.
     pub names: BTreeMap<String, Ipv4Addr>,
 }
 
-/// One host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostPlan {
     /// `atm1`, `serv1`, `client`.
@@ -100,14 +100,14 @@ pub struct HostPlan {
     /// Listed in the ATM pool.
     pub atm: bool,
     pub server: bool,
-    /// The host as the file writes it; `None` for the client and the rogue.
+    /// The host's name in the configuration; `None` for the client and the rogue.
     pub written: Option<String>,
     /// Its segment, further addresses and routes.
     pub place: Place,
 }
 
 impl Plan {
-    /// Lays `config` out, in one network; see [`Self::within`].
+    /// Lays `config` out in one network; see [`Self::within`].
     pub fn new(config: &Config, client: bool) -> Result<Self, PlanError> {
         Self::within(
             config,
@@ -118,10 +118,11 @@ impl Plan {
         )
     }
 
-    /// Lays `config` out: the n-th ATM is `atm<n>`, the n-th server `serv<n>`, unless it is one of the ATMs.
+    /// Lays `config` out. The n-th ATM is `atm<n>`, and the n-th server is `serv<n>` unless it is
+    /// also an ATM.
     ///
-    /// A server in the network of the NAT block's `Gateway` has that one as its default route and nothing else; with a router
-    /// before the servers, those in another network than the ATMs' stand behind it.
+    /// A server in the network of the NAT `Gateway` uses it as its only route. If there is a server
+    /// router, servers outside the ATMs' network go behind it.
     pub fn within(config: &Config, surroundings: &Surroundings) -> Result<Self, PlanError> {
         let mut addresses = Addresses::of_literals(config, surroundings)?;
         let mut plan = Self {
@@ -209,7 +210,7 @@ impl Plan {
         Ok(())
     }
 
-    /// Says of each host where it stands and how it reaches the others.
+    /// Assigns each host its segment and routes.
     fn give_places(
         &mut self,
         addresses: &Addresses,
@@ -218,7 +219,7 @@ impl Plan {
         let cluster = addresses.network;
         let out = |to, via| Route { to, via };
         let towards_clients = addresses.clients.map(|_| out(None, cluster.host(ROUTER)));
-        // With nothing else to go to, the servers' router is the default: what only knows that one gets there as well.
+        // If the servers' router is the only router, it is the default gateway.
         let only = addresses.clients.is_none();
         let towards_servers = addresses
             .servers
@@ -248,7 +249,7 @@ impl Plan {
                 place.routes.extend(towards_servers);
             }
         }
-        // Each ATM has a foot in the subnet of the NAT servers, as their neighbour.
+        // Each ATM gets an address in the NAT servers' subnet.
         if let Some(gateway) = addresses.gateway.filter(|g| Network::of(*g) != cluster) {
             let atms = self.hosts.iter_mut().filter(|host| host.atm);
             for (n, atm) in (FIRST_ATM_IN_SUBNET..).zip(atms) {
@@ -270,7 +271,7 @@ impl Plan {
         if surroundings.ifaces > 2 {
             let atms = self.hosts.iter_mut().filter(|host| host.atm);
             for (n, atm) in (FIRST_ATM..).zip(atms) {
-                // Consensus is on eth0, whose address stands in AtmPool.
+                // Raft uses eth0, whose address is in AtmPool.
                 atm.place.segment = Segment::Peers;
                 atm.place
                     .others
@@ -304,7 +305,7 @@ impl Plan {
     fn add_neighbour(&mut self, name: &str, first: u8) -> Result<(), PlanError> {
         let hosts = self.hosts.iter().map(|host| host.address);
         let taken: Vec<Ipv4Addr> = hosts.chain(self.vips.iter().copied()).collect();
-        // The first host is an ATM: its network is the cluster's, and its routes are right for a neighbour.
+        // The first host is an ATM, so its network and routes suit a neighbour.
         let network = taken.first().map_or(DEFAULT_NETWORK, |a| Network::of(*a));
         let routes = self.hosts.first().map(|host| host.place.routes.clone());
         let address = (first..=254)
@@ -400,7 +401,7 @@ pub fn atmd_toml(
     )
 }
 
-/// Whether a router of the lab can have this path MTU.
+/// Fails unless `mtu` is a valid path MTU for a lab's router.
 pub(crate) fn check_path_mtu(mtu: u16) -> Result<(), PlanError> {
     if (PATH_MTU_MIN..=PATH_MTU_MAX).contains(&mtu) {
         return Ok(());

@@ -1,4 +1,4 @@
-//! Whether this process can have network namespaces, and how to get them without root.
+//! Detects whether this process can create network namespaces, and gets them without root.
 
 use std::env;
 use std::ffi::OsString;
@@ -19,18 +19,18 @@ const PROGRAMS: [(&str, &str); 6] = [
     ("mount", "mount"),
 ];
 
-/// How namespaces can be had.
+/// How this process can create namespaces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Privileges {
     /// Root of the machine, or of a container that may make namespaces.
     Root,
     /// Already inside a user namespace made for the lab.
     UserNamespace,
-    /// Not yet: the process has to re-execute itself in a user namespace, see [`enter_user_namespace`].
+    /// The process must first re-execute itself with [`enter_user_namespace`].
     NeedsUserNamespace,
 }
 
-/// Namespaces cannot be had at all.
+/// The reason why namespaces are not available.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Unavailable(String);
@@ -42,7 +42,7 @@ impl Unavailable {
     }
 }
 
-/// Finds out by trying, without leaving anything behind.
+/// Detects the privileges by trying, without leaving anything behind.
 pub fn available() -> Result<Privileges, Unavailable> {
     for (program, package) in PROGRAMS {
         if locate(program).is_none() {
@@ -67,7 +67,7 @@ pub fn available() -> Result<Privileges, Unavailable> {
     }
 }
 
-/// What a lab inside a user namespace leaves out, one sentence each.
+/// Describes what a lab cannot do inside a user namespace, one sentence each.
 pub fn left_out() -> Vec<String> {
     let mut missing = vec!["no eBPF or XDP: packets take the portable path".to_owned()];
     let tun = Path::new("/dev/net/tun");
@@ -149,7 +149,7 @@ fn attempt(flags: &[&str]) -> Result<(), String> {
 /// Directories of system programs that Debian leaves out of an ordinary user's PATH.
 const SYSTEM_DIRECTORIES: [&str; 2] = ["/usr/sbin", "/sbin"];
 
-/// A command for one of [`PROGRAMS`], found also where an ordinary user's PATH does not look.
+/// Returns a command for one of [`PROGRAMS`], searching the system directories too.
 pub(crate) fn tool(program: &str) -> Command {
     let mut command = Command::new(locate(program).unwrap_or_else(|| program.into()));
     command.env("PATH", search_path());
@@ -166,7 +166,8 @@ fn search_path() -> OsString {
     path
 }
 
-/// Where `program` is, also where only root's search path has it; `None`: it is not installed.
+/// Returns the path of `program`, searching the system directories too, or `None` if it is not
+/// installed.
 pub fn tool_path(program: &str) -> Option<PathBuf> {
     locate(program)
 }

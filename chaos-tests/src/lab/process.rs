@@ -1,7 +1,8 @@
-//! Processes of a lab, told apart for certain: by pid and start time, and their descendants by session and namespace.
+//! Identifies a lab's processes by pid and start time, and their descendants by session and
+//! namespace.
 //!
-//! Invariant: no signal is sent to a process that the lab did not start. A pid may be reused; a pid together with its start
-//! time may not.
+//! Invariant: the lab never signals a process that it did not start. A pid can be reused, but not
+//! with the same start time.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,23 +12,23 @@ pub use rustix::process::Signal;
 use rustix::process::{Pid, kill_process};
 use serde::{Deserialize, Serialize};
 
-/// One process of one boot.
+/// Identifies a process within one boot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     pub pid: u32,
-    /// Its start in clock ticks since boot (proc(5), stat field 22).
+    /// Start time in clock ticks since boot (proc(5), stat field 22).
     pub start: u64,
 }
 
-/// What a process is doing.
+/// The state of a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Condition {
-    /// It runs or sleeps.
+    /// Running or sleeping.
     Running,
-    /// It is stopped by a signal.
+    /// Stopped by a signal.
     Stopped,
-    /// It has ended; perhaps its parent has not asked yet.
+    /// Exited, though perhaps not yet reaped.
     Dead,
 }
 
@@ -42,18 +43,19 @@ impl Identity {
 
     /// The calling process.
     pub fn own() -> Self {
-        // Its own entry is missing only where /proc is not mounted; start 0 then matches no process ever.
+        // This fails only without /proc. A start time of 0 then matches no process.
         Self::of(std::process::id()).unwrap_or(Self {
             pid: std::process::id(),
             start: 0,
         })
     }
 
-    /// What this very process is doing; another process with the same pid counts as [`Condition::Dead`].
+    /// Returns the process's state. If its pid was reused, that is [`Condition::Dead`].
     pub fn condition(self) -> Condition {
         match Stat::read(self.pid) {
             Some(stat) if stat.start == self.start => match stat.state {
-                // The first thread is a zombie as long as another one still has to end; until then its sockets are open.
+                // The main thread stays a zombie, with the sockets open, until all other threads
+                // have exited.
                 'Z' if stat.threads > 1 => Condition::Running,
                 'Z' | 'X' | 'x' => Condition::Dead,
                 'T' | 't' => Condition::Stopped,
@@ -63,12 +65,12 @@ impl Identity {
         }
     }
 
-    /// Whether it runs or is stopped.
+    /// Returns whether the process is running or stopped.
     pub fn is_alive(self) -> bool {
         self.condition() != Condition::Dead
     }
 
-    /// Sends `signal` to this very process. Returns whether it was alive to get it.
+    /// Sends `signal`, and returns whether the process was alive.
     pub fn signal(self, signal: Signal) -> bool {
         if !self.is_alive() {
             return false;
@@ -80,10 +82,10 @@ impl Identity {
     }
 }
 
-/// The living members of the sessions that recorded processes lead, inside one of the lab's network namespaces.
+/// Returns the live processes that are in a session led by one of `recorded` and in one of
+/// `namespaces`.
 ///
-/// Each process of a lab leads a session of its own, so a session named after a recorded pid *and* a network namespace
-/// of the lab belong to nobody else.
+/// Each process of a lab leads its own session, so no outside process can match both.
 pub(crate) fn members(recorded: &BTreeSet<u32>, namespaces: &BTreeSet<u64>) -> Vec<Identity> {
     if namespaces.is_empty() {
         return Vec::new();
@@ -124,7 +126,8 @@ impl Stat {
     }
 
     fn parse(text: &str) -> Option<Self> {
-        // The command name stands in parentheses and may itself hold blanks and parentheses: the last ")" ends it.
+        // The command name is in parentheses and may contain any character, so split at the last
+        // ")".
         let (_, rest) = text.rsplit_once(')')?;
         let mut fields = rest.split_ascii_whitespace();
         let state = fields.next()?.chars().next()?; // field 3

@@ -1,7 +1,7 @@
-//! What is known about a lab outside the process that built it: `lab.json` in its directory, and a copy in the registry.
+//! The lab's state on disk: `lab.json` in its directory, and a copy in the registry.
 //!
-//! The registry (`/run/atm-lab/PREFIX.json`) is written before anything is made, so whatever happens to the owner the
-//! next start finds what to clean up.
+//! The registry entry (`/run/atm-lab/PREFIX.json`) is written before anything is created, so the
+//! next start can clean up however the owner dies.
 
 use std::fmt;
 use std::fs;
@@ -15,16 +15,16 @@ use super::error::LabError;
 use super::place::Place;
 use super::process::Identity;
 
-/// Where the records of all labs of this mount namespace are.
+/// Directory of the records of all labs in this mount namespace.
 pub const REGISTRY: &str = "/run/atm-lab";
 
 /// Name of the record in the lab's directory.
 pub const RECORD_FILE: &str = "lab.json";
 
-/// Largest record that is read, in bytes: a lab of all hosts with every process recorded stays far below.
+/// Largest record that is read. Even the largest lab stays far below it.
 const RECORD_BYTES_MAX: u64 = 4 << 20;
 
-/// Which of its ports `atmd` uses.
+/// The packet port that `atmd` uses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum PortKind {
@@ -44,26 +44,26 @@ impl fmt::Display for PortKind {
     }
 }
 
-/// One lab.
+/// The record of one lab.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// Begins the name of each of its namespaces.
+    /// Prefix of the lab's namespace names.
     pub prefix: String,
-    /// Its directory, absolute.
+    /// Absolute path of the lab's directory.
     pub dir: PathBuf,
-    /// Whether the directory goes with the lab.
+    /// Whether teardown removes the directory.
     pub dir_is_temporary: bool,
     /// The process that built it.
     pub owner: Identity,
     /// Whether it outlives its owner.
     pub persistent: bool,
-    /// The boot it belongs to: pids and namespaces of another boot mean nothing.
+    /// The boot id. Pids and namespaces from another boot are meaningless.
     pub boot: String,
     /// A process that holds the user namespace of a lab without root.
     pub anchor: Option<Identity>,
     /// Port of the ATMs.
     pub port: PortKind,
-    /// Whether the userspace switch of its owner connects the hosts, instead of a bridge.
+    /// Whether the userspace switch connects the hosts instead of a bridge.
     #[serde(default)]
     pub switched: bool,
     /// IPv4 addresses of the virtual hosts.
@@ -77,7 +77,7 @@ pub struct Record {
     pub hosts: Vec<HostRecord>,
     /// Inode of each of its network namespaces, the switch's included.
     pub namespace_inodes: Vec<u64>,
-    /// Every process started, latest start under each name.
+    /// The latest process started under each name.
     pub processes: Vec<ProcessRecord>,
 }
 
@@ -94,7 +94,7 @@ pub struct HostRecord {
     /// Listed in the ATM pool.
     pub atm: bool,
     pub server: bool,
-    /// The host as the configuration writes it.
+    /// The host's name in the configuration.
     pub written: Option<String>,
     /// Its segment, further addresses and routes.
     #[serde(default)]
@@ -104,14 +104,13 @@ pub struct HostRecord {
 /// One process of a lab.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProcessRecord {
-    /// The host it runs in.
     pub host: String,
-    /// Its name there; its log is `<dir>/<host>/<name>.log`.
+    /// The process's name. Its log is `<dir>/<host>/<name>.log`.
     pub name: String,
     /// Pid and start time. It leads a session of its own.
     pub identity: Identity,
     pub argv: Vec<String>,
-    /// Variables set for it.
+    /// Extra environment variables.
     pub env: Vec<(String, String)>,
 }
 
@@ -126,7 +125,6 @@ impl Record {
         std::iter::once(self.switch()).chain(self.hosts.iter().map(|h| h.namespace.clone()))
     }
 
-    /// The host called `name`.
     pub fn host(&self, name: &str) -> Result<&HostRecord, LabError> {
         self.hosts
             .iter()
@@ -159,7 +157,7 @@ impl Record {
         self.dir.join(host)
     }
 
-    /// What a host has as `/run/atmd`.
+    /// Returns the directory that a host sees as `/run/atmd`.
     pub(crate) fn sockets(&self, host: &str) -> PathBuf {
         self.host_dir(host).join("run")
     }
@@ -169,7 +167,8 @@ impl Record {
         self.host_dir(host).join(format!("{name}.log"))
     }
 
-    /// Whether nobody will ever end this lab: its owner is dead and it was not meant to outlive it, or it is of another boot.
+    /// Returns whether the lab is abandoned: it is from another boot, or its owner died and it is
+    /// not persistent.
     pub fn is_stale(&self) -> bool {
         self.boot != boot_id() || (!self.persistent && !self.owner.is_alive())
     }
@@ -179,8 +178,8 @@ impl Record {
         self.boot == boot_id() && Path::new("/run/netns").join(self.switch()).exists()
     }
 
-    /// What of the lab is still there, by name, as seen from this mount namespace: namespaces, its entry in the registry, and its
-    /// directory if that was to go with it.
+    /// Lists what is left of the lab in this mount namespace: namespaces, registry entry and
+    /// temporary directory.
     pub fn remains(&self) -> Vec<String> {
         let namespaces = self.namespaces();
         let namespaces = namespaces.map(|name| Path::new("/run/netns").join(name));
@@ -192,7 +191,7 @@ impl Record {
             .collect()
     }
 
-    /// Writes both copies, each at once or not at all.
+    /// Writes both copies, each atomically.
     pub(crate) fn save(&self) -> Result<(), LabError> {
         let text = serde_json::to_string_pretty(self).map_err(|e| LabError::Record {
             path: self.dir.join(RECORD_FILE),
@@ -243,7 +242,7 @@ impl Record {
     }
 }
 
-/// All labs in the registry; files that are no records are left alone.
+/// Returns all labs in the registry. Ignores other files.
 pub fn registered() -> Vec<Record> {
     let Ok(entries) = fs::read_dir(REGISTRY) else {
         return Vec::new();
@@ -273,7 +272,7 @@ pub(crate) fn reserve_prefix() -> Result<String, LabError> {
     ))
 }
 
-/// The current boot, so that a record from before a restart is known as such.
+/// Returns the kernel's boot id.
 pub(crate) fn boot_id() -> String {
     fs::read_to_string("/proc/sys/kernel/random/boot_id")
         .map(|s| s.trim().to_owned())
@@ -284,7 +283,7 @@ fn registry_path(prefix: &str) -> PathBuf {
     Path::new(REGISTRY).join(format!("{prefix}.json"))
 }
 
-/// `l` and five base-36 digits: with `-` and a host's name it stays readable in `ip netns`.
+/// Returns `l` and five base-36 digits, which is short enough to read in `ip netns`.
 fn random_prefix() -> io::Result<String> {
     use std::io::Read as _;
     let mut bytes = [0_u8; 5];

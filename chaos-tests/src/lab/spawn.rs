@@ -1,7 +1,7 @@
-//! Starting programs inside hosts.
+//! Starts programs inside hosts.
 //!
-//! A process of a lab leads a session of its own, so that Ctrl-C at the owner's terminal does not reach it; unless the lab
-//! persists it is killed by the kernel when its owner dies.
+//! Each process leads its own session, so Ctrl-C in the owner's terminal does not reach it. Unless
+//! the lab persists, the kernel kills it when the owner dies.
 
 use std::env;
 use std::fs::{self, OpenOptions};
@@ -18,15 +18,15 @@ use super::record::Record;
 /// Name of the daemon's program, and of its process on a host.
 pub const ATMD: &str = "atmd";
 
-/// Binds the lab's hosts file and the host's own directory of sockets where programs look for them (`ip netns exec` has made a
-/// mount namespace), and becomes the program.
+/// Bind-mounts the lab's hosts file and the host's socket directory, then executes the program.
+/// `ip netns exec` provides the mount namespace.
 const HOST_SCRIPT: &str = "mkdir -p \"$2\" /run/atmd && mount --bind \"$1\" /etc/hosts && mount --bind \"$2\" /run/atmd && \
                            shift 2 && exec \"$@\"";
 
 /// File of the lab's directory that hosts see as `/etc/hosts`.
 pub(crate) const HOSTS_FILE: &str = "hosts";
 
-/// Where a program of this project is: `$ATM_BIN_DIR`, or beside the running executable.
+/// Finds one of this project's programs in `$ATM_BIN_DIR` or beside the running executable.
 pub fn program(name: &str) -> Result<PathBuf, LabError> {
     let missing = |dir: &Path| LabError::MissingBinary {
         name: name.to_owned(),
@@ -96,7 +96,7 @@ pub(crate) fn command_in(
     command
 }
 
-/// Opens the log of a process for both of its outputs; earlier runs stay in it.
+/// Appends the command's standard output and error to `log`.
 pub(crate) fn with_log(command: &mut Command, log: &Path) -> io::Result<()> {
     if let Some(dir) = log.parent() {
         fs::create_dir_all(dir)?;
@@ -156,9 +156,10 @@ impl Drop for Spawner {
     }
 }
 
-/// A shell that waits for the end of the owner, however it comes, and removes the lab's namespaces.
+/// A shell that removes the lab's namespaces when the owner exits for any reason.
 ///
-/// It holds the read end of a pipe whose write end only the owner has. In a session of its own, so Ctrl-C spares it.
+/// It waits for the end of a pipe that only the owner can write to. It has its own session, so
+/// Ctrl-C spares it.
 pub(crate) struct Janitor(Child);
 
 impl Janitor {
@@ -178,13 +179,13 @@ impl Janitor {
             .map(Self)
     }
 
-    /// Sends it away without letting it clean up: the lab persists.
+    /// Stops the janitor without cleaning up, for a lab that persists.
     pub(crate) fn dismiss(mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 
-    /// Lets it see the end of its input and waits until it is done.
+    /// Closes the janitor's input and waits for it to clean up.
     pub(crate) fn finish(mut self) {
         drop(self.0.stdin.take());
         let _ = self.0.wait();

@@ -1,4 +1,4 @@
-//! What a lab looks like right now. Serialized names are stable: programs read them.
+//! The output of `lab status`. Programs read the JSON form, so keep its names stable.
 
 use std::fmt;
 use std::net::Ipv4Addr;
@@ -12,10 +12,9 @@ use super::network::{Link, format_mac, links};
 use super::plan::{CLIENT_NAME, ROGUE_NAME};
 use super::process::Condition;
 
-/// A lab.
 #[derive(Clone, Debug, Serialize)]
 pub struct Status {
-    /// Begins the names of its namespaces.
+    /// Prefix of the lab's namespace names.
     pub prefix: String,
     pub dir: PathBuf,
     /// Whether it stays until `lab down`.
@@ -23,11 +22,10 @@ pub struct Status {
     /// Addresses of the virtual hosts.
     pub vips: Vec<Ipv4Addr>,
     pub hosts: Vec<HostStatus>,
-    /// Names of the impairments of the network in place: see [`Lab::impair`].
+    /// Names of the impairments in effect; see [`Lab::impair`].
     pub impairments: Vec<String>,
 }
 
-/// A host.
 #[derive(Clone, Debug, Serialize)]
 pub struct HostStatus {
     pub name: String,
@@ -36,26 +34,22 @@ pub struct HostStatus {
     pub address: Ipv4Addr,
     /// MAC of `eth0`.
     pub mac: String,
-    /// `atm`, `server`, `atm+server`, `client`, `router`, `rogue`, or `other` for a host without a part in the cluster.
+    /// `atm`, `server`, `atm+server`, `client`, `router`, `rogue`, or `other` for a host without a
+    /// part in the cluster.
     pub role: &'static str,
-    /// How it is connected.
     pub link: Link,
     pub processes: Vec<ProcessStatus>,
 }
 
-/// A process.
 #[derive(Clone, Debug, Serialize)]
 pub struct ProcessStatus {
-    /// Its name on the host.
     pub name: String,
     pub pid: u32,
-    /// What it is doing.
     pub condition: Condition,
     pub log: PathBuf,
 }
 
 impl fmt::Display for Status {
-    /// A table for people.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let vips = self
             .vips
@@ -113,7 +107,7 @@ impl fmt::Display for ProcessStatus {
 }
 
 impl Lab {
-    /// Looks at every host and process.
+    /// Returns the state of every host and process.
     pub fn status(&self) -> Result<Status, LabError> {
         let record = self.record();
         let impairments = self.impaired()?;

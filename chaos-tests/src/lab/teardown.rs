@@ -1,4 +1,4 @@
-//! Ending labs: one's own, one found by its directory, and those whose owner is dead.
+//! Tears labs down, including those whose owner has died.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -10,15 +10,13 @@ use super::network;
 use super::process::{Identity, Signal, members};
 use super::record::{Record, boot_id, registered};
 
-/// How long killed processes may take to go: SIGKILL ends one as soon as it leaves the kernel, and the first process of a machine ends
-/// last of all that ran there. Where one of them was the last that used a mounted NFS, it takes the client's leave of the NFS server
-/// with it: about 50 s.
+/// Time limit for killed processes to exit. The last user of an NFS mount can take about 50 s to
+/// detach from the server, and a machine's init process waits for it.
 const DEATH_WAIT: Duration = Duration::from_secs(180);
 
-/// Between two looks at dying processes.
 const DEATH_POLL: Duration = Duration::from_millis(2);
 
-/// Ends every lab whose owner is dead and that was not meant to outlive it. Returns their prefixes.
+/// Tears down every non-persistent lab whose owner is dead. Returns their prefixes.
 pub fn end_stale_labs() -> Vec<String> {
     let stale: Vec<_> = registered().into_iter().filter(Record::is_stale).collect();
     for record in &stale {
@@ -27,12 +25,12 @@ pub fn end_stale_labs() -> Vec<String> {
     stale.into_iter().map(|r| r.prefix).collect()
 }
 
-/// Kills the recorded processes and what they started, waits until all of it is gone, and removes namespaces, records and a temporary
-/// directory.
+/// Kills the recorded processes and what they started, waits until all of it is gone, and removes
+/// namespaces, records and a temporary directory.
 ///
 /// `reap` is called while waiting, so that the owner can collect its children.
 pub(crate) fn end(record: &Record, mut reap: impl FnMut()) {
-    // Pids and namespaces of an earlier boot belong to somebody else by now.
+    // Pids and namespaces from an earlier boot may have been reused.
     if record.boot == boot_id() {
         let recorded: Vec<Identity> = record.processes.iter().map(|p| p.identity).collect();
         let inodes = record.namespace_inodes.iter().copied().collect();
@@ -52,15 +50,16 @@ pub(crate) fn end(record: &Record, mut reap: impl FnMut()) {
     }
 }
 
-/// Kills `leaders` and the members of their sessions in `namespaces`, and waits until they are dead, at most [`DEATH_WAIT`].
-/// Returns those that are not.
+/// Kills `leaders` and the members of their sessions in `namespaces`, and waits until they are
+/// dead, at most [`DEATH_WAIT`]. Returns those that are not.
 pub(crate) fn end_sessions(
     leaders: &[Identity],
     namespaces: &BTreeSet<u64>,
     reap: &mut impl FnMut(),
 ) -> Vec<Identity> {
     let sessions: BTreeSet<u32> = leaders.iter().map(|leader| leader.pid).collect();
-    // Seen before anything is killed: the first process of a machine leaves its network namespace, and then waits for all others there.
+    // List the members before killing. A machine's init process leaves its network namespace and
+    // then waits for the others.
     let mut ending = members(&sessions, namespaces);
     ending.extend(leaders);
     let give_up = Instant::now() + DEATH_WAIT;
@@ -70,7 +69,7 @@ pub(crate) fn end_sessions(
         }
         reap();
         ending.retain(|process| process.is_alive());
-        // One that forks while it is being killed leaves others.
+        // A process may fork while it is being killed.
         for member in members(&sessions, namespaces) {
             if !ending.contains(&member) {
                 ending.push(member);
@@ -83,7 +82,7 @@ pub(crate) fn end_sessions(
     }
 }
 
-/// An error unless all that was killed on `host` is dead.
+/// Fails if any process on `host` survived.
 pub(crate) fn survived(host: &str, survivors: &[Identity]) -> Result<(), LabError> {
     if survivors.is_empty() {
         return Ok(());

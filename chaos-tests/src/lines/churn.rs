@@ -1,6 +1,6 @@
-//! Short connections without end: what somebody meets who connects just now.
+//! A steady stream of short connections, which shows what new clients experience.
 //!
-//! Each one connects, says HELLO, exchanges a few numbered lines and says BYE.
+//! Each one connects, sends HELLO, exchanges a few numbered lines and sends BYE.
 
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
@@ -14,29 +14,30 @@ use serde::Serialize;
 use super::protocol::{FromClient, FromServer, LINE_BYTES_MAX};
 use crate::worker::lock;
 
-/// Connections at one time: each is a thread.
+/// Most concurrent connections. Each needs a thread.
 const IN_FLIGHT_MAX: usize = 256;
-/// Connections per second: above that one process measures itself.
+/// Highest rate. Above it, the generator mostly measures itself.
 const RATE_MAX: u32 = 5_000;
-/// An opening that is this late is skipped: it would tell how busy this process is.
+/// A connection that is this late is skipped, because it would measure this process's load.
 const LATE_MAX: Duration = Duration::from_millis(500);
 /// Latencies that are kept for the percentiles, 4 bytes each.
 const LATENCIES_MAX: usize = 1_000_000;
-/// How soon a stop is noticed.
+/// Interval for polling the stop flag.
 const STOP_CHECK: Duration = Duration::from_millis(50);
 /// Between two lines of the server, in milliseconds.
 const INTERVAL: Duration = Duration::from_millis(2);
 
-/// What a [`Churn`] shall do.
+/// Options for a [`Churn`].
 #[derive(Clone, Debug)]
 pub struct ChurnOptions {
-    /// Openings per second, 1 to 5000.
+    /// Connections per second, 1 to 5000.
     pub rate: u32,
-    /// Openings that may be under way at one time, 1 to 256; when all are, further ones are skipped and counted.
+    /// Most concurrent connections, 1 to 256. Further ones are skipped and counted.
     pub in_flight: usize,
     /// Lines in each direction per connection.
     pub lines: u64,
-    /// How long each connection may take after it was opened. The connector bounds the opening itself.
+    /// How long each connection may take after it was opened. The connector bounds the opening
+    /// itself.
     pub talk_max: Duration,
 }
 
@@ -55,15 +56,15 @@ impl ChurnOptions {
 /// The outcome of a churn.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct ChurnReport {
-    /// Openings that were tried.
+    /// Connection attempts.
     pub opens: u64,
-    /// Openings that were answered: the client got its SYN-ACK.
+    /// Attempts that received a SYN-ACK.
     pub opened: u64,
-    /// Openings that were refused (by a reset).
+    /// Attempts that were reset.
     pub refused: u64,
-    /// Openings of which nothing is known: no answer, or an unreachable network.
+    /// Attempts that timed out or had no route.
     pub unanswered: u64,
-    /// Openings that were skipped because too many were under way.
+    /// Attempts skipped because too many were in flight.
     pub skipped: u64,
     /// Opened connections whose lines all came, once and in order.
     pub talks_ok: u64,
@@ -71,7 +72,7 @@ pub struct ChurnReport {
     pub talks_broken: u64,
     /// Opened connections that were not done in time.
     pub talks_unanswered: u64,
-    /// Time from the call of the connector to its return, of those opened, in microseconds: the median.
+    /// Median time to connect, in microseconds.
     pub open_us_median: u32,
 }
 
@@ -117,12 +118,12 @@ impl Churn {
         Ok(churn)
     }
 
-    /// How things stand.
+    /// Returns the counts so far.
     pub fn snapshot(&self) -> ChurnReport {
         lock(&self.shared.seen).report()
     }
 
-    /// Opens no more, waits for those under way and says how it went.
+    /// Stops connecting, waits for the open connections, and returns the counts.
     pub fn finish(mut self) -> ChurnReport {
         self.stop();
         lock(&self.shared.seen).report()
@@ -165,9 +166,9 @@ struct Seen {
 
 /// How an exchange of lines failed.
 enum Fault {
-    /// The connection was broken or something wrong came.
+    /// The connection broke or delivered a wrong line.
     Broken,
-    /// It was not done in time.
+    /// The exchange timed out.
     Unanswered,
 }
 
@@ -201,7 +202,8 @@ impl Shared {
         let stream = match outcome {
             Ok(stream) => stream,
             Err(error) => {
-                // A reset is an answer; everything else may still come to be on the other side.
+                // A reset is a definite failure. After any other error, the connection may still
+                // exist on the other side.
                 let refused = matches!(
                     error.kind(),
                     io::ErrorKind::ConnectionRefused | io::ErrorKind::ConnectionReset
@@ -232,7 +234,7 @@ impl Shared {
     fn talk(&self, stream: &TcpStream, token: &str) -> Result<(), Fault> {
         let by = Instant::now() + self.options.talk_max;
         let owned = || token.to_owned();
-        // Each line is a measurement: it must leave at once.
+        // Each line is a measurement, so disable Nagle's algorithm.
         stream.set_nodelay(true)?;
         let (mut to, mut from) = (stream, BufReader::new(stream));
         let mut opening = FromClient::Hello {
@@ -279,7 +281,7 @@ impl Shared {
     }
 }
 
-/// The next line without its end, which has to come until `by`.
+/// Reads the next line, without its newline, before the deadline `by`.
 fn line(from: &mut BufReader<&TcpStream>, by: Instant) -> Result<String, Fault> {
     let left = by.checked_duration_since(Instant::now());
     let left = left
@@ -290,7 +292,7 @@ fn line(from: &mut BufReader<&TcpStream>, by: Instant) -> Result<String, Fault> 
     match from.take(LINE_BYTES_MAX as u64).read_line(&mut line) {
         Ok(0) => Err(Fault::Broken),
         Ok(_) => Ok(line.trim_end().to_owned()),
-        // A socket's time limit comes as either, depending on the system.
+        // A socket timeout is reported as either error, depending on the system.
         Err(error)
             if matches!(
                 error.kind(),

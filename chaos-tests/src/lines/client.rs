@@ -1,4 +1,4 @@
-//! The checking side of the numbered lines: many connections, one thread, one epoll instance.
+//! The client for numbered lines. One thread checks many connections through epoll.
 
 use std::io;
 use std::net::{SocketAddr, TcpStream};
@@ -19,23 +19,25 @@ use crate::worker::lock;
 /// Connections of one client; see the same limit of the server.
 const CONNECTIONS_MAX: usize = 10_000;
 
-/// What a [`Client`] shall do.
+/// Options for a [`Client`].
 #[derive(Clone, Debug)]
 pub struct Options {
     /// Connections to open, at most 10,000.
     pub count: usize,
-    /// Between two lines of one connection, in each direction: 1 ms to 1 min.
+    /// Interval between a connection's lines in each direction, 1 ms to 1 min.
     pub interval: Duration,
-    /// Between two lines of the server, where it differs from [`Self::interval`]: one side talks, the other one listens.
+    /// The server's interval, if it differs from [`Self::interval`].
     pub server_interval: Option<Duration>,
-    /// A connection on which nothing comes for longer has stalled.
+    /// Longest silence before a connection is considered stalled.
     pub stall_max: Duration,
-    /// First part of the connections' names, which end in their number; at most 40 of `[A-Za-z0-9._-]`.
+    /// First part of the connections' names, which end in their number; at most 40 of
+    /// `[A-Za-z0-9._-]`.
     pub prefix: String,
 }
 
 impl Options {
-    /// `count` connections with a line per `interval` in each direction, stalled after 3 s of silence.
+    /// `count` connections with a line per `interval` in each direction, stalled after 3 s of
+    /// silence.
     pub fn new(count: usize, interval: Duration) -> Self {
         let stall_max = Duration::from_secs(3);
         Self {
@@ -56,7 +58,8 @@ pub fn tcp_connector(
     move || TcpStream::connect_timeout(&address, timeout)
 }
 
-/// Connections that send and check numbered lines in the background. Dropping it closes them at once.
+/// Connections that send and check numbered lines in the background. Dropping it closes them at
+/// once.
 #[derive(Debug)]
 pub struct Client {
     shared: Arc<Shared>,
@@ -66,15 +69,16 @@ pub struct Client {
 #[derive(Debug)]
 struct Shared {
     run: Mutex<Run>,
-    /// Told after each connection that was opened or failed to, and when the loop is over.
+    /// Notified when a connection opens or fails, and when the loop ends.
     changed: Condvar,
 }
 
 impl Client {
-    /// Starts to open the connections, one after the other by calling `connector`, and to send lines on each as soon
-    /// as it is open. Returns at once; see [`Client::wait_open`].
+    /// Starts to open the connections, one after the other by calling `connector`, and to send
+    /// lines on each as soon as it is open. Returns at once; see [`Client::wait_open`].
     ///
-    /// `connector` runs in a thread of its own, always the same: it may enter another network namespace there.
+    /// `connector` runs in a thread of its own, always the same: it may enter another network
+    /// namespace there.
     pub fn open<C>(options: Options, connector: C) -> io::Result<Self>
     where
         C: Fn() -> io::Result<TcpStream> + Send + 'static,
@@ -95,7 +99,7 @@ impl Client {
             run: Mutex::new(Run::new(options)),
             changed: Condvar::new(),
         });
-        // The opener waits when the loop falls behind: no heap of connections that nobody reads.
+        // The bound makes the opener wait when the loop falls behind.
         let (opened, to_take) = sync_channel(16);
         let mut client = Self {
             shared: Arc::clone(&shared),
@@ -122,7 +126,8 @@ impl Client {
         Ok(client)
     }
 
-    /// Waits until every connection was welcomed or failed, at most for `deadline`; says whether all were welcomed.
+    /// Waits up to `deadline` until every connection is welcomed or has failed. Returns whether all
+    /// were welcomed.
     pub fn wait_open(&self, deadline: Duration) -> bool {
         let by = Instant::now() + deadline;
         let mut run = lock(&self.shared.run);
@@ -144,7 +149,7 @@ impl Client {
         }
     }
 
-    /// How things stand.
+    /// Returns the report so far.
     pub fn snapshot(&self) -> Report {
         lock(&self.shared.run).report(Instant::now())
     }
@@ -163,11 +168,12 @@ impl Client {
         gaps.max().unwrap_or_default()
     }
 
-    /// Sends no more lines, waits until each server has told what it saw, at most for `deadline`, closes in order and
-    /// says how it went.
+    /// Stops sending, waits up to `deadline` for each server's totals, closes gracefully, and
+    /// returns the report.
     pub fn finish(mut self, deadline: Duration) -> Report {
         lock(&self.shared.run).finish_by = Some(Instant::now() + deadline);
-        // The opener may be waiting for a connection; its thread ends by itself once the loop is gone.
+        // The opener may be waiting for a connection; its thread ends by itself once the loop is
+        // gone.
         if let Some(worker) = self.threads.pop() {
             let _ = worker.join();
         }
@@ -197,7 +203,7 @@ fn work(shared: &Shared, epoll: &OwnedFd, opened: Receiver<(usize, io::Result<Tc
         )
         .is_err()
         {
-            // Interrupted by a signal, or out of memory: neither is cured by haste.
+            // Back off after EINTR or ENOMEM.
             thread::sleep(Duration::from_millis(1));
         }
         let mut run = lock(&shared.run);

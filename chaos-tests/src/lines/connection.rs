@@ -1,4 +1,4 @@
-//! One connection of a client: what it sent, what came, and how it ended.
+//! One connection of a client.
 
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ use super::sequence::Sequence;
 #[derive(Debug)]
 pub(super) struct Connection {
     pub(super) token: String,
-    /// Gone once it is over.
+    /// `None` once the connection has ended.
     pub(super) link: Option<Link>,
     pub(super) server: Option<String>,
     pub(super) due: Instant,
@@ -75,7 +75,7 @@ impl Connection {
             }
             Some(FromServer::Numbered { .. }) => self.foreign += 1,
             Some(FromServer::Seen { number }) => {
-                // An acknowledgement of what was not sent belongs to somebody else.
+                // An acknowledgement of an unsent line belongs to another connection.
                 if number >= self.sent {
                     self.foreign += 1;
                 } else {
@@ -101,7 +101,7 @@ impl Connection {
         false
     }
 
-    /// Sends the next line; says whether there will be another.
+    /// Sends the next line. Returns whether more will follow.
     pub(super) fn send(&mut self, interval: Duration, epoll: &OwnedFd, now: Instant) -> bool {
         let Some(link) = &mut self.link else {
             return false;

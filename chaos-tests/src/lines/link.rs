@@ -9,7 +9,8 @@ use rustix::event::epoll;
 
 use super::protocol::LINE_BYTES_MAX;
 
-/// What may wait to be sent. Some 2000 lines: minutes of an outage at the usual intervals; then the sender pauses.
+/// Size of the send buffer: about 2,000 lines, or minutes of outage. When it is full, the sender
+/// pauses.
 const OUTBOX_BYTES_MAX: usize = 64 * 1024;
 /// Read per turn, so that one busy connection does not starve the others.
 const READ_BYTES: usize = 16 * 1024;
@@ -32,10 +33,10 @@ pub(super) enum Input {
 }
 
 impl Link {
-    /// Takes the connection over; events of it come as `key`.
+    /// Registers the stream with `epoll` under `key`.
     pub(super) fn new(stream: TcpStream, key: u64, epoll: &OwnedFd) -> io::Result<Self> {
         stream.set_nonblocking(true)?;
-        // Each line is a measurement: it must leave at once.
+        // Each line is a measurement, so disable Nagle's algorithm.
         stream.set_nodelay(true)?;
         let watched = epoll::EventFlags::IN;
         epoll::add(epoll, &stream, epoll::EventData::new_u64(key), watched)?;
@@ -63,7 +64,7 @@ impl Link {
         }
     }
 
-    /// The complete lines that were read, without their ends. A line longer than the protocol's is an error.
+    /// Returns the complete lines read so far, without newlines. Fails on an overlong line.
     pub(super) fn lines(&mut self) -> io::Result<Vec<String>> {
         let end = self
             .inbox
@@ -90,7 +91,7 @@ impl Link {
             .collect())
     }
 
-    /// Whether another line may be sent; a peer that takes nothing makes the sender pause.
+    /// Returns whether the send buffer has room for another line.
     pub(super) fn has_room(&self) -> bool {
         self.outbox.len() < OUTBOX_BYTES_MAX
     }
@@ -99,7 +100,7 @@ impl Link {
         self.outbox.extend_from_slice(line.as_bytes());
     }
 
-    /// Sends what can be sent, and asks to be told when more can be.
+    /// Sends what it can, and waits for writability if data remains.
     pub(super) fn flush(&mut self, epoll: &OwnedFd) -> io::Result<()> {
         let mut sent = 0;
         while let Some(rest) = self.outbox.get(sent..).filter(|rest| !rest.is_empty()) {
@@ -112,7 +113,7 @@ impl Link {
         }
         self.outbox.drain(..sent);
         let mut wanted = epoll::EventFlags::empty();
-        // A peer that takes no answers gets no more questions read: that bounds the outbox.
+        // Stop reading from a peer that does not read, which bounds the send buffer.
         wanted.set(epoll::EventFlags::IN, self.has_room());
         wanted.set(epoll::EventFlags::OUT, !self.outbox.is_empty());
         if wanted != self.watched {
@@ -127,15 +128,15 @@ impl Link {
         Ok(())
     }
 
-    /// Says that nothing more will be sent.
+    /// Shuts down the sending side.
     pub(super) fn end(&self) {
-        // The peer may be gone already, which comes to the same.
+        // The peer may already have closed.
         let _ = self.stream.shutdown(std::net::Shutdown::Write);
     }
 }
 
-/// When the next line is due, after one that was due at `due`. A sender that is late leaves out what it missed: sending
-/// it all at once would make it later still, until it reads nothing any more.
+/// Returns when the line after `due` is due. A late sender skips missed lines, because a burst
+/// would delay it further and starve its reads.
 pub(super) fn due_after(due: Instant, interval: Duration, now: Instant) -> Instant {
     let next = due + interval;
     if next > now { next } else { now + interval }
@@ -148,11 +149,11 @@ fn is_momentary(error: &io::Error) -> bool {
     )
 }
 
-/// Lets this process have as many descriptors as it may: each connection is one.
+/// Raises the descriptor limit to its maximum, because each connection needs one.
 pub(super) fn raise_descriptor_limit() {
     use rustix::process::{Resource, getrlimit, setrlimit};
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
-    // With the old limit there are fewer connections, and each one refused is told.
+    // If this fails, the connections that cannot open are reported.
     let _ = setrlimit(Resource::Nofile, limit);
 }

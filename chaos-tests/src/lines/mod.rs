@@ -1,7 +1,8 @@
 //! Numbered lines: the workload that proves that connections survive, unbroken and in order.
 //!
-//! Both sides of each connection send numbered lines at an interval, so a line that is lost, repeated or out of
-//! order is seen at once, and so is the time in which nothing came. The protocol, one line per message:
+//! Both sides of each connection send numbered lines at an interval, so a line that is lost,
+//! repeated or out of order is seen at once, and so is the time in which nothing came. The
+//! protocol, one line per message:
 //!
 //! | from | line | meaning |
 //! |---|---|---|
@@ -13,7 +14,8 @@
 //! | client | `BYE <token> <n>` | the end: `n` lines were sent |
 //! | server | `END <sent> <seen>` | the last line: so many `S` lines were sent, so many `C` lines seen |
 //!
-//! [`Client`] runs many such connections and checks them while they live; [`Churn`] opens short ones without end.
+//! [`Client`] runs many such connections and checks them while they live; [`Churn`] opens short
+//! ones without end.
 
 mod churn;
 mod client;

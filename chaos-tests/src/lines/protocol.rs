@@ -1,4 +1,4 @@
-//! The lines of the protocol, read and written.
+//! Parses and formats the lines of the protocol.
 
 use std::fmt;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use std::time::Duration;
 pub(super) const LINE_BYTES_MAX: usize = 128;
 /// Longest token and longest name of a server.
 const NAME_BYTES_MAX: usize = 64;
-/// Between two lines: shorter than a millisecond measures the scheduler, longer than a minute measures nothing.
+/// Allowed intervals. A shorter one would measure only the scheduler.
 const INTERVAL_MS: std::ops::RangeInclusive<u64> = 1..=60_000;
 
 /// A line from the client.

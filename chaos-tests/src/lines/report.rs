@@ -1,4 +1,4 @@
-//! What a run of numbered lines showed.
+//! The results of the numbered-lines workload.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,8 @@ pub struct Report {
     pub connections: usize,
     /// Connections that were opened and welcomed by a server.
     pub opened: usize,
-    /// Connections that live, or that ended in order after [`Client::finish`](super::Client::finish).
+    /// Connections that are open, or closed gracefully after
+    /// [`Client::finish`](super::Client::finish).
     pub alive: usize,
     /// Numbered lines sent to the servers.
     pub lines_sent: u64,
@@ -24,27 +25,28 @@ pub struct Report {
     pub repeated: u64,
     /// Lines, of both directions, that came after a later one.
     pub out_of_order: u64,
-    /// Lines of another connection: its bytes came through this one.
+    /// Lines that belong to another connection.
     pub foreign: u64,
-    /// Lines that are none of the protocol.
+    /// Lines that violate the protocol.
     pub malformed: u64,
-    /// Sent lines not acknowledged so far; at the end: on connections that broke or did not end in time.
+    /// Sent lines not acknowledged so far; at the end: on connections that broke or did not end in
+    /// time.
     pub unacknowledged: u64,
     /// Connections that were reset, or closed by the server before the end.
     pub resets: usize,
     /// Connections that were not answered before the deadline of `finish`.
     pub unfinished: usize,
-    /// Connections on which nothing came for longer than the bound of the options, at some time.
+    /// Connections that were ever silent for longer than `stall_max`.
     pub stalled: usize,
-    /// Connections on which nothing has come for longer than that bound right now.
+    /// Connections that are currently silent for longer than `stall_max`.
     pub stalled_now: usize,
     /// Longest time without a line on any one connection, in milliseconds.
     pub longest_stall_ms: u64,
-    /// On which connection that was.
+    /// The connection with the longest stall.
     pub longest_stall_token: Option<String>,
-    /// The longest time without a line on any connection at all.
+    /// Longest time in which no connection received a line.
     pub longest_silence: Option<Silence>,
-    /// Why connections could not be opened; the first ten reasons.
+    /// The first ten connection errors.
     pub open_failures: Vec<String>,
     /// How many connections each server has.
     pub servers: BTreeMap<String, usize>,
@@ -53,8 +55,8 @@ pub struct Report {
 }
 
 impl Report {
-    /// Every connection was opened and lives, and no line was lost, repeated, out of order or foreign. Says nothing
-    /// of stalls.
+    /// Returns whether all connections opened and survived, with no line lost, repeated, reordered
+    /// or foreign. Ignores stalls.
     pub fn is_unbroken(&self) -> bool {
         let faults = [
             self.lost,
@@ -74,7 +76,7 @@ impl Report {
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct ConnectionReport {
     pub token: String,
-    /// The server it has; `None` before it was welcomed.
+    /// The server's name, or `None` before the welcome.
     pub server: Option<String>,
     /// As in [`Report::alive`].
     pub alive: bool,
@@ -94,7 +96,7 @@ pub struct ConnectionReport {
     pub ended: Option<String>,
 }
 
-/// A time in which nothing came.
+/// A period in which no line arrived.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Silence {
     /// The last line before, in nanoseconds since 1970.
@@ -104,7 +106,7 @@ pub struct Silence {
 }
 
 impl Silence {
-    /// How long it was, in milliseconds with their fraction.
+    /// Returns the length in milliseconds.
     pub fn ms(&self) -> f64 {
         std::time::Duration::from_nanos(self.to_ns.saturating_sub(self.from_ns)).as_secs_f64() * 1e3
     }

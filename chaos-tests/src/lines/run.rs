@@ -1,4 +1,4 @@
-//! All connections of one client: what is due, what came, and what it adds up to.
+//! The state of all connections of one client.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -14,12 +14,11 @@ use super::report::{Report, Silence};
 use super::sequence::Sequence;
 use crate::clock::realtime_ns;
 
-/// How soon the loop notices a new connection or the wish to finish.
+/// Longest wait before the loop checks for new connections or a request to finish.
 const TURN_MAX: Duration = Duration::from_millis(5);
 /// Reasons of failed openings that are kept.
 const OPEN_FAILURES_MAX: usize = 10;
 
-/// All connections of a client and what was seen of them.
 #[derive(Debug)]
 pub(super) struct Run {
     pub(super) options: Options,
@@ -129,7 +128,7 @@ impl Run {
         }
     }
 
-    /// Reads what came on a connection; says whether it was welcomed or ended by that.
+    /// Reads from a connection. Returns whether it was just welcomed or has just ended.
     pub(super) fn read(&mut self, key: u64, epoll: &OwnedFd, now: Instant) -> bool {
         let Some(connection) = self.connections.get_mut(&key) else {
             return false;
@@ -192,7 +191,7 @@ impl Run {
         report
     }
 
-    /// Silence counts from the first line, and as long as lines are asked for.
+    /// Updates the longest silence. It is measured from the first line until the client sends BYE.
     pub(super) fn note_silence(&mut self, now: Instant, now_ns: u64) {
         let Some((last, from_ns)) = self.last_line.filter(|_| !self.said_bye) else {
             return;
@@ -212,7 +211,7 @@ impl Run {
         }
     }
 
-    /// The longest silence, also if it still lasts.
+    /// Returns the longest silence, including one in progress.
     pub(super) fn silence(&self, now: Instant) -> Option<Silence> {
         let (last, from_ns) = self.last_line?;
         let open = now.saturating_duration_since(last);

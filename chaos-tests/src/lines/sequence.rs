@@ -1,9 +1,9 @@
-//! Whether numbers arrive once each and in order.
+//! Checks that numbers arrive once each and in order.
 
 use std::collections::BTreeSet;
 
-/// Missing numbers that are remembered, to tell a late one from a repeated one: 8 bytes each. Beyond that a late
-/// number counts as repeated, which is a fault as well.
+/// Most missing numbers remembered, to distinguish late from repeated ones. Beyond it, a late
+/// number is reported as repeated.
 const MISSING_MAX: usize = 4096;
 
 /// Checks one stream of numbers that should be 0, 1, 2, ...
@@ -32,7 +32,7 @@ impl Sequence {
         }
     }
 
-    /// The sender says it sent `count` numbers: those that did not come are lost.
+    /// Records that the sender sent `count` numbers. Those that have not arrived are lost.
     pub(super) fn end(&mut self, count: u64) {
         if count > self.next {
             self.skip_to(count);

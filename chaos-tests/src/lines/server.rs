@@ -1,4 +1,4 @@
-//! The serving side of the numbered lines: all connections in one thread and one epoll instance.
+//! The server for numbered lines. One thread serves all connections through epoll.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -16,12 +16,12 @@ use crate::worker::Worker;
 
 /// Connections at one time: half of what one process may usually open at most, some 3 kB each.
 const CONNECTIONS_MAX: usize = 10_000;
-/// A connection that has not said HELLO after this long is none of ours. Longer than any outage: a client whose HELLO met one
-/// sends it again after up to as long as it lasted.
+/// Time limit for HELLO. It exceeds any outage plus the client's retransmission backoff.
 const HELLO_MAX: Duration = Duration::from_secs(120);
-/// A connection whose peer acknowledges nothing for this long is given up: longer than any outage under test.
+/// A connection whose peer acknowledges nothing for this long is given up: longer than any outage
+/// under test.
 const UNACKNOWLEDGED_MS_MAX: u32 = 120_000;
-/// How soon a stop is noticed.
+/// Interval for polling the stop flag.
 const STOP_CHECK: Duration = Duration::from_millis(50);
 /// Connections taken in one turn, so that those that are open are not starved.
 const ACCEPT_MAX: usize = 64;
@@ -35,7 +35,7 @@ pub struct ServerArgs {
     pub name: String,
 }
 
-/// Why the server does not start.
+/// An error in starting the server.
 #[derive(Debug, thiserror::Error)]
 pub enum LinesError {
     #[error("{0:?} cannot be the name of a server: use 1 to 64 of [A-Za-z0-9._-]")]
@@ -92,7 +92,7 @@ impl Server {
         })
     }
 
-    /// Where it listens: the real port, also if 0 was asked for.
+    /// Returns the bound address, with the real port if 0 was requested.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
@@ -144,7 +144,7 @@ impl Engine {
         )
         .is_err()
         {
-            // Interrupted by a signal, or out of memory: neither is cured by haste.
+            // Back off after EINTR or ENOMEM.
             thread::sleep(Duration::from_millis(1));
         }
         let now = Instant::now();
@@ -169,7 +169,8 @@ impl Engine {
             let stream = match self.listener.accept() {
                 Ok((stream, _)) => stream,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
-                // Out of descriptors, most likely: the listener stays readable, and this must not become a hot loop.
+                // Out of descriptors, most likely: the listener stays readable, and this must not
+                // become a hot loop.
                 Err(_) => return thread::sleep(Duration::from_millis(1)),
             };
             if self.connections.len() >= CONNECTIONS_MAX {
@@ -185,7 +186,7 @@ impl Engine {
     }
 
     fn with(&mut self, key: u64, act: impl FnOnce(&mut Connection, &Self) -> Result<(), Over>) {
-        // It may be over since the event was queued.
+        // The connection may have ended since the event was queued.
         let Some(mut connection) = self.connections.remove(&key) else {
             return;
         };

@@ -1,7 +1,7 @@
-//! Faults of one host's clocks: a rate that is wrong, a jump as after a suspend, a wall clock that steps. The machine's own
-//! clocks are never touched.
+//! Clock faults: a wrong rate, a jump as after a suspend, and a step of the wall clock. They affect
+//! one daemon, never the machine's own clocks.
 //!
-//! The daemons need `faulty_clock` of [`crate::injectors::Injectors`]; without it each fault says so by name.
+//! The daemons must run with `faulty_clock` of [`crate::injectors::Injectors`], or injection fails.
 
 use std::time::Duration;
 
@@ -15,25 +15,21 @@ use crate::injectors::clock_page;
 use super::inject::{Bounds, Draw, Drawn, Impact, Inject, Injection, Undo};
 use super::state::Nemesis;
 
-/// What happens to the clocks that a daemon sees.
+/// A fault of the clocks that a daemon reads.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum ClockFault {
-    /// CLOCK_MONOTONIC and CLOCK_BOOTTIME run too fast or too slow; at the end they run as the machine's, without a jump back.
+    /// Makes CLOCK_MONOTONIC and CLOCK_BOOTTIME run fast or slow. Healing restores the rate without
+    /// a jump.
     Rate {
-        /// Millionths faster; below 0 slower. The cluster promises to bear 50,000 either way.
+        /// Rate error in parts per million; negative is slow. The cluster tolerates ±50,000.
         millionths: i32,
     },
-    /// CLOCK_BOOTTIME and the wall clock jump ahead as after a suspend, and stay ahead.
-    Suspend {
-        /// By so many ms.
-        ms: u32,
-    },
-    /// The wall clock steps, and steps back at the end. Nothing at all must come of it.
-    Wall {
-        /// By so many ms, either way.
-        ms: i64,
-    },
+    /// Moves CLOCK_BOOTTIME and the wall clock forward for good, as a suspend does.
+    Suspend { ms: u32 },
+    /// Steps the wall clock either way, and back when healed. This must have no effect on the
+    /// cluster.
+    Wall { ms: i64 },
 }
 
 impl Inject for ClockFault {

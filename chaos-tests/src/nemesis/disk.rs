@@ -1,6 +1,7 @@
-//! Faults of a disk: syncs that are slow, hang, fail or lie; writes that fail or are torn; a disk that is full or read-only.
+//! Disk faults: slow, hanging, failing or lying syncs, failed or torn writes, and a full or
+//! read-only disk.
 //!
-//! The daemons need [`crate::injectors::Injectors::for_disk_faults`]; without it each fault says so by name.
+//! The daemons must run with [`crate::injectors::Injectors::for_disk_faults`], or injection fails.
 
 use std::time::Duration;
 
@@ -18,43 +19,37 @@ use super::inject::{Bounds, Draw, Drawn, Impact, Inject, Injection, Undo};
 use super::process::{bring_up, keep_down};
 use super::state::Nemesis;
 
-/// What happens to the disk under a data directory.
+/// A fault of the disk that holds a data directory. If the fault makes the daemon exit, healing
+/// restarts it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum DiskFault {
-    /// Each sync takes longer.
-    SlowSync {
-        /// By so many ms.
-        ms: u32,
-        /// And at most so many more, by the seed.
-        jitter_ms: u32,
-    },
-    /// No sync returns; all that wait go on at the end.
+    /// Delays each sync by `ms`, plus a random time of up to `jitter_ms`.
+    SlowSync { ms: u32, jitter_ms: u32 },
+    /// Blocks every sync until the fault is healed.
     HangSync,
-    /// Each sync fails with EIO. The daemon may end, and is started again at the end.
+    /// Fails each sync with EIO.
     FailSync,
-    /// Each sync succeeds and does nothing: with a power cut, what was promised is lost. No cluster promises to survive it.
+    /// Makes each sync succeed without effect, so a power cut loses acknowledged data. The cluster
+    /// does not promise to survive that.
     LyingSync,
-    /// Each write fails with EIO; as [`Self::FailSync`].
+    /// Fails each write with EIO.
     FailWrite,
-    /// One write is done in part and fails with EIO; as [`Self::FailSync`].
+    /// Performs part of one write, then fails it with EIO.
     TornWrite {
-        /// So many thousandths of it are done.
+        /// Share of the write that reaches the disk, in thousandths.
         keep: u16,
     },
-    /// Nothing more can be written but so much; as [`Self::FailSync`].
-    Full {
-        /// KiB.
-        left_kib: u32,
-    },
-    /// Writing, creating, renaming and removing fail with EROFS; as [`Self::FailSync`].
+    /// Fills the disk until only `left_kib` are free.
+    Full { left_kib: u32 },
+    /// Fails every write, create, rename and unlink with EROFS.
     ReadOnly,
-    /// Whoever reads the daemon's log does not go on.
+    /// Blocks the daemon's log output, as a stuck log reader would.
     StuckLog,
 }
 
 impl DiskFault {
-    /// What the library between the daemon and its disk is told.
+    /// Returns the settings for the `faulty-disk` library.
     fn effects(&self, seed: u64) -> Vec<Effect> {
         let ms = |ms: &u32| Duration::from_millis(u64::from(*ms));
         match self {
@@ -89,7 +84,7 @@ impl Inject for DiskFault {
     fn describe(&self) -> (&'static str, Impact) {
         match self {
             Self::SlowSync { .. } => ("slow-fsync", Impact::Tolerated),
-            // One that cannot sync acknowledges nothing.
+            // An ATM that cannot sync acknowledges nothing.
             Self::HangSync => ("hanging-fsync", Impact::Down),
             Self::FailSync => ("failing-fsync", Impact::Down),
             Self::LyingSync => ("lying-fsync", Impact::Amnesia),
@@ -109,7 +104,8 @@ impl Inject for DiskFault {
                 self,
                 Self::SlowSync { .. } | Self::HangSync | Self::LyingSync | Self::StuckLog
             ) {
-                // The daemon may end by itself. While the disk is bad nobody else starts it: it would only end once more.
+                // The daemon may exit. Other faults must not restart it while the disk is still
+                // bad.
                 undo.push(move |nemesis| bring_up(nemesis, &name, ATMD, id));
                 keep_down(nemesis, host, id);
             }
@@ -142,7 +138,7 @@ impl Draw for DiskFault {
         let target = bounds.some_atm(rng);
         let lasts_ms = rng.random_range(500..=5_000);
         let fault = match rng.random_range(0..10_u32) {
-            // From what a loaded disk does every day to what gives up the lease.
+            // Ranges from an ordinary busy disk to a delay that costs the lease.
             0..4 => Self::SlowSync {
                 ms: rng.random_range(5..=800),
                 jitter_ms: rng.random_range(0..=100),

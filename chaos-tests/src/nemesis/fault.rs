@@ -1,4 +1,4 @@
-//! Every fault there is, by family.
+//! The one list of faults, grouped by family.
 
 use rand_pcg::Pcg64;
 use serde::{Deserialize, Serialize};
@@ -14,9 +14,10 @@ use super::process::ProcessFault;
 use super::resource::ResourceFault;
 use super::target::Target;
 
-/// A fault with all of its parameters.
+/// A fault and the hosts to inject it into.
 ///
-/// As JSON: `{"target":"active","family":"process","kind":"kill"}`. Numbers are whole, so that a schedule reads back as it was written.
+/// The JSON form is `{"target":"active","family":"process","kind":"kill"}`. All numbers are
+/// integers, so a schedule survives a round trip unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TargetedFault {
     pub target: Target,
@@ -24,28 +25,20 @@ pub struct TargetedFault {
     pub kind: Fault,
 }
 
-/// What happens to those whom a fault strikes.
+/// A fault with its parameters. The constants are shorthands for the most common ones.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "family", rename_all = "kebab-case")]
 pub enum Fault {
-    /// Of a daemon: killed, stopped, started again.
     Process(ProcessFault),
-    /// Of the network between hosts.
     Network(NetworkFault),
-    /// Of whole hosts, and what they know of their neighbours.
     Host(HostFault),
     Operation(OperationFault),
-    /// Of a disk: slow, hanging, failing, lying, full, read-only.
     Disk(DiskFault),
-    /// Of the power: what was not synced is lost.
     Power(PowerFault),
-    /// Of processor and memory: too little of them, or none for a while.
     Resource(ResourceFault),
-    /// Of the clocks that a daemon sees.
     Clock(ClockFault),
 }
 
-/// A family of faults.
 #[derive(
     Clone,
     Copy,
@@ -61,26 +54,17 @@ pub enum Fault {
 )]
 #[serde(rename_all = "kebab-case")]
 pub enum Family {
-    /// [`ProcessFault`].
     Process,
-    /// [`NetworkFault`].
     Network,
-    /// [`HostFault`].
     Host,
-    /// [`OperationFault`].
     Operation,
-    /// [`DiskFault`].
     Disk,
-    /// [`PowerFault`].
     Power,
-    /// [`ResourceFault`].
     Resource,
-    /// [`ClockFault`].
     Clock,
 }
 
 impl Family {
-    /// All of them.
     pub const ALL: [Self; 8] = [
         Self::Process,
         Self::Network,
@@ -104,7 +88,6 @@ impl Fault {
     pub const LINK_DOWN: Self = Self::Host(HostFault::LinkDown);
     pub const SWITCHOVER: Self = Self::Operation(OperationFault::Failover { to: None });
 
-    /// Its family, and what makes it happen.
     fn by_family(&self) -> (Family, &dyn Inject) {
         match self {
             Self::Process(fault) => (Family::Process, fault),
@@ -120,33 +103,30 @@ impl Fault {
 }
 
 impl TargetedFault {
-    /// `kind` happens to `target`.
     pub fn new(target: Target, kind: Fault) -> Self {
         Self { target, kind }
     }
 
-    /// Its family.
     pub fn family(&self) -> Family {
         self.kind.by_family().0
     }
 
-    /// Its name in tables and pictures.
+    /// Returns the fault's name in reports, such as `kill`.
     pub fn name(&self) -> &'static str {
         self.implementation().describe().0
     }
 
-    /// What makes it happen.
     pub fn implementation(&self) -> &dyn Inject {
         self.kind.by_family().1
     }
 
-    /// Whom it strikes, and who else takes part.
+    /// Returns the target, followed by the partner if the fault has one.
     pub fn targets(&self) -> Vec<Target> {
         let partner = self.implementation().partner();
         [self.target.clone()].into_iter().chain(partner).collect()
     }
 
-    /// A fault of `family` that makes sense within `bounds`, and how many ms it should last.
+    /// Draws a random fault of `family` that fits `bounds`, and its duration in ms.
     pub fn draw(family: Family, rng: &mut Pcg64, bounds: &Bounds) -> (Self, u64) {
         fn of<F: Draw>(
             rng: &mut Pcg64,

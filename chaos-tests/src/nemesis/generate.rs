@@ -1,8 +1,8 @@
-//! Draws schedules from seeds.
+//! Generates random schedules from seeds.
 //!
-//! Time is made of storms and calms. In a storm faults of the chosen families overlap; at its end all of them are over, and in
-//! the calm after it the cluster has to recover. Never are more ATMs without power or memory than it promises to survive,
-//! the time that an ATM needs to come back counted in.
+//! A schedule alternates between storms, in which faults overlap, and calms, in which the cluster
+//! must recover. It never takes more ATMs down than the cluster promises to survive, counting the
+//! time that an ATM needs to return.
 
 use rand::prelude::*;
 use rand_pcg::Pcg64;
@@ -11,28 +11,29 @@ use super::fault::{Family, TargetedFault};
 use super::inject::{Bounds, Impact};
 use super::schedule::{STEPS_MAX, Schedule};
 
-/// Nothing happens at first: workloads get going.
+/// Quiet time at the start, while the workloads get going.
 const START_MS: u64 = 1_000;
 
 /// Length of a storm.
 const STORM_MS: (u64, u64) = (6_000, 20_000);
 
-/// Length of the calm after it: a failover of the fast configuration, and the return of an ATM.
+/// Length of a calm: enough for a failover with the fast configuration and the return of an ATM.
 const CALM_MS: (u64, u64) = (3_000, 6_000);
 
-/// Between the begins of two faults of a storm.
+/// Time between the starts of two faults in a storm.
 const GAP_MS: (u64, u64) = (100, 3_000);
 
-/// Faults under way at one time: with more of them nothing moves that could be broken.
+/// Most faults in effect at once. With more, the cluster makes no progress that could go wrong.
 const OVERLAP_MAX: usize = 3;
 
-/// How long an ATM that was down may need to be back among the others.
+/// Time allowed for a restarted ATM to catch up.
 const RETURN_MS: u64 = 3_000;
 
-/// How long one that lost everything may need to vote again, and a cluster that was restarted whole to be up.
+/// Time allowed for a wiped ATM to vote again, or for a fully restarted cluster to come up.
 const REJOIN_MS: u64 = 10_000;
 
-/// Draws a schedule of `length_ms` with faults of `families` from `seed`. The same arguments give the same schedule.
+/// Draws a schedule of `length_ms` with faults of `families` from `seed`. The same arguments give
+/// the same schedule.
 ///
 /// It is empty if `length_ms` is too short for a fault or `families` is empty.
 pub fn generate(seed: u64, families: &[Family], bounds: &Bounds, length_ms: u64) -> Schedule {
@@ -63,14 +64,14 @@ pub fn generate(seed: u64, families: &[Family], bounds: &Bounds, length_ms: u64)
     schedule
 }
 
-/// What a fault that is already in the schedule takes.
+/// The cost of a fault that is already in the schedule.
 struct Planned {
     from_ms: u64,
     until_ms: u64,
-    /// When the ATMs that it took are back.
+    /// Time at which the ATMs that it took down are back.
     gone_ms: u64,
     impact: Impact,
-    /// ATMs that it takes down.
+    /// Number of ATMs that it takes down.
     down: usize,
 }
 
@@ -105,7 +106,7 @@ impl Planned {
         self.from_ms < other.gone_ms && other.from_ms < self.gone_ms
     }
 
-    /// Whether it may be added to what is `planned`.
+    /// Returns whether this fault may be added to `planned`.
     fn fits(&self, planned: &[Self], bounds: &Bounds) -> bool {
         let under_way = planned.iter().filter(|other| other.until_ms > self.from_ms);
         if under_way.count() >= OVERLAP_MAX {
@@ -190,7 +191,7 @@ mod tests {
                 .map(|(_, fault, from, until)| Planned::new(fault, from, until, &bounds))
                 .collect();
             for fault in &planned {
-                // Looked at where each one begins: only there does the number grow.
+                // The count grows only when a fault starts, so those are the instants to check.
                 let at = |other: &&Planned| {
                     other.from_ms <= fault.from_ms && fault.from_ms < other.gone_ms
                 };

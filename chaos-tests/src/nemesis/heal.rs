@@ -1,22 +1,23 @@
-//! Restores a lab whatever was done to it.
+//! Heals all faults of a lab.
 
 use crate::injectors;
 use crate::lab::{ATMD, Condition, Lab, LabError, Signal};
 
 use super::state::Nemesis;
 
-/// What a healing found.
+/// The result of [`heal_all`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Healed {
-    /// Hosts whose daemon had ended though no fault kept it down, and was started again: an end that nobody planned.
+    /// Hosts whose daemon had exited although no fault kept it down. It was restarted.
     pub restarted: Vec<String>,
-    /// What could not be restored.
+    /// Errors of the steps that failed.
     pub failed: Vec<String>,
 }
 
-/// Ends every impairment of the network and of disks and clocks, revives every link, continues and starts every daemon.
+/// Removes all network, disk and clock faults, brings all links up, and resumes or restarts every
+/// daemon.
 ///
-/// Needs no memory of the faults, so it also heals what an interrupted run left. Idempotent.
+/// This is idempotent and needs no record of the faults, so it also works after an interrupted run.
 pub fn heal_all(nemesis: &Nemesis<'_>) -> Healed {
     let lab = nemesis.lab();
     let mut healed = Healed::default();
@@ -24,7 +25,7 @@ pub fn heal_all(nemesis: &Nemesis<'_>) -> Healed {
         healed.failed.push(error.to_string());
     }
     for host in lab.hosts() {
-        // Before the daemon is started, which would only end once more on a bad disk.
+        // Heal the disk first, or the restarted daemon would exit again.
         if let Err(error) = injectors::heal(lab, host.name()) {
             healed.failed.push(error.to_string());
         }
@@ -43,7 +44,7 @@ fn revive(lab: &Lab, host: &str) -> Result<bool, LabError> {
         Ok(Condition::Running) => Ok(false),
         Ok(Condition::Stopped) => lab.signal(host, ATMD, Signal::CONT).map(|()| false),
         Ok(Condition::Dead) => lab.restart(host, ATMD).map(|_| true),
-        // Nothing was ever started there.
+        // This host never ran a daemon.
         Err(LabError::NoProcess { .. }) => Ok(false),
         Err(error) => Err(error),
     }

@@ -1,4 +1,4 @@
-//! Faults of whole hosts and of their neighbourhood: links, crashes, an impostor, neighbours that are remembered wrongly.
+//! Host faults: broken links, crashes, a rogue host, and stale neighbour entries.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -23,15 +23,15 @@ use super::process::take_down;
 use super::state::Nemesis;
 use super::target::Target;
 
-/// What happens to hosts.
+/// A fault of a whole host or its link.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum HostFault {
-    /// The carrier of its link goes away, and comes back.
+    /// Takes the carrier of the host's link down.
     LinkDown,
-    /// No frame passes from or to it; its carrier stays.
+    /// Drops all frames to and from the host. The carrier stays up.
     SilentCut,
-    /// No frame passes between an ATM and whoever is none: the other ATMs hear it.
+    /// Cuts an ATM off from clients and servers. The other ATMs still reach it.
     ClientsCut,
     /// Cuts an ATM off from the other ATMs. Clients and servers still reach it.
     PeersCut,
@@ -43,28 +43,28 @@ pub enum HostFault {
     Lossy,
     /// Drops the host's gratuitous ARP. Its ARP replies pass.
     NoAnnouncements,
-    /// A network manager takes the VIPs away from a server and sets its tunnel down. It has to put
-    /// them back by itself.
+    /// Removes a server's VIPs and sets its tunnel down, as a network manager might. The server
+    /// must restore them itself.
     VipsTaken,
-    /// Silent cut and `kill -9` of everything the lab runs there; started again at the end.
+    /// Cuts the host off and kills all its processes. Healing restarts them.
     Crash,
-    /// Only packets of up to so many bytes pass from and to it, and nobody is told.
+    /// Silently drops packets longer than `bytes` to and from the host.
     SmallMtu {
-        /// At least 576: every IPv4 host takes those (RFC 791 §3.1).
+        /// At least 576, which every IPv4 host must accept (RFC 791 §3.1).
         bytes: u16,
     },
-    /// It announces every VIP as its own, and swallows what it then gets. Meant for the host `rogue`.
+    /// Makes the host announce every VIP and discard the traffic that it attracts. Meant for the
+    /// host `rogue`.
     Rogue {
-        /// Between two announcements, in ms.
         announce_every_ms: u32,
         /// Whether it also answers ARP requests for the VIPs.
         answers: bool,
     },
-    /// They remember the VIPs at the Ethernet address of another host.
+    /// Points the hosts' neighbour entries for the VIPs at another host's MAC address.
     StaleNeighbour {
-        /// Whose address it is; of several hosts the first one.
+        /// The host whose MAC address is used; the first one if there are several.
         at: Target,
-        /// Whether no announcement makes them forget it.
+        /// Whether the entry is permanent, so that gratuitous ARP cannot correct it.
         stuck: bool,
     },
 }
@@ -171,7 +171,8 @@ impl Inject for HostFault {
                 answers,
             } => {
                 let every = Duration::from_millis(u64::from((*announce_every_ms).max(1)));
-                // Undone the other way round: who forgets the rogue asks again at once, and it must not answer any more.
+                // Healing runs in reverse. The rogue must stop replying before the hosts flush
+                // their entries, because they send a new ARP request at once.
                 hosts.iter().try_for_each(|host| {
                     announce_vips(nemesis, host, every, undo)?;
                     if *answers {
@@ -248,11 +249,11 @@ fn both_ways(one_way: Impairment) -> Vec<Impairment> {
     vec![one_way.reversed(), one_way]
 }
 
-/// Kills whatever the lab runs on `host`.
+/// Kills every process that the lab runs on `host`.
 fn crash(host: &str, injection: &Injection<'_>, undo: &mut Undo) -> Result<(), ClusterError> {
     let nemesis = injection.nemesis;
     let record = nemesis.lab().record();
-    // What holds its disk mounted is no program of the host: a disk outlives a crash.
+    // The disk outlives a crash, so spare the process that keeps it mounted.
     let processes = record
         .processes
         .iter()
@@ -262,11 +263,11 @@ fn crash(host: &str, injection: &Injection<'_>, undo: &mut Undo) -> Result<(), C
         .try_for_each(|name| take_down(nemesis, host, name, injection.id, Signal::KILL, undo))
 }
 
-/// Gives `host` the VIPs. It answers for them, and whatever else it gets for them ends there.
+/// Assigns the VIPs to `host`, which then answers ARP for them and discards their traffic.
 fn answer_for_vips(nemesis: &Nemesis<'_>, host: &str, undo: &mut Undo) -> Result<(), ClusterError> {
     let name = host.to_owned();
     undo.push(move |nemesis| {
-        // As long as it has an address it must not be able to reset: first the addresses, then what silences it.
+        // Remove the addresses before the filter, or the host could send resets in between.
         let mut script = String::new();
         for vip in nemesis.lab().vips() {
             script += &format!("ip addr del {vip}/32 dev eth0 2>/dev/null\n");
@@ -276,7 +277,7 @@ fn answer_for_vips(nemesis: &Nemesis<'_>, host: &str, undo: &mut Undo) -> Result
     });
     let mut script = String::from("set -e\n");
     for vip in nemesis.lab().vips() {
-        // A reset from here would break connections that are none of its own; it is a hole, not an enemy.
+        // The rogue is only a black hole. Its resets would break other hosts' connections.
         script += &format!(
             "nft 'table ip swallow {{ chain out {{ type filter hook output priority 0; ip saddr {vip} drop; }}; }}'\n\
              ip addr replace {vip}/32 dev eth0\n"
@@ -285,17 +286,17 @@ fn answer_for_vips(nemesis: &Nemesis<'_>, host: &str, undo: &mut Undo) -> Result
     shell(nemesis, host, &script)
 }
 
-/// How often a thread that announces looks whether it shall end.
+/// Interval at which the announcer checks its stop flag.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Sends `frames` every so often.
+/// Starts a thread that sends `frames` periodically.
 fn announcer(port: RawPort, frames: Vec<Vec<u8>>, every: Duration) -> io::Result<Worker> {
     Worker::start("rogue", move |stop| {
         let mut due = Instant::now();
         while !stop.load(Ordering::Relaxed) {
             if Instant::now() >= due {
                 for frame in &frames {
-                    // A link that is down loses it, as it would lose any other frame.
+                    // Sending fails while the link is down, which is just a lost frame.
                     let _ = port.send(frame);
                 }
                 due += every;
@@ -305,7 +306,7 @@ fn announcer(port: RawPort, frames: Vec<Vec<u8>>, every: Duration) -> io::Result
     })
 }
 
-/// Announces the VIPs at `host`. Those who believed it forget it at the end.
+/// Announces the VIPs from `host`. Healing flushes the resulting neighbour entries.
 fn announce_vips(
     nemesis: &Nemesis<'_>,
     host: &str,
@@ -329,7 +330,7 @@ fn announce_vips(
     Ok(())
 }
 
-/// Writes the VIPs into the neighbours of `host`.
+/// Points the neighbour entries of `host` for the VIPs at `mac`.
 fn poison_neighbours(
     nemesis: &Nemesis<'_>,
     host: &str,
@@ -347,18 +348,18 @@ fn poison_neighbours(
     shell(nemesis, host, &script)
 }
 
-/// Makes `host` ask anew where the VIPs are.
+/// Deletes the neighbour entries of `host` for the VIPs.
 fn forget_vips(nemesis: &Nemesis<'_>, host: &str) -> Result<(), ClusterError> {
     let mut script = String::new();
     for vip in nemesis.lab().vips() {
-        // There may be none: that is what is wanted.
+        // A missing entry is fine.
         script += &format!("ip neigh del {vip} dev eth0 2>/dev/null\n");
     }
     script += "true\n";
     shell(nemesis, host, &script)
 }
 
-/// Runs a script of commands that end at once.
+/// Runs a short shell script on `host`.
 fn shell(nemesis: &Nemesis<'_>, host: &str, script: &str) -> Result<(), ClusterError> {
     const LIMIT: Duration = Duration::from_secs(20);
     let inside = nemesis.lab().host(host)?;

@@ -1,4 +1,4 @@
-//! What every fault can do: say whom it strikes and what harm it does, begin, and leave behind how it is undone.
+//! The traits that each family of faults implements, and the steps that undo a fault.
 
 use rand::prelude::*;
 use rand_pcg::Pcg64;
@@ -10,47 +10,48 @@ use super::schedule::FaultId;
 use super::state::Nemesis;
 use super::target::{Resolved, Target, minority_of};
 
-/// What can be made to happen to hosts.
+/// A fault that can be injected into hosts.
 pub trait Inject {
-    /// Its name in tables and pictures, as `kill` or `slow-fsync`: the same for all parameters. And what the ATMs that it
-    /// strikes lose while it lasts; generators keep the sum within what the cluster promises to survive.
+    /// Returns the fault's name, such as `kill` or `slow-fsync`, and its impact on the ATMs. The
+    /// generator keeps the total impact within what the cluster promises to survive.
     fn describe(&self) -> (&'static str, Impact);
 
-    /// Who else takes part in it. They are resolved together with those whom it strikes, right before [`Self::begin`].
+    /// Returns the second party of the fault, such as the other side of a cut. It is resolved
+    /// together with the target.
     fn partner(&self) -> Option<Target> {
         None
     }
 
-    /// Makes it happen. Before each thing that it breaks it hands `undo` what restores it: after an error what was handed
-    /// over until then is run.
+    /// Injects the fault. Pushes each healing step onto `undo` before making the change, so that
+    /// the caller can roll back after an error.
     fn begin(&self, injection: &Injection<'_>, undo: &mut Undo) -> Result<(), ClusterError>;
 }
 
-/// A family that faults can be drawn from.
+/// A family from which random faults can be drawn.
 pub trait Draw: Sized {
-    /// A fault that makes sense within `bounds`.
+    /// Draws a fault that fits `bounds`.
     fn draw(rng: &mut Pcg64, bounds: &Bounds) -> Drawn<Self>;
 }
 
-/// Whom to strike, how, and for how many ms. 0: what it does is done at once.
+/// A target, a fault, and its duration in ms. The duration is 0 for a one-off action.
 pub type Drawn<F> = (Target, F, u64);
 
-/// What a generator may assume of the cluster.
+/// The properties of the cluster that limit which faults are drawn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bounds {
-    /// ATMs, at least 1.
+    /// Number of ATMs, at least 1.
     pub atms: usize,
     pub servers: usize,
-    /// Length of a lease in ms: pauses are drawn shorter and longer than this.
+    /// Lease length. Pauses are drawn both shorter and longer than this.
     pub lease_ms: u64,
-    /// Whether the lab has the userspace switch: without it there is no delay, jitter or reordering.
+    /// Whether the lab has the userspace switch, which delay, jitter and reordering need.
     pub switch: bool,
     /// Whether the lab has the host `rogue`.
     pub rogue: bool,
 }
 
 impl Bounds {
-    /// Those of `lab`, whose leases are `lease_ms` long.
+    /// Returns the bounds of `lab`.
     pub fn of(lab: &Lab, lease_ms: u64) -> Self {
         let hosts = lab.hosts();
         Self {
@@ -62,55 +63,55 @@ impl Bounds {
         }
     }
 
-    /// How many ATMs may be without power or memory of the past at one time.
+    /// Returns how many ATMs may be down or wiped at once.
     pub fn down_max(&self) -> usize {
         minority_of(self.atms)
     }
 
-    /// One backup, or the only ATM.
+    /// Picks the active ATM or a backup.
     pub fn some_atm(&self, rng: &mut Pcg64) -> Target {
         let backups = u64::try_from(self.atms.saturating_sub(1)).unwrap_or(0);
-        // The active ATM is what clients notice; half of the faults are its.
+        // Half of the faults hit the active ATM, because clients notice those.
         if backups == 0 || rng.random_ratio(50, 100) {
             return Target::Active;
         }
         Target::Backup(u16::try_from(rng.random_range(1..=backups)).unwrap_or(1))
     }
 
-    /// One server.
     pub fn some_server(&self, rng: &mut Pcg64) -> Target {
         let servers = u64::try_from(self.servers).unwrap_or(1).max(1);
         Target::Server(u16::try_from(rng.random_range(1..=servers)).unwrap_or(1))
     }
 }
 
-/// What a struck ATM loses while a fault lasts.
+/// The effect of a fault on an ATM while it lasts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Impact {
-    /// Time, packets, or nothing at all: as many ATMs as one likes may suffer it.
+    /// The ATM loses at most time or packets. Any number of ATMs may be affected at once.
     Tolerated,
-    /// It does not run: at most a minority at one time; a fault that takes down more by design (all restarted) is alone.
+    /// The ATM is down. At most a minority may be, unless the fault is meant to take down more and
+    /// runs alone.
     Down,
-    /// What it had stored: at most a minority, and nobody else may be down meanwhile.
+    /// The ATM loses its stored state. At most a minority may, and no other ATM may be down
+    /// meanwhile.
     Amnesia,
 }
 
-/// Where a fault strikes.
+/// The context of one injection.
 #[derive(Clone, Copy)]
 pub struct Injection<'a> {
     pub nemesis: &'a Nemesis<'a>,
-    /// The fault's number in its schedule.
     pub id: FaultId,
     /// The name under which the lab records the fault's impairments.
     pub name: &'a str,
-    /// The schedule's seed and the number mixed: for what the fault leaves to chance.
+    /// Seed for the fault's random choices, derived from the schedule's seed and `id`.
     pub seed: u64,
-    /// Whom it strikes, and its [`Inject::partner`].
+    /// The hosts of the target, then those of the [`Inject::partner`].
     pub resolved: &'a [Resolved],
 }
 
 impl Injection<'_> {
-    /// 0: the hosts that it strikes. 1: those that take part.
+    /// Returns the hosts of the target (0) or of the partner (1).
     pub fn hosts(&self, n: usize) -> &[String] {
         self.resolved.get(n).map_or(&[], |r| &r.hosts[..])
     }
@@ -118,14 +119,14 @@ impl Injection<'_> {
 
 type UndoStep = Box<dyn FnMut(&Nemesis<'_>) -> Result<(), ClusterError> + Send>;
 
-/// How a fault is undone: steps that run latest first, each until it succeeds once.
+/// The steps that heal a fault. They run in reverse order, each until it has succeeded once.
 #[derive(Default)]
 pub struct Undo {
     steps: Vec<UndoStep>,
 }
 
 impl Undo {
-    /// Adds a step. It may be run again after an error, and must then do no harm.
+    /// Adds a step. It must be safe to run again after an error.
     pub fn push(
         &mut self,
         step: impl FnMut(&Nemesis<'_>) -> Result<(), ClusterError> + Send + 'static,
@@ -133,12 +134,11 @@ impl Undo {
         self.steps.push(Box::new(step));
     }
 
-    /// Whether nothing is left to be undone.
     pub fn is_empty(&self) -> bool {
         self.steps.is_empty()
     }
 
-    /// Runs every step, also behind one that fails; those that fail stay for another call.
+    /// Runs every step and returns the first error. Failed steps are kept for the next call.
     pub fn run(&mut self, nemesis: &Nemesis<'_>) -> Result<(), ClusterError> {
         let mut failed = Vec::new();
         let mut first = Ok(());

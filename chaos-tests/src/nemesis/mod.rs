@@ -1,9 +1,13 @@
-//! The nemesis: faults and their order in time as data, and what makes them happen.
+//! The nemesis injects and heals faults; the term comes from Jepsen.
 //!
-//! A [`Schedule`] says when which [`TargetedFault`] begins and ends; it is drawn from one seed, written as JSON, and replayed by anybody.
-//! Targets are symbolic (`active`, `backup(1)`) and become hosts at the moment the fault strikes.
+//! [`Fault`] is the one list of faults. A test injects one with
+//! [`Lab::inject`](crate::lab::Lab::inject),
+//! [`Cluster::fail_over`](crate::cluster::Cluster::fail_over) or [`Nemesis::inject`]. A chaos run
+//! passes a [`Schedule`] to [`run`]; schedules are generated from a seed and can be replayed from
+//! JSON. Targets are roles such as `active` or `backup(1)`, resolved to hosts at the time of
+//! injection.
 //!
-//! Invariant: every fault has an end that restores what it broke, whatever else went wrong meanwhile.
+//! Invariant: healing a fault restores what it broke, even if other faults overlapped it.
 
 mod clock;
 mod disk;

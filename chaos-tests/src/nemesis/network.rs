@@ -1,4 +1,4 @@
-//! Faults of the network between hosts: cuts of every shape, losses, copies, delays.
+//! Network faults: partitions, loss, duplication, delay and reordering.
 
 use rand::prelude::*;
 use rand_pcg::Pcg64;
@@ -10,33 +10,34 @@ use crate::lab::{Effect, Frames, Impairment, PPM};
 use super::inject::{Bounds, Draw, Drawn, Impact, Inject, Injection, Undo};
 use super::target::Target;
 
-/// What happens to frames.
+/// A fault of the network between hosts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum NetworkFault {
-    /// No frame passes from them to others.
+    /// Drops all frames from the target to the hosts `to`.
     Cut {
-        /// By whom they are not heard any more.
         to: Target,
         /// Whether the other direction is cut as well.
         both_ways: bool,
     },
-    /// The other ATMs fall into two halves that do not hear one another; the target hears, and is heard by, both of them.
+    /// Splits the other ATMs into two halves that cannot reach each other. The target still reaches
+    /// both.
     Bridge,
-    /// Between them no frame passes at all; everybody else sees every one of them.
+    /// Cuts the target hosts off from one another. All other hosts still reach them.
     Shatter,
-    /// Frames between them and others are lost, copied, late and overtaken by chance, in both directions.
+    /// Randomly drops, duplicates, delays or reorders frames between the target and `to`, in both
+    /// directions.
     Disturb {
         to: Target,
         #[serde(flatten)]
         how: Effect,
     },
-    /// They do not hear the gratuitous ARP of the ATMs; requests are answered.
+    /// Drops the ATMs' gratuitous ARP on its way to the target. ARP replies pass.
     LostAnnouncements,
 }
 
 impl NetworkFault {
-    /// Whether only the userspace switch can do it.
+    /// Returns whether the fault needs the userspace switch.
     pub fn needs_switch(&self) -> bool {
         match self {
             Self::Disturb { how, .. } => how.needs_switch(),
@@ -105,7 +106,7 @@ impl Inject for NetworkFault {
     }
 }
 
-/// Puts `impairments` in place under the fault's own name.
+/// Applies `impairments` under the injection's name.
 pub(super) fn impair(
     injection: &Injection<'_>,
     impairments: Vec<Impairment>,

@@ -1,4 +1,4 @@
-//! What operators do while everything else goes on: switchovers, changed configurations, members that lose their memory.
+//! Operator actions used as faults: switchovers, configuration changes, and wiped data directories.
 
 use std::fs;
 use std::io;
@@ -21,28 +21,28 @@ use super::inject::{Bounds, Draw, Drawn, Impact, Inject, Injection, Undo};
 use super::process::{take_down, wait_until_back};
 use super::target::Target;
 
-/// Most changes of one fault: it cannot be stopped while it makes them.
+/// Most changes in one fault. It is small because the fault cannot be interrupted.
 pub const CHANGES_MAX: u32 = 50;
 
-/// What an operator does.
+/// An action of an operator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum OperationFault {
-    /// `atmctl failover`, asked of the target: the lease ends, leadership goes to another ATM.
+    /// Runs `atmctl failover` on the target, which moves the lease and leadership to another ATM.
     Failover {
-        /// To whom; left out, the cluster chooses.
+        /// The successor. With `None`, the cluster chooses.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         to: Option<Target>,
     },
-    /// Versions of the configuration that differ in a comment only, one after the other, each on top of the one in force; the
-    /// target is asked for them.
+    /// Applies a series of configurations through the target. Each differs from the current one
+    /// only in a comment.
     ConfigChurn {
-        /// How many, at most [`CHANGES_MAX`].
+        /// Number of changes, at most [`CHANGES_MAX`].
         changes: u32,
-        /// Between two of them, in ms.
         every_ms: u32,
     },
-    /// The ATM is killed and its data directory removed. At the end the others forget it and it joins anew.
+    /// Kills the ATM and empties its data directory. Healing makes the others forget it, and it
+    /// joins again.
     LostDirectory,
 }
 
@@ -122,7 +122,7 @@ fn failover(cluster: &Cluster, injection: &Injection<'_>) -> Result<(), ClusterE
     )))
 }
 
-/// Asks the host that was active: wherever the lease goes meanwhile, it relays.
+/// Sends all changes to one host, which relays them if the lease moves meanwhile.
 fn churn(
     cluster: &Cluster,
     injection: &Injection<'_>,
@@ -137,7 +137,7 @@ fn churn(
     for change in 0..changes {
         match change_comment(cluster, host, &format!("{}-{change}", injection.id)) {
             Ok(()) => applied += 1,
-            // Between two leaders there is nobody to apply it; the next one may pass.
+            // A change fails while there is no leader; the next one may succeed.
             Err(error) => last = Some(error),
         }
         thread::sleep(pause);
@@ -148,7 +148,8 @@ fn churn(
     }
 }
 
-/// Applies the version in force with another comment, if it still is in force then.
+/// Changes a comment in the current configuration, provided that no other version replaces it
+/// meanwhile.
 fn change_comment(cluster: &Cluster, host: &str, mark: &str) -> Result<(), ClusterError> {
     let shown: GetConfigResponse = cluster.atmctl(host, &["config", "show"])?.json()?;
     let text = with_note(&shown.source, "churn", mark);
@@ -170,7 +171,7 @@ fn lose_directory(
 ) -> Result<(), ClusterError> {
     let nemesis = injection.nemesis;
     let cluster = nemesis.cluster("lost-directory")?;
-    // While another ATM has no vote yet, this directory is not a minority.
+    // Losing this directory is only a minority loss once all other ATMs can vote.
     let all_vote = |status: &Status| status.active.is_some() && status.membership_change.is_empty();
     let settled = cluster.wait_for(
         "a vote for every ATM",
@@ -185,7 +186,8 @@ fn lose_directory(
     let to_forget = Arc::new(AtomicBool::new(false));
     let lost = Arc::clone(&to_forget);
     undo.push(move |nemesis| {
-        // In this order: a daemon that the others still know by its old directory does not start with a new one.
+        // Forget first: the daemon refuses to start with a new directory while the others know its
+        // old one.
         if lost.load(Ordering::Relaxed) {
             forget(nemesis.cluster("lost-directory")?, &name, &written)?;
             lost.store(false, Ordering::Relaxed);
@@ -199,11 +201,10 @@ fn lose_directory(
     empty(&data).map_err(ClusterError::io(format!("empty {}", data.display())))
 }
 
-/// Removes what is in a directory, for good: a power cut does not bring it back. The directory may be where a disk is mounted, and stays.
+/// Deletes a directory's contents durably. Keeps the directory, which may be a mount point.
 fn empty(directory: &Path) -> io::Result<()> {
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
-        // The disk's own.
         if entry.file_name() == "lost+found" {
             continue;
         }
@@ -216,7 +217,7 @@ fn empty(directory: &Path) -> io::Result<()> {
     fs::File::open(directory)?.sync_all()
 }
 
-/// Lets the group forget the lost directory, asked of each other ATM until one of them has done it.
+/// Runs `atm forget` on each other ATM until one succeeds.
 fn forget(cluster: &Cluster, host: &str, written: &str) -> Result<(), ClusterError> {
     let mut stderr = String::from("there is no other ATM");
     for other in cluster.others(host) {

@@ -1,6 +1,6 @@
-//! Power cuts: the daemon is gone at once, and its disk forgets what was not synced.
+//! Power cuts: the daemon dies at once and its disk loses unsynced writes.
 //!
-//! The daemons need [`crate::injectors::Injectors::for_disk_faults`]; without it each fault says so by name.
+//! The daemons must run with [`crate::injectors::Injectors::for_disk_faults`], or injection fails.
 
 use std::time::Duration;
 
@@ -17,25 +17,24 @@ use super::process::take_down;
 use super::state::Nemesis;
 use super::target::Target;
 
-/// How long a torn power cut waits for the daemon to write something; then it comes between two writes.
+/// How long a torn power cut waits for a write before it cuts the power anyway.
 const WRITE_MAX: Duration = Duration::from_secs(3);
 
-/// What a power cut does.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum PowerFault {
-    /// All of them at the same moment; what was not synced is lost. They are started again at the end.
+    /// Cuts the power of all targets at once. Healing restarts them.
     Cut,
-    /// In the middle of a write, of which a part reaches the disk.
+    /// Cuts the power during a write, so that only part of it reaches the disk.
     Torn {
-        /// So many thousandths of it.
+        /// Share of the write that reaches the disk, in thousandths.
         keep: u16,
     },
 }
 
 impl Inject for PowerFault {
     fn describe(&self) -> (&'static str, Impact) {
-        // Nothing that was promised is lost with an honest disk.
+        // An honest disk loses no acknowledged data, so this is not `Amnesia`.
         match self {
             Self::Cut => ("power-cut", Impact::Down),
             Self::Torn { .. } => ("torn-power-cut", Impact::Down),
@@ -57,7 +56,7 @@ impl Inject for PowerFault {
             }
             Self::Torn { keep } => {
                 tear(nemesis, hosts, u64::from(*keep))?;
-                // The library has torn the write already; without a disk image the records know only whole ones.
+                // The library has already torn the write, so keep all of what it wrote.
                 Tail::Torn(1000)
             }
         };
@@ -68,7 +67,6 @@ impl Inject for PowerFault {
             let disk = Disk::at(nemesis.lab(), host)?;
             disk.cut_power(tail)?;
             match disk_page(nemesis.lab(), host) {
-                // Nothing hangs any more.
                 Ok(page) => page.forget_hanging()?,
                 Err(InjectorError::NoInjectors { .. }) => {}
                 Err(error) => return Err(error.into()),
@@ -78,7 +76,7 @@ impl Inject for PowerFault {
     }
 }
 
-/// Has each daemon die in the middle of its next write to the log.
+/// Kills each daemon during its next write to the journal.
 fn tear(nemesis: &Nemesis<'_>, hosts: &[String], keep: u64) -> Result<(), ClusterError> {
     for host in hosts {
         disk_page(nemesis.lab(), host)?.set(&Effect {
@@ -96,7 +94,7 @@ fn tear(nemesis: &Nemesis<'_>, hosts: &[String], keep: u64) -> Result<(), Cluste
             }
         });
         disk_page(nemesis.lab(), host)?.clear(Class::Write)?;
-        // One that writes nothing loses nothing.
+        // A timeout is fine: an idle daemon has no write to tear.
         drop(died);
     }
     Ok(())

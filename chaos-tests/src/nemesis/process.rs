@@ -1,4 +1,4 @@
-//! Faults of the daemons: killed, stopped, started again.
+//! Process faults: killing, pausing and restarting daemons.
 
 use std::time::Duration;
 
@@ -14,25 +14,25 @@ use super::schedule::FaultId;
 use super::state::Nemesis;
 use super::target::Target;
 
-/// How long a rolling restart waits for an ATM to be back among the others before it goes on to the next.
+/// How long a rolling restart waits for an ATM to catch up.
 const BACK_MAX: Duration = Duration::from_secs(20);
 
-/// How long a daemon may take to end by itself after SIGTERM: it hands over first.
+/// How long a daemon may take to exit after SIGTERM, including its switchover.
 const END_MAX: Duration = Duration::from_secs(15);
 
-/// What happens to `atmd`.
+/// A fault of the `atmd` process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum ProcessFault {
-    /// `kill -9`; started again at the end.
+    /// Sends SIGKILL. Healing restarts the daemon.
     Kill,
-    /// SIGTERM: it may hand over first. Started again at the end.
+    /// Sends SIGTERM, which lets the daemon switch over first. Healing restarts it.
     Terminate,
-    /// SIGSTOP; SIGCONT at the end.
+    /// Sends SIGSTOP. Healing sends SIGCONT.
     Stop,
-    /// `kill -9` of all of them together, and all started again at once.
+    /// Kills all targets, then restarts them at once.
     Restart,
-    /// Each of them in turn by SIGTERM and a new start, the next one when the last is back among the others.
+    /// Terminates and restarts the targets in turn, waiting for each to catch up.
     RollingRestart,
 }
 
@@ -84,7 +84,7 @@ impl Draw for ProcessFault {
         match rng.random_range(0..10_u32) {
             0..3 => (target, Self::Kill, rng.random_range(500..=5_000)),
             3 => (target, Self::Terminate, rng.random_range(500..=5_000)),
-            // Shorter than the lease: nothing must happen.
+            // A pause shorter than the lease must have no effect.
             4..6 => {
                 let short = rng.random_range(1..=bounds.lease_ms * 8 / 10);
                 (target, Self::Stop, short)
@@ -100,12 +100,13 @@ impl Draw for ProcessFault {
     }
 }
 
-/// What a fault that keeps `process` of `host` down holds.
+/// Returns the key under which faults hold `process` of `host` down.
 fn down(host: &str, process: &str) -> String {
     format!("down {host} {process}")
 }
 
-/// Ends `process` of `host` and hands `undo` its next start. One that is down already is only kept down.
+/// Signals `process` of `host` to exit and pushes its restart onto `undo`. A dead process is only
+/// kept down.
 pub(super) fn take_down(
     nemesis: &Nemesis<'_>,
     host: &str,
@@ -134,19 +135,19 @@ pub(super) fn take_down(
         let gone = condition == Condition::Dead;
         gone.then_some(()).ok_or_else(|| format!("{condition:?}"))
     };
-    // A stopped process gets the signal when it goes on, and hands nothing over before: it counts as down all the same.
+    // A stopped process handles the signal only when it resumes, so do not wait for it.
     if lab.condition(host, process)? == Condition::Running {
         wait_until(&format!("the end of {process} on {host}"), END_MAX, gone)?;
     }
     Ok(())
 }
 
-/// Has nobody but the fault `id` start the daemon on `host` if it ends: [`bring_up`] does.
+/// Stops other faults from restarting the daemon on `host` until fault `id` calls [`bring_up`].
 pub(super) fn keep_down(nemesis: &Nemesis<'_>, host: &str, id: FaultId) {
     nemesis.holds().hold(&down(host, ATMD), id);
 }
 
-/// Starts `process` of `host` as it was started before, unless another fault keeps it down or it runs.
+/// Restarts `process` of `host`, unless it is running or another fault keeps it down.
 pub(super) fn bring_up(
     nemesis: &Nemesis<'_>,
     host: &str,
@@ -160,7 +161,7 @@ pub(super) fn bring_up(
     let lab = nemesis.lab();
     match lab.condition(host, process)? {
         Condition::Running => {}
-        // SIGTERM of a stopped process is still to come: it ends when it goes on, and would not be started then.
+        // A stopped process may have SIGTERM pending, and would exit as soon as it resumes.
         Condition::Dead | Condition::Stopped => lab.restart(host, process).map(drop)?,
     }
     Ok(())
@@ -174,7 +175,7 @@ fn stop(
 ) -> Result<(), ClusterError> {
     fn signal(nemesis: &Nemesis<'_>, host: &str, signal: Signal) -> Result<(), ClusterError> {
         match nemesis.lab().signal(host, ATMD, signal) {
-            // Another fault has killed it meanwhile, and starts it.
+            // Another fault killed the daemon and will restart it.
             Ok(()) | Err(LabError::NotRunning { .. }) => Ok(()),
             Err(error) => Err(error.into()),
         }
@@ -185,7 +186,7 @@ fn stop(
     nemesis.hold(format!("stopped {host}"), id, undo, stop, go_on)
 }
 
-/// Waits until some ATM says that the one on `host` has caught up.
+/// Waits until an ATM reports that the one on `host` has caught up.
 pub(super) fn wait_until_back(nemesis: &Nemesis<'_>, host: &str) -> Result<(), ClusterError> {
     let cluster = nemesis.cluster("rolling-restart")?;
     let name = cluster.name_of(host)?;

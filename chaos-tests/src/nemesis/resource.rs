@@ -1,4 +1,4 @@
-//! Faults of a host's processor and memory, by control groups of either version or what stands in for them.
+//! Resource faults: limits on CPU, memory and file descriptors, mostly through cgroups.
 
 use rand::prelude::*;
 use rand_pcg::Pcg64;
@@ -12,28 +12,27 @@ use crate::lab::{ATMD, Condition};
 use super::inject::{Bounds, Draw, Drawn, Impact, Inject, Injection, Undo};
 use super::process::{bring_up, keep_down};
 
-/// What a daemon has too little of.
+/// A shortage that the daemon suffers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum ResourceFault {
-    /// It gets so much processor time and stands still when that is used up, for up to 100 ms at a time. Where there is no
-    /// control group it is as [`Self::Starve`].
+    /// Limits CPU time, which throttles the daemon for up to 100 ms at a time. Falls back to
+    /// [`Self::Starve`] without cgroups.
     Cpu {
-        /// Thousandths of one processor, at least 10.
+        /// Share of one CPU in thousandths, at least 10.
         thousandths: u16,
     },
-    /// Others keep every processor of the machine busy, and it runs when they leave something.
+    /// Keeps every CPU busy and runs the daemon at idle priority.
     Starve,
-    /// It gets so much more memory than it has, then the kernel kills it; where there is no control group its allocations
-    /// fail. It is started again at the end.
+    /// Limits the daemon's memory growth. Beyond the limit the kernel kills it or, without cgroups,
+    /// its allocations fail. Healing restarts it.
     Memory {
-        /// KiB beyond what it uses.
+        /// Allowed growth beyond the current usage.
         more_kib: u32,
     },
-    /// It stands still as with SIGSTOP, but cannot know.
+    /// Freezes the daemon, like SIGSTOP but without a signal.
     Freeze,
-    /// It may open nothing more: no connection, no file. If it ends by that, it is started again at
-    /// the end.
+    /// Stops the daemon from opening files and sockets. Healing restarts it if it exited.
     Descriptors,
 }
 
@@ -52,7 +51,7 @@ impl Inject for ResourceFault {
         let nemesis = injection.nemesis;
         for host in injection.hosts(0) {
             if nemesis.lab().condition(host, ATMD)? == Condition::Dead {
-                // Another fault keeps it down: it has nothing that could be taken away.
+                // Another fault keeps the daemon down.
                 continue;
             }
             let pid = nemesis.lab().record().process(host, ATMD)?.identity.pid;
@@ -93,13 +92,13 @@ fn limit_cpu(name: &str, pid: u32, thousandths: u32, undo: &mut Undo) -> Result<
 
 fn freeze(name: &str, pid: u32, undo: &mut Undo) -> Result<(), ClusterError> {
     let group = Group::of(Controller::Freezer, name, pid)?;
-    // Dropped after an error it thaws.
+    // After an error, dropping the group thaws it.
     group.freeze()?;
     release(group, undo);
     Ok(())
 }
 
-/// The group goes when the fault ends, and with it every limit.
+/// Makes healing remove the cgroup, and with it the limits.
 fn release(group: Group, undo: &mut Undo) {
     let mut group = Some(group);
     undo.push(move |_| {
@@ -113,7 +112,7 @@ fn starve(pid: u32, undo: &mut Undo) -> Result<(), ClusterError> {
     let mut busy = Some(busy);
     undo.push(move |_| {
         busy.take();
-        // One that was killed meanwhile needs no time.
+        // The command fails if the process was killed meanwhile.
         match set_idle(pid, false) {
             Ok(()) | Err(InjectorError::Command { .. }) => Ok(()),
             Err(error) => Err(error.into()),
@@ -122,7 +121,7 @@ fn starve(pid: u32, undo: &mut Undo) -> Result<(), ClusterError> {
     Ok(set_idle(pid, true)?)
 }
 
-/// What is open stays open.
+/// Sets the descriptor limit to 0. Open descriptors keep working.
 fn limit_descriptors(pid: u32, undo: &mut Undo) -> Result<(), ClusterError> {
     let process = i32::try_from(pid).ok().and_then(Pid::from_raw);
     let none = Rlimit {
@@ -132,7 +131,7 @@ fn limit_descriptors(pid: u32, undo: &mut Undo) -> Result<(), ClusterError> {
     let before = prlimit(process, Resource::Nofile, none)
         .map_err(|errno| ClusterError::io("limit the descriptors")(errno.into()))?;
     undo.push(move |_| {
-        // One that has ended has no limit any more.
+        // This fails only if the process has exited.
         let _ = prlimit(process, Resource::Nofile, before);
         Ok(())
     });
@@ -150,7 +149,7 @@ fn limit_memory(name: &str, pid: u32, more: u64, undo: &mut Undo) -> Result<(), 
     };
     match Group::of(Controller::Memory, name, pid) {
         Ok(group) => {
-            // What the process had before it came into the group is not counted there: only what it gets from now on.
+            // The cgroup is charged only for memory allocated after the process joined it.
             group.limit_memory(more)?;
             release(group, undo);
             Ok(())
@@ -162,7 +161,7 @@ fn limit_memory(name: &str, pid: u32, more: u64, undo: &mut Undo) -> Result<(), 
                 maximum: None,
             };
             undo.push(move |_| {
-                // One that has ended has no limit any more.
+                // This fails only if the process has exited.
                 let _ = prlimit(process, Resource::As, limit(None));
                 Ok(())
             });

@@ -1,7 +1,7 @@
-//! Makes a schedule happen, in real time.
+//! Runs a schedule in real time.
 //!
-//! Each fault has a thread of its own, so that one that takes long to begin delays no other one. Whatever happens, a fault
-//! that began is undone: at its end, when the run is stopped, and when something panics.
+//! Each fault has its own thread, so a slow injection delays no other. Every injected fault is
+//! healed: at its scheduled end, when the run is stopped, or after a panic.
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -21,32 +21,29 @@ use crate::clock::monotonic_ns;
 use crate::cluster::ClusterError;
 use crate::worker::lock;
 
-/// How often the end of a fault is tried: what another fault still breaks may stand in its way.
+/// Attempts to heal a fault. An overlapping fault can make an attempt fail.
 const UNDO_TRIES: usize = 5;
 
-/// Between two tries.
 const UNDO_PAUSE: Duration = Duration::from_millis(500);
 
-/// What a fault did at its begin or its end.
+/// The result of injecting or healing one fault.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
-    /// Which fault of the schedule.
     pub id: FaultId,
     pub edge: Edge,
     pub fault: TargetedFault,
-    /// When the schedule wanted it, in ms from its start.
+    /// Scheduled time, from the start of the schedule.
     pub planned_ms: u64,
-    /// CLOCK_MONOTONIC in ns when the first thing was touched.
+    /// CLOCK_MONOTONIC when the work started.
     pub t_ns: u64,
-    /// CLOCK_MONOTONIC in ns when it was done.
+    /// CLOCK_MONOTONIC when the work finished.
     pub done_ns: u64,
-    /// Whom it struck. Empty where nobody could be found.
+    /// The affected hosts. Empty if the targets could not be resolved.
     pub resolved: Vec<Resolved>,
-    /// Why it was not, or not wholly, done.
     pub error: Option<String>,
 }
 
-/// One of the two moments of a fault.
+/// Whether a fault was injected or healed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Edge {
@@ -54,35 +51,35 @@ pub enum Edge {
     End,
 }
 
-/// What became of a schedule.
+/// The result of running a schedule.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Outcome {
     pub injected: usize,
-    /// Faults that did not, and why: nobody was active, the system refused.
+    /// Faults that could not be injected, with the reasons.
     pub missed: Vec<(FaultId, String)>,
-    /// Ends that failed to the last. What they left was healed by force, if it is not in `healed.failed`.
+    /// Faults that could not be healed. The final [`heal_all`] removed them, except as listed in
+    /// `healed.failed`.
     pub unhealed: Vec<(FaultId, String)>,
-    /// What the last healing found.
+    /// Result of the final [`heal_all`].
     pub healed: Healed,
 }
 
-/// Ends a run early. Clones are the same one.
+/// A flag that ends a run early. Clones share it.
 #[derive(Clone, Debug, Default)]
 pub struct Stop(Arc<(Mutex<bool>, Condvar)>);
 
 impl Stop {
-    /// Not stopped.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Stops: no further fault begins, those under way end.
+    /// Heals the faults in effect and prevents further ones.
     pub fn stop(&self) {
         *lock(&self.0.0) = true;
         self.0.1.notify_all();
     }
 
-    /// Waits until `until`. Returns whether it was stopped before.
+    /// Sleeps until `until`. Returns `true` early if the run is stopped.
     pub fn sleep_until(&self, until: Instant) -> bool {
         let mut stopped = lock(&self.0.0);
         while !*stopped {
@@ -97,13 +94,14 @@ impl Stop {
     }
 }
 
-/// Runs `schedule` in `nemesis` from now on, until its length has passed or `stop` says so, and heals everything.
+/// Runs `schedule` until it ends or `stop` is set, then heals everything. Blocks meanwhile.
 ///
-/// Blocks; the caller gives it a thread (`std::thread::scope`). `on_report` is called from the faults' threads, at each
-/// begin and each end, in the order in which they were done.
+/// The faults' threads call `on_report` after each injection and each healing, in order of
+/// completion.
 ///
 /// # Panics
-/// Goes on with a panic of `on_report`, after everything is healed.
+///
+/// Resumes a panic of `on_report` after everything is healed.
 pub fn run(
     schedule: &Schedule,
     nemesis: &Nemesis<'_>,
@@ -141,7 +139,7 @@ pub fn run(
     outcome
 }
 
-/// What the threads of one run share.
+/// State shared by the threads of one run.
 struct Run<'a> {
     seed: u64,
     started: Instant,
@@ -149,7 +147,7 @@ struct Run<'a> {
     stop: &'a Stop,
     on_report: &'a (dyn Fn(Report) + Sync),
     outcome: &'a Mutex<Outcome>,
-    /// Held while a report is told: reports have an order.
+    /// Serializes the calls of `on_report`.
     reporting: Mutex<()>,
 }
 
@@ -179,7 +177,7 @@ impl Run<'_> {
         let missed = error.is_some();
         self.report(report(Edge::Begin, from_ms, t_ns, error));
 
-        // What could be applied of a fault that failed is undone at once.
+        // A partly injected fault is undone at once.
         if !missed {
             self.stop
                 .sleep_until(self.started + Duration::from_millis(until_ms));
@@ -192,7 +190,7 @@ impl Run<'_> {
         self.report(report(Edge::End, until_ms, t_ns, error));
     }
 
-    /// Resolves and begins; a panic of the fault is an error of it.
+    /// Resolves the targets and injects the fault. A panic becomes an error.
     fn begin(
         &self,
         id: FaultId,
@@ -216,7 +214,7 @@ impl Run<'_> {
         (resolved, begun)
     }
 
-    /// Undoes, several times if need be.
+    /// Heals the fault, retrying if necessary. Returns the last error.
     fn end(&self, undo: &mut Undo) -> Option<String> {
         let mut last = None;
         for attempt in 0..UNDO_TRIES {
@@ -237,7 +235,7 @@ impl Run<'_> {
     }
 }
 
-/// A fault that may have to be undone while its thread unwinds.
+/// A guard that heals a fault even if its thread panics.
 struct UnderWay<'a> {
     run: &'a Run<'a>,
     undo: Undo,
@@ -246,11 +244,11 @@ struct UnderWay<'a> {
 impl Drop for UnderWay<'_> {
     fn drop(&mut self) {
         if thread::panicking() {
-            // The others must not wait for the end of their schedule.
+            // Wake the other threads so that they heal their faults now.
             self.run.stop.stop();
         }
         if !self.undo.is_empty() {
-            // What fails here is left to `heal_all`.
+            // `heal_all` cleans up after a failure.
             let _ = self.run.end(&mut self.undo);
         }
     }

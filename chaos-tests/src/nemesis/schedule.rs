@@ -1,6 +1,7 @@
-//! Which fault begins and ends when. Pure data.
+//! Schedules: the start and end times of faults, as plain data.
 //!
-//! Invariant of a checked schedule: steps are in order of time, each fault begins once and ends once, later.
+//! Invariant of a checked schedule: steps are sorted by time, and each fault begins once and then
+//! ends once.
 
 use std::collections::BTreeMap;
 
@@ -8,10 +9,10 @@ use serde::{Deserialize, Serialize};
 
 use super::fault::{Fault, TargetedFault};
 
-/// Steps of one schedule: a fault every second begins and ends for 8 hours.
+/// Most steps in a schedule: enough for one fault per second for 8 hours.
 pub const STEPS_MAX: usize = 57_600;
 
-/// The name of one occurrence of a fault in a schedule.
+/// Identifies one fault in a schedule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct FaultId(pub u32);
@@ -22,28 +23,27 @@ impl std::fmt::Display for FaultId {
     }
 }
 
-/// Faults in their order of time.
+/// A sequence of faults over time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Schedule {
-    /// What it was drawn from, and what decides where a fault leaves something to chance (which packet is lost).
+    /// The seed that generated the schedule. It also seeds random choices within faults, such as
+    /// which packet is lost.
     pub seed: u64,
-    /// When everything is healed, in ms from its start: no step is later.
+    /// Total length. No step is later.
     pub length_ms: u64,
-    /// In order of time.
+    /// Sorted by time.
     pub steps: Vec<Step>,
 }
 
-/// A moment of a schedule.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Step {
-    /// From the start of the schedule, in ms.
+    /// Time from the start of the schedule.
     pub at_ms: u64,
     pub action: Action,
 }
 
-/// What happens in a step.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Action {
@@ -51,7 +51,7 @@ pub enum Action {
     End(FaultId),
 }
 
-/// Why a schedule makes no sense.
+/// An error in a schedule.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ScheduleError {
     #[error("not a schedule: {0}")]
@@ -71,7 +71,6 @@ pub enum ScheduleError {
 }
 
 impl Schedule {
-    /// An empty schedule.
     pub fn new(seed: u64, length_ms: u64) -> Self {
         Self {
             seed,
@@ -80,7 +79,8 @@ impl Schedule {
         }
     }
 
-    /// Adds `fault` from `from_ms` until `until_ms`, cut to the schedule's length, under the next free number.
+    /// Adds `fault` from `from_ms` until `until_ms`, clamped to the schedule's length, and returns
+    /// its id.
     pub fn add(&mut self, from_ms: u64, until_ms: u64, fault: TargetedFault) -> FaultId {
         let numbers = self.steps.iter().map(|step| match &step.action {
             Action::Begin(id, _) | Action::End(id) => id.0 + 1,
@@ -92,13 +92,13 @@ impl Schedule {
         id
     }
 
-    /// Behind every step of the same time.
+    /// Inserts a step after all steps of the same time.
     fn insert(&mut self, at_ms: u64, action: Action) {
         let at = self.steps.partition_point(|step| step.at_ms <= at_ms);
         self.steps.insert(at, Step { at_ms, action });
     }
 
-    /// The schedule without the faults in `leave_out`: what a shrinker tries.
+    /// Returns a copy without the faults in `leave_out`.
     pub fn without(&self, leave_out: &[FaultId]) -> Self {
         let stays = |step: &&Step| match &step.action {
             Action::Begin(id, _) | Action::End(id) => !leave_out.contains(id),
@@ -109,14 +109,15 @@ impl Schedule {
         }
     }
 
-    /// Whether a fault of it needs a lab with the userspace switch.
+    /// Returns whether any fault needs the userspace switch.
     pub fn needs_switch(&self) -> bool {
         self.faults().iter().any(
             |(_, fault, ..)| matches!(&fault.kind, Fault::Network(fault) if fault.needs_switch()),
         )
     }
 
-    /// Every fault with its number, begin and end in ms, in order of begin. Only of a checked schedule is it complete.
+    /// Returns each fault with its id, start and end in ms, sorted by start. The schedule must be
+    /// checked.
     pub fn faults(&self) -> Vec<(FaultId, &TargetedFault, u64, u64)> {
         let ends: BTreeMap<FaultId, u64> = self
             .steps
@@ -138,7 +139,7 @@ impl Schedule {
             .collect()
     }
 
-    /// Whether it makes sense.
+    /// Checks the module's invariant and the limit on steps.
     pub fn check(&self) -> Result<(), ScheduleError> {
         if self.steps.len() > STEPS_MAX {
             return Err(ScheduleError::TooManySteps(self.steps.len()));
@@ -182,7 +183,7 @@ impl Schedule {
         Ok(schedule)
     }
 
-    /// As JSON, one step a line.
+    /// Formats the schedule as JSON with one step per line.
     pub fn to_json(&self) -> String {
         let steps: Vec<String> = self
             .steps
@@ -200,7 +201,7 @@ impl Schedule {
 }
 
 impl std::fmt::Display for Schedule {
-    /// A table for people: one fault a line.
+    /// Prints one fault per line.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         writeln!(f, "seed {}, {} ms", self.seed, self.length_ms)?;
         for (id, fault, from, until) in self.faults() {

@@ -1,4 +1,5 @@
-//! What faults act on: a lab, perhaps with a running cluster in it, and what the faults under way hold in it.
+//! The state of the nemesis: its lab, its cluster if there is one, and what the faults in effect
+//! keep broken.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -15,32 +16,31 @@ use super::inject::{Injection, Undo};
 use super::schedule::FaultId;
 use super::target::{Resolved, Roster, Target};
 
-/// How long a fault looks for the active ATM before it gives up: longer than a failover of the fast configuration.
+/// How long to search for the active ATM. This exceeds a failover with the fast configuration.
 const ACTIVE_WAIT: Duration = Duration::from_secs(5);
 
-/// Between two rounds of asking.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// Where faults happen.
+/// Injects faults into a lab, and tracks those that overlap.
 pub struct Nemesis<'a> {
     lab: &'a Lab,
     cluster: Option<&'a Cluster>,
     holds: Mutex<Holds>,
 }
 
-/// What faults under way keep broken. Two faults may break the same thing; only the end of the last one mends it.
+/// The faults that hold each resource broken. A resource is healed only when its last holder ends.
 #[derive(Debug, Default)]
 pub struct Holds(BTreeMap<String, BTreeSet<FaultId>>);
 
 impl Holds {
-    /// Notes that `by` breaks `what` (as `down atm1`). Returns whether nobody did before.
+    /// Records that `by` holds `what`, such as `down atm1`. Returns whether it is the only holder.
     pub fn hold(&mut self, what: &str, by: FaultId) -> bool {
         let holders = self.0.entry(what.to_owned()).or_default();
         holders.insert(by);
         holders.len() == 1
     }
 
-    /// Notes that `by` does so no more. Returns whether nobody else does; it is no error if `by` never did.
+    /// Releases the hold of `by`, if any. Returns whether `what` has no holder left.
     pub fn release(&mut self, what: &str, by: FaultId) -> bool {
         let Some(holders) = self.0.get_mut(what) else {
             return true;
@@ -54,7 +54,7 @@ impl Holds {
 }
 
 impl<'a> Nemesis<'a> {
-    /// Faults in a running cluster.
+    /// Creates a nemesis for a running cluster.
     pub fn new(cluster: &'a Cluster) -> Self {
         Self {
             cluster: Some(cluster),
@@ -62,7 +62,8 @@ impl<'a> Nemesis<'a> {
         }
     }
 
-    /// Faults in a bare lab, where nobody is active.
+    /// Creates a nemesis without a cluster. It cannot resolve targets that depend on the active
+    /// ATM.
     pub fn for_lab(lab: &'a Lab) -> Self {
         Self {
             lab,
@@ -71,22 +72,22 @@ impl<'a> Nemesis<'a> {
         }
     }
 
-    /// The lab.
     pub fn lab(&self) -> &'a Lab {
         self.lab
     }
 
-    /// The cluster in it; `what` needs it.
+    /// Returns the cluster, or an error that says that `what` needs one.
     pub fn cluster(&self, what: &'static str) -> Result<&'a Cluster, ClusterError> {
         self.cluster.ok_or(ClusterError::NeedsCluster(what))
     }
 
-    /// What faults hold. Whoever breaks or mends something that another fault may break as well does it under this lock.
+    /// Locks the holds. Keep the lock while breaking or healing anything that another fault may
+    /// also hold.
     pub fn holds(&self) -> MutexGuard<'_, Holds> {
         lock(&self.holds)
     }
 
-    /// Breaks `what` by `begin`. At the end of the last fault that holds it, it is mended by `end`.
+    /// Breaks `what` by calling `begin`. `end` heals it when its last holder ends.
     pub(super) fn hold(
         &self,
         what: String,
@@ -108,7 +109,7 @@ impl<'a> Nemesis<'a> {
         begin()
     }
 
-    /// The hosts of `targets` at this moment. May take some seconds while nobody is active.
+    /// Resolves `targets` to hosts. May block for seconds while no ATM is active.
     pub fn resolve(&self, targets: &[Target]) -> Result<Vec<Resolved>, ClusterError> {
         let mut roster = self.roster();
         if targets.iter().any(Target::needs_active) {
@@ -149,7 +150,7 @@ impl<'a> Nemesis<'a> {
         Ok((injection.hosts(0).to_vec(), undo))
     }
 
-    /// Who there is; nobody is asked who is active.
+    /// Returns the lab's hosts by role, without looking for the active ATM.
     pub fn roster(&self) -> Roster {
         let hosts = self.lab.hosts();
         let named = |filter: &dyn Fn(&crate::lab::Host<'_>) -> bool| {
@@ -164,7 +165,7 @@ impl<'a> Nemesis<'a> {
         }
     }
 
-    /// The ATM that says of itself that it holds the lease; asked of all at once, for a few seconds.
+    /// Returns the host of the active ATM. Polls all ATMs for up to five seconds.
     pub fn active(&self) -> Option<String> {
         let cluster = self.cluster?;
         let give_up = Instant::now() + ACTIVE_WAIT;
@@ -180,7 +181,7 @@ impl<'a> Nemesis<'a> {
     }
 }
 
-/// The first ATM that answers that it is the active one itself: what others say of it may be old.
+/// Returns the first ATM that reports holding the lease itself. Other ATMs' views may be stale.
 fn find_active(cluster: &Cluster) -> Option<String> {
     let (answers, heard) = mpsc::channel();
     thread::scope(|scope| {
@@ -191,7 +192,7 @@ fn find_active(cluster: &Cluster) -> Option<String> {
                     return;
                 };
                 let itself = status.active.as_ref() == Some(&status.answered_by);
-                // A backup relays the question: who answered counts, not who was asked.
+                // A backup relays the request, so use the ATM that answered.
                 if itself
                     && status.lease_left_ms > 0
                     && let Ok(host) = cluster.host_of(&status.answered_by)
@@ -201,7 +202,7 @@ fn find_active(cluster: &Cluster) -> Option<String> {
             });
         }
         drop(answers);
-        // An ATM that is stopped answers nothing for two seconds; nobody waits for it once another one has spoken.
+        // Take the first response. A stopped ATM times out only after two seconds.
         heard.recv().ok().map(|(_, host)| host)
     })
 }

@@ -1,62 +1,61 @@
-//! Whom a fault strikes: said by role, settled at the moment it strikes. Pure.
+//! Fault targets: roles that are resolved to hosts at the time of injection. No I/O.
 
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// Hosts by their role. Written as in `active`, `backup(2)`, `atm3`.
+/// A set of hosts, written as `active`, `backup(2)`, `atm3` and so on.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum Target {
     /// The ATM that holds the lease.
     Active,
-    /// The n-th of the ATMs that do not, in the order of the configuration, counted from 1.
+    /// The n-th backup in configuration order, counted from 1.
     Backup(u16),
     /// The n-th ATM of the configuration, counted from 1.
     Atm(u16),
     AllAtms,
     /// Every ATM that the fault's other targets do not name.
     OtherAtms,
-    /// The largest number of ATMs that is no majority, the active one not among them.
+    /// The largest minority of the ATMs, without the active one.
     Minority,
-    /// Every ATM but [`Self::Minority`]: the active one is among them.
+    /// Every ATM outside [`Self::Minority`], including the active one.
     Majority,
-    /// As many as [`Self::Minority`], the active one among them. Of one or two ATMs, the active one.
+    /// The largest minority that includes the active ATM. With one or two ATMs, just the active
+    /// one.
     ActiveMinority,
     /// Every ATM but [`Self::ActiveMinority`].
     BackupMajority,
     /// The n-th server of the configuration, counted from 1.
     Server(u16),
     AllServers,
-    /// Every host that is no ATM: servers and clients.
+    /// Every host that is not an ATM.
     NonAtms,
-    /// The host of this name.
     Host(String),
 }
 
-/// Whom a target was when the fault struck.
+/// A target and the hosts that it was resolved to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resolved {
-    /// As the schedule says it.
     pub target: Target,
     /// Host names, in the order of the lab.
     pub hosts: Vec<String>,
 }
 
-/// Who there is, and who is active.
+/// The hosts of a lab by role.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Roster {
-    /// Hosts that are ATMs, in the order of the configuration.
+    /// ATM hosts, in configuration order.
     pub atms: Vec<String>,
-    /// Hosts that are servers, in that order.
+    /// Server hosts, in configuration order.
     pub servers: Vec<String>,
     pub hosts: Vec<String>,
-    /// The ATM that holds the lease, where it is known.
+    /// The ATM that holds the lease, if known.
     pub active: Option<String>,
 }
 
-/// Why a target names nobody.
+/// An error in parsing or resolving a target.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TargetError {
     #[error("{0}: no ATM is known to be active")]
@@ -71,7 +70,7 @@ pub enum TargetError {
 }
 
 impl Target {
-    /// Whether somebody has to be asked who is active.
+    /// Returns whether resolving this target needs to know the active ATM.
     pub fn needs_active(&self) -> bool {
         match self {
             Self::Active
@@ -90,7 +89,8 @@ impl Target {
         }
     }
 
-    /// How many ATMs it can name at most, of `atms` in all. A host by name counts as one.
+    /// Returns the most ATMs that this target can match, out of `atms`. A named host is taken to be
+    /// one.
     pub fn atms_max(&self, atms: usize) -> usize {
         let minority = minority_of(atms);
         match self {
@@ -105,13 +105,13 @@ impl Target {
     }
 }
 
-/// The largest number of `atms` that is no majority.
+/// Returns the size of the largest minority of `atms`.
 pub(crate) fn minority_of(atms: usize) -> usize {
     atms.saturating_sub(1) / 2
 }
 
 impl Roster {
-    /// The hosts of each of `targets`.
+    /// Resolves each of `targets` to its hosts.
     pub fn resolve(&self, targets: &[Target]) -> Result<Vec<Resolved>, TargetError> {
         let mut resolved: Vec<Resolved> = Vec::new();
         for target in targets {
@@ -154,7 +154,8 @@ impl Roster {
             Target::Backup(n) => vec![nth(&backups()?, *n).ok_or_else(nobody)?],
             Target::Atm(n) => vec![nth(&self.atms, *n).ok_or_else(nobody)?],
             Target::AllAtms | Target::OtherAtms => self.atms.clone(),
-            // The last ones: `Backup(1)` is the likeliest successor, and stays with the majority.
+            // Take the last backups: `Backup(1)` is the likeliest successor and stays in the
+            // majority.
             Target::Minority => backups()?.into_iter().rev().take(minority).rev().collect(),
             Target::Majority => without(&self.atms, &self.hosts_of(&Target::Minority)?),
             Target::ActiveMinority => active_minority()?,

@@ -1,4 +1,4 @@
-//! Recording: a thread with a packet socket on the client's second interface.
+//! Captures frames with a packet socket on the client's second interface.
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSliceMut};
@@ -22,27 +22,28 @@ use crate::history::{self, HARNESS, Op, facts};
 use crate::lab::{Lab, LabError, OBSERVER_INTERFACE, in_namespace};
 use crate::worker::{Worker, lock};
 
-/// Events kept: 40 bytes each, so 160 MB; 100 seconds of 40,000 packets per second. More make the verdict invalid.
+/// Most events kept: 160 MB at 40 bytes each, or 100 s at 40,000 packets per second. More make the
+/// verdict invalid.
 pub const EVENTS_MAX: usize = 4_000_000;
 
-/// Receive buffer of the socket: a tenth of a second at full speed while the thread gets no processor.
+/// Socket receive buffer: enough for 100 ms at full speed while the thread is not scheduled.
 const RECEIVE_BUFFER_BYTES: usize = 64 << 20;
 
-/// How long the thread waits for a frame before it looks whether it shall end.
+/// Receive timeout, after which the thread checks its stop flag.
 const RECEIVE_WAIT: Duration = Duration::from_millis(20);
 
-/// How long the end of an observation may take to come through.
+/// How long to wait for the end marker.
 const MARKER_WAIT: Duration = Duration::from_secs(2);
 
-/// Between two markers: one may be lost to a full buffer.
+/// Interval for resending the marker, which a full buffer may drop.
 const MARKER_INTERVAL: Duration = Duration::from_millis(20);
 
-/// IEEE 802 local experimental ethertype 1: the frame that marks the end of an observation.
+/// The frame that marks the end of an observation. It uses IEEE 802 local experimental ethertype 1.
 const MARKER: [u8; 20] = [
     2, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0x88, 0xb5, b'm', b'a', b'r', b'k', b'e', b'r',
 ];
 
-/// A running observation. Dropped it ends and is forgotten.
+/// A running capture. Dropping it discards the events.
 pub struct Observer {
     shared: Arc<Shared>,
     /// The switch's end of the observer's link, for markers.
@@ -63,16 +64,16 @@ struct Recording {
     missed: u64,
 }
 
-/// What was seen.
+/// The result of a capture.
 #[derive(Clone, Debug, Default)]
 pub struct Observation {
-    /// Every frame that spoke for a VIP, in the order of arrival.
+    /// Every frame that concerned a VIP, in order of arrival.
     pub events: Vec<Event>,
-    /// Events beyond [`EVENTS_MAX`], not kept.
+    /// Number of events discarded beyond [`EVENTS_MAX`].
     pub overflow: u64,
     /// Frames the kernel dropped because the observer was too slow.
     pub missed: u64,
-    /// Whether the observer heard the end mark, hence everything before it.
+    /// Whether the end marker arrived, and so everything sent before it.
     pub complete: bool,
 }
 
@@ -106,7 +107,8 @@ impl Observation {
 }
 
 impl Observer {
-    /// Begins to observe all VIPs of `lab`, and the gateway of servers behind NAT. What ATMs send after this has returned is recorded.
+    /// Starts capturing for all VIPs of `lab` and the NAT gateway. Frames that ATMs send after this
+    /// returns are recorded.
     pub fn start(lab: &Lab) -> Result<Self, LabError> {
         let record = lab.record();
         let atms = || record.hosts.iter().filter(|host| host.atm);
@@ -146,7 +148,7 @@ impl Observer {
         lock(&self.shared.recording).events.len()
     }
 
-    /// The events from number `first` on.
+    /// Returns the events from index `first` on.
     pub fn events_from(&self, first: usize) -> Vec<Event> {
         lock(&self.shared.recording)
             .events
@@ -155,7 +157,7 @@ impl Observer {
             .to_vec()
     }
 
-    /// The events so far, which are then forgotten: an observation of hours stays small.
+    /// Removes and returns the events so far, which keeps a long capture small.
     pub fn take(&self) -> Vec<Event> {
         std::mem::take(&mut lock(&self.shared.recording).events)
     }
@@ -164,7 +166,7 @@ impl Observer {
     pub fn stop(self) -> Observation {
         let give_up = Instant::now() + MARKER_WAIT;
         while !self.shared.marker_seen.load(Ordering::Acquire) && Instant::now() < give_up {
-            // An error is as good as a lost marker: it is sent again, and its absence is reported.
+            // A failed send is retried like a lost marker.
             let _ = self.marker.send(&MARKER);
             thread::sleep(MARKER_INTERVAL);
         }
@@ -179,7 +181,7 @@ impl Observer {
     }
 }
 
-/// A socket that stamps each frame with the time and counts those it lost.
+/// Opens a socket that timestamps frames and counts drops.
 fn open() -> io::Result<OwnedFd> {
     let socket = listen(OBSERVER_INTERFACE)?;
     setsockopt(&socket, sockopt::ReceiveTimestampns, &true)?;
@@ -190,7 +192,7 @@ fn open() -> io::Result<OwnedFd> {
         sockopt::ReceiveTimeout,
         &TimeVal::microseconds(wait),
     )?;
-    // Beyond the machine's limit only with its CAP_NET_ADMIN; a user namespace gets what the limit allows.
+    // Exceeding the system limit needs CAP_NET_ADMIN, which a user namespace lacks.
     if setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER_BYTES).is_err() {
         setsockopt(&socket, sockopt::RcvBuf, &RECEIVE_BUFFER_BYTES)?;
     }
@@ -221,7 +223,7 @@ fn record_all(socket: &OwnedFd, scope: &Scope, shared: &Shared, stop: &AtomicBoo
                 (message.bytes, at, missed)
             }
             Err(Errno::EAGAIN | Errno::EINTR) => continue,
-            // The interface went away with the lab; without an end mark the observation is invalid.
+            // The lab is gone. The missing end marker makes the observation invalid.
             Err(_) => return,
         };
         let frame = buffer.get(..length).unwrap_or(&buffer);
@@ -231,7 +233,7 @@ fn record_all(socket: &OwnedFd, scope: &Scope, shared: &Shared, stop: &AtomicBoo
             shared.marker_seen.store(true, Ordering::Release);
             continue;
         }
-        // A frame without a timestamp was queued before timestamps were asked for: nobody waits for it.
+        // A frame without a timestamp was queued before the capture started.
         let Some(event) = at.and_then(|at| classify(frame, at, scope)) else {
             continue;
         };

@@ -1,4 +1,4 @@
-//! One frame that speaks for a VIP, and telling such frames from all others. Pure.
+//! Classifies the frames that an ATM sends as the owner of a VIP. No I/O.
 
 use std::net::Ipv4Addr;
 
@@ -14,43 +14,42 @@ use serde::{Deserialize, Serialize};
 
 use crate::lab::twin_of;
 
-/// A MAC address.
 pub type Mac = [u8; 6];
 
-/// A frame that spoke for a VIP.
+/// A captured frame that concerns a VIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Event {
-    /// When it reached the observer: nanoseconds since 1970, the kernel's timestamp.
+    /// Kernel timestamp of the capture, in nanoseconds since 1970.
     pub at: u64,
     /// Source MAC of the frame.
     pub source: Mac,
-    /// The VIP it spoke for.
     pub vip: Ipv4Addr,
     pub kind: Kind,
     /// The connection of a forwarded packet; `None` for ARP and for transports without ports.
     pub flow: Option<Flow>,
 }
 
-/// What a frame says.
+/// The kind of a captured frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Kind {
-    /// "The VIP is at my address", unasked: sender and target protocol address are the VIP (RFC 5227 §1.1, RFC 2002 §4.6).
+    /// Gratuitous ARP: the sender and target addresses are both the VIP (RFC 5227 §1.1, RFC 2002
+    /// §4.6).
     GratuitousArp,
-    /// "The VIP is at my address", asked.
+    /// An ARP reply for the VIP.
     ArpReply,
-    /// A question asked in the VIP's name; hosts learn from it as from an answer (RFC 826).
+    /// An ARP request sent from the VIP. Hosts learn from it as from a reply (RFC 826).
     ArpRequest,
     /// A packet for the VIP inside IPIP (RFC 2003), on its way to a server.
     Tunnelled,
     /// A packet for the VIP, not encapsulated, on its way to a server.
     Direct,
-    /// A packet for the VIP that is not a voice: handed on to another ATM, or from an ATM that is
-    /// itself a client, as when it checks a server at the VIP.
+    /// A packet for the VIP that implies no ownership. It is relayed to another ATM, or the ATM
+    /// itself is the client, as in a health check.
     Relayed,
 }
 
-/// Whose connection a forwarded packet belongs to.
+/// The connection of a forwarded packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Flow {
     /// IP protocol number: 6 TCP, 17 UDP.
@@ -60,13 +59,13 @@ pub struct Flow {
     pub service_port: u16,
 }
 
-/// What the observer has to know to understand a frame.
+/// The addresses that [`classify`] needs to know.
 #[derive(Clone, Debug, Default)]
 pub struct Scope {
     pub vips: Vec<Ipv4Addr>,
-    /// MACs of the ATMs.
+    /// MAC addresses of the ATMs.
     pub atms: Vec<Mac>,
-    /// Their IPv4 addresses.
+    /// IPv4 addresses of the ATMs.
     pub addresses: Vec<Ipv4Addr>,
 }
 

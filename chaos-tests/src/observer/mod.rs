@@ -1,9 +1,11 @@
-//! The observer: who spoke for a VIP, and when, as the wire saw it.
+//! The observer detects split brain by capturing which ATM sends for a VIP, and when.
 //!
-//! It stands in the client's namespace and gets a copy of every ARP and IP frame the ATMs send, taken where the frame leaves
-//! the ATM: frames that a cut link then swallows are seen as well. What it saw is judged by pure code ([`split_brains`]).
+//! It runs in the client's namespace and receives a copy of every ARP and IP frame that an ATM
+//! sends. The copy is taken before any cut, so it also sees frames that are then dropped.
+//! [`split_brains`] analyses the capture.
 //!
-//! An observation proves something only while ATMs have a reason to speak: keep a client sending, or a [`Prober`] asking.
+//! A capture proves something only while the ATMs have a reason to send, so keep a client or a
+//! [`Prober`] running.
 
 mod capture;
 mod event;

@@ -1,4 +1,5 @@
-//! Asking for a VIP at a steady pace, so that every ATM that believes in itself has to say so; and the frames for it.
+//! Builds ARP frames, and sends periodic requests for a VIP so that every ATM that considers itself
+//! active replies.
 
 use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,26 +14,26 @@ use super::raw::RawPort;
 use crate::lab::{Lab, LabError};
 use crate::worker::Worker;
 
-/// The prober's own MAC. Answers go there and to nobody, so the client's neighbour table learns nothing from them.
+/// The prober's MAC address. No host has it, so replies do not change the client's neighbour table.
 pub const PROBER_MAC: Mac = [0x02, 0xff, 0, 0, 0, 1];
 
-/// Host part of the address the prober asks from; no host of a lab gets it before all others are taken.
+/// Host part of the prober's source address. The lab assigns it last.
 const PROBER_HOST: u8 = 254;
 
-/// Asks who has a VIP, from the client's interface, until it is dropped.
+/// Sends ARP requests for a VIP from the client's interface until it is dropped.
 pub struct Prober {
     _worker: Worker,
 }
 
 impl Prober {
-    /// Asks for `vip` every `interval`.
+    /// Sends a request for `vip` every `interval`.
     pub fn start(lab: &Lab, vip: Ipv4Addr, interval: Duration) -> Result<Self, LabError> {
         let port = RawPort::open(lab.host("client")?.namespace(), "eth0")?;
         let [a, b, c, _] = vip.octets();
         let question = arp_request(PROBER_MAC, Ipv4Addr::new(a, b, c, PROBER_HOST), vip);
         let ask = move |stop: &AtomicBool| {
             while !stop.load(Ordering::Relaxed) {
-                // A full queue loses one question; the next one follows.
+                // A full queue loses one request, and the next follows soon.
                 let _ = port.send(&question);
                 thread::sleep(interval);
             }
@@ -42,12 +43,12 @@ impl Prober {
     }
 }
 
-/// A broadcast frame that asks who has `target` (RFC 826).
+/// Builds a broadcast ARP request for `target` (RFC 826).
 pub fn arp_request(source: Mac, sender: Ipv4Addr, target: Ipv4Addr) -> Vec<u8> {
     arp(ArpOperations::Request, source, sender, [0; 6], target)
 }
 
-/// A broadcast frame that announces `address` at `source`, as a request or as a reply (RFC 2002 §4.6).
+/// Builds gratuitous ARP for `address` from `source`, as a request or a reply (RFC 2002 §4.6).
 pub fn gratuitous_arp(source: Mac, address: Ipv4Addr, reply: bool) -> Vec<u8> {
     if reply {
         arp(ArpOperations::Reply, source, address, source, address)

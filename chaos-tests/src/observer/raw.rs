@@ -1,4 +1,4 @@
-//! Sending whole Ethernet frames from a host's interface.
+//! Packet sockets on a host's interface.
 
 use std::io;
 use std::os::fd::{AsRawFd as _, OwnedFd};
@@ -38,7 +38,8 @@ impl RawPort {
     }
 }
 
-/// The address that binds a packet socket to `interface` of the calling thread's network namespace.
+/// Returns the address for binding a packet socket to `interface` in the calling thread's network
+/// namespace.
 pub(crate) fn link_address(interface: &str) -> io::Result<LinkAddr> {
     getifaddrs()?
         .filter(|entry| entry.interface_name == interface)
@@ -46,9 +47,10 @@ pub(crate) fn link_address(interface: &str) -> io::Result<LinkAddr> {
         .ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, format!("no interface {interface}")))
 }
 
-/// Opens a packet socket for every frame of `interface` in the calling thread's network namespace.
+/// Opens a packet socket for all frames on `interface` in the calling thread's network namespace.
 ///
-/// Until it is bound it hears all interfaces: the caller throws away what came before.
+/// The socket receives from all interfaces until it is bound, so the caller must discard earlier
+/// frames.
 pub(super) fn listen(interface: &str) -> io::Result<OwnedFd> {
     let fd = socket(
         AddressFamily::Packet,

@@ -1,9 +1,9 @@
-//! The judgement: did ever two ATMs speak for one VIP? Pure.
+//! Detects split brain in captured frames. No I/O.
 //!
-//! A gratuitous ARP by another than the holder begins a *ownership*: from then on only that ATM may speak, until another
-//! begins one. A frame of anybody else in between is a second voice. The holder's own repeated announcements begin nothing.
-//! Two ATMs that announce by turns would look like a row of failovers, so an ownership that returns to an ATM sooner than
-//! [`OWNERSHIP_NS_MIN`] after it lost the VIP is reported as well.
+//! Gratuitous ARP from an ATM other than the holder makes that ATM the holder. Any other frame from
+//! an ATM that is not the holder is a split brain. Two ATMs that announce in turn would look like a
+//! series of failovers, so it is also reported if an ATM regains the VIP within
+//! [`OWNERSHIP_NS_MIN`] of losing it.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -12,16 +12,16 @@ use serde::{Deserialize, Serialize};
 
 use super::event::{Event, Kind, Mac};
 
-/// The VIP cannot honestly leave an ATM and return to it in less nanoseconds: that is two elections.
+/// Shortest time in which a VIP can leave an ATM and return, which takes two elections.
 const OWNERSHIP_NS_MIN: u64 = 100_000_000;
 
-/// Contradictions reported at most; one is enough to fail, and a broken lease would give one per packet.
+/// Most split brains reported. A broken lease would produce one per packet.
 pub const SPLIT_BRAINS_MAX: usize = 1000;
 
-/// Two ATMs spoke for one VIP.
+/// A frame that shows two ATMs acting as owner of one VIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SplitBrain {
-    /// When the second voice was heard: nanoseconds since 1970.
+    /// Capture time, in nanoseconds since 1970.
     pub at: u64,
     pub vip: Ipv4Addr,
     pub holder: Mac,
@@ -29,13 +29,13 @@ pub struct SplitBrain {
     pub kind: Evidence,
 }
 
-/// How two voices were noticed.
+/// The reason why a frame shows a split brain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Evidence {
     /// A frame of this kind from an ATM that does not hold the VIP.
     Sent(Kind),
-    /// A failover by the ATM that lost the VIP only this many nanoseconds before.
+    /// An announcement by an ATM that lost the VIP only this many nanoseconds earlier.
     Alternated(u64),
 }
 
@@ -46,23 +46,24 @@ pub struct ActivePeriod {
     pub mac: Mac,
     pub first: u64,
     pub last: u64,
-    /// Its first gratuitous ARP.
+    /// Time of the first gratuitous ARP.
     pub first_claim: Option<u64>,
-    /// Number of its frames.
     pub frames: u64,
 }
 
-/// Who spoke when, in the order of their first frames. Relayed frames are no voice. `events` need no order.
+/// Returns the periods in which each ATM sent, sorted by start. Ignores relayed frames. `events`
+/// may be unsorted.
 pub fn active_periods(events: &[Event]) -> Vec<ActivePeriod> {
     detect(events).end().0
 }
 
-/// Every contradiction in `events`, earliest first, at most [`SPLIT_BRAINS_MAX`]. `events` need no order.
+/// Returns the first [`SPLIT_BRAINS_MAX`] split brains, earliest first. `events` may be unsorted.
 pub fn split_brains(events: &[Event]) -> Vec<SplitBrain> {
     detect(events).end().1
 }
 
-/// Frames of several processors may arrive slightly out of order.
+/// Sorts `events`, because frames from different CPUs may arrive out of order, and feeds them to a
+/// detector.
 pub(super) fn detect(events: &[Event]) -> Detector {
     let mut ordered: Vec<_> = events.iter().collect();
     ordered.sort_by_key(|event| event.at);
@@ -73,9 +74,9 @@ pub(super) fn detect(events: &[Event]) -> Detector {
     detector
 }
 
-/// Judges one frame after the other, in the order of their times; hours of traffic become a few voices.
+/// Analyses frames incrementally, in time order, and reduces hours of traffic to a few periods.
 ///
-/// The first ATM heard counts as the holder, whatever it says: an observation may begin in the middle of an ownership.
+/// The first sender is taken to be the holder, because a capture may start at any time.
 #[derive(Debug, Default)]
 pub struct Detector {
     over: Vec<ActivePeriod>,
@@ -86,7 +87,6 @@ pub struct Detector {
 }
 
 impl Detector {
-    /// The next frame.
     pub fn observe(&mut self, event: &Event) {
         if event.kind == Kind::Relayed {
             return;
@@ -124,7 +124,7 @@ impl Detector {
         }
     }
 
-    /// Who spoke, in the order of their first frames, and the first [`SPLIT_BRAINS_MAX`] contradictions.
+    /// Returns the periods, sorted by start, and the first [`SPLIT_BRAINS_MAX`] split brains.
     pub fn end(mut self) -> (Vec<ActivePeriod>, Vec<SplitBrain>) {
         self.over.extend(self.current.into_values());
         self.over.sort_by_key(|period| period.first);
@@ -166,7 +166,8 @@ mod tests {
         [2, 0, 0, 0, 0, u8::try_from(name).unwrap()]
     }
 
-    /// Events from words such as `A0!` (gratuitous ARP by A at 0 ms), `B5?` (answer), `A7>` (tunnelled), `A7=` (relayed).
+    /// Parses events such as `A0!` (gratuitous ARP by A at 0 ms), `B5?` (reply), `A7>` (tunnelled)
+    /// and `A7=` (relayed).
     fn parse(text: &str) -> Vec<Event> {
         let event = |word: &str| {
             let (name, rest) = word.split_at(1);

@@ -1,4 +1,4 @@
-//! What keeps a run from being made, or from being judged.
+//! The errors of a chaos run.
 
 use std::io;
 use std::path::PathBuf;
@@ -7,7 +7,7 @@ use crate::cluster::ClusterError;
 use crate::history::{HistoryError, RecordError};
 use crate::lab::LabError;
 
-/// Why there is no verdict.
+/// An error that prevents a verdict.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
     #[error(transparent)]

@@ -1,4 +1,4 @@
-//! The nemesis at work, and connections that are opened right before each fault.
+//! Runs the nemesis, and opens connections just before each fault.
 
 use std::collections::BTreeMap;
 use std::thread;
@@ -10,13 +10,14 @@ use crate::history::{FaultStart, Op, Recorder};
 use crate::nemesis::{self, Edge, Nemesis, Report, Schedule, Stop};
 use crate::worker::lock;
 
-/// How long before a fault connections are opened. Opening one takes a millisecond, so the fault strikes in their middle.
+/// Lead time of those connections. Each takes a millisecond to open, so the fault hits in their
+/// midst.
 const BEFORE: Duration = Duration::from_millis(4);
 
-/// Between two looks whether the nemesis is done.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Makes `schedule` happen to its end or to an interrupt. Everything is healed when this returns, or stands among what is missing.
+/// Runs `schedule` until it ends or is interrupted. Faults that cannot be healed are added to
+/// `live.missing`.
 pub(super) fn inject(schedule: &Schedule, cluster: &Cluster, recorder: &Recorder, live: &mut Live) {
     let stop = Stop::new();
     let under_way = live.faults.clone();
@@ -65,7 +66,7 @@ pub(super) fn inject(schedule: &Schedule, cluster: &Cluster, recorder: &Recorder
     }
 }
 
-/// Writes a fault's begin or end into the history.
+/// Records a fault's injection or healing in the history.
 fn note(report: &Report, recorder: &Recorder, under_way: &UnderWay) {
     let id = u64::from(report.id.0);
     let mut under_way = lock(under_way);
@@ -85,7 +86,7 @@ fn note(report: &Report, recorder: &Recorder, under_way: &UnderWay) {
             };
             recorder.fact_at(report.t_ns, Op::FaultStart(Box::new(start)));
         }
-        // The end of a fault that never began is none.
+        // Skip the healing of a fault that was never injected.
         Edge::End if under_way.remove(&id).is_none() => {}
         Edge::End => recorder.fact_at(report.done_ns, Op::FaultStop { id }),
     }

@@ -1,5 +1,5 @@
-//! Ctrl-C and SIGTERM: the run ends early, heals, and reports what it has. A second one ends it at once, and the lab's janitor
-//! cleans up.
+//! Handles Ctrl-C and SIGTERM: the run ends early, heals its faults and reports. A second signal
+//! exits at once and leaves the cleanup to the lab's janitor.
 
 use std::io;
 use std::sync::Arc;
@@ -8,23 +8,23 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::flag;
 
-/// Whether the user wants an end.
+/// A flag that is set by the first signal.
 #[derive(Clone, Debug, Default)]
 pub struct Interrupt(Arc<AtomicBool>);
 
 impl Interrupt {
-    /// Takes over both signals.
+    /// Installs the handlers for both signals.
     pub fn listen() -> io::Result<Self> {
         let interrupt = Self::default();
         for signal in [SIGINT, SIGTERM] {
-            // In this order: the first signal finds the flag unset and sets it, the second finds it set.
+            // The order matters: the first signal must find the flag unset, and then set it.
             flag::register_conditional_default(signal, Arc::clone(&interrupt.0))?;
             flag::register(signal, Arc::clone(&interrupt.0))?;
         }
         Ok(interrupt)
     }
 
-    /// Whether there was one.
+    /// Returns whether a signal has arrived.
     pub fn is_wanted(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }

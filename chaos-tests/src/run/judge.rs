@@ -1,4 +1,4 @@
-//! The judgement over what a run left in its folder.
+//! Checks the history in a report directory.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -25,29 +25,27 @@ const JUDGEMENT_FILE: &str = "judgement.json";
 /// The picture in a report folder.
 pub const PICTURE_FILE: &str = "run.svg";
 
-/// What a run came to.
+/// The result of a run.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Judgement {
-    /// What every checker says.
     pub verdicts: Verdicts,
-    /// What did not come true once everything was healed, and what else went wrong.
+    /// Failed expectations after healing, and other errors.
     pub missing: Vec<String>,
     /// Outages by kind of fault.
     pub outages: BTreeMap<String, Distribution>,
     /// The share of the time in which probes were answered.
     pub available: BTreeMap<String, f64>,
-    /// Events of the history.
+    /// Number of events in the history.
     pub events: usize,
 }
 
-/// Judges the history in `folder`, adds what is `missing`, and leaves the judgement and a picture there.
+/// Checks the history in `folder`, adds `missing`, and writes the judgement and a picture there.
 pub fn judge(folder: &Path, missing: Vec<String>) -> Result<Judgement, RunError> {
     judge_and_draw(folder, missing, (None, None))
 }
 
-/// Judges a stored run again. What was missing at its end is taken over from the judgement of that time.
-/// The picture shows the run between two moments, as they stand in the findings, or from its begin and
-/// to its end.
+/// Checks a stored run again, keeping `missing` from its earlier judgement. `shown` limits the
+/// picture to a time range, in the findings' clock.
 pub fn check(
     folder: &Path,
     shown: (Option<Duration>, Option<Duration>),
@@ -89,12 +87,11 @@ fn judge_and_draw(
 }
 
 impl Judgement {
-    /// Whether every promise was kept, as far as was seen, and nothing is missing.
+    /// Returns whether all checkers passed and nothing is missing.
     pub fn passed(&self) -> bool {
         self.verdicts.passed() && self.missing.is_empty()
     }
 
-    /// For programs.
     pub fn json(&self) -> String {
         // Maps with string keys, numbers and texts always have a JSON form.
         serde_json::to_string_pretty(self).unwrap_or_default()
@@ -102,7 +99,6 @@ impl Judgement {
 }
 
 impl fmt::Display for Judgement {
-    /// For people.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{}", self.verdicts)?;
         if !self.outages.is_empty() {

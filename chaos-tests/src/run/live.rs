@@ -1,4 +1,4 @@
-//! A run while it goes on: what is observed is taken over, and somebody is told how things stand.
+//! Drives the workloads during a run and shows progress.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -9,16 +9,16 @@ use super::progress::Screen;
 use crate::worker::lock;
 use crate::workload::Workloads;
 
-/// Between two looks at what was observed.
+/// Interval for processing observations.
 const FOLLOW: Duration = Duration::from_millis(500);
 
-/// How soon an interrupt is noticed.
+/// Interval for polling the interrupt flag.
 const NOTICE: Duration = Duration::from_millis(20);
 
-/// The workloads, and what is known of how they fare.
+/// The workloads of a run in progress.
 pub(super) struct Live {
     pub(super) workloads: Workloads,
-    /// What did not come true.
+    /// Failed expectations.
     pub(super) missing: Vec<String>,
     /// Faults under way, by number.
     pub(super) faults: UnderWay,
@@ -42,13 +42,13 @@ impl Live {
         }
     }
 
-    /// Lets `time` pass; an interrupt ends that.
+    /// Waits for `time`, or until an interrupt.
     pub(super) fn watch(&mut self, time: Duration) {
         let until = Instant::now() + time;
         self.watch_until(until);
     }
 
-    /// Lets the time until `until` pass; says whether an interrupt ended that.
+    /// Waits until `until`. Returns `true` early after an interrupt.
     pub(super) fn watch_until(&mut self, until: Instant) -> bool {
         loop {
             self.look();
@@ -77,7 +77,7 @@ impl Live {
             .show(&faults.join(", "), &self.workloads.progress());
     }
 
-    /// Ends the workloads; returns what did not come true.
+    /// Stops the workloads and returns the failed expectations.
     pub(super) fn finish(self) -> Vec<String> {
         let Self {
             workloads,

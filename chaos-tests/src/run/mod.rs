@@ -1,7 +1,8 @@
-//! One run of chaos: a lab, a cluster, workloads, faults; then everything is healed and demanded to work; then judged.
+//! A chaos run: starts a cluster and workloads, injects faults, heals them, requires recovery, and
+//! checks the history.
 //!
-//! A run leaves a folder, its report: what happened (`history.jsonl`), what was to happen (`schedule.json`), the judgement, a picture
-//! (`run.svg`) and the lab with the logs. So anybody can judge it again, or make it happen again.
+//! A run leaves a report directory with `history.jsonl`, `schedule.json`, the judgement, a picture
+//! (`run.svg`) and the lab's logs. These suffice to check it again or replay it.
 
 mod error;
 mod faults;
@@ -30,16 +31,16 @@ use crate::workload::{self, LOG_FILTER, Workloads};
 use live::Live;
 use progress::Screen;
 
-/// Servers of every run: enough to tell a wrong one from the right one.
+/// Number of servers: enough to notice a connection that moves to the wrong one.
 pub const SERVERS: usize = 3;
 
-/// How long the cluster may take to be whole again when everything is healed. A TCP sender that met a long outage tries again late.
+/// Time limit for recovery after healing. TCP retries late after a long outage.
 const HEALED_MAX: Duration = Duration::from_secs(60);
 
 /// How long new connections are opened into the healed cluster.
 const AFTER: Duration = Duration::from_secs(1);
 
-/// Makes a run with `schedule` and judges it. The lab is down when this returns.
+/// Runs `schedule` and checks the history. The lab is down when this returns.
 pub fn run(
     options: &Options,
     schedule: &Schedule,
@@ -53,7 +54,7 @@ pub fn run(
     judge(report, missing)
 }
 
-/// Everything but the judgement; returns what did not come true.
+/// Runs `schedule` and returns the failed expectations.
 fn play(
     options: &Options,
     schedule: &Schedule,
@@ -69,7 +70,7 @@ fn play(
     let recorder = Recorder::create(&report.join(HISTORY_FILE))?;
     let time = Duration::from_millis(schedule.length_ms);
     let workloads = workload::Options {
-        // An ATM with clocks of its own tells of leases in instants that nobody else shares.
+        // Lease times from faked clocks cannot be compared.
         leases: !families.contains(&Family::Clock),
         ..workload::Options::new(schedule.seed, time)
     };
@@ -90,8 +91,8 @@ fn play(
     Ok(missing)
 }
 
-/// How TCP of clients and servers repeats itself: at least once a second, for minutes. By itself it waits ever longer, and a
-/// connection would stay silent for a minute after a long outage, whatever the cluster does.
+/// Makes TCP retransmit at least once a second, for minutes. With the default backoff, a connection
+/// could stay silent for a minute after a long outage.
 const TCP: [(&str, &str); 2] = [
     ("/proc/sys/net/ipv4/tcp_rto_max_ms", "1000"),
     ("/proc/sys/net/ipv4/tcp_retries2", "250"),
@@ -121,7 +122,7 @@ fn start(options: &Options, schedule: &Schedule, families: &[Family]) -> Result<
     for host in cluster.lab().hosts().iter().filter(|host| !host.is_atm()) {
         host.in_netns(|| {
             for (path, value) in TCP {
-                // An older kernel has no such bound: there a connection may stall for longer.
+                // Older kernels lack this setting, so connections may stall for longer there.
                 let _ = fs::write(path, value);
             }
         })?;
@@ -129,13 +130,13 @@ fn start(options: &Options, schedule: &Schedule, families: &[Family]) -> Result<
     Ok(cluster)
 }
 
-/// Everything is healed, so everything must work.
+/// Requires the healed cluster to work again.
 fn demand(cluster: &Cluster, live: &mut Live) {
     let whole = cluster.wait_until_whole(HEALED_MAX);
     if let Err(error) = whole {
         live.missing.push(error.to_string());
     }
-    // What is opened into the healed cluster flows, too.
+    // New connections must work too.
     live.workloads.before_fault();
     live.watch(AFTER);
     live.workloads.settle();
@@ -144,7 +145,7 @@ fn demand(cluster: &Cluster, live: &mut Live) {
     }
 }
 
-/// What the logs of the daemons say of panics, one of each host.
+/// Returns the first panic in each daemon's log.
 fn panics(cluster: &Cluster) -> Result<Vec<String>, RunError> {
     let mut panics = Vec::new();
     for host in cluster.lab().hosts() {

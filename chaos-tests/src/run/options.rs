@@ -1,4 +1,4 @@
-//! What a run shall be.
+//! The options of a chaos run.
 
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -8,20 +8,20 @@ use clap::ValueEnum as _;
 
 use crate::nemesis::{Bounds, Family, Schedule, generate};
 
-/// The lease of [`fast_configuration`](crate::cluster::fast_configuration): 0.9 of three heartbeats of 50 ms.
+/// The lease of [`fast_configuration`](crate::cluster::fast_configuration): 0.9 of three heartbeats
+/// of 50 ms.
 const LEASE_MS: u64 = 135;
 
-/// What a run shall be.
 #[derive(Clone, Debug)]
 pub struct Options {
     pub atms: usize,
     /// Where the report goes.
     pub report: PathBuf,
-    /// Another program than the usual as atmd, and variables in its environment.
+    /// Another atmd binary, with extra environment variables.
     pub daemon: Option<(PathBuf, Vec<(String, String)>)>,
 }
 
-/// Which faults there are.
+/// A selection of faults, by family or by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Faults(Vec<Chosen>);
 
@@ -31,7 +31,7 @@ enum Chosen {
     Named(String),
 }
 
-/// No fault is called so.
+/// No fault has this name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "no fault of this schedule is called {0:?}; there are mixed and the families {families}, and names of faults, of which a \
@@ -61,7 +61,7 @@ impl FromStr for Faults {
 }
 
 impl Faults {
-    /// A schedule of these faults.
+    /// Generates a schedule of these faults.
     pub fn schedule(
         &self,
         seed: u64,
@@ -73,7 +73,7 @@ impl Faults {
             atms,
             servers,
             lease_ms: LEASE_MS,
-            // The bridge is the faster network, the switch the worse one: both are wanted.
+            // Use both the bridge, which is faster, and the switch, which has more faults.
             switch: seed.is_multiple_of(3),
             rogue: true,
         };
@@ -119,8 +119,8 @@ impl Faults {
     }
 }
 
-/// Every family. Clocks are left alone by odd seeds: ATMs with clocks of their own tell of their leases in instants that cannot be
-/// compared, so only then the leases can be judged.
+/// Returns all families. Odd seeds omit clock faults, because leases can be checked only with real
+/// clocks.
 fn mixed(seed: u64) -> Vec<Family> {
     let all = Family::ALL.into_iter();
     all.filter(|family| *family != Family::Clock || seed.is_multiple_of(2))

@@ -1,7 +1,6 @@
-//! The picture of a run: its faults, when nobody was served, which ATM was active, and who spoke.
+//! Draws a run: its faults, outages, leases and active periods.
 //!
-//! One row for each thing, over the clock of the findings; what does not fit is said to those who
-//! point at it.
+//! The time axis uses the findings' clock. Labels that do not fit appear as tooltips.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,7 +15,7 @@ const LABELS: f64 = 90.0;
 const ROW: f64 = 24.0;
 const TOP: f64 = 30.0;
 
-/// Colours that people tell apart whatever they see (Okabe & Ito 2008).
+/// Colour-blind-safe colours (Okabe & Ito 2008).
 const FAULT: &str = "#E69F00";
 const SILENCE: &str = "#D55E00";
 const LEASE: &str = "#56B4E9";
@@ -99,7 +98,7 @@ pub(super) fn draw(history: &History, (from_ns, to_ns): (u64, u64)) -> String {
     svg.finish(WIDTH, bottom + 10.0)
 }
 
-/// Every row with its name, from top to bottom: faults, times without an answer, then the ATMs.
+/// Returns the named rows from top to bottom: faults, outages, then the ATMs.
 fn rows(history: &History) -> Vec<(String, Vec<Bar>)> {
     let mut faults: Vec<Vec<Bar>> = Vec::new();
     for span in fault_spans(history) {
@@ -157,7 +156,7 @@ fn rows(history: &History) -> Vec<(String, Vec<Bar>)> {
     faults.chain(outages).chain(atms).collect()
 }
 
-/// Round instants, about fifteen of them.
+/// Returns about fifteen round tick positions.
 fn ticks(from: f64, length: f64) -> Vec<f64> {
     let power = 10_f64.powf((length / 15.0).log10().floor());
     let steps = [1.0, 2.0, 5.0, 10.0].map(|factor| factor * power);

@@ -1,11 +1,11 @@
-//! The line that says how things stand while a run goes on.
+//! The progress line of a run.
 
 use std::io::{self, IsTerminal as _, Write as _};
 use std::time::{Duration, Instant};
 
 use crate::workload::Progress;
 
-/// Between two lines where there is no terminal whose line could be written over.
+/// Interval between lines when standard error is not a terminal.
 const LINE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Standard error of a run.
@@ -27,14 +27,14 @@ impl Screen {
         }
     }
 
-    /// Tells how things stand.
+    /// Updates the progress line.
     pub(super) fn show(&mut self, faults: &str, progress: &Progress) {
         if !self.is_terminal && self.last.is_some_and(|last| last.elapsed() < LINE_INTERVAL) {
             return;
         }
         self.last = Some(Instant::now());
         let line = line(self.begun.elapsed(), self.time, faults, progress);
-        // Nobody who reads it is no reason to stop.
+        // Ignore a closed pipe.
         let _ = if self.is_terminal {
             write!(io::stderr(), "\r\x1b[K{line}")
         } else {
@@ -42,7 +42,7 @@ impl Screen {
         };
     }
 
-    /// Leaves the line.
+    /// Ends the progress line.
     pub(super) fn end(&self) {
         if self.is_terminal {
             let _ = writeln!(io::stderr());

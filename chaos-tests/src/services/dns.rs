@@ -1,14 +1,15 @@
-//! One question to a DNS server (RFC 1035), and the string of its answer.
+//! A minimal DNS client for TXT queries (RFC 1035).
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use super::echo::towards;
 
-/// A question that is not answered within this time is asked again, as resolvers do.
+/// Retransmission timeout.
 const AGAIN_AFTER: Duration = Duration::from_millis(500);
 
-/// Asks `server` for the TXT record of `name` from a fresh port, and again until there is an answer.
+/// Asks `server` for the TXT record of `name` from a fresh port, and again until there is an
+/// answer.
 pub fn ask_txt(server: SocketAddr, name: &str, id: u16, limit: Duration) -> Result<String, String> {
     let cannot = |error: std::io::Error| format!("cannot ask {server}: {error}");
     let socket = towards(server).map_err(cannot)?;
@@ -31,7 +32,8 @@ pub fn ask_txt(server: SocketAddr, name: &str, id: u16, limit: Duration) -> Resu
     Err(format!("{server} did not answer within {limit:?}: {last}"))
 }
 
-/// Recursion desired; one question, for a TXT record of class IN (RFC 1035 sections 4.1, 3.2.2 and 3.2.4).
+/// Recursion desired; one question, for a TXT record of class IN (RFC 1035 sections 4.1, 3.2.2 and
+/// 3.2.4).
 fn question(name: &str, id: u16) -> Vec<u8> {
     let mut bytes = [id, 0x0100, 1, 0, 0, 0].map(u16::to_be_bytes).concat();
     for label in name.split('.') {
@@ -42,7 +44,8 @@ fn question(name: &str, id: u16) -> Vec<u8> {
     bytes
 }
 
-/// The first string of the first record behind the repeated question; its name is a pointer to that one (section 4.1.4).
+/// The first string of the first record behind the repeated question; its name is a pointer to that
+/// one (section 4.1.4).
 fn string(answer: &[u8], question: &[u8]) -> Option<String> {
     let record = answer.get(question.len()..)?;
     let data = record.strip_prefix(&[0xc0, 12, 0, 16, 0, 1])?.get(6..)?;

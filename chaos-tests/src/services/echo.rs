@@ -1,4 +1,4 @@
-//! Datagrams that come back with the name of the server: what a flow of UDP needs to be followed.
+//! A UDP echo service whose replies name the server, so that a flow can be traced.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -13,10 +13,10 @@ use crate::worker::Worker;
 /// Longest datagram, in bytes: several fragments of an ordinary Ethernet frame.
 pub const ECHO_BYTES_MAX: usize = 8192;
 
-/// How soon a server notices that it shall stop.
+/// Interval for polling the stop flag.
 const STOP_CHECK: Duration = Duration::from_millis(50);
 
-/// A datagram that is not answered within this time is sent again: UDP promises nothing.
+/// Retransmission timeout.
 const AGAIN_AFTER: Duration = Duration::from_millis(200);
 
 /// A running echo server. Dropping it stops it.
@@ -27,8 +27,8 @@ pub struct EchoServer {
 }
 
 impl EchoServer {
-    /// Answers each datagram to `address` with `name`, a blank and the datagram, from that very address. The host may get the
-    /// address later.
+    /// Answers each datagram to `address` with `name`, a blank and the datagram, from that very
+    /// address. The host may get the address later.
     pub fn start(address: SocketAddr, name: &str) -> io::Result<Self> {
         let socket = bound(address)?;
         socket.set_read_timeout(Some(STOP_CHECK))?;
@@ -41,7 +41,7 @@ impl EchoServer {
                     continue;
                 };
                 let answer = [name.as_bytes(), b" ", &buffer[..length]].concat();
-                // Whoever asked will ask again.
+                // The client will retransmit.
                 let _ = socket.send_to(&answer, client);
             }
         });
@@ -51,13 +51,13 @@ impl EchoServer {
         })
     }
 
-    /// Where it answers: the real port, also if 0 was asked for.
+    /// Returns the bound address, with the real port if 0 was requested.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 }
 
-/// A socket with `address` as its own, whether or not the host has it yet.
+/// Binds a socket to `address`, even if the host does not have it yet.
 fn bound(address: SocketAddr) -> io::Result<UdpSocket> {
     let family = match address.ip() {
         IpAddr::V4(_) => AddressFamily::INET,
@@ -103,8 +103,8 @@ impl Flow {
         })
     }
 
-    /// Sends a datagram of `length` bytes, again and again until it is answered, and says by which server. One flow has one
-    /// server for ever: another one is a broken flow.
+    /// Sends a datagram of `length` bytes until it is echoed, and returns the server's name. Fails
+    /// if the flow's server changes.
     pub fn exchange(&mut self, length: usize, limit: Duration) -> Result<String, String> {
         self.number += 1;
         let mut question = format!("{} ", self.number).into_bytes();
@@ -112,7 +112,7 @@ impl Flow {
         let by = Instant::now() + limit;
         let mut last = String::from("nothing");
         while Instant::now() < by {
-            // It fails for an ICMP error that came for an earlier one, or for want of a route.
+            // Sending can fail because of an earlier ICMP error or a missing route.
             let sent = self.socket.send(&question);
             match self.answer(&question) {
                 Ok(server) => return self.of_one_server(server),
@@ -126,7 +126,7 @@ impl Flow {
         ))
     }
 
-    /// The server that sends `question` back; answers to earlier ones are passed over.
+    /// Returns the server that echoes `question`, skipping replies to earlier datagrams.
     fn answer(&self, question: &[u8]) -> io::Result<String> {
         let mut buffer = [0; ECHO_BYTES_MAX + 128];
         let by = Instant::now() + AGAIN_AFTER;

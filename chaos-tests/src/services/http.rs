@@ -1,4 +1,5 @@
-//! HTTP/1.1 (RFC 9112), as much of it as a test needs: one request a connection, bodies with a length.
+//! HTTP/1.1 (RFC 9112), as much of it as a test needs: one request a connection, bodies with a
+//! length.
 //!
 //! | request | answer |
 //! |---|---|
@@ -19,16 +20,17 @@ use sha2::{Digest as _, Sha256};
 
 use crate::worker::Worker;
 
-/// A connection on which nothing moves for so long is given up: longer than a failover and the back-off of TCP after it.
+/// A connection on which nothing moves for so long is given up: longer than a failover and the
+/// back-off of TCP after it.
 const PROGRESS_MAX: Duration = Duration::from_secs(10);
 
-/// How long a client may wait with its request: one stays silent during all checks of a scenario.
+/// Time limit for a request to start. One client stays idle during all checks of a scenario.
 const SILENCE_MAX: Duration = Duration::from_mins(10);
 
-/// Between two looks for connections, and whether the server shall stop.
+/// Interval for polling the listener and the stop flag.
 const LOOK: Duration = Duration::from_millis(5);
 
-/// Bytes that both ends can make for themselves; whatever is lost, repeated or swapped changes them.
+/// Returns reproducible pseudo-random bytes, in which loss, duplication and reordering all show.
 pub fn content(seed: u64, bytes: usize) -> Vec<u8> {
     let mut content = vec![0; bytes];
     Pcg64::seed_from_u64(seed).fill_bytes(&mut content);
@@ -48,7 +50,7 @@ pub struct HttpServer {
 }
 
 impl HttpServer {
-    /// Listens on `address`; `name` is told in every answer.
+    /// Listens on `address`. Every response includes `name`.
     pub fn start(address: SocketAddr, name: &str) -> io::Result<Self> {
         Self::on(TcpListener::bind(address)?, name)
     }
@@ -58,13 +60,13 @@ impl HttpServer {
         let name: Arc<str> = name.into();
         let worker = Worker::start("http", move |stop| {
             while !stop.load(Ordering::SeqCst) {
-                // Nobody is waiting, or out of descriptors: neither is cured by haste.
+                // Back off if no client is waiting or descriptors have run out.
                 let Ok((stream, _)) = listener.accept() else {
                     thread::sleep(LOOK);
                     continue;
                 };
                 let name = Arc::clone(&name);
-                // The client sees a broken connection, and says so.
+                // The client reports any error.
                 thread::spawn(move || serve(&stream, &name));
             }
         });
@@ -126,7 +128,7 @@ fn write(mut to: &TcpStream, head: &str, body: &[u8]) -> io::Result<()> {
     to.write_all(body)
 }
 
-/// The first line of a message, who it says the server is, and its body.
+/// Reads a message, and returns its first line, server name and body.
 fn read(from: &TcpStream) -> io::Result<(String, String, Vec<u8>)> {
     from.set_read_timeout(Some(PROGRESS_MAX))?;
     let mut from = BufReader::new(from);

@@ -1,8 +1,7 @@
-//! Small programs that clients and servers of a test are made of: HTTP with content that is checked by its digest, UDP echo,
-//! DNS queries.
+//! Small test services and their clients: HTTP with checked content, UDP echo and DNS queries.
 //!
-//! Each server says its name in every answer, so a client can tell who served it. Connections that stay are in
-//! [`crate::lines`]. **Not for real use**: nothing is encrypted, and whoever asks is served.
+//! Every response names its server. For long-lived connections, see [`crate::lines`]. These
+//! services have no encryption or access control and are only for tests.
 
 mod dns;
 mod echo;

@@ -1,6 +1,7 @@
-//! What becomes of a frame, and when. Pure: time is an argument, chance comes from the seed.
+//! Decides where and when each frame leaves the switch. No I/O: time is an argument and randomness
+//! is seeded.
 //!
-//! Invariant: on the way from one port to another frames keep their order, but for those that an impairment holds back.
+//! Invariant: frames from one port to another keep their order, unless an impairment reorders them.
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
@@ -13,10 +14,10 @@ use crate::lab::{Effect, Frames, PPM};
 use super::frame::Frame;
 use super::mac_table::MacTable;
 
-/// Frames that wait for one port: those of 100 ms at 40,000 a second.
+/// Most frames queued per port: 100 ms at 40,000 a second.
 pub(super) const QUEUE_FRAMES_MAX: usize = 4096;
 
-/// Bytes that wait for one port: a thousand frames of 64 KiB.
+/// Most bytes queued per port: a thousand frames of 64 KiB.
 pub(super) const QUEUE_BYTES_MAX: usize = 64 << 20;
 
 /// A port of the switch, from 0.
@@ -31,20 +32,20 @@ pub(super) struct Core {
     ways: Vec<Way>,
     ports: Vec<Waiting>,
     queue: BinaryHeap<Queued>,
-    /// Number of the next queued frame: those of one instant leave in the order they came.
+    /// Sequence number that keeps frames with the same due time in order.
     sequence: u64,
 }
 
-/// The way from one port to another.
+/// The path from one port to another.
 #[derive(Debug)]
 struct Way {
     effects: Vec<(Frames, Effect)>,
     rng: Pcg64,
-    /// When the last frame that kept the order leaves, in ns.
+    /// Due time of the last frame that was not reordered, in ns.
     last_due: u64,
 }
 
-/// What waits to leave by a port.
+/// The size of a port's queue.
 #[derive(Clone, Copy, Debug, Default)]
 struct Waiting {
     frames: usize,
@@ -78,7 +79,7 @@ impl Core {
         }
     }
 
-    /// Says what happens to frames on every way, instead of what was said before. What already waits is not touched.
+    /// Replaces the effects on all paths. Queued frames are not affected.
     pub(super) fn impair(&mut self, effects: impl Fn(PortId, PortId) -> Vec<(Frames, Effect)>) {
         let ports = self.ports.len();
         for (index, way) in self.ways.iter_mut().enumerate() {
@@ -86,7 +87,7 @@ impl Core {
         }
     }
 
-    /// Takes what came in by `from` at `now` (ns): a virtio-net header and a frame.
+    /// Handles a frame, with its virtio-net header, that arrived on `from` at `now` (ns).
     pub(super) fn receive(&mut self, from: PortId, received: &[u8], now: u64) {
         let Some(frame) = Frame::new(received) else {
             return;
@@ -168,7 +169,7 @@ impl Way {
 }
 
 impl Ord for Queued {
-    /// The earliest is the greatest: a heap gives the greatest first.
+    /// Reversed, so that the max-heap yields the earliest frame.
     fn cmp(&self, other: &Self) -> Ordering {
         (other.due, other.sequence).cmp(&(self.due, self.sequence))
     }

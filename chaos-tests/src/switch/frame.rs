@@ -18,12 +18,13 @@ pub(super) const VNET_HEADER_LEN: usize = 10;
 pub(super) struct Frame(Arc<[u8]>);
 
 impl Frame {
-    /// Takes what was received, virtio-net header first. `None`: too short to be a frame.
+    /// Wraps received bytes, starting with the virtio-net header. Returns `None` if they are too
+    /// short.
     pub(super) fn new(received: &[u8]) -> Option<Self> {
         EthernetPacket::new(received.get(VNET_HEADER_LEN..)?).map(|_| Self(received.into()))
     }
 
-    /// What is to be sent: the virtio-net header first.
+    /// Returns the bytes to send, including the virtio-net header.
     pub(super) fn with_header(&self) -> &[u8] {
         &self.0
     }

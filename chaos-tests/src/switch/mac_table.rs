@@ -1,13 +1,13 @@
-//! Behind which port a host is.
+//! The switch's MAC address table.
 
 use std::collections::BTreeMap;
 
 use super::core::PortId;
 
-/// Addresses that are learned: those of the largest lab many times over. Frames for others are flooded.
+/// Most addresses learned, far more than any lab has. Frames for others are flooded.
 pub(super) const MACS_MAX: usize = 1024;
 
-/// Learned addresses. They do not age: a lab is younger than the five minutes of a bridge, and a host that moves sends.
+/// The port of each learned address. Entries never expire, because labs are short-lived.
 #[derive(Clone, Debug, Default)]
 pub(super) struct MacTable(BTreeMap<[u8; 6], PortId>);
 
@@ -19,13 +19,13 @@ impl MacTable {
         }
     }
 
-    /// The port of `destination`; `None`: every port.
+    /// Returns the port of `destination`, or `None` to flood.
     pub(super) fn port_of(&self, destination: [u8; 6]) -> Option<PortId> {
         self.0.get(&destination).copied()
     }
 }
 
-/// IEEE 802: the lowest bit of the first byte.
+/// Returns whether `address` is multicast (IEEE 802: the lowest bit of the first byte).
 fn is_group(address: [u8; 6]) -> bool {
     address[0] & 1 == 1
 }

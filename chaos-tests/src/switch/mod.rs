@@ -1,10 +1,11 @@
-//! A switch in userspace, in place of the lab's bridge: it can also delay frames, and let them overtake one another.
+//! A userspace switch that replaces the lab's bridge. It can delay and reorder frames on kernels
+//! without netem.
 //!
-//! One thread reads every bridge-side port (AF_PACKET with virtio-net headers, so that large frames stay whole), asks the
-//! pure `Core` what becomes of each frame, and sends what is due. For kernels without netem.
+//! One thread reads all ports through AF_PACKET, with virtio-net headers so that GSO frames stay
+//! whole. It passes each frame to `Core` and sends those that are due.
 //!
-//! Invariant: what is left to chance on the way from one port to another follows from the switch's seed and the order of
-//! the frames on that way.
+//! Invariant: the random choices on a path depend only on the seed and on the order of that path's
+//! frames.
 
 mod core;
 mod frame;

@@ -1,4 +1,4 @@
-//! The switch at work: one thread between the ports of a lab.
+//! The switch's thread.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -41,7 +41,8 @@ struct Shared {
 }
 
 impl Switch {
-    /// Starts a switch between `ports` of the network namespace `namespace`, each a host's name and an interface.
+    /// Starts a switch between `ports` of the network namespace `namespace`, each a host's name and
+    /// an interface.
     pub fn start(namespace: &str, ports: &[(String, String)], seed: u64) -> Result<Self, LabError> {
         let cannot = || LabError::io(format!("start the switch of {namespace}"));
         let opened: io::Result<Vec<OwnedFd>> = in_namespace(namespace, || {
@@ -66,21 +67,21 @@ impl Switch {
         })
     }
 
-    /// Puts `impairments` in place as `name`, instead of what was there under this name. Unknown hosts are nobody.
+    /// Applies `impairments` under `name`, replacing any of that name. Ignores unknown hosts.
     pub fn impair(&self, name: &str, impairments: &[Impairment]) {
         let mut all = lock(&self.impairments);
         all.insert(name.to_owned(), impairments.to_vec());
         self.tell(&all);
     }
 
-    /// Ends what was put in place as `name`.
+    /// Removes the impairments called `name`.
     pub fn unimpair(&self, name: &str) {
         let mut all = lock(&self.impairments);
         all.remove(name);
         self.tell(&all);
     }
 
-    /// Names of what is in place.
+    /// Returns the names of the impairments in effect.
     pub fn impaired(&self) -> Vec<String> {
         lock(&self.impairments).keys().cloned().collect()
     }
@@ -102,7 +103,7 @@ impl Switch {
 
 impl Drop for Switch {
     fn drop(&mut self) {
-        // The counter of an eventfd has room for a one unless it was written 2^64 - 2 times.
+        // Writing 1 to a fresh eventfd cannot fail.
         let _ = rustix::io::write(&self.shared.end, &1_u64.to_ne_bytes());
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
@@ -120,7 +121,7 @@ fn work(shared: &Shared, sockets: &[OwnedFd]) {
             .collect();
         match poll(&mut polled, time_left(shared).as_ref()) {
             Ok(_) | Err(Errno::INTR) => {}
-            // Nothing that this thread could repair; the lab's tests see hosts that do not reach one another.
+            // This is unrecoverable. The test will find that the hosts cannot reach each other.
             Err(_) => return,
         }
         let ready = |fd: &PollFd<'_>| !fd.revents().is_empty();
@@ -136,7 +137,7 @@ fn work(shared: &Shared, sockets: &[OwnedFd]) {
     }
 }
 
-/// Until the next frame is due; `None`: none waits.
+/// Returns the time until the next frame is due, or `None` if none is queued.
 fn time_left(shared: &Shared) -> Option<Timespec> {
     let due = lock(&shared.core).next_due()?;
     let left = due.saturating_sub(monotonic_ns());
@@ -153,7 +154,7 @@ fn read(shared: &Shared, port: PortId, socket: &OwnedFd, buffer: &mut [u8]) {
                 lock(&shared.core).receive(port, &buffer[..whole], now);
             }
             Ok(_truncated) => {}
-            // Told once when a port goes down; reading goes on when it is up again.
+            // A port that goes down reports one error, and works again when it comes up.
             Err(_) => return,
         }
     }

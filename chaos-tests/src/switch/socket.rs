@@ -1,4 +1,4 @@
-//! The packet socket of a port: what packet(7) offers and no safe wrapper has.
+//! Opens a port's packet socket, with options of packet(7) that have no safe wrapper.
 #![expect(
     unsafe_code,
     reason = "options of level SOL_PACKET exist only as integers behind setsockopt(2)"
@@ -15,10 +15,11 @@ use nix::sys::socket::{
 
 use crate::observer::link_address;
 
-/// The kernel may queue so many bytes for a port, twice that with its own bookkeeping: 100 frames of 64 KiB.
+/// Socket buffer size: about 100 frames of 64 KiB. The kernel doubles it for overhead.
 const BUFFER_BYTES: usize = 8 << 20;
 
-/// A socket for every frame that comes in by `interface` of the calling thread's network namespace, with virtio-net headers.
+/// A socket for every frame that comes in by `interface` of the calling thread's network namespace,
+/// with virtio-net headers.
 pub(super) fn open(interface: &str) -> io::Result<OwnedFd> {
     let fd = socket(
         AddressFamily::Packet,
@@ -27,7 +28,7 @@ pub(super) fn open(interface: &str) -> io::Result<OwnedFd> {
         SockProtocol::EthAll,
     )?;
     set(&fd, libc::PACKET_VNET_HDR, 1)?;
-    // A switch that hears what it sends itself sends it again.
+    // Otherwise the switch would receive and forward its own output.
     set(&fd, libc::PACKET_IGNORE_OUTGOING, 1)?;
     // Inside a user namespace only the bounded options are allowed.
     if setsockopt(&fd, sockopt::RcvBufForce, &BUFFER_BYTES).is_err() {
@@ -37,7 +38,7 @@ pub(super) fn open(interface: &str) -> io::Result<OwnedFd> {
         setsockopt(&fd, sockopt::SndBuf, &BUFFER_BYTES)?;
     }
     bind(fd.as_raw_fd(), &link_address(interface)?)?;
-    // Until it was bound it heard all interfaces.
+    // Discard frames received from other interfaces before the bind.
     let mut scrap = [0; 1];
     while rustix::net::recv(&fd, &mut scrap[..], rustix::net::RecvFlags::TRUNC).is_ok() {}
     Ok(fd)

@@ -1,4 +1,4 @@
-//! All workloads of one run together.
+//! Runs all workloads together.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -23,26 +23,26 @@ use crate::history::{Kind, Op, Probe, Recorder};
 use crate::lab::{LINES_PORT, Lab, LabError, in_namespace};
 use crate::worker::{Worker, lock};
 
-/// How long one call of a client may take. Longer than a failover, so that few outcomes stay unknown.
+/// Timeout of one call. It exceeds a failover, so few outcomes stay unknown.
 const CALL_MAX: Duration = Duration::from_secs(4);
 
-/// Between two looks at what is still missing at the end.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// What the workloads shall do.
+/// Options for the workloads.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Decides what clients do when.
+    /// Seed for the clients' random choices.
     pub seed: u64,
     pub probe_interval: Duration,
-    /// Between two operations of one client of the configuration, on the average.
+    /// Mean time between two operations of a configuration client.
     pub pace: Duration,
-    /// Whether the ATMs tell of their leases in instants of this machine's clocks.
+    /// Whether the ATMs log their leases in this machine's clock.
     pub leases: bool,
 }
 
 impl Options {
-    /// For faults of `time`: a probe every 20 ms, or so many fewer in hours that the history stays below two million events.
+    /// Returns the options for a run of `time`. Probes go every 20 ms, or less often in runs of
+    /// hours, so the history stays below two million events.
     pub fn new(seed: u64, time: Duration) -> Self {
         let hours = u32::try_from(time.as_secs() / 3600).unwrap_or(u32::MAX);
         let factor = 1 + hours.min(24);
@@ -55,7 +55,7 @@ impl Options {
     }
 }
 
-/// How things stand.
+/// Running totals for the progress line.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
     /// Reads and changes of the configuration that were begun.
@@ -63,9 +63,9 @@ pub struct Progress {
     /// Connections that were opened.
     pub connections: u64,
     pub broken: u64,
-    /// Times in which no probe was answered for longer than it takes to call it an outage.
+    /// Number of outages so far.
     pub outages: u64,
-    /// Whether there is one right now.
+    /// Whether an outage is in progress.
     pub outage: bool,
 }
 
@@ -83,7 +83,7 @@ pub struct Workloads {
 }
 
 impl Workloads {
-    /// Starts all of them on `lab`, whose cluster serves `lines` and whose ATMs tell of their leases.
+    /// Starts all workloads. The cluster must serve `lines`, and its ATMs must log their leases.
     pub fn start(lab: &Lab, recorder: &Recorder, options: &Options) -> Result<Self, LabError> {
         let mut rng = Pcg64::seed_from_u64(options.seed);
         let hosts: Vec<_> = lab
@@ -138,13 +138,12 @@ impl Workloads {
         })
     }
 
-    /// To be called every second or so: takes over what was observed.
+    /// Processes new frames and log lines. Call this about once a second.
     pub fn follow(&mut self) -> io::Result<()> {
         self.wire.follow();
         self.leases.follow()
     }
 
-    /// How things stand.
     pub fn progress(&self) -> Progress {
         let counts = self.connections.counts();
         let outages = lock(&self.outages);
@@ -157,12 +156,12 @@ impl Workloads {
         }
     }
 
-    /// A fault is about to begin: opens connections right before it.
+    /// Opens a burst of connections. Call this just before a fault.
     pub fn before_fault(&self) {
         self.connections.burst();
     }
 
-    /// Ends what changes anything; connections stay open.
+    /// Stops the workloads that change state. Connections stay open.
     pub fn settle(&mut self) {
         self.shared.stop.store(true, Ordering::SeqCst);
         self.clients.clear();
@@ -170,7 +169,8 @@ impl Workloads {
         self.connections.settle();
     }
 
-    /// After [`Self::settle`]: waits until every ATM has the same state, then asks each for its version and its connections.
+    /// Waits until all ATMs have the same state, then records each one's version and connections.
+    /// Call [`Self::settle`] first.
     pub fn demand(&self, limit: Duration) -> Result<(), String> {
         let by = Instant::now() + limit;
         loop {
@@ -249,7 +249,7 @@ impl Workloads {
         told.map(drop)
     }
 
-    /// Asks each ATM from inside of its host, and returns all answers or the first that is missing.
+    /// Calls each ATM from inside its host. Returns all responses, or the first error.
     fn each<T: Send>(
         &self,
         ask: impl Fn(String, Atm) -> Call<T> + Send + Sync,
@@ -271,8 +271,8 @@ impl Workloads {
 
 type Call<T> = Pin<Box<dyn Future<Output = Result<T, String>> + Send>>;
 
-/// What runs inside of one ATM's host. Each task has a channel of its own: one that hangs keeps nobody
-/// else waiting.
+/// Returns the tasks for one ATM's host. Each has its own channel, so a hanging call blocks no
+/// other.
 fn tasks(shared: &Shared, host: &str, socket: &Path, paces: [Pace; 3]) -> Vec<Task> {
     let atm = || Atm::new(socket, CALL_MAX).ok();
     let clients = paces
@@ -295,7 +295,7 @@ fn record(recorder: &Recorder, process: u64, result: &ProbeResult) {
     recorder.record(result.ended_ns, process, kind, Op::Probe(probe));
 }
 
-/// Outages as they come, for whoever watches; the checker has its own eyes.
+/// A live count of outages for the progress line. The checker computes its own.
 #[derive(Debug, Default)]
 struct Outages {
     count: u64,

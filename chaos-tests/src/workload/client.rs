@@ -1,4 +1,5 @@
-//! Asking one ATM through its Admin service, each call within a deadline, and what an answer proves.
+//! A client for one ATM's admin service. Each call has a deadline, and each error shows whether the
+//! call may have taken effect.
 
 use std::error::Error;
 use std::future::Future;
@@ -17,16 +18,17 @@ use tonic_types::StatusExt;
 use crate::lab::LabError;
 use crate::worker::Worker;
 
-/// A connection on a host itself takes microseconds; only a stopped process with a full backlog delays it.
+/// Connect timeout. A local connection takes microseconds, unless the process is stopped and its
+/// backlog full.
 const CONNECT_MAX: Duration = Duration::from_millis(500);
 
-/// The largest answer: a configuration is far below a mebibyte, a listing comes in pages of a thousand connections.
+/// Largest response. A configuration is far below 1 MiB, and listings come in pages of 1,000.
 const MESSAGE_BYTES_MAX: usize = 4 << 20;
 
 /// A task of a host's thread.
 pub(crate) type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// For one thread.
+/// Builds a single-threaded runtime.
 pub(crate) fn runtime() -> io::Result<Runtime> {
     Builder::new_current_thread()
         .enable_io()
@@ -40,7 +42,7 @@ pub(crate) fn run_inside(
     tasks: impl FnOnce() -> Vec<Task> + Send + 'static,
 ) -> Result<Worker, LabError> {
     let runtime = runtime().map_err(LabError::io("start a runtime"))?;
-    // The tasks know by themselves when they have to end.
+    // The tasks stop by themselves.
     Worker::start_inside(namespace, "workload", move |_| {
         runtime.block_on(async {
             let running: Vec<_> = tasks().into_iter().map(tokio::spawn).collect();
@@ -62,12 +64,12 @@ pub(crate) struct Atm {
     deadline: Duration,
 }
 
-/// Why there is no answer, and what may have happened all the same.
+/// A failed call, classified by whether it may have taken effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum NoAnswer {
-    /// It did certainly not happen.
+    /// The call certainly had no effect.
     Refused(String),
-    /// Another version was in force: it did certainly not happen.
+    /// The call had no effect, because another version was current.
     OtherVersion,
     Unknown(String),
 }
@@ -89,7 +91,8 @@ pub(crate) struct Version {
 }
 
 impl Atm {
-    /// The one behind `socket`. Each call takes at most `deadline`. To be made inside a runtime.
+    /// Creates a client for `socket` whose calls time out after `deadline`. Must be called inside a
+    /// runtime.
     pub(crate) fn new(socket: &Path, deadline: Duration) -> Result<Self, tonic::transport::Error> {
         let channel = Endpoint::from_shared(format!("unix:{}", socket.display()))?
             .connect_timeout(CONNECT_MAX)
@@ -100,7 +103,7 @@ impl Atm {
         })
     }
 
-    /// The version in force: the group's, or with `local` what this ATM has applied.
+    /// Returns the cluster's current version or, with `local`, the one that this ATM has applied.
     pub(crate) async fn show(&self, local: bool) -> Result<Version, NoAnswer> {
         let request = self.request(v1::GetConfigRequest { version: 0, local });
         let mut client = self.client.clone();
@@ -111,7 +114,7 @@ impl Atm {
         })
     }
 
-    /// Applies `source` if version `expected` is in force, and tells the number of the new version.
+    /// Applies `source` if version `expected` is current, and returns the new version number.
     pub(crate) async fn apply(&self, source: String, expected: u64) -> Result<u64, NoAnswer> {
         let request = self.request(v1::ApplyConfigRequest {
             confirm_within_ms: 0,
@@ -173,7 +176,7 @@ impl Atm {
     }
 }
 
-/// What a refusal proves about the change that was asked for.
+/// Classifies an error by whether the change may have taken effect.
 fn meaning(status: &Status) -> NoAnswer {
     let why = || match status.message() {
         "" => status.code().to_string(),
@@ -184,7 +187,7 @@ fn meaning(status: &Status) -> NoAnswer {
         Code::InvalidArgument | Code::FailedPrecondition | Code::NotFound | Code::Unimplemented => {
             NoAnswer::Refused(why())
         }
-        // The ATM promises it, or the request has not left this host, as there was no connection to send it on.
+        // Either the ATM guarantees that nothing happened, or the request was never sent.
         Code::Unavailable
             if status.get_details_retry_info().is_some() || never_connected(status) =>
         {

@@ -1,5 +1,5 @@
-//! Connections through the VIP, opened all the time and in the milliseconds before each fault: whoever got a SYN-ACK keeps its
-//! server, and numbered lines flow both ways until the client closes it.
+//! Opens connections through the VIP continuously and just before each fault. Each acknowledged
+//! connection must keep its server and carry numbered lines until the client closes it.
 
 use std::cell::Cell;
 use std::io;
@@ -18,7 +18,7 @@ use crate::lab::enter;
 use crate::lines::{Client, ConnectionReport, Options};
 use crate::worker::lock;
 
-/// How long opening may take: a SYN that met a failover is repeated after 1, 3, 7 and 15 s.
+/// Connect timeout. A SYN lost in a failover is retransmitted after 1, 3, 7 and 15 s.
 const OPEN_MAX: Duration = Duration::from_secs(20);
 
 /// Between two lines of a connection.
@@ -36,10 +36,10 @@ const BURST: usize = 8;
 /// Connections that last as long as the run.
 const LASTING: usize = 8;
 
-/// How long the others last, in milliseconds: from "closed within the failover" to "several faults old".
+/// Lifetime of the other connections: some close during a failover, others span several faults.
 const LIFE_MS: std::ops::Range<u64> = 500..30_000;
 
-/// How long a connection may take to come to its end: longer than all outages of one storm of faults together.
+/// Time limit for closing a connection. It exceeds all outages of one storm together.
 const FINISH_MAX: Duration = Duration::from_secs(90);
 
 /// The workload while it runs.
@@ -49,7 +49,6 @@ pub(crate) struct Connections {
     counts: Arc<Counts>,
 }
 
-/// How many so far.
 #[derive(Debug, Default)]
 pub(crate) struct Counts {
     pub(crate) opened: AtomicU64,
@@ -58,7 +57,7 @@ pub(crate) struct Counts {
 
 enum Command {
     Burst,
-    /// Opens and closes no more; acknowledged when none is half open or half closed.
+    /// Stops opening and closing, and replies once no connection is half open or half closed.
     Settle(Sender<()>),
     Finish,
 }
@@ -99,13 +98,15 @@ impl Connections {
         &self.counts
     }
 
-    /// Opens some at once.
+    /// Opens a burst of connections.
     pub(crate) fn burst(&self) {
-        // Nobody takes commands any more only when the keeper is gone, and then the run has failed already.
+        // Nobody takes commands any more only when the keeper is gone, and then the run has failed
+        // already.
         let _ = self.commands.send(Command::Burst);
     }
 
-    /// Opens and closes no more, and returns when none is half open or half closed: no table changes by them from now on.
+    /// Stops opening and closing, and waits until no connection is half open or half closed. The
+    /// tables then stay unchanged.
     pub(crate) fn settle(&self) {
         let (done, is_done) = channel();
         if self.commands.send(Command::Settle(done)).is_ok() {
@@ -115,7 +116,7 @@ impl Connections {
 }
 
 impl Drop for Connections {
-    /// Closes everything and records what became of it.
+    /// Closes all connections and records their final state.
     fn drop(&mut self) {
         let _ = self.commands.send(Command::Finish);
         if let Some(keeper) = self.keeper.take() {
@@ -187,16 +188,16 @@ impl Keeper {
 
     fn end(&mut self, group: Group) {
         let ending = thread::Builder::new().name("connections-end".to_owned());
-        // Without a thread the group is dropped, its connections are never closed in the history, and the checker says so.
+        // If the spawn fails, the history lacks these closes and the checker reports it.
         if let Ok(thread) = ending.spawn(move || group.end()) {
             self.ending.push(thread);
         }
     }
 
-    /// Waits until none is half open or half closed.
+    /// Waits until no connection is half open or half closed.
     fn rest(&mut self) {
         for (_, group) in &self.live {
-            // Each of them is open or given up within the time of one opening.
+            // Every connect succeeds or times out within this limit.
             let _ = group.client.wait_open(OPEN_MAX);
         }
         for thread in self.ending.drain(..) {
@@ -296,7 +297,8 @@ impl Opener {
                 self.counts.opened.fetch_add(1, Ordering::Relaxed);
                 Ok(stream)
             }
-            // A reset is an answer; everything else may still come to be on the other side.
+            // A reset is a definite failure. After any other error, the connection may still exist
+            // on the other side.
             Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
                 self.recorder.fail(process, Op::open());
                 Err(error)
@@ -319,10 +321,10 @@ struct Group {
 }
 
 impl Group {
-    /// Closes them in order and records what became of each.
+    /// Closes the connections gracefully and records their final state.
     fn end(self) {
         self.over.store(true, Ordering::SeqCst);
-        // Each of them is open or given up within the time of one opening.
+        // Every connect succeeds or times out within this limit.
         let _ = self.client.wait_open(OPEN_MAX);
         let opened = lock(&self.opened).clone();
         for one in &opened {
@@ -351,7 +353,7 @@ impl Group {
     }
 }
 
-/// What became of a connection.
+/// Converts a connection's report into a fact.
 fn flow(connection: Link, told: Option<&ConnectionReport>) -> Flow {
     let none = ConnectionReport::default();
     let known = told.unwrap_or(&none);

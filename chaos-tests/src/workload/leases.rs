@@ -1,7 +1,8 @@
-//! The lease as each ATM tells it in its own log: intervals in which it was allowed to speak, and epochs as it applied them.
+//! Reads lease intervals and epochs from the ATMs' logs as they grow.
 //!
-//! atmd writes an event of the target `lease` each time its deadline moves (`held`) or is given up (`ended`), for each epoch that it
-//! applies (`begun`), and for each that it makes its own (`claimed`), with instants of CLOCK_BOOTTIME. The logs are read as they grow.
+//! atmd logs an event with the target `lease` when its deadline moves (`held`), when it gives the
+//! lease up (`ended`), when it applies an epoch (`begun`), and when it claims one (`claimed`).
+//! Times are CLOCK_BOOTTIME.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -14,11 +15,11 @@ use crate::clock::{boottime_ns, monotonic_ns};
 use crate::history::{Lease, Op, Ownership, Recorder};
 use crate::lab::{ATMD, Host, Lab};
 
-/// The log filter with which atmd tells of its lease.
+/// The log filter that makes atmd log its lease events.
 pub(crate) const LOG_FILTER: &str =
     "info,openraft=error,fjall=warn,lsm_tree=warn,h2=error,lease=trace";
 
-/// A line of a log that is longer is passed over: none of the lease is.
+/// Longer log lines are skipped. Lease events are much shorter.
 const LINE_BYTES_MAX: usize = 64 << 10;
 
 /// Reads the logs of all ATMs.
@@ -68,7 +69,8 @@ struct Fields {
 }
 
 impl Leases {
-    /// Follows the logs of the ATMs of `lab`. Where their instants cannot be compared, only epochs are told.
+    /// Follows the logs of the ATMs of `lab`. If their times are not `comparable`, only epochs are
+    /// recorded.
     pub(crate) fn new(lab: &Lab, recorder: Recorder, comparable: bool) -> Self {
         let atms: Vec<_> = lab.hosts().into_iter().filter(Host::is_atm).collect();
         let logs = atms.iter().map(|host| Log {
@@ -106,7 +108,7 @@ impl Leases {
         Ok(())
     }
 
-    /// Reads the rest, and records what is still open.
+    /// Reads the rest of the logs and records the open intervals.
     pub(crate) fn finish(mut self) -> io::Result<()> {
         self.follow()?;
         for log in &mut self.logs {
@@ -128,7 +130,7 @@ impl Leases {
             "held" | "ended" | "claimed" if !self.comparable => {}
             "held" => {
                 match &mut log.held {
-                    // Without a gap it is the same interval, extended.
+                    // An interval without a gap extends the previous one.
                     Some(lease) if lease.epoch == fields.epoch && now_ns <= lease.until_ns => {
                         lease.until_ns = lease.until_ns.max(until_ns);
                     }
@@ -171,7 +173,8 @@ impl Leases {
                 self.recorder.fact_at(at_ns, op);
             }
             "claimed" => {
-                // An ATM has applied the begin of its epoch before it claims it, or the checker is told that it had not.
+                // An ATM must apply its BeginEpoch before claiming. If it did not, index 0 makes
+                // the checker fail.
                 let index = self.begun.get(&fields.epoch).copied().unwrap_or(0);
                 let atm = log.host.clone();
                 let table_ns = self.monotonic(fields.table_ns);
@@ -180,7 +183,7 @@ impl Leases {
                     epoch: fields.epoch,
                     index,
                     applied_ns: self.monotonic(fields.applied_ns),
-                    // The barrier behind which `table_ns` was read waits for everything that was applied.
+                    // `table_ns` is read after a barrier that covers everything applied.
                     table_index: index,
                     table_ns,
                     claimed_ns: Some(now_ns),
@@ -214,7 +217,7 @@ impl Log {
             self.rest.clear();
         }
         let lines = whole.split(|byte| *byte == b'\n');
-        // Other targets, and what the runtime says of a panic, have another form.
+        // Skip other targets and panic messages, which have other formats.
         let lines = lines.filter_map(|line| serde_json::from_slice::<Line>(line).ok());
         Ok(lines.filter(|line| line.target == "lease").collect())
     }

@@ -1,4 +1,4 @@
-//! What each ATM says of itself alone: the digest of its state, its connection table.
+//! Reads each ATM's local state: its digest and its connection table.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use super::client::{Atm, NoAnswer, Task};
 use super::versions::Shared;
 use crate::history::{Link, Listing, Op};
 
-/// Between two digests of one ATM. Each takes the processor as long as encoding the state does.
+/// Interval between digests of one ATM. Each costs as much CPU as encoding the state.
 const DIGEST_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The digest of one state.
@@ -50,8 +50,8 @@ pub(crate) async fn digest(host: &str, atm: &Atm) -> Result<Digest, NoAnswer> {
     })
 }
 
-/// Asks the ATM on `host`, which has applied everything up to `applied`, for its connections; says whether that was still so after
-/// it had answered.
+/// Records the connections of the ATM on `host`, which has applied up to `applied`. Returns whether
+/// that index was still current afterwards.
 pub(crate) async fn listing(shared: &Shared, host: &str, atm: &Atm, applied: u64) -> bool {
     let process = shared.recorder.process();
     let asked = Listing {

@@ -1,16 +1,17 @@
-//! Workloads that use a running cluster in every way it promises to withstand, and record what they did and saw as a
+//! Workloads exercise a running cluster and record their operations and observations in a
 //! [history](crate::history).
 //!
-//! | workload | promise it can refute |
-//! |---|---|
-//! | versions: reads and conditional changes of the configuration at every ATM | acknowledged changes are linearizable, none is lost |
-//! | connections: opened all the time, and right before each fault | an acknowledged connection keeps its server; its bytes flow |
-//! | voices: a passive observer, and a prober | at most one ATM speaks |
-//! | leases: each ATM's own trace | at most one ATM may speak; epochs grow |
-//! | digests of every ATM's state | same index, same state |
-//! | probes: a connection every few milliseconds | availability |
+//! - Versions reads and conditionally changes the configuration on every ATM, to test
+//!   linearizability.
+//! - Connections opens connections continuously and just before each fault, to test that they
+//!   survive.
+//! - Wire captures the ATMs' frames, to detect split brain.
+//! - Leases reads each ATM's log, to test that leases never overlap and epochs increase.
+//! - Members reads the digest of each ATM's state, to test that equal indexes mean equal states.
+//! - Probes connect every few milliseconds, to measure availability.
 //!
-//! Nothing is repeated without saying so, every call has a deadline, and an outcome that nobody knows is recorded as that.
+//! No call is retried silently, every call has a deadline, and an unknown outcome is recorded as
+//! such.
 
 mod all;
 mod client;

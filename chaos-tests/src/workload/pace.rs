@@ -1,11 +1,10 @@
-//! When a client does its next operation, and which: by chance, from a seed.
+//! Seeded random timing and choices for a client.
 
 use std::time::Duration;
 
 use rand::prelude::*;
 use rand_pcg::Pcg64;
 
-/// A client's own chance and rhythm.
 #[derive(Clone, Debug)]
 pub(crate) struct Pace {
     rng: Pcg64,

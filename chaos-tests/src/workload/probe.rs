@@ -1,5 +1,5 @@
-//! Availability as a client sees it: a connection through the VIP every few milliseconds, from the SYN to the server's
-//! welcome. Each one is given up soon, so that the end of an outage is seen at once and not at the next repeated SYN.
+//! Measures availability by connecting through the VIP every few milliseconds. Each probe times out
+//! quickly, so the end of an outage shows at once and not at the next SYN retransmission.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read as _, Write as _};
@@ -16,23 +16,23 @@ use crate::clock::monotonic_ns;
 use crate::lab::LabError;
 use crate::worker::Worker;
 
-/// How long a probe waits. Longer than a held SYN ever takes in a cluster that works, shorter than the first repeated SYN.
+/// Probe timeout: longer than a healthy cluster holds a SYN, and shorter than the first
+/// retransmission.
 pub const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A greeting that asks for no lines within the life of a probe.
 const HELLO: &[u8] = b"HELLO probe 60000\n";
 
-/// How an answer begins.
+/// Prefix of the server's response.
 const WELCOME: &[u8] = b"WELCOME ";
 
-/// One probe that is over.
+/// The result of a finished probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProbeResult {
-    /// Its number, from 0.
     pub number: u64,
-    /// When the SYN was sent: nanoseconds of the monotonic clock.
+    /// CLOCK_MONOTONIC when the SYN was sent.
     pub begun_ns: u64,
-    /// When it was answered or given up.
+    /// CLOCK_MONOTONIC at the response or the timeout.
     pub ended_ns: u64,
     /// Whether the server's welcome came.
     pub answered: bool,
@@ -44,7 +44,7 @@ pub struct Probes {
 }
 
 impl Probes {
-    /// Probes `address` from the network namespace `namespace` every `interval`, and tells `on_result` of each probe.
+    /// Probes `address` from `namespace` every `interval`, and passes each result to `on_result`.
     pub fn start(
         namespace: &str,
         address: SocketAddr,
@@ -92,14 +92,14 @@ impl<H: FnMut(ProbeResult)> Series<H> {
             if now >= due {
                 self.begin(number);
                 number += 1;
-                // One that is late is not made up for: it would tell how busy this process is.
+                // Skip missed probes. Catching up would only measure this process's load.
                 due = (due + self.interval).max(now);
             }
             let wait = due.saturating_duration_since(Instant::now());
             let timeout = Timespec::try_from(wait).ok();
             events.clear();
             let room = rustix::buffer::spare_capacity(&mut events);
-            // Interrupted by a signal is as good as nothing yet.
+            // Treat EINTR as a timeout.
             let _ = epoll::wait(&self.epoll, room, timeout.as_ref());
             for event in &events {
                 self.advance(event.data.u64());
@@ -121,11 +121,11 @@ impl<H: FnMut(ProbeResult)> Series<H> {
                     greeted: false,
                     welcomed: 0,
                 };
-                // Without being watched it is given up in time.
+                // If this fails, the probe times out.
                 let _ = epoll::add(&self.epoll, &probe.stream, key, wanted);
                 self.under_way.insert(number, probe);
             }
-            // No route, no port: as unavailable as it gets.
+            // No route or no free port is also an outage.
             Err(_) => (self.on_result)(ProbeResult {
                 number,
                 begun_ns,
@@ -169,14 +169,14 @@ impl<H: FnMut(ProbeResult)> Series<H> {
 }
 
 impl Probe {
-    /// Goes as far as it can; says whether it was welcomed.
+    /// Makes progress without blocking. Returns whether the server's welcome has arrived.
     fn advance(&mut self, epoll: &OwnedFd, number: u64) -> io::Result<bool> {
         if !self.greeted {
             if let Some(error) = self.stream.take_error()? {
                 return Err(error);
             }
             match self.stream.write(HELLO) {
-                // The first bytes of a connection always find room.
+                // The first write on a connection always fits.
                 Ok(_) => self.greeted = true,
                 Err(error) if is_momentary(&error) => return Ok(false),
                 Err(error) => return Err(error),

@@ -1,8 +1,8 @@
-//! The configuration as one register: clients at every ATM read it and change what they read, on the
-//! condition that this version is still in force.
+//! Uses the configuration as a register. Clients on every ATM read it and then change it with
+//! compare-and-set.
 //!
-//! The value stands in a comment of the text, and everything else stays as it was read. So no change
-//! undoes another one, and one that comes late is refused.
+//! The value is stored in a comment and the rest of the text stays as read, so no change undoes
+//! another and a late change is refused.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -15,14 +15,14 @@ use crate::lab::{note, with_note};
 /// The comment that carries the value.
 const NOTE: &str = "chaos";
 
-/// What all clients share.
+/// State shared by all clients.
 #[derive(Clone)]
 pub(crate) struct Shared {
     pub(crate) recorder: Recorder,
     pub(crate) stop: Arc<AtomicBool>,
     /// The latest value; each is written once.
     value: Arc<AtomicU64>,
-    /// Operations that were begun, for whoever watches.
+    /// Number of operations invoked, for the progress line.
     pub(crate) operations: Arc<AtomicU64>,
 }
 
@@ -52,23 +52,23 @@ pub(crate) fn client(shared: Shared, atm: Atm, mut pace: Pace) -> Task {
                 continue;
             };
             if !change(&shared, &atm, process, &found).await {
-                // Its change may still be under way, so somebody else goes on.
+                // The change may still be in flight, so continue as a new process.
                 process = shared.recorder.process();
             }
         }
     })
 }
 
-/// Reads the version in force: the group's, or with `local` what this ATM has applied.
+/// Reads the cluster's current version or, with `local`, the one that this ATM has applied.
 pub(crate) async fn read(shared: &Shared, atm: &Atm, process: u64, local: bool) -> Option<Version> {
     shared.operations.fetch_add(1, Ordering::Relaxed);
     shared.recorder.invoke(process, Op::read());
     let Ok(found) = atm.show(local).await else {
-        // A read that was not answered has no effect, whatever became of it.
+        // An unanswered read has no effect, so it is a definite failure.
         shared.recorder.fail(process, Op::read());
         return None;
     };
-    // A damaged value is one that nobody wrote.
+    // Map a corrupt value to one that was never written.
     let value = note(&found.source, NOTE).map_or(0, |text| text.parse().unwrap_or(u64::MAX));
     let version = found.number;
     shared
@@ -77,7 +77,7 @@ pub(crate) async fn read(shared: &Shared, atm: &Atm, process: u64, local: bool) 
     Some(found)
 }
 
-/// Changes the value of `found`; says whether it is known what became of that.
+/// Changes the value of `found`. Returns whether the outcome is known.
 async fn change(shared: &Shared, atm: &Atm, process: u64, found: &Version) -> bool {
     let (expected, value) = (
         found.number,

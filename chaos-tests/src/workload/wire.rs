@@ -1,4 +1,4 @@
-//! Who spoke for the VIP: a passive observer over the whole run, and a prober that gives every ATM a reason to speak.
+//! Captures the ATMs' frames for the whole run, while a prober makes every active ATM reply.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,13 +8,12 @@ use crate::history::{Observation, Op, Recorder, facts};
 use crate::lab::{Lab, LabError};
 use crate::observer::{Detector, Event, Mac, Observer, Prober};
 
-/// How often every ATM that believes in itself is asked to say so.
+/// Interval between ARP probes.
 const PROBE_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Frames of several processors may reach the observer this much out of order.
+/// Largest reordering between frames from different CPUs.
 const DISORDER_NS: u64 = 50_000_000;
 
-/// The observation while it runs.
 pub(crate) struct WireMonitor {
     observer: Observer,
     _prober: Prober,
@@ -22,7 +21,7 @@ pub(crate) struct WireMonitor {
     names: BTreeMap<Mac, String>,
 }
 
-/// What was heard so far, and frames that may still be overtaken by earlier ones.
+/// Holds recent frames back until no earlier frame can still arrive.
 #[derive(Default)]
 struct ReorderBuffer {
     detector: Detector,
@@ -31,7 +30,6 @@ struct ReorderBuffer {
 }
 
 impl WireMonitor {
-    /// Begins to observe.
     pub(crate) fn start(lab: &Lab) -> Result<Self, LabError> {
         let observer = Observer::start(lab)?;
         let vip = lab.vips().first().copied();
@@ -47,12 +45,12 @@ impl WireMonitor {
         })
     }
 
-    /// Takes over what was heard, so that the observer's memory stays small. To be called every second or so.
+    /// Processes the captured frames, which keeps memory bounded. Call this about once a second.
     pub(crate) fn follow(&mut self) {
         self.buffer.take(self.observer.take(), DISORDER_NS);
     }
 
-    /// Ends the observation and records what was heard.
+    /// Stops the capture and records its results.
     pub(crate) fn finish(self, recorder: &Recorder) {
         let (mut buffer, rest) = (self.buffer, self.observer.stop());
         buffer.take(rest.events, 0);
@@ -70,7 +68,7 @@ impl WireMonitor {
 }
 
 impl ReorderBuffer {
-    /// Judges all frames but those of the last `disorder_ns`.
+    /// Feeds the detector all frames except those of the last `disorder_ns`.
     fn take(&mut self, events: Vec<Event>, disorder_ns: u64) {
         self.frames += events.len() as u64;
         self.waiting.extend(events);
@@ -103,7 +101,7 @@ mod tests {
         let mut buffer = ReorderBuffer::default();
         let failover = event(1000, 2, Kind::GratuitousArp);
         buffer.take(vec![event(0, 1, Kind::Tunnelled), failover], DISORDER_NS);
-        // The old ATM's last frame took another way.
+        // The old ATM's last frame arrives late.
         let late = event(990, 1, Kind::Tunnelled);
         buffer.take(vec![late, event(2000, 2, Kind::Tunnelled)], DISORDER_NS);
         buffer.take(Vec::new(), 0);

@@ -11,20 +11,19 @@ use super::output::{self, Output};
 /// What to judge.
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// The folder that a run left
+    /// The report directory of a run
     report: PathBuf,
-    /// The picture begins at this moment, in seconds as the findings say it
+    /// Start the picture at this time, in seconds as shown in the findings
     #[arg(long, value_name = "SECONDS", value_parser = seconds)]
     from: Option<Duration>,
-    /// The picture ends at this moment
+    /// End the picture at this time
     #[arg(long, value_name = "SECONDS", value_parser = seconds)]
     to: Option<Duration>,
-    /// The form of the result
+    /// Output format
     #[arg(long, value_enum, default_value_t = Output::Table)]
     output: Output,
 }
 
-/// Judges it.
 pub(crate) fn main(args: &Args) -> ExitCode {
     output::end(run::check(&args.report, (args.from, args.to)), args.output)
 }

@@ -1,4 +1,4 @@
-//! What every subcommand that judges a run says in the end.
+//! Prints the result of a run.
 
 use std::process::ExitCode;
 
@@ -6,16 +6,14 @@ use chaos_tests::lab::with_causes;
 use chaos_tests::run::{Judgement, RunError};
 use clap::ValueEnum;
 
-/// The form of the result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Output {
-    /// For people.
     Table,
-    /// For programs.
     Json,
 }
 
-/// Prints the result: 0 if every promise was kept, 1 if not, or if nothing could be judged.
+/// Prints the result. Returns 0 if all checks passed, and 1 if one failed or the run could not be
+/// checked.
 pub(crate) fn end(outcome: Result<Judgement, RunError>, output: Output) -> ExitCode {
     match outcome {
         Ok(judgement) => {

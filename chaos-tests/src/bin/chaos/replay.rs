@@ -12,13 +12,12 @@ use super::run::Setting;
 /// What to make happen again.
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// The schedule: `schedule.json` in the folder that a run left
+    /// The file `schedule.json` in the report directory of a run
     schedule: PathBuf,
     #[command(flatten)]
     setting: Setting,
 }
 
-/// Makes it happen.
 pub(crate) fn main(args: &Args) -> ExitCode {
     if let Err(code) = privileges::settle() {
         return code;

@@ -20,8 +20,8 @@ pub(crate) struct Args {
     /// The seed of faults and clients [default: a new one]
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
-    /// Names of faults, or whole families (process, network, host, operation, disk, power, resource, clock), separated by
-    /// commas; or `mixed`
+    /// Names of faults, or whole families (process, network, host, operation, disk, power,
+    /// resource, clock), separated by commas; or `mixed`
     #[arg(long, value_name = "FAULTS", default_value = "mixed")]
     faults: Faults,
     #[command(flatten)]
@@ -37,12 +37,11 @@ pub(crate) struct Setting {
     /// Directory of the report [default: target/chaos/run-SEED, or replay-SEED]
     #[arg(long, value_name = "DIR")]
     report: Option<PathBuf>,
-    /// The form of the result
+    /// Output format
     #[arg(long, value_enum, default_value_t = Output::Table)]
     output: Output,
 }
 
-/// Runs it.
 pub(crate) fn main(args: &Args) -> ExitCode {
     if let Err(code) = privileges::settle() {
         return code;
@@ -60,7 +59,7 @@ pub(crate) fn main(args: &Args) -> ExitCode {
 }
 
 impl Setting {
-    /// Makes `schedule` happen and judges that; `what` begins the name of the report.
+    /// Runs `schedule` and checks the history. `what` is the prefix of the report's name.
     pub(crate) fn run(&self, schedule: &Schedule, what: &str) -> ExitCode {
         let interrupt = match Interrupt::listen() {
             Ok(interrupt) => interrupt,
@@ -87,7 +86,7 @@ impl Setting {
 
 /// Reads `30s`, `10m`, `8h`.
 fn time(text: &str) -> Result<Duration, String> {
-    /// A week: no machine is left alone with it for longer.
+    /// One week.
     const SECONDS_MAX: u64 = 7 * 24 * 3600;
     let wrong = || format!("{text:?} is not a duration such as 30s, 10m or 8h");
     let unit = text.chars().next_back().ok_or_else(wrong)?;

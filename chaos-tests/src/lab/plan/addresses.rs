@@ -1,4 +1,4 @@
-//! Which addresses and networks a configuration asks for, and which are free. Pure.
+//! Allocates addresses and networks for a configuration. No I/O.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -35,7 +35,7 @@ pub(super) struct Addresses {
 }
 
 impl Addresses {
-    /// Takes every address the file spells out, so that none of them is given to a name.
+    /// Reserves every literal address in the configuration, so that none is assigned to a name.
     pub(super) fn of_literals(
         config: &Config,
         surroundings: &Surroundings,
@@ -120,13 +120,15 @@ impl Addresses {
         })
     }
 
-    /// The gateway that hosts of `network` have, if it is the subnet of NAT servers and not the cluster's own network.
+    /// Returns the NAT gateway if `network` is the NAT servers' subnet and not the cluster's
+    /// network.
     pub(super) fn gateway_of(&self, network: Network) -> Option<Ipv4Addr> {
         self.gateway
             .filter(|gateway| Network::of(*gateway) == network && network != self.network)
     }
 
-    /// The address of `host`: its own, the one its name already has, or the next free one from `first` on.
+    /// Returns the literal address of `host`, the one already assigned to its name, or the next
+    /// free one from `first`.
     pub(super) fn resolve(
         &mut self,
         host: &Host,
@@ -155,7 +157,7 @@ impl Addresses {
     }
 }
 
-/// The IPv4 address of the host whose address, of either version, the file spells out.
+/// Returns the IPv4 address of a host that is written as a literal of either IP version.
 fn literal(host: &Host) -> Result<Option<Ipv4Addr>, PlanError> {
     match host {
         Host::Address(address) => lab_address(*address).map(Some),

@@ -10,8 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use chaos_tests::cluster::{
-    Cluster, SETTLE_MAX, ServerService, Status, eventually, steady_configuration,
-    wait_until,
+    Cluster, SETTLE_MAX, ServerService, Status, eventually, steady_configuration, wait_until,
 };
 use chaos_tests::lab::{LINES_PORT, Lab, read_configuration, ready, skipped, write_program};
 use chaos_tests::nemesis::Fault;
