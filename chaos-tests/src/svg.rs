@@ -9,7 +9,7 @@ const FONT: u32 = 12;
 #[derive(Debug, Default)]
 pub(crate) struct Svg(String);
 
-/// Where a text stands relative to its point.
+/// The alignment of a text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Anchor {
     Start,

@@ -1,23 +1,22 @@
-//! The page through which a test sets the clocks of one process. A file of one page, mapped by the
-//! library and written by the test, which includes this very file. Each word is a native 64-bit
-//! number.
+//! The control page through which a test sets one process's clocks. It is a one-page file of native
+//! 64-bit words, which the library maps and the test writes. The test includes this source file.
 
-/// Names the page to the library; without it the clocks are the machine's.
+/// Environment variable with the page's path. Without it, the clocks are correct.
 pub const ENV_CONTROL: &str = "FAULTY_CLOCK_CONTROL";
 
 /// Length of the page's file.
 pub const PAGE: usize = 4096;
 
-/// In word 0 of a page that is one.
+/// The value of word 0 in a valid page.
 pub const MAGIC: u64 = 0x4154_4d43_4c4f_4331;
 
-/// Word that says which of the two settings is in force: 0 or 1. Written last.
+/// Index of the word that selects the active setting, 0 or 1. It is written last.
 pub const IN_FORCE: usize = 1;
 
-/// Word that counts the times the library has answered from a setting that fakes something.
+/// Index of the word that counts faked clock reads.
 pub const FAKED: usize = 2;
 
-/// In this word the library says 1 when the vDSO's entries are replaced, 2 when they could not be.
+/// Index of the word in which the library reports whether it patched the vDSO: 1 for yes, 2 for no.
 pub const REPLACED: usize = 3;
 
 /// A clock with a setting of its own.
@@ -32,17 +31,16 @@ pub enum Clock {
 }
 
 impl Clock {
-    /// All of them.
     pub const ALL: [Self; 3] = [Self::Monotonic, Self::Boottime, Self::Realtime];
 }
 
 /// Words of a clock's setting.
 pub mod word {
-    /// The machine's clock when this setting came into force, in ns.
+    /// Real time at which the setting took effect, in ns.
     pub const SINCE: usize = 0;
-    /// What is added from then on, in ns, signed.
+    /// Signed offset at that time, in ns.
     pub const AHEAD: usize = 1;
-    /// How much faster it runs, in millionths, signed.
+    /// Signed rate error, in parts per million.
     pub const RATE: usize = 2;
 }
 

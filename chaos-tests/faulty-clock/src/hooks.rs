@@ -1,4 +1,4 @@
-//! What the process calls instead of the C library's and the vDSO's clocks.
+//! Replacements for the clock functions of the C library and the vDSO.
 #![expect(
     unsafe_code,
     reason = "a function of the C library and entries of the vDSO are replaced"
@@ -61,8 +61,8 @@ fn kind(id: clockid_t) -> Option<Clock> {
     }
 }
 
-/// Reads the machine's clock by a system call and says what it says here. -1 and errno where the
-/// kernel refuses.
+/// Reads the real clock by system call and applies the setting. Returns -1 and sets errno on
+/// failure.
 fn read(id: clockid_t, out: *mut timespec, fakes: impl Fn(Clock) -> bool) -> c_int {
     let mut time = timespec {
         tv_sec: 0,
@@ -157,8 +157,8 @@ mod vdso {
         Vec::new()
     }
 
-    /// Has calls of the function `name` go to `to`. False: there is none, or its code cannot be
-    /// written.
+    /// Redirects calls of the function `name` to `to`. Returns `false` if it is missing or cannot
+    /// be patched.
     pub(super) fn replace(name: &str, to: *const c_void) -> bool {
         let code = jump(to.expose_provenance() as u64);
         let Some(Function { image, len, entry }) = find(name).filter(|_| !code.is_empty()) else {
@@ -184,11 +184,11 @@ mod vdso {
         true
     }
 
-    /// Where a function is.
+    /// The location of a function in the vDSO.
     struct Function {
         /// Address of the image.
         image: usize,
-        /// Its length.
+        /// Length of the image.
         len: usize,
         /// Address of the function.
         entry: usize,

@@ -1,4 +1,4 @@
-//! What a clock says: a function of the page and of the machine's clock.
+//! Computes a faked time from the control page and the real time.
 
 use core::sync::atomic::{AtomicU64, Ordering};
 
@@ -7,7 +7,7 @@ use crate::control::{Clock, FAKED, IN_FORCE, PAGE, index, word};
 /// The page as an array of words.
 pub(crate) type Page = [AtomicU64; PAGE / 8];
 
-/// What `clock` says when the machine's says `real` ns. Never before its zero.
+/// Returns the time of `clock` at the real time `real`, in ns. The result is never negative.
 pub(crate) fn says(page: &Page, clock: Clock, real: u64) -> u64 {
     loop {
         let setting = page[IN_FORCE].load(Ordering::Acquire);

@@ -1,35 +1,34 @@
-//! The page through which a test steers the preloaded library and hears what it did.
+//! The control page through which a test configures the preloaded library and reads its counters.
 //!
-//! A file of one page, mapped by the library and written by the test, which includes this very
-//! file. Each word is a native `u64` that is read and written whole; [`word::MODE`] is written
-//! last, so that a fault begins with its parameters in place.
+//! It is a one-page file of native `u64` words, which the library maps and the test writes. The
+//! test includes this source file. [`word::MODE`] is written last, so a fault starts with its
+//! parameters in place.
 
-/// Names the control page to the library; without it every operation passes.
+/// Environment variable with the page's path. Without it, every operation passes.
 pub const ENV_CONTROL: &str = "FAULTY_DISK_CONTROL";
 
-/// Names the directory whose files are concerned, as `/proc/self/fd` shows it.
+/// Environment variable with the directory whose files are affected, as `/proc/self/fd` shows it.
 pub const ENV_PREFIX: &str = "FAULTY_DISK_PREFIX";
 
-/// Names a directory for what unsynced writes have replaced; without it nothing is kept.
+/// Environment variable with the directory for undo records. Without it, none are kept.
 pub const ENV_UNDO: &str = "FAULTY_DISK_UNDO";
 
 /// Length of the page's file.
 pub const PAGE: usize = 4096;
 
-/// In word 0 of a page that is one.
+/// The value of word 0 in a valid page.
 pub const MAGIC: u64 = 0x4154_4d44_4953_4b31;
 
 /// Word of the seed of all jitter.
 pub const SEED: usize = 1;
 
-/// Words from here on hold a text: only files whose path contains it are concerned. Empty: all
-/// below the directory.
+/// Index of a string that an affected file's path must contain. An empty string matches all files.
 pub const NAME: usize = 64;
 
-/// Bytes of that text at most, with the zero that ends it.
+/// Longest such string, including its terminating zero.
 pub const NAME_MAX: usize = 256;
 
-/// What kind of operation.
+/// A class of operations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Class {
     /// fsync, fdatasync, `sync_file_range`, syncfs.
@@ -44,23 +43,23 @@ pub enum Class {
 
 /// A word of one class.
 pub mod word {
-    /// What is done, a number of [`super::Mode`].
+    /// The [`super::Mode`], as a number.
     pub const MODE: usize = 0;
     /// The errno of a failure.
     pub const ERRNO: usize = 1;
     /// Nanoseconds of a delay.
     pub const DELAY: usize = 2;
-    /// At most so many nanoseconds more, by the seed and the number of the operation.
+    /// Largest extra random delay, in ns.
     pub const JITTER: usize = 3;
-    /// So many operations pass first.
+    /// Number of operations that pass before the fault starts.
     pub const SKIP: usize = 4;
-    /// So many operations are struck, then they pass again; 0: without end.
+    /// Number of operations affected; 0 means all.
     pub const TIMES: usize = 5;
-    /// Of a torn write this many thousandths are written.
+    /// Share of a torn write that is written, in thousandths.
     pub const KEEP: usize = 6;
     /// Counted by the library: operations since the process started.
     pub const SEEN: usize = 8;
-    /// Counted by the library: those that were struck.
+    /// Counted by the library: operations affected by a fault.
     pub const STRUCK: usize = 9;
     /// Operations that hang at the moment.
     pub const HANGING: usize = 10;
@@ -85,27 +84,26 @@ impl Class {
     }
 }
 
-/// What is done to an operation.
+/// The fault applied to an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// Nothing.
     Pass = 0,
-    /// It is done after the delay.
+    /// Delays the operation.
     Slow = 1,
-    /// It is done when the mode is another one.
+    /// Blocks the operation until the mode changes.
     Hang = 2,
-    /// It is not done and fails.
+    /// Fails without performing the operation.
     Fail = 3,
-    /// It is not done and succeeds.
+    /// Succeeds without performing the operation.
     Lie = 4,
-    /// A part of it is done, and it fails.
+    /// Performs part of the operation, then fails.
     Torn = 5,
-    /// A part of it is done, and the process is killed.
+    /// Performs part of the operation, then kills the process.
     Kill = 6,
 }
 
 impl Mode {
-    /// The mode of this number; another number passes.
+    /// Converts a number to a mode. Unknown numbers mean `Pass`.
     #[must_use]
     pub const fn of(number: u64) -> Self {
         match number {

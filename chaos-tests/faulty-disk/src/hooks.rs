@@ -1,5 +1,5 @@
-//! What the process calls instead of the C library. The real operations are made by `syscall(2)`,
-//! so nothing here can call itself, and the library's own writes are never struck.
+//! Replacements for the C library's file functions. They use `syscall(2)` for the real operations,
+//! so they never recurse and faults never affect the library's own writes.
 #![expect(
     unsafe_code,
     reason = "functions of the C library are replaced, with its types and by its names"
@@ -16,7 +16,7 @@ use crate::control::{Class, ENV_CONTROL, ENV_PREFIX, ENV_UNDO, MAGIC, NAME, NAME
 use crate::rules::{self, Fate, Page};
 use crate::undo;
 
-/// Between two looks of an operation that hangs.
+/// Poll interval of a blocked operation.
 const LOOK_NANOS: u64 = 1_000_000;
 
 /// Longest path that is looked at; the kernel's own limit.
@@ -25,11 +25,11 @@ const PATH_MAX: usize = 4096;
 /// Buffers of one call that are looked at: the kernel's own limit.
 const BUFFERS_MAX: usize = 1024;
 
-/// What the environment says, found out at the first operation.
+/// The settings from the environment, read at the first operation.
 struct Shim {
     page: &'static Page,
     prefix: Vec<u8>,
-    /// Directory of what is kept; `None`: nothing is.
+    /// Directory of the undo records, if they are kept.
     undo: Option<c_int>,
 }
 
@@ -68,7 +68,7 @@ impl Shim {
     }
 }
 
-/// The library's word on an operation on `file`, if it has one.
+/// Returns the fate of an operation on `file`, if the file is affected.
 fn fate_of_file(file: c_int, class: Class) -> Option<(&'static Shim, Fate)> {
     let shim = shim()?;
     let mut buffer = [0; PATH_MAX];
@@ -77,7 +77,7 @@ fn fate_of_file(file: c_int, class: Class) -> Option<(&'static Shim, Fate)> {
         .then(|| (shim, rules::fate(shim.page, class)))
 }
 
-/// The library's word on a change of the file called `path`.
+/// Returns the fate of a change to `path`, if the file is affected.
 fn fate_of_path(path: *const c_char) -> Option<(&'static Shim, Fate)> {
     let shim = shim()?;
     let path = sys::text(path)?;
@@ -85,7 +85,7 @@ fn fate_of_path(path: *const c_char) -> Option<(&'static Shim, Fate)> {
         .then(|| (shim, rules::fate(shim.page, Class::Change)))
 }
 
-/// Waits as the fate says. `Some`: what the caller gets instead of the operation.
+/// Applies the fate's delay. Returns the result that replaces the operation, if any.
 fn before(shim: &Shim, class: Class, fate: Fate) -> Option<Instead> {
     match fate {
         Fate::Pass => None,
@@ -116,7 +116,7 @@ enum Instead {
     PartAndDeath(u64),
 }
 
-/// A sync, or a change of names: it is done or it is not.
+/// Handles an operation that cannot be partial, such as a sync or a rename.
 fn whole(
     class: Class,
     told: Option<(&'static Shim, Fate)>,
@@ -161,7 +161,7 @@ fn written(
 ) -> ssize_t {
     let wide = |result: c_long| ssize_t::try_from(result).unwrap_or(-1);
     if file == libc::STDERR_FILENO {
-        // Whoever reads it may be slow or hang, and that is all.
+        // Log output can only be delayed or blocked.
         if let Some(shim) = shim() {
             before(shim, Class::Log, rules::fate(shim.page, Class::Log));
         }
@@ -328,8 +328,8 @@ replaced! {
     }
 }
 
-/// Opening for writing is a change; for reading it is none. A lie about it would be a descriptor
-/// that is none, so it fails.
+/// Opening for writing is a change. A faked success would return an invalid descriptor, so it fails
+/// instead.
 fn opened(path: *const c_char, flags: c_int, real: impl FnOnce() -> c_long) -> c_int {
     let writes = flags & (libc::O_WRONLY | libc::O_RDWR | libc::O_CREAT | libc::O_TRUNC) != 0;
     let told = if writes { fate_of_path(path) } else { None };
@@ -490,7 +490,7 @@ pub(crate) mod sys {
         open_path(path, libc::O_DIRECTORY)
     }
 
-    /// What is kept of an inode, open for reading and writing.
+    /// Opens the undo records of an inode for reading and writing.
     pub(crate) fn open_in(directory: c_int, inode: u64) -> Option<c_int> {
         let name = format!("{inode}\0");
         let flags = c_long::from(libc::O_RDWR | libc::O_CREAT | libc::O_CLOEXEC);
@@ -517,7 +517,7 @@ pub(crate) mod sys {
         (result == 0 && regular).then(|| (stat.st_ino, unsigned(stat.st_size)))
     }
 
-    /// Where the next write goes.
+    /// Returns the offset of the next write.
     pub(super) fn position(file: c_int) -> Option<u64> {
         let flags = quietly(|| call(libc::SYS_fcntl, [file.into(), libc::F_GETFL.into(), 0, 0]));
         if flags & c_long::from(libc::O_APPEND) != 0 {

@@ -1,4 +1,4 @@
-//! What becomes of one operation: a function of the page's words, without system calls.
+//! Decides the fate of an operation from the control page. No system calls.
 
 use core::sync::atomic::{AtomicU64, Ordering};
 
@@ -7,22 +7,21 @@ use crate::control::{Class, Mode, PAGE, SEED, word};
 /// The page as an array of words.
 pub(crate) type Page = [AtomicU64; PAGE / 8];
 
-/// What becomes of an operation.
+/// The treatment of one operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fate {
-    /// It is done.
     Pass,
-    /// It is done after so many nanoseconds.
+    /// Perform it after this many nanoseconds.
     After(u64),
-    /// It waits until [`hangs`] says no.
+    /// Block while [`hangs`] returns `true`.
     Wait,
-    /// It fails with this errno.
+    /// Fail with this errno.
     Fail(i32),
-    /// It is reported as done.
+    /// Report success without performing it.
     Lie,
-    /// So many thousandths are done, then it fails with this errno.
+    /// Perform this many thousandths, then fail with this errno.
     Torn(u64, i32),
-    /// So many thousandths are done, then the process is killed.
+    /// Perform this many thousandths, then kill the process.
     Kill(u64),
 }
 

@@ -1,10 +1,8 @@
-//! What unsynced writes have replaced: one file of records for each inode, emptied when the inode
-//! is synced.
+//! Undo records for unsynced writes: one file per inode, emptied when the inode is synced.
 //!
-//! A record is complete before its write is done, so after a `kill -9` the records taken back from
-//! the last to the first give the file as it was synced last. Layout of a record, native words:
-//! offset, length of what was written, size of the file before, length of the bytes that stood
-//! there, then these bytes.
+//! A record is complete before its write happens. After `kill -9`, applying the records in reverse
+//! therefore restores the file as last synced. A record is four native words (offset, length
+//! written, previous file size, length of the old data), followed by the old data.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -13,11 +11,10 @@ use crate::hooks::sys;
 /// Words in front of each record's bytes.
 const WORDS: usize = 4;
 
-/// What a truncation throws away is kept up to here: far more than any log file of a test holds
-/// beyond its zeros.
+/// Most bytes saved when a file is truncated. Test logs hold far less data.
 const KEPT_MAX: u64 = 128 << 20;
 
-/// One writer or syncer at a time; no system call of the process itself happens under it.
+/// Serializes writes and syncs. The process's own system calls never run under it.
 static LOCK: Mutex<()> = Mutex::new(());
 
 /// Keeps what a write of `len` bytes at `offset` will replace.
@@ -54,7 +51,8 @@ fn record(directory: i32, inode: u64, words: [u64; 3], old: &[u8]) {
     }
 }
 
-/// How much is kept of this file when a sync begins: so much of it will be durable.
+/// Returns the length of the file's records at the start of a sync, which makes those writes
+/// durable.
 pub(crate) fn begin_sync(directory: i32, file: i32) -> Option<(u64, u64)> {
     let (inode, _) = sys::inode_and_size(file)?;
     let _held = LOCK.lock().unwrap_or_else(PoisonError::into_inner);
@@ -64,7 +62,7 @@ pub(crate) fn begin_sync(directory: i32, file: i32) -> Option<(u64, u64)> {
     Some((inode, len))
 }
 
-/// Forgets what was kept before the sync; what was written meanwhile stays.
+/// Deletes the records from before the sync, and keeps later ones.
 pub(crate) fn end_sync(directory: i32, (inode, synced): (u64, u64)) {
     let _held = LOCK.lock().unwrap_or_else(PoisonError::into_inner);
     let Some(journal) = sys::open_in(directory, inode) else {

@@ -41,7 +41,7 @@ const GREETING_MAX: Duration = Duration::from_secs(10);
 /// A service of the mail cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Service {
-    /// Its name in the configuration.
+    /// The service's name in the configuration.
     pub(super) name: &'static str,
     port: u16,
 }

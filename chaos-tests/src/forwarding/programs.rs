@@ -27,7 +27,7 @@ pub(super) struct Programs {
     quic: Vec<QuicServer>,
 }
 
-/// Where dnsmasq is, if it is installed.
+/// Returns the path of dnsmasq, if it is installed.
 pub(super) fn dnsmasq() -> Option<PathBuf> {
     tool_path("dnsmasq")
 }

@@ -17,7 +17,7 @@ use super::rig::Rig;
 
 /// The name of every server, in its certificate.
 const NAME: &str = "quic.my.org";
-/// What a client sends and gets back: dozens of full datagrams.
+/// Size of each echo: dozens of full datagrams.
 const BYTES: usize = 100_000;
 /// Connections to each virtual address.
 const SESSIONS: usize = 4;

@@ -21,7 +21,7 @@ pub struct Busy {
 }
 
 impl Busy {
-    /// Keeps every processor busy that this process may use.
+    /// Starts a spinning thread on every CPU that this process may use.
     pub fn start() -> Result<Self, InjectorError> {
         let allowed = sched_getaffinity(None)
             .map_err(|errno| InjectorError::io("ask for the processors")(errno.into()))?;

@@ -102,7 +102,7 @@ pub struct HostPlan {
     pub server: bool,
     /// The host's name in the configuration; `None` for the client and the rogue.
     pub written: Option<String>,
-    /// Its segment, further addresses and routes.
+    /// The host's segment, further addresses and routes.
     pub place: Place,
 }
 

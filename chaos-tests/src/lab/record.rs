@@ -96,7 +96,7 @@ pub struct HostRecord {
     pub server: bool,
     /// The host's name in the configuration.
     pub written: Option<String>,
-    /// Its segment, further addresses and routes.
+    /// The host's segment, further addresses and routes.
     #[serde(default)]
     pub place: Place,
 }

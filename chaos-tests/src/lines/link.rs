@@ -24,7 +24,7 @@ pub(super) struct Link {
     key: u64,
 }
 
-/// What reading found.
+/// The result of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Input {
     More,

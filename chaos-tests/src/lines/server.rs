@@ -27,7 +27,7 @@ const STOP_CHECK: Duration = Duration::from_millis(50);
 const ACCEPT_MAX: usize = 64;
 const LISTENER: u64 = 0;
 
-/// Where to serve numbered lines.
+/// Options for a [`Server`].
 #[derive(Clone, Debug)]
 pub struct ServerArgs {
     pub listen: SocketAddr,

@@ -15,7 +15,7 @@ const LEASE_MS: u64 = 135;
 #[derive(Clone, Debug)]
 pub struct Options {
     pub atms: usize,
-    /// Where the report goes.
+    /// The report directory.
     pub report: PathBuf,
     /// Another atmd binary, with extra environment variables.
     pub daemon: Option<(PathBuf, Vec<(String, String)>)>,

@@ -74,7 +74,7 @@ impl HttpServer {
     }
 }
 
-/// What a server answered.
+/// An HTTP response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Response {
     pub server: String,

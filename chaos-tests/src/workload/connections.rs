@@ -100,8 +100,7 @@ impl Connections {
 
     /// Opens a burst of connections.
     pub(crate) fn burst(&self) {
-        // Nobody takes commands any more only when the keeper is gone, and then the run has failed
-        // already.
+        // Sending fails only if the worker has died, and then the run has already failed.
         let _ = self.commands.send(Command::Burst);
     }
 

@@ -8,7 +8,7 @@ use chaos_tests::run;
 
 use super::output::{self, Output};
 
-/// What to judge.
+/// Options of `chaos check`.
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// The report directory of a run

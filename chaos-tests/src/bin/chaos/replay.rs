@@ -9,7 +9,7 @@ use chaos_tests::nemesis::Schedule;
 use super::privileges;
 use super::run::Setting;
 
-/// What to make happen again.
+/// Options of `chaos replay`.
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// The file `schedule.json` in the report directory of a run

@@ -11,7 +11,7 @@ use chaos_tests::run::{Faults, Interrupt, Options, SERVERS, run};
 use super::output::{self, Output};
 use super::privileges;
 
-/// What to run.
+/// Options of `chaos run`.
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// How long to cause faults: 30s, 10m, 8h
@@ -28,7 +28,7 @@ pub(crate) struct Args {
     setting: Setting,
 }
 
-/// Of every run.
+/// Options shared by `run` and `replay`.
 #[derive(clap::Args)]
 pub(crate) struct Setting {
     /// Number of ATMs
