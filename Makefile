@@ -2,7 +2,7 @@
 
 LAB = $(or $(CARGO_TARGET_DIR),target)/debug/lab
 CHAOS = $(or $(CARGO_TARGET_DIR),target)/debug/chaos
-SIM_NODE = $(or $(CARGO_TARGET_DIR),target)/debug/sim-node
+SIM = $(or $(CARGO_TARGET_DIR),target)/debug/sim
 
 # Checks the contracts in proto/.
 BUF_VERSION = 1.76.0
@@ -23,7 +23,7 @@ SEED ?= 1
 SEEDS ?= 100
 
 .PHONY: check test-full test-slow test-capture test-offload-off
-.PHONY: demo build test gate lint bpf bpf-check clang deny contracts release-api buf instructions fresh bench bench-engine bench-failover chaos bugs hunters sim-node tools peers dns ftp mail-packages test-guest
+.PHONY: demo build test gate lint bpf bpf-check clang deny contracts release-api buf instructions fresh bench bench-engine bench-failover chaos bugs hunters sim tools peers dns ftp mail-packages test-guest
 
 # Installs the missing ones of PROGRAM:PACKAGE pairs as root; says so where it may not or cannot.
 define install
@@ -89,9 +89,9 @@ test-offload-off: tools dns ftp build
 	ATM_OFFLOAD=off $(CARGO_TEST) --test e2e -- promises:: forwarding::
 
 # The real node library on a simulated network, disk and clock: SEEDS seeds from SEED on, until one breaks a promise.
-sim-node:
+sim:
 	cargo build --workspace --bins
-	$(SIM_NODE) run --seed $(SEED) --seeds $(SEEDS)
+	$(SIM) run --seed $(SEED) --seeds $(SEEDS)
 
 # Static checks of everything: Rust, its documentation, BPF, the API and the dependencies.
 lint: bpf-check contracts deny
@@ -249,7 +249,7 @@ bugs: tools hunters
 
 # The programs with the planted bugs: examples, so that they never stand beside the sound ones.
 hunters:
-	cargo build --workspace --examples --features node/planted,sim-node/planted
+	cargo build --workspace --examples --features node/planted,sim/planted
 
 # What Debian 12 with Rust, gcc and make may lack: the lab's and the daemon's ip and nft, and sysctl for the commands that
 # `atmctl server setup` prints. With ethtool, tests make a veth behave like a wire.

@@ -11,7 +11,7 @@ use crate::lab::program;
 use crate::run::{self, Faults, Interrupt, Options, RunError};
 
 /// The simulated node library with the feature `planted`, likewise.
-const NODE: &str = "examples/sim-node-planted";
+const NODE: &str = "examples/sim-planted";
 /// The daemon with the feature `planted`, likewise.
 const DAEMON: &str = "examples/atmd-planted";
 /// The variable in which it finds the bug's name.

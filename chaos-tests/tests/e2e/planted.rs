@@ -16,7 +16,7 @@ pub(crate) fn daemon() -> PathBuf {
     cargo.current_dir(env!("CARGO_MANIFEST_DIR"));
     cargo.args(["build", "--quiet", "--offline", "--workspace", "--examples"]);
     // As `make hunters` does: other features would be another build of everything.
-    cargo.args(["--features", "node/planted,sim-node/planted"]);
+    cargo.args(["--features", "node/planted,sim/planted"]);
     // As from a shell: some libraries are built anew when these change.
     for (name, _) in env::vars_os() {
         let text = name.to_string_lossy();

@@ -63,7 +63,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        "sim-node",
+        "sim",
         &[
             "dataplane",
             "dataplane-core",

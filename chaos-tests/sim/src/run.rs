@@ -77,7 +77,7 @@ pub struct Summary {
 /// Runs a plan.
 pub fn run(plan: &Plan) -> io::Result<Summary> {
     let directory = tempfile::Builder::new()
-        .prefix("sim-node")
+        .prefix("sim")
         .tempdir_in("/dev/shm")?;
     let mut chance = Chance::new(plan.seed);
     let atms = atms(&mut chance);

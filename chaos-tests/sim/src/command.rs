@@ -1,4 +1,4 @@
-//! The command line: `sim-node run`, `sim-node hunt`.
+//! The command line: `sim run`, `sim hunt`.
 //!
 //! Each seed is played in a process of its own: only the first run of a process depends on nothing but its seed.
 
@@ -17,7 +17,7 @@ use crate::{Plan, Schedule, Violation, run};
 
 /// The real node library in a simulation; everything comes from a seed.
 #[derive(Parser)]
-#[command(name = "sim-node")]
+#[command(name = "sim")]
 struct Args {
     #[command(subcommand)]
     what: What,
@@ -160,10 +160,7 @@ fn play_all(first: u64, seeds: u64, how: &How) -> Result<bool, String> {
         eprintln!("seed {seed}");
         let ended = again(seed, how)?.status();
         if !ended.map_err(|error| error.to_string())?.success() {
-            eprintln!(
-                "again: sim-node run --seed {seed} --ms {} --verbose",
-                how.ms
-            );
+            eprintln!("again: sim run --seed {seed} --ms {} --verbose", how.ms);
             return Ok(false);
         }
     }
@@ -241,7 +238,7 @@ fn plant(bug: Bug) -> Result<(), String> {
 #[cfg(not(feature = "planted"))]
 fn plant(bug: Bug) -> Result<(), String> {
     Err(format!(
-        "this program is without {bug}; make hunters builds examples/sim-node-planted, which has it"
+        "this program is without {bug}; make hunters builds examples/sim-planted, which has it"
     ))
 }
 
