@@ -5,7 +5,8 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::chance::Chance;
+use rand::prelude::*;
+use rand_pcg::Pcg64;
 
 /// What the next number is made of.
 static STATE: AtomicU64 = AtomicU64::new(0);
@@ -27,10 +28,10 @@ pub(crate) fn seeded<T: Send>(seed: u64, run: impl FnOnce() -> T + Send) -> T {
 #[expect(unsafe_code, reason = "the standard library calls it by this name")]
 #[unsafe(no_mangle)]
 unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, _flags: u32) -> isize {
-    let mut chance = Chance::new(STATE.fetch_add(1, Ordering::Relaxed));
+    let mut rng = Pcg64::seed_from_u64(STATE.fetch_add(1, Ordering::Relaxed));
     // SAFETY: whoever calls it has room for `length` bytes at `buffer`, and nobody else uses them meanwhile.
     let bytes = unsafe { std::slice::from_raw_parts_mut(buffer, length) };
-    bytes.fill_with(|| chance.next().to_le_bytes()[0]);
+    rng.fill_bytes(bytes);
     isize::try_from(length).unwrap_or(isize::MAX)
 }
 

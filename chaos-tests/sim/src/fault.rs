@@ -1,9 +1,9 @@
 //! Faults as data: what happens to whom and for how long, drawn from the seed before the run.
 
 use model::planted::{self, Bug};
+use rand::prelude::*;
+use rand_pcg::Pcg64;
 use serde::{Deserialize, Serialize};
-
-use crate::chance::Chance;
 
 /// A fault. ATMs are counted from 0, times are milliseconds of simulated time.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -135,34 +135,31 @@ pub struct Schedule(pub Vec<Step>);
 impl Schedule {
     /// Faults among `atms` ATMs from `from_ms` to `until_ms`; everything is over by then.
     pub fn draw(seed: u64, atms: usize, from_ms: u64, until_ms: u64) -> Self {
-        let mut chance = Chance::new(seed ^ 0xfa17);
+        let mut rng = Pcg64::seed_from_u64(seed ^ 0xfa17);
         let mut steps = Vec::new();
         let mut at_ms = from_ms;
         // Some runs are about one kind of fault; its rare meetings with itself would drown among all kinds.
-        let drawn = match chance.below(2) {
-            0 => Some(THEMES[chance.index(THEMES.len())]),
-            _ => None,
-        };
+        let drawn = THEMES.choose(&mut rng).copied().filter(|_| rng.random());
         let theme = needed().or(drawn);
         let pause_ms = if theme.is_some() { 900 } else { 1500 };
         loop {
-            at_ms += chance.between(50, pause_ms);
+            at_ms += rng.random_range(50..=pause_ms);
             if at_ms >= until_ms {
                 return Self(steps);
             }
             let longest = (until_ms - at_ms).min(4000);
-            let fault = draw(&mut chance, atms, longest, theme);
+            let fault = draw(&mut rng, atms, longest, theme);
             steps.push(Step { at_ms, fault });
-            if chance.below(2) == 0
-                && let Some(fault) = companion(&mut chance, fault, atms, longest)
+            if rng.random_ratio(1, 2)
+                && let Some(fault) = companion(&mut rng, fault, atms, longest)
             {
-                let at_ms = at_ms + chance.below(3);
+                let at_ms = at_ms + rng.random_range(0..3);
                 steps.push(Step { at_ms, fault });
             }
             // Often the next one falls on the same moment: faults that meet find more than faults alone.
-            if chance.below(4) == 0 {
-                let fault = draw(&mut chance, atms, longest, None);
-                let at_ms = at_ms + chance.below(20);
+            if rng.random_ratio(1, 4) {
+                let fault = draw(&mut rng, atms, longest, None);
+                let at_ms = at_ms + rng.random_range(0..20);
                 steps.push(Step { at_ms, fault });
             }
         }
@@ -170,11 +167,11 @@ impl Schedule {
 }
 
 /// What makes a fault worse if it comes a moment later.
-fn companion(chance: &mut Chance, fault: Fault, atms: usize, longest: u64) -> Option<Fault> {
+fn companion(rng: &mut Pcg64, fault: Fault, atms: usize, longest: u64) -> Option<Fault> {
     if let Fault::Transfer { to } = fault {
         // Who leads may not hear of the election, and the winner has only the others' word for how old that lease is.
-        let deaf = (to + 1 + chance.index(atms - 1)) % atms;
-        let for_ms = chance.between(20, longest.max(20));
+        let deaf = (to + 1 + rng.random_range(0..atms - 1)) % atms;
+        let for_ms = rng.random_range(20..=longest.max(20));
         Some(Fault::OneWay {
             from: to,
             to: deaf,
@@ -206,15 +203,15 @@ fn needed() -> Option<u64> {
     }
 }
 
-fn draw(chance: &mut Chance, atms: usize, longest: u64, theme: Option<u64>) -> Fault {
-    let atm = chance.index(atms);
-    let other = (atm + 1 + chance.index(atms - 1)) % atms;
-    let for_ms = chance.between(20, longest.max(20));
-    let kind = theme.filter(|_| chance.below(3) > 0);
-    match kind.unwrap_or_else(|| chance.below(KINDS)) {
+fn draw(rng: &mut Pcg64, atms: usize, longest: u64, theme: Option<u64>) -> Fault {
+    let atm = rng.random_range(0..atms);
+    let other = (atm + 1 + rng.random_range(0..atms - 1)) % atms;
+    let for_ms = rng.random_range(20..=longest.max(20));
+    let kind = theme.filter(|_| rng.random_ratio(2, 3));
+    match kind.unwrap_or_else(|| rng.random_range(0..KINDS)) {
         0..=3 => Fault::Crash {
             atm,
-            down_ms: chance.between(1, longest.clamp(1, 2500)),
+            down_ms: rng.random_range(1..=longest.clamp(1, 2500)),
         },
         4 | 5 => Fault::Cut {
             a: atm,
@@ -234,20 +231,20 @@ fn draw(chance: &mut Chance, atms: usize, longest: u64, theme: Option<u64>) -> F
             for_ms: for_ms.min(1500),
         },
         11 => Fault::Latency {
-            max_ms: chance.between(10, 250),
+            max_ms: rng.random_range(10..=250),
             for_ms,
         },
         12 => Fault::Loss {
-            permille: chance.between(1, 30),
+            permille: rng.random_range(1..=30),
             for_ms,
         },
         13 => Fault::SlowDisk {
             atm,
-            sync_ms: chance.between(20, 900),
+            sync_ms: rng.random_range(20..=900),
             for_ms,
         },
         14 => {
-            if chance.below(2) == 0 {
+            if rng.random_ratio(1, 2) {
                 Fault::FullDisk { atm, for_ms }
             } else {
                 Fault::BrokenDisk { atm, for_ms }

@@ -1,7 +1,6 @@
 //! The real node library (openraft, gRPC, log store, lease, replicator, API) on a simulated network, disk and clock: one
 //! thread, everything from one seed, the same faults and promises as the other rungs.
 
-mod chance;
 mod client;
 pub mod command;
 mod configuration;

@@ -9,7 +9,9 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::chance::Chance;
+use rand::prelude::*;
+use rand_pcg::Pcg64;
+
 use crate::client::{CallError, Client};
 use crate::configuration::{self, Pool};
 use crate::machine::OPERATORS_PORT;
@@ -45,23 +47,23 @@ pub(crate) type History = Rc<RefCell<Vec<Operation>>>;
 
 /// One operator, for ever.
 pub(crate) async fn operate(index: usize, pool: Pool, seed: u64, pause_ms: u64, history: History) {
-    let mut chance = Chance::new(seed ^ (0x09e2 + index as u64));
+    let mut rng = Pcg64::seed_from_u64(seed ^ (0x09e2 + index as u64));
     let mut known = None;
     let mut count = 0_u64;
     loop {
-        tokio::time::sleep(Duration::from_millis(chance.between(20, pause_ms))).await;
+        tokio::time::sleep(Duration::from_millis(rng.random_range(20..=pause_ms))).await;
         let address = format!(
             "{}:{OPERATORS_PORT}",
-            configuration::atm(chance.index(pool.atms))
+            configuration::atm(rng.random_range(0..pool.atms))
         );
         let Some(mut client) = Client::new(&address, DEADLINE) else {
             continue;
         };
         let begun = now();
-        let (what, certain) = if chance.below(2) == 0 {
+        let (what, certain) = if rng.random_ratio(1, 2) {
             count += 1;
             let value = (index as u64 + 1) * 1_000_000 + count;
-            let expected = known.filter(|_| chance.below(2) == 0);
+            let expected = known.filter(|_| rng.random_ratio(1, 2));
             let text = configuration::text(&pool, value);
             let (version, certain) = match client.apply(text, expected).await {
                 Ok(version) => (Some(version), true),

@@ -15,10 +15,11 @@ use dataplane_core::Interface;
 use model::lease::Lease;
 use model::planted::{self, Bug};
 use node::Role;
+use rand::prelude::*;
+use rand_pcg::Pcg64;
 use serde::Serialize;
 use turmoil::Sim;
 
-use crate::chance::Chance;
 use crate::client::Client;
 use crate::configuration::{self, Pool};
 use crate::connections::Connections;
@@ -79,23 +80,23 @@ pub fn run(plan: &Plan) -> io::Result<Summary> {
     let directory = tempfile::Builder::new()
         .prefix("sim")
         .tempdir_in("/dev/shm")?;
-    let mut chance = Chance::new(plan.seed);
-    let atms = atms(&mut chance);
+    let mut rng = Pcg64::seed_from_u64(plan.seed);
+    let atms = atms(&mut rng);
     let drawn = || schedule(plan.seed, plan.faults_ms);
     let schedule = plan.schedule.clone().unwrap_or_else(drawn);
-    let quiet = chance.below(2) == 0;
-    let world = World::new(plan, &mut chance, atms, quiet, directory.path())?;
+    let quiet = rng.random_ratio(1, 2);
+    let world = World::new(plan, &mut rng, atms, quiet, directory.path())?;
     Ok(world.play(&schedule))
 }
 
 /// The faults of a seed.
 pub(crate) fn schedule(seed: u64, faults_ms: u64) -> Schedule {
-    let atms = atms(&mut Chance::new(seed));
+    let atms = atms(&mut Pcg64::seed_from_u64(seed));
     Schedule::draw(seed, atms, FORMING_MS, FORMING_MS + faults_ms)
 }
 
-fn atms(chance: &mut Chance) -> usize {
-    if chance.below(4) == 0 { 5 } else { 3 }
+fn atms(rng: &mut Pcg64) -> usize {
+    if rng.random_ratio(1, 4) { 5 } else { 3 }
 }
 
 struct Atm {
@@ -132,7 +133,6 @@ struct World<'a> {
     history: History,
     undo: Vec<Undo>,
     requests: Rc<RefCell<Vec<usize>>>,
-    chance: Chance,
     faults: usize,
     fingerprint: u64,
     connect_ms: u64,
@@ -142,13 +142,13 @@ struct World<'a> {
 impl<'a> World<'a> {
     fn new(
         plan: &'a Plan,
-        chance: &mut Chance,
+        rng: &mut Pcg64,
         count: usize,
         quiet: bool,
         directory: &Path,
     ) -> io::Result<Self> {
         let mut sim = turmoil::Builder::new()
-            .rng_seed(chance.next())
+            .rng_seed(rng.next_u64())
             .simulation_duration(Duration::from_secs(1_000_000))
             .tick_duration(Duration::from_millis(1))
             .min_message_latency(Duration::from_millis(0))
@@ -159,7 +159,7 @@ impl<'a> World<'a> {
             .build();
         let pool = Pool {
             atms: count,
-            has_witness: chance.below(2) == 0 || planted::is(Bug::WitnessClaims),
+            has_witness: rng.random_ratio(1, 2) || planted::is(Bug::WitnessClaims),
             out: Rc::default(),
         };
         let mut atms = Vec::new();
@@ -174,10 +174,10 @@ impl<'a> World<'a> {
                 link_local: None,
                 mtu: 1500,
             });
-            let ppm = i64::try_from(chance.below(100_001)).unwrap_or(0) - 50_000;
+            let ppm = rng.random_range(-50_000..=50_000);
             let clock = Clock {
                 ppm,
-                offset: chance.between(1, 1_000_000) * 1_000_000,
+                offset: rng.random_range(1..=1_000_000_u64) * 1_000_000,
             };
             let machine = Arc::new(Machine::new(
                 address.to_string(),
@@ -185,7 +185,7 @@ impl<'a> World<'a> {
                 directory.join(format!("atm{}", index + 1)),
                 interfaces,
                 clock,
-                chance.next(),
+                rng.next_u64(),
             )?);
             let ended = Rc::new(RefCell::new(None));
             let (life, end) = (Arc::clone(&machine), Rc::clone(&ended));
@@ -209,7 +209,7 @@ impl<'a> World<'a> {
         }
         let history = History::default();
         for index in 0..3 {
-            let (history, seed, pool) = (Rc::clone(&history), chance.next(), pool.clone());
+            let (history, seed, pool) = (Rc::clone(&history), rng.next_u64(), pool.clone());
             sim.host(configuration::operator(index), move || {
                 let (history, pool) = (Rc::clone(&history), pool.clone());
                 async move {
@@ -236,7 +236,6 @@ impl<'a> World<'a> {
             history,
             undo: Vec::new(),
             requests,
-            chance: Chance::new(chance.next()),
             faults: 0,
             fingerprint: 0xcbf2_9ce4_8422_2325,
             connect_ms: if quiet { CONNECT_MS.1 } else { CONNECT_MS.0 },
@@ -313,7 +312,6 @@ impl<'a> World<'a> {
                 u64::try_from(operation.begun.as_nanos()).unwrap_or(0),
             );
         }
-        let _ = self.chance.next();
         let applied = self.atms.iter().filter_map(Atm::role);
         Summary {
             seed: self.plan.seed,

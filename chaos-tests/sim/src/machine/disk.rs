@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use node::{Change, LogDisk, Records, Space};
-
-use crate::chance::Chance;
+use rand::prelude::*;
+use rand_pcg::Pcg64;
 
 /// An ordinary sync takes up to this long.
 const SYNC_MAX: Duration = Duration::from_millis(3);
@@ -42,14 +42,14 @@ struct Platters {
     durable: Stored,
     unsynced: Vec<Vec<Change>>,
     fault: Fault,
-    chance: Chance,
+    rng: Pcg64,
 }
 
 impl Disk {
     /// An empty disk.
     pub(crate) fn new(seed: u64) -> Self {
         Self(Arc::new(Mutex::new(Platters {
-            chance: Chance::new(seed),
+            rng: Pcg64::seed_from_u64(seed),
             records: Stored::new(),
             durable: Stored::new(),
             unsynced: Vec::new(),
@@ -66,8 +66,8 @@ impl Disk {
     pub(crate) fn crashed(&self) {
         let mut platters = self.platters();
         let unsynced = std::mem::take(&mut platters.unsynced);
-        let spared = platters.chance.below(unsynced.len() as u64 + 1);
-        for (change, _) in unsynced.into_iter().zip(0..spared) {
+        let spared = platters.rng.random_range(0..=unsynced.len());
+        for change in unsynced.into_iter().take(spared) {
             store(&mut platters.durable, change);
         }
         platters.records = platters.durable.clone();
@@ -131,8 +131,8 @@ impl Platters {
             Fault::Slow(most) => most,
             Fault::None | Fault::Full | Fault::Error => SYNC_MAX,
         };
-        let total = most.mul_f64(self.chance.below(1000) as f64 / 1000.0);
-        if self.chance.below(2) == 0 {
+        let total = most.mul_f64(self.rng.random());
+        if self.rng.random_ratio(1, 2) {
             (total, Duration::ZERO)
         } else {
             (Duration::ZERO, total)

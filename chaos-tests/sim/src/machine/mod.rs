@@ -19,14 +19,14 @@ use node::{
     App, AtmView, Host, HostFirewall, IfaceView, Keyring, Listener, LogDisk, LogRoom, Routes,
     Rules, Settings, Still, View,
 };
+use rand::prelude::*;
+use rand_pcg::Pcg64;
 use tonic::transport::{Channel, Endpoint};
 
 pub(crate) use cable::Cable;
 pub(crate) use clock::Clock;
 pub(crate) use disk::{Disk, Fault as DiskFault};
 pub(crate) use net::connect;
-
-use crate::chance::Chance;
 
 /// How often the engine looks, as it does after each frame on a real host.
 const ENGINE_STEP: Duration = Duration::from_millis(1);
@@ -48,7 +48,7 @@ pub(crate) struct Machine {
     /// Its interfaces and their cables: one to the clients, one to the private network.
     ifaces: [(Interface, Cable); IFACES],
     directory: PathBuf,
-    random: Mutex<Chance>,
+    rng: Mutex<Pcg64>,
     atm: Mutex<Option<AtmView>>,
 }
 
@@ -79,7 +79,7 @@ impl Machine {
             disk: Disk::new(seed ^ 0xd15c),
             ifaces: interfaces.map(|interface| (interface, Cable::new(clock))),
             directory,
-            random: Mutex::new(Chance::new(seed)),
+            rng: Mutex::new(Pcg64::seed_from_u64(seed)),
             atm: Mutex::default(),
         })
     }
@@ -151,7 +151,7 @@ impl Host for Machine {
     }
 
     fn random(&self) -> u64 {
-        lock(&self.random).next()
+        lock(&self.rng).next_u64()
     }
 
     /// A simulation has one thread, and this takes no time.

@@ -16,6 +16,8 @@ use proto::peer::v1::append_response::Outcome;
 use proto::peer::v1::entry::Payload;
 use proto::peer::v1::peer_service_client::PeerServiceClient;
 use proto::peer::v1::peer_service_server::PeerServiceServer;
+use rand::{RngExt, SeedableRng};
+use rand_pcg::Pcg64;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
@@ -485,13 +487,8 @@ fn late(known: &Known) -> [(&'static str, Message); 4] {
 
 /// A message whose numbers are near those of this ATM.
 fn near(known: &Known, seed: u64) -> Message {
-    let mut random = seed.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    let mut below = |bound: u64| {
-        random ^= random << 13;
-        random ^= random >> 7;
-        random ^= random << 17;
-        random % bound
-    };
+    let mut rng = Pcg64::seed_from_u64(seed);
+    let mut below = |bound: u64| rng.random_range(0..bound);
     let place = |below: &mut dyn FnMut(u64) -> u64| {
         let term = (known.vote.term + 2).saturating_sub(below(4));
         let place = at(term, (known.last.index + 3).saturating_sub(below(8)));

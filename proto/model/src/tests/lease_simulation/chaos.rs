@@ -1,5 +1,7 @@
 //! What goes wrong, and what operators do meanwhile.
 
+use rand::prelude::*;
+
 use crate::Instant;
 use crate::failover::SuccessorCandidate;
 
@@ -7,6 +9,7 @@ use super::clock::{MS, True};
 use super::event::{Event, Message};
 use super::fault::Planted;
 use super::judge::Violation;
+use super::pick;
 use super::process::{Process, failover};
 use super::raft::{Members, Set, What, node_id};
 use super::world::{Group, World};
@@ -18,10 +21,10 @@ impl World {
             self.cut = [0; 5];
             return Ok(());
         }
-        let next = self.now + self.chance.below(50 * MS);
+        let next = self.now + self.rng.random_range(0..50 * MS);
         self.queue.put(next, Event::Chaos);
-        let it = self.chance.index(self.processes.len());
-        match self.chance.below(100) {
+        let it = self.rng.random_range(0..self.processes.len());
+        match self.rng.random_range(0..100) {
             0..20 => self.if_running(it, Self::stand),
             20..30 => self.switchover(),
             30..36 => self.leader(|world, me| {
@@ -55,7 +58,7 @@ impl World {
             86..89 => {
                 // A change of rate: the clock itself goes on from where it is.
                 let now = self.now;
-                self.processes[it].clock.drift(&mut self.chance, now);
+                self.processes[it].clock.drift(&mut self.rng, now);
                 Ok(())
             }
             89..93 => self.leader(|world, me| {
@@ -83,7 +86,7 @@ impl World {
             ineligible: None,
         });
         let members: Vec<_> = members.collect();
-        let to = self.chance.index(members.len()).to_string();
+        let to = self.rng.random_range(0..members.len()).to_string();
         let process = &mut self.processes[me];
         let local = process.now(self.now);
         if process
@@ -127,7 +130,7 @@ impl World {
             self.tell(|_| format!("{it} dies"));
             self.processes[it].kill();
             self.tally.restarts += 1;
-            let at = self.now + self.chance.below(longest);
+            let at = self.now + self.rng.random_range(0..longest);
             self.queue.put(at, Event::Start(it));
         }
     }
@@ -135,23 +138,26 @@ impl World {
     pub(crate) fn start(&mut self, it: usize) {
         let now = self.now;
         self.tell(|_| format!("{it} starts again"));
-        self.processes[it].start(&mut self.chance, now);
+        self.processes[it].start(&mut self.rng, now);
         self.tick(it);
     }
 
     /// SIGSTOP: nothing runs, messages queue up; what the packet path was promised stands.
     fn pause(&mut self, it: usize) {
-        let until = self.now + self.chance.below(250 * MS);
+        let until = self.now + self.rng.random_range(0..250 * MS);
         self.tell(|_| format!("{it} is stopped until {} ms", until / MS));
         self.processes[it].paused_until = until;
     }
 
     /// Two halves that do not hear each other, and somebody who wants to lead.
     fn split(&mut self) {
-        let half = self.chance.pick(&[
-            0b1, 0b10, 0b100, 0b11, 0b101, 0b110, 0b1001, 0b1_0001, 0b1_1000,
-        ]);
-        let it = self.chance.index(self.processes.len());
+        let half = pick(
+            &mut self.rng,
+            &[
+                0b1, 0b10, 0b100, 0b11, 0b101, 0b110, 0b1001, 0b1_0001, 0b1_1000,
+            ],
+        );
+        let it = self.rng.random_range(0..self.processes.len());
         self.strike(half, it);
     }
 
@@ -171,10 +177,10 @@ impl World {
         if others.is_empty() {
             return;
         }
-        let successor = self.chance.pick(&others);
-        if self.chance.percent(50) {
+        let successor = pick(&mut self.rng, &others);
+        if self.rng.random_ratio(50, 100) {
             for it in others {
-                if self.chance.percent(70) {
+                if self.rng.random_ratio(70, 100) {
                     self.kill(it, MS);
                 }
             }
@@ -182,10 +188,10 @@ impl World {
         } else {
             let mut half = 1 << leader | 1 << successor;
             if self.processes.len() > 3 {
-                half |= 1 << self.chance.pick(&others);
+                half |= 1 << pick(&mut self.rng, &others);
             }
             self.cut[leader] |= 1 << successor;
-            let at = self.now + 20 * MS + self.chance.below(80 * MS);
+            let at = self.now + 20 * MS + self.rng.random_range(0..80 * MS);
             self.queue.put(at, Event::Strike { half, successor });
         }
     }
@@ -200,7 +206,7 @@ impl World {
     }
 
     fn ask_to_stand(&mut self, it: usize) {
-        let at = self.now + self.chance.below(20 * MS);
+        let at = self.now + self.rng.random_range(0..20 * MS);
         let message = Message::Stand;
         self.queue.put(
             at,
@@ -216,8 +222,8 @@ impl World {
 
     /// One direction, both directions, or nothing in or out at all.
     fn cut_links(&mut self, it: usize) {
-        let other = self.chance.index(self.processes.len());
-        match self.chance.below(4) {
+        let other = self.rng.random_range(0..self.processes.len());
+        match self.rng.random_range(0..4) {
             0 => self.cut[it] |= 1 << other,
             1 => {
                 self.cut[it] |= 1 << other;
@@ -242,12 +248,13 @@ impl World {
         let members = raft.members;
         let next = if members.is_joint() {
             Members::fixed(members.new)
-        } else if self.now >= self.heal_at || self.chance.percent(50) {
+        } else if self.now >= self.heal_at || self.rng.random_ratio(50, 100) {
             return Ok(());
         } else {
-            let new = self
-                .chance
-                .pick(&[0b1, 0b111, 0b1_1100, 0b1_1001, 0b1_1111, 0b0_0110, 0b1_0000]);
+            let new = pick(
+                &mut self.rng,
+                &[0b1, 0b111, 0b1_1100, 0b1_1001, 0b1_1111, 0b0_0110, 0b1_0000],
+            );
             Members {
                 old: members.new,
                 new,
@@ -261,9 +268,9 @@ impl World {
         self.processes[me].raft.propose(What::Members(next));
         self.processes[me].follow_members();
         self.send_round(me);
-        if members.is_joint() && self.chance.percent(30) {
+        if members.is_joint() && self.rng.random_ratio(30, 100) {
             // Those who leave hear nothing more of those who stay.
-            let it = self.chance.index(self.processes.len());
+            let it = self.rng.random_range(0..self.processes.len());
             self.strike(members.old & !members.new | 1 << me, it);
         }
         self.after_raft(me)

@@ -1,9 +1,10 @@
 //! A host's clock: true time seen at a rate that is off by up to 5 %.
 
+use rand::prelude::*;
+use rand_pcg::Pcg64;
+
 use crate::Instant;
 use crate::lease::CLOCK_RATE_ERROR_PERCENT;
-
-use super::chance::Chance;
 
 /// True time in nanoseconds since the start of the run. No process ever sees it.
 pub(crate) type True = u64;
@@ -23,24 +24,24 @@ pub(crate) struct Clock {
 
 impl Clock {
     /// A host that booted at `now`, or long before.
-    pub(crate) fn boot(chance: &mut Chance, now: True, just_now: bool) -> Self {
+    pub(crate) fn boot(rng: &mut Pcg64, now: True, just_now: bool) -> Self {
         let read_then = if just_now {
-            chance.below(5 * MS)
+            rng.random_range(0..5 * MS)
         } else {
-            chance.below(1_000_000 * MS)
+            rng.random_range(0..1_000_000 * MS)
         };
         Self {
             since: now,
             read_then,
-            rate: rate(chance),
+            rate: rate(rng),
         }
     }
 
     /// From now on the clock runs at another rate; what it has counted stays.
-    pub(crate) fn drift(&mut self, chance: &mut Chance, now: True) {
+    pub(crate) fn drift(&mut self, rng: &mut Pcg64, now: True) {
         self.read_then = self.read(now).as_nanos();
         self.since = now;
-        self.rate = rate(chance);
+        self.rate = rate(rng);
     }
 
     pub(crate) fn read(&self, now: True) -> Instant {
@@ -55,10 +56,10 @@ impl Clock {
 }
 
 /// The extremes often: that is where the factor of the lease-wait is tight.
-fn rate(chance: &mut Chance) -> u64 {
-    match chance.below(3) {
+fn rate(rng: &mut Pcg64) -> u64 {
+    match rng.random_range(0..3) {
         0 => MILLION - ERROR,
         1 => MILLION + ERROR,
-        _ => MILLION - ERROR + chance.below(2 * ERROR + 1),
+        _ => MILLION - ERROR + rng.random_range(0..2 * ERROR + 1),
     }
 }

@@ -3,7 +3,6 @@
 //!
 //! `LEASE_SEED=n` replays one run and tells its story (with `--nocapture`), `LEASE_RUNS=n` asks for another number of runs.
 
-mod chance;
 mod chaos;
 mod clock;
 mod event;
@@ -16,6 +15,9 @@ mod raft;
 mod spread;
 mod transport;
 mod world;
+
+use rand::prelude::*;
+use rand_pcg::Pcg64;
 
 use clock::MS;
 use fault::{Planted, Rule};
@@ -197,6 +199,10 @@ impl Tally {
 
 fn group_of(seed: u64, groups: &[Group]) -> Group {
     groups[usize::try_from(seed % groups.len() as u64).expect("less than a length")]
+}
+
+fn pick<T: Copy>(rng: &mut Pcg64, values: &[T]) -> T {
+    *values.choose(rng).expect("at least one value")
 }
 
 fn number(variable: &str) -> Option<u64> {

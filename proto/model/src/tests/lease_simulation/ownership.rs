@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use rand::prelude::*;
+
 use crate::Instant;
 use crate::command::{Control, Response};
 use crate::failover::{Action, ActionResult};
@@ -260,7 +262,7 @@ impl World {
 
     /// Hands leadership to some other voter, as Raft's transfer does.
     pub(crate) fn transfer(&mut self, me: usize) {
-        let to = self.chance.index(self.processes.len());
+        let to = self.rng.random_range(0..self.processes.len());
         if to != me {
             self.send(me, to, None, Message::Stand);
         }

@@ -2,6 +2,9 @@
 
 use std::time::Duration;
 
+use rand::prelude::*;
+use rand_pcg::Pcg64;
+
 use crate::Instant;
 use crate::command::Response;
 use crate::failover::{Failover, Observation};
@@ -9,11 +12,11 @@ use crate::ids::Epoch;
 use crate::lease::Term;
 use crate::state::State;
 
-use super::chance::Chance;
 use super::clock::{Clock, True};
 use super::fault::Planted;
 use super::keeper::Keeper;
 use super::ownership::Awaited;
+use super::pick;
 use super::raft::{Members, Raft, node_id};
 use super::spread::{HOSTS, VirtualHost};
 
@@ -46,11 +49,11 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    pub(crate) fn new(me: usize, members: Members, planted: Planted, chance: &mut Chance) -> Self {
-        let just_booted = chance.percent(30);
-        let clock = Clock::boot(chance, 0, just_booted);
+    pub(crate) fn new(me: usize, members: Members, planted: Planted, rng: &mut Pcg64) -> Self {
+        let just_booted = rng.random_ratio(30, 100);
+        let clock = Clock::boot(rng, 0, just_booted);
         let started = clock.read(0);
-        let lease = Duration::from_millis(chance.pick(&[50, 100, 100, 140]));
+        let lease = Duration::from_millis(pick(rng, &[50, 100, 100, 140]));
         Self {
             me,
             raft: Raft::new(me, members),
@@ -64,7 +67,7 @@ impl Process {
             voters: members,
             lease,
             heard: started,
-            patience: patience(chance),
+            patience: patience(rng),
             won: None,
             paused_until: 0,
             incarnation: 0,
@@ -82,9 +85,9 @@ impl Process {
     }
 
     /// Starts again; after a reboot the clock begins anew.
-    pub(crate) fn start(&mut self, chance: &mut Chance, now: True) {
-        if chance.percent(30) {
-            self.clock = Clock::boot(chance, now, true);
+    pub(crate) fn start(&mut self, rng: &mut Pcg64, now: True) {
+        if rng.random_ratio(30, 100) {
+            self.clock = Clock::boot(rng, now, true);
         }
         let started = self.clock.read(now);
         self.state = State::default();
@@ -110,9 +113,9 @@ impl Process {
         self.clock.read(now)
     }
 
-    pub(crate) fn hears(&mut self, chance: &mut Chance, now: True) {
+    pub(crate) fn hears(&mut self, rng: &mut Pcg64, now: True) {
         self.heard = self.clock.read(now);
-        self.patience = patience(chance);
+        self.patience = patience(rng);
     }
 
     pub(crate) fn has_lost_patience(&self, now: True) -> bool {
@@ -159,6 +162,6 @@ pub(crate) fn failover(me: usize, lease: Duration) -> Failover {
 }
 
 /// Longer than any lease here, as DESIGN has it; much longer now and then, so that somebody wins alone.
-fn patience(chance: &mut Chance) -> Duration {
-    Duration::from_millis(150 + chance.below(200))
+fn patience(rng: &mut Pcg64) -> Duration {
+    Duration::from_millis(150 + rng.random_range(0..200))
 }

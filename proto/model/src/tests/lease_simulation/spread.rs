@@ -5,6 +5,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use rand::prelude::*;
+
 use crate::Instant;
 use crate::lease::lease_wait;
 
@@ -17,7 +19,7 @@ use super::world::World;
 
 pub(crate) const HOSTS: usize = 3;
 /// How often an ATM is asked to take or give up each virtual host, per heartbeat.
-const MOVE_PERCENT: [u64; HOSTS] = [2, 10, 40];
+const MOVE_PERCENT: [u32; HOSTS] = [2, 10, 40];
 /// Any ATM may claim a virtual host whose holder has committed nothing for this long.
 const ABANDONED_AFTER: Duration = Duration::from_millis(200);
 
@@ -106,7 +108,7 @@ impl World {
                 if step == Step::Release {
                     // A copy may outlast the whole move.
                     let (at, message) = (
-                        self.now + self.chance.below(400 * MS),
+                        self.now + self.rng.random_range(0..400 * MS),
                         Message::Propose(what),
                     );
                     self.queue.put(
@@ -126,7 +128,7 @@ impl World {
 
     /// Claims, renews or releases a virtual host, once in each heartbeat.
     pub(crate) fn tend_host(&mut self, me: usize, host: usize) {
-        let moves = !self.is_healed() && self.chance.percent(MOVE_PERCENT[host]);
+        let moves = !self.is_healed() && self.rng.random_ratio(MOVE_PERCENT[host], 100);
         let skips_wait = !self.obeys(if moves {
             Rule::WaitBeforeRelease
         } else {
@@ -140,10 +142,12 @@ impl World {
         let view = &mut process.hosts[host];
         let epoch = view.epoch;
         let step = match view.ownership.as_ref().filter(|it| it.epoch == epoch) {
-            None if (moves || now >= view.abandoned_at) && self.chance.percent(40) => Step::Claim {
-                by: me,
-                incarnation: process.incarnation,
-            },
+            None if (moves || now >= view.abandoned_at) && self.rng.random_ratio(40, 100) => {
+                Step::Claim {
+                    by: me,
+                    incarnation: process.incarnation,
+                }
+            }
             None => return,
             Some(ownership) if now < ownership.wait_until && !skips_wait => return,
             Some(ownership) if !ownership.gate_passed && !skips_gate => return,
@@ -170,7 +174,7 @@ impl World {
             &mut self.judge.hosts[host],
         );
         judge.check_connections(me, &view.table)?;
-        let client = self.now / (200 * MS) + self.chance.below(2);
+        let client = self.now / (200 * MS) + self.rng.random_range(0..2);
         let Some(ownership) = &mut view.ownership else {
             return Ok(());
         };
@@ -179,8 +183,11 @@ impl World {
         }
         // A SYN that is still held has timed out, and is scheduled afresh.
         ownership.last_number += 1;
-        let (epoch, number, server) =
-            (ownership.epoch, ownership.last_number, self.chance.below(8));
+        let (epoch, number, server) = (
+            ownership.epoch,
+            ownership.last_number,
+            self.rng.random_range(0..8),
+        );
         let record = Record {
             number,
             client,

@@ -1,19 +1,22 @@
 //! The network between processes, and the delays inside one.
 
+use rand::prelude::*;
+
 use super::clock::{MS, True};
 use super::event::{Event, Later, Message};
 use super::judge::Violation;
+use super::pick;
 use super::world::World;
 
 impl World {
     /// Sends; `of` binds a reply to the incarnation that asked. Losses, doubles and long delays end with the faults.
     pub(crate) fn send(&mut self, from: usize, to: usize, of: Option<u32>, message: Message) {
         let healed = self.is_healed();
-        if !healed && (self.cut[from] & (1 << to) != 0 || self.chance.percent(8)) {
+        if !healed && (self.cut[from] & (1 << to) != 0 || self.rng.random_ratio(8, 100)) {
             return;
         }
         let from_of = self.processes[from].incarnation;
-        let copies = if !healed && self.chance.percent(4) {
+        let copies = if !healed && self.rng.random_ratio(4, 100) {
             2
         } else {
             1
@@ -59,7 +62,7 @@ impl World {
 
     /// Most often at once, else in a while.
     pub(crate) fn soon(&mut self, process: usize, later: Later) -> Result<(), Violation> {
-        if self.is_healed() || self.chance.percent(70) {
+        if self.is_healed() || self.rng.random_ratio(70, 100) {
             self.come_to(process, later)
         } else {
             self.later(process, later);
@@ -73,9 +76,9 @@ impl World {
         let longest = if self.is_healed() {
             MS
         } else {
-            self.chance.pick(&[MS, 3 * MS, 30 * MS, 120 * MS])
+            pick(&mut self.rng, &[MS, 3 * MS, 30 * MS, 120 * MS])
         };
-        let at = self.now + self.chance.below(longest);
+        let at = self.now + self.rng.random_range(0..longest);
         self.queue.put(at, Event::Later { process, of, later });
     }
 
@@ -83,9 +86,11 @@ impl World {
         let longest = if healed {
             2 * MS
         } else {
-            self.chance
-                .pick(&[MS / 2, MS / 2, MS, 2 * MS, 5 * MS, 20 * MS, 60 * MS])
+            pick(
+                &mut self.rng,
+                &[MS / 2, MS / 2, MS, 2 * MS, 5 * MS, 20 * MS, 60 * MS],
+            )
         };
-        self.chance.below(longest)
+        self.rng.random_range(0..longest)
     }
 }

@@ -1,6 +1,8 @@
 //! A run: processes, a network that loses, doubles, delays and reorders, and true time.
 
-use super::chance::Chance;
+use rand::prelude::*;
+use rand_pcg::Pcg64;
+
 use super::clock::{MS, True};
 use super::event::{Event, Later, Message, Queue};
 use super::fault::Planted;
@@ -47,7 +49,7 @@ const HEARTBEAT: True = 30 * MS;
 
 pub(crate) struct World {
     pub(crate) now: True,
-    pub(crate) chance: Chance,
+    pub(crate) rng: Pcg64,
     pub(crate) queue: Queue,
     pub(crate) processes: Vec<Process>,
     /// `cut[from] & (1 << to)`: nothing passes, in this direction.
@@ -65,7 +67,7 @@ pub(crate) struct World {
 
 impl World {
     pub(crate) fn new(seed: u64, group: Group, planted: Planted, tells: bool) -> Self {
-        let mut chance = Chance::new(seed);
+        let mut rng = Pcg64::seed_from_u64(seed);
         let (count, voters) = match group {
             Group::One => (1, 0b1),
             Group::Three => (3, 0b111),
@@ -73,12 +75,12 @@ impl World {
             Group::Changing => (5, 0b111),
         };
         let processes = (0..count)
-            .map(|me| Process::new(me, Members::fixed(voters), planted, &mut chance))
+            .map(|me| Process::new(me, Members::fixed(voters), planted, &mut rng))
             .collect();
-        let heal_at = (300 + chance.below(900)) * MS;
+        let heal_at = (300 + rng.random_range(0..900)) * MS;
         let mut world = Self {
             now: 0,
-            chance,
+            rng,
             queue: Queue::default(),
             processes,
             cut: [0; 5],
@@ -209,7 +211,7 @@ impl World {
             }
             Message::Vote(request) => {
                 if process.raft.vote(from, request) {
-                    process.hears(&mut self.chance, now);
+                    process.hears(&mut self.rng, now);
                     self.soon(
                         to,
                         Later::Grant {
@@ -263,7 +265,7 @@ impl World {
                 sent,
             } => {
                 if let Some(matched) = process.raft.append(&append) {
-                    process.hears(&mut self.chance, now);
+                    process.hears(&mut self.rng, now);
                     let reply = Message::Acknowledged {
                         term: append.term,
                         sent,
@@ -323,7 +325,7 @@ impl World {
         process.keeper.refresh(local);
         self.check_voice(me)?;
         let proposed = matches!(self.processes[me].awaited, Awaited::Entry { .. });
-        if proposed && !self.is_healed() && self.chance.percent(10) {
+        if proposed && !self.is_healed() && self.rng.random_ratio(10, 100) {
             self.not_committed(me)?;
         }
         if self.group == Group::Changing {
@@ -335,7 +337,7 @@ impl World {
     /// Stands for election, whatever was promised to whom.
     pub(crate) fn stand(&mut self, me: usize) -> Result<(), Violation> {
         let process = &mut self.processes[me];
-        process.hears(&mut self.chance, self.now);
+        process.hears(&mut self.rng, self.now);
         let Some(request) = process.raft.campaign() else {
             return Ok(());
         };
@@ -373,7 +375,7 @@ impl World {
 
     pub(crate) fn tick(&mut self, me: usize) {
         let of = self.processes[me].incarnation;
-        let at = self.now + HEARTBEAT - 2 * MS + self.chance.below(4 * MS);
+        let at = self.now + HEARTBEAT - 2 * MS + self.rng.random_range(0..4 * MS);
         self.queue.put(
             at,
             Event::Later {
