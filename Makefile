@@ -23,7 +23,7 @@ SEED ?= 1
 SEEDS ?= 100
 
 .PHONY: check test-full test-slow test-capture test-offload-off
-.PHONY: demo build test gate lint bpf bpf-check clang deny contracts release-api buf instructions fresh bench bench-engine bench-failover chaos bugs hunters sim tools peers dns ftp mail-packages test-guest
+.PHONY: demo build test gate lint bpf bpf-check clang deny contracts release-api buf instructions fresh bench bench-engine bench-failover chaos bugs bugs-e2e planted sim tools peers dns ftp mail-packages test-guest
 
 # Installs the missing ones of PROGRAM:PACKAGE pairs as root; says so where it may not or cannot.
 define install
@@ -242,14 +242,22 @@ chaos: tools
 	cargo build --workspace
 	$(CHAOS) run --time $(or $(TIME),10m) $(if $(SEED),--seed $(SEED))
 
-# Each known bug is planted and hunted until a checker finds it. BUGS='--bug no-lease-wait --rung 2' for less.
-bugs: tools hunters
+# Mutation tests: each planted bug must make a unit test or the simulator fail. Needs no lab.
+# BUGS='--bug no-lease-wait' simulates only that one.
+PLANTED_UNIT = cargo test -p dataplane-core --features planted --lib planted
+bugs: planted
+	$(PLANTED_UNIT)
+	$(PLANTED_UNIT) -- --list | grep -q expiry_by_local_clock
+	$(SIM) bugs $(BUGS)
+
+# The same bugs in real daemons, in a lab.
+bugs-e2e: tools planted
 	cargo build --workspace $(BUILD)
 	$(CHAOS) bugs $(BUGS)
 
-# The programs with the planted bugs: examples, so that they never stand beside the sound ones.
-hunters:
-	cargo build --workspace --examples --features node/planted,sim/planted
+# The simulator and the daemon with the planted bugs compiled in. The daemon is an example, so it never replaces atmd.
+planted:
+	cargo build --workspace --bin sim --example atmd-planted --features node/planted,sim/planted
 
 # What Debian 12 with Rust, gcc and make may lack: the lab's and the daemon's ip and nft, and sysctl for the commands that
 # `atmctl server setup` prints. With ethtool, tests make a veth behave like a wire.

@@ -3,6 +3,7 @@
 //! The keys of its hash maps do, and from them tokio draws which of several ready branches of a `select!` it takes. The library
 //! asks the kernel through the C library's `getrandom`, if the program has no function of this name itself: this one has.
 
+use std::hash::RandomState;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use rand::prelude::*;
@@ -14,7 +15,13 @@ static STATE: AtomicU64 = AtomicU64::new(0);
 /// Runs something whose hash maps and tasks depend on nothing but `seed`, if it is the first to be run in this process.
 pub(crate) fn seeded<T: Send>(seed: u64, run: impl FnOnce() -> T + Send) -> T {
     STATE.store(seed, Ordering::Relaxed);
-    // Each thread asks once.
+    // Each thread draws its hash keys once, so the run needs a new thread.
+    let run = move || {
+        let _ = RandomState::new();
+        let calls = STATE.load(Ordering::Relaxed).wrapping_sub(seed);
+        assert!(calls > 0, "the standard library bypassed our getrandom");
+        run()
+    };
     std::thread::scope(|scope| match scope.spawn(run).join() {
         Ok(result) => result,
         Err(panic) => std::panic::resume_unwind(panic),
@@ -33,18 +40,4 @@ unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, _flags: u32) -> i
     let bytes = unsafe { std::slice::from_raw_parts_mut(buffer, length) };
     rng.fill_bytes(bytes);
     isize::try_from(length).unwrap_or(isize::MAX)
-}
-
-#[cfg(test)]
-mod tests {
-    use std::hash::{BuildHasher, RandomState};
-
-    use super::*;
-
-    #[test]
-    fn hash_maps_depend_on_the_seed_alone() {
-        let hash = |seed| seeded(seed, || RandomState::new().hash_one("x"));
-        assert_eq!(hash(1), hash(1));
-        assert_ne!(hash(1), hash(2));
-    }
 }

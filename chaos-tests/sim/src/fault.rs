@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 /// A fault. ATMs are counted from 0, times are milliseconds of simulated time.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-pub enum Fault {
+pub(crate) enum Fault {
     /// The process dies; what it had not synced is lost. It starts again after this long.
     Crash {
         /// Whose.
@@ -121,20 +121,20 @@ pub enum Fault {
 
 /// A fault and when it begins.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Step {
+pub(crate) struct Step {
     /// Milliseconds of simulated time.
-    pub at_ms: u64,
+    pub(crate) at_ms: u64,
     /// What happens.
-    pub fault: Fault,
+    pub(crate) fault: Fault,
 }
 
 /// The faults of a run, in order.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Schedule(pub Vec<Step>);
+pub(crate) struct Schedule(pub(crate) Vec<Step>);
 
 impl Schedule {
     /// Faults among `atms` ATMs from `from_ms` to `until_ms`; everything is over by then.
-    pub fn draw(seed: u64, atms: usize, from_ms: u64, until_ms: u64) -> Self {
+    pub(crate) fn draw(seed: u64, atms: usize, from_ms: u64, until_ms: u64) -> Self {
         let mut rng = Pcg64::seed_from_u64(seed ^ 0xfa17);
         let mut steps = Vec::new();
         let mut at_ms = from_ms;

@@ -1,7 +1,6 @@
 //! The promises, each looked at after every simulated millisecond.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::time::Duration;
 
 use model::ids::Epoch;
@@ -11,19 +10,13 @@ use serde::Serialize;
 
 /// A promise that was broken.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Violation {
+pub(crate) struct Violation {
     /// Which checker found it.
-    pub checker: &'static str,
+    pub(crate) checker: &'static str,
     /// When, in milliseconds of simulated time.
-    pub at_ms: u64,
+    pub(crate) at_ms: u64,
     /// What it saw.
-    pub what: String,
-}
-
-impl fmt::Display for Violation {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} ms: {}: {}", self.at_ms, self.checker, self.what)
-    }
+    pub(crate) what: String,
 }
 
 /// Two leases at once (P1).

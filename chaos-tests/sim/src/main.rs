@@ -1,7 +1,249 @@
-//! `sim`: see [`sim`].
+//! Deterministic simulation of a cluster.
+//!
+//! The real `node` library (Raft, gRPC, log store, lease, replication, API) runs in one thread on a
+//! simulated network, disk and clock. One seed determines the cluster, its workload and its faults.
+//!
+//! Each seed runs in its own process, because only the first run in a process is reproducible.
 
-use std::process::ExitCode;
+mod client;
+mod configuration;
+mod connections;
+mod entropy;
+mod fault;
+mod frames;
+mod judge;
+mod machine;
+mod operators;
+mod run;
+
+use std::error::Error;
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode, Stdio};
+use std::time::Instant;
+
+use clap::Parser;
+use model::planted::Bug;
+use serde_json::{Value, json};
+
+use crate::fault::Schedule;
+use crate::judge::{PANIC, Violation};
+use crate::run::Plan;
+
+/// The bug that `make bugs` leaves to a unit test, because simulated connections never time out.
+const UNIT_TESTED: Bug = Bug::ExpiryByLocalClock;
+
+/// Run a cluster on a simulated network, disk and clock.
+#[derive(Parser)]
+#[command(name = "sim")]
+enum Args {
+    /// Run seeds until one violates a promise. Exits with 1 if one does.
+    Run {
+        /// Number of consecutive seeds to run
+        #[arg(long, default_value_t = 1)]
+        seeds: u64,
+        #[command(flatten)]
+        options: Options,
+        /// Plant this bug first
+        #[arg(long)]
+        bug: Option<Bug>,
+        /// Print the seed's fault schedule as JSON and exit
+        #[arg(long)]
+        print_schedule: bool,
+    },
+    /// Plant each bug and run seeds until a checker detects it. Exits with 1 if a bug survives.
+    Bugs {
+        /// Test only this bug; may be repeated
+        #[arg(long = "bug", value_name = "NAME")]
+        bugs: Vec<Bug>,
+        /// Maximum number of seeds per bug
+        #[arg(long, default_value_t = 100)]
+        seeds: u64,
+        #[command(flatten)]
+        options: Options,
+    },
+}
+
+#[derive(clap::Args)]
+struct Options {
+    /// First seed
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
+    /// Length of the fault phase, in milliseconds of simulated time
+    #[arg(long, default_value_t = 20_000)]
+    ms: u64,
+    /// Read the faults from this file, in the format of `--print-schedule`
+    #[arg(long)]
+    schedule: Option<PathBuf>,
+    /// Log faults, leases and restarts to stderr
+    #[arg(long)]
+    verbose: bool,
+}
+
+type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
 fn main() -> ExitCode {
-    sim::command::main()
+    let passed = match Args::parse() {
+        Args::Run {
+            options,
+            print_schedule: true,
+            ..
+        } => print_schedule(&options),
+        Args::Run {
+            seeds: 1,
+            options,
+            bug,
+            ..
+        } => run_seed(&options, bug),
+        Args::Run {
+            seeds,
+            options,
+            bug,
+            ..
+        } => run_seeds(&options, seeds, bug),
+        Args::Bugs {
+            bugs,
+            seeds,
+            options,
+        } => test_bugs(&options, seeds, bugs),
+    };
+    match passed {
+        Ok(true) => ExitCode::SUCCESS,
+        Ok(false) => ExitCode::FAILURE,
+        Err(error) => {
+            eprintln!("error: {error}");
+            ExitCode::from(2)
+        }
+    }
+}
+
+fn print_schedule(options: &Options) -> Result<bool> {
+    let schedule = run::schedule(options.seed, options.ms);
+    println!("{}", serde_json::to_string_pretty(&schedule)?);
+    Ok(true)
+}
+
+/// Runs one seed in this process and prints its summary as JSON. Returns whether it passed.
+fn run_seed(options: &Options, bug: Option<Bug>) -> Result<bool> {
+    if let Some(bug) = bug {
+        plant(bug)?;
+    }
+    let plan = Plan {
+        seed: options.seed,
+        faults_ms: options.ms,
+        schedule: options.schedule.as_deref().map(read_schedule).transpose()?,
+        verbose: options.verbose,
+    };
+    report_panics(plan.seed);
+    let summary = entropy::seeded(plan.seed, || run::run(&plan))?;
+    println!("{}", serde_json::to_string(&summary)?);
+    Ok(summary.violations.is_empty())
+}
+
+/// Runs seeds until one fails. Returns whether all passed.
+fn run_seeds(options: &Options, seeds: u64, bug: Option<Bug>) -> Result<bool> {
+    for seed in options.seed..options.seed.saturating_add(seeds) {
+        if !seed_command(options, seed, bug)?.status()?.success() {
+            eprintln!(
+                "to reproduce: sim run --seed {seed} --ms {} --verbose",
+                options.ms
+            );
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Prints one line per bug. Returns whether a checker detected each of them.
+fn test_bugs(options: &Options, seeds: u64, mut bugs: Vec<Bug>) -> Result<bool> {
+    if bugs.is_empty() {
+        bugs.extend(Bug::ALL.into_iter().filter(|bug| *bug != UNIT_TESTED));
+    }
+    let mut all_detected = true;
+    for bug in bugs {
+        let started = Instant::now();
+        let outcome = match first_violation(options, seeds, bug)? {
+            Some(violation) => format!("detected by {violation}"),
+            None => {
+                all_detected = false;
+                format!("SURVIVED {seeds} seeds")
+            }
+        };
+        println!(
+            "{bug:26} {:5.1} s  {outcome}",
+            started.elapsed().as_secs_f64()
+        );
+    }
+    Ok(all_detected)
+}
+
+/// Runs seeds with `bug` planted, and describes the first violation.
+fn first_violation(options: &Options, seeds: u64, bug: Bug) -> Result<Option<String>> {
+    for seed in options.seed..options.seed.saturating_add(seeds) {
+        let output = seed_command(options, seed, Some(bug))?
+            .stderr(Stdio::inherit())
+            .output()?;
+        let summary: Value = serde_json::from_slice(&output.stdout)
+            .map_err(|_| format!("seed {seed} printed no summary ({})", output.status))?;
+        let violation = &summary["violations"][0];
+        if let Some(checker) = violation["checker"].as_str() {
+            let message = violation["what"].as_str().unwrap_or_default();
+            return Ok(Some(format!("seed {seed}: {checker}: {message}")));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns the command that runs one seed in a new process.
+fn seed_command(options: &Options, seed: u64, bug: Option<Bug>) -> Result<Command> {
+    let mut command = Command::new(std::env::current_exe()?);
+    command.args([
+        "run",
+        "--seed",
+        &seed.to_string(),
+        "--ms",
+        &options.ms.to_string(),
+    ]);
+    if let Some(schedule) = &options.schedule {
+        command.arg("--schedule").arg(schedule);
+    }
+    if options.verbose {
+        command.arg("--verbose");
+    }
+    if let Some(bug) = bug {
+        command.args(["--bug", bug.name()]);
+    }
+    Ok(command)
+}
+
+#[cfg(feature = "planted")]
+fn plant(bug: Bug) -> Result<()> {
+    model::planted::plant(Some(bug));
+    Ok(())
+}
+
+#[cfg(not(feature = "planted"))]
+fn plant(bug: Bug) -> Result<()> {
+    Err(format!("cannot plant {bug}: this build lacks the planted bugs; run `make planted`").into())
+}
+
+/// Reports a panic as a violation and exits at once. Unwinding in the middle of a simulation step
+/// would panic again and abort.
+fn report_panics(seed: u64) {
+    std::panic::set_hook(Box::new(move |panic| {
+        let location = panic.location().map(ToString::to_string);
+        let message = panic.payload_as_str().unwrap_or("no message");
+        let violation = Violation {
+            checker: PANIC,
+            at_ms: 0,
+            what: format!("{message} at {}", location.unwrap_or_default()),
+        };
+        println!("{}", json!({"seed": seed, "violations": [violation]}));
+        std::process::exit(1);
+    }));
+}
+
+fn read_schedule(path: &Path) -> Result<Schedule> {
+    let with_path = |error: &dyn Error| format!("{}: {error}", path.display());
+    let text = std::fs::read_to_string(path).map_err(|error| with_path(&error))?;
+    Ok(serde_json::from_str(&text).map_err(|error| with_path(&error))?)
 }

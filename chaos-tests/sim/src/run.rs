@@ -41,42 +41,42 @@ const CONNECT_MS: (u64, u64) = (40, 900);
 
 /// What to run.
 #[derive(Clone, Debug)]
-pub struct Plan {
+pub(crate) struct Plan {
     /// Everything random comes from it.
-    pub seed: u64,
+    pub(crate) seed: u64,
     /// How long faults go on, in milliseconds of simulated time.
-    pub faults_ms: u64,
+    pub(crate) faults_ms: u64,
     /// The faults, if not drawn from the seed.
-    pub schedule: Option<Schedule>,
+    pub(crate) schedule: Option<Schedule>,
     /// Says on stderr what happens.
-    pub verbose: bool,
+    pub(crate) verbose: bool,
 }
 
 /// What came of it. The same plan gives the same summary.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct Summary {
+pub(crate) struct Summary {
     /// The seed.
-    pub seed: u64,
+    pub(crate) seed: u64,
     /// ATMs in the group.
-    pub atms: usize,
+    pub(crate) atms: usize,
     /// Faults that were done.
-    pub faults: usize,
+    pub(crate) faults: usize,
     /// Ownerships that began.
-    pub failover: u64,
+    pub(crate) failover: u64,
     /// Connections that were acknowledged.
-    pub connections: usize,
+    pub(crate) connections: usize,
     /// Calls of operators that were answered, or may have had an effect.
-    pub operations: usize,
+    pub(crate) operations: usize,
     /// Index of the last entry applied.
-    pub applied: u64,
+    pub(crate) applied: u64,
     /// Over everything that was seen, in order.
-    pub fingerprint: u64,
+    pub(crate) fingerprint: u64,
     /// What was broken; empty: every promise held.
-    pub violations: Vec<Violation>,
+    pub(crate) violations: Vec<Violation>,
 }
 
 /// Runs a plan.
-pub fn run(plan: &Plan) -> io::Result<Summary> {
+pub(crate) fn run(plan: &Plan) -> io::Result<Summary> {
     let directory = tempfile::Builder::new()
         .prefix("sim")
         .tempdir_in("/dev/shm")?;

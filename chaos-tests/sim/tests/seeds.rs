@@ -4,9 +4,7 @@ use std::process::Command;
 
 /// What the program says of a seed, in a process of its own, as whoever repeats a seed has it.
 fn play(seed: u64, faults_ms: u64) -> serde_json::Value {
-    // Read at run time: a shell between cargo and the compiler drops a variable with a hyphen in its name.
-    let program = std::env::var_os("CARGO_BIN_EXE_sim").expect("cargo test sets it");
-    let mut program = Command::new(program);
+    let mut program = Command::new(env!("CARGO_BIN_EXE_sim"));
     let (seed, ms) = (seed.to_string(), faults_ms.to_string());
     let output = program.args(["run", "--ms", &ms, "--seed", &seed]).output();
     let output = output.expect("it is built");

@@ -38,13 +38,13 @@ Exit codes:
 enum Command {
     /// Measure failovers beside keepalived, conntrackd and ucarp.
     BenchFailover(bench_failover::Args),
-    /// Run real daemons in a lab, break them in every way, and judge what they did (rung 3).
+    /// Run real daemons in a lab, break them in every way, and judge what they did.
     Run(run::Args),
     /// Repeat the faults of an earlier run.
     Replay(replay::Args),
     /// Judge an earlier run again.
     Check(check::Args),
-    /// Plant each known bug, and hunt it until a checker finds it. `make bugs` builds what this needs.
+    /// Check that the lab detects each planted bug. `make bugs-e2e` builds what this needs.
     Bugs(bugs::Args),
 }
 

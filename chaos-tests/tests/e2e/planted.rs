@@ -14,8 +14,15 @@ pub(crate) fn daemon() -> PathBuf {
     let directory = sound.parent().unwrap();
     let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     cargo.current_dir(env!("CARGO_MANIFEST_DIR"));
-    cargo.args(["build", "--quiet", "--offline", "--workspace", "--examples"]);
-    // As `make hunters` does: other features would be another build of everything.
+    cargo.args([
+        "build",
+        "--quiet",
+        "--offline",
+        "--workspace",
+        "--example",
+        PLANTED,
+    ]);
+    // As `make planted` does: other features would be another build of everything.
     cargo.args(["--features", "node/planted,sim/planted"]);
     // As from a shell: some libraries are built anew when these change.
     for (name, _) in env::vars_os() {

@@ -1,48 +1,36 @@
-//! `chaos bugs`.
+//! `chaos bugs`: end-to-end mutation tests. Runs daemons with one planted bug under faults, until a
+//! checker detects the bug.
 
+use std::error::Error;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
-use chaos_tests::bugs::{self, Bounds, Catch, HuntError, Hunters, Rung};
-use chaos_tests::run::Interrupt;
+use chaos_tests::lab::program;
+use chaos_tests::run::{self, Faults, Interrupt, Options};
 use model::planted::Bug;
 
-use super::output::Output;
+/// Length of the fault phase of one run.
+const FAULT_TIME: Duration = Duration::from_secs(30);
+const ATMS: usize = 3;
 
-/// What to hunt.
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// Only this bug; may be given more than once
+    /// Test only this bug; may be repeated
     #[arg(long = "bug", value_name = "NAME")]
     bugs: Vec<Bug>,
-    /// Only this rung; may be given more than once
-    #[arg(long = "rung", value_name = "N", value_enum)]
-    rungs: Vec<Rung>,
-    /// Seeds of the simulated node library for each bug
-    #[arg(long, value_name = "N", default_value_t = Bounds::default().node_seeds)]
-    node_seeds: u64,
-    /// Runs of half a minute in the lab for each bug
-    #[arg(long, value_name = "N", default_value_t = Bounds::default().lab_runs)]
-    lab_runs: u64,
-    /// Directory of the reports of labs
+    /// Maximum number of seeds per bug; each injects faults for 30 seconds
+    #[arg(long, value_name = "N", default_value_t = 6)]
+    seeds: u64,
+    /// Directory for the reports of the runs
     #[arg(long, value_name = "DIR", default_value = "target/chaos/bugs")]
     reports: PathBuf,
-    /// How the result is printed
-    #[arg(long, value_enum, default_value_t = Output::Table)]
-    output: Output,
 }
 
-/// Hunts. Exit code 0: every bug was found.
 pub(crate) fn main(args: &Args) -> ExitCode {
-    match hunt_all(args) {
-        Ok(catches) => {
-            print(args.output, &catches);
-            if catches.iter().all(|catch| catch.found) {
-                ExitCode::SUCCESS
-            } else {
-                ExitCode::FAILURE
-            }
-        }
+    match test_bugs(args) {
+        Ok(true) => ExitCode::SUCCESS,
+        Ok(false) => ExitCode::FAILURE,
         Err(error) => {
             eprintln!("error: {error}");
             ExitCode::from(69)
@@ -50,70 +38,72 @@ pub(crate) fn main(args: &Args) -> ExitCode {
     }
 }
 
-/// The last catch of each bug: where it was found, or the last rung that did not find it.
-fn hunt_all(args: &Args) -> Result<Vec<Catch>, HuntError> {
-    let interrupt = Interrupt::listen().map_err(|error| HuntError::Failed {
-        program: "chaos".into(),
-        what: error.to_string(),
-    })?;
-    let hunters = Hunters::find(args.reports.clone(), interrupt)?;
-    let mut bounds = Bounds {
-        node_seeds: args.node_seeds,
-        lab_runs: args.lab_runs,
-        ..Bounds::default()
-    };
-    if !args.rungs.is_empty() {
-        bounds.rungs.clone_from(&args.rungs);
-        bounds.rungs.sort_unstable();
-    }
-    let wanted = if args.bugs.is_empty() {
+/// Prints one line per bug. Returns whether a checker detected each of them.
+fn test_bugs(args: &Args) -> Result<bool, Box<dyn Error>> {
+    let interrupt = Interrupt::listen()?;
+    let bugs = if args.bugs.is_empty() {
         &Bug::ALL[..]
     } else {
         &args.bugs
     };
-    let mut catches = Vec::new();
-    for bug in wanted {
-        let tried = bugs::hunt(*bug, &bounds, &hunters, &mut |what| eprintln!("{what}"))?;
-        match tried.into_iter().last() {
-            Some(catch) => {
-                eprintln!("    {}", outcome(&catch));
-                catches.push(catch);
-            }
-            None => eprintln!("{bug}: its code does not run on the rungs that were asked for"),
-        }
-    }
-    Ok(catches)
-}
-
-fn print(output: Output, catches: &[Catch]) {
-    match output {
-        Output::Json => match serde_json::to_string_pretty(catches) {
-            Ok(text) => println!("{text}"),
-            Err(error) => eprintln!("error: {error}"),
-        },
-        Output::Table => {
-            println!("| bug | checker | rung | seeds | seconds |");
-            println!("|---|---|---|---|---|");
-            for catch in catches {
-                let checker = catch.checker.as_deref().unwrap_or("NOT FOUND");
-                println!(
-                    "| {} | {checker} | {} | {} | {:.1} |",
-                    catch.bug, catch.rung, catch.seeds, catch.seconds
-                );
+    let mut all_detected = true;
+    for &bug in bugs {
+        match first_violation(args, bug, &interrupt)? {
+            Some(violation) => println!("{bug:26} detected by {violation}"),
+            None => {
+                all_detected = false;
+                println!("{bug:26} SURVIVED {} seeds", args.seeds);
             }
         }
     }
+    Ok(all_detected)
 }
 
-fn outcome(catch: &Catch) -> String {
-    match (&catch.checker, &catch.what, catch.seed) {
-        (Some(checker), Some(what), Some(seed)) => {
-            let first = what.lines().next().unwrap_or_default();
-            format!(
-                "found by {checker}, seed {seed}, after {:.1} s: {first}",
-                catch.seconds
-            )
+/// Runs seeds with `bug` planted, and describes the first violation.
+fn first_violation(
+    args: &Args,
+    bug: Bug,
+    interrupt: &Interrupt,
+) -> Result<Option<String>, Box<dyn Error>> {
+    let daemon = program("atmd")?.with_file_name("examples/atmd-planted");
+    if !daemon.is_file() {
+        return Err(format!("{} is missing; run `make planted`", daemon.display()).into());
+    }
+    let faults: Faults = faults_for(bug).parse()?;
+    for seed in 1..=args.seeds {
+        let schedule = faults.schedule(seed, ATMS, run::SERVERS, FAULT_TIME)?;
+        let environment = vec![("ATM_PLANTED".to_owned(), bug.name().to_owned())];
+        let options = Options {
+            atms: ATMS,
+            report: args.reports.join(format!("{bug}-{seed}")),
+            daemon: Some((daemon.clone(), environment)),
+        };
+        let verdicts = run::run(&options, &schedule, interrupt)?.verdicts;
+        if interrupt.is_wanted() {
+            return Err("interrupted".into());
         }
-        _ => format!("not found in {} seeds, {:.1} s", catch.seeds, catch.seconds),
+        if let Some(checker) = verdicts.violated().next() {
+            let summary = verdicts.of(checker).map_or("", |verdict| &verdict.summary);
+            return Ok(Some(format!("seed {seed}: {}: {summary}", checker.name())));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns the fault families that can expose `bug`. Other faults would only take time.
+const fn faults_for(bug: Bug) -> &'static str {
+    match bug {
+        Bug::LogNotSynced => "power",
+        Bug::LeaseOff | Bug::NoLeaseWait | Bug::LateStamp | Bug::StaleRead => "network,process",
+        Bug::ClaimBeforeApply
+        | Bug::ConnectionNotReplicated
+        | Bug::ExpiryByLocalClock
+        | Bug::SnapshotMissingAnEntry
+        | Bug::StaleFramesAfterPause
+        | Bug::PromotedTooEarly
+        | Bug::NumberReused
+        | Bug::WitnessClaims
+        | Bug::HalfDoneChange
+        | Bug::GatewayAlone => "process",
     }
 }

@@ -23,6 +23,16 @@ fn a_backup_follows_the_records_and_closes_nothing() {
     );
 }
 
+/// Mutation test for `make bugs`. The simulator cannot detect this bug, because its connections
+/// never time out.
+#[cfg(feature = "planted")]
+#[test]
+#[should_panic(expected = "left: (0, ")]
+fn planted_expiry_by_local_clock_is_detected() {
+    let _planted = model::planted::on_this_thread(model::planted::Bug::ExpiryByLocalClock);
+    a_backup_follows_the_records_and_closes_nothing();
+}
+
 #[test]
 fn a_backup_has_no_timers() {
     let mut rig = Rig::without_servers(10);
