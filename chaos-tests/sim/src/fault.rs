@@ -15,6 +15,8 @@ pub(crate) enum Fault {
         /// Until it starts again.
         down_ms: u64,
     },
+    /// All ATMs crash at once, and restart after `down_ms`.
+    PowerCut { down_ms: u64 },
     /// Nothing passes between two ATMs.
     Cut {
         /// One.
@@ -186,7 +188,7 @@ fn companion(rng: &mut Pcg64, fault: Fault, atms: usize, longest: u64) -> Option
 }
 
 /// Kinds of faults, some counted more than once: those are drawn more often.
-const KINDS: u64 = 22;
+const KINDS: u64 = 23;
 
 /// Crashes, isolation, held messages, slow disks, stalled engines, transfers (twice: what they meet
 /// is rare), switchovers, changes of the members.
@@ -253,6 +255,9 @@ fn draw(rng: &mut Pcg64, atms: usize, longest: u64, theme: Option<u64>) -> Fault
         15 => Fault::StalledEngine { atm, for_ms },
         16 | 17 => Fault::Transfer { to: atm },
         20 | 21 => Fault::Leaves { atm, for_ms },
+        22 => Fault::PowerCut {
+            down_ms: for_ms.min(500),
+        },
         _ => Fault::Switchover { to: atm },
     }
 }

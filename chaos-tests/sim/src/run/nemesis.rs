@@ -15,11 +15,13 @@ impl World<'_> {
         }
         let after = match fault {
             Fault::Crash { atm, down_ms } => {
-                if self.atms[atm].starts_at.is_none() {
-                    self.sim.crash(self.atms[atm].address);
-                    self.atms[atm].machine.crashed();
+                self.crash(atm, down_ms);
+                return;
+            }
+            Fault::PowerCut { down_ms } => {
+                for atm in 0..self.atms.len() {
+                    self.crash(atm, down_ms);
                 }
-                self.atms[atm].starts_at = Some(self.now_ms + down_ms);
                 return;
             }
             Fault::Cut { a, b, for_ms } => {
@@ -103,6 +105,14 @@ impl World<'_> {
         });
     }
 
+    fn crash(&mut self, atm: usize, down_ms: u64) {
+        if self.atms[atm].starts_at.is_none() {
+            self.sim.crash(self.atms[atm].address);
+            self.atms[atm].machine.crashed();
+        }
+        self.atms[atm].starts_at = Some(self.now_ms + down_ms);
+    }
+
     fn others(&self, atm: usize) -> Vec<IpAddr> {
         let all = self.atms.iter().enumerate();
         all.filter(|(index, _)| *index != atm)
@@ -155,7 +165,10 @@ impl World<'_> {
                 }
                 Fault::Leaves { .. } => self.pool.out.set(None),
                 Fault::StalledEngine { atm, .. } => self.atms[atm].machine.stall(false),
-                Fault::Crash { .. } | Fault::Transfer { .. } | Fault::Switchover { .. } => {}
+                Fault::Crash { .. }
+                | Fault::PowerCut { .. }
+                | Fault::Transfer { .. }
+                | Fault::Switchover { .. } => {}
             }
         }
     }
