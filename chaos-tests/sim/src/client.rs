@@ -55,8 +55,8 @@ impl Client {
             ..Default::default()
         };
         match tokio::time::timeout(self.deadline, self.admin.apply_config(request)).await {
-            Err(_) => Err(CallError::Unknown("no answer in time".into())),
-            Ok(Err(status)) => Err(judge(&status)),
+            Err(_) => Err(CallError::Unknown("timed out".into())),
+            Ok(Err(status)) => Err(classify(&status)),
             Ok(Ok(reply)) => Ok(reply.into_inner().version),
         }
     }
@@ -68,8 +68,8 @@ impl Client {
             local: false,
         };
         match tokio::time::timeout(self.deadline, self.admin.get_config(request)).await {
-            Err(_) => Err(CallError::Unknown("no answer in time".into())),
-            Ok(Err(status)) => Err(judge(&status)),
+            Err(_) => Err(CallError::Unknown("timed out".into())),
+            Ok(Err(status)) => Err(classify(&status)),
             Ok(Ok(reply)) => {
                 let reply = reply.into_inner();
                 Ok(ConfigRead {
@@ -87,15 +87,15 @@ impl Client {
             ..Default::default()
         };
         match tokio::time::timeout(self.deadline, self.admin.failover(request)).await {
-            Err(_) => Err(CallError::Unknown("no answer in time".into())),
-            Ok(Err(status)) => Err(judge(&status)),
+            Err(_) => Err(CallError::Unknown("timed out".into())),
+            Ok(Err(status)) => Err(classify(&status)),
             Ok(Ok(_)) => Ok(()),
         }
     }
 }
 
 /// `UNAVAILABLE` may be the transport's word for a connection that broke after the request had left.
-fn judge(status: &tonic::Status) -> CallError {
+fn classify(status: &tonic::Status) -> CallError {
     let code = status.code();
     let refused = matches!(
         code,

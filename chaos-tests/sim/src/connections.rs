@@ -13,7 +13,7 @@ const RETRY_MS: u64 = 300;
 /// And gives up after this many.
 const SYNS_MAX: u32 = 8;
 /// An open connection says something this often.
-const TALK_MS: u64 = 400;
+const KEEPALIVE_MS: u64 = 400;
 
 /// A client's side of a connection.
 #[derive(Clone, Copy, Debug)]
@@ -45,22 +45,22 @@ impl Connections {
     }
 
     /// What the clients send now: client and flags.
-    pub(crate) fn speak(&mut self, now_ms: u64) -> Vec<((Ipv4Addr, u16), u8)> {
-        let mut said = Vec::new();
+    pub(crate) fn due_packets(&mut self, now_ms: u64) -> Vec<((Ipv4Addr, u16), u8)> {
+        let mut packets = Vec::new();
         for (client, connection) in &mut self.all {
             if connection.next_ms > now_ms {
                 continue;
             }
             if connection.server.is_some() {
-                connection.next_ms = now_ms + TALK_MS;
-                said.push((*client, ACK));
+                connection.next_ms = now_ms + KEEPALIVE_MS;
+                packets.push((*client, ACK));
             } else if connection.syns < SYNS_MAX {
                 connection.syns += 1;
                 connection.next_ms = now_ms + RETRY_MS;
-                said.push((*client, SYN));
+                packets.push((*client, SYN));
             }
         }
-        said
+        packets
     }
 
     /// A server got a client's packet. What is wrong about it, if anything.
@@ -73,11 +73,11 @@ impl Connections {
         let Some(server) = (0..SERVERS).find(|index| configuration::server_mac(*index) == to)
         else {
             return Err(format!(
-                "a packet of {client:?} went to {to}, which is no server"
+                "a packet of {client:?} went to {to}, which is not a server"
             ));
         };
         let Some(connection) = self.all.get_mut(&client) else {
-            return Err(format!("a packet of {client:?}, who does not exist"));
+            return Err(format!("a packet of the unknown client {client:?}"));
         };
         match connection.server {
             None if flags & SYN != 0 => {
@@ -85,7 +85,7 @@ impl Connections {
                 Ok(())
             }
             Some(known) if known != server => Err(format!(
-                "the connection of {client:?} is serv{known}'s and a packet of it went to serv{server}"
+                "the connection of {client:?} belongs to serv{known}, but a packet went to serv{server}"
             )),
             None | Some(_) => Ok(()),
         }

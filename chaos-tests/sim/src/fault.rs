@@ -142,7 +142,7 @@ impl Schedule {
         let mut at_ms = from_ms;
         // Some runs are about one kind of fault; its rare meetings with itself would drown among all kinds.
         let drawn = THEMES.choose(&mut rng).copied().filter(|_| rng.random());
-        let theme = needed().or(drawn);
+        let theme = planted_theme().or(drawn);
         let pause_ms = if theme.is_some() { 900 } else { 1500 };
         loop {
             at_ms += rng.random_range(50..=pause_ms);
@@ -195,7 +195,7 @@ const KINDS: u64 = 23;
 const THEMES: [u64; 9] = [0, 7, 10, 13, 15, 16, 16, 18, 20];
 
 /// What the planted bug needs in order to show itself.
-fn needed() -> Option<u64> {
+fn planted_theme() -> Option<u64> {
     if planted::is(Bug::WitnessClaims) {
         Some(16)
     } else if planted::is(Bug::PromotedTooEarly) {

@@ -13,21 +13,21 @@ pub(crate) const ACK: u8 = 0x10;
 
 /// What a frame of an ATM is.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Seen {
+pub(crate) enum FrameKind {
     /// It asks for a neighbour's Ethernet address, in its own name.
-    Asks {
+    ArpRequest {
         /// Whose.
         target: Ipv4Addr,
         /// Who asks.
         sender: (MacAddr, Ipv4Addr),
     },
     /// It claims an address in ARP.
-    Claims {
+    ArpClaim {
         /// The VIP, or the gateway.
         address: Ipv4Addr,
     },
     /// A client's packet on its way to a server.
-    Forwards {
+    Forwarded {
         /// The server's Ethernet address.
         to: MacAddr,
         /// The client.
@@ -36,7 +36,7 @@ pub(crate) enum Seen {
         flags: u8,
     },
     /// A client's packet on its way to another ATM.
-    Relays {
+    Relayed {
         /// That ATM's Ethernet address.
         to: MacAddr,
     },
@@ -66,7 +66,7 @@ pub(crate) fn to_vip(to: MacAddr, client: (Ipv4Addr, u16), flags: u8) -> Vec<u8>
 }
 
 /// An answer to an ARP request (RFC 826).
-pub(crate) fn arp_answer(sender: (MacAddr, Ipv4Addr), target: (MacAddr, Ipv4Addr)) -> Vec<u8> {
+pub(crate) fn arp_reply(sender: (MacAddr, Ipv4Addr), target: (MacAddr, Ipv4Addr)) -> Vec<u8> {
     [
         &target.0.0[..],
         &sender.0.0,
@@ -85,38 +85,40 @@ pub(crate) fn atm_of(mac: MacAddr) -> Option<usize> {
 }
 
 /// Reads a frame of an ATM.
-pub(crate) fn read(frame: &[u8]) -> Seen {
-    let four = |at: usize| -> Option<Ipv4Addr> {
+pub(crate) fn classify(frame: &[u8]) -> FrameKind {
+    let ip_at = |at: usize| -> Option<Ipv4Addr> {
         let octets: [u8; 4] = frame.get(at..at + 4)?.try_into().ok()?;
         Some(octets.into())
     };
-    let six = |at: usize| -> Option<MacAddr> {
+    let mac_at = |at: usize| -> Option<MacAddr> {
         let octets: [u8; 6] = frame.get(at..at + 6)?.try_into().ok()?;
         Some(MacAddr(octets))
     };
     match frame.get(12..14) {
-        Some([8, 6]) => match (frame.get(20..22), six(22), four(28), four(38)) {
-            (_, _, Some(address @ (VIP | GATEWAY)), _) => Seen::Claims { address },
-            (Some([0, 1]), Some(mac), Some(sender), Some(target)) => Seen::Asks {
+        Some([8, 6]) => match (frame.get(20..22), mac_at(22), ip_at(28), ip_at(38)) {
+            (_, _, Some(address @ (VIP | GATEWAY)), _) => FrameKind::ArpClaim { address },
+            (Some([0, 1]), Some(mac), Some(sender), Some(target)) => FrameKind::ArpRequest {
                 target,
                 sender: (mac, sender),
             },
-            _ => Seen::Other,
+            _ => FrameKind::Other,
         },
-        Some([8, 0]) => match (six(0), four(26), four(30), frame.get(34..48)) {
-            (Some(to), Some(_), Some(VIP), Some(_)) if atm_of(to).is_some() => Seen::Relays { to },
+        Some([8, 0]) => match (mac_at(0), ip_at(26), ip_at(30), frame.get(34..48)) {
+            (Some(to), Some(_), Some(VIP), Some(_)) if atm_of(to).is_some() => {
+                FrameKind::Relayed { to }
+            }
             (Some(to), Some(client), Some(destination), Some(tcp))
                 if frame.get(23) == Some(&6) && configuration::is_served(destination) =>
             {
-                Seen::Forwards {
+                FrameKind::Forwarded {
                     to,
                     client: (client, u16::from_be_bytes([tcp[0], tcp[1]])),
                     flags: tcp[13],
                 }
             }
-            _ => Seen::Other,
+            _ => FrameKind::Other,
         },
-        _ => Seen::Other,
+        _ => FrameKind::Other,
     }
 }
 

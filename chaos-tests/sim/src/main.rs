@@ -5,13 +5,13 @@
 //!
 //! Each seed runs in its own process, because only the first run in a process is reproducible.
 
+mod checker;
 mod client;
 mod configuration;
 mod connections;
 mod entropy;
 mod fault;
 mod frames;
-mod judge;
 mod machine;
 mod operators;
 mod run;
@@ -25,8 +25,8 @@ use clap::Parser;
 use model::planted::Bug;
 use serde_json::{Value, json};
 
+use crate::checker::{PANIC, Violation};
 use crate::fault::Schedule;
-use crate::judge::{PANIC, Violation};
 use crate::run::Plan;
 
 /// The bug that `make bugs` leaves to a unit test, because simulated connections never time out.
@@ -186,7 +186,7 @@ fn first_violation(options: &Options, seeds: u64, bug: Bug) -> Result<Option<Str
             .map_err(|_| format!("seed {seed} printed no summary ({})", output.status))?;
         let violation = &summary["violations"][0];
         if let Some(checker) = violation["checker"].as_str() {
-            let message = violation["what"].as_str().unwrap_or_default();
+            let message = violation["message"].as_str().unwrap_or_default();
             return Ok(Some(format!("seed {seed}: {checker}: {message}")));
         }
     }
@@ -235,7 +235,7 @@ fn report_panics(seed: u64) {
         let violation = Violation {
             checker: PANIC,
             at_ms: 0,
-            what: format!("{message} at {}", location.unwrap_or_default()),
+            message: format!("{message} at {}", location.unwrap_or_default()),
         };
         println!("{}", json!({"seed": seed, "violations": [violation]}));
         std::process::exit(1);

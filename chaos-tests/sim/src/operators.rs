@@ -23,15 +23,15 @@ const DEADLINE: Duration = Duration::from_secs(3);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Operation {
     pub(crate) operator: usize,
-    pub(crate) begun: Duration,
+    pub(crate) started: Duration,
     /// `None`: nobody knows.
     pub(crate) ended: Option<Duration>,
-    pub(crate) what: What,
+    pub(crate) kind: OperationKind,
 }
 
 /// See [`Operation`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum What {
+pub(crate) enum OperationKind {
     /// A change; `version`: it was acknowledged as this one.
     Write {
         value: u64,
@@ -46,7 +46,13 @@ pub(crate) enum What {
 pub(crate) type History = Rc<RefCell<Vec<Operation>>>;
 
 /// One operator, for ever.
-pub(crate) async fn operate(index: usize, pool: Pool, seed: u64, pause_ms: u64, history: History) {
+pub(crate) async fn run_operator(
+    index: usize,
+    pool: Pool,
+    seed: u64,
+    pause_ms: u64,
+    history: History,
+) {
     let mut rng = Pcg64::seed_from_u64(seed ^ (0x09e2 + index as u64));
     let mut known = None;
     let mut count = 0_u64;
@@ -59,8 +65,8 @@ pub(crate) async fn operate(index: usize, pool: Pool, seed: u64, pause_ms: u64, 
         let Some(mut client) = Client::new(&address, DEADLINE) else {
             continue;
         };
-        let begun = now();
-        let (what, certain) = if rng.random_ratio(1, 2) {
+        let started = now();
+        let (kind, certain) = if rng.random_ratio(1, 2) {
             count += 1;
             let value = (index as u64 + 1) * 1_000_000 + count;
             let expected = known.filter(|_| rng.random_ratio(1, 2));
@@ -70,12 +76,12 @@ pub(crate) async fn operate(index: usize, pool: Pool, seed: u64, pause_ms: u64, 
                 Err(CallError::Refused(_)) => continue,
                 Err(CallError::Unknown(_)) => (None, false),
             };
-            let what = What::Write {
+            let kind = OperationKind::Write {
                 value,
                 expected,
                 version,
             };
-            (what, certain)
+            (kind, certain)
         } else {
             let Ok(read) = client.read().await else {
                 continue;
@@ -83,43 +89,45 @@ pub(crate) async fn operate(index: usize, pool: Pool, seed: u64, pause_ms: u64, 
             known = Some(read.version);
             let value = configuration::value(&read.source).unwrap_or(u64::MAX);
             let version = read.version;
-            (What::Read { version, value }, true)
+            (OperationKind::Read { version, value }, true)
         };
         history.borrow_mut().push(Operation {
             operator: index,
-            begun,
+            started,
             ended: certain.then(now),
-            what,
+            kind,
         });
     }
 }
 
 /// What is wrong with a history, if anything.
-pub(crate) fn judge(history: &[Operation]) -> Result<(), String> {
+pub(crate) fn check_history(history: &[Operation]) -> Result<(), String> {
     let mut values: BTreeMap<u64, u64> = BTreeMap::new();
     for operation in history {
-        let (version, value) = match operation.what {
-            What::Write {
+        let (version, value) = match operation.kind {
+            OperationKind::Write {
                 version: Some(version),
                 expected: Some(expected),
                 ..
             } if version != expected + 1 => {
-                return Err(format!("{operation:?} stands in another version's place"));
+                return Err(format!(
+                    "{operation:?} did not replace the version that it expected"
+                ));
             }
-            What::Write { version: None, .. } => continue,
-            What::Write {
+            OperationKind::Write { version: None, .. } => continue,
+            OperationKind::Write {
                 version: Some(version),
                 value,
                 ..
             }
-            | What::Read { version, value } => (version, value),
+            | OperationKind::Read { version, value } => (version, value),
         };
         if *values.entry(version).or_insert(value) != value {
             return Err(format!("version {version} has two values: {operation:?}"));
         }
     }
-    let mut by_begin: Vec<_> = history.iter().collect();
-    by_begin.sort_by_key(|operation| operation.begun);
+    let mut by_start: Vec<_> = history.iter().collect();
+    by_start.sort_by_key(|operation| operation.started);
     let mut by_end: Vec<_> = history
         .iter()
         .filter_map(|operation| Some((operation.ended?, operation)))
@@ -127,8 +135,8 @@ pub(crate) fn judge(history: &[Operation]) -> Result<(), String> {
     by_end.sort_by_key(|(ended, _)| *ended);
     let mut ended = by_end.into_iter().peekable();
     let mut seen: Option<(u64, &Operation)> = None;
-    for operation in by_begin {
-        while let Some((_, earlier)) = ended.next_if(|(ended, _)| *ended < operation.begun) {
+    for operation in by_start {
+        while let Some((_, earlier)) = ended.next_if(|(ended, _)| *ended < operation.started) {
             if let Some(version) = version(earlier)
                 && seen.is_none_or(|(seen, _)| version > seen)
             {
@@ -138,9 +146,9 @@ pub(crate) fn judge(history: &[Operation]) -> Result<(), String> {
         let (Some((seen, earlier)), Some(version)) = (seen, version(operation)) else {
             continue;
         };
-        let enough = match operation.what {
-            What::Write { .. } => version > seen,
-            What::Read { .. } => version >= seen,
+        let enough = match operation.kind {
+            OperationKind::Write { .. } => version > seen,
+            OperationKind::Read { .. } => version >= seen,
         };
         if !enough {
             return Err(format!("{operation:?} began after the end of {earlier:?}"));
@@ -150,9 +158,9 @@ pub(crate) fn judge(history: &[Operation]) -> Result<(), String> {
 }
 
 fn version(operation: &Operation) -> Option<u64> {
-    match operation.what {
-        What::Write { version, .. } => version,
-        What::Read { version, .. } => Some(version),
+    match operation.kind {
+        OperationKind::Write { version, .. } => version,
+        OperationKind::Read { version, .. } => Some(version),
     }
 }
 

@@ -1,7 +1,7 @@
 //! One run: form the group, faults from the seed, then heal and demand that everything works.
 
-mod look;
 mod nemesis;
+mod observe;
 
 use std::cell::RefCell;
 use std::io;
@@ -20,11 +20,11 @@ use rand_pcg::Pcg64;
 use serde::Serialize;
 use turmoil::Sim;
 
+use crate::checker::{ABORTED, Checker, LIVENESS, REGISTER, Violation};
 use crate::client::Client;
 use crate::configuration::{self, Pool};
 use crate::connections::Connections;
 use crate::fault::{Fault, Schedule};
-use crate::judge::{ENDED, Judge, LIVENESS, REGISTER, Violation};
 use crate::machine::{Clock, Machine, OPERATORS_PORT};
 use crate::operators::{self, History};
 
@@ -62,7 +62,7 @@ pub(crate) struct Summary {
     /// Faults that were done.
     pub(crate) faults: usize,
     /// Ownerships that began.
-    pub(crate) failover: u64,
+    pub(crate) ownerships: u64,
     /// Connections that were acknowledged.
     pub(crate) connections: usize,
     /// Calls of operators that were answered, or may have had an effect.
@@ -86,7 +86,7 @@ pub(crate) fn run(plan: &Plan) -> io::Result<Summary> {
     let schedule = plan.schedule.clone().unwrap_or_else(drawn);
     let quiet = rng.random_ratio(1, 2);
     let world = World::new(plan, &mut rng, atms, quiet, directory.path())?;
-    Ok(world.play(&schedule))
+    Ok(world.run(&schedule))
 }
 
 /// The faults of a seed.
@@ -118,7 +118,7 @@ impl Atm {
 }
 
 /// What is to be undone, and when.
-struct Undo {
+struct PendingHeal {
     at_ms: u64,
     fault: Fault,
 }
@@ -128,10 +128,10 @@ struct World<'a> {
     sim: Sim<'a>,
     atms: Vec<Atm>,
     pool: Pool,
-    judge: Judge,
+    checker: Checker,
     connections: Connections,
     history: History,
-    undo: Vec<Undo>,
+    pending_heals: Vec<PendingHeal>,
     requests: Rc<RefCell<Vec<usize>>>,
     faults: usize,
     fingerprint: u64,
@@ -214,7 +214,7 @@ impl<'a> World<'a> {
                 let (history, pool) = (Rc::clone(&history), pool.clone());
                 async move {
                     let pause_ms = if quiet { 3000 } else { 400 };
-                    operators::operate(index, pool, seed, pause_ms, history).await;
+                    operators::run_operator(index, pool, seed, pause_ms, history).await;
                     Ok(())
                 }
             });
@@ -231,10 +231,10 @@ impl<'a> World<'a> {
             sim,
             atms,
             pool,
-            judge: Judge::default(),
+            checker: Checker::default(),
             connections: Connections::default(),
             history,
-            undo: Vec::new(),
+            pending_heals: Vec::new(),
             requests,
             faults: 0,
             fingerprint: 0xcbf2_9ce4_8422_2325,
@@ -243,26 +243,26 @@ impl<'a> World<'a> {
         })
     }
 
-    fn play(mut self, schedule: &Schedule) -> Summary {
+    fn run(mut self, schedule: &Schedule) -> Summary {
         let healed_at = FORMING_MS + self.plan.faults_ms;
         let mut steps = schedule.0.iter().copied().peekable();
         let mut answered_at_heal = 0;
-        while self.judge.found.is_empty() {
+        while self.checker.violations.is_empty() {
             while let Some(step) = steps.next_if(|step| step.at_ms <= self.now_ms) {
-                self.begin(step.fault);
+                self.inject(step.fault);
             }
-            self.undo_due();
+            self.heal_due();
             self.restart_due();
-            self.talk();
+            self.send_client_packets();
             if let Err(error) = self.sim.step() {
-                self.judge.note(ENDED, self.now(), error.to_string());
+                self.checker.report(ABORTED, self.now(), error.to_string());
                 break;
             }
             self.now_ms += 1;
-            self.look();
+            self.observe();
             if self.now_ms == FORMING_MS && self.active().is_none() {
-                self.judge
-                    .note(LIVENESS, self.now(), "the group did not form".into());
+                self.checker
+                    .report(LIVENESS, self.now(), "the cluster did not form".into());
             }
             if self.now_ms == healed_at {
                 self.heal();
@@ -270,16 +270,16 @@ impl<'a> World<'a> {
             }
             if self.now_ms >= healed_at + HEALING_MS.0 && self.now_ms.is_multiple_of(100) {
                 match self.recovered(answered_at_heal) {
-                    Err(what) if self.now_ms >= healed_at + HEALING_MS.1 => {
-                        self.judge.note(LIVENESS, self.now(), what);
+                    Err(message) if self.now_ms >= healed_at + HEALING_MS.1 => {
+                        self.checker.report(LIVENESS, self.now(), message);
                     }
                     Err(_) => {}
                     Ok(()) => break,
                 }
             }
         }
-        if let Err(what) = operators::judge(&self.history.borrow()) {
-            self.judge.note(REGISTER, self.now(), what);
+        if let Err(message) = operators::check_history(&self.history.borrow()) {
+            self.checker.report(REGISTER, self.now(), message);
         }
         self.summary()
     }
@@ -289,16 +289,16 @@ impl<'a> World<'a> {
     }
 
     /// Clients connect and talk; every ATM hears every frame, as on a hub.
-    fn talk(&mut self) {
+    fn send_client_packets(&mut self) {
         if self.now_ms > 1000 && self.now_ms.is_multiple_of(self.connect_ms) {
             self.connections.open(self.now_ms);
         }
         let now = self.now();
-        for (client, flags) in self.connections.speak(self.now_ms) {
+        for (client, flags) in self.connections.due_packets(self.now_ms) {
             for (index, atm) in self.atms.iter().enumerate() {
                 let frame = Connections::frame(index, client, flags);
                 atm.machine
-                    .cable(0)
+                    .port(0)
                     .deliver(atm.machine.clock.at(now), frame);
             }
         }
@@ -309,7 +309,7 @@ impl<'a> World<'a> {
         for operation in &history {
             mix(
                 &mut self.fingerprint,
-                u64::try_from(operation.begun.as_nanos()).unwrap_or(0),
+                u64::try_from(operation.started.as_nanos()).unwrap_or(0),
             );
         }
         let applied = self.atms.iter().filter_map(Atm::role);
@@ -317,12 +317,12 @@ impl<'a> World<'a> {
             seed: self.plan.seed,
             atms: self.atms.len(),
             faults: self.faults,
-            failover: self.judge.failover,
+            ownerships: self.checker.ownerships,
             connections: self.connections.acknowledged().count(),
             operations: history.len(),
             applied: applied.map(|role| role.applied).max().unwrap_or(0),
             fingerprint: self.fingerprint,
-            violations: self.judge.found,
+            violations: self.checker.violations,
         }
     }
 }

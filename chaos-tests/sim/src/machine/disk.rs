@@ -32,10 +32,10 @@ type Stored = BTreeMap<(Space, Vec<u8>), Vec<u8>>;
 
 /// A disk. Clones are the same disk; it outlives the process that writes to it.
 #[derive(Clone, Debug)]
-pub(crate) struct Disk(Arc<Mutex<Platters>>);
+pub(crate) struct Disk(Arc<Mutex<DiskState>>);
 
 #[derive(Debug)]
-struct Platters {
+struct DiskState {
     /// As a reader sees it.
     records: Stored,
     /// As it is found after a crash, but for what the crash spares of `unsynced`.
@@ -48,7 +48,7 @@ struct Platters {
 impl Disk {
     /// An empty disk.
     pub(crate) fn new(seed: u64) -> Self {
-        Self(Arc::new(Mutex::new(Platters {
+        Self(Arc::new(Mutex::new(DiskState {
             rng: Pcg64::seed_from_u64(seed),
             records: Stored::new(),
             durable: Stored::new(),
@@ -59,29 +59,29 @@ impl Disk {
 
     /// What is wrong with it from now on.
     pub(crate) fn set_fault(&self, fault: Fault) {
-        self.platters().fault = fault;
+        self.state().fault = fault;
     }
 
     /// Its process has died or its host lost power: of what was written and not synced, only the first few batches are found.
     pub(crate) fn crashed(&self) {
-        let mut platters = self.platters();
-        let unsynced = std::mem::take(&mut platters.unsynced);
-        let spared = platters.rng.random_range(0..=unsynced.len());
+        let mut state = self.state();
+        let unsynced = std::mem::take(&mut state.unsynced);
+        let spared = state.rng.random_range(0..=unsynced.len());
         for change in unsynced.into_iter().take(spared) {
-            store(&mut platters.durable, change);
+            store(&mut state.durable, change);
         }
-        platters.records = platters.durable.clone();
+        state.records = state.durable.clone();
     }
 
     /// Nothing is on it any more.
     pub(crate) fn wiped(&self) {
-        let mut platters = self.platters();
-        platters.records.clear();
-        platters.durable.clear();
-        platters.unsynced.clear();
+        let mut state = self.state();
+        state.records.clear();
+        state.durable.clear();
+        state.unsynced.clear();
     }
 
-    fn platters(&self) -> MutexGuard<'_, Platters> {
+    fn state(&self) -> MutexGuard<'_, DiskState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -97,34 +97,34 @@ fn store(records: &mut Stored, changes: Vec<Change>) {
 
 impl LogDisk for Disk {
     fn meta(&self, key: &str) -> io::Result<Option<Vec<u8>>> {
-        let platters = self.platters();
-        Ok(platters.records.get(&(Space::Meta, key.into())).cloned())
+        let state = self.state();
+        Ok(state.records.get(&(Space::Meta, key.into())).cloned())
     }
 
     fn log_from(&self, key: [u8; 8]) -> Records<'_> {
-        let platters = self.platters();
+        let state = self.state();
         let range = (Space::Log, key.to_vec())..(Space::Meta, Vec::new());
-        let found: Vec<_> = platters
+        let violations: Vec<_> = state
             .records
             .range(range)
             .map(|((_, key), value)| Ok((key.clone(), value.clone())))
             .collect();
-        Box::new(found.into_iter())
+        Box::new(violations.into_iter())
     }
 
     fn commit(&self, changes: Vec<Change>, sync: bool) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(async move {
             // A crash finds the change written and not yet acknowledged, or not written at all.
-            let (before, after) = self.platters().delays();
+            let (before, after) = self.state().delays();
             tokio::time::sleep(before).await;
-            let written = self.platters().write(changes, sync);
+            let written = self.state().write(changes, sync);
             tokio::time::sleep(after).await;
             written
         })
     }
 }
 
-impl Platters {
+impl DiskState {
     /// How long the next batch takes before it is written, and how long until it is acknowledged after that.
     fn delays(&mut self) -> (Duration, Duration) {
         let most = match self.fault {

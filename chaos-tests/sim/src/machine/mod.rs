@@ -1,9 +1,9 @@
 //! A simulated machine, as an ATM sees it: the other side of the seam [`node::Host`].
 
-mod cable;
 mod clock;
 mod disk;
 mod net;
+mod port;
 
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -23,10 +23,10 @@ use rand::prelude::*;
 use rand_pcg::Pcg64;
 use tonic::transport::{Channel, Endpoint};
 
-pub(crate) use cable::Cable;
 pub(crate) use clock::Clock;
 pub(crate) use disk::{Disk, Fault as DiskFault};
 pub(crate) use net::connect;
+pub(crate) use port::SimPort;
 
 /// How often the engine looks, as it does after each frame on a real host.
 const ENGINE_STEP: Duration = Duration::from_millis(1);
@@ -46,7 +46,7 @@ pub(crate) struct Machine {
     /// The disk its log is on.
     pub(crate) disk: Disk,
     /// Its interfaces and their cables: one to the clients, one to the private network.
-    ifaces: [(Interface, Cable); IFACES],
+    ifaces: [(Interface, SimPort); IFACES],
     directory: PathBuf,
     rng: Mutex<Pcg64>,
     atm: Mutex<Option<AtmView>>,
@@ -77,7 +77,7 @@ impl Machine {
             name,
             clock,
             disk: Disk::new(seed ^ 0xd15c),
-            ifaces: interfaces.map(|interface| (interface, Cable::new(clock))),
+            ifaces: interfaces.map(|interface| (interface, SimPort::new(clock))),
             directory,
             rng: Mutex::new(Pcg64::seed_from_u64(seed)),
             atm: Mutex::default(),
@@ -105,20 +105,20 @@ impl Machine {
     pub(crate) fn crashed(&self) {
         *lock(&self.atm) = None;
         self.disk.crashed();
-        for (_, cable) in &self.ifaces {
-            cable.clear();
+        for (_, port) in &self.ifaces {
+            port.clear();
         }
     }
 
     /// The cable of an interface.
-    pub(crate) fn cable(&self, iface: usize) -> &Cable {
+    pub(crate) fn port(&self, iface: usize) -> &SimPort {
         &self.ifaces[iface].1
     }
 
     /// Its engine gets no processor while it is stalled: frames and messages wait for it.
     pub(crate) fn stall(&self, stalled: bool) {
-        for (_, cable) in &self.ifaces {
-            cable.stall(stalled);
+        for (_, port) in &self.ifaces {
+            port.stall(stalled);
         }
     }
 
@@ -142,7 +142,7 @@ impl Host for Machine {
     }
 
     fn addresses(&self) -> Vec<IpAddr> {
-        let own = |(interface, _): &(Interface, Cable)| interface.address.into();
+        let own = |(interface, _): &(Interface, SimPort)| interface.address.into();
         self.ifaces.iter().map(own).collect()
     }
 
@@ -217,9 +217,9 @@ impl Host for Machine {
         config: EngineConfig,
         lease: Arc<LeaseCell>,
     ) -> Result<(Handle, Events), StartError> {
-        let cables = self.ifaces.each_ref().map(|(_, cable)| cable.clone());
-        let ifaces = self.ifaces.clone().map(|(interface, cable)| {
-            let port: Arc<dyn Port> = Arc::new(cable);
+        let ports = self.ifaces.each_ref().map(|(_, port)| port.clone());
+        let ifaces = self.ifaces.clone().map(|(interface, port)| {
+            let port: Arc<dyn Port> = Arc::new(port);
             (interface, port)
         });
         let (handle, events, mut stepper) =
@@ -227,9 +227,9 @@ impl Host for Machine {
         tokio::spawn(async move {
             let mut works = true;
             while works {
-                if cables.iter().any(Cable::stalled) {
+                if ports.iter().any(SimPort::stalled) {
                     stepper.receive();
-                } else if cables.iter().any(Cable::has_frames) || stepper.is_due() {
+                } else if ports.iter().any(SimPort::has_frames) || stepper.is_due() {
                     works = stepper.step();
                 }
                 tokio::time::sleep(ENGINE_STEP).await;

@@ -25,33 +25,37 @@ pub(crate) fn connect(endpoint: &Endpoint) -> Channel {
 }
 
 /// An address that was taken, and who everybody is that connects there.
-struct Taken(TcpListener, fn(SocketAddr) -> Caller);
+struct SimListener(TcpListener, fn(SocketAddr) -> Caller);
 
 /// Takes an address for other hosts, of which a simulated one knows the address.
 pub(super) async fn listen(address: SocketAddr) -> io::Result<Box<dyn Listener>> {
-    take(address, |from| Caller::Host(from.ip())).await
+    bind(address, |from| Caller::Host(from.ip())).await
 }
 
 /// Takes an address in place of the socket for administrators.
 pub(super) async fn listen_here(address: SocketAddr) -> io::Result<Box<dyn Listener>> {
-    take(address, |_| Caller::User("operator".to_owned())).await
+    bind(address, |_| Caller::User("operator".to_owned())).await
 }
 
-async fn take(address: SocketAddr, who: fn(SocketAddr) -> Caller) -> io::Result<Box<dyn Listener>> {
-    let taken: Box<dyn Listener> = Box::new(Taken(TcpListener::bind(address).await?, who));
-    Ok(taken)
+async fn bind(
+    address: SocketAddr,
+    identify: fn(SocketAddr) -> Caller,
+) -> io::Result<Box<dyn Listener>> {
+    let listener: Box<dyn Listener> =
+        Box::new(SimListener(TcpListener::bind(address).await?, identify));
+    Ok(listener)
 }
 
-impl Listener for Taken {
+impl Listener for SimListener {
     fn serve(
         self: Box<Self>,
         services: Router,
     ) -> BoxFuture<'static, Result<(), tonic::transport::Error>> {
-        let incoming = stream::unfold(*self, |taken| async move {
-            let accepted = taken.0.accept().await;
+        let incoming = stream::unfold(*self, |listener| async move {
+            let accepted = listener.0.accept().await;
             let accepted =
-                accepted.map(|(stream, from)| Connection::new(stream, taken.1(from), ()));
-            Some((accepted, taken))
+                accepted.map(|(stream, from)| Connection::new(stream, listener.1(from), ()));
+            Some((accepted, listener))
         });
         Box::pin(services.serve_with_incoming(incoming))
     }

@@ -3,12 +3,12 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::{LATENCY, Undo, World};
+use super::{LATENCY, PendingHeal, World};
 use crate::fault::Fault;
 use crate::machine::{Disk, DiskFault};
 
 impl World<'_> {
-    pub(super) fn begin(&mut self, fault: Fault) {
+    pub(super) fn inject(&mut self, fault: Fault) {
         self.faults += 1;
         if self.plan.verbose {
             eprintln!("{} ms: {fault:?}", self.now_ms);
@@ -99,7 +99,7 @@ impl World<'_> {
                 return;
             }
         };
-        self.undo.push(Undo {
+        self.pending_heals.push(PendingHeal {
             at_ms: self.now_ms + after,
             fault,
         });
@@ -124,14 +124,14 @@ impl World<'_> {
         &self.atms[atm].machine.disk
     }
 
-    pub(super) fn undo_due(&mut self) {
+    pub(super) fn heal_due(&mut self) {
         let now_ms = self.now_ms;
         let (due, later) = self
-            .undo
+            .pending_heals
             .drain(..)
-            .partition(|undo: &Undo| undo.at_ms <= now_ms);
-        self.undo = later;
-        for Undo { fault, .. } in due {
+            .partition(|heal: &PendingHeal| heal.at_ms <= now_ms);
+        self.pending_heals = later;
+        for PendingHeal { fault, .. } in due {
             match fault {
                 Fault::Cut { a, b, .. } => {
                     self.sim.repair(self.atms[a].address, self.atms[b].address)
@@ -190,10 +190,10 @@ impl World<'_> {
 
     /// Nothing is wrong any more.
     pub(super) fn heal(&mut self) {
-        for undo in &mut self.undo {
-            undo.at_ms = 0;
+        for heal in &mut self.pending_heals {
+            heal.at_ms = 0;
         }
-        self.undo_due();
+        self.heal_due();
         for atm in &mut self.atms {
             atm.machine.disk.set_fault(DiskFault::None);
             atm.machine.stall(false);

@@ -5,13 +5,13 @@ use rand::prelude::*;
 use crate::Instant;
 use crate::failover::SuccessorCandidate;
 
-use super::clock::{MS, True};
+use super::checker::Violation;
+use super::clock::{MS, TrueTime};
 use super::event::{Event, Message};
 use super::fault::Planted;
-use super::judge::Violation;
 use super::pick;
 use super::process::{Process, failover};
-use super::raft::{Members, Set, What, node_id};
+use super::raft::{Members, Payload, Set, node_id};
 use super::world::{Group, World};
 
 impl World {
@@ -22,25 +22,25 @@ impl World {
             return Ok(());
         }
         let next = self.now + self.rng.random_range(0..50 * MS);
-        self.queue.put(next, Event::Chaos);
-        let it = self.rng.random_range(0..self.processes.len());
+        self.queue.push(next, Event::Chaos);
+        let target = self.rng.random_range(0..self.processes.len());
         match self.rng.random_range(0..100) {
-            0..20 => self.if_running(it, Self::stand),
+            0..20 => self.if_running(target, Self::campaign),
             20..30 => self.switchover(),
-            30..36 => self.leader(|world, me| {
+            30..36 => self.on_leader(|world, me| {
                 world.transfer(me);
                 Ok(())
             }),
             36..44 => {
-                self.kill(it, 40 * MS);
+                self.kill(target, 40 * MS);
                 Ok(())
             }
             44..54 => {
-                self.pause(it);
+                self.pause(target);
                 Ok(())
             }
             54..66 => {
-                self.cut_links(it);
+                self.cut_links(target);
                 Ok(())
             }
             66..72 => {
@@ -48,7 +48,7 @@ impl World {
                 Ok(())
             }
             72..78 => {
-                self.ambush();
+                self.force_risky_election();
                 Ok(())
             }
             78..86 => {
@@ -58,15 +58,15 @@ impl World {
             86..89 => {
                 // A change of rate: the clock itself goes on from where it is.
                 let now = self.now;
-                self.processes[it].clock.drift(&mut self.rng, now);
+                self.processes[target].clock.drift(&mut self.rng, now);
                 Ok(())
             }
-            89..93 => self.leader(|world, me| {
-                world.processes[me].raft.propose(What::Noise { by: me });
+            89..93 => self.on_leader(|world, me| {
+                world.processes[me].raft.propose(Payload::Noise { by: me });
                 world.send_round(me);
                 world.after_raft(me)
             }),
-            _ => self.leader(Self::change_members),
+            _ => self.on_leader(Self::change_members),
         }
     }
 
@@ -75,12 +75,12 @@ impl World {
         if self.planted == Planted::EndsUnbegunOwnership {
             return self.end_unbegun();
         }
-        let Some(me) = self.running(|process| process.failover.active().is_some()) else {
+        let Some(me) = self.find_running(|process| process.failover.active().is_some()) else {
             return Ok(());
         };
-        let members = (0..self.processes.len()).map(|it| SuccessorCandidate {
-            id: node_id(it),
-            name: it.to_string(),
+        let members = (0..self.processes.len()).map(|target| SuccessorCandidate {
+            id: node_id(target),
+            name: target.to_string(),
             reachable: true,
             matched: None,
             ineligible: None,
@@ -94,10 +94,10 @@ impl World {
             .switchover(Some(to), &members, local)
             .is_ok()
         {
-            self.tally.switchovers += 1;
-            self.tell(|_| format!("{me} begins to hand over"));
+            self.stats.switchovers += 1;
+            self.trace(|_| format!("{me} begins a switchover"));
         }
-        self.go_on(me)
+        self.drive_failover(me)
     }
 
     /// Ends an ownership whose wait is not over, and hands over.
@@ -106,47 +106,47 @@ impl World {
             let timeline = process.failover.timeline();
             timeline.begun > Instant::BOOT && timeline.claimed == Instant::BOOT
         };
-        let Some(me) = self.running(waits) else {
+        let Some(me) = self.find_running(waits) else {
             return Ok(());
         };
         let process = &mut self.processes[me];
         let epoch = process.failover.timeline().epoch;
-        process.keeper.ownership_ended();
+        process.driver.ownership_ended();
         process.failover = failover(me, process.lease);
-        process.raft.propose(What::End { epoch });
+        process.raft.propose(Payload::End { epoch });
         self.send_round(me);
         self.transfer(me);
         self.after_raft(me)
     }
 
-    fn running(&self, is_it: impl Fn(&Process) -> bool) -> Option<usize> {
+    fn find_running(&self, predicate: impl Fn(&Process) -> bool) -> Option<usize> {
         let runs = |process: &Process| process.is_up && process.paused_until <= self.now;
         let mut processes = self.processes.iter();
-        processes.position(|process| runs(process) && is_it(process))
+        processes.position(|process| runs(process) && predicate(process))
     }
 
-    fn kill(&mut self, it: usize, longest: True) {
-        if self.processes[it].is_up {
-            self.tell(|_| format!("{it} dies"));
-            self.processes[it].kill();
-            self.tally.restarts += 1;
+    fn kill(&mut self, target: usize, longest: TrueTime) {
+        if self.processes[target].is_up {
+            self.trace(|_| format!("{target} dies"));
+            self.processes[target].kill();
+            self.stats.restarts += 1;
             let at = self.now + self.rng.random_range(0..longest);
-            self.queue.put(at, Event::Start(it));
+            self.queue.push(at, Event::Start(target));
         }
     }
 
-    pub(crate) fn start(&mut self, it: usize) {
+    pub(crate) fn start(&mut self, target: usize) {
         let now = self.now;
-        self.tell(|_| format!("{it} starts again"));
-        self.processes[it].start(&mut self.rng, now);
-        self.tick(it);
+        self.trace(|_| format!("{target} starts again"));
+        self.processes[target].start(&mut self.rng, now);
+        self.tick(target);
     }
 
     /// SIGSTOP: nothing runs, messages queue up; what the packet path was promised stands.
-    fn pause(&mut self, it: usize) {
+    fn pause(&mut self, target: usize) {
         let until = self.now + self.rng.random_range(0..250 * MS);
-        self.tell(|_| format!("{it} is stopped until {} ms", until / MS));
-        self.processes[it].paused_until = until;
+        self.trace(|_| format!("{target} is stopped until {} ms", until / MS));
+        self.processes[target].paused_until = until;
     }
 
     /// Two halves that do not hear each other, and somebody who wants to lead.
@@ -157,8 +157,8 @@ impl World {
                 0b1, 0b10, 0b100, 0b11, 0b101, 0b110, 0b1001, 0b1_0001, 0b1_1000,
             ],
         );
-        let it = self.rng.random_range(0..self.processes.len());
-        self.strike(half, it);
+        let target = self.rng.random_range(0..self.processes.len());
+        self.split_and_campaign(half, target);
     }
 
     fn split_off(&mut self, half: Set) {
@@ -169,22 +169,24 @@ impl World {
 
     /// An election just when it hurts: by voters who lost their memory and cannot hear the leader, or, a while after its
     /// successor heard it last, by the leader's own vote.
-    fn ambush(&mut self) {
-        let Some(leader) = self.leading() else { return };
+    fn force_risky_election(&mut self) {
+        let Some(leader) = self.find_leader() else {
+            return;
+        };
         let others: Vec<usize> = (0..self.processes.len())
-            .filter(|it| *it != leader)
+            .filter(|target| *target != leader)
             .collect();
         if others.is_empty() {
             return;
         }
         let successor = pick(&mut self.rng, &others);
         if self.rng.random_ratio(50, 100) {
-            for it in others {
+            for target in others {
                 if self.rng.random_ratio(70, 100) {
-                    self.kill(it, MS);
+                    self.kill(target, MS);
                 }
             }
-            self.strike(1 << leader, successor);
+            self.split_and_campaign(1 << leader, successor);
         } else {
             let mut half = 1 << leader | 1 << successor;
             if self.processes.len() > 3 {
@@ -192,48 +194,49 @@ impl World {
             }
             self.cut[leader] |= 1 << successor;
             let at = self.now + 20 * MS + self.rng.random_range(0..80 * MS);
-            self.queue.put(at, Event::Strike { half, successor });
+            self.queue
+                .push(at, Event::SplitAndCampaign { half, successor });
         }
     }
 
     /// Splits the processes in two; somebody wants to lead.
-    pub(crate) fn strike(&mut self, half: Set, successor: usize) {
+    pub(crate) fn split_and_campaign(&mut self, half: Set, successor: usize) {
         if self.is_healed() {
             return;
         }
         self.split_off(half);
-        self.ask_to_stand(successor);
+        self.schedule_campaign(successor);
     }
 
-    fn ask_to_stand(&mut self, it: usize) {
+    fn schedule_campaign(&mut self, target: usize) {
         let at = self.now + self.rng.random_range(0..20 * MS);
-        let message = Message::Stand;
-        self.queue.put(
+        let message = Message::TimeoutNow;
+        self.queue.push(
             at,
             Event::Arrive {
-                from: it,
-                from_of: 0,
-                to: it,
-                of: None,
+                from: target,
+                from_incarnation: 0,
+                to: target,
+                to_incarnation: None,
                 message,
             },
         );
     }
 
     /// One direction, both directions, or nothing in or out at all.
-    fn cut_links(&mut self, it: usize) {
+    fn cut_links(&mut self, target: usize) {
         let other = self.rng.random_range(0..self.processes.len());
         match self.rng.random_range(0..4) {
-            0 => self.cut[it] |= 1 << other,
+            0 => self.cut[target] |= 1 << other,
             1 => {
-                self.cut[it] |= 1 << other;
-                self.cut[other] |= 1 << it;
+                self.cut[target] |= 1 << other;
+                self.cut[other] |= 1 << target;
             }
-            2 => self.cut[it] = u8::MAX,
+            2 => self.cut[target] = u8::MAX,
             _ => {
-                self.cut[it] = u8::MAX;
+                self.cut[target] = u8::MAX;
                 for from in &mut self.cut {
-                    *from |= 1 << it;
+                    *from |= 1 << target;
                 }
             }
         }
@@ -263,30 +266,30 @@ impl World {
         if next == members {
             return Ok(());
         }
-        self.tally.changes += 1;
-        self.tell(|_| format!("{me} changes the members to {next:?}"));
-        self.processes[me].raft.propose(What::Members(next));
+        self.stats.changes += 1;
+        self.trace(|_| format!("{me} changes the members to {next:?}"));
+        self.processes[me].raft.propose(Payload::Members(next));
         self.processes[me].follow_members();
         self.send_round(me);
         if members.is_joint() && self.rng.random_ratio(30, 100) {
             // Those who leave hear nothing more of those who stay.
-            let it = self.rng.random_range(0..self.processes.len());
-            self.strike(members.old & !members.new | 1 << me, it);
+            let target = self.rng.random_range(0..self.processes.len());
+            self.split_and_campaign(members.old & !members.new | 1 << me, target);
         }
         self.after_raft(me)
     }
 
-    fn leading(&self) -> Option<usize> {
+    fn find_leader(&self) -> Option<usize> {
         self.processes
             .iter()
             .position(|process| process.raft.leads().is_some())
     }
 
-    fn leader(
+    fn on_leader(
         &mut self,
         act: impl Fn(&mut Self, usize) -> Result<(), Violation>,
     ) -> Result<(), Violation> {
-        match self.leading() {
+        match self.find_leader() {
             Some(me) => self.if_running(me, act),
             None => Ok(()),
         }

@@ -7,16 +7,16 @@ use crate::Instant;
 use crate::lease::CLOCK_RATE_ERROR_PERCENT;
 
 /// True time in nanoseconds since the start of the run. No process ever sees it.
-pub(crate) type True = u64;
+pub(crate) type TrueTime = u64;
 
-pub(crate) const MS: True = 1_000_000;
+pub(crate) const MS: TrueTime = 1_000_000;
 
 const MILLION: u64 = 1_000_000;
 /// The largest error of a rate, in millionths.
 const ERROR: u64 = CLOCK_RATE_ERROR_PERCENT as u64 * MILLION / 100;
 
 pub(crate) struct Clock {
-    since: True,
+    since: TrueTime,
     read_then: u64,
     /// Local nanoseconds per million true ones.
     rate: u64,
@@ -24,7 +24,7 @@ pub(crate) struct Clock {
 
 impl Clock {
     /// A host that booted at `now`, or long before.
-    pub(crate) fn boot(rng: &mut Pcg64, now: True, just_now: bool) -> Self {
+    pub(crate) fn boot(rng: &mut Pcg64, now: TrueTime, just_now: bool) -> Self {
         let read_then = if just_now {
             rng.random_range(0..5 * MS)
         } else {
@@ -38,18 +38,18 @@ impl Clock {
     }
 
     /// From now on the clock runs at another rate; what it has counted stays.
-    pub(crate) fn drift(&mut self, rng: &mut Pcg64, now: True) {
+    pub(crate) fn drift(&mut self, rng: &mut Pcg64, now: TrueTime) {
         self.read_then = self.read(now).as_nanos();
         self.since = now;
         self.rate = rate(rng);
     }
 
-    pub(crate) fn read(&self, now: True) -> Instant {
+    pub(crate) fn read(&self, now: TrueTime) -> Instant {
         Instant::from_nanos(self.read_then + (now - self.since) * self.rate / MILLION)
     }
 
     /// The first true instant at which the clock reads `at` or more, if its rate stays what it is; not before `now`.
-    pub(crate) fn when(&self, at: Instant, now: True) -> True {
+    pub(crate) fn when(&self, at: Instant, now: TrueTime) -> TrueTime {
         let ahead = at.as_nanos().saturating_sub(self.read_then);
         (self.since + (ahead * MILLION).div_ceil(self.rate)).max(now)
     }

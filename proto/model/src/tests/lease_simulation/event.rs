@@ -8,8 +8,8 @@ use crate::Instant;
 use crate::failover::ActionResult;
 use crate::lease::Term;
 
-use super::clock::True;
-use super::raft::{Append, Set, VoteRequest, What};
+use super::clock::TrueTime;
+use super::raft::{Append, Payload, Set, VoteRequest};
 
 /// Between two processes.
 #[derive(Clone, Debug)]
@@ -30,25 +30,29 @@ pub(crate) enum Message {
         matched: usize,
     },
     /// Leadership transfer: stand for election at once.
-    Stand,
+    TimeoutNow,
     /// Asks the leader to append an entry.
-    Propose(What),
+    Propose(Payload),
 }
 
 /// Something a process comes to only after a while, whatever else happens in between.
 #[derive(Clone, Debug)]
-pub(crate) enum Later {
+pub(crate) enum Deferred {
     /// Raft gets the append, which was stamped when it arrived.
     Append {
         from: usize,
-        of: u32,
+        incarnation: u32,
         append: Append,
         sent: Instant,
     },
     /// The planted late stamp.
     Stamp(Instant),
     /// Raft has granted the vote; the reply leaves.
-    Grant { to: usize, of: u32, term: Term },
+    Grant {
+        to: usize,
+        incarnation: u32,
+        term: Term,
+    },
     /// The lease rules learn of an acknowledged round.
     Acknowledged {
         from: usize,
@@ -56,7 +60,7 @@ pub(crate) enum Later {
         sent: Instant,
     },
     /// The tasks see what Raft's role is by now.
-    Notice,
+    ObserveRole,
     /// What the rules of the ownership asked for is done.
     Done(ActionResult),
     /// What they wait for may be over.
@@ -72,26 +76,26 @@ pub(crate) enum Event {
     /// `of` is the incarnation of the receiver that a reply belongs to; requests reach any.
     Arrive {
         from: usize,
-        from_of: u32,
+        from_incarnation: u32,
         to: usize,
-        of: Option<u32>,
+        to_incarnation: Option<u32>,
         message: Message,
     },
-    Later {
+    Deferred {
         process: usize,
-        of: u32,
-        later: Later,
+        incarnation: u32,
+        deferred: Deferred,
     },
     Start(usize),
-    Strike {
+    SplitAndCampaign {
         half: Set,
         successor: usize,
     },
     Chaos,
 }
 
-struct Due {
-    at: True,
+struct Scheduled {
+    at: TrueTime,
     /// Events of one instant come in the order they were put in.
     order: u64,
     event: Event,
@@ -99,42 +103,44 @@ struct Due {
 
 #[derive(Default)]
 pub(crate) struct Queue {
-    heap: BinaryHeap<Due>,
-    put: u64,
+    heap: BinaryHeap<Scheduled>,
+    pushed: u64,
 }
 
 impl Queue {
-    pub(crate) fn put(&mut self, at: True, event: Event) {
-        self.put += 1;
-        self.heap.push(Due {
+    pub(crate) fn push(&mut self, at: TrueTime, event: Event) {
+        self.pushed += 1;
+        self.heap.push(Scheduled {
             at,
-            order: self.put,
+            order: self.pushed,
             event,
         });
     }
 
-    pub(crate) fn next(&mut self) -> Option<(True, Event)> {
-        self.heap.pop().map(|due| (due.at, due.event))
+    pub(crate) fn pop(&mut self) -> Option<(TrueTime, Event)> {
+        self.heap
+            .pop()
+            .map(|scheduled| (scheduled.at, scheduled.event))
     }
 }
 
-impl Ord for Due {
+impl Ord for Scheduled {
     /// Reversed: the heap's greatest is the earliest.
     fn cmp(&self, other: &Self) -> Ordering {
         (other.at, other.order).cmp(&(self.at, self.order))
     }
 }
 
-impl PartialOrd for Due {
+impl PartialOrd for Scheduled {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl PartialEq for Due {
+impl PartialEq for Scheduled {
     fn eq(&self, other: &Self) -> bool {
         self.cmp(other) == Ordering::Equal
     }
 }
 
-impl Eq for Due {}
+impl Eq for Scheduled {}

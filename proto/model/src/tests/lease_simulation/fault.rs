@@ -32,7 +32,7 @@ pub(crate) enum Planted {
     /// A winner waits, but speaks without having applied the beginning of its epoch.
     NoCatchUpBarrier,
     /// An ownership that ended in order is over for the log alone: the packet path keeps its lease.
-    EndsWithoutSilence,
+    EndsWithoutFencing,
     /// Virtual hosts are spread over the ATMs without this rule.
     Without(Rule),
 }

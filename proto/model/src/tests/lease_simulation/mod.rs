@@ -4,11 +4,11 @@
 //! `LEASE_SEED=n` replays one run and tells its story (with `--nocapture`), `LEASE_RUNS=n` asks for another number of runs.
 
 mod chaos;
+mod checker;
 mod clock;
 mod event;
 mod fault;
-mod judge;
-mod keeper;
+mod lease_driver;
 mod ownership;
 mod process;
 mod raft;
@@ -19,10 +19,10 @@ mod world;
 use rand::prelude::*;
 use rand_pcg::Pcg64;
 
+use checker::Violation;
 use clock::MS;
 use fault::{Planted, Rule};
-use judge::Violation;
-use world::{Group, Tally, World};
+use world::{Group, Stats, World};
 
 const FIXED: &[Group] = &[Group::Three, Group::Three, Group::Five];
 const CHANGING: &[Group] = &[Group::Changing, Group::Changing, Group::One];
@@ -31,21 +31,21 @@ const ALL: &[Group] = &[Group::Three, Group::Changing, Group::Five];
 
 #[test]
 fn single_owner_in_fixed_groups() {
-    let tally = hold("single_owner_in_fixed_groups", FIXED, 15_000);
-    assert!(tally.switchovers > 0 && tally.restarts > 0);
+    let stats = run_seeds("single_owner_in_fixed_groups", FIXED, 15_000);
+    assert!(stats.switchovers > 0 && stats.restarts > 0);
 }
 
 #[test]
 fn single_owner_in_changing_groups_and_alone() {
-    let tally = hold("single_owner_in_changing_groups_and_alone", CHANGING, 7_500);
-    assert!(tally.changes > 0);
+    let stats = run_seeds("single_owner_in_changing_groups_and_alone", CHANGING, 7_500);
+    assert!(stats.changes > 0);
 }
 
 #[test]
 fn several_active_atms_keep_the_promises() {
-    let replayed = number("LEASE_SEED");
-    let runs = number("LEASE_RUNS").unwrap_or(500);
-    let (mut sum, mut several) = (Tally::default(), 0);
+    let replayed = env_number("LEASE_SEED");
+    let runs = env_number("LEASE_RUNS").unwrap_or(500);
+    let (mut sum, mut several) = (Stats::default(), 0);
     for seed in replayed.map_or(1..=runs, |seed| seed..=seed) {
         let world = World::new(
             seed,
@@ -54,15 +54,15 @@ fn several_active_atms_keep_the_promises() {
             replayed.is_some(),
         );
         let outcome = world.spread_hosts().run();
-        let tally = outcome.unwrap_or_else(|violation| panic!("LEASE_SEED={seed}: {violation}"));
-        several += u64::from(tally.most_active > 1);
-        sum.add(tally);
+        let stats = outcome.unwrap_or_else(|violation| panic!("LEASE_SEED={seed}: {violation}"));
+        several += u64::from(stats.most_active > 1);
+        sum.add(stats);
     }
     println!("several ATMs were active at once in {several} runs: {sum:?}");
     if replayed.is_none() {
         assert!(several > runs / 2 && sum.most_active == 3);
         assert!(sum.moves > runs && sum.inherited as u64 > runs);
-        assert!(sum.claims > runs && sum.restarts > runs && sum.changes > 0);
+        assert!(sum.ownerships > runs && sum.restarts > runs && sum.changes > 0);
     }
 }
 
@@ -82,7 +82,7 @@ fn several_active_atms_need_every_rule() {
         (Rule::RecordOrder, "P2:"),
         (Rule::CatchUpBarrier, "P3:"),
     ] {
-        let found = (1..=2_000).any(|seed| {
+        let detected = (1..=2_000).any(|seed| {
             let world = World::new(seed, group_of(seed, ALL), Planted::Without(rule), false);
             let Err(violation) = world.spread_hosts().run() else {
                 return false;
@@ -90,16 +90,16 @@ fn several_active_atms_need_every_rule() {
             println!("without {rule:?}: seed {seed}: {violation}");
             violation.to_string().starts_with(promise)
         });
-        assert!(found, "{promise} holds without {rule:?}");
+        assert!(detected, "{promise} holds without {rule:?}");
     }
 }
 
 /// Runs that must all hold; says what they came to.
-fn hold(test: &str, groups: &[Group], runs: u64) -> Tally {
-    let replayed = number("LEASE_SEED");
-    let runs = number("LEASE_RUNS").unwrap_or(runs);
+fn run_seeds(test: &str, groups: &[Group], runs: u64) -> Stats {
+    let replayed = env_number("LEASE_SEED");
+    let runs = env_number("LEASE_RUNS").unwrap_or(runs);
     let seeds = replayed.map_or(1..=runs, |seed| seed..=seed);
-    let mut sum = Tally::default();
+    let mut sum = Stats::default();
     let mut slowest = 0;
     for seed in seeds {
         match World::new(
@@ -110,20 +110,20 @@ fn hold(test: &str, groups: &[Group], runs: u64) -> Tally {
         )
         .run()
         {
-            Ok(tally) => {
-                slowest = slowest.max(tally.healed_in);
-                sum.add(tally);
+            Ok(stats) => {
+                slowest = slowest.max(stats.healed_in);
+                sum.add(stats);
             }
             Err(violation) => {
                 panic!("LEASE_SEED={seed} cargo test -p model {test} -- --nocapture: {violation}")
             }
         }
     }
-    let mean = sum.waited as f64 / sum.claims.max(1) as f64 / MS as f64;
+    let mean = sum.waited as f64 / sum.ownerships.max(1) as f64 / MS as f64;
     println!(
         "{test}: {runs} runs, {} ownerships, {} switchovers, {} restarts, {} membership changes; \
-         mean time from winning to speaking {mean:.1} ms, slowest recovery after the last fault {} ms",
-        sum.claims,
+         mean time from election to forwarding {mean:.1} ms, slowest recovery after the last fault {} ms",
+        sum.ownerships,
         sum.switchovers,
         sum.restarts,
         sum.changes,
@@ -133,7 +133,7 @@ fn hold(test: &str, groups: &[Group], runs: u64) -> Tally {
 }
 
 /// The simulation is worth something only if it finds rules that are wrong, and for the right reason.
-fn must_find(planted: Planted, groups: &[Group], runs: u64) {
+fn assert_detected(planted: Planted, groups: &[Group], runs: u64) {
     for seed in 1..=runs {
         let Err(violation) = World::new(seed, group_of(seed, groups), planted, false).run() else {
             continue;
@@ -149,7 +149,7 @@ fn must_find(planted: Planted, groups: &[Group], runs: u64) {
             | Violation::TwoHolders(_)
             | Violation::LostConnection { .. }
             | Violation::MissingRecord { .. }
-            | Violation::Silence(_) => false,
+            | Violation::NoOwner(_) => false,
         };
         assert!(expected, "{planted:?}, seed {seed}: {violation}");
         return;
@@ -157,17 +157,17 @@ fn must_find(planted: Planted, groups: &[Group], runs: u64) {
     panic!("{planted:?} goes unnoticed in {runs} runs");
 }
 
-macro_rules! found {
+macro_rules! detected {
     ($($name:ident: $planted:ident, $groups:ident, $runs:expr;)*) => {
         $(#[test]
         fn $name() {
-            must_find(Planted::$planted, $groups, $runs);
+            assert_detected(Planted::$planted, $groups, $runs);
         })*
     };
 }
 
 // Bounds: some ten times the runs that each takes.
-found! {
+detected! {
     appends_left_out_of_the_age_are_found: NoAppendStamp, ALL, 20_000;
     own_lease_left_out_of_the_age_is_found: NoOwnLease, ALL, 20_000;
     start_left_out_of_the_age_is_found: NoStart, ALL, 20_000;
@@ -181,12 +181,12 @@ found! {
     the_end_of_an_unbegun_ownership_is_found: EndsUnbegunOwnership, ALL, 20_000;
     voters_of_an_older_membership_are_found: OldVoters, MEMBERS, 20_000;
     a_missing_catch_up_barrier_is_found: NoCatchUpBarrier, ALL, 20_000;
-    an_end_without_silence_is_found: EndsWithoutSilence, ALL, 20_000;
+    an_end_without_fencing_is_found: EndsWithoutFencing, ALL, 20_000;
 }
 
-impl Tally {
+impl Stats {
     fn add(&mut self, other: Self) {
-        self.claims += other.claims;
+        self.ownerships += other.ownerships;
         self.waited += other.waited;
         self.switchovers += other.switchovers;
         self.restarts += other.restarts;
@@ -205,7 +205,7 @@ fn pick<T: Copy>(rng: &mut Pcg64, values: &[T]) -> T {
     *values.choose(rng).expect("at least one value")
 }
 
-fn number(variable: &str) -> Option<u64> {
+fn env_number(variable: &str) -> Option<u64> {
     #[expect(
         clippy::disallowed_methods,
         reason = "a test may be told which seed to replay"

@@ -10,15 +10,15 @@ use crate::failover::{Action, ActionResult};
 use crate::ids::Epoch;
 use crate::lease::Term;
 
-use super::clock::{MS, True};
-use super::event::{Event, Later, Message};
+use super::checker::Violation;
+use super::clock::{MS, TrueTime};
+use super::event::{Deferred, Event, Message};
 use super::fault::Planted;
-use super::judge::Violation;
-use super::raft::{What, node_id};
+use super::raft::{Payload, node_id};
 use super::world::World;
 
 /// A lease published this long after the last fault owes nothing to what was under way.
-const HEALED_AFTER: True = 200 * MS;
+const HEALED_AFTER: TrueTime = 200 * MS;
 
 /// What the rules must be told before they are asked for the next step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,20 +37,22 @@ pub(crate) enum Awaited {
 
 impl World {
     /// The tasks learn what Raft's role is.
-    pub(crate) fn notice(&mut self, me: usize) -> Result<(), Violation> {
+    pub(crate) fn observe_role(&mut self, me: usize) -> Result<(), Violation> {
         let process = &mut self.processes[me];
-        process.told = process.raft.leads();
+        process.observed_term = process.raft.leads();
         match process.awaited {
             // Raft answers whoever waits when it leads no more.
-            Awaited::Entry { term, .. } if process.told != Some(term) => self.not_committed(me),
+            Awaited::Entry { term, .. } if process.observed_term != Some(term) => {
+                self.not_committed(me)
+            }
             Awaited::Nothing | Awaited::Time | Awaited::Entry { .. } | Awaited::Successor(..) => {
-                self.go_on(me)
+                self.drive_failover(me)
             }
         }
     }
 
     /// Does what the rules say next, until there is something to wait for.
-    pub(crate) fn go_on(&mut self, me: usize) -> Result<(), Violation> {
+    pub(crate) fn drive_failover(&mut self, me: usize) -> Result<(), Violation> {
         while self.processes[me].awaited == Awaited::Nothing {
             let process = &mut self.processes[me];
             let local = process.now(self.now);
@@ -60,12 +62,12 @@ impl World {
                     self.wake_at(me, until);
                     return Ok(());
                 }
-                Action::Elected(term) => process.keeper.elected(term, local),
-                Action::Deposed(_) => process.keeper.deposed(),
+                Action::Elected(term) => process.driver.elected(term, local),
+                Action::Deposed(_) => process.driver.deposed(),
                 Action::Propose(control) => return self.propose(me, &control),
-                Action::Barrier => return self.in_a_while(me, ActionResult::BarrierPassed(true)),
+                Action::Barrier => return self.complete_later(me, ActionResult::BarrierPassed(true)),
                 Action::QueryLeaseWait { term, longest } => {
-                    let until = process.keeper.wait_until(term, longest, local);
+                    let until = process.driver.wait_until(term, longest, local);
                     process
                         .failover
                         .complete(ActionResult::LeaseWait(until), local);
@@ -75,32 +77,32 @@ impl World {
                     epoch,
                     length,
                 } => {
-                    process.keeper.ownership_begun(term, epoch, length, local);
-                    self.judge.claims(me, term, process.applied)?;
-                    self.tell(|_| format!("{me} may speak in epoch {epoch}, term {term}"));
-                    self.check_voice(me)?;
+                    process.driver.ownership_begun(term, epoch, length, local);
+                    self.checker.check_barrier(me, term, process.applied)?;
+                    self.trace(|_| format!("{me} may forward in epoch {epoch}, term {term}"));
+                    self.check_lease(me)?;
                 }
                 Action::StopForwarding(_) => {
-                    process.keeper.ownership_ended();
-                    return self.in_a_while(me, ActionResult::Stopped);
+                    process.driver.ownership_ended();
+                    return self.complete_later(me, ActionResult::Stopped);
                 }
-                Action::CatchUp(..) => return self.in_a_while(me, ActionResult::CaughtUp(true)),
+                Action::CatchUp(..) => return self.complete_later(me, ActionResult::CaughtUp(true)),
                 Action::Transfer(to) => {
                     process
                         .failover
                         .complete(ActionResult::Transferred(Ok(())), local);
                     let to = (0..self.processes.len()).find(|it| node_id(*it) == to);
                     if let Some(to) = to {
-                        self.send(me, to, None, Message::Stand);
+                        self.send(me, to, None, Message::TimeoutNow);
                     }
                 }
                 Action::AwaitSuccessor(epoch, deadline) => {
                     process.awaited = Awaited::Successor(epoch, deadline);
                     self.wake_at(me, deadline);
-                    return self.look_for_successor(me);
+                    return self.check_successor(me);
                 }
                 Action::Respond(outcome) => {
-                    self.tell(|_| format!("{me} has handed over: {outcome:?}"));
+                    self.trace(|_| format!("{me} has switched over: {outcome:?}"));
                 }
                 Action::ProposeConfig | Action::FindSuccessor => {
                     unreachable!("there is a configuration, and no disk stalls")
@@ -115,22 +117,22 @@ impl World {
         let process = &mut self.processes[me];
         process.awaited = Awaited::Nothing;
         process.failover.complete(done, process.now(self.now));
-        self.go_on(me)
+        self.drive_failover(me)
     }
 
     /// What was proposed may be committed later all the same.
     pub(crate) fn not_committed(&mut self, me: usize) -> Result<(), Violation> {
-        self.done(me, ActionResult::Proposed(Err("nobody knows".to_owned())))
+        self.done(me, ActionResult::Proposed(Err("outcome unknown".to_owned())))
     }
 
-    fn in_a_while(&mut self, me: usize, done: ActionResult) -> Result<(), Violation> {
+    fn complete_later(&mut self, me: usize, done: ActionResult) -> Result<(), Violation> {
         self.processes[me].awaited = Awaited::Time;
-        self.soon(me, Later::Done(done))
+        self.run_or_defer(me, Deferred::Done(done))
     }
 
     fn propose(&mut self, me: usize, control: &Control) -> Result<(), Violation> {
         let process = &mut self.processes[me];
-        let what = if let Control::BeginEpoch { lease, .. } = control {
+        let payload = if let Control::BeginEpoch { lease, .. } = control {
             if self.planted == Planted::NoCatchUpBarrier {
                 let begun = Response::EpochBegun {
                     epoch: Epoch(process.latest().0 + 1),
@@ -138,17 +140,17 @@ impl World {
                 };
                 return self.done(me, ActionResult::Proposed(Ok(begun)));
             }
-            What::Begin {
+            Payload::Begin {
                 by: me,
                 lease: *lease,
             }
         } else if let Control::EndEpoch { epoch } = control {
-            What::End { epoch: *epoch }
+            Payload::End { epoch: *epoch }
         } else {
             unreachable!("an ownership does not need {control:?}")
         };
         let term = process.raft.term;
-        let Some(index) = process.raft.propose(what) else {
+        let Some(index) = process.raft.propose(payload) else {
             return self.not_committed(me);
         };
         process.awaited = Awaited::Entry { term, index };
@@ -168,23 +170,23 @@ impl World {
                 self.wake_at(me, deadline);
                 Ok(())
             }
-            Awaited::Nothing | Awaited::Time | Awaited::Entry { .. } => self.go_on(me),
+            Awaited::Nothing | Awaited::Time | Awaited::Entry { .. } => self.drive_failover(me),
         }
     }
 
     fn wake_at(&mut self, me: usize, until: Instant) {
         let process = &self.processes[me];
         let at = process.clock.when(until, self.now + 1);
-        let (of, later) = (process.incarnation, Later::Wake);
-        let event = Event::Later {
+        let (incarnation, deferred) = (process.incarnation, Deferred::Wake);
+        let event = Event::Deferred {
             process: me,
-            of,
-            later,
+            incarnation,
+            deferred,
         };
-        self.queue.put(at, event);
+        self.queue.push(at, event);
     }
 
-    fn look_for_successor(&mut self, me: usize) -> Result<(), Violation> {
+    fn check_successor(&mut self, me: usize) -> Result<(), Violation> {
         let latest = self.processes[me].latest();
         match self.processes[me].awaited {
             Awaited::Successor(epoch, _) if latest > epoch => {
@@ -197,27 +199,28 @@ impl World {
     }
 
     /// The packet path of `me` may have got a new lease.
-    pub(crate) fn check_voice(&mut self, me: usize) -> Result<(), Violation> {
+    pub(crate) fn check_lease(&mut self, me: usize) -> Result<(), Violation> {
         let now = self.now;
         let Some(lease) = self.processes[me]
-            .keeper
-            .speaks(self.processes[me].now(now))
+            .driver
+            .valid_lease(self.processes[me].now(now))
         else {
             return Ok(());
         };
-        let voices = self.processes.iter().filter(|process| process.is_up);
-        let voices = voices
-            .filter_map(|process| Some((process.me, process.keeper.speaks(process.now(now))?)));
-        let before = self.judge.spoken;
-        self.judge.speaks(me, lease, voices)?;
+        let holders = self.processes.iter().filter(|process| process.is_up);
+        let holders = holders.filter_map(|process| {
+            Some((process.me, process.driver.valid_lease(process.now(now))?))
+        });
+        let before = self.checker.latest_epoch;
+        self.checker.check_lease(me, lease, holders)?;
         if lease.epoch != before {
-            self.tell(|_| format!("{me} speaks in epoch {}", lease.epoch));
-            self.tally.claims += 1;
+            self.trace(|_| format!("{me} is active in epoch {}", lease.epoch));
+            self.stats.ownerships += 1;
             let won = self.processes[me].won.map_or(now, |(_, at)| at);
-            self.tally.waited += now - won;
+            self.stats.waited += now - won;
         }
         if now >= self.heal_at + HEALED_AFTER && (!self.spreads || self.serves_all_hosts()) {
-            self.spoke_after_healing = Some(now);
+            self.recovered_at = Some(now);
         }
         Ok(())
     }
@@ -232,9 +235,9 @@ impl World {
             .filter(|ownership| !ownership.ended);
         let last = last.map_or(Duration::ZERO, |ownership| ownership.lease);
         let mut response = process.apply_next();
-        self.judge.committed(index, entry)?;
-        self.judge.applied(index, response.clone())?;
-        if let What::Spread(proposal) = entry.what {
+        self.checker.check_commit(index, entry)?;
+        self.checker.check_response(index, response.clone())?;
+        if let Payload::Spread(proposal) = entry.payload {
             self.apply_proposal(me, proposal)?;
         }
         if let (
@@ -251,8 +254,8 @@ impl World {
         if self.processes[me].awaited == (Awaited::Entry { term, index }) {
             self.done(me, ActionResult::Proposed(Ok(response)))?;
         }
-        self.look_for_successor(me)?;
-        if matches!(entry.what, What::Members(members) if !members.is_joint() && !members.contains(me))
+        self.check_successor(me)?;
+        if matches!(entry.payload, Payload::Members(members) if !members.is_joint() && !members.contains(me))
         {
             // The change that removes this leader is committed.
             self.processes[me].raft.retire();
@@ -264,7 +267,7 @@ impl World {
     pub(crate) fn transfer(&mut self, me: usize) {
         let to = self.rng.random_range(0..self.processes.len());
         if to != me {
-            self.send(me, to, None, Message::Stand);
+            self.send(me, to, None, Message::TimeoutNow);
         }
     }
 }

@@ -12,9 +12,9 @@ use crate::ids::Epoch;
 use crate::lease::Term;
 use crate::state::State;
 
-use super::clock::{Clock, True};
+use super::clock::{Clock, TrueTime};
 use super::fault::Planted;
-use super::keeper::Keeper;
+use super::lease_driver::LeaseDriver;
 use super::ownership::Awaited;
 use super::pick;
 use super::raft::{Members, Raft, node_id};
@@ -26,22 +26,22 @@ pub(crate) struct Process {
     pub(crate) raft: Raft,
     pub(crate) state: State,
     pub(crate) applied: usize,
-    pub(crate) keeper: Keeper,
+    pub(crate) driver: LeaseDriver,
     pub(crate) failover: Failover,
     pub(crate) awaited: Awaited,
     pub(crate) hosts: [VirtualHost; HOSTS],
     /// The term that this process leads as far as its tasks have been told.
-    pub(crate) told: Option<Term>,
+    pub(crate) observed_term: Option<Term>,
     /// The membership the lease rules have been told.
     voters: Members,
     /// How long its lease shall last: files may differ for a while.
     pub(crate) lease: Duration,
     /// The last sign of a leader, and how long to do without.
-    heard: Instant,
-    patience: Duration,
+    last_contact: Instant,
+    election_timeout: Duration,
     /// When this leader won, in true time.
-    pub(crate) won: Option<(Term, True)>,
-    pub(crate) paused_until: True,
+    pub(crate) won: Option<(Term, TrueTime)>,
+    pub(crate) paused_until: TrueTime,
     /// Replies and timers of an earlier incarnation are nobody's.
     pub(crate) incarnation: u32,
     pub(crate) is_up: bool,
@@ -59,15 +59,15 @@ impl Process {
             raft: Raft::new(me, members),
             state: State::default(),
             applied: 0,
-            keeper: Keeper::new(node_id(me), members.voters(), started, planted),
+            driver: LeaseDriver::new(node_id(me), members.voters(), started, planted),
             failover: failover(me, lease),
             awaited: Awaited::Nothing,
             hosts: Default::default(),
-            told: None,
+            observed_term: None,
             voters: members,
             lease,
-            heard: started,
-            patience: patience(rng),
+            last_contact: started,
+            election_timeout: election_timeout(rng),
             won: None,
             paused_until: 0,
             incarnation: 0,
@@ -85,7 +85,7 @@ impl Process {
     }
 
     /// Starts again; after a reboot the clock begins anew.
-    pub(crate) fn start(&mut self, rng: &mut Pcg64, now: True) {
+    pub(crate) fn start(&mut self, rng: &mut Pcg64, now: TrueTime) {
         if rng.random_ratio(30, 100) {
             self.clock = Clock::boot(rng, now, true);
         }
@@ -93,7 +93,7 @@ impl Process {
         self.state = State::default();
         self.applied = 0;
         self.voters = self.raft.members;
-        self.keeper = Keeper::new(
+        self.driver = LeaseDriver::new(
             node_id(self.me),
             self.voters.voters(),
             started,
@@ -102,31 +102,31 @@ impl Process {
         self.failover = failover(self.me, self.lease);
         self.awaited = Awaited::Nothing;
         self.hosts = Default::default();
-        self.told = None;
-        self.heard = started;
+        self.observed_term = None;
+        self.last_contact = started;
         self.won = None;
         self.paused_until = 0;
         self.is_up = true;
     }
 
-    pub(crate) fn now(&self, now: True) -> Instant {
+    pub(crate) fn now(&self, now: TrueTime) -> Instant {
         self.clock.read(now)
     }
 
-    pub(crate) fn hears(&mut self, rng: &mut Pcg64, now: True) {
-        self.heard = self.clock.read(now);
-        self.patience = patience(rng);
+    pub(crate) fn reset_election_timer(&mut self, rng: &mut Pcg64, now: TrueTime) {
+        self.last_contact = self.clock.read(now);
+        self.election_timeout = election_timeout(rng);
     }
 
-    pub(crate) fn has_lost_patience(&self, now: True) -> bool {
-        self.clock.read(now) >= self.heard + self.patience
+    pub(crate) fn election_is_due(&self, now: TrueTime) -> bool {
+        self.clock.read(now) >= self.last_contact + self.election_timeout
     }
 
     /// The lease must never be extended by voters that cannot outvote what Raft may elect next.
     pub(crate) fn follow_members(&mut self) {
         if self.voters != self.raft.members {
             self.voters = self.raft.members;
-            self.keeper.set_voters(self.voters.voters());
+            self.driver.set_voters(self.voters.voters());
         }
     }
 
@@ -142,7 +142,7 @@ impl Process {
     /// What the tasks see of it.
     pub(crate) fn seen(&self) -> Observation {
         Observation {
-            leading: self.told,
+            leading: self.observed_term,
             disk_stalled: false,
             configured: true,
             latest: self.latest(),
@@ -162,6 +162,6 @@ pub(crate) fn failover(me: usize, lease: Duration) -> Failover {
 }
 
 /// Longer than any lease here, as DESIGN has it; much longer now and then, so that somebody wins alone.
-fn patience(rng: &mut Pcg64) -> Duration {
+fn election_timeout(rng: &mut Pcg64) -> Duration {
     Duration::from_millis(150 + rng.random_range(0..200))
 }

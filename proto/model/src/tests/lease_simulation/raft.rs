@@ -58,8 +58,8 @@ impl Members {
     }
 }
 
-const fn is_majority(set: Set, of: Set) -> bool {
-    (set & of).count_ones() * 2 > of.count_ones()
+const fn is_majority(set: Set, voters: Set) -> bool {
+    (set & voters).count_ones() * 2 > voters.count_ones()
 }
 
 pub(crate) const fn node_id(process: usize) -> NodeId {
@@ -69,11 +69,11 @@ pub(crate) const fn node_id(process: usize) -> NodeId {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Entry {
     pub(crate) term: Term,
-    pub(crate) what: What,
+    pub(crate) payload: Payload,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum What {
+pub(crate) enum Payload {
     Begin {
         by: usize,
         lease: Duration,
@@ -92,19 +92,19 @@ pub(crate) enum What {
 impl Entry {
     /// The command that the state applies; `None` for a membership or a virtual host.
     pub(crate) fn command(&self) -> Option<Command> {
-        let control = match self.what {
-            What::Begin { by, lease } => Control::BeginEpoch {
+        let control = match self.payload {
+            Payload::Begin { by, lease } => Control::BeginEpoch {
                 node: node_id(by),
                 name: String::new(),
                 term: self.term,
                 lease,
             },
-            What::End { epoch } => Control::EndEpoch { epoch },
-            What::Noise { by } => Control::Register {
+            Payload::End { epoch } => Control::EndEpoch { epoch },
+            Payload::Noise { by } => Control::Register {
                 node: node_id(by),
                 member: MemberEntry::default(),
             },
-            What::Members(_) | What::Spread(_) => return None,
+            Payload::Members(_) | Payload::Spread(_) => return None,
         };
         Some(Command::Control(control))
     }
@@ -197,7 +197,7 @@ impl Raft {
 
     /// Whether the vote is granted.
     pub(crate) fn vote(&mut self, from: usize, request: VoteRequest) -> bool {
-        self.see(request.term);
+        self.observe_term(request.term);
         let up_to_date = (request.last_term, request.len) >= (self.last_term(), self.log.len());
         if request.term < self.term || !up_to_date || self.voted.is_some_and(|to| to != from) {
             return false;
@@ -234,7 +234,7 @@ impl Raft {
         if append.term < self.term {
             return None;
         }
-        self.see(append.term);
+        self.observe_term(append.term);
         self.role = Role::Follower;
         let matched = append.log.len();
         let same = matched == 0
@@ -259,10 +259,10 @@ impl Raft {
     }
 
     /// The new entry's index. `None`: not the leader.
-    pub(crate) fn propose(&mut self, what: What) -> Option<usize> {
+    pub(crate) fn propose(&mut self, payload: Payload) -> Option<usize> {
         let term = self.leads()?;
-        Rc::make_mut(&mut self.log).push(Entry { term, what });
-        if let What::Members(members) = what {
+        Rc::make_mut(&mut self.log).push(Entry { term, payload });
+        if let Payload::Members(members) = payload {
             self.members = members;
             self.members_at = Some(self.log.len() - 1);
         }
@@ -300,7 +300,7 @@ impl Raft {
         }
     }
 
-    fn see(&mut self, term: Term) {
+    fn observe_term(&mut self, term: Term) {
         if term > self.term {
             self.term = term;
             self.voted = None;
@@ -318,11 +318,12 @@ impl Raft {
             .iter()
             .enumerate()
             .rev()
-            .find_map(|(at, entry)| match entry.what {
-                What::Members(members) => Some((at, members)),
-                What::Begin { .. } | What::End { .. } | What::Noise { .. } | What::Spread(_) => {
-                    None
-                }
+            .find_map(|(at, entry)| match entry.payload {
+                Payload::Members(members) => Some((at, members)),
+                Payload::Begin { .. }
+                | Payload::End { .. }
+                | Payload::Noise { .. }
+                | Payload::Spread(_) => None,
             });
         self.members = found.map_or(self.first_members, |(_, members)| members);
         self.members_at = found.map(|(at, _)| at);

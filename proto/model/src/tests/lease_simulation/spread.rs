@@ -10,11 +10,11 @@ use rand::prelude::*;
 use crate::Instant;
 use crate::lease::lease_wait;
 
+use super::checker::Violation;
 use super::clock::MS;
-use super::event::{Event, Later, Message};
+use super::event::{Deferred, Event, Message};
 use super::fault::{Planted, Rule};
-use super::judge::Violation;
-use super::raft::{Set, What};
+use super::raft::{Payload, Set};
 use super::world::World;
 
 pub(crate) const HOSTS: usize = 3;
@@ -77,7 +77,7 @@ pub(crate) struct VirtualHost {
 struct Ownership {
     epoch: usize,
     wait_until: Instant,
-    gate_passed: bool,
+    barrier_passed: bool,
     last_number: u64,
     /// The record that each held packet waits for, by client.
     held: BTreeMap<u64, Record>,
@@ -88,7 +88,7 @@ impl World {
         self.planted != Planted::Without(rule)
     }
 
-    fn speakers(&self, host: usize) -> Set {
+    fn owners(&self, host: usize) -> Set {
         let running = self.processes.iter().filter(|it| it.is_up);
         running
             .filter(|it| it.now(self.now) < it.hosts[host].deadline)
@@ -96,28 +96,28 @@ impl World {
     }
 
     pub(crate) fn serves_all_hosts(&self) -> bool {
-        (0..HOSTS).all(|host| self.speakers(host) != 0)
+        (0..HOSTS).all(|host| self.owners(host) != 0)
     }
 
     /// Sends a proposal to all who believe that they lead. It may be lost, doubled or overtaken.
     fn submit(&mut self, me: usize, host: usize, epoch: usize, step: Step) {
         for to in 0..self.processes.len() {
             if self.processes[to].raft.leads().is_some() {
-                let what = What::Spread(Proposal { host, epoch, step });
-                self.send(me, to, None, Message::Propose(what));
+                let payload = Payload::Spread(Proposal { host, epoch, step });
+                self.send(me, to, None, Message::Propose(payload));
                 if step == Step::Release {
                     // A copy may outlast the whole move.
                     let (at, message) = (
                         self.now + self.rng.random_range(0..400 * MS),
-                        Message::Propose(what),
+                        Message::Propose(payload),
                     );
-                    self.queue.put(
+                    self.queue.push(
                         at,
                         Event::Arrive {
                             from: me,
-                            from_of: 0,
+                            from_incarnation: 0,
                             to,
-                            of: None,
+                            to_incarnation: None,
                             message,
                         },
                     );
@@ -127,15 +127,15 @@ impl World {
     }
 
     /// Claims, renews or releases a virtual host, once in each heartbeat.
-    pub(crate) fn tend_host(&mut self, me: usize, host: usize) {
+    pub(crate) fn drive_host(&mut self, me: usize, host: usize) {
         let moves = !self.is_healed() && self.rng.random_ratio(MOVE_PERCENT[host], 100);
         let skips_wait = !self.obeys(if moves {
             Rule::WaitBeforeRelease
         } else {
             Rule::Wait
         });
-        let skips_gate = !self.obeys(Rule::CatchUpBarrier);
-        let falls_silent = self.obeys(Rule::SilenceBeforeRelease);
+        let skips_barrier = !self.obeys(Rule::CatchUpBarrier);
+        let fences = self.obeys(Rule::SilenceBeforeRelease);
         let process = &mut self.processes[me];
         // Some of these leases outlast an election.
         let (now, length) = (process.now(self.now), process.lease * 2);
@@ -150,10 +150,10 @@ impl World {
             }
             None => return,
             Some(ownership) if now < ownership.wait_until && !skips_wait => return,
-            Some(ownership) if !ownership.gate_passed && !skips_gate => return,
+            Some(ownership) if !ownership.barrier_passed && !skips_barrier => return,
             Some(_) if moves => {
                 view.ownership = None;
-                if falls_silent {
+                if fences {
                     view.deadline = Instant::BOOT;
                 }
                 Step::Release
@@ -165,15 +165,15 @@ impl World {
 
     /// Every connected client sends a packet, and one more client sends or repeats its SYN.
     pub(crate) fn serve_clients(&mut self, me: usize, host: usize) -> Result<(), Violation> {
-        if self.speakers(host) & 1 << me == 0 {
+        if self.owners(host) & 1 << me == 0 {
             return Ok(());
         }
         let holds = self.obeys(Rule::HoldFirstPacket);
-        let (view, judge) = (
+        let (view, checker) = (
             &mut self.processes[me].hosts[host],
-            &mut self.judge.hosts[host],
+            &mut self.checker.hosts[host],
         );
-        judge.check_connections(me, &view.table)?;
+        checker.check_connections(me, &view.table)?;
         let client = self.now / (200 * MS) + self.rng.random_range(0..2);
         let Some(ownership) = &mut view.ownership else {
             return Ok(());
@@ -197,7 +197,7 @@ impl World {
             ownership.held.insert(client, record);
         } else {
             view.table.insert(client, server);
-            judge.connected.insert(client, server);
+            checker.connected.insert(client, server);
         }
         self.submit(me, host, epoch, Step::Open(record));
         Ok(())
@@ -259,7 +259,7 @@ impl World {
             }
             Step::Open(record) => {
                 view.last_number = record.number;
-                self.judge.hosts[host]
+                self.checker.hosts[host]
                     .recorded
                     .insert(position, record.client);
             }
@@ -268,15 +268,15 @@ impl World {
         }
         view.backlog.push(proposal);
         if view.backlog.len() == 1 {
-            self.later(me, Later::Engine(host));
+            self.defer(me, Deferred::Engine(host));
         }
-        self.tell(|_| format!("{me} applies {proposal:?}"));
+        self.trace(|_| format!("{me} applies {proposal:?}"));
         Ok(())
     }
 
     /// The engine catches up with the state, and sends the packets whose records are committed.
     pub(crate) fn run_engine(&mut self, me: usize, host: usize) {
-        let speaks = self.speakers(host) & 1 << me != 0;
+        let is_owner = self.owners(host) & 1 << me != 0;
         let view = &mut self.processes[me].hosts[host];
         for Proposal { epoch, step, .. } in view.backlog.drain(..) {
             let ownership = view.ownership.as_mut().filter(|it| it.epoch == epoch);
@@ -286,35 +286,39 @@ impl World {
                     ownership.filter(|it| it.held.get(&client) == Some(&record))
                 {
                     ownership.held.remove(&client);
-                    if speaks {
-                        self.judge.hosts[host]
+                    if is_owner {
+                        self.checker.hosts[host]
                             .connected
                             .entry(client)
                             .or_insert(server);
                     }
                 }
             } else if let (Step::Claim { .. }, Some(ownership)) = (step, ownership) {
-                ownership.gate_passed = true;
+                ownership.barrier_passed = true;
             }
         }
     }
 
     /// Judges a renewed lease. No ATM begins to speak at any other instant.
     fn check_holder(&mut self, me: usize, host: usize, epoch: usize) -> Result<(), Violation> {
-        let speakers = self.speakers(host);
-        if speakers & 1 << me == 0 {
+        let owners = self.owners(host);
+        if owners & 1 << me == 0 {
             return Ok(());
         }
-        self.tell(|_| format!("{me} speaks for virtual host {host} in epoch {epoch}"));
-        let judge = &mut self.judge.hosts[host];
-        judge.check_speaker(me, speakers, epoch, &self.processes[me].hosts[host].table)?;
-        if judge.speaker.replace(me).is_some_and(|last| last != me) {
-            self.tally.moves += 1;
-            self.tally.inherited += judge.connected.len();
+        self.trace(|_| format!("{me} owns virtual host {host} in epoch {epoch}"));
+        let checker = &mut self.checker.hosts[host];
+        checker.check_owner(me, owners, epoch, &self.processes[me].hosts[host].table)?;
+        if checker
+            .last_owner
+            .replace(me)
+            .is_some_and(|last| last != me)
+        {
+            self.stats.moves += 1;
+            self.stats.inherited += checker.connected.len();
         }
-        let active = (0..HOSTS).fold(0, |set, host| set | self.speakers(host));
+        let active = (0..HOSTS).fold(0, |set, host| set | self.owners(host));
         if !self.is_healed() {
-            self.tally.most_active = self.tally.most_active.max(active.count_ones());
+            self.stats.most_active = self.stats.most_active.max(active.count_ones());
         }
         Ok(())
     }

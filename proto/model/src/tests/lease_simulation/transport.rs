@@ -2,35 +2,41 @@
 
 use rand::prelude::*;
 
-use super::clock::{MS, True};
-use super::event::{Event, Later, Message};
-use super::judge::Violation;
+use super::checker::Violation;
+use super::clock::{MS, TrueTime};
+use super::event::{Deferred, Event, Message};
 use super::pick;
 use super::world::World;
 
 impl World {
     /// Sends; `of` binds a reply to the incarnation that asked. Losses, doubles and long delays end with the faults.
-    pub(crate) fn send(&mut self, from: usize, to: usize, of: Option<u32>, message: Message) {
+    pub(crate) fn send(
+        &mut self,
+        from: usize,
+        to: usize,
+        to_incarnation: Option<u32>,
+        message: Message,
+    ) {
         let healed = self.is_healed();
         if !healed && (self.cut[from] & (1 << to) != 0 || self.rng.random_ratio(8, 100)) {
             return;
         }
-        let from_of = self.processes[from].incarnation;
+        let from_incarnation = self.processes[from].incarnation;
         let copies = if !healed && self.rng.random_ratio(4, 100) {
             2
         } else {
             1
         };
         for _ in 0..copies {
-            let at = self.now + self.on_the_way(healed);
+            let at = self.now + self.network_delay(healed);
             let message = message.clone();
-            self.queue.put(
+            self.queue.push(
                 at,
                 Event::Arrive {
                     from,
-                    from_of,
+                    from_incarnation,
                     to,
-                    of,
+                    to_incarnation,
                     message,
                 },
             );
@@ -61,28 +67,39 @@ impl World {
     }
 
     /// Most often at once, else in a while.
-    pub(crate) fn soon(&mut self, process: usize, later: Later) -> Result<(), Violation> {
+    pub(crate) fn run_or_defer(
+        &mut self,
+        process: usize,
+        deferred: Deferred,
+    ) -> Result<(), Violation> {
         if self.is_healed() || self.rng.random_ratio(70, 100) {
-            self.come_to(process, later)
+            self.run_deferred(process, deferred)
         } else {
-            self.later(process, later);
+            self.defer(process, deferred);
             Ok(())
         }
     }
 
     /// After one of the delays that a task, a queue or a channel may have.
-    pub(crate) fn later(&mut self, process: usize, later: Later) {
-        let of = self.processes[process].incarnation;
+    pub(crate) fn defer(&mut self, process: usize, deferred: Deferred) {
+        let incarnation = self.processes[process].incarnation;
         let longest = if self.is_healed() {
             MS
         } else {
             pick(&mut self.rng, &[MS, 3 * MS, 30 * MS, 120 * MS])
         };
         let at = self.now + self.rng.random_range(0..longest);
-        self.queue.put(at, Event::Later { process, of, later });
+        self.queue.push(
+            at,
+            Event::Deferred {
+                process,
+                incarnation,
+                deferred,
+            },
+        );
     }
 
-    fn on_the_way(&mut self, healed: bool) -> True {
+    fn network_delay(&mut self, healed: bool) -> TrueTime {
         let longest = if healed {
             2 * MS
         } else {

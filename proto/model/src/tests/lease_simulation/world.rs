@@ -3,10 +3,10 @@
 use rand::prelude::*;
 use rand_pcg::Pcg64;
 
-use super::clock::{MS, True};
-use super::event::{Event, Later, Message, Queue};
+use super::checker::{Checker, Violation};
+use super::clock::{MS, TrueTime};
+use super::event::{Deferred, Event, Message, Queue};
 use super::fault::Planted;
-use super::judge::{Judge, Violation};
 use super::ownership::Awaited;
 use super::process::Process;
 use super::raft::{Members, node_id};
@@ -24,16 +24,16 @@ pub(crate) enum Group {
 
 /// What a run came to.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Tally {
+pub(crate) struct Stats {
     /// Ownerships that spoke.
-    pub(crate) claims: u64,
+    pub(crate) ownerships: u64,
     /// From winning to speaking, summed over the ownerships that spoke.
-    pub(crate) waited: True,
+    pub(crate) waited: TrueTime,
     pub(crate) switchovers: u64,
     pub(crate) restarts: u64,
     pub(crate) changes: u64,
     /// From the end of all faults to the first lease after it.
-    pub(crate) healed_in: True,
+    pub(crate) healed_in: TrueTime,
     /// How often another ATM began to speak for a virtual host.
     pub(crate) moves: u64,
     /// The connections that those ATMs took over.
@@ -43,30 +43,30 @@ pub(crate) struct Tally {
 }
 
 /// Faults come to an end so that somebody must speak: within this time, in which a switchover may have to be given up.
-const HEALED_WITHIN: True = 8_000 * MS;
+const HEALED_WITHIN: TrueTime = 8_000 * MS;
 /// Of every leader and every election timer.
-const HEARTBEAT: True = 30 * MS;
+const HEARTBEAT: TrueTime = 30 * MS;
 
 pub(crate) struct World {
-    pub(crate) now: True,
+    pub(crate) now: TrueTime,
     pub(crate) rng: Pcg64,
     pub(crate) queue: Queue,
     pub(crate) processes: Vec<Process>,
     /// `cut[from] & (1 << to)`: nothing passes, in this direction.
     pub(crate) cut: [u8; 5],
     pub(crate) group: Group,
-    pub(crate) tally: Tally,
+    pub(crate) stats: Stats,
     pub(crate) planted: Planted,
-    pub(crate) tells: bool,
+    pub(crate) verbose: bool,
     pub(crate) spreads: bool,
-    pub(crate) judge: Judge,
+    pub(crate) checker: Checker,
     /// When the faults end.
-    pub(crate) heal_at: True,
-    pub(crate) spoke_after_healing: Option<True>,
+    pub(crate) heal_at: TrueTime,
+    pub(crate) recovered_at: Option<TrueTime>,
 }
 
 impl World {
-    pub(crate) fn new(seed: u64, group: Group, planted: Planted, tells: bool) -> Self {
+    pub(crate) fn new(seed: u64, group: Group, planted: Planted, verbose: bool) -> Self {
         let mut rng = Pcg64::seed_from_u64(seed);
         let (count, voters) = match group {
             Group::One => (1, 0b1),
@@ -85,18 +85,18 @@ impl World {
             processes,
             cut: [0; 5],
             group,
-            tally: Tally::default(),
+            stats: Stats::default(),
             planted,
-            tells,
+            verbose,
             spreads: false,
-            judge: Judge::default(),
+            checker: Checker::default(),
             heal_at,
-            spoke_after_healing: None,
+            recovered_at: None,
         };
         for process in 0..count {
             world.tick(process);
         }
-        world.queue.put(0, Event::Chaos);
+        world.queue.push(0, Event::Chaos);
         world
     }
 
@@ -108,36 +108,36 @@ impl World {
     }
 
     /// Runs to the end: some time with faults, then without.
-    pub(crate) fn run(mut self) -> Result<Tally, Violation> {
-        while let Some((at, event)) = self.queue.next() {
+    pub(crate) fn run(mut self) -> Result<Stats, Violation> {
+        while let Some((at, event)) = self.queue.pop() {
             self.now = at;
-            self.happen(event)?;
-            if let Some(spoke) = self.spoke_after_healing {
-                self.tally.healed_in = spoke - self.heal_at;
-                return Ok(self.tally);
+            self.handle_event(event)?;
+            if let Some(recovered_at) = self.recovered_at {
+                self.stats.healed_in = recovered_at - self.heal_at;
+                return Ok(self.stats);
             }
             if self.now > self.heal_at + HEALED_WITHIN {
-                return Err(Violation::Silence(HEALED_WITHIN / MS));
+                return Err(Violation::NoOwner(HEALED_WITHIN / MS));
             }
         }
-        Err(Violation::Silence((self.now - self.heal_at) / MS))
+        Err(Violation::NoOwner((self.now - self.heal_at) / MS))
     }
 
     pub(crate) fn is_healed(&self) -> bool {
         self.now >= self.heal_at
     }
 
-    pub(crate) fn tell(&self, words: impl FnOnce(&Self) -> String) {
-        if self.tells {
-            println!("{:>9.3} ms  {}", self.now as f64 / MS as f64, words(self));
+    pub(crate) fn trace(&self, message: impl FnOnce(&Self) -> String) {
+        if self.verbose {
+            println!("{:>9.3} ms  {}", self.now as f64 / MS as f64, message(self));
         }
     }
 
-    fn happen(&mut self, event: Event) -> Result<(), Violation> {
+    fn handle_event(&mut self, event: Event) -> Result<(), Violation> {
         match event {
             Event::Chaos => self.chaos(),
-            Event::Strike { half, successor } => {
-                self.strike(half, successor);
+            Event::SplitAndCampaign { half, successor } => {
+                self.split_and_campaign(half, successor);
                 Ok(())
             }
             Event::Start(process) => {
@@ -146,47 +146,59 @@ impl World {
             }
             Event::Arrive {
                 from,
-                from_of,
+                from_incarnation,
                 to,
-                of,
+                to_incarnation,
                 message,
             } => {
                 let receiver = &self.processes[to];
-                if !receiver.is_up || of.is_some_and(|of| of != receiver.incarnation) {
+                if !receiver.is_up
+                    || to_incarnation.is_some_and(|incarnation| incarnation != receiver.incarnation)
+                {
                     return Ok(());
                 }
                 if receiver.paused_until > self.now {
                     let event = Event::Arrive {
                         from,
-                        from_of,
+                        from_incarnation,
                         to,
-                        of,
+                        to_incarnation,
                         message,
                     };
-                    self.queue.put(receiver.paused_until, event);
+                    self.queue.push(receiver.paused_until, event);
                     return Ok(());
                 }
-                self.arrive(from, from_of, to, message)
+                self.receive(from, from_incarnation, to, message)
             }
-            Event::Later { process, of, later } => {
+            Event::Deferred {
+                process,
+                incarnation,
+                deferred,
+            } => {
                 let owner = &self.processes[process];
-                if !owner.is_up || of != owner.incarnation {
+                if !owner.is_up || incarnation != owner.incarnation {
                     return Ok(());
                 }
                 if owner.paused_until > self.now {
-                    self.queue
-                        .put(owner.paused_until, Event::Later { process, of, later });
+                    self.queue.push(
+                        owner.paused_until,
+                        Event::Deferred {
+                            process,
+                            incarnation,
+                            deferred,
+                        },
+                    );
                     return Ok(());
                 }
-                self.come_to(process, later)
+                self.run_deferred(process, deferred)
             }
         }
     }
 
-    fn arrive(
+    fn receive(
         &mut self,
         from: usize,
-        of: u32,
+        incarnation: u32,
         to: usize,
         message: Message,
     ) -> Result<(), Violation> {
@@ -195,28 +207,28 @@ impl World {
         let local = process.now(now);
         match message {
             Message::Append { append, sent } => {
-                let later = Later::Append {
+                let deferred = Deferred::Append {
                     from,
-                    of,
+                    incarnation,
                     append,
                     sent,
                 };
                 if self.planted == Planted::LateStamp {
-                    self.come_to(to, later)?;
-                    self.later(to, Later::Stamp(local));
+                    self.run_deferred(to, deferred)?;
+                    self.defer(to, Deferred::Stamp(local));
                     return Ok(());
                 }
-                process.keeper.append_received(local);
-                self.soon(to, later)
+                process.driver.append_received(local);
+                self.run_or_defer(to, deferred)
             }
             Message::Vote(request) => {
                 if process.raft.vote(from, request) {
-                    process.hears(&mut self.rng, now);
-                    self.soon(
+                    process.reset_election_timer(&mut self.rng, now);
+                    self.run_or_defer(
                         to,
-                        Later::Grant {
+                        Deferred::Grant {
                             to: from,
-                            of,
+                            incarnation,
                             term: request.term,
                         },
                     )?;
@@ -225,7 +237,7 @@ impl World {
             }
             Message::Granted { term, age } => {
                 process
-                    .keeper
+                    .driver
                     .grant_received(term, node_id(from), age, local);
                 process.raft.granted(term, from);
                 self.after_raft(to)
@@ -241,75 +253,79 @@ impl World {
                     // The holders are waiting for this commit.
                     self.send_round(to);
                 }
-                self.soon(to, Later::Acknowledged { from, term, sent })?;
+                self.run_or_defer(to, Deferred::Acknowledged { from, term, sent })?;
                 self.after_raft(to)
             }
-            Message::Stand => self.stand(to),
-            Message::Propose(what) => {
-                process.raft.propose(what);
+            Message::TimeoutNow => self.campaign(to),
+            Message::Propose(payload) => {
+                process.raft.propose(payload);
                 self.send_round(to);
                 self.after_raft(to)
             }
         }
     }
 
-    pub(crate) fn come_to(&mut self, me: usize, later: Later) -> Result<(), Violation> {
+    pub(crate) fn run_deferred(&mut self, me: usize, deferred: Deferred) -> Result<(), Violation> {
         let now = self.now;
         let process = &mut self.processes[me];
         let local = process.now(now);
-        match later {
-            Later::Append {
+        match deferred {
+            Deferred::Append {
                 from,
-                of,
+                incarnation,
                 append,
                 sent,
             } => {
                 if let Some(matched) = process.raft.append(&append) {
-                    process.hears(&mut self.rng, now);
+                    process.reset_election_timer(&mut self.rng, now);
                     let reply = Message::Acknowledged {
                         term: append.term,
                         sent,
                         matched,
                     };
-                    self.send(me, from, Some(of), reply);
+                    self.send(me, from, Some(incarnation), reply);
                 }
                 self.after_raft(me)
             }
-            Later::Stamp(at) => {
-                process.keeper.append_received(at);
+            Deferred::Stamp(at) => {
+                process.driver.append_received(at);
                 Ok(())
             }
-            Later::Grant { to, of, term } => {
-                let age = process.keeper.vote_granted(term, local);
-                self.send(me, to, Some(of), Message::Granted { term, age });
+            Deferred::Grant {
+                to,
+                incarnation,
+                term,
+            } => {
+                let age = process.driver.vote_granted(term, local);
+                self.send(me, to, Some(incarnation), Message::Granted { term, age });
                 Ok(())
             }
-            Later::Acknowledged { from, term, sent } => {
+            Deferred::Acknowledged { from, term, sent } => {
                 process
-                    .keeper
+                    .driver
                     .round_acknowledged(term, node_id(from), sent, local);
-                self.check_voice(me)
+                self.check_lease(me)
             }
-            Later::Notice => self.notice(me),
-            Later::Done(done) => self.done(me, done),
-            Later::Wake => self.wake(me),
-            Later::Engine(host) => {
+            Deferred::ObserveRole => self.observe_role(me),
+            Deferred::Done(done) => self.done(me, done),
+            Deferred::Wake => self.wake(me),
+            Deferred::Engine(host) => {
                 self.run_engine(me, host);
                 Ok(())
             }
-            Later::Tick => {
+            Deferred::Tick => {
                 self.tick(me);
                 if self.spreads {
                     for host in 0..HOSTS {
-                        self.tend_host(me, host);
+                        self.drive_host(me, host);
                         self.serve_clients(me, host)?;
                     }
                 }
-                self.go_on(me)?;
+                self.drive_failover(me)?;
                 if self.processes[me].raft.leads().is_some() {
                     self.lead(me)
-                } else if self.processes[me].has_lost_patience(now) {
-                    self.stand(me)
+                } else if self.processes[me].election_is_due(now) {
+                    self.campaign(me)
                 } else {
                     Ok(())
                 }
@@ -322,8 +338,8 @@ impl World {
         self.send_round(me);
         let process = &mut self.processes[me];
         let local = process.now(self.now);
-        process.keeper.refresh(local);
-        self.check_voice(me)?;
+        process.driver.refresh(local);
+        self.check_lease(me)?;
         let proposed = matches!(self.processes[me].awaited, Awaited::Entry { .. });
         if proposed && !self.is_healed() && self.rng.random_ratio(10, 100) {
             self.not_committed(me)?;
@@ -335,14 +351,14 @@ impl World {
     }
 
     /// Stands for election, whatever was promised to whom.
-    pub(crate) fn stand(&mut self, me: usize) -> Result<(), Violation> {
+    pub(crate) fn campaign(&mut self, me: usize) -> Result<(), Violation> {
         let process = &mut self.processes[me];
-        process.hears(&mut self.rng, self.now);
+        process.reset_election_timer(&mut self.rng, self.now);
         let Some(request) = process.raft.campaign() else {
             return Ok(());
         };
-        process.keeper.campaign_started(request.term);
-        self.tell(|_| format!("{me} stands for term {}", request.term));
+        process.driver.campaign_started(request.term);
+        self.trace(|_| format!("{me} campaigns for term {}", request.term));
         for to in 0..self.processes.len() {
             if to != me {
                 self.send(me, to, None, Message::Vote(request));
@@ -357,15 +373,15 @@ impl World {
         let process = &mut self.processes[me];
         process.follow_members();
         let leads = process.raft.leads();
-        if leads != process.told {
+        if leads != process.observed_term {
             if let Some(term) = leads
                 && process.won.is_none_or(|(known, _)| known < term)
             {
                 process.won = Some((term, now));
-                self.tell(|_| format!("{me} wins term {term}"));
+                self.trace(|_| format!("{me} wins term {term}"));
                 self.send_round(me);
             }
-            self.later(me, Later::Notice);
+            self.defer(me, Deferred::ObserveRole);
         }
         while self.processes[me].applied < self.processes[me].raft.commit {
             self.apply(me)?;
@@ -374,14 +390,14 @@ impl World {
     }
 
     pub(crate) fn tick(&mut self, me: usize) {
-        let of = self.processes[me].incarnation;
+        let incarnation = self.processes[me].incarnation;
         let at = self.now + HEARTBEAT - 2 * MS + self.rng.random_range(0..4 * MS);
-        self.queue.put(
+        self.queue.push(
             at,
-            Event::Later {
+            Event::Deferred {
                 process: me,
-                of,
-                later: Later::Tick,
+                incarnation,
+                deferred: Deferred::Tick,
             },
         );
     }

@@ -16,7 +16,7 @@ pub(crate) struct Violation {
     /// When, in milliseconds of simulated time.
     pub(crate) at_ms: u64,
     /// What it saw.
-    pub(crate) what: String,
+    pub(crate) message: String,
 }
 
 /// Two leases at once (P1).
@@ -28,7 +28,7 @@ pub(crate) const DIGESTS: &str = "digests";
 /// A lease before everything up to the beginning of its ownership was applied (P3).
 pub(crate) const CATCH_UP_BARRIER: &str = "catch-up-barrier";
 /// A voice without a lease (P1).
-pub(crate) const VOICE: &str = "voice";
+pub(crate) const FENCING: &str = "fencing";
 /// A VIP that moves without the gateway, or the gateway without the VIP.
 pub(crate) const IFACES_TOGETHER: &str = "interfaces-together";
 /// An acknowledged connection that the active ATM does not know, or sends elsewhere (P2, P3).
@@ -42,39 +42,39 @@ pub(crate) const LIVENESS: &str = "liveness";
 /// Code of a host panicked.
 pub(crate) const PANIC: &str = "panic";
 /// The simulation could not go on.
-pub(crate) const ENDED: &str = "ended";
+pub(crate) const ABORTED: &str = "aborted";
 
 /// Entries that a new voter may lack when it is looked at: what is written within some moments.
-const LACKS_MAX: u64 = 100;
+const LAG_MAX: u64 = 100;
 
 /// What was seen of leases and digests so far.
 #[derive(Default)]
-pub(crate) struct Judge {
+pub(crate) struct Checker {
     /// Found so far; the run ends at the first.
-    pub(crate) found: Vec<Violation>,
+    pub(crate) violations: Vec<Violation>,
     holders: BTreeMap<u64, usize>,
     newest: u64,
     digests: BTreeMap<u64, ([u8; 32], usize)>,
     /// Data directories of members that were seen, by their numbers, and whether they have voted.
     members: BTreeMap<u64, (String, bool)>,
     /// Ownerships that were seen to begin.
-    pub(crate) failover: u64,
+    pub(crate) ownerships: u64,
 }
 
-impl Judge {
+impl Checker {
     /// Notes a violation.
-    pub(crate) fn note(&mut self, checker: &'static str, now: Duration, what: String) {
-        self.found.push(Violation {
+    pub(crate) fn report(&mut self, checker: &'static str, now: Duration, message: String) {
+        self.violations.push(Violation {
             checker,
             at_ms: u64::try_from(now.as_millis()).unwrap_or(u64::MAX),
-            what,
+            message,
         });
     }
 
     /// The leases that are held now: by index of the ATM, with the true time at which each runs out.
-    pub(crate) fn leases(&mut self, now: Duration, held: &[(usize, Lease, Duration)]) {
+    pub(crate) fn check_leases(&mut self, now: Duration, held: &[(usize, Lease, Duration)]) {
         if let [first, second, ..] = held {
-            let what = format!(
+            let message = format!(
                 "atm{} holds epoch {} until {:?}, atm{} holds epoch {} until {:?}",
                 first.0 + 1,
                 first.1.epoch.0,
@@ -83,23 +83,27 @@ impl Judge {
                 second.1.epoch.0,
                 second.2
             );
-            self.note(LEASES, now, what);
+            self.report(LEASES, now, message);
         }
         for (atm, lease, _) in held {
             let Epoch(epoch) = lease.epoch;
             match self.holders.get(&epoch) {
                 Some(holder) if holder != atm => {
-                    let what = format!("epoch {epoch} of atm{} and of atm{}", holder + 1, atm + 1);
-                    self.note(EPOCHS, now, what);
+                    let message = format!(
+                        "atm{} and atm{} both hold epoch {epoch}",
+                        holder + 1,
+                        atm + 1
+                    );
+                    self.report(EPOCHS, now, message);
                 }
                 Some(_) => {}
                 None => {
                     if epoch < self.newest {
-                        let what = format!("epoch {epoch} begins after {}", self.newest);
-                        self.note(EPOCHS, now, what);
+                        let message = format!("epoch {epoch} begins after {}", self.newest);
+                        self.report(EPOCHS, now, message);
                     }
                     self.newest = self.newest.max(epoch);
-                    self.failover += 1;
+                    self.ownerships += 1;
                     self.holders.insert(epoch, *atm);
                 }
             }
@@ -107,7 +111,7 @@ impl Judge {
     }
 
     /// A member of the group, which `lacks` so many entries that the leader has.
-    pub(crate) fn member(&mut self, now: Duration, member: &GroupMember, lacks: u64) {
+    pub(crate) fn check_member(&mut self, now: Duration, member: &GroupMember, lag: u64) {
         let GroupMember {
             node,
             name,
@@ -118,25 +122,30 @@ impl Judge {
         if let Some((known, _)) = known
             && known != directory
         {
-            let what = format!("node {node} is {name} with {directory}, and was {known}");
-            self.note(MEMBERS, now, what);
-        } else if *votes && known.is_some_and(|(_, voted)| !voted) && lacks > LACKS_MAX {
-            let what = format!("{name} votes, and lacks {lacks} entries");
-            self.note(MEMBERS, now, what);
+            let message = format!("node {node} is {name} with {directory}, and was {known}");
+            self.report(MEMBERS, now, message);
+        } else if *votes && known.is_some_and(|(_, voted)| !voted) && lag > LAG_MAX {
+            let message = format!("{name} is a voter but lags by {lag} entries");
+            self.report(MEMBERS, now, message);
         }
         self.members.insert(*node, (directory.clone(), *votes));
     }
 
     /// The digest of an ATM's state at an index.
-    pub(crate) fn digest(&mut self, now: Duration, atm: usize, (index, digest): (u64, [u8; 32])) {
-        let (known, whose) = *self.digests.entry(index).or_insert((digest, atm));
+    pub(crate) fn check_digest(
+        &mut self,
+        now: Duration,
+        atm: usize,
+        (index, digest): (u64, [u8; 32]),
+    ) {
+        let (known, first_atm) = *self.digests.entry(index).or_insert((digest, atm));
         if known != digest {
-            let what = format!(
+            let message = format!(
                 "atm{} and atm{} differ at index {index}",
-                whose + 1,
+                first_atm + 1,
                 atm + 1
             );
-            self.note(DIGESTS, now, what);
+            self.report(DIGESTS, now, message);
         }
     }
 }

@@ -14,7 +14,7 @@ use super::spread::{HOSTS, Table};
 pub(crate) enum Violation {
     /// P1.
     #[error(
-        "two voices: process {process} begins to speak in epoch {epoch} while process {other} speaks in epoch {held}"
+        "split brain: process {process} becomes active in epoch {epoch} while process {other} is active in epoch {held}"
     )]
     SplitBrain {
         process: usize,
@@ -22,15 +22,15 @@ pub(crate) enum Violation {
         other: usize,
         held: Epoch,
     },
-    #[error("process {process} speaks in epoch {epoch} after epoch {spoken}")]
+    #[error("process {process} is active in epoch {epoch} after epoch {latest_epoch}")]
     OldEpoch {
         process: usize,
         epoch: Epoch,
-        spoken: Epoch,
+        latest_epoch: Epoch,
     },
     /// P3.
     #[error(
-        "process {process} may speak for term {term} with {applied} entries applied; {before} were committed before"
+        "process {process} becomes active in term {term} with {applied} entries applied; {before} were committed before"
     )]
     CatchUpBarrier {
         process: usize,
@@ -39,7 +39,7 @@ pub(crate) enum Violation {
         before: usize,
     },
     /// P4.
-    #[error("entry {index} came to {first:?}, and then to {then:?}")]
+    #[error("entry {index} returned {first:?}, and then {then:?}")]
     OtherResponse {
         index: usize,
         first: Box<Response>,
@@ -52,32 +52,32 @@ pub(crate) enum Violation {
         first: Option<Entry>,
         then: Entry,
     },
-    #[error("nobody speaks {0} ms after the last fault")]
-    Silence(u64),
-    #[error("P1: the processes {0:#b} speak for one virtual host")]
+    #[error("no process is active {0} ms after the last fault")]
+    NoOwner(u64),
+    #[error("P1: the processes {0:#b} own one virtual host")]
     TwoHolders(Set),
     #[error("P2: process {process} has lost the server of client {client}")]
     LostConnection { process: usize, client: u64 },
-    #[error("P3: process {process} speaks without the record of client {client}")]
+    #[error("P3: process {process} forwards without the record of client {client}")]
     MissingRecord { process: usize, client: u64 },
 }
 
 /// Sees everything, with true time. A process begins to speak only when it publishes a lease, and goes on without a gap
 /// until it falls silent: two processes ever speak at once exactly if one publishes while another speaks.
 #[derive(Default)]
-pub(crate) struct Judge {
+pub(crate) struct Checker {
     /// Everything that is committed, by whichever leader knew first.
     committed: Vec<Entry>,
     /// What it came to, from whoever applied it first.
     responses: Vec<Response>,
     /// The youngest epoch that ever spoke.
-    pub(crate) spoken: Epoch,
-    pub(crate) hosts: [HostJudge; HOSTS],
+    pub(crate) latest_epoch: Epoch,
+    pub(crate) hosts: [HostChecker; HOSTS],
 }
 
-impl Judge {
+impl Checker {
     /// A leader knows this entry to be committed.
-    pub(crate) fn committed(&mut self, index: usize, entry: Entry) -> Result<(), Violation> {
+    pub(crate) fn check_commit(&mut self, index: usize, entry: Entry) -> Result<(), Violation> {
         if self.committed.len() == index {
             self.committed.push(entry);
         }
@@ -92,7 +92,11 @@ impl Judge {
     }
 
     /// A process applied an entry (P4).
-    pub(crate) fn applied(&mut self, index: usize, response: Response) -> Result<(), Violation> {
+    pub(crate) fn check_response(
+        &mut self,
+        index: usize,
+        response: Response,
+    ) -> Result<(), Violation> {
         match self.responses.get(index) {
             Some(known) if *known == response => Ok(()),
             Some(known) => Err(Violation::OtherResponse {
@@ -108,7 +112,7 @@ impl Judge {
     }
 
     /// A process publishes a lease that lets it speak at this instant, while `others` speak (P1).
-    pub(crate) fn speaks(
+    pub(crate) fn check_lease(
         &mut self,
         process: usize,
         lease: Lease,
@@ -124,19 +128,19 @@ impl Judge {
                 });
             }
         }
-        if lease.epoch < self.spoken {
+        if lease.epoch < self.latest_epoch {
             return Err(Violation::OldEpoch {
                 process,
                 epoch: lease.epoch,
-                spoken: self.spoken,
+                latest_epoch: self.latest_epoch,
             });
         }
-        self.spoken = lease.epoch;
+        self.latest_epoch = lease.epoch;
         Ok(())
     }
 
     /// A process that leads `term` is about to speak after applying `applied` entries (P3).
-    pub(crate) fn claims(
+    pub(crate) fn check_barrier(
         &self,
         process: usize,
         term: Term,
@@ -161,25 +165,25 @@ impl Judge {
 
 /// Judges one virtual host by what packet paths do and what clients see.
 #[derive(Default)]
-pub(crate) struct HostJudge {
+pub(crate) struct HostChecker {
     /// The client of each committed record, by its position in the log.
     pub(crate) recorded: BTreeMap<usize, u64>,
     /// The clients whose SYN has reached a server.
     pub(crate) connected: Table,
-    pub(crate) speaker: Option<usize>,
+    pub(crate) last_owner: Option<usize>,
 }
 
-impl HostJudge {
+impl HostChecker {
     /// Checks P1, P3 and P2 for a process that speaks in `epoch`.
-    pub(crate) fn check_speaker(
+    pub(crate) fn check_owner(
         &self,
         process: usize,
-        speakers: Set,
+        owners: Set,
         epoch: usize,
         table: &Table,
     ) -> Result<(), Violation> {
-        if speakers.count_ones() > 1 {
-            return Err(Violation::TwoHolders(speakers));
+        if owners.count_ones() > 1 {
+            return Err(Violation::TwoHolders(owners));
         }
         for (_, &client) in self.recorded.range(..epoch) {
             if !table.contains_key(&client) {

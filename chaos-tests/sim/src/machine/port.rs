@@ -14,72 +14,72 @@ const FRAMES_MAX: usize = 4096;
 
 /// A cable. Clones are the same one; its instants are those of its host's clock.
 #[derive(Clone, Debug)]
-pub(crate) struct Cable {
+pub(crate) struct SimPort {
     clock: Clock,
-    ends: Arc<Mutex<Ends>>,
+    queues: Arc<Mutex<Queues>>,
 }
 
 #[derive(Debug, Default)]
-struct Ends {
+struct Queues {
     received: VecDeque<(Instant, Vec<u8>)>,
     sent: Vec<(Instant, Vec<u8>)>,
     stalled: bool,
 }
 
-impl Cable {
+impl SimPort {
     pub(crate) fn new(clock: Clock) -> Self {
-        let ends = Arc::default();
-        Self { clock, ends }
+        let queues = Arc::default();
+        Self { clock, queues }
     }
 
     /// A frame arrives at the host, at this instant. `false`: its queue is full, the frame is lost.
     pub(crate) fn deliver(&self, at: Instant, frame: Vec<u8>) -> bool {
-        let mut ends = self.ends();
-        let room = ends.received.len() < FRAMES_MAX;
+        let mut queues = self.queues();
+        let room = queues.received.len() < FRAMES_MAX;
         if room {
-            ends.received.push_back((at, frame));
+            queues.received.push_back((at, frame));
         }
         room
     }
 
     /// Whether a frame waits for the engine.
     pub(crate) fn has_frames(&self) -> bool {
-        !self.ends().received.is_empty()
+        !self.queues().received.is_empty()
     }
 
     /// Takes what the host has sent, and when.
     pub(crate) fn take_sent(&self) -> Vec<(Instant, Vec<u8>)> {
-        std::mem::take(&mut self.ends().sent)
+        std::mem::take(&mut self.queues().sent)
     }
 
     /// The engine gets no processor while it is stalled: frames and messages wait for it.
     pub(crate) fn stall(&self, stalled: bool) {
-        self.ends().stalled = stalled;
+        self.queues().stalled = stalled;
     }
 
     /// Whether it is.
     pub(crate) fn stalled(&self) -> bool {
-        self.ends().stalled
+        self.queues().stalled
     }
 
     /// What waits for a process that has died is lost.
     pub(crate) fn clear(&self) {
-        *self.ends() = Ends::default();
+        *self.queues() = Queues::default();
     }
 
-    fn ends(&self) -> MutexGuard<'_, Ends> {
-        self.ends.lock().unwrap_or_else(PoisonError::into_inner)
+    fn queues(&self) -> MutexGuard<'_, Queues> {
+        self.queues.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Port for Cable {
+impl Port for SimPort {
     fn receive(&self) -> Option<(Vec<u8>, Duration)> {
-        let (at, frame) = self.ends().received.pop_front()?;
+        let (at, frame) = self.queues().received.pop_front()?;
         Some((frame, self.clock.now().saturating_since(at)))
     }
 
     fn send(&self, frame: &[u8]) {
         let at = self.clock.now();
-        self.ends().sent.push((at, frame.to_vec()));
+        self.queues().sent.push((at, frame.to_vec()));
     }
 }

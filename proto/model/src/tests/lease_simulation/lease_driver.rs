@@ -8,7 +8,7 @@ use crate::lease::{Lease, LeaseRules, Term, Voters};
 
 use super::fault::Planted;
 
-pub(crate) struct Keeper {
+pub(crate) struct LeaseDriver {
     rules: LeaseRules,
     cell: Option<Lease>,
     /// The ownership in the cell was ended: nothing extends it.
@@ -20,7 +20,7 @@ pub(crate) struct Keeper {
     length: Duration,
 }
 
-impl Keeper {
+impl LeaseDriver {
     pub(crate) fn new(me: NodeId, voters: Voters, started: Instant, planted: Planted) -> Self {
         let known = if planted == Planted::NoStart {
             Instant::BOOT
@@ -124,7 +124,7 @@ impl Keeper {
 
     pub(crate) fn ownership_ended(&mut self) {
         self.rules.ownership_ended();
-        if self.planted != Planted::EndsWithoutSilence {
+        if self.planted != Planted::EndsWithoutFencing {
             self.revoked = true;
         }
     }
@@ -139,7 +139,7 @@ impl Keeper {
     }
 
     /// What the packet path goes by.
-    pub(crate) fn speaks(&self, now: Instant) -> Option<Lease> {
+    pub(crate) fn valid_lease(&self, now: Instant) -> Option<Lease> {
         self.cell.filter(|lease| !self.revoked && now < lease.until)
     }
 

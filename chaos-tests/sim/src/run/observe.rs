@@ -6,9 +6,9 @@ use model::state::State;
 use node::AtmView;
 
 use super::{Atm, RESTART_MS, World, mix};
+use crate::checker::{CATCH_UP_BARRIER, CONNECTIONS, FENCING, IFACES_TOGETHER};
 use crate::configuration::{self, GATEWAY, VIP};
-use crate::frames::{self, Seen};
-use crate::judge::{CATCH_UP_BARRIER, CONNECTIONS, IFACES_TOGETHER, VOICE};
+use crate::frames::{self, FrameKind};
 use crate::machine::IFACES;
 
 /// Every so many indexes the digest of a state is taken.
@@ -16,7 +16,7 @@ const DIGEST_EVERY: u64 = 8;
 
 impl World<'_> {
     /// Looks at everything after a millisecond.
-    pub(super) fn look(&mut self) {
+    pub(super) fn observe(&mut self) {
         let now = self.now();
         let mut held = Vec::new();
         let mut begun = false;
@@ -45,16 +45,16 @@ impl World<'_> {
                 if let Some(lease) = lease
                     && ownership < Some(lease.epoch)
                 {
-                    let what = format!(
+                    let message = format!(
                         "atm{} holds epoch {} and has applied {ownership:?}",
                         index + 1,
                         lease.epoch.0
                     );
-                    self.judge.note(CATCH_UP_BARRIER, now, what);
+                    self.checker.report(CATCH_UP_BARRIER, now, message);
                 }
                 if lease.is_some() && self.pool.witness() == Some(index) {
-                    let what = format!("atm{} is a witness and active", index + 1);
-                    self.judge.note(VOICE, now, what);
+                    let message = format!("atm{} is a witness and active", index + 1);
+                    self.checker.report(FENCING, now, message);
                 }
                 begun |= lease.is_some();
                 mix(&mut self.fingerprint, self.now_ms);
@@ -80,11 +80,11 @@ impl World<'_> {
                         digest[6], digest[7],
                     ]),
                 );
-                self.judge.digest(now, index, (applied, digest));
+                self.checker.check_digest(now, index, (applied, digest));
             }
-            self.hear(index, before);
+            self.deliver_sent(index, before);
         }
-        self.judge.leases(now, &held);
+        self.checker.check_leases(now, &held);
         if let Some((index, _, _)) = held.first()
             && (begun || self.now_ms.is_multiple_of(25))
         {
@@ -95,7 +95,7 @@ impl World<'_> {
             let ended = self.atms[index].ended.borrow_mut().take();
             if let Some(reason) = ended {
                 if self.plan.verbose {
-                    eprintln!("{} ms: atm{} has ended: {reason}", self.now_ms, index + 1);
+                    eprintln!("{} ms: atm{} exited: {reason}", self.now_ms, index + 1);
                 }
                 mix(&mut self.fingerprint, self.now_ms);
                 self.atms[index].machine.crashed();
@@ -105,56 +105,56 @@ impl World<'_> {
     }
 
     /// Takes what an ATM has sent to those it is for.
-    fn hear(&mut self, index: usize, before: Option<Lease>) {
+    fn deliver_sent(&mut self, index: usize, before: Option<Lease>) {
         let mut claimed = Vec::new();
         for iface in 0..IFACES {
-            for (at, frame) in self.atms[index].machine.cable(iface).take_sent() {
+            for (at, frame) in self.atms[index].machine.port(iface).take_sent() {
                 mix(&mut self.fingerprint, at.as_nanos());
                 mix(&mut self.fingerprint, frame.len() as u64);
-                let seen = frames::read(&frame);
-                match seen {
-                    Seen::Asks { target, sender } => {
+                let kind = frames::classify(&frame);
+                match kind {
+                    FrameKind::ArpRequest { target, sender } => {
                         if let Some(mac) = configuration::neighbour(iface, target) {
-                            let answer = frames::arp_answer((mac, target), sender);
-                            self.deliver(index, iface, answer);
+                            let reply = frames::arp_reply((mac, target), sender);
+                            self.deliver(index, iface, reply);
                         }
                         continue;
                     }
-                    Seen::Relays { to } => {
+                    FrameKind::Relayed { to } => {
                         if let Some(atm) = frames::atm_of(to).filter(|atm| *atm < self.atms.len()) {
                             self.deliver(atm, iface, frame);
                         }
                         continue;
                     }
-                    Seen::Forwards { to, client, flags } => {
-                        if let Err(what) = self.connections.arrived(to, client, flags) {
-                            self.judge.note(CONNECTIONS, self.now(), what);
+                    FrameKind::Forwarded { to, client, flags } => {
+                        if let Err(message) = self.connections.arrived(to, client, flags) {
+                            self.checker.report(CONNECTIONS, self.now(), message);
                         }
                     }
-                    Seen::Claims { address } => claimed.push((iface, address)),
-                    Seen::Other => {}
+                    FrameKind::ArpClaim { address } => claimed.push((iface, address)),
+                    FrameKind::Other => {}
                 }
                 let held = [before, self.atms[index].lease];
                 if !held.iter().flatten().any(|lease| at < lease.until) {
-                    let what = format!("atm{} spoke without a lease: {seen:?}", index + 1);
-                    self.judge.note(VOICE, self.now(), what);
+                    let message = format!("atm{} transmitted without a lease: {kind:?}", index + 1);
+                    self.checker.report(FENCING, self.now(), message);
                 }
             }
         }
         claimed.dedup();
         if !claimed.is_empty() && claimed != [(0, VIP), (1, GATEWAY)] {
-            let what = format!(
+            let message = format!(
                 "atm{} claims only {claimed:?} (interface, address)",
                 index + 1
             );
-            self.judge.note(IFACES_TOGETHER, self.now(), what);
+            self.checker.report(IFACES_TOGETHER, self.now(), message);
         }
     }
 
     fn deliver(&self, atm: usize, iface: usize, frame: Vec<u8>) {
         let machine = &self.atms[atm].machine;
         machine
-            .cable(iface)
+            .port(iface)
             .deliver(machine.clock.at(self.now()), frame);
     }
 
@@ -184,8 +184,8 @@ impl World<'_> {
                 })
             })
         });
-        if let Some(what) = wrong.flatten() {
-            self.judge.note(CONNECTIONS, self.now(), what);
+        if let Some(message) = wrong.flatten() {
+            self.checker.report(CONNECTIONS, self.now(), message);
         }
     }
 
@@ -202,7 +202,8 @@ impl World<'_> {
             let atm = atms.find(|atm| atm.address.to_string() == member.name);
             // One that is down has what it has; it is looked at when it is back.
             let has = atm.and_then(applied).unwrap_or(most);
-            self.judge.member(now, &member, most.saturating_sub(has));
+            self.checker
+                .check_member(now, &member, most.saturating_sub(has));
         }
     }
 
@@ -217,21 +218,21 @@ impl World<'_> {
     /// Whether somebody is active, all have applied the same, and an operator was answered after the first so many; else what is missing.
     pub(super) fn recovered(&self, answered_before: usize) -> Result<(), String> {
         if self.active().is_none() {
-            return Err("nobody is active".into());
+            return Err("no ATM is active".into());
         }
         let roles: Vec<_> = self.atms.iter().map(Atm::role).collect();
         let applied = || roles.iter().map(|role| role.map_or(0, |role| role.applied));
         if applied().min().unwrap_or(0) + 50 < applied().max().unwrap_or(0) {
-            return Err(format!("somebody has not caught up: {roles:?}"));
+            return Err(format!("an ATM has not caught up: {roles:?}"));
         }
         let mut views = self.atms.iter().filter_map(|atm| atm.machine.atm());
         if views.any(|view| view.is_changing_voters()) {
-            return Err("a change of the voters is not finished".into());
+            return Err("a membership change is unfinished".into());
         }
         let history = self.history.borrow();
         let mut since = history.iter().skip(answered_before);
         if !since.any(|operation| operation.ended.is_some()) {
-            return Err("no operator was answered after healing".into());
+            return Err("no operator got a response after healing".into());
         }
         Ok(())
     }
