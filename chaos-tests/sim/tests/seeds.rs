@@ -21,17 +21,28 @@ fn the_same_seed_gives_the_same_run() {
 }
 
 #[test]
-fn every_promise_holds_in_the_first_seeds() {
+fn promises_hold_in_a_few_seeds() {
+    check_seeds(6);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn promises_hold_in_many_seeds() {
+    check_seeds(32);
+}
+
+/// Runs the first `seeds` seeds, and checks that they caused failovers and carried traffic.
+fn check_seeds(seeds: u64) {
     let (mut ownerships, mut connections) = (0, 0);
-    for seed in 1..=32 {
+    for seed in 1..=seeds {
         let summary = run_seed(seed, 8_000);
-        let count = |what: &str| summary[what].as_u64().unwrap();
+        let count = |what: &str| summary[what].as_u64().expect("a count");
         ownerships += count("ownerships");
         connections += count("connections");
     }
     assert!(
-        ownerships > 64,
+        ownerships > 2 * seeds,
         "only {ownerships} ownerships: the faults do nothing"
     );
-    assert!(connections > 1000, "only {connections} connections");
+    assert!(connections > 32 * seeds, "only {connections} connections");
 }

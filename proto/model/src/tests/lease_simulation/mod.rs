@@ -31,13 +31,33 @@ const ALL: &[Group] = &[Group::Three, Group::Changing, Group::Five];
 
 #[test]
 fn single_owner_in_fixed_groups() {
-    let stats = run_seeds("single_owner_in_fixed_groups", FIXED, 15_000);
-    assert!(stats.switchovers > 0 && stats.restarts > 0);
+    check_fixed_groups(3_000);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn single_owner_in_many_fixed_groups() {
+    check_fixed_groups(15_000);
 }
 
 #[test]
 fn single_owner_in_changing_groups_and_alone() {
-    let stats = run_seeds("single_owner_in_changing_groups_and_alone", CHANGING, 7_500);
+    check_changing_groups(1_500);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn single_owner_in_many_changing_groups() {
+    check_changing_groups(7_500);
+}
+
+fn check_fixed_groups(runs: u64) {
+    let stats = run_seeds("single_owner_in_fixed_groups", FIXED, runs);
+    assert!(stats.switchovers > 0 && stats.restarts > 0);
+}
+
+fn check_changing_groups(runs: u64) {
+    let stats = run_seeds("single_owner_in_changing_groups_and_alone", CHANGING, runs);
     assert!(stats.changes > 0);
 }
 
