@@ -1,4 +1,4 @@
-//! The promises, each looked at after every simulated millisecond.
+//! Safety checks that run after every simulated millisecond, and the names of all checkers.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,61 +8,59 @@ use model::lease::Lease;
 use node::GroupMember;
 use serde::Serialize;
 
-/// A promise that was broken.
+/// A violated promise.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct Violation {
-    /// Which checker found it.
+    /// The name of the checker that reported the violation.
     pub(crate) checker: &'static str,
-    /// When, in milliseconds of simulated time.
+    /// Milliseconds of simulated time since the start of the run.
     pub(crate) at_ms: u64,
-    /// What it saw.
     pub(crate) message: String,
 }
 
-/// Two leases at once (P1).
+/// Two ATMs hold a lease at the same time (P1).
 pub(crate) const LEASES: &str = "leases";
-/// Epochs that go back, or have two holders.
+/// An epoch is older than its predecessor, or has two holders.
 pub(crate) const EPOCHS: &str = "epochs";
-/// Same index, other state (P4).
+/// Two ATMs have different states at the same log index (P4).
 pub(crate) const DIGESTS: &str = "digests";
-/// A lease before everything up to the beginning of its ownership was applied (P3).
+/// An ATM holds a lease before it has applied the entry that begins its epoch (P3).
 pub(crate) const CATCH_UP_BARRIER: &str = "catch-up-barrier";
-/// A voice without a lease (P1).
+/// An ATM transmits without a lease, or a witness holds one (P1).
 pub(crate) const FENCING: &str = "fencing";
-/// A VIP that moves without the gateway, or the gateway without the VIP.
+/// An ATM announces the VIP without the gateway address, or the reverse.
 pub(crate) const IFACES_TOGETHER: &str = "interfaces-together";
-/// An acknowledged connection that the active ATM does not know, or sends elsewhere (P2, P3).
+/// The active ATM has lost an acknowledged connection, or sends it to another server (P2, P3).
 pub(crate) const CONNECTIONS: &str = "connections";
-/// A register that is not one (P7).
+/// Reads and writes of the configuration are not linearizable (P7).
 pub(crate) const REGISTER: &str = "register";
-/// A number with two data directories, or a vote before its ATM has the log.
+/// Two data directories share a node ID, or an ATM becomes a voter before it has caught up.
 pub(crate) const MEMBERS: &str = "members";
-/// After healing the cluster does not come back.
+/// The cluster does not form, or does not recover after all faults are healed.
 pub(crate) const LIVENESS: &str = "liveness";
-/// Code of a host panicked.
+/// Code on a simulated host panicked.
 pub(crate) const PANIC: &str = "panic";
-/// The simulation could not go on.
+/// turmoil returned an error.
 pub(crate) const ABORTED: &str = "aborted";
 
-/// Entries that a new voter may lack when it is looked at: what is written within some moments.
+/// The number of log entries that a new voter may lag by. Writes continue during its promotion.
 const LAG_MAX: u64 = 100;
 
-/// What was seen of leases and digests so far.
+/// Remembers the leases, members and state digests of a run, and collects violations.
 #[derive(Default)]
 pub(crate) struct Checker {
-    /// Found so far; the run ends at the first.
+    /// The run stops as soon as this is not empty.
     pub(crate) violations: Vec<Violation>,
     holders: BTreeMap<u64, usize>,
     newest: u64,
     digests: BTreeMap<u64, ([u8; 32], usize)>,
-    /// Data directories of members that were seen, by their numbers, and whether they have voted.
+    /// Each member's data directory and whether it is a voter, by node ID.
     members: BTreeMap<u64, (String, bool)>,
-    /// Ownerships that were seen to begin.
+    /// The number of epochs in which an ATM held a lease.
     pub(crate) ownerships: u64,
 }
 
 impl Checker {
-    /// Notes a violation.
     pub(crate) fn report(&mut self, checker: &'static str, now: Duration, message: String) {
         self.violations.push(Violation {
             checker,
@@ -71,7 +69,8 @@ impl Checker {
         });
     }
 
-    /// The leases that are held now: by index of the ATM, with the true time at which each runs out.
+    /// Checks the currently valid leases. Each comes with its ATM's index and its expiry in true
+    /// time.
     pub(crate) fn check_leases(&mut self, now: Duration, held: &[(usize, Lease, Duration)]) {
         if let [first, second, ..] = held {
             let message = format!(
@@ -110,7 +109,7 @@ impl Checker {
         }
     }
 
-    /// A member of the group, which `lacks` so many entries that the leader has.
+    /// Checks a member whose state is `lag` entries behind the active ATM's.
     pub(crate) fn check_member(&mut self, now: Duration, member: &GroupMember, lag: u64) {
         let GroupMember {
             node,
@@ -131,7 +130,7 @@ impl Checker {
         self.members.insert(*node, (directory.clone(), *votes));
     }
 
-    /// The digest of an ATM's state at an index.
+    /// Checks that all ATMs have the same state digest at a log index.
     pub(crate) fn check_digest(
         &mut self,
         now: Duration,

@@ -1,4 +1,4 @@
-//! An operator in the simulation: the Admin calls that the workloads need, from any simulated host.
+//! A client of the admin API, for simulated operators.
 
 use std::time::Duration;
 
@@ -10,32 +10,31 @@ use tonic_types::StatusExt;
 
 use crate::machine::connect;
 
-/// A call that has not succeeded.
+/// The error of a failed call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum CallError {
-    /// It had no effect and will have none.
+    /// The call had no effect and never will.
     Refused(String),
-    /// It may have had, or may have later.
+    /// The call may have taken effect, or may do so later.
     Unknown(String),
 }
 
-/// A version that was read.
+/// A configuration version and its text.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ConfigRead {
-    /// Its number.
     pub(crate) version: u64,
-    /// Its text.
     pub(crate) source: String,
 }
 
-/// Calls one ATM.
+/// A connection to the admin API of one ATM.
 pub(crate) struct Client {
     admin: AdminServiceClient<Channel>,
     deadline: Duration,
 }
 
 impl Client {
-    /// Of the ATM at this `host:port` of its Admin service. Calls that take longer than `deadline` have an unknown end.
+    /// Creates a client for `address` (`host:port`). A call that exceeds `deadline` fails with
+    /// [`CallError::Unknown`].
     pub(crate) fn new(address: &str, deadline: Duration) -> Option<Self> {
         let endpoint = Endpoint::from_shared(format!("http://{address}")).ok()?;
         let channel = connect(&endpoint);
@@ -43,7 +42,8 @@ impl Client {
         Some(Self { admin, deadline })
     }
 
-    /// Puts a version in force; `expected`: only in the place of this one. Returns its number.
+    /// Applies a configuration and returns its version. If `expected` is set, the call succeeds
+    /// only while that version is current.
     pub(crate) async fn apply(
         &mut self,
         source: String,
@@ -61,7 +61,7 @@ impl Client {
         }
     }
 
-    /// Reads the version in force.
+    /// Reads the current configuration.
     pub(crate) async fn read(&mut self) -> Result<ConfigRead, CallError> {
         let request = v1::GetConfigRequest {
             version: 0,
@@ -80,7 +80,7 @@ impl Client {
         }
     }
 
-    /// Asks for a switchover; empty: to whom the active ATM likes.
+    /// Requests a switchover to the ATM `to`. An empty name lets the active ATM choose.
     pub(crate) async fn switchover(&mut self, to: &str) -> Result<(), CallError> {
         let request = v1::FailoverRequest {
             to: to.into(),
@@ -94,7 +94,8 @@ impl Client {
     }
 }
 
-/// `UNAVAILABLE` may be the transport's word for a connection that broke after the request had left.
+/// Decides whether a failed call may have had an effect. `UNAVAILABLE` without retry information
+/// can mean that the connection broke after the request was sent.
 fn classify(status: &tonic::Status) -> CallError {
     let code = status.code();
     let refused = matches!(

@@ -1,4 +1,4 @@
-//! The simulated cluster: who is where, and its clusterserver.conf.
+//! The addresses and the clusterserver.conf of the simulated cluster.
 
 use std::cell::Cell;
 use std::fmt::Write;
@@ -7,39 +7,37 @@ use std::rc::Rc;
 
 use dataplane_core::MacAddr;
 
-/// The address of the one virtual service, on the network of the first interface.
+/// The address of the only virtual service, on the first interface's network.
 pub(crate) const VIP: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 100);
-/// The default gateway of the servers behind NAT, on the network of the second interface.
+/// The default gateway of the NAT servers, on the second interface's network.
 pub(crate) const GATEWAY: Ipv4Addr = Ipv4Addr::new(172, 16, 0, 1);
-/// The service's port.
 pub(crate) const PORT: u16 = 7000;
-/// Real servers.
+/// The number of real servers.
 pub(crate) const SERVERS: u8 = 3;
 
-/// ATMs of the largest simulated cluster.
+/// The largest supported number of ATMs.
 pub(crate) const ATMS_MAX: usize = 9;
 
-/// An ATM's address.
+/// Returns an ATM's address on the client network.
 pub(crate) fn atm(index: usize) -> IpAddr {
     Ipv4Addr::new(10, 0, 0, number(index, 1)).into()
 }
 
-/// Its address on the private network.
+/// Returns an ATM's address on the private network.
 pub(crate) fn atm_inside(index: usize) -> Ipv4Addr {
     Ipv4Addr::new(172, 16, 0, number(index, 240))
 }
 
-/// Its Ethernet address on the network of each interface.
+/// Returns an ATM's MAC address, which is the same on both interfaces.
 pub(crate) fn atm_mac(index: usize) -> MacAddr {
     MacAddr([2, 0, 0, 0, 0, number(index, 1)])
 }
 
-/// An operator's address.
 pub(crate) fn operator(index: usize) -> IpAddr {
     Ipv4Addr::new(10, 0, 0, number(index, 200)).into()
 }
 
-/// A server's address. The last server is behind NAT, on the private network.
+/// Returns a server's address. The last server is behind NAT, on the private network.
 pub(crate) fn server(index: u8) -> Ipv4Addr {
     if index + 1 == SERVERS {
         Ipv4Addr::new(172, 16, 0, 50 + index)
@@ -48,17 +46,17 @@ pub(crate) fn server(index: u8) -> Ipv4Addr {
     }
 }
 
-/// Its Ethernet address.
 pub(crate) fn server_mac(index: u8) -> MacAddr {
     MacAddr([2, 0, 0, 0, 1, index])
 }
 
-/// Whether a server takes packets for this address.
+/// Returns whether a server accepts packets with this destination address.
 pub(crate) fn is_served(address: Ipv4Addr) -> bool {
     address == VIP || address == server(SERVERS - 1)
 }
 
-/// Who answers for an address on the network of an interface, as long as the host is there: its kernel does.
+/// Resolves `address` on the network of `iface`. A host's kernel answers ARP even if its daemon is
+/// down.
 pub(crate) fn neighbour(iface: usize, address: Ipv4Addr) -> Option<MacAddr> {
     let servers = (0..SERVERS).map(|index| (server(index), server_mac(index)));
     let atms = (0..ATMS_MAX).map(|index| match (iface, atm(index)) {
@@ -70,25 +68,25 @@ pub(crate) fn neighbour(iface: usize, address: Ipv4Addr) -> Option<MacAddr> {
     all.find(|(known, _)| *known == address).map(|(_, mac)| mac)
 }
 
-/// Who is in AtmPool. Clones are the same pool.
+/// The members of the `AtmPool`. Clones share `out`.
 #[derive(Clone)]
 pub(crate) struct Pool {
-    /// All ATMs that there are.
+    /// The total number of ATMs.
     pub(crate) atms: usize,
-    /// The last of them is a witness.
+    /// Whether the last ATM is a witness.
     pub(crate) has_witness: bool,
-    /// One that new versions leave out.
+    /// The ATM that new configuration versions omit, if any.
     pub(crate) out: Rc<Cell<Option<usize>>>,
 }
 
 impl Pool {
-    /// The witness.
     pub(crate) fn witness(&self) -> Option<usize> {
         self.has_witness.then(|| self.atms - 1)
     }
 }
 
-/// Text of a version of the configuration; `value` is what the register holds.
+/// Returns a clusterserver.conf. Its first line stores `value`, so that the configuration can be
+/// tested as a register.
 pub(crate) fn text(pool: &Pool, value: u64) -> String {
     let mut text = format!(
         "# value {value}\nServices\n  Service lines tcp:{PORT} none\nEndServices\nServers\n"
@@ -129,7 +127,7 @@ pub(crate) fn text(pool: &Pool, value: u64) -> String {
     text
 }
 
-/// What the register holds in a version.
+/// Extracts the register value from a clusterserver.conf.
 pub(crate) fn value(text: &str) -> Option<u64> {
     text.strip_prefix("# value ")?.lines().next()?.parse().ok()
 }

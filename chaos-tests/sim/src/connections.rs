@@ -1,4 +1,5 @@
-//! Clients that open connections and hold them: what a client was once told must stay true on every later active ATM.
+//! Simulated clients with long-lived connections. An acknowledged connection must keep its server
+//! across all failovers.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -8,23 +9,22 @@ use dataplane_core::MacAddr;
 use crate::configuration::{self, SERVERS};
 use crate::frames::{self, ACK, SYN};
 
-/// A client that got no answer sends its SYN again after this many milliseconds.
+/// The interval between retransmissions of an unanswered SYN.
 const RETRY_MS: u64 = 300;
-/// And gives up after this many.
+/// The number of SYNs that a client sends before it gives up.
 const SYNS_MAX: u32 = 8;
-/// An open connection says something this often.
+/// The interval between packets on an established connection.
 const KEEPALIVE_MS: u64 = 400;
 
-/// A client's side of a connection.
+/// The client's side of a connection.
 #[derive(Clone, Copy, Debug)]
 struct Connection {
-    /// The server that answered; from then on the connection is acknowledged.
+    /// The server that received the SYN. The connection is acknowledged once this is set.
     server: Option<u8>,
     syns: u32,
     next_ms: u64,
 }
 
-/// All connections of a run.
 #[derive(Default)]
 pub(crate) struct Connections {
     all: BTreeMap<(Ipv4Addr, u16), Connection>,
@@ -32,7 +32,7 @@ pub(crate) struct Connections {
 }
 
 impl Connections {
-    /// A client begins to connect.
+    /// Adds a connection whose first SYN is due at once.
     pub(crate) fn open(&mut self, now_ms: u64) {
         let client = Ipv4Addr::new(10, 9, 0, 1);
         self.next += 1;
@@ -44,7 +44,7 @@ impl Connections {
         self.all.insert((client, 10_000 + self.next), connection);
     }
 
-    /// What the clients send now: client and flags.
+    /// Returns the client address and TCP flags of each packet that is due.
     pub(crate) fn due_packets(&mut self, now_ms: u64) -> Vec<((Ipv4Addr, u16), u8)> {
         let mut packets = Vec::new();
         for (client, connection) in &mut self.all {
@@ -63,7 +63,8 @@ impl Connections {
         packets
     }
 
-    /// A server got a client's packet. What is wrong about it, if anything.
+    /// Records that a client's packet was sent to the MAC address `to`. Fails if that is not the
+    /// connection's server.
     pub(crate) fn arrived(
         &mut self,
         to: MacAddr,
@@ -91,14 +92,14 @@ impl Connections {
         }
     }
 
-    /// Acknowledged connections and their servers.
+    /// Returns the acknowledged connections and their servers.
     pub(crate) fn acknowledged(&self) -> impl Iterator<Item = ((Ipv4Addr, u16), u8)> {
         self.all
             .iter()
             .filter_map(|(client, connection)| Some((*client, connection.server?)))
     }
 
-    /// The frame that carries it to one ATM.
+    /// Builds the frame that carries a client's packet to an ATM.
     pub(crate) fn frame(atm: usize, client: (Ipv4Addr, u16), flags: u8) -> Vec<u8> {
         frames::to_vip(configuration::atm_mac(atm), client, flags)
     }

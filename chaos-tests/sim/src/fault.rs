@@ -1,146 +1,73 @@
-//! Faults as data: what happens to whom and for how long, drawn from the seed before the run.
+//! The fault schedule, which is generated from the seed before a run starts.
 
 use model::planted::{self, Bug};
 use rand::prelude::*;
 use rand_pcg::Pcg64;
 use serde::{Deserialize, Serialize};
 
-/// A fault. ATMs are counted from 0, times are milliseconds of simulated time.
+/// A fault. ATMs are numbered from 0. A fault with `for_ms` is healed after that many milliseconds
+/// of simulated time.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Fault {
-    /// The process dies; what it had not synced is lost. It starts again after this long.
-    Crash {
-        /// Whose.
-        atm: usize,
-        /// Until it starts again.
-        down_ms: u64,
-    },
+    /// An ATM crashes, loses its unsynced writes, and restarts after `down_ms`.
+    Crash { atm: usize, down_ms: u64 },
     /// All ATMs crash at once, and restart after `down_ms`.
     PowerCut { down_ms: u64 },
-    /// Nothing passes between two ATMs.
-    Cut {
-        /// One.
-        a: usize,
-        /// The other.
-        b: usize,
-        /// How long.
-        for_ms: u64,
-    },
-    /// Nothing passes from one to the other.
-    OneWay {
-        /// Who is not heard.
-        from: usize,
-        /// By whom.
-        to: usize,
-        /// How long.
-        for_ms: u64,
-    },
-    /// Nothing passes between an ATM and all others.
-    Isolate {
-        /// Which.
-        atm: usize,
-        /// How long.
-        for_ms: u64,
-    },
-    /// All others reach one another only through this one.
-    Bridge {
-        /// Which.
-        atm: usize,
-        /// How long.
-        for_ms: u64,
-    },
-    /// What two ATMs send each other is held back, then delivered all at once.
-    Hold {
-        /// One.
-        a: usize,
-        /// The other.
-        b: usize,
-        /// How long.
-        for_ms: u64,
-    },
-    /// Messages take up to this long.
-    Latency {
-        /// The longest.
-        max_ms: u64,
-        /// How long it stays so.
-        for_ms: u64,
-    },
-    /// Each message breaks its link with this probability, in thousandths; the next one may repair it.
-    Loss {
-        /// How many of a thousand.
-        permille: u64,
-        /// How long.
-        for_ms: u64,
-    },
-    /// Syncs take up to this long.
+    /// The network drops all messages between two ATMs.
+    Cut { a: usize, b: usize, for_ms: u64 },
+    /// The network drops all messages in one direction between two ATMs.
+    OneWay { from: usize, to: usize, for_ms: u64 },
+    /// An ATM is partitioned from all other ATMs.
+    Isolate { atm: usize, for_ms: u64 },
+    /// The other ATMs can reach this one, but not each other.
+    Bridge { atm: usize, for_ms: u64 },
+    /// The network holds back the messages between two ATMs, then delivers them all at once.
+    Hold { a: usize, b: usize, for_ms: u64 },
+    /// Messages take up to `max_ms` to arrive.
+    Latency { max_ms: u64, for_ms: u64 },
+    /// Each message breaks its link with a probability of `permille` / 1000. A later message may
+    /// repair the link.
+    Loss { permille: u64, for_ms: u64 },
+    /// Each sync on an ATM's disk takes up to `sync_ms`.
     SlowDisk {
-        /// Whose.
         atm: usize,
-        /// The longest sync.
         sync_ms: u64,
-        /// How long it stays so.
         for_ms: u64,
     },
-    /// No space is left.
-    FullDisk {
-        /// Whose.
-        atm: usize,
-        /// How long.
-        for_ms: u64,
-    },
-    /// Writes fail.
-    BrokenDisk {
-        /// Whose.
-        atm: usize,
-        /// How long.
-        for_ms: u64,
-    },
-    /// The thread of the packet engine gets no processor.
-    StalledEngine {
-        /// Whose.
-        atm: usize,
-        /// How long.
-        for_ms: u64,
-    },
-    /// Raft's leadership is given to this ATM, without any switchover of the ownership.
-    Transfer {
-        /// To whom.
-        to: usize,
-    },
-    /// New versions of the configuration leave this ATM out.
-    Leaves {
-        /// Which.
-        atm: usize,
-        /// Until they have it again.
-        for_ms: u64,
-    },
-    /// An operator asks for a planned switchover.
-    Switchover {
-        /// To whom.
-        to: usize,
-    },
+    /// Writes to an ATM's disk fail for lack of space.
+    FullDisk { atm: usize, for_ms: u64 },
+    /// Writes to an ATM's disk fail with an I/O error.
+    BrokenDisk { atm: usize, for_ms: u64 },
+    /// An ATM's packet engine gets no CPU time.
+    StalledEngine { atm: usize, for_ms: u64 },
+    /// Raft leadership moves to an ATM while the old owner keeps its lease.
+    Transfer { to: usize },
+    /// New configuration versions omit an ATM, which removes it from the cluster.
+    Leaves { atm: usize, for_ms: u64 },
+    /// An operator requests a switchover.
+    Switchover { to: usize },
 }
 
-/// A fault and when it begins.
+/// A fault and its start time.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Step {
-    /// Milliseconds of simulated time.
+    /// Milliseconds of simulated time since the start of the run.
     pub(crate) at_ms: u64,
-    /// What happens.
     pub(crate) fault: Fault,
 }
 
-/// The faults of a run, in order.
+/// The faults of a run, in the order of injection.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Schedule(pub(crate) Vec<Step>);
 
 impl Schedule {
-    /// Faults among `atms` ATMs from `from_ms` to `until_ms`; everything is over by then.
+    /// Generates faults that start between `from_ms` and `until_ms`, for a cluster of `atms` ATMs.
     pub(crate) fn draw(seed: u64, atms: usize, from_ms: u64, until_ms: u64) -> Self {
         let mut rng = Pcg64::seed_from_u64(seed ^ 0xfa17);
         let mut steps = Vec::new();
         let mut at_ms = from_ms;
-        // Some runs are about one kind of fault; its rare meetings with itself would drown among all kinds.
+        // Half of the runs favour one kind of fault. Otherwise, two faults of a kind would rarely
+        // overlap.
         let drawn = THEMES.choose(&mut rng).copied().filter(|_| rng.random());
         let theme = planted_theme().or(drawn);
         let pause_ms = if theme.is_some() { 900 } else { 1500 };
@@ -158,7 +85,8 @@ impl Schedule {
                 let at_ms = at_ms + rng.random_range(0..3);
                 steps.push(Step { at_ms, fault });
             }
-            // Often the next one falls on the same moment: faults that meet find more than faults alone.
+            // Often add a second fault at almost the same time, because overlapping faults expose
+            // more bugs.
             if rng.random_ratio(1, 4) {
                 let fault = draw(&mut rng, atms, longest, None);
                 let at_ms = at_ms + rng.random_range(0..20);
@@ -168,10 +96,11 @@ impl Schedule {
     }
 }
 
-/// What makes a fault worse if it comes a moment later.
+/// Returns a fault that makes `fault` more dangerous when it follows immediately.
 fn companion(rng: &mut Pcg64, fault: Fault, atms: usize, longest: u64) -> Option<Fault> {
     if let Fault::Transfer { to } = fault {
-        // Who leads may not hear of the election, and the winner has only the others' word for how old that lease is.
+        // The old leader may miss the election. The winner then has to rely on the other voters for
+        // the age of the old lease.
         let deaf = (to + 1 + rng.random_range(0..atms - 1)) % atms;
         let for_ms = rng.random_range(20..=longest.max(20));
         Some(Fault::OneWay {
@@ -180,21 +109,22 @@ fn companion(rng: &mut Pcg64, fault: Fault, atms: usize, longest: u64) -> Option
             for_ms,
         })
     } else if let Fault::StalledEngine { atm, for_ms } = fault {
-        // The lease runs out while the engine stands still within a batch.
+        // Make the lease expire while the engine is stalled in the middle of a batch.
         Some(Fault::Isolate { atm, for_ms })
     } else {
         None
     }
 }
 
-/// Kinds of faults, some counted more than once: those are drawn more often.
+/// The number of fault kinds that [`draw`] chooses from. Common faults have several numbers.
 const KINDS: u64 = 23;
 
-/// Crashes, isolation, held messages, slow disks, stalled engines, transfers (twice: what they meet
-/// is rare), switchovers, changes of the members.
+/// The fault kinds that a run may favour: crashes, isolation, held messages, slow disks, stalled
+/// engines, leadership transfers, switchovers and membership changes. Transfers are listed twice,
+/// because their races are rare.
 const THEMES: [u64; 9] = [0, 7, 10, 13, 15, 16, 16, 18, 20];
 
-/// What the planted bug needs in order to show itself.
+/// Returns the fault kind that exposes the planted bug, if it needs a particular one.
 fn planted_theme() -> Option<u64> {
     if planted::is(Bug::WitnessClaims) {
         Some(16)

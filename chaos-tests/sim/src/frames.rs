@@ -1,4 +1,4 @@
-//! Frames of the simulated clients and servers, and what is read of the ATMs'.
+//! Builds the frames of simulated clients and servers, and classifies the frames that ATMs send.
 
 use std::net::Ipv4Addr;
 
@@ -8,43 +8,31 @@ use crate::configuration::{self, GATEWAY, PORT, VIP};
 
 /// TCP flags (RFC 9293 section 3.1).
 pub(crate) const SYN: u8 = 0x02;
-/// See [`SYN`].
 pub(crate) const ACK: u8 = 0x10;
 
-/// What a frame of an ATM is.
+/// The kind of a frame that an ATM has sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum FrameKind {
-    /// It asks for a neighbour's Ethernet address, in its own name.
+    /// An ARP request from the ATM's own address.
     ArpRequest {
-        /// Whose.
         target: Ipv4Addr,
-        /// Who asks.
         sender: (MacAddr, Ipv4Addr),
     },
-    /// It claims an address in ARP.
-    ArpClaim {
-        /// The VIP, or the gateway.
-        address: Ipv4Addr,
-    },
-    /// A client's packet on its way to a server.
+    /// An ARP packet whose sender address is the VIP or the gateway address.
+    ArpClaim { address: Ipv4Addr },
+    /// A client's packet, forwarded to a server.
     Forwarded {
-        /// The server's Ethernet address.
         to: MacAddr,
-        /// The client.
         client: (Ipv4Addr, u16),
-        /// TCP flags.
         flags: u8,
     },
-    /// A client's packet on its way to another ATM.
-    Relayed {
-        /// That ATM's Ethernet address.
-        to: MacAddr,
-    },
-    /// Anything else that only the holder of the lease says.
+    /// A client's packet, relayed to another ATM.
+    Relayed { to: MacAddr },
+    /// Any other frame. Only the lease holder may send these.
     Other,
 }
 
-/// A TCP packet of a client to the VIP, as a frame to `to`.
+/// Builds a frame with a client's TCP packet for the VIP, addressed to the MAC address `to`.
 pub(crate) fn to_vip(to: MacAddr, client: (Ipv4Addr, u16), flags: u8) -> Vec<u8> {
     let mut segment = vec![0; 20];
     segment[0..2].copy_from_slice(&client.1.to_be_bytes());
@@ -65,7 +53,7 @@ pub(crate) fn to_vip(to: MacAddr, client: (Ipv4Addr, u16), flags: u8) -> Vec<u8>
     [link, header, segment].concat()
 }
 
-/// An answer to an ARP request (RFC 826).
+/// Builds an ARP reply (RFC 826).
 pub(crate) fn arp_reply(sender: (MacAddr, Ipv4Addr), target: (MacAddr, Ipv4Addr)) -> Vec<u8> {
     [
         &target.0.0[..],
@@ -79,12 +67,11 @@ pub(crate) fn arp_reply(sender: (MacAddr, Ipv4Addr), target: (MacAddr, Ipv4Addr)
     .concat()
 }
 
-/// The ATM with this Ethernet address.
+/// Returns the index of the ATM that has this MAC address.
 pub(crate) fn atm_of(mac: MacAddr) -> Option<usize> {
     (0..configuration::ATMS_MAX).find(|index| configuration::atm_mac(*index) == mac)
 }
 
-/// Reads a frame of an ATM.
 pub(crate) fn classify(frame: &[u8]) -> FrameKind {
     let ip_at = |at: usize| -> Option<Ipv4Addr> {
         let octets: [u8; 4] = frame.get(at..at + 4)?.try_into().ok()?;
@@ -122,7 +109,7 @@ pub(crate) fn classify(frame: &[u8]) -> FrameKind {
     }
 }
 
-/// The one's complement sum (RFC 1071 section 4.1) of an even number of bytes.
+/// Computes the one's complement sum (RFC 1071 section 4.1) of an even number of bytes.
 fn sum(bytes: &[u8]) -> u16 {
     let fold = |sum: u32| (sum & 0xffff) + (sum >> 16);
     let total = bytes.chunks_exact(2).fold(0, |total, pair| {

@@ -1,8 +1,12 @@
-//! Operators who change and read the configuration, and the judgement of what they were told.
+//! Simulated operators that read and write the configuration, and a linearizability check of their
+//! history.
 //!
-//! A version's number is its place in the order of all changes. So the history is linearizable exactly when the numbers
-//! agree with time: an operation that begins after another has ended sees at least its number, and a change gets a greater one;
-//! no number has two texts; a change that expected a version stands directly in that version's place.
+//! Version numbers define the order of all writes. The history is therefore linearizable if and
+//! only if these rules hold:
+//! - An operation that starts after another has ended sees at least the same version. If it is a
+//!   write, it gets a higher one.
+//! - Each version has only one value.
+//! - A conditional write directly follows the version that it expected.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -16,36 +20,35 @@ use crate::client::{CallError, Client};
 use crate::configuration::{self, Pool};
 use crate::machine::OPERATORS_PORT;
 
-/// A call whose end is not known by then is given up.
+/// The timeout of each call.
 const DEADLINE: Duration = Duration::from_secs(3);
 
-/// What an operator did and was told. Times are of the simulation.
+/// One call by an operator. Times are simulated time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Operation {
     pub(crate) operator: usize,
     pub(crate) started: Duration,
-    /// `None`: nobody knows.
+    /// `None` if the outcome is unknown.
     pub(crate) ended: Option<Duration>,
     pub(crate) kind: OperationKind,
 }
 
-/// See [`Operation`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum OperationKind {
-    /// A change; `version`: it was acknowledged as this one.
+    /// A write of the configuration. `version` is set if the write was acknowledged.
     Write {
         value: u64,
         expected: Option<u64>,
         version: Option<u64>,
     },
-    /// The version in force and its value.
+    /// A read of the current configuration.
     Read { version: u64, value: u64 },
 }
 
-/// Everything the operators did.
+/// The operations of all operators.
 pub(crate) type History = Rc<RefCell<Vec<Operation>>>;
 
-/// One operator, for ever.
+/// Reads and writes the configuration at random ATMs until the simulation ends.
 pub(crate) async fn run_operator(
     index: usize,
     pool: Pool,
@@ -100,7 +103,7 @@ pub(crate) async fn run_operator(
     }
 }
 
-/// What is wrong with a history, if anything.
+/// Checks that `history` is linearizable, and describes the first violation.
 pub(crate) fn check_history(history: &[Operation]) -> Result<(), String> {
     let mut values: BTreeMap<u64, u64> = BTreeMap::new();
     for operation in history {

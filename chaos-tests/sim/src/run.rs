@@ -1,4 +1,4 @@
-//! One run: form the group, faults from the seed, then heal and demand that everything works.
+//! One simulation run. The cluster forms, suffers the scheduled faults, and then has to recover.
 
 mod nemesis;
 mod observe;
@@ -28,54 +28,51 @@ use crate::fault::{Fault, Schedule};
 use crate::machine::{Clock, Machine, OPERATORS_PORT};
 use crate::operators::{self, History};
 
-/// Until then nothing is broken on purpose.
+/// The time that the cluster gets to form before the first fault.
 const FORMING_MS: u64 = 3_000;
-/// After the last fault everything must work within this, and is looked at for so long at least.
+/// The shortest and the longest time that a run continues after all faults are healed. The cluster
+/// must recover within the longer one.
 const HEALING_MS: (u64, u64) = (1_000, 12_000);
-/// An ATM that has ended for a reason of its own is started again after this, as a service manager would.
+/// The delay before an ATM that exited is restarted, as a service manager would do.
 const RESTART_MS: u64 = 500;
-/// Messages take up to this long when nothing is wrong.
+/// The longest message latency of a healthy network.
 const LATENCY: Duration = Duration::from_millis(4);
-/// A client connects this often in a busy run, and in a quiet one, where heartbeats are nearly all that is sent.
+/// The interval between new connections in a busy run and in a quiet run. In a quiet run, nearly
+/// all Raft messages are heartbeats.
 const CONNECT_MS: (u64, u64) = (40, 900);
 
-/// What to run.
+/// The parameters of a run.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
-    /// Everything random comes from it.
     pub(crate) seed: u64,
-    /// How long faults go on, in milliseconds of simulated time.
+    /// The length of the fault phase, in milliseconds of simulated time.
     pub(crate) faults_ms: u64,
-    /// The faults, if not drawn from the seed.
+    /// Replaces the faults that the seed would generate.
     pub(crate) schedule: Option<Schedule>,
-    /// Says on stderr what happens.
+    /// Whether to log faults, leases and restarts to stderr.
     pub(crate) verbose: bool,
 }
 
-/// What came of it. The same plan gives the same summary.
+/// The result of a run. The same plan always gives the same summary.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub(crate) struct Summary {
-    /// The seed.
     pub(crate) seed: u64,
-    /// ATMs in the group.
     pub(crate) atms: usize,
-    /// Faults that were done.
+    /// The number of injected faults.
     pub(crate) faults: usize,
-    /// Ownerships that began.
+    /// The number of epochs in which an ATM held a lease.
     pub(crate) ownerships: u64,
-    /// Connections that were acknowledged.
+    /// The number of acknowledged connections.
     pub(crate) connections: usize,
-    /// Calls of operators that were answered, or may have had an effect.
+    /// The number of operator calls that succeeded or may have had an effect.
     pub(crate) operations: usize,
-    /// Index of the last entry applied.
+    /// The highest applied log index.
     pub(crate) applied: u64,
-    /// Over everything that was seen, in order.
+    /// A hash of all observed events in order, for comparing runs.
     pub(crate) fingerprint: u64,
-    /// What was broken; empty: every promise held.
     pub(crate) violations: Vec<Violation>,
 }
 
-/// Runs a plan.
 pub(crate) fn run(plan: &Plan) -> io::Result<Summary> {
     let directory = tempfile::Builder::new()
         .prefix("sim")
@@ -89,7 +86,7 @@ pub(crate) fn run(plan: &Plan) -> io::Result<Summary> {
     Ok(world.run(&schedule))
 }
 
-/// The faults of a seed.
+/// Returns the fault schedule that `seed` generates.
 pub(crate) fn schedule(seed: u64, faults_ms: u64) -> Schedule {
     let atms = atms(&mut Pcg64::seed_from_u64(seed));
     Schedule::draw(seed, atms, FORMING_MS, FORMING_MS + faults_ms)
@@ -102,12 +99,12 @@ fn atms(rng: &mut Pcg64) -> usize {
 struct Atm {
     address: IpAddr,
     machine: Arc<Machine>,
-    /// Why its last life ended, if by itself.
+    /// The error with which the ATM exited, until the simulation has handled it.
     ended: Rc<RefCell<Option<String>>>,
-    /// When it is started again.
+    /// The time of the pending restart, in milliseconds.
     starts_at: Option<u64>,
     lease: Option<Lease>,
-    /// Index of the state whose digest was taken last.
+    /// The log index of the last state digest.
     digested: u64,
 }
 
@@ -117,7 +114,7 @@ impl Atm {
     }
 }
 
-/// What is to be undone, and when.
+/// An active fault and the time at which it is healed.
 struct PendingHeal {
     at_ms: u64,
     fault: Fault,
@@ -219,7 +216,7 @@ impl<'a> World<'a> {
                 }
             });
         }
-        // Switchovers are asked for by an operator of their own, at the first ATM that answers.
+        // A separate operator requests the switchovers.
         let requests = Rc::new(RefCell::new(Vec::new()));
         let asked = Rc::clone(&requests);
         sim.host(configuration::operator(9), move || {
@@ -288,7 +285,8 @@ impl<'a> World<'a> {
         Duration::from_millis(self.now_ms)
     }
 
-    /// Clients connect and talk; every ATM hears every frame, as on a hub.
+    /// Opens connections and sends the packets that are due. Every ATM receives each packet, as on
+    /// a hub.
     fn send_client_packets(&mut self) {
         if self.now_ms > 1000 && self.now_ms.is_multiple_of(self.connect_ms) {
             self.connections.open(self.now_ms);
@@ -327,7 +325,7 @@ impl<'a> World<'a> {
     }
 }
 
-/// Asks for the switchovers that the schedule wants.
+/// Requests the scheduled switchovers, through each ATM in turn.
 async fn switchovers(atms: usize, asked: Rc<RefCell<Vec<usize>>>) -> turmoil::Result {
     let mut via = 0;
     loop {
@@ -337,13 +335,13 @@ async fn switchovers(atms: usize, asked: Rc<RefCell<Vec<usize>>>) -> turmoil::Re
         via = (via + 1) % atms;
         let address = format!("{}:{OPERATORS_PORT}", configuration::atm(via));
         if let Some(mut client) = Client::new(&address, Duration::from_secs(6)) {
-            // Refusals are as good as success here: the promises are looked at elsewhere.
+            // The outcome does not matter, because the checkers watch the effects.
             let _ = client.switchover(&configuration::atm(to).to_string()).await;
         }
     }
 }
 
-/// FNV-1a over the bytes of a number.
+/// Adds `number` to an FNV-1a hash.
 fn mix(fingerprint: &mut u64, number: u64) {
     for byte in number.to_be_bytes() {
         *fingerprint = (*fingerprint ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);

@@ -1,8 +1,8 @@
-//! A fixed set of seeds, and seeds that once broke something.
+//! Runs the simulator on a fixed set of seeds.
 
 use std::process::Command;
 
-/// What the program says of a seed, in a process of its own, as whoever repeats a seed has it.
+/// Runs one seed in its own process, asserts that it passes, and returns its summary.
 fn run_seed(seed: u64, faults_ms: u64) -> serde_json::Value {
     let mut program = Command::new(env!("CARGO_BIN_EXE_sim"));
     let (seed, ms) = (seed.to_string(), faults_ms.to_string());

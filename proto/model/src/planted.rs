@@ -1,10 +1,11 @@
-//! Known bugs, planted to test the testers; without the feature `planted` there are none, and the compiler knows it.
+//! Deliberate bugs for mutation tests.
 //!
-//! A test of a safety property is worth something only if it fails when the property is broken. Each [`Bug`] breaks one
-//! thing that the design rests on, where the sound code does it. `chaos bugs` runs each until a checker finds it.
+//! A safety test is only useful if it fails when the property is broken. Each [`Bug`] disables one
+//! rule of the design, and `make bugs` checks that a test detects it.
 //!
-//! Never ships: the feature is in no default set, and the only daemon that reads a bug's name is an example
-//! (`atmd-planted`), which no installation contains. The one place of this crate with a state of its own.
+//! Without the cargo feature `planted`, [`is`] is a constant `false` and the bugs are compiled out.
+//! The feature is off by default, and the only daemon that plants a bug, `atmd-planted`, is a cargo
+//! example that is never installed. This is the only module of the crate with global state.
 
 use std::fmt;
 use std::str::FromStr;
@@ -13,40 +14,42 @@ use std::str::FromStr;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Bug {
-    /// Every look at the lease says that it is held, once it was.
+    /// Once an ATM has held a lease, it never sees that lease expire.
     LeaseOff = 1,
-    /// A new leader speaks as soon as it is elected: before it has applied what was committed before it.
+    /// A new leader becomes active before it has applied the entries of earlier terms.
     ClaimBeforeApply,
-    /// A new leader does not wait until older leases have run out.
+    /// A new leader does not wait for older leases to expire.
     NoLeaseWait,
-    /// A voter notes an append a while after it has arrived and been answered: its votes look older than they are.
+    /// A voter records an append only after acknowledging it. A vote in between overstates the time
+    /// since the voter last heard from a leader.
     LateStamp,
     /// Votes and log entries are acknowledged before they are synced.
     LogNotSynced,
-    /// The configuration is read from the ATM that was asked, whatever the others have committed since.
+    /// An ATM answers configuration reads from its local state, which may be stale.
     StaleRead,
-    /// The first packet of a connection goes out before its record is committed, and the record is never written.
+    /// The first packet of a connection is forwarded without replicating the connection.
     ConnectionNotReplicated,
-    /// A backup lets connections expire by its own clock, though it does not see their packets.
+    /// A backup expires connections by its own clock, although it does not see their packets.
     ExpiryByLocalClock,
     /// Snapshots leave out the last connection.
     SnapshotMissingAnEntry,
-    /// What was received before a pause is judged by the clock of before the pause, and sent.
+    /// After a pause, the engine sends frames that it received earlier, and checks the lease
+    /// against the time before the pause.
     StaleFramesAfterPause,
-    /// An ATM that joins votes before it has the log.
+    /// A joining ATM becomes a voter before it has caught up with the log.
     PromotedTooEarly,
-    /// An ATM with a new data directory gets the number that its lost one had.
+    /// An ATM that lost its data directory rejoins with its old node ID.
     NumberReused,
     /// A witness becomes active.
     WitnessClaims,
-    /// A leader gives up in the middle of a change of the voters, and nobody finishes it.
+    /// A leader abandons a membership change halfway, and no other leader completes it.
     HalfDoneChange,
-    /// A new active ATM announces the gateway of the servers, and not the VIPs.
+    /// A newly active ATM announces the servers' gateway address but not the VIPs.
     GatewayAlone,
 }
 
 impl Bug {
-    /// All of them, in the order of their declaration.
+    /// All bugs, in declaration order.
     pub const ALL: [Self; 15] = [
         Self::LeaseOff,
         Self::ClaimBeforeApply,
@@ -65,7 +68,7 @@ impl Bug {
         Self::GatewayAlone,
     ];
 
-    /// Its name, as `chaos bugs` and the environment variable `ATM_PLANTED` of `atmd-planted` write it.
+    /// Returns the name that `--bug` and the environment variable `ATM_PLANTED` accept.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -94,9 +97,9 @@ impl fmt::Display for Bug {
     }
 }
 
-/// No bug has this name.
+/// The error returned when parsing an unknown bug name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("no planted bug is called {0:?}; there are: {all}", all = Bug::ALL.map(Bug::name).join(", "))]
+#[error("unknown planted bug {0:?}; known bugs: {all}", all = Bug::ALL.map(Bug::name).join(", "))]
 pub struct UnknownBug(pub String);
 
 impl FromStr for Bug {
@@ -110,7 +113,7 @@ impl FromStr for Bug {
     }
 }
 
-/// Whether this bug is planted here and now.
+/// Returns `false`, because this build has no planted bugs.
 #[cfg(not(feature = "planted"))]
 #[inline]
 #[must_use]
@@ -119,10 +122,10 @@ pub const fn is(_bug: Bug) -> bool {
 }
 
 #[cfg(feature = "planted")]
-pub use garden::{Planted, become_next_version, is, is_next_version, on_this_thread, plant};
+pub use enabled::{Planted, become_next_version, is, is_next_version, on_this_thread, plant};
 
 #[cfg(feature = "planted")]
-mod garden {
+mod enabled {
     use std::cell::Cell;
     use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
@@ -135,13 +138,13 @@ mod garden {
         static HERE: Cell<Option<Bug>> = const { Cell::new(None) };
     }
 
-    /// Whether this bug is planted here and now.
+    /// Returns whether `bug` is planted in this process or on this thread.
     #[must_use]
     pub fn is(bug: Bug) -> bool {
         EVERYWHERE.load(Ordering::Relaxed) == bug as u8 || HERE.get() == Some(bug)
     }
 
-    /// Plants `bug`, or none, in the whole process, in place of what was planted there.
+    /// Plants `bug` in the whole process, replacing any earlier one. `None` removes it.
     pub fn plant(bug: Option<Bug>) {
         EVERYWHERE.store(bug.map_or(0, |bug| bug as u8), Ordering::Relaxed);
     }
@@ -153,17 +156,18 @@ mod garden {
         Planted(())
     }
 
-    /// From now on this process plays the version that comes after this one: it reads one more format level.
+    /// Makes this process act as the next release, which supports one more format level. Upgrade
+    /// tests use this.
     pub fn become_next_version() {
         NEXT_VERSION.store(true, Ordering::Relaxed);
     }
 
-    /// Whether it does.
+    /// Returns whether [`become_next_version`] has been called.
     pub fn is_next_version() -> bool {
         NEXT_VERSION.load(Ordering::Relaxed)
     }
 
-    /// A bug that is planted on this thread.
+    /// A guard that removes the bug from this thread when dropped.
     #[derive(Debug)]
     pub struct Planted(());
 
@@ -179,25 +183,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_lead_back_to_their_bugs() {
+    fn names_parse_back() {
         for bug in Bug::ALL {
             assert_eq!(bug.name().parse(), Ok(bug));
         }
         let error = "none".parse::<Bug>().unwrap_err();
         assert!(
-            error.to_string().contains("there are: lease-off,"),
+            error.to_string().contains("known bugs: lease-off,"),
             "{error}"
         );
     }
 
     #[test]
-    fn nothing_is_planted_by_itself() {
+    fn nothing_is_planted_by_default() {
         assert!(Bug::ALL.into_iter().all(|bug| !is(bug)));
     }
 
     #[cfg(feature = "planted")]
     #[test]
-    fn a_bug_goes_with_its_guard() {
+    fn dropping_the_guard_removes_the_bug() {
         let planted = on_this_thread(Bug::StaleRead);
         assert!(is(Bug::StaleRead) && !is(Bug::LeaseOff));
         drop(planted);

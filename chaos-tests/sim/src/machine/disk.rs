@@ -1,5 +1,5 @@
-//! The disk under the log: it loses what was not synced in a crash, takes its
-//! time, and fails when it is told to.
+//! A simulated disk for the Raft log. It delays writes, can fail them, and loses unsynced writes in
+//! a crash.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,34 +11,33 @@ use node::{Change, LogDisk, Records, Space};
 use rand::prelude::*;
 use rand_pcg::Pcg64;
 
-/// An ordinary sync takes up to this long.
+/// The longest time that a healthy disk takes for a write.
 const SYNC_MAX: Duration = Duration::from_millis(3);
 
-/// What is wrong with a disk.
+/// A disk fault.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Fault {
-    /// Nothing.
     #[default]
     None,
-    /// Each sync takes this long.
+    /// Each write takes up to this long.
     Slow(Duration),
-    /// Writes are refused: no space left.
+    /// Writes fail for lack of space.
     Full,
-    /// Writes fail, and so do syncs.
+    /// Writes fail with an I/O error.
     Error,
 }
 
 type Stored = BTreeMap<(Space, Vec<u8>), Vec<u8>>;
 
-/// A disk. Clones are the same disk; it outlives the process that writes to it.
+/// A handle to a disk. Clones share the disk, which survives crashes of the ATM.
 #[derive(Clone, Debug)]
 pub(crate) struct Disk(Arc<Mutex<DiskState>>);
 
 #[derive(Debug)]
 struct DiskState {
-    /// As a reader sees it.
+    /// The contents that reads return.
     records: Stored,
-    /// As it is found after a crash, but for what the crash spares of `unsynced`.
+    /// The contents as of the last sync.
     durable: Stored,
     unsynced: Vec<Vec<Change>>,
     fault: Fault,
@@ -46,7 +45,6 @@ struct DiskState {
 }
 
 impl Disk {
-    /// An empty disk.
     pub(crate) fn new(seed: u64) -> Self {
         Self(Arc::new(Mutex::new(DiskState {
             rng: Pcg64::seed_from_u64(seed),
@@ -57,12 +55,11 @@ impl Disk {
         })))
     }
 
-    /// What is wrong with it from now on.
     pub(crate) fn set_fault(&self, fault: Fault) {
         self.state().fault = fault;
     }
 
-    /// Its process has died or its host lost power: of what was written and not synced, only the first few batches are found.
+    /// Simulates a power cut. Only a random prefix of the unsynced batches survives.
     pub(crate) fn crashed(&self) {
         let mut state = self.state();
         let unsynced = std::mem::take(&mut state.unsynced);
@@ -73,7 +70,7 @@ impl Disk {
         state.records = state.durable.clone();
     }
 
-    /// Nothing is on it any more.
+    /// Erases the disk.
     pub(crate) fn wiped(&self) {
         let mut state = self.state();
         state.records.clear();
@@ -114,7 +111,7 @@ impl LogDisk for Disk {
 
     fn commit(&self, changes: Vec<Change>, sync: bool) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(async move {
-            // A crash finds the change written and not yet acknowledged, or not written at all.
+            // A crash can happen before the write, or between the write and its acknowledgement.
             let (before, after) = self.state().delays();
             tokio::time::sleep(before).await;
             let written = self.state().write(changes, sync);
@@ -125,7 +122,7 @@ impl LogDisk for Disk {
 }
 
 impl DiskState {
-    /// How long the next batch takes before it is written, and how long until it is acknowledged after that.
+    /// Returns the delays before and after the next write.
     fn delays(&mut self) -> (Duration, Duration) {
         let most = match self.fault {
             Fault::Slow(most) => most,

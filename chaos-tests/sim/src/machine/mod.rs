@@ -1,4 +1,4 @@
-//! A simulated machine, as an ATM sees it: the other side of the seam [`node::Host`].
+//! A simulated machine that implements [`node::Host`].
 
 mod clock;
 mod disk;
@@ -28,24 +28,21 @@ pub(crate) use disk::{Disk, Fault as DiskFault};
 pub(crate) use net::connect;
 pub(crate) use port::SimPort;
 
-/// How often the engine looks, as it does after each frame on a real host.
+/// The polling interval of the packet engine. On a real host, each frame wakes the engine.
 const ENGINE_STEP: Duration = Duration::from_millis(1);
 
-/// Where operators reach an ATM.
+/// The TCP port that replaces the admin socket.
 pub(crate) const OPERATORS_PORT: u16 = 7411;
 
-/// Interfaces of a machine.
+/// The number of network interfaces of each machine.
 pub(crate) const IFACES: usize = 2;
 
-/// A simulated machine. It outlives the lives of its ATM.
+/// A simulated machine. Its disk, clock and ports survive restarts of the ATM.
 pub(crate) struct Machine {
-    /// Name of its ATM.
     pub(crate) name: String,
-    /// Its clock.
     pub(crate) clock: Clock,
-    /// The disk its log is on.
     pub(crate) disk: Disk,
-    /// Its interfaces and their cables: one to the clients, one to the private network.
+    /// The first interface faces the clients, and the second the private network.
     ifaces: [(Interface, SimPort); IFACES],
     directory: PathBuf,
     rng: Mutex<Pcg64>,
@@ -53,8 +50,8 @@ pub(crate) struct Machine {
 }
 
 impl Machine {
-    /// A machine whose ATM has not run yet. Its files are in `directory`; `configuration` is
-    /// clusterserver.conf of its first start.
+    /// Creates a machine with its files in `directory`. `configuration` is the clusterserver.conf
+    /// for the first start.
     pub(crate) fn new(
         name: String,
         configuration: &str,
@@ -84,7 +81,7 @@ impl Machine {
         })
     }
 
-    /// One life of its ATM, until it fails. A crash drops the future.
+    /// Runs the ATM until it fails. A simulated crash drops this future.
     pub(crate) async fn run(self: Arc<Self>) -> Result<(), String> {
         let settings = Settings::load(&self.directory.join("atmd.toml"));
         let settings = settings.map_err(|error| error.to_string())?;
@@ -96,12 +93,12 @@ impl Machine {
         ended.map_err(|failure| failure.to_string())
     }
 
-    /// What is seen of its ATM. `None` between two lives.
+    /// Returns a view of the running ATM, or `None` while it is down.
     pub(crate) fn atm(&self) -> Option<AtmView> {
         lock(&self.atm).clone()
     }
 
-    /// Its process is gone: what it had not synced, had not sent, and had not looked at is lost.
+    /// Discards what a crash loses: unsynced writes and queued frames.
     pub(crate) fn crashed(&self) {
         *lock(&self.atm) = None;
         self.disk.crashed();
@@ -110,19 +107,18 @@ impl Machine {
         }
     }
 
-    /// The cable of an interface.
     pub(crate) fn port(&self, iface: usize) -> &SimPort {
         &self.ifaces[iface].1
     }
 
-    /// Its engine gets no processor while it is stalled: frames and messages wait for it.
+    /// Stalls or resumes the packet engine. Frames and control messages queue up during a stall.
     pub(crate) fn stall(&self, stalled: bool) {
         for (_, port) in &self.ifaces {
             port.stall(stalled);
         }
     }
 
-    /// It knows the networks of its interfaces.
+    /// Returns a static kernel that has only the routes to the directly connected networks.
     fn kernel(&self) -> Still {
         let networks = self
             .ifaces
@@ -154,7 +150,7 @@ impl Host for Machine {
         lock(&self.rng).next_u64()
     }
 
-    /// A simulation has one thread, and this takes no time.
+    /// Runs `work` at once, because the simulation has only one thread.
     fn run_blocking(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
         work();
         Box::pin(std::future::ready(()))
@@ -174,14 +170,14 @@ impl Host for Machine {
         Box::pin(net::listen(address))
     }
 
-    /// A simulated operator is on another host.
+    /// Listens on a TCP port, because simulated operators run on other hosts.
     fn listen_here<'a>(&'a self, _: &'a Path) -> BoxFuture<'a, io::Result<Box<dyn Listener>>> {
         Box::pin(net::listen_here(([0, 0, 0, 0], OPERATORS_PORT).into()))
     }
 
-    /// The directory marks that there is a log, as on a real disk.
+    /// Creates `directory` to mark that a log exists, as a real store does.
     fn open_log(&self, directory: &Path) -> io::Result<Box<dyn LogDisk>> {
-        // An ATM that begins anew has moved its log away.
+        // An ATM that restarts with an empty data directory has moved its old log away.
         if !directory.exists() {
             self.disk.wiped();
         }
@@ -194,7 +190,7 @@ impl Host for Machine {
         Ok(())
     }
 
-    /// A simulation is short; it must see followers that need a snapshot all the same.
+    /// Keeps the log short, so that followers need snapshots even in a brief run.
     fn log_room(&self) -> LogRoom {
         LogRoom {
             bytes: 16 * 1024,
@@ -210,8 +206,8 @@ impl Host for Machine {
         Box::new(self.kernel())
     }
 
-    /// A task steps the engine. When it gets no processor it stands still within a batch: with the
-    /// frames that it has taken, and the time at which it took them.
+    /// Steps the engine from a task. A stalled engine stops in the middle of a batch, after it has
+    /// received frames and before it processes them.
     fn start_engine(
         &self,
         config: EngineConfig,

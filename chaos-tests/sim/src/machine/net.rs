@@ -1,4 +1,4 @@
-//! turmoil's TCP in the shape that tonic takes.
+//! Adapts turmoil's TCP to tonic.
 
 use std::io;
 use std::net::SocketAddr;
@@ -12,7 +12,7 @@ use tonic::transport::{Channel, Endpoint, Uri};
 
 use turmoil::net::TcpListener;
 
-/// A channel that connects when it is first used.
+/// Returns a channel that connects on first use.
 pub(crate) fn connect(endpoint: &Endpoint) -> Channel {
     endpoint.connect_with_connector_lazy(tower::service_fn(|uri: Uri| async move {
         let address = uri
@@ -24,15 +24,15 @@ pub(crate) fn connect(endpoint: &Endpoint) -> Channel {
     }))
 }
 
-/// An address that was taken, and who everybody is that connects there.
+/// A bound socket, and a function that identifies callers by their address.
 struct SimListener(TcpListener, fn(SocketAddr) -> Caller);
 
-/// Takes an address for other hosts, of which a simulated one knows the address.
+/// Listens for other hosts, and identifies each by its IP address.
 pub(super) async fn listen(address: SocketAddr) -> io::Result<Box<dyn Listener>> {
     bind(address, |from| Caller::Host(from.ip())).await
 }
 
-/// Takes an address in place of the socket for administrators.
+/// Listens in place of the admin socket, and treats every caller as a local user.
 pub(super) async fn listen_here(address: SocketAddr) -> io::Result<Box<dyn Listener>> {
     bind(address, |_| Caller::User("operator".to_owned())).await
 }

@@ -1,4 +1,4 @@
-//! The cable of one simulated interface.
+//! The packet port of a simulated interface.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -9,10 +9,11 @@ use model::Instant;
 
 use super::clock::Clock;
 
-/// Frames that wait for an engine: more than it takes in 100 ms of simulated time, in which the core calls them stale.
+/// The capacity of the receive queue. It holds more than arrives in 100 ms, after which the
+/// forwarder drops a frame as stale.
 const FRAMES_MAX: usize = 4096;
 
-/// A cable. Clones are the same one; its instants are those of its host's clock.
+/// A handle to a port's queues. Clones share the queues. Timestamps use the host's clock.
 #[derive(Clone, Debug)]
 pub(crate) struct SimPort {
     clock: Clock,
@@ -32,7 +33,8 @@ impl SimPort {
         Self { clock, queues }
     }
 
-    /// A frame arrives at the host, at this instant. `false`: its queue is full, the frame is lost.
+    /// Queues a frame that arrived at `at`. Returns `false` and drops the frame if the queue is
+    /// full.
     pub(crate) fn deliver(&self, at: Instant, frame: Vec<u8>) -> bool {
         let mut queues = self.queues();
         let room = queues.received.len() < FRAMES_MAX;
@@ -42,27 +44,24 @@ impl SimPort {
         room
     }
 
-    /// Whether a frame waits for the engine.
     pub(crate) fn has_frames(&self) -> bool {
         !self.queues().received.is_empty()
     }
 
-    /// Takes what the host has sent, and when.
+    /// Removes and returns the transmitted frames with their timestamps.
     pub(crate) fn take_sent(&self) -> Vec<(Instant, Vec<u8>)> {
         std::mem::take(&mut self.queues().sent)
     }
 
-    /// The engine gets no processor while it is stalled: frames and messages wait for it.
     pub(crate) fn stall(&self, stalled: bool) {
         self.queues().stalled = stalled;
     }
 
-    /// Whether it is.
     pub(crate) fn stalled(&self) -> bool {
         self.queues().stalled
     }
 
-    /// What waits for a process that has died is lost.
+    /// Empties both queues and ends any stall.
     pub(crate) fn clear(&self) {
         *self.queues() = Queues::default();
     }

@@ -1,4 +1,4 @@
-//! Faults happen here, and are undone.
+//! Injects and heals faults.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -188,7 +188,7 @@ impl World<'_> {
         }
     }
 
-    /// Nothing is wrong any more.
+    /// Heals all faults and schedules an immediate restart of every crashed ATM.
     pub(super) fn heal(&mut self) {
         for heal in &mut self.pending_heals {
             heal.at_ms = 0;

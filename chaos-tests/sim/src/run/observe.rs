@@ -1,4 +1,4 @@
-//! What is looked at after every millisecond, and what is demanded in the end.
+//! Observes the cluster after every simulated millisecond, and decides whether it has recovered.
 
 use model::connections::ConnectionKey;
 use model::lease::Lease;
@@ -11,11 +11,11 @@ use crate::configuration::{self, GATEWAY, VIP};
 use crate::frames::{self, FrameKind};
 use crate::machine::IFACES;
 
-/// Every so many indexes the digest of a state is taken.
+/// State digests are compared at log indexes that are multiples of this.
 const DIGEST_EVERY: u64 = 8;
 
 impl World<'_> {
-    /// Looks at everything after a millisecond.
+    /// Runs all safety checks and delivers the frames that the ATMs have sent.
     pub(super) fn observe(&mut self) {
         let now = self.now();
         let mut held = Vec::new();
@@ -66,7 +66,8 @@ impl World<'_> {
                     eprintln!("{} ms: atm{} lease {lease:?}", self.now_ms, index + 1);
                 }
             }
-            // States that have parted stay apart, so some of the indexes tell as well as all; a digest costs as much as a snapshot.
+            // A digest costs as much as a snapshot. Sampling is enough, because states that have
+            // diverged stay different.
             let digested = atm.digested;
             let due = |index: u64| index > digested && index.is_multiple_of(DIGEST_EVERY);
             let digest = |state: &State, index| due(index).then(|| (index, state.digest()));
@@ -104,7 +105,8 @@ impl World<'_> {
         }
     }
 
-    /// Takes what an ATM has sent to those it is for.
+    /// Delivers the frames that an ATM has sent, and checks that it held a lease where one is
+    /// required. `before` is its lease in the previous step.
     fn deliver_sent(&mut self, index: usize, before: Option<Lease>) {
         let mut claimed = Vec::new();
         for iface in 0..IFACES {
@@ -158,7 +160,7 @@ impl World<'_> {
             .deliver(machine.clock.at(self.now()), frame);
     }
 
-    /// Every acknowledged connection stands in the active ATM's state, with its server.
+    /// Checks that the active ATM's state has every acknowledged connection with the right server.
     fn check_connections(&mut self, active: usize) {
         let Some(view) = self.atms[active].machine.atm() else {
             return;
@@ -189,7 +191,7 @@ impl World<'_> {
         }
     }
 
-    /// What the active ATM knows of the members.
+    /// Checks the membership as the active ATM sees it.
     fn check_members(&mut self, active: usize) {
         let Some(view) = self.atms[active].machine.atm() else {
             return;
@@ -200,7 +202,7 @@ impl World<'_> {
         for member in view.members() {
             let mut atms = self.atms.iter();
             let atm = atms.find(|atm| atm.address.to_string() == member.name);
-            // One that is down has what it has; it is looked at when it is back.
+            // The progress of a crashed ATM is unknown, so assume that it has caught up.
             let has = atm.and_then(applied).unwrap_or(most);
             self.checker
                 .check_member(now, &member, most.saturating_sub(has));
@@ -215,7 +217,8 @@ impl World<'_> {
         })
     }
 
-    /// Whether somebody is active, all have applied the same, and an operator was answered after the first so many; else what is missing.
+    /// Checks that an ATM is active, that all ATMs have caught up, and that no membership change is
+    /// pending. One operation after the first `answered_before` must also have succeeded.
     pub(super) fn recovered(&self, answered_before: usize) -> Result<(), String> {
         if self.active().is_none() {
             return Err("no ATM is active".into());

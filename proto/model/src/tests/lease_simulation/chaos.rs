@@ -1,4 +1,4 @@
-//! What goes wrong, and what operators do meanwhile.
+//! Random faults and operator actions.
 
 use rand::prelude::*;
 
@@ -15,7 +15,7 @@ use super::raft::{Members, Payload, Set, node_id};
 use super::world::{Group, World};
 
 impl World {
-    /// One fault, and the next one in a while; at the end all links are whole again.
+    /// Injects one fault and schedules the next. After the fault phase, restores all links instead.
     pub(crate) fn chaos(&mut self) -> Result<(), Violation> {
         if self.is_healed() {
             self.cut = [0; 5];
@@ -56,7 +56,7 @@ impl World {
                 Ok(())
             }
             86..89 => {
-                // A change of rate: the clock itself goes on from where it is.
+                // Only the rate changes; the clock does not jump.
                 let now = self.now;
                 self.processes[target].clock.drift(&mut self.rng, now);
                 Ok(())
@@ -70,7 +70,7 @@ impl World {
         }
     }
 
-    /// An operator asks whoever is active for a switchover.
+    /// Asks the active process for a switchover.
     fn switchover(&mut self) -> Result<(), Violation> {
         if self.planted == Planted::EndsUnbegunOwnership {
             return self.end_unbegun();
@@ -100,7 +100,7 @@ impl World {
         self.drive_failover(me)
     }
 
-    /// Ends an ownership whose wait is not over, and hands over.
+    /// Planted bug: ends an ownership during its lease wait, and transfers leadership.
     fn end_unbegun(&mut self) -> Result<(), Violation> {
         let waits = |process: &Process| {
             let timeline = process.failover.timeline();
@@ -142,14 +142,15 @@ impl World {
         self.tick(target);
     }
 
-    /// SIGSTOP: nothing runs, messages queue up; what the packet path was promised stands.
+    /// Pauses a process as SIGSTOP does. Its messages queue up, and its published lease stays
+    /// valid.
     fn pause(&mut self, target: usize) {
         let until = self.now + self.rng.random_range(0..250 * MS);
         self.trace(|_| format!("{target} is stopped until {} ms", until / MS));
         self.processes[target].paused_until = until;
     }
 
-    /// Two halves that do not hear each other, and somebody who wants to lead.
+    /// Partitions the processes into two random sides, and starts an election.
     fn split(&mut self) {
         let half = pick(
             &mut self.rng,
@@ -167,8 +168,9 @@ impl World {
         }
     }
 
-    /// An election just when it hurts: by voters who lost their memory and cannot hear the leader, or, a while after its
-    /// successor heard it last, by the leader's own vote.
+    /// Forces an election in one of two worst cases. Either the voters have just restarted and
+    /// cannot reach the leader, or the leader votes for a successor that has not heard from it for
+    /// a while.
     fn force_risky_election(&mut self) {
         let Some(leader) = self.find_leader() else {
             return;
@@ -199,7 +201,7 @@ impl World {
         }
     }
 
-    /// Splits the processes in two; somebody wants to lead.
+    /// Partitions `half` from the other processes, and makes `successor` start an election.
     pub(crate) fn split_and_campaign(&mut self, half: Set, successor: usize) {
         if self.is_healed() {
             return;
@@ -223,7 +225,7 @@ impl World {
         );
     }
 
-    /// One direction, both directions, or nothing in or out at all.
+    /// Cuts one link of `target` or all of them, in one direction or in both.
     fn cut_links(&mut self, target: usize) {
         let other = self.rng.random_range(0..self.processes.len());
         match self.rng.random_range(0..4) {
@@ -242,7 +244,8 @@ impl World {
         }
     }
 
-    /// The next step of a membership change: out of a joint one as soon as that is committed, into one at times.
+    /// Advances a membership change. Leaves a joint configuration once it is committed, and
+    /// otherwise enters one at random.
     pub(crate) fn change_members(&mut self, me: usize) -> Result<(), Violation> {
         let raft = &mut self.processes[me].raft;
         if self.group != Group::Changing || raft.leads().is_none() || !raft.is_settled() {
@@ -272,7 +275,7 @@ impl World {
         self.processes[me].follow_members();
         self.send_round(me);
         if members.is_joint() && self.rng.random_ratio(30, 100) {
-            // Those who leave hear nothing more of those who stay.
+            // Cut the departing voters off from the remaining ones.
             let target = self.rng.random_range(0..self.processes.len());
             self.split_and_campaign(members.old & !members.new | 1 << me, target);
         }

@@ -1,4 +1,4 @@
-//! What must hold at every true instant, whatever happens.
+//! The safety properties that must hold at every instant of true time.
 
 use std::collections::BTreeMap;
 
@@ -9,10 +9,10 @@ use crate::lease::{Lease, Term};
 use super::raft::{Entry, Set};
 use super::spread::{HOSTS, Table};
 
-/// A broken promise.
+/// A violated promise.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Violation {
-    /// P1.
+    /// Violates P1.
     #[error(
         "split brain: process {process} becomes active in epoch {epoch} while process {other} is active in epoch {held}"
     )]
@@ -28,7 +28,7 @@ pub(crate) enum Violation {
         epoch: Epoch,
         latest_epoch: Epoch,
     },
-    /// P3.
+    /// Violates P3.
     #[error(
         "process {process} becomes active in term {term} with {applied} entries applied; {before} were committed before"
     )]
@@ -38,14 +38,14 @@ pub(crate) enum Violation {
         applied: usize,
         before: usize,
     },
-    /// P4.
+    /// Violates P4.
     #[error("entry {index} returned {first:?}, and then {then:?}")]
     OtherResponse {
         index: usize,
         first: Box<Response>,
         then: Box<Response>,
     },
-    /// The simulated Raft is broken, not the lease.
+    /// Indicates a bug in the simulated Raft, not in the lease rules.
     #[error("entry {index} was committed as {first:?}, and then as {then:?}")]
     OtherEntry {
         index: usize,
@@ -62,21 +62,23 @@ pub(crate) enum Violation {
     MissingRecord { process: usize, client: u64 },
 }
 
-/// Sees everything, with true time. A process begins to speak only when it publishes a lease, and goes on without a gap
-/// until it falls silent: two processes ever speak at once exactly if one publishes while another speaks.
+/// A global observer that works in true time.
+///
+/// A process becomes active only by publishing a lease, and stays active until that lease ends.
+/// Checking each publication therefore finds every overlap of two active processes.
 #[derive(Default)]
 pub(crate) struct Checker {
-    /// Everything that is committed, by whichever leader knew first.
+    /// The committed log, as first reported by any process.
     committed: Vec<Entry>,
-    /// What it came to, from whoever applied it first.
+    /// The response to each entry, from the first process that applied it.
     responses: Vec<Response>,
-    /// The youngest epoch that ever spoke.
+    /// The highest epoch in which a process was active.
     pub(crate) latest_epoch: Epoch,
     pub(crate) hosts: [HostChecker; HOSTS],
 }
 
 impl Checker {
-    /// A leader knows this entry to be committed.
+    /// Checks that all processes commit the same entry at `index`.
     pub(crate) fn check_commit(&mut self, index: usize, entry: Entry) -> Result<(), Violation> {
         if self.committed.len() == index {
             self.committed.push(entry);
@@ -91,7 +93,7 @@ impl Checker {
         }
     }
 
-    /// A process applied an entry (P4).
+    /// Checks that all processes get the same response when they apply an entry (P4).
     pub(crate) fn check_response(
         &mut self,
         index: usize,
@@ -111,7 +113,7 @@ impl Checker {
         }
     }
 
-    /// A process publishes a lease that lets it speak at this instant, while `others` speak (P1).
+    /// Checks a lease that `process` has just published against all currently valid leases (P1).
     pub(crate) fn check_lease(
         &mut self,
         process: usize,
@@ -139,7 +141,8 @@ impl Checker {
         Ok(())
     }
 
-    /// A process that leads `term` is about to speak after applying `applied` entries (P3).
+    /// Checks that the leader of `term` has applied all earlier terms, and an entry of its own
+    /// term, before it becomes active (P3).
     pub(crate) fn check_barrier(
         &self,
         process: usize,
@@ -163,7 +166,7 @@ impl Checker {
     }
 }
 
-/// Judges one virtual host by what packet paths do and what clients see.
+/// Checks one virtual host, from the behaviour of packet paths and clients.
 #[derive(Default)]
 pub(crate) struct HostChecker {
     /// The client of each committed record, by its position in the log.
@@ -174,7 +177,7 @@ pub(crate) struct HostChecker {
 }
 
 impl HostChecker {
-    /// Checks P1, P3 and P2 for a process that speaks in `epoch`.
+    /// Checks P1, P2 and P3 for a process that owns the virtual host in `epoch`.
     pub(crate) fn check_owner(
         &self,
         process: usize,

@@ -1,4 +1,4 @@
-//! A host's clock: true time seen at a rate that is off by up to 5 %.
+//! A host's clock, whose rate differs from true time by up to 5 %.
 
 use rand::prelude::*;
 use rand_pcg::Pcg64;
@@ -6,24 +6,25 @@ use rand_pcg::Pcg64;
 use crate::Instant;
 use crate::lease::CLOCK_RATE_ERROR_PERCENT;
 
-/// True time in nanoseconds since the start of the run. No process ever sees it.
+/// Nanoseconds of true time since the start of the run. Processes see only their own clocks.
 pub(crate) type TrueTime = u64;
 
 pub(crate) const MS: TrueTime = 1_000_000;
 
 const MILLION: u64 = 1_000_000;
-/// The largest error of a rate, in millionths.
+/// The largest rate error, in parts per million.
 const ERROR: u64 = CLOCK_RATE_ERROR_PERCENT as u64 * MILLION / 100;
 
 pub(crate) struct Clock {
     since: TrueTime,
     read_then: u64,
-    /// Local nanoseconds per million true ones.
+    /// Local nanoseconds per million true nanoseconds.
     rate: u64,
 }
 
 impl Clock {
-    /// A host that booted at `now`, or long before.
+    /// Creates the clock of a host that booted at about `now` if `just_now` is set, and long before
+    /// otherwise.
     pub(crate) fn boot(rng: &mut Pcg64, now: TrueTime, just_now: bool) -> Self {
         let read_then = if just_now {
             rng.random_range(0..5 * MS)
@@ -37,7 +38,7 @@ impl Clock {
         }
     }
 
-    /// From now on the clock runs at another rate; what it has counted stays.
+    /// Changes the clock's rate without making it jump.
     pub(crate) fn drift(&mut self, rng: &mut Pcg64, now: TrueTime) {
         self.read_then = self.read(now).as_nanos();
         self.since = now;
@@ -48,14 +49,15 @@ impl Clock {
         Instant::from_nanos(self.read_then + (now - self.since) * self.rate / MILLION)
     }
 
-    /// The first true instant at which the clock reads `at` or more, if its rate stays what it is; not before `now`.
+    /// Returns the first true time, `now` or later, at which the clock reaches `at` at its current
+    /// rate.
     pub(crate) fn when(&self, at: Instant, now: TrueTime) -> TrueTime {
         let ahead = at.as_nanos().saturating_sub(self.read_then);
         (self.since + (ahead * MILLION).div_ceil(self.rate)).max(now)
     }
 }
 
-/// The extremes often: that is where the factor of the lease-wait is tight.
+/// Returns a random rate. It favours the extremes, where the lease wait has the least margin.
 fn rate(rng: &mut Pcg64) -> u64 {
     match rng.random_range(0..3) {
         0 => MILLION - ERROR,

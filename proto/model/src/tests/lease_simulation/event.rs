@@ -1,4 +1,4 @@
-//! What happens next: a queue of events in true time.
+//! The event queue, ordered by true time.
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
@@ -11,7 +11,7 @@ use crate::lease::Term;
 use super::clock::TrueTime;
 use super::raft::{Append, Payload, Set, VoteRequest};
 
-/// Between two processes.
+/// A message between two processes.
 #[derive(Clone, Debug)]
 pub(crate) enum Message {
     Vote(VoteRequest),
@@ -19,7 +19,7 @@ pub(crate) enum Message {
         term: Term,
         age: Duration,
     },
-    /// `sent` is the leader's, and comes back with the acknowledgement.
+    /// `sent` is the leader's clock reading, which the acknowledgement echoes.
     Append {
         append: Append,
         sent: Instant,
@@ -29,51 +29,52 @@ pub(crate) enum Message {
         sent: Instant,
         matched: usize,
     },
-    /// Leadership transfer: stand for election at once.
+    /// Tells the receiver to start an election at once, as in a leadership transfer.
     TimeoutNow,
     /// Asks the leader to append an entry.
     Propose(Payload),
 }
 
-/// Something a process comes to only after a while, whatever else happens in between.
+/// Work that a process does after a delay, during which other events can occur.
 #[derive(Clone, Debug)]
 pub(crate) enum Deferred {
-    /// Raft gets the append, which was stamped when it arrived.
+    /// Passes an append to Raft. Its arrival time has been recorded already.
     Append {
         from: usize,
         incarnation: u32,
         append: Append,
         sent: Instant,
     },
-    /// The planted late stamp.
+    /// Planted bug: records an append's arrival time too late.
     Stamp(Instant),
-    /// Raft has granted the vote; the reply leaves.
+    /// Sends the response for a vote that Raft has granted.
     Grant {
         to: usize,
         incarnation: u32,
         term: Term,
     },
-    /// The lease rules learn of an acknowledged round.
+    /// Reports an acknowledged round of appends to the lease rules.
     Acknowledged {
         from: usize,
         term: Term,
         sent: Instant,
     },
-    /// The tasks see what Raft's role is by now.
+    /// Lets the failover task see Raft's current role.
     ObserveRole,
-    /// What the rules of the ownership asked for is done.
+    /// Completes an action of the failover state machine.
     Done(ActionResult),
-    /// What they wait for may be over.
+    /// Wakes the failover state machine, whose wait may be over.
     Wake,
-    /// Heartbeat or election timer.
+    /// Fires the heartbeat or election timer.
     Tick,
-    /// The engine takes what was applied for this virtual host.
+    /// Lets the engine process the applied entries of one virtual host.
     Engine(usize),
 }
 
 #[derive(Clone, Debug)]
 pub(crate) enum Event {
-    /// `of` is the incarnation of the receiver that a reply belongs to; requests reach any.
+    /// A message arrives. A response reaches only the incarnation that sent the request; a request
+    /// has no `to_incarnation` and reaches any.
     Arrive {
         from: usize,
         from_incarnation: u32,
@@ -96,7 +97,7 @@ pub(crate) enum Event {
 
 struct Scheduled {
     at: TrueTime,
-    /// Events of one instant come in the order they were put in.
+    /// Orders events with the same time by insertion.
     order: u64,
     event: Event,
 }
@@ -125,7 +126,7 @@ impl Queue {
 }
 
 impl Ord for Scheduled {
-    /// Reversed: the heap's greatest is the earliest.
+    /// Reverses the order, so that the max-heap yields the earliest event.
     fn cmp(&self, other: &Self) -> Ordering {
         (other.at, other.order).cmp(&(self.at, self.order))
     }

@@ -1,43 +1,44 @@
-//! Rules that are wrong in one point each: the simulation must find every one of them.
+//! Deliberate bugs in the lease rules. The simulation must detect each of them.
 
-/// The rules as they are, or with one part of them left out.
+/// The bug that a run plants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Planted {
-    /// The rules as they are.
     Nothing,
-    /// (a) of the age is left out: appends are not stamped.
+    /// A voter ignores received appends when it reports its lease age.
     NoAppendStamp,
-    /// (b) of the age is left out: a voter forgets that it held a lease itself.
+    /// A voter ignores its own earlier lease when it reports its lease age.
     NoOwnLease,
-    /// (c) of the age is left out: a restarted voter believes that it has helped nobody.
+    /// A restarted voter assumes that it acknowledged no leader before the restart.
     NoStart,
-    /// A granted vote fences nothing: late acknowledgements go on extending the voter's lease.
+    /// Granting a vote does not stop late acknowledgements from extending the voter's own lease.
     NoFence,
-    /// An append is stamped some time after Raft acknowledged it, so a vote can leave in between.
+    /// A voter records an append after acknowledging it, so it can grant a vote in between.
     LateStamp,
-    /// The winner speaks as soon as its epoch has begun.
+    /// A new leader becomes active as soon as its epoch begins.
     NoLeaseWait,
-    /// The winner waits for the lease itself, as if all clocks ran alike.
+    /// The lease wait has no margin for clock drift.
     NoClockFactor,
-    /// Rounds of a later term extend what is left of an earlier ownership.
+    /// Heartbeats of a later term extend the lease of an earlier epoch.
     OneDeadline,
-    /// A lease counts from when the acknowledgement arrived, not from when the round was sent.
+    /// A lease is measured from the arrival of the acknowledgement, not from the sending of the
+    /// append.
     CountsFromReceipt,
-    /// The winner waits for the lease of the last ownership alone, though an older one may be longer.
+    /// A new leader waits only for the previous owner's lease, although an older one may last
+    /// longer.
     ForgetsOlderLease,
-    /// A process ends an ownership in which it has not yet waited.
+    /// A process ends its ownership before its lease wait is over.
     EndsUnbegunOwnership,
-    /// The rules go on with the voters there were when the process started.
+    /// The lease rules keep using the voters that the process knew at startup.
     OldVoters,
-    /// A winner waits, but speaks without having applied the beginning of its epoch.
+    /// A new leader becomes active without applying the entry that begins its epoch.
     NoCatchUpBarrier,
-    /// An ownership that ended in order is over for the log alone: the packet path keeps its lease.
+    /// A switchover ends the ownership in the log, but does not revoke the packet path's lease.
     EndsWithoutFencing,
-    /// Virtual hosts are spread over the ATMs without this rule.
+    /// The model of several active ATMs omits this rule.
     Without(Rule),
 }
 
-/// The safety rules of ADR-0023, which explains each under this name.
+/// The safety rules of ADR-0023, under the names that it uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Rule {
     CountFromSending,

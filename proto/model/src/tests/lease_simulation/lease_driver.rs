@@ -1,4 +1,4 @@
-//! The rules of one process with the cell that its packet path reads, as `atmd` puts them together.
+//! Connects a process's lease rules to the lease cell that its packet path reads, as `atmd` does.
 
 use std::time::Duration;
 
@@ -11,11 +11,11 @@ use super::fault::Planted;
 pub(crate) struct LeaseDriver {
     rules: LeaseRules,
     cell: Option<Lease>,
-    /// The ownership in the cell was ended: nothing extends it.
+    /// Whether the lease in the cell has been revoked. A revoked lease cannot be extended.
     revoked: bool,
     planted: Planted,
     started: Instant,
-    /// What the wrong rules need to know apart.
+    /// This field, `started` and `length` are only used by planted bugs.
     last_append: Instant,
     length: Duration,
 }
@@ -104,7 +104,7 @@ impl LeaseDriver {
             return Some(now);
         }
         if self.planted == Planted::NoClockFactor {
-            // The factor of the rules makes this the bare lease again.
+            // Cancel out the drift margin that the rules add.
             return self.rules.wait_until(term, longest * 95 / 105);
         }
         Some(until)
@@ -133,17 +133,17 @@ impl LeaseDriver {
         self.rules.deposed();
     }
 
-    /// Extends the lease of a group of one.
+    /// Extends the lease of a single-node cluster, which receives no acknowledgements.
     pub(crate) fn refresh(&mut self, now: Instant) {
         self.publish(now);
     }
 
-    /// What the packet path goes by.
+    /// Returns the lease if the packet path may forward at `now`.
     pub(crate) fn valid_lease(&self, now: Instant) -> Option<Lease> {
         self.cell.filter(|lease| !self.revoked && now < lease.until)
     }
 
-    /// The cell takes a newer epoch, or a later deadline of an epoch that was not ended.
+    /// Updates the cell with a newer epoch, or with a later deadline for an unrevoked epoch.
     fn publish(&mut self, now: Instant) {
         let Some(lease) = self.rules.lease(now) else {
             return;

@@ -1,7 +1,10 @@
-//! The rules of the lease under attack: seeded runs of the pure code with clocks off by 5 %, pauses, restarts, transfers,
-//! lost and late messages, one-way partitions and membership changes (P1, P3; docs/adr/0001-lease.md).
+//! A seeded simulation of the lease rules (P1, P3; docs/adr/0001-lease.md).
 //!
-//! `LEASE_SEED=n` replays one run and tells its story (with `--nocapture`), `LEASE_RUNS=n` asks for another number of runs.
+//! Runs inject clock drift of up to 5 %, pauses, restarts, leadership transfers, lost and late
+//! messages, one-way partitions and membership changes.
+//!
+//! `LEASE_SEED=n` replays one run and prints a trace (use `--nocapture`). `LEASE_RUNS=n` sets the
+//! number of runs.
 
 mod chaos;
 mod checker;
@@ -114,7 +117,7 @@ fn several_active_atms_need_every_rule() {
     }
 }
 
-/// Runs that must all hold; says what they came to.
+/// Runs `runs` seeds, panics on any violation, and returns the summed statistics.
 fn run_seeds(test: &str, groups: &[Group], runs: u64) -> Stats {
     let replayed = env_number("LEASE_SEED");
     let runs = env_number("LEASE_RUNS").unwrap_or(runs);
@@ -152,7 +155,7 @@ fn run_seeds(test: &str, groups: &[Group], runs: u64) -> Stats {
     sum
 }
 
-/// The simulation is worth something only if it finds rules that are wrong, and for the right reason.
+/// Asserts that the simulation detects a planted bug within `runs` seeds, and for the right reason.
 fn assert_detected(planted: Planted, groups: &[Group], runs: u64) {
     for seed in 1..=runs {
         let Err(violation) = World::new(seed, group_of(seed, groups), planted, false).run() else {
@@ -186,7 +189,7 @@ macro_rules! detected {
     };
 }
 
-// Bounds: some ten times the runs that each takes.
+// The last column is the largest number of seeds to try.
 detected! {
     appends_left_out_of_the_age_are_found: NoAppendStamp, ALL, 20_000;
     own_lease_left_out_of_the_age_is_found: NoOwnLease, ALL, 20_000;

@@ -1,4 +1,4 @@
-//! From winning to speaking, and from speaking to silence: the hands of [`crate::failover`], as the daemon's tasks are.
+//! Drives the failover state machine of [`crate::failover`], as the daemon's tasks do.
 
 use std::time::Duration;
 
@@ -17,31 +17,31 @@ use super::fault::Planted;
 use super::raft::{Payload, node_id};
 use super::world::World;
 
-/// A lease published this long after the last fault owes nothing to what was under way.
+/// A lease proves recovery only this long after the last fault, when older messages are gone.
 const HEALED_AFTER: TrueTime = 200 * MS;
 
-/// What the rules must be told before they are asked for the next step.
+/// The event that must occur before the failover state machine takes its next step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Awaited {
     Nothing,
-    /// Something that only takes its time.
+    /// The completion of an action that cannot fail.
     Time,
-    /// What this entry came to.
+    /// The response to a proposed log entry.
     Entry {
         term: Term,
         index: usize,
     },
-    /// An ownership later than this one, until the deadline.
+    /// The start of a later epoch, or else the deadline.
     Successor(Epoch, Instant),
 }
 
 impl World {
-    /// The tasks learn what Raft's role is.
+    /// Updates the failover task's view of the Raft role.
     pub(crate) fn observe_role(&mut self, me: usize) -> Result<(), Violation> {
         let process = &mut self.processes[me];
         process.observed_term = process.raft.leads();
         match process.awaited {
-            // Raft answers whoever waits when it leads no more.
+            // Raft fails pending proposals when it loses leadership.
             Awaited::Entry { term, .. } if process.observed_term != Some(term) => {
                 self.not_committed(me)
             }
@@ -51,7 +51,7 @@ impl World {
         }
     }
 
-    /// Does what the rules say next, until there is something to wait for.
+    /// Runs the actions of the failover state machine until one has to wait.
     pub(crate) fn drive_failover(&mut self, me: usize) -> Result<(), Violation> {
         while self.processes[me].awaited == Awaited::Nothing {
             let process = &mut self.processes[me];
@@ -65,7 +65,9 @@ impl World {
                 Action::Elected(term) => process.driver.elected(term, local),
                 Action::Deposed(_) => process.driver.deposed(),
                 Action::Propose(control) => return self.propose(me, &control),
-                Action::Barrier => return self.complete_later(me, ActionResult::BarrierPassed(true)),
+                Action::Barrier => {
+                    return self.complete_later(me, ActionResult::BarrierPassed(true));
+                }
                 Action::QueryLeaseWait { term, longest } => {
                     let until = process.driver.wait_until(term, longest, local);
                     process
@@ -86,7 +88,9 @@ impl World {
                     process.driver.ownership_ended();
                     return self.complete_later(me, ActionResult::Stopped);
                 }
-                Action::CatchUp(..) => return self.complete_later(me, ActionResult::CaughtUp(true)),
+                Action::CatchUp(..) => {
+                    return self.complete_later(me, ActionResult::CaughtUp(true));
+                }
                 Action::Transfer(to) => {
                     process
                         .failover
@@ -112,7 +116,7 @@ impl World {
         Ok(())
     }
 
-    /// What was awaited has come.
+    /// Reports the result of an action, and resumes the state machine.
     pub(crate) fn done(&mut self, me: usize, done: ActionResult) -> Result<(), Violation> {
         let process = &mut self.processes[me];
         process.awaited = Awaited::Nothing;
@@ -120,9 +124,12 @@ impl World {
         self.drive_failover(me)
     }
 
-    /// What was proposed may be committed later all the same.
+    /// Reports a proposal as failed. The entry may still be committed later.
     pub(crate) fn not_committed(&mut self, me: usize) -> Result<(), Violation> {
-        self.done(me, ActionResult::Proposed(Err("outcome unknown".to_owned())))
+        self.done(
+            me,
+            ActionResult::Proposed(Err("outcome unknown".to_owned())),
+        )
     }
 
     fn complete_later(&mut self, me: usize, done: ActionResult) -> Result<(), Violation> {
@@ -158,7 +165,7 @@ impl World {
         self.after_raft(me)
     }
 
-    /// The rules wanted to wait until now, or longer.
+    /// Handles a timer of the state machine, which may fire early.
     pub(crate) fn wake(&mut self, me: usize) -> Result<(), Violation> {
         let process = &self.processes[me];
         match process.awaited {
@@ -166,7 +173,7 @@ impl World {
                 self.done(me, ActionResult::Successor(None))
             }
             Awaited::Successor(_, deadline) => {
-                // The clock has changed its rate since.
+                // The clock's rate has changed since the timer was set.
                 self.wake_at(me, deadline);
                 Ok(())
             }
@@ -198,7 +205,7 @@ impl World {
         }
     }
 
-    /// The packet path of `me` may have got a new lease.
+    /// Checks for split brain after process `me` may have published a lease.
     pub(crate) fn check_lease(&mut self, me: usize) -> Result<(), Violation> {
         let now = self.now;
         let Some(lease) = self.processes[me]
@@ -257,13 +264,13 @@ impl World {
         self.check_successor(me)?;
         if matches!(entry.payload, Payload::Members(members) if !members.is_joint() && !members.contains(me))
         {
-            // The change that removes this leader is committed.
+            // The change that removes this process from the voters is committed.
             self.processes[me].raft.retire();
         }
         Ok(())
     }
 
-    /// Hands leadership to some other voter, as Raft's transfer does.
+    /// Transfers leadership to a random process.
     pub(crate) fn transfer(&mut self, me: usize) {
         let to = self.rng.random_range(0..self.processes.len());
         if to != me {

@@ -1,4 +1,4 @@
-//! One ATM: Raft, state, lease, and the rules of the ownership.
+//! A simulated ATM, with its Raft, replicated state, lease rules and failover state machine.
 
 use std::time::Duration;
 
@@ -30,19 +30,20 @@ pub(crate) struct Process {
     pub(crate) failover: Failover,
     pub(crate) awaited: Awaited,
     pub(crate) hosts: [VirtualHost; HOSTS],
-    /// The term that this process leads as far as its tasks have been told.
+    /// The term that this process leads, as last seen by its failover task.
     pub(crate) observed_term: Option<Term>,
-    /// The membership the lease rules have been told.
+    /// The membership that the lease rules currently use.
     voters: Members,
-    /// How long its lease shall last: files may differ for a while.
+    /// The configured lease length. Processes may disagree, as they do during a configuration
+    /// change.
     pub(crate) lease: Duration,
-    /// The last sign of a leader, and how long to do without.
+    /// The time at which the election timer was last reset.
     last_contact: Instant,
     election_timeout: Duration,
-    /// When this leader won, in true time.
+    /// The last term that this process won, and the true time of the win.
     pub(crate) won: Option<(Term, TrueTime)>,
     pub(crate) paused_until: TrueTime,
-    /// Replies and timers of an earlier incarnation are nobody's.
+    /// Increases with each crash. Responses and timers for earlier incarnations are dropped.
     pub(crate) incarnation: u32,
     pub(crate) is_up: bool,
     planted: Planted,
@@ -77,14 +78,14 @@ impl Process {
         }
     }
 
-    /// Dies: what is not on disk is gone, and the packet path with it.
+    /// Kills the process, which loses its volatile state and stops forwarding.
     pub(crate) fn kill(&mut self) {
         self.is_up = false;
         self.incarnation += 1;
         self.raft.restart();
     }
 
-    /// Starts again; after a reboot the clock begins anew.
+    /// Restarts the process. Some restarts are reboots, which reset the clock.
     pub(crate) fn start(&mut self, rng: &mut Pcg64, now: TrueTime) {
         if rng.random_ratio(30, 100) {
             self.clock = Clock::boot(rng, now, true);
@@ -122,7 +123,8 @@ impl Process {
         self.clock.read(now) >= self.last_contact + self.election_timeout
     }
 
-    /// The lease must never be extended by voters that cannot outvote what Raft may elect next.
+    /// Passes a membership change on to the lease rules at once. A lease quorum must always
+    /// intersect the quorum of any later election.
     pub(crate) fn follow_members(&mut self) {
         if self.voters != self.raft.members {
             self.voters = self.raft.members;
@@ -130,7 +132,7 @@ impl Process {
         }
     }
 
-    /// Applies one entry; the response is `None` for a membership.
+    /// Applies the next entry. Entries without a command return [`Response::None`].
     pub(crate) fn apply_next(&mut self) -> Response {
         let entry = self.raft.entry(self.applied);
         self.applied += 1;
@@ -139,7 +141,7 @@ impl Process {
             .map_or(Response::None, |command| self.state.apply(command))
     }
 
-    /// What the tasks see of it.
+    /// Returns the input for the failover state machine's next step.
     pub(crate) fn seen(&self) -> Observation {
         Observation {
             leading: self.observed_term,
@@ -149,7 +151,7 @@ impl Process {
         }
     }
 
-    /// The latest ownership that it knows.
+    /// Returns the latest epoch that this process has applied.
     pub(crate) fn latest(&self) -> Epoch {
         self.state
             .ownership()
@@ -161,7 +163,7 @@ pub(crate) fn failover(me: usize, lease: Duration) -> Failover {
     Failover::new(node_id(me), me.to_string(), lease)
 }
 
-/// Longer than any lease here, as DESIGN has it; much longer now and then, so that somebody wins alone.
+/// Returns a random election timeout, which is longer than any lease in the simulation.
 fn election_timeout(rng: &mut Pcg64) -> Duration {
     Duration::from_millis(150 + rng.random_range(0..200))
 }

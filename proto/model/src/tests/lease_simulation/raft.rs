@@ -1,7 +1,8 @@
-//! As much of Raft as the lease leans on: terms, durable votes, a log with leader completeness, joint membership.
+//! A minimal Raft with terms, durable votes, leader completeness and joint consensus.
 //!
-//! Weaker than the real one on purpose: a voter grants any higher term at once, as under leadership transfer, so nothing
-//! here keeps an old leader's lease safe. Every append carries the whole log, which saves the search for the match.
+//! It is deliberately weaker than the real one. A voter grants any higher term at once, as in a
+//! leadership transfer, so only the lease rules protect an old leader's lease. Every append carries
+//! the whole log, so the leader never has to search for a matching prefix.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -16,10 +17,10 @@ use super::spread::Proposal;
 
 pub(crate) const PROCESSES_MAX: usize = 5;
 
-/// Processes as bits.
+/// A bit set of process indexes.
 pub(crate) type Set = u8;
 
-/// The voters: `old` and `new` differ while a change is under way.
+/// The voters. `old` and `new` differ during a membership change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Members {
     pub(crate) old: Set,
@@ -83,14 +84,15 @@ pub(crate) enum Payload {
     },
     Members(Members),
     Spread(Proposal),
-    /// Any other command.
+    /// An unrelated command.
     Noise {
         by: usize,
     },
 }
 
 impl Entry {
-    /// The command that the state applies; `None` for a membership or a virtual host.
+    /// Returns the command for the replicated state, or `None` for membership and virtual host
+    /// entries.
     pub(crate) fn command(&self) -> Option<Command> {
         let control = match self.payload {
             Payload::Begin { by, lease } => Control::BeginEpoch {
@@ -133,17 +135,17 @@ enum Role {
 
 pub(crate) struct Raft {
     me: usize,
-    // Durable.
+    // Durable state.
     pub(crate) term: Term,
     voted: Option<usize>,
     log: Rc<Vec<Entry>>,
     first_members: Members,
-    // Volatile.
+    // Volatile state.
     role: Role,
     pub(crate) commit: usize,
-    /// The last membership in the log: in force as soon as it stands there.
+    /// The last membership in the log. It takes effect when appended, before it is committed.
     pub(crate) members: Members,
-    /// Where it stands; `None`: it is older than the log.
+    /// The log index of `members`, or `None` for the initial membership.
     members_at: Option<usize>,
 }
 
@@ -162,7 +164,7 @@ impl Raft {
         }
     }
 
-    /// Forgets what is not on disk.
+    /// Discards the volatile state.
     pub(crate) fn restart(&mut self) {
         self.role = Role::Follower;
         self.commit = 0;
@@ -172,12 +174,13 @@ impl Raft {
         self.log[index]
     }
 
-    /// The term this process leads, as Raft itself knows.
+    /// Returns the current term if this process is the leader.
     pub(crate) fn leads(&self) -> Option<Term> {
         matches!(self.role, Role::Leader { .. }).then_some(self.term)
     }
 
-    /// A new election. `None`: not a voter. Who is only about to be removed may have to bring that about (Raft thesis §4.2.2).
+    /// Starts an election, or returns `None` if this process is not a voter. A process whose
+    /// removal is uncommitted may still campaign (Raft thesis §4.2.2).
     pub(crate) fn campaign(&mut self) -> Option<VoteRequest> {
         let settled = self.members_at.is_none_or(|at| at < self.commit);
         if settled && !self.members.contains(self.me) {
@@ -195,7 +198,7 @@ impl Raft {
         Some(request)
     }
 
-    /// Whether the vote is granted.
+    /// Handles a vote request, and returns whether the vote is granted.
     pub(crate) fn vote(&mut self, from: usize, request: VoteRequest) -> bool {
         self.observe_term(request.term);
         let up_to_date = (request.last_term, request.len) >= (self.last_term(), self.log.len());
@@ -206,7 +209,7 @@ impl Raft {
         true
     }
 
-    /// A vote was granted; it may be the one that decides.
+    /// Records a granted vote, and becomes leader on reaching a quorum.
     pub(crate) fn granted(&mut self, term: Term, from: usize) {
         if term != self.term {
             return;
@@ -229,7 +232,8 @@ impl Raft {
         }
     }
 
-    /// How much of the log is the leader's after this append; `None`: the leader is stale and is not acknowledged.
+    /// Handles an append. Returns the length of the matching log prefix, or `None` if the leader is
+    /// stale.
     pub(crate) fn append(&mut self, append: &Append) -> Option<usize> {
         if append.term < self.term {
             return None;
@@ -258,7 +262,7 @@ impl Raft {
         }
     }
 
-    /// The new entry's index. `None`: not the leader.
+    /// Appends an entry and returns its index, or `None` if this process is not the leader.
     pub(crate) fn propose(&mut self, payload: Payload) -> Option<usize> {
         let term = self.leads()?;
         Rc::make_mut(&mut self.log).push(Entry { term, payload });
@@ -270,12 +274,12 @@ impl Raft {
         Some(self.log.len() - 1)
     }
 
-    /// Whether everything in the log is committed, by this term's leader.
+    /// Returns whether the whole log is committed and ends with an entry of the current term.
     pub(crate) fn is_settled(&self) -> bool {
         self.commit == self.log.len() && self.last_term() == self.term
     }
 
-    /// A leader that is no voter any more leaves.
+    /// Steps down after this process was removed from the voters.
     pub(crate) fn retire(&mut self) {
         self.role = Role::Follower;
     }

@@ -1,6 +1,7 @@
-//! Virtual hosts spread over the ATMs, each with its own lease: a model of ADR-0023.
+//! A model of ADR-0023, in which each virtual host has its own lease and its own active ATM.
 //!
-//! The product has none of this yet. The leader's own ownership goes on beside it, in the same log.
+//! The product does not implement this yet. The leader's ordinary ownership runs alongside, in the
+//! same log.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,15 +19,15 @@ use super::raft::{Payload, Set};
 use super::world::World;
 
 pub(crate) const HOSTS: usize = 3;
-/// How often an ATM is asked to take or give up each virtual host, per heartbeat.
+/// The probability per heartbeat that an ATM is asked to claim or release each virtual host.
 const MOVE_PERCENT: [u32; HOSTS] = [2, 10, 40];
 /// Any ATM may claim a virtual host whose holder has committed nothing for this long.
 const ABANDONED_AFTER: Duration = Duration::from_millis(200);
 
-/// The server of each client.
+/// Maps each client to its server.
 pub(crate) type Table = BTreeMap<u64, u64>;
 
-/// An entry about one virtual host. An epoch is the position of its claim in the log, from 1.
+/// A log entry about one virtual host. An epoch is the log position of its claim, counted from 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Proposal {
     host: usize,
@@ -44,7 +45,7 @@ enum Step {
         sent: Instant,
         length: Duration,
     },
-    /// A batch that closes what the client had, if anything, and opens its connection.
+    /// Opens a connection for a client, replacing any earlier one.
     Open(Record),
     Release,
 }
@@ -56,20 +57,20 @@ struct Record {
     server: u64,
 }
 
-/// What one process knows about one virtual host. A crash loses all of it.
+/// One process's view of one virtual host. A crash loses all of it.
 #[derive(Default)]
 pub(crate) struct VirtualHost {
-    // Replicated.
+    // Replicated state.
     epoch: usize,
     last_number: u64,
-    // Local.
+    // Local state.
     free_at: Instant,
     abandoned_at: Instant,
     ownership: Option<Ownership>,
-    /// Accepted entries that the engine has not taken yet.
+    /// Applied entries that the engine has not processed yet.
     backlog: Vec<Proposal>,
     table: Table,
-    /// The packet path speaks until then, even if the process knows of a successor.
+    /// The packet path forwards until this time, even if the process knows of a successor.
     deadline: Instant,
 }
 
@@ -99,14 +100,15 @@ impl World {
         (0..HOSTS).all(|host| self.owners(host) != 0)
     }
 
-    /// Sends a proposal to all who believe that they lead. It may be lost, doubled or overtaken.
+    /// Sends a proposal to every process that considers itself leader. The network may drop,
+    /// duplicate or reorder it.
     fn submit(&mut self, me: usize, host: usize, epoch: usize, step: Step) {
         for to in 0..self.processes.len() {
             if self.processes[to].raft.leads().is_some() {
                 let payload = Payload::Spread(Proposal { host, epoch, step });
                 self.send(me, to, None, Message::Propose(payload));
                 if step == Step::Release {
-                    // A copy may outlast the whole move.
+                    // Add a duplicate that may arrive after the whole move has finished.
                     let (at, message) = (
                         self.now + self.rng.random_range(0..400 * MS),
                         Message::Propose(payload),
@@ -126,7 +128,7 @@ impl World {
         }
     }
 
-    /// Claims, renews or releases a virtual host, once in each heartbeat.
+    /// Claims, renews or releases a virtual host. Runs once per heartbeat.
     pub(crate) fn drive_host(&mut self, me: usize, host: usize) {
         let moves = !self.is_healed() && self.rng.random_ratio(MOVE_PERCENT[host], 100);
         let skips_wait = !self.obeys(if moves {
@@ -137,7 +139,7 @@ impl World {
         let skips_barrier = !self.obeys(Rule::CatchUpBarrier);
         let fences = self.obeys(Rule::SilenceBeforeRelease);
         let process = &mut self.processes[me];
-        // Some of these leases outlast an election.
+        // Double the length, so that some leases outlast an election.
         let (now, length) = (process.now(self.now), process.lease * 2);
         let view = &mut process.hosts[host];
         let epoch = view.epoch;
@@ -163,7 +165,7 @@ impl World {
         self.submit(me, host, epoch, step);
     }
 
-    /// Every connected client sends a packet, and one more client sends or repeats its SYN.
+    /// Simulates a packet from every connected client, and a SYN from one more client.
     pub(crate) fn serve_clients(&mut self, me: usize, host: usize) -> Result<(), Violation> {
         if self.owners(host) & 1 << me == 0 {
             return Ok(());
@@ -181,7 +183,7 @@ impl World {
         if view.table.contains_key(&client) && !ownership.held.contains_key(&client) {
             return Ok(());
         }
-        // A SYN that is still held has timed out, and is scheduled afresh.
+        // A SYN that is still held has timed out, so a server is chosen again.
         ownership.last_number += 1;
         let (epoch, number, server) = (
             ownership.epoch,
@@ -274,7 +276,8 @@ impl World {
         Ok(())
     }
 
-    /// The engine catches up with the state, and sends the packets whose records are committed.
+    /// Updates the forwarding table from the backlog, and releases the held packets whose records
+    /// are committed.
     pub(crate) fn run_engine(&mut self, me: usize, host: usize) {
         let is_owner = self.owners(host) & 1 << me != 0;
         let view = &mut self.processes[me].hosts[host];
@@ -299,7 +302,7 @@ impl World {
         }
     }
 
-    /// Judges a renewed lease. No ATM begins to speak at any other instant.
+    /// Checks a renewed lease. A renewal is the only way for an ATM to start forwarding.
     fn check_holder(&mut self, me: usize, host: usize, epoch: usize) -> Result<(), Violation> {
         let owners = self.owners(host);
         if owners & 1 << me == 0 {

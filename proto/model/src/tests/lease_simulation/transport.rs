@@ -1,4 +1,4 @@
-//! The network between processes, and the delays inside one.
+//! Simulated network delays and losses, and scheduling delays inside a process.
 
 use rand::prelude::*;
 
@@ -9,7 +9,8 @@ use super::pick;
 use super::world::World;
 
 impl World {
-    /// Sends; `of` binds a reply to the incarnation that asked. Losses, doubles and long delays end with the faults.
+    /// Sends a message. A response sets `to_incarnation` to the incarnation that sent the request.
+    /// Messages are lost, duplicated or slow only during the fault phase.
     pub(crate) fn send(
         &mut self,
         from: usize,
@@ -43,7 +44,7 @@ impl World {
         }
     }
 
-    /// One round of appends to everybody, stamped with its send time.
+    /// Sends an append to every other process, stamped with the current local time.
     pub(crate) fn send_round(&mut self, me: usize) {
         let process = &self.processes[me];
         if process.raft.leads().is_none() {
@@ -66,7 +67,7 @@ impl World {
         }
     }
 
-    /// Most often at once, else in a while.
+    /// Runs `deferred` at once, or occasionally after a delay.
     pub(crate) fn run_or_defer(
         &mut self,
         process: usize,
@@ -80,7 +81,7 @@ impl World {
         }
     }
 
-    /// After one of the delays that a task, a queue or a channel may have.
+    /// Runs `deferred` after a random delay, such as a task or a queue would add.
     pub(crate) fn defer(&mut self, process: usize, deferred: Deferred) {
         let incarnation = self.processes[process].incarnation;
         let longest = if self.is_healed() {

@@ -1,4 +1,4 @@
-//! A run: processes, a network that loses, doubles, delays and reorders, and true time.
+//! One simulation run, with its processes, its unreliable network and the event loop.
 
 use rand::prelude::*;
 use rand_pcg::Pcg64;
@@ -12,39 +12,40 @@ use super::process::Process;
 use super::raft::{Members, node_id};
 use super::spread::HOSTS;
 
-/// The group a run begins with.
+/// The initial cluster of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Group {
     One,
     Three,
     Five,
-    /// Three voters out of five processes; the membership changes.
+    /// Five processes with changing membership, of which three vote at first.
     Changing,
 }
 
-/// What a run came to.
+/// Statistics of a run.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Stats {
-    /// Ownerships that spoke.
+    /// The number of epochs in which a process was active.
     pub(crate) ownerships: u64,
-    /// From winning to speaking, summed over the ownerships that spoke.
+    /// The total time between winning an election and becoming active.
     pub(crate) waited: TrueTime,
     pub(crate) switchovers: u64,
     pub(crate) restarts: u64,
     pub(crate) changes: u64,
-    /// From the end of all faults to the first lease after it.
+    /// The time from the end of the fault phase until recovery.
     pub(crate) healed_in: TrueTime,
-    /// How often another ATM began to speak for a virtual host.
+    /// The number of times that a virtual host moved to another ATM.
     pub(crate) moves: u64,
-    /// The connections that those ATMs took over.
+    /// The number of connections that moved with their virtual host.
     pub(crate) inherited: usize,
-    /// The most ATMs that spoke for virtual hosts at one instant, before the faults ended.
+    /// The highest number of ATMs that owned virtual hosts at once during the fault phase.
     pub(crate) most_active: u32,
 }
 
-/// Faults come to an end so that somebody must speak: within this time, in which a switchover may have to be given up.
+/// A process must become active within this time after the last fault. It allows for a switchover
+/// to time out first.
 const HEALED_WITHIN: TrueTime = 8_000 * MS;
-/// Of every leader and every election timer.
+/// The interval of heartbeats and of election timer checks.
 const HEARTBEAT: TrueTime = 30 * MS;
 
 pub(crate) struct World {
@@ -52,7 +53,7 @@ pub(crate) struct World {
     pub(crate) rng: Pcg64,
     pub(crate) queue: Queue,
     pub(crate) processes: Vec<Process>,
-    /// `cut[from] & (1 << to)`: nothing passes, in this direction.
+    /// Messages are dropped if `cut[from] & (1 << to)` is not zero.
     pub(crate) cut: [u8; 5],
     pub(crate) group: Group,
     pub(crate) stats: Stats,
@@ -60,7 +61,7 @@ pub(crate) struct World {
     pub(crate) verbose: bool,
     pub(crate) spreads: bool,
     pub(crate) checker: Checker,
-    /// When the faults end.
+    /// The end of the fault phase.
     pub(crate) heal_at: TrueTime,
     pub(crate) recovered_at: Option<TrueTime>,
 }
@@ -100,14 +101,15 @@ impl World {
         world
     }
 
-    /// Adds virtual hosts with their own leases, and more time with faults for them to move in.
+    /// Adds virtual hosts with their own leases, and triples the fault phase so that they have time
+    /// to move.
     pub(crate) fn spread_hosts(mut self) -> Self {
         self.spreads = true;
         self.heal_at *= 3;
         self
     }
 
-    /// Runs to the end: some time with faults, then without.
+    /// Runs the fault phase, and continues until the cluster has recovered.
     pub(crate) fn run(mut self) -> Result<Stats, Violation> {
         while let Some((at, event)) = self.queue.pop() {
             self.now = at;
@@ -250,7 +252,7 @@ impl World {
                 let commit = process.raft.commit;
                 process.raft.acknowledged(term, from, matched);
                 if self.spreads && process.raft.commit > commit {
-                    // The holders are waiting for this commit.
+                    // Announce the commit at once, because lease holders are waiting for it.
                     self.send_round(to);
                 }
                 self.run_or_defer(to, Deferred::Acknowledged { from, term, sent })?;
@@ -333,7 +335,7 @@ impl World {
         }
     }
 
-    /// A leader's heartbeat. The tasks may lose patience with what they proposed.
+    /// Sends a leader's heartbeat. During the fault phase, a pending proposal may also time out.
     fn lead(&mut self, me: usize) -> Result<(), Violation> {
         self.send_round(me);
         let process = &mut self.processes[me];
@@ -350,7 +352,7 @@ impl World {
         Ok(())
     }
 
-    /// Stands for election, whatever was promised to whom.
+    /// Starts an election, even if another leader's lease is still valid.
     pub(crate) fn campaign(&mut self, me: usize) -> Result<(), Violation> {
         let process = &mut self.processes[me];
         process.reset_election_timer(&mut self.rng, self.now);
@@ -367,7 +369,7 @@ impl World {
         self.after_raft(me)
     }
 
-    /// After anything Raft did: apply what is committed, and let the tasks know in a while.
+    /// Applies newly committed entries, and schedules a notification if the Raft role has changed.
     pub(crate) fn after_raft(&mut self, me: usize) -> Result<(), Violation> {
         let now = self.now;
         let process = &mut self.processes[me];
