@@ -42,6 +42,8 @@ pub(crate) enum Fault {
     StalledEngine { atm: usize, for_ms: u64 },
     /// Raft leadership moves to an ATM while the old owner keeps its lease.
     Transfer { to: usize },
+    /// A follower starts an election while its leader keeps sending heartbeats.
+    Election { atm: usize },
     /// New configuration versions omit an ATM, which removes it from the cluster.
     Leaves { atm: usize, for_ms: u64 },
     /// An operator requests a switchover.
@@ -79,11 +81,11 @@ impl Schedule {
             let longest = (until_ms - at_ms).min(4000);
             let fault = draw(&mut rng, atms, longest, theme);
             steps.push(Step { at_ms, fault });
-            if rng.random_ratio(1, 2)
-                && let Some(fault) = companion(&mut rng, fault, atms, longest)
-            {
-                let at_ms = at_ms + rng.random_range(0..3);
-                steps.push(Step { at_ms, fault });
+            if rng.random_ratio(1, 2) {
+                for fault in companions(&mut rng, fault, atms, longest) {
+                    let at_ms = at_ms + rng.random_range(0..3);
+                    steps.push(Step { at_ms, fault });
+                }
             }
             // Often add a second fault at almost the same time, because overlapping faults expose
             // more bugs.
@@ -96,33 +98,39 @@ impl Schedule {
     }
 }
 
-/// Returns a fault that makes `fault` more dangerous when it follows immediately.
-fn companion(rng: &mut Pcg64, fault: Fault, atms: usize, longest: u64) -> Option<Fault> {
-    if let Fault::Transfer { to } = fault {
+/// Returns faults that make `fault` more dangerous when they follow immediately.
+fn companions(rng: &mut Pcg64, fault: Fault, atms: usize, longest: u64) -> Vec<Fault> {
+    if let Fault::Transfer { to: from } | Fault::Election { atm: from } = fault {
         // The old leader may miss the election. The winner then has to rely on the other voters for
         // the age of the old lease.
-        let deaf = (to + 1 + rng.random_range(0..atms - 1)) % atms;
+        let to = (from + rng.random_range(1..atms)) % atms;
         let for_ms = rng.random_range(20..=longest.max(20));
-        Some(Fault::OneWay {
-            from: to,
-            to: deaf,
-            for_ms,
-        })
+        let mut faults = vec![Fault::OneWay { from, to, for_ms }];
+        if matches!(fault, Fault::Election { .. }) {
+            // While a voter syncs its vote, it still acknowledges the old leader's heartbeats.
+            let voters = (0..atms).filter(|atm| ![from, to].contains(atm));
+            faults.extend(voters.map(|atm| Fault::SlowDisk {
+                atm,
+                sync_ms: 300,
+                for_ms: 25,
+            }));
+        }
+        faults
     } else if let Fault::StalledEngine { atm, for_ms } = fault {
         // Make the lease expire while the engine is stalled in the middle of a batch.
-        Some(Fault::Isolate { atm, for_ms })
+        vec![Fault::Isolate { atm, for_ms }]
     } else {
-        None
+        Vec::new()
     }
 }
 
 /// The number of fault kinds that [`draw`] chooses from. Common faults have several numbers.
-const KINDS: u64 = 23;
+const KINDS: u64 = 24;
 
 /// The fault kinds that a run may favour: crashes, isolation, held messages, slow disks, stalled
-/// engines, leadership transfers, switchovers and membership changes. Transfers are listed twice,
-/// because their races are rare.
-const THEMES: [u64; 9] = [0, 7, 10, 13, 15, 16, 16, 18, 20];
+/// engines, leadership transfers, switchovers, membership changes and forced elections. Transfers
+/// are listed twice, because their races are rare.
+const THEMES: [u64; 10] = [0, 7, 10, 13, 15, 16, 16, 18, 20, 23];
 
 /// Returns the fault kind that exposes the planted bug, if it needs a particular one.
 fn planted_theme() -> Option<u64> {
@@ -130,6 +138,8 @@ fn planted_theme() -> Option<u64> {
         Some(16)
     } else if planted::is(Bug::PromotedTooEarly) {
         Some(20)
+    } else if planted::is(Bug::LateStamp) {
+        Some(23)
     } else {
         None
     }
@@ -188,6 +198,7 @@ fn draw(rng: &mut Pcg64, atms: usize, longest: u64, theme: Option<u64>) -> Fault
         22 => Fault::PowerCut {
             down_ms: for_ms.min(500),
         },
+        23 => Fault::Election { atm },
         _ => Fault::Switchover { to: atm },
     }
 }

@@ -9,6 +9,7 @@ use model::lease::Lease;
 use model::state::State;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
+use openraft::raft::TransferLeaderRequest;
 
 use crate::cluster::raft::{Atm, Raft, StateMachine};
 
@@ -131,6 +132,20 @@ impl AtmView {
             // The first poll queues the request. The caller observes the result as a change of
             // leader.
             let _ = raft.trigger().transfer_leader(target).now_or_never();
+        }
+    }
+
+    /// Makes a follower start an election that its leader does not expect, as a leadership transfer
+    /// that arrives late would. The simulator uses this to attack the lease rules.
+    pub async fn force_election(&self) {
+        let Some((raft, _)) = self.consensus.get() else {
+            return;
+        };
+        let metrics = raft.metrics().borrow_watched().clone();
+        if metrics.state == ServerState::Follower && metrics.current_leader.is_some() {
+            let request = TransferLeaderRequest::new(metrics.vote, metrics.id, None);
+            // The outcome is visible in the role.
+            let _ = raft.handle_transfer_leader(request).await;
         }
     }
 }

@@ -5,6 +5,7 @@ mod disk;
 mod net;
 mod port;
 
+use std::convert::Infallible;
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -21,6 +22,7 @@ use node::{
 };
 use rand::prelude::*;
 use rand_pcg::Pcg64;
+use tokio::sync::Notify;
 use tonic::transport::{Channel, Endpoint};
 
 pub(crate) use clock::Clock;
@@ -47,6 +49,8 @@ pub(crate) struct Machine {
     directory: PathBuf,
     rng: Mutex<Pcg64>,
     atm: Mutex<Option<AtmView>>,
+    /// Wakes the task that forces an election.
+    pub(crate) election: Notify,
 }
 
 impl Machine {
@@ -78,6 +82,7 @@ impl Machine {
             directory,
             rng: Mutex::new(Pcg64::seed_from_u64(seed)),
             atm: Mutex::default(),
+            election: Notify::new(),
         })
     }
 
@@ -89,8 +94,20 @@ impl Machine {
         let app = App::start(settings, host).await;
         let app = app.map_err(|failure| failure.to_string())?;
         *lock(&self.atm) = app.atm();
-        let ended = app.run(std::future::pending()).await;
-        ended.map_err(|failure| failure.to_string())
+        tokio::select! {
+            biased;
+            ended = app.run(std::future::pending()) => ended.map_err(|failure| failure.to_string()),
+            never = self.force_elections() => match never {},
+        }
+    }
+
+    async fn force_elections(&self) -> Infallible {
+        loop {
+            self.election.notified().await;
+            if let Some(atm) = self.atm() {
+                atm.force_election().await;
+            }
+        }
     }
 
     /// Returns a view of the running ATM, or `None` while it is down.

@@ -94,6 +94,10 @@ impl World<'_> {
                 }
                 return;
             }
+            Fault::Election { atm } => {
+                self.atms[atm].machine.election.notify_waiters();
+                return;
+            }
             Fault::Switchover { to } => {
                 self.requests.borrow_mut().push(to);
                 return;
@@ -168,6 +172,7 @@ impl World<'_> {
                 Fault::Crash { .. }
                 | Fault::PowerCut { .. }
                 | Fault::Transfer { .. }
+                | Fault::Election { .. }
                 | Fault::Switchover { .. } => {}
             }
         }
