@@ -238,6 +238,7 @@ mod tests {
     #[test]
     fn ten_minutes_have_faults_of_every_name() {
         let bounds = Bounds {
+            atms: 3,
             switch: true,
             rogue: true,
             ..bounds(2)
