@@ -9,7 +9,7 @@ use crate::lab::LabError;
 pub enum InjectorError {
     #[error("{what} is not available here: {why}")]
     Unavailable { what: &'static str, why: String },
-    #[error("{host} was started without {what}; the cluster needs it among its equipment")]
+    #[error("{host} was started without {what}; add it to the injectors of the cluster")]
     NoInjectors { host: String, what: &'static str },
     #[error(transparent)]
     Lab(#[from] LabError),

@@ -168,7 +168,7 @@ pub fn heal(lab: &Lab, host: &str) -> Result<(), InjectorError> {
 
 /// Returns the directory of a host's injectors.
 fn injectors_dir(host: &Host<'_>) -> PathBuf {
-    host.dir().join("equipment")
+    host.dir().join("injectors")
 }
 
 fn page_file(host: &Host<'_>) -> PathBuf {
