@@ -1,7 +1,7 @@
-//! The lease rules with a clock and the cell that the packet path reads.
+//! Connects the lease rules to a clock and to the lease cell that the data plane reads.
 //!
-//! Invariant: the cell is written only here, under the lock of the rules, so a granted vote's age always covers every
-//! extension that the packet path has seen.
+//! Invariant: only this module writes the cell, and only while it holds the lock on the rules. The
+//! age sent with a granted vote therefore covers every extension that the data plane has seen.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,22 +14,22 @@ use model::ids::{Epoch, NodeId};
 use model::lease::{Lease, LeaseRules, Term, Voters};
 use tracing::trace;
 
-/// The lease of this process. Clones share it.
+/// The lease state of this process, shared by all clones.
 #[derive(Clone)]
 pub(crate) struct LeaseKeeper {
     rules: Arc<Mutex<LeaseRules>>,
     cell: Arc<LeaseCell>,
     clock: Arc<dyn Clock>,
-    /// Longest time between two appends of the present leader, in nanoseconds.
+    /// The longest gap between two appends from the current leader, in nanoseconds.
     longest_silence: Arc<AtomicU64>,
-    /// Index of the entry that says who votes; changed under the lock of the rules.
+    /// The log index of the entry that defines the voters. Written only under the `rules` lock.
     voters_at: Arc<AtomicU64>,
-    /// When the last round was sent that each follower acknowledged with its log synced.
+    /// For each follower, the send time of the last round that it acknowledged with a synced log.
     synced: Arc<Mutex<BTreeMap<NodeId, Instant>>>,
 }
 
 impl LeaseKeeper {
-    /// Rules of a process that starts now.
+    /// Creates the lease state for a process that starts now.
     pub(crate) fn new(me: NodeId, cell: Arc<LeaseCell>, clock: Arc<dyn Clock>) -> Self {
         let rules = LeaseRules::new(me, Voters::new(), clock.now());
         Self {
@@ -42,7 +42,8 @@ impl LeaseKeeper {
         }
     }
 
-    /// These vote from the entry at this index on. What an older entry says counts no more.
+    /// Sets the voters from the membership entry at index `at`. Ignores an older entry and an empty
+    /// voter list.
     pub(crate) fn set_voters(&self, at: u64, voters: Voters) {
         let mut rules = self.rules();
         let known = self.voters_at.load(Ordering::Relaxed);
@@ -52,7 +53,8 @@ impl LeaseKeeper {
         }
     }
 
-    /// The log has nothing any more from this index on: whoever leads next says who votes.
+    /// Records that the log was truncated at index `from`. If that removed the latest membership
+    /// entry, the next call of `set_voters` is accepted whatever its index.
     pub(crate) fn voters_are_gone(&self, from: u64) {
         let _rules = self.rules();
         if self.voters_at.load(Ordering::Relaxed) >= from {
@@ -60,7 +62,7 @@ impl LeaseKeeper {
         }
     }
 
-    /// An append arrived; before Raft sees it.
+    /// Records the arrival of an append. Must be called before Raft sees the append.
     pub(crate) fn append_received(&self) {
         let now = self.clock.now();
         let mut rules = self.rules();
@@ -71,64 +73,66 @@ impl LeaseKeeper {
         rules.append_received(now);
     }
 
-    /// Another leader is followed: what the former one kept silent for is none of its silence.
+    /// Resets the longest heartbeat gap when this ATM starts to follow a new leader.
     pub(crate) fn follows_another(&self) {
         self.longest_silence.store(0, Ordering::Relaxed);
     }
 
-    /// The longest time between two appends of the present leader, as they arrived here.
+    /// Returns the longest gap between the arrivals of two appends from the current leader.
     pub(crate) fn longest_silence(&self) -> Duration {
         Duration::from_nanos(self.longest_silence.load(Ordering::Relaxed))
     }
 
-    /// Raft granted a vote; before the reply leaves. Returns the age to send with it.
+    /// Records a granted vote and returns the age to send with it. Must be called before the
+    /// response is sent.
     pub(crate) fn vote_granted(&self, term: Term) -> Duration {
         let mut rules = self.rules();
         rules.vote_granted(term, self.clock.now())
     }
 
-    /// Whether this process has voted in a later term.
+    /// Returns true if this process has voted in a term later than `term`.
     pub(crate) fn is_fenced(&self, term: Term) -> bool {
         self.rules().is_fenced(term)
     }
 
-    /// This process asks for votes.
+    /// Records that this process is requesting votes for `term`.
     pub(crate) fn campaign_started(&self, term: Term) {
         self.rules().campaign_started(term);
     }
 
-    /// A vote was granted to this process and has just arrived.
+    /// Records a vote for this process that has just arrived.
     pub(crate) fn grant_received(&self, term: Term, from: NodeId, age: Duration) {
         self.rules()
             .grant_received(term, from, age, self.clock.now());
     }
 
-    /// When the last append of any leader arrived.
+    /// Returns the arrival time of the last append from any leader.
     pub(crate) fn last_append(&self) -> Option<Instant> {
         self.rules().last_append()
     }
 
-    /// For how long no leader was heard; `None`: none ever was.
+    /// Returns the time since the last append, or `None` if none has ever arrived.
     pub(crate) fn silence(&self) -> Option<Duration> {
         let heard = self.last_append()?;
         Some(self.clock.now().saturating_since(heard))
     }
 
-    /// A follower acknowledged a round that was sent at `sent`.
+    /// Records that a follower acknowledged the round sent at `sent`, which may extend the lease.
     pub(crate) fn round_acknowledged(&self, term: Term, from: NodeId, sent: Instant) {
         let mut rules = self.rules();
         rules.round_acknowledged(term, from, sent);
         self.publish(&mut rules);
     }
 
-    /// That acknowledgement did not overtake a sync.
+    /// Records that a follower acknowledged a round without bypassing a pending disk sync.
     pub(crate) fn round_synced(&self, from: NodeId, sent: Instant) {
         let mut synced = self.synced.lock().unwrap_or_else(PoisonError::into_inner);
         let last = synced.entry(from).or_insert(sent);
         *last = sent.max(*last);
     }
 
-    /// Whether a follower and its disk have answered a round that is younger than `within`.
+    /// Returns true if the follower acknowledged, with a synced log, a round sent less than
+    /// `within` ago.
     pub(crate) fn has_heard(&self, from: NodeId, within: Duration) -> bool {
         let synced = self.synced.lock().unwrap_or_else(PoisonError::into_inner);
         synced
@@ -136,24 +140,24 @@ impl LeaseKeeper {
             .is_some_and(|sent| self.clock.now().saturating_since(*sent) < within)
     }
 
-    /// Raft says that this process leads `term`.
+    /// Records that Raft has made this process the leader of `term`.
     pub(crate) fn elected(&self, term: Term) {
         self.rules().elected(term, self.clock.now());
     }
 
-    /// When nobody's older lease can be left; see [`LeaseRules::wait_until`].
+    /// Returns the time by which all earlier leases have expired. See [`LeaseRules::wait_until`].
     pub(crate) fn wait_until(&self, term: Term, longest: Duration) -> Option<Instant> {
         self.rules().wait_until(term, longest)
     }
 
-    /// From now on acknowledged rounds extend this epoch's lease.
+    /// Starts ownership of `epoch`. From now on, acknowledged rounds extend its lease.
     pub(crate) fn ownership_begun(&self, term: Term, epoch: Epoch, length: Duration) {
         let mut rules = self.rules();
         rules.ownership_begun(term, epoch, length);
         self.publish(&mut rules);
     }
 
-    /// Falls silent at once: nothing extends the lease any more, and the packet path sees none.
+    /// Revokes the lease at once, which fences the data plane, and stops extending it.
     pub(crate) fn ownership_ended(&self) {
         let mut rules = self.rules();
         rules.ownership_ended();
@@ -161,23 +165,25 @@ impl LeaseKeeper {
         trace!(target: "lease", now_ns = self.clock.now().as_nanos(), "ended");
     }
 
-    /// Raft says that this process does not lead. What is left of its lease may be used up: the winner waits for it.
+    /// Records the loss of leadership. The remaining lease stays valid, because the next leader
+    /// waits for it to expire.
     pub(crate) fn deposed(&self) {
         self.rules().deposed();
     }
 
-    /// Extends the lease of a group of one, which has no rounds to acknowledge. For others it changes nothing.
+    /// Extends the lease of a single-member group, which gets no acknowledgements. Has no effect in
+    /// a larger group.
     pub(crate) fn refresh(&self) {
         let mut rules = self.rules();
         self.publish(&mut rules);
     }
 
-    /// The lease as the packet path sees it.
+    /// Returns the lease that the data plane currently sees.
     pub(crate) fn current(&self) -> Option<Lease> {
         self.cell.read()
     }
 
-    /// What is left of the lease.
+    /// Returns the remaining lease time, or zero if there is no lease.
     pub(crate) fn left(&self) -> Duration {
         self.current().map_or(Duration::ZERO, |lease| {
             lease.until.saturating_since(self.clock.now())
@@ -188,7 +194,8 @@ impl LeaseKeeper {
         let Some(lease) = rules.lease(self.clock.now()) else {
             return;
         };
-        // Another epoch is in the cell, or the deadline is not later: a grant refuses the second by itself.
+        // `extend` fails if the cell holds another epoch or a deadline that is at least as late.
+        // `grant` also rejects the second case, so the deadline never moves backwards.
         let later =
             self.cell.extend(lease.epoch, lease.until) || self.cell.grant(lease.epoch, lease.until);
         if later {

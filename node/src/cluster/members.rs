@@ -1,8 +1,8 @@
-//! The hands of [`model::members`]: the leader makes the members of the group what the version in
-//! force names, a step at a time.
+//! Executes the membership changes that [`model::members`] plans. The leader moves the Raft group
+//! towards the current configuration, one step at a time.
 //!
-//! Invariant: two leaders cannot both take a step from the same members, since each step names the
-//! entry that it follows.
+//! Invariant: two leaders cannot both change the same membership, because each step names the
+//! membership entry that it replaces.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,17 +24,17 @@ use crate::cluster::raft::{Atm, LogId, Metrics};
 use crate::cluster::readiness::Need;
 use crate::cluster_file::peer_addrs;
 
-/// Between two looks at the members.
+/// The interval between two membership checks.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
-/// A step that is not committed by then is looked at anew.
+/// A step that is not committed within this time is planned again.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Entries that may be under way to a member that has the log: what is written within a heartbeat
-/// or two.
+/// The number of entries by which a member may lag and still be considered caught up. A leader
+/// writes about this many in one or two heartbeats.
 const UNDER_WAY_MAX: u64 = 64;
 
-/// Follows the members of the group, and changes them while this ATM leads. One task.
+/// The task that tracks the membership, and changes it while this ATM is the leader.
 struct Members {
     node: Arc<Node>,
 }
@@ -84,7 +84,7 @@ impl Members {
         }
     }
 
-    /// The other ATMs are those of the version in force, and members that are about to leave.
+    /// Updates the peer list to the configured ATMs plus any members that have yet to leave.
     fn follow_others(&self) {
         let wanted = self
             .node
@@ -99,7 +99,8 @@ impl Members {
         let peers = known
             .into_iter()
             .filter(|peer_addr| peer_addr.name != self.node.local.name);
-        // Before there is a version, or a member, the file says who they are.
+        // Keep the peers from the configuration file until the state has a configuration or another
+        // member.
         let peers: Vec<PeerAddr> = peers
             .map(|peer_addr| PeerAddr {
                 address: self
@@ -114,7 +115,7 @@ impl Members {
         }
     }
 
-    /// This ATM finds out whether it may be active.
+    /// Records in the readiness state whether this ATM is allowed to become active.
     fn follow_orders(&self) {
         let (bar, wanted) = self.node.read(|state| {
             let bar = state
@@ -141,8 +142,8 @@ impl Members {
         self.node.local.readiness.lacks(Need::Permission, why);
     }
 
-    /// What the planner wants to know, and the entry that the members come from. `None`: this ATM
-    /// does not lead, or a step is under way.
+    /// Returns the planner's input and the log ID of the current membership entry. Returns `None`
+    /// if this ATM is not the leader, has no configuration, or has a change in progress.
     fn view(&self, metrics: &Metrics) -> Option<(MembershipView, Option<LogId>)> {
         let wanted = self
             .node
@@ -175,8 +176,8 @@ impl Members {
         let waiting = self.node.local.waiting().into_iter();
         let waiting = waiting.filter(|(_, incarnation)| !known.contains(incarnation.as_str()));
         let waiting: BTreeSet<String> = waiting.map(|(name, _)| name).collect();
-        // One that has moved is the same member. If another data directory comes by its name, an
-        // operator says that the old one is lost.
+        // An ATM that changes its address remains the same member. A new data directory under the
+        // same name replaces it only after an operator declares the old one lost.
         let peer_addr = |atm: &Atm| {
             let moved = wanted.iter().find(|peer_addr| peer_addr.name == atm.name);
             moved.cloned().unwrap_or_else(|| atm.peer_addr())
@@ -201,7 +202,7 @@ impl Members {
         Some((view, at))
     }
 
-    /// Takes the next step. Returns what operators should know of it.
+    /// Performs the next membership step. Returns a notice for operators, if there is one.
     async fn step(&self, view: &MembershipView, at: Option<LogId>) -> Option<String> {
         let name = |id: &NodeId| {
             let member = view.members.get(id);
@@ -287,7 +288,7 @@ impl Members {
         None
     }
 
-    /// A number that no member ever had.
+    /// Returns a node ID that has never been used in this group.
     fn next_number(&self, view: &MembershipView) -> NodeId {
         if planted::is(Bug::NumberReused) {
             let free = |id: &NodeId| !view.members.contains_key(id);
@@ -298,20 +299,21 @@ impl Members {
         next.max(NodeId(last + 1))
     }
 
-    /// Whether an ATM says itself that it has applied what this one had.
+    /// Asks a member whether it has applied this ATM's entries, allowing for the usual lag.
     async fn has_applied(&self, node: NodeId, name: &str) -> bool {
         let applied = self.node.state_machine.read_at(|_, applied| applied);
         let Some(other) = self.node.peers.named(name) else {
             return false;
         };
         let answer = other.hello(&self.node.local, Asks::Nothing).await;
-        // Another data directory may answer by its name.
+        // Check the node ID, because an ATM with a new data directory may respond under the same
+        // name.
         answer.is_ok_and(|answer| {
             answer.node == node.0 && answer.applied_index + UNDER_WAY_MAX >= applied
         })
     }
 
-    /// Who waits with a new data directory while the group still counts on the old one.
+    /// Returns a notice if an unreachable member is asking to join with a new data directory.
     fn lost_directory(&self, view: &MembershipView) -> Option<String> {
         let mut silent = view.members.values().filter(|member| !member.reachable);
         let lost = silent.find(|member| view.waiting.contains(&member.peer_addr.name))?;

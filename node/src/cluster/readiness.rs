@@ -1,5 +1,5 @@
-//! How this ATM is, as it tells the other ATMs and operators: what it lacks to serve clients, and
-//! what else they should know.
+//! Tracks whether this ATM can serve clients, and collects notices for operators. Both are reported
+//! to the other ATMs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -9,47 +9,47 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-/// Operators see for this long who was refused.
+/// How long a refused caller stays in the notices.
 const REFUSED_FOR: Duration = Duration::from_mins(10);
 
-/// So many of them are known: somebody may try from every address.
+/// The most refused callers to remember. An attacker could try from any number of addresses.
 const REFUSED_MAX: usize = 16;
 
-/// What an ATM needs to serve clients.
+/// A requirement that an ATM must meet to serve clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Need {
-    /// Nobody forbids it: neither the configuration nor an operator.
+    /// Neither the configuration nor an operator prevents this ATM from becoming active.
     Permission,
-    /// Interfaces that have a carrier and their addresses, and that receive something.
+    /// The interfaces have a carrier and their addresses, and receive traffic.
     Link,
-    /// An open packet port.
+    /// The packet port is open.
     Port,
-    /// A disk that finishes its writes.
+    /// The disk completes its writes in time.
     Disk,
-    /// An answer of any server.
+    /// At least one server responds.
     Servers,
 }
 
-/// How this ATM is. Shared by everything that finds out something about it.
+/// The unmet requirements and notices of this ATM. All subsystems report to one instance.
 #[derive(Debug, Default)]
 pub(crate) struct Readiness(Mutex<Told>);
 
 #[derive(Debug, Default)]
 struct Told {
     lacks: BTreeMap<Need, String>,
-    /// By what they are about.
+    /// Notices for operators, keyed by topic.
     notices: BTreeMap<String, BTreeSet<String>>,
-    /// Callers that may not make their calls: when one came last, and why it may not.
+    /// The time and the reason of the latest refusal, for each caller address.
     refused: BTreeMap<IpAddr, (Instant, String)>,
 }
 
 impl Readiness {
-    /// Why this ATM cannot serve clients; `None`: it can, as far as it knows.
+    /// Returns why this ATM cannot serve clients, or `None` if it knows of no problem.
     pub(crate) fn unfit(&self) -> Option<String> {
         self.told().lacks.values().next().cloned()
     }
 
-    /// From now on this need is not met for this reason, or is.
+    /// Marks a requirement as unmet for the given reason, or as met if `why` is `None`.
     pub(crate) fn lacks(&self, need: Need, why: Option<String>) {
         let mut told = self.told();
         let before = match &why {
@@ -65,7 +65,7 @@ impl Readiness {
         }
     }
 
-    /// What operators should know about something, instead of what they should know of it before.
+    /// Replaces the notices on a topic, and logs those that are new.
     pub(crate) fn notice(&self, about: &str, sentences: BTreeSet<String>) {
         let mut told = self.told();
         let before = told.notices.remove(about).unwrap_or_default();
@@ -77,8 +77,7 @@ impl Readiness {
         }
     }
 
-    /// The host at this address was refused, for this reason. Operators see the first
-    /// [`REFUSED_MAX`] such hosts.
+    /// Records that a caller was refused. At most [`REFUSED_MAX`] addresses are listed at a time.
     pub(crate) fn refuses(&self, address: IpAddr, why: &str) {
         let mut told = self.told();
         let refused = &mut told.refused;
@@ -92,7 +91,7 @@ impl Readiness {
         }
     }
 
-    /// What operators should know about one thing.
+    /// Returns the notices on one topic.
     pub(crate) fn notices_about(&self, about: &str) -> Vec<String> {
         let told = self.told();
         told.notices
@@ -103,7 +102,7 @@ impl Readiness {
             .collect()
     }
 
-    /// Everything that operators should know.
+    /// Returns all notices, including recent refusals.
     pub(crate) fn notices(&self) -> Vec<String> {
         let told = self.told();
         let refused = told.refused.values();

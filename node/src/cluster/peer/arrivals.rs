@@ -1,4 +1,4 @@
-//! Snapshots on their way to this ATM: one at a time, of limited length, within a limited time.
+//! Receives snapshots from the leader, one at a time and with limits on size and duration.
 
 use std::mem;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,24 +12,25 @@ use tonic::Status;
 
 use crate::cluster::raft::SNAPSHOT_TIMEOUT;
 
-/// Largest snapshot accepted: four million connections and their configurations.
+/// The size limit of a snapshot, enough for four million connections and their configurations.
 const BYTES_MAX: u64 = 256 * 1024 * 1024;
 
-/// Held while a snapshot is read and installed.
+/// A lock that is held while a snapshot is decoded and installed.
 pub(super) type Turn = OwnedMutexGuard<()>;
 
-/// The snapshots on their way to one ATM.
+/// Coordinates the incoming snapshot transfers of one ATM.
 #[derive(Default)]
 pub(super) struct Arrivals {
-    /// Ends the one that began last.
+    /// Cancels the most recent transfer.
     newest: Mutex<CancellationToken>,
     turn: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Arrivals {
-    /// Receives a snapshot of which this is the first part, and waits until the one before is
-    /// installed. Ends any other that is still on its way: a leader that begins anew has given it
-    /// up, and whoever leads no more is not heard.
+    /// Receives a snapshot, then waits until the previous one is installed.
+    ///
+    /// Cancels any transfer in progress, because its sender has either restarted it or is no longer
+    /// the leader.
     pub(super) async fn receive(
         &self,
         first: v1::SnapshotRequest,

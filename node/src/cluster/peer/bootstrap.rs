@@ -1,9 +1,8 @@
-//! How a group comes to be, how an ATM finds its group, and how it notices that it belongs to it no
-//! more.
+//! Cluster bootstrap: founding a Raft group, joining one, and detecting removal from it (ADR-0019).
 //!
-//! Invariant: a group is founded by one ATM, for all that are there, when a majority of AtmPool has
-//! the same configuration. It gets a random identity, and whoever belongs to another group is
-//! refused. A data directory is one member for ever.
+//! Invariant: a single ATM founds the group for all ATMs present, once a majority of `AtmPool` has
+//! the same configuration. The group gets a random ID, and members of other groups are refused. A
+//! data directory always stays the same member.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,88 +21,85 @@ use crate::cluster::peer::local_node::{Asks, LocalNode};
 use crate::cluster::peer::peers::{Other, Peers};
 use crate::cluster::raft::{Atm, LogStore, Raft};
 
-/// Pause between two rounds of introductions.
+/// The delay between two rounds of Hello requests.
 const ROUND: Duration = Duration::from_millis(100);
 
-/// What this ATM waits for is said again after this.
+/// The interval at which an unchanged "waiting" message is logged again.
 const PROGRESS: Duration = Duration::from_secs(60);
 
-/// A group is founded without ATMs that have not come by then; they are let in later.
+/// How long the founder waits for the remaining ATMs once a majority is present. They can join
+/// later.
 const LATECOMERS: Duration = Duration::from_secs(1);
 
-/// A group that no majority has joined by then is given up.
+/// A new group is abandoned if a majority has not joined within this time.
 const GIVE_UP: Duration = Duration::from_secs(10);
 
-/// Each ATM behind the first in AtmPool waits this much longer before it founds the group in the
-/// first one's place.
+/// The extra delay per position in `AtmPool` before an ATM founds the group in place of the first
+/// one.
 const STAND_IN: Duration = Duration::from_secs(2);
 
-/// A leader that was not heard for so long may be none, and a member that hears none asks whether
-/// it still is one.
+/// After this long without an append, the leader is presumed gone and a member asks its peers
+/// whether it still belongs to the group.
 pub(crate) const SILENCE: Duration = Duration::from_secs(2);
 
-/// An ATM that cannot take part.
+/// The reason why this ATM cannot take part in the group.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BootstrapError {
-    /// Its group knows more of it than it does itself.
+    /// The data directory is older than the state that the group has recorded for this member.
     #[error(
         "{peer} says that this ATM's data directory is an older copy: it has forgotten what it promised; move it away, run \
          `atmctl atm forget {name}` and start again"
     )]
     OldCopy {
-        /// Who says so.
+        /// The peer that reported the problem.
         peer: String,
-        /// Our name.
+        /// This ATM's name.
         name: String,
     },
-    /// Ours belongs to another group.
+    /// The data directory belongs to a different group.
     #[error(
         "the data directory belongs to another group than {peer}; set data_dir to the directory of this group, or move it away"
     )]
-    OtherGroup {
-        /// Who is in another group.
-        peer: String,
-    },
-    /// The group writes what this version cannot read.
+    OtherGroup { peer: String },
+    /// The group uses a format level that this version cannot read.
     #[error("{peer} belongs to a group that this version of atmd cannot take part in")]
     Newer {
-        /// Who says so.
         peer: String,
-        /// The group's level.
         #[source]
         source: UnknownLevel,
     },
-    /// The data directory is of no use any more; this ATM begins anew with an empty one.
+    /// This ATM was removed from the group, and restarts with an empty data directory.
     #[error("this ATM has left the group; it waits until it is let in again")]
     Left,
-    /// The group of the data directory never came to life.
+    /// The bootstrap of this data directory's group never completed.
     #[error("the group that this ATM belonged to never came to life; it begins anew")]
     Unborn,
-    /// What has to be remembered cannot be.
+    /// The data directory cannot be updated.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
 }
 
-/// What the founder of a group needs of its host.
+/// The host facilities that are needed to found a group.
 pub(crate) trait Founding {
-    /// Who answers for a virtual address already, and what to do about it; `None`: nobody.
+    /// Checks whether another host already answers for a VIP. If so, returns a message that names
+    /// the host and the remedy.
     async fn who_serves(&self) -> Option<String>;
 
-    /// A random number.
     fn random(&self) -> u64;
 }
 
-/// How this ATM begins to take part.
+/// The way in which this ATM enters a group.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Beginning {
-    /// As a member of a group that is there.
+    /// This ATM is a member of an existing group.
     Member(Member),
-    /// It founds the group, with these members.
+    /// This ATM founds a new group with the given members.
     Founder(Member, BTreeMap<u64, Atm>),
 }
 
 impl LocalNode {
-    /// A member asks once whether anything speaks against it; who is absent does not.
+    /// Asks the peers once whether this member may rejoin after a restart. Unreachable peers do not
+    /// block it.
     pub(crate) async fn check_return(
         &self,
         member: &Member,
@@ -122,7 +118,8 @@ impl LocalNode {
             let Ok(reply) = reply else { continue };
             self.check_standing(member, &other, &reply, store)?;
         }
-        // Founder of a group that never was, or let in and gone before it had heard anything.
+        // This ATM either founded a group that never started, or was admitted but dropped before it
+        // received any entry.
         if store.is_empty() && is_unknown {
             return Err(BootstrapError::Unborn);
         }
@@ -144,7 +141,8 @@ impl LocalNode {
             if reply.leader == 0 {
                 return Ok(());
             }
-            // Two ATMs founded a group at once, and this one's never came to life.
+            // If this ATM has promised nothing, two groups were founded at once and its own never
+            // started.
             return Err(if store.has_promised_nothing(member.node) {
                 BootstrapError::Unborn
             } else {
@@ -162,8 +160,8 @@ impl LocalNode {
         }
     }
 
-    /// A first start: waits until the group lets this ATM in, or founds it. `atms` are all ATMs of
-    /// the file, in its order.
+    /// Waits until an existing group admits this ATM, or founds a new group. `atms` lists all ATMs
+    /// in the order of the configuration file.
     pub(crate) async fn find_group(
         &self,
         atms: &[PeerAddr],
@@ -204,7 +202,8 @@ impl LocalNode {
                     ));
                     continue;
                 }
-                // It does not know this host, and says little.
+                // The peer has refused this host or is still rejoining, so its response is
+                // incomplete.
                 if !reply.join_refusal.is_empty() {
                     if reply.leader != 0 {
                         data.note_group()?;
@@ -240,7 +239,7 @@ impl LocalNode {
                 if since.elapsed() >= late + STAND_IN * rank {
                     match host.who_serves().await {
                         None => return Ok(self.found(atms, &founders, || host.random())),
-                        // An old group, perhaps, which the file does not name.
+                        // The VIP may belong to an older group whose ATMs are not in the file.
                         Some(who) => missing.push(who),
                     }
                 }
@@ -271,7 +270,8 @@ impl LocalNode {
         }
     }
 
-    /// The group of these founders: names and data directories.
+    /// Builds the initial membership and a random group ID. `founders` maps ATM names to data
+    /// directory IDs.
     fn found(
         &self,
         atms: &[PeerAddr],
@@ -289,7 +289,8 @@ impl LocalNode {
         Beginning::Founder(Member::new(me, &group, Level::FIRST), members)
     }
 
-    /// Sees to it that the group knows of this start, and returns when it wants this ATM no more.
+    /// Registers this start with the group, then monitors the membership. Returns only when this
+    /// ATM can no longer be a member.
     pub(crate) async fn attend(
         &self,
         member: &Member,
@@ -326,7 +327,7 @@ impl LocalNode {
                     self.peer_hint.learn(reply.applied_index, &reply.members);
                 }
             }
-            // Its founder has gone before the group was made.
+            // The founder stopped before it initialized the group.
             if heard.elapsed() > GIVE_UP + SILENCE && is_unknown && store.is_empty() {
                 return BootstrapError::Unborn;
             }
@@ -334,7 +335,8 @@ impl LocalNode {
     }
 }
 
-/// Whether a majority, ourselves included, does not know this member. Who does not answer in time may.
+/// Returns true if no peer knows this member and the peers that responded form a majority together
+/// with this ATM. A peer that did not respond might know it.
 fn is_unknown(member: &Member, replies: &[(Other, Result<v1::HelloResponse, Status>)]) -> bool {
     let nodes = replies.iter().filter_map(|(_, reply)| reply.as_ref().ok());
     let nodes = nodes.map(|reply| reply.caller_node);
@@ -343,8 +345,8 @@ fn is_unknown(member: &Member, replies: &[(Other, Result<v1::HelloResponse, Stat
     !is_known && strangers > replies.len().div_ceil(2)
 }
 
-/// Makes the group once a majority of all ATMs has joined it: two groups cannot both get there. One
-/// that does not is given up.
+/// Initializes Raft once a majority of all ATMs has joined the new group, which two groups cannot
+/// both achieve. Fails if no majority joins in time.
 pub(crate) async fn found(
     local_node: &LocalNode,
     peers: &Peers,
@@ -374,7 +376,7 @@ pub(crate) async fn found(
     Ok(())
 }
 
-/// Whether this version can take part in the group of `other`.
+/// Checks that this version can read the format level of the peer's group.
 fn check_level(other: &Other, reply: &v1::HelloResponse) -> Result<(), BootstrapError> {
     let level = Level(u8::try_from(reply.format_level).unwrap_or(u8::MAX));
     level.check().map(drop).map_err(|source| {

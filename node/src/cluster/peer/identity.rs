@@ -1,4 +1,5 @@
-//! The data directory: whose it is, that only one process uses it, and whether it can be trusted to remember its promises.
+//! The data directory. This module records its owner, locks it against other processes, and detects
+//! a lost log.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Write};
@@ -8,7 +9,7 @@ use model::level::{Level, UnknownLevel};
 use prost::bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// A data directory in use by this process; the lock is held until it is dropped.
+/// An open data directory, locked by this process until it is dropped.
 #[derive(Debug)]
 pub(crate) struct DataDir {
     path: PathBuf,
@@ -18,47 +19,48 @@ pub(crate) struct DataDir {
 
 impl Drop for DataDir {
     fn drop(&mut self) {
-        // Otherwise it is given up by the last one that has the file open (flock(2)), which may be a child that was just forked.
+        // Unlock explicitly. A freshly forked child may still have the file open, which would keep
+        // the lock (flock(2)).
         let _closed_in_any_case = self.lock.unlock();
     }
 }
 
-/// What `identity.toml` says.
+/// The contents of `identity.toml`.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq)]
 #[serde(deny_unknown_fields)]
 struct Identity {
     format: u32,
     name: String,
-    /// Random, made with the directory: tells it from one that was lost.
+    /// A random ID created with the directory, which distinguishes it from a lost predecessor.
     incarnation: String,
-    /// How often an ATM has begun to take part with it: an older copy says less.
+    /// The number of starts as a member. A lower count than the group's reveals an old copy.
     #[serde(default)]
     starts: u64,
-    /// The group wants this member no more: the next start begins anew.
+    /// True if this member was removed. The next start then creates a new identity.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     left: bool,
-    /// There is a group, or was: this ATM waits for it, and never founds another one beside it.
+    /// True if this ATM has seen a group. It then only joins, and never founds a second group.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     joins_only: bool,
-    /// Once this ATM is a member.
+    /// The membership, once this ATM has joined a group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     member: Option<Member>,
 }
 
-/// Membership of a group.
+/// This ATM's membership in a Raft group.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Member {
-    /// Number of this ATM in the group; never reused.
+    /// This ATM's node ID. A group never reuses an ID.
     pub(crate) node: u64,
-    /// The group's identity, hexadecimal.
+    /// The group ID in hexadecimal.
     group: String,
-    /// The group's format level as this ATM knew it last: a version that does not read it must not touch the log.
+    /// The group's last known format level. A version that cannot read this level must not touch
+    /// the log.
     pub(crate) format_level: Level,
 }
 
 impl Member {
-    /// Membership as `node` of the group of this identity.
     pub(crate) fn new(node: u64, group: &[u8], format_level: Level) -> Self {
         Self {
             node,
@@ -67,7 +69,7 @@ impl Member {
         }
     }
 
-    /// The same, in a group of this format level.
+    /// Returns this membership with a different format level.
     pub(crate) fn at_level(self, format_level: Level) -> Self {
         Self {
             format_level,
@@ -75,7 +77,7 @@ impl Member {
         }
     }
 
-    /// The group's identity.
+    /// Returns the group ID as bytes.
     pub(crate) fn group(&self) -> Bytes {
         let pairs = self.group.as_bytes().chunks(2);
         let byte = |pair: &[u8]| u8::from_str_radix(str::from_utf8(pair).ok()?, 16).ok();
@@ -86,7 +88,7 @@ impl Member {
 const FORMAT: u32 = 1;
 
 impl Identity {
-    /// Of a new directory.
+    /// Creates the identity of a new data directory.
     fn new(name: &str, random: impl Fn() -> u64) -> Self {
         Self {
             format: FORMAT,
@@ -100,10 +102,11 @@ impl Identity {
     }
 }
 
-/// What a member had, of which its group knows more by now; only the last one is kept.
+/// The subdirectory that keeps the log and snapshot of the most recent former membership.
 const FORMER: &str = "former";
 
-/// Makes room for a new member. Done again from the beginning if it was interrupted.
+/// Moves the log and snapshot to the `former` subdirectory. An interrupted run is repeated at the
+/// next start.
 fn move_away(directory: &Path) -> io::Result<()> {
     let former = directory.join(FORMER);
     let had = ["log", "snapshot"].map(|name| (directory.join(name), former.join(name)));
@@ -122,52 +125,43 @@ fn move_away(directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// A data directory that cannot be used.
+/// The reason why a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DataDirError {
-    /// The directory or a file in it.
+    /// An I/O operation on the directory or one of its files failed.
     #[error("data directory: {} cannot be used", path.display())]
     Io {
-        /// The file.
         path: PathBuf,
-        /// What the system says.
         #[source]
         source: io::Error,
     },
-    /// Another process.
+    /// Another process holds the lock.
     #[error("data directory {} is in use by another atmd; stop it, or give this one its own data_dir", .0.display())]
     Busy(PathBuf),
-    /// Somebody else's.
+    /// The directory belongs to a different ATM.
     #[error("data directory {} belongs to ATM {owner}, not {name}; set data_dir to this ATM's own directory", path.display())]
     Foreign {
-        /// The directory.
         path: PathBuf,
-        /// Whose it is.
+        /// The ATM name stored in the directory.
         owner: String,
-        /// Who we are.
+        /// This ATM's name.
         name: String,
     },
-    /// Written by a newer version.
+    /// A newer version of `atmd` wrote the directory.
     #[error("data directory {} cannot be used", path.display())]
     Newer {
-        /// The directory.
         path: PathBuf,
-        /// Its level.
         #[source]
         source: UnknownLevel,
     },
-    /// Not what we wrote.
+    /// A file is missing or invalid.
     #[error("data directory {} is damaged: {what}; move it away, run `atmctl atm forget` and start again", path.display())]
-    Damaged {
-        /// The directory.
-        path: PathBuf,
-        /// What is wrong.
-        what: String,
-    },
+    Damaged { path: PathBuf, what: String },
 }
 
 impl DataDir {
-    /// Opens the directory of the ATM of this name, making it at the first start with the help of `random` numbers.
+    /// Opens and locks the data directory of the ATM `name`, creating it if necessary. `random`
+    /// generates the ID of a new directory.
     pub(crate) fn open(
         path: &Path,
         name: &str,
@@ -255,45 +249,45 @@ impl DataDir {
         })
     }
 
-    /// Where the log goes.
+    /// Returns the path of the Raft log.
     pub(crate) fn log(&self) -> PathBuf {
         self.path.join("log")
     }
 
-    /// The directory.
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The random name it was given when it was made.
+    /// Returns the random ID that the directory got when it was created.
     pub(crate) fn incarnation(&self) -> &str {
         &self.identity.incarnation
     }
 
-    /// The number of this start, once it is [noted](Self::note_start).
+    /// Returns the start count that [`note_start`](Self::note_start) will store.
     pub(crate) fn next_start(&self) -> u64 {
         self.identity.starts + 1
     }
 
-    /// Remembers this start, before the group hears of it.
+    /// Increments the stored start count. Must be called before the group learns of this start.
     pub(crate) fn note_start(&mut self) -> Result<(), DataDirError> {
         self.identity.starts += 1;
         store(&self.path, &self.identity)
     }
 
-    /// The group wants this member no more: the next start begins anew, and keeps what is here in
-    /// `former`.
+    /// Marks this member as removed. The next start moves its data to `former` and creates a new
+    /// identity.
     pub(crate) fn give_up(&mut self) -> Result<(), DataDirError> {
         self.identity.left = true;
         store(&self.path, &self.identity)
     }
 
-    /// Whether this ATM waits for a group that is there, or was.
+    /// Returns true if this ATM has seen a group and therefore must not found one.
     pub(crate) fn joins_only(&self) -> bool {
         self.identity.joins_only
     }
 
-    /// There is a group: this ATM never founds another one, unless its directory is moved away.
+    /// Records that a group exists. This ATM then never founds one, unless its data directory is
+    /// moved away.
     pub(crate) fn note_group(&mut self) -> Result<(), DataDirError> {
         if self.identity.joins_only {
             return Ok(());
@@ -302,19 +296,19 @@ impl DataDir {
         store(&self.path, &self.identity)
     }
 
-    /// The group it belongs to.
+    /// Returns this ATM's membership, if it has joined a group.
     pub(crate) fn member(&self) -> Option<&Member> {
         self.identity.member.as_ref()
     }
 
-    /// Remembers, before the first vote, which group this ATM belongs to.
+    /// Stores this ATM's membership. Must be called before its first vote.
     pub(crate) fn set_member(&mut self, member: Member) -> Result<(), DataDirError> {
         self.identity.member = Some(member);
         store(&self.path, &self.identity)
     }
 }
 
-/// Whether this is the data directory of an ATM that belongs to a group.
+/// Returns true if `directory` belongs to a current member of a group.
 pub(crate) fn is_member(directory: &Path) -> bool {
     let text = fs::read_to_string(directory.join("identity.toml"));
     let identity = text
@@ -323,14 +317,13 @@ pub(crate) fn is_member(directory: &Path) -> bool {
     identity.is_some_and(|identity| identity.member.is_some() && !identity.left)
 }
 
-/// The version that was in force last, from the data directory of an ATM, as the command that put
-/// it in force: for the timing of the next start and the addresses of the other ATMs. An older one is
-/// no harm.
+/// Reads the last applied configuration, encoded as the command that applied it. Startup takes the
+/// timing and the peer addresses from it, so an outdated copy is harmless.
 pub(crate) fn last_version(directory: &Path) -> Option<Vec<u8>> {
     fs::read(directory.join("version")).ok()
 }
 
-/// Keeps the version in force, see [`last_version`], and its text for people.
+/// Saves the current configuration for [`last_version`], and its source text for operators.
 pub(crate) fn save_last_version(directory: &Path, stored: &[u8], source: &str) -> io::Result<()> {
     for (name, bytes) in [
         ("version", stored),
@@ -339,7 +332,8 @@ pub(crate) fn save_last_version(directory: &Path, stored: &[u8], source: &str) -
         let beside = directory.join(format!("{name}.new"));
         let mut file = File::create(&beside)?;
         file.write_all(bytes)?;
-        // After a power cut there is the old one or the new one, and never an empty one.
+        // Sync before the rename, so that a power cut leaves the old or the new file but never an
+        // empty one.
         file.sync_data()?;
         fs::rename(beside, directory.join(name))?;
     }
@@ -385,7 +379,7 @@ mod tests {
             data.set_member(Member::new(2, &[0xab, 0x01], Level::FIRST))
                 .unwrap();
             fs::create_dir(data.log()).unwrap();
-            // As if in a child.
+            // Keep the lock file open, as a forked child would.
             let file = data.lock.try_clone().unwrap();
             (data.incarnation().to_owned(), file)
         };

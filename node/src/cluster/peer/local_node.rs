@@ -1,4 +1,4 @@
-//! Who this ATM is to the others, and what it answers when another one introduces itself.
+//! This ATM's identity towards its peers, and its handling of Hello requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -24,19 +24,20 @@ use crate::cluster::readiness::Readiness;
 use crate::cluster::rpc::access::{PeerHint, Stranger};
 use crate::cluster_file::peer_addrs;
 
-/// The version of this program.
 const SOFTWARE: &str = env!("CARGO_PKG_VERSION");
 
-/// An ATM that asks to be let in asks several times in this time.
+/// A join request expires after this time. A waiting ATM repeats it several times within that
+/// period.
 const WAITS_FOR: Duration = Duration::from_secs(3);
 
-/// ATMs that wait at one time: several times as many as a group can have.
+/// The most pending join requests, which is several times the largest group size.
 const WAITING_MAX: usize = 64;
 
-/// Answers introductions.
+/// Handles Hello requests.
 pub(crate) trait Introduction: Send + Sync + 'static {
-    /// Who this is and where it stands; the leader also does what the caller asks for. Of
-    /// strangers, only those who know the group hear more than why they are not heard.
+    /// Returns this ATM's identity and status. The leader also acts on a request to join or
+    /// register. An unauthorized caller that does not know the group ID gets little more than the
+    /// reason for its refusal.
     fn hello(
         &self,
         request: v1::HelloRequest,
@@ -44,44 +45,43 @@ pub(crate) trait Introduction: Send + Sync + 'static {
     ) -> BoxFuture<'_, Result<v1::HelloResponse, Status>>;
 }
 
-/// Who this ATM is to the others.
+/// The identity and status that this ATM presents to its peers.
 pub(crate) struct LocalNode {
-    /// Its name in AtmPool.
+    /// This ATM's name in `AtmPool`.
     pub(crate) name: String,
-    /// The interfaces by which it forwards.
+    /// The interfaces on which this ATM forwards packets.
     ifaces: Vec<IfaceEntry>,
-    /// SHA-256 of its configuration.
+    /// The SHA-256 of this ATM's configuration.
     pub(crate) digest: [u8; 32],
-    /// Of its data directory.
+    /// The random ID of the data directory.
     pub(crate) incarnation: String,
-    /// This start of it.
     pub(crate) start: Start,
-    /// How it is.
     pub(crate) readiness: Arc<Readiness>,
-    /// The members that other ATMs have told it of.
+    /// The member addresses that other ATMs have reported.
     pub(crate) peer_hint: Arc<PeerHint>,
-    /// ATMs that ask to be let in: by name, with their data directories.
+    /// Pending join requests by ATM name, each with its data directory ID and the time of the last
+    /// request.
     waiting: Mutex<BTreeMap<String, (String, tokio::time::Instant)>>,
     taking_part: OnceLock<TakingPart>,
 }
 
-/// A start of an ATM, as its data directory counts them.
+/// Identifies one start of an ATM with a given data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Start {
-    /// From 1.
+    /// The start count, beginning at 1.
     pub(crate) number: u64,
-    /// Random: two copies of a directory count the same.
+    /// A random value that distinguishes two copies of a directory with the same start count.
     pub(crate) mark: String,
 }
 
-/// What an introduction asks for.
+/// The purpose of a Hello request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Asks {
-    /// Nothing.
+    /// Only queries the peer's status.
     Nothing,
-    /// Let this ATM in; or, if it is a member, write this start of it down.
+    /// Asks to join the group or, for a member, to register this start.
     ToTakePart,
-    /// As a member, with a log that ends there: may it go on?
+    /// Asks whether a member whose log ends at this index may rejoin.
     ToReturn(u64),
 }
 
@@ -96,7 +96,7 @@ fn iface_to(iface: &IfaceEntry) -> v1::Interface {
     }
 }
 
-/// What is no address is left out.
+/// Converts an interface from protobuf, skipping addresses of invalid length.
 fn iface_from(iface: v1::Interface) -> IfaceEntry {
     let addresses = iface.addresses.iter().filter_map(|bytes| {
         let v4 = <[u8; 4]>::try_from(&bytes[..]).map(IpAddr::from);
@@ -111,7 +111,7 @@ fn iface_from(iface: v1::Interface) -> IfaceEntry {
 
 struct TakingPart {
     member: Member,
-    /// With whom this ATM founds the group; empty: it does not.
+    /// The initial members if this ATM founds the group. Otherwise empty.
     founders: BTreeMap<u64, Atm>,
     raft: Raft,
     machine: StateMachine,
@@ -119,11 +119,11 @@ struct TakingPart {
     conflicts: Heard,
 }
 
-/// Who else claims a virtual address, as this ATM hears it.
+/// A callback that returns the VIP conflicts that this ATM has detected.
 pub(crate) type Heard = Arc<dyn Fn() -> Vec<v1::Conflict> + Send + Sync>;
 
 impl LocalNode {
-    /// Before it takes part.
+    /// Creates the identity of an ATM that has not started Raft yet.
     pub(crate) fn new(
         name: String,
         ifaces: Vec<IfaceEntry>,
@@ -144,7 +144,7 @@ impl LocalNode {
         }
     }
 
-    /// From now on introductions tell where this ATM stands.
+    /// Attaches the running Raft instance, so that Hello responses include the group's status.
     pub(crate) fn takes_part(
         &self,
         (member, founders): (Member, BTreeMap<u64, Atm>),
@@ -163,12 +163,12 @@ impl LocalNode {
         });
     }
 
-    /// What operators should know of an ATM.
+    /// Sets or clears the operator notice about one ATM or topic.
     pub(crate) fn note(&self, atm: &str, notice: Option<String>) {
         self.readiness.notice(atm, notice.into_iter().collect());
     }
 
-    /// How it introduces itself.
+    /// Builds this ATM's Hello request.
     pub(crate) fn introduction(&self, asks: Asks) -> v1::HelloRequest {
         let member = self.taking_part.get().map(|part| &part.member);
         v1::HelloRequest {
@@ -190,7 +190,7 @@ impl LocalNode {
         }
     }
 
-    /// What the group is to know of this start.
+    /// Returns the member entry that registers this start with the group.
     pub(crate) fn entry(&self) -> MemberEntry {
         MemberEntry {
             starts: self.start.number,
@@ -202,7 +202,7 @@ impl LocalNode {
         }
     }
 
-    /// Whether the group knows of this start, as far as this ATM knows the group.
+    /// Returns true if the local replica of the state records this start.
     pub(crate) fn is_registered(&self) -> bool {
         self.taking_part.get().is_some_and(|part| {
             let node = NodeId(part.member.node);
@@ -212,15 +212,15 @@ impl LocalNode {
         })
     }
 
-    /// Has the group write this start down, if this ATM leads it.
+    /// Commits the registration of this start. This succeeds only on the leader.
     pub(crate) async fn register(&self) {
         if let Some(part) = self.taking_part.get() {
-            // Whoever does not lead asks the one that does.
+            // A follower fails here, and registers through a Hello request to the leader instead.
             let _refused = part.register(NodeId(part.member.node), self.entry()).await;
         }
     }
 
-    /// ATMs that ask to be let in, and their data directories.
+    /// Returns the names and data directory IDs of the ATMs that are asking to join.
     pub(crate) fn waiting(&self) -> BTreeMap<String, String> {
         let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         waiting.retain(|_, (_, at)| at.elapsed() < WAITS_FOR);
@@ -230,15 +230,15 @@ impl LocalNode {
             .collect()
     }
 
-    /// The other ATM that is fit to serve clients and has most of the log; `None`: none can be
-    /// reached. Those in `suspected` may not know yet that they are not fit.
+    /// Returns the reachable voter that can serve clients and has applied the most entries. Skips
+    /// the nodes in `suspected`, which may not have noticed their own fault yet.
     pub(crate) async fn fit_successor(
         &self,
         peers: &Peers,
         suspected: &BTreeSet<NodeId>,
     ) -> Option<String> {
         let part = self.taking_part.get()?;
-        // One that leaves the group may not know it yet.
+        // An ATM that is being removed may not know it yet.
         let stays = |name: &str| {
             let wanted = part.machine.read(|state| peer_addrs(state, 0));
             wanted.is_empty() || wanted.iter().any(|peer_addr| peer_addr.name == name)
@@ -262,7 +262,7 @@ impl LocalNode {
 }
 
 impl TakingPart {
-    /// Commits, as the leader, what a member says of itself.
+    /// Commits a member's registration. This succeeds only on the leader.
     async fn register(&self, node: NodeId, member: MemberEntry) -> Result<(), Status> {
         let command = Command::Control(Control::Register { node, member });
         let write = self.raft.client_write(self.machine.stored(&command));
@@ -278,9 +278,10 @@ impl TakingPart {
         }
     }
 
-    /// The member with this data directory; 0: none. Only what is committed counts: another leader
-    /// may give the number to another one. But the founders cannot commit anything before they know
-    /// that they are.
+    /// Returns the node ID of the member with this data directory, or 0 if there is none.
+    ///
+    /// Only the committed membership is used, because a new leader could reassign an uncommitted
+    /// ID. The founders are the exception: they need their IDs before they can commit anything.
     fn node_of(&self, incarnation: &str) -> u64 {
         let members = self.machine.members();
         let members = if members.is_empty() {
@@ -294,8 +295,8 @@ impl TakingPart {
         found.map_or(0, |(id, _)| *id)
     }
 
-    /// The leader, if it leads: openraft also names one that has been gone for long, and one that
-    /// has lost the others. 0: none.
+    /// Returns the node ID of a working leader, or 0. openraft alone would also report a leader
+    /// that is long gone or has lost its quorum.
     fn living_leader(&self) -> u64 {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -310,7 +311,8 @@ impl TakingPart {
         metrics.current_leader.filter(|_| leads).unwrap_or(0)
     }
 
-    /// How the group stands to one that says it is a member.
+    /// Checks whether a caller that claims membership has been removed or has an outdated data
+    /// directory.
     fn standing(&self, request: &v1::HelloRequest) -> v1::hello_response::MemberStatus {
         use v1::hello_response::MemberStatus;
         if request.group != self.member.group() || request.node == 0 {
@@ -336,7 +338,7 @@ impl TakingPart {
         MemberStatus::Unspecified
     }
 
-    /// Why an ATM of this name is not let in yet, for its operator.
+    /// Explains to the operator why the ATM `name` has not been admitted yet.
     fn keeps_out(&self, name: &str) -> String {
         let is_configured = self.machine.read(|state| {
             let atms = state.current().map(|current| &current.config.atm_pool.atms);
@@ -372,8 +374,8 @@ impl Introduction for LocalNode {
     ) -> BoxFuture<'_, Result<v1::HelloResponse, Status>> {
         Box::pin(async move {
             let part = self.taking_part.get();
-            // Every server knows the group's identity. It tells a stranger how the group stands to
-            // it, and changes nothing.
+            // Every server knows the group ID. An unauthorized caller that presents it may learn
+            // its membership status, but cannot change anything.
             let takes_part = request.join && stranger.is_none();
             let notices = stranger.is_none().then(|| self.readiness.notices());
             if let Some(Stranger(keeps_out)) = stranger
@@ -396,7 +398,8 @@ impl Introduction for LocalNode {
                 ..Default::default()
             };
             let Some(part) = self.taking_part.get() else {
-                // Only members count their starts. A new group must not count on this directory.
+                // A start count above 1 means that this directory belongs to a member, so a new
+                // group must not include it.
                 if self.start.number > 1 {
                     reply.join_refusal = "it is returning to its group".to_owned();
                 }
@@ -419,7 +422,8 @@ impl Introduction for LocalNode {
                 let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
                 waiting.retain(|_, (_, at)| at.elapsed() < WAITS_FOR);
                 let is_full = waiting.len() >= WAITING_MAX;
-                // Whoever came first stays first until it has given up.
+                // The first data directory to ask under a name keeps its place until its request
+                // expires.
                 match waiting.get_mut(&request.name) {
                     Some(known) if known.0 != asked.0 => {}
                     Some(known) => *known = asked,
@@ -438,13 +442,13 @@ impl Introduction for LocalNode {
                     name: request.name,
                     ifaces: request.interfaces.into_iter().map(iface_from).collect(),
                 };
-                // One that cannot hear of it asks again and again, and the log must not grow with
-                // that.
+                // A member that receives no appends keeps asking. Skip duplicates, so that the log
+                // does not grow.
                 let known = part
                     .machine
                     .read(|state| state.members().get(&node) == Some(&member));
                 if !known {
-                    // A refusal shows when it is asked for its standing.
+                    // A rejected registration shows up in the member status of a later response.
                     let _refused = part.register(node, member).await;
                 }
             }

@@ -1,4 +1,4 @@
-//! What ATMs are to one another: how they find their group, who they are, and what they ask of each other.
+//! Communication between ATMs: identity, bootstrap, and the client and server of the Peer service.
 
 mod arrivals;
 pub(crate) mod bootstrap;

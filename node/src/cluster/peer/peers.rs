@@ -1,5 +1,5 @@
-//! The other ATMs and how to reach them: those of the version in force, and members that are about
-//! to leave.
+//! Clients for the other ATMs: those in the current configuration, and members that have yet to
+//! leave.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -15,23 +15,23 @@ use tracing::warn;
 use crate::cluster::peer::local_node::{Asks, LocalNode};
 use crate::cluster::rpc::channels::{Channels, peer_client};
 
-/// Another ATM answers an introduction within this, or counts as absent in this round.
+/// A peer that does not respond to a Hello request within this time is absent for that round.
 pub(crate) const HELLO_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Another ATM.
+/// A client for another ATM's Peer service.
 #[derive(Clone)]
 pub(crate) struct Other {
-    /// Its name in AtmPool.
+    /// The ATM's name in `AtmPool`.
     pub(crate) name: String,
-    /// Where its Peer service is.
+    /// The `host:port` of the ATM's Peer service.
     pub(crate) address: String,
     client: PeerServiceClient<Channel>,
 }
 
-/// What each of them answered.
+/// The result of a Hello request to each peer.
 pub(crate) type Answers = Vec<(Other, Result<v1::HelloResponse, Status>)>;
 
-/// All other ATMs. Clones show the same ones.
+/// The list of all other ATMs, shared by all clones.
 #[derive(Clone)]
 pub(crate) struct Peers {
     channels: Channels,
@@ -39,23 +39,23 @@ pub(crate) struct Peers {
 }
 
 impl Peers {
-    /// Nobody yet.
+    /// Creates an empty list.
     pub(crate) fn new(channels: Channels) -> Self {
         let list = Arc::new(Mutex::new(Arc::from([])));
         Self { channels, list }
     }
 
-    /// Who they are now.
+    /// Returns the current peers.
     pub(crate) fn now(&self) -> Arc<[Other]> {
         Arc::clone(&self.list.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// The one of this name.
+    /// Returns the peer with this name.
     pub(crate) fn named(&self, name: &str) -> Option<Other> {
         self.now().iter().find(|other| other.name == name).cloned()
     }
 
-    /// From now on they are these. Connections to those that stay are kept.
+    /// Replaces the list, keeping the connections to peers whose address is unchanged.
     pub(crate) fn are(&self, peer_addrs: impl IntoIterator<Item = PeerAddr>) {
         let before = self.now();
         let mut peers: Vec<Other> = Vec::new();
@@ -83,12 +83,12 @@ impl Peers {
         *self.list.lock().unwrap_or_else(PoisonError::into_inner) = peers.into();
     }
 
-    /// Introduces this ATM to all of them at once.
+    /// Sends this ATM's Hello request to all peers concurrently.
     pub(crate) async fn hello(&self, local_node: &LocalNode, asks: Asks) -> Answers {
         self.ask(&local_node.introduction(asks)).await
     }
 
-    /// Sends an introduction to all of them at once.
+    /// Sends `request` to all peers concurrently. If a peer fails, tries its other address.
     pub(crate) async fn ask(&self, request: &v1::HelloRequest) -> Answers {
         let peers = self.now();
         let answers = peers.iter().map(|other| async move {
@@ -109,7 +109,7 @@ impl Peers {
         join_all(answers).await
     }
 
-    /// The same ATM at the other address at which it may be: before it moves, or after.
+    /// Returns a client for the other known address of an ATM that is moving.
     fn elsewhere(&self, other: &Other) -> Option<Other> {
         let address = self.channels.elsewhere(&other.name, &other.address)?;
         let client = peer_client(self.channels.to_peer(&address).ok()?);
@@ -121,7 +121,7 @@ impl Peers {
         })
     }
 
-    /// Whether it was this ATM that answered; then that is where it is.
+    /// Returns true if the expected ATM responded, and if so records its address.
     fn is_heard(&self, other: &Other, answer: &Result<v1::HelloResponse, Status>) -> bool {
         let is_heard = answer
             .as_ref()
@@ -134,7 +134,7 @@ impl Peers {
 }
 
 impl Other {
-    /// Introduces this ATM to the other.
+    /// Sends this ATM's Hello request to the peer.
     pub(crate) async fn hello(
         &self,
         local_node: &LocalNode,
@@ -148,7 +148,7 @@ impl Other {
         within(HELLO_TIMEOUT, client.hello(request)).await
     }
 
-    /// Which of these programs the other does not have; none if it cannot be asked.
+    /// Returns the programs that the peer cannot run. The list is empty if the call fails.
     pub(crate) async fn missing_programs(&self, paths: Vec<String>) -> Vec<String> {
         let mut client = self.client.clone();
         let asked = client.find_programs(v1::FindProgramsRequest { paths });
@@ -156,7 +156,7 @@ impl Other {
         answer.map_or_else(|_| Vec::new(), |answer| answer.missing)
     }
 
-    /// Tells the other what the checks of this ATM say.
+    /// Sends this ATM's health check results to the peer.
     pub(crate) async fn report(
         &self,
         report: v1::ReportHealthRequest,

@@ -1,8 +1,8 @@
-//! The Peer service: what other ATMs ask of this one.
+//! The Peer service, which handles requests from the other ATMs.
 //!
-//! Invariant: an append is stamped before Raft sees it, and a granted vote leaves only after this process's own leases of
-//! older terms are fenced. Both are half of the lease's argument (ADR-0001). What cannot be true does not reach Raft at
-//! all (`raft/plausible.rs`).
+//! Invariant: an append's arrival time is recorded before Raft sees it, and a granted vote is sent
+//! only after this process's leases from older terms are fenced. The safety of the lease depends on
+//! both (ADR-0001). Implausible messages never reach Raft (`raft/plausible.rs`).
 
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
@@ -29,19 +29,20 @@ use crate::cluster::raft::{APPEND_TIMEOUT, LogStore, Raft, StateMachine, Told, V
 use crate::cluster::rpc::access::Stranger;
 use crate::host::{Caller, Visit};
 
-/// How long a heartbeat waits for the disk. The shortest heartbeats are given up after 8 ms.
+/// How long a heartbeat waits for a disk sync. At the shortest interval, a heartbeat times out
+/// after 8 ms.
 const SYNC_WAIT: Duration = Duration::from_millis(2);
 
-/// Largest introduction: part of it is written into the log. An ATM has few interfaces.
+/// The size limit of a Hello request, part of which is written to the log.
 const HELLO_BYTES_MAX: usize = 64 * 1024;
 
-/// Largest list of programs: each one of a configuration is in it once.
+/// The size limit of a program list, which names each program of a configuration once.
 const PROGRAMS_BYTES_MAX: usize = 1024 * 1024;
 
-/// Largest health report: a word about each of 65,535 servers and the reason why it is down.
+/// The size limit of a health report, enough for the status and failure reason of 65,535 servers.
 const REPORT_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// Answers the other ATMs. Before consensus runs it introduces itself and refuses the rest.
+/// The Peer gRPC service. It refuses Raft messages until Raft has started.
 #[derive(Clone)]
 pub(crate) struct PeerService {
     introduction: Arc<dyn Introduction>,
@@ -49,29 +50,27 @@ pub(crate) struct PeerService {
     snapshots: Arc<Arrivals>,
 }
 
-/// What is there once the ATM takes part in consensus.
+/// The handles that become available when Raft starts.
 #[derive(Clone)]
 pub(crate) struct Consensus {
-    /// This member's number.
+    /// This member's node ID.
     pub(crate) me: u64,
-    /// The group's identity.
+    /// The random identifier of the Raft group.
     pub(crate) group: Bytes,
-    /// The engine.
     pub(crate) raft: Raft,
-    /// The lease.
     pub(crate) lease: LeaseKeeper,
-    /// It knows whether the disk is busy.
+    /// The log, used to check whether a disk sync is in progress.
     pub(crate) store: LogStore,
-    /// It knows who has left the group.
+    /// The replicated state, used to look up current and former members.
     pub(crate) machine: StateMachine,
-    /// Whom suspicions of other ATMs are passed to.
+    /// Passes received suspicions to the failure detector.
     pub(crate) suspicions: mpsc::Sender<Told>,
-    /// Whom their health reports are passed to.
+    /// Passes received health reports to the health task.
     pub(crate) reports: mpsc::Sender<v1::ReportHealthRequest>,
 }
 
 impl Consensus {
-    /// One that has left may not have heard of it, and disturbs the others no more.
+    /// Rejects a removed member, which may not know of its removal and would disrupt the group.
     fn is_member(&self, node: u64) -> Result<(), Status> {
         if self.machine.has_left(node) {
             return Err(Status::failed_precondition(format!(
@@ -81,8 +80,8 @@ impl Consensus {
         Ok(())
     }
 
-    /// Refuses a message in the name of another member than the certificate names. An ATM that is
-    /// behind does not know every member, and has to hear those that it does not.
+    /// Rejects a message whose sender is a different member than the certificate names. Unknown
+    /// node IDs are accepted, because an ATM that lags does not know every member.
     fn check_sender(&self, from: &Caller, node: u64) -> Result<(), Status> {
         if !matches!(from, Caller::Certified(..)) {
             return Ok(());
@@ -93,8 +92,8 @@ impl Consensus {
             .map_or(Ok(()), |atm| check_name(from, &atm.name))
     }
 
-    /// Returns when a stamped heartbeat may be acknowledged without openraft, which answers nothing
-    /// during a sync. ADR-0001 says why that is safe.
+    /// Completes when a heartbeat, whose arrival is already recorded, may be acknowledged without
+    /// openraft. openraft does not respond during a sync. ADR-0001 explains why this is safe.
     async fn may_overtake_sync(&self, leader: Vote) {
         loop {
             tokio::time::sleep(SYNC_WAIT).await;
@@ -105,13 +104,13 @@ impl Consensus {
         }
     }
 
-    /// Whether this is the leader that Raft follows, and no later vote has left this process.
+    /// Returns true if Raft follows `leader` and this process has granted no vote in a later term.
     pub(super) fn follows(&self, leader: Vote) -> bool {
         let vote = self.raft.metrics().borrow_watched().vote;
         vote == leader && !self.lease.is_fenced(leader.leader_id().term)
     }
 
-    /// Compares a message with what this ATM knows.
+    /// Runs a plausibility check against the current Raft metrics.
     fn check<T>(
         &self,
         from: &Caller,
@@ -124,7 +123,7 @@ impl Consensus {
 }
 
 impl PeerService {
-    /// A service that introduces itself by `introduction`.
+    /// Creates the service. `introduction` handles its Hello requests.
     pub(crate) fn new(introduction: Arc<dyn Introduction>) -> Self {
         Self {
             introduction,
@@ -133,9 +132,9 @@ impl PeerService {
         }
     }
 
-    /// From now on this ATM takes part in consensus.
+    /// Starts accepting Raft messages.
     pub(crate) fn start(&self, consensus: Consensus) {
-        // A second start would be a second life of the same process; there is none.
+        // This is called only once per process.
         let _ = self.consensus.set(consensus);
     }
 
@@ -190,7 +189,7 @@ impl peer_service_server::PeerService for PeerService {
         };
         let consensus = self.consensus(&first.group, first.target)?;
         let lease = consensus.lease.clone();
-        // The planted bug notes an append only when it is answered.
+        // The planted bug records an append's arrival only when it is answered.
         let late = planted::is(Bug::LateStamp).then(|| lease.clone());
         let stamps = late.is_none();
         let mut appends = Appends::to(&consensus.raft);
@@ -211,7 +210,7 @@ impl peer_service_server::PeerService for PeerService {
         };
         let is_heartbeat = first.heartbeat;
         let first = take(first)?;
-        // An answer before the end of the request would reset the stream.
+        // Responding before the request stream ends would reset the stream.
         if is_heartbeat && incoming.message().await?.is_some() {
             return Err(Status::invalid_argument(
                 "a heartbeat is alone in its stream",
@@ -220,7 +219,8 @@ impl peer_service_server::PeerService for PeerService {
         let leader = first.vote;
         let refusal = Arc::new(OnceLock::new());
         let refused = Arc::clone(&refusal);
-        // A stream that breaks or makes no sense ends here: an answer left out would be taken for the next round's.
+        // End the stream at the first error. If a response were skipped, the leader would match the
+        // next one to the wrong round.
         let rest = incoming.scan((), move |(), message| {
             let request = message.ok().and_then(|message| match take(message) {
                 Ok(request) => Some(request),
@@ -232,7 +232,7 @@ impl peer_service_server::PeerService for PeerService {
             std::future::ready(request)
         });
         let requests = stream::iter([first]).chain(rest);
-        // The task that passes requests on draws no random numbers.
+        // The seed is irrelevant, because the task that forwards requests uses no random numbers.
         let mut replies = seeded(0, async { consensus.raft.stream_append(requests) })
             .await
             .inspect(move |_answered| {
@@ -257,7 +257,7 @@ impl peer_service_server::PeerService for PeerService {
             };
             return Ok(Response::new(stream::iter(reply).boxed()));
         }
-        // After the answers to what came before it.
+        // Send the error after the responses to all earlier appends.
         let refusal = stream::once(async move { refusal.get().cloned() })
             .filter_map(|refusal| std::future::ready(refusal.map(Err)));
         Ok(Response::new(Box::pin(replies.chain(refusal))))
@@ -317,7 +317,8 @@ impl peer_service_server::PeerService for PeerService {
             })
         };
         let own = check(&meta)?;
-        // A leader of the past hears of the present one, and ends nobody else's snapshot.
+        // Send a stale leader the current vote now, so that it cannot cancel another leader's
+        // transfer.
         if own.leader_id().term > vote.leader_id().term {
             return answer(&own);
         }
@@ -326,7 +327,7 @@ impl peer_service_server::PeerService for PeerService {
         let read = consensus.machine.read_sent(meta, bytes, turn).await;
         let (snapshot, _turn) = read.map_err(|error| Status::unavailable(error.to_string()))?;
         let snapshot = snapshot.map_err(|why| refuse(&from, &why))?;
-        // More is committed by now.
+        // Check again, because the commit index may have advanced during the transfer.
         check(&snapshot.meta)?;
         let response = consensus.raft.install_full_snapshot(vote, snapshot).await;
         let response = response.map_err(|error| Status::unavailable(error.to_string()))?;
@@ -375,7 +376,7 @@ impl peer_service_server::PeerService for PeerService {
             term: request.term,
             log: codec::log_end_from(request.last),
         };
-        // Full only while this process cannot keep up; the caller tells it again.
+        // The queue is full only under overload, and the caller resends its suspicion.
         consensus
             .suspicions
             .try_send(told)
@@ -401,7 +402,7 @@ impl peer_service_server::PeerService for PeerService {
         let request = request.into_inner();
         let consensus = self.consensus(&request.group, request.target)?;
         consensus.check_sender(&from, request.from)?;
-        // A new one may take this ATM for the leader when it is not, and does not know it yet.
+        // A new member may report to this ATM before this ATM has learned of that member.
         let is_known = consensus.machine.members().contains_key(&request.from);
         if !is_known || request.from == consensus.me {
             return Err(Status::failed_precondition(format!(
@@ -409,7 +410,7 @@ impl peer_service_server::PeerService for PeerService {
                 request.from
             )));
         }
-        // Full only while this process cannot keep up; the caller says it all again soon.
+        // The queue is full only under overload, and the caller soon resends its full report.
         consensus
             .reports
             .try_send(request)
@@ -418,7 +419,7 @@ impl peer_service_server::PeerService for PeerService {
     }
 }
 
-/// Those of these programs that cannot be run here.
+/// Returns the paths that are not executable on this host.
 pub(crate) fn missing_programs(mut paths: Vec<String>) -> Vec<String> {
     let can_run = |path: &String| rustix::fs::access(path, Access::EXEC_OK).is_ok();
     paths.retain(|path| !can_run(path));
@@ -429,7 +430,7 @@ fn caller<T>(request: &Request<T>) -> Result<Caller, Status> {
     Ok(Visit::find(request.extensions())?.caller.clone())
 }
 
-/// Refuses a caller whose certificate has another name.
+/// Rejects a caller whose certificate has a different name.
 fn check_name(from: &Caller, name: &str) -> Result<(), Status> {
     match from {
         Caller::Certified(who, ..) if !who.is_named(name) => {

@@ -1,4 +1,4 @@
-//! A group of real ATMs, without ports for packets, gets messages that no ATM sends.
+//! Sends invalid and stale Raft messages to a group of real ATMs that have no data plane.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -36,13 +36,13 @@ use crate::timing::Timing;
 
 const GROUP: &[u8] = b"a group";
 
-/// Of terms, indexes and members: no group gets there.
+/// A term, index or node ID that no real group reaches.
 const FAR: u64 = u64::MAX;
 
-/// A member that is none.
+/// A node ID that is not in the group.
 const STRANGER: u64 = 77;
 
-/// Patience with a busy machine.
+/// A generous timeout for a loaded machine.
 const SOON: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread")]
@@ -77,7 +77,7 @@ async fn what_comes_late_is_answered_and_changes_nothing() {
     group.commit("after").await;
 }
 
-/// The vote may have left before openraft's metrics show it.
+/// A vote may be sent before openraft's metrics show it.
 #[tokio::test(flavor = "multi_thread")]
 async fn no_heartbeat_overtakes_a_sync_after_a_later_vote() {
     let group = Group::found(3, 1000).await;
@@ -106,7 +106,7 @@ async fn only_other_members_report() {
     }
 }
 
-/// openraft would remember the rest, and apply entries before they are committed.
+/// Without the cap, openraft would remember the higher commit index and apply uncommitted entries.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_commit_counts_as_far_as_its_sender_shows_the_log() {
     let group = Group::found(3, 1000).await;
@@ -151,7 +151,7 @@ async fn a_stream_that_makes_no_sense_any_more_is_refused_after_its_answers() {
     assert_eq!(second.code(), Code::InvalidArgument);
 }
 
-/// openraft believes what a follower says of its leader: that this one has asked for votes, or was elected again.
+/// openraft trusts a follower's claim that its leader has started a new election or won one.
 #[tokio::test(flavor = "multi_thread")]
 async fn who_speaks_in_the_name_of_the_leader_does_not_stop_the_group() {
     let group = Group::found(3, 50).await;
@@ -178,7 +178,8 @@ async fn who_speaks_in_the_name_of_the_leader_does_not_stop_the_group() {
     }
 }
 
-/// Numbers near the real ones, in every combination: openraft panics on many, and one that gets through ends it.
+/// Sends random combinations of nearly correct terms and indexes. Many would make openraft panic if
+/// they passed validation.
 #[tokio::test(flavor = "multi_thread")]
 async fn whatever_is_said_of_the_log_the_atm_goes_on() {
     let group = Group::found(1, 20).await;
@@ -186,14 +187,14 @@ async fn whatever_is_said_of_the_log_the_atm_goes_on() {
     for round in 0..40 {
         group.commit("between").await;
         for seed in 0..25 {
-            // Refused or taken: another leader may say much.
+            // Either result is fine, because many of these messages are valid for a new leader.
             let _ = target.send(near(&target.known(), round * 25 + seed)).await;
         }
     }
     group.commit("after").await;
 }
 
-/// What is sent to an ATM.
+/// A message that a test sends to an ATM.
 enum Message {
     Append(v1::AppendRequest),
     Vote(v1::VoteRequest),
@@ -202,7 +203,7 @@ enum Message {
     Report(u64),
 }
 
-/// What the messages are made of, and must not change.
+/// The state of an ATM from which test messages are built, and which they must not change.
 #[derive(Clone, Debug, PartialEq)]
 struct Known {
     me: u64,
@@ -239,7 +240,7 @@ fn membership(voters: &[&[u64]], nodes: &[u64]) -> v1::Membership {
     }
 }
 
-/// A state whose ownership began in this term.
+/// Returns an encoded state whose ownership began in `term`.
 fn state(term: u64) -> Bytes {
     let mut state = State::default();
     state.apply(Command::Control(Control::BeginEpoch {
@@ -251,7 +252,8 @@ fn state(term: u64) -> Bytes {
     state.encode().into()
 }
 
-/// What no ATM sends. But for one thing each, it is what the next leader would send.
+/// Returns invalid messages. Each differs in one detail from a message that the next leader could
+/// send.
 fn absurd(known: &Known) -> Vec<(&'static str, Message)> {
     let Known {
         me, other, last, ..
@@ -444,7 +446,7 @@ fn absurd(known: &Known) -> Vec<(&'static str, Message)> {
     all
 }
 
-/// What ATMs say that have missed something.
+/// Returns valid but stale messages, as sent by an ATM that lags.
 fn late(known: &Known) -> [(&'static str, Message); 4] {
     let before = vote(0, known.other, true);
     let append = v1::AppendRequest {
@@ -485,7 +487,7 @@ fn late(known: &Known) -> [(&'static str, Message); 4] {
     ]
 }
 
-/// A message whose numbers are near those of this ATM.
+/// Returns a random message whose terms and indexes are close to those in `known`.
 fn near(known: &Known, seed: u64) -> Message {
     let mut rng = Pcg64::seed_from_u64(seed);
     let mut below = |bound: u64| rng.random_range(0..bound);
@@ -528,7 +530,7 @@ fn near(known: &Known, seed: u64) -> Message {
     }
 }
 
-/// An ATM as far as others talk to it.
+/// An ATM with only Raft and the Peer service.
 struct Member {
     id: u64,
     raft: Raft,
@@ -545,8 +547,7 @@ struct Group {
 }
 
 impl Group {
-    /// A group whose leader sends a heartbeat every so many milliseconds. That of a follower that does not hear it lasts
-    /// ten times as long.
+    /// Starts a group with the given heartbeat interval. Followers time out after ten intervals.
     async fn found(size: u64, heartbeat_ms: u64) -> Self {
         let mut members = Vec::new();
         let mut atms = BTreeMap::new();
@@ -564,7 +565,7 @@ impl Group {
         Self { members }
     }
 
-    /// Commits something, and waits until all ATMs have the same state. Returns the leader.
+    /// Commits an event, waits until all ATMs have the same state, and returns the leader.
     async fn commit(&self, text: &str) -> &Member {
         let command = Command::Control(Control::Note {
             at_ms: 0,
@@ -686,7 +687,7 @@ impl Member {
         }
     }
 
-    /// Sends a message, and returns when it is answered.
+    /// Sends a message and waits for the response.
     async fn send(&self, message: Message) -> Result<(), Status> {
         let (group, target) = (Bytes::from_static(GROUP), self.id);
         let mut client = self.client.clone();

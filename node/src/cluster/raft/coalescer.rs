@@ -1,11 +1,11 @@
-//! Saves messages and syncs while connections come in quick succession (ADR-0025).
+//! Merges appends to save messages and disk syncs at high connection rates (ADR-0025).
 //!
-//! A commit needs only a quorum. A follower whose answers come too late to count is a *spare*: it
-//! gets the records of connections after their commit, many in one append. The news of a commit
-//! travels with the next append.
+//! A commit needs only a quorum. A follower that responds too late to be part of it becomes a *lazy
+//! follower*: it receives sync records after they are committed, many per append. A new commit
+//! index is sent with the next append.
 //!
-//! Invariant: appends are only delayed and joined, as a slow network could. Every entry leaves in
-//! order, and at most [`REST`] late.
+//! Invariant: appends are only delayed and merged, as a slow network could do. Entries are sent in
+//! order and at most [`REST`] late.
 
 use std::time::Duration;
 
@@ -19,23 +19,23 @@ use tokio::time::{Instant, timeout_at};
 use super::log_store::command_len;
 use super::{Entry, LogId, TypeConfig};
 
-/// How long a follower may go without what is committed already. Entries that are further apart
-/// than this are not delayed at all.
+/// The longest delay before a follower receives committed entries. Entries that are further apart
+/// than this are not delayed.
 const REST: Duration = Duration::from_millis(25);
 
-/// How long a spare waits for the others to commit an entry. If one of them fails, this delays one
-/// entry, and then the spare takes its place.
+/// How long an entry is withheld from a lazy follower while the others commit it. If one of them
+/// fails, one entry is delayed by this much and the lazy follower takes its place.
 const PATIENCE: Duration = Duration::from_millis(5);
 
-/// So much is worth an append of its own.
+/// Held entries are sent immediately once they reach this many bytes.
 const HELD_BYTES_MAX: usize = 64 * 1024;
 
 type Append = AppendEntriesRequest<TypeConfig>;
 
-/// Returns the appends for one follower, at the times when they are to leave.
+/// Delays and merges the appends for one follower.
 ///
-/// `is_spare` is asked when an entry that was sent to it has been committed. It says whether the
-/// follower has not answered yet, and may fall behind.
+/// `is_spare` is called when an entry sent to the follower has been committed. It returns true if
+/// the follower has not acknowledged that entry yet and is allowed to lag.
 pub(super) fn coalesced(
     appends: impl Stream<Item = Append> + Unpin,
     is_spare: impl Fn(LogId) -> bool,
@@ -58,7 +58,7 @@ pub(super) fn coalesced(
 
 #[derive(Default)]
 struct AppendCoalescer {
-    /// The appends that wait, joined into one, and when the first of them came.
+    /// The pending appends merged into one, and the arrival time of the first.
     held: Option<(Append, Instant)>,
     held_bytes: usize,
     due: Option<Instant>,
@@ -66,7 +66,7 @@ struct AppendCoalescer {
     /// The last entry that was sent before its commit.
     racing: Option<LogId>,
     last_entry_at: Option<Instant>,
-    /// Nothing waits until the follower knows that this entry is committed.
+    /// No append is delayed until the commit of this entry has been sent to the follower.
     urgent: Option<LogId>,
 }
 
@@ -110,7 +110,7 @@ impl AppendCoalescer {
         self.urgent
             .take_if(|entry| Some(*entry) <= append.leader_commit);
         if let Some(entry) = uncommitted(&append) {
-            // Its answer may be the one that counts, and then another follower becomes the spare.
+            // This follower may now complete the quorum, in which case another one becomes lazy.
             (self.racing, self.is_spare) = (Some(entry), false);
         }
         Some(append)
@@ -137,17 +137,17 @@ mod tests {
     use super::super::{StoredCommand, Vote};
     use super::*;
 
-    /// What openraft wants to send.
+    /// An append that openraft produces in a test.
     #[derive(Clone, Copy)]
     enum Step {
         Records,
         Control,
-        /// All entries so far.
+        /// Commits all entries so far.
         Commit,
     }
     use Step::{Commit, Control, Records};
 
-    /// When an append left in ms, its entries, and what it says is committed.
+    /// A sent append: its time in milliseconds, its entry indexes and its commit index.
     type Left = (u128, Vec<u64>, u64);
 
     fn id(index: u64) -> LogId {
@@ -194,7 +194,7 @@ mod tests {
             .await
     }
 
-    /// An entry every 2 ms, which is committed 1 ms later.
+    /// Produces an entry every 2 ms and commits each one 1 ms later.
     fn busy(entries: u64) -> Vec<(u64, Step)> {
         let both = |at| [(2 * at, Records), (2 * at + 1, Commit)];
         (0..entries).flat_map(both).collect()

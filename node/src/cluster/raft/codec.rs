@@ -1,4 +1,5 @@
-//! Between openraft's types and the wire and disk form, `proto/atm/peer/v1/peer.proto`. The only file that sees both.
+//! Converts between openraft's types and the protobuf messages of `proto/atm/peer/v1/peer.proto`,
+//! which are used on the wire and on disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,16 +16,15 @@ use super::{
     Atm, Entry, LogId, Membership, SnapshotMeta, StoredCommand, StoredMembership, TypeConfig, Vote,
 };
 
-/// A message that is not what its contract says.
+/// A Raft message that violates the protobuf schema.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Malformed {
-    /// A field that must be there is not.
     #[error("field `{0}` is missing")]
     Missing(&'static str),
-    /// A membership that openraft refuses.
+    /// openraft rejects the membership.
     #[error("membership is not valid: {0}")]
     Membership(String),
-    /// Not a protobuf message of this kind.
+    /// The bytes are not a protobuf message of the expected type.
     #[error("message cannot be decoded")]
     Decode(#[from] prost::DecodeError),
 }
@@ -47,7 +47,7 @@ pub(crate) fn log_end_to(end: LogEnd) -> v1::LogId {
     }
 }
 
-/// Absent: an empty log.
+/// Converts the last log ID of a message. `None` stands for an empty log.
 pub(crate) fn log_end_from(last: Option<v1::LogId>) -> LogEnd {
     last.map_or_else(LogEnd::default, |last| LogEnd {
         term: last.term,
@@ -146,12 +146,12 @@ pub(crate) fn entry_from(entry: v1::Entry) -> Result<Entry, Malformed> {
     Ok(Entry::new(id, payload))
 }
 
-/// Where a message goes: the group it belongs to, and the member it is meant for.
+/// The recipient of a Raft message.
 #[derive(Clone, Debug)]
 pub(crate) struct Address {
-    /// The group.
+    /// The random identifier of the Raft group.
     pub(crate) group: prost::bytes::Bytes,
-    /// The member.
+    /// The recipient's node ID.
     pub(crate) target: u64,
 }
 
@@ -185,7 +185,7 @@ pub(crate) fn append_from(
     })
 }
 
-/// One answer in a stream of appends.
+/// The response to one append in a stream.
 pub(crate) type AppendOutcome = Result<Option<LogId>, StreamAppendError<TypeConfig>>;
 
 pub(crate) fn append_reply_to(outcome: &AppendOutcome) -> v1::AppendResponse {

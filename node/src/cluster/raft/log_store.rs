@@ -1,8 +1,11 @@
-//! The durable Raft log and vote; one thread writes and syncs, and what came meanwhile goes into its next sync.
+//! The durable Raft log and vote (ADR-0003). One thread writes and syncs. Appends that arrive
+//! during a sync share the next one (group commit).
 //!
-//! The whole log that is not purged is also kept in memory: snapshots bound it ([`LogStore::snapshot_due`]), and no read touches
-//! the disk. Invariant: nothing is acknowledged (vote, append, truncation, purge) before it is synced; the commit index
-//! and the state machine are not synced, they are found again from the log.
+//! All unpurged entries are also kept in memory, so reads never touch the disk. Snapshots bound
+//! their size ([`LogStore::snapshot_due`]).
+//!
+//! Invariant: a vote, append, truncation or purge is acknowledged only after it is synced. The
+//! commit index and the state machine are not synced, because they can be recovered from the log.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -27,46 +30,39 @@ use super::{Entry, LogId, TypeConfig, Vote, joint_voters};
 use crate::cluster::lease::LeaseKeeper;
 use crate::host::{Change, Host, LogDisk, Space};
 
-/// Jobs waiting for the writer at most; openraft has far fewer in flight, so a full queue means the disk is stuck and the
-/// caller waits with it.
+/// The capacity of the writer's queue. openraft has far fewer jobs in flight, so a full queue means
+/// that the disk is stuck. Callers then wait.
 const QUEUE_MAX: usize = 4096;
 
-/// Appends that go into one sync at most; more would only make the first of them wait longer.
+/// The most appends per sync. A larger batch would only delay its first append.
 const GROUP_MAX: usize = 256;
 
-/// Bytes of entries in one message to another ATM, unless a single entry has more: a disk syncs so
-/// much, and a slow line carries it, well within the time that an answer may take.
+/// The most command bytes per message, unless a single entry is larger. Even a slow link and disk
+/// handle this much well within the append timeout.
 const BATCH_BYTES_MAX: usize = 1 << 20;
 
-/// What an entry takes in memory beside its command.
+/// The memory overhead of an entry in bytes, excluding its command.
 const ENTRY_BYTES: u64 = 256;
 
 const KEY_VOTE: &str = "vote";
 const KEY_PURGED: &str = "purged";
 
-/// A log that cannot be opened.
+/// An error from opening the log.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StoreError {
-    /// The database itself.
+    /// The database cannot be opened or read.
     #[error("the log in {} cannot be opened; if its files are damaged, move the data directory away, run `atmctl atm forget` and start again", path.display())]
     Open {
-        /// Directory of the database.
         path: PathBuf,
-        /// What the disk says.
         #[source]
         source: io::Error,
     },
-    /// A record in it.
+    /// A record is missing or invalid.
     #[error("the log in {} is damaged: {what}; move the data directory away, run `atmctl atm forget` and start again", path.display())]
-    Damaged {
-        /// Directory of the database.
-        path: PathBuf,
-        /// What is wrong.
-        what: String,
-    },
+    Damaged { path: PathBuf, what: String },
 }
 
-/// The log as openraft uses it. Clones share it.
+/// The Raft log storage for openraft, shared by all clones.
 #[derive(Clone)]
 pub(crate) struct LogStore {
     shared: Arc<Shared>,
@@ -76,11 +72,11 @@ pub(crate) struct LogStore {
 struct Shared {
     memory: Mutex<Memory>,
     clock: Arc<dyn Clock>,
-    /// Boot-time nanoseconds at which the writer began the sync that is under way; 0: none is.
+    /// The start of the current write in nanoseconds since boot, or 0 if the writer is idle.
     busy_since: AtomicU64,
     /// Bytes appended since a snapshot was last due.
     appended: AtomicU64,
-    /// Who must know new voters before anybody else does.
+    /// The lease keeper, which must learn of new voters before any other component.
     lease: OnceLock<LeaseKeeper>,
 }
 
@@ -108,14 +104,14 @@ enum Job {
     Purge(v1::LogId, u64, oneshot::Sender<io::Result<()>>),
 }
 
-/// How the log lies on its disk.
+/// Maps log operations to keys and values in the database.
 struct Disk(Box<dyn LogDisk>);
 
-/// Owns the disk and takes jobs in order.
+/// Owns the disk and runs jobs in order.
 struct Writer {
     disk: Disk,
     queue: mpsc::Receiver<Job>,
-    /// Found while appends were gathered: its turn is next.
+    /// A job that was dequeued while batching appends, and must run next.
     next: Option<Job>,
     shared: Arc<Shared>,
 }
@@ -153,7 +149,8 @@ impl LogStore {
         Ok(Self { shared, jobs })
     }
 
-    /// How long the sync that is under way has been; zero when none is. A watchdog gives up the lease on it.
+    /// Returns how long the current write has taken, or zero if the writer is idle. A watchdog
+    /// gives up the lease if this grows too long.
     pub(crate) fn busy_for(&self) -> Duration {
         match self.shared.busy_since.load(Ordering::Acquire) {
             0 => Duration::ZERO,
@@ -165,14 +162,14 @@ impl LogStore {
         }
     }
 
-    /// From now on the lease learns who votes with the entry that says so: before that can be sent
-    /// (ADR-0001).
+    /// Registers the lease keeper. It then learns of each membership entry as it is appended,
+    /// before the entry can be sent (ADR-0001).
     pub(crate) fn tell(&self, lease: LeaseKeeper) {
-        // There is one start in the life of a process.
+        // This is called only once per process.
         let _ = self.shared.lease.set(lease);
     }
 
-    /// What stands behind this entry; `None`: everything.
+    /// Returns the entries after `last`, or all entries if `last` is `None`.
     pub(crate) fn entries_after(&self, last: Option<LogId>) -> Vec<Entry> {
         let from = last.map_or(0, |last| last.index() + 1);
         let memory = self.memory();
@@ -180,8 +177,8 @@ impl LogStore {
         later.map(|(_, entry)| entry.clone()).collect()
     }
 
-    /// Drops everything up to this entry. From now on `node` writes this log, and has voted for
-    /// nobody but itself.
+    /// Prepares the log for a recovered group: stores a vote for `node` in the current term and
+    /// purges all entries up to and including `last`.
     pub(crate) async fn begin_after(&self, last: Option<LogId>, node: u64) -> io::Result<()> {
         let mut log = self.clone();
         let term = self.memory().vote.map_or(0, |vote| vote.leader_id().term);
@@ -192,26 +189,26 @@ impl LogStore {
         }
     }
 
-    /// Index of the last entry; 0: the first, or none.
+    /// Returns the index of the last entry. Zero means either the first entry or an empty log.
     pub(crate) fn last_index(&self) -> u64 {
         self.memory().last_index()
     }
 
-    /// Whether nothing was ever written.
+    /// Returns true if nothing has ever been written.
     pub(crate) fn is_empty(&self) -> bool {
         let memory = self.memory();
         memory.entries.is_empty() && memory.purged.is_none() && memory.vote.is_none()
     }
 
-    /// Whether no other ATM can rely on what this one, as `node`, has voted or stored: it has no
-    /// more than the entry that founds a group, and voted for nobody else.
+    /// Returns true if no other ATM can depend on this log: it holds at most the group's initial
+    /// entry, and no vote for any node but `node`.
     pub(crate) fn has_promised_nothing(&self, node: u64) -> bool {
         let memory = self.memory();
         let voted = memory.vote.map(|vote| vote.leader_id().voted_for);
         memory.last_index() == 0 && voted.is_none_or(|whom| whom == node)
     }
 
-    /// Whether more than `limit` bytes were appended since this last said so: time for a snapshot.
+    /// Returns true if more than `limit` bytes were appended since it last returned true.
     pub(crate) fn snapshot_due(&self, limit: u64) -> bool {
         let due = self.shared.appended.load(Ordering::Relaxed) > limit;
         if due {
@@ -220,7 +217,8 @@ impl LogStore {
         due
     }
 
-    /// Returns the last entry that has to go if the log is to take at most `limit` bytes of memory.
+    /// Returns the index up to which entries must be purged for the log to fit in `limit` bytes of
+    /// memory.
     pub(crate) fn last_beyond(&self, limit: u64) -> Option<u64> {
         let (memory, mut bytes) = (self.memory(), 0);
         let beyond = memory.entries.iter().rfind(|(_, entry)| {
@@ -282,7 +280,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
             .collect())
     }
 
-    /// What goes into one message to another ATM: the transport refuses more than
+    /// Returns as many entries as fit in one message. The transport rejects messages larger than
     /// [`MESSAGE_MAX`](crate::cluster::rpc::channels::MESSAGE_MAX).
     async fn limited_get_log_entries(
         &mut self,
@@ -428,7 +426,7 @@ impl Disk {
                 .map(u64::from_be_bytes)
                 .map_err(|_| LoadError::Damaged("odd key".into()))?;
             if expected.is_some_and(|expected| index < expected) {
-                // Left by a crash between the purge mark and the removal.
+                // A crash between writing the purge mark and removing the entries left this behind.
                 continue;
             }
             if expected.is_some_and(|expected| index != expected) {
@@ -473,7 +471,7 @@ impl Disk {
         self.commit([mark].into_iter().chain(gone).collect()).await
     }
 
-    /// What is acknowledged is synced first.
+    /// Writes the changes in one batch and syncs them before returning.
     async fn commit(&self, changes: Vec<Change>) -> io::Result<()> {
         let sync = !planted::is(Bug::LogNotSynced);
         self.0.commit(changes, sync).await
@@ -496,7 +494,7 @@ fn decode_entry(bytes: &[u8]) -> Result<Entry, Malformed> {
 }
 
 impl Writer {
-    /// Runs until nobody has the log any more.
+    /// Runs until every `LogStore` handle has been dropped.
     async fn run(mut self) {
         while let Some(job) = self.next().await {
             self.begin();
@@ -521,7 +519,7 @@ impl Writer {
         self.shared.busy_since.store(0, Ordering::Release);
     }
 
-    /// Does a job; appends that wait behind one go with it. Nobody is answered yet.
+    /// Runs a job, batching consecutive appends. The caller must deliver the result.
     async fn perform(&mut self, job: Job) -> Performed {
         match job {
             Job::Append(records, callback) => {
@@ -549,7 +547,7 @@ impl Writer {
     }
 }
 
-/// What became of a job, for whoever waits for it.
+/// The result of a job, together with the callbacks that wait for it.
 enum Performed {
     Appended(Vec<IOFlushed<TypeConfig>>, io::Result<()>),
     Other(oneshot::Sender<io::Result<()>>, io::Result<()>),
@@ -568,7 +566,7 @@ impl Performed {
                     );
                 }
             }
-            // Nobody waits any more when the process is going down.
+            // The receiver may be gone during shutdown.
             Self::Other(done, result) => {
                 let _ = done.send(result);
             }
@@ -635,7 +633,7 @@ mod tests {
                 .unwrap();
             append(&mut store, vec![entry(4, 8)]).await;
         }
-        // The writer lets go of the database a moment after the last handle is dropped.
+        // The writer closes the database shortly after the last handle is dropped.
         let mut store = loop {
             match open(&path) {
                 Ok(store) => break store,

@@ -1,7 +1,9 @@
-//! The replicated state machine as openraft drives it: applies entries to the model's state and tells the packet path.
+//! The replicated state machine for openraft. It applies entries to the model's state and passes
+//! the changes to the data plane.
 //!
-//! Invariant: what an entry changed has been handed to [`Applied`] before the entry counts as applied, in log order. A
-//! barrier through the packet path after an applied entry therefore proves that the table holds everything up to it (P3).
+//! Invariant: each entry's changes are passed to [`Applied`], in log order, before openraft sees
+//! the entry as applied. A data plane barrier after an applied entry therefore proves that the
+//! forwarding table contains everything up to that entry (P3).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error as _;
@@ -32,22 +34,23 @@ use super::{
 };
 use crate::host::{self, Host};
 
-/// Pause before a snapshot that failed is tried again.
+/// The delay before a failed snapshot read or write is retried.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Who must hear of applied changes before they count: the packet path.
+/// Receives state changes before their entry is reported as applied. The data plane implements
+/// this.
 pub(crate) trait Applied: Send + Sync + 'static {
-    /// Committed changes of the connection table, in log order.
+    /// Receives committed changes to the connection table, in log order.
     fn connections(&self, changes: Vec<ConnectionChange>) -> BoxFuture<'_, ()>;
-    /// Something else changed that the forwarding table is compiled from.
+    /// Called when an input of the forwarding table has changed.
     fn table(&self, state: &State, index: u64) -> BoxFuture<'_, ()>;
-    /// An ownership began or ended.
+    /// Called when an ownership begins or ends.
     fn ownership(&self, state: &State) -> BoxFuture<'_, ()>;
-    /// The whole state was replaced by a snapshot.
+    /// Called at startup, and when a snapshot replaces the whole state.
     fn replaced(&self, state: &State, index: u64) -> BoxFuture<'_, ()>;
 }
 
-/// Nobody hears of anything.
+/// An [`Applied`] implementation that ignores all changes.
 pub(crate) struct Unheard;
 
 impl Applied for Unheard {
@@ -68,29 +71,28 @@ impl Applied for Unheard {
     }
 }
 
-/// What changed last, for tasks that wait for it. Records of connections wake none of them.
+/// A summary of the state that tasks can watch for changes. Sync records do not change it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StateWatch {
-    /// The version in force.
+    /// The number of the current configuration version.
     pub(crate) config: ConfigNumber,
-    /// The latest ownership.
     pub(crate) ownership: Option<Ownership>,
-    /// The number of the youngest event.
+    /// The sequence number of the latest event.
     pub(crate) events: u64,
 }
 
-/// The state machine. Clones share it.
+/// The replicated state machine, shared by all clones.
 #[derive(Clone)]
 pub(crate) struct StateMachine {
     shared: Arc<Shared>,
 }
 
-/// A state on its way between ATMs.
+/// The serialized state in a snapshot that is sent or received.
 #[derive(Clone, Debug)]
 pub(crate) struct Image {
-    /// Its canonical form.
+    /// The canonical encoding of the state.
     pub(crate) bytes: Bytes,
-    /// What the bytes say, where another ATM has sent them.
+    /// The decoded state, present only if the snapshot came from another ATM.
     state: Option<State>,
 }
 
@@ -106,7 +108,8 @@ struct Shared {
     host: Arc<dyn Host>,
     clock: Arc<dyn Clock>,
     snapshot_path: PathBuf,
-    /// openraft may install a snapshot while one is built. The older one must not be written last.
+    /// Serializes snapshot writes. openraft may install a snapshot while it builds one, and the
+    /// older one must not be written last.
     writing: tokio::sync::Mutex<()>,
     state_watch: watch::Sender<StateWatch>,
 }
@@ -119,7 +122,7 @@ struct Core {
 }
 
 impl StateMachine {
-    /// Starts from the snapshot in `directory`, or from nothing.
+    /// Loads the snapshot in `directory`, or starts with an empty state if there is none.
     pub(crate) async fn open(
         directory: &Path,
         packets: Arc<dyn Applied>,
@@ -150,43 +153,44 @@ impl StateMachine {
         Ok(machine)
     }
 
-    /// Reads the state. Short: nothing is applied meanwhile.
+    /// Runs `read` on the state. It must be quick, because it blocks applying entries.
     pub(crate) fn read<T>(&self, read: impl FnOnce(&State) -> T) -> T {
         read(&self.core().state)
     }
 
-    /// Reads the state and the index of the last entry in it. Short: nothing is applied meanwhile.
+    /// Runs `read` on the state and its last applied index. It must be quick, because it blocks
+    /// applying entries.
     pub(crate) fn read_at<T>(&self, read: impl FnOnce(&State, u64) -> T) -> T {
         let core = self.core();
         read(&core.state, index(core.applied))
     }
 
-    /// The members of the group, with a vote or without.
+    /// Returns all members of the group, both voters and learners.
     pub(crate) fn members(&self) -> BTreeMap<u64, super::Atm> {
         let core = self.core();
         let members = core.membership.nodes();
         members.map(|(id, atm)| (*id, atm.clone())).collect()
     }
 
-    /// Whether this was a member, and is none any more. An ATM that is behind knows of fewer such.
+    /// Returns true if `node` is a former member. An ATM that lags may not know of the removal yet.
     pub(crate) fn has_left(&self, node: u64) -> bool {
         let core = self.core();
         core.state.was_member(NodeId(node)) && core.membership.get_node(&node).is_none()
     }
 
-    /// The state at one applied index. The copy shares the connection table until either changes.
+    /// Returns a copy of the state and its applied index. The connection table is copy-on-write.
     pub(crate) fn state(&self) -> (State, u64) {
         let core = self.core();
         (core.state.clone(), index(core.applied))
     }
 
-    /// A command as it is proposed to this group: every ATM reads it.
+    /// Encodes a command at the group's format level, so that every member can decode it.
     pub(crate) fn stored(&self, command: &Command) -> StoredCommand {
         let level = self.read(State::level);
         StoredCommand(command.encode(level).into())
     }
 
-    /// What changed last.
+    /// Subscribes to changes of the configuration, the ownership and the event log.
     pub(crate) fn watch(&self) -> watch::Receiver<StateWatch> {
         self.shared.state_watch.subscribe()
     }
@@ -198,10 +202,11 @@ impl StateMachine {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Applies all that the log has, committed or not, and makes that the beginning of a new group,
-    /// whose only member is the ATM with this data directory. Its number is noted before anything
-    /// is written: what an interruption leaves belongs to no group that anybody else is in. `event`
-    /// tells it to whoever asks later what happened. Can be repeated.
+    /// Turns this ATM's state into a new single-member group, for `atmd --recover`.
+    ///
+    /// Applies every log entry, committed or not, and adds `event` to the event log. Calls `note`
+    /// with the new node ID before writing anything, so that an interrupted run leaves data that
+    /// belongs to no other ATM's group. It is safe to run again.
     pub(crate) async fn refound(
         &self,
         store: &LogStore,
@@ -234,8 +239,8 @@ impl StateMachine {
         store.begin_after(last, node).await
     }
 
-    /// Reads what another ATM has sent, before openraft hears of it: bytes that cannot be read would
-    /// end consensus here. `turn` is held until that is done, whoever still waits for it.
+    /// Decodes and validates a received snapshot before openraft sees it, because an invalid one
+    /// would stop Raft. `turn` is held until decoding ends, even if the caller is cancelled.
     pub(crate) async fn read_sent<T: Send + 'static>(
         &self,
         meta: SnapshotMeta,
@@ -279,7 +284,7 @@ impl StateMachine {
         });
     }
 
-    /// Applies one entry and hands its effect on.
+    /// Applies one entry and passes its changes to the data plane.
     async fn apply_one(
         &self,
         id: LogId,
@@ -298,7 +303,8 @@ impl StateMachine {
                 core.membership = StoredMembership::new(Some(id), membership);
                 return Ok(Response::None);
             }
-            // A command that cannot be read must stop this replica: skipping it would let its state drift from the others'.
+            // An undecodable command must stop this replica. Skipping it would make the replicas
+            // diverge.
             EntryPayload::Normal(stored) => Command::decode(&stored.0).map_err(io::Error::other)?,
         };
         let (response, table) = {
@@ -313,7 +319,7 @@ impl StateMachine {
                     .map(|ownership| ownership.name.as_str());
                 trace!(target: "lease", epoch = epoch.0, atm, index = id.index(), now_ns, "begun");
             }
-            // A member has said where its interfaces are.
+            // A registration may change a member's interface addresses, which the table contains.
             let ifaces = matches!(response, Response::Registered) && core.state.current().is_some();
             let changed =
                 ifaces || matches!(response, Response::Applied(_) | Response::Health(true));
@@ -402,7 +408,8 @@ impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
         let _writing = self.shared.writing.lock().await;
         let (machine, path) = (self.clone(), self.shared.snapshot_path.clone());
         blocking(&*self.shared.host, move || {
-            // Every shard that changes while this lives is copied, so it goes before the sync.
+            // Each shard that changes while this clone exists is copied, so drop it before the
+            // sync.
             let core = machine.core().clone();
             let meta = SnapshotMeta {
                 last_log_id: core.applied,
@@ -440,8 +447,8 @@ fn index(id: Option<LogId>) -> u64 {
     id.map_or(0, |id| id.index())
 }
 
-/// Does file work beside the tasks, until the host has what it takes: any error returned here ends
-/// consensus on this ATM.
+/// Runs file I/O off the async runtime, and retries while the host is out of resources. Any error
+/// returned from here stops Raft on this ATM.
 async fn blocking<T: Send + 'static>(
     host: &dyn Host,
     work: impl Fn() -> Result<T, SnapshotError> + Clone + Send + 'static,
@@ -470,7 +477,7 @@ mod tests {
     use super::*;
     use crate::host::Linux;
 
-    /// How many members the state of each table had.
+    /// Records the number of members at each table update.
     #[derive(Default)]
     struct Tables(Mutex<Vec<usize>>);
 

@@ -1,7 +1,9 @@
-//! Consensus: log, state machine, network and service of openraft, whose API moves between releases.
+//! The openraft integration: log storage, state machine and network. It confines the openraft API,
+//! which changes between releases.
 //!
-//! Invariant: its storage and network traits, entries and votes are named here only. Outside, `timing` makes its
-//! configuration, and ownership, bootstrap, API and app read its metrics and propose commands.
+//! Invariant: only this module names openraft's storage and network traits, entries and votes.
+//! Elsewhere, `timing` builds the openraft configuration, and other modules read metrics and
+//! propose commands.
 
 mod coalescer;
 pub(crate) mod codec;
@@ -28,7 +30,8 @@ pub(crate) use suspicion::{Suspecting, TOLD_MAX, Told, WhyElected};
 pub(crate) use unanswered::HeartbeatPause;
 
 openraft::declare_raft_types!(
-    /// The types consensus runs on. The standard leader id: one leader per term at most, which the lease relies on.
+    /// The openraft type configuration. The standard leader ID allows at most one leader per term,
+    /// which the lease relies on.
     pub(crate) TypeConfig:
         D = StoredCommand,
         R = Response,
@@ -38,23 +41,25 @@ openraft::declare_raft_types!(
         AsyncRuntime = Runtime,
 );
 
-/// What openraft spawns and waits by. Its random numbers come from a seed, so that a simulation can repeat them.
+/// The async runtime for openraft. Its random numbers are seeded, so that simulations are
+/// repeatable.
 type Runtime = DeterministicRng<openraft_rt_tokio::TokioRuntime>;
 
-/// Whatever makes openraft start tasks runs in this: theirs is the seed from which they draw random numbers, as for the time of
-/// an election.
+/// Runs `future` with a seed for openraft's random numbers, such as election timeouts. Every call
+/// that makes openraft spawn tasks must run inside this.
 pub(crate) fn seeded<F: Future>(seed: u64, future: F) -> impl Future<Output = F::Output> {
     Runtime::scope(seed, future)
 }
 
-/// The group's consensus, shared by everything in the process.
+/// The Raft handle, shared by the whole process.
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
-/// Follows what openraft says of itself.
+/// A watch receiver for all openraft metrics.
 pub(crate) type Metrics =
     openraft::type_config::alias::WatchReceiverOf<TypeConfig, openraft::RaftMetrics<TypeConfig>>;
 
-/// Follows its role, its vote and the members. Unlike [`Metrics`], it ignores ordinary entries.
+/// A watch receiver for the role, vote and membership. Unlike [`Metrics`], it does not wake for
+/// ordinary entries.
 pub(crate) type RoleMetrics = openraft::type_config::alias::WatchReceiverOf<
     TypeConfig,
     openraft::metrics::RaftServerMetrics<TypeConfig>,
@@ -71,16 +76,15 @@ pub(crate) type Membership = openraft::Membership<u64, Atm>;
 /// A member of the group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Atm {
-    /// Its name in AtmPool.
+    /// The ATM's name in `AtmPool`.
     pub(crate) name: String,
-    /// `host:port` of its Peer service.
+    /// The `host:port` of the ATM's Peer service.
     pub(crate) address: String,
-    /// Its data directory. Another one makes another member.
+    /// The random ID of the ATM's data directory. A new directory makes a new member.
     pub(crate) incarnation: String,
 }
 
 impl Atm {
-    /// The ATM of this seat, with this data directory.
     pub(crate) fn new(peer_addr: &PeerAddr, incarnation: String) -> Self {
         Self {
             name: peer_addr.name.clone(),
@@ -89,7 +93,7 @@ impl Atm {
         }
     }
 
-    /// What it was let in as.
+    /// Returns the name and address with which this member joined.
     pub(crate) fn peer_addr(&self) -> PeerAddr {
         PeerAddr {
             name: self.name.clone(),
@@ -104,7 +108,7 @@ impl fmt::Display for Atm {
     }
 }
 
-/// A command in its stored form: decoded when it is applied, not before.
+/// An encoded command, as the log stores it.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct StoredCommand(pub prost::bytes::Bytes);
 
@@ -120,7 +124,7 @@ impl fmt::Display for StoredCommand {
     }
 }
 
-/// Node ids as the model counts them.
+/// Converts the voter sets of a membership to the model's type.
 pub(crate) fn voters(membership: &StoredMembership) -> model::lease::Voters {
     joint_voters(membership.membership())
 }

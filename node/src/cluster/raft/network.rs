@@ -1,6 +1,7 @@
-//! Raft's messages to the other ATMs, each with a deadline; and what their answers mean for the lease.
+//! Sends Raft messages to the other ATMs with deadlines, and reports the responses to the lease.
 //!
-//! Invariant: a round's send time is read before its bytes leave, and a vote's age is recorded before openraft counts the vote.
+//! Invariant: a round's send time is read before its bytes are sent, and a vote's age is recorded
+//! before openraft counts the vote.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -37,19 +38,22 @@ use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::rpc::channels::{self, Channels};
 use crate::host::Host;
 
-/// Bytes of a snapshot per message: a few milliseconds of a gigabit, so that heartbeats on other connections are not delayed.
+/// The snapshot bytes per message. A chunk takes a few milliseconds at 1 Gbit/s, so it does not
+/// hold up heartbeats on other connections.
 const SNAPSHOT_CHUNK: usize = 256 * 1024;
 
-/// How long a whole snapshot may take; 24 MB (a million connections) take under a second.
+/// The time limit for a whole snapshot. A million connections (24 MB) take less than a second.
 pub(crate) const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// An acknowledgement of a replicated entry includes the follower's fsync; a disk that takes longer is a fault.
+/// The time limit for acknowledging an append, including the follower's fsync. A slower disk is
+/// considered faulty.
 pub(crate) const APPEND_TIMEOUT: Duration = Duration::from_millis(1000);
 
-/// Retries of an unreachable peer: soon enough that a returning ATM is heard within a heartbeat or two.
+/// The retry interval for an unreachable peer. A returning ATM is reached within one or two
+/// heartbeats.
 const BACKOFF: Duration = Duration::from_millis(50);
 
-/// Makes the connections of one ATM to the others.
+/// Creates openraft's connections to the other ATMs.
 #[derive(Clone)]
 pub(crate) struct Network {
     me: NodeId,
@@ -62,7 +66,6 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    /// Connections of `me`, in the group of this identity.
     pub(crate) fn new(
         me: NodeId,
         group: Bytes,
@@ -82,12 +85,14 @@ impl Network {
         }
     }
 
-    /// What holds back the heartbeats of these connections. It does so only while it runs.
+    /// Returns the switch that pauses heartbeats. It has an effect only while its `run` task is
+    /// running.
     pub(crate) fn pause(&self) -> HeartbeatPause {
         self.pause.clone()
     }
 
-    /// A method, since a closure that captures the field alone is not `Send`.
+    /// Reads the clock. This is a method because a closure that captures only the field is not
+    /// `Send`.
     fn now(&self) -> Instant {
         self.clock.now()
     }
@@ -109,37 +114,38 @@ impl Network {
 impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = Link;
 
-    // openraft asks for heartbeats and snapshots separately, and each gets its own connection: bulk never delays a heartbeat.
+    // openraft requests separate clients for heartbeats and snapshots. Each gets its own
+    // connection, so bulk data never delays a heartbeat.
     async fn new_client(&mut self, target: u64, node: &Atm) -> Link {
         self.connect(target, node)
     }
 }
 
-/// One connection to one ATM.
+/// A Raft connection to one other ATM.
 pub(crate) struct Link {
     from: Network,
     to: Address,
     atm: Atm,
-    /// The connection, and where it leads.
+    /// The current address and its client.
     client: Option<(String, PeerServiceClient<Channel>)>,
-    /// Where the last connection led that did not work.
+    /// The address of the last connection that failed.
     tried: Option<String>,
 }
 
-/// Rounds that were sent and not yet answered, in order.
+/// The rounds that await a response, oldest first.
 type Sent = Arc<Mutex<VecDeque<Round>>>;
 
-/// One append on its way.
+/// An append that has been sent but not yet acknowledged.
 struct Round {
     term: u64,
     at: Instant,
-    /// The last entry that it is about.
+    /// The last entry of the append, or its previous log ID if it has no entries.
     last: Option<LogId>,
 }
 
 impl Link {
-    /// A connection that works is kept. The other ATM may be where it was when it became a member,
-    /// or where the version in force has it: before it moves, or after.
+    /// Returns the current client, or creates one. After a failure it tries the peer's other
+    /// address, because a moving ATM may be at its original or its newly configured one.
     fn client(&mut self) -> Result<PeerServiceClient<Channel>, RPCError<TypeConfig>> {
         if let Some((_, client)) = &self.client {
             return Ok(client.clone());
@@ -164,7 +170,7 @@ impl Link {
         })
     }
 
-    /// One call with its own deadline.
+    /// Runs one RPC with a timeout, and records whether the peer responded at this address.
     async fn call<T>(
         &mut self,
         action: RPCTypes,
@@ -189,14 +195,17 @@ impl Link {
         Err(failure)
     }
 
-    /// Refuses an answer that makes no sense, and says whose it is.
+    /// Counts and logs an implausible response, and converts it to a network error.
     fn refuses(&self, why: &Implausible) -> RPCError<TypeConfig> {
         plausible::refuse(&self.atm, why);
         network(why)
     }
 
-    /// The vote in the answer to a leader's message of `term`, as openraft can take it. A later one for this ATM itself
-    /// was asked for by somebody else: openraft would lead by it, without an election or without ever committing again.
+    /// Validates the vote in a response to a leader message of `term`.
+    ///
+    /// A later vote for this ATM itself must have been requested by an impostor, and is rewritten
+    /// as a vote for the responder. Otherwise openraft would lead with it, either without an
+    /// election or without ever committing again.
     fn held(&self, term: u64, vote: Vote) -> Result<Vote, Implausible> {
         plausible::answer(term, &vote)?;
         let held = vote.leader_id();
@@ -206,7 +215,7 @@ impl Link {
         Ok(vote)
     }
 
-    /// The answer to a question about votes in `term`.
+    /// Decodes and validates the response to a vote or pre-vote request for `term`.
     fn voted(
         &self,
         term: u64,
@@ -283,7 +292,8 @@ impl RaftNetworkV2<TypeConfig> for Link {
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         async move {
-            // openraft applies its back-off inside the input: polling it before dialling keeps a dead peer cheap.
+            // openraft applies its backoff inside the input stream. Polling the stream before
+            // connecting limits the attempts to reach a dead peer.
             let Some(first) = input.next().await else {
                 return Ok(stream::empty().boxed());
             };
@@ -401,7 +411,8 @@ impl RaftNetworkV2<TypeConfig> for Link {
     }
 }
 
-/// Answers to the rounds of one append stream, in order; each acknowledgement is told to the lease before openraft hears it.
+/// Returns the responses of one append stream, in order. Each acknowledgement reaches the lease
+/// before it reaches openraft.
 fn answers<'s>(
     link: &'s Link,
     replies: tonic::Streaming<v1::AppendResponse>,
@@ -412,7 +423,7 @@ fn answers<'s>(
         let message = loop {
             match tokio::time::timeout(APPEND_TIMEOUT, replies.message()).await {
                 Ok(message) => break message,
-                // Silence is a fault only while an answer is due.
+                // A timeout is an error only if a round has been waiting that long.
                 Err(_)
                     if oldest(&sent)
                         .is_none_or(|at| link.from.now().saturating_since(at) < APPEND_TIMEOUT) => {
@@ -448,7 +459,8 @@ fn answers<'s>(
             Err(why) => return Some((Err(link.refuses(&why)), None)),
         };
         if !matches!(outcome, Err(StreamAppendError::HigherVote(_))) {
-            // A conflict is an acknowledgement too: the follower follows this leader, its log just differs.
+            // A conflict also acknowledges the round: the follower accepts this leader, although
+            // its log differs.
             link.from
                 .lease
                 .round_acknowledged(round.term, NodeId(link.to.target), round.at);
@@ -478,7 +490,7 @@ fn oldest(sent: &Sent) -> Option<Instant> {
 fn snapshot_chunks(to: &Address, vote: &Vote, snapshot: &Snapshot) -> Vec<v1::SnapshotRequest> {
     let data = &snapshot.snapshot.bytes;
     let total = data.len();
-    // An empty state is one empty chunk: the description travels with the first.
+    // An empty state still needs one chunk, because the first chunk carries the metadata.
     (0..total.max(1))
         .step_by(SNAPSHOT_CHUNK)
         .map(|offset| v1::SnapshotRequest {
@@ -494,7 +506,7 @@ fn snapshot_chunks(to: &Address, vote: &Vote, snapshot: &Snapshot) -> Vec<v1::Sn
 }
 
 fn refused(status: &tonic::Status) -> RPCError<TypeConfig> {
-    // Whoever is not there, or not ready, is asked again after the back-off.
+    // A peer that is down or not ready is retried after the backoff.
     if matches!(
         status.code(),
         Code::Unavailable | Code::FailedPrecondition | Code::Unknown

@@ -1,9 +1,9 @@
-//! Whether what another ATM says of terms and of the log can be true. openraft takes its word: it
-//! panics on a contradiction, or stores it, and one message would end every ATM that gets it.
+//! Validates the terms and log positions in messages from other ATMs. openraft trusts its input and
+//! either panics on a contradiction or stores it, so one bad message could stop every recipient.
 //!
-//! Invariant: nothing is refused that an ATM of the same group sends, however long either was away.
-//! Each check follows from Raft. Terms grow by one. A log has no gaps, and its terms never fall.
-//! What is committed is in the log of every later leader.
+//! Invariant: a message from a correct member is never rejected, however long either side was
+//! offline. Each check follows from Raft: terms grow by one, a log has no gaps, its terms never
+//! decrease, and every later leader has all committed entries.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -24,98 +24,82 @@ use tracing::warn;
 use super::codec::Malformed;
 use super::{Entry, LogId, Membership, Metrics, Raft, SnapshotMeta, TypeConfig, Vote};
 
-/// Terms that an ATM can have missed: one a second for 136 years.
+/// The most terms that an ATM can have missed, equal to one per second for 136 years.
 const TERMS_MISSED_MAX: u64 = 1 << 32;
 
-/// Numbers of members are given one after the other.
+/// The largest plausible node ID. IDs are assigned sequentially.
 const NODE_MAX: u64 = 1 << 32;
 
-/// With a million entries a second, a log gets there in 146,000 years.
+/// The largest plausible log index. Reaching it takes 146,000 years at a million entries per
+/// second.
 const INDEX_MAX: u64 = 1 << 62;
 
-/// What makes no sense is told in the log no more often than this.
+/// The minimum interval between two warnings about implausible messages.
 const TOLD_EVERY: Duration = Duration::from_secs(60);
 
-/// What this ATM knows of terms and of the log.
+/// The local term and log positions against which messages are checked.
 pub(crate) type Known = RaftMetrics<TypeConfig>;
 
-/// What no ATM of this group can have said.
+/// The reason why a message cannot have come from a correct member of this group.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Implausible {
-    /// It is not what its contract says.
     #[error(transparent)]
     Malformed(#[from] Malformed),
-    /// A group does not get there.
+    /// The term is too far ahead of this ATM's term.
     #[error("term {given} is out of reach from term {own}")]
-    Term {
-        /// The message's.
-        given: u64,
-        /// This ATM's.
-        own: u64,
-    },
-    /// A group does not get there.
+    Term { given: u64, own: u64 },
+    /// The log index is too large for any real log.
     #[error("{0} is out of reach")]
     Index(At),
-    /// This ATM sends itself nothing, and numbers of members are small.
+    /// The sender's node ID is out of range, or is this ATM's own.
     #[error("node {0} cannot have sent it")]
     Sender(u64),
-    /// Each ATM speaks for itself.
+    /// The message names a sender other than the one in the certificate.
     #[error("it speaks for another ATM than its certificate names")]
     Impostor,
-    /// It has everything that is committed here, and is no member by that.
+    /// The candidate's log ends at the local commit index, but that log does not list it as a
+    /// member.
     #[error("node {0} is no member of the group")]
     Stranger(u64),
-    /// A candidate sends what only a leader may, or the other way round.
+    /// A candidate sent a message that only a leader may send, or the reverse.
     #[error("node {0} cannot say this before its election, or ask for votes after it")]
     Elected(u64),
-    /// A log has no gaps, and its terms never fall.
+    /// The entries have a gap, or their terms decrease.
     #[error("{after} cannot follow {before}")]
-    AdminState {
-        /// The earlier one.
-        before: At,
-        /// The later one.
-        after: At,
-    },
-    /// Nobody has entries of the future.
+    AdminState { before: At, after: At },
+    /// An entry has a later term than its sender.
     #[error("its sender is in term {term} and has {at}")]
-    Future {
-        /// The entry.
-        at: At,
-        /// The sender's term.
-        term: u64,
-    },
-    /// No log can have both.
+    Future { at: At, term: u64 },
+    /// No log can contain both entries.
     #[error("{at} contradicts {sure}")]
     Contradiction {
-        /// What the message says.
+        /// The entry that the message refers to.
         at: At,
-        /// What is committed, or written by the same leader.
+        /// An entry that is committed, or was written by the same leader.
         sure: At,
     },
-    /// It would be in the log of every ATM, and stop each that applies it.
+    /// The command cannot be decoded. Once replicated, it would stop every ATM that applies it.
     #[error("{at}: {source}")]
     Command {
-        /// The entry.
         at: At,
-        /// What is wrong with its command.
         #[source]
         source: BadCommand,
     },
-    /// Nobody could ever commit anything again.
+    /// The membership has no voters, so nothing could ever be committed again.
     #[error("it leaves the group without voters")]
     NoVoters,
-    /// Numbers of members are small.
+    /// The membership contains a node ID that is out of range.
     #[error("no member has the number {0}")]
     Node(u64),
-    /// Its bytes.
+    /// The snapshot's state cannot be decoded.
     #[error(transparent)]
     Snapshot(#[from] BadSnapshot),
-    /// An acknowledgement of what was never sent.
+    /// The response acknowledges an entry or a round that was never sent.
     #[error("it acknowledges more than it was sent")]
     Acknowledged,
 }
 
-/// A position in the log, for people.
+/// Formats a log position for error messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct At(LogId);
 
@@ -129,14 +113,15 @@ fn term(id: LogId) -> u64 {
     id.committed_leader_id().term
 }
 
-/// Checks a request for a vote, or a question how it would go.
+/// Checks a vote or pre-vote request.
 pub(crate) fn vote(known: &Known, request: &VoteRequest<TypeConfig>) -> Result<(), Implausible> {
     sender(known, &request.vote, false)?;
     let Some(last) = request.last_log_id else {
         return Ok(());
     };
     of_the_past(last, &request.vote)?;
-    // One whose log ends there has the same members in it. A longer log may have others.
+    // A log that ends at our commit index has the same members as ours. A longer log may have
+    // others.
     let node = request.vote.leader_id().voted_for;
     let members = [&known.membership_config, &known.committed_membership_config];
     if Some(last) == known.local_committed
@@ -149,7 +134,7 @@ pub(crate) fn vote(known: &Known, request: &VoteRequest<TypeConfig>) -> Result<(
     Ok(())
 }
 
-/// Checks a leader's wish to pass its leadership on.
+/// Checks a leadership transfer request.
 pub(crate) fn transfer(
     known: &Known,
     request: &TransferLeaderRequest<TypeConfig>,
@@ -161,7 +146,7 @@ pub(crate) fn transfer(
     }
 }
 
-/// Checks the description of a snapshot.
+/// Checks the metadata of a snapshot.
 pub(crate) fn snapshot(known: &Known, vote: &Vote, meta: &SnapshotMeta) -> Result<(), Implausible> {
     sender(known, vote, true)?;
     let last = meta.last_log_id.ok_or(Malformed::Missing("last"))?;
@@ -181,7 +166,7 @@ pub(crate) fn snapshot(known: &Known, vote: &Vote, meta: &SnapshotMeta) -> Resul
     contradicts_nothing(last, committed_before(known, vote))
 }
 
-/// Checks what a snapshot says of ownerships: each was begun by an entry of its term, or of a later one.
+/// Checks that the snapshot's ownership did not begin in a later term than its last entry.
 pub(super) fn state(meta: &SnapshotMeta, state: &State) -> Result<(), Implausible> {
     let begun = state.ownership().map_or(0, |ownership| ownership.term);
     match meta.last_log_id {
@@ -193,15 +178,15 @@ pub(super) fn state(meta: &SnapshotMeta, state: &State) -> Result<(), Implausibl
     }
 }
 
-/// Checks the appends of one stream, which follow one another.
+/// Checks the consecutive appends of one stream.
 pub(crate) struct Appends {
     known: Metrics,
-    /// Up to here the stream has gone on from what this ATM has.
+    /// The last entry up to which this stream is known to match the local log.
     shown: Option<LogId>,
 }
 
 impl Appends {
-    /// Of a stream that begins.
+    /// Creates the checker for a new stream.
     pub(crate) fn to(raft: &Raft) -> Self {
         Self {
             known: raft.metrics(),
@@ -209,14 +194,14 @@ impl Appends {
         }
     }
 
-    /// Checks the next one. What it says is committed is cut to what it shows to be in this log
-    /// (section 5.3 of the Raft paper): openraft would remember the rest, and apply later entries
-    /// before they are committed.
+    /// Checks the next append, and caps its commit index at the last entry known to match the local
+    /// log (Raft paper, section 5.3). openraft would otherwise remember the higher index and apply
+    /// later entries before they are committed.
     pub(crate) fn check(
         &mut self,
         mut request: AppendEntriesRequest<TypeConfig>,
     ) -> Result<AppendEntriesRequest<TypeConfig>, Implausible> {
-        // Before the borrow, for which consensus waits.
+        // Decode before borrowing the metrics, because the borrow blocks Raft.
         request.entries.iter().try_for_each(readable)?;
         let known = self.known.borrow_watched();
         let last = append(&known, &request)?;
@@ -236,14 +221,14 @@ impl Appends {
     }
 }
 
-/// Checks an append, and returns the last entry that it is about.
+/// Checks an append. Returns its last entry, or its previous log ID if it has no entries.
 fn append(
     known: &Known,
     request: &AppendEntriesRequest<TypeConfig>,
 ) -> Result<Option<LogId>, Implausible> {
     sender(known, &request.vote, true)?;
     let committed = committed_before(known, &request.vote);
-    // What a leader has written stays in its log.
+    // A leader never removes its own entries from its log.
     let written = known.log_id_list.last().copied();
     let written = written.filter(|written| term(*written) == request.vote.leader_id().term);
     let mut last = None;
@@ -269,12 +254,12 @@ fn append(
     Ok(last)
 }
 
-/// Checks the vote in an answer to a message of term `own`.
+/// Checks the vote in the response to a message of term `own`.
 pub(crate) fn answer(own: u64, vote: &Vote) -> Result<(), Implausible> {
     in_reach(own, vote.leader_id().term)
 }
 
-/// Checks an acknowledgement of everything up to `matching`, where `sent` was the last.
+/// Checks that an acknowledgement up to `matching` is consistent with the last entry `sent`.
 pub(crate) fn acknowledgement(
     sent: Option<LogId>,
     matching: Option<LogId>,
@@ -291,7 +276,8 @@ pub(crate) fn acknowledgement(
     }
 }
 
-/// Whether this is the vote of another ATM that `leads`, or that asks for votes.
+/// Checks that `vote` belongs to another ATM, has a plausible term, and is committed exactly if
+/// `leads` is true.
 fn sender(known: &Known, vote: &Vote, leads: bool) -> Result<(), Implausible> {
     let node = vote.leader_id().voted_for;
     if node == known.id || !(1..=NODE_MAX).contains(&node) {
@@ -321,14 +307,14 @@ fn of_the_past(at: LogId, vote: &Vote) -> Result<(), Implausible> {
     Ok(())
 }
 
-/// What the log of whoever leads by `vote` has for certain. A leader of the past may lack it, and
-/// openraft tells it that there is another one.
+/// Returns the last committed entry, which the leader with `vote` must have. Returns `None` for a
+/// stale leader, which may lack it and which openraft will reject.
 fn committed_before(known: &Known, vote: &Vote) -> Option<LogId> {
     let is_past = vote.leader_id().term < known.current_term;
     known.local_committed.filter(|_| !is_past)
 }
 
-/// `sure` is in the log of whoever says that `at` is in it.
+/// Checks that `at` can be in the same log as `sure`, an entry that the sender must have.
 fn contradicts_nothing(at: LogId, sure: Option<LogId>) -> Result<(), Implausible> {
     match sure {
         Some(sure) if !can_be_in_one_log(at, sure) => Err(Implausible::Contradiction {
@@ -364,8 +350,8 @@ fn follows(last: Option<LogId>, at: LogId) -> Result<(), Implausible> {
     Ok(())
 }
 
-/// A command is decoded here and again when it is applied. To keep what was decoded would double the
-/// memory of the log; decoding takes a tenth of the time that applying takes.
+/// Checks that an entry's payload is valid. A command is decoded again when it is applied: caching
+/// it would double the log's memory, and decoding takes a tenth as long as applying.
 fn readable(entry: &Entry) -> Result<(), Implausible> {
     let at = At(entry.log_id());
     match &entry.payload {
@@ -377,7 +363,8 @@ fn readable(entry: &Entry) -> Result<(), Implausible> {
     }
 }
 
-/// That every voter is a member, and that there are no empty sets, is checked where it is decoded.
+/// Checks that a membership has voters and plausible node IDs. The decoder has already rejected
+/// empty voter sets and voters that are not members.
 fn members(membership: &Membership) -> Result<(), Implausible> {
     if membership.get_joint_config().is_empty() {
         return Err(Implausible::NoVoters);
@@ -392,12 +379,12 @@ fn members(membership: &Membership) -> Result<(), Implausible> {
 static REFUSED: AtomicU64 = AtomicU64::new(0);
 static TOLD: Mutex<Option<Instant>> = Mutex::new(None);
 
-/// Messages of other ATMs that this process has refused since its start, as they made no sense.
+/// Returns the number of implausible messages rejected since the process started.
 pub(crate) fn refused() -> u64 {
     REFUSED.load(atomic::Ordering::Relaxed)
 }
 
-/// Counts a message that made no sense, and says in the log who sent it.
+/// Counts an implausible message and logs its sender, at most once a minute.
 pub(crate) fn refuse(from: &dyn fmt::Display, why: &dyn fmt::Display) {
     REFUSED.fetch_add(1, atomic::Ordering::Relaxed);
     let mut told = TOLD.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,7 +1,8 @@
-//! Snapshots on disk: written beside, synced, renamed. One file; the last one counts.
+//! The snapshot file. A new snapshot is written to a temporary file, synced, and renamed over the
+//! old one.
 //!
-//! Layout: magic (8 bytes), length of the description (4 bytes, big endian), the description (`SnapshotMeta`), the state
-//! in its canonical form, SHA-256 over everything before it.
+//! Layout: magic (8 bytes), metadata length (4 bytes, big endian), metadata (`SnapshotMeta`), the
+//! canonical encoding of the state, and a SHA-256 of all preceding bytes.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -19,30 +20,23 @@ use super::codec;
 const MAGIC: &[u8; 8] = b"ATMSNAP1";
 const DIGEST_LEN: usize = 32;
 
-/// A snapshot that cannot be read or written.
+/// An error from reading or writing the snapshot file.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SnapshotError {
-    /// The file itself.
+    /// An I/O operation failed.
     #[error("snapshot {}", path.display())]
     File {
-        /// The file.
         path: PathBuf,
-        /// What the system says.
         #[source]
         source: io::Error,
     },
-    /// Its content.
+    /// The file's content is invalid.
     #[error("snapshot {} is damaged ({what}); move the data directory away, run `atmctl atm forget` and start again", path.display())]
-    Damaged {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong.
-        what: String,
-    },
+    Damaged { path: PathBuf, what: String },
 }
 
 impl SnapshotError {
-    /// Whether the host only lacks something at the moment: descriptors, memory, room on the disk.
+    /// Returns true if the error is a temporary shortage of file descriptors, memory or disk space.
     pub(crate) fn may_pass(&self) -> bool {
         const PASSING: [Errno; 5] = [
             Errno::MFILE,
@@ -60,12 +54,12 @@ impl SnapshotError {
     }
 }
 
-/// Writes a snapshot; durable on return.
+/// Writes a snapshot, which is durable when this returns.
 pub(crate) fn write(path: &Path, meta: &SnapshotMeta, state: &[u8]) -> Result<(), SnapshotError> {
     write_parts(path, meta, |write| write(state))
 }
 
-/// As [`write()`], with a state that comes part by part.
+/// Writes a snapshot like [`write()`], but takes the state in pieces from a callback.
 pub(crate) fn write_parts(
     path: &Path,
     meta: &SnapshotMeta,
@@ -108,7 +102,7 @@ pub(crate) fn write_parts(
         .map_err(file_error)
 }
 
-/// Reads the snapshot; `None` when there is none.
+/// Reads the snapshot, or returns `None` if the file does not exist.
 pub(crate) fn read(path: &Path) -> Result<Option<(SnapshotMeta, Bytes)>, SnapshotError> {
     let bytes = match fs::read(path) {
         Ok(bytes) => bytes,

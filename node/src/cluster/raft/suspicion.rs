@@ -1,6 +1,8 @@
-//! Watching the leader: silence or a refused connection is a suspicion, and a quorum of them is an election (ADR-0007).
+//! Leader failure detection (ADR-0007). A follower suspects the leader if its heartbeats stop or
+//! its host refuses connections. A quorum of suspicions starts an election.
 //!
-//! The rules are `model::suspicion`; here are the clock, the connections and openraft.
+//! `model::suspicion` makes the decisions. This module connects it to the clock, the network and
+//! openraft.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -28,37 +30,37 @@ use super::{Atm, TypeConfig, Vote, voters};
 use crate::cluster::Node;
 use crate::cluster::rpc::channels;
 
-/// Suspicions of others that wait to be looked at: each of six says one in [`RESEND_MAX`] at most.
+/// The capacity of the queue of received suspicions. Each of up to six peers resends its suspicion
+/// at least every [`RESEND_MAX`].
 pub(crate) const TOLD_MAX: usize = 64;
 
-/// Refused connections that wait to be looked at.
+/// The capacity of the queue of refused-connection events.
 const REFUSED_MAX: usize = 16;
 
-/// A suspicion is told again after one heartbeat, and after this at the latest.
+/// A suspicion is resent after one heartbeat interval or this time, whichever is shorter.
 const RESEND_MAX: Duration = Duration::from_millis(100);
 
-/// Between two tries to reach an ATM that refuses or does not answer. The first follow closely: a process that dies takes a
-/// moment to close its port, and what it sent last may still be on the way.
+/// The initial delay between attempts to reach a peer. It is short because a dying process takes a
+/// moment to close its port, and its last messages may still be in flight.
 const RETRY_MIN: Duration = Duration::from_millis(2);
 const RETRY_MAX: Duration = Duration::from_millis(500);
 
-/// Connections that hold for less, again and again, are tried again with growing pauses.
+/// A connection that ends sooner than this is retried with exponential backoff.
 const HELD_MIN: Duration = Duration::from_secs(1);
 
-/// Longest sleep with nothing to wait for.
+/// The longest sleep when there is no deadline.
 const IDLE: Duration = Duration::from_secs(1);
 
-/// Why this ATM stood for election, and then why it became active.
+/// The reason why this ATM started an election, which becomes the reason for the failover.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct WhyElected(Arc<Mutex<String>>);
 
 impl WhyElected {
-    /// From now on this is why.
     pub(crate) fn set(&self, why: String) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = why;
     }
 
-    /// Why; empty: nobody has said.
+    /// Returns the reason, or an empty string if none was set.
     pub(crate) fn get(&self) -> String {
         self.0
             .lock()
@@ -67,18 +69,17 @@ impl WhyElected {
     }
 }
 
-/// Another voter's suspicion, as it arrives.
+/// A suspicion received from another voter.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Told {
-    /// Who.
     pub(crate) from: NodeId,
-    /// Of the leader of this term.
+    /// The term of the suspected leader.
     pub(crate) term: u64,
-    /// Where its log ends.
+    /// The end of the sender's log.
     pub(crate) log: LogEnd,
 }
 
-/// What one ATM needs to watch its leader. One task.
+/// The task that monitors the leader.
 pub(crate) struct Suspecting {
     pub(crate) node: Arc<Node>,
     /// Suspicions received from other voters.
@@ -87,30 +88,30 @@ pub(crate) struct Suspecting {
 
 type ServerMetrics = WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>;
 
-/// The leader that is followed.
+/// The leader that this ATM follows.
 struct Leader {
     vote: Vote,
     id: NodeId,
-    /// When this ATM learned of it.
+    /// The time at which this ATM learned of the leader.
     since: Instant,
-    /// When its host last refused a connection.
+    /// The last time that the leader's host refused a connection.
     refused: Option<Instant>,
-    /// When the others were last told.
+    /// The last time that this ATM sent its suspicion to the other voters.
     told: Option<Instant>,
 }
 
-/// Another voter.
+/// A connection to another member.
 struct Peer {
     atm: Atm,
     client: PeerServiceClient<Channel>,
     _watch: AbortOnDropHandle<()>,
 }
 
-/// An ATM whose host refused a connection, and when.
+/// An ATM whose host refused a connection, and the time of the refusal.
 type Refused = (NodeId, Instant);
 
 impl Suspecting {
-    /// Runs until `stop`.
+    /// Runs until shutdown.
     pub(crate) async fn run(mut self) {
         let mut metrics = self.node.raft.server_metrics();
         let resend = self.node.timing.heartbeat.min(RESEND_MAX);
@@ -153,7 +154,7 @@ impl Suspecting {
         }
     }
 
-    /// Whom this ATM follows, and who votes.
+    /// Updates the current leader and the voters from the Raft metrics.
     fn observe(
         &self,
         metrics: &ServerMetrics,
@@ -179,7 +180,7 @@ impl Suspecting {
         rules.follow(term, voters(&metrics.membership_config));
     }
 
-    /// Keeps one connection to each other voter.
+    /// Keeps one watch connection open to each other member.
     fn meet(
         &self,
         metrics: &ServerMetrics,
@@ -202,7 +203,7 @@ impl Suspecting {
             if peers.contains_key(&id) {
                 continue;
             }
-            // An address that is no URI is refused by bootstrap; whoever has one is not watched.
+            // Skip a member whose address is not a valid URI. Bootstrap rejects such addresses.
             let Ok(channel) = self.node.channels.to_peer(&atm.address) else {
                 continue;
             };
@@ -222,7 +223,8 @@ impl Suspecting {
         }
     }
 
-    /// Decides whether this ATM suspects the leader, and marks that the others are to be told now.
+    /// Decides whether this ATM suspects the leader, whether to send the suspicion now, and when to
+    /// check again.
     fn consider(&self, leader: &mut Leader, rules: &mut FailureDetector, resend: Duration) -> Wake {
         let now = self.node.clock.now();
         let heard = self
@@ -280,7 +282,8 @@ impl Suspecting {
             })
     }
 
-    /// Tells every voter but the suspected one. Whoever does not answer in time is told again.
+    /// Sends the suspicion to every peer except the leader. Failures are ignored, because it is
+    /// resent periodically.
     fn tell(
         &self,
         leader: &Leader,
@@ -304,8 +307,9 @@ impl Suspecting {
         }
     }
 
-    /// Asks for votes at once. To openraft it is a transfer by the leader: voters grant it before their lease for the leader
-    /// has run out. Ignored when this ATM follows another by now.
+    /// Starts an election at once. openraft sees it as a leadership transfer, so voters grant it
+    /// without waiting for their leader lease to expire. Has no effect if this ATM follows a
+    /// different leader by now.
     async fn stand(&self, leader: &Leader, suspecting: Vec<NodeId>) {
         let name = self.node.name_of(leader.id);
         let heard = self
@@ -339,11 +343,11 @@ impl Suspecting {
 struct Wake {
     now: Instant,
     until: Instant,
-    /// The others are to be told, once.
+    /// True if the suspicion is due to be sent.
     tell: bool,
 }
 
-/// Holds a call that never answers, and says when the other host refuses to be called again.
+/// Keeps an idle call open to a peer. Reconnects when it ends, and reports each refused connection.
 async fn watch(
     mut client: PeerServiceClient<Channel>,
     request: v1::WatchRequest,
@@ -357,7 +361,7 @@ async fn watch(
         match client.watch(request.clone()).await {
             Ok(reply) => {
                 pause = RETRY_MIN;
-                // Whatever it says or however it ends: it is over.
+                // Any message, error or end of stream means that the call is over.
                 let _over = reply.into_inner().message().await;
                 if clock.now().saturating_since(begun) >= HELD_MIN {
                     flapping = RETRY_MIN;
@@ -372,7 +376,7 @@ async fn watch(
                     return;
                 }
             }
-            // Not there at all, or not ready: its silence will tell.
+            // The peer is unreachable or not ready. The heartbeat timeout covers this case.
             Err(_) => {}
         }
         tokio::time::sleep(pause).await;
@@ -380,7 +384,7 @@ async fn watch(
     }
 }
 
-/// The host is there, and nobody listens: the kernel itself says that the process is gone.
+/// Returns true for `ECONNREFUSED`, which means that the host is up but the process is gone.
 fn is_refusal(status: &tonic::Status) -> bool {
     let mut cause = std::error::Error::source(status);
     while let Some(error) = cause {
@@ -400,7 +404,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_closed_port_is_a_refusal_and_an_answer_is_none() {
-        // Other tests get ports of 127.0.0.1, and one that was closed there again.
+        // Use 127.0.0.2, because another test could reuse a closed port on 127.0.0.1.
         let listener = tokio::net::TcpListener::bind("127.0.0.2:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         drop(listener);

@@ -1,8 +1,9 @@
-//! A leader that no quorum answers pauses its heartbeats (ADR-0007).
+//! Pauses the heartbeats of a leader that gets no response from a quorum (ADR-0007).
 //!
-//! It can commit nothing and has no lease. But a backup that still hears it helps no other ATM to
-//! take over. openraft has such a pause too (`quorum_loss_probe_interval`), and begins it well
-//! before MaxLostHeartbeats are lost: a short delay would end in a failover.
+//! Such a leader can commit nothing and has no lease, but a backup that still receives its
+//! heartbeats will not help to elect another. openraft has a similar pause
+//! (`quorum_loss_probe_interval`), but starts it well before `MaxLostHeartbeats` is reached, so a
+//! short delay would cause a failover.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,9 +21,10 @@ use crate::timing::Timing;
 
 type Instant = InstantOf<TypeConfig>;
 
-/// Whether heartbeats are held back. Clones share it.
+/// A shared flag that pauses heartbeats.
 ///
-/// The network asks it, because openraft's switch misses the heartbeats that reads cause.
+/// The network layer checks it, because openraft's own switch does not stop the heartbeats that
+/// reads trigger.
 #[derive(Clone, Default)]
 pub(crate) struct HeartbeatPause(Arc<AtomicBool>);
 
@@ -31,7 +33,8 @@ impl HeartbeatPause {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// Pauses whenever no quorum has answered this ATM for the detection time, until `stop`.
+    /// Pauses heartbeats whenever no quorum has responded for the detection time. Runs until `stop`
+    /// is cancelled.
     pub(crate) async fn run(
         self,
         me: NodeId,
@@ -54,7 +57,7 @@ impl HeartbeatPause {
                     continue;
                 }
                 self.0.store(true, Ordering::Relaxed);
-                // openraft's own election may take this long, if the suspicions get lost.
+                // If the suspicions are lost, openraft's own election can take this long.
                 let _ = timeout(2 * timing.election_max, metrics.wait_until(has_news)).await;
                 self.0.store(false, Ordering::Relaxed);
                 resumed = TypeConfig::now();
@@ -64,8 +67,8 @@ impl HeartbeatPause {
     }
 }
 
-/// Returns the leader's vote, and when it sent the last round that a quorum has answered.
-/// `None`: this ATM does not lead, or needs no answer.
+/// Returns the leader's vote and the send time of the last round that a quorum acknowledged.
+/// Returns `None` if this ATM is not the leader or is the only voter.
 fn last_answer(me: NodeId, metrics: &RaftMetrics<TypeConfig>) -> Option<(Vote, Option<Instant>)> {
     let has_others = metrics.membership_config.voter_ids().any(|id| id != me.0);
     let sent = metrics.last_quorum_acked.map(|sent| sent.into_inner());

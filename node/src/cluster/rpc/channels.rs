@@ -1,4 +1,5 @@
-//! Every gRPC channel and server of the process is made here: limits and timeouts in one place.
+//! Creates all gRPC channels and servers of the process, so that their limits and timeouts are
+//! defined in one place.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -14,26 +15,30 @@ use tonic::transport::{Channel, Endpoint, Server};
 use crate::host::Host;
 use crate::host::Keyring;
 
-/// A connection that takes longer is not worth having: the peers are a network hop away.
+/// The connect timeout between ATMs. It is short because they are one network hop apart.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// A frozen peer is noticed by this at the latest, even with nothing under way.
+/// The HTTP/2 ping interval and timeout between ATMs. Pings detect a frozen peer on an idle
+/// connection.
 const KEEPALIVE: Duration = Duration::from_millis(500);
 
-/// The same between a server and an ATM: a thousand servers must not be heard for their pings.
+/// The ping interval from a server agent to an ATM. It is long so that a thousand servers cause
+/// little load.
 const NODE_KEEPALIVE: Duration = Duration::from_secs(5);
 
-/// Largest report or plan: 1024 VIPs and the reason of a failure fit many times.
+/// The size limit of a server report or plan, in bytes. It is ample for 1024 VIPs and an error
+/// message.
 pub(crate) const NODE_MESSAGE_MAX: usize = 256 * 1024;
 
-/// Largest message: an append of openraft's most entries, each a full batch of connection records, fits.
+/// The size limit of any message, in bytes. It fits openraft's largest append even if every entry
+/// is a full batch of sync records.
 pub(crate) const MESSAGE_MAX: usize = 64 * 1024 * 1024;
 
-/// Open calls on one connection: what RFC 9113, section 6.5.2, recommends at least. More of them
-/// wait.
+/// The limit on concurrent calls per connection. Further calls wait. RFC 9113, section 6.5.2,
+/// recommends at least 100.
 const CALLS_MAX: u32 = 100;
 
-/// Makes the channels of one host. Clones make the same.
+/// Creates outgoing channels and tracks the addresses of the ATMs. Clones share the addresses.
 #[derive(Clone)]
 pub(crate) struct Channels {
     host: Arc<dyn Host>,
@@ -41,17 +46,17 @@ pub(crate) struct Channels {
     atms: Arc<Mutex<BTreeMap<String, Places>>>,
 }
 
-/// Where an ATM may be. A version says where it will be, often before it moves there.
+/// The possible addresses of one ATM. The configuration often lists a new address before the ATM
+/// moves there.
 #[derive(Default)]
 struct Places {
-    /// By the version in force, and then where it was when it became a member.
+    /// The configured address, followed by the address that the ATM had when it joined.
     known: Vec<String>,
-    /// Where it answered last.
+    /// The address from which the ATM last responded.
     answered: Option<String>,
 }
 
 impl Channels {
-    /// Channels from this host, with these keys.
     pub(crate) fn of(host: Arc<dyn Host>, keyring: Keyring) -> Self {
         let atms = Arc::default();
         Self {
@@ -61,8 +66,8 @@ impl Channels {
         }
     }
 
-    /// The ATMs are at these Peer addresses: those of the version in force first, and then those of
-    /// members.
+    /// Replaces the known Peer addresses. The caller must list configured addresses before those
+    /// from the Raft membership.
     pub(crate) fn know(&self, peer_addrs: impl IntoIterator<Item = PeerAddr>) {
         let mut atms = self.atms();
         let mut before = std::mem::take(&mut *atms);
@@ -76,14 +81,15 @@ impl Channels {
         }
     }
 
-    /// Where the ATM of this name is by the version in force; `given`: if that does not say.
+    /// Returns the configured address of an ATM, or `given` if the ATM is unknown.
     pub(crate) fn find(&self, name: &str, given: &str) -> String {
         let atms = self.atms();
         let known = atms.get(name).and_then(|places| places.known.first());
         known.map_or(given, String::as_str).to_owned()
     }
 
-    /// Where the ATM of this name answered last, if it may still be there; else as [`find`](Self::find).
+    /// Returns the address from which an ATM last responded, if that address is still listed.
+    /// Otherwise falls back to [`find`](Self::find).
     pub(crate) fn reach(&self, name: &str, given: &str) -> String {
         let atms = self.atms();
         let places = atms.get(name);
@@ -95,14 +101,14 @@ impl Channels {
         answered.unwrap_or_else(|| self.find(name, given))
     }
 
-    /// Where else the ATM of this name may be, if it does not answer at this address.
+    /// Returns another address to try when an ATM does not respond at `address`.
     pub(crate) fn elsewhere(&self, name: &str, address: &str) -> Option<String> {
         let atms = self.atms();
         let mut known = atms.get(name)?.known.iter();
         known.find(|known| *known != address).cloned()
     }
 
-    /// The ATM of this name answers at this address.
+    /// Records that an ATM responded at `address`.
     pub(crate) fn answers_at(&self, name: &str, address: &str) {
         if let Some(places) = self.atms().get_mut(name)
             && places.answered.as_deref() != Some(address)
@@ -115,12 +121,13 @@ impl Channels {
         self.atms.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A channel to another ATM's Peer address. Connects when it is first used, and again after every failure.
+    /// Creates a channel to another ATM's Peer port. It connects on first use and reconnects after
+    /// a failure.
     pub(crate) fn to_peer(&self, address: &str) -> Result<Channel, tonic::transport::Error> {
         self.to(address, None, CONNECT_TIMEOUT, KEEPALIVE)
     }
 
-    /// A channel from a server to an ATM's Peer address.
+    /// Creates a channel from a server agent to an ATM's Peer port.
     pub(crate) fn to_atm(
         &self,
         address: &str,
@@ -146,28 +153,28 @@ impl Channels {
     }
 }
 
-/// The Peer service at the other end.
+/// Creates a Peer service client with the standard message size limits.
 pub(crate) fn peer_client(channel: Channel) -> PeerServiceClient<Channel> {
     PeerServiceClient::new(channel)
         .max_decoding_message_size(MESSAGE_MAX)
         .max_encoding_message_size(MESSAGE_MAX)
 }
 
-/// The Plan service at the other end.
+/// Creates a Plan service client with the message size limits for server agents.
 pub(crate) fn plan_client(channel: Channel) -> PlanServiceClient<Channel> {
     PlanServiceClient::new(channel)
         .max_decoding_message_size(NODE_MESSAGE_MAX)
         .max_encoding_message_size(NODE_MESSAGE_MAX)
 }
 
-/// The Admin service at the other end.
+/// Creates an Admin service client with the standard message size limits.
 pub(crate) fn admin_client(channel: Channel) -> AdminServiceClient<Channel> {
     AdminServiceClient::new(channel)
         .max_decoding_message_size(MESSAGE_MAX)
         .max_encoding_message_size(MESSAGE_MAX)
 }
 
-/// A server with the same habits.
+/// Returns a gRPC server builder with the standard stream limit and keepalive settings.
 pub(crate) fn server() -> Server {
     Server::builder()
         .max_concurrent_streams(CALLS_MAX)
@@ -196,14 +203,14 @@ mod tests {
             ("old".into(), None)
         );
         channels.answers_at("atm1", "old");
-        // A version names the address to which it will move.
+        // A new configuration lists the address to which the ATM will move.
         channels.know([peer_addr("new"), peer_addr("old")]);
         assert_eq!(channels.find("atm1", "given"), "new");
         assert_eq!(reach(), "old");
         assert_eq!(channels.elsewhere("atm1", "old"), Some("new".into()));
         channels.answers_at("atm1", "new");
         assert_eq!(reach(), "new");
-        // One where it cannot be any more does not count.
+        // The address of the last response is ignored once it is no longer listed.
         channels.know([peer_addr("third")]);
         assert_eq!(reach(), "third");
     }

@@ -1,8 +1,8 @@
-//! Limits the memory that the open calls of one caller take.
+//! Limits the memory used by each caller's open calls.
 //!
-//! tonic limits each message, but not how many are under way: it reserves whatever length each one
-//! announces, and waits for the rest for ever. Each caller has a budget of its own, so nobody can
-//! use up another one's.
+//! tonic limits the size of a message, but not the number of messages in flight. It reserves the
+//! length that a message announces and then waits indefinitely for the data. Each caller has a
+//! separate budget, so one caller cannot starve another.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -16,13 +16,13 @@ use trust::Role;
 
 use crate::cluster::rpc::channels::{MESSAGE_MAX, NODE_MESSAGE_MAX};
 
-/// What a call costs with small messages: its task, its buffers and its headers.
+/// The base cost of a call in bytes, covering its task, buffers, headers and small messages.
 const CALL_BYTES: u32 = 64 * 1024;
 
-/// A flag and a length of 32 bits stand before each message (gRPC over HTTP/2, "Requests").
+/// Each message starts with a flag byte and a 32-bit length (gRPC over HTTP/2, "Requests").
 const PREFIX_BYTES: usize = 5;
 
-/// What a call costs, and what it may say, in bytes.
+/// The caller's budget, the cost of one call and its message size limit, all in bytes.
 #[derive(Clone, Copy)]
 pub(super) struct Tariff {
     budget: usize,
@@ -31,15 +31,16 @@ pub(super) struct Tariff {
 }
 
 impl Tariff {
-    /// Returns that of a call that takes this role; `None`: of a stranger's call.
+    /// Returns the limits for a call that requires `role`. `None` stands for an unauthorized
+    /// caller.
     pub(super) fn of_call(path: &str, role: Option<Role>) -> Self {
         let (budget, message_max) = match role {
-            // A leader may begin anew while its last stream is open.
+            // A leader may open a new stream while its previous one is still open.
             Some(Role::Peer) => (3 * MESSAGE_MAX, MESSAGE_MAX),
-            // A server needs one call, and a new ATM a few.
+            // A server agent needs one call, and a joining ATM needs a few.
             Some(Role::Server) | None => (1 << 20, NODE_MESSAGE_MAX),
             Some(_) if path.ends_with("/ApplyConfig") => (16 << 20, 4 << 20),
-            // Errors repeat what was wrong with a request.
+            // Keep requests small, because error messages quote the invalid input.
             Some(_) => (16 << 20, 4 << 10),
         };
         Self {
@@ -49,8 +50,8 @@ impl Tariff {
         }
     }
 
-    /// Makes dear what is scarce: one key gets 2 traces, 3 copies of a table, or 15 lists of
-    /// events.
+    /// Raises the cost of expensive calls, so that one key can run 2 traces, 3 table listings or 15
+    /// event listings at a time.
     pub(super) fn with_shares(self, path: &str) -> Self {
         let more = match path.rsplit('/').next() {
             Some("Trace") => 6 << 20,
@@ -65,12 +66,12 @@ impl Tariff {
     }
 }
 
-/// The budgets of all callers that have open calls. A host has one of each size.
+/// The budgets of all callers with open calls, keyed by caller and budget size.
 #[derive(Default)]
 pub(crate) struct Budgets(Mutex<BTreeMap<(String, usize), Weak<Semaphore>>>);
 
 impl Budgets {
-    /// Charges `who` for a new call.
+    /// Charges `who` for a new call. Fails with `RESOURCE_EXHAUSTED` if the budget is used up.
     pub(super) fn charge(&self, who: String, tariff: Tariff) -> Result<Charge, Status> {
         let who = (who, tariff.budget);
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -84,11 +85,12 @@ impl Budgets {
     }
 }
 
-/// What one call has taken from its caller's budget. Dropping it gives that back.
+/// The part of a caller's budget that one call holds. It is returned on drop.
 pub(super) struct Charge(OwnedSemaphorePermit, Tariff);
 
 impl Charge {
-    /// Returns the body of the request, which fails at a message that the budget has no room for.
+    /// Wraps a request body so that it fails on a message that exceeds the size limit or the
+    /// budget.
     pub(super) fn meter(&self, request: Body) -> Body {
         let mut meter = Meter::new(self);
         let frames = BodyStream::new(request).map(move |frame| {
@@ -99,7 +101,7 @@ impl Charge {
         Body::new(StreamBody::new(frames))
     }
 
-    /// Returns the body of the response, which keeps the charge until it is sent.
+    /// Wraps a response body so that the charge is held until the response has been sent.
     pub(super) fn keep_with(self, response: Body) -> Body {
         Body::new(response.map_frame(move |frame| {
             let _charged = &self;
@@ -108,15 +110,15 @@ impl Charge {
     }
 }
 
-/// Charges for the longest message of a request: tonic's buffer never shrinks.
+/// Charges for the longest message of a request, because tonic's buffer never shrinks.
 struct Meter {
     budget: Arc<Semaphore>,
     message_max: usize,
     longest: u32,
     charged: Option<OwnedSemaphorePermit>,
-    /// What has come of the next message's prefix.
+    /// The bytes of the next message's length prefix received so far.
     prefix: Vec<u8>,
-    /// Bytes of the present message that are still to come.
+    /// The number of bytes of the current message that have yet to arrive.
     missing: usize,
 }
 

@@ -1,8 +1,8 @@
-//! The one table of who may call what.
+//! The access control table, which maps each gRPC method to the role that it requires.
 
 use trust::Role;
 
-/// The least that a caller has to be, for every call of every contract.
+/// The minimum role for every method of every service.
 const CALLS: [(&str, Role, &[&str]); 7] = [
     (
         "atm.admin.v1.AdminService",
@@ -67,7 +67,7 @@ const CALLS: [(&str, Role, &[&str]); 7] = [
     ("atm.server.v1.PlanService", Role::Server, &["Follow"]),
 ];
 
-/// The least that the caller of `/SERVICE/METHOD` has to be; `None`: there is no such call.
+/// Returns the minimum role for `/SERVICE/METHOD`, or `None` if the method does not exist.
 pub(super) fn needed(path: &str) -> Option<Role> {
     let (service, method) = path.strip_prefix('/')?.split_once('/')?;
     let mut calls = CALLS.iter();

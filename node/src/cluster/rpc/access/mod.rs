@@ -1,9 +1,10 @@
-//! Who may call what over gRPC. Every service of every port stands behind [`Checked`], and
-//! `calls.rs` has the one table.
+//! Access control for gRPC. Every service on every port is wrapped in [`Checked`], which enforces
+//! the table in `calls.rs`.
 //!
-//! In a cluster with keys, a certificate says who somebody is. Without keys, an address is all that is
-//! known of another host: then the ATMs of the configuration are heard as ATMs, its servers as
-//! servers, and nobody else. People may always use the socket of an ATM's own host.
+//! In a cluster with keys, a certificate identifies the caller. Without keys, only the source
+//! address is known: configured ATMs get the peer role, configured servers get the server role, and
+//! other hosts are refused unless `atmd.toml` trusts them. Local users may always use the ATM's
+//! Unix socket.
 
 mod budget;
 mod calls;
@@ -36,23 +37,23 @@ use budget::{Charge, Tariff};
 use calls::needed;
 pub(crate) use sessions::{Session, Sessions};
 
-/// Marks a call that another ATM passes on, and says for whom.
+/// The header that marks a call relayed by another ATM. Its value names the original caller.
 pub(crate) const RELAYED: &str = "atm-relayed";
 
-/// The longest name of a caller, in characters: a name, a role and an address fit.
+/// The length limit of a caller description, in characters. It fits a name, a role and an address.
 const WHO_MAX: usize = 160;
 
-/// Refused calls that get a line in the audit log, in a second. The counter has all of them.
+/// The most refusals written to the audit log per second. The counter includes all refusals.
 const AUDITED_MAX: u32 = 20;
 
 static REFUSED: AtomicU64 = AtomicU64::new(0);
 
-/// Calls that this process has refused since its start, as their callers may not make them.
+/// Returns the number of calls that access control has refused since the process started.
 pub(crate) fn refused() -> u64 {
     REFUSED.load(Ordering::Relaxed)
 }
 
-/// Keeps refusals from pushing other lines out of the log.
+/// Rate-limits audit lines for refusals, so that they cannot flood the log.
 fn may_audit_refusal() -> bool {
     static LINES: Mutex<Option<(Instant, u32)>> = Mutex::new(None);
     let mut lines = LINES.lock().unwrap_or_else(PoisonError::into_inner);
@@ -63,7 +64,7 @@ fn may_audit_refusal() -> bool {
 }
 
 fn audit_refusal(path: &str, caller: &Caller, status: &Status) {
-    // Hosts without a key are listed by address instead: they could fill the log.
+    // Hosts without a key could flood the log, so they appear only in the notices.
     if matches!(caller, Caller::Certified(..))
         && needed(path) >= Some(Role::Operator)
         && may_audit_refusal()
@@ -77,17 +78,18 @@ fn count_refusal() {
     REFUSED.fetch_add(1, Ordering::Relaxed);
 }
 
-/// Says why a caller is refused, in the requests that a service still gets to see.
+/// A request extension that marks an unauthorized call which still reaches its service. It holds
+/// the reason for the refusal.
 #[derive(Clone, Debug)]
 pub(crate) struct Stranger(pub(crate) String);
 
-/// The members of the group at some index, as another member tells them. An ATM that was away has
-/// to hear a leader that joined meanwhile, or it would never learn of it.
+/// The member addresses at some log index, as reported by another member. They let an ATM that was
+/// offline accept a leader that joined in the meantime.
 #[derive(Default)]
 pub(crate) struct PeerHint(Mutex<(u64, Vec<SocketAddr>)>);
 
 impl PeerHint {
-    /// Keeps these Peer addresses, unless later ones are known.
+    /// Stores these Peer addresses, unless addresses from the same or a later index are known.
     pub(crate) fn learn(&self, index: u64, members: &[String]) {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if index > known.0 {
@@ -95,35 +97,37 @@ impl PeerHint {
         }
     }
 
-    /// Whether a member is at this address. It counts until this ATM has applied as much itself.
+    /// Returns true if the hint lists `address`. The hint expires once this ATM has applied the log
+    /// up to its index.
     fn has(&self, address: IpAddr, applied: u64) -> bool {
         let (index, members) = &*self.0.lock().unwrap_or_else(PoisonError::into_inner);
         applied < *index && members.iter().any(|at| at.ip() == address)
     }
 }
 
-/// What one ATM knows of its callers.
+/// The state that an ATM needs to authorize its callers.
 pub(crate) struct Access {
     /// This ATM's name in AtmPool.
     pub(crate) name: String,
-    /// Hosts that may do everything, as atmd.toml says.
+    /// The networks that `atmd.toml` trusts with every call.
     pub(crate) trusted: Vec<Prefix>,
-    /// Says who the ATMs are until a version is in force.
+    /// The configuration file, which lists the ATMs until a configuration is committed.
     pub(crate) file: ClusterFile,
-    /// Says it afterwards.
+    /// The replicated state, which lists the ATMs once a configuration is committed.
     pub(crate) machine: StateMachine,
-    /// Says it while this ATM is behind.
+    /// Additional member addresses to accept while this ATM's log is behind.
     pub(crate) peer_hint: Arc<PeerHint>,
-    /// Whether everybody else has to show a certificate.
+    /// The cluster keys, which determine whether untrusted hosts need a certificate.
     pub(crate) keyring: Keyring,
-    /// Operators are told who was refused.
+    /// Receives refusals, so that operators can see them.
     pub(crate) readiness: Arc<Readiness>,
-    /// What is left to each caller.
+    /// The remaining memory budget of each caller.
     pub(crate) budgets: Budgets,
 }
 
 impl Access {
-    /// Lets a request in. Returns on whose behalf it is made, and what they are charged for it.
+    /// Authorizes a request. Returns the name of the original caller and the charge to their
+    /// budget.
     fn admit(&self, request: &mut http::Request<Body>) -> Result<(String, Charge), Status> {
         let (path, visit) = (request.uri().path(), Visit::find(request.extensions())?);
         let passed_on = request.headers().get(RELAYED).map(said);
@@ -138,7 +142,7 @@ impl Access {
         let mut tariff = Tariff::of_call(path, needed);
         let payer = match (&passed_on, &visit.caller) {
             (Some(person), _) => person.clone(),
-            // From however many addresses it comes.
+            // A key has one budget, regardless of how many addresses use it.
             (None, Caller::Certified(who, ..)) => {
                 tariff = tariff.with_shares(path);
                 who.to_string()
@@ -155,7 +159,7 @@ impl Access {
         ))
     }
 
-    /// Makes a call of the Admin service for somebody at the console, if they may make it.
+    /// Runs an Admin service call on behalf of a console user, if that user is authorized.
     pub(crate) async fn call_for<T>(
         &self,
         caller: &Caller,
@@ -169,7 +173,8 @@ impl Access {
             .await
     }
 
-    /// Whether `caller` may make this call; `Some`: it may, as a stranger.
+    /// Checks whether `caller` may make this call. `Ok(Some(_))` means that the caller is
+    /// unauthorized but the service should still see the request.
     fn check(
         &self,
         path: &str,
@@ -195,7 +200,8 @@ impl Access {
                     && let Some(why) = issued.invalid_at(SystemTime::now())
                 {
                     let why = self.refuse(*address, format!("the key of {caller} {why}"));
-                    // The Plan service refuses it, and notes that the server's daemon runs.
+                    // Let the Plan service refuse the call, so that it learns that the agent is
+                    // running.
                     if who.role == Role::Server && needed == Role::Server {
                         return Ok(Some(Stranger(why)));
                     }
@@ -204,7 +210,7 @@ impl Access {
                 let may = if is_for_people && !is_relayed {
                     who.role >= needed
                 } else if is_for_people {
-                    // The key of an ATM that has left never expires.
+                    // Check membership too, because the key of a removed ATM never expires.
                     let mut members = self.machine.members().into_values();
                     who.role == Role::Peer && members.any(|atm| who.is_named(&atm.name))
                 } else {
@@ -223,7 +229,7 @@ impl Access {
                 self.refuse(*address, self.way_in(*address, needed))
             }
         };
-        // These two tell those who have left the group that they have.
+        // Hello and Follow stay reachable, so that a removed host can learn of its removal.
         if !self.keyring.demands() && (path.ends_with("/Hello") || path.ends_with("/Follow")) {
             return Ok(Some(Stranger(why)));
         }
@@ -237,7 +243,7 @@ impl Access {
         why
     }
 
-    /// Whether a host may do that without a certificate.
+    /// Returns true if the host at `address` may make the call without a certificate.
     fn may(&self, address: IpAddr, needed: Role, is_relayed: bool) -> bool {
         let is_trusted = self.trusted.iter().any(|network| network.contains(address));
         let is_known = || match needed {
@@ -247,7 +253,7 @@ impl Access {
                         .peer_hint
                         .has(address, self.machine.read_at(|_, applied| applied))
             }
-            // An ATM's host may be a server, too, by another address.
+            // An ATM's host may also be a server, listed under a different address.
             Role::Server => self.is_server(address) || self.is_atm(address, ""),
             Role::Viewer | Role::Operator | Role::Admin => {
                 is_relayed && self.is_atm(address, &self.name)
@@ -256,7 +262,7 @@ impl Access {
         is_trusted || (!self.keyring.demands() && is_known())
     }
 
-    /// Why a host may not, and how it could.
+    /// Explains why a host is refused and how to grant it access.
     fn way_in(&self, address: IpAddr, needed: Role) -> String {
         let trust = format!("write `trust = [\"{address}\"]` in the ATMs' atmd.toml");
         match needed {
@@ -280,7 +286,7 @@ impl Access {
         }
     }
 
-    /// Whether an ATM other than `but` is at this address, or speaks from it.
+    /// Returns true if `address` is a Peer or interface address of any ATM other than `but`.
     fn is_atm(&self, address: IpAddr, but: &str) -> bool {
         let is_other = |name: &str| name != but;
         let members = self.machine.members().into_values();
@@ -315,7 +321,8 @@ impl Access {
         version.atms()
     }
 
-    /// Whether a server is at this address, or was while connections still live there.
+    /// Returns true if `address` belongs to a configured server, or to a removed one that still has
+    /// connections.
     fn is_server(&self, address: IpAddr) -> bool {
         let of_state = |state: &State| {
             let mut servers = state.servers().values();
@@ -330,7 +337,7 @@ impl Access {
     }
 }
 
-/// A service that only those reach who may call it.
+/// Wraps a gRPC service and rejects unauthorized calls.
 #[derive(Clone)]
 pub(crate) struct Checked<S> {
     service: S,
@@ -338,7 +345,6 @@ pub(crate) struct Checked<S> {
 }
 
 impl<S> Checked<S> {
-    /// This service, for those whom `access` knows.
     pub(crate) fn new(service: S, access: &Arc<Access>) -> Self {
         let access = Arc::clone(access);
         Self { service, access }
@@ -376,16 +382,16 @@ where
 }
 
 tokio::task_local! {
-    /// On whose behalf the present call is answered.
+    /// The original caller of the call that this task is handling.
     static WHO: String;
 }
 
-/// On whose behalf the present call is answered; `None`: nobody has called.
+/// Returns the original caller of the current call, or `None` outside a call.
 pub(crate) fn who() -> Option<String> {
     WHO.try_with(String::clone).ok()
 }
 
-/// For whom another ATM passes a call on.
+/// Extracts the original caller from the relay header, truncated and without control characters.
 fn said(value: &http::HeaderValue) -> String {
     let text = String::from_utf8_lossy(value.as_bytes());
     text.chars()

@@ -1,7 +1,7 @@
-//! Who is behind a link to the console, or behind the token that a browser got for one.
+//! Console sessions: single-use login tickets, and the tokens that browsers get in exchange.
 //!
-//! A session keeps its caller, not a role. Every call is checked anew, so a session ends with the
-//! key that opened it.
+//! A session stores its caller rather than a role. Every call is authorized again, so a session
+//! stops working when the key that opened it does.
 
 use std::fmt::Write as _;
 use std::net::SocketAddr;
@@ -18,29 +18,31 @@ use crate::host::{Caller, Keyring};
 const TICKET_LIFE: Duration = Duration::from_mins(5);
 const TOKEN_LIFE: Duration = Duration::from_hours(12);
 
-/// Tickets and tokens of one owner, who loses the oldest for a new one, and of all owners.
+/// The most tickets and tokens per caller. A new one evicts that caller's oldest.
 const EACH_MAX: usize = 32;
+/// The most tickets and tokens of all callers together.
 const ALL_MAX: usize = 4096;
 
 /// The tickets and tokens of one ATM's console.
 #[derive(Default)]
 pub(crate) struct Sessions {
-    /// Where browsers find the console, once it listens.
+    /// The console's listening address, set once it is bound.
     pub(crate) address: OnceLock<SocketAddr>,
     keyring: Keyring,
     throwaway: OnceLock<Option<Arc<Keys>>>,
-    /// Oldest first.
+    /// The open sessions, oldest first.
     open: Mutex<Vec<Session>>,
 }
 
 #[derive(Clone)]
 pub(crate) struct Session {
     pub(crate) caller: Caller,
-    /// The calls of one owner wait here for their turn.
+    /// Serializes the calls of all sessions that belong to the same caller.
     pub(crate) turn: Arc<tokio::sync::Mutex<Option<Instant>>>,
-    /// Of its secret. The time that a comparison of digests takes gives nothing away.
+    /// The SHA-256 of the secret. Comparing digests leaks nothing about the secret through timing.
     digest: [u8; 32],
-    /// It ends when this ATM gets other keys: their authority may not know its caller.
+    /// The ATM's keys when the session began. New keys end the session, because their authority may
+    /// not know the caller.
     keys: Option<Arc<Keys>>,
     is_ticket: bool,
     until: Instant,
@@ -54,7 +56,7 @@ impl Sessions {
         }
     }
 
-    /// Returns the keys that browsers are shown.
+    /// Returns the console's TLS keys: the ATM's own, or a temporary set if it has none.
     pub(crate) fn keys(&self) -> Option<Arc<Keys>> {
         let make = || Keys::throwaway().ok().map(Arc::new);
         self.keyring
@@ -62,7 +64,7 @@ impl Sessions {
             .or_else(|| self.throwaway.get_or_init(make).clone())
     }
 
-    /// Returns a link that works once, and the fingerprint of the certificate behind it.
+    /// Returns a single-use login link and the fingerprint of the console's certificate.
     pub(crate) fn link(&self, caller: Caller) -> Result<(String, String), Status> {
         let (Some(address), Some(keys)) = (self.address.get(), self.keys()) else {
             let why = "this ATM serves no console: see `console_listen` in its atmd.toml";
@@ -72,14 +74,14 @@ impl Sessions {
         Ok((link, hex(&Sha256::digest(&keys.certificate))))
     }
 
-    /// Uses a ticket up, and returns whose it was.
+    /// Consumes a ticket and returns the caller to whom it was issued.
     pub(crate) fn redeem(&self, ticket: &str) -> Option<Caller> {
         let mut open = self.open();
         let at = position(&open, ticket, true)?;
         Some(open.remove(at).caller)
     }
 
-    /// Returns a new token.
+    /// Opens a session and returns its token.
     pub(crate) fn begin(&self, caller: Caller) -> Result<String, Status> {
         self.add(caller, false)
     }
