@@ -1,16 +1,16 @@
-//! Who is asked, and in which protocol.
+//! The built-in agents, and the service that a check targets.
 
 use std::ffi::OsStr;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
-/// A protocol that is spoken here.
+/// A built-in health check, named after its protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Agent {
     /// HTTP/1.1: `http` and `httpAgent`.
     Http,
-    /// A TCP connection, and nothing said: `connect`.
+    /// Opens a TCP connection and sends nothing: `connect`.
     Connect,
     /// SMTP (RFC 5321): `smtpAgent`.
     Smtp,
@@ -29,7 +29,7 @@ pub enum Agent {
 }
 
 impl Agent {
-    /// The programs by name.
+    /// The program name of each agent.
     pub const PROGRAMS: [(&'static str, Self); 8] = [
         ("smtpAgent", Self::Smtp),
         ("popAgent", Self::Pop),
@@ -41,7 +41,8 @@ impl Agent {
         ("ldapAgent", Self::Ldap),
     ];
 
-    /// Whom a program's name or whole path means; the directory does not matter, upper and lower case do.
+    /// Returns the agent for a program name or path. Only the file name is compared, and case
+    /// matters.
     #[must_use]
     pub fn by_program(program: impl AsRef<Path>) -> Option<Self> {
         let name = program.as_ref().file_name()?;
@@ -51,7 +52,7 @@ impl Agent {
             .map(|(_, agent)| agent)
     }
 
-    /// The name of its program; `connect` has none.
+    /// Returns the agent's program name, or `None` for `connect`.
     #[must_use]
     pub fn program(self) -> Option<&'static str> {
         let mut programs = Self::PROGRAMS.into_iter();
@@ -60,7 +61,7 @@ impl Agent {
             .map(|(program, _)| program)
     }
 
-    /// Whether the protocol has a request that starts TLS.
+    /// Returns true if the protocol has a command that upgrades the connection to TLS.
     #[must_use]
     pub fn has_starttls(self) -> bool {
         match self {
@@ -69,7 +70,7 @@ impl Agent {
         }
     }
 
-    /// Whether it speaks TCP and nothing else.
+    /// Returns true if the agent cannot run over UDP.
     #[must_use]
     pub fn is_tcp_only(self) -> bool {
         match self {
@@ -86,17 +87,17 @@ impl Agent {
     }
 }
 
-/// How a service is reached.
+/// The transport protocol of a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Transport {
-    /// Socktype 1.
+    /// Socket type 1 on the command line.
     Tcp,
-    /// Socktype 2.
+    /// Socket type 2 on the command line.
     Udp,
 }
 
 impl Transport {
-    /// What stands for it on a program's command line: the kernel's SOCK_STREAM and SOCK_DGRAM.
+    /// Returns the `<socktype>` argument for an agent program: `SOCK_STREAM` or `SOCK_DGRAM`.
     #[must_use]
     pub fn socktype(self) -> u8 {
         match self {
@@ -105,7 +106,7 @@ impl Transport {
         }
     }
 
-    /// What a program's command line says.
+    /// Converts a `<socktype>` argument: 1 is TCP and 2 is UDP.
     #[must_use]
     pub fn by_socktype(socktype: u8) -> Option<Self> {
         match socktype {
@@ -116,14 +117,11 @@ impl Transport {
     }
 }
 
-/// One service of one server.
+/// The service to check: a port on one server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Target {
-    /// The server.
     pub address: IpAddr,
-    /// The port of the service.
     pub port: u16,
-    /// TCP or UDP.
     pub transport: Transport,
 }
 

@@ -1,4 +1,6 @@
-//! The programs: `<program> <server-ip> <port> <socktype>`, exit status 0 healthy, 1 the test transaction failed, 2 wrong usage.
+//! The command line of the agent programs: `<program> <server-ip> <port> <socktype>`.
+//!
+//! The exit status is 0 if the service is healthy, 1 if the check failed, and 2 for a usage error.
 
 use std::ffi::OsString;
 use std::fmt;
@@ -78,7 +80,7 @@ struct Args {
     query: String,
 }
 
-/// Options that only some agents have.
+/// Returns true if `agent` supports the named option.
 fn has(agent: Agent, option: &str) -> bool {
     match option {
         "path" | "expect" => agent == Agent::Http,
@@ -89,8 +91,8 @@ fn has(agent: Agent, option: &str) -> bool {
     }
 }
 
-/// Runs the agent that the program is named after, or else the one that its first argument names.
-/// `words` is the whole command line.
+/// Runs the agent named by the program name or, failing that, by the first argument. `words` is the
+/// whole command line, including the program name.
 #[must_use]
 pub fn run(words: Vec<OsString>) -> ExitCode {
     for (at, word) in words.iter().enumerate().take(2) {
@@ -110,7 +112,7 @@ pub fn run(words: Vec<OsString>) -> ExitCode {
     ExitCode::from(2)
 }
 
-/// Parses the command line, carries out the transaction, and says why it failed.
+/// Parses the command line, runs the check, and prints the reason if it fails.
 fn run_agent(agent: Agent, words: &[OsString]) -> ExitCode {
     let name = agent.program().unwrap_or("agent");
     let args = match parse(agent, name, words) {
@@ -136,7 +138,8 @@ fn run_agent(agent: Agent, words: &[OsString]) -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// Help, or what is wrong with the command line and how it is used; clap leaves the latter out where only a value is wrong.
+/// Prints the help text or a usage error. Adds the usage line, which clap omits when only a value
+/// is invalid.
 fn refuse(name: &'static str, error: &clap::Error) -> ExitCode {
     if !error.use_stderr() {
         error.exit();
@@ -151,7 +154,8 @@ fn refuse(name: &'static str, error: &clap::Error) -> ExitCode {
     ExitCode::from(2)
 }
 
-/// Writes to standard error. Where nobody listens there is nobody to tell, and the exit status is still to come.
+/// Writes to standard error. Ignores write errors so that the program still exits with the right
+/// status.
 fn say(words: fmt::Arguments<'_>) {
     let _nobody_listens = io::stderr().lock().write_fmt(words);
 }

@@ -1,6 +1,6 @@
-//! One TCP connection of a transaction: bounded reading, TLS, and taking leave.
+//! The TCP connection of a health check: bounded reads, TLS, and graceful shutdown.
 //!
-//! Invariant: after an error of the connection there is no stream, so nothing more is said on it.
+//! Invariant: an IO error drops the stream, so nothing is sent after it.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -13,26 +13,29 @@ use crate::failure::{Failure, Progress, Seen, Step};
 use crate::options::Options;
 use crate::tls;
 
-/// The longest line: sixteen times what SMTP and POP3 allow, for IMAP's capabilities.
+/// The maximum line length. IMAP capability lists need more than the 512 bytes that SMTP and POP3
+/// allow.
 pub const LINE_BYTES_MAX: usize = 8192;
 
-/// Lines of one transaction. The longest list, of an FTP server's features, has a few dozen.
+/// The maximum number of lines per check. The longest real reply, an FTP feature list, has a few
+/// dozen.
 pub const LINES_MAX: usize = 512;
 
-/// Bytes of one transaction: heads of HTTP are refused from 8 to 64 KiB on by those who read them.
+/// The maximum number of bytes read per check. Common HTTP software limits headers to between 8 and
+/// 64 KiB.
 pub const BYTES_MAX: usize = 64 * 1024;
 
 const CONNECT: Step = Step::new("connect", "a TCP connection");
 const HANDSHAKE: Step = Step::new("TLS handshake", "a TLS session");
 
-/// What a transaction is carried out over.
+/// A byte stream, with or without TLS.
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
 pub(crate) struct Connection<'p> {
     stream: Option<Box<dyn Stream>>,
-    /// What came and was not looked at yet.
+    /// Bytes received but not yet consumed.
     unread: Vec<u8>,
     received: usize,
     lines: usize,
@@ -42,7 +45,7 @@ pub(crate) struct Connection<'p> {
 }
 
 impl<'p> Connection<'p> {
-    /// Connects, and shakes hands if TLS comes first.
+    /// Connects to the target, and performs the TLS handshake if TLS is implicit.
     pub(crate) async fn open(
         target: &Target,
         options: &Options,
@@ -61,7 +64,7 @@ impl<'p> Connection<'p> {
         Ok(connection)
     }
 
-    /// The same over any stream.
+    /// Wraps a stream that is already connected.
     pub(crate) fn over(
         stream: Box<dyn Stream>,
         own_address: IpAddr,
@@ -78,17 +81,18 @@ impl<'p> Connection<'p> {
         }
     }
 
-    /// Whom the server sees.
+    /// Returns the local address of the connection.
     pub(crate) fn own_address(&self) -> IpAddr {
         self.own_address
     }
 
-    /// What came and was not taken yet.
+    /// Returns the bytes received but not yet consumed.
     pub(crate) fn unread(&self) -> &[u8] {
         &self.unread
     }
 
-    /// Goes on in TLS. Words that are there already were said in the clear, and are not listened to.
+    /// Upgrades the connection to TLS. Fails if unread plaintext is buffered, because an attacker
+    /// could have injected it.
     pub(crate) async fn encrypt(
         &mut self,
         target: &Target,
@@ -105,7 +109,6 @@ impl<'p> Connection<'p> {
         Ok(())
     }
 
-    /// Says something.
     pub(crate) async fn say(&mut self, step: &Step, words: &[u8]) -> Result<(), Failure> {
         self.progress.reached(step);
         let Some(stream) = &mut self.stream else {
@@ -121,13 +124,13 @@ impl<'p> Connection<'p> {
         })
     }
 
-    /// Says goodbye where the answer to it is part of the transaction.
+    /// Sends the quit command for a check that depends on the reply to it.
     pub(crate) async fn say_goodbye(&mut self, step: &Step, words: &[u8]) -> Result<(), Failure> {
         self.took_leave = true;
         self.say(step, words).await
     }
 
-    /// The next line, without its end.
+    /// Reads the next line and strips its line ending.
     pub(crate) async fn line(&mut self, step: &Step) -> Result<Vec<u8>, Failure> {
         self.progress.reached(step);
         let mut searched = 0;
@@ -156,7 +159,7 @@ impl<'p> Connection<'p> {
         }
     }
 
-    /// The next `count` bytes.
+    /// Reads exactly `count` bytes.
     pub(crate) async fn exactly(&mut self, step: &Step, count: usize) -> Result<Vec<u8>, Failure> {
         self.progress.reached(step);
         while self.unread.len() < count {
@@ -165,7 +168,7 @@ impl<'p> Connection<'p> {
         Ok(self.take(count))
     }
 
-    /// Waits for more; there is more to be seen by [`Connection::unread`] then.
+    /// Waits for more bytes and appends them to [`Connection::unread`].
     pub(crate) async fn more(&mut self, step: &Step) -> Result<(), Failure> {
         self.progress.reached(step);
         let Some(stream) = &mut self.stream else {
@@ -174,7 +177,7 @@ impl<'p> Connection<'p> {
         let mut chunk = [0; 4096];
         let seen = match stream.read(&mut chunk).await {
             Ok(0) => Seen::Closed(self.unread.clone()),
-            // How rustls calls an end without the goodbye of TLS.
+            // rustls returns this error when the server closes without a `close_notify` alert.
             Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => {
                 Seen::Closed(self.unread.clone())
             }
@@ -192,15 +195,16 @@ impl<'p> Connection<'p> {
         Err(step.failed(seen))
     }
 
-    /// Takes the first `count` bytes of what came.
+    /// Removes and returns up to `count` buffered bytes.
     pub(crate) fn take(&mut self, count: usize) -> Vec<u8> {
         let rest = self.unread.split_off(count.min(self.unread.len()));
         std::mem::replace(&mut self.unread, rest)
     }
 
-    /// Says goodbye unless that was done, and closes. Nothing that happens here is judged.
+    /// Sends the quit command if it has not been sent, then closes the connection. Ignores all
+    /// errors.
     ///
-    /// An answer is waited for if the server behaved so far, and not for longer than `patience`.
+    /// Waits for the server's reply only if the check succeeded. Returns within `patience`.
     pub(crate) async fn part(mut self, goodbye: &Goodbye, behaved: bool, patience: Duration) {
         let parting = async {
             if !self.took_leave && !goodbye.words.is_empty() {
@@ -210,7 +214,7 @@ impl<'p> Connection<'p> {
                 }
             }
             if let Some(stream) = &mut self.stream {
-                // With TLS this is its own goodbye, too.
+                // On a TLS connection this also sends `close_notify`.
                 let _closed_anyway = stream.shutdown().await;
             }
             Ok::<_, Failure>(())
@@ -221,10 +225,10 @@ impl<'p> Connection<'p> {
 
 const PARTING: Step = Step::new("goodbye", "an answer");
 
-/// How a protocol takes leave.
+/// The command that ends a session in a given protocol.
 pub(crate) struct Goodbye {
     pub(crate) words: &'static [u8],
-    /// How the last line of its answer begins, if it has one.
+    /// The prefix of the reply's last line, or `None` if no reply is expected.
     pub(crate) last_line: Option<&'static [u8]>,
 }
 

@@ -1,4 +1,4 @@
-//! Why a service is not healthy: the step, what was expected there, and what was seen.
+//! The error of a failed health check: the step, the expected result, and the actual result.
 
 use std::borrow::Cow;
 use std::io;
@@ -10,12 +10,12 @@ use rustix::io::Errno;
 use crate::connection::{BYTES_MAX, LINE_BYTES_MAX, LINES_MAX};
 use crate::text::quoted;
 
-/// A step of a transaction.
+/// One step of a health check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
-    /// What is done: `greeting`, `EHLO`.
+    /// The name shown in error messages, such as `greeting` or `EHLO`.
     pub name: &'static str,
-    /// What a service that works does then.
+    /// A description of a healthy server's response.
     pub expected: Cow<'static, str>,
 }
 
@@ -39,19 +39,17 @@ impl Step {
     }
 }
 
-/// A test transaction that failed. Displayed it is one line of printable ASCII, but for the system's words on an error.
+/// A failed health check. Displays as one line of printable ASCII, except for any OS error text.
 #[derive(Debug, thiserror::Error)]
 #[error("{}: expected {}: {seen}", step.name, step.expected)]
 pub struct Failure {
-    /// Where.
     pub step: Step,
-    /// What was there instead of what was expected.
     pub seen: Seen,
 }
 
 impl Failure {
-    /// Whether this host lacks what the check takes (descriptors, memory, a permission): that says
-    /// nothing about the service.
+    /// Returns true if the check failed because this host lacks file descriptors, memory or a
+    /// permission. The health of the service is then unknown.
     #[must_use]
     pub fn is_of_this_host(&self) -> bool {
         match &self.seen {
@@ -70,7 +68,8 @@ impl Failure {
 }
 
 impl Failure {
-    /// Whether anything came back, be it a refusal: then there is a way to the other end and back.
+    /// Returns true if the server sent anything, even a TCP reset. That proves that the network
+    /// path works in both directions.
     #[must_use]
     pub fn was_answered(&self) -> bool {
         use io::ErrorKind::{BrokenPipe, ConnectionRefused, ConnectionReset};
@@ -90,7 +89,7 @@ impl Failure {
     }
 }
 
-/// Whether the system refused something that has nothing to do with the other end.
+/// Returns true if `error` is caused by this host rather than by the server or the network.
 #[must_use]
 pub fn is_of_this_host(error: &io::Error) -> bool {
     const OURS: [Errno; 8] = [
@@ -101,44 +100,44 @@ pub fn is_of_this_host(error: &io::Error) -> bool {
         // No local port is free.
         Errno::AGAIN,
         Errno::ADDRNOTAVAIL,
-        // This host's own packet filter, or a lack of rights.
+        // The local firewall blocked the packet, or the process lacks a privilege.
         Errno::PERM,
         Errno::ACCESS,
     ];
     Errno::from_io_error(error).is_some_and(|error| OURS.contains(&error))
 }
 
-/// What was seen instead of what was expected.
+/// The reason that a step of a health check failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Seen {
-    /// Another answer, in quotes and escaped.
+    /// The server sent an unexpected response, stored here quoted and escaped.
     #[error("the answer was {0}")]
     Answer(String),
-    /// The server closed the connection; what it had said of a line or message is in quotes.
+    /// The server closed the connection. Holds any partial line or message.
     #[error("the server closed the connection{}", after(.0))]
     Closed(Vec<u8>),
-    /// The system reports an error of the connection.
     #[error(transparent)]
     Io(io::Error),
-    /// No TLS session came about.
+    /// The TLS handshake failed.
     #[error("{0}")]
     Tls(String),
-    /// Nothing that would have ended the step, within the caller's limit.
+    /// The step did not finish within the caller's time limit.
     #[error("it did not come within {0:?}")]
     Nothing(Duration),
-    /// A line longer than [`LINE_BYTES_MAX`].
+    /// The server sent a line longer than [`LINE_BYTES_MAX`].
     #[error("a line of more than {LINE_BYTES_MAX} bytes")]
     LongLine,
-    /// More lines than [`LINES_MAX`].
+    /// The server sent more than [`LINES_MAX`] lines.
     #[error("more than {LINES_MAX} lines")]
     ManyLines,
-    /// More than [`BYTES_MAX`].
+    /// The server sent more than [`BYTES_MAX`] bytes.
     #[error("more than {BYTES_MAX} bytes")]
     ManyBytes,
-    /// The server went on in the clear after it had agreed to TLS: somebody between may have put words into its mouth (CVE-2011-0411).
+    /// More plaintext arrived after the server agreed to start TLS. A man in the middle may have
+    /// injected it (CVE-2011-0411).
     #[error("the server went on without TLS: {0}")]
     Unencrypted(String),
-    /// Not the server's fault: the agent cannot do what it was asked to.
+    /// The agent could not run the check. The server is not at fault.
     #[error("{0}")]
     Unable(String),
 }
@@ -151,7 +150,7 @@ fn after(partial: &[u8]) -> String {
     }
 }
 
-/// The step that a transaction has come to, for whoever loses patience with it.
+/// Records the current step of a check, so that a timeout error can name it.
 #[derive(Default)]
 pub(crate) struct Progress(Mutex<Option<Step>>);
 

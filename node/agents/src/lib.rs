@@ -1,39 +1,44 @@
-//! Application Stability Agents: one real transaction with a service tells whether it works.
+//! Application Stability Agents: health checks that run one real transaction against a service.
 //!
-//! [`check`] carries out the transaction of an [`Agent`] with a [`Target`]; [`program::run`] has any other program do it, as the
-//! original did: `<program> <ip> <port> <socktype>`. [`command_line`] is what the programs `smtpAgent` and so on consist of.
+//! [`check`] runs a built-in [`Agent`] against a [`Target`]. [`program::run`] runs an external
+//! agent with the original product's calling convention, `<program> <ip> <port> <socktype>`.
+//! [`command_line`] implements the programs `smtpAgent`, `popAgent` and so on.
 //!
-//! A transaction goes as far as a server answers anybody: greeting, capabilities, goodbye. It logs
-//! in only with a [`Login`], writes nothing, and takes leave as the protocol wants it. Everything a
-//! server sends is bounded ([`LINE_BYTES_MAX`], [`LINES_MAX`], [`BYTES_MAX`]) and escaped where it
-//! is quoted.
+//! A check does only what an anonymous client may do: it reads the greeting, asks for capabilities,
+//! and ends the session as the protocol requires. It logs in only if given a [`Login`], and never
+//! changes data. Server responses are limited in size ([`LINE_BYTES_MAX`], [`LINES_MAX`],
+//! [`BYTES_MAX`]) and are escaped in error messages.
 //!
-//! Knows nothing of the workspace's other crates: no configuration, no state, no cluster. `protocol/` says what is said and what is right,
-//! `connection.rs` has the bytes, `tls.rs` the sessions, and no other file opens a socket but `protocol/dns.rs` for UDP.
+//! This crate depends on no other crate of the workspace. `protocol/` defines the requests and the
+//! valid responses, `connection.rs` does the IO, and `tls.rs` sets up TLS. The only other file that
+//! opens a socket is `protocol/dns.rs`, for UDP.
 //!
 //! # Certificates
 //!
-//! Unless [`Options::verify`] asks for it, certificates are not checked: an agent says whether the
-//! service works, and a certificate that has run out, or names the virtual address and not the
-//! server, would take all servers out of rotation at once, which helps no client. TLS 1.2 and 1.3
-//! are spoken, with keys and signatures of every kind. A server has failed that has only older
-//! versions, or with TLS 1.2 only key exchanges by RSA or DHE, or ciphers in CBC mode: rustls
-//! speaks none of these.
+//! Certificates are verified only if [`Options::verify`] is set. Otherwise a certificate that has
+//! expired, or that names the VIP rather than the server, would take all servers out of rotation at
+//! once.
 //!
-//! # Foreign code
+//! The agents support TLS 1.2 and 1.3 with any key and signature type. A check fails if the server
+//! offers only what rustls does not implement: older TLS versions, RSA or DHE key exchange, or CBC
+//! ciphers.
 //!
-//! | crate | licence | why |
-//! |---|---|---|
-//! | `tokio-rustls` 0.26 with `rustls` 0.23, provider `ring` | MIT or Apache-2.0 (`ring`: Apache-2.0 and ISC) | TLS nobody should write; `ring` builds in a fraction of the time of aws-lc |
-//! | `rustls-native-certs` 0.8 | Apache-2.0, ISC or MIT | finds the system's roots where OpenSSL would |
-//! | `simple-dns` 0.13 | MIT | one dependency, which the workspace has; `hickory-proto` would bring some thirty for one question |
-//! | `base64` 0.22 | MIT or Apache-2.0 | logins of HTTP and SMTP, in the workspace already |
-//! | `getrandom` 0.4 | MIT or Apache-2.0 | the id of a DNS query, in the workspace already |
-//! | `nix` 0.31 | MIT | finds users by name wherever the system has them, in the workspace already |
+//! # Dependencies
 //!
-//! LDAP is spoken by hand: three requests of constant form, and of the answers the result. `ldap3_proto` is under the MPL.
+//! - `tokio-rustls` and `rustls` (MIT or Apache-2.0) provide TLS. Their `ring` backend (Apache-2.0
+//!   and ISC) builds much faster than aws-lc.
+//! - `rustls-native-certs` (Apache-2.0, ISC or MIT) finds the system's root certificates where
+//!   OpenSSL would.
+//! - `simple-dns` (MIT) has one dependency, whereas `hickory-proto` would add about thirty.
+//! - `base64` (MIT or Apache-2.0) encodes HTTP and SMTP credentials.
+//! - `getrandom` (MIT or Apache-2.0) generates DNS query IDs.
+//! - `nix` (MIT) looks up users through the system's name service.
+//!
+//! The LDAP client is hand-written, because it needs only a few fixed requests and their result
+//! codes, and `ldap3_proto` is licensed under the MPL.
 
-// Whoever reads it may have stopped: in the daemon only `node/src/telemetry.rs` writes to stderr, and it never waits.
+// A write to stderr can block. In the daemon only `node/src/telemetry.rs` writes there, and it
+// never makes the caller wait.
 #![warn(clippy::print_stderr, clippy::print_stdout)]
 
 mod agent;
@@ -57,29 +62,29 @@ pub use options::{BadOption, Options, Statuses, Tls};
 
 use failure::Progress;
 
-/// How long the answer to a goodbye is waited for. It decides nothing; without it the server would be told that its last words
-/// arrived nowhere, and would log that.
+/// How long to wait for the reply to the quit command. The reply does not affect the result, but
+/// servers log an error if the client closes before they send it.
 const GOODBYE: Duration = Duration::from_secs(1);
 
-/// Carries out the transaction of `agent` with `target`.
+/// Runs the health check `agent` against `target`.
 ///
-/// Has no time limit: the caller bounds it, or takes [`check_within`], which a server that does not answer the goodbye cannot
-/// fail. Dropping the future closes the socket.
+/// The check has no time limit, and dropping the future closes the socket. Prefer [`check_within`]
+/// to an external timeout, which could fail a healthy server that ignores the quit command.
 ///
 /// # Errors
 ///
-/// Says at which step the service did something else than expected, and what.
+/// Returns the step that failed and the server's response.
 pub async fn check(agent: Agent, target: &Target, options: &Options) -> Result<(), Failure> {
     let progress = Progress::default();
     let finished = protocol::converse(agent, target, options, &progress).await;
     finished.part(GOODBYE).await
 }
 
-/// As [`check`]; after `limit` it has failed at the step it had come to, which a caller's own limit could not name.
+/// Like [`check`], but fails after `limit` with an error that names the current step.
 ///
 /// # Errors
 ///
-/// As [`check`], and [`Seen::Nothing`] after `limit`.
+/// Returns the errors of [`check`], or [`Seen::Nothing`] on timeout.
 pub async fn check_within(
     agent: Agent,
     target: &Target,
@@ -102,7 +107,7 @@ pub async fn check_within(
 mod tests {
     use super::*;
 
-    /// Many checks run as tasks of a runtime with several threads.
+    /// Checks run as tasks on a multi-threaded runtime, so their futures must be `Send`.
     #[test]
     fn a_check_may_wander_between_threads() {
         fn wanders<F: Future + Send>(_: F) {}

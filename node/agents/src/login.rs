@@ -1,4 +1,4 @@
-//! Who an agent logs in as.
+//! Credentials for health checks that log in.
 
 use std::fmt;
 use std::fs::File;
@@ -9,29 +9,28 @@ use std::path::Path;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
-/// A name or a password that is longer is a mistake.
+/// The maximum length of a user name or password.
 const BYTES_MAX: usize = 255;
 
-/// A name and its password.
+/// A user name and password.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Login {
     name: String,
     password: String,
 }
 
-/// Why a file has no login.
+/// An error from reading a credentials file.
 #[derive(Debug, thiserror::Error)]
 pub enum BadLogin {
-    /// It cannot be read.
     #[error(transparent)]
     Unreadable(#[from] io::Error),
-    /// Its password is no secret.
+    /// The file is accessible to its group or to other users.
     #[error("others than its owner can read or change it: chmod 600")]
     Open,
-    /// It belongs to somebody else.
+    /// The file belongs to another user. Holds the owner's UID and this process's UID.
     #[error("it belongs to user {0}, who could change it: chown it to user {1}")]
     Foreign(u32, u32),
-    /// Something else stands in it.
+    /// The file is not a single `NAME:PASSWORD` line.
     #[error(
         "it is not one line of the form NAME:PASSWORD, each of 1 to {BYTES_MAX} bytes without control characters"
     )]
@@ -39,11 +38,11 @@ pub enum BadLogin {
 }
 
 impl Login {
-    /// Reads a file of one line, `NAME:PASSWORD`, that nobody but this process's user can read.
+    /// Reads a file that contains one line, `NAME:PASSWORD`.
     ///
     /// # Errors
     ///
-    /// Says what is wrong with the file.
+    /// Fails if the file is unreadable or malformed, or is not private to this process's user.
     pub fn read(path: &Path) -> Result<Self, BadLogin> {
         let file = File::open(path)?;
         let about = file.metadata()?;
@@ -72,7 +71,7 @@ impl Login {
         })
     }
 
-    /// One of the two words in quotes, as IMAP wants them (RFC 9051 section 4.3).
+    /// Returns the name and password as IMAP quoted strings (RFC 9051 section 4.3).
     pub(crate) fn quoted(&self) -> [String; 2] {
         let quoted = |word: &str| {
             let escaped = word.replace('\\', "\\\\").replace('"', "\\\"");
@@ -81,23 +80,23 @@ impl Login {
         [quoted(&self.name), quoted(&self.password)]
     }
 
-    /// The two words as they are.
+    /// Returns the name and password, unescaped.
     pub(crate) fn words(&self) -> [&str; 2] {
         [&self.name, &self.password]
     }
 
-    /// As HTTP wants it (RFC 7617).
+    /// Encodes the credentials for HTTP Basic authentication (RFC 7617).
     pub(crate) fn basic(&self) -> String {
         STANDARD.encode(format!("{}:{}", self.name, self.password))
     }
 
-    /// As SASL's PLAIN wants it (RFC 4616).
+    /// Encodes the credentials for SASL PLAIN (RFC 4616).
     pub(crate) fn plain(&self) -> String {
         STANDARD.encode(format!("\0{}\0{}", self.name, self.password))
     }
 }
 
-/// Passwords do not get into logs.
+/// Omits the password to keep it out of logs.
 impl fmt::Debug for Login {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Login").field(&self.name).finish()

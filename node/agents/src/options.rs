@@ -1,4 +1,4 @@
-//! What may be said about a transaction besides whom it is with.
+//! Options of a health check.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -7,24 +7,28 @@ use std::str::FromStr;
 use crate::agent::{Agent, Transport};
 use crate::login::Login;
 
-/// How a transaction is carried out. The default is what the original's programs can be told: nothing.
+/// Options of a health check. The defaults match the original product's agents, which take no
+/// options.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
     /// Whether and when the connection is encrypted.
     pub tls: Tls,
-    /// The name that is asked for by TLS (SNI) and HTTP (`Host`), and that a verified certificate has to bear; without it the address.
+    /// The host name for TLS SNI, the HTTP `Host` header and certificate verification. Defaults to
+    /// the IP address.
     pub server_name: Option<String>,
-    /// The address that `Host` names instead of the target's, where no name is given.
+    /// The address to send in the `Host` header instead of the target's, unless `server_name` is
+    /// set.
     pub known_as: Option<IpAddr>,
-    /// Whether the certificate has to lead to one of the system's roots. Off: see the crate's word on certificates.
+    /// Whether to verify the certificate against the system's roots. The crate documentation
+    /// explains why this is off by default.
     pub verify: bool,
-    /// What is asked for by HTTP: a path that begins with `/`, perhaps with a query.
+    /// The HTTP path to request. Must begin with `/` and may include a query string.
     pub path: String,
-    /// The statuses with which HTTP is healthy.
+    /// The HTTP status codes that indicate a healthy server.
     pub expect: Statuses,
-    /// The name whose address is asked for by DNS.
+    /// The name that the DNS agent looks up.
     pub query: String,
-    /// Who the agent logs in as; `None`: it does not.
+    /// The credentials to log in with, if any.
     pub login: Option<Login>,
 }
 
@@ -37,7 +41,8 @@ impl Default for Options {
             verify: false,
             path: "/".to_owned(),
             expect: Statuses::default(),
-            // A resolver answers for this name by itself (RFC 6761 §6.3): its upstream servers are not what is checked.
+            // Resolvers answer this name locally (RFC 6761 §6.3), so the check does not depend on
+            // their upstream servers.
             query: "localhost".to_owned(),
             login: None,
         }
@@ -45,9 +50,11 @@ impl Default for Options {
 }
 
 impl Options {
-    /// What is fit for `agent` on `port` when nobody said anything: TLS from the first byte on ports of TCP that are assigned to that.
+    /// Returns the default options for `agent` on `port`, with implicit TLS on the TCP ports
+    /// assigned to it.
     ///
-    /// A configuration file of the original has no place for options; without this its `tcp:993 imapAgent` could never be healthy.
+    /// The original configuration format has no agent options, so `tcp:993 imapAgent` could never
+    /// pass without this default.
     #[must_use]
     pub fn usual(agent: Agent, transport: Transport, port: u16) -> Self {
         Self {
@@ -60,18 +67,19 @@ impl Options {
 /// Whether and when a connection is encrypted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default)]
 pub enum Tls {
-    /// Not at all.
+    /// No encryption.
     #[default]
     None,
-    /// From the first byte.
+    /// TLS starts as soon as the connection is open.
     Implicit,
-    /// After the protocol's own request: SMTP STARTTLS, POP3 STLS, IMAP STARTTLS, FTP AUTH TLS, NNTP STARTTLS, LDAP StartTLS.
+    /// TLS starts after the protocol's upgrade command: STARTTLS (SMTP, IMAP, NNTP, LDAP), STLS
+    /// (POP3) or AUTH TLS (FTP).
     StartTls,
 }
 
 impl Tls {
-    /// [`Tls::Implicit`] on the port of TCP that is assigned to `agent` for it (IANA: smtps, pop3s, imaps, ftps, nntps, https, ldaps,
-    /// domain-s), else none.
+    /// Returns [`Tls::Implicit`] if `port` is the TCP port that IANA assigns to the protocol over
+    /// TLS, such as 443 or 993, and [`Tls::None`] otherwise.
     #[must_use]
     pub fn usual(agent: Agent, transport: Transport, port: u16) -> Self {
         if transport == Transport::Udp {
@@ -91,18 +99,17 @@ impl Tls {
     }
 }
 
-/// Statuses of HTTP: classes and single ones, as in `2xx,3xx,401`.
+/// A set of HTTP status codes and classes, such as `2xx,3xx,401`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Statuses(Vec<Range>);
 
-/// First and last status.
+/// An inclusive range of status codes.
 type Range = (u16, u16);
 
-/// More than anybody needs; a message that lists them all is still one line.
+/// Limits the list so that an error message that quotes it fits on one line.
 const STATUSES_MAX: usize = 16;
 
 impl Statuses {
-    /// Whether a status is one of them.
     #[must_use]
     pub fn contain(&self, status: u16) -> bool {
         self.0
@@ -112,7 +119,7 @@ impl Statuses {
 }
 
 impl Default for Statuses {
-    /// `2xx,3xx`, as HAProxy has it.
+    /// Returns `2xx,3xx`, which is also HAProxy's default.
     fn default() -> Self {
         Self(vec![(200, 299), (300, 399)])
     }
@@ -162,26 +169,21 @@ fn range(text: &str) -> Option<Range> {
     }
 }
 
-/// An option that means nothing.
+/// An invalid option value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadOption {
-    /// Not a status.
     #[error(
         "{0:?} is not an HTTP status: write three digits as in 204, or a class as in 2xx, with commas between them"
     )]
     Status(String),
-    /// Too many.
     #[error("more than {STATUSES_MAX} statuses: write classes as in 2xx")]
     Statuses,
-    /// Not a path.
     #[error(
         "{0:?} is not a path: it must begin with / and have only printable ASCII without blanks; write others as in %20"
     )]
     Path(String),
-    /// Not a name that TLS could ask for.
     #[error("{0:?} is not a host name")]
     ServerName(String),
-    /// Not a name of DNS.
     #[error(
         "{0:?} is not a DNS name: write labels of 1 to 63 bytes with dots between them, at most 253 bytes"
     )]

@@ -1,7 +1,7 @@
-//! Any other program as an agent: `<program> <ip> <port> <socktype>`.
+//! Runs an external program as an agent: `<program> <ip> <port> <socktype>`.
 //!
-//! Invariant: nothing of its process group outlives the call, however that ends. A program that is meant to leave something
-//! running gives it a session of its own (`setsid`).
+//! Invariant: the program's whole process group is killed when the call ends, for whatever reason.
+//! To leave a process running, the program must start it in a new session (`setsid`).
 
 mod owners;
 mod rights;
@@ -28,21 +28,22 @@ pub use rights::{Rights, scripts_have_units};
 use crate::agent::Target;
 use crate::text::quoted;
 
-/// How long a program that was killed may take to be gone. One that waits in the kernel, for a disk or a file server, may take
-/// for ever; nobody waits with it, and it is reaped whenever it ends.
+/// How long to wait for a killed program to exit. A process blocked on a disk or file server may
+/// never exit, so after this time it is reaped in the background.
 const REAP_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// What a program may use.
+/// Resource limits for an external program.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// How long it may run.
+    /// The maximum run time.
     pub time: Duration,
-    /// How much of its output is kept: the first bytes. The rest is read and thrown away, so that it never waits for a reader.
+    /// The number of output bytes to keep. Further output is read and discarded, so the program
+    /// never blocks on a full pipe.
     pub output_bytes: usize,
 }
 
 impl Limits {
-    /// Of a program that may run for `time`: 4 KiB of output, enough for a reason.
+    /// Returns limits with the given run time and 4 KiB of output, enough for an error message.
     #[must_use]
     pub fn within(time: Duration) -> Self {
         Self {
@@ -52,43 +53,30 @@ impl Limits {
     }
 }
 
-/// What a program wrote to its standard output and standard error, in the order in which it did.
+/// A program's standard output and standard error, interleaved as written.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Output {
-    /// The first of it.
+    /// The start of the output.
     pub bytes: Vec<u8>,
-    /// Bytes that were thrown away.
+    /// The number of bytes discarded.
     pub dropped: u64,
 }
 
-/// How a program ended. Displayed it is one line.
+/// The result of running a program. Displays as one line.
 #[derive(Debug)]
 pub enum Ended {
-    /// By itself; 0 means healthy.
-    Exited {
-        /// Its exit status.
-        code: i32,
-        /// What it said.
-        output: Output,
-    },
-    /// By a signal that was none of ours.
-    Signalled {
-        /// The signal's number.
-        signal: i32,
-        /// What it had said.
-        output: Output,
-    },
-    /// By us, at the time limit.
-    TimedOut {
-        /// What it had said.
-        output: Output,
-    },
-    /// It never ran, or could not be watched.
+    /// The program exited. Status 0 means that the service is healthy.
+    Exited { code: i32, output: Output },
+    /// The program was killed by a signal that this process did not send.
+    Signalled { signal: i32, output: Output },
+    /// The program was killed at the time limit.
+    TimedOut { output: Output },
+    /// The program could not be started or monitored.
     NotStarted(io::Error),
 }
 
 impl Ended {
-    /// Whether the program says that the service is healthy.
+    /// Returns true if the program exited with status 0.
     #[must_use]
     pub fn is_healthy(&self) -> bool {
         matches!(self, Self::Exited { code: 0, .. })
@@ -119,14 +107,16 @@ impl fmt::Display for Ended {
     }
 }
 
-/// Runs `program <ip> <port> <socktype>` in a process group of its own, killed whole (SIGKILL) when the program has ended, at the
-/// time limit, or when the future is dropped. One that cannot die is given up a second later.
+/// Runs `program <ip> <port> <socktype>` in a new process group.
 ///
-/// `program` is an absolute path. It does not run if anybody but root, or this process's own user,
-/// could put another one there.
+/// The whole group gets SIGKILL when the program exits, the time limit passes, or the future is
+/// dropped. A program that has not exited one second later is abandoned.
 ///
-/// Standard input is empty, the working directory is `/`, and of the environment there is `PATH` only. Needs a runtime of tokio
-/// with IO and time enabled, and pidfds (Linux 5.3).
+/// `program` must be an absolute path. It is not run if a user other than root or this process's
+/// user could replace it.
+///
+/// Standard input is empty, the working directory is `/`, and the environment contains only `PATH`.
+/// Requires pidfds (Linux 5.3) and a tokio runtime with IO and time enabled.
 pub async fn run(program: &Path, rights: &Rights, target: &Target, limits: &Limits) -> Ended {
     let arguments = vec![
         target.address.to_string(),
@@ -145,16 +135,15 @@ pub async fn run(program: &Path, rights: &Rights, target: &Target, limits: &Limi
     .await
 }
 
-/// What a program is given.
+/// The arguments and input for a program.
 #[derive(Clone, Debug)]
 pub struct Call {
-    /// Its arguments.
     pub arguments: Vec<String>,
-    /// Its standard input: at most 4096 bytes, which every pipe holds (pipe(7)).
+    /// The standard input. Must not exceed 4096 bytes, the minimum capacity of a pipe (pipe(7)).
     pub input: String,
 }
 
-/// As [`run`], with any arguments and input.
+/// Like [`run`], but with arbitrary arguments and input.
 pub async fn run_with(program: &Path, rights: &Rights, call: Call, limits: &Limits) -> Ended {
     match Running::start(program, rights, call, limits.time).await {
         Ok(mut running) => running.attend(limits).await,
@@ -164,14 +153,15 @@ pub async fn run_with(program: &Path, rights: &Rights, call: Call, limits: &Limi
 
 struct Running {
     group: Group,
-    /// Readable when the program has ended. It is not reaped by that, so its number is still its own.
+    /// A pidfd that becomes readable when the program exits. Polling it does not reap the process,
+    /// so the PID cannot be reused yet.
     ended: AsyncFd<OwnedFd>,
     said: pipe::Receiver,
 }
 
 impl Running {
-    /// Starts it by a thread of its own: what that gives up, the program never has. And it may take
-    /// long to find the program and its user, where a file server or a directory service has them.
+    /// Starts the program from a new thread. The thread can drop privileges before the program
+    /// inherits them, and can block on a file server or directory service.
     async fn start(
         program: &Path,
         rights: &Rights,
@@ -185,7 +175,7 @@ impl Running {
         starter.spawn(move || {
             let _entered = runtime.enter();
             let command = owners::check(&program).and_then(|()| rights.command(&program, time));
-            // Where nobody waits any more, it ends with this.
+            // If the caller has gone, the send fails and dropping the value kills the program.
             let _ = tell.send(command.and_then(|command| Self::begin(command, &call)));
         })?;
         started.await.map_err(io::Error::other)?
@@ -268,7 +258,8 @@ fn outcome(status: ExitStatus, output: Output) -> Ended {
 
 enum Never {}
 
-/// Takes what the program says, for as long as it runs: the end of its output is not the end of it.
+/// Collects the program's output. Never returns, because a program can close its output and keep
+/// running.
 async fn listen(said: &mut pipe::Receiver, output: &mut Output, bytes_max: usize) -> Never {
     let mut chunk = [0; 4096];
     loop {
@@ -279,7 +270,8 @@ async fn listen(said: &mut pipe::Receiver, output: &mut Output, bytes_max: usize
     }
 }
 
-/// Takes what is left in the pipe. Whoever else holds its other end may go on writing, but is not listened to for longer than that.
+/// Reads what is left in the pipe, without waiting for other processes that still hold the write
+/// end.
 fn drain(said: &pipe::Receiver, output: &mut Output, bytes_max: usize) {
     let mut chunk = [0; 4096];
     while output.bytes.len() < bytes_max {
@@ -299,11 +291,12 @@ impl Output {
     }
 }
 
-/// A program and whatever it has started. The leader is not reaped before the group is killed, so no other group can have its number.
+/// A program's process group. The group is killed before its leader is reaped, so the group ID
+/// cannot have been reused.
 struct Group(Child);
 
 impl Group {
-    /// None once the leader is reaped.
+    /// Returns the leader's PID, or `None` once it has been reaped.
     fn pid(&self) -> Option<Pid> {
         let id = i32::try_from(self.0.id()?).ok()?;
         Pid::from_raw(id)
@@ -311,7 +304,8 @@ impl Group {
 
     fn kill(&self) {
         if let Some(pid) = self.pid() {
-            // Refused only where somebody in it has become another user; then nobody could do anything about it.
+            // This fails only if the processes have exited or changed user, and neither case has a
+            // remedy.
             let _ended_already = kill_process_group(pid, Signal::KILL);
         }
     }

@@ -1,16 +1,17 @@
-//! What a server said, fit for one line of a message or a log.
+//! Sanitizes text from a server for use in one-line errors and logs.
 
-/// A reason fits here; what a hostile server adds does not.
+/// Long enough for an error message, and short enough that a hostile server cannot flood the log.
 const QUOTE_BYTES_MAX: usize = 200;
 
-/// Printable ASCII: everything else is escaped, and what is longer than 200 bytes is cut.
+/// Quotes `bytes`, truncated to 200 bytes, and escapes everything except printable ASCII.
 pub(crate) fn quoted(bytes: &[u8]) -> String {
     let head = &bytes[..bytes.len().min(QUOTE_BYTES_MAX)];
     let dots = if head.len() < bytes.len() { "..." } else { "" };
     format!("\"{}{dots}\"", head.escape_ascii())
 }
 
-/// The same for a sentence of a library, which may quote what came over the network in its turn.
+/// Truncates a library's error message and replaces unprintable characters, since the message may
+/// contain data from the network.
 pub(crate) fn plain(sentence: &str) -> String {
     let mut plain: String = sentence
         .chars()

@@ -1,6 +1,7 @@
-//! TLS sessions: with the system's roots, or with whatever certificate the server has.
+//! TLS client sessions, with or without certificate verification.
 //!
-//! None is resumed: each check is to see the whole handshake, and servers of one name are not one server.
+//! Sessions are never resumed. Each check should test the full handshake, and several servers may
+//! share one name.
 
 use std::sync::{Arc, OnceLock};
 
@@ -21,12 +22,12 @@ use crate::failure::Seen;
 use crate::options::{BadOption, Options};
 use crate::text::plain;
 
-/// The name in the form that TLS takes.
+/// Validates and parses a TLS server name.
 pub(crate) fn server_name(name: &str) -> Result<ServerName<'static>, BadOption> {
     ServerName::try_from(name.to_owned()).map_err(|_| BadOption::ServerName(name.to_owned()))
 }
 
-/// Shakes hands as a client.
+/// Performs the client side of the TLS handshake.
 pub(crate) async fn client(
     stream: Box<dyn Stream>,
     target: &Target,
@@ -45,20 +46,22 @@ pub(crate) async fn client(
     let shaken = TlsConnector::from(config).connect(name, stream).await;
     match shaken {
         Ok(session) => Ok(Box::new(session)),
-        // What rustls has to say comes inside of an error of the system; the others are the connection's.
+        // TLS errors arrive wrapped in an `io::Error`. An error without an inner one comes from the
+        // socket.
         Err(error) if error.get_ref().is_some() => Err(Seen::Tls(plain(&error.to_string()))),
         Err(error) => Err(Seen::Io(error)),
     }
 }
 
-/// Made once: reading the system's roots takes milliseconds, and checks come by the hundred a second.
+/// Returns the configuration that verifies certificates. It is cached because loading the system's
+/// roots takes milliseconds, and hundreds of checks may run per second.
 fn verifying() -> Result<Arc<ClientConfig>, String> {
     static CONFIG: OnceLock<Result<Arc<ClientConfig>, String>> = OnceLock::new();
     CONFIG
         .get_or_init(|| {
             let found = rustls_native_certs::load_native_certs();
             let mut roots = RootCertStore::empty();
-            // One damaged root among the system's is none of ours; what it signed will not verify.
+            // Skip unparsable roots. Certificates that depend on them will fail verification.
             let (usable, _damaged) = roots.add_parsable_certificates(found.certs);
             if usable == 0 {
                 let why = found.errors.first().map_or_else(String::new, |error| format!(" ({error})"));
@@ -93,8 +96,8 @@ fn trusting() -> Result<Arc<ClientConfig>, Error> {
         .clone()
 }
 
-/// Takes every certificate and does not even look at its signature: a check of the service must not depend on how old, how
-/// oddly encoded or whose it is.
+/// Accepts any certificate and any signature, so that a check does not depend on the certificate's
+/// age, encoding or owner.
 #[derive(Debug)]
 struct Anybody;
 
@@ -128,7 +131,7 @@ impl ServerCertVerifier for Anybody {
         Ok(HandshakeSignatureValid::assertion())
     }
 
-    /// All: nothing is verified, and a server with another kind of key would not even answer.
+    /// Offers every scheme, because a server aborts the handshake if none matches its key.
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         vec![
             SignatureScheme::ECDSA_NISTP256_SHA256,

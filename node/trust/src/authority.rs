@@ -1,4 +1,4 @@
-//! The authority of a cluster.
+//! The cluster's certificate authority (CA).
 
 use std::path::Path;
 use std::sync::Arc;
@@ -17,25 +17,25 @@ use crate::file::{self, Issued, KeyError};
 use crate::identity::{Identity, Role};
 use crate::verifier::Verifier;
 
-/// An authority is replaced, not renewed: nobody should have to for as long as the hosts live.
+/// The CA cannot be renewed, only replaced, so its lifetime should exceed that of the hosts.
 const VALID: Duration = Duration::from_hours(20 * 365 * 24);
 
-/// What every ATM is called, besides its own name.
+/// The DNS name in every ATM's certificate.
 const ATM: &str = "atm";
 
-/// Clocks of hosts may differ by this when a certificate is new.
+/// New certificates are backdated by this much to tolerate clock skew.
 const EARLIER: Duration = Duration::from_hours(24);
 
-/// The authority of a cluster: who has it can issue every certificate.
+/// The cluster's certificate authority, which can issue a certificate for any role.
 pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
-    /// Its certificate, and those of others that are believed as well.
+    /// The CA's own certificate, followed by those of any other trusted CAs, as PEM.
     certificates: String,
     key: String,
 }
 
 impl Authority {
-    /// A new one, valid for 20 years.
+    /// Creates a CA that is valid for 20 years.
     pub fn create() -> Result<Self, KeyError> {
         let key = KeyPair::generate()?;
         let mut params = params("authority of a cluster of ATMs", VALID);
@@ -50,12 +50,13 @@ impl Authority {
         })
     }
 
-    /// The one in a file that only its owner can read.
+    /// Loads a CA from a file. Fails if the file is accessible to other users.
     pub fn read(path: &Path) -> Result<Self, KeyError> {
         Self::of_pem(&file::read(path)?)
     }
 
-    /// The one in a text: certificates, the first of which is its own, and its private key.
+    /// Parses a CA from PEM text that holds its private key and certificates. The CA's own
+    /// certificate must come first.
     pub(crate) fn of_pem(text: &str) -> Result<Self, KeyError> {
         let certificates = CertificateDer::pem_slice_iter(text.as_bytes());
         let certificates = certificates.collect::<Result<Vec<_>, _>>()?;
@@ -73,26 +74,26 @@ impl Authority {
         })
     }
 
-    /// Makes its file. One that exists is not changed.
+    /// Writes the CA to a new file. Fails if the file exists.
     pub fn write(&self, path: &Path) -> Result<(), KeyError> {
         file::write(path, &format!("{}{}", self.certificates, self.key))
     }
 
-    /// From now on `other` is believed as well.
+    /// Adds `other` to the CAs trusted by certificates issued from now on.
     #[must_use]
     pub fn and_believes(mut self, other: &Self) -> Self {
         self.certificates.push_str(&other.certificates);
         self
     }
 
-    /// A certificate for `identity` with a new private key and the certificates of the authority, as
-    /// PEM text.
+    /// Issues a certificate for `identity`. Returns PEM text with the certificate, its new private
+    /// key and the CA certificates.
     pub fn issue(&self, identity: &Identity, valid: Duration) -> Result<String, KeyError> {
         let key = KeyPair::generate()?;
         let mut params = params(identity.name(), valid);
         params.subject_alt_names = vec![SanType::URI(identity.uri().try_into()?)];
         if identity.role == Role::Peer {
-            // Libraries of TLS want a name of whom they call.
+            // TLS libraries require a server certificate to have a DNS name.
             params
                 .subject_alt_names
                 .push(SanType::DnsName(ATM.try_into()?));
@@ -108,7 +109,7 @@ impl Authority {
             .concat())
     }
 
-    /// Makes the file of somebody's certificate. One that exists is not changed.
+    /// Issues a certificate and writes it to a new file. Fails if the file exists.
     pub fn issue_to(
         &self,
         path: &Path,
@@ -122,8 +123,8 @@ impl Authority {
     /// which stays valid until it expires or is revoked.
     ///
     /// # Errors
-    /// The key is not from an authority that this one accepts: anybody can make a certificate that
-    /// says `admin`. The file stays as it is.
+    /// Fails without changing the file unless a trusted CA issued the old certificate. Otherwise a
+    /// self-signed certificate could be renewed into a real `admin` one.
     pub fn renew(&self, path: &Path, valid: Duration) -> Result<Issued, KeyError> {
         let certificate = CertificateDer::from_pem_slice(file::read_any(path)?.as_bytes())?;
         let old = Issued::of(&certificate)?;
@@ -154,7 +155,7 @@ fn params(name: &str, valid: Duration) -> CertificateParams {
     params
 }
 
-/// The private key in a text, as PEM.
+/// Extracts the private key from PEM text.
 fn private_key(text: &str) -> Result<String, KeyError> {
     let key = blocks(text, "PRIVATE KEY");
     if key.is_empty() {
@@ -163,7 +164,7 @@ fn private_key(text: &str) -> Result<String, KeyError> {
     Ok(key)
 }
 
-/// The PEM blocks with this label.
+/// Extracts the PEM blocks that have the given label.
 fn blocks(text: &str, label: &str) -> String {
     let (begin, end) = (
         format!("-----BEGIN {label}-----"),

@@ -1,4 +1,4 @@
-//! A key in the form that browsers import.
+//! Exports keys in the format that browsers import.
 
 use std::path::Path;
 
@@ -8,8 +8,8 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use crate::file::{self, Issued, KeyError};
 
-/// Writes a key of [`Authority::issue`](crate::Authority::issue) to a new PKCS #12 file (RFC 7292)
-/// that only its owner can read. Returns what its certificate says.
+/// Writes a key from [`Authority::issue`](crate::Authority::issue) to a new PKCS #12 file (RFC
+/// 7292) with mode 0600. Returns the details of its certificate.
 pub fn write_p12(path: &Path, pem: &str, password: &str) -> Result<Issued, KeyError> {
     let certificate = CertificateDer::from_pem_slice(pem.as_bytes())?;
     let key = PrivateKey::from_der(PrivateKeyDer::from_pem_slice(pem.as_bytes())?.secret_der())?;

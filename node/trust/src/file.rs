@@ -1,4 +1,4 @@
-//! Files with keys: PEM text that nobody else may read.
+//! Reads and writes PEM key files, and parses the certificates in them.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -15,57 +15,53 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::identity::{BadIdentity, Identity, SCHEME};
 
-/// More than any chain of certificates has.
+/// The read limit for a key file, far above the size of any real certificate chain.
 const BYTES_MAX: u64 = 256 * 1024;
 
-/// Operators are warned this long before a key expires, or for the last third of a shorter life.
+/// Warnings start this long before a key expires, or in the last third of its lifetime if that is
+/// shorter.
 const WARNING: Duration = Duration::from_hours(30 * 24);
 
-/// Why keys cannot be used.
+/// An error from loading, creating or using keys.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyError {
-    /// The file itself.
+    /// The file could not be read or written.
     #[error("{}: {source}", path.display())]
-    File {
-        /// The file.
-        path: PathBuf,
-        /// What the system says.
-        source: io::Error,
-    },
-    /// Others can read it.
+    File { path: PathBuf, source: io::Error },
+    /// The file is accessible to its group or to other users.
     #[error("others can read {file}: chmod 600 {file}", file = .0.display())]
     Open(PathBuf),
-    /// It has no such part.
+    /// The file lacks the named item.
     #[error("it has no {0}")]
     Lacks(&'static str),
-    /// Not what it should be.
+    /// The file is not valid PEM.
     #[error("it has no certificate or no unencrypted private key as PEM text")]
     Pem(#[from] pki_types::pem::Error),
-    /// A certificate that makes no sense.
+    /// A certificate could not be parsed.
     #[error("a certificate in it cannot be read: {0}")]
     Certificate(String),
-    /// It does not say whose it is.
+    /// The certificate does not contain a valid identity.
     #[error("its certificate is not one of a cluster: {0}")]
     Identity(#[from] BadIdentity),
-    /// Keys that cannot be made or do not fit together.
+    /// Generating a key or signing a certificate failed.
     #[error("{0}")]
     Issue(#[from] rcgen::Error),
-    /// The same, for a browser.
+    /// Encoding the PKCS #12 file failed.
     #[error("{0}")]
     Browser(#[from] p12_keystore::error::Error),
-    /// The same, for TLS.
+    /// The TLS library rejected the keys.
     #[error("{0}")]
     Tls(#[from] rustls::Error),
-    /// No other host would accept it.
+    /// The certificate would fail verification on other hosts.
     #[error("others would refuse its certificate: {0}")]
     Useless(#[source] rustls::Error),
-    /// It does what an authority does, and is none; or the other way round.
+    /// The key is of the wrong kind, such as a CA where a host's certificate is needed.
     #[error("{0}")]
     Kind(&'static str),
 }
 
 impl KeyError {
-    /// The error with the name of the file that it is about.
+    /// Formats the error so that it names the file `path`.
     #[must_use]
     pub fn in_file(&self, path: &Path) -> String {
         if matches!(self, Self::File { .. } | Self::Open(_)) {
@@ -76,7 +72,7 @@ impl KeyError {
     }
 }
 
-/// Reads a file that only its owner can read.
+/// Reads a private file. Fails if the file is accessible to other users.
 pub(crate) fn read(path: &Path) -> Result<String, KeyError> {
     let about = path.metadata().map_err(|source| KeyError::File {
         path: path.to_owned(),
@@ -88,7 +84,7 @@ pub(crate) fn read(path: &Path) -> Result<String, KeyError> {
     read_any(path)
 }
 
-/// Reads a file that may be for everybody.
+/// Reads a file without checking its permissions.
 pub(crate) fn read_any(path: &Path) -> Result<String, KeyError> {
     let failed = |source| KeyError::File {
         path: path.to_owned(),
@@ -101,13 +97,13 @@ pub(crate) fn read_any(path: &Path) -> Result<String, KeyError> {
     Ok(text)
 }
 
-/// Makes a file that only its owner can read. One that exists is not changed.
+/// Creates a file with mode 0600. Fails if the file exists.
 pub(crate) fn write(path: &Path, text: &(impl AsRef<[u8]> + ?Sized)) -> Result<(), KeyError> {
     let mut options = OpenOptions::new();
     options.write(true).create_new(true).mode(0o600);
     let written = options.open(path).and_then(|mut file| {
         let written = file.write_all(text.as_ref());
-        // Half a key would stand in the way of the next attempt.
+        // Remove a partly written file, which would make the next attempt fail.
         let written = written.and_then(|()| file.sync_all());
         written.inspect_err(|_| drop(fs::remove_file(path)))
     });
@@ -117,7 +113,7 @@ pub(crate) fn write(path: &Path, text: &(impl AsRef<[u8]> + ?Sized)) -> Result<(
     })
 }
 
-/// Replaces a file that only its owner can read. A reader finds the old text or the new one.
+/// Atomically replaces a file with one of mode 0600 and the same owner.
 pub(crate) fn replace(path: &Path, text: &str) -> Result<(), KeyError> {
     let path = &path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let new = path.with_added_extension(std::process::id().to_string());
@@ -132,8 +128,8 @@ pub(crate) fn replace(path: &Path, text: &str) -> Result<(), KeyError> {
     })
 }
 
-/// Returns a serial number as [`Issued`] has it, from any usual spelling: with colons, leading
-/// zeros or capitals. Returns `None` unless it has 1 to 20 bytes (RFC 5280, section 4.1.2.2).
+/// Normalizes a serial number to the form used in [`Issued`]: lower case, without colons or leading
+/// zeros. Returns `None` unless it has 1 to 20 bytes (RFC 5280, section 4.1.2.2).
 pub fn parse_serial(text: &str) -> Option<String> {
     let digits = text.replace(':', "").to_ascii_lowercase();
     let digits = digits.trim_start_matches('0');
@@ -141,21 +137,19 @@ pub fn parse_serial(text: &str) -> Option<String> {
     (is_hexadecimal && (1..=40).contains(&digits.len())).then(|| digits.to_owned())
 }
 
-/// What a certificate says.
+/// The identity, serial number and validity period of a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Issued {
-    /// Whose it is; `None`: an authority's.
+    /// The certificate's owner, or `None` for a CA certificate.
     pub identity: Option<Identity>,
-    /// Its number, in hexadecimal.
+    /// The serial number in hexadecimal.
     pub serial: String,
-    /// From when on it is valid.
     pub not_before: SystemTime,
-    /// Until when.
     pub not_after: SystemTime,
 }
 
 impl Issued {
-    /// Of every certificate in a file.
+    /// Parses every certificate in a file.
     pub fn all_in(path: &Path) -> Result<Vec<Self>, KeyError> {
         let text = read_any(path)?;
         let certificates = CertificateDer::pem_slice_iter(text.as_bytes());
@@ -169,7 +163,8 @@ impl Issued {
         Ok(issued)
     }
 
-    /// Says why the certificate is not valid at `now`, in words that follow "the key".
+    /// Returns the reason if the certificate is not valid at `now`. The text completes a sentence
+    /// that starts with "the key".
     pub fn invalid_at(&self, now: SystemTime) -> Option<String> {
         let [from, until] = [self.not_before, self.not_after].map(format_rfc3339_seconds);
         if now < self.not_before {
@@ -178,7 +173,7 @@ impl Issued {
         (now > self.not_after).then(|| format!("expired at {until}: run `atmctl pki renew`"))
     }
 
-    /// Like [`invalid_at`](Self::invalid_at), and also warns of an end that is near.
+    /// Like [`invalid_at`](Self::invalid_at), but also warns if the certificate expires soon.
     pub fn warning_at(&self, now: SystemTime) -> Option<String> {
         let life = self.not_after.duration_since(self.not_before);
         let is_near = now + (life.unwrap_or_default() / 3).min(WARNING) > self.not_after;
@@ -187,7 +182,7 @@ impl Issued {
         self.invalid_at(now).or(near)
     }
 
-    /// Of a certificate that nobody has verified yet.
+    /// Parses a certificate without verifying it.
     pub fn of(certificate: &CertificateDer<'_>) -> Result<Self, KeyError> {
         let parsed = X509Certificate::from_der(certificate);
         let (_, parsed) = parsed.map_err(|error| KeyError::Certificate(error.to_string()))?;

@@ -1,26 +1,24 @@
-//! What a certificate says of its owner.
+//! The role and name that a certificate assigns to its owner.
 
 use std::fmt;
 use std::str::FromStr;
 
-/// What the owner of a certificate may do. Each of the last three may do what those before it among
-/// them may.
+/// The permissions of a certificate's owner. `Admin` includes `Operator`, which includes `Viewer`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
     /// Another ATM.
     Peer,
-    /// A server of the cluster.
+    /// A server behind the ATMs.
     Server,
-    /// Reads everything and changes nothing.
+    /// Has read-only access.
     Viewer,
-    /// Gives orders that change who serves.
+    /// May run commands that affect traffic, such as draining a server.
     Operator,
-    /// Changes the configuration and the members.
+    /// May change the configuration and the cluster membership.
     Admin,
 }
 
 impl Role {
-    /// All of them.
     pub const ALL: [Self; 5] = [
         Self::Peer,
         Self::Server,
@@ -30,26 +28,23 @@ impl Role {
     ];
 }
 
-/// The owner of a certificate: there it is the URI `atm://ROLE/NAME`.
+/// The owner of a certificate, encoded in it as the URI `atm://ROLE/NAME`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// What it may do.
     pub role: Role,
-    /// 1 to 253 letters, digits and `.`, `-`, `_`, `:`, `@`; of an ATM or a server, as the
-    /// configuration writes it.
+    /// The name has 1 to 253 letters, digits or `.-_:@`. For an ATM or server it matches the name
+    /// in the configuration.
     name: String,
 }
 
-/// Why something is no [`Identity`].
+/// An error from parsing an [`Identity`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadIdentity {
-    /// Not one of [`Role`].
     #[error("{0:?} is no role: peer, server, viewer, operator or admin")]
     Role(String),
-    /// Too long, or with other characters.
+    /// The name is empty, too long, or contains an invalid character.
     #[error("{0:?} is no name: 1 to 253 letters, digits and .-_:@")]
     Name(String),
-    /// Another kind of URI.
     #[error("{0:?} is not like atm://ROLE/NAME")]
     Uri(String),
 }
@@ -60,7 +55,7 @@ pub(crate) const SCHEME: &str = "atm://";
 const NAME_MAX: usize = 253;
 
 impl Identity {
-    /// `name` in this role.
+    /// Creates an identity. Fails unless `name` has 1 to 253 letters, digits or `.-_:@`.
     pub fn new(role: Role, name: &str) -> Result<Self, BadIdentity> {
         let is_fit = |byte: u8| byte.is_ascii_alphanumeric() || b".-_:@".contains(&byte);
         if name.is_empty() || name.len() > NAME_MAX || !name.bytes().all(is_fit) {
@@ -70,22 +65,21 @@ impl Identity {
         Ok(Self { role, name })
     }
 
-    /// What the owner is called.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Whether the owner has this name. As with host names, case does not matter.
+    /// Compares the owner's name with `name`, ignoring case as for host names.
     pub fn is_named(&self, name: &str) -> bool {
         self.name.eq_ignore_ascii_case(name)
     }
 
-    /// As it stands in a certificate.
+    /// Formats the identity as `atm://ROLE/NAME`.
     pub(crate) fn uri(&self) -> String {
         format!("{SCHEME}{}/{}", self.role, self.name)
     }
 
-    /// The other way round.
+    /// Parses a URI of the form `atm://ROLE/NAME`.
     pub(crate) fn of_uri(uri: &str) -> Result<Self, BadIdentity> {
         let parts = uri
             .strip_prefix(SCHEME)

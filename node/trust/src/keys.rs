@@ -1,4 +1,4 @@
-//! What one process shows to others, and whom it believes.
+//! Mutual TLS between the hosts and clients of a cluster.
 
 use std::fmt;
 use std::io;
@@ -27,21 +27,20 @@ use crate::file::{self, Issued, KeyError};
 use crate::identity::{Identity, Role};
 use crate::verifier::Verifier;
 
-/// A host that has the authority issues itself certificates for this long, and a new one after half
-/// of it.
+/// The lifetime of a certificate that a host issues to itself. The host renews it halfway through.
 const OWN_VALID: Duration = Duration::from_hours(90 * 24);
 
-/// HTTP/2, as RFC 7301 names it.
+/// The ALPN identifier of HTTP/2 (RFC 7301).
 const ALPN: &[u8] = b"h2";
 
-/// What one process shows to others, and whom it believes.
+/// A process's TLS credentials: its certificate, its private key and the CAs that it trusts.
 #[derive(Clone)]
 pub struct Keys {
-    /// What its certificate says.
+    /// The details of this process's certificate.
     pub own: Issued,
-    /// Whether this process has issued it to itself.
+    /// Whether this process issued the certificate itself, and so can renew it.
     renews: bool,
-    /// Its certificate, as DER.
+    /// This process's certificate in DER form.
     pub certificate: Vec<u8>,
     acceptor: TlsAcceptor,
     browsers: TlsAcceptor,
@@ -49,8 +48,8 @@ pub struct Keys {
 }
 
 impl Keys {
-    /// Those in a file that only its owner can read. If that is the cluster's authority, `role` and
-    /// `name` get a new certificate of it.
+    /// Loads keys from a private file. If the file holds the cluster's CA, issues a new certificate
+    /// for `role` and `name`.
     pub fn read(path: &Path, role: Role, name: &str) -> Result<Self, KeyError> {
         let text = file::read(path)?;
         let first = CertificateDer::from_pem_slice(text.as_bytes())?;
@@ -65,8 +64,8 @@ impl Keys {
         })
     }
 
-    /// Those in a text: a certificate, perhaps intermediate ones, its private key, and the certificates
-    /// of authorities.
+    /// Parses PEM text that holds a certificate, any intermediate certificates, the private key and
+    /// the CA certificates.
     pub fn of_pem(text: &str) -> Result<Self, KeyError> {
         let certificates = CertificateDer::pem_slice_iter(text.as_bytes());
         let certificates = certificates.collect::<Result<Vec<_>, _>>()?;
@@ -96,7 +95,7 @@ impl Keys {
                 .with_client_cert_verifier(verifier)
                 .with_single_cert(certificates.clone(), key.clone_key())?;
             server.alpn_protocols = vec![protocol.to_vec()];
-            // Whoever comes again shows the certificate again, so that a revocation counts.
+            // Disable session resumption, so that every connection is checked for revocation.
             server.session_storage = Arc::new(NoServerSessionStorage {});
             server.send_tls13_tickets = 0;
             Ok::<_, Error>(TlsAcceptor::from(Arc::new(server)))
@@ -127,15 +126,17 @@ impl Keys {
         })
     }
 
-    /// Speaks TLS with an ATM at the other end of `stream`, and returns what its certificate says.
+    /// Performs the client handshake with an ATM. Returns the ATM's certificate details and the
+    /// encrypted stream.
     ///
     /// # Errors
-    /// It is no ATM of this cluster, or does not believe that this is one of its hosts.
+    ///
+    /// Fails if the peer is not an ATM of this cluster, or rejects this process's certificate.
     pub async fn connect<S>(&self, stream: S) -> io::Result<(Issued, TlsStream<S>)>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        // An address is not sent, and no name matters.
+        // The verifier ignores the server name, and an IP address is not sent as SNI.
         let nobody = ServerName::from(IpAddr::from([0, 0, 0, 0]));
         let stream = self
             .connector
@@ -145,11 +146,12 @@ impl Keys {
         Ok((certificate(stream.get_ref().1)?, stream))
     }
 
-    /// Speaks TLS with whoever has connected, and returns what their certificate says. The caller
-    /// has to check its dates.
+    /// Performs the server handshake and returns the client's certificate details. The caller must
+    /// check the validity period.
     ///
     /// # Errors
-    /// They have no certificate of this cluster.
+    ///
+    /// Fails if the client has no certificate from this cluster's CA.
     pub async fn accept<S>(&self, stream: S) -> io::Result<(Identity, Issued, server::TlsStream<S>)>
     where
         S: AsyncRead + AsyncWrite + Unpin,
@@ -160,10 +162,12 @@ impl Keys {
         Ok((who, issued, stream))
     }
 
-    /// Speaks TLS with a browser, and returns its certificate if it shows one.
+    /// Performs the server handshake with a browser. Returns the client certificate if it presents
+    /// one.
     ///
     /// # Errors
-    /// Its certificate is not a valid one of this cluster.
+    ///
+    /// Fails if the browser presents a certificate that is not valid for this cluster.
     pub async fn accept_browser<S>(
         &self,
         stream: S,
@@ -175,13 +179,14 @@ impl Keys {
         Ok((certificate(stream.get_ref().1).ok(), stream))
     }
 
-    /// Makes keys whose authority is gone at once, for a host that has none.
+    /// Generates keys from a temporary CA, for a host that has no keys configured.
     pub fn throwaway() -> Result<Self, KeyError> {
         let who = Identity::new(Role::Peer, "atm")?;
         Self::of_pem(&Authority::create()?.issue(&who, 4 * OWN_VALID)?)
     }
 
-    /// Whether this process can renew its certificate, and more than half of the time has gone.
+    /// Returns true if this process can renew its certificate and over half of its lifetime has
+    /// passed.
     pub fn is_due(&self, now: SystemTime) -> bool {
         if !self.renews {
             return false;
@@ -193,13 +198,14 @@ impl Keys {
     }
 }
 
-/// Returns the certificate that the other end has shown.
+/// Returns the details of the peer's certificate.
 fn certificate(connection: &CommonState) -> io::Result<Issued> {
     let shown = connection.peer_certificates().unwrap_or_default().first();
     Issued::of(shown.ok_or(io::ErrorKind::InvalidData)?).map_err(io::Error::other)
 }
 
-/// Puts the commonest failure of a handshake into words that an operator can act on.
+/// Replaces the most common handshake error, a CA mismatch, with a message that an operator can act
+/// on.
 fn explain(error: io::Error) -> io::Error {
     use AlertDescription::{DecryptError, UnknownCA};
     use CertificateError::{BadSignature, UnknownIssuer};
@@ -215,7 +221,7 @@ fn explain(error: io::Error) -> io::Error {
 }
 
 impl fmt::Debug for Keys {
-    /// Without the keys.
+    /// Omits the private key.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Keys")
             .field("own", &self.own)

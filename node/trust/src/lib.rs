@@ -1,9 +1,9 @@
-//! Who everybody is in a cluster with keys.
+//! Certificates and mutual TLS for a cluster.
 //!
-//! `cluster.key` is the authority of a cluster. Each ATM has it, and issues itself a certificate.
-//! Servers and people get one file each, with a certificate, its private key and the authority's
-//! certificate. What a certificate lets its owner do is the [`Role`] in it; names of hosts and
-//! addresses do not matter.
+//! `cluster.key` holds the cluster's certificate authority (CA). Every ATM has a copy and issues
+//! its own certificate. Each server and each user gets one file with a certificate, its private key
+//! and the CA certificate. Permissions depend on the [`Role`] in the certificate, not on host names
+//! or addresses.
 
 mod authority;
 mod browser;

@@ -1,4 +1,4 @@
-//! Who believes whom.
+//! Tests of certificate issuing and mutual TLS.
 
 use std::fs;
 use std::io;
@@ -15,7 +15,7 @@ fn keys(authority: &Authority, role: Role, valid: Duration) -> Keys {
     Keys::of_pem(&authority.issue(&who, valid).unwrap()).unwrap()
 }
 
-/// What the one who is called finds out, after both have said something.
+/// Connects `from` to `to`, exchanges data, and returns the identity that `to` sees.
 async fn call(from: &Keys, to: &Keys) -> io::Result<Identity> {
     let (near, far) = duplex(64 * 1024);
     let calls = async {
@@ -43,7 +43,7 @@ async fn an_atm_knows_its_callers_and_they_know_an_atm() {
     for role in Role::ALL {
         let caller = keys(&authority, role, DAY);
         assert_eq!(call(&caller, &atm).await.unwrap().role, role);
-        // Nobody but an ATM is called.
+        // Only an ATM may act as the TLS server.
         assert_eq!(call(&atm, &caller).await.is_ok(), role == Role::Peer);
     }
     let other = Authority::create().unwrap();
@@ -56,7 +56,7 @@ async fn an_atm_knows_its_callers_and_they_know_an_atm() {
             .is_err()
     );
 
-    // A cluster changes its authority: each accepts the other before it is used.
+    // During CA rotation, hosts trust the new CA before it is used.
     let both = authority.and_believes(&other);
     assert!(
         call(&stranger, &keys(&both, Role::Peer, DAY))
@@ -72,7 +72,7 @@ async fn atms_speak_with_one_another_after_their_certificates_have_expired() {
     let authority = Authority::create().unwrap();
     let atm = keys(&authority, Role::Peer, DAY);
     let late = keys(&authority, Role::Peer, Duration::ZERO);
-    // Dates count in whole seconds.
+    // Validity periods have a resolution of one second.
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert!(call(&late, &atm).await.is_ok());
     assert!(call(&atm, &late).await.is_ok());
@@ -123,7 +123,7 @@ fn files_are_for_their_owner_and_say_what_they_are() {
     let found = Issued::all_in(&path("alice.key")).unwrap();
     let found: Vec<_> = found.into_iter().map(|issued| issued.identity).collect();
     assert_eq!(found, [Some(alice), None]);
-    // An ATM makes its own certificate, and a person shows the one in the file.
+    // An ATM issues its own certificate, while a user presents the one in the file.
     let atm = Keys::read(&path("cluster.key"), Role::Peer, "atm1").unwrap();
     let now = SystemTime::now();
     let due = [now - 2 * DAY, now, now + 46 * DAY].map(|at| atm.is_due(at));

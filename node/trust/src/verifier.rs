@@ -1,4 +1,4 @@
-//! Whether a certificate is one of this cluster.
+//! Verifies that a certificate belongs to this cluster.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -20,8 +20,8 @@ use tracing::warn;
 use crate::file::Issued;
 use crate::identity::{Identity, Role};
 
-/// Believes certificates that the cluster's authority has issued. Of the other end of a connection
-/// that this process makes it wants an ATM's; the name does not matter, as all ATMs are trusted alike.
+/// Accepts certificates issued by the cluster's CA. On outgoing connections the peer must be an
+/// ATM. Its name is not checked, because all ATMs are equally trusted.
 #[derive(Debug)]
 pub(crate) struct Verifier {
     clients: Arc<dyn ClientCertVerifier>,
@@ -44,7 +44,7 @@ impl Verifier {
         })
     }
 
-    /// Verifies a process's own certificate as the other end of each connection will.
+    /// Verifies this process's own certificate in the same way that its peers will.
     pub(crate) fn verify_own(&self, certificate: &CertificateDer<'_>) -> Result<(), Error> {
         let now = UnixTime::now();
         self.verify_client_cert(certificate, &[], now)?;
@@ -56,8 +56,9 @@ impl Verifier {
     }
 }
 
-/// Verifies a certificate of `who`, whatever its dates. A wrong clock must not end consensus, so
-/// for an ATM they are only a warning. Everybody else is refused call by call, and told why.
+/// Runs `verify`, but tolerates a certificate outside its validity period. For an ATM this only
+/// logs a warning, because a wrong clock must not break consensus. Other clients are rejected
+/// later, on each request, with an explanation.
 fn in_time<T>(
     (who, issued): &(Identity, Issued),
     now: UnixTime,
@@ -73,7 +74,8 @@ fn in_time<T>(
         })) => *not_before,
         Ok(_) | Err(_) => return verified,
     };
-    // Then the dates are those of an intermediate authority, and nobody looks at them later.
+    // If the certificate itself is in date, an intermediate CA is not. No later check covers that,
+    // so fail now.
     let at = |time: UnixTime| SystemTime::UNIX_EPOCH + Duration::from_secs(time.as_secs());
     if who.role != Role::Peer && issued.invalid_at(at(now)).is_none() {
         return verified;
@@ -85,7 +87,7 @@ fn in_time<T>(
     Ok(verified)
 }
 
-/// Whose a certificate says that it is. It is not verified yet.
+/// Returns the identity that a certificate claims, without verifying it.
 fn owner(certificate: &CertificateDer<'_>) -> Result<(Identity, Issued), Error> {
     let issued = Issued::of(certificate).map_err(|error| Error::General(error.to_string()))?;
     let identity = issued.identity.clone();

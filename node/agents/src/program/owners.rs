@@ -1,4 +1,4 @@
-//! Who could change the program that a path leads to.
+//! Checks that untrusted users cannot replace an external program.
 
 use std::ffi::OsString;
 use std::io;
@@ -8,15 +8,17 @@ use std::path::{Component, Path, PathBuf};
 use rustix::io::Errno;
 use rustix::process::geteuid;
 
-/// Symbolic links that the kernel follows on one way (`path_resolution(7)`).
+/// The maximum number of symbolic links that the kernel follows in one path (`path_resolution(7)`).
 const LINKS_MAX: usize = 40;
 
-/// Checks that nobody but root and this process's own user can put another program where this
-/// absolute path leads, symbolic links included. So what was checked is also what runs: in between,
-/// only they could have changed it.
+/// Checks that only root and this process's user can change the program at an absolute path,
+/// following symbolic links. No other user can then swap the program between this check and its
+/// execution.
 ///
 /// # Errors
-/// Names the file or folder and the command that mends it, or says that there is no program.
+///
+/// Fails if the program does not exist or the path is unsafe. The error names the unsafe file or
+/// directory and the command that fixes it.
 pub(super) fn check(program: &Path) -> io::Result<()> {
     let me = geteuid().as_raw();
     let mut at = PathBuf::new();
@@ -46,7 +48,8 @@ pub(super) fn check(program: &Path) -> io::Result<()> {
             steps.extend(steps_back(&target));
             continue;
         }
-        // In a sticky folder such as /tmp everybody adds files, and nobody moves those of others.
+        // In a sticky directory such as /tmp, users can add files but cannot replace those of other
+        // users.
         let is_sticky = found.is_dir() && found.mode() & 0o1000 != 0;
         if found.mode() & 0o022 != 0 && !is_sticky {
             let path = at.display();
@@ -58,8 +61,8 @@ pub(super) fn check(program: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The parts of a path, the first one last. That of an absolute path leads to the root, wherever
-/// one is.
+/// Returns the components of a path in reverse order. For an absolute path the last one is `/`, and
+/// pushing it onto a `PathBuf` restarts at the root.
 fn steps_back(path: &Path) -> Vec<OsString> {
     let parts = path.components().rev();
     let parts = parts.filter(|part| *part != Component::CurDir);
@@ -78,7 +81,7 @@ mod tests {
 
     use super::*;
 
-    /// A folder with the program `bin/check`.
+    /// Creates a directory that contains the program `bin/check`.
     fn folder() -> tempfile::TempDir {
         let folder = tempfile::tempdir().unwrap();
         fs::create_dir(folder.path().join("bin")).unwrap();
@@ -111,7 +114,8 @@ mod tests {
             }
             allow(&path, 0o755);
         }
-        // Files that are there are safe from others in a sticky folder. A sticky file is not.
+        // The sticky bit protects the files in a directory, but has no such effect on a regular
+        // file.
         allow(&folder.path().join("bin"), 0o1777);
         check(&program).unwrap();
         allow(&program, 0o1777);
@@ -151,7 +155,7 @@ mod tests {
             assert!(told.ends_with(&format!("chown -h root {}", path.display())));
             chown(&path, Some(0), None).unwrap();
         }
-        // A link of theirs could lead to any program by the next time.
+        // Another user could point their symbolic link at any program before the next run.
         let link = folder.path().join("link");
         symlink(&program, &link).unwrap();
         check(&link).unwrap();

@@ -1,4 +1,4 @@
-//! Whose rights a program gets, and how it comes to them.
+//! Sets the user and privileges of an external program.
 
 use std::env;
 use std::ffi::OsString;
@@ -13,27 +13,28 @@ use rustix::thread::{
 };
 use tokio::process::Command;
 
-/// Where programs are looked for by a program that is started by something without a PATH.
+/// The search path for programs if this process has no `PATH`.
 const PATH_DEFAULT: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// Whose rights a program gets. Only root can give it those of the named user; any other process
-/// gives it those of its own.
+/// The user and privileges that a program runs with. The user name applies only if this process is
+/// root. Otherwise the program runs as this process's user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Rights {
-    /// For a check: this user, its own group and no other, no capabilities, and no way to gain any.
-    /// A check that runs as root keeps the capabilities of this process.
+    /// For health checks: the user and its primary group only, with no capabilities and no way to
+    /// gain any. A check that runs as root keeps this process's capabilities.
     Least(String),
-    /// For a script, which may have services to restart: nothing is taken from this user. Under
-    /// systemd it runs in a unit of its own, so that what this process may not do does not bind it.
+    /// For scripts, which may need to restart services: the user's full privileges. Under systemd
+    /// the script runs in its own unit, outside this process's sandbox.
     Whole(String),
 }
 
 impl Rights {
-    /// The command that runs `program` with these rights for at most `time`. To be started by the
-    /// calling thread, which may lose rights of its own here.
+    /// Builds the command that runs `program` with these privileges for at most `time`. The calling
+    /// thread may lose privileges here, and must be the one that spawns the command.
     ///
     /// # Errors
-    /// This host has no such user.
+    ///
+    /// Fails if the user does not exist on this host.
     pub(super) fn command(&self, program: &Path, time: Duration) -> io::Result<Command> {
         let (Self::Least(name) | Self::Whole(name)) = self;
         let user = match geteuid().is_root() {
@@ -47,20 +48,21 @@ impl Rights {
         }
         let mut command = Command::new(program);
         if let Some(user) = user.filter(|user| !user.uid.is_root()) {
-            // Other groups end with this, too.
+            // Setting the UID also clears the supplementary groups.
             command.uid(user.uid.as_raw()).gid(user.gid.as_raw());
         }
         Ok(command)
     }
 }
 
-/// Whether scripts run in units of their own, and so with more than this process may have.
+/// Returns true if scripts run in their own systemd units, and so may have more privileges than
+/// this process.
 #[must_use]
 pub fn scripts_have_units() -> bool {
     systemd_run().is_some()
 }
 
-/// Where programs are looked for.
+/// Returns the `PATH` for external programs.
 pub(super) fn search_path() -> OsString {
     env::var_os("PATH").unwrap_or_else(|| PATH_DEFAULT.into())
 }
@@ -74,12 +76,13 @@ fn find_user(name: &str) -> io::Result<User> {
     })
 }
 
-/// Gives up what this thread could pass on to a program besides the rights of its user.
+/// Stops programs started by this thread from inheriting or gaining capabilities.
 fn give_up() -> io::Result<()> {
-    // The bounding set stays as it is. Without it, the kernel would not even start a program like
-    // ping, whose file has capabilities.
+    // Leave the bounding set alone. With an empty one, the kernel refuses to run programs that have
+    // file capabilities, such as ping.
     set_no_new_privs(true)?;
-    // With these go the ambient ones, by which a daemon that is not root has its own.
+    // Clearing the inheritable set also clears the ambient set, which gives a non-root daemon its
+    // capabilities.
     let inheritable = CapabilitySet::empty();
     let held = capabilities(None)?;
     set_capabilities(
@@ -92,10 +95,10 @@ fn give_up() -> io::Result<()> {
     Ok(())
 }
 
-/// What starts a unit. None unless systemd obeys this process and has started it itself: elsewhere
-/// no unit binds it, and in a namespace its host is not that of systemd.
+/// Returns the path of `systemd-run` if this process is root and was started by systemd. Otherwise
+/// there is no sandbox to leave, and the process may be in a different namespace from systemd.
 fn systemd_run() -> Option<PathBuf> {
-    // To wait for a unit takes the system bus (systemd-run(1) connects to it with `--wait`).
+    // `systemd-run --wait` needs the system bus.
     let needed = ["/run/systemd/system", "/run/dbus/system_bus_socket"];
     let is_unit = geteuid().is_root()
         && env::var_os("INVOCATION_ID").is_some()
@@ -105,17 +108,17 @@ fn systemd_run() -> Option<PathBuf> {
     found.find(|file| is_unit && file.is_file())
 }
 
-/// Runs `program` as a unit, which ends with everything that is in it, and passes on its output and
-/// exit status.
+/// Builds a command that runs `program` in a transient systemd unit and forwards its output and
+/// exit status. All processes of the unit end with it.
 fn unit(systemd_run: &Path, user: &str, program: &Path, time: Duration) -> Command {
     let mut command = Command::new(systemd_run);
     command
         .args(["--quiet", "--collect", "--wait", "--pipe"])
         .arg(format!("--uid={user}"))
-        // At the same time limit nobody waits any more, and systemd alone can end the unit.
+        // The caller stops waiting at the same time limit, and only systemd can kill the unit.
         .arg(format!("--property=RuntimeMaxSec={}ms", time.as_millis()))
         .arg("--property=KillSignal=SIGKILL")
-        // Else it would not start while the host shuts down.
+        // Allows the unit to start while the host is shutting down.
         .arg("--property=DefaultDependencies=no")
         .arg(program);
     command
@@ -127,7 +130,7 @@ mod tests {
     use super::super::{Limits, Running};
     use super::*;
 
-    /// `echo` stands in for systemd-run, and says what it was given.
+    /// Uses `echo` in place of systemd-run to capture the arguments.
     #[tokio::test]
     async fn a_unit_has_the_user_the_time_limit_and_the_arguments_of_a_script() {
         let time = Duration::from_secs(60);

@@ -1,4 +1,4 @@
-//! DNS: one question (RFC 1035), over UDP, TCP (RFC 7766) or TLS (RFC 7858).
+//! The DNS check: one query (RFC 1035) over UDP, TCP (RFC 7766) or TLS (RFC 7858).
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -17,21 +17,23 @@ const QUERY: Step = Step::new(
     "an answer to the question with NOERROR or NXDOMAIN",
 );
 
-/// A datagram may be lost on the way: resolvers ask again after a second or more.
+/// The retransmission interval for UDP queries. Resolvers also wait a second or more.
 const ASK_AGAIN: Duration = Duration::from_secs(1);
-/// So often; then the answer is only waited for.
+/// The maximum number of times a query is sent. After that the agent only waits.
 const ASK_MAX: u32 = 10;
-/// Datagrams that answer something else are late answers to somebody before us on this port; more are an attack.
+/// The number of unrelated datagrams to ignore. A few may be late responses to an earlier user of
+/// the port, but more suggest an attack.
 const STRAY_MAX: u32 = 64;
 
-/// Nobody may send more to whoever did not ask for more (RFC 1035 §4.2.1, RFC 6891 §6.2.5); a longer one is cut, and shows.
+/// The receive buffer size. A server may not send more unless the client asks for it (RFC 1035
+/// §4.2.1, RFC 6891 §6.2.5). Longer datagrams are truncated.
 const DATAGRAM_BYTES_MAX: usize = 4096;
 
-/// The name in the form that DNS takes.
+/// Validates and parses a DNS name.
 pub(crate) fn checked_name(name: &str) -> Result<Name<'_>, BadOption> {
     let bad = || BadOption::Query(name.to_owned());
     let relative = name.strip_suffix('.').unwrap_or(name);
-    // simple-dns passes over empty labels.
+    // simple-dns ignores empty labels, so reject them here.
     if name.is_empty() || (!relative.is_empty() && relative.split('.').any(str::is_empty)) {
         return Err(bad());
     }
@@ -76,7 +78,7 @@ pub(super) async fn over_udp(
     let socket = UdpSocket::bind(SocketAddr::new(any, 0))
         .await
         .map_err(failed)?;
-    // Connected: others cannot answer, and a closed port is an error at once.
+    // A connected socket ignores other senders and reports a closed port immediately.
     socket
         .connect(target.socket_address())
         .await
@@ -115,7 +117,7 @@ pub(super) async fn over_udp(
     }
 }
 
-/// A question, and what it looks like on the wire.
+/// A DNS query and its encoded form.
 struct Query {
     id: u16,
     question: Question<'static>,
@@ -126,14 +128,14 @@ struct Query {
 enum Judgement {
     Healthy,
     Ill(Seen),
-    /// Not an answer to this question.
+    /// The message is not a response to this query.
     Stray,
 }
 
 impl Query {
     fn new(name: &str) -> Result<Self, Failure> {
         let unable = |why: String| QUERY.failed(Seen::Unable(why));
-        // Unpredictable, so that nobody answers in the server's name (RFC 5452 §9.2).
+        // A random ID makes responses hard to spoof (RFC 5452 §9.2).
         let mut id = [0; 2];
         getrandom::fill(&mut id).map_err(|error| unable(error.to_string()))?;
         let id = u16::from_be_bytes(id);
@@ -155,7 +157,7 @@ impl Query {
     }
 
     fn judge(&self, bytes: &[u8]) -> Judgement {
-        // The id first: what has another one is not ours, however it looks.
+        // Compare the ID first, so that a malformed message with another ID is ignored.
         if bytes.get(..2) != Some(&self.id.to_be_bytes()) {
             return Judgement::Stray;
         }
@@ -171,8 +173,7 @@ impl Query {
             return Judgement::Stray;
         }
         match (answer.rcode(), &*answer.questions) {
-            // Who cannot read a question need not repeat it, and unbound does not when it refuses
-            // one.
+            // An error response may omit the question. Unbound does so when it refuses a query.
             (rcode, []) if rcode != RCODE::NoError => ill(bytes),
             (RCODE::NoError | RCODE::NameError, [question]) if self.is(question) => {
                 Judgement::Healthy
@@ -197,7 +198,7 @@ impl Query {
     }
 }
 
-/// The RCODE of a message as the IANA registry names it.
+/// Returns a failure that gives the IANA name of the message's RCODE.
 fn ill(bytes: &[u8]) -> Judgement {
     const NAMES: [&str; 6] = [
         "NOERROR", "FORMERR", "SERVFAIL", "NXDOMAIN", "NOTIMP", "REFUSED",
@@ -214,7 +215,7 @@ fn ill(bytes: &[u8]) -> Judgement {
 mod tests {
     use super::*;
 
-    /// Identification, flags and four counts (RFC 1035 §4.1.1).
+    /// The DNS header holds an ID, flags and four counts (RFC 1035 §4.1.1).
     const HEADER_BYTES: usize = 12;
 
     fn answer(query: &Query, change: impl FnOnce(&mut Packet<'static>)) -> Vec<u8> {

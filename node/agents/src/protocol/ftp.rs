@@ -1,4 +1,5 @@
-//! FTP: greeting, FEAT (RFC 2389) or NOOP, QUIT (RFC 959), perhaps AUTH TLS between (RFC 4217).
+//! The FTP check (RFC 959): greeting, optional AUTH TLS (RFC 4217), FEAT (RFC 2389) or NOOP, and
+//! QUIT.
 
 use super::reply::{Form, ask};
 use crate::agent::Target;
@@ -6,7 +7,6 @@ use crate::connection::Connection;
 use crate::failure::{Failure, Step};
 use crate::options::{Options, Tls};
 
-/// How its replies go on.
 const FORM: Form = Form::FreeBetween;
 
 const GREETING: Step = Step::new("greeting", "220");
@@ -16,7 +16,7 @@ const PASS: Step = Step::new("PASS", "230");
 const FEAT: Step = Step::new("FEAT", "211");
 const NOOP: Step = Step::new("NOOP", "200 or 530");
 
-/// What FEAT is answered by servers that do not know it, or not from somebody who has not logged in.
+/// Reply codes of servers that do not support FEAT, or that require a login for it.
 const NOT_TOLD: [u16; 3] = [500, 502, 530];
 
 pub(super) async fn converse(
@@ -42,7 +42,8 @@ pub(super) async fn converse(
     let codes = [211, unknown, unimplemented, not_logged_in];
     let feat = ask(connection, &FEAT, b"FEAT\r\n", FORM, &codes).await?;
     if NOT_TOLD.contains(&feat.code) {
-        // Some servers want a login even for doing nothing; saying so is doing their work.
+        // Some servers require a login even for NOOP. A 530 reply still shows that the server
+        // works.
         ask(connection, &NOOP, b"NOOP\r\n", FORM, &[200, 530]).await?;
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! HTTP/1.1: one GET, of whose answer status line and headers are read (RFC 9112).
+//! The HTTP/1.1 check (RFC 9112): sends one GET and reads the status line and headers.
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -8,10 +8,10 @@ use crate::connection::Connection;
 use crate::failure::{Failure, Seen, Step};
 use crate::options::{BadOption, Options, Tls};
 
-/// How an answer begins; the minor version follows.
+/// The start of a status line, up to the minor version.
 const HTTP_1: &[u8] = b"HTTP/1.";
 
-/// The path if it can stand in a request line.
+/// Checks that `path` is valid in a request line.
 pub(crate) fn checked_path(path: &str) -> Result<&str, BadOption> {
     if path.starts_with('/') && path.bytes().all(|byte| byte.is_ascii_graphic()) {
         Ok(path)
@@ -35,7 +35,7 @@ pub(super) async fn converse(
     loop {
         match head(connection.unread()) {
             Head::Unfinished => connection.more(&get).await?,
-            // What comes before the answer: continue, early hints (RFC 9110 §15.2).
+            // Skip interim responses such as 100 Continue and 103 Early Hints (RFC 9110 §15.2).
             Head::Whole(length, 100 | 102..=199) => drop(connection.take(length)),
             Head::Whole(_, status) if options.expect.contain(status) => return Ok(()),
             Head::Whole(..) | Head::Foreign => {
@@ -71,15 +71,15 @@ fn request(target: &Target, options: &Options) -> Result<String, BadOption> {
 
 #[derive(Debug, PartialEq, Eq)]
 enum Head {
-    /// Its length and its status.
+    /// The headers are complete. Holds their length in bytes and the status code.
     Whole(usize, u16),
     Unfinished,
-    /// No status line of HTTP/1.
+    /// The data does not start with an HTTP/1 status line.
     Foreign,
 }
 
-/// The head that begins here, up to the empty line (RFC 9112 §2.1). Only the status counts, however
-/// the headers look: browsers take what servers send.
+/// Parses a response up to the empty line that ends the headers (RFC 9112 §2.1). Header fields are
+/// not validated, because browsers accept malformed ones too.
 fn head(bytes: &[u8]) -> Head {
     let mut lines = bytes.split_inclusive(|byte| *byte == b'\n');
     let first = lines.next().unwrap_or_default();
@@ -104,7 +104,7 @@ fn head(bytes: &[u8]) -> Head {
     Head::Unfinished
 }
 
-/// RFC 9112 §4: the version, a blank, three digits, and a reason that may be missing.
+/// Parses a status line: the version, a space, three digits and an optional reason (RFC 9112 §4).
 fn status(line: &[u8]) -> Option<u16> {
     let [b'0'..=b'9', b' ', rest @ ..] = line.strip_prefix(HTTP_1)? else {
         return None;

@@ -1,4 +1,4 @@
-//! IMAP: greeting, CAPABILITY, LOGOUT (RFC 9051), perhaps STARTTLS between.
+//! The IMAP check (RFC 9051): greeting, optional STARTTLS, CAPABILITY and LOGOUT.
 
 use crate::agent::Target;
 use crate::connection::{Connection, Goodbye};
@@ -15,18 +15,18 @@ const STARTTLS: Step = Step::new("STARTTLS", "OK");
 const LOGIN: Step = Step::new("LOGIN", "OK");
 const CAPABILITY: Step = Step::new("CAPABILITY", "a list of capabilities and OK");
 
-/// A line by its first words.
+/// The type of a response line, determined by its first two words.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Line {
-    /// `* OK`, `* PREAUTH`: one of the two greetings that let a client in.
+    /// A greeting that accepts the client: `* OK` or `* PREAUTH`.
     Welcome,
-    /// `* BYE`: the server ends the connection.
+    /// The server is closing the connection: `* BYE`.
     Bye,
-    /// `* CAPABILITY`.
+    /// A capability list: `* CAPABILITY`.
     Capabilities,
-    /// Anything else without a tag of ours.
+    /// Any other line that lacks the command's tag.
     Other,
-    /// Our tag, and whether the command was carried out.
+    /// The tagged response that completes the command. Holds true if the status is OK.
     Done(bool),
 }
 
@@ -56,12 +56,12 @@ pub(super) async fn converse(
 }
 
 struct Answer {
-    /// There was a list of capabilities.
+    /// Whether the response included a capability list.
     listed: bool,
     last: Vec<u8>,
 }
 
-/// Says the command that its step is named after, and reads the answer.
+/// Sends the step's name as a command and reads the response.
 async fn command(
     connection: &mut Connection<'_>,
     step: &Step,
@@ -72,7 +72,7 @@ async fn command(
     done(connection, step, tag).await
 }
 
-/// Reads up to the line with this tag.
+/// Reads lines up to and including the one tagged `tag`.
 async fn done(connection: &mut Connection<'_>, step: &Step, tag: &str) -> Result<Answer, Failure> {
     let mut listed = false;
     loop {

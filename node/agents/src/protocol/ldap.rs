@@ -1,6 +1,8 @@
-//! LDAP: the root DSE without a bind, unbind (RFC 4511, RFC 4512 §5.1), perhaps StartTLS before (RFC 4511 §4.14).
+//! The LDAP check (RFC 4511): optional StartTLS (§4.14), a search of the root DSE (RFC 4512 §5.1),
+//! and unbind. The search is anonymous unless a login is given.
 //!
-//! Of BER (X.690) only what LDAP allows: one-byte tags and definite lengths (RFC 4511 §5.1).
+//! Implements only the subset of BER (X.690) that LDAP allows: one-byte tags and definite lengths
+//! (RFC 4511 §5.1).
 
 use super::CLOSE;
 use crate::agent::Target;
@@ -9,7 +11,7 @@ use crate::failure::{Failure, Seen, Step};
 use crate::options::{Options, Tls};
 use crate::text::quoted;
 
-/// Unbind has no answer (RFC 4511 §4.3).
+/// The server does not respond to an unbind request (RFC 4511 §4.3).
 pub(super) const GOODBYE: Goodbye = Goodbye {
     // SEQUENCE { messageID 3, [APPLICATION 2] NULL }
     words: &[0x30, 0x05, 0x02, 0x01, 0x03, 0x42, 0x00],
@@ -23,14 +25,15 @@ const ROOT_DSE: Step = Step::new("search of the root DSE", "resultCode 0");
 const START_TLS_OID: &[u8] = b"1.3.6.1.4.1.1466.20037";
 
 const SUCCESS: u32 = 0;
-/// strongerAuthRequired, confidentialityRequired, inappropriateAuthentication, insufficientAccessRights, unwillingToPerform: the directory
-/// works, and does not want to be asked by nobody in particular. OpenLDAP's word for that is the last one (`require authc`).
+/// Result codes of a working directory that refuses anonymous clients: strongerAuthRequired,
+/// confidentialityRequired, inappropriateAuthentication, insufficientAccessRights and
+/// unwillingToPerform. OpenLDAP returns the last with `require authc`.
 const NOT_FOR_ANYBODY: [u32; 5] = [8, 13, 48, 50, 53];
-/// operationsError: anything may have gone wrong, but OpenLDAP (`require bind`) and Active
-/// Directory also ask for a bind with it.
+/// The generic operationsError code. Active Directory, and OpenLDAP with `require bind`, also
+/// return it to demand a bind.
 const OPERATIONS_ERROR: u32 = 1;
 
-// Tags.
+// BER tags.
 const SEQUENCE: u8 = 0x30;
 const INTEGER: u8 = 0x02;
 const OCTET_STRING: u8 = 0x04;
@@ -59,7 +62,7 @@ pub(super) async fn converse(
         connection.encrypt(target, options).await?;
     }
     if let Some(login) = &options.login {
-        // Version 3, and a simple bind (RFC 4511 section 4.2).
+        // Send an LDAPv3 simple bind (RFC 4511 section 4.2).
         let [name, password] = login.words().map(str::as_bytes);
         let (version, name) = (tlv(INTEGER, &[&[3]]), tlv(OCTET_STRING, &[name]));
         let bind = request(4, BIND_REQUEST, &[&version, &name, &tlv(0x80, &[password])]);
@@ -76,7 +79,7 @@ pub(super) async fn converse(
     }
 }
 
-/// Says `request` and reads up to the answer with this message id and tag.
+/// Sends `request` and reads until the response with the `awaited` message ID and tag arrives.
 async fn ask(
     connection: &mut Connection<'_>,
     step: &Step,
@@ -107,7 +110,7 @@ async fn ask(
     Err(step.failed(Seen::ManyLines))
 }
 
-/// Reads one message whole. That it fits into the bytes of a transaction is seen to by the connection.
+/// Reads one complete message. The connection enforces the size limit.
 async fn receive(connection: &mut Connection<'_>, step: &Step) -> Result<Vec<u8>, Failure> {
     loop {
         match measure(connection.unread()) {
@@ -122,13 +125,13 @@ async fn receive(connection: &mut Connection<'_>, step: &Step) -> Result<Vec<u8>
 }
 
 enum Measured {
-    /// So long is the message, whether it is there or not.
+    /// The total length of the message, which may not have fully arrived.
     Whole(usize),
     Unfinished,
     Foreign,
 }
 
-/// The length of the message that begins here.
+/// Decodes the length of the message at the start of `bytes`.
 fn measure(bytes: &[u8]) -> Measured {
     match bytes {
         [] | [SEQUENCE] => Measured::Unfinished,
@@ -144,7 +147,7 @@ fn measure(bytes: &[u8]) -> Measured {
     }
 }
 
-/// Big-endian; at most four bytes.
+/// Decodes a big-endian integer of at most four bytes.
 fn number(bytes: &[u8]) -> usize {
     bytes
         .iter()
@@ -171,7 +174,7 @@ fn message(bytes: &[u8]) -> Option<Message<'_>> {
     })
 }
 
-/// LDAPResult (RFC 4511 §4.1.9), as far as it is read.
+/// The fields of an LDAPResult (RFC 4511 §4.1.9) that the check uses.
 #[derive(Debug, PartialEq, Eq)]
 struct Outcome {
     code: u32,
@@ -179,7 +182,7 @@ struct Outcome {
 }
 
 impl Outcome {
-    /// The directory works, and wants to know first who asks.
+    /// Returns true if the directory works but requires authentication.
     fn wants_somebody(&self) -> bool {
         let says_bind = || {
             let mut words = self.diagnostics.windows(4);
@@ -207,7 +210,8 @@ fn outcome(content: &[u8]) -> Option<Outcome> {
     })
 }
 
-/// The content of the element that begins here, if it has this tag and is whole, and what follows it.
+/// Splits off the first BER element and returns its content and the remaining bytes. Returns `None`
+/// if the element is incomplete or has another tag.
 fn element(bytes: &[u8], tag: u8) -> Option<(&[u8], &[u8])> {
     let (&first, rest) = bytes.split_first()?;
     let (&length, rest) = rest.split_first()?;
@@ -223,7 +227,7 @@ fn element(bytes: &[u8], tag: u8) -> Option<(&[u8], &[u8])> {
     (first == tag).then_some(parts)
 }
 
-/// INTEGER and ENUMERATED, which LDAP has no negative ones of.
+/// Decodes an INTEGER or ENUMERATED value. LDAP does not use negative ones.
 fn unsigned(content: &[u8]) -> Option<u32> {
     match content {
         [..=0x7f] | [..=0x7f, _] | [..=0x7f, _, _] | [..=0x7f, _, _, _] => {
@@ -233,7 +237,8 @@ fn unsigned(content: &[u8]) -> Option<u32> {
     }
 }
 
-/// baseObject "", scope baseObject, derefAliases never, no limits, types and values, (objectClass=*), no attributes (RFC 4511 §4.5.1).
+/// Encodes a search of the root DSE (RFC 4511 §4.5.1): empty base, base scope, no alias
+/// dereferencing, no limits, filter `(objectClass=*)` and no attributes.
 fn root_dse() -> Vec<u8> {
     let zero = |tag| [tag, 0x01, 0x00];
     let filter = tlv(0x87, &[b"objectClass"]);
@@ -256,7 +261,7 @@ fn request(id: u8, tag: u8, fields: &[&[u8]]) -> Vec<u8> {
     tlv(SEQUENCE, &[&tlv(INTEGER, &[&[id]]), &tlv(tag, fields)])
 }
 
-/// Our requests are short: a login has 510 bytes at most.
+/// Encodes a BER element. Two length bytes suffice, because credentials take at most 510 bytes.
 fn tlv(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
     let content = parts.concat();
     let length = u16::try_from(content.len()).expect("a request is far below 64 KiB");
@@ -288,7 +293,7 @@ mod tests {
         let short = [
             0x30, 0x0c, 0x02, 0x01, 0x02, 0x65, 0x07, 0x0a, 0x01, 0x33, 0x04, 0x00, 0x04, 0x00,
         ];
-        // Active Directory pads its lengths.
+        // Active Directory pads its length fields to four bytes.
         let long = [
             0x30, 0x84, 0x00, 0x00, 0x00, 0x10, 0x02, 0x01, 0x02, 0x65, 0x84, 0x00, 0x00, 0x00,
             0x07, 0x0a, 0x01, 0x33, 0x04, 0x00, 0x04, 0x00,

@@ -1,4 +1,4 @@
-//! What is said in each protocol, and what is right. Each file has one protocol's transaction, steps and goodbye.
+//! The protocol clients. Each submodule defines the requests and valid responses of one protocol.
 
 mod dns;
 mod ftp;
@@ -24,19 +24,19 @@ use crate::options::{Options, Tls};
 
 const TRANSPORT: Step = Step::new("transport", "one that the agent speaks");
 
-/// For those who take leave by closing.
+/// For protocols that end a session by closing the connection.
 const CLOSE: Goodbye = Goodbye {
     words: b"",
     last_line: None,
 };
 
-/// For SMTP, POP3, FTP and NNTP.
+/// The quit command of SMTP, POP3, FTP and NNTP.
 const QUIT: Goodbye = Goodbye {
     words: b"QUIT\r\n",
     last_line: Some(b""),
 };
 
-/// The whole transaction, over a connection of its own, up to the goodbye.
+/// Connects to the target and runs the check, up to but not including the quit command.
 pub(crate) async fn converse<'p>(
     agent: Agent,
     target: &Target,
@@ -68,7 +68,7 @@ pub(crate) async fn converse<'p>(
     }
 }
 
-/// A transaction of which only the goodbye is left.
+/// A completed check whose session is still open.
 pub(crate) struct Finished<'p> {
     outcome: Result<(), Failure>,
     parting: Option<(Connection<'p>, &'static Goodbye)>,
@@ -82,7 +82,8 @@ impl Finished<'_> {
         }
     }
 
-    /// Takes leave, which may take `patience` and decides nothing.
+    /// Ends the session within `patience` and returns the check's result. Errors while closing are
+    /// ignored.
     pub(crate) async fn part(self, patience: Duration) -> Result<(), Failure> {
         if let Some((connection, goodbye)) = self.parting {
             let behaved = self.outcome.is_ok();
@@ -92,7 +93,7 @@ impl Finished<'_> {
     }
 }
 
-/// The transaction up to the goodbye.
+/// Runs the check on an open connection, up to but not including the quit command.
 async fn converse_over(
     agent: Agent,
     connection: &mut Connection<'_>,

@@ -1,4 +1,4 @@
-//! NNTP: greeting, CAPABILITIES, QUIT (RFC 3977), perhaps STARTTLS between (RFC 4642).
+//! The NNTP check (RFC 3977): greeting, optional STARTTLS (RFC 4642), CAPABILITIES and QUIT.
 
 use super::reply::{Form, ask};
 use crate::agent::Target;
@@ -6,7 +6,6 @@ use crate::connection::Connection;
 use crate::failure::{Failure, Step};
 use crate::options::{Options, Tls};
 
-/// How its replies go on.
 const FORM: Form = Form::OneLine;
 
 const GREETING: Step = Step::new("greeting", "200 or 201");
@@ -16,7 +15,7 @@ const PASS: Step = Step::new("AUTHINFO PASS", "281");
 const CAPABILITIES: Step = Step::new("CAPABILITIES", "101 and a list that ends");
 const QUIT: Step = Step::new("QUIT", "205");
 
-/// A server of RFC 977 does not know CAPABILITIES.
+/// Older servers (RFC 977) reply to CAPABILITIES with this code.
 const UNKNOWN_COMMAND: u16 = 500;
 
 pub(super) async fn converse(

@@ -1,4 +1,4 @@
-//! POP3: greeting, CAPA (RFC 2449), QUIT (RFC 1939), perhaps STLS between (RFC 2595).
+//! The POP3 check (RFC 1939): greeting, optional STLS (RFC 2595), CAPA (RFC 2449) and QUIT.
 
 use crate::agent::Target;
 use crate::connection::Connection;
@@ -43,7 +43,7 @@ pub(super) async fn converse(
     let answer = connection.line(&CAPA).await?;
     match status(&answer).ok_or_else(|| CAPA.answered(&answer))? {
         Status::Ok => while connection.line(&CAPA).await? != b"." {},
-        // A server of RFC 1939 does not know CAPA: that it takes leave in order is then the proof.
+        // A plain RFC 1939 server does not support CAPA, so check its reply to QUIT instead.
         Status::Err => {
             connection.say_goodbye(&QUIT, super::QUIT.words).await?;
             agreed(connection, &QUIT).await?;

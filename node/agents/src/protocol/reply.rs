@@ -1,27 +1,30 @@
-//! Replies that begin with three digits: SMTP (RFC 5321 §4.2), FTP (RFC 959 §4.2), NNTP (RFC 3977 §3.2).
+//! Parses the three-digit replies of SMTP (RFC 5321 §4.2), FTP (RFC 959 §4.2) and NNTP (RFC 3977
+//! §3.2).
 
 use crate::connection::Connection;
 use crate::failure::{Failure, Step};
 
-/// How a reply goes on over several lines.
+/// A protocol's format for multi-line replies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Form {
-    /// SMTP: each line has the code, and all but the last a hyphen behind it.
+    /// In SMTP every line starts with the code, followed by a hyphen on all but the last line.
     EachLineMarked,
-    /// FTP: what stands between the first line, with a hyphen, and the last, with the same code and without, is free.
+    /// In FTP the first line has the code and a hyphen, and the last has the code without one. The
+    /// lines between are free text.
     FreeBetween,
-    /// NNTP: a reply is one line.
+    /// In NNTP a reply is a single line.
     OneLine,
 }
 
-/// The code of a reply, and the line that stands for it in a message.
+/// A reply's code, and its first line for use in error messages.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Reply {
     pub(super) code: u16,
     line: Vec<u8>,
 }
 
-/// Says `words`, none for a greeting, and reads the reply, which has one of `codes`.
+/// Sends `words` and reads the reply. Fails unless its code is in `codes`. To read a greeting, pass
+/// an empty command.
 pub(super) async fn ask(
     connection: &mut Connection<'_>,
     step: &Step,
@@ -38,7 +41,7 @@ pub(super) async fn ask(
     }
 }
 
-/// Reads one reply whole.
+/// Reads one reply, which may span several lines.
 async fn reply(connection: &mut Connection<'_>, step: &Step, form: Form) -> Result<Reply, Failure> {
     let first = connection.line(step).await?;
     let (code, mut last) = parse(&first).ok_or_else(|| step.answered(&first))?;
@@ -53,7 +56,7 @@ async fn reply(connection: &mut Connection<'_>, step: &Step, form: Form) -> Resu
     Ok(Reply { code, line: first })
 }
 
-/// Code, and whether the line ends its reply.
+/// Returns a line's reply code and whether the line is the last of its reply.
 fn parse(line: &[u8]) -> Option<(u16, bool)> {
     let [
         hundreds @ b'1'..=b'5',

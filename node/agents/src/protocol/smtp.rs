@@ -1,4 +1,4 @@
-//! SMTP: greeting, EHLO, QUIT (RFC 5321), perhaps STARTTLS between (RFC 3207).
+//! The SMTP check (RFC 5321): greeting, EHLO, optional STARTTLS (RFC 3207) and QUIT.
 
 use std::net::IpAddr;
 
@@ -8,7 +8,6 @@ use crate::connection::Connection;
 use crate::failure::{Failure, Step};
 use crate::options::{Options, Tls};
 
-/// How its replies go on.
 const FORM: Form = Form::EachLineMarked;
 
 const GREETING: Step = Step::new("greeting", "220");
@@ -27,7 +26,7 @@ pub(super) async fn converse(
     if options.tls == Tls::StartTls {
         ask(connection, &STARTTLS, b"STARTTLS\r\n", FORM, &[220]).await?;
         connection.encrypt(target, options).await?;
-        // What was said before counts no longer (RFC 3207 §4.2).
+        // STARTTLS resets the session, so send EHLO again (RFC 3207 §4.2).
         hello(connection).await?;
     }
     if let Some(login) = &options.login {
@@ -37,9 +36,9 @@ pub(super) async fn converse(
     Ok(())
 }
 
-/// EHLO, and HELO to a server that does not know it (RFC 5321 §3.2).
+/// Sends EHLO, and falls back to HELO if the server does not support it (RFC 5321 §3.2).
 async fn hello(connection: &mut Connection<'_>) -> Result<(), Failure> {
-    // The name of this host may be none that a server believes; its address is (RFC 5321 §4.1.3).
+    // Use an address literal, because the server might reject this host's name (RFC 5321 §4.1.3).
     let who = match connection.own_address() {
         IpAddr::V4(address) => format!("[{address}]\r\n"),
         IpAddr::V6(address) => format!("[IPv6:{address}]\r\n"),

@@ -1,4 +1,5 @@
-//! Whatever a server sends, and however it comes in pieces: a transaction ends, and says why in one line.
+//! Property tests: for any server output, however it is split, a check terminates and any error
+//! fits on one line.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -18,7 +19,7 @@ const AGENTS: [Agent; 8] = [
     Agent::Ldap,
 ];
 
-/// What servers say, so that the bytes get past the greeting now and then.
+/// Fragments of real responses, so that random input sometimes gets past the greeting.
 const FRAGMENTS: [&[u8]; 26] = [
     b"\r\n",
     b"\n",
@@ -58,7 +59,8 @@ fn said() -> impl Strategy<Value = Vec<u8>> {
     proptest::collection::vec(fragment, 0..20).prop_map(|fragments| fragments.concat())
 }
 
-/// The transaction with a server that says `bytes` in pieces of `piece`, whatever it hears, and ends.
+/// Runs a check against a server that ignores requests, sends `bytes` in chunks of `piece` bytes,
+/// and closes.
 fn hear_out(agent: Agent, bytes: &[u8], piece: usize) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
@@ -87,7 +89,7 @@ fn hear_out(agent: Agent, bytes: &[u8], piece: usize) -> Result<(), Failure> {
                 }
                 tokio::task::yield_now().await;
             }
-            // The transaction may have ended first.
+            // The client may have closed first.
             let _closed_anyway = theirs.shutdown().await;
             theirs
         };
@@ -110,10 +112,10 @@ proptest! {
         }
     }
 
-    /// Where the pieces are cut does not matter.
+    /// The result does not depend on how the response is split into reads.
     #[test]
     fn pieces_make_no_difference(agent in 0..AGENTS.len(), bytes in said(), piece in 1_usize..64) {
-        // The id of a query is drawn anew.
+        // Skip DNS, whose query ID differs between runs.
         prop_assume!(AGENTS[agent] != Agent::Dns);
         let whole = hear_out(AGENTS[agent], &bytes, usize::MAX);
         let pieces = hear_out(AGENTS[agent], &bytes, piece);
@@ -121,7 +123,7 @@ proptest! {
     }
 }
 
-/// The fragments are such that each of the line protocols can succeed.
+/// The fragments can form a successful session in each line-based protocol.
 #[test]
 fn the_fragments_reach_the_end() {
     for (agent, said) in [

@@ -1,4 +1,4 @@
-//! The agents against real sockets and processes.
+//! Tests the agents with real sockets and processes.
 
 #![cfg(test)]
 

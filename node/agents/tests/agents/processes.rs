@@ -1,4 +1,4 @@
-//! Other programs as agents: arguments, environment, output, limits, and that nothing of them is left.
+//! Tests external agents: arguments, environment, output, limits and process cleanup.
 
 use std::fs;
 use std::io::Write as _;
@@ -22,27 +22,27 @@ fn limits() -> Limits {
     Limits::within(Duration::from_secs(30))
 }
 
-/// Where a program may be: only root, or whoever runs this, can change what is in it.
+/// Creates a directory that only root and the current user can modify.
 fn folder() -> tempfile::TempDir {
     let mode = fs::Permissions::from_mode(0o755);
     let mut folder = tempfile::Builder::new();
     folder.permissions(mode).tempdir().unwrap()
 }
 
-/// Runs a check.
+/// Runs a program with the privileges of a health check.
 async fn run(program: &Path, target: &Target, limits: &Limits) -> Ended {
     program::run(program, &Rights::Least("nobody".to_owned()), target, limits).await
 }
 
-/// Runs a script, which may write into its folder.
+/// Runs a program with the privileges of a script, so that it can write to its directory.
 async fn run_script(program: &Path, limits: &Limits) -> Ended {
     program::run(program, &Rights::Whole("root".to_owned()), &TARGET, limits).await
 }
 
-/// An agent in the shell's words.
+/// Creates an agent from a shell script.
 ///
-/// Another process writes it: what this one has open for writing is open in a child, too, that another test's thread has just
-/// forked, and a file that somebody has open for writing cannot be run (ETXTBSY, execve(2)).
+/// A separate process writes the file. If this one did, a child forked by another test could
+/// inherit the open descriptor, and running the script would fail with ETXTBSY (execve(2)).
 fn script(directory: &Path, words: &str) -> PathBuf {
     let path = directory.join("agent");
     let mut install = Command::new("install")
@@ -56,7 +56,7 @@ fn script(directory: &Path, words: &str) -> PathBuf {
     path
 }
 
-/// The number in a file, once it is there.
+/// Waits until the file contains a PID, and returns it.
 async fn pid_in(path: &Path) -> Pid {
     let deadline = Instant::now() + Duration::from_secs(20);
     loop {
@@ -69,7 +69,7 @@ async fn pid_in(path: &Path) -> Pid {
     }
 }
 
-/// Waits until a process is gone, or is a zombie that only its new parent has to look at.
+/// Waits until a process has exited. A zombie is treated as exited.
 async fn gone(pid: Pid) {
     let deadline = Instant::now() + Duration::from_secs(20);
     while test_kill_process(pid).is_ok() {
@@ -171,7 +171,7 @@ async fn the_whole_group_is_gone_at_the_time_limit() {
     let directory = folder();
     let child = directory.path().join("child");
     let leader = directory.path().join("leader");
-    // The child ignores what can be ignored, and the leader waits for it.
+    // The child ignores TERM, HUP and INT, and the group leader waits for it.
     let words = format!(
         "echo $$ > {leader}.new; mv {leader}.new {leader}\n(trap '' TERM HUP INT; sleep 1000) & echo $! > {child}.new; mv {child}.new {child}; echo waiting; wait",
         leader = leader.display(),
@@ -209,7 +209,7 @@ async fn the_whole_group_is_gone_when_nobody_waits_any_more() {
 async fn what_a_program_leaves_behind_is_gone_with_it_and_not_waited_for() {
     let directory = folder();
     let child = directory.path().join("child");
-    // The child holds the output open.
+    // The child keeps the output pipe open.
     let words = format!("sleep 1000 & echo $! > {}; echo done", child.display());
     let ended = run_script(&script(directory.path(), &words), &limits()).await;
     assert!(

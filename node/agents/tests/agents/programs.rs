@@ -1,4 +1,4 @@
-//! The programs: exit status, standard error, options.
+//! Tests the agent programs: exit status, standard error and options.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -17,7 +17,7 @@ use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::PrivateKeyDer;
 
-/// Starts the program as a link of this name would.
+/// Builds a command that runs `atm-agent` as if through a link called `name`.
 fn agent(name: &str, arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_atm-agent"));
     command.arg0(Path::new("/usr/bin").join(name));
@@ -33,10 +33,10 @@ fn stderr(output: &Output) -> &str {
     std::str::from_utf8(&output.stderr).unwrap()
 }
 
-/// What a server says after each thing that it hears.
+/// The responses that a server sends, one per request.
 type Answers = &'static [&'static [u8]];
 
-/// A server that says `greeting` to each client, and then its answers, on loopback.
+/// Starts a loopback server that sends each client `greeting` and then `answers`. Returns its port.
 fn serve(greeting: &'static [u8], answers: Answers) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -45,7 +45,7 @@ fn serve(greeting: &'static [u8], answers: Answers) -> u16 {
             let mut stream = stream.unwrap();
             let mut answers = answers.iter();
             let mut heard = [0; 1024];
-            // The client may have gone.
+            // The client may have disconnected.
             let mut said = stream.write_all(greeting);
             while said.is_ok() && stream.read(&mut heard).is_ok_and(|count| count > 0) {
                 said = match answers.next() {
@@ -217,7 +217,7 @@ fn wrong_usage_is_2_with_a_usage_line() {
 
 #[test]
 fn the_exit_status_is_told_where_nobody_reads_why() {
-    // Other tests get ports of 127.0.0.1, and one that was closed there again.
+    // Use 127.0.0.2, because another test could reuse a closed port on 127.0.0.1.
     let closed = TcpListener::bind("127.0.0.2:0").unwrap();
     let port = closed.local_addr().unwrap().port().to_string();
     drop(closed);
@@ -243,7 +243,7 @@ fn each_agent_has_the_options_of_its_protocol() {
         ] {
             let owns = owners.contains(&name);
             assert_eq!(help.contains(option), owns, "{name}: {help}");
-            // Nobody listens on port 1: whoever has the option says so.
+            // Port 1 is closed, so an agent that accepts the option exits with 1 rather than 2.
             let output = run(name, &["127.0.0.1", "1", "1", option, value]);
             let expected = if owns { 1 } else { 2 };
             assert_eq!(
@@ -257,7 +257,7 @@ fn each_agent_has_the_options_of_its_protocol() {
     }
 }
 
-/// A server of HTTPS whose certificate names `www.example`, and the root that leads to it, as a file.
+/// Starts an HTTPS server for `www.example`. Returns its port and the path of its root certificate.
 fn serve_https(directory: &Path) -> (u16, PathBuf) {
     let mut params = CertificateParams::new(Vec::new()).unwrap();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -290,7 +290,7 @@ fn serve_https(directory: &Path) -> (u16, PathBuf) {
             let listener = tokio::net::TcpListener::from_std(listener).unwrap();
             loop {
                 let (stream, _) = listener.accept().await.unwrap();
-                // Some clients do not like the certificate.
+                // Some clients reject the certificate.
                 let Ok(mut session) = acceptor.accept(stream).await else {
                     continue;
                 };

@@ -1,4 +1,4 @@
-//! LDAP and DNS.
+//! Tests the LDAP and DNS agents.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -8,10 +8,10 @@ use tokio::net::UdpSocket;
 
 use super::server::{Act, SILENCE, Scripted, healthy, ill, play_all, say};
 
-/// Length of our search.
+/// Reads the agent's search request, which is 44 bytes long.
 const SEARCH: Act = Act::HearBytes(44);
 
-/// An LDAPMessage.
+/// Encodes an LDAPMessage.
 fn message(id: u8, tag: u8, content: &[u8]) -> Vec<u8> {
     let operation = [
         &[0x02, 0x01, id, tag, u8::try_from(content.len()).unwrap()],
@@ -21,7 +21,7 @@ fn message(id: u8, tag: u8, content: &[u8]) -> Vec<u8> {
     [&[0x30, u8::try_from(operation.len()).unwrap()], &*operation].concat()
 }
 
-/// An LDAPResult.
+/// Encodes an LDAPResult.
 fn result(code: u8, diagnostics: &str) -> Vec<u8> {
     let head = [
         0x0a,
@@ -39,7 +39,7 @@ fn done(code: u8, diagnostics: &str) -> Act {
     say(message(2, 0x65, &result(code, diagnostics)))
 }
 
-/// The root DSE: an empty name and no attributes.
+/// Sends a root DSE entry with an empty name and no attributes.
 fn entry() -> Act {
     say(message(2, 0x64, &[0x04, 0x00, 0x30, 0x00]))
 }
@@ -50,7 +50,7 @@ async fn ldap() {
     let whole = message(2, 0x65, &result(0, ""));
     play_all(
         Agent::Ldap,
-        // Unbind, as the server's ear for lines hears it.
+        // The unbind request, which the scripted server records as a line.
         "0\u{5}\u{2}\u{1}\u{3}B\0",
         [
             healthy("an entry and the end", [SEARCH, entry(), done(0, "")]),
@@ -73,21 +73,21 @@ async fn ldap() {
     .await;
 }
 
-/// What a server of DNS makes of a question.
+/// The behaviour of the fake DNS server.
 #[derive(Clone, Copy, Debug)]
 enum Answer {
-    /// The question, with this RCODE.
+    /// Echoes the question with this RCODE.
     Rcode(u8),
-    /// One with another id first, then the right one.
+    /// Sends a response with the wrong ID, then the correct one.
     LateThenRight,
-    /// With a question that nobody asked.
+    /// Responds to a different question.
     OtherQuestion,
-    /// Cut in the middle of the question.
+    /// Sends a response that is truncated inside the question.
     Half,
     Nothing,
 }
 
-/// The datagrams that come for a query.
+/// Returns the datagrams to send in response to `query`.
 fn answers(query: &[u8], answer: Answer) -> Vec<Vec<u8>> {
     let right = |rcode: u8| {
         let mut right = query.to_vec();
@@ -209,7 +209,7 @@ async fn a_lost_question_is_asked_again() {
 
 #[tokio::test]
 async fn a_closed_udp_port_is_known_at_once() {
-    // Other tests get ports of 127.0.0.1, and one that was closed there again.
+    // Use 127.0.0.2, because another test could reuse a closed port on 127.0.0.1.
     let address = Ipv4Addr::new(127, 0, 0, 2);
     let socket = UdpSocket::bind((address, 0)).await.unwrap();
     let port = socket.local_addr().unwrap().port();
@@ -238,7 +238,7 @@ async fn a_closed_udp_port_is_known_at_once() {
     assert!(failure.to_string().contains("use tcp"), "{failure}");
 }
 
-/// A message over TCP has its length before it.
+/// Adds the length prefix that DNS uses over TCP.
 fn framed(message: &[u8]) -> Vec<u8> {
     let length = u16::try_from(message.len()).unwrap();
     [&length.to_be_bytes(), message].concat()
@@ -302,7 +302,7 @@ async fn dns_over_tcp_with_half_a_length() {
 
 #[tokio::test]
 async fn start_tls_is_refused_before_the_search() {
-    // StartTLS is 31 bytes long.
+    // The StartTLS request is 31 bytes long.
     let refusal = message(1, 0x78, &result(2, "no TLS"));
     let server = Scripted::start(vec![Act::HearBytes(31), say(&refusal)]).await;
     let options = Options {

@@ -1,4 +1,4 @@
-//! FTP and NNTP, and a bare connection.
+//! Tests the FTP, NNTP and `connect` agents.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
@@ -196,7 +196,7 @@ async fn a_connection_is_enough_for_connect() {
 
 #[tokio::test]
 async fn nobody_there() {
-    // Other tests get ports of 127.0.0.1, and one that was closed there again.
+    // Use 127.0.0.2, because another test could reuse a closed port on 127.0.0.1.
     let address = Ipv4Addr::new(127, 0, 0, 2);
     let listener = TcpListener::bind((address, 0)).await.unwrap();
     let target = Target {
@@ -259,7 +259,7 @@ async fn protocols_of_tcp_say_so() {
     }
 }
 
-/// What the caller's limit does: nothing is left open.
+/// A caller's timeout drops the future, and that must not leak the socket.
 #[tokio::test]
 async fn a_transaction_that_is_dropped_closes_its_connection() {
     let server = Scripted::start(vec![say("220\r\n"), hear("EHLO")]).await;

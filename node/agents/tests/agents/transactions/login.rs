@@ -1,4 +1,4 @@
-//! Each protocol's login.
+//! Tests logging in with each protocol.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -20,7 +20,8 @@ fn login() -> Login {
 
 #[tokio::test]
 async fn agents_log_in_with_the_words_of_their_protocol() {
-    // Success to message 4, and to message 2 after it: LDAPResult without text (RFC 4511 section 4.1.9).
+    // Successful LDAPResults for message 4 (bind) and message 2 (search), as in RFC 4511 section
+    // 4.1.9.
     let bound = [
         0x30, 0x0c, 2, 1, 4, 0x61, 7, 0x0a, 1, 0, 4, 0, 4, 0, 0x30, 0x0c, 2, 1, 2, 0x65, 7, 0x0a,
         1, 0, 4, 0, 4, 0,
@@ -101,7 +102,7 @@ async fn agents_log_in_with_the_words_of_their_protocol() {
             "",
         ),
         (Agent::Http, get("HTTP/1.1 200 OK\r\n\r\n"), ""),
-        // The bind has 25 bytes.
+        // The bind request is 25 bytes long.
         (Agent::Ldap, vec![Act::HearBytes(25), say(bound)], ""),
         (
             Agent::Ldap,

@@ -1,4 +1,4 @@
-//! SMTP, POP3, IMAP.
+//! Tests the SMTP, POP3 and IMAP agents.
 
 use std::time::Duration;
 
@@ -323,7 +323,7 @@ async fn starttls_without_tls_behind_it() {
     .await;
 }
 
-/// However short the limit is: when the goodbye is said, everything is known.
+/// The result is final once the quit command is sent, however short the time limit is.
 #[tokio::test]
 async fn silence_after_the_goodbye_decides_nothing() {
     let acts = vec![say("220\r\n"), hear("EHLO"), say("250\r\n")];

@@ -1,4 +1,5 @@
-//! Each agent against a server that plays a part: right, wrong, silent, half, endless, gone; and that it took leave.
+//! Runs each agent against scripted servers that respond correctly, incorrectly, partly, endlessly
+//! or not at all. Also checks that the agent ends the session properly.
 
 mod directory;
 mod files;

@@ -1,4 +1,4 @@
-//! A server on loopback that plays one part, once, and notes what it heard.
+//! A loopback server that follows a script for one client and records the requests.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -13,20 +13,20 @@ use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 
-/// What a server does next.
+/// One step of a server's script.
 #[derive(Clone, Debug)]
 pub(crate) enum Act {
-    /// Says this.
+    /// Sends these bytes.
     Say(Vec<u8>),
-    /// Hears a line that begins like this.
+    /// Reads a line that must start with this prefix.
     Hear(&'static str),
-    /// Hears so many bytes.
+    /// Reads this many bytes.
     HearBytes(usize),
-    /// Goes on in TLS.
+    /// Upgrades the connection to TLS.
     Tls,
-    /// Says this over and over, until nobody listens.
+    /// Sends these bytes repeatedly until the client disconnects.
     Flood(&'static [u8]),
-    /// Closes without waiting for the other side to do so.
+    /// Closes the connection without waiting for the client.
     Close,
 }
 
@@ -38,7 +38,8 @@ pub(crate) fn hear(line: &'static str) -> Act {
     Act::Hear(line)
 }
 
-/// A server that plays `acts` to the first client, and what it heard, line by line, until the client closed.
+/// A server that runs a script for its first client and records the lines received until the client
+/// closes.
 pub(crate) struct Scripted {
     pub(crate) target: Target,
     heard: JoinHandle<Vec<String>>,
@@ -66,7 +67,7 @@ impl Scripted {
         Self { target, heard }
     }
 
-    /// What it heard; the part has to be over, or soon.
+    /// Waits up to ten seconds for the client to close, and returns the lines received.
     pub(crate) async fn heard(self) -> Vec<String> {
         tokio::time::timeout(Duration::from_secs(10), self.heard)
             .await
@@ -118,7 +119,7 @@ async fn play(mut stream: Box<dyn Stream>, acts: Vec<Act>) -> Vec<String> {
     heard
 }
 
-/// The next line, or what there is before the end.
+/// Reads the next line, or the remaining bytes at end of stream.
 async fn line(stream: &mut Box<dyn Stream>) -> Option<String> {
     let mut line = Vec::new();
     while let Ok(byte) = stream.read_u8().await {
@@ -134,7 +135,7 @@ fn text(line: &[u8]) -> String {
     String::from_utf8_lossy(line).trim_end().to_owned()
 }
 
-/// With a certificate for `mail.example` that nobody has reason to believe.
+/// Returns a TLS acceptor with a self-signed certificate for `mail.example`.
 fn acceptor() -> TlsAcceptor {
     let made = rcgen::generate_simple_self_signed(["mail.example".to_owned()]).unwrap();
     let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(made.signing_key.serialize_der()));
@@ -151,23 +152,24 @@ fn acceptor_with(chain: Vec<CertificateDer<'static>>, key: PrivateKeyDer<'static
     TlsAcceptor::from(Arc::new(config))
 }
 
-/// A transaction with a scripted server, and what has to become of it.
+/// A server script and the expected result of checking that server.
 pub(crate) struct Case {
     name: &'static str,
     acts: Vec<Act>,
     options: Options,
-    /// How the failure's sentence goes on after the step that it begins with.
+    /// The expected text of the error message, or `None` if the check should pass.
     failure: Option<&'static str>,
     last: Last,
 }
 
-/// The last line that the server hears.
+/// The last line that the server should receive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Last {
     Goodbye,
-    /// This one; empty if it hears nothing.
+    /// This exact line, or an empty string if the server should receive nothing.
     Line(&'static str),
-    /// The kernel resets connections that are closed with bytes unread, and the goodbye may be lost with it.
+    /// Any line. Closing a socket with unread data resets the connection, which may discard the
+    /// quit command.
     Any,
 }
 
@@ -189,13 +191,14 @@ pub(crate) fn ill(name: &'static str, acts: impl Into<Vec<Act>>, failure: &'stat
 }
 
 impl Case {
-    /// There is no goodbye: this is the last line, or with nothing there is none.
+    /// Expects `line` to be the last line received, instead of the quit command. An empty string
+    /// expects no lines.
     pub(crate) fn last(self, line: &'static str) -> Self {
         let last = Last::Line(line);
         Self { last, ..self }
     }
 
-    /// The server says more than is read.
+    /// Marks a case in which the server sends more than the agent reads.
     pub(crate) fn flooded(self) -> Self {
         let last = Last::Any;
         Self { last, ..self }
@@ -208,10 +211,10 @@ impl Case {
     }
 }
 
-/// What a silent server is given.
+/// The time limit for checks against a server that stops responding.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// What comes out of a transaction with a server that stays silent at some point.
+/// The error text for a server that stops responding.
 pub(crate) const SILENCE: &str = "it did not come within 1s";
 
 pub(crate) async fn play_all(agent: Agent, goodbye: &str, cases: impl IntoIterator<Item = Case>) {

@@ -1,4 +1,4 @@
-//! TLS, from the first byte and by the protocol's own request.
+//! Tests implicit TLS and STARTTLS.
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};
@@ -8,7 +8,8 @@ use agents::{Agent, Options, Target, Tls, Transport, check_within};
 
 use super::server::{Act, Scripted, hear, say};
 
-/// What a server hears and says before TLS by the protocol's own request, after it in either case, and at last.
+/// Returns a server's script in four parts, so that a test can start TLS implicitly or with
+/// STARTTLS.
 fn parts(agent: Agent) -> (Vec<Act>, Vec<Act>, Vec<Act>, Vec<Act>) {
     match agent {
         Agent::Smtp => (
@@ -169,7 +170,7 @@ async fn a_certificate_is_checked_only_if_it_is_asked_for() {
     }
 }
 
-/// Keys and signatures that our own library of TLS cannot verify are no fault of the server.
+/// A server passes even if rustls cannot verify its type of key or signature.
 #[tokio::test]
 async fn a_server_has_what_key_it_likes() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,10 +1,10 @@
-//! HTTP.
+//! Tests the HTTP agent.
 
 use agents::{Agent, Options};
 
 use super::server::{Act, SILENCE, Scripted, healthy, hear, ill, play_all, say};
 
-/// The head of our request.
+/// Returns the steps that read the agent's request line and headers.
 fn request() -> [Act; 6] {
     [
         "GET / HTTP/1.1",
