@@ -1,4 +1,4 @@
-//! clusterserver.conf as this host reads it: checked, with the addresses of its names, and this host's part in it.
+//! Loads clusterserver.conf: validates it, resolves its host names, and finds this host's roles.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -21,58 +21,49 @@ use tracing::warn;
 
 use crate::host::Host;
 
-/// Names that nobody could tell the address of within this count as unknown.
+/// A host name that does not resolve within this time is treated as unknown.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A valid configuration and where its hosts are.
+/// A validated configuration with its host names resolved.
 #[derive(Clone, Debug)]
 pub(crate) struct ClusterFile {
-    /// As written.
+    /// The original text of the file.
     pub(crate) source: String,
-    /// Checked.
     pub(crate) config: Config,
-    /// Addresses of the names in it.
+    /// The address of each host name in the file.
     pub(crate) hosts: BTreeMap<String, IpAddr>,
 }
 
-/// A configuration that cannot be used.
+/// An error from loading clusterserver.conf.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ClusterFileError {
-    /// The file itself.
     #[error("{} cannot be read (cluster_config in atmd.toml names it)", path.display())]
     Read {
-        /// The file.
         path: PathBuf,
-        /// What the system says.
         #[source]
         source: io::Error,
     },
-    /// Its content; rendered for people, every problem at its place.
+    /// The file contains errors.
     #[error("{} error(s) in the configuration\n{rendered}", errors.iter().filter(|found| found.severity == Severity::Error).count())]
     Invalid {
-        /// Every problem.
+        /// All diagnostics, including warnings.
         errors: Vec<Diagnostic>,
-        /// The same for people.
+        /// The diagnostics formatted for display, with source locations.
         rendered: String,
     },
-    /// A name that nobody knows.
+    /// These host names did not resolve.
     #[error("host names in the configuration have no address: {}; add them to DNS or /etc/hosts of this ATM", .0.join(", "))]
     Unresolved(Vec<String>),
-    /// A name whose addresses no other host can reach. Debian's installer writes such a line for
-    /// the host itself.
+    /// A name resolves only to addresses that other hosts cannot reach. Debian's installer adds
+    /// such an entry to /etc/hosts for the host's own name.
     #[error(
         "`{name}` is {address} here, which no other host can reach; write its address in the network instead of {address} into /etc/hosts"
     )]
-    Local {
-        /// The name.
-        name: String,
-        /// What it stands for.
-        address: IpAddr,
-    },
+    Local { name: String, address: IpAddr },
 }
 
 impl ClusterFile {
-    /// Reads, checks and resolves a file.
+    /// Reads and validates a file, resolves its host names, and logs any warnings.
     pub(crate) async fn load(path: &Path) -> Result<Self, ClusterFileError> {
         let bytes = fs::read(path).map_err(|source| ClusterFileError::Read {
             path: path.to_owned(),
@@ -88,7 +79,7 @@ impl ClusterFile {
         Ok(file)
     }
 
-    /// Checks and resolves a text; also returns its warnings.
+    /// Like [`load`](Self::load), but takes the text and returns the warnings.
     pub(crate) async fn parse(
         name: &str,
         source: String,
@@ -111,7 +102,7 @@ impl ClusterFile {
         };
         let hosts = resolve(&config).await?;
         let mut diagnostics = checked.diagnostics.clone();
-        // What the addresses in the file alone could tell has been said already.
+        // The second pass repeats diagnostics about literal addresses, so skip duplicates.
         for found in checked.check_resolved(name, &source, &hosts) {
             if !diagnostics.contains(&found) {
                 diagnostics.push(found);
@@ -133,7 +124,7 @@ impl ClusterFile {
         ))
     }
 
-    /// The command that puts it in force.
+    /// Builds the Raft command that applies this configuration.
     pub(crate) fn proposal(self, expected: Option<ConfigNumber>, by: &str, at_ms: u64) -> Control {
         Control::ApplyConfig {
             version: ConfigVersion {
@@ -147,7 +138,8 @@ impl ClusterFile {
         }
     }
 
-    /// A version that was in force: checked when it was proposed, whatever this version of the program checks.
+    /// Rebuilds the file from a committed version. The version was validated when it was proposed,
+    /// and is not checked against this release's rules.
     pub(crate) fn in_force(version: &ConfigVersion, config: &Config) -> Self {
         Self {
             source: version.source.clone(),
@@ -156,12 +148,12 @@ impl ClusterFile {
         }
     }
 
-    /// The address of a host in it.
+    /// Returns the resolved address of a host in the configuration.
     pub(crate) fn address(&self, host: &conf::Host) -> Option<IpAddr> {
         self.resolved().address(host)
     }
 
-    /// The same as the model reads it.
+    /// Returns the configuration and addresses in the form that `model` uses.
     pub(crate) fn resolved(&self) -> Resolved<'_> {
         Resolved {
             config: &self.config,
@@ -169,24 +161,24 @@ impl ClusterFile {
         }
     }
 
-    /// Same digest, same configuration: comments and layout do not count.
+    /// Returns a SHA-256 hash of the configuration that ignores comments and layout.
     pub(crate) fn digest(&self) -> [u8; 32] {
         Sha256::digest(conf::print(&self.config)).into()
     }
 
-    /// The ATMs in order of promotion: name and address.
+    /// Returns the name and address of each ATM, in failover order.
     pub(crate) fn atms(&self) -> Vec<(String, IpAddr)> {
         self.resolved().atms()
     }
 
-    /// Whether the ATM of this name is a witness.
+    /// Returns true if the named ATM is a witness.
     pub(crate) fn has_witness(&self, name: &str) -> bool {
         let mut atms = self.config.atm_pool.atms.iter();
         atms.any(|atm| atm.witness && atm.host.to_string() == name)
     }
 
-    /// What the host of these names is. One that the name in atmd.toml makes an ATM is a server, too, where a `Server` line has
-    /// another address of it, and the other way round.
+    /// Returns the roles of the host that has these names. A host that matches one role by name
+    /// also gets the other role if that entry uses any of its addresses.
     pub(crate) fn part(&self, own: &Names) -> Part {
         let atms = || self.config.atm_pool.atms.iter().map(|atm| &atm.host);
         let has = |host: &conf::Host| {
@@ -208,26 +200,26 @@ impl ClusterFile {
     }
 }
 
-/// What the configuration says this host is.
+/// The roles that the configuration assigns to this host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Part {
-    /// Its name in AtmPool.
+    /// The host's name in `AtmPool`, if it is an ATM.
     pub(crate) atm: Option<String>,
-    /// Its name under Servers.
+    /// The host's name under `Servers`, if it is a server.
     pub(crate) server: Option<String>,
 }
 
-/// By what a host may be called; `given` is the name in atmd.toml.
+/// Collects the names and addresses that identify `host`. `given` is the name set in atmd.toml.
 pub(crate) fn own_names(host: &dyn Host, given: Option<&str>) -> Names {
     Names::from_host(given, &host.name(), host.addresses())
 }
 
-/// Where an ATM's Peer service is.
+/// Formats the socket address of an ATM's Peer service.
 pub(crate) fn peer_address(address: IpAddr, port: u16) -> String {
     SocketAddr::new(address, port).to_string()
 }
 
-/// The ATMs of the version in force; none before there is one.
+/// Returns the ATMs of the current configuration, or an empty list if none is committed yet.
 pub(crate) fn peer_addrs(state: &State, port: u16) -> Vec<PeerAddr> {
     let Some(current) = state.current() else {
         return Vec::new();
@@ -239,7 +231,7 @@ pub(crate) fn peer_addrs(state: &State, port: u16) -> Vec<PeerAddr> {
     peer_addrs_of(resolved.atms(), port)
 }
 
-/// These ATMs, with their Peer services.
+/// Pairs each ATM's name with the address of its Peer service.
 pub(crate) fn peer_addrs_of(atms: Vec<(String, IpAddr)>, port: u16) -> Vec<PeerAddr> {
     let peer_addr = |(name, address)| PeerAddr {
         name,
@@ -248,7 +240,7 @@ pub(crate) fn peer_addrs_of(atms: Vec<(String, IpAddr)>, port: u16) -> Vec<PeerA
     atms.into_iter().map(peer_addr).collect()
 }
 
-/// Looks every name up, all of them at once.
+/// Resolves all host names concurrently.
 async fn resolve(config: &Config) -> Result<BTreeMap<String, IpAddr>, ClusterFileError> {
     let deadline = Instant::now() + RESOLVE_TIMEOUT;
     let lookups = config.host_names().into_iter().map(|name| async move {
@@ -262,7 +254,8 @@ async fn resolve(config: &Config) -> Result<BTreeMap<String, IpAddr>, ClusterFil
     choose(config, &join_all(lookups).await)
 }
 
-/// One address for each name: in a network of the ATMs if it has one there, and IPv4 before IPv6.
+/// Picks one address for each name. Prefers an address on another ATM's subnet, then IPv4 over
+/// IPv6.
 fn choose(
     config: &Config,
     found: &[(&str, Vec<IpAddr>)],
@@ -277,7 +270,7 @@ fn choose(
         IpAddr::V4(v4) => Some(mask.network(*v4)),
         IpAddr::V6(_) => None,
     };
-    // Networks of ATMs, and by which name they are known.
+    // Collect each ATM's host name and subnets.
     let mut near = Vec::new();
     for atm in &config.atm_pool.atms {
         let named = found.iter().find(|(name, _)| atm.host.name() == Some(name));
@@ -309,7 +302,7 @@ fn choose(
     Ok(hosts)
 }
 
-/// Whether other hosts can reach an address, as far as it tells.
+/// Returns false for loopback, link-local, multicast and unspecified addresses.
 fn is_reachable(address: IpAddr) -> bool {
     let is_link_local = match address {
         IpAddr::V4(v4) => v4.is_link_local(),
@@ -329,7 +322,7 @@ mod tests {
         AtmPool ATMs\n  AddAtm 10.1.0.1\n  AddAtm 10.1.0.2\n  AddAtm 10.1.0.3\nEndAtmPool\n\
         VirtualHost www\n  Address 10.1.0.100\n  AddAtmPool ATMs\n  AddServerPool Pool\nEndVirtualHost\n";
 
-    /// Debian writes `127.0.1.1 atm1` into /etc/hosts of atm1.
+    /// On a host named atm1, Debian adds `127.0.1.1 atm1` to /etc/hosts.
     #[test]
     fn a_name_is_its_address_that_other_hosts_reach() {
         let text = FILE.replace("AddAtm 10.1.0.3", "AddAtm atm3");

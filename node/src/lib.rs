@@ -1,11 +1,10 @@
-//! The ATM daemon: consensus, the lease, the API and the server role, around the pure model and the
-//! packet path.
+//! The ATM daemon: Raft, the lease, the API and the server role.
 //!
-//! Every decision about frames is made by `dataplane-core`, every decision about shared state by
-//! `model`.
+//! This crate does the IO. `dataplane-core` makes all decisions about packets, and `model` makes
+//! all decisions about replicated state.
 
-// Whoever reads it may have stopped: in the daemon only `node/src/telemetry.rs` writes to stderr,
-// and it never waits.
+// A write to stderr can block. Only `node/src/telemetry.rs` writes there, and it never makes the
+// caller wait.
 #![warn(clippy::print_stderr, clippy::print_stdout)]
 
 mod api;

@@ -1,4 +1,4 @@
-//! `atmd`: one daemon on every host of the cluster.
+//! `atmd`, the daemon that runs on every host of the cluster.
 
 use std::io::{self, Write};
 use std::path::PathBuf;
@@ -43,7 +43,8 @@ fn main() -> ExitCode {
 }
 
 fn try_main(args: &Args) -> Result<(), Failure> {
-    // Whoever starts it, no other user may change its files or connect to its new socket.
+    // Whatever the inherited umask is, other users must not modify our files or connect to a new
+    // socket.
     let others = Mode::WGRP | Mode::WOTH;
     umask(umask(others) | others);
     let mut settings = Settings::load(&args.config)?;
@@ -66,7 +67,7 @@ fn try_main(args: &Args) -> Result<(), Failure> {
         let (stop, hangup) = (node::stop_signals()?, node::hangup()?);
         let app = App::start(settings, Arc::new(Linux)).await?;
         app.reload_at(hangup);
-        // Without systemd, nobody waits for these.
+        // These notifications have no effect outside systemd.
         let _ = sd_notify::notify(&[NotifyState::Ready]);
         app.run(async {
             stop.await;
@@ -76,7 +77,7 @@ fn try_main(args: &Args) -> Result<(), Failure> {
     })
 }
 
-/// The exit code says what matters, also where nobody reads these.
+/// Prints lines to stdout. Ignores write errors, because the exit status carries the result.
 fn print(sentences: &[String]) {
     let _ = writeln!(io::stdout(), "{}", sentences.join("\n"));
 }

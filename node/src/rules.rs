@@ -1,37 +1,38 @@
-//! The ordered list of addresses that may connect at all.
+//! The access list that decides which addresses may connect to the Peer port.
 
 use std::net::IpAddr;
 use std::str::FromStr;
 
 use model::{BadPrefix, Prefix};
 
-/// Ordered rules: the first that names an address decides. Whom none names may connect.
+/// An ordered access list. The first matching rule decides, and an address that matches none is
+/// allowed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rules(Vec<Rule>);
 
-/// One of them.
+/// An `allow` or `deny` rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rule {
     allows: bool,
-    /// `None`: all.
+    /// The network to match, or `None` to match every address.
     whom: Option<Prefix>,
 }
 
-/// Why a text is no [`Rule`].
+/// An error from parsing a [`Rule`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadRule {
-    /// Its first word is another one, or its only one.
+    /// The text is not `allow` or `deny` followed by one address.
     #[error(
         "{0:?}: write \"allow ADDRESS\" or \"deny ADDRESS\"; an address may be a network, or `all`"
     )]
     Shape(String),
-    /// Its second word.
+    /// The address or network is invalid.
     #[error("{0:?}: {1}")]
     Address(String, BadPrefix),
 }
 
 impl Rules {
-    /// Whether this address may connect.
+    /// Returns true if this address may connect.
     pub(crate) fn allow(&self, address: IpAddr) -> bool {
         let mut rules = self.0.iter();
         let first = rules.find(|rule| rule.whom.is_none_or(|whom| whom.contains(address)));

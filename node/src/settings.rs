@@ -1,4 +1,5 @@
-//! `atmd.toml`: what concerns this host alone. Everything the ATMs agree on is in clusterserver.conf.
+//! Parses `atmd.toml`, the settings local to one host. Cluster-wide settings are in
+//! clusterserver.conf.
 
 use std::io;
 use std::net::SocketAddr;
@@ -11,86 +12,88 @@ use serde::Deserialize;
 
 use crate::rules::{Rule, Rules};
 
-/// Where atmd looks without `--config`.
+/// The path used unless `--config` is given.
 pub const DEFAULT_PATH: &str = "/etc/clusterserver/atmd.toml";
 
-/// The checked file. docs/OPERATIONS.md lists every key with its default.
+/// The validated contents of atmd.toml. docs/OPERATIONS.md lists every key and its default.
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {
-    /// This host as AtmPool or Servers writes it. Without it the host name and the local addresses are tried.
+    /// This host's name under `AtmPool` or `Servers`. If unset, the host name and local addresses
+    /// are tried.
     pub name: Option<String>,
-    /// The interfaces towards clients and servers, each an interface; none: only a witness can do without. A single one may stand
-    /// without brackets, as `interface`.
+    /// The network interfaces that face clients and servers. Among ATMs, only a witness may have
+    /// none. A single one can be written as `interface = "eth0"`.
     #[serde(default, alias = "interface", deserialize_with = "one_or_more")]
     pub interfaces: Vec<String>,
-    /// clusterserver.conf, read at the first start only; afterwards the replicated version rules.
+    /// The path of clusterserver.conf. Once the ATM belongs to a cluster, the replicated version
+    /// applies instead.
     #[serde(default = "default_cluster_config")]
     pub cluster_config: PathBuf,
-    /// Log, snapshots and identity of this ATM.
+    /// The directory for this ATM's Raft log, snapshots and identity.
     #[serde(default = "default_data_dir")]
     pub data_dir: PathBuf,
-    /// How packets are received and sent.
+    /// The backend for receiving and sending packets.
     #[serde(default)]
     pub port: PortKind,
-    /// Who forwards the packets of established connections.
+    /// Whether established flows are offloaded to the BPF fast path.
     #[serde(default, with = "Offload")]
     pub offload: OffloadMode,
-    /// Where the other ATMs reach this one. Its port is used for all ATMs.
+    /// The listen address for the other ATMs. All ATMs must use the same port.
     #[serde(default = "default_peer_listen")]
     pub peer_listen: SocketAddr,
-    /// Where an ATM serves /metrics, /livez and /readyz.
+    /// The listen address for /metrics, /livez and /readyz.
     #[serde(default)]
     pub metrics_listen: Listen,
-    /// Where an ATM serves the console.
+    /// The listen address for the web console.
     #[serde(default)]
     pub console_listen: Listen,
-    /// The socket by which administrators of this host reach it.
+    /// The path of the Unix socket for local administrators.
     #[serde(default = "default_admin_socket")]
     pub admin_socket: PathBuf,
-    /// The keys of this host. Without that file, addresses say who others are.
+    /// The path of this host's key file. If the file does not exist, peers are identified by IP
+    /// address.
     #[serde(default = "default_key")]
     pub key: PathBuf,
-    /// Who may connect to `peer_listen` at all; empty: everybody.
+    /// The access list for `peer_listen`. An empty list allows every address.
     #[serde(default, deserialize_with = "parsed::<Rule, Rules, _>")]
     pub access: Rules,
-    /// Hosts that may do everything there without a certificate.
+    /// Networks whose hosts get full access on `peer_listen` without a certificate.
     #[serde(default, deserialize_with = "parsed::<Prefix, Vec<Prefix>, _>")]
     pub trust: Vec<Prefix>,
-    /// Real-time scheduling of the threads that a failover hangs on.
+    /// The real-time priority of the threads that failover depends on. If unset, they use normal
+    /// scheduling.
     pub realtime: Option<RealtimePriority>,
-    /// Keeps the process in memory.
+    /// Whether to lock the process in memory, so that it is never paged out.
     #[serde(default)]
     pub lock_memory: bool,
-    /// What is logged, as tracing's EnvFilter writes it.
+    /// The log filter, in the syntax of tracing's `EnvFilter`.
     #[serde(default = "default_log")]
     pub log: String,
-    /// How.
     #[serde(default)]
     pub log_format: LogFormat,
 }
 
-/// The packet port.
+/// The backend for packet IO.
 #[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Eq)]
 #[serde(rename_all = "lowercase")]
 pub enum PortKind {
-    /// TPACKET ring, sendmmsg and the virtio-net header.
+    /// Uses a TPACKET ring, sendmmsg and the virtio-net header.
     #[default]
     Ring,
-    /// pnet's datalink channel: the simplest.
+    /// Uses pnet's datalink channel, the simplest backend.
     Pnet,
 }
 
-/// Where a port that can be turned off listens.
+/// The listen address of an optional service.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub enum Listen {
-    /// At its usual address.
+    /// Use the service's default address.
     #[default]
     Usual,
-    /// Nowhere.
+    /// Disable the service.
     Off,
-    /// At this address.
     At(SocketAddr),
 }
 
@@ -125,14 +128,14 @@ enum Offload {
     Off,
 }
 
-/// Priority of the packet engine under real-time scheduling, 1 to 50; consensus has one more. 51 and above stay free: there
-/// the kernel runs its threaded interrupts (at 50), and what an operator wants to be able to stop atmd with.
+/// The real-time priority of the packet engine, from 1 to 50. Raft runs one level higher. Higher
+/// levels are left free for an operator's tools, and the kernel's interrupt threads run at 50.
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq)]
 #[serde(try_from = "u8")]
 pub struct RealtimePriority(u8);
 
 impl RealtimePriority {
-    /// As sched(7) counts.
+    /// Returns the priority as defined in sched(7).
     pub fn get(self) -> u8 {
         self.0
     }
@@ -151,21 +154,21 @@ impl TryFrom<u8> for RealtimePriority {
     }
 }
 
-/// How the log is written.
+/// The output format of the log.
 #[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Eq)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable lines.
     #[default]
     Text,
     /// One JSON object per line.
     Json,
 }
 
-/// Interfaces of one ATM: clients, servers, and some more of either.
+/// The maximum number of interfaces on one ATM.
 const IFACES_MAX: usize = 16;
 
-/// A word, or a list of them. An empty word is no interface.
+/// Deserializes a string or a list of strings. An empty string yields an empty list.
 fn one_or_more<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Vec<String>, D::Error> {
     #[derive(Deserialize)]
     #[serde(
@@ -183,7 +186,7 @@ fn one_or_more<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Vec<String>,
     })
 }
 
-/// A list of texts that have a meaning.
+/// Deserializes a list of strings and parses each as a `T`.
 fn parsed<'de, T, L, D>(from: D) -> Result<L, D::Error>
 where
     T: FromStr<Err: std::fmt::Display>,
@@ -221,38 +224,33 @@ fn default_log() -> String {
     "info,openraft=error,fjall=warn,lsm_tree=warn,h2=error".into()
 }
 
-/// An atmd.toml that cannot be used.
+/// An error from loading atmd.toml.
 #[derive(Debug, thiserror::Error)]
 pub enum SettingsError {
-    /// The file itself.
     #[error("{} cannot be read (--config names another file)", path.display())]
     Read {
-        /// The file.
         path: PathBuf,
-        /// What the system says.
         #[source]
         source: io::Error,
     },
-    /// Its content; the message shows the place.
+    /// The file is not valid TOML, or has an unknown key or a malformed value.
     #[error("{}: {source}", path.display())]
     Parse {
-        /// The file.
         path: PathBuf,
-        /// What is wrong, with line and column.
+        /// The parser's error, with line and column.
         source: toml::de::Error,
     },
-    /// A value that cannot work.
+    /// A value is out of range or conflicts with another.
     #[error("{}: {what}", path.display())]
     Value {
-        /// The file.
         path: PathBuf,
-        /// What is wrong and what to do.
+        /// A description of the problem and its remedy.
         what: String,
     },
 }
 
 impl Settings {
-    /// Reads and checks a file.
+    /// Reads and validates a settings file.
     pub fn load(path: &Path) -> Result<Self, SettingsError> {
         let text = std::fs::read_to_string(path).map_err(|source| SettingsError::Read {
             path: path.to_owned(),

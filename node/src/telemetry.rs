@@ -1,8 +1,8 @@
-//! The log: tracing to stderr, for people or as JSON lines.
+//! Writes the log to stderr, as text or JSON lines.
 //!
-//! Invariant: nobody waits for whoever reads the log. Lines go into a bounded queue, and only the thread that writes them
-//! meets a full disk, a closed pipe or a reader that has stopped. Not `tracing-appender`: it does not count lines that
-//! could not be written, and what is queued cannot be flushed from a panic.
+//! Invariant: logging never blocks. Lines go into a bounded queue, so a full disk, closed pipe or
+//! stalled reader affects only the writer thread. `tracing-appender` is not used because it does
+//! not count failed writes and cannot be flushed during a panic.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -18,41 +18,42 @@ use tracing_subscriber::EnvFilter;
 
 use crate::settings::{LogFormat, Settings};
 
-/// More than a start or a failover logs at once; about a megabyte.
+/// The queue capacity, about a megabyte. Larger than the burst of lines from a startup or failover.
 const LINES_MAX: usize = 4096;
 
-/// How long a process that ends waits for whoever reads its log.
+/// How long an exiting process waits for its log to be written.
 const FLUSH_MAX: Duration = Duration::from_secs(1);
 
-/// The queue to the thread that writes, which lives as long as the process.
+/// The queue to the writer thread, which runs for the life of the process.
 static LINES: LazyLock<SyncSender<Vec<u8>>> = LazyLock::new(|| {
     let (lines, queue) = mpsc::sync_channel(LINES_MAX);
-    // Without its thread the queue is closed, and every line counts as lost.
+    // If the thread cannot start, the queue closes and every line is counted as lost.
     let _ = thread::Builder::new()
         .name("stderr".into())
         .spawn(move || write_lines(&queue));
     lines
 });
 
-/// Lines in the queue, and the one that is being written.
+/// The number of lines that are queued or being written.
 static UNWRITTEN: AtomicUsize = AtomicUsize::new(0);
 
-/// Lines that nobody will read: the queue was full, or the system refused them.
+/// The number of lines dropped because the queue was full or the write failed.
 static LOST: AtomicU64 = AtomicU64::new(0);
 
-/// The end of the log, for `atmctl report`.
+/// The most recent log output, kept for `atmctl report`.
 static RECENT: Mutex<VecDeque<u8>> = Mutex::new(VecDeque::new());
 const RECENT_BYTES_MAX: usize = 256 << 10;
 
-/// Returns the end of the log, whether or not it could be written.
+/// Returns the most recent log output, including lines that could not be written.
 pub(crate) fn recent() -> String {
     let mut recent = RECENT.lock().unwrap_or_else(PoisonError::into_inner);
     String::from_utf8_lossy(recent.make_contiguous()).into_owned()
 }
 
-/// Starts the log. Once per process; a second call changes nothing.
+/// Initializes logging. Calls after the first have no effect.
 pub fn init(settings: &Settings) {
-    // The filter was checked with the settings. Only naming the audit log turns that off.
+    // The filter was validated with the settings. The audit log stays on unless the filter names
+    // it.
     let filter = EnvFilter::try_new(format!("audit=info,{}", settings.log))
         .unwrap_or_else(|_| EnvFilter::new("info"));
     let log = tracing_subscriber::fmt()
@@ -67,12 +68,12 @@ pub fn init(settings: &Settings) {
     }
 }
 
-/// Says something that no filter may hide, and that may come before the log is started.
+/// Writes a line to stderr, bypassing the log filter. Works before [`init`].
 pub(crate) fn say(text: fmt::Arguments<'_>) {
     queue(format!("{text}\n").into_bytes());
 }
 
-/// Waits until everything is written, for a second at most.
+/// Waits up to one second for all queued lines to be written.
 pub(crate) fn flush() {
     let end = Instant::now() + FLUSH_MAX;
     while UNWRITTEN.load(Ordering::Acquire) > 0 && Instant::now() < end {
@@ -80,7 +81,7 @@ pub(crate) fn flush() {
     }
 }
 
-/// What tracing writes one event to.
+/// The writer that tracing calls once per event.
 struct Line;
 
 impl Write for Line {
@@ -112,7 +113,8 @@ fn write_lines(queue: &Receiver<Vec<u8>>) {
         if io::stderr().write_all(&line).is_err() {
             LOST.fetch_add(1, Ordering::Relaxed);
         } else if UNWRITTEN.load(Ordering::Relaxed) == 1 {
-            // The queue is empty, so this report finds room. Should it be lost all the same, the next one includes it.
+            // The queue is empty, so there is room for this message. The count is cumulative in
+            // case the message is lost too.
             let lost = LOST.load(Ordering::Relaxed);
             if lost != reported {
                 reported = lost;

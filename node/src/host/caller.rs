@@ -1,4 +1,4 @@
-//! Who is at the other end of a connection.
+//! Identifies the client of an RPC connection.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -7,14 +7,15 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Extensions, Status};
 use trust::{Identity, Issued};
 
-/// Who is at the other end of a connection.
+/// The client at the other end of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Caller {
-    /// A user of this host, by the socket that only administrators can open.
+    /// A local user, connected through the admin socket.
     User(String),
-    /// Another host, which shows no certificate.
+    /// A remote host that presented no certificate.
     Host(IpAddr),
-    /// Somebody at this address, with a certificate of this cluster. It may be expired or revoked.
+    /// A remote client with a certificate from this cluster's CA. The certificate may be expired or
+    /// revoked.
     Certified(Identity, IpAddr, Box<Issued>),
 }
 
@@ -28,22 +29,22 @@ impl fmt::Display for Caller {
     }
 }
 
-/// What each request knows of its connection.
+/// Connection details that tonic attaches to each request.
 #[derive(Clone, Debug)]
 pub struct Visit {
     pub(crate) caller: Caller,
-    /// Cancelled once the caller is known to be welcome.
+    /// Cancelled when the caller is authorized, which ends the connection's probation.
     pub(super) probation: CancellationToken,
 }
 
 impl Visit {
-    /// Returns the one in the extensions of a request.
+    /// Returns the connection details stored in a request's extensions.
     pub(crate) fn find(extensions: &Extensions) -> Result<&Self, Status> {
         let visit = extensions.get();
         visit.ok_or_else(|| Status::internal("nobody knows who calls"))
     }
 
-    /// Lets the connection stay, and say as much as it likes.
+    /// Ends the connection's probation, which removes its time and byte limits.
     pub(crate) fn admit(&self) {
         self.probation.cancel();
     }

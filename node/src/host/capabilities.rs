@@ -1,4 +1,4 @@
-//! What root may do and this daemon never does.
+//! Drops the Linux capabilities that the daemon does not need.
 
 use std::io;
 
@@ -10,33 +10,33 @@ use rustix::thread::{
 
 use crate::telemetry::say;
 
-/// What `atmd` has to be allowed to do from its start to its end; it may begin anew at any time.
-/// `packaging/atmd.service` has the same list.
+/// The capabilities that `atmd` keeps for its whole life, because it may reinitialize at any time.
+/// Must match the list in `packaging/atmd.service`.
 const NEEDED: [CapabilitySet; 10] = [
-    // Interfaces, routes, tunnels, nftables and the settings in /proc/sys/net.
+    // Configures interfaces, routes, tunnels, nftables and /proc/sys/net.
     CapabilitySet::NET_ADMIN,
-    // Packet sockets and pings.
+    // Opens packet sockets and sends pings.
     CapabilitySet::NET_RAW,
-    // The lease in the kernel (ADR-0006).
+    // Loads the BPF program that enforces the lease (ADR-0006).
     CapabilitySet::BPF,
-    // `peer_listen` may have a port below 1024.
+    // Allows a `peer_listen` port below 1024.
     CapabilitySet::NET_BIND_SERVICE,
-    // `realtime` and `lock_memory`.
+    // Needed for the `realtime` and `lock_memory` settings.
     CapabilitySet::SYS_NICE,
     CapabilitySet::IPC_LOCK,
-    // The Admin socket belongs to the group of its users.
+    // Sets the group of the admin socket.
     CapabilitySet::CHOWN,
-    // Programs run as other users, and are ended at their time limit.
+    // Runs external programs as other users, and kills them on timeout.
     CapabilitySet::SETUID,
     CapabilitySet::SETGID,
     CapabilitySet::KILL,
 ];
 
-/// Gives up every other capability for good. To be called before there are threads: each has its
-/// own capabilities, and those of the thread that started it at first.
+/// Permanently drops all capabilities except [`NEEDED`]. Call this before starting any thread,
+/// because capabilities are per thread and are inherited when a thread starts.
 pub(crate) fn drop_capabilities() {
-    // The programs of root get what is in the bounding set. Scripts that are children of this
-    // process may need all of it, to restart services.
+    // Programs run as root get the whole bounding set. Shrink it only if scripts run in their own
+    // units, since they may need any capability to restart services.
     if let Err(error) = drop_others(scripts_have_units()) {
         say(format_args!(
             "atmd: it keeps capabilities that it does not need: {error}"
@@ -87,7 +87,7 @@ mod tests {
         assert_eq!(allowed, needed);
     }
 
-    /// The effective capabilities of a program that this thread starts.
+    /// Returns the effective capabilities of a program started by this thread.
     fn of_a_child() -> CapabilitySet {
         let child = Command::new("cat").arg("/proc/self/status").output();
         let status = String::from_utf8(child.unwrap().stdout).unwrap();
@@ -99,7 +99,7 @@ mod tests {
 
     #[test]
     fn root_keeps_what_the_daemon_needs_and_its_programs_get_no_more() {
-        // Capabilities are those of a thread: other tests keep theirs.
+        // Capabilities are per thread, so using a new thread leaves other tests unaffected.
         let test = thread::spawn(|| {
             let needed: CapabilitySet = NEEDED.into_iter().collect();
             let before = capabilities(None).unwrap();

@@ -1,4 +1,4 @@
-//! A connection in the shape that tonic takes, with the one who made it.
+//! A stream wrapper for tonic that carries the caller's identity and enforces connection limits.
 
 use std::any::Any;
 use std::future::pending;
@@ -17,24 +17,25 @@ use trust::Role;
 use super::pace::{self, Pace};
 use super::{Caller, Visit};
 
-/// Completes when a connection has to end.
+/// A future that completes when a connection must be closed.
 pub(super) type End = Pin<Box<dyn Future<Output = ()> + Send + Sync>>;
 
-/// A connection, and who is at its other end.
+/// A connection and the identity of its remote end.
 pub struct Connection<S> {
     stream: S,
     visit: Visit,
-    /// The end of its probation, and how many more bytes are read before that.
+    /// While on probation: a future that completes on admission, and the number of bytes that may
+    /// still be read.
     probation: Option<(End, usize)>,
-    /// Completes when it has to end; `None`: it has ended.
+    /// Completes when the connection must be closed. `None` once that has happened.
     end: Option<End>,
-    /// What pays for its bytes, and the wait until that can.
+    /// The rate limiter charged for bytes read, and a timer to wait for it.
     pace: Option<(Arc<Pace>, Pin<Box<Sleep>>)>,
     _place: Box<dyn Any + Send + Sync>,
 }
 
 impl<S> Connection<S> {
-    /// One that `caller` made. `place` is dropped with it.
+    /// Wraps a stream opened by `caller`. `place` is held until the connection is dropped.
     pub fn new(stream: S, caller: Caller, place: impl Any + Send + Sync) -> Self {
         Self {
             stream,
@@ -49,7 +50,7 @@ impl<S> Connection<S> {
         }
     }
 
-    /// The same one, which ends with an error when `end` has come.
+    /// Makes all reads and writes fail once `end` completes.
     pub(super) fn until(self, end: impl Future<Output = ()> + Send + Sync + 'static) -> Self {
         Self {
             end: Some(Box::pin(end)),
@@ -57,20 +58,21 @@ impl<S> Connection<S> {
         }
     }
 
-    /// The same one, which stops reading after so many bytes until `probation` is cancelled.
+    /// Stops reading after `bytes` bytes until `probation` is cancelled.
     pub(super) fn on_probation(mut self, probation: CancellationToken, bytes: usize) -> Self {
         self.visit.probation = probation.clone();
         self.probation = Some((Box::pin(probation.cancelled_owned()), bytes));
         self
     }
 
-    /// The same one, which is read no faster than `pace` allows unless it may be an ATM's.
+    /// Limits the read rate. The limit is lifted on admission, unless a certificate shows that the
+    /// caller is not an ATM.
     pub(super) fn at_pace(mut self, pace: Arc<Pace>) -> Self {
         self.pace = Some((pace, Box::pin(sleep(Duration::ZERO))));
         self
     }
 
-    /// Fails from the moment at which the connection has to end.
+    /// Returns an error once the connection must be closed.
     fn check_end(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         self.end.take_if(|end| end.as_mut().poll(cx).is_ready());
         let open = self.end.as_ref().map(drop);

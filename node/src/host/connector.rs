@@ -1,4 +1,4 @@
-//! Connections to other hosts of the cluster: with TLS, if this one has keys.
+//! Opens connections to other hosts of the cluster, using TLS if this host has keys.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -10,12 +10,12 @@ use tonic::transport::{Channel, Endpoint, Uri};
 
 use crate::host::{Caller, Connection, Keyring};
 
-/// What a connection is made of.
+/// A byte stream, with or without TLS.
 pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
-/// A channel that connects when it is first used, and again after every failure.
+/// Returns a channel that connects on first use and reconnects after each failure.
 pub(super) fn connect(endpoint: &Endpoint, from: Option<IpAddr>, keyring: &Keyring) -> Channel {
     let keyring = keyring.clone();
     endpoint.connect_with_connector_lazy(tower::service_fn(move |uri: Uri| {
@@ -47,11 +47,11 @@ async fn open(uri: &Uri, from: Option<IpAddr>, keyring: &Keyring) -> io::Result<
     let other = Caller::Host(stream.peer_addr()?.ip());
     match keys.connect(stream).await {
         Ok((issued, stream)) => {
-            // An ATM whose key is revoked gets no more of the log.
+            // Stop replicating to an ATM as soon as its certificate is revoked.
             let revoked = keyring.revocation(&issued.serial).cancelled_owned();
             Ok(Box::new(Connection::new(stream, other, ()).until(revoked)))
         }
-        // It may have none yet.
+        // While TLS is being rolled out, the peer may not have keys yet. Retry without TLS.
         Err(error) if has_ended(&error) && !keyring.demands() => Ok(Box::new(plain().await?)),
         Err(error) if has_ended(&error) => Err(io::Error::other(
             "it hung up: it has no cluster.key, or refuses this address; its log says which",
@@ -60,7 +60,7 @@ async fn open(uri: &Uri, from: Option<IpAddr>, keyring: &Keyring) -> io::Result<
     }
 }
 
-/// Whether the other end has closed the connection without a word.
+/// Returns true if the peer closed or reset the connection without a TLS alert.
 fn has_ended(error: &io::Error) -> bool {
     matches!(
         error.kind(),

@@ -1,13 +1,14 @@
-//! Our tables in the kernel's packet filter (nftables). Whoever changes one finds it restored.
+//! Manages the daemon's nftables tables, and restores them if another process changes them.
 //!
-//! `nft flush ruleset` removes every table, and most distributions' nftables service begins with it. So an operator who changes a
-//! rule of his own would let the kernel answer for a VIP. The kernel reports each transaction with the process that made it. If any
-//! other than our own changed one of our tables, the whole table is written again. Nobody asks what changed.
+//! Most distributions' nftables service starts with `nft flush ruleset`, which removes every table.
+//! Reloading an unrelated rule would therefore let the kernel answer for a VIP. The kernel reports
+//! each transaction along with the process that made it. If another process touched one of our
+//! tables, the whole table is rewritten, whatever the change was.
 //!
-//! `nft --echo` would answer with the handles that it made. But to print them, nft reads everybody's
-//! tables, which takes seconds beside a long blocklist.
+//! `nft --echo` is avoided because it reads all tables, which takes seconds on a host with a large
+//! blocklist.
 //!
-//! Only this module runs nft or follows changes of nftables.
+//! No other module runs nft or monitors nftables.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -23,67 +24,68 @@ use tracing::{info, warn};
 
 use super::changes::subscribe;
 
-/// Wait before writing a table again after a failure.
+/// The delay before retrying a failed write.
 const RETRY: Duration = Duration::from_secs(1);
-/// The most that the kernel sends at once (`NLMSG_GOODSIZE`, net/netfilter/nf_tables_api.c), with
-/// room to spare.
+/// Comfortably larger than the kernel's largest notification (`NLMSG_GOODSIZE`,
+/// net/netfilter/nf_tables_api.c).
 const DATAGRAM_MAX: usize = 65_536;
-/// Datagrams read at once: more than a socket's buffer holds.
+/// The maximum number of datagrams read in one pass. More than the socket's buffer can hold.
 const DATAGRAMS_MAX: usize = 16_384;
 
-/// The multicast group of changes of nftables (linux/netfilter/nfnetlink.h: `NFNLGRP_NFTABLES`), as
-/// a bit.
+/// The bit mask of the nftables multicast group (`NFNLGRP_NFTABLES` in
+/// linux/netfilter/nfnetlink.h).
 const GROUP: u32 = 1 << (7 - 1);
-/// The last message about a transaction (`NFNL_SUBSYS_NFTABLES`, and `NFT_MSG_NEWGEN` of
+/// The type of the message that ends a transaction (`NFNL_SUBSYS_NFTABLES` with `NFT_MSG_NEWGEN`,
 /// linux/netfilter/nf_tables.h).
 const NEW_GENERATION: u16 = 10 << 8 | 15;
-/// Family, version and resource before the attributes (`struct nfgenmsg`).
+/// The size of `struct nfgenmsg`, which precedes a message's attributes.
 const HEADER_LEN: usize = 4;
-/// The name of the table, in messages about it, its chains, rules and sets (`NFTA_TABLE_NAME`,
-/// `NFTA_CHAIN_TABLE`, ..).
+/// The attribute that holds the table name in table, chain, rule and set messages
+/// (`NFTA_TABLE_NAME`, `NFTA_CHAIN_TABLE` and so on).
 const TABLE: u16 = 1;
 
-/// Why the packet filter is not as it should be.
+/// An error from changing or monitoring nftables.
 #[derive(Debug, thiserror::Error)]
 pub enum FilterError {
-    /// There is no program `nft`.
     #[error("the program `nft` is not installed: install the Debian package nftables")]
     NoNft,
-    /// It refused; its own words.
+    /// `nft` failed with this error message.
     #[error("nft refuses: {0}; see whether this kernel has nf_tables (`nft list tables`)")]
     Refused(String),
-    /// It could not run, or the kernel does not report changes.
+    /// `nft` could not be run, or the netlink subscription failed.
     #[error("cannot run nft or follow its changes: {0}")]
     Io(#[from] io::Error),
 }
 
-/// One table. It stays in the kernel when this value is dropped, or the process ends.
+/// A managed nftables table. It stays in the kernel after this value is dropped or the process
+/// exits.
 #[derive(Clone, Debug)]
 pub(crate) struct Table(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
-    /// Family and name.
+    /// The table's family and name, separated by a space.
     name: String,
-    /// Stays open until each `nft` that changes the table has ended.
+    /// A file that each `nft` process inherits, so that it stays open until the change is complete.
     held: Option<File>,
-    /// The kernel's reports about all tables, from before this one is first written.
+    /// Receives notifications about all tables. Subscribed before this table is first written.
     changes: SetOnce<UnixDatagram>,
-    /// Locked while an `nft` changes the table.
+    /// Locked while `nft` is changing the table.
     state: Mutex<State>,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// The transaction that makes the table; `None`: there should be none.
+    /// The nft script that creates the table, or `None` if the table should not exist.
     wanted: Option<String>,
     reports: Reports,
-    /// The last attempt to write it failed, and the log says so.
+    /// Set after a failed write, so that the failure is logged only once.
     failing: bool,
 }
 
 impl Table {
-    /// `name` is its family and name. `held` stays open until each `nft` that changes it has ended.
+    /// Creates a handle for the table `name`, which includes the family. `held` stays open until
+    /// every `nft` process that changes the table has exited.
     pub(crate) fn new(name: &str, held: Option<File>) -> Self {
         Self(Arc::new(Shared {
             name: name.to_owned(),
@@ -93,8 +95,8 @@ impl Table {
         }))
     }
 
-    /// Writes the table with a transaction that replaces all of it, in this thread's network
-    /// namespace. If that fails, the log says so too, and [`keep`](Self::keep) tries again.
+    /// Installs the table in this thread's network namespace. `transaction` must replace the whole
+    /// table. A failure is also logged, and [`keep`](Self::keep) retries it.
     pub(crate) async fn put(&self, transaction: String) -> Result<(), FilterError> {
         self.run(|table, state| {
             if state.wanted.as_ref() == Some(&transaction) && table.is_intact(state) {
@@ -106,13 +108,14 @@ impl Table {
         .await
     }
 
-    /// Removes the table. Returns whether it was there.
+    /// Removes the table. Returns true if it existed.
     pub(crate) async fn remove(&self) -> Result<bool, FilterError> {
         self.run(|table, state| {
             state.wanted = None;
             let found = table.exists()?;
             if found {
-                // Declaring the table first lets this succeed if somebody has just removed it.
+                // Declare the table first, so that the delete succeeds even if another process just
+                // removed it.
                 let name = &table.name;
                 table.change(&format!("table {name} {{}}\ndelete table {name}\n"))?;
             }
@@ -121,27 +124,27 @@ impl Table {
         .await
     }
 
-    /// Whether there is a table of this name, whoever made it.
+    /// Returns true if a table with this name exists, regardless of which process created it.
     pub(crate) async fn exists(&self) -> Result<bool, FilterError> {
         self.run(|table, _| table.exists()).await
     }
 
-    /// Restores the table whenever somebody else changes it, for as long as this is awaited.
-    /// Dropping it and calling it again misses nothing.
+    /// Restores the table whenever another process changes it. Never returns. Cancel-safe: a later
+    /// call sees any changes made in between.
     pub(crate) async fn keep(&self) {
         loop {
             let intact = self.run(|table, state| Ok(table.restore(state))).await;
             if !intact.unwrap_or(false) {
                 tokio::time::sleep(RETRY).await;
             } else {
-                // An error of the socket shows when it is read.
+                // Any socket error is reported by the next read.
                 let _ready = self.0.changes.wait().await.readable().await;
             }
         }
     }
 
-    /// Runs `work` to its end even if the caller stops waiting: otherwise the next `nft` could
-    /// overtake this one.
+    /// Runs `work` to completion even if the caller is cancelled, so that `nft` commands cannot be
+    /// reordered.
     async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Shared, &mut State) -> Result<T, FilterError> + Send + 'static,
@@ -151,13 +154,14 @@ impl Table {
             let mut state = table.state.lock().unwrap_or_else(PoisonError::into_inner);
             work(&table, &mut state)
         });
-        // There is no result only while the runtime ends.
+        // The task is cancelled only during runtime shutdown.
         done.await.map_err(io::Error::from)?
     }
 }
 
 impl Shared {
-    /// Writes the table again if somebody changed it. `false`: call this again after a pause.
+    /// Rewrites the table if another process changed it. Returns false if the caller should retry
+    /// after a delay.
     fn restore(&self, state: &mut State) -> bool {
         if state.wanted.is_none() || self.is_intact(state) {
             return true;
@@ -168,8 +172,8 @@ impl Shared {
                 "somebody changed this table in the packet filter, or may have (nft flush ruleset?): restoring it"
             );
         }
-        // If the report about our own change is lost, later changes cannot be told from it. Then the
-        // table has to be written once more, but not without a pause.
+        // If the notification of our own write was lost, later changes cannot be distinguished from
+        // it. The table must then be written again, after a delay.
         let reported = state.reports.expected.is_none();
         self.write(state).is_ok() && reported
     }
@@ -178,7 +182,7 @@ impl Shared {
         let Some(transaction) = &state.wanted else {
             return Ok(());
         };
-        // Earlier changes do not matter: this replaces them.
+        // Discard earlier notifications, because this write replaces the whole table.
         self.read_reports(&mut state.reports);
         state.reports = Reports::default();
         let done = self.subscribe().and_then(|()| self.change(transaction));
@@ -199,13 +203,14 @@ impl Shared {
         Ok(())
     }
 
-    /// Whether nobody has changed the table since we last wrote it.
+    /// Returns true if the table is unchanged since we last wrote it.
     fn is_intact(&self, state: &mut State) -> bool {
         self.read_reports(&mut state.reports);
         state.reports.ours_is_last && !state.reports.lost
     }
 
-    /// Reads all reports so far. The kernel sends them before the `nft` that made the change ends.
+    /// Reads all pending notifications. The kernel sends them before the `nft` that made the change
+    /// exits.
     fn read_reports(&self, reports: &mut Reports) {
         let Some(changes) = self.changes.get() else {
             return;
@@ -216,17 +221,18 @@ impl Shared {
             match changes.try_recv(&mut datagram) {
                 Ok(length) => reports.take(&datagram[..length], name.as_bytes()),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
-                // The buffer was full (netlink(7)). The reports that can still be read are older.
+                // The socket's buffer overflowed (netlink(7)). The remaining notifications predate
+                // the loss.
                 Err(_) => reports.lost = true,
             }
         }
         reports.lost = true;
     }
 
-    /// Has the kernel report every change from now on.
+    /// Subscribes to nftables notifications, unless already subscribed.
     fn subscribe(&self) -> Result<(), FilterError> {
         if !self.changes.initialized() {
-            // Nobody else sets it: the state is locked.
+            // This cannot race, because the caller holds the state lock.
             let _first = self.changes.set(subscribe(Some(NETFILTER), GROUP)?);
         }
         Ok(())
@@ -238,9 +244,9 @@ impl Shared {
         Ok(tables.any(|line| line.strip_prefix("table ") == Some(&self.name)))
     }
 
-    /// Makes a transaction, and returns the process that did.
+    /// Runs a transaction and returns the PID of the `nft` process.
     fn change(&self, transaction: &str) -> Result<u32, FilterError> {
-        // A transaction prints nothing.
+        // A transaction prints nothing, so stdout is free to carry the held file.
         let stdout = match &self.held {
             Some(held) => held.try_clone()?.into(),
             None => Stdio::null(),
@@ -249,30 +255,30 @@ impl Shared {
     }
 }
 
-/// What the kernel has reported about a table since we last wrote it.
+/// A summary of the kernel's notifications about a table since we last wrote it.
 #[derive(Debug, Default)]
 struct Reports {
-    /// The process that wrote it, until its transaction is reported.
+    /// The PID of our `nft` process, until its transaction has been reported.
     expected: Option<u32>,
-    /// No other transaction has changed the table after ours.
+    /// Whether the latest transaction that changed the table was ours.
     ours_is_last: bool,
-    /// The transaction that is being reported changes the table.
+    /// Whether the transaction currently being reported changes the table.
     changes_table: bool,
-    /// Some reports were lost.
+    /// Whether any notifications were lost.
     lost: bool,
 }
 
 impl Reports {
-    /// Reads the messages of one datagram.
+    /// Processes the netlink messages in one datagram.
     fn take(&mut self, datagram: &[u8], table: &[u8]) {
         let mut rest = datagram;
         while let Ok(message) = NetlinkBuffer::new_checked(rest) {
             if message.message_type() != NEW_GENERATION {
                 self.changes_table |= is_about(message.payload(), table);
             } else if std::mem::take(&mut self.changes_table) {
-                // The sender's port is the number of its process (netlink(7)), or a negative number
-                // if that port is taken. So a second transaction with our number is not ours. If ours
-                // had another number, it counts as somebody else's, and the table is written again.
+                // The sender's port ID is its PID, or a negative number if that ID was taken
+                // (netlink(7)). Only the first transaction with our PID is ours. If ours got
+                // another ID, it is treated as foreign and the table is rewritten.
                 let by = message.port_number();
                 self.ours_is_last = self.expected.take_if(|expected| *expected == by).is_some();
             }
@@ -284,7 +290,7 @@ impl Reports {
     }
 }
 
-/// Whether a message is about the table of this name, or one of another family with the same name.
+/// Returns true if a message concerns a table with this name, in any family.
 fn is_about(message: &[u8], table: &[u8]) -> bool {
     let mut attributes = NlasIterator::new(message.get(HEADER_LEN..).unwrap_or_default()).flatten();
     attributes.any(|attribute| {
@@ -292,8 +298,8 @@ fn is_about(message: &[u8], table: &[u8]) -> bool {
     })
 }
 
-/// Runs `nft` in this thread's network namespace. Returns its process number, and what it printed if
-/// `stdout` is a pipe.
+/// Runs `nft` in this thread's network namespace. Returns its PID, and its output if `stdout` is a
+/// pipe.
 fn nft(arguments: &[&str], input: &str, stdout: Stdio) -> Result<(u32, String), FilterError> {
     let mut command = Command::new("nft");
     command.args(arguments).stdin(Stdio::piped());
@@ -336,14 +342,14 @@ mod tests {
     use crate::host::routing::tests::{Host, block_on, run};
 
     const OURS: &str = "netdev atm_guard_e0";
-    /// Only a test that fails waits this long.
+    /// The timeout for waits, reached only if a test fails.
     const LIMIT: Duration = Duration::from_secs(20);
 
     fn nft(input: &str) {
         run("nft", &["-f", "-"], input).unwrap();
     }
 
-    /// A table with our name that guards this VIP.
+    /// Returns a script that replaces the test table with one that drops traffic to `vip`.
     fn with(vip: &str) -> String {
         format!(
             "table {OURS} {{}}\ndelete table {OURS}\ntable {OURS} {{\n chain in {{\n \
@@ -351,13 +357,13 @@ mod tests {
         )
     }
 
-    /// All tables with their handles, without counters.
+    /// Lists the ruleset with handles but without counter values.
     fn listed() -> String {
         let (_, listed) = super::nft(&["-s", "-a", "list", "ruleset"], "", Stdio::piped()).unwrap();
         listed
     }
 
-    /// All tables without handles.
+    /// Lists the ruleset without handles.
     fn rules() -> String {
         let listed = listed();
         let lines = listed.lines();
@@ -375,7 +381,7 @@ mod tests {
         begun.elapsed()
     }
 
-    /// A host, and a table on it that is kept.
+    /// Runs `work` in a new network namespace while a task keeps the table restored.
     fn on_host(test: &str, work: impl AsyncFnOnce(&Table) + Send) {
         let Some(host) = Host::new(test) else { return };
         host.on(|| {
@@ -414,7 +420,7 @@ mod tests {
                     format!("flush ruleset\n{}", with("10.9.0.99")),
                 ];
                 let mut slowest = Duration::ZERO;
-                // Repeated, so that each falls at another moment of the repair before it.
+                // Repeat the changes so that they hit the previous repair at different moments.
                 for change in changes.iter().cycle().take(60) {
                     nft(change);
                     slowest = slowest.max(until(change, || rules() == whole).await);
@@ -424,7 +430,7 @@ mod tests {
         );
     }
 
-    /// Somebody else replaces the table just before we write it, meanwhile, or just after.
+    /// Another process replaces the table just before, during or just after our write.
     #[test]
     fn nobody_elses_work_is_taken_for_ours() {
         on_host("nobody_elses_work_is_taken_for_ours", async |table| {
@@ -446,7 +452,7 @@ mod tests {
         let test = "what_others_do_elsewhere_and_what_we_want_already_changes_nothing";
         on_host(test, async |table| {
             table.put(with("10.9.0.101")).await.unwrap();
-            // With the table's handle, which changes whenever we write it.
+            // The listing includes the table's handle, which changes on every rewrite.
             let whole = listed();
             nft("table netdev other {}\ndelete table netdev other\n");
             nft("table inet atm_guard_e1 {}\ndelete table inet atm_guard_e1\n");
@@ -456,7 +462,7 @@ mod tests {
         });
     }
 
-    /// More reports than the socket holds while nobody reads it. The last is about our table.
+    /// Overflows the socket's buffer, so that the notification about our table is lost.
     #[test]
     fn a_change_whose_report_is_lost_is_undone() {
         on_host("a_change_whose_report_is_lost_is_undone", async |table| {
@@ -465,7 +471,7 @@ mod tests {
             let many: Vec<String> = (0_u32..200_000)
                 .map(|number| std::net::Ipv4Addr::from(number).to_string())
                 .collect();
-            // This runtime has one thread: nothing is read meanwhile.
+            // The runtime is single-threaded, so no notifications are read while `nft` runs.
             nft(&format!(
                 "table ip many {{ set many {{ type ipv4_addr; elements = {{ {} }}; }}; }}",
                 many.join(", ")

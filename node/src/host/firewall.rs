@@ -1,6 +1,8 @@
-//! Keeps this host's kernel from answering for the VIPs (a table in its packet filter), has it
-//! receive neighbour solicitations for them (the multicast groups of its interfaces), and leads what
-//! this host itself sends to them into the engine while that is active.
+//! Configures the kernel's network stack for the VIPs.
+//!
+//! An nftables table stops the kernel from answering for them. Multicast memberships make the
+//! interfaces receive neighbour solicitations for them. Hairpin routes send this host's own traffic
+//! for a VIP to the engine while this ATM is active.
 
 use std::error::Error;
 use std::io;
@@ -16,13 +18,13 @@ use super::HostFirewall;
 use super::filter::Table;
 use super::hairpin_routes::KeptHairpinRoutes;
 
-/// The guards of the interfaces, and the way of the host's own packets.
+/// The firewall tables of all interfaces, and the hairpin routes.
 pub(super) struct KernelFirewall {
     ifaces: Vec<FirewallIface>,
     hairpin_routes: KeptHairpinRoutes,
 }
 
-/// The guard on one interface, and its groups.
+/// The firewall table and multicast memberships of one interface.
 struct FirewallIface {
     interface: String,
     table: Table,
@@ -31,12 +33,12 @@ struct FirewallIface {
 
 struct Groups {
     joined: SolicitedNodes,
-    /// Why some are not joined, as the log says.
+    /// The last error from joining the groups, kept so that it is logged only once.
     failure: Option<String>,
 }
 
 impl KernelFirewall {
-    /// Guards nothing yet.
+    /// Creates the firewall without installing any rules.
     pub(super) fn new(interfaces: &[String]) -> Self {
         let ifaces = interfaces.iter().map(|interface| FirewallIface {
             interface: interface.clone(),
@@ -56,8 +58,8 @@ impl KernelFirewall {
 impl FirewallIface {
     async fn put(&self, guarded: &FirewallSpec) {
         self.join_groups(&guarded.vips);
-        // The kernel drops the rules of an interface with it, and does not report that. A new one
-        // makes another transaction.
+        // The kernel silently drops an interface's rules when the interface is deleted. Including
+        // the index in the script forces a rewrite when it is recreated.
         let index = interface_index(&self.interface).unwrap_or(0);
         let rules = guarded.ruleset(&self.interface);
         let _logged = self.table.put(format!("# {index}\n{rules}")).await;
@@ -84,8 +86,8 @@ impl FirewallIface {
 impl HostFirewall for KernelFirewall {
     fn put(&self, mut guarded: FirewallSpec) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            // Health checks of servers behind NAT come from here. What these servers answer to
-            // other addresses of this host is for connections through the engine.
+            // Find the source address of health checks to each NAT server. Replies to this host's
+            // other addresses belong to connections that go through the engine.
             for server in &mut guarded.nat_servers {
                 server.checked_from = source_towards(server.address).ok();
             }

@@ -1,4 +1,4 @@
-//! Keeps the way of this host's own packets to the VIPs as it should be while the network changes (ADR-0017).
+//! Maintains the routes for this host's own traffic to the VIPs as the network changes (ADR-0017).
 
 use std::io;
 use std::net::IpAddr;
@@ -13,14 +13,14 @@ use tracing::{info, warn};
 
 use super::changes::subscribe;
 
-/// Wait after a change for more of them.
+/// The delay after a change, which lets a burst of changes be handled together.
 const SETTLE: Duration = Duration::from_millis(50);
-/// The wait is at least this many times what the last repair took.
+/// The delay is at least this multiple of the time that the last repair took.
 const REST: u32 = 4;
-/// Wait before trying again after a failure.
+/// The delay before retrying a failed repair.
 const RETRY: Duration = Duration::from_secs(10);
 
-/// Reports about these may mean that the way has gone, or has to be another.
+/// The netlink groups whose changes can remove or invalidate the hairpin routes.
 const GROUPS: [MulticastGroup; 7] = [
     MulticastGroup::Link,
     MulticastGroup::Ipv4Ifaddr,
@@ -31,25 +31,25 @@ const GROUPS: [MulticastGroup; 7] = [
     MulticastGroup::Ipv6Rule,
 ];
 
-/// One detour. It stays in the kernel when this value is dropped.
+/// A managed set of hairpin routes. They stay in the kernel after this value is dropped.
 #[derive(Debug)]
 pub(crate) struct KeptHairpinRoutes {
     hairpin_routes: HairpinRoutes,
     interfaces: Vec<String>,
     wanted: Arc<Mutex<Wanted>>,
-    /// The kernel's reports, from before anything is led anywhere.
+    /// Receives netlink notifications. Subscribed before the first route is installed.
     changes: OnceLock<io::Result<UnixDatagram>>,
 }
 
 #[derive(Debug, Default)]
 struct Wanted {
     vips: Vec<IpAddr>,
-    /// The last attempt failed, and the log says so.
+    /// Set after a failed attempt, so that the failure is logged only once.
     failing: bool,
 }
 
 impl KeptHairpinRoutes {
-    /// For the VIPs on the networks of these interfaces, none of which is led anywhere yet.
+    /// Creates a manager for VIPs on the networks of `interfaces`. Installs no routes yet.
     pub(crate) fn new(hairpin_routes: HairpinRoutes, interfaces: &[String]) -> Self {
         Self {
             hairpin_routes,
@@ -59,19 +59,21 @@ impl KeptHairpinRoutes {
         }
     }
 
-    /// Leads packets to these VIPs this way, and to no others. The host works without it, but cannot use the VIPs; the log says so.
+    /// Installs hairpin routes for exactly these VIPs. A failure is only logged, since it affects
+    /// just this host's own access to the VIPs.
     pub(crate) async fn put(&self, vips: Vec<IpAddr>) {
         self.run(move |wanted| wanted.vips = vips).await;
     }
 
-    /// Repairs the way whenever the network changes, for as long as this is awaited. Dropping it and calling it again misses nothing.
+    /// Repairs the routes whenever the network changes. Never returns. Cancel-safe: a later call
+    /// sees any changes made in between.
     pub(crate) async fn keep(&self) {
         let Ok(changes) = self.changes() else {
             return std::future::pending().await;
         };
         let mut pause = SETTLE;
         loop {
-            // Repairing it never does harm, even if this is an error of the socket.
+            // Ignore socket errors, since an unnecessary repair is harmless.
             let _ready = changes.readable().await;
             tokio::time::sleep(pause).await;
             while changes.try_recv(&mut [0]).is_ok() {}
@@ -88,7 +90,8 @@ impl KeptHairpinRoutes {
         })
     }
 
-    /// Changes what is wanted, and brings it about. Once begun it goes on to its end, so nothing older comes after it.
+    /// Updates the desired state and applies it. Returns true on success. The work finishes even if
+    /// the caller is cancelled.
     async fn run(&self, change: impl FnOnce(&mut Wanted) + Send + 'static) -> bool {
         let _from_now_on = self.changes();
         let (hairpin_routes, interfaces) = (self.hairpin_routes, self.interfaces.clone());
@@ -109,7 +112,7 @@ impl KeptHairpinRoutes {
             }
             done.is_ok()
         });
-        // There is no result only while the runtime ends.
+        // The task is cancelled only during runtime shutdown.
         done.await.unwrap_or(false)
     }
 }

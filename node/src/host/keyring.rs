@@ -1,5 +1,5 @@
-//! The keys of this process: read at its start, and again when their file has changed or half of
-//! their time has gone.
+//! Holds this process's TLS keys. Reloads them when the key file changes, or when a self-issued
+//! certificate is halfway through its lifetime.
 
 use std::collections::BTreeMap;
 use std::fs::Metadata;
@@ -14,13 +14,13 @@ use tokio_util::sync::CancellationToken;
 use tracing::info;
 use trust::{KeyError, Keys, Role};
 
-/// Between two looks at the file.
+/// The interval between checks of the key file.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 const NO_KEYS: &str =
     "without keys, addresses say who other hosts are: `atmctl pki init` makes keys";
 
-/// The keys of this process as they are now. Clones share them.
+/// The current TLS keys of this process. Clones share the same keys.
 #[derive(Clone)]
 pub struct Keyring(Arc<Ring>);
 
@@ -31,20 +31,20 @@ struct Ring {
     demands: bool,
     held: Mutex<Held>,
     renewed: Notify,
-    /// Of each certificate that somebody has shown, by its serial number: cancelled once it is revoked.
-    /// Only the authority can make many of them.
+    /// A revocation token for each certificate seen, by serial number. Only the CA can issue
+    /// certificates, so an attacker cannot grow this map.
     shown: Mutex<BTreeMap<String, CancellationToken>>,
 }
 
 #[derive(Clone, Default)]
 struct Held {
     keys: Option<Arc<Keys>>,
-    /// The file that they are of.
+    /// The inode and ctime of the file that the keys were read from.
     file: Option<(u64, i64, i64)>,
 }
 
 impl Default for Keyring {
-    /// Those of a process that has none.
+    /// Returns a keyring without keys.
     fn default() -> Self {
         Self(Arc::new(Ring {
             path: PathBuf::new(),
@@ -59,8 +59,8 @@ impl Default for Keyring {
 }
 
 impl Keyring {
-    /// Those in this file, if there is one. If it is the cluster's authority, `name` gets a
-    /// certificate of it in that role.
+    /// Loads the key file, if it exists. If it holds the cluster's CA, issues a certificate for
+    /// `name` and `role`.
     pub(crate) fn open(path: PathBuf, role: Role, name: String) -> Result<Self, KeyError> {
         let mut ring = Ring {
             path,
@@ -77,36 +77,36 @@ impl Keyring {
         Ok(Self(Arc::new(ring)))
     }
 
-    /// `None`: this process has none.
+    /// Returns the current keys, or `None` if this process has none.
     pub(crate) fn now(&self) -> Option<Arc<Keys>> {
         self.0.held().keys.clone()
     }
 
-    /// Completes when this process gets other keys than it has at this call.
+    /// Returns a future that completes when the keys are next replaced.
     pub(crate) fn renewed(&self) -> impl Future<Output = ()> {
         self.0.renewed.notified()
     }
 
-    /// Whether others have to have keys as well. A cluster gets its first keys while it runs: until
-    /// each process has started once more, the others may still have none.
+    /// Returns true if peers must use TLS, which is so if this process had keys at startup. This
+    /// lets a running cluster roll out its first keys one host at a time.
     pub(crate) fn demands(&self) -> bool {
         self.0.demands
     }
 
-    /// Is cancelled when the certificate with this serial number is revoked.
+    /// Returns a token that is cancelled when the certificate with this serial number is revoked.
     pub(crate) fn revocation(&self, serial: &str) -> CancellationToken {
         self.0.shown().entry(serial.to_owned()).or_default().clone()
     }
 
-    /// From now on these certificates count no more.
+    /// Marks these certificates as revoked.
     pub(crate) fn revoke<'a>(&self, serials: impl Iterator<Item = &'a String>) {
         for serial in serials {
             self.revocation(serial).cancel();
         }
     }
 
-    /// Follows the file for as long as this is awaited. Calls `tell` whenever there is something
-    /// else that operators should know about the keys.
+    /// Polls the key file forever. Calls `tell` whenever the warning for operators appears, changes
+    /// or clears.
     pub(crate) async fn keep(&self, tell: impl Fn(Option<String>)) {
         let mut told = None;
         loop {
@@ -121,8 +121,8 @@ impl Keyring {
 }
 
 impl Ring {
-    /// Reads the file if it has changed, or the certificate is due. The old keys stay if that
-    /// fails.
+    /// Reloads the keys if the file has changed or the certificate is due for renewal. Keeps the
+    /// old keys on failure.
     fn reload(&self) -> Result<(), String> {
         let Held { keys, file } = self.held().clone();
         if file == self.file() && !keys.is_some_and(|keys| keys.is_due(SystemTime::now())) {

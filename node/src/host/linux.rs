@@ -1,4 +1,4 @@
-//! This machine as the daemon's host.
+//! The [`Host`] implementation for a real Linux machine.
 
 use std::hash::{BuildHasher, RandomState};
 use std::io;
@@ -26,7 +26,7 @@ use super::socket::Socket;
 use super::{Host, HostFirewall, Listener, LogDisk, Routes, connector};
 use crate::rules::Rules;
 
-/// This machine.
+/// The Linux machine that the daemon runs on.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Linux;
 
@@ -50,7 +50,7 @@ impl Host for Linux {
     fn run_blocking(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
         let done = tokio::task::spawn_blocking(work);
         Box::pin(async move {
-            // Whoever waits for its result notices a panic.
+            // If the work panics, the caller notices the missing result.
             let _ = done.await;
         })
     }
@@ -128,7 +128,8 @@ impl Host for Linux {
         mut config: EngineConfig,
         lease: Arc<LeaseCell>,
     ) -> Result<(dataplane::Handle, Events), StartError> {
-        // The ATMs may talk to one another on a network of their own.
+        // Ignore an address that is not on the interface, since the ATMs may use a separate network
+        // for peer traffic.
         for IfaceConfig { interface, address } in &mut config.ifaces {
             *address = address.filter(|address| super::has_address(interface, *address));
         }

@@ -1,12 +1,13 @@
-//! The door of the Peer port: so many connections in all, and so many from one address.
+//! Accepts connections on the Peer port, with limits in total and per address.
 //!
-//! A connection is on probation until it shows a valid key, or makes a call that it may make. Until
-//! then little is read from it, and it soon ends. A stranger's keeps its place for the whole time
-//! even if it ends earlier, so the places also limit how many handshakes strangers get in a second.
-//! That of a known host gives way to newer ones, so that silent ones do not lock its daemon out.
+//! Without limits, any client could exhaust this process's file descriptors, and the ATM could then
+//! neither check servers nor write its log.
 //!
-//! Whoever can reach a port could otherwise leave this process without descriptors, and an ATM that
-//! cannot open anything can neither check servers nor store its log.
+//! A connection is on probation until it presents a valid certificate or makes an authorized
+//! request. On probation it may send only a few kilobytes and is closed after a few seconds. A
+//! connection from an unknown address holds its slot for the full probation time even if it closes
+//! early, which also limits the rate of handshakes. For a known host, a new connection evicts the
+//! oldest one on probation, so idle connections cannot lock out that host's daemon.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::future::pending;
@@ -33,44 +34,42 @@ use super::pace::{self, Pace};
 use super::{Caller, Keyring};
 use crate::rules::Rules;
 
-/// Connections of one port at most, unless this process may open fewer descriptors: four ATMs, and
-/// as many servers as can follow.
+/// The connection limit per port, enough for four ATMs and the maximum number of server agents. A
+/// low file descriptor limit reduces it.
 const PLACES_MAX: usize = 8192;
 
-/// The part of this process's descriptors that one port may use: an eighth.
+/// One port may use an eighth of this process's file descriptors.
 const DESCRIPTORS_PART: usize = 8;
 
-/// Connections from one address at most: another ATM has ten, and a host that monitors may have
-/// many.
+/// The connection limit per address. Another ATM needs ten, and a monitoring host may need many.
 const PLACES_EACH_MAX: usize = 256;
 
-/// Of those, the part that may be on probation: a quarter.
+/// A quarter of an address's connections may be on probation.
 const PROBATION_PART: usize = 4;
 
-/// Bytes after which a connection on probation is not read: enough for the headers of a call, and
-/// for the introductions of a new ATM that waits.
+/// The read limit during probation. It covers a request's headers, and the introductions that a new
+/// ATM sends while it waits to join.
 const PROBATION_BYTES: usize = 16 * 1024;
 
-/// A connection that is not admitted within this ends.
+/// A connection is closed unless it is admitted within this time.
 const PROBATION: Duration = Duration::from_secs(5);
 
-/// What a connection with TLS begins with (RFC 8446, section 5.1); one of HTTP/2 begins with a letter.
+/// The first byte of a TLS connection (RFC 8446, section 5.1). Plain HTTP/2 starts with a letter.
 const TLS_HANDSHAKE: u8 = 22;
 
-/// No connection needs to live for longer; timers do not reach much further.
+/// The maximum lifetime of an authenticated connection, which keeps its timer within tokio's range.
 const YEAR: Duration = Duration::from_hours(365 * 24);
 
-/// Before the next try where no connection can be accepted: without a pause a processor would do
-/// nothing else.
+/// The delay after a failed accept, to avoid a busy loop.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Refusals are told in the log no more often than this.
+/// The minimum interval between log messages about refused connections.
 const TOLD_EVERY: Duration = Duration::from_secs(60);
 
 static REFUSED: AtomicU64 = AtomicU64::new(0);
 
-/// Connections that this process has refused since its start: there were too many, or atmd.toml
-/// denies them.
+/// Returns the number of connections refused since startup, for example by a limit or by the
+/// `access` rules in atmd.toml.
 pub(crate) fn refused() -> u64 {
     REFUSED.load(Ordering::Relaxed)
 }
@@ -81,25 +80,25 @@ pub(crate) fn count_refusal() {
 
 type Guest = Connection<Box<dyn Stream>>;
 
-/// A port that was taken.
+/// A TCP listener that enforces the access rules and connection limits.
 pub(super) struct Door {
     listener: TcpListener,
     address: SocketAddr,
     rules: Rules,
     keyring: Keyring,
     places: Arc<Places>,
-    /// Those of whom it is not known yet who they are. Each has its place.
+    /// Handshakes in progress. Each one holds a slot.
     arriving: JoinSet<Result<Guest, String>>,
-    /// Each keeps the place of a connection until its probation is over.
+    /// Tasks that hold the slot of an unknown client until its probation ends.
     probations: JoinSet<()>,
-    /// The connections of known hosts that were on probation, oldest first: the token that admits
-    /// each, and the one that evicts it.
+    /// The admission and eviction tokens of each known host's connections on probation, oldest
+    /// first.
     unproven: HashMap<IpAddr, VecDeque<[CancellationToken; 2]>>,
     told: Option<Instant>,
 }
 
 struct Places {
-    /// Of all strangers, and again of all known hosts. ATMs take nobody's place.
+    /// The connection limit, applied separately to unknown and to known hosts. ATMs are exempt.
     all_max: usize,
     each_max: usize,
     atms: Vec<IpAddr>,
@@ -110,11 +109,12 @@ struct Places {
 struct Taken {
     by_address: HashMap<IpAddr, (usize, Arc<Pace>)>,
     by_kind: HashMap<Kind, usize>,
-    /// Servers, and addresses from which somebody was admitted; at most `all_max`.
+    /// The addresses of servers and of previously admitted clients. Holds at most `all_max`
+    /// entries.
     known: HashSet<IpAddr>,
 }
 
-/// No kind of host can lock another one out.
+/// The class of a client. Each class has its own quota, so one cannot lock out another.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum Kind {
     Atm,
@@ -145,13 +145,13 @@ impl Door {
         })
     }
 
-    /// The next connection whose caller is known.
+    /// Returns the next connection whose caller has been identified.
     async fn next(&mut self) -> Guest {
         loop {
             tokio::select! {
                 accepted = self.listener.accept() => match accepted {
                     Ok((stream, from)) => self.admit(stream, from.ip().to_canonical()),
-                    // Of one connection that broke at once nobody has to know.
+                    // A connection that was aborted before being accepted is not worth logging.
                     Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
                     Err(error) => {
                         self.tell(format_args!("cannot accept connections: {error}"));
@@ -170,7 +170,7 @@ impl Door {
         }
     }
 
-    /// Finds out who has come, if there is room.
+    /// Checks the access rules and limits, then starts the handshake in a new task.
     fn admit(&mut self, stream: TcpStream, address: IpAddr) {
         if !self.rules.allow(address) {
             count_refusal();
@@ -184,8 +184,8 @@ impl Door {
             ));
             return;
         };
-        // Small messages would wait for one another; a connection that does not take this is
-        // broken.
+        // Disable Nagle's algorithm, which delays small messages. This fails only on a broken
+        // connection.
         let _broken = stream.set_nodelay(true);
         let keyring = self.keyring.clone();
         let (place, probation) = (Arc::new(place), CancellationToken::new());
@@ -240,8 +240,8 @@ impl Door {
     }
 }
 
-/// Speaks TLS with whoever begins with it, and finds out who that is. For a valid key, also returns
-/// when it stops being valid.
+/// Identifies the caller, performing a TLS handshake if the client starts one. For a valid
+/// certificate, also returns a future that completes on expiry or revocation.
 async fn greet(
     stream: TcpStream,
     address: IpAddr,
@@ -269,7 +269,8 @@ async fn greet(
         .filter(|_| has_dates);
     let caller = Caller::Certified(who, address, Box::new(issued));
     if is_void {
-        // Its probation is long enough to hear why its calls are refused.
+        // Leave the connection on probation, long enough to tell the client why its requests are
+        // refused.
         return Ok((Box::new(stream), caller, None));
     }
     let end = async move {
@@ -298,7 +299,7 @@ impl Places {
     fn of(all_max: usize, atms: &[IpAddr]) -> Self {
         Self {
             all_max,
-            // One address never has all of them.
+            // One address may take at most half of the slots.
             each_max: (all_max / 2).min(PLACES_EACH_MAX),
             atms: atms.to_vec(),
             taken: Mutex::default(),
@@ -321,7 +322,7 @@ impl Places {
     }
 }
 
-/// One connection's place, free again when it is dropped.
+/// A connection slot, released on drop.
 struct Place {
     places: Arc<Places>,
     address: IpAddr,
@@ -340,7 +341,8 @@ impl Place {
             Kind::Stranger
         };
         let (of_address, pace) = taken.by_address.get(&address).cloned().unwrap_or_default();
-        // Nobody on the host of an ATM shall spend what its daemon needs.
+        // Give each connection from an ATM its own budget, so that other programs on that host
+        // cannot starve its daemon.
         let pace = if kind == Kind::Atm {
             Arc::default()
         } else {

@@ -1,5 +1,5 @@
-//! The disk that the log is on: two keyspaces, changed in atomic batches. [`Fjall`] is the real one, and this the only file
-//! that names its database.
+//! Storage for the Raft log: two keyspaces, updated in atomic batches. [`Fjall`] is the real
+//! implementation, and no other file uses the fjall crate.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
@@ -11,40 +11,38 @@ use futures_util::future::BoxFuture;
 /// The log has its own copy in memory, so the database needs only small buffers.
 const BUFFER_BYTES: u64 = 2 << 20;
 
-/// What the log is stored in.
+/// The key-value store that holds the Raft log.
 pub trait LogDisk: Send + Sync {
-    /// A value of the keyspace `Meta`.
+    /// Reads a value from the `Meta` keyspace.
     fn meta(&self, key: &str) -> io::Result<Option<Vec<u8>>>;
 
-    /// The keyspace `Log` from a key on, in order.
+    /// Iterates over the `Log` keyspace in order, starting at `key`.
     fn log_from(&self, key: [u8; 8]) -> Records<'_>;
 
-    /// Makes all changes or none. Durable on return when `sync`.
+    /// Applies the changes atomically. If `sync` is true, they are durable on return.
     fn commit(&self, changes: Vec<Change>, sync: bool) -> BoxFuture<'_, io::Result<()>>;
 }
 
-/// Keys and values, or what the disk says in their place.
+/// An iterator over key-value pairs that may yield IO errors.
 pub type Records<'d> = Box<dyn Iterator<Item = io::Result<(Vec<u8>, Vec<u8>)>> + 'd>;
 
-/// Which keyspace.
+/// A keyspace of the log store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Space {
-    /// Entries, by index in big endian.
+    /// Log entries, keyed by big-endian index.
     Log,
-    /// Vote and purge mark, by name.
+    /// The Raft vote and the purge position, keyed by name.
     Meta,
 }
 
-/// One change of a batch.
+/// One operation in a batch.
 #[derive(Clone, Debug)]
 pub enum Change {
-    /// Stores a value.
     Put(Space, Vec<u8>, Vec<u8>),
-    /// Removes a key.
     Remove(Space, Vec<u8>),
 }
 
-/// The database on this machine's disk. A commit blocks the thread for as long as the disk takes.
+/// The on-disk log store. A commit blocks the calling thread until the write completes.
 pub(super) struct Fjall {
     database: Database,
     log: Keyspace,
@@ -112,8 +110,8 @@ impl LogDisk for Fjall {
     }
 }
 
-/// Removes a database whose making was interrupted: fjall writes `version` last and `0.jnl` before,
-/// and would not make that again. Nothing was stored in it: its journal has nothing but zeros.
+/// Removes a database whose creation was interrupted, which fjall cannot recover from. Such a
+/// database has no `version` file and only zeros in its journal `0.jnl`, so it holds no data.
 fn remove_half_made(path: &Path) -> io::Result<()> {
     let mut begin = Vec::new();
     match File::open(path.join("0.jnl")) {
@@ -151,8 +149,8 @@ mod tests {
         database.log_from([0; 8]).filter(Result::is_ok).count()
     }
 
-    /// A power cut may leave any part of the last write, and zeros after it: seed 3 of `chaos run` found a place at which the
-    /// database panicked.
+    /// A power cut can leave a partial last write followed by zeros. Some cut positions used to
+    /// make the database panic.
     #[test]
     fn a_write_torn_anywhere_is_thrown_away() {
         let dir = tempfile::tempdir().unwrap();
@@ -164,7 +162,7 @@ mod tests {
         drop(database);
         let written = used(&whole);
         assert!(written.len() > kept, "each batch is in the journal");
-        // It is made longer than it needs to be; some zeros are enough here.
+        // fjall preallocates a large journal. Truncate it to keep the copies small.
         fs::write(whole.join(JOURNAL), &written).unwrap();
         for cut in kept..written.len() {
             let torn = dir.path().join(format!("torn-{cut}"));
@@ -187,13 +185,13 @@ mod tests {
         fs::remove_file(path.join("version")).unwrap();
         fs::write(path.join(JOURNAL), vec![0; 1000]).unwrap();
         put(&Fjall::open(&path).unwrap(), 1);
-        // What was used is never removed.
+        // A database that holds data must never be removed.
         fs::remove_file(path.join("version")).unwrap();
         assert!(Fjall::open(&path).is_err());
         assert!(!used(&path).is_empty());
     }
 
-    /// The journal without the zeros at its end.
+    /// Returns the journal without its trailing zeros.
     fn used(directory: &Path) -> Vec<u8> {
         let mut bytes = fs::read(directory.join(JOURNAL)).unwrap();
         let end = bytes.iter().rposition(|byte| *byte != 0);

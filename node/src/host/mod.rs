@@ -1,5 +1,4 @@
-//! What the machine provides to the daemon: [`Host`] is the seam at which the tests put another one
-//! in its place.
+//! The daemon's interface to the operating system. Tests substitute a simulated [`Host`].
 
 pub(crate) mod caller;
 pub(crate) mod capabilities;
@@ -47,33 +46,31 @@ pub use log_disk::{Change, LogDisk, Records, Space};
 pub use routing::{IfaceView, View};
 pub use still::Still;
 
-/// Descriptors for 16,000 connections and 8,000 checks, twice over. Programs that are started here
-/// inherit the limit, and some of them take long to close a million.
+/// Twice the file descriptors needed for 16,000 connections and 8,000 checks. The limit is capped
+/// because child programs inherit it, and some are slow to close a million descriptors.
 const DESCRIPTORS_MAX: usize = 65_536;
 
-/// What the machine provides to an ATM.
+/// The operating system services that an ATM uses.
 pub trait Host: Send + Sync {
-    /// Its name, in lower case.
+    /// Returns the host name in lower case.
     fn name(&self) -> String;
 
-    /// Addresses of all its interfaces but the loopback's.
+    /// Returns the addresses of all interfaces except loopback.
     fn addresses(&self) -> Vec<IpAddr>;
 
-    /// Its clocks.
     fn clock(&self) -> Arc<dyn Clock>;
 
-    /// A random number.
     fn random(&self) -> u64;
 
-    /// Does work that waits for a disk or computes for long, beside the tasks.
+    /// Runs blocking IO or a long computation without stalling async tasks.
     fn run_blocking(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()>;
 
-    /// A channel that connects when it is first used, and again after every failure. Without `from`,
-    /// the routes choose its source address.
+    /// Returns a channel that connects on first use and reconnects after each failure. `from` is
+    /// the source address, which defaults to the kernel's choice.
     fn connect(&self, endpoint: &Endpoint, from: Option<IpAddr>, keyring: &Keyring) -> Channel;
 
-    /// Takes an address to listen on, for those whom `rules` allow. However many others connect,
-    /// there is room for the `known` ATMs and servers.
+    /// Listens on a TCP address for clients that `rules` allow. Connection slots are reserved for
+    /// `known`, which lists the ATMs and then the servers.
     fn listen<'a>(
         &'a self,
         address: SocketAddr,
@@ -82,52 +79,54 @@ pub trait Host: Send + Sync {
         known: [&'a [IpAddr]; 2],
     ) -> BoxFuture<'a, io::Result<Box<dyn Listener>>>;
 
-    /// Makes the socket by which administrators of this host reach the ATM.
+    /// Listens on the Unix socket for local administrators.
     fn listen_here<'a>(&'a self, path: &'a Path) -> BoxFuture<'a, io::Result<Box<dyn Listener>>>;
 
-    /// Takes an address for HTTP.
+    /// Listens on a TCP address for HTTP.
     fn listen_web(&self, _address: SocketAddr) -> io::Result<tokio::net::TcpListener> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Returns the used bytes of the file system that has a directory, and all that may be used.
+    /// Returns the used and total usable bytes of the file system that contains a directory.
     fn disk_usage(&self, _directory: &Path) -> Option<(u64, u64)> {
         None
     }
 
-    /// Opens or creates what the log is stored in.
+    /// Opens or creates the Raft log store.
     fn open_log(&self, directory: &Path) -> io::Result<Box<dyn LogDisk>>;
 
-    /// Runs the writer of the log where it may wait for its disk.
+    /// Runs the log writer on a thread that may block on the disk.
     fn run_writer(&self, writer: BoxFuture<'static, ()>) -> io::Result<()>;
 
-    /// How much of the log there is room for.
+    /// Returns the size limits of the Raft log.
     fn log_room(&self) -> LogRoom {
         LogRoom::default()
     }
 
-    /// Follows the routes of these interfaces, the interfaces, and this host's addresses. `preferred6`: the
-    /// IPv6 address to choose where an interface has it.
+    /// Starts monitoring these interfaces, their routes and this host's addresses. `preferred6` is
+    /// the IPv6 address to use on an interface that has it.
     fn routes(
         &self,
         interfaces: &[String],
         preferred6: Option<Ipv6Addr>,
     ) -> io::Result<Box<dyn Routes>>;
 
-    /// The guard of these interfaces. It guards nothing yet.
+    /// Returns the firewall for these interfaces, with no rules installed yet.
     fn firewall(&self, interfaces: &[String]) -> Box<dyn HostFirewall>;
 
-    /// Leads checks to virtual addresses; see [`ProbePath::open`].
+    /// Opens the path for health checks that are addressed to a VIP. See [`ProbePath::open`].
     fn probe_path(&self, _ifaces: &[IfaceEntry]) -> io::Result<ProbePath> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Asks on an interface who has an address; see [`dataplane::who_has`].
+    /// Finds the MAC address that answers for an IP address on an interface. See
+    /// [`dataplane::who_has`].
     fn who_has(&self, _: &str, _: IpAddr, _: Duration) -> io::Result<Option<MacAddr>> {
         Ok(None)
     }
 
-    /// Opens the interfaces and starts the packet engine, which obeys this lease.
+    /// Opens the interfaces and starts the packet engine, which transmits only while `lease` is
+    /// valid.
     fn start_engine(
         &self,
         config: EngineConfig,
@@ -135,9 +134,9 @@ pub trait Host: Send + Sync {
     ) -> Result<(Handle, Events), StartError>;
 }
 
-/// An address that was taken.
+/// A bound socket that is ready to serve gRPC.
 pub trait Listener: Send {
-    /// Answers whoever connects, for ever unless it fails. Each connection has a
+    /// Serves `services` until an error occurs. Each connection carries a
     /// [`Caller`](crate::Caller).
     fn serve(
         self: Box<Self>,
@@ -145,39 +144,41 @@ pub trait Listener: Send {
     ) -> BoxFuture<'static, Result<(), tonic::transport::Error>>;
 }
 
-/// Follows routes and addresses.
+/// Monitors the kernel's routes and addresses.
 pub trait Routes: Send {
-    /// Reads them now, which may block for a moment. `None`: that failed, and the log says so.
+    /// Reads the current state, which may block briefly. On failure, logs the error and returns
+    /// `None`.
     fn look(&mut self) -> Option<View>;
 
-    /// Waits for a change. The view may be equal to the last one.
+    /// Waits for a change and returns the new state, which may equal the previous one.
     fn next(&mut self) -> BoxFuture<'_, View>;
 }
 
-/// Keeps this host's own kernel silent about VIPs, and leads what the host itself sends to them to
-/// the active ATM. The guard stays when this value is dropped.
+/// Stops the kernel from answering for the VIPs, and routes this host's own VIP traffic to the
+/// active ATM. The rules stay installed after this value is dropped.
 pub trait HostFirewall: Send + Sync {
-    /// Guards these, and no longer what was guarded before. The log says what failed.
+    /// Replaces the installed rules. Failures are logged.
     fn put(&self, guarded: FirewallSpec) -> BoxFuture<'_, ()>;
 
-    /// Restores the guard whenever somebody else changes it, for as long as this is awaited.
+    /// Restores the rules whenever another process changes them. Never returns.
     fn keep(&self) -> BoxFuture<'_, ()>;
 
-    /// Takes the guard away.
+    /// Removes the rules.
     fn remove(&self) -> BoxFuture<'_, ()>;
 }
 
-/// How much of the log is kept beside the snapshot.
+/// Limits on how much of the Raft log is kept in addition to the snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogRoom {
-    /// Bytes after which a snapshot takes their place.
+    /// The log size in bytes that triggers a snapshot.
     pub bytes: u64,
-    /// Entries that stay all the same, within those bytes, for ATMs that are a little behind.
+    /// The number of entries kept after a snapshot, within `bytes`, so that a lagging ATM can catch
+    /// up.
     pub entries: u64,
 }
 
 impl Default for LogRoom {
-    /// A second's worth of a very busy cluster, and a small file to send.
+    /// The default holds about one second of a very busy cluster's log.
     fn default() -> Self {
         Self {
             bytes: 4 * 1024 * 1024,
@@ -186,14 +187,14 @@ impl Default for LogRoom {
     }
 }
 
-/// Does work on a host that waits for a disk or computes for long, and returns its result.
+/// Runs blocking work through [`Host::run_blocking`] and returns its result.
 pub(crate) async fn blocking<T: Send + 'static>(
     host: &dyn Host,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<T> {
     let (done, wait) = oneshot::channel();
     host.run_blocking(Box::new(move || {
-        // Whoever waited has gone away.
+        // The send fails only if the caller was cancelled.
         let _ = done.send(work());
     }))
     .await;
@@ -201,7 +202,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
         .map_err(|_panicked| io::Error::other("it panicked; the log has its message"))
 }
 
-/// How many descriptors this process may have open.
+/// Returns this process's limit on open file descriptors.
 pub(crate) fn descriptors_max() -> usize {
     let limit = rustix::process::getrlimit(Resource::Nofile).current;
     limit.map_or(DESCRIPTORS_MAX, |limit| {
@@ -209,9 +210,8 @@ pub(crate) fn descriptors_max() -> usize {
     })
 }
 
-/// Lets this process open as many descriptors as the system allows it to, up to
-/// [`DESCRIPTORS_MAX`]. Many systems begin with a limit of 1024 that every program may raise: fewer
-/// than there may be servers.
+/// Raises the soft limit on file descriptors to the hard limit, but not above [`DESCRIPTORS_MAX`].
+/// The common default of 1024 is too low for a large cluster.
 pub(crate) fn raise_descriptors_max() {
     let limit = rustix::process::getrlimit(Resource::Nofile);
     let most = DESCRIPTORS_MAX as u64;
@@ -221,18 +221,18 @@ pub(crate) fn raise_descriptors_max() {
             current: Some(wanted),
             ..limit
         };
-        // What it may open in any case is shared out among connections and checks.
+        // On failure, connections and checks share the existing limit.
         let _kept = rustix::process::setrlimit(Resource::Nofile, raised);
     }
 }
 
-/// The host name, in lower case.
+/// Returns the host name in lower case.
 pub(crate) fn name() -> String {
     let system = rustix::system::uname();
     system.nodename().to_string_lossy().to_lowercase()
 }
 
-/// Whether an interface has an address, as far as the kernel tells.
+/// Returns true if the interface has this address, and false if it does not or the lookup fails.
 fn has_address(interface: &str, address: Ipv4Addr) -> bool {
     let Ok(network) = Network::read() else {
         return false;
@@ -244,7 +244,7 @@ fn has_address(interface: &str, address: Ipv4Addr) -> bool {
     })
 }
 
-/// Addresses of all interfaces but the loopback's. None if the kernel does not answer.
+/// Returns the addresses of all interfaces except loopback, or an empty list if the lookup fails.
 pub(crate) fn local_addresses() -> Vec<IpAddr> {
     Network::read().map_or_else(|_unanswered| Vec::new(), |network| network.own())
 }

@@ -1,19 +1,19 @@
-//! Limits the work that one address can give the Peer port. Consensus runs on the same threads, and
-//! must never wait for a flood.
+//! Rate limits for the Peer port, per client address. Raft runs on the same threads, so a flood
+//! must not be able to delay it.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// An address may open 100 connections a second, or send 250 kB.
+/// These costs allow each address 100 connections or 250 kB per second.
 pub(super) const CONNECTION: Duration = Duration::from_millis(10);
 pub(super) const BYTE: Duration = Duration::from_micros(4);
 
-/// It may be this far ahead: enough for a configuration of a megabyte.
+/// The burst allowance, enough to upload a one-megabyte configuration.
 const BURST: Duration = Duration::from_secs(5);
 
-/// A token bucket, as the instant at which it is full again.
+/// A token bucket, stored as the time at which it will be full again.
 pub(super) struct Pace(Mutex<Instant>);
 
 impl Default for Pace {
@@ -28,7 +28,7 @@ impl Pace {
         *full = Instant::now().max(*full) + cost;
     }
 
-    /// Returns how long the address has to wait, if it has spent everything.
+    /// Returns how long the client must wait, or `None` if the bucket still has tokens.
     pub(super) fn debt(&self) -> Option<Duration> {
         let full = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
         full.saturating_duration_since(Instant::now())

@@ -1,4 +1,4 @@
-//! The machine of a witness: it votes and stores, and has nothing to do with packets.
+//! The [`Host`] of a witness, which votes and stores the log but never handles packets.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -17,10 +17,10 @@ use crate::rules::Rules;
 
 use super::{Host, HostFirewall, IfaceView, Listener, LogDisk, LogRoom, Routes, Still, View};
 
-/// The engine has tables to take in now and then, and no packets.
+/// The engine's polling interval. On a witness it only applies table updates.
 const ENGINE_STEP: Duration = Duration::from_millis(20);
 
-/// A host without an interface, a packet port and rules of the kernel.
+/// Wraps a host so that it opens no network interface and installs no firewall rules.
 pub(crate) struct Portless(pub(crate) Arc<dyn Host>);
 
 struct Nothing;
@@ -33,7 +33,7 @@ impl Port for Nothing {
     fn send(&self, _: &[u8]) {}
 }
 
-/// A kernel without a network.
+/// Returns a network state with no routes or addresses.
 fn still() -> Still {
     Still(View {
         ifaces: vec![IfaceView::default()],
@@ -128,7 +128,7 @@ impl Host for Portless {
             dataplane::start_stepped(config, &[(interface, port)], self.clock(), lease)?;
         tokio::spawn(async move {
             loop {
-                // One step takes only a slice of the records.
+                // Each step applies only some of the pending sync records.
                 while stepper.is_due() {
                     if !stepper.step() {
                         return;

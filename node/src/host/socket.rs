@@ -1,5 +1,5 @@
-//! The socket by which administrators of this host reach the ATM. Its permissions say who may use
-//! it, and the kernel says who does.
+//! The Unix socket for local administrators. File permissions control access, and the kernel
+//! identifies the connecting user.
 
 use std::io;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt, chown};
@@ -18,20 +18,20 @@ use super::Caller;
 use super::Listener;
 use super::connection::Connection;
 
-/// Members of this group may use the socket besides root, if there is such a group.
+/// Members of this group, if it exists, may use the socket in addition to root.
 const GROUP: &str = "atm";
 
-/// Connections at most: some for people, and some for each program that watches. Others wait.
+/// The connection limit, enough for operators and monitoring programs. Further clients wait.
 const PLACES_MAX: usize = 256;
 
-/// Before the next try where no connection can be accepted.
+/// The delay after a failed accept.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// A socket that was made.
+/// The bound admin socket.
 pub(super) struct Socket(UnixListener);
 
 impl Socket {
-    /// Takes the place of a socket on which nobody listens any more.
+    /// Binds the socket, replacing a stale one. Fails if another process is still listening on it.
     pub(super) async fn open(path: &Path) -> io::Result<Self> {
         let is_left_over = path
             .symlink_metadata()
@@ -44,7 +44,7 @@ impl Socket {
         } else if let Some(directory) = path.parent() {
             std::fs::create_dir_all(directory)?;
         }
-        // Until the permissions are changed, the umask lets nobody but the owner connect.
+        // The umask lets only the owner connect until the permissions are set below.
         let listener = UnixListener::bind(path)?;
         if let Ok(Some(group)) = Group::from_name(GROUP) {
             chown(path, None, Some(group.gid.as_raw()))?;
@@ -54,7 +54,7 @@ impl Socket {
     }
 }
 
-/// What the user of a connection is called.
+/// Returns the name of the user at the other end of a connection.
 fn user(stream: &UnixStream) -> io::Result<String> {
     let uid = stream.peer_cred()?.uid();
     let user = User::from_uid(Uid::from_raw(uid)).ok().flatten();
@@ -73,7 +73,7 @@ impl Listener for Socket {
                 let accepted = listener.accept().await;
                 match accepted.and_then(|(stream, _)| Ok((user(&stream)?, stream))) {
                     Ok((user, stream)) => break (stream, user),
-                    // Without a pause a processor would do nothing else while there is no room.
+                    // Avoid a busy loop while file descriptors are exhausted.
                     Err(_) => tokio::time::sleep(PAUSE).await,
                 }
             };

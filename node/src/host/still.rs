@@ -1,4 +1,4 @@
-//! A kernel that never says anything by itself: a witness's, and that of a simulated host.
+//! A stub network stack for witnesses and simulated hosts.
 
 use std::future::{pending, ready};
 
@@ -7,7 +7,7 @@ use futures_util::future::BoxFuture;
 
 use super::{HostFirewall, Routes, View};
 
-/// Its routes and addresses are these for good, and there is nothing to guard.
+/// A network whose routes and addresses never change, and whose firewall does nothing.
 pub struct Still(pub View);
 
 impl Routes for Still {

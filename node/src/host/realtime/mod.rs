@@ -1,7 +1,8 @@
-//! Real-time scheduling and locked memory, as `realtime` and `lock_memory` of atmd.toml ask for them.
+//! Implements the `realtime` and `lock_memory` settings of atmd.toml.
 //!
-//! Raised: the threads whose delay looks like a failure to the other ATMs or to clients. The rest keeps the ordinary
-//! scheduling, so that nothing long (a snapshot, a compaction of the log, a child process) ever runs ahead of the host.
+//! Only threads whose delay would look like a failure to peers or clients get real-time priority.
+//! Long jobs such as snapshots, log compaction and child processes keep normal scheduling, so they
+//! cannot starve the host.
 
 mod sys;
 
@@ -16,21 +17,22 @@ use tracing::{info, warn};
 
 use crate::settings::{RealtimePriority, Settings};
 
-/// Threads of the runtime: those that run tasks (consensus, lease, replication, API), all there from its start, and those
-/// that wait for files or compute long, which come when needed and, but for some of the start, are not raised.
+/// The name of tokio's threads. The workers exist from startup and run Raft, the lease, replication
+/// and the API. Blocking threads created after startup keep normal priority.
 const RUNTIME: &str = "atmd-runtime";
 /// The thread that writes and syncs the log.
 const LOG_WRITER: &str = "log-writer";
-/// The packet engines, one thread per port.
+/// The name prefix of the packet engine threads, one per port.
 const ENGINE_PREFIX: &str = "dp-";
 
-/// An ordinary thread may wait some ten milliseconds for a busy processor; three heartbeats of this forgive a hundred.
+/// The shortest safe heartbeat without real-time scheduling. A normal thread can wait tens of
+/// milliseconds for a busy CPU, and three such heartbeats tolerate a 100 ms delay.
 const ORDINARY_HEARTBEAT_MIN: Duration = Duration::from_millis(50);
 
-/// What the system refuses of `realtime` and `lock_memory`. Exit code 77 (EX_NOPERM).
+/// A failure to apply `realtime` or `lock_memory`. The daemon exits with status 77 (EX_NOPERM).
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RealtimeError {
-    /// No real-time scheduling for this process.
+    /// The kernel refused real-time scheduling.
     #[error(
         "realtime = {priority}: the system refuses real-time scheduling: give atmd CAP_SYS_NICE (or LimitRTPRIO={}) \
          and, if the kernel shares real-time among cgroups, a budget (cpu.rt_runtime_us); or remove realtime from \
@@ -38,16 +40,14 @@ pub(crate) enum RealtimeError {
         priority + 1
     )]
     Scheduling {
-        /// The setting.
+        /// The configured priority.
         priority: u8,
-        /// What the system says.
         #[source]
         source: io::Error,
     },
-    /// The threads cannot be listed.
     #[error("realtime: the threads of this process cannot be listed in /proc/self/task")]
     Threads(#[source] io::Error),
-    /// Memory may not be locked, or not all that may come to be.
+    /// The kernel refused to lock all current and future memory.
     #[error(
         "lock_memory: the system refuses to lock this process in memory: give atmd CAP_IPC_LOCK or \
          LimitMEMLOCK=infinity"
@@ -55,10 +55,11 @@ pub(crate) enum RealtimeError {
     Memory(#[source] io::Error),
 }
 
-/// A runtime whose threads can be raised by their name when atmd.toml asks for it.
+/// Builds the tokio runtime, with named threads so that `realtime` can find them.
 ///
 /// # Errors
-/// The system has no room for its threads.
+///
+/// Fails if the system lacks the resources for the runtime.
 pub fn runtime() -> io::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_multi_thread()
         .enable_all()
@@ -66,7 +67,8 @@ pub fn runtime() -> io::Result<tokio::runtime::Runtime> {
         .build()
 }
 
-/// Does what the settings ask for; before anything on the host is changed, and after the threads are there.
+/// Applies the settings. Call this after the threads have started and before changing anything on
+/// the host.
 pub(crate) fn apply(settings: &Settings) -> Result<(), RealtimeError> {
     if settings.lock_memory {
         lock_memory().map_err(RealtimeError::Memory)?;
@@ -83,7 +85,8 @@ pub(crate) fn apply(settings: &Settings) -> Result<(), RealtimeError> {
     Ok(())
 }
 
-/// Says so when heartbeats are too short for ordinary scheduling: other programs alone can then cost an ATM its role.
+/// Warns if the heartbeat is too short for normal scheduling, where CPU load alone could cause a
+/// failover.
 pub(crate) fn advise(settings: &Settings, heartbeat: Duration) {
     if settings.realtime.is_none() && heartbeat < ORDINARY_HEARTBEAT_MIN {
         warn!(
@@ -93,8 +96,8 @@ pub(crate) fn advise(settings: &Settings, heartbeat: Duration) {
     }
 }
 
-/// Locks what is mapped and what ever will be. With a limit left a later allocation would end the process, so there is none
-/// or nothing is locked.
+/// Locks all current and future memory. Fails if a lock limit would still apply, because exceeding
+/// it later would abort the process.
 fn lock_memory() -> io::Result<()> {
     let unlimited = Rlimit {
         current: None,
@@ -102,7 +105,8 @@ fn lock_memory() -> io::Result<()> {
     };
     let limit = getrlimit(Resource::Memlock);
     if limit.current.is_some() && setrlimit(Resource::Memlock, unlimited).is_err() {
-        // For CAP_IPC_LOCK there is no limit, and at a limit of zero it alone lets mlockall pass (mlock(2)).
+        // Test for CAP_IPC_LOCK, which ignores the limit. With a limit of zero, mlockall succeeds
+        // only with that capability (mlock(2)).
         let zero = Rlimit {
             current: Some(0),
             maximum: limit.maximum,
@@ -113,7 +117,7 @@ fn lock_memory() -> io::Result<()> {
     Ok(())
 }
 
-/// Raises the threads of this process by their names, and says how many.
+/// Gives real-time priority to threads selected by name. Returns the number of threads changed.
 fn raise(tasks: &Path, priority: RealtimePriority) -> Result<usize, RealtimeError> {
     let mut raised = 0;
     for task in std::fs::read_dir(tasks).map_err(RealtimeError::Threads)? {
@@ -122,7 +126,7 @@ fn raise(tasks: &Path, priority: RealtimePriority) -> Result<usize, RealtimeErro
             .file_name()
             .to_str()
             .and_then(|name| Pid::from_raw(name.parse().ok()?));
-        // A thread that has ended meanwhile needs nothing.
+        // Skip threads that have exited.
         let (Some(id), Ok(name)) = (id, std::fs::read_to_string(task.path().join("comm"))) else {
             continue;
         };
@@ -143,8 +147,9 @@ fn raise(tasks: &Path, priority: RealtimePriority) -> Result<usize, RealtimeErro
     Ok(raised)
 }
 
-/// Consensus goes before packets: a flood of frames may cost frames, never the lease. The log writer goes with consensus:
-/// every commit waits for it, and it mostly waits for the disk.
+/// Returns a thread's real-time priority. Raft ranks above the packet engine, so that a flood drops
+/// frames rather than losing the lease. The log writer ranks with Raft because every commit waits
+/// for it.
 fn priority_of(thread: &str, priority: RealtimePriority) -> Option<u8> {
     if thread == RUNTIME || thread == LOG_WRITER {
         Some(priority.get() + 1)

@@ -1,7 +1,7 @@
-//! Follows what the kernel knows of the network: routes to servers, and the host's own addresses.
+//! Monitors the kernel's routes to the servers and this host's addresses.
 //!
-//! The packet path finds neighbours itself, but the kernel decides by which interface and which
-//! router a server is reached. `dataplane::network` reads this; here is when it is read again.
+//! The dataplane resolves neighbours itself, but takes each server's interface and gateway from the
+//! kernel. `dataplane::network` reads that state, and this module decides when to read it again.
 
 #[cfg(test)]
 pub(crate) mod tests;
@@ -21,18 +21,18 @@ use tracing::{info, warn};
 use super::Routes;
 use super::changes::subscribe;
 
-/// Wait after a change for more of them: they come in bursts, as when a routing daemon starts or a
+/// The delay after a change. Changes come in bursts, for example when a routing daemon starts or a
 /// link comes up.
 const SETTLE: Duration = Duration::from_millis(50);
-/// The wait is at least this many times what the last reading took, however often routes change.
+/// The delay is at least this multiple of the time that the last read took, which bounds CPU use.
 const REST: u32 = 4;
-/// Wait before asking the kernel again after a failure.
+/// The delay before retrying a failed read.
 const RETRY: Duration = Duration::from_secs(1);
-/// Reports discarded at once: more than a socket's buffer holds. Any that are left cause another
-/// reading.
+/// The maximum number of notifications discarded in one pass, more than the socket's buffer holds.
+/// Any left over trigger another read.
 const REPORTS_MAX: usize = 16_384;
 
-/// The kernel reports in these groups whatever may change the view.
+/// The netlink groups whose changes can affect the [`View`].
 const GROUPS: [MulticastGroup; 6] = [
     MulticastGroup::Link,
     MulticastGroup::Ipv4Ifaddr,
@@ -42,32 +42,33 @@ const GROUPS: [MulticastGroup; 6] = [
     MulticastGroup::Nexthop,
 ];
 
-/// What the kernel knows of the network.
+/// A snapshot of the kernel's network state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct View {
-    /// The interfaces of the packet path.
+    /// The interfaces that the dataplane uses.
     pub ifaces: Vec<IfaceView>,
-    /// Routes on them.
+    /// The routes through those interfaces.
     pub routes: Arc<RouteTable>,
-    /// Addresses of all interfaces, sorted.
+    /// The addresses of all interfaces, sorted.
     pub own: Vec<IpAddr>,
 }
 
-/// What it knows of an interface.
+/// The kernel's state of one interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IfaceView {
-    /// The interface's number. Another one of the same name has another.
+    /// The interface index, which changes if the interface is recreated.
     pub index: u32,
     /// Whether the interface can carry packets.
     pub running: bool,
-    /// Of a bond: the member that carries its packets. Whoever is beyond it has to learn a new way to us when that changes.
+    /// For a bond, the index of the active member. When it changes, switches must relearn our MAC
+    /// address.
     pub carried_by: Option<u32>,
-    /// What the packet path has to know of it.
+    /// The MAC address, MTU and IPv6 addresses that the dataplane needs.
     pub link: LinkState,
 }
 
 impl Default for IfaceView {
-    /// One that can carry packets, and has no IPv6 addresses.
+    /// Returns a running interface without IPv6 addresses.
     fn default() -> Self {
         Self {
             index: 0,
@@ -78,15 +79,16 @@ impl Default for IfaceView {
     }
 }
 
-/// Follows the kernel.
+/// Monitors the kernel's network state over netlink.
 ///
-/// Whatever a report says, everything is read again. The kernel reports some changes in pieces, and
-/// others not at all (the IPv4 routes that vanish with a link). So a lost report does no harm.
+/// Any notification triggers a full read, so lost notifications are harmless. Incremental updates
+/// would not work: the kernel reports some changes in pieces, and does not report the IPv4 routes
+/// that vanish with a link.
 pub(crate) struct Follower {
     place: Place,
     changes: UnixDatagram,
     pause: Duration,
-    /// The last reading failed, and the log says so.
+    /// Set after a failed read, so that the failure is logged only once.
     failing: bool,
 }
 
@@ -97,8 +99,8 @@ struct Place {
 }
 
 impl Follower {
-    /// Follows from now on, in this thread's network namespace. `preferred6`: the IPv6 address to
-    /// choose where an interface has it.
+    /// Starts monitoring this thread's network namespace. `preferred6` is the IPv6 address to use
+    /// on an interface that has it.
     pub(crate) fn open(interfaces: &[String], preferred6: Option<Ipv6Addr>) -> io::Result<Self> {
         let groups = GROUPS.map(|group| 1 << (group as u32 - 1));
         Ok(Self {
@@ -112,7 +114,7 @@ impl Follower {
         })
     }
 
-    /// Discards the reports so far: the next reading covers them.
+    /// Discards pending notifications, which the next full read covers.
     fn discard_reports(&self) {
         for _ in 0..REPORTS_MAX {
             let taken = self.changes.try_recv(&mut [0]);
@@ -139,7 +141,7 @@ impl Follower {
 }
 
 impl Routes for Follower {
-    /// If the interfaces have too many routes, only their networks and the default routes count.
+    /// If there are too many routes, falls back to the connected networks and default routes.
     fn look(&mut self) -> Option<View> {
         let begun = Instant::now();
         let view = self.place.look(false);
@@ -153,15 +155,15 @@ impl Routes for Follower {
                 if self.failing {
                     tokio::time::sleep(RETRY).await;
                 } else {
-                    // Reading again never does harm, even if this is an error of the socket.
+                    // Ignore socket errors, since an unnecessary read is harmless.
                     let _ready = self.changes.readable().await;
                     tokio::time::sleep(self.pause).await;
                 }
-                // The burst is over. Later reports are about new changes.
+                // Discard before reading, so that any later change triggers another read.
                 self.discard_reports();
                 let (place, begun) = (self.place.clone(), Instant::now());
                 let view = tokio::task::spawn_blocking(move || place.look(false)).await;
-                // There is no result only while the runtime ends.
+                // The task is cancelled only during runtime shutdown.
                 let view = view.unwrap_or_else(|error| Err(error.into()));
                 if let Some(view) = self.seen(view, begun) {
                     return view;
@@ -172,7 +174,7 @@ impl Routes for Follower {
 }
 
 impl Place {
-    /// `few`: only the interfaces' networks and the default routes.
+    /// Reads the network state. If `few` is true, reads only connected and default routes.
     fn look(&self, few: bool) -> io::Result<View> {
         let network = Network::read()?;
         let iface = |name: &String| match network.link(name) {
@@ -186,7 +188,7 @@ impl Place {
                     ours6: network.addresses6(link, self.preferred6),
                 },
             },
-            // The others go on without it.
+            // Report a missing interface as down, so that the others keep working.
             None => IfaceView {
                 running: false,
                 ..IfaceView::default()

@@ -1,4 +1,4 @@
-//! Against a real kernel, in a network namespace of its own.
+//! Tests route monitoring against the real kernel, in a separate network namespace.
 
 use std::fs::File;
 use std::io::Write;
@@ -13,16 +13,16 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use super::*;
 
-/// How long a change may take to be seen; nobody waits for it who is not disappointed.
+/// The timeout for observing a change, reached only if a test fails.
 const LIMIT: Duration = Duration::from_secs(20);
 
-/// A host with the interface `e0` (10.9.0.2/24), whose cable ends in `p0` of the same host.
+/// A network namespace with the veth pair `e0` (10.9.0.2/24) and `p0`.
 pub(crate) struct Host {
     name: String,
 }
 
 impl Host {
-    /// `None`, with the reason on stderr, where namespaces cannot be had.
+    /// Creates the namespace. If that is not possible, prints the reason and returns `None`.
     pub(crate) fn new(test: &str) -> Option<Self> {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
@@ -30,7 +30,8 @@ impl Host {
             name: format!("rt{}x{number}", std::process::id()),
         };
         if let Err(reason) = ip(&["netns", "add", &host.name], "") {
-            // Not captured by the test harness: a skipped test must be seen.
+            // Write directly to stderr, which the test harness does not capture, so that the skip
+            // is visible.
             let skipped = format!("skipped {test}: no network namespaces here: {reason}\n");
             io::stderr().write_all(skipped.as_bytes()).unwrap();
             return None;
@@ -41,12 +42,12 @@ impl Host {
         Some(host)
     }
 
-    /// Commands of ip(8), one a line.
+    /// Runs ip(8) commands, one per line.
     pub(crate) fn ip(&self, commands: &str) {
         ip(&["-n", &self.name, "-batch", "-"], commands).unwrap();
     }
 
-    /// Runs in a thread of its own inside the host.
+    /// Runs `work` on a new thread inside the namespace.
     pub(crate) fn on<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         thread::scope(|scope| {
             let work = || {
@@ -62,7 +63,7 @@ impl Host {
 
 impl Drop for Host {
     fn drop(&mut self) {
-        // It may not have come into being.
+        // The namespace may never have been created.
         let _missing = ip(&["netns", "del", &self.name], "");
     }
 }
@@ -71,7 +72,8 @@ fn ip(arguments: &[&str], input: &str) -> Result<(), String> {
     run("ip", arguments, input)
 }
 
-/// Runs a program in this thread's network namespace with `input`; what it complains of.
+/// Runs a program in this thread's network namespace with `input` on stdin. On failure, returns its
+/// stderr.
 pub(crate) fn run(program: &str, arguments: &[&str], input: &str) -> Result<(), String> {
     let mut child = Command::new(program)
         .args(arguments)
@@ -183,7 +185,7 @@ fn the_kernels_routes_and_addresses_are_followed() {
                 ),
                 ("route del default", "10.52.0.1", None),
             ] {
-                // A change of another interface wakes, and decides nothing.
+                // Changes to another interface trigger a read but must not affect the result.
                 host.ip(&format!(
                     "{commands}\naddr add 10.60.0.2/24 dev p0\naddr del 10.60.0.2/24 dev p0\n"
                 ));
@@ -198,7 +200,7 @@ fn the_kernels_routes_and_addresses_are_followed() {
                 view.ifaces[0].link.ours6.address == Some(preferred)
             })
             .await;
-            // The kernel does not tell of the IPv4 routes that go with a link.
+            // The kernel sends no notification for IPv4 routes that are removed with a link.
             host.ip("link set e0 down\n");
             until(&mut follower, "the link that went", |view| {
                 next_hop(view, "10.9.0.77").is_none()
@@ -213,7 +215,7 @@ fn the_kernels_routes_and_addresses_are_followed() {
     });
 }
 
-/// More changes than a socket's buffer holds while nobody reads: some words are lost, the outcome is not.
+/// Overflows the socket's buffer. Notifications are lost, but the final routes must be correct.
 #[test]
 fn lost_messages_lose_no_route() {
     let Some(host) = Host::new("lost_messages_lose_no_route") else {
@@ -228,7 +230,7 @@ fn lost_messages_lose_no_route() {
                 commands += &format!("route add 10.50.{high}.{low}/32 via 10.9.0.254\n");
             }
             host.ip(&commands);
-            // The first message in the buffer is an old one; the error stands behind what was not lost.
+            // The buffer holds only the oldest notifications, so the last route needs a full read.
             until(&mut follower, "the last of many", |view| {
                 next_hop(view, "10.50.11.249").as_deref() == Some("10.9.0.254")
             })
@@ -242,7 +244,7 @@ fn lost_messages_lose_no_route() {
     });
 }
 
-/// An interface that is away leaves the last view in force, and is seen again under another index.
+/// When an interface disappears, the last view stays in use until it returns with a new index.
 #[test]
 fn an_interface_that_comes_back_is_followed_again() {
     let Some(host) = Host::new("an_interface_that_comes_back_is_followed_again") else {
