@@ -63,9 +63,9 @@ impl Members {
                 if votes != voted {
                     voted = votes;
                     let does = if votes {
-                        "votes"
+                        "is now a voter"
                     } else {
-                        "does not vote any more"
+                        "is no longer a voter"
                     };
                     info!("this ATM {does}");
                 }
@@ -224,7 +224,7 @@ impl Members {
                     )]));
                     (
                         changes,
-                        format!("{peer_addr} is let in as node {node}"),
+                        format!("{peer_addr} admitted as node {node}"),
                         None,
                     )
                 }
@@ -248,11 +248,7 @@ impl Members {
                 }
                 MembershipStep::Finish => {
                     let changes = ChangeMembers::AddVoterIds(BTreeSet::new());
-                    (
-                        changes,
-                        "a change left half done is finished".to_owned(),
-                        None,
-                    )
+                    (changes, "finished an interrupted change".to_owned(), None)
                 }
                 MembershipStep::Remove(id) => {
                     let event = Some((EventKind::AtmLeft, name(&id)));
@@ -274,16 +270,13 @@ impl Members {
         };
         match tokio::time::timeout(patience, change).await {
             Ok(Ok(_)) => {
-                info!("members of the group: {what}");
+                info!("membership changed: {what}");
                 if let Some((kind, text)) = event {
                     self.node.record_event(kind, text);
                 }
             }
-            Ok(Err(error)) => debug!(%error, what, "not done; the members are looked at again"),
-            Err(_) => warn!(
-                what,
-                "not committed in time; the members are looked at again"
-            ),
+            Ok(Err(error)) => debug!(%error, what, "membership change failed; retrying"),
+            Err(_) => warn!(what, "membership change timed out; retrying"),
         }
         None
     }

@@ -59,7 +59,7 @@ impl Readiness {
         match (before, why) {
             (None, Some(why)) => warn!("this ATM cannot serve clients: {why}"),
             (Some(why), None) => {
-                info!("this ATM can serve clients again, as far as this goes: {why}")
+                info!("readiness problem resolved: {why}")
             }
             (Some(_), Some(_)) | (None, None) => {}
         }

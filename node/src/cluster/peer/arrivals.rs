@@ -39,7 +39,7 @@ impl Arrivals {
         let total = first.total;
         if total > BYTES_MAX {
             return Err(Status::resource_exhausted(format!(
-                "snapshot of {total} bytes; at most {BYTES_MAX} are taken"
+                "snapshot of {total} bytes exceeds the limit of {BYTES_MAX}"
             )));
         }
         let newer = CancellationToken::new();
@@ -72,7 +72,7 @@ async fn join(
     while let Some(v1::SnapshotRequest { offset, data, .. }) = part {
         if offset != bytes.len() as u64 || bytes.len() as u64 + data.len() as u64 > total {
             return Err(Status::invalid_argument(format!(
-                "chunk at {offset} where {} was due",
+                "invalid chunk at offset {offset}, expected offset {}",
                 bytes.len()
             )));
         }

@@ -47,7 +47,7 @@ pub(crate) const SILENCE: Duration = Duration::from_secs(2);
 pub(crate) enum BootstrapError {
     /// The data directory is older than the state that the group has recorded for this member.
     #[error(
-        "{peer} says that this ATM's data directory is an older copy: it has forgotten what it promised; move it away, run \
+        "{peer} says that this ATM's data directory is an older copy: it may lack votes and entries that it acknowledged; move it away, run \
          `atmctl atm forget {name}` and start again"
     )]
     OldCopy {
@@ -69,10 +69,10 @@ pub(crate) enum BootstrapError {
         source: UnknownLevel,
     },
     /// This ATM was removed from the group, and restarts with an empty data directory.
-    #[error("this ATM has left the group; it waits until it is let in again")]
+    #[error("this ATM has left the group; it waits to be admitted again")]
     Left,
     /// The bootstrap of this data directory's group never completed.
-    #[error("the group that this ATM belonged to never came to life; it begins anew")]
+    #[error("cluster bootstrap never completed; restarting with an empty data directory")]
     Unborn,
     /// The data directory cannot be updated.
     #[error(transparent)]
@@ -371,7 +371,7 @@ pub(crate) async fn found(
     }
     match raft.initialize(members).await {
         Ok(()) => info!("group founded"),
-        Err(error) => info!(%error, "the group is there already"),
+        Err(error) => info!(%error, "the group is already initialized"),
     }
     Ok(())
 }

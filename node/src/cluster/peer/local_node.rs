@@ -428,7 +428,9 @@ impl Introduction for LocalNode {
                     Some(known) if known.0 != asked.0 => {}
                     Some(known) => *known = asked,
                     None if is_full => {
-                        return Err(Status::resource_exhausted("too many ATMs wait"));
+                        return Err(Status::resource_exhausted(
+                            "too many ATMs are waiting to join",
+                        ));
                     }
                     None => drop(waiting.insert(request.name, asked)),
                 }

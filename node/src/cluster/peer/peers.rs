@@ -74,7 +74,7 @@ impl Peers {
                     client: peer_client(channel),
                 },
                 (None, Err(error)) => {
-                    warn!(%error, name, address, "an ATM has no address that can be used");
+                    warn!(%error, name, address, "ignoring an ATM with an invalid address");
                     continue;
                 }
             };

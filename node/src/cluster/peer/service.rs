@@ -213,7 +213,7 @@ impl peer_service_server::PeerService for PeerService {
         // Responding before the request stream ends would reset the stream.
         if is_heartbeat && incoming.message().await?.is_some() {
             return Err(Status::invalid_argument(
-                "a heartbeat is alone in its stream",
+                "a heartbeat must be the only message in its stream",
             ));
         }
         let leader = first.vote;
@@ -380,7 +380,7 @@ impl peer_service_server::PeerService for PeerService {
         consensus
             .suspicions
             .try_send(told)
-            .map_err(|_full| Status::resource_exhausted("too many suspicions wait"))?;
+            .map_err(|_full| Status::resource_exhausted("the suspicion queue is full"))?;
         Ok(Response::new(v1::SuspectResponse {}))
     }
 
@@ -406,7 +406,7 @@ impl peer_service_server::PeerService for PeerService {
         let is_known = consensus.machine.members().contains_key(&request.from);
         if !is_known || request.from == consensus.me {
             return Err(Status::failed_precondition(format!(
-                "node {} is no other member of the group, as far as this ATM knows",
+                "node {} is not a known peer of this ATM",
                 request.from
             )));
         }
@@ -414,7 +414,7 @@ impl peer_service_server::PeerService for PeerService {
         consensus
             .reports
             .try_send(request)
-            .map_err(|_full| Status::resource_exhausted("too many reports wait"))?;
+            .map_err(|_full| Status::resource_exhausted("the health report queue is full"))?;
         Ok(Response::new(v1::ReportHealthResponse {}))
     }
 }
@@ -444,7 +444,7 @@ fn is_no_larger(request: &Request<impl Message>, most: usize) -> Result<(), Stat
     let size = request.get_ref().encoded_len();
     if size > most {
         return Err(Status::resource_exhausted(format!(
-            "message of {size} bytes; at most {most} are taken"
+            "message of {size} bytes exceeds the limit of {most}"
         )));
     }
     Ok(())

@@ -424,7 +424,7 @@ impl Disk {
             let (key, value) = item?;
             let index = <[u8; 8]>::try_from(&key[..])
                 .map(u64::from_be_bytes)
-                .map_err(|_| LoadError::Damaged("odd key".into()))?;
+                .map_err(|_| LoadError::Damaged("a log key has the wrong length".into()))?;
             if expected.is_some_and(|expected| index < expected) {
                 // A crash between writing the purge mark and removing the entries left this behind.
                 continue;
@@ -438,7 +438,7 @@ impl Disk {
                 decode_entry(&value).map_err(|error| damaged(&format!("entry {index}"), &error))?;
             if entry.log_id().index() != index {
                 return Err(LoadError::Damaged(format!(
-                    "entry {index} calls itself {}",
+                    "the entry stored at index {index} has index {}",
                     entry.log_id().index()
                 )));
             }

@@ -220,7 +220,7 @@ impl StateMachine {
         }
         let mut members = self.members().into_values();
         let me = members.find(|atm| atm.incarnation == incarnation);
-        let me = me.ok_or_else(|| io::Error::other("this ATM was no member of its group"))?;
+        let me = me.ok_or_else(|| io::Error::other("this ATM was not a member of its group"))?;
         let (node, last) = {
             let mut core = self.core();
             let node = core.state.next_node();
@@ -459,7 +459,7 @@ async fn blocking<T: Send + 'static>(
             Err(error) if error.may_pass() => {
                 if !is_told {
                     let why = error.source().map(ToString::to_string);
-                    warn!(%error, why, "it is tried again until this host has what it takes");
+                    warn!(%error, why, "snapshot I/O failed for lack of resources; retrying");
                     is_told = true;
                 }
                 tokio::time::sleep(RETRY).await;

@@ -46,29 +46,29 @@ pub(crate) enum Implausible {
     #[error(transparent)]
     Malformed(#[from] Malformed),
     /// The term is too far ahead of this ATM's term.
-    #[error("term {given} is out of reach from term {own}")]
+    #[error("term {given} is too far ahead of term {own}")]
     Term { given: u64, own: u64 },
     /// The log index is too large for any real log.
-    #[error("{0} is out of reach")]
+    #[error("{0} has an impossibly large index")]
     Index(At),
     /// The sender's node ID is out of range, or is this ATM's own.
-    #[error("node {0} cannot have sent it")]
+    #[error("invalid sender: node {0}")]
     Sender(u64),
     /// The message names a sender other than the one in the certificate.
-    #[error("it speaks for another ATM than its certificate names")]
+    #[error("the sender does not match its certificate")]
     Impostor,
     /// The candidate's log ends at the local commit index, but that log does not list it as a
     /// member.
-    #[error("node {0} is no member of the group")]
+    #[error("node {0} is not a member of the group")]
     Stranger(u64),
     /// A candidate sent a message that only a leader may send, or the reverse.
-    #[error("node {0} cannot say this before its election, or ask for votes after it")]
+    #[error("node {0} sent a leader message as a candidate, or a vote request as a leader")]
     Elected(u64),
     /// The entries have a gap, or their terms decrease.
     #[error("{after} cannot follow {before}")]
     AdminState { before: At, after: At },
     /// An entry has a later term than its sender.
-    #[error("its sender is in term {term} and has {at}")]
+    #[error("term {term} is inconsistent with {at}")]
     Future { at: At, term: u64 },
     /// No log can contain both entries.
     #[error("{at} contradicts {sure}")]
@@ -86,16 +86,16 @@ pub(crate) enum Implausible {
         source: BadCommand,
     },
     /// The membership has no voters, so nothing could ever be committed again.
-    #[error("it leaves the group without voters")]
+    #[error("the membership has no voters")]
     NoVoters,
     /// The membership contains a node ID that is out of range.
-    #[error("no member has the number {0}")]
+    #[error("node ID {0} is out of range")]
     Node(u64),
     /// The snapshot's state cannot be decoded.
     #[error(transparent)]
     Snapshot(#[from] BadSnapshot),
     /// The response acknowledges an entry or a round that was never sent.
-    #[error("it acknowledges more than it was sent")]
+    #[error("the response acknowledges more than was sent")]
     Acknowledged,
 }
 
@@ -389,7 +389,7 @@ pub(crate) fn refuse(from: &dyn fmt::Display, why: &dyn fmt::Display) {
     REFUSED.fetch_add(1, atomic::Ordering::Relaxed);
     let mut told = TOLD.lock().unwrap_or_else(PoisonError::into_inner);
     if told.is_none_or(|at| at.elapsed() >= TOLD_EVERY) {
-        warn!(%from, %why, "a message that no ATM of this group sends is refused");
+        warn!(%from, %why, "rejected an implausible Raft message");
         *told = Some(Instant::now());
     }
 }

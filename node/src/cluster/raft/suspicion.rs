@@ -329,13 +329,13 @@ impl Suspecting {
             let silent_ms = self.node.clock.now().saturating_since(heard).as_millis();
             format!("{name} was silent for {silent_ms} ms, say {by}")
         };
-        info!(why, "a quorum suspects the leader; standing for election");
+        info!(why, "a quorum suspects the leader; starting an election");
         self.node.why_elected.set(why);
         let request = TransferLeaderRequest::new(leader.vote, self.node.id.0, None);
         match self.node.raft.handle_transfer_leader(request).await {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => warn!(%error, "not standing"),
-            Err(error) => warn!(%error, "not standing"),
+            Ok(Err(error)) => warn!(%error, "cannot start an election"),
+            Err(error) => warn!(%error, "cannot start an election"),
         }
     }
 }

@@ -200,7 +200,10 @@ fn the_key_of_one_atm_does_not_speak_for_another() {
     );
     for refusal in &refusals {
         let said = refusal.as_ref().map_or("", tonic::Status::message);
-        assert!(said.contains("than its certificate names"), "{refusals:?}");
+        assert!(
+            said.contains("does not match its certificate"),
+            "{refusals:?}"
+        );
     }
 }
 

@@ -144,7 +144,10 @@ impl Meter {
                 self.missing = length as usize;
                 if self.missing > self.message_max {
                     super::count_refusal();
-                    let why = format!("this call takes {} bytes, not {length}", self.message_max);
+                    let why = format!(
+                        "this call accepts at most {} bytes, but got {length}",
+                        self.message_max
+                    );
                     return Err(Status::out_of_range(why));
                 }
                 if length > self.longest {

@@ -187,7 +187,7 @@ impl Access {
             Caller::User(_) if is_for_people && !is_relayed => return Ok(None),
             Caller::User(name) => {
                 return Err(Status::permission_denied(format!(
-                    "{name} is no {needed}: only other hosts are"
+                    "{name} cannot act as {needed}: that role is only for other hosts"
                 )));
             }
             Caller::Certified(who, address, issued) => {
@@ -272,13 +272,13 @@ impl Access {
                 )
             }
             Role::Peer => format!(
-                "{address} is no ATM of the configuration here: put its `AddAtm` line in, and run `atmctl config apply`"
+                "{address} is not an ATM in this configuration: add its `AddAtm` line and run `atmctl config apply`"
             ),
             Role::Server if self.keyring.demands() => format!(
                 "{address} shows no certificate: give its atmd a key of `atmctl pki issue --role server`, or {trust}"
             ),
             Role::Server => format!(
-                "{address} is no server of the configuration here: put its `Server` line in, or {trust}"
+                "{address} is not a server in this configuration: add its `Server` line, or {trust}"
             ),
             Role::Viewer | Role::Operator | Role::Admin => format!(
                 "{address} may not administer this cluster: run atmctl on an ATM or with `--key`, or {trust}"
