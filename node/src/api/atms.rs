@@ -14,7 +14,7 @@ use super::commit::{author, check_revision, commit, refusal_status};
 use super::relay::CHANGE_TIMEOUT;
 use super::{convert, errors};
 use crate::cluster::Node;
-use crate::cluster::peer::local_node::Asks;
+use crate::cluster::peer::local_node::HelloPurpose;
 use crate::vip::failover::{SwitchoverError, SwitchoverRequest};
 
 pub(super) async fn failover(
@@ -110,7 +110,7 @@ pub(super) async fn forget_atm(
     // An ATM that responds still has its data directory, so it must keep its vote.
     let other = node.peers.named(&name);
     let hello = match &other {
-        Some(other) => other.hello(&node.local, Asks::Nothing).await.ok(),
+        Some(other) => other.hello(&node.local, HelloPurpose::Query).await.ok(),
         None => None,
     };
     if name == node.local.name || hello.is_some_and(|hello| hello.node == member) {

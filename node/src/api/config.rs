@@ -14,7 +14,7 @@ use tonic::Status;
 use super::commit::{author, commit, refusal_status};
 use super::{convert, errors};
 use crate::cluster::Node;
-use crate::cluster::peer::local_node::Asks;
+use crate::cluster::peer::local_node::HelloPurpose;
 use crate::cluster::peer::peers::Peers;
 use crate::cluster::peer::service::missing_programs as missing_here;
 use crate::cluster_file::{ClusterFile, ClusterFileError, peer_addrs_of};
@@ -148,7 +148,7 @@ async fn risks(node: &Node, before: &[PeerAddr], after: &[PeerAddr]) -> Vec<v1::
             "the last change of the members is not over ({under_way}); this one takes its place"
         )));
     }
-    let answers = node.peers.hello(&node.local, Asks::Nothing).await;
+    let answers = node.peers.hello(&node.local, HelloPurpose::Query).await;
     let silent = answers.iter().filter(|(_, answer)| answer.is_err());
     let silent: BTreeSet<&str> = silent.map(|(other, _)| other.name.as_str()).collect();
     let stay: Vec<&PeerAddr> = before
@@ -183,13 +183,13 @@ async fn risks(node: &Node, before: &[PeerAddr], after: &[PeerAddr]) -> Vec<v1::
         )));
     }
     let coming = Peers::new(node.channels.clone());
-    coming.are(
+    coming.set(
         after
             .iter()
             .filter(|peer_addr| !before.contains(peer_addr))
             .cloned(),
     );
-    let answers = coming.hello(&node.local, Asks::Nothing).await;
+    let answers = coming.hello(&node.local, HelloPurpose::Query).await;
     let silent = answers.into_iter().filter(|(_, answer)| answer.is_err());
     found.extend(silent.map(|(other, _)| {
         warning(format!(

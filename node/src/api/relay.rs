@@ -14,7 +14,7 @@ use tonic_types::StatusExt;
 
 use super::errors;
 use crate::cluster::Node;
-use crate::cluster::peer::local_node::Asks;
+use crate::cluster::peer::local_node::HelloPurpose;
 use crate::cluster::rpc::access::{self, RELAYED};
 use crate::cluster::rpc::channels;
 
@@ -104,7 +104,7 @@ async fn explain_no_quorum(node: &Node, status: Status) -> Status {
     if !matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded) {
         return status;
     }
-    let answers = node.peers.hello(&node.local, Asks::Nothing).await;
+    let answers = node.peers.hello(&node.local, HelloPurpose::Query).await;
     let silent = answers.iter().filter(|(_, answer)| answer.is_err());
     let Some(why) = no_majority(node, silent.map(|(other, _)| other.name.as_str())) else {
         return status;

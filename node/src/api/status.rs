@@ -13,7 +13,7 @@ use super::confirmed_commit::unconfirmed;
 use super::limits::Limits;
 use super::{clients, convert};
 use crate::cluster::Node;
-use crate::cluster::peer::local_node::Asks;
+use crate::cluster::peer::local_node::HelloPurpose;
 use crate::cluster::raft::Atm;
 use crate::cluster_file::peer_addrs;
 use crate::forwarding::dataplane::Dataplane;
@@ -37,7 +37,11 @@ impl StatusSources {
     /// Queries the peers and builds the status. `asked_leader` explains why the request could not
     /// be relayed to the leader, if that was tried.
     pub(super) async fn collect(&self, asked_leader: Option<String>) -> v1::GetStatusResponse {
-        let answers = self.node.peers.hello(&self.node.local, Asks::Nothing).await;
+        let answers = self
+            .node
+            .peers
+            .hello(&self.node.local, HelloPurpose::Query)
+            .await;
         let peers = answers.into_iter();
         let peers: Vec<_> = peers
             .map(|(other, answer)| (other.name, other.address, answer.ok()))
@@ -159,7 +163,7 @@ impl StatusSources {
                 fault: match hello {
                     // A witness or a disabled ATM is not expected to serve clients.
                     _ if bar.is_some() => String::new(),
-                    _ if mine => self.node.local.readiness.unfit().unwrap_or_default(),
+                    _ if mine => self.node.local.readiness.fault().unwrap_or_default(),
                     Some(hello) => hello.fault.clone(),
                     None => String::new(),
                 },

@@ -58,7 +58,7 @@ pub(crate) struct Resources {
     pub(crate) store: LogStore,
     pub(crate) cell: Arc<LeaseCell>,
     pub(crate) view: AtmView,
-    pub(crate) machine: StateMachine,
+    pub(crate) state_machine: StateMachine,
     pub(crate) dataplane: Arc<Dataplane>,
     pub(crate) conflicts: Conflicts,
 }
@@ -129,7 +129,7 @@ impl Prepared {
         // Load the routes first, because restoring a snapshot compiles a forwarding table at once.
         dataplane.load_routes(own_address6(&file, name)).await;
         let applied = Arc::<Dataplane>::clone(&dataplane);
-        let machine = StateMachine::open(data.path(), applied, Arc::clone(&host)).await?;
+        let state_machine = StateMachine::open(data.path(), applied, Arc::clone(&host)).await?;
         let shared = Resources {
             settings: settings.clone(),
             conflicts: Conflicts::new(host.clock()),
@@ -140,7 +140,7 @@ impl Prepared {
             store,
             view: AtmView::new(Arc::clone(&cell), events.sender()),
             cell,
-            machine,
+            state_machine,
             dataplane,
         };
         Ok(Self {

@@ -69,7 +69,7 @@ impl Failure {
     pub fn needs_restart(&self) -> bool {
         matches!(
             self.0,
-            ExitReason::Bootstrap(BootstrapError::Left | BootstrapError::Unborn)
+            ExitReason::Bootstrap(BootstrapError::Left | BootstrapError::NeverStarted)
         )
     }
 

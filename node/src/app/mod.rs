@@ -179,7 +179,7 @@ impl App {
         };
         match &outcome {
             Ok(()) => info!("shutting down"),
-            Err(ExitReason::Bootstrap(BootstrapError::Left | BootstrapError::Unborn)) => {
+            Err(ExitReason::Bootstrap(BootstrapError::Left | BootstrapError::NeverStarted)) => {
                 info!("beginning anew: this ATM is no longer a member of the group");
             }
             Err(failure) => error!(%failure, "fatal error"),

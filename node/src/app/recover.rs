@@ -18,7 +18,7 @@ use tracing::warn;
 
 use super::failure::ExitReason;
 use crate::cluster::peer::identity::{self, DataDir, DataDirError, Member};
-use crate::cluster::raft::{LogStore, StateMachine, Unheard};
+use crate::cluster::raft::{LogStore, NoopApplied, StateMachine};
 use crate::cluster_file::ClusterFile;
 use crate::host::{self, Host};
 use crate::settings::Settings;
@@ -55,11 +55,12 @@ pub(super) async fn recover(
         return Err(ExitReason::NoInterface);
     }
     let store = LogStore::open(&*host, &data.log())?;
-    let machine = StateMachine::open(data.path(), Arc::new(Unheard), Arc::clone(&host)).await?;
+    let state_machine =
+        StateMachine::open(data.path(), Arc::new(NoopApplied), Arc::clone(&host)).await?;
     let ended = |error: io::Error| ExitReason::ConsensusEnded(error.to_string());
     let group = [host.random().to_be_bytes(), host.random().to_be_bytes()].concat();
     let incarnation = data.incarnation().to_owned();
-    let level = machine.read(State::level);
+    let level = state_machine.read(State::level);
     let note = |node| {
         let member = Member::new(node, &group, level);
         data.set_member(member).map_err(io::Error::other)
@@ -69,9 +70,9 @@ pub(super) async fn recover(
         kind: EventKind::AtmLeft,
         text: format!("all but {name}: `atmd --recover` made a new group of it"),
     };
-    let made = machine.refound(&store, &incarnation, event, note);
+    let made = state_machine.recover_as_new_group(&store, &incarnation, event, note);
     made.await.map_err(ended)?;
-    let (version, connections, applied) = machine.read_at(|state, applied| {
+    let (version, connections, applied) = state_machine.read_at(|state, applied| {
         let connections = state.connections().len();
         (state.config_number(), connections, applied)
     });

@@ -27,13 +27,14 @@ use crate::app::notify::notify;
 use crate::app::recover::find_vip_owner;
 use crate::app::reload;
 use crate::cluster::lease::LeaseKeeper;
-use crate::cluster::peer::bootstrap::{self, Beginning, BootstrapError, Founding};
+use crate::cluster::peer::bootstrap::{self, BootstrapError, Founding, GroupEntry};
 use crate::cluster::peer::identity::{DataDir, Member};
 use crate::cluster::peer::local_node::{LocalNode, Start};
 use crate::cluster::peer::peers::Peers;
 use crate::cluster::peer::service::{Consensus, PeerService};
 use crate::cluster::raft::{
-    Atm, HeartbeatPause, Network, Raft, StateMachine, Suspecting, TOLD_MAX, WhyElected, seeded,
+    Atm, HeartbeatPause, LeaderMonitor, PeerNetwork, Raft, SUSPICIONS_MAX, StateMachine,
+    WhyElected, seeded,
 };
 use crate::cluster::rpc::access::{Access, Budgets, Checked, Sessions};
 use crate::cluster::rpc::channels::{self, Channels, MESSAGE_MAX, NODE_MESSAGE_MAX};
@@ -138,10 +139,10 @@ struct Startup {
 impl Startup {
     fn new(shared: Resources, data: &DataDir, stop: CancellationToken) -> Self {
         let atms = peer_addrs_of(shared.file.atms(), shared.settings.peer_listen.port());
-        let channels = Channels::of(Arc::clone(&shared.host), shared.keyring.clone());
-        channels.know(atms.iter().cloned());
+        let channels = Channels::new(Arc::clone(&shared.host), shared.keyring.clone());
+        channels.set_addresses(atms.iter().cloned());
         let peers = Peers::new(channels.clone());
-        peers.are(atms.iter().filter(|atm| atm.name != shared.name).cloned());
+        peers.set(atms.iter().filter(|atm| atm.name != shared.name).cloned());
         let start = Start {
             number: data.next_start(),
             mark: format!("{:016x}", shared.host.random()),
@@ -176,7 +177,7 @@ impl Startup {
             name: shared.name.clone(),
             trusted: shared.settings.trust.clone(),
             file: shared.file.clone(),
-            machine: shared.machine.clone(),
+            state_machine: shared.state_machine.clone(),
             keyring: shared.keyring.clone(),
             readiness: Arc::clone(readiness),
             peer_hint: Arc::clone(&self.local.peer_hint),
@@ -209,7 +210,7 @@ impl Startup {
             tokio::select! {
                 () = stop.cancelled() => {}
                 () = keys.keyring.keep(warn) => {}
-                () = revoke(&keys.keyring, &keys.machine) => {}
+                () = revoke(&keys.keyring, &keys.state_machine) => {}
             }
         });
         for listener in listeners {
@@ -237,7 +238,7 @@ impl Startup {
         let (local, peers, shared) = (&self.local, &self.peers, &self.shared);
         let found = if let Some(member) = data.member().cloned() {
             let checked = local.check_return(&member, peers, &shared.store).await;
-            checked.map(|()| Beginning::Member(member))
+            checked.map(|()| GroupEntry::Member(member))
         } else {
             let host = Founder {
                 host: Arc::clone(&shared.host),
@@ -247,8 +248,8 @@ impl Startup {
             local.find_group(&self.atms, peers, data, host).await
         };
         match found.map_err(|error| give_up(data, error))? {
-            Beginning::Member(member) => Ok((member, Founders::new())),
-            Beginning::Founder(member, founders) => Ok((member, founders)),
+            GroupEntry::Member(member) => Ok((member, Founders::new())),
+            GroupEntry::Founder(member, founders) => Ok((member, founders)),
         }
     }
 
@@ -261,19 +262,19 @@ impl Startup {
             host,
             file,
             store,
-            machine,
+            state_machine,
             ..
         } = &self.shared;
         let (id, group) = (NodeId(member.node), member.group());
         let lease = LeaseKeeper::new(id, Arc::clone(&self.shared.cell), host.clock());
-        store.tell(lease.clone());
+        store.set_lease(lease.clone());
         let timing = Timing::of(&file.config.atm_pool);
         let channels = self.channels.clone();
-        let network = Network::new(
+        let network = PeerNetwork::new(
             id,
             group.clone(),
             lease.clone(),
-            machine.clone(),
+            state_machine.clone(),
             channels.clone(),
             host,
         );
@@ -281,15 +282,17 @@ impl Startup {
         let ended = |error: &dyn fmt::Display| ExitReason::ConsensusEnded(error.to_string());
         let config = timing.raft_config(host.log_room()).validate();
         let config = Arc::new(config.map_err(|error| ended(&error))?);
-        let raft = Raft::new(id.0, config, network, store.clone(), machine.clone());
+        let raft = Raft::new(id.0, config, network, store.clone(), state_machine.clone());
         let raft = seeded(host.random(), raft).await;
         let raft = raft.map_err(|error| ExitReason::ConsensusEnded(error.to_string()))?;
-        self.shared.view.set_raft(raft.clone(), machine.clone());
+        self.shared
+            .view
+            .set_raft(raft.clone(), state_machine.clone());
         let (conflicts, name) = (self.shared.conflicts.clone(), self.shared.name.clone());
-        self.local.takes_part(
+        self.local.attach_raft(
             (member.clone(), founders.clone()),
             raft.clone(),
-            machine.clone(),
+            state_machine.clone(),
             lease.clone(),
             Arc::new(move || conflicts.report(&name)),
         );
@@ -303,7 +306,7 @@ impl Startup {
             channels,
             raft,
             store: store.clone(),
-            state_machine: machine.clone(),
+            state_machine: state_machine.clone(),
             lease,
             why_elected: WhyElected::default(),
             timing,
@@ -329,7 +332,7 @@ impl Startup {
         let dataplane = || Arc::clone(&shared.dataplane);
         let host = || Arc::clone(&shared.host);
         let (switchovers, requests) = commands.switchovers;
-        let (suspicions, told) = mpsc::channel(TOLD_MAX);
+        let (suspicions, received) = mpsc::channel(SUSPICIONS_MAX);
         let (reports, arrived) = mpsc::channel(REPORTS_MAX);
         let (health, timeline) = (HealthView::default(), Arc::default());
 
@@ -339,7 +342,7 @@ impl Startup {
             raft: this.raft.clone(),
             lease: this.lease.clone(),
             store: this.store.clone(),
-            machine: this.state_machine.clone(),
+            state_machine: this.state_machine.clone(),
             suspicions,
             reports,
         });
@@ -365,7 +368,13 @@ impl Startup {
         let api = Api::new(status, switchovers.clone());
         api.spawn(tasks, host(), shared.settings.data_dir.clone());
 
-        tasks.spawn(Suspecting { node: node(), told }.run());
+        tasks.spawn(
+            LeaderMonitor {
+                node: node(),
+                received,
+            }
+            .run(),
+        );
         tasks.spawn(pause.run(this.id, this.raft.metrics(), this.timing, this.stop.clone()));
         tasks.spawn(health::run(
             node(),
@@ -415,16 +424,16 @@ async fn stay_member(
         }
         Ok::<_, BootstrapError>(())
     };
-    let attending = local.attend(member, peers, (raft, &node.lease, &node.store));
+    let attending = local.monitor_membership(member, peers, (raft, &node.lease, &node.store));
     match tokio::join!(founding, attending) {
         (Err(error), _) | (Ok(()), error) => error,
     }
 }
 
 /// Periodically copies the group's revoked certificates into the keyring. Never returns.
-async fn revoke(keyring: &Keyring, machine: &StateMachine) {
+async fn revoke(keyring: &Keyring, state_machine: &StateMachine) {
     loop {
-        machine.read(|state| keyring.revoke(state.revoked().keys()));
+        state_machine.read(|state| keyring.revoke(state.revoked().keys()));
         tokio::time::sleep(REVOCATION_INTERVAL).await;
     }
 }
@@ -457,7 +466,7 @@ struct Founder {
 }
 
 impl Founding for Founder {
-    async fn who_serves(&self) -> Option<String> {
+    async fn find_vip_owner(&self) -> Option<String> {
         let served = find_vip_owner(&self.host, &self.interfaces, &self.file, PROBE_TIMEOUT).await;
         let (vip, mac) = served.unwrap_or_else(|error| {
             warn!(%error, "cannot check whether another host answers for the VIPs");
@@ -479,7 +488,7 @@ impl Founding for Founder {
 fn give_up(data: &mut DataDir, error: BootstrapError) -> ExitReason {
     let noted = match error {
         BootstrapError::Left => data.note_group().and_then(|()| data.give_up()),
-        BootstrapError::Unborn => data.give_up(),
+        BootstrapError::NeverStarted => data.give_up(),
         BootstrapError::OldCopy { .. }
         | BootstrapError::OtherGroup { .. }
         | BootstrapError::Newer { .. }

@@ -51,9 +51,9 @@ impl AtmView {
         }
     }
 
-    pub(super) fn set_raft(&self, raft: Raft, machine: StateMachine) {
+    pub(super) fn set_raft(&self, raft: Raft, state_machine: StateMachine) {
         // This is called only once per process.
-        let _ = self.consensus.set((raft, machine));
+        let _ = self.consensus.set((raft, state_machine));
     }
 
     /// Returns the queue on which the engine submits sync records for replication.
@@ -80,7 +80,7 @@ impl AtmView {
 
     /// Returns the members of the group according to the applied log entries.
     pub fn members(&self) -> Vec<GroupMember> {
-        let Some((raft, machine)) = self.consensus.get() else {
+        let Some((raft, state_machine)) = self.consensus.get() else {
             return Vec::new();
         };
         let voters: BTreeSet<u64> = {
@@ -88,7 +88,7 @@ impl AtmView {
             let metrics = metrics.borrow_watched();
             metrics.membership_config.voter_ids().collect()
         };
-        let members = machine.members().into_iter();
+        let members = state_machine.members().into_iter();
         let member = |(node, atm): (u64, Atm)| GroupMember {
             node,
             name: atm.name,
@@ -110,8 +110,8 @@ impl AtmView {
 
     /// Calls `read` with the replicated state and its applied index. No entry is applied meanwhile.
     pub fn state<T>(&self, read: impl FnOnce(&State, u64) -> T) -> Option<T> {
-        let (_, machine) = self.consensus.get()?;
-        Some(machine.read_at(read))
+        let (_, state_machine) = self.consensus.get()?;
+        Some(state_machine.read_at(read))
     }
 
     /// Transfers Raft leadership to the ATM named `to` without giving up the lease. Does nothing on

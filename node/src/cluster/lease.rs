@@ -55,7 +55,7 @@ impl LeaseKeeper {
 
     /// Records that the log was truncated at index `from`. If that removed the latest membership
     /// entry, the next call of `set_voters` is accepted whatever its index.
-    pub(crate) fn voters_are_gone(&self, from: u64) {
+    pub(crate) fn log_truncated(&self, from: u64) {
         let _rules = self.rules();
         if self.voters_at.load(Ordering::Relaxed) >= from {
             self.voters_at.store(0, Ordering::Relaxed);
@@ -74,7 +74,7 @@ impl LeaseKeeper {
     }
 
     /// Resets the longest heartbeat gap when this ATM starts to follow a new leader.
-    pub(crate) fn follows_another(&self) {
+    pub(crate) fn leader_changed(&self) {
         self.longest_silence.store(0, Ordering::Relaxed);
     }
 
@@ -133,7 +133,7 @@ impl LeaseKeeper {
 
     /// Returns true if the follower acknowledged, with a synced log, a round sent less than
     /// `within` ago.
-    pub(crate) fn has_heard(&self, from: NodeId, within: Duration) -> bool {
+    pub(crate) fn has_synced_ack(&self, from: NodeId, within: Duration) -> bool {
         let synced = self.synced.lock().unwrap_or_else(PoisonError::into_inner);
         synced
             .get(&from)

@@ -19,20 +19,20 @@ use tokio::time::MissedTickBehavior;
 use tracing::{debug, info, warn};
 
 use crate::cluster::Node;
-use crate::cluster::peer::local_node::Asks;
+use crate::cluster::peer::local_node::HelloPurpose;
 use crate::cluster::raft::{Atm, LogId, Metrics};
 use crate::cluster::readiness::Need;
 use crate::cluster_file::peer_addrs;
 
 /// The interval between two membership checks.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A step that is not committed within this time is planned again.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The number of entries by which a member may lag and still be considered caught up. A leader
 /// writes about this many in one or two heartbeats.
-const UNDER_WAY_MAX: u64 = 64;
+const LAG_MAX: u64 = 64;
 
 /// The task that tracks the membership, and changes it while this ATM is the leader.
 struct Members {
@@ -49,7 +49,7 @@ pub(crate) async fn run(node: Arc<Node>) {
 impl Members {
     async fn run(self) {
         let metrics = self.node.raft.metrics();
-        let mut tick = tokio::time::interval(LOOK_EVERY);
+        let mut tick = tokio::time::interval(CHECK_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut voted = false;
         let following = async {
@@ -69,8 +69,8 @@ impl Members {
                     };
                     info!("this ATM {does}");
                 }
-                self.follow_others();
-                self.follow_orders();
+                self.update_peers();
+                self.update_permission();
                 let notice = match self.view(&metrics) {
                     Some((view, at)) => self.step(&view, at).await,
                     None => None,
@@ -85,7 +85,7 @@ impl Members {
     }
 
     /// Updates the peer list to the configured ATMs plus any members that have yet to leave.
-    fn follow_others(&self) {
+    fn update_peers(&self) {
         let wanted = self
             .node
             .read(|state| peer_addrs(state, self.node.peer_port));
@@ -94,7 +94,7 @@ impl Members {
         let members = members.map(|(_, atm)| atm.peer_addr());
         let known: Vec<PeerAddr> = wanted.iter().cloned().chain(members).collect();
         if !wanted.is_empty() {
-            self.node.channels.know(known.iter().cloned());
+            self.node.channels.set_addresses(known.iter().cloned());
         }
         let peers = known
             .into_iter()
@@ -111,12 +111,12 @@ impl Members {
             })
             .collect();
         if !peers.is_empty() || self.node.read(|state| state.current().is_some()) {
-            self.node.peers.are(peers);
+            self.node.peers.set(peers);
         }
     }
 
     /// Records in the readiness state whether this ATM is allowed to become active.
-    fn follow_orders(&self) {
+    fn update_permission(&self) {
         let (bar, wanted) = self.node.read(|state| {
             let bar = state
                 .ineligibility(&self.node.local.name)
@@ -139,7 +139,7 @@ impl Members {
                 };
                 self.node.is_portless.then(|| why.to_owned())
             });
-        self.node.local.readiness.lacks(Need::Permission, why);
+        self.node.local.readiness.set_fault(Need::Permission, why);
     }
 
     /// Returns the planner's input and the log ID of the current membership entry. Returns `None`
@@ -162,7 +162,7 @@ impl Members {
                 && self
                     .node
                     .lease
-                    .has_heard(NodeId(*id), self.node.timing.election_max))
+                    .has_synced_ack(NodeId(*id), self.node.timing.election_max))
             .then_some(())
         };
         let matched = |id: &u64| {
@@ -187,7 +187,7 @@ impl Members {
             let member = MemberStatus {
                 peer_addr: peer_addr(atm),
                 reachable: is_me || heard(id).is_some(),
-                caught_up: is_me || matched(id).is_some_and(|at| at + UNDER_WAY_MAX >= last),
+                caught_up: is_me || matched(id).is_some_and(|at| at + LAG_MAX >= last),
             };
             (NodeId(*id), member)
         });
@@ -217,7 +217,7 @@ impl Members {
                 MembershipStep::Wait(why) => return Some(why),
                 MembershipStep::Admit(peer_addr) => {
                     let incarnation = self.node.local.waiting().remove(&peer_addr.name)?;
-                    let node = self.next_number(view);
+                    let node = self.next_node_id(view);
                     let changes = ChangeMembers::AddNodes(BTreeMap::from([(
                         node.0,
                         Atm::new(&peer_addr, incarnation),
@@ -282,7 +282,7 @@ impl Members {
     }
 
     /// Returns a node ID that has never been used in this group.
-    fn next_number(&self, view: &MembershipView) -> NodeId {
+    fn next_node_id(&self, view: &MembershipView) -> NodeId {
         if planted::is(Bug::NumberReused) {
             let free = |id: &NodeId| !view.members.contains_key(id);
             return (1..).map(NodeId).find(free).unwrap_or_default();
@@ -298,12 +298,11 @@ impl Members {
         let Some(other) = self.node.peers.named(name) else {
             return false;
         };
-        let answer = other.hello(&self.node.local, Asks::Nothing).await;
+        let answer = other.hello(&self.node.local, HelloPurpose::Query).await;
         // Check the node ID, because an ATM with a new data directory may respond under the same
         // name.
-        answer.is_ok_and(|answer| {
-            answer.node == node.0 && answer.applied_index + UNDER_WAY_MAX >= applied
-        })
+        answer
+            .is_ok_and(|answer| answer.node == node.0 && answer.applied_index + LAG_MAX >= applied)
     }
 
     /// Returns a notice if an unreachable member is asking to join with a new data directory.

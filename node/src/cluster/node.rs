@@ -84,7 +84,7 @@ impl Node {
     /// Returns why this ATM cannot serve clients. A witness or a disabled ATM has no fault.
     pub(crate) fn fault(&self) -> Option<String> {
         let bar = self.read(|state| state.ineligibility(&self.local.name));
-        let fault = self.local.readiness.unfit();
+        let fault = self.local.readiness.fault();
         fault.filter(|_| bar.is_none() && self.has_caught_up())
     }
 

@@ -32,11 +32,11 @@ pub(crate) enum Need {
 
 /// The unmet requirements and notices of this ATM. All subsystems report to one instance.
 #[derive(Debug, Default)]
-pub(crate) struct Readiness(Mutex<Told>);
+pub(crate) struct Readiness(Mutex<ReadinessState>);
 
 #[derive(Debug, Default)]
-struct Told {
-    lacks: BTreeMap<Need, String>,
+struct ReadinessState {
+    faults: BTreeMap<Need, String>,
     /// Notices for operators, keyed by topic.
     notices: BTreeMap<String, BTreeSet<String>>,
     /// The time and the reason of the latest refusal, for each caller address.
@@ -45,16 +45,16 @@ struct Told {
 
 impl Readiness {
     /// Returns why this ATM cannot serve clients, or `None` if it knows of no problem.
-    pub(crate) fn unfit(&self) -> Option<String> {
-        self.told().lacks.values().next().cloned()
+    pub(crate) fn fault(&self) -> Option<String> {
+        self.lock().faults.values().next().cloned()
     }
 
     /// Marks a requirement as unmet for the given reason, or as met if `why` is `None`.
-    pub(crate) fn lacks(&self, need: Need, why: Option<String>) {
-        let mut told = self.told();
+    pub(crate) fn set_fault(&self, need: Need, why: Option<String>) {
+        let mut state = self.lock();
         let before = match &why {
-            Some(why) => told.lacks.insert(need, why.clone()),
-            None => told.lacks.remove(&need),
+            Some(why) => state.faults.insert(need, why.clone()),
+            None => state.faults.remove(&need),
         };
         match (before, why) {
             (None, Some(why)) => warn!("this ATM cannot serve clients: {why}"),
@@ -67,20 +67,20 @@ impl Readiness {
 
     /// Replaces the notices on a topic, and logs those that are new.
     pub(crate) fn notice(&self, about: &str, sentences: BTreeSet<String>) {
-        let mut told = self.told();
-        let before = told.notices.remove(about).unwrap_or_default();
+        let mut state = self.lock();
+        let before = state.notices.remove(about).unwrap_or_default();
         for sentence in sentences.difference(&before) {
             warn!("{sentence}");
         }
         if !sentences.is_empty() {
-            told.notices.insert(about.to_owned(), sentences);
+            state.notices.insert(about.to_owned(), sentences);
         }
     }
 
     /// Records that a caller was refused. At most [`REFUSED_MAX`] addresses are listed at a time.
-    pub(crate) fn refuses(&self, address: IpAddr, why: &str) {
-        let mut told = self.told();
-        let refused = &mut told.refused;
+    pub(crate) fn record_refusal(&self, address: IpAddr, why: &str) {
+        let mut state = self.lock();
+        let refused = &mut state.refused;
         refused.retain(|_, (at, _)| at.elapsed() < REFUSED_FOR);
         let now = (Instant::now(), why.to_owned());
         if let Some(known) = refused.get_mut(&address) {
@@ -93,8 +93,9 @@ impl Readiness {
 
     /// Returns the notices on one topic.
     pub(crate) fn notices_about(&self, about: &str) -> Vec<String> {
-        let told = self.told();
-        told.notices
+        let state = self.lock();
+        state
+            .notices
             .get(about)
             .into_iter()
             .flatten()
@@ -104,15 +105,15 @@ impl Readiness {
 
     /// Returns all notices, including recent refusals.
     pub(crate) fn notices(&self) -> Vec<String> {
-        let told = self.told();
-        let refused = told.refused.values();
+        let state = self.lock();
+        let refused = state.refused.values();
         let refused = refused.filter(|(at, _)| at.elapsed() < REFUSED_FOR);
         let refused = refused.map(|(_, why)| format!("refused: {why}"));
-        let notices = told.notices.values().flatten().cloned();
+        let notices = state.notices.values().flatten().cloned();
         notices.chain(refused).collect()
     }
 
-    fn told(&self) -> MutexGuard<'_, Told> {
+    fn lock(&self) -> MutexGuard<'_, ReadinessState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -122,15 +123,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_atm_is_fit_when_nothing_is_missing() {
+    fn there_is_no_fault_when_all_needs_are_met() {
         let readiness = Readiness::default();
-        readiness.lacks(Need::Servers, Some("no server answers".to_owned()));
-        readiness.lacks(Need::Link, Some("no cable".to_owned()));
-        assert_eq!(readiness.unfit().as_deref(), Some("no cable"));
-        readiness.lacks(Need::Link, None);
-        assert_eq!(readiness.unfit().as_deref(), Some("no server answers"));
-        readiness.lacks(Need::Servers, None);
-        assert_eq!(readiness.unfit(), None);
+        readiness.set_fault(Need::Servers, Some("no server answers".to_owned()));
+        readiness.set_fault(Need::Link, Some("no cable".to_owned()));
+        assert_eq!(readiness.fault().as_deref(), Some("no cable"));
+        readiness.set_fault(Need::Link, None);
+        assert_eq!(readiness.fault().as_deref(), Some("no server answers"));
+        readiness.set_fault(Need::Servers, None);
+        assert_eq!(readiness.fault(), None);
     }
 
     #[test]
@@ -149,10 +150,10 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_was_refused_is_shown_for_a_while() {
+    async fn refused_callers_are_listed_until_they_expire() {
         let readiness = Readiness::default();
         for host in 0..100 {
-            readiness.refuses(IpAddr::from([10, 0, 0, host]), "why");
+            readiness.record_refusal(IpAddr::from([10, 0, 0, host]), "why");
         }
         assert_eq!(readiness.notices(), vec!["refused: why"; REFUSED_MAX]);
         tokio::time::advance(REFUSED_FOR).await;

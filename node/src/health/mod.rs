@@ -318,7 +318,7 @@ impl HealthTask {
         self.is_isolated |= self.prober.sees_all_down() && now.duration_since(since) >= patience;
         let is_isolated = self.prober.sees_all_down() && self.is_isolated;
         let why = is_isolated.then(|| "no server answers it".to_owned());
-        self.node.local.readiness.lacks(Need::Servers, why);
+        self.node.local.readiness.set_fault(Need::Servers, why);
         let mut reasons = BTreeMap::<&Reason, Vec<&CheckTarget>>::new();
         for (target, reason) in self.prober.unable() {
             reasons.entry(reason).or_default().push(target);

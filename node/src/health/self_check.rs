@@ -60,13 +60,13 @@ impl SelfCheck {
             loop {
                 tick.tick().await;
                 self.update_readiness(&mut without_address).await;
-                if let Some(why) = self.node.local.readiness.unfit()
+                if let Some(why) = self.node.local.readiness.fault()
                     && self.node.is_active()
                     && let suspected = self.health.suspected()
                     && let Some(to) = self
                         .node
                         .local
-                        .fit_successor(&self.node.peers, &suspected)
+                        .best_successor(&self.node.peers, &suspected)
                         .await
                 {
                     self.switchover(to, &why).await;
@@ -90,12 +90,12 @@ impl SelfCheck {
         *without_address = lost.map_or(0, |_| without_address.saturating_add(1));
         let lost = lost.filter(|_| *without_address > CHECKS_WITHOUT_ADDRESS);
         let lost = lost.map(|lost| format!("it has lost {lost}: restore that, or restart atmd"));
-        readiness.lacks(Need::Link, link.or(lost).or(deaf));
+        readiness.set_fault(Need::Link, link.or(lost).or(deaf));
         let port = (!self.dataplane.engine().stats().has_port())
             .then(|| "its interface is missing or down".to_owned());
-        readiness.lacks(Need::Port, port);
+        readiness.set_fault(Need::Port, port);
         let hangs = self.node.store.busy_for() > WRITE_MAX;
-        readiness.lacks(
+        readiness.set_fault(
             Need::Disk,
             hangs.then(|| "the disk of its data_dir hangs".to_owned()),
         );

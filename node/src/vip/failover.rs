@@ -340,7 +340,7 @@ impl FailoverDriver {
     /// Transfers leadership if this ATM cannot serve clients, so that it does not claim VIPs that
     /// would be unreachable. If no other ATM takes over in time, this one claims them anyway.
     async fn step_down_if_unfit(&self, term: u64) {
-        if let Some(why) = self.node.local.readiness.unfit() {
+        if let Some(why) = self.node.local.readiness.fault() {
             self.transfer_leadership(term, &why).await;
         }
     }
@@ -371,7 +371,7 @@ impl FailoverDriver {
         let Some(to) = self
             .node
             .local
-            .fit_successor(&self.node.peers, &nobody)
+            .best_successor(&self.node.peers, &nobody)
             .await
         else {
             return;
@@ -485,7 +485,7 @@ impl FailoverDriver {
                 .as_ref()
                 .and_then(|heartbeats| heartbeats.get(id).copied().flatten());
             acknowledged.is_some_and(|at| at.elapsed() < within)
-                && self.node.lease.has_heard(NodeId(*id), within)
+                && self.node.lease.has_synced_ack(NodeId(*id), within)
         };
         let voters: BTreeSet<u64> = metrics.membership_config.voter_ids().collect();
         let bar = |id: &u64, name: &str| {

@@ -20,13 +20,13 @@ pub(super) type Turn = OwnedMutexGuard<()>;
 
 /// Coordinates the incoming snapshot transfers of one ATM.
 #[derive(Default)]
-pub(super) struct Arrivals {
+pub(super) struct SnapshotReceiver {
     /// Cancels the most recent transfer.
     newest: Mutex<CancellationToken>,
     turn: Arc<tokio::sync::Mutex<()>>,
 }
 
-impl Arrivals {
+impl SnapshotReceiver {
     /// Receives a snapshot, then waits until the previous one is installed.
     ///
     /// Cancels any transfer in progress, because its sender has either restarted it or is no longer
@@ -106,7 +106,7 @@ mod tests {
 
     #[tokio::test]
     async fn parts_are_joined_and_a_gap_is_refused() {
-        let arrivals = Arrivals::default();
+        let arrivals = SnapshotReceiver::default();
         for (what, second, expected) in [
             ("whole", part(3, b"def"), Ok(&b"abcdef"[..])),
             ("with a gap", part(4, b"ef"), Err(Code::InvalidArgument)),
@@ -123,7 +123,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_sender_that_stops_is_given_up_and_a_newer_one_ends_it_at_once() {
-        let arrivals = Arrivals::default();
+        let arrivals = SnapshotReceiver::default();
         let stuck = || arrivals.receive(part(0, b"abc"), stream::pending());
         let code = |arrived: Result<(Bytes, Turn), Status>| arrived.map(drop).unwrap_err().code();
         assert_eq!(code(stuck().await), Code::DeadlineExceeded);

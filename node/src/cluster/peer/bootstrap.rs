@@ -17,8 +17,8 @@ use tracing::info;
 
 use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::peer::identity::{DataDir, DataDirError, Member};
-use crate::cluster::peer::local_node::{Asks, LocalNode};
-use crate::cluster::peer::peers::{Other, Peers};
+use crate::cluster::peer::local_node::{HelloPurpose, LocalNode};
+use crate::cluster::peer::peers::{PeerClient, Peers};
 use crate::cluster::raft::{Atm, LogStore, Raft};
 
 /// The delay between two rounds of Hello requests.
@@ -73,7 +73,7 @@ pub(crate) enum BootstrapError {
     Left,
     /// The bootstrap of this data directory's group never completed.
     #[error("cluster bootstrap never completed; restarting with an empty data directory")]
-    Unborn,
+    NeverStarted,
     /// The data directory cannot be updated.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
@@ -83,14 +83,14 @@ pub(crate) enum BootstrapError {
 pub(crate) trait Founding {
     /// Checks whether another host already answers for a VIP. If so, returns a message that names
     /// the host and the remedy.
-    async fn who_serves(&self) -> Option<String>;
+    async fn find_vip_owner(&self) -> Option<String>;
 
     fn random(&self) -> u64;
 }
 
 /// The way in which this ATM enters a group.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Beginning {
+pub(crate) enum GroupEntry {
     /// This ATM is a member of an existing group.
     Member(Member),
     /// This ATM founds a new group with the given members.
@@ -106,30 +106,30 @@ impl LocalNode {
         peers: &Peers,
         store: &LogStore,
     ) -> Result<(), BootstrapError> {
-        let asks = Asks::ToReturn(store.last_index());
+        let purpose = HelloPurpose::Rejoin(store.last_index());
         let request = v1::HelloRequest {
             group: member.group(),
             node: member.node,
-            ..self.introduction(asks)
+            ..self.hello_request(purpose)
         };
         let replies = peers.ask(&request).await;
         let is_unknown = is_unknown(member, &replies);
         for (other, reply) in replies {
             let Ok(reply) = reply else { continue };
-            self.check_standing(member, &other, &reply, store)?;
+            self.check_member_status(member, &other, &reply, store)?;
         }
         // This ATM either founded a group that never started, or was admitted but dropped before it
         // received any entry.
         if store.is_empty() && is_unknown {
-            return Err(BootstrapError::Unborn);
+            return Err(BootstrapError::NeverStarted);
         }
         Ok(())
     }
 
-    fn check_standing(
+    fn check_member_status(
         &self,
         member: &Member,
-        other: &Other,
+        other: &PeerClient,
         reply: &v1::HelloResponse,
         store: &LogStore,
     ) -> Result<(), BootstrapError> {
@@ -144,7 +144,7 @@ impl LocalNode {
             // If this ATM has promised nothing, two groups were founded at once and its own never
             // started.
             return Err(if store.has_promised_nothing(member.node) {
-                BootstrapError::Unborn
+                BootstrapError::NeverStarted
             } else {
                 BootstrapError::OtherGroup { peer }
             });
@@ -168,15 +168,15 @@ impl LocalNode {
         peers: &Peers,
         data: &mut DataDir,
         host: impl Founding,
-    ) -> Result<Beginning, BootstrapError> {
+    ) -> Result<GroupEntry, BootstrapError> {
         let majority = atms.len() / 2 + 1;
-        let (mut said, mut told) = (None::<tokio::time::Instant>, String::new());
+        let (mut logged_at, mut logged) = (None::<tokio::time::Instant>, String::new());
         let mut complete = None::<tokio::time::Instant>;
         loop {
             let mut founders = BTreeMap::from([(self.name.clone(), self.incarnation.clone())]);
             let mut missing = Vec::new();
             let mut has_group = false;
-            for (other, reply) in peers.hello(self, Asks::ToTakePart).await {
+            for (other, reply) in peers.hello(self, HelloPurpose::Join).await {
                 let reply = match reply {
                     Ok(reply) => reply,
                     Err(status) => {
@@ -193,7 +193,7 @@ impl LocalNode {
                     if reply.caller_node != 0 {
                         let level = Level(u8::try_from(reply.format_level).unwrap_or(u8::MAX));
                         let member = Member::new(reply.caller_node, &reply.group, level);
-                        return Ok(Beginning::Member(member));
+                        return Ok(GroupEntry::Member(member));
                     }
                     has_group = true;
                     missing.push(format!(
@@ -237,7 +237,7 @@ impl LocalNode {
                     LATECOMERS
                 };
                 if since.elapsed() >= late + STAND_IN * rank {
-                    match host.who_serves().await {
+                    match host.find_vip_owner().await {
                         None => return Ok(self.found(atms, &founders, || host.random())),
                         // The VIP may belong to an older group whose ATMs are not in the file.
                         Some(who) => missing.push(who),
@@ -245,7 +245,7 @@ impl LocalNode {
                 }
             }
             let missing = missing.join("; ");
-            let is_news = missing != told || said.is_none_or(|at| at.elapsed() > PROGRESS);
+            let is_news = missing != logged || logged_at.is_none_or(|at| at.elapsed() > PROGRESS);
             if is_news && !missing.is_empty() {
                 if has_group {
                     info!(missing, "waiting to be let in");
@@ -263,8 +263,8 @@ impl LocalNode {
                         "waiting for a majority of the ATMs"
                     );
                 }
-                said = Some(tokio::time::Instant::now());
-                told = missing;
+                logged_at = Some(tokio::time::Instant::now());
+                logged = missing;
             }
             tokio::time::sleep(ROUND).await;
         }
@@ -277,7 +277,7 @@ impl LocalNode {
         atms: &[PeerAddr],
         founders: &BTreeMap<String, String>,
         random: impl Fn() -> u64,
-    ) -> Beginning {
+    ) -> GroupEntry {
         let members = (1..).zip(atms).filter_map(|(id, peer_addr)| {
             let incarnation = founders.get(&peer_addr.name)?.clone();
             Some((id, Atm::new(peer_addr, incarnation)))
@@ -286,12 +286,12 @@ impl LocalNode {
         let me = members.iter().find(|(_, atm)| atm.name == self.name);
         let me = me.map_or(0, |(id, _)| *id);
         let group = [random().to_be_bytes(), random().to_be_bytes()].concat();
-        Beginning::Founder(Member::new(me, &group, Level::FIRST), members)
+        GroupEntry::Founder(Member::new(me, &group, Level::FIRST), members)
     }
 
     /// Registers this start with the group, then monitors the membership. Returns only when this
     /// ATM can no longer be a member.
-    pub(crate) async fn attend(
+    pub(crate) async fn monitor_membership(
         &self,
         member: &Member,
         peers: &Peers,
@@ -310,17 +310,17 @@ impl LocalNode {
             if is_registered && heard.elapsed() < SILENCE {
                 continue;
             }
-            let asks = if is_registered {
-                Asks::Nothing
+            let purpose = if is_registered {
+                HelloPurpose::Query
             } else {
                 self.register().await;
-                Asks::ToTakePart
+                HelloPurpose::Join
             };
-            let replies = peers.hello(self, asks).await;
+            let replies = peers.hello(self, purpose).await;
             let is_unknown = is_unknown(member, &replies);
             for (other, reply) in replies {
                 let Ok(reply) = reply else { continue };
-                if let Err(error) = self.check_standing(member, &other, &reply, store) {
+                if let Err(error) = self.check_member_status(member, &other, &reply, store) {
                     return error;
                 }
                 if reply.group == member.group() {
@@ -329,7 +329,7 @@ impl LocalNode {
             }
             // The founder stopped before it initialized the group.
             if heard.elapsed() > GIVE_UP + SILENCE && is_unknown && store.is_empty() {
-                return BootstrapError::Unborn;
+                return BootstrapError::NeverStarted;
             }
         }
     }
@@ -337,7 +337,10 @@ impl LocalNode {
 
 /// Returns true if no peer knows this member and the peers that responded form a majority together
 /// with this ATM. A peer that did not respond might know it.
-fn is_unknown(member: &Member, replies: &[(Other, Result<v1::HelloResponse, Status>)]) -> bool {
+fn is_unknown(
+    member: &Member,
+    replies: &[(PeerClient, Result<v1::HelloResponse, Status>)],
+) -> bool {
     let nodes = replies.iter().filter_map(|(_, reply)| reply.as_ref().ok());
     let nodes = nodes.map(|reply| reply.caller_node);
     let strangers = 1 + nodes.clone().filter(|node| *node != member.node).count();
@@ -356,7 +359,10 @@ pub(crate) async fn found(
 ) -> Result<(), BootstrapError> {
     let begun = tokio::time::Instant::now();
     loop {
-        let answers = peers.hello(local_node, Asks::Nothing).await.into_iter();
+        let answers = peers
+            .hello(local_node, HelloPurpose::Query)
+            .await
+            .into_iter();
         let ready = answers.filter(|(_, reply)| {
             let reply = reply.as_ref();
             reply.is_ok_and(|reply| reply.group == group)
@@ -365,7 +371,7 @@ pub(crate) async fn found(
             break;
         }
         if begun.elapsed() > GIVE_UP {
-            return Err(BootstrapError::Unborn);
+            return Err(BootstrapError::NeverStarted);
         }
         tokio::time::sleep(ROUND / 4).await;
     }
@@ -377,7 +383,7 @@ pub(crate) async fn found(
 }
 
 /// Checks that this version can read the format level of the peer's group.
-fn check_level(other: &Other, reply: &v1::HelloResponse) -> Result<(), BootstrapError> {
+fn check_level(other: &PeerClient, reply: &v1::HelloResponse) -> Result<(), BootstrapError> {
     let level = Level(u8::try_from(reply.format_level).unwrap_or(u8::MAX));
     level.check().map(drop).map_err(|source| {
         let peer = other.name.clone();

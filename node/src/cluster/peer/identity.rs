@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug)]
 pub(crate) struct DataDir {
     path: PathBuf,
-    identity: Identity,
+    identity: StoredIdentity,
     lock: File,
 }
 
@@ -28,7 +28,7 @@ impl Drop for DataDir {
 /// The contents of `identity.toml`.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq)]
 #[serde(deny_unknown_fields)]
-struct Identity {
+struct StoredIdentity {
     format: u32,
     name: String,
     /// A random ID created with the directory, which distinguishes it from a lost predecessor.
@@ -87,7 +87,7 @@ impl Member {
 
 const FORMAT: u32 = 1;
 
-impl Identity {
+impl StoredIdentity {
     /// Creates the identity of a new data directory.
     fn new(name: &str, random: impl Fn() -> u64) -> Self {
         Self {
@@ -191,7 +191,7 @@ impl DataDir {
         };
         let identity = match fs::read_to_string(&file) {
             Ok(text) => {
-                let identity: Identity = toml::from_str(&text)
+                let identity: StoredIdentity = toml::from_str(&text)
                     .map_err(|error| damaged(format!("identity.toml: {}", error.message())))?;
                 if identity.format != FORMAT {
                     return Err(damaged(format!(
@@ -207,9 +207,9 @@ impl DataDir {
                 }
                 if identity.left {
                     move_away(path).map_err(io_error(path))?;
-                    let identity = Identity {
+                    let identity = StoredIdentity {
                         joins_only: identity.joins_only,
-                        ..Identity::new(name, random)
+                        ..StoredIdentity::new(name, random)
                     };
                     store(path, &identity)?;
                     return Ok(Self {
@@ -236,7 +236,7 @@ impl DataDir {
                 if path.join("log").exists() {
                     return Err(damaged("there is a log but no identity.toml".into()));
                 }
-                let identity = Identity::new(name, random);
+                let identity = StoredIdentity::new(name, random);
                 store(path, &identity)?;
                 identity
             }
@@ -313,7 +313,7 @@ pub(crate) fn is_member(directory: &Path) -> bool {
     let text = fs::read_to_string(directory.join("identity.toml"));
     let identity = text
         .ok()
-        .and_then(|text| toml::from_str::<Identity>(&text).ok());
+        .and_then(|text| toml::from_str::<StoredIdentity>(&text).ok());
     identity.is_some_and(|identity| identity.member.is_some() && !identity.left)
 }
 
@@ -340,7 +340,7 @@ pub(crate) fn save_last_version(directory: &Path, stored: &[u8], source: &str) -
     Ok(())
 }
 
-fn store(directory: &Path, identity: &Identity) -> Result<(), DataDirError> {
+fn store(directory: &Path, identity: &StoredIdentity) -> Result<(), DataDirError> {
     let path = directory.join("identity.toml");
     let write = || {
         let beside = directory.join("identity.toml.new");

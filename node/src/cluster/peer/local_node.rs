@@ -21,7 +21,7 @@ use crate::cluster::peer::identity::Member;
 use crate::cluster::peer::peers::{HELLO_TIMEOUT, Peers};
 use crate::cluster::raft::{Atm, Raft, StateMachine};
 use crate::cluster::readiness::Readiness;
-use crate::cluster::rpc::access::{PeerHint, Stranger};
+use crate::cluster::rpc::access::{PeerHint, Unauthorized};
 use crate::cluster_file::peer_addrs;
 
 const SOFTWARE: &str = env!("CARGO_PKG_VERSION");
@@ -34,14 +34,14 @@ const WAITS_FOR: Duration = Duration::from_secs(3);
 const WAITING_MAX: usize = 64;
 
 /// Handles Hello requests.
-pub(crate) trait Introduction: Send + Sync + 'static {
+pub(crate) trait HelloHandler: Send + Sync + 'static {
     /// Returns this ATM's identity and status. The leader also acts on a request to join or
     /// register. An unauthorized caller that does not know the group ID gets little more than the
     /// reason for its refusal.
     fn hello(
         &self,
         request: v1::HelloRequest,
-        stranger: Option<Stranger>,
+        unauthorized: Option<Unauthorized>,
     ) -> BoxFuture<'_, Result<v1::HelloResponse, Status>>;
 }
 
@@ -62,7 +62,7 @@ pub(crate) struct LocalNode {
     /// Pending join requests by ATM name, each with its data directory ID and the time of the last
     /// request.
     waiting: Mutex<BTreeMap<String, (String, tokio::time::Instant)>>,
-    taking_part: OnceLock<TakingPart>,
+    participation: OnceLock<Participation>,
 }
 
 /// Identifies one start of an ATM with a given data directory.
@@ -76,13 +76,13 @@ pub(crate) struct Start {
 
 /// The purpose of a Hello request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Asks {
+pub(crate) enum HelloPurpose {
     /// Only queries the peer's status.
-    Nothing,
+    Query,
     /// Asks to join the group or, for a member, to register this start.
-    ToTakePart,
+    Join,
     /// Asks whether a member whose log ends at this index may rejoin.
-    ToReturn(u64),
+    Rejoin(u64),
 }
 
 fn iface_to(iface: &IfaceEntry) -> v1::Interface {
@@ -109,18 +109,18 @@ fn iface_from(iface: v1::Interface) -> IfaceEntry {
     }
 }
 
-struct TakingPart {
+struct Participation {
     member: Member,
     /// The initial members if this ATM founds the group. Otherwise empty.
     founders: BTreeMap<u64, Atm>,
     raft: Raft,
-    machine: StateMachine,
+    state_machine: StateMachine,
     lease: LeaseKeeper,
-    conflicts: Heard,
+    conflicts: ConflictSource,
 }
 
 /// A callback that returns the VIP conflicts that this ATM has detected.
-pub(crate) type Heard = Arc<dyn Fn() -> Vec<v1::Conflict> + Send + Sync>;
+pub(crate) type ConflictSource = Arc<dyn Fn() -> Vec<v1::Conflict> + Send + Sync>;
 
 impl LocalNode {
     /// Creates the identity of an ATM that has not started Raft yet.
@@ -140,24 +140,24 @@ impl LocalNode {
             readiness: Arc::default(),
             peer_hint: Arc::default(),
             waiting: Mutex::default(),
-            taking_part: OnceLock::new(),
+            participation: OnceLock::new(),
         }
     }
 
     /// Attaches the running Raft instance, so that Hello responses include the group's status.
-    pub(crate) fn takes_part(
+    pub(crate) fn attach_raft(
         &self,
         (member, founders): (Member, BTreeMap<u64, Atm>),
         raft: Raft,
-        machine: StateMachine,
+        state_machine: StateMachine,
         lease: LeaseKeeper,
-        conflicts: Heard,
+        conflicts: ConflictSource,
     ) {
-        let _ = self.taking_part.set(TakingPart {
+        let _ = self.participation.set(Participation {
             member,
             founders,
             raft,
-            machine,
+            state_machine,
             lease,
             conflicts,
         });
@@ -169,18 +169,18 @@ impl LocalNode {
     }
 
     /// Builds this ATM's Hello request.
-    pub(crate) fn introduction(&self, asks: Asks) -> v1::HelloRequest {
-        let member = self.taking_part.get().map(|part| &part.member);
+    pub(crate) fn hello_request(&self, purpose: HelloPurpose) -> v1::HelloRequest {
+        let member = self.participation.get().map(|part| &part.member);
         v1::HelloRequest {
             name: self.name.clone(),
             digest: Bytes::copy_from_slice(&self.digest),
             incarnation: self.incarnation.clone(),
             software: SOFTWARE.into(),
             format_level: Level::newest().0.into(),
-            join: asks == Asks::ToTakePart,
-            last_log_index: match asks {
-                Asks::ToReturn(index) => Some(index),
-                Asks::Nothing | Asks::ToTakePart => None,
+            join: purpose == HelloPurpose::Join,
+            last_log_index: match purpose {
+                HelloPurpose::Rejoin(index) => Some(index),
+                HelloPurpose::Query | HelloPurpose::Join => None,
             },
             group: member.map(Member::group).unwrap_or_default(),
             node: member.map_or(0, |member| member.node),
@@ -204,17 +204,17 @@ impl LocalNode {
 
     /// Returns true if the local replica of the state records this start.
     pub(crate) fn is_registered(&self) -> bool {
-        self.taking_part.get().is_some_and(|part| {
+        self.participation.get().is_some_and(|part| {
             let node = NodeId(part.member.node);
             let wanted = self.entry();
-            part.machine
+            part.state_machine
                 .read(|state| state.members().get(&node) == Some(&wanted))
         })
     }
 
     /// Commits the registration of this start. This succeeds only on the leader.
     pub(crate) async fn register(&self) {
-        if let Some(part) = self.taking_part.get() {
+        if let Some(part) = self.participation.get() {
             // A follower fails here, and registers through a Hello request to the leader instead.
             let _refused = part.register(NodeId(part.member.node), self.entry()).await;
         }
@@ -232,15 +232,15 @@ impl LocalNode {
 
     /// Returns the reachable voter that can serve clients and has applied the most entries. Skips
     /// the nodes in `suspected`, which may not have noticed their own fault yet.
-    pub(crate) async fn fit_successor(
+    pub(crate) async fn best_successor(
         &self,
         peers: &Peers,
         suspected: &BTreeSet<NodeId>,
     ) -> Option<String> {
-        let part = self.taking_part.get()?;
+        let part = self.participation.get()?;
         // An ATM that is being removed may not know it yet.
         let stays = |name: &str| {
-            let wanted = part.machine.read(|state| peer_addrs(state, 0));
+            let wanted = part.state_machine.read(|state| peer_addrs(state, 0));
             wanted.is_empty() || wanted.iter().any(|peer_addr| peer_addr.name == name)
         };
         let voters: BTreeSet<u64> = {
@@ -248,7 +248,7 @@ impl LocalNode {
             let metrics = metrics.borrow_watched();
             metrics.membership_config.voter_ids().collect()
         };
-        let answers = peers.hello(self, Asks::Nothing).await.into_iter();
+        let answers = peers.hello(self, HelloPurpose::Query).await.into_iter();
         let answers = answers.filter_map(|(other, reply)| Some((other, reply.ok()?)));
         let fit = answers.filter(|(other, reply)| {
             voters.contains(&reply.node)
@@ -261,11 +261,11 @@ impl LocalNode {
     }
 }
 
-impl TakingPart {
+impl Participation {
     /// Commits a member's registration. This succeeds only on the leader.
     async fn register(&self, node: NodeId, member: MemberEntry) -> Result<(), Status> {
         let command = Command::Control(Control::Register { node, member });
-        let write = self.raft.client_write(self.machine.stored(&command));
+        let write = self.raft.client_write(self.state_machine.stored(&command));
         match tokio::time::timeout(HELLO_TIMEOUT, write).await {
             Ok(Ok(written)) => {
                 if let Applied::Refused(refusal) = written.data {
@@ -283,7 +283,7 @@ impl TakingPart {
     /// Only the committed membership is used, because a new leader could reassign an uncommitted
     /// ID. The founders are the exception: they need their IDs before they can commit anything.
     fn node_of(&self, incarnation: &str) -> u64 {
-        let members = self.machine.members();
+        let members = self.state_machine.members();
         let members = if members.is_empty() {
             &self.founders
         } else {
@@ -297,7 +297,7 @@ impl TakingPart {
 
     /// Returns the node ID of a working leader, or 0. openraft alone would also report a leader
     /// that is long gone or has lost its quorum.
-    fn living_leader(&self) -> u64 {
+    fn live_leader(&self) -> u64 {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let leads = match metrics.current_leader {
@@ -313,17 +313,17 @@ impl TakingPart {
 
     /// Checks whether a caller that claims membership has been removed or has an outdated data
     /// directory.
-    fn standing(&self, request: &v1::HelloRequest) -> v1::hello_response::MemberStatus {
+    fn member_status(&self, request: &v1::HelloRequest) -> v1::hello_response::MemberStatus {
         use v1::hello_response::MemberStatus;
         if request.group != self.member.group() || request.node == 0 {
             return MemberStatus::Unspecified;
         }
-        if self.machine.has_left(request.node) {
+        if self.state_machine.has_left(request.node) {
             return MemberStatus::Removed;
         }
         let node = NodeId(request.node);
         let is_older = self
-            .machine
+            .state_machine
             .read(|state| state.is_old_copy(node, request.start_count, &request.start_id));
         let is_shorter = request.last_log_index.is_some_and(|end| {
             let metrics = self.raft.metrics();
@@ -339,8 +339,8 @@ impl TakingPart {
     }
 
     /// Explains to the operator why the ATM `name` has not been admitted yet.
-    fn keeps_out(&self, name: &str) -> String {
-        let is_configured = self.machine.read(|state| {
+    fn join_refusal(&self, name: &str) -> String {
+        let is_configured = self.state_machine.read(|state| {
             let atms = state.current().map(|current| &current.config.atm_pool.atms);
             let mut atms = atms.into_iter().flatten();
             atms.any(|atm| atm.host.to_string() == name)
@@ -350,8 +350,8 @@ impl TakingPart {
                 "the configuration in force has no ATM {name}: add `AddAtm {name}` to its AtmPool and run `atmctl config apply`"
             );
         }
-        let members = self.machine.members();
-        if self.living_leader() == 0 {
+        let members = self.state_machine.members();
+        if self.live_leader() == 0 {
             return "it has no leader: start the other ATMs with their data directories or, if these are lost, run `atmd \
                     --recover` on the last one"
                 .to_owned();
@@ -366,26 +366,26 @@ impl TakingPart {
     }
 }
 
-impl Introduction for LocalNode {
+impl HelloHandler for LocalNode {
     fn hello(
         &self,
         request: v1::HelloRequest,
-        stranger: Option<Stranger>,
+        unauthorized: Option<Unauthorized>,
     ) -> BoxFuture<'_, Result<v1::HelloResponse, Status>> {
         Box::pin(async move {
-            let part = self.taking_part.get();
+            let part = self.participation.get();
             // Every server knows the group ID. An unauthorized caller that presents it may learn
             // its membership status, but cannot change anything.
-            let takes_part = request.join && stranger.is_none();
-            let notices = stranger.is_none().then(|| self.readiness.notices());
-            if let Some(Stranger(keeps_out)) = stranger
+            let wants_to_join = request.join && unauthorized.is_none();
+            let notices = unauthorized.is_none().then(|| self.readiness.notices());
+            if let Some(Unauthorized(refusal)) = unauthorized
                 && part.is_none_or(|part| part.member.group() != request.group)
             {
                 return Ok(v1::HelloResponse {
                     name: self.name.clone(),
                     node: part.map_or(0, |part| part.member.node),
-                    leader: part.map_or(0, TakingPart::living_leader),
-                    join_refusal: keeps_out,
+                    leader: part.map_or(0, Participation::live_leader),
+                    join_refusal: refusal,
                     ..Default::default()
                 });
             }
@@ -393,11 +393,11 @@ impl Introduction for LocalNode {
                 name: self.name.clone(),
                 digest: Bytes::copy_from_slice(&self.digest),
                 incarnation: self.incarnation.clone(),
-                fault: self.readiness.unfit().unwrap_or_default(),
+                fault: self.readiness.fault().unwrap_or_default(),
                 notices: notices.unwrap_or_default(),
                 ..Default::default()
             };
-            let Some(part) = self.taking_part.get() else {
+            let Some(part) = self.participation.get() else {
                 // A start count above 1 means that this directory belongs to a member, so a new
                 // group must not include it.
                 if self.start.number > 1 {
@@ -408,16 +408,16 @@ impl Introduction for LocalNode {
             reply.node = part.member.node;
             reply.group = part.member.group();
             reply.conflicts = (part.conflicts)();
-            reply.leader = part.living_leader();
-            reply.member_status = part.standing(&request).into();
+            reply.leader = part.live_leader();
+            reply.member_status = part.member_status(&request).into();
             reply.caller_node = part.node_of(&request.incarnation);
-            let members = part.machine.members();
+            let members = part.state_machine.members();
             reply.members = members.values().map(|atm| atm.address.clone()).collect();
             let is_itself = members
                 .get(&request.node)
                 .is_some_and(|atm| atm.name == request.name);
-            if takes_part && reply.caller_node == 0 {
-                reply.join_refusal = part.keeps_out(&request.name);
+            if wants_to_join && reply.caller_node == 0 {
+                reply.join_refusal = part.join_refusal(&request.name);
                 let asked = (request.incarnation, tokio::time::Instant::now());
                 let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
                 waiting.retain(|_, (_, at)| at.elapsed() < WAITS_FOR);
@@ -434,7 +434,7 @@ impl Introduction for LocalNode {
                     }
                     None => drop(waiting.insert(request.name, asked)),
                 }
-            } else if takes_part && request.node == reply.caller_node && is_itself {
+            } else if wants_to_join && request.node == reply.caller_node && is_itself {
                 let node = NodeId(reply.caller_node);
                 let member = MemberEntry {
                     starts: request.start_count,
@@ -447,7 +447,7 @@ impl Introduction for LocalNode {
                 // A member that receives no appends keeps asking. Skip duplicates, so that the log
                 // does not grow.
                 let known = part
-                    .machine
+                    .state_machine
                     .read(|state| state.members().get(&node) == Some(&member));
                 if !known {
                     // A rejected registration shows up in the member status of a later response.
@@ -458,7 +458,7 @@ impl Introduction for LocalNode {
                 reply.applied_index,
                 reply.config_version,
                 reply.format_level,
-            ) = part.machine.read_at(|state, applied| {
+            ) = part.state_machine.read_at(|state, applied| {
                 let level = state.level().0.into();
                 (applied, state.config_number().0, level)
             });

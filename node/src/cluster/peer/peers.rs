@@ -12,7 +12,7 @@ use tonic::Status;
 use tonic::transport::Channel;
 use tracing::warn;
 
-use crate::cluster::peer::local_node::{Asks, LocalNode};
+use crate::cluster::peer::local_node::{HelloPurpose, LocalNode};
 use crate::cluster::rpc::channels::{Channels, peer_client};
 
 /// A peer that does not respond to a Hello request within this time is absent for that round.
@@ -20,7 +20,7 @@ pub(crate) const HELLO_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A client for another ATM's Peer service.
 #[derive(Clone)]
-pub(crate) struct Other {
+pub(crate) struct PeerClient {
     /// The ATM's name in `AtmPool`.
     pub(crate) name: String,
     /// The `host:port` of the ATM's Peer service.
@@ -29,13 +29,13 @@ pub(crate) struct Other {
 }
 
 /// The result of a Hello request to each peer.
-pub(crate) type Answers = Vec<(Other, Result<v1::HelloResponse, Status>)>;
+pub(crate) type HelloResults = Vec<(PeerClient, Result<v1::HelloResponse, Status>)>;
 
 /// The list of all other ATMs, shared by all clones.
 #[derive(Clone)]
 pub(crate) struct Peers {
     channels: Channels,
-    list: Arc<Mutex<Arc<[Other]>>>,
+    list: Arc<Mutex<Arc<[PeerClient]>>>,
 }
 
 impl Peers {
@@ -46,19 +46,19 @@ impl Peers {
     }
 
     /// Returns the current peers.
-    pub(crate) fn now(&self) -> Arc<[Other]> {
+    pub(crate) fn now(&self) -> Arc<[PeerClient]> {
         Arc::clone(&self.list.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Returns the peer with this name.
-    pub(crate) fn named(&self, name: &str) -> Option<Other> {
+    pub(crate) fn named(&self, name: &str) -> Option<PeerClient> {
         self.now().iter().find(|other| other.name == name).cloned()
     }
 
     /// Replaces the list, keeping the connections to peers whose address is unchanged.
-    pub(crate) fn are(&self, peer_addrs: impl IntoIterator<Item = PeerAddr>) {
+    pub(crate) fn set(&self, peer_addrs: impl IntoIterator<Item = PeerAddr>) {
         let before = self.now();
-        let mut peers: Vec<Other> = Vec::new();
+        let mut peers: Vec<PeerClient> = Vec::new();
         for PeerAddr { name, address } in peer_addrs {
             if peers.iter().any(|other| other.name == name) {
                 continue;
@@ -68,7 +68,7 @@ impl Peers {
                 .find(|other| other.name == name && other.address == address);
             let other = match (known, self.channels.to_peer(&address)) {
                 (Some(known), _) => known.clone(),
-                (None, Ok(channel)) => Other {
+                (None, Ok(channel)) => PeerClient {
                     name,
                     address,
                     client: peer_client(channel),
@@ -84,37 +84,41 @@ impl Peers {
     }
 
     /// Sends this ATM's Hello request to all peers concurrently.
-    pub(crate) async fn hello(&self, local_node: &LocalNode, asks: Asks) -> Answers {
-        self.ask(&local_node.introduction(asks)).await
+    pub(crate) async fn hello(
+        &self,
+        local_node: &LocalNode,
+        purpose: HelloPurpose,
+    ) -> HelloResults {
+        self.ask(&local_node.hello_request(purpose)).await
     }
 
     /// Sends `request` to all peers concurrently. If a peer fails, tries its other address.
-    pub(crate) async fn ask(&self, request: &v1::HelloRequest) -> Answers {
+    pub(crate) async fn ask(&self, request: &v1::HelloRequest) -> HelloResults {
         let peers = self.now();
         let answers = peers.iter().map(|other| async move {
             let answer = other.ask(request.clone()).await;
             let other = match (&answer, self.elsewhere(other)) {
                 (Err(_), Some(elsewhere)) => {
                     let there = elsewhere.ask(request.clone()).await;
-                    if self.is_heard(&elsewhere, &there) {
+                    if self.confirm_address(&elsewhere, &there) {
                         return (elsewhere, there);
                     }
                     other
                 }
                 _ => other,
             };
-            self.is_heard(other, &answer);
+            self.confirm_address(other, &answer);
             (other.clone(), answer)
         });
         join_all(answers).await
     }
 
     /// Returns a client for the other known address of an ATM that is moving.
-    fn elsewhere(&self, other: &Other) -> Option<Other> {
+    fn elsewhere(&self, other: &PeerClient) -> Option<PeerClient> {
         let address = self.channels.elsewhere(&other.name, &other.address)?;
         let client = peer_client(self.channels.to_peer(&address).ok()?);
         let name = other.name.clone();
-        Some(Other {
+        Some(PeerClient {
             name,
             address,
             client,
@@ -122,25 +126,29 @@ impl Peers {
     }
 
     /// Returns true if the expected ATM responded, and if so records its address.
-    fn is_heard(&self, other: &Other, answer: &Result<v1::HelloResponse, Status>) -> bool {
-        let is_heard = answer
+    fn confirm_address(
+        &self,
+        other: &PeerClient,
+        answer: &Result<v1::HelloResponse, Status>,
+    ) -> bool {
+        let is_expected = answer
             .as_ref()
             .is_ok_and(|answer| answer.name == other.name);
-        if is_heard {
-            self.channels.answers_at(&other.name, &other.address);
+        if is_expected {
+            self.channels.record_response(&other.name, &other.address);
         }
-        is_heard
+        is_expected
     }
 }
 
-impl Other {
+impl PeerClient {
     /// Sends this ATM's Hello request to the peer.
     pub(crate) async fn hello(
         &self,
         local_node: &LocalNode,
-        asks: Asks,
+        purpose: HelloPurpose,
     ) -> Result<v1::HelloResponse, Status> {
-        self.ask(local_node.introduction(asks)).await
+        self.ask(local_node.hello_request(purpose)).await
     }
 
     async fn ask(&self, request: v1::HelloRequest) -> Result<v1::HelloResponse, Status> {

@@ -21,12 +21,12 @@ use tokio::sync::mpsc;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::cluster::lease::LeaseKeeper;
-use crate::cluster::peer::arrivals::Arrivals;
-use crate::cluster::peer::local_node::Introduction;
-use crate::cluster::raft::codec::{self, Malformed};
+use crate::cluster::peer::arrivals::SnapshotReceiver;
+use crate::cluster::peer::local_node::HelloHandler;
+use crate::cluster::raft::codec::{self, MalformedMessage};
 use crate::cluster::raft::plausible::{self, Appends, Implausible, Known};
-use crate::cluster::raft::{APPEND_TIMEOUT, LogStore, Raft, StateMachine, Told, Vote, seeded};
-use crate::cluster::rpc::access::Stranger;
+use crate::cluster::raft::{APPEND_TIMEOUT, LogStore, Raft, StateMachine, Suspicion, Vote, seeded};
+use crate::cluster::rpc::access::Unauthorized;
 use crate::host::{Caller, Visit};
 
 /// How long a heartbeat waits for a disk sync. At the shortest interval, a heartbeat times out
@@ -45,9 +45,9 @@ const REPORT_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The Peer gRPC service. It refuses Raft messages until Raft has started.
 #[derive(Clone)]
 pub(crate) struct PeerService {
-    introduction: Arc<dyn Introduction>,
+    hello_handler: Arc<dyn HelloHandler>,
     consensus: Arc<OnceLock<Consensus>>,
-    snapshots: Arc<Arrivals>,
+    snapshots: Arc<SnapshotReceiver>,
 }
 
 /// The handles that become available when Raft starts.
@@ -62,9 +62,9 @@ pub(crate) struct Consensus {
     /// The log, used to check whether a disk sync is in progress.
     pub(crate) store: LogStore,
     /// The replicated state, used to look up current and former members.
-    pub(crate) machine: StateMachine,
+    pub(crate) state_machine: StateMachine,
     /// Passes received suspicions to the failure detector.
-    pub(crate) suspicions: mpsc::Sender<Told>,
+    pub(crate) suspicions: mpsc::Sender<Suspicion>,
     /// Passes received health reports to the health task.
     pub(crate) reports: mpsc::Sender<v1::ReportHealthRequest>,
 }
@@ -72,7 +72,7 @@ pub(crate) struct Consensus {
 impl Consensus {
     /// Rejects a removed member, which may not know of its removal and would disrupt the group.
     fn is_member(&self, node: u64) -> Result<(), Status> {
-        if self.machine.has_left(node) {
+        if self.state_machine.has_left(node) {
             return Err(Status::failed_precondition(format!(
                 "node {node} has left the group"
             )));
@@ -86,7 +86,7 @@ impl Consensus {
         if !matches!(from, Caller::Certified(..)) {
             return Ok(());
         }
-        let members = self.machine.members();
+        let members = self.state_machine.members();
         members
             .get(&node)
             .map_or(Ok(()), |atm| check_name(from, &atm.name))
@@ -123,10 +123,10 @@ impl Consensus {
 }
 
 impl PeerService {
-    /// Creates the service. `introduction` handles its Hello requests.
-    pub(crate) fn new(introduction: Arc<dyn Introduction>) -> Self {
+    /// Creates the service. `hello_handler` handles its Hello requests.
+    pub(crate) fn new(hello_handler: Arc<dyn HelloHandler>) -> Self {
         Self {
-            introduction,
+            hello_handler,
             consensus: Arc::default(),
             snapshots: Arc::default(),
         }
@@ -169,11 +169,11 @@ impl peer_service_server::PeerService for PeerService {
         &self,
         request: Request<v1::HelloRequest>,
     ) -> Result<Response<v1::HelloResponse>, Status> {
-        is_no_larger(&request, HELLO_BYTES_MAX)?;
+        check_size(&request, HELLO_BYTES_MAX)?;
         check_name(&caller(&request)?, &request.get_ref().name)?;
-        let stranger = request.extensions().get::<Stranger>().cloned();
-        self.introduction
-            .hello(request.into_inner(), stranger)
+        let unauthorized = request.extensions().get::<Unauthorized>().cloned();
+        self.hello_handler
+            .hello(request.into_inner(), unauthorized)
             .await
             .map(Response::new)
     }
@@ -303,7 +303,7 @@ impl peer_service_server::PeerService for PeerService {
         let consensus = self.consensus(&first.group, first.target)?;
         let vote = codec::vote_from(first.vote).map_err(|why| malformed(&from, why))?;
         consensus.check_sender(&from, vote.leader_id().voted_for)?;
-        let meta = first.meta.take().ok_or(Malformed::Missing("meta"));
+        let meta = first.meta.take().ok_or(MalformedMessage::Missing("meta"));
         let meta = meta.and_then(codec::meta_from);
         let meta = meta.map_err(|why| malformed(&from, why))?;
         let answer = |vote: &_| {
@@ -324,7 +324,10 @@ impl peer_service_server::PeerService for PeerService {
         }
         consensus.lease.append_received();
         let (bytes, turn) = self.snapshots.receive(first, rest).await?;
-        let read = consensus.machine.read_sent(meta, bytes, turn).await;
+        let read = consensus
+            .state_machine
+            .decode_snapshot(meta, bytes, turn)
+            .await;
         let (snapshot, _turn) = read.map_err(|error| Status::unavailable(error.to_string()))?;
         let snapshot = snapshot.map_err(|why| refuse(&from, &why))?;
         // Check again, because the commit index may have advanced during the transfer.
@@ -371,7 +374,7 @@ impl peer_service_server::PeerService for PeerService {
         let consensus = self.consensus(&request.group, request.target)?;
         consensus.check_sender(&from, request.from)?;
         consensus.is_member(request.from)?;
-        let told = Told {
+        let suspicion = Suspicion {
             from: NodeId(request.from),
             term: request.term,
             log: codec::log_end_from(request.last),
@@ -379,7 +382,7 @@ impl peer_service_server::PeerService for PeerService {
         // The queue is full only under overload, and the caller resends its suspicion.
         consensus
             .suspicions
-            .try_send(told)
+            .try_send(suspicion)
             .map_err(|_full| Status::resource_exhausted("the suspicion queue is full"))?;
         Ok(Response::new(v1::SuspectResponse {}))
     }
@@ -388,7 +391,7 @@ impl peer_service_server::PeerService for PeerService {
         &self,
         request: Request<v1::FindProgramsRequest>,
     ) -> Result<Response<v1::FindProgramsResponse>, Status> {
-        is_no_larger(&request, PROGRAMS_BYTES_MAX)?;
+        check_size(&request, PROGRAMS_BYTES_MAX)?;
         let missing = missing_programs(request.into_inner().paths);
         Ok(Response::new(v1::FindProgramsResponse { missing }))
     }
@@ -397,13 +400,16 @@ impl peer_service_server::PeerService for PeerService {
         &self,
         request: Request<v1::ReportHealthRequest>,
     ) -> Result<Response<v1::ReportHealthResponse>, Status> {
-        is_no_larger(&request, REPORT_BYTES_MAX)?;
+        check_size(&request, REPORT_BYTES_MAX)?;
         let from = caller(&request)?;
         let request = request.into_inner();
         let consensus = self.consensus(&request.group, request.target)?;
         consensus.check_sender(&from, request.from)?;
         // A new member may report to this ATM before this ATM has learned of that member.
-        let is_known = consensus.machine.members().contains_key(&request.from);
+        let is_known = consensus
+            .state_machine
+            .members()
+            .contains_key(&request.from);
         if !is_known || request.from == consensus.me {
             return Err(Status::failed_precondition(format!(
                 "node {} is not a known peer of this ATM",
@@ -440,7 +446,7 @@ fn check_name(from: &Caller, name: &str) -> Result<(), Status> {
     }
 }
 
-fn is_no_larger(request: &Request<impl Message>, most: usize) -> Result<(), Status> {
+fn check_size(request: &Request<impl Message>, most: usize) -> Result<(), Status> {
     let size = request.get_ref().encoded_len();
     if size > most {
         return Err(Status::resource_exhausted(format!(
@@ -450,7 +456,7 @@ fn is_no_larger(request: &Request<impl Message>, most: usize) -> Result<(), Stat
     Ok(())
 }
 
-fn malformed(from: &Caller, why: Malformed) -> Status {
+fn malformed(from: &Caller, why: MalformedMessage) -> Status {
     refuse(from, &why.into())
 }
 

@@ -28,7 +28,9 @@ use tonic::{Code, Status};
 use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::peer::local_node::{LocalNode, Start};
 use crate::cluster::peer::service::{Consensus, PeerService};
-use crate::cluster::raft::{Atm, LogStore, Network, Raft, StateMachine, Unheard, Vote, seeded};
+use crate::cluster::raft::{
+    Atm, LogStore, NoopApplied, PeerNetwork, Raft, StateMachine, Vote, seeded,
+};
 use crate::cluster::rpc::channels::{self, Channels};
 use crate::host::{Caller, Keyring};
 use crate::host::{Connection, Host, Linux};
@@ -46,13 +48,13 @@ const STRANGER: u64 = 77;
 const SOON: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_no_atm_sends_is_refused_and_changes_nothing() {
+async fn invalid_messages_are_refused_and_change_nothing() {
     for size in [1, 3] {
         let group = Group::found(size, 1000).await;
         group.commit("before").await;
         for target in &group.members {
             let known = target.known();
-            for (what, message) in absurd(&known) {
+            for (what, message) in invalid_messages(&known) {
                 let code = target.send(message).await.map_err(|status| status.code());
                 assert_eq!(code, Err(Code::InvalidArgument), "{what}");
                 assert_eq!(target.known(), known, "{what}");
@@ -63,7 +65,7 @@ async fn what_no_atm_sends_is_refused_and_changes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_comes_late_is_answered_and_changes_nothing() {
+async fn stale_messages_are_answered_and_change_nothing() {
     let group = Group::found(3, 1000).await;
     group.commit("before").await;
     for target in &group.members {
@@ -101,8 +103,8 @@ async fn only_other_members_report() {
         (target.id, Err(Code::FailedPrecondition)),
         (STRANGER, Err(Code::FailedPrecondition)),
     ] {
-        let told = target.send(Message::Report(from)).await;
-        assert_eq!(told.map_err(|status| status.code()), expected, "{from}");
+        let result = target.send(Message::Report(from)).await;
+        assert_eq!(result.map_err(|status| status.code()), expected, "{from}");
     }
 }
 
@@ -153,7 +155,7 @@ async fn a_stream_that_makes_no_sense_any_more_is_refused_after_its_answers() {
 
 /// openraft trusts a follower's claim that its leader has started a new election or won one.
 #[tokio::test(flavor = "multi_thread")]
-async fn who_speaks_in_the_name_of_the_leader_does_not_stop_the_group() {
+async fn impersonating_the_leader_does_not_stop_the_group() {
     let group = Group::found(3, 50).await;
     for elected in [false, true] {
         let leader = group.commit("before").await.known();
@@ -181,7 +183,7 @@ async fn who_speaks_in_the_name_of_the_leader_does_not_stop_the_group() {
 /// Sends random combinations of nearly correct terms and indexes. Many would make openraft panic if
 /// they passed validation.
 #[tokio::test(flavor = "multi_thread")]
-async fn whatever_is_said_of_the_log_the_atm_goes_on() {
+async fn random_log_positions_do_not_stop_the_atm() {
     let group = Group::found(1, 20).await;
     let target = &group.members[0];
     for round in 0..40 {
@@ -254,7 +256,7 @@ fn state(term: u64) -> Bytes {
 
 /// Returns invalid messages. Each differs in one detail from a message that the next leader could
 /// send.
-fn absurd(known: &Known) -> Vec<(&'static str, Message)> {
+fn invalid_messages(known: &Known) -> Vec<(&'static str, Message)> {
     let Known {
         me, other, last, ..
     } = *known;
@@ -535,7 +537,7 @@ struct Member {
     id: u64,
     raft: Raft,
     consensus: Consensus,
-    machine: StateMachine,
+    state_machine: StateMachine,
     client: PeerServiceClient<Channel>,
     _reports: mpsc::Receiver<v1::ReportHealthRequest>,
     _serves: AbortOnDropHandle<()>,
@@ -575,7 +577,7 @@ impl Group {
         let committed = async {
             loop {
                 for member in self.members.iter().filter(|atm| atm.raft.is_leader()) {
-                    let stored = member.machine.stored(&command);
+                    let stored = member.state_machine.stored(&command);
                     if let Ok(written) = member.raft.client_write(stored).await {
                         return (member, written.log_id.index());
                     }
@@ -603,23 +605,24 @@ impl Member {
             "AtmPool a\nAddAtm 10.0.0.1\nHeartBeatDelay {heartbeat_ms}ms\nMaxLostHeartbeats 10\nEndAtmPool\n"
         );
         let timing = Timing::of(&conf::check("x", &conf).config.unwrap().atm_pool);
-        let channels = Channels::of(Arc::clone(&host), Keyring::default());
+        let channels = Channels::new(Arc::clone(&host), Keyring::default());
         let lease = LeaseKeeper::new(NodeId(id), Arc::default(), host.clock());
         let store = LogStore::open(&*host, &directory.path().join("log")).unwrap();
-        store.tell(lease.clone());
-        let machine = StateMachine::open(directory.path(), Arc::new(Unheard), Arc::clone(&host));
-        let machine = machine.await.unwrap();
+        store.set_lease(lease.clone());
+        let state_machine =
+            StateMachine::open(directory.path(), Arc::new(NoopApplied), Arc::clone(&host));
+        let state_machine = state_machine.await.unwrap();
         let group = Bytes::from_static(GROUP);
-        let network = Network::new(
+        let network = PeerNetwork::new(
             NodeId(id),
             group.clone(),
             lease.clone(),
-            machine.clone(),
+            state_machine.clone(),
             channels.clone(),
             &host,
         );
         let config = Arc::new(timing.raft_config(host.log_room()).validate().unwrap());
-        let raft = Raft::new(id, config, network, store.clone(), machine.clone());
+        let raft = Raft::new(id, config, network, store.clone(), state_machine.clone());
         let raft = seeded(id, raft).await.unwrap();
         let start = Start {
             number: 1,
@@ -635,7 +638,7 @@ impl Member {
             raft: raft.clone(),
             lease,
             store,
-            machine: machine.clone(),
+            state_machine: state_machine.clone(),
             suspicions,
             reports,
         };
@@ -657,7 +660,7 @@ impl Member {
             id,
             raft,
             consensus,
-            machine,
+            state_machine,
             client: channels::peer_client(channels.to_peer(&atm.address).unwrap()),
             _reports: arrived,
             _serves: AbortOnDropHandle::new(serves),
@@ -675,7 +678,7 @@ impl Member {
             other: if self.id == 2 { 3 } else { 2 },
             vote: vote(leader.term, leader.voted_for, metrics.vote.is_committed()),
             last: at(last.committed_leader_id().term, last.index()),
-            digest: self.machine.read(State::digest),
+            digest: self.state_machine.read(State::digest),
         }
     }
 

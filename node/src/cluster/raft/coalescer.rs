@@ -5,7 +5,7 @@
 //! index is sent with the next append.
 //!
 //! Invariant: appends are only delayed and merged, as a slow network could do. Entries are sent in
-//! order and at most [`REST`] late.
+//! order and at most [`DELAY_MAX`] late.
 
 use std::time::Duration;
 
@@ -21,11 +21,11 @@ use super::{Entry, LogId, TypeConfig};
 
 /// The longest delay before a follower receives committed entries. Entries that are further apart
 /// than this are not delayed.
-const REST: Duration = Duration::from_millis(25);
+const DELAY_MAX: Duration = Duration::from_millis(25);
 
 /// How long an entry is withheld from a lazy follower while the others commit it. If one of them
 /// fails, one entry is delayed by this much and the lazy follower takes its place.
-const PATIENCE: Duration = Duration::from_millis(5);
+const COMMIT_WAIT: Duration = Duration::from_millis(5);
 
 /// Held entries are sent immediately once they reach this many bytes.
 const HELD_BYTES_MAX: usize = 64 * 1024;
@@ -34,14 +34,14 @@ type Append = AppendEntriesRequest<TypeConfig>;
 
 /// Delays and merges the appends for one follower.
 ///
-/// `is_spare` is called when an entry sent to the follower has been committed. It returns true if
+/// `is_lazy` is called when an entry sent to the follower has been committed. It returns true if
 /// the follower has not acknowledged that entry yet and is allowed to lag.
 pub(super) fn coalesced(
     appends: impl Stream<Item = Append> + Unpin,
-    is_spare: impl Fn(LogId) -> bool,
+    is_lazy: impl Fn(LogId) -> bool,
 ) -> impl Stream<Item = Append> {
-    let state = (appends.fuse(), AppendCoalescer::default(), is_spare);
-    stream::unfold(state, |(mut appends, mut coalescer, is_spare)| async {
+    let state = (appends.fuse(), AppendCoalescer::default(), is_lazy);
+    stream::unfold(state, |(mut appends, mut coalescer, is_lazy)| async {
         loop {
             let next = match coalescer.due {
                 None => Some(appends.next().await?),
@@ -49,8 +49,8 @@ pub(super) fn coalesced(
                 Some(due) => timeout_at(due, appends.next()).await.unwrap_or_default(),
             };
             match next {
-                Some(append) => coalescer.hold(append, &is_spare),
-                None => return Some((coalescer.release()?, (appends, coalescer, is_spare))),
+                Some(append) => coalescer.hold(append, &is_lazy),
+                None => return Some((coalescer.release()?, (appends, coalescer, is_lazy))),
             }
         }
     })
@@ -62,7 +62,7 @@ struct AppendCoalescer {
     held: Option<(Append, Instant)>,
     held_bytes: usize,
     due: Option<Instant>,
-    is_spare: bool,
+    is_lazy: bool,
     /// The last entry that was sent before its commit.
     racing: Option<LogId>,
     last_entry_at: Option<Instant>,
@@ -71,16 +71,16 @@ struct AppendCoalescer {
 }
 
 impl AppendCoalescer {
-    fn hold(&mut self, mut append: Append, is_spare: impl Fn(LogId) -> bool) {
+    fn hold(&mut self, mut append: Append, is_lazy: impl Fn(LogId) -> bool) {
         let (now, commit) = (Instant::now(), append.leader_commit);
         if let Some(entry) = self.racing.take_if(|entry| Some(*entry) <= commit) {
-            self.is_spare = is_spare(entry);
+            self.is_lazy = is_lazy(entry);
         }
         if let Some(last) = append.entries.last() {
             let is_close = self
                 .last_entry_at
                 .replace(now)
-                .is_some_and(|at| now < at + REST);
+                .is_some_and(|at| now < at + DELAY_MAX);
             if !is_close || !append.entries.iter().all(has_records) {
                 self.urgent = Some(last.log_id());
             }
@@ -98,8 +98,8 @@ impl AppendCoalescer {
             && self.urgent.is_none()
             && self.held_bytes < HELD_BYTES_MAX;
         self.due = Some(match uncommitted(held) {
-            None if may_wait => since + REST,
-            Some(_) if may_wait && self.is_spare => (since + REST).min(now + PATIENCE),
+            None if may_wait => since + DELAY_MAX,
+            Some(_) if may_wait && self.is_lazy => (since + DELAY_MAX).min(now + COMMIT_WAIT),
             None | Some(_) => now,
         });
     }
@@ -111,7 +111,7 @@ impl AppendCoalescer {
             .take_if(|entry| Some(*entry) <= append.leader_commit);
         if let Some(entry) = uncommitted(&append) {
             // This follower may now complete the quorum, in which case another one becomes lazy.
-            (self.racing, self.is_spare) = (Some(entry), false);
+            (self.racing, self.is_lazy) = (Some(entry), false);
         }
         Some(append)
     }
@@ -219,13 +219,13 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_spare_gets_many_entries_in_one_append() {
+    async fn a_lazy_follower_gets_many_entries_in_one_append() {
         let left = [(27, (2..=14).collect(), 14), (53, (15..=20).collect(), 20)];
         assert_eq!(run(busy(20), true).await[2..], left);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_spare_steps_in_when_the_others_do_not_commit() {
+    async fn a_lazy_follower_steps_in_when_the_others_do_not_commit() {
         let steps = [busy(3), vec![(6, Records), (12, Records)]].concat();
         let left = [(11, vec![2, 3, 4], 3), (12, vec![5], 3)];
         assert_eq!(run(steps, true).await[2..], left);

@@ -18,7 +18,7 @@ use super::{
 
 /// A Raft message that violates the protobuf schema.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Malformed {
+pub(crate) enum MalformedMessage {
     #[error("field `{0}` is missing")]
     Missing(&'static str),
     /// openraft rejects the membership.
@@ -64,8 +64,8 @@ pub(crate) fn vote_to(vote: &Vote) -> v1::RaftVote {
     }
 }
 
-pub(crate) fn vote_from(vote: Option<v1::RaftVote>) -> Result<Vote, Malformed> {
-    let vote = vote.ok_or(Malformed::Missing("vote"))?;
+pub(crate) fn vote_from(vote: Option<v1::RaftVote>) -> Result<Vote, MalformedMessage> {
+    let vote = vote.ok_or(MalformedMessage::Missing("vote"))?;
     Ok(if vote.committed {
         Vote::new_committed(vote.term, vote.node)
     } else {
@@ -94,7 +94,7 @@ pub(crate) fn membership_to(membership: &Membership) -> v1::Membership {
     }
 }
 
-pub(crate) fn membership_from(membership: v1::Membership) -> Result<Membership, Malformed> {
+pub(crate) fn membership_from(membership: v1::Membership) -> Result<Membership, MalformedMessage> {
     let voters: Vec<BTreeSet<u64>> = membership
         .voters
         .into_iter()
@@ -117,7 +117,7 @@ pub(crate) fn membership_from(membership: v1::Membership) -> Result<Membership, 
     if voters.is_empty() {
         return Ok(Membership::default());
     }
-    Membership::new(voters, nodes).map_err(|error| Malformed::Membership(error.to_string()))
+    Membership::new(voters, nodes).map_err(|error| MalformedMessage::Membership(error.to_string()))
 }
 
 pub(crate) fn entry_to(entry: &Entry) -> v1::Entry {
@@ -134,8 +134,8 @@ pub(crate) fn entry_to(entry: &Entry) -> v1::Entry {
     }
 }
 
-pub(crate) fn entry_from(entry: v1::Entry) -> Result<Entry, Malformed> {
-    let id = log_id_from(entry.id.ok_or(Malformed::Missing("entry.id"))?);
+pub(crate) fn entry_from(entry: v1::Entry) -> Result<Entry, MalformedMessage> {
+    let id = log_id_from(entry.id.ok_or(MalformedMessage::Missing("entry.id"))?);
     let payload = match entry.payload {
         None => EntryPayload::Blank,
         Some(v1::entry::Payload::Command(bytes)) => EntryPayload::Normal(StoredCommand(bytes)),
@@ -148,7 +148,7 @@ pub(crate) fn entry_from(entry: v1::Entry) -> Result<Entry, Malformed> {
 
 /// The recipient of a Raft message.
 #[derive(Clone, Debug)]
-pub(crate) struct Address {
+pub(crate) struct Recipient {
     /// The random identifier of the Raft group.
     pub(crate) group: prost::bytes::Bytes,
     /// The recipient's node ID.
@@ -156,7 +156,7 @@ pub(crate) struct Address {
 }
 
 pub(crate) fn append_to(
-    to: &Address,
+    to: &Recipient,
     request: &AppendEntriesRequest<TypeConfig>,
 ) -> v1::AppendRequest {
     v1::AppendRequest {
@@ -172,7 +172,7 @@ pub(crate) fn append_to(
 
 pub(crate) fn append_from(
     request: v1::AppendRequest,
-) -> Result<AppendEntriesRequest<TypeConfig>, Malformed> {
+) -> Result<AppendEntriesRequest<TypeConfig>, MalformedMessage> {
     Ok(AppendEntriesRequest {
         vote: vote_from(request.vote)?,
         prev_log_id: request.prev.map(log_id_from),
@@ -201,17 +201,24 @@ pub(crate) fn append_reply_to(outcome: &AppendOutcome) -> v1::AppendResponse {
     }
 }
 
-pub(crate) fn append_reply_from(reply: v1::AppendResponse) -> Result<AppendOutcome, Malformed> {
+pub(crate) fn append_reply_from(
+    reply: v1::AppendResponse,
+) -> Result<AppendOutcome, MalformedMessage> {
     use v1::append_response::Outcome;
-    Ok(match reply.outcome.ok_or(Malformed::Missing("outcome"))? {
-        Outcome::Matching(id) => Ok(Some(log_id_from(id))),
-        Outcome::Empty(_) => Ok(None),
-        Outcome::Conflict(id) => Err(StreamAppendError::Conflict(log_id_from(id))),
-        Outcome::Higher(vote) => Err(StreamAppendError::HigherVote(vote_from(Some(vote))?)),
-    })
+    Ok(
+        match reply.outcome.ok_or(MalformedMessage::Missing("outcome"))? {
+            Outcome::Matching(id) => Ok(Some(log_id_from(id))),
+            Outcome::Empty(_) => Ok(None),
+            Outcome::Conflict(id) => Err(StreamAppendError::Conflict(log_id_from(id))),
+            Outcome::Higher(vote) => Err(StreamAppendError::HigherVote(vote_from(Some(vote))?)),
+        },
+    )
 }
 
-pub(crate) fn vote_request_to(to: &Address, request: &VoteRequest<TypeConfig>) -> v1::VoteRequest {
+pub(crate) fn vote_request_to(
+    to: &Recipient,
+    request: &VoteRequest<TypeConfig>,
+) -> v1::VoteRequest {
     v1::VoteRequest {
         group: to.group.clone(),
         target: to.target,
@@ -224,7 +231,7 @@ pub(crate) fn vote_request_to(to: &Address, request: &VoteRequest<TypeConfig>) -
 
 pub(crate) fn vote_request_from(
     request: v1::VoteRequest,
-) -> Result<VoteRequest<TypeConfig>, Malformed> {
+) -> Result<VoteRequest<TypeConfig>, MalformedMessage> {
     let mut out = VoteRequest::new(vote_from(request.vote)?, request.last.map(log_id_from));
     out.leadership_transfer = request.transfer;
     Ok(out)
@@ -241,7 +248,7 @@ pub(crate) fn vote_reply_to(response: &VoteResponse<TypeConfig>, age_ns: u64) ->
 
 pub(crate) fn vote_reply_from(
     reply: v1::VoteResponse,
-) -> Result<VoteResponse<TypeConfig>, Malformed> {
+) -> Result<VoteResponse<TypeConfig>, MalformedMessage> {
     Ok(VoteResponse::new(
         vote_from(reply.vote)?,
         reply.last.map(log_id_from),
@@ -257,8 +264,11 @@ pub(crate) fn meta_to(meta: &SnapshotMeta) -> v1::SnapshotMeta {
     }
 }
 
-pub(crate) fn meta_from(meta: v1::SnapshotMeta) -> Result<SnapshotMeta, Malformed> {
-    let membership = membership_from(meta.membership.ok_or(Malformed::Missing("membership"))?)?;
+pub(crate) fn meta_from(meta: v1::SnapshotMeta) -> Result<SnapshotMeta, MalformedMessage> {
+    let membership = membership_from(
+        meta.membership
+            .ok_or(MalformedMessage::Missing("membership"))?,
+    )?;
     Ok(SnapshotMeta {
         last_log_id: meta.last.map(log_id_from),
         last_membership: StoredMembership::new(meta.membership_at.map(log_id_from), membership),
@@ -266,7 +276,7 @@ pub(crate) fn meta_from(meta: v1::SnapshotMeta) -> Result<SnapshotMeta, Malforme
 }
 
 pub(crate) fn transfer_to(
-    to: &Address,
+    to: &Recipient,
     request: &TransferLeaderRequest<TypeConfig>,
 ) -> v1::TransferLeaderRequest {
     v1::TransferLeaderRequest {
@@ -280,7 +290,7 @@ pub(crate) fn transfer_to(
 
 pub(crate) fn transfer_from(
     request: v1::TransferLeaderRequest,
-) -> Result<TransferLeaderRequest<TypeConfig>, Malformed> {
+) -> Result<TransferLeaderRequest<TypeConfig>, MalformedMessage> {
     Ok(TransferLeaderRequest::new(
         vote_from(request.from)?,
         request.to,

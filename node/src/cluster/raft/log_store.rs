@@ -25,7 +25,7 @@ use prost::Message;
 use proto::peer::v1;
 use tokio::sync::{mpsc, oneshot};
 
-use super::codec::{self, Malformed};
+use super::codec::{self, MalformedMessage};
 use super::{Entry, LogId, TypeConfig, Vote, joint_voters};
 use crate::cluster::lease::LeaseKeeper;
 use crate::host::{Change, Host, LogDisk, Space};
@@ -65,12 +65,12 @@ pub(crate) enum StoreError {
 /// The Raft log storage for openraft, shared by all clones.
 #[derive(Clone)]
 pub(crate) struct LogStore {
-    shared: Arc<Shared>,
+    shared: Arc<LogShared>,
     jobs: mpsc::Sender<Job>,
 }
 
-struct Shared {
-    memory: Mutex<Memory>,
+struct LogShared {
+    memory: Mutex<LogCache>,
     clock: Arc<dyn Clock>,
     /// The start of the current write in nanoseconds since boot, or 0 if the writer is idle.
     busy_since: AtomicU64,
@@ -81,13 +81,13 @@ struct Shared {
 }
 
 #[derive(Default)]
-struct Memory {
+struct LogCache {
     entries: BTreeMap<u64, Entry>,
     purged: Option<LogId>,
     vote: Option<Vote>,
 }
 
-impl Memory {
+impl LogCache {
     fn last_index(&self) -> u64 {
         let last = self.entries.last_key_value().map(|(index, _)| *index);
         let purged = self.purged.map(|purged| purged.index());
@@ -113,7 +113,7 @@ struct Writer {
     queue: mpsc::Receiver<Job>,
     /// A job that was dequeued while batching appends, and must run next.
     next: Option<Job>,
-    shared: Arc<Shared>,
+    shared: Arc<LogShared>,
 }
 
 impl LogStore {
@@ -131,7 +131,7 @@ impl LogStore {
                 what,
             },
         })?;
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(LogShared {
             memory: Mutex::new(memory),
             clock: host.clock(),
             busy_since: AtomicU64::new(0),
@@ -164,7 +164,7 @@ impl LogStore {
 
     /// Registers the lease keeper. It then learns of each membership entry as it is appended,
     /// before the entry can be sent (ADR-0001).
-    pub(crate) fn tell(&self, lease: LeaseKeeper) {
+    pub(crate) fn set_lease(&self, lease: LeaseKeeper) {
         // This is called only once per process.
         let _ = self.shared.lease.set(lease);
     }
@@ -228,7 +228,7 @@ impl LogStore {
         beyond.map(|(index, _)| *index)
     }
 
-    fn memory(&self) -> MutexGuard<'_, Memory> {
+    fn memory(&self) -> MutexGuard<'_, LogCache> {
         self.shared
             .memory
             .lock()
@@ -369,7 +369,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
         let from = last.map_or(0, |id| id.index() + 1);
         if let Some(lease) = self.shared.lease.get() {
-            lease.voters_are_gone(from);
+            lease.log_truncated(from);
         }
         self.memory().entries.split_off(&from);
         self.submit_and_wait(|done| Job::Truncate(from, done)).await
@@ -404,11 +404,11 @@ impl From<io::Error> for LoadError {
 }
 
 impl Disk {
-    fn load(&self) -> Result<Memory, LoadError> {
+    fn load(&self) -> Result<LogCache, LoadError> {
         let damaged = |what: &str, error: &dyn std::fmt::Display| {
             LoadError::Damaged(format!("{what}: {error}"))
         };
-        let mut memory = Memory::default();
+        let mut memory = LogCache::default();
         if let Some(bytes) = self.0.meta(KEY_VOTE)? {
             let vote = v1::RaftVote::decode(&bytes[..]).map_err(|error| damaged("vote", &error))?;
             memory.vote =
@@ -489,7 +489,7 @@ fn key(index: u64) -> Vec<u8> {
     index.to_be_bytes().to_vec()
 }
 
-fn decode_entry(bytes: &[u8]) -> Result<Entry, Malformed> {
+fn decode_entry(bytes: &[u8]) -> Result<Entry, MalformedMessage> {
     codec::entry_from(v1::Entry::decode(bytes)?)
 }
 
@@ -615,7 +615,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_was_acknowledged_is_there_after_reopening() {
+    async fn acknowledged_writes_survive_reopening() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
         {

@@ -51,9 +51,9 @@ pub(crate) trait Applied: Send + Sync + 'static {
 }
 
 /// An [`Applied`] implementation that ignores all changes.
-pub(crate) struct Unheard;
+pub(crate) struct NoopApplied;
 
-impl Applied for Unheard {
+impl Applied for NoopApplied {
     fn connections(&self, _: Vec<ConnectionChange>) -> BoxFuture<'_, ()> {
         Box::pin(std::future::ready(()))
     }
@@ -84,25 +84,25 @@ pub(crate) struct StateWatch {
 /// The replicated state machine, shared by all clones.
 #[derive(Clone)]
 pub(crate) struct StateMachine {
-    shared: Arc<Shared>,
+    shared: Arc<MachineShared>,
 }
 
 /// The serialized state in a snapshot that is sent or received.
 #[derive(Clone, Debug)]
-pub(crate) struct Image {
+pub(crate) struct SnapshotImage {
     /// The canonical encoding of the state.
     pub(crate) bytes: Bytes,
     /// The decoded state, present only if the snapshot came from another ATM.
     state: Option<State>,
 }
 
-impl Image {
+impl SnapshotImage {
     const fn own(bytes: Bytes) -> Self {
         Self { bytes, state: None }
     }
 }
 
-struct Shared {
+struct MachineShared {
     core: Mutex<Core>,
     packets: Arc<dyn Applied>,
     host: Arc<dyn Host>,
@@ -138,8 +138,8 @@ impl StateMachine {
                 })?
             }
         };
-        let machine = Self {
-            shared: Arc::new(Shared {
+        let state_machine = Self {
+            shared: Arc::new(MachineShared {
                 core: Mutex::new(core),
                 packets,
                 clock: host.clock(),
@@ -149,8 +149,8 @@ impl StateMachine {
                 state_watch: watch::Sender::default(),
             }),
         };
-        machine.switchover_all().await;
-        Ok(machine)
+        state_machine.publish_state().await;
+        Ok(state_machine)
     }
 
     /// Runs `read` on the state. It must be quick, because it blocks applying entries.
@@ -207,7 +207,7 @@ impl StateMachine {
     /// Applies every log entry, committed or not, and adds `event` to the event log. Calls `note`
     /// with the new node ID before writing anything, so that an interrupted run leaves data that
     /// belongs to no other ATM's group. It is safe to run again.
-    pub(crate) async fn refound(
+    pub(crate) async fn recover_as_new_group(
         &self,
         store: &LogStore,
         incarnation: &str,
@@ -241,7 +241,7 @@ impl StateMachine {
 
     /// Decodes and validates a received snapshot before openraft sees it, because an invalid one
     /// would stop Raft. `turn` is held until decoding ends, even if the caller is cancelled.
-    pub(crate) async fn read_sent<T: Send + 'static>(
+    pub(crate) async fn decode_snapshot<T: Send + 'static>(
         &self,
         meta: SnapshotMeta,
         bytes: Bytes,
@@ -251,7 +251,7 @@ impl StateMachine {
             let state = State::decode(&bytes).map_err(Implausible::from);
             let snapshot = state.and_then(|state| {
                 plausible::state(&meta, &state)?;
-                let snapshot = Image {
+                let snapshot = SnapshotImage {
                     bytes,
                     state: Some(state),
                 };
@@ -262,7 +262,7 @@ impl StateMachine {
         host::blocking(&*self.shared.host, read).await
     }
 
-    async fn switchover_all(&self) {
+    async fn publish_state(&self) {
         let (state, index) = self.state();
         self.shared.packets.replaced(&state, index).await;
         self.announce();
@@ -327,8 +327,8 @@ impl StateMachine {
             (response, table)
         };
         if matches!(response, Response::EpochBegun { .. } | Response::EpochEnded) {
-            let told = self.shared.packets.ownership(&self.core().state);
-            told.await;
+            let delivery = self.shared.packets.ownership(&self.core().state);
+            delivery.await;
         }
         if let Some(state) = table {
             self.shared.packets.table(&state, id.index()).await;
@@ -343,7 +343,7 @@ impl StateMachine {
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
-    type SnapshotData = Image;
+    type SnapshotData = SnapshotImage;
     type SnapshotBuilder = Self;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
@@ -374,7 +374,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn install_snapshot(
         &mut self,
         meta: &SnapshotMeta,
-        Image { bytes, state }: Image,
+        SnapshotImage { bytes, state }: SnapshotImage,
     ) -> Result<(), io::Error> {
         let core = match state {
             Some(state) => Core::new(state, meta.clone()),
@@ -387,7 +387,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         })
         .await?;
         *self.core() = core;
-        self.switchover_all().await;
+        self.publish_state().await;
         Ok(())
     }
 
@@ -395,22 +395,22 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let path = self.shared.snapshot_path.clone();
         let found = blocking(&*self.shared.host, move || snapshot_file::read(&path)).await?;
         Ok(found.map(|(meta, bytes)| {
-            let snapshot = Image::own(bytes);
+            let snapshot = SnapshotImage::own(bytes);
             Snapshot { meta, snapshot }
         }))
     }
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
-    type SnapshotData = Image;
+    type SnapshotData = SnapshotImage;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         let _writing = self.shared.writing.lock().await;
-        let (machine, path) = (self.clone(), self.shared.snapshot_path.clone());
+        let (state_machine, path) = (self.clone(), self.shared.snapshot_path.clone());
         blocking(&*self.shared.host, move || {
             // Each shard that changes while this clone exists is copied, so drop it before the
             // sync.
-            let core = machine.core().clone();
+            let core = state_machine.core().clone();
             let meta = SnapshotMeta {
                 last_log_id: core.applied,
                 last_membership: core.membership.clone(),
@@ -419,7 +419,7 @@ impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
             Ok(Snapshot {
                 meta,
                 // openraft takes the bytes from `get_current_snapshot`.
-                snapshot: Image::own(Bytes::new()),
+                snapshot: SnapshotImage::own(Bytes::new()),
             })
         })
         .await
@@ -453,14 +453,14 @@ async fn blocking<T: Send + 'static>(
     host: &dyn Host,
     work: impl Fn() -> Result<T, SnapshotError> + Clone + Send + 'static,
 ) -> io::Result<T> {
-    let mut is_told = false;
+    let mut is_logged = false;
     loop {
         match host::blocking(host, work.clone()).await? {
-            Err(error) if error.may_pass() => {
-                if !is_told {
+            Err(error) if error.is_transient() => {
+                if !is_logged {
                     let why = error.source().map(ToString::to_string);
                     warn!(%error, why, "snapshot I/O failed for lack of resources; retrying");
-                    is_told = true;
+                    is_logged = true;
                 }
                 tokio::time::sleep(RETRY).await;
             }
@@ -505,15 +505,15 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let tables = Arc::new(Tables::default());
         let packets = Arc::clone(&tables);
-        let machine = StateMachine::open(directory.path(), packets, Arc::new(Linux));
-        let machine = machine.await.unwrap();
+        let state_machine = StateMachine::open(directory.path(), packets, Arc::new(Linux));
+        let state_machine = state_machine.await.unwrap();
         let text = "AtmPool a\nAddAtm 10.0.0.1\nEndAtmPool\n";
         let apply = Control::apply_text(text, BTreeMap::new(), None, "10.0.0.1").unwrap();
         let (node, member) = (NodeId(1), MemberEntry::default());
         for (index, control) in (1..).zip([apply, Control::Register { node, member }]) {
             let id = LogId::new(CommittedLeaderId::new(1), index);
-            let payload = EntryPayload::Normal(machine.stored(&Command::Control(control)));
-            machine.apply_one(id, payload).await.unwrap();
+            let payload = EntryPayload::Normal(state_machine.stored(&Command::Control(control)));
+            state_machine.apply_one(id, payload).await.unwrap();
         }
         assert_eq!(*tables.0.lock().unwrap(), [0, 1]);
     }

@@ -23,10 +23,10 @@ use model::members::PeerAddr;
 use openraft_rt::deterministic_rng::DeterministicRng;
 
 pub(crate) use log_store::{LogStore, StoreError};
-pub(crate) use machine::{Applied, Image, StateMachine, StateWatch, Unheard};
-pub(crate) use network::{APPEND_TIMEOUT, Network, SNAPSHOT_TIMEOUT};
+pub(crate) use machine::{Applied, NoopApplied, SnapshotImage, StateMachine, StateWatch};
+pub(crate) use network::{APPEND_TIMEOUT, PeerNetwork, SNAPSHOT_TIMEOUT};
 pub(crate) use snapshot_file::SnapshotError;
-pub(crate) use suspicion::{Suspecting, TOLD_MAX, Told, WhyElected};
+pub(crate) use suspicion::{LeaderMonitor, SUSPICIONS_MAX, Suspicion, WhyElected};
 pub(crate) use unanswered::HeartbeatPause;
 
 openraft::declare_raft_types!(
@@ -70,7 +70,7 @@ pub(crate) type Vote = openraft::type_config::alias::VoteOf<TypeConfig>;
 pub(crate) type Entry = openraft::type_config::alias::EntryOf<TypeConfig>;
 pub(crate) type StoredMembership = openraft::type_config::alias::StoredMembershipOf<TypeConfig>;
 pub(crate) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;
-pub(crate) type Snapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, Image>;
+pub(crate) type Snapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotImage>;
 pub(crate) type Membership = openraft::Membership<u64, Atm>;
 
 /// A member of the group.

@@ -30,10 +30,10 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use super::coalescer::coalesced;
-use super::codec::{self, Address};
+use super::codec::{self, Recipient};
 use super::plausible::{self, Implausible};
 use super::unanswered::HeartbeatPause;
-use super::{Atm, Image, LogId, Snapshot, StateMachine, TypeConfig, Vote};
+use super::{Atm, LogId, Snapshot, SnapshotImage, StateMachine, TypeConfig, Vote};
 use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::rpc::channels::{self, Channels};
 use crate::host::Host;
@@ -55,22 +55,22 @@ const BACKOFF: Duration = Duration::from_millis(50);
 
 /// Creates openraft's connections to the other ATMs.
 #[derive(Clone)]
-pub(crate) struct Network {
+pub(crate) struct PeerNetwork {
     me: NodeId,
     group: Bytes,
     lease: LeaseKeeper,
-    machine: StateMachine,
+    state_machine: StateMachine,
     channels: Channels,
     clock: Arc<dyn Clock>,
     pause: HeartbeatPause,
 }
 
-impl Network {
+impl PeerNetwork {
     pub(crate) fn new(
         me: NodeId,
         group: Bytes,
         lease: LeaseKeeper,
-        machine: StateMachine,
+        state_machine: StateMachine,
         channels: Channels,
         host: &Arc<dyn Host>,
     ) -> Self {
@@ -78,7 +78,7 @@ impl Network {
             me,
             group,
             lease,
-            machine,
+            state_machine,
             channels,
             clock: host.clock(),
             pause: HeartbeatPause::default(),
@@ -97,11 +97,11 @@ impl Network {
         self.clock.now()
     }
 
-    fn connect(&self, target: u64, node: &Atm) -> Link {
-        Link {
+    fn connect(&self, target: u64, node: &Atm) -> PeerConnection {
+        PeerConnection {
             atm: node.clone(),
             from: self.clone(),
-            to: Address {
+            to: Recipient {
                 group: self.group.clone(),
                 target,
             },
@@ -111,20 +111,20 @@ impl Network {
     }
 }
 
-impl RaftNetworkFactory<TypeConfig> for Network {
-    type Network = Link;
+impl RaftNetworkFactory<TypeConfig> for PeerNetwork {
+    type Network = PeerConnection;
 
     // openraft requests separate clients for heartbeats and snapshots. Each gets its own
     // connection, so bulk data never delays a heartbeat.
-    async fn new_client(&mut self, target: u64, node: &Atm) -> Link {
+    async fn new_client(&mut self, target: u64, node: &Atm) -> PeerConnection {
         self.connect(target, node)
     }
 }
 
 /// A Raft connection to one other ATM.
-pub(crate) struct Link {
-    from: Network,
-    to: Address,
+pub(crate) struct PeerConnection {
+    from: PeerNetwork,
+    to: Recipient,
     atm: Atm,
     /// The current address and its client.
     client: Option<(String, PeerServiceClient<Channel>)>,
@@ -143,7 +143,7 @@ struct Round {
     last: Option<LogId>,
 }
 
-impl Link {
+impl PeerConnection {
     /// Returns the current client, or creates one. After a failure it tries the peer's other
     /// address, because a moving ATM may be at its original or its newly configured one.
     fn client(&mut self) -> Result<PeerServiceClient<Channel>, RPCError<TypeConfig>> {
@@ -181,7 +181,7 @@ impl Link {
         let failure = match tokio::time::timeout(deadline, call).await {
             Ok(Ok(response)) => {
                 if let Some((address, _)) = &self.client {
-                    channels.answers_at(&self.atm.name, address);
+                    channels.record_response(&self.atm.name, address);
                 }
                 return Ok(response.into_inner());
             }
@@ -196,7 +196,7 @@ impl Link {
     }
 
     /// Counts and logs an implausible response, and converts it to a network error.
-    fn refuses(&self, why: &Implausible) -> RPCError<TypeConfig> {
+    fn reject(&self, why: &Implausible) -> RPCError<TypeConfig> {
         plausible::refuse(&self.atm, why);
         network(why)
     }
@@ -226,7 +226,7 @@ impl Link {
             plausible::answer(term, &response.vote)?;
             Ok(response)
         });
-        response.map_err(|why| self.refuses(&why))
+        response.map_err(|why| self.reject(&why))
     }
 
     async fn ask_for_vote(
@@ -255,8 +255,8 @@ impl Link {
     }
 }
 
-impl RaftNetworkV2<TypeConfig> for Link {
-    type SnapshotData = Image;
+impl RaftNetworkV2<TypeConfig> for PeerConnection {
+    type SnapshotData = SnapshotImage;
 
     async fn append_entries(
         &mut self,
@@ -303,16 +303,16 @@ impl RaftNetworkV2<TypeConfig> for Link {
             }
             let sent = Sent::default();
             let (queue, from, to) = (Arc::clone(&sent), self.from.clone(), self.to.clone());
-            let is_spare = {
-                let (sent, machine) = (Arc::clone(&sent), from.machine.clone());
+            let is_lazy = {
+                let (sent, state_machine) = (Arc::clone(&sent), from.state_machine.clone());
                 let name = self.atm.name.clone();
                 move |entry| {
-                    is_unanswered(&sent, entry) && machine.read(|state| state.may_lag(&name))
+                    is_unanswered(&sent, entry) && state_machine.read(|state| state.may_lag(&name))
                 }
             };
             let outgoing =
                 stream::iter([first])
-                    .chain(coalesced(input, is_spare))
+                    .chain(coalesced(input, is_lazy))
                     .map(move |request| {
                         let last = request.entries.last().map(RaftEntry::log_id);
                         let round = Round {
@@ -383,7 +383,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
             reply = send => {
                 let answer = codec::vote_from(reply?.vote).map_err(Implausible::from);
                 let held = answer.and_then(|answer| self.held(vote.leader_id().term, answer));
-                let held = held.map_err(|why| self.refuses(&why))?;
+                let held = held.map_err(|why| self.reject(&why))?;
                 Ok(SnapshotResponse::new(held))
             }
         }
@@ -414,7 +414,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
 /// Returns the responses of one append stream, in order. Each acknowledgement reaches the lease
 /// before it reaches openraft.
 fn answers<'s>(
-    link: &'s Link,
+    link: &'s PeerConnection,
     replies: tonic::Streaming<v1::AppendResponse>,
     sent: Sent,
 ) -> impl Stream<Item = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>> + 's {
@@ -456,7 +456,7 @@ fn answers<'s>(
         });
         let (round, outcome) = match answered {
             Ok(answered) => answered,
-            Err(why) => return Some((Err(link.refuses(&why)), None)),
+            Err(why) => return Some((Err(link.reject(&why)), None)),
         };
         if !matches!(outcome, Err(StreamAppendError::HigherVote(_))) {
             // A conflict also acknowledges the round: the follower accepts this leader, although
@@ -487,7 +487,7 @@ fn oldest(sent: &Sent) -> Option<Instant> {
         .map(|round| round.at)
 }
 
-fn snapshot_chunks(to: &Address, vote: &Vote, snapshot: &Snapshot) -> Vec<v1::SnapshotRequest> {
+fn snapshot_chunks(to: &Recipient, vote: &Vote, snapshot: &Snapshot) -> Vec<v1::SnapshotRequest> {
     let data = &snapshot.snapshot.bytes;
     let total = data.len();
     // An empty state still needs one chunk, because the first chunk carries the metadata.

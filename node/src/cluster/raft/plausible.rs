@@ -21,7 +21,7 @@ use openraft::{EntryPayload, RaftMetrics};
 use tokio::time::Instant;
 use tracing::warn;
 
-use super::codec::Malformed;
+use super::codec::MalformedMessage;
 use super::{Entry, LogId, Membership, Metrics, Raft, SnapshotMeta, TypeConfig, Vote};
 
 /// The most terms that an ATM can have missed, equal to one per second for 136 years.
@@ -35,7 +35,7 @@ const NODE_MAX: u64 = 1 << 32;
 const INDEX_MAX: u64 = 1 << 62;
 
 /// The minimum interval between two warnings about implausible messages.
-const TOLD_EVERY: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The local term and log positions against which messages are checked.
 pub(crate) type Known = RaftMetrics<TypeConfig>;
@@ -44,7 +44,7 @@ pub(crate) type Known = RaftMetrics<TypeConfig>;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Implausible {
     #[error(transparent)]
-    Malformed(#[from] Malformed),
+    Malformed(#[from] MalformedMessage),
     /// The term is too far ahead of this ATM's term.
     #[error("term {given} is too far ahead of term {own}")]
     Term { given: u64, own: u64 },
@@ -60,13 +60,13 @@ pub(crate) enum Implausible {
     /// The candidate's log ends at the local commit index, but that log does not list it as a
     /// member.
     #[error("node {0} is not a member of the group")]
-    Stranger(u64),
+    NotMember(u64),
     /// A candidate sent a message that only a leader may send, or the reverse.
     #[error("node {0} sent a leader message as a candidate, or a vote request as a leader")]
     Elected(u64),
     /// The entries have a gap, or their terms decrease.
     #[error("{after} cannot follow {before}")]
-    AdminState { before: At, after: At },
+    OutOfOrder { before: At, after: At },
     /// An entry has a later term than its sender.
     #[error("term {term} is inconsistent with {at}")]
     Future { at: At, term: u64 },
@@ -119,7 +119,7 @@ pub(crate) fn vote(known: &Known, request: &VoteRequest<TypeConfig>) -> Result<(
     let Some(last) = request.last_log_id else {
         return Ok(());
     };
-    of_the_past(last, &request.vote)?;
+    check_not_future(last, &request.vote)?;
     // A log that ends at our commit index has the same members as ours. A longer log may have
     // others.
     let node = request.vote.leader_id().voted_for;
@@ -129,7 +129,7 @@ pub(crate) fn vote(known: &Known, request: &VoteRequest<TypeConfig>) -> Result<(
             .iter()
             .all(|members| members.get_node(&node).is_none())
     {
-        return Err(Implausible::Stranger(node));
+        return Err(Implausible::NotMember(node));
     }
     Ok(())
 }
@@ -141,7 +141,7 @@ pub(crate) fn transfer(
 ) -> Result<(), Implausible> {
     sender(known, request.from_leader(), true)?;
     match request.last_log_id() {
-        Some(last) => of_the_past(*last, request.from_leader()),
+        Some(last) => check_not_future(*last, request.from_leader()),
         None => Ok(()),
     }
 }
@@ -149,16 +149,16 @@ pub(crate) fn transfer(
 /// Checks the metadata of a snapshot.
 pub(crate) fn snapshot(known: &Known, vote: &Vote, meta: &SnapshotMeta) -> Result<(), Implausible> {
     sender(known, vote, true)?;
-    let last = meta.last_log_id.ok_or(Malformed::Missing("last"))?;
+    let last = meta.last_log_id.ok_or(MalformedMessage::Missing("last"))?;
     if last.index() > INDEX_MAX {
         return Err(Implausible::Index(At(last)));
     }
-    of_the_past(last, vote)?;
+    check_not_future(last, vote)?;
     members(meta.last_membership.membership())?;
     if let Some(members_at) = *meta.last_membership.log_id()
         && (members_at.index() > last.index() || !can_be_in_one_log(members_at, last))
     {
-        return Err(Implausible::AdminState {
+        return Err(Implausible::OutOfOrder {
             before: At(members_at),
             after: At(last),
         });
@@ -233,7 +233,7 @@ fn append(
     let written = written.filter(|written| term(*written) == request.vote.leader_id().term);
     let mut last = None;
     let about = |at: LogId| {
-        of_the_past(at, &request.vote)?;
+        check_not_future(at, &request.vote)?;
         contradicts_nothing(at, request.leader_commit)?;
         contradicts_nothing(at, committed)?;
         contradicts_nothing(at, written)
@@ -296,7 +296,7 @@ fn in_reach(own: u64, given: u64) -> Result<(), Implausible> {
     Ok(())
 }
 
-fn of_the_past(at: LogId, vote: &Vote) -> Result<(), Implausible> {
+fn check_not_future(at: LogId, vote: &Vote) -> Result<(), Implausible> {
     let sender = vote.leader_id().term;
     if term(at) > sender {
         return Err(Implausible::Future {
@@ -338,11 +338,11 @@ fn follows(last: Option<LogId>, at: LogId) -> Result<(), Implausible> {
         return if at.index() == 0 {
             Ok(())
         } else {
-            Err(Implausible::Malformed(Malformed::Missing("prev")))
+            Err(Implausible::Malformed(MalformedMessage::Missing("prev")))
         };
     };
     if last.index().checked_add(1) != Some(at.index()) || term(at) < term(last) {
-        return Err(Implausible::AdminState {
+        return Err(Implausible::OutOfOrder {
             before: At(last),
             after: At(at),
         });
@@ -377,7 +377,7 @@ fn members(membership: &Membership) -> Result<(), Implausible> {
 }
 
 static REFUSED: AtomicU64 = AtomicU64::new(0);
-static TOLD: Mutex<Option<Instant>> = Mutex::new(None);
+static LOGGED_AT: Mutex<Option<Instant>> = Mutex::new(None);
 
 /// Returns the number of implausible messages rejected since the process started.
 pub(crate) fn refused() -> u64 {
@@ -387,9 +387,9 @@ pub(crate) fn refused() -> u64 {
 /// Counts an implausible message and logs its sender, at most once a minute.
 pub(crate) fn refuse(from: &dyn fmt::Display, why: &dyn fmt::Display) {
     REFUSED.fetch_add(1, atomic::Ordering::Relaxed);
-    let mut told = TOLD.lock().unwrap_or_else(PoisonError::into_inner);
-    if told.is_none_or(|at| at.elapsed() >= TOLD_EVERY) {
+    let mut logged_at = LOGGED_AT.lock().unwrap_or_else(PoisonError::into_inner);
+    if logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
         warn!(%from, %why, "rejected an implausible Raft message");
-        *told = Some(Instant::now());
+        *logged_at = Some(Instant::now());
     }
 }

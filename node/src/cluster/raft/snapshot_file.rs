@@ -37,7 +37,7 @@ pub(crate) enum SnapshotError {
 
 impl SnapshotError {
     /// Returns true if the error is a temporary shortage of file descriptors, memory or disk space.
-    pub(crate) fn may_pass(&self) -> bool {
+    pub(crate) fn is_transient(&self) -> bool {
         const PASSING: [Errno; 5] = [
             Errno::MFILE,
             Errno::NFILE,

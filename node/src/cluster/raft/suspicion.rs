@@ -32,7 +32,7 @@ use crate::cluster::rpc::channels;
 
 /// The capacity of the queue of received suspicions. Each of up to six peers resends its suspicion
 /// at least every [`RESEND_MAX`].
-pub(crate) const TOLD_MAX: usize = 64;
+pub(crate) const SUSPICIONS_MAX: usize = 64;
 
 /// The capacity of the queue of refused-connection events.
 const REFUSED_MAX: usize = 16;
@@ -71,7 +71,7 @@ impl WhyElected {
 
 /// A suspicion received from another voter.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Told {
+pub(crate) struct Suspicion {
     pub(crate) from: NodeId,
     /// The term of the suspected leader.
     pub(crate) term: u64,
@@ -80,16 +80,16 @@ pub(crate) struct Told {
 }
 
 /// The task that monitors the leader.
-pub(crate) struct Suspecting {
+pub(crate) struct LeaderMonitor {
     pub(crate) node: Arc<Node>,
     /// Suspicions received from other voters.
-    pub(crate) told: mpsc::Receiver<Told>,
+    pub(crate) received: mpsc::Receiver<Suspicion>,
 }
 
 type ServerMetrics = WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>;
 
 /// The leader that this ATM follows.
-struct Leader {
+struct FollowedLeader {
     vote: Vote,
     id: NodeId,
     /// The time at which this ATM learned of the leader.
@@ -97,7 +97,7 @@ struct Leader {
     /// The last time that the leader's host refused a connection.
     refused: Option<Instant>,
     /// The last time that this ATM sent its suspicion to the other voters.
-    told: Option<Instant>,
+    sent_at: Option<Instant>,
 }
 
 /// A connection to another member.
@@ -110,28 +110,28 @@ struct Peer {
 /// An ATM whose host refused a connection, and the time of the refusal.
 type Refused = (NodeId, Instant);
 
-impl Suspecting {
+impl LeaderMonitor {
     /// Runs until shutdown.
     pub(crate) async fn run(mut self) {
         let mut metrics = self.node.raft.server_metrics();
         let resend = self.node.timing.heartbeat.min(RESEND_MAX);
         let mut rules = FailureDetector::new(self.node.id, 3 * resend);
-        let mut leader: Option<Leader> = None;
+        let mut leader: Option<FollowedLeader> = None;
         let mut peers: BTreeMap<u64, Peer> = BTreeMap::new();
         let mut sending = JoinSet::new();
         let (refuse, mut refused) = mpsc::channel(REFUSED_MAX);
         loop {
             self.observe(&metrics, &mut rules, &mut leader);
-            self.meet(&metrics, &mut peers, &refuse);
+            self.connect_peers(&metrics, &mut peers, &refuse);
             let wake = match &mut leader {
                 Some(leader) => {
-                    let wake = self.consider(leader, &mut rules, resend);
-                    if wake.tell {
-                        self.tell(leader, &peers, &mut sending, resend);
+                    let wake = self.evaluate(leader, &mut rules, resend);
+                    if wake.send_due {
+                        self.broadcast(leader, &peers, &mut sending, resend);
                     }
                     if rules.try_campaign(wake.now) {
                         let suspecting = rules.suspecting(wake.now).into_keys().collect();
-                        self.stand(leader, suspecting).await;
+                        self.start_election(leader, suspecting).await;
                     }
                     wake.until.saturating_since(self.node.clock.now())
                 }
@@ -140,8 +140,8 @@ impl Suspecting {
             tokio::select! {
                 () = self.node.stop.cancelled() => return,
                 changed = metrics.changed() => if changed.is_err() { return },
-                Some(told) = self.told.recv() => {
-                    rules.record_suspicion(told.from, told.term, told.log, self.node.clock.now());
+                Some(suspicion) = self.received.recv() => {
+                    rules.record_suspicion(suspicion.from, suspicion.term, suspicion.log, self.node.clock.now());
                 }
                 Some((id, at)) = refused.recv() => {
                     if let Some(leader) = leader.as_mut().filter(|leader| leader.id == id) {
@@ -159,7 +159,7 @@ impl Suspecting {
         &self,
         metrics: &ServerMetrics,
         rules: &mut FailureDetector,
-        leader: &mut Option<Leader>,
+        leader: &mut Option<FollowedLeader>,
     ) {
         let metrics = metrics.borrow_watched();
         let id = metrics.vote.leader_id().voted_for;
@@ -167,13 +167,13 @@ impl Suspecting {
         if !follows {
             *leader = None;
         } else if leader.as_ref().is_none_or(|old| old.vote != metrics.vote) {
-            self.node.lease.follows_another();
-            *leader = Some(Leader {
+            self.node.lease.leader_changed();
+            *leader = Some(FollowedLeader {
                 vote: metrics.vote,
                 id: NodeId(id),
                 since: self.node.clock.now(),
                 refused: None,
-                told: None,
+                sent_at: None,
             });
         }
         let term = leader.as_ref().map(|leader| leader.vote.leader_id().term);
@@ -181,7 +181,7 @@ impl Suspecting {
     }
 
     /// Keeps one watch connection open to each other member.
-    fn meet(
+    fn connect_peers(
         &self,
         metrics: &ServerMetrics,
         peers: &mut BTreeMap<u64, Peer>,
@@ -225,7 +225,12 @@ impl Suspecting {
 
     /// Decides whether this ATM suspects the leader, whether to send the suspicion now, and when to
     /// check again.
-    fn consider(&self, leader: &mut Leader, rules: &mut FailureDetector, resend: Duration) -> Wake {
+    fn evaluate(
+        &self,
+        leader: &mut FollowedLeader,
+        rules: &mut FailureDetector,
+        resend: Duration,
+    ) -> Wake {
         let now = self.node.clock.now();
         let heard = self
             .node
@@ -237,11 +242,11 @@ impl Suspecting {
         let silence = now.saturating_since(heard);
         if !refused && silence < self.node.timing.detection {
             rules.set_own_suspicion(None);
-            leader.told = None;
+            leader.sent_at = None;
             return Wake {
                 now,
                 until: heard + self.node.timing.detection,
-                tell: false,
+                send_due: false,
             };
         }
         if !rules.suspects_leader() {
@@ -253,18 +258,18 @@ impl Suspecting {
             );
         }
         rules.set_own_suspicion(Some(self.log_end()));
-        match leader.told {
+        match leader.sent_at {
             Some(at) if now.saturating_since(at) < resend => Wake {
                 now,
                 until: at + resend,
-                tell: false,
+                send_due: false,
             },
             _ => {
-                leader.told = Some(now);
+                leader.sent_at = Some(now);
                 Wake {
                     now,
                     until: now + resend,
-                    tell: true,
+                    send_due: true,
                 }
             }
         }
@@ -284,9 +289,9 @@ impl Suspecting {
 
     /// Sends the suspicion to every peer except the leader. Failures are ignored, because it is
     /// resent periodically.
-    fn tell(
+    fn broadcast(
         &self,
-        leader: &Leader,
+        leader: &FollowedLeader,
         peers: &BTreeMap<u64, Peer>,
         sending: &mut JoinSet<()>,
         deadline: Duration,
@@ -302,7 +307,7 @@ impl Suspecting {
             };
             let mut client = peer.client.clone();
             sending.spawn(async move {
-                let _told_again = tokio::time::timeout(deadline, client.suspect(request)).await;
+                let _resent_later = tokio::time::timeout(deadline, client.suspect(request)).await;
             });
         }
     }
@@ -310,7 +315,7 @@ impl Suspecting {
     /// Starts an election at once. openraft sees it as a leadership transfer, so voters grant it
     /// without waiting for their leader lease to expire. Has no effect if this ATM follows a
     /// different leader by now.
-    async fn stand(&self, leader: &Leader, suspecting: Vec<NodeId>) {
+    async fn start_election(&self, leader: &FollowedLeader, suspecting: Vec<NodeId>) {
         let name = self.node.name_of(leader.id);
         let heard = self
             .node
@@ -344,7 +349,7 @@ struct Wake {
     now: Instant,
     until: Instant,
     /// True if the suspicion is due to be sent.
-    tell: bool,
+    send_due: bool,
 }
 
 /// Keeps an idle call open to a peer. Reconnects when it ends, and reports each refused connection.
@@ -408,7 +413,7 @@ mod tests {
         let listener = tokio::net::TcpListener::bind("127.0.0.2:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         drop(listener);
-        let channels = Channels::of(Arc::new(Linux), crate::host::Keyring::default());
+        let channels = Channels::new(Arc::new(Linux), crate::host::Keyring::default());
         let mut client = channels::peer_client(channels.to_peer(&address).unwrap());
         let request = v1::WatchRequest::default();
         let status = client.watch(request).await.unwrap_err();

@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use super::{Metrics, TypeConfig, Vote};
 use crate::timing::Timing;
 
-type Instant = InstantOf<TypeConfig>;
+type RaftInstant = InstantOf<TypeConfig>;
 
 /// A shared flag that pauses heartbeats.
 ///
@@ -69,7 +69,10 @@ impl HeartbeatPause {
 
 /// Returns the leader's vote and the send time of the last round that a quorum acknowledged.
 /// Returns `None` if this ATM is not the leader or is the only voter.
-fn last_answer(me: NodeId, metrics: &RaftMetrics<TypeConfig>) -> Option<(Vote, Option<Instant>)> {
+fn last_answer(
+    me: NodeId,
+    metrics: &RaftMetrics<TypeConfig>,
+) -> Option<(Vote, Option<RaftInstant>)> {
     let has_others = metrics.membership_config.voter_ids().any(|id| id != me.0);
     let sent = metrics.last_quorum_acked.map(|sent| sent.into_inner());
     (metrics.state == ServerState::Leader && has_others).then_some((metrics.vote, sent))

@@ -43,13 +43,13 @@ const CALLS_MAX: u32 = 100;
 pub(crate) struct Channels {
     host: Arc<dyn Host>,
     keyring: Keyring,
-    atms: Arc<Mutex<BTreeMap<String, Places>>>,
+    atms: Arc<Mutex<BTreeMap<String, KnownAddresses>>>,
 }
 
 /// The possible addresses of one ATM. The configuration often lists a new address before the ATM
 /// moves there.
 #[derive(Default)]
-struct Places {
+struct KnownAddresses {
     /// The configured address, followed by the address that the ATM had when it joined.
     known: Vec<String>,
     /// The address from which the ATM last responded.
@@ -57,7 +57,7 @@ struct Places {
 }
 
 impl Channels {
-    pub(crate) fn of(host: Arc<dyn Host>, keyring: Keyring) -> Self {
+    pub(crate) fn new(host: Arc<dyn Host>, keyring: Keyring) -> Self {
         let atms = Arc::default();
         Self {
             host,
@@ -68,15 +68,17 @@ impl Channels {
 
     /// Replaces the known Peer addresses. The caller must list configured addresses before those
     /// from the Raft membership.
-    pub(crate) fn know(&self, peer_addrs: impl IntoIterator<Item = PeerAddr>) {
+    pub(crate) fn set_addresses(&self, peer_addrs: impl IntoIterator<Item = PeerAddr>) {
         let mut atms = self.atms();
         let mut before = std::mem::take(&mut *atms);
         for PeerAddr { name, address } in peer_addrs {
-            let answered = before.remove(&name).and_then(|places| places.answered);
-            let places = atms.entry(name).or_default();
-            places.answered = places.answered.take().or(answered);
-            if !places.known.contains(&address) {
-                places.known.push(address);
+            let answered = before
+                .remove(&name)
+                .and_then(|addresses| addresses.answered);
+            let addresses = atms.entry(name).or_default();
+            addresses.answered = addresses.answered.take().or(answered);
+            if !addresses.known.contains(&address) {
+                addresses.known.push(address);
             }
         }
     }
@@ -84,7 +86,7 @@ impl Channels {
     /// Returns the configured address of an ATM, or `given` if the ATM is unknown.
     pub(crate) fn find(&self, name: &str, given: &str) -> String {
         let atms = self.atms();
-        let known = atms.get(name).and_then(|places| places.known.first());
+        let known = atms.get(name).and_then(|addresses| addresses.known.first());
         known.map_or(given, String::as_str).to_owned()
     }
 
@@ -92,10 +94,10 @@ impl Channels {
     /// Otherwise falls back to [`find`](Self::find).
     pub(crate) fn reach(&self, name: &str, given: &str) -> String {
         let atms = self.atms();
-        let places = atms.get(name);
-        let answered = places.and_then(|places| {
-            let answered = places.answered.as_ref()?;
-            places.known.contains(answered).then(|| answered.clone())
+        let addresses = atms.get(name);
+        let answered = addresses.and_then(|addresses| {
+            let answered = addresses.answered.as_ref()?;
+            addresses.known.contains(answered).then(|| answered.clone())
         });
         drop(atms);
         answered.unwrap_or_else(|| self.find(name, given))
@@ -109,15 +111,15 @@ impl Channels {
     }
 
     /// Records that an ATM responded at `address`.
-    pub(crate) fn answers_at(&self, name: &str, address: &str) {
-        if let Some(places) = self.atms().get_mut(name)
-            && places.answered.as_deref() != Some(address)
+    pub(crate) fn record_response(&self, name: &str, address: &str) {
+        if let Some(addresses) = self.atms().get_mut(name)
+            && addresses.answered.as_deref() != Some(address)
         {
-            places.answered = Some(address.to_owned());
+            addresses.answered = Some(address.to_owned());
         }
     }
 
-    fn atms(&self) -> MutexGuard<'_, BTreeMap<String, Places>> {
+    fn atms(&self) -> MutexGuard<'_, BTreeMap<String, KnownAddresses>> {
         self.atms.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -190,28 +192,28 @@ mod tests {
 
     #[test]
     fn an_atm_is_where_it_answered_until_it_answers_elsewhere() {
-        let channels = Channels::of(Arc::new(Linux), Keyring::default());
+        let channels = Channels::new(Arc::new(Linux), Keyring::default());
         let peer_addr = |address: &str| PeerAddr {
             name: "atm1".into(),
             address: address.into(),
         };
         let reach = || channels.reach("atm1", "given");
         assert_eq!(reach(), "given");
-        channels.know([peer_addr("old"), peer_addr("old")]);
+        channels.set_addresses([peer_addr("old"), peer_addr("old")]);
         assert_eq!(
             (reach(), channels.elsewhere("atm1", "old")),
             ("old".into(), None)
         );
-        channels.answers_at("atm1", "old");
+        channels.record_response("atm1", "old");
         // A new configuration lists the address to which the ATM will move.
-        channels.know([peer_addr("new"), peer_addr("old")]);
+        channels.set_addresses([peer_addr("new"), peer_addr("old")]);
         assert_eq!(channels.find("atm1", "given"), "new");
         assert_eq!(reach(), "old");
         assert_eq!(channels.elsewhere("atm1", "old"), Some("new".into()));
-        channels.answers_at("atm1", "new");
+        channels.record_response("atm1", "new");
         assert_eq!(reach(), "new");
         // The address of the last response is ignored once it is no longer listed.
-        channels.know([peer_addr("third")]);
+        channels.set_addresses([peer_addr("third")]);
         assert_eq!(reach(), "third");
     }
 }

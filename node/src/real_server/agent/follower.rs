@@ -103,7 +103,7 @@ impl Follower {
     /// host.
     async fn session(&self, from: Option<IpAddr>, heard: &mut Option<bool>) -> Result<(), Status> {
         let address = peer_address(self.atm, self.port);
-        let channel = Channels::of(Arc::clone(&self.host), self.keyring.clone())
+        let channel = Channels::new(Arc::clone(&self.host), self.keyring.clone())
             .to_atm(&address, from)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
         let mut client = channels::plan_client(channel);

@@ -31,7 +31,7 @@ use trust::Identity;
 
 use crate::cluster::raft::StateMachine;
 use crate::cluster::readiness::Readiness;
-use crate::cluster::rpc::access::Stranger;
+use crate::cluster::rpc::access::Unauthorized;
 use crate::host::{Caller, Visit};
 use crate::real_server::wire;
 use reports::{InForce, Told, notice, seen};
@@ -88,9 +88,11 @@ impl plan_service_server::PlanService for PlanService {
             .servers
             .get()
             .ok_or_else(|| Status::unavailable("this ATM does not take part in consensus yet"))?;
-        let stranger = request.extensions().get::<Stranger>().cloned();
+        let unauthorized = request.extensions().get::<Unauthorized>().cloned();
         let visit = Visit::find(request.extensions())?.clone();
-        if let (Some(Stranger(why)), Caller::Certified(who, ..)) = (&stranger, &visit.caller) {
+        if let (Some(Unauthorized(why)), Caller::Certified(who, ..)) =
+            (&unauthorized, &visit.caller)
+        {
             servers.spare(&certified(who));
             return Err(Status::unauthenticated(why));
         }
@@ -105,7 +107,7 @@ impl plan_service_server::PlanService for PlanService {
         };
         let mut names =
             wire::names_from(names).map_err(|error| Status::invalid_argument(error.to_string()))?;
-        if let Some(Stranger(why)) = stranger
+        if let Some(Unauthorized(why)) = unauthorized
             && first.group != servers.group
         {
             return servers.say_no(&names, why);
@@ -215,7 +217,7 @@ impl Follower {
             "server {name} shows the key of {}: run `atmctl pki issue --role server {name}`",
             self.names.given.as_deref().unwrap_or_default()
         );
-        self.servers.readiness.refuses(address, &why);
+        self.servers.readiness.record_refusal(address, &why);
         Err(Status::permission_denied(why))
     }
 

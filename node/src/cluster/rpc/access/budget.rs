@@ -24,16 +24,16 @@ const PREFIX_BYTES: usize = 5;
 
 /// The caller's budget, the cost of one call and its message size limit, all in bytes.
 #[derive(Clone, Copy)]
-pub(super) struct Tariff {
+pub(super) struct CallLimits {
     budget: usize,
     call: u32,
     message_max: usize,
 }
 
-impl Tariff {
+impl CallLimits {
     /// Returns the limits for a call that requires `role`. `None` stands for an unauthorized
     /// caller.
-    pub(super) fn of_call(path: &str, role: Option<Role>) -> Self {
+    pub(super) fn for_call(path: &str, role: Option<Role>) -> Self {
         let (budget, message_max) = match role {
             // A leader may open a new stream while its previous one is still open.
             Some(Role::Peer) => (3 * MESSAGE_MAX, MESSAGE_MAX),
@@ -52,7 +52,7 @@ impl Tariff {
 
     /// Raises the cost of expensive calls, so that one key can run 2 traces, 3 table listings or 15
     /// event listings at a time.
-    pub(super) fn with_shares(self, path: &str) -> Self {
+    pub(super) fn with_surcharge(self, path: &str) -> Self {
         let more = match path.rsplit('/').next() {
             Some("Trace") => 6 << 20,
             Some("ListConnections" | "ListStickyClients") => 4 << 20,
@@ -72,21 +72,21 @@ pub(crate) struct Budgets(Mutex<BTreeMap<(String, usize), Weak<Semaphore>>>);
 
 impl Budgets {
     /// Charges `who` for a new call. Fails with `RESOURCE_EXHAUSTED` if the budget is used up.
-    pub(super) fn charge(&self, who: String, tariff: Tariff) -> Result<Charge, Status> {
-        let who = (who, tariff.budget);
+    pub(super) fn charge(&self, who: String, limits: CallLimits) -> Result<Charge, Status> {
+        let who = (who, limits.budget);
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let left = all.get(&who).and_then(Weak::upgrade).unwrap_or_else(|| {
             all.retain(|_, left| left.strong_count() > 0);
-            let left = Arc::new(Semaphore::new(tariff.budget));
+            let left = Arc::new(Semaphore::new(limits.budget));
             all.insert(who, Arc::downgrade(&left));
             left
         });
-        Ok(Charge(take(&left, tariff.call)?, tariff))
+        Ok(Charge(take(&left, limits.call)?, limits))
     }
 }
 
 /// The part of a caller's budget that one call holds. It is returned on drop.
-pub(super) struct Charge(OwnedSemaphorePermit, Tariff);
+pub(super) struct Charge(OwnedSemaphorePermit, CallLimits);
 
 impl Charge {
     /// Wraps a request body so that it fails on a message that exceeds the size limit or the
@@ -174,7 +174,7 @@ fn take(budget: &Arc<Semaphore>, bytes: u32) -> Result<OwnedSemaphorePermit, Sta
 mod tests {
     use super::*;
 
-    const BUDGET: Tariff = Tariff {
+    const BUDGET: CallLimits = CallLimits {
         budget: 4 * CALL_BYTES as usize,
         call: CALL_BYTES,
         message_max: MESSAGE_MAX,
@@ -183,8 +183,8 @@ mod tests {
     #[test]
     fn of_what_people_send_only_a_configuration_is_long() {
         for (path, is_taken) in [("/ApplyConfig", true), ("/Trace", false)] {
-            let tariff = Tariff::of_call(path, Some(Role::Admin));
-            let charge = Budgets::default().charge(String::new(), tariff).unwrap();
+            let limits = CallLimits::for_call(path, Some(Role::Admin));
+            let charge = Budgets::default().charge(String::new(), limits).unwrap();
             assert_eq!(Meter::new(&charge).read(&[0, 0, 1, 0, 0]).is_ok(), is_taken);
         }
     }

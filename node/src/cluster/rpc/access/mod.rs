@@ -33,7 +33,7 @@ use crate::cluster::readiness::Readiness;
 use crate::cluster_file::ClusterFile;
 use crate::host::{Caller, Keyring, Visit};
 pub(crate) use budget::Budgets;
-use budget::{Charge, Tariff};
+use budget::{CallLimits, Charge};
 use calls::needed;
 pub(crate) use sessions::{Session, Sessions};
 
@@ -81,7 +81,7 @@ fn count_refusal() {
 /// A request extension that marks an unauthorized call which still reaches its service. It holds
 /// the reason for the refusal.
 #[derive(Clone, Debug)]
-pub(crate) struct Stranger(pub(crate) String);
+pub(crate) struct Unauthorized(pub(crate) String);
 
 /// The member addresses at some log index, as reported by another member. They let an ATM that was
 /// offline accept a leader that joined in the meantime.
@@ -114,7 +114,7 @@ pub(crate) struct Access {
     /// The configuration file, which lists the ATMs until a configuration is committed.
     pub(crate) file: ClusterFile,
     /// The replicated state, which lists the ATMs once a configuration is committed.
-    pub(crate) machine: StateMachine,
+    pub(crate) state_machine: StateMachine,
     /// Additional member addresses to accept while this ATM's log is behind.
     pub(crate) peer_hint: Arc<PeerHint>,
     /// The cluster keys, which determine whether untrusted hosts need a certificate.
@@ -130,32 +130,33 @@ impl Access {
     /// budget.
     fn admit(&self, request: &mut http::Request<Body>) -> Result<(String, Charge), Status> {
         let (path, visit) = (request.uri().path(), Visit::find(request.extensions())?);
-        let passed_on = request.headers().get(RELAYED).map(said);
-        let checked = self.check(path, &visit.caller, passed_on.is_some());
-        let stranger = checked.inspect_err(|status| audit_refusal(path, &visit.caller, status))?;
+        let relayed_for = request.headers().get(RELAYED).map(relayed_caller);
+        let checked = self.check(path, &visit.caller, relayed_for.is_some());
+        let unauthorized =
+            checked.inspect_err(|status| audit_refusal(path, &visit.caller, status))?;
         let caller = match &visit.caller {
             Caller::User(name) => format!("{name} at {}", self.name),
             caller @ (Caller::Host(_) | Caller::Certified(..)) => caller.to_string(),
         };
-        let needed = needed(path).filter(|_| stranger.is_none());
-        let passed_on = passed_on.filter(|_| needed >= Some(Role::Viewer));
-        let mut tariff = Tariff::of_call(path, needed);
-        let payer = match (&passed_on, &visit.caller) {
+        let needed = needed(path).filter(|_| unauthorized.is_none());
+        let relayed_for = relayed_for.filter(|_| needed >= Some(Role::Viewer));
+        let mut limits = CallLimits::for_call(path, needed);
+        let payer = match (&relayed_for, &visit.caller) {
             (Some(person), _) => person.clone(),
             // A key has one budget, regardless of how many addresses use it.
             (None, Caller::Certified(who, ..)) => {
-                tariff = tariff.with_shares(path);
+                limits = limits.with_surcharge(path);
                 who.to_string()
             }
             (None, Caller::Host(_) | Caller::User(_)) => caller.clone(),
         };
-        match stranger {
-            Some(stranger) => drop(request.extensions_mut().insert(stranger)),
+        match unauthorized {
+            Some(unauthorized) => drop(request.extensions_mut().insert(unauthorized)),
             None => visit.admit(),
         }
         Ok((
-            passed_on.unwrap_or(caller),
-            self.budgets.charge(payer, tariff)?,
+            relayed_for.unwrap_or(caller),
+            self.budgets.charge(payer, limits)?,
         ))
     }
 
@@ -180,7 +181,7 @@ impl Access {
         path: &str,
         caller: &Caller,
         is_relayed: bool,
-    ) -> Result<Option<Stranger>, Status> {
+    ) -> Result<Option<Unauthorized>, Status> {
         let needed = needed(path).ok_or_else(|| Status::unimplemented("there is no such call"))?;
         let is_for_people = needed >= Role::Viewer;
         let why = match caller {
@@ -192,7 +193,7 @@ impl Access {
             }
             Caller::Certified(who, address, issued) => {
                 let is_revoked = |state: &State| state.revoked().contains_key(&issued.serial);
-                if self.machine.read(is_revoked) {
+                if self.state_machine.read(is_revoked) {
                     let why = format!("the key of {caller} is revoked: ask for a new one");
                     return Err(Status::unauthenticated(self.refuse(*address, why)));
                 }
@@ -203,35 +204,35 @@ impl Access {
                     // Let the Plan service refuse the call, so that it learns that the agent is
                     // running.
                     if who.role == Role::Server && needed == Role::Server {
-                        return Ok(Some(Stranger(why)));
+                        return Ok(Some(Unauthorized(why)));
                     }
                     return Err(Status::unauthenticated(why));
                 }
-                let may = if is_for_people && !is_relayed {
+                let is_allowed = if is_for_people && !is_relayed {
                     who.role >= needed
                 } else if is_for_people {
                     // Check membership too, because the key of a removed ATM never expires.
-                    let mut members = self.machine.members().into_values();
+                    let mut members = self.state_machine.members().into_values();
                     who.role == Role::Peer && members.any(|atm| who.is_named(&atm.name))
                 } else {
                     who.role == needed
                 };
-                if may {
+                if is_allowed {
                     return Ok(None);
                 }
                 let why = format!("{who} at {address} may not do that: it takes the role {needed}");
                 return Err(Status::permission_denied(self.refuse(*address, why)));
             }
             Caller::Host(address) => {
-                if self.may(*address, needed, is_relayed) {
+                if self.is_allowed(*address, needed, is_relayed) {
                     return Ok(None);
                 }
-                self.refuse(*address, self.way_in(*address, needed))
+                self.refuse(*address, self.refusal_reason(*address, needed))
             }
         };
         // Hello and Follow stay reachable, so that a removed host can learn of its removal.
         if !self.keyring.demands() && (path.ends_with("/Hello") || path.ends_with("/Follow")) {
-            return Ok(Some(Stranger(why)));
+            return Ok(Some(Unauthorized(why)));
         }
         Err(Status::permission_denied(why))
     }
@@ -239,19 +240,19 @@ impl Access {
     /// Counts a refusal and shows it to operators. Returns the reason.
     fn refuse(&self, address: IpAddr, why: String) -> String {
         count_refusal();
-        self.readiness.refuses(address, &why);
+        self.readiness.record_refusal(address, &why);
         why
     }
 
     /// Returns true if the host at `address` may make the call without a certificate.
-    fn may(&self, address: IpAddr, needed: Role, is_relayed: bool) -> bool {
+    fn is_allowed(&self, address: IpAddr, needed: Role, is_relayed: bool) -> bool {
         let is_trusted = self.trusted.iter().any(|network| network.contains(address));
         let is_known = || match needed {
             Role::Peer => {
                 self.is_atm(address, &self.name)
                     || self
                         .peer_hint
-                        .has(address, self.machine.read_at(|_, applied| applied))
+                        .has(address, self.state_machine.read_at(|_, applied| applied))
             }
             // An ATM's host may also be a server, listed under a different address.
             Role::Server => self.is_server(address) || self.is_atm(address, ""),
@@ -263,7 +264,7 @@ impl Access {
     }
 
     /// Explains why a host is refused and how to grant it access.
-    fn way_in(&self, address: IpAddr, needed: Role) -> String {
+    fn refusal_reason(&self, address: IpAddr, needed: Role) -> String {
         let trust = format!("write `trust = [\"{address}\"]` in the ATMs' atmd.toml");
         match needed {
             Role::Peer if self.keyring.demands() => {
@@ -289,14 +290,14 @@ impl Access {
     /// Returns true if `address` is a Peer or interface address of any ATM other than `but`.
     fn is_atm(&self, address: IpAddr, but: &str) -> bool {
         let is_other = |name: &str| name != but;
-        let members = self.machine.members().into_values();
+        let members = self.state_machine.members().into_values();
         let mut members = members.filter(|atm| is_other(&atm.name));
         let is_member = members.any(|atm| {
             let at = atm.address.parse::<SocketAddr>();
             at.is_ok_and(|at| at.ip() == address)
         });
         is_member
-            || self.machine.read(|state| {
+            || self.state_machine.read(|state| {
                 let is_configured = |atms: Vec<(String, IpAddr)>| {
                     let mut atms = atms.into_iter();
                     atms.any(|(name, known)| known == address && is_other(&name))
@@ -329,7 +330,7 @@ impl Access {
             let is_there = servers.any(|server| server.address == address);
             state.current().map(|_| is_there)
         };
-        self.machine.read(of_state).unwrap_or_else(|| {
+        self.state_machine.read(of_state).unwrap_or_else(|| {
             let servers = &self.file.config.servers;
             let mut servers = servers.iter().map(|server| &server.host);
             servers.any(|host| self.file.address(host) == Some(address))
@@ -355,7 +356,7 @@ impl<S: NamedService> NamedService for Checked<S> {
     const NAME: &'static str = S::NAME;
 }
 
-type Answer = Result<http::Response<Body>, Infallible>;
+type HttpResult = Result<http::Response<Body>, Infallible>;
 
 impl<S> Service<http::Request<Body>> for Checked<S>
 where
@@ -364,7 +365,7 @@ where
 {
     type Response = http::Response<Body>;
     type Error = Infallible;
-    type Future = BoxFuture<'static, Answer>;
+    type Future = BoxFuture<'static, HttpResult>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         self.service.poll_ready(cx)
@@ -392,7 +393,7 @@ pub(crate) fn who() -> Option<String> {
 }
 
 /// Extracts the original caller from the relay header, truncated and without control characters.
-fn said(value: &http::HeaderValue) -> String {
+fn relayed_caller(value: &http::HeaderValue) -> String {
     let text = String::from_utf8_lossy(value.as_bytes());
     text.chars()
         .take(WHO_MAX)
