@@ -206,20 +206,22 @@ fresh:
 	$(call install,debootstrap:debootstrap)
 	.ci/fresh $(RUN)
 
-# A real cluster beside routing, nftables and HAProxy. BENCH='bulk --rounds 3' measures less, and only prints it.
+# Measures a cluster beside routing, nftables, HAProxy and IPVS. BENCH='bulk --rounds 3' measures
+# one part and only prints it.
 bench: tools clang
 	$(call install,haproxy:haproxy ipvsadm:ipvsadm $(QEMU))
-	cargo build --release --workspace --bin atmd --bin atmctl --example bench --example atmd-loaded
-	$(or $(CARGO_TARGET_DIR),target)/release/examples/bench $(or $(BENCH),--write docs/PERFORMANCE.md)
+	cargo build --release --workspace --bin atmd --bin atmctl --bin bench --example atmd-loaded
+	$(or $(CARGO_TARGET_DIR),target)/release/bench performance $(or $(BENCH),--write docs/PERFORMANCE.md)
 
 # The time of one forwarding decision. JSON=decide.json also writes the table as JSON.
 bench-engine:
 	cargo bench -p dataplane-core --features testing --bench decide -- $(if $(JSON),--json $(abspath $(JSON)))
 
-# Failover beside keepalived, conntrackd and ucarp; goes on where it was interrupted. BENCH='--trials 5 --time-limit 30m'
+# Measures failover beside keepalived, conntrackd and ucarp. An interrupted run continues where it
+# stopped. BENCH='--trials 5' measures less.
 bench-failover: tools peers
 	cargo build --workspace --bins
-	$(CHAOS) bench-failover --write-docs $(BENCH)
+	$(or $(CARGO_TARGET_DIR),target)/debug/bench failover --write docs $(BENCH)
 
 # Records again what Debian's IPVS does with the frames of tests/e2e/forwarding/ipvs.rs.
 IPVS_FIXTURES = chaos-tests/tests/e2e/forwarding/ipvs

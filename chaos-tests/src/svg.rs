@@ -7,11 +7,11 @@ const FONT: u32 = 12;
 
 /// A picture in the making.
 #[derive(Debug, Default)]
-pub(crate) struct Svg(String);
+pub struct Svg(String);
 
 /// The alignment of a text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Anchor {
+pub enum Anchor {
     Start,
     Middle,
     End,
@@ -19,14 +19,14 @@ pub(crate) enum Anchor {
 
 impl Svg {
     /// A rectangle with its upper left corner at `x`, `y`; `hover`: nothing if it is empty.
-    pub(crate) fn rect(&mut self, (x, y): (f64, f64), (w, h): (f64, f64), fill: &str, hover: &str) {
+    pub fn rect(&mut self, (x, y): (f64, f64), (w, h): (f64, f64), fill: &str, hover: &str) {
         let rect =
             format!(r#"<rect x="{x:.1}" y="{y:.1}" width="{w:.1}" height="{h:.1}" fill="{fill}""#);
         self.close("rect", &rect, hover);
     }
 
     /// A line.
-    pub(crate) fn line(&mut self, from: (f64, f64), to: (f64, f64), stroke: &str, hover: &str) {
+    pub fn line(&mut self, from: (f64, f64), to: (f64, f64), stroke: &str, hover: &str) {
         let line = format!(
             r#"<line x1="{:.1}" y1="{:.1}" x2="{:.1}" y2="{:.1}" stroke="{stroke}""#,
             from.0, from.1, to.0, to.1
@@ -35,14 +35,14 @@ impl Svg {
     }
 
     /// A dot, or a ring if `fill` is `none`.
-    pub(crate) fn dot(&mut self, (x, y): (f64, f64), stroke: &str, fill: &str) {
+    pub fn dot(&mut self, (x, y): (f64, f64), stroke: &str, fill: &str) {
         let dot =
             format!(r#"<circle cx="{x:.1}" cy="{y:.1}" r="2.7" stroke="{stroke}" fill="{fill}""#);
         self.close("circle", &dot, "");
     }
 
     /// A text whose foot stands at `y`.
-    pub(crate) fn text(&mut self, (x, y): (f64, f64), anchor: Anchor, fill: &str, text: &str) {
+    pub fn text(&mut self, (x, y): (f64, f64), anchor: Anchor, fill: &str, text: &str) {
         let anchor = match anchor {
             Anchor::Start => "start",
             Anchor::Middle => "middle",
@@ -67,7 +67,7 @@ impl Svg {
     }
 
     /// The whole picture.
-    pub(crate) fn finish(self, width: f64, height: f64) -> String {
+    pub fn finish(self, width: f64, height: f64) -> String {
         format!(
             "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {width:.0} {height:.0}\" width=\"{width:.0}\" height=\"{height:.0}\" \
              font-family=\"Helvetica, Arial, sans-serif\" font-size=\"{FONT}\">\n\

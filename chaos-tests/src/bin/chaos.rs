@@ -1,7 +1,5 @@
 //! `chaos`: tries to break the cluster's promises, in a lab of network namespaces, and judges what it saw.
 
-#[path = "chaos/bench_failover.rs"]
-mod bench_failover;
 #[path = "chaos/bugs.rs"]
 mod bugs;
 #[path = "chaos/check.rs"]
@@ -36,8 +34,6 @@ Exit codes:
 
 #[derive(Subcommand)]
 enum Command {
-    /// Measure failovers beside keepalived, conntrackd and ucarp.
-    BenchFailover(bench_failover::Args),
     /// Run real daemons in a lab, break them in every way, and judge what they did.
     Run(run::Args),
     /// Repeat the faults of an earlier run.
@@ -50,7 +46,6 @@ enum Command {
 
 fn main() -> ExitCode {
     match Arguments::parse().command {
-        Command::BenchFailover(args) => bench_failover::main(&args),
         Command::Run(args) => run::main(&args),
         Command::Replay(args) => replay::main(&args),
         Command::Check(args) => check::main(&args),

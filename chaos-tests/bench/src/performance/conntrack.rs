@@ -1,4 +1,4 @@
-//! The replicated table: what a connection costs, and what a million of them do.
+//! Measures the replicated connection table: the cost per connection, and a million connections.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -12,41 +12,44 @@ use chaos_tests::cluster::{SETTLE_MAX, Status};
 use chaos_tests::lab::ATMD;
 use chaos_tests::nemesis::Fault;
 
-use crate::flows::{FLOWS, Flows, busy_time, pace};
-use crate::page::Samples;
-use crate::rig::{DIRECT, NAT, Rig, TUNNEL};
+use super::flows::{FLOWS, Flows, cpu_time, pace};
+use crate::report::Samples;
+use crate::rig::{DIRECT, NAT, Rig, Setup, TUNNEL};
 
 const MILLION: u32 = 1_000_000;
-const PROCESSOR: &str = "Processor time of three ATMs for a connection, µs";
+const CPU_TIME: &str = "CPU time of three ATMs for a connection, µs";
 
-/// New connections as packets from client to server.
-pub(crate) fn replication(samples: &mut Samples) {
+/// Opens connections with real packets from the client.
+pub(crate) fn measure_replication(samples: &mut Samples) {
     for rate in [1000, 20_000, 50_000] {
-        let rig = Rig::start("auto", true);
+        let rig = Rig::start(Setup::DEFAULT);
         let flows = Flows::none(&rig, TUNNEL);
         let name = format!("{rate} a second");
         let sends = [0, 1, 2].map(|second| flows.sender(second * rate..(second + 1) * rate));
         let before = flows.arrived();
         // The replicator takes half a second to learn the rate.
         sends[0](rate);
-        let busy = atms_busy_time(&rig, || sends[1..].iter().for_each(|send| send(rate)));
+        let busy = atms_cpu_time(&rig, || sends[1..].iter().for_each(|send| send(rate)));
         sleep(Duration::from_millis(100));
         // A first packet only arrives after its record is committed.
         let lost = f64::from(3 * rate) - (flows.arrived() - before);
         samples.add("First packets that were lost", &name, lost.max(0.0));
-        samples.add(PROCESSOR, &name, busy / f64::from(2 * rate));
+        samples.add(CPU_TIME, &name, busy / f64::from(2 * rate));
         let send = flows.sender(3 * rate..4 * rate);
         // At the lowest rate, the flows that are measured are the load.
-        let waits = waits_during(&rig, || (rate > 1000).then(|| send(rate)));
-        add_waits(samples, &name, &waits);
+        let delays = delays_during(&rig, || (rate > 1000).then(|| send(rate)));
+        add_delays(samples, &name, &delays);
     }
 }
 
-/// Records that the active ATM makes up, at the replicator's interface.
-pub(crate) fn replicator(samples: &mut Samples) {
+/// Has the active ATM generate sync records and feed them straight to its replicator.
+pub(crate) fn measure_replicator(samples: &mut Samples) {
     for rate in [100_000_u32, 200_000, 400_000] {
-        let rig = Rig::start_running("atmd-loaded", "", true);
-        let active = rig.cluster.lab().host(&rig.active()).unwrap().dir();
+        let rig = Rig::start(Setup {
+            daemon: "examples/atmd-loaded",
+            ..Setup::DEFAULT
+        });
+        let active = rig.lab().host(&rig.active()).unwrap().dir();
         let load = || {
             let mut atm = UnixStream::connect(active.join("load")).unwrap();
             let mut committed = [0; 8];
@@ -56,44 +59,44 @@ pub(crate) fn replicator(samples: &mut Samples) {
         };
         let (name, mut committed) = (format!("{rate} a second, without packets"), 0.0);
         load();
-        let busy = atms_busy_time(&rig, || committed = load());
+        let busy = atms_cpu_time(&rig, || committed = load());
         samples.add(
             "Connections a second that a quorum records",
             &name,
             committed,
         );
-        samples.add(PROCESSOR, &name, busy / committed);
+        samples.add(CPU_TIME, &name, busy / committed);
         if rate == 100_000 {
-            add_waits(samples, &name, &waits_during(&rig, load));
+            add_delays(samples, &name, &delays_during(&rig, load));
         }
     }
 }
 
-fn atms_busy_time(rig: &Rig, work: impl FnOnce()) -> f64 {
-    let processes = rig.cluster.lab().record().processes.into_iter();
+pub(super) fn atms_cpu_time(rig: &Rig, work: impl FnOnce()) -> f64 {
+    let processes = rig.lab().record().processes.into_iter();
     let atms = processes.filter(|it| it.name == ATMD && rig.cluster.atms().contains(&it.host));
     let atms: Vec<_> = atms
         .map(|it| format!("/proc/{}", it.identity.pid))
         .collect();
-    busy_time(
+    cpu_time(
         |thread| atms.iter().any(|atm| thread.starts_with(atm)),
         work,
     )
 }
 
-fn add_waits(samples: &mut Samples, name: &str, waits: &[f64]) {
-    samples.add("Delay of a first packet, median, ms", name, waits[499]);
+fn add_delays(samples: &mut Samples, name: &str, delays: &[f64]) {
+    samples.add("Delay of a first packet, median, ms", name, delays[499]);
     samples.add(
         "Delay of a first packet, 99th percentile, ms",
         name,
-        waits[989],
+        delays[989],
     );
 }
 
-/// Opens 1000 flows in a second. Returns how many ms each first packet took, in order of size. A
-/// lost one counts as a second.
-fn waits_during<T: Send>(rig: &Rig, work: impl FnOnce() -> T + Send) -> Vec<f64> {
-    let (lab, begun) = (rig.cluster.lab(), Instant::now());
+/// Opens 1000 flows in one second, during `work`. Returns the delays of their first packets in ms,
+/// in ascending order. A lost packet counts as one second.
+fn delays_during<T: Send>(rig: &Rig, work: impl FnOnce() -> T + Send) -> Vec<f64> {
+    let (lab, begun) = (rig.lab(), Instant::now());
     let server = lab
         .in_netns(DIRECT.server, || UdpSocket::bind("0.0.0.0:7").unwrap())
         .unwrap();
@@ -112,35 +115,43 @@ fn waits_during<T: Send>(rig: &Rig, work: impl FnOnce() -> T + Send) -> Vec<f64>
     thread::scope(|scope| {
         scope.spawn(work);
         scope.spawn(|| lab.in_netns("client", open).unwrap());
-        let (mut waits, mut sent) = (Vec::new(), [0; 8]);
+        let (mut delays, mut sent) = (Vec::new(), [0; 8]);
         while server.recv(&mut sent).is_ok() {
-            waits.push(now() - f64::from_be_bytes(sent));
+            delays.push(now() - f64::from_be_bytes(sent));
         }
-        waits.resize(1000, 1e3);
-        waits.sort_by(f64::total_cmp);
-        waits
+        delays.resize(1000, 1e3);
+        delays.sort_by(f64::total_cmp);
+        delays
     })
 }
 
-pub(crate) fn million(samples: &mut Samples) {
+pub(crate) fn measure_million(samples: &mut Samples) {
     const MEMORY: &str = "Bytes of a connection, among a million";
-    const HIT: &str = "Processor time of a packet by the size of the table, µs";
-    for way in [TUNNEL, NAT] {
-        let rig = Rig::start("auto", true);
-        let (active, name) = (rig.active(), way.name);
+    const HIT: &str = "CPU time of a packet by the size of the table, µs";
+    for route in [TUNNEL, NAT] {
+        let rig = Rig::start(Setup::DEFAULT);
+        let (active, name) = (rig.active(), route.name);
         let backup = rig.cluster.others(&active).remove(0);
         let resident = |host| rig.cluster.memory(host, "VmRSS").unwrap() as f64;
         let used = || [resident(&active), resident(&backup), kernel_memory()];
         let before = used();
-        let flows = Flows::open(&rig, way);
-        samples.add(HIT, &format!("{name}, {FLOWS} flows"), flows.cost());
+        let flows = Flows::open(&rig, route);
+        samples.add(
+            HIT,
+            &format!("{name}, {FLOWS} flows"),
+            flows.cpu_per_packet(),
+        );
         let flows = flows.grow_to(MILLION);
-        samples.add(HIT, &format!("{name}, {MILLION} flows"), flows.cost());
+        samples.add(
+            HIT,
+            &format!("{name}, {MILLION} flows"),
+            flows.cpu_per_packet(),
+        );
         if name == NAT.name {
-            flows.answer_all();
+            flows.reply_to_all();
         }
         let known = rig.counter("connection-opened");
-        let places = ["the active atmd", "a backup", "the kernel's rules"];
+        let places = ["the active atmd", "a backup", "offloaded flow entries"];
         for (place, (after, before)) in places.iter().zip(used().iter().zip(before)) {
             samples.add(
                 MEMORY,
@@ -148,14 +159,15 @@ pub(crate) fn million(samples: &mut Samples) {
                 (after - before) / known,
             );
         }
-        let joined = flows.while_more_come(|| join(&rig, &backup));
+        let joined = flows.open_more_during(|| join(&rig, &backup));
         samples.add("A new ATM has a million connections after, s", name, joined);
     }
 }
 
-/// Each new flow displaces an old one. Six million are three days of 23 a second.
-pub(crate) fn churn(samples: &mut Samples) {
-    let rig = Rig::start("auto", true);
+/// Opens six million flows, as many as 23 per second make in three days. Once the table is full,
+/// each new flow evicts an old one.
+pub(crate) fn measure_churn(samples: &mut Samples) {
+    let rig = Rig::start(Setup::DEFAULT);
     let (flows, active) = (Flows::none(&rig, TUNNEL), rig.active());
     for million in 1..=6 {
         flows.sender((million - 1) * MILLION..million * MILLION)(60_000);
@@ -183,7 +195,7 @@ fn kernel_memory() -> f64 {
     kibibytes.unwrap().parse::<f64>().unwrap() * 1024.0
 }
 
-/// Replaces an ATM by an empty one. Returns the seconds from its start until it has caught up.
+/// Replaces an ATM with an empty one. Returns the seconds from its start until it has caught up.
 fn join(rig: &Rig, host: &str) -> f64 {
     let (cluster, active) = (&rig.cluster, rig.active());
     let name = cluster.name_of(host).unwrap();
@@ -213,7 +225,7 @@ fn join(rig: &Rig, host: &str) -> f64 {
     begun.elapsed().as_secs_f64()
 }
 
-pub(crate) fn calls(samples: &mut Samples) {
+pub(crate) fn measure_calls(samples: &mut Samples) {
     let arguments = "bench -q -p dataplane-core --features testing --bench decide -- --calls";
     let output = Command::new("cargo")
         .args(arguments.split(' '))

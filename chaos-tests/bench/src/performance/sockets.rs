@@ -1,7 +1,7 @@
-//! Clients and servers with the kernel's own TCP and UDP, and its default offloads.
+//! Clients and servers that use the kernel's TCP, with its default offloads.
 
 use std::io::{self, Read, Write};
-use std::net::{TcpListener, TcpStream, UdpSocket};
+use std::net::{TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -10,18 +10,18 @@ use chaos_tests::cluster::OPEN_MAX;
 use chaos_tests::lab::{Lab, connector};
 use rustix::net::{Shutdown, listen, shutdown};
 
-use crate::rig::{DIRECT, Rig, Way};
+use crate::rig::{Rig, Route};
 
 const SINK: u16 = 5001;
 const SOURCE: u16 = 5002;
 const ECHO: u16 = 5003;
 pub(crate) const GREET: u16 = 5004;
 
-/// How long one figure is measured.
+/// The duration of one measurement.
 const TIME: Duration = Duration::from_secs(1);
 const BLOCK_BYTES: usize = 128 * 1024;
 
-/// Answers on all servers until it is dropped.
+/// Serves the four ports on every server until it is dropped.
 pub(crate) struct Services(Vec<TcpListener>);
 
 impl Services {
@@ -68,20 +68,20 @@ fn serve(port: u16, mut stream: TcpStream, block: &mut [u8]) -> io::Result<()> {
 }
 
 /// Returns Gbit/s.
-pub(crate) fn upload(rig: &Rig, way: Way) -> f64 {
-    let (mut stream, block) = (connect(rig, way, SINK), vec![0; BLOCK_BYTES]);
+pub(crate) fn upload(rig: &Rig, route: Route) -> f64 {
+    let (mut stream, block) = (connect(rig, route, SINK), vec![0; BLOCK_BYTES]);
     per_second(|| stream.write_all(&block)) * BLOCK_BYTES as f64 * 8e-9
 }
 
 /// Returns Gbit/s.
-pub(crate) fn download(rig: &Rig, way: Way) -> f64 {
-    let (mut stream, mut block) = (connect(rig, way, SOURCE), vec![0; BLOCK_BYTES]);
+pub(crate) fn download(rig: &Rig, route: Route) -> f64 {
+    let (mut stream, mut block) = (connect(rig, route, SOURCE), vec![0; BLOCK_BYTES]);
     per_second(|| stream.read_exact(&mut block)) * BLOCK_BYTES as f64 * 8e-9
 }
 
-/// Returns the mean time of one byte there and back, in µs.
-pub(crate) fn round_trip(rig: &Rig, way: Way) -> f64 {
-    let mut stream = connect(rig, way, ECHO);
+/// Returns the mean time for one byte and its echo, in µs.
+pub(crate) fn round_trip(rig: &Rig, route: Route) -> f64 {
+    let mut stream = connect(rig, route, ECHO);
     1e6 / per_second(|| {
         stream
             .write_all(b"?")
@@ -89,22 +89,22 @@ pub(crate) fn round_trip(rig: &Rig, way: Way) -> f64 {
     })
 }
 
-/// Returns how many connections a second so many clients open, read one byte from, and close.
-pub(crate) fn rate<const CLIENTS: usize>(rig: &Rig, way: Way) -> f64 {
-    let client = rig.cluster.lab().host("client").unwrap();
-    let connect = connector(client.namespace(), (way.address, GREET).into(), OPEN_MAX);
+/// Returns connections per second. Each client connects, reads one byte and closes, in a loop.
+pub(crate) fn connection_rate(rig: &Rig, route: Route, clients: usize) -> f64 {
+    let client = rig.lab().host("client").unwrap();
+    let connect = connector(client.namespace(), (route.address, GREET).into(), OPEN_MAX);
     let visit = || {
         let mut stream = connect()?;
         stream.set_read_timeout(Some(OPEN_MAX))?;
         stream.read_exact(&mut [0])?;
         stream.read_to_end(&mut Vec::new()).map(drop)
     };
-    // All count during the same second, once the last of them has begun.
-    let (visits, goes_on) = (AtomicU32::new(0), AtomicBool::new(true));
+    // Count only after the last client has started.
+    let (visits, running) = (AtomicU32::new(0), AtomicBool::new(true));
     thread::scope(|scope| {
-        for _ in 0..CLIENTS {
+        for _ in 0..clients {
             scope.spawn(|| {
-                while goes_on.load(Relaxed) {
+                while running.load(Relaxed) {
                     visit().unwrap();
                     visits.fetch_add(1, Relaxed);
                 }
@@ -112,43 +112,15 @@ pub(crate) fn rate<const CLIENTS: usize>(rig: &Rig, way: Way) -> f64 {
         }
         let (before, begun) = (visits.load(Relaxed), Instant::now());
         thread::sleep(TIME);
-        goes_on.store(false, Relaxed);
+        running.store(false, Relaxed);
         f64::from(visits.load(Relaxed) - before) / begun.elapsed().as_secs_f64()
     })
 }
 
-/// Sends a datagram every millisecond during `fault`. Returns the longest time in which none
-/// arrived.
-pub(crate) fn longest_silence<T: Send>(
-    rig: &Rig,
-    fault: impl FnOnce() -> T + Send,
-) -> (T, Duration) {
-    let [client, server] = ["client", DIRECT.server].map(|host| {
-        let bind = || UdpSocket::bind("0.0.0.0:7").unwrap();
-        rig.cluster.lab().in_netns(host, bind).unwrap()
-    });
-    server.set_nonblocking(true).unwrap();
-    thread::scope(|scope| {
-        let fault = scope.spawn(fault);
-        let (mut last, mut longest) = (Instant::now(), Duration::ZERO);
-        loop {
-            client.send_to(b"?", (DIRECT.address, 7)).unwrap();
-            thread::sleep(Duration::from_millis(1));
-            assert!(last.elapsed() < OPEN_MAX, "no ATM took over");
-            while server.recv(&mut [0]).is_ok() {
-                (longest, last) = (longest.max(last.elapsed()), Instant::now());
-                if fault.is_finished() {
-                    return (fault.join().unwrap(), longest);
-                }
-            }
-        }
-    })
-}
-
-fn connect(rig: &Rig, way: Way, port: u16) -> TcpStream {
+fn connect(rig: &Rig, route: Route, port: u16) -> TcpStream {
     let stream = rig
         .cluster
-        .connect(way.address.into(), port, OPEN_MAX)
+        .connect(route.address.into(), port, OPEN_MAX)
         .unwrap();
     stream.set_read_timeout(Some(OPEN_MAX)).unwrap();
     stream.set_write_timeout(Some(OPEN_MAX)).unwrap();

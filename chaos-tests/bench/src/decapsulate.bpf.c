@@ -1,4 +1,4 @@
-// Unpacks TCP in IPIP at a server's interface, for a kernel that has no ipip device of its own.
+// Decapsulates TCP in IPIP at a server's interface, for kernels without an ipip device.
 
 #include <linux/bpf.h>
 #include <linux/if_ether.h>
@@ -8,7 +8,7 @@
 
 static long (*const adjust_room)(void *, __s32, __u32, __u64) = (void *)BPF_FUNC_skb_adjust_room;
 
-__attribute__((section("classifier"), used)) int unpack(struct __sk_buff *skb)
+__attribute__((section("classifier"), used)) int decapsulate(struct __sk_buff *skb)
 {
 	struct iphdr *ip = (void *)(long)skb->data + ETH_HLEN;
 	if (skb->protocol != __builtin_bswap16(ETH_P_IP) ||

@@ -1,0 +1,149 @@
+//! Summarises trials: one table for each fault, and one for ATM's goals.
+
+use chaos_tests::checkers::Distribution;
+
+use super::contender::{CONTENDERS, Contender};
+use super::trial::Trial;
+use super::{FAULTS, select};
+use crate::prober::MS;
+use crate::report::table;
+
+const COLUMNS: &str = "router | trials | outage | after healing | split brain: trials | ms at most \
+    | alive, client sends | alive, server sends | stall";
+
+pub(super) fn format_all(trials: &[Trial]) -> String {
+    let mut text = String::new();
+    for (fault, title, _) in &FAULTS {
+        let (mut rows, mut steps) = (Vec::new(), String::new());
+        for contender in &CONTENDERS {
+            let trials = select(trials, contender.name, fault);
+            rows.extend(format_row(contender, &trials));
+            steps.extend(format_steps(contender, &trials));
+        }
+        if !rows.is_empty() {
+            text += &(table(&format!("### {title}"), COLUMNS, &rows) + &steps);
+        }
+    }
+    let repeats: usize = trials.iter().map(|trial| trial.repeats).sum();
+    text += &format!("{repeats} attempts were invalid and were repeated.\n\n");
+    text + &table("## ATM's goals", "goal | measured |", &check_goals(trials))
+}
+
+/// Returns `None` if there are no trials.
+fn format_row(contender: &Contender, trials: &[&Trial]) -> Option<Vec<String>> {
+    let count = |is: fn(&Trial) -> bool| trials.iter().filter(|trial| is(trial)).count();
+    let spread = |value: fn(&Trial) -> Option<u64>| {
+        let it = Distribution::of(trials.iter().filter_map(|trial| value(trial)))?;
+        Some(
+            [it.min_ns, it.median_ns, it.p99_ns]
+                .map(format_ms)
+                .join(" / "),
+        )
+    };
+    let or_dash = |cell: Option<String>| cell.unwrap_or("-".to_owned());
+    let outage = spread(|trial| Some(trial.outage_ns))?;
+    let split = count(|trial| trial.split_brain_ns > 0);
+    let longest = format_ms(trials.iter().map(|trial| trial.split_brain_ns).max()?);
+    let [client, server] = [0, 1].map(|side| {
+        let all = trials
+            .iter()
+            .filter_map(|trial| Some(trial.connections?[side]));
+        let alive: usize = all.clone().map(|it| it.alive).sum();
+        // Rounds down, so that 100 % means all.
+        let percent = (alive * 100).checked_div(all.clone().map(|it| it.open).sum());
+        let stall = Distribution::of(all.filter_map(|it| Some(it.stall_ms? * MS)));
+        (
+            or_dash(percent.map(|it| format!("{it} %"))),
+            or_dash(stall.map(|it| format_ms(it.median_ns))),
+        )
+    });
+    Some(vec![
+        contender.to_string(),
+        trials.len().to_string(),
+        match count(|trial| !trial.recovered) {
+            0 => outage,
+            lost => format!("{outage}, {lost} never recovered"),
+        },
+        or_dash(spread(|trial| trial.heal_outage_ns)),
+        format!("{split} of {}", trials.len()),
+        match count(|trial| trial.split_brain_to_the_end) {
+            0 => longest,
+            all if all == split => "to the end".to_owned(),
+            some => format!("{longest}, {some} to the end"),
+        },
+        client.0,
+        server.0,
+        format!("{}, {}", client.1, server.1),
+    ])
+}
+
+fn format_steps(contender: &Contender, trials: &[&Trial]) -> Option<String> {
+    let mut steps = Vec::new();
+    for (step, name) in [
+        "elected",
+        "ownership committed",
+        "table",
+        "lease",
+        "announced",
+    ]
+    .iter()
+    .enumerate()
+    {
+        let times = Distribution::of(trials.iter().filter_map(|it| Some(it.steps_ns?[step])))?;
+        steps.push(format!("{name} {}", format_ms(times.median_ns)));
+    }
+    Some(format!(
+        "{contender}, median ms after the fault: {}.\n\n",
+        steps.join(", ")
+    ))
+}
+
+/// Returns a row for each goal that the trials can decide.
+fn check_goals(trials: &[Trial]) -> Vec<Vec<String>> {
+    let mut rows = Vec::new();
+    let mut add = |goal: &str, measured, reached| {
+        let verdict = if reached { "reached" } else { "MISSED" };
+        rows.push(vec![goal.to_owned(), measured, verdict.to_owned()]);
+    };
+    let ours = trials
+        .iter()
+        .filter(|trial| trial.contender.starts_with("atmd-"));
+    if let count @ 1.. = ours.clone().count() {
+        let split = ours
+            .clone()
+            .filter(|trial| trial.split_brain_ns > 0)
+            .count();
+        add(
+            "no split brain under any fault",
+            format!("in {split} of {count} trials"),
+            split == 0,
+        );
+        let all = ours.filter_map(|trial| trial.connections).flatten();
+        let (open, alive) = all.fold((0, 0), |sum, it| (sum.0 + it.open, sum.1 + it.alive));
+        add(
+            "all open connections survive",
+            format!("{alive} of {open}"),
+            alive == open,
+        );
+    }
+    let crash_ms = |contender| {
+        let outages = select(trials, contender, "crash")
+            .into_iter()
+            .map(|it| it.outage_ns);
+        Some(Distribution::of(outages)?.median_ns / MS)
+    };
+    if let (Some(ours), Some(theirs)) = (crash_ms("atmd-100ms"), crash_ms("keepalived-100ms")) {
+        let goal =
+            format!("100 ms x 2: median outage after a crash at most keepalived's {theirs} ms");
+        add(&goal, format!("{ours} ms"), ours <= theirs);
+    }
+    if let Some(ours) = crash_ms("atmd-20ms") {
+        let goal = "20 ms x 4, real-time: median outage after a crash at most 100 ms";
+        add(goal, format!("{ours} ms"), ours <= 100);
+    }
+    rows
+}
+
+fn format_ms(ns: u64) -> String {
+    ((ns + MS / 2) / MS).to_string()
+}
