@@ -1,36 +1,35 @@
-//! The fenced blocks of a tutorial, and what their tags say. Pure.
+//! Parses the fenced blocks of a tutorial and their tags.
 //!
 //! ```text
 //! KIND [file=PATH] [host=NAME,...|all|active|killed] [word...]
 //! ```
-//! `sh` runs on each host in turn; `text expect` belongs to the `sh` before it; a block with `file=` is put there; any other is only
-//! to be looked at, and must have no tag.
+//! An `sh` block runs on each of its hosts in turn. A `text expect` block holds the expected output
+//! of the preceding `sh` block. A block with `file=` is written to that path. Any other block is
+//! only for reading, and must have no tags.
 
 use std::collections::BTreeMap;
 
-/// What is to be done with a block.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     Run,
-    /// Put it into a file.
+    /// Writes the block to this path.
     File(String),
     Show,
 }
 
-/// One block.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Block {
-    /// Line of its first fence.
+    /// The line number of the opening fence.
     pub(crate) line: usize,
     pub(crate) kind: Kind,
-    /// `host=`, as written.
+    /// The values of the `host=` tag.
     pub(crate) hosts: Vec<String>,
     /// The other `key=value` tags.
     pub(crate) tags: BTreeMap<String, String>,
     /// Tags without a value.
     pub(crate) words: Vec<String>,
     pub(crate) text: String,
-    /// What its output has to be like; the words of that block's tag.
+    /// The tags and the text of the `text expect` block, if there is one.
     pub(crate) expected: Option<(Vec<String>, String)>,
 }
 
@@ -40,11 +39,11 @@ impl Block {
     }
 }
 
-/// The words and keys that mean something; another one is a slip of the pen.
+/// The valid tags. Any other tag is reported as a typo.
 const WORDS: [&str; 5] = ["apt", "package", "nfs", "systemctl", "scp"];
 const KEYS: [&str; 4] = ["retry", "exit", "part", "same"];
 
-/// All blocks of `text`, in order.
+/// Parses all blocks of `text`, in order.
 pub(crate) fn blocks(text: &str) -> Result<Vec<Block>, String> {
     let mut found: Vec<Block> = Vec::new();
     let mut lines = (1..).zip(text.lines());
@@ -125,7 +124,8 @@ fn tagged(line: usize, language: &str, tags: &[&str], text: String) -> Result<Bl
     Ok(block)
 }
 
-/// Whether `output` has lines like those of `expected`, in this order or in any. `...` stands for anything, also for nothing.
+/// Checks that `output` has a matching line for each line of `expected`. `...` matches any text,
+/// including none.
 pub(crate) fn is_as_expected(output: &str, expected: &str, any_order: bool) -> Result<(), String> {
     let lines: Vec<&str> = output.lines().map(str::trim).collect();
     let mut from = 0;
@@ -144,7 +144,7 @@ pub(crate) fn is_as_expected(output: &str, expected: &str, any_order: bool) -> R
     Ok(())
 }
 
-/// Whether `line` is `pattern` with something for each `...`.
+/// Returns whether `line` matches `pattern`, in which `...` is a wildcard.
 fn is_like(line: &str, pattern: &str) -> bool {
     let mut parts = pattern.split("...");
     let first = parts.next().unwrap_or_default();

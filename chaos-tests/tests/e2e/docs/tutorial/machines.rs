@@ -1,4 +1,4 @@
-//! The computers of the tutorials: fresh Debian machines with their packages, as far as namespaces can be that.
+//! Builds the hosts of the tutorials: namespaces that look like fresh Debian machines.
 
 use std::fs;
 use std::path::PathBuf;
@@ -9,22 +9,21 @@ use chaos_tests::lab::{Lab, LabError, MachineSpec, program};
 use super::document::{Block, Kind};
 use super::player::has_nfs;
 
-/// Stands in for systemd, which cannot be the first process of a namespace here: does what the unit says.
+/// A stand-in for systemd, which cannot run as the first process of a namespace here.
 const SYSTEMCTL: &str = include_str!("systemctl.sh");
 
-/// Where each machine sees `packaging/`.
+/// The mount point of `packaging/` on each machine.
 const PACKAGING: &str = "/mnt/packaging";
 
-/// The file that says which hosts there are.
+/// The cluster configuration, from which the lab takes its hosts.
 const CONFIGURATION: &str = "/etc/clusterserver/clusterserver.conf";
 
-/// All hosts.
 pub(crate) fn hosts(lab: &Lab) -> Vec<String> {
     let hosts = lab.hosts();
     hosts.iter().map(|host| host.name().to_owned()).collect()
 }
 
-/// The hosts of the mail server, with nothing of the cluster on them.
+/// Starts the hosts of the mail tutorial, with ATM not yet installed.
 pub(crate) fn start(part: Option<&str>) -> Result<Lab, LabError> {
     let lab = builder(false).without_daemons().start()?;
     let mailboxes = lab.dir().join("mailboxes");
@@ -42,7 +41,7 @@ pub(crate) fn start(part: Option<&str>) -> Result<Lab, LabError> {
     Ok(lab)
 }
 
-/// The hosts of the configuration in `blocks`, on a public and a private network.
+/// Starts the hosts of the configuration in `blocks`, on a public and a private network.
 pub(crate) fn start_between_networks(blocks: &[Block]) -> Result<Lab, LabError> {
     let lab = Lab::builder()
         .conf(find_configuration(blocks))
@@ -53,7 +52,7 @@ pub(crate) fn start_between_networks(blocks: &[Block]) -> Result<Lab, LabError> 
     for (host, private) in hosts(&lab).iter().zip(2..) {
         let mut network = String::new();
         if host.starts_with("atm") {
-            // The lab has given it another address there.
+            // Replace the address that the lab assigned on the private network.
             network += &format!(
                 "ip -4 addr flush dev eth1\nip addr add 192.168.7.{private}/24 dev eth1\n"
             );
@@ -66,7 +65,7 @@ pub(crate) fn start_between_networks(blocks: &[Block]) -> Result<Lab, LabError> 
     Ok(lab)
 }
 
-/// The hosts of the configuration in `blocks`, and the two that the how-to pages add.
+/// Starts the hosts of the configuration in `blocks`, and the two that the how-to pages add.
 pub(crate) fn start_web_farm(blocks: &[Block]) -> Result<Lab, LabError> {
     let lab = Lab::builder()
         .conf(find_configuration(blocks))
@@ -98,7 +97,7 @@ pub(crate) fn install_command() -> String {
     )
 }
 
-/// `network`: commands that change its network first.
+/// Starts one machine. `network` holds shell commands that adjust its network first.
 fn start_machine(
     lab: &Lab,
     host: &str,

@@ -1,5 +1,5 @@
-//! The tutorials, run: each block of a chapter of `docs/tutorial` in order, on hosts that are machines of their own. What cannot
-//! be run as written is run in the nearest form that there is, and said.
+//! Runs the tutorials block by block, on lab machines. A block that cannot run here is reported as
+//! skipped.
 
 mod document;
 mod machines;
@@ -13,13 +13,11 @@ use chaos_tests::demo::mail_lacks;
 use chaos_tests::lab::{Lab, program, ready, skipped};
 use document::{Block, blocks};
 
-/// The first chapter.
 const MAIL: &str = include_str!("../../../../../docs/tutorial/clustered-mail-server.md");
 
-/// Servers behind NAT.
 const NAT: &str = include_str!("../../../../../docs/tutorial/nat-behind-two-networks.md");
 
-/// The web farm, and the pages that go on with its cluster, in the order in which they are played.
+/// The web farm tutorial and the pages that continue with its cluster, in running order.
 const WEB_FARM: [&str; 9] = [
     "docs/tutorial/web-farm.md",
     "docs/how-to/firewall.md",
@@ -32,7 +30,7 @@ const WEB_FARM: [&str; 9] = [
     "docs/how-to/replace-an-atm.md",
 ];
 
-/// Whether the tutorials can be played here.
+/// Returns whether this machine can run the tutorials. Reports a skip if not.
 fn can_play() -> bool {
     if !ready() {
         return false;
@@ -44,7 +42,7 @@ fn can_play() -> bool {
     lacks.is_none()
 }
 
-/// Plays all blocks without a part, and those of `part`.
+/// Plays the blocks that have no `part=` tag, and those of `part`.
 fn play(lab: &Lab, blocks: &[Block], part: Option<&str>) {
     let mut player = player::Player::new(lab, part);
     for block in blocks {
@@ -52,7 +50,6 @@ fn play(lab: &Lab, blocks: &[Block], part: Option<&str>) {
     }
     let told = player.told();
     println!("{told}");
-    // What was not run as written is to be seen.
     for reason in told
         .lines()
         .filter_map(|line| line.strip_prefix("skipped: "))
@@ -61,7 +58,6 @@ fn play(lab: &Lab, blocks: &[Block], part: Option<&str>) {
     }
 }
 
-/// The whole first chapter.
 fn play_mail(part: Option<&str>) {
     if can_play() {
         let lab = machines::start(part).unwrap();

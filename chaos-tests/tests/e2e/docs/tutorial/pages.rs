@@ -1,4 +1,4 @@
-//! What holds for the pages without a lab: links lead somewhere, and log messages are explained.
+//! Checks that the documents have no broken links and explain every logged warning and error.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 /// A page may shorten a message to this many bytes and `...`.
 const QUOTE_MIN: usize = 24;
 
-/// The top of the repository.
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
 }
@@ -30,7 +29,7 @@ fn find_files(dir: &Path, extension: &str) -> Vec<PathBuf> {
     found
 }
 
-/// A page without its fenced blocks.
+/// Reads a page, without its fenced blocks.
 fn read_prose(page: impl AsRef<Path>) -> String {
     read(page).split("\n```").step_by(2).collect()
 }
@@ -50,12 +49,12 @@ fn join_lines(text: &str) -> String {
     words.join(" ")
 }
 
-/// The messages of `warn!` and `error!` in Rust source, with `...` for what is filled in.
+/// Returns the messages of `warn!` and `error!` in Rust source, with `...` for each placeholder.
 fn find_messages(source: &str) -> Vec<String> {
     let mut found = Vec::new();
     for name in ["warn!(", "error!("] {
         for (at, _) in source.match_indices(name) {
-            // Not `compile_error!`.
+            // Skip `compile_error!`.
             if !source[..at].ends_with('_') {
                 found.push(parse_message(&source[at + name.len()..]));
             }
@@ -64,7 +63,7 @@ fn find_messages(source: &str) -> Vec<String> {
     found
 }
 
-/// The message is the first argument that is a string and nothing else.
+/// Returns the first argument that is a plain string literal.
 fn parse_message(arguments: &str) -> String {
     let mut pieces = arguments.split('"');
     while let (Some(code), Some(string)) = (pieces.next(), pieces.next()) {
@@ -95,7 +94,7 @@ fn every_warning_and_error_of_the_log_is_explained() {
         let name = file.strip_prefix(root()).unwrap().to_str().unwrap();
         for message in find_messages(&read(&file)) {
             count += 1;
-            // Where all of a message is filled in, the page names the file that logs it.
+            // If the message is only a placeholder, the page names the file that logs it.
             let wanted = if message == "..." { name } else { &message };
             let is_quoted = quotes.iter().any(|quote| {
                 let start = quote.strip_suffix("...").unwrap_or_default();

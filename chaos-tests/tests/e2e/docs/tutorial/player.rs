@@ -10,17 +10,16 @@ use chaos_tests::lab::{Lab, tool_path};
 use super::document::{Block, Kind, is_as_expected};
 use super::machines::{hosts, install_command};
 
-/// Between two attempts of what is tried until it holds.
+/// The pause between two attempts of a block with `retry=`.
 const LOOK: Duration = Duration::from_millis(200);
 
-/// How the tutorials install the package.
+/// The command with which the tutorials install the package.
 const INSTALL: &str = "apt-get install ./atm_*.deb";
 
-/// Ends a file in a script.
+/// The delimiter of here-documents.
 const END: &str = "END-OF-FILE";
 
-/// Where root's shell looks for programs on Debian, whoever runs this: `ENV_SUPATH` in
-/// login.defs(5).
+/// Root's `PATH` on Debian (`ENV_SUPATH` in login.defs(5)).
 const ROOT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Plays one tutorial.
@@ -46,7 +45,7 @@ impl<'a> Player<'a> {
         }
     }
 
-    /// What was run, and what was not as it is written.
+    /// Returns the number of blocks that ran, and a line for each skipped block.
     pub(crate) fn told(&self) -> String {
         format!(
             "{} blocks run, {} times in all\n{}",
@@ -54,7 +53,7 @@ impl<'a> Player<'a> {
         )
     }
 
-    /// Does what `block` says and looks at what comes of it.
+    /// Runs a block on its hosts, and checks its output.
     pub(crate) fn play(&mut self, block: &Block) {
         let part = block.tags.get("part").map(String::as_str);
         if block.kind == Kind::Show || (part.is_some() && part != self.part) {
@@ -76,7 +75,7 @@ impl<'a> Player<'a> {
         }
     }
 
-    /// Why a block cannot be run here, not even in another form.
+    /// Returns the reason why a block cannot run on this machine, if there is one.
     fn cannot(&self, block: &Block) -> Option<String> {
         if block.has("nfs") && !has_nfs() {
             return Some("NFS; the mailboxes are a directory of this machine".to_owned());
@@ -105,7 +104,7 @@ impl<'a> Player<'a> {
         found
     }
 
-    /// The host of the active ATM.
+    /// Returns the host of the active ATM.
     fn active(&self) -> String {
         let output = self.shell("atm1", "atmctl --output json status");
         let status: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
@@ -127,7 +126,7 @@ impl<'a> Player<'a> {
         assert!(output.status.success(), "line {}: {output:?}", block.line);
     }
 
-    /// `scp HOST:PATH... DIRECTORY/`, without ssh.
+    /// Emulates `scp HOST:PATH... DIRECTORY/` without ssh.
     fn copy(&self, block: &Block, to: &str) {
         for line in block.text.lines() {
             let mut words = line.split_ascii_whitespace();
@@ -150,7 +149,7 @@ impl<'a> Player<'a> {
     fn run(&mut self, block: &Block, host: &str) {
         let mut text = block.text.clone();
         if block.has("apt") {
-            // Whether apt knows all of them and could install them.
+            // Only check that apt could install the packages.
             text = text.replace("apt-get install", "apt-get install --simulate --quiet");
         }
         if block.has("package") {
@@ -184,7 +183,7 @@ impl<'a> Player<'a> {
         }
     }
 
-    /// As a reader types it there, but for the first mistake, which ends it.
+    /// Runs commands as root on a host, and stops at the first one that fails.
     fn shell(&self, host: &str, text: &str) -> Output {
         let host = self.lab.host(host).unwrap();
         let script = format!("export PATH={ROOT_PATH}\ncd /root\n{text}");
@@ -192,7 +191,7 @@ impl<'a> Player<'a> {
     }
 }
 
-/// Whether the kernel is NFS server and client, and their programs are there.
+/// Returns whether the kernel has an NFS server and client, and their tools are installed.
 pub(crate) fn has_nfs() -> bool {
     let known = std::fs::read_to_string("/proc/filesystems").unwrap_or_default();
     let known: Vec<&str> = known.split_ascii_whitespace().collect();
@@ -201,7 +200,7 @@ pub(crate) fn has_nfs() -> bool {
         && programs.iter().all(|program| tool_path(program).is_some())
 }
 
-/// Whether apt on this machine knows any package that is not installed.
+/// Returns whether apt has downloaded its package lists.
 fn apt_has_lists() -> bool {
     let lists = std::fs::read_dir("/var/lib/apt/lists")
         .into_iter()
@@ -210,7 +209,7 @@ fn apt_has_lists() -> bool {
     names.into_iter().any(|name| name.contains("_Packages"))
 }
 
-/// What is wrong with the output of a block.
+/// Returns how the output of a block differs from the expected output, if it does.
 fn unlike(block: &Block, output: &Output) -> Option<String> {
     let (words, expected) = block.expected.as_ref()?;
     let any_order = words.iter().any(|word| word == "any-order");

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Stands in for systemd in a machine of the lab: ACTION [--now] UNIT. Starts what the unit's ExecStart says.
+# A stand-in for systemctl on a lab machine: ACTION [--now] UNIT. Runs the unit's ExecStart.
 set -eu
 action=$1
 shift
@@ -21,7 +21,7 @@ pid_file=/run/$unit.stand-in.pid
 
 start() {
     if [ "$unit" = postfix ]; then
-        # Debian's unit only calls that of the instance, which calls these.
+        # Debian's postfix.service only starts postfix@-.service, which runs these commands.
         /usr/lib/postfix/configure-instance.sh -
         postfix start </dev/null >/var/log/postfix.start 2>&1
         return
@@ -39,7 +39,7 @@ start() {
         return
     fi
     command=$(sed -n 's/^ExecStart=//p' "$file")
-    # shellcheck disable=SC2086 # words, as systemd has them
+    # shellcheck disable=SC2086 # split into words, as systemd does
     setsid $command </dev/null >>"/var/log/$unit.stand-in.log" 2>&1 &
     echo $! >"$pid_file"
 }
