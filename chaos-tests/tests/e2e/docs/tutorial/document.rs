@@ -126,7 +126,7 @@ fn tagged(line: usize, language: &str, tags: &[&str], text: String) -> Result<Bl
 
 /// Checks that `output` has a matching line for each line of `expected`. `...` matches any text,
 /// including none.
-pub(crate) fn is_as_expected(output: &str, expected: &str, any_order: bool) -> Result<(), String> {
+pub(crate) fn check_output(output: &str, expected: &str, any_order: bool) -> Result<(), String> {
     let lines: Vec<&str> = output.lines().map(str::trim).collect();
     let mut from = 0;
     for wanted in expected
@@ -135,7 +135,9 @@ pub(crate) fn is_as_expected(output: &str, expected: &str, any_order: bool) -> R
         .filter(|line| !line.is_empty())
     {
         let start = if any_order { 0 } else { from };
-        let place = lines[start..].iter().position(|line| is_like(line, wanted));
+        let place = lines[start..]
+            .iter()
+            .position(|line| matches_pattern(line, wanted));
         match place {
             Some(place) => from = start + place + 1,
             None => return Err(format!("no line like {wanted:?}")),
@@ -145,7 +147,7 @@ pub(crate) fn is_as_expected(output: &str, expected: &str, any_order: bool) -> R
 }
 
 /// Returns whether `line` matches `pattern`, in which `...` is a wildcard.
-fn is_like(line: &str, pattern: &str) -> bool {
+fn matches_pattern(line: &str, pattern: &str) -> bool {
     let mut parts = pattern.split("...");
     let first = parts.next().unwrap_or_default();
     let Some(mut rest) = line.strip_prefix(first) else {
@@ -208,7 +210,7 @@ mod tests {
             ("two...", false, true),
             ("three ... y", false, false),
         ] {
-            let outcome = is_as_expected(output, expected, any_order);
+            let outcome = check_output(output, expected, any_order);
             assert_eq!(outcome.is_ok(), holds, "{expected}: {outcome:?}");
         }
     }

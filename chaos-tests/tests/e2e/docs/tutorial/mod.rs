@@ -48,9 +48,9 @@ fn play(lab: &Lab, blocks: &[Block], part: Option<&str>) {
     for block in blocks {
         player.play(block);
     }
-    let told = player.told();
-    println!("{told}");
-    for reason in told
+    let summary = player.summary();
+    println!("{summary}");
+    for reason in summary
         .lines()
         .filter_map(|line| line.strip_prefix("skipped: "))
     {

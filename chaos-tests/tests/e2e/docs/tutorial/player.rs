@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 
 use chaos_tests::lab::{Lab, tool_path};
 
-use super::document::{Block, Kind, is_as_expected};
+use super::document::{Block, Kind, check_output};
 use super::machines::{hosts, install_command};
 
 /// The pause between two attempts of a block with `retry=`.
-const LOOK: Duration = Duration::from_millis(200);
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// The command with which the tutorials install the package.
 const INSTALL: &str = "apt-get install ./atm_*.deb";
@@ -30,7 +30,7 @@ pub(crate) struct Player<'a> {
     killed: Option<String>,
     ran: usize,
     on: usize,
-    told: String,
+    summary: String,
 }
 
 impl<'a> Player<'a> {
@@ -41,15 +41,15 @@ impl<'a> Player<'a> {
             killed: None,
             ran: 0,
             on: 0,
-            told: String::new(),
+            summary: String::new(),
         }
     }
 
     /// Returns the number of blocks that ran, and a line for each skipped block.
-    pub(crate) fn told(&self) -> String {
+    pub(crate) fn summary(&self) -> String {
         format!(
             "{} blocks run, {} times in all\n{}",
-            self.ran, self.on, self.told
+            self.ran, self.on, self.summary
         )
     }
 
@@ -59,8 +59,8 @@ impl<'a> Player<'a> {
         if block.kind == Kind::Show || (part.is_some() && part != self.part) {
             return;
         }
-        if let Some(reason) = self.cannot(block) {
-            let _ = writeln!(self.told, "skipped: line {}: {reason}", block.line);
+        if let Some(reason) = self.skip_reason(block) {
+            let _ = writeln!(self.summary, "skipped: line {}: {reason}", block.line);
             return;
         }
         self.ran += 1;
@@ -76,7 +76,7 @@ impl<'a> Player<'a> {
     }
 
     /// Returns the reason why a block cannot run on this machine, if there is one.
-    fn cannot(&self, block: &Block) -> Option<String> {
+    fn skip_reason(&self, block: &Block) -> Option<String> {
         if block.has("nfs") && !has_nfs() {
             return Some("NFS; the mailboxes are a directory of this machine".to_owned());
         }
@@ -165,7 +165,7 @@ impl<'a> Player<'a> {
         loop {
             let output = self.shell(host, &text);
             let wrong = if output.status.code() == Some(exit) {
-                unlike(block, &output)
+                find_mismatch(block, &output)
             } else {
                 Some(format!("{} instead of {exit}", output.status))
             };
@@ -179,7 +179,7 @@ impl<'a> Player<'a> {
                 String::from_utf8_lossy(&output.stdout),
                 String::from_utf8_lossy(&output.stderr)
             );
-            std::thread::sleep(LOOK);
+            std::thread::sleep(RETRY_PAUSE);
         }
     }
 
@@ -210,10 +210,10 @@ fn apt_has_lists() -> bool {
 }
 
 /// Returns how the output of a block differs from the expected output, if it does.
-fn unlike(block: &Block, output: &Output) -> Option<String> {
+fn find_mismatch(block: &Block, output: &Output) -> Option<String> {
     let (words, expected) = block.expected.as_ref()?;
     let any_order = words.iter().any(|word| word == "any-order");
-    is_as_expected(
+    check_output(
         &String::from_utf8_lossy(&output.stdout),
         expected,
         any_order,
