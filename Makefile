@@ -237,7 +237,7 @@ GUEST_TESTS ?= dataplane:: interface_kinds:: operations::restart:: the_kernel_of
 test-guest: tools mail-packages build
 	$(call install,$(QEMU) exportfs:nfs-kernel-server)
 	e2e=$$(cargo test --workspace --no-run --test e2e 2>&1 | sed -n 's/.*Executable.*(\(.*\))/\1/p' | grep .) && \
-	  chaos-tests/guest/run "modprobe -a nfsd nfsv4; $$e2e --include-ignored --test-threads 1 $(GUEST_TESTS)"
+	  chaos-tests/guest/run "modprobe -a nfsd nfsv4; $$e2e --include-ignored --skip child_ --test-threads 1 $(GUEST_TESTS)"
 
 # Ten minutes of every kind of fault, mixed, then the judgement. For another time or seed: make chaos TIME=8h SEED=4711
 chaos: tools
