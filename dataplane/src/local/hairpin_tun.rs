@@ -13,7 +13,7 @@ use dataplane_core::{Frame, Interface, MacAddr, Offload};
 use tracing::warn;
 
 use crate::local::tun::Tun;
-use crate::network::set_up;
+use crate::network::{set_mtu, set_up};
 use crate::port::{ETHERNET_OVERHEAD, VNET_HDR_LEN};
 
 /// The device. No other software has a reason to use this name.
@@ -48,7 +48,8 @@ impl HairpinTun {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             other => other?,
         }
-        set_up(DEVICE, interface.mtu)?;
+        set_mtu(DEVICE, interface.mtu.into())?;
+        set_up(DEVICE)?;
         Ok(Self {
             tun,
             mac: interface.mac,

@@ -107,7 +107,8 @@ impl ProbePath {
             Err(error) if own.all(IpAddr::is_ipv4) => debug!(%error, "no checks by IPv6"),
             other => other?,
         }
-        network::set_up(DEVICE, MTU)?;
+        network::set_mtu(DEVICE, MTU.into())?;
+        network::set_up(DEVICE)?;
         let ways = Arc::default();
         let carrier = Carrier {
             tun,

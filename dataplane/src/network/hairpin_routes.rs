@@ -21,7 +21,7 @@ use rtnetlink::packet_route::{AddressFamily, IpProtocol, RouteNetlinkMessage};
 
 use super::message::Parts;
 use super::table::masked;
-use super::{Link, Network, all_routes, ask, routes, tell};
+use super::{Link, Network, all_routes, ask, family, routes, tell};
 use crate::local::hairpin_tun;
 
 /// Where the host's packets to VIPs go. Both may stand at once; the first one with a usable route counts.
@@ -322,14 +322,6 @@ fn rules(ipv6: bool) -> io::Result<Vec<(u32, Step, RuleMessage)>> {
             Ok(())
         },
     )
-}
-
-fn family(ipv6: bool) -> AddressFamily {
-    if ipv6 {
-        AddressFamily::Inet6
-    } else {
-        AddressFamily::Inet
-    }
 }
 
 impl Step {

@@ -2,8 +2,9 @@
 //! (rtnetlink(7)).
 //!
 //! Each request is for all objects of a kind, in the calling thread's network namespace. Only this
-//! module makes such requests. It changes nothing but what `hairpin_routes` needs.
+//! module makes such requests.
 
+mod change;
 mod hairpin_routes;
 mod message;
 mod table;
@@ -15,17 +16,17 @@ use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use dataplane_core::MacAddr;
-use rtnetlink::LinkUnspec;
+use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_core::{
-    NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_EXCL, NLM_F_REQUEST, NetlinkBuffer,
-    NetlinkMessage, NetlinkPayload,
+    NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkBuffer, NetlinkMessage,
+    NetlinkPayload,
 };
 use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
 use rtnetlink::packet_route::link::{
     InfoBond, InfoData, LinkAttribute, LinkFlags, LinkInfo, LinkLayerType, LinkMessage,
 };
 use rtnetlink::packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourMessage};
-use rtnetlink::packet_route::route::RouteMessage;
+use rtnetlink::packet_route::route::{RouteMessage, RouteType};
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 use rustix::io::retry_on_intr;
 use rustix::net::netlink::SocketAddrNetlink;
@@ -36,6 +37,10 @@ use rustix::net::{
 };
 use tracing::debug;
 
+pub(crate) use change::add_address;
+pub use change::{
+    KernelTunnel, add_tunnel, add_vip, remove_link, remove_vip, set_down, set_mtu, set_up,
+};
 pub use hairpin_routes::{HairpinRoutes, has_policies};
 pub use table::RouteTable;
 use table::{Full, ROUTES_MAX, Way};
@@ -212,14 +217,9 @@ pub fn routes(ifaces: &[u32], few: bool) -> io::Result<RouteTable> {
 /// The routers of this host's default route for IPv4, or for IPv6. Of several default routes the one
 /// with the lowest metric counts.
 pub fn default_routers(v6: bool) -> io::Result<Vec<IpAddr>> {
-    let family = if v6 {
-        AddressFamily::Inet6
-    } else {
-        AddressFamily::Inet
-    };
     let routes = ask(all_routes(), |routes: &mut Vec<_>, message| {
         if let RouteNetlinkMessage::NewRoute(message) = message
-            && message.header.address_family == family
+            && message.header.address_family == family(v6)
         {
             routes.extend(message::default_route(&message));
         }
@@ -251,14 +251,9 @@ fn ask<T: Default>(
     question: RouteNetlinkMessage,
     take: impl Fn(&mut T, RouteNetlinkMessage) -> io::Result<()>,
 ) -> io::Result<T> {
-    let mut question = NetlinkMessage::from(question);
-    question.header.flags = NLM_F_REQUEST | NLM_F_DUMP;
-    question.finalize();
-    let mut bytes = vec![0; question.buffer_len()];
-    question.serialize(&mut bytes);
     let mut tries = 0;
     loop {
-        let (found, consistent) = answer(&sent(&bytes)?, &take)?;
+        let (found, consistent) = answer(&sent(question.clone(), NLM_F_DUMP)?, &take)?;
         tries += 1;
         // If it keeps changing, the report about the last change leads here again.
         if consistent || tries == TRIES_MAX {
@@ -269,16 +264,7 @@ fn ask<T: Default>(
 
 /// Has the kernel change something, which `flags` say more about.
 fn tell(change: RouteNetlinkMessage, flags: u16) -> io::Result<()> {
-    let mut change = NetlinkMessage::from(change);
-    change.header.flags = NLM_F_REQUEST | NLM_F_ACK | flags;
-    change.finalize();
-    let mut bytes = vec![0; change.buffer_len()];
-    change.serialize(&mut bytes);
-    let mut datagram = vec![0; ANSWER_MAX];
-    let socket = sent(&bytes)?;
-    let (length, _) = retry_on_intr(|| recv(&socket, &mut datagram[..], RecvFlags::empty()))?;
-    let answer = NetlinkMessage::<RouteNetlinkMessage>::deserialize(&datagram[..length]);
-    let NetlinkPayload::Error(answer) = answer.map_err(io::Error::other)?.payload else {
+    let NetlinkPayload::Error(answer) = exchange(change, NLM_F_ACK | flags)? else {
         return Err(io::ErrorKind::InvalidData.into());
     };
     // Without a code it is an acknowledgement.
@@ -288,22 +274,28 @@ fn tell(change: RouteNetlinkMessage, flags: u16) -> io::Result<()> {
     }
 }
 
-/// Gives a link an address.
-pub(crate) fn add_address(link: &str, address: IpAddr, prefix_len: u8) -> io::Result<()> {
-    let network = Network::read()?;
-    let link = network.link(link).ok_or(io::ErrorKind::NotFound)?;
-    let mut message = AddressMessage::default();
-    message.header.family = match address {
-        IpAddr::V4(_) => AddressFamily::Inet,
-        IpAddr::V6(_) => AddressFamily::Inet6,
-    };
-    (message.header.index, message.header.prefix_len) = (link.index, prefix_len);
-    message.attributes = vec![
-        AddressAttribute::Local(address),
-        AddressAttribute::Address(address),
-    ];
-    let flags = NLM_F_CREATE | NLM_F_EXCL;
-    tell(RouteNetlinkMessage::NewAddress(message), flags)
+/// Sends a request that has a single response, and returns that response.
+fn exchange(
+    request: RouteNetlinkMessage,
+    flags: u16,
+) -> io::Result<NetlinkPayload<RouteNetlinkMessage>> {
+    let socket = sent(request, flags)?;
+    let mut datagram = vec![0; ANSWER_MAX];
+    let (length, _) = retry_on_intr(|| recv(&socket, &mut datagram[..], RecvFlags::empty()))?;
+    let response = NetlinkMessage::deserialize(&datagram[..length]).map_err(io::Error::other)?;
+    Ok(response.payload)
+}
+
+/// Returns whether the kernel delivers packets for an IPv6 address to this host. It installs the
+/// route only some milliseconds after it has acknowledged a new address.
+pub fn is_local(address: Ipv6Addr) -> bool {
+    let route = RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(address, 128);
+    // The kernel responds with an error if there is no route at all.
+    matches!(
+        exchange(RouteNetlinkMessage::GetRoute(route.build()), 0),
+        Ok(NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewRoute(route)))
+            if route.header.kind == RouteType::Local
+    )
 }
 
 /// The Ethernet addresses that the kernel knows on a link.
@@ -331,21 +323,28 @@ pub(crate) fn neighbours(link: u32) -> io::Result<HashMap<IpAddr, MacAddr>> {
     })
 }
 
-/// Sets a link up, with this MTU.
-pub(crate) fn set_up(name: &str, mtu: u16) -> io::Result<()> {
-    let link = LinkUnspec::new_with_name(name).mtu(mtu.into()).up();
-    tell(RouteNetlinkMessage::SetLink(link.build()), 0)
+fn family(ipv6: bool) -> AddressFamily {
+    if ipv6 {
+        AddressFamily::Inet6
+    } else {
+        AddressFamily::Inet
+    }
 }
 
 /// A socket that has sent this to the kernel, and receives what the kernel answers.
-fn sent(bytes: &[u8]) -> io::Result<OwnedFd> {
+fn sent(request: RouteNetlinkMessage, flags: u16) -> io::Result<OwnedFd> {
+    let mut request = NetlinkMessage::from(request);
+    request.header.flags = NLM_F_REQUEST | flags;
+    request.finalize();
+    let mut bytes = vec![0; request.buffer_len()];
+    request.serialize(&mut bytes);
     let flags = SocketFlags::CLOEXEC;
     // NETLINK_ROUTE is protocol 0.
     let socket = socket_with(SocketFamily::NETLINK, SocketType::RAW, flags, None)?;
     // Accepts messages of the kernel only: nobody else has port 0.
     connect(&socket, &SocketAddrNetlink::new(0, 0))?;
     set_socket_timeout(&socket, Timeout::Recv, Some(ANSWER_TIMEOUT))?;
-    send(&socket, bytes, SendFlags::empty())?;
+    send(&socket, &bytes, SendFlags::empty())?;
     Ok(socket)
 }
 

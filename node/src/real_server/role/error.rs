@@ -151,6 +151,17 @@ pub enum ServerRoleError {
     },
 }
 
+/// Converts the error of a netlink request. `action` completes "the kernel refuses to".
+pub(super) fn refused(action: String) -> impl FnOnce(io::Error) -> ServerRoleError {
+    move |source| {
+        if source.kind() == io::ErrorKind::PermissionDenied {
+            ServerRoleError::NoPermission("CAP_NET_ADMIN")
+        } else {
+            ServerRoleError::Netlink { action, source }
+        }
+    }
+}
+
 impl ServerRoleError {
     /// Whether another version of the configuration may be without the reason; else the host itself has to be mended.
     #[must_use]

@@ -1,11 +1,14 @@
 //! What is to be known of this host before anything on it is changed, and the refusals that follow from it.
 
+use std::io;
 use std::net::IpAddr;
+use std::time::Duration;
 
-use dataplane::network::{Link, Network};
+use dataplane::network::{self, Link, Network};
 use model::server::nft::{Devices, ServerRules, TABLE, TunnelFilter, ruleset};
 use model::server::{Mss, can_be_vip};
 
+use super::error::refused;
 use super::{
     LOOPBACK, Method, Plan, ServerRoleError, TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4, VIPS_MAX, sysctl,
 };
@@ -36,6 +39,21 @@ impl Host {
     /// The link of this name.
     pub(super) fn link(&self, name: &str) -> Option<&Link> {
         self.network.link(name)
+    }
+
+    /// Adds a VIP to `lo`, and waits up to two seconds until the kernel accepts packets for it.
+    pub(super) async fn add_vip(&self, vip: IpAddr) -> Result<(), ServerRoleError> {
+        let failed = || refused(format!("put the VIP {vip} on lo"));
+        network::add_vip(self.loopback.index, vip).map_err(failed())?;
+        for _ in 0..1000 {
+            match vip {
+                IpAddr::V6(vip) if !network::is_local(vip) => {
+                    tokio::time::sleep(Duration::from_millis(2)).await;
+                }
+                IpAddr::V4(_) | IpAddr::V6(_) => return Ok(()),
+            }
+        }
+        Err(failed()(io::ErrorKind::TimedOut.into()))
     }
 
     /// Where the tunnel arrives: the planned address, or, where the way there translates it, the first address of its

@@ -23,7 +23,6 @@ mod header;
 mod host;
 mod journal;
 mod nat;
-mod netlink;
 mod packet;
 mod sys;
 mod sysctl;
@@ -34,7 +33,7 @@ mod watch;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use dataplane::network::HairpinRoutes;
+use dataplane::network::{self, HairpinRoutes};
 use rustix::thread::CapabilitySet;
 use tracing::{info, warn};
 
@@ -44,10 +43,10 @@ pub use model::server::{Method, TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4, VIPS_MAX};
 
 use crate::host::filter::Table;
 use crate::host::hairpin_routes::KeptHairpinRoutes;
+use error::refused;
 use host::Host;
 use journal::{Found, Journal, JournalFile};
 use model::server::nft::TABLE;
-use netlink::Netlink;
 use packet::Filter;
 use tunnel::Tunnel;
 
@@ -115,12 +114,11 @@ pub async fn start(plan: Plan) -> Result<ServerRole, ServerRoleError> {
     for done in take_back_found(&journal_file, &table).await? {
         info!(done, "taken back from a predecessor");
     }
-    let netlink = Netlink::connect()?;
     let host = Host::read(&plan.interface).await?;
     host.check_unoccupied(plan.method, &table).await?;
     let journal = planned(&plan, &host, &journal_file)?;
     journal_file.store(&journal).await?;
-    match change(&plan, &host, &journal, &netlink, &table).await {
+    match change(&plan, &host, &journal, &table).await {
         Ok(tunnel) => {
             if let Some(gateway) = plan.nat_gateway {
                 nat::advise(gateway).await;
@@ -224,7 +222,6 @@ impl ServerRole {
         if self.plan.method == Method::Nat {
             return Ok(());
         }
-        let netlink = Netlink::connect()?;
         let host = Host::read(&self.plan.interface).await?;
         let added = host.missing(&vips)?;
         let next = Plan {
@@ -235,7 +232,7 @@ impl ServerRole {
         if self.journal.table {
             host.mss(&next)?;
         }
-        self.tunnel.update(&next, &host, &netlink).await?;
+        self.tunnel.update(&next, &host)?;
         let (kept, removed): (Vec<_>, Vec<_>) = self
             .journal
             .addresses
@@ -259,10 +256,11 @@ impl ServerRole {
                 .await?;
         }
         for vip in &added {
-            netlink.add_vip(host.loopback.index, *vip).await?;
+            host.add_vip(*vip).await?;
         }
         for vip in &removed {
-            netlink.remove_vip(host.loopback.index, *vip).await?;
+            network::remove_vip(host.loopback.index, *vip)
+                .map_err(refused(format!("take the VIP {vip} off lo")))?;
         }
         let mut addresses = kept;
         addresses.extend(added);
@@ -358,21 +356,20 @@ async fn change(
     plan: &Plan,
     host: &Host,
     journal: &Journal,
-    netlink: &Netlink,
     table: &Table,
 ) -> Result<Tunnel, ServerRoleError> {
     for setting in &journal.sysctls {
         sysctl::apply(setting)?;
     }
     if journal.raised_loopback {
-        netlink.set_up(LOOPBACK).await?;
+        network::set_up(LOOPBACK).map_err(refused(format!("set the link {LOOPBACK} up")))?;
     }
     let tunnel = match plan.method {
         Method::Direct | Method::Nat => Tunnel::None,
-        Method::Tunnel => tunnel::open(plan, host, netlink, table).await?,
+        Method::Tunnel => tunnel::open(plan, host, table).await?,
     };
     for vip in &journal.addresses {
-        netlink.add_vip(host.loopback.index, *vip).await?;
+        host.add_vip(*vip).await?;
     }
     Ok(tunnel)
 }

@@ -5,11 +5,12 @@
 use std::net::IpAddr;
 
 use dataplane::Tun;
+use dataplane::network::{self, KernelTunnel};
 use model::server::nft::Devices;
 
 use super::decapsulate::Decapsulator;
+use super::error::refused;
 use super::host::Host;
-use super::netlink::{KernelTunnel, Netlink};
 use super::packet::Filter;
 use super::{Plan, ServerRoleError, TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4, sysctl};
 use crate::host::filter::Table;
@@ -25,10 +26,9 @@ pub(super) enum Tunnel {
 pub(super) async fn open(
     plan: &Plan,
     host: &Host,
-    netlink: &Netlink,
     table: &Table,
 ) -> Result<Tunnel, ServerRoleError> {
-    let kernel = in_kernel(plan, host, netlink).await?;
+    let kernel = in_kernel(plan, host)?;
     let tun = match kernel {
         Some(_) => None,
         None => {
@@ -36,10 +36,10 @@ pub(super) async fn open(
             Some(tun.map_err(|source| ServerRoleError::NoTun { source })?)
         }
     };
-    prepare(names(kernel), plan, host, netlink).await?;
+    prepare(names(kernel), plan, host)?;
     host.fill(table, plan, kernel).await?;
     for device in names(kernel) {
-        netlink.set_up(device).await?;
+        network::set_up(device).map_err(refused(format!("set the link {device} up")))?;
     }
     Ok(match (tun, kernel) {
         (Some(tun), _) => {
@@ -52,28 +52,24 @@ pub(super) async fn open(
 }
 
 /// Makes the kernel's devices for a plan, all of them or none.
-async fn in_kernel(
-    plan: &Plan,
-    host: &Host,
-    netlink: &Netlink,
-) -> Result<Option<Devices>, ServerRoleError> {
+fn in_kernel(plan: &Plan, host: &Host) -> Result<Option<Devices>, ServerRoleError> {
     // A device without a local address would be the kernel's own (tunl0, sit0, ip6tnl0), which belongs to nobody.
-    let made = |kind| netlink.add_tunnel(TUNNEL_DEVICE, kind);
+    let add = |name, kind| {
+        network::add_tunnel(name, kind).map_err(refused(format!("make the tunnel device {name}")))
+    };
     let devices = match host.local(plan.address) {
         None => None,
-        Some(IpAddr::V6(local)) => made(KernelTunnel::Ip6tnl(local))
-            .await?
-            .then_some(Devices::Ip6tnl),
-        Some(IpAddr::V4(local)) if made(KernelTunnel::Ipip(local)).await? => {
+        Some(IpAddr::V6(local)) => {
+            add(TUNNEL_DEVICE, KernelTunnel::Ip6tnl(local))?.then_some(Devices::Ip6tnl)
+        }
+        Some(IpAddr::V4(local)) if add(TUNNEL_DEVICE, KernelTunnel::Ipip(local))? => {
             if !plan.has_ipv6() {
                 Some(Devices::Ipip)
-            } else if netlink
-                .add_tunnel(TUNNEL_DEVICE_6IN4, KernelTunnel::Sit(local))
-                .await?
-            {
+            } else if add(TUNNEL_DEVICE_6IN4, KernelTunnel::Sit(local))? {
                 Some(Devices::IpipAndSit)
             } else {
-                netlink.remove_link(TUNNEL_DEVICE).await?;
+                network::remove_link(TUNNEL_DEVICE)
+                    .map_err(refused(format!("remove the link {TUNNEL_DEVICE}")))?;
                 None
             }
         }
@@ -104,18 +100,13 @@ impl Tunnel {
     }
 
     /// Makes the devices ready for other VIPs.
-    pub(super) async fn update(
-        &self,
-        plan: &Plan,
-        host: &Host,
-        netlink: &Netlink,
-    ) -> Result<(), ServerRoleError> {
+    pub(super) fn update(&self, plan: &Plan, host: &Host) -> Result<(), ServerRoleError> {
         if let (Self::Kernel(Devices::Ipip), Some(vip)) =
             (self, plan.vips.iter().find(|vip| vip.is_ipv6()))
         {
             return Err(ServerRoleError::TunnelWithoutIpv6(*vip));
         }
-        prepare(self.names(), plan, host, netlink).await
+        prepare(self.names(), plan, host)
     }
 
     /// The packets that came out of the kernel's devices; `/proc` shows those of this network namespace.
@@ -142,15 +133,12 @@ fn names(kernel: Option<Devices>) -> &'static [&'static str] {
 }
 
 /// Gives the devices the settings and the MTU that the plan's VIPs need.
-pub(super) async fn prepare(
-    devices: &[&str],
-    plan: &Plan,
-    host: &Host,
-    netlink: &Netlink,
-) -> Result<(), ServerRoleError> {
+pub(super) fn prepare(devices: &[&str], plan: &Plan, host: &Host) -> Result<(), ServerRoleError> {
     for device in devices {
         // The MTU first: below 1280 bytes a device has no IPv6 that could be set.
-        netlink.set_mtu(device, host.tunnel_mtu(plan)).await?;
+        let mtu = host.tunnel_mtu(plan);
+        network::set_mtu(device, mtu)
+            .map_err(refused(format!("give the link {device} the MTU {mtu}")))?;
         sysctl::prepare_tunnel(device, plan.has_ipv6())?;
     }
     Ok(())

@@ -1,11 +1,11 @@
 //! Takes back what a journal lists, also when only part of it was ever done.
 
-use dataplane::network::HairpinRoutes;
+use dataplane::network::{self, HairpinRoutes};
 use model::server::nft::TABLE;
 
+use super::error::refused;
 use super::host::network;
 use super::journal::Journal;
-use super::netlink::Netlink;
 use super::{LOOPBACK, ServerRoleError, TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4, sysctl};
 use crate::host::filter::Table;
 
@@ -20,10 +20,7 @@ pub(super) struct Undone {
 /// settings. What is not there any more is no failure; a failure does not keep the rest from being taken back.
 pub(super) async fn undo(journal: &Journal, table: &Table) -> Undone {
     let mut undone = Undone::default();
-    match Netlink::connect() {
-        Ok(netlink) => undone.links(journal, &netlink).await,
-        Err(error) => undone.failures.push(error.to_string()),
-    }
+    undone.links(journal).await;
     if journal.hairpin_routes {
         let removed = tokio::task::spawn_blocking(|| HairpinRoutes::Network.remove()).await;
         let removed = removed.unwrap_or_else(|error| Err(error.into()));
@@ -54,14 +51,15 @@ pub(super) async fn undo(journal: &Journal, table: &Table) -> Undone {
 }
 
 impl Undone {
-    async fn links(&mut self, journal: &Journal, netlink: &Netlink) {
+    async fn links(&mut self, journal: &Journal) {
         let network = match network().await {
             Ok(network) => network,
             Err(error) => return self.failures.push(error.to_string()),
         };
         if let Some(loopback) = network.link(LOOPBACK) {
             for vip in &journal.addresses {
-                let removed = netlink.remove_vip(loopback.index, *vip).await;
+                let removed = network::remove_vip(loopback.index, *vip)
+                    .map_err(refused(format!("take the VIP {vip} off lo")));
                 self.note(removed, || format!("VIP {vip} taken off {LOOPBACK}"));
             }
         }
@@ -70,12 +68,15 @@ impl Undone {
             (journal.tunnel_6in4, TUNNEL_DEVICE_6IN4),
         ] {
             if made && network.link(name).is_some() {
-                let removed = netlink.remove_link(name).await;
+                let removed =
+                    network::remove_link(name).map_err(refused(format!("remove the link {name}")));
                 self.note(removed, || format!("link {name} removed"));
             }
         }
         if journal.raised_loopback {
-            let down = netlink.set_down(LOOPBACK).await.map(|()| true);
+            let down = network::set_down(LOOPBACK)
+                .map_err(refused(format!("set the link {LOOPBACK} down")))
+                .map(|()| true);
             self.note(down, || format!("link {LOOPBACK} set down"));
         }
     }

@@ -4,12 +4,13 @@
 
 use std::time::Duration;
 
+use dataplane::network;
 use rtnetlink::MulticastGroup;
 use tokio::net::UnixDatagram;
 use tracing::warn;
 
+use super::error::refused;
 use super::host::Host;
-use super::netlink::Netlink;
 use super::{LOOPBACK, Method, ServerRole, ServerRoleError, sysctl, tunnel};
 use crate::host::changes::subscribe;
 
@@ -76,7 +77,6 @@ fn discard(changes: Option<&UnixDatagram>) {
 /// Looks once, and puts back what is missing. Returns what cannot be put back.
 async fn repair(role: &ServerRole) -> Result<Option<String>, ServerRoleError> {
     let host = Host::read(&role.plan.interface).await?;
-    let netlink = Netlink::connect()?;
     for device in role.tunnel.names() {
         let Some(link) = host.link(device) else {
             return Ok(Some(format!("the tunnel device {device}")));
@@ -84,8 +84,8 @@ async fn repair(role: &ServerRole) -> Result<Option<String>, ServerRoleError> {
         let is_ready = link.up && link.mtu == host.tunnel_mtu(&role.plan);
         if !is_ready || !sysctl::is_tunnel_ready(device) {
             warn!(device, "somebody changed the tunnel: restoring it");
-            tunnel::prepare(&[device], &role.plan, &host, &netlink).await?;
-            netlink.set_up(device).await?;
+            tunnel::prepare(&[device], &role.plan, &host)?;
+            network::set_up(device).map_err(refused(format!("set the link {device} up")))?;
         }
     }
     // Each is put back and planned anew: what somebody else has set may have to go to every
@@ -95,7 +95,7 @@ async fn repair(role: &ServerRole) -> Result<Option<String>, ServerRoleError> {
     }
     if !host.loopback.up {
         warn!("somebody set {LOOPBACK} down: setting it up");
-        netlink.set_up(LOOPBACK).await?;
+        network::set_up(LOOPBACK).map_err(refused(format!("set the link {LOOPBACK} up")))?;
     }
     for vip in host.missing(&role.plan.vips)? {
         if !role.journal.addresses.contains(&vip) {
@@ -104,7 +104,7 @@ async fn repair(role: &ServerRole) -> Result<Option<String>, ServerRoleError> {
             )));
         }
         warn!(%vip, "somebody took a VIP away: putting it back");
-        netlink.add_vip(host.loopback.index, vip).await?;
+        host.add_vip(vip).await?;
     }
     Ok(None)
 }

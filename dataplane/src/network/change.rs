@@ -1,0 +1,123 @@
+//! Changes links and addresses. Each function needs CAP_NET_ADMIN, and blocks until the kernel has
+//! made the change.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_EXCL};
+use rtnetlink::packet_route::RouteNetlinkMessage::{
+    DelAddress, DelLink, NewAddress, NewLink, SetLink,
+};
+use rtnetlink::packet_route::address::{
+    AddressAttribute, AddressHeaderFlags, AddressMessage, CacheInfo,
+};
+use rtnetlink::packet_route::link::Ip6TunnelFlags;
+use rtnetlink::{LinkIp6Tnl, LinkIpIp, LinkSit, LinkUnspec};
+
+use super::{Network, family, tell};
+
+const CREATE: u16 = NLM_F_CREATE | NLM_F_EXCL;
+
+/// A kernel device that decapsulates packets sent to one address of this host.
+#[derive(Clone, Copy, Debug)]
+pub enum KernelTunnel {
+    /// IPv4 in IPv4.
+    Ipip(Ipv4Addr),
+    /// IPv6 in IPv4.
+    Sit(Ipv4Addr),
+    /// IPv4 or IPv6 in IPv6.
+    Ip6tnl(Ipv6Addr),
+}
+
+pub(crate) fn add_address(link: &str, address: IpAddr, prefix_len: u8) -> io::Result<()> {
+    let network = Network::read()?;
+    let link = network.link(link).ok_or(io::ErrorKind::NotFound)?;
+    tell(
+        NewAddress(address_message(link.index, address, prefix_len)),
+        CREATE,
+    )
+}
+
+/// Adds a VIP to the link with this index. Returns `false` if it was there already.
+///
+/// An IPv6 VIP skips duplicate address detection, because the ATM owns it. It is deprecated from
+/// the start (RFC 4862 section 5.5.4), so the host does not use it for outgoing connections.
+pub fn add_vip(link: u32, vip: IpAddr) -> io::Result<bool> {
+    let mut message = vip_message(link, vip);
+    if vip.is_ipv6() {
+        message.header.flags |= AddressHeaderFlags::Nodad;
+        let mut lifetime = CacheInfo::default();
+        // The maximum means "forever".
+        lifetime.ifa_valid = u32::MAX;
+        message
+            .attributes
+            .push(AddressAttribute::CacheInfo(lifetime));
+    }
+    unless(libc::EEXIST, tell(NewAddress(message), CREATE))
+}
+
+/// Removes a VIP from the link with this index. Returns `false` if it was not there.
+pub fn remove_vip(link: u32, vip: IpAddr) -> io::Result<bool> {
+    unless(
+        libc::EADDRNOTAVAIL,
+        tell(DelAddress(vip_message(link, vip)), 0),
+    )
+}
+
+/// Creates a tunnel device. Returns `false` if the kernel does not support this kind.
+pub fn add_tunnel(name: &str, kind: KernelTunnel) -> io::Result<bool> {
+    let message = match kind {
+        KernelTunnel::Ipip(local) => LinkIpIp::new(name).local(local).build(),
+        KernelTunnel::Sit(local) => LinkSit::new(name).local(local).build(),
+        // The sender is this host itself if it is also the active ATM.
+        KernelTunnel::Ip6tnl(local) => LinkIp6Tnl::new(name)
+            .local(local)
+            .set_flag(Ip6TunnelFlags::AllowLocalRemote, true)
+            .build(),
+    };
+    unless(libc::EOPNOTSUPP, tell(NewLink(message), CREATE))
+}
+
+/// Removes a link. Returns `false` if it was not there.
+pub fn remove_link(name: &str) -> io::Result<bool> {
+    unless(
+        libc::ENODEV,
+        tell(DelLink(LinkUnspec::new_with_name(name).build()), 0),
+    )
+}
+
+pub fn set_mtu(name: &str, mtu: u32) -> io::Result<()> {
+    tell(SetLink(LinkUnspec::new_with_name(name).mtu(mtu).build()), 0)
+}
+
+pub fn set_up(name: &str) -> io::Result<()> {
+    tell(SetLink(LinkUnspec::new_with_name(name).up().build()), 0)
+}
+
+pub fn set_down(name: &str) -> io::Result<()> {
+    tell(SetLink(LinkUnspec::new_with_name(name).down().build()), 0)
+}
+
+/// Uses a host prefix, so that no other address of the VIP's subnet becomes local.
+fn vip_message(link: u32, vip: IpAddr) -> AddressMessage {
+    address_message(link, vip, if vip.is_ipv4() { 32 } else { 128 })
+}
+
+fn address_message(link: u32, address: IpAddr, prefix_len: u8) -> AddressMessage {
+    let mut message = AddressMessage::default();
+    message.header.family = family(address.is_ipv6());
+    (message.header.index, message.header.prefix_len) = (link, prefix_len);
+    message.attributes = vec![
+        AddressAttribute::Local(address),
+        AddressAttribute::Address(address),
+    ];
+    message
+}
+
+/// Maps success to `true`, and the error number `harmless` to `false`.
+fn unless(harmless: i32, result: io::Result<()>) -> io::Result<bool> {
+    match result {
+        Err(error) if error.raw_os_error() == Some(harmless) => Ok(false),
+        other => other.map(|()| true),
+    }
+}
