@@ -7,6 +7,8 @@
 #![warn(clippy::print_stderr, clippy::print_stdout)]
 
 mod clock;
+#[cfg(test)]
+mod counters_docs;
 mod engine;
 mod events;
 mod firewall;
@@ -18,8 +20,6 @@ pub mod network;
 mod offload;
 mod port;
 mod stats;
-#[cfg(test)]
-mod tests;
 mod trace;
 mod tx_queue;
 mod wake;

@@ -2,9 +2,12 @@
 
 #![cfg(test)]
 
+mod bare_lab;
+mod dataplane;
 mod docs;
 mod forwarding;
 mod harness;
 mod operations;
 mod planted;
 mod promises;
+mod server_role;

@@ -1,6 +1,5 @@
-//! The daemon as a process, and its server role on real hosts.
+//! The daemon as a process.
 
 #![cfg(test)]
 
 mod process_end;
-mod server_role;

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use node::real_server::role::{Decapsulation, Method, Plan, start};
 
-use super::lab::{CLIENT, CLIENT6, Lab, VIP};
+use super::hosts::{CLIENT, CLIENT6, Hosts, VIP};
 use super::plan;
 
 /// Where a test's log goes.
@@ -25,11 +25,11 @@ impl Write for Log {
 }
 
 /// What starting and stopping such a role says, while the host must stay as it is.
-fn said(lab: &Lab, gateway: IpAddr) -> String {
+fn said(lab: &Hosts, gateway: IpAddr) -> String {
     let before = lab.snapshot();
     let log = Log::default();
     let writer = log.clone();
-    lab.run("server", async || {
+    lab.on_server(async || {
         let subscriber = tracing_subscriber::fmt()
             .with_writer(move || writer.clone())
             .with_ansi(false)
@@ -44,57 +44,35 @@ fn said(lab: &Lab, gateway: IpAddr) -> String {
         .await
         .unwrap();
         assert_eq!(role.decapsulation(), Decapsulation::None);
-        lab.assert_is(&before, "in the role");
+        lab.assert_unchanged(&before, "in the role");
         role.update(vec![VIP], vec![]).await.unwrap();
-        lab.assert_is(&before, "with a VIP that is not for this host");
+        lab.assert_unchanged(&before, "with a VIP that is not for this host");
         role.stop().await.unwrap();
     });
-    lab.assert_is(&before, "at the end");
+    lab.assert_unchanged(&before, "at the end");
     let text = log.0.lock().unwrap().clone();
     String::from_utf8(text).unwrap()
 }
 
 #[test]
 fn a_nat_server_keeps_its_host_as_it_is_and_warns_of_another_default_route() {
-    let Some(lab) = Lab::build() else { return };
+    let Some(lab) = Hosts::start() else { return };
     let none = said(&lab, CLIENT);
     assert!(
         none.contains("WARN") && none.contains("has no router in its default route"),
         "{none}"
     );
-    lab.show("ip", &["route", "add", "default", "via", "10.77.0.99"]);
+    lab.server("ip route add default via 10.1.0.99");
     let other = said(&lab, CLIENT);
     assert!(
-        other.contains("has the default route via 10.77.0.99")
-            && other.contains("ip route replace default via 10.77.0.50"),
+        other.contains("has the default route via 10.1.0.99")
+            && other.contains("ip route replace default via 10.1.0.200"),
         "{other}"
     );
     // Of two default routes that of the lower metric counts.
-    lab.show("ip", &["route", "del", "default"]);
-    lab.show(
-        "ip",
-        &[
-            "route",
-            "add",
-            "default",
-            "via",
-            "10.77.0.99",
-            "metric",
-            "9",
-        ],
-    );
-    lab.show(
-        "ip",
-        &[
-            "route",
-            "add",
-            "default",
-            "via",
-            "10.77.0.50",
-            "metric",
-            "5",
-        ],
-    );
+    lab.server("ip route del default");
+    lab.server("ip route add default via 10.1.0.99 metric 9");
+    lab.server("ip route add default via 10.1.0.200 metric 5");
     let good = said(&lab, CLIENT);
     assert!(!good.contains("WARN"), "{good}");
     assert!(good.contains("the default route is the Gateway"), "{good}");
@@ -103,13 +81,10 @@ fn a_nat_server_keeps_its_host_as_it_is_and_warns_of_another_default_route() {
     let none = said(&lab, CLIENT6);
     assert!(
         none.contains("has no router in its default route")
-            && none.contains("ip -6 route replace default via 2001:db8:77::50"),
+            && none.contains("ip -6 route replace default via fd00:10:1::200"),
         "{none}"
     );
-    lab.show(
-        "ip",
-        &["-6", "route", "add", "default", "via", "2001:db8:77::50"],
-    );
+    lab.server("ip -6 route add default via fd00:10:1::200");
     let good = said(&lab, CLIENT6);
     assert!(!good.contains("WARN"), "{good}");
     assert!(good.contains("the default route is the Gateway"), "{good}");

@@ -2,14 +2,20 @@
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
-use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use chaos_tests::cluster::wait_until;
+use chaos_tests::lab::skipped;
 use node::real_server::role::{Decapsulation, Method, Plan, ServerRole};
+use pnet::packet::ip::IpNextHeaderProtocols;
+use pnet::packet::ipv4::MutableIpv4Packet;
+use pnet::packet::ipv6::MutableIpv6Packet;
 use rustix::net::sockopt::{set_ip_tos, set_ipv6_tclass};
 
-use super::encapsulator::{Checksums, Encapsulator, Way};
-use super::lab::{CLIENT, CLIENT6, Lab, SERVER, SERVER6, STANDING_VIP, VIP, VIP2, VIP6, client};
+use super::encapsulator::{Checksums, Encapsulator, TunnelSender};
+use super::hosts::{
+    CLIENT, CLIENT6, EXISTING_VIP, Hosts, SERVER, SERVER6, VIP, VIP2, VIP6, client,
+};
 use super::{plan, start_or_skip};
 
 /// Outer and inner version, and the MSS that fits an MTU of 1500 (docs/adr/0009-server-role-ipv6.md).
@@ -20,7 +26,7 @@ const COMBINATIONS: [(IpAddr, IpAddr, u16); 4] = [
     (SERVER6, VIP6, 1400),
 ];
 
-fn plan_to(lab: &Lab, server: IpAddr) -> Plan {
+fn plan_to(lab: &Hosts, server: IpAddr) -> Plan {
     Plan {
         address: server,
         atms: vec![client(server)],
@@ -30,7 +36,7 @@ fn plan_to(lab: &Lab, server: IpAddr) -> Plan {
 
 #[test]
 fn a_client_reaches_the_vip_through_each_tunnel_and_the_answer_comes_directly() {
-    let Some(lab) = Lab::build() else { return };
+    let Some(lab) = Hosts::start() else { return };
     for (server, vip, mss) in COMBINATIONS {
         // Single segments as over a wire, and large frames as between hosts of one machine.
         for (segments, checksums) in [
@@ -39,21 +45,18 @@ fn a_client_reaches_the_vip_through_each_tunnel_and_the_answer_comes_directly() 
             ("16", Checksums::Unfinished),
         ] {
             let what = format!("{vip} in {server}, {segments} segments, {checksums:?}");
-            lab.within("client", || {
-                let set = ["link", "set", "out0", "gso_max_segs", segments];
-                assert!(Command::new("ip").args(set).status().unwrap().success());
-            });
-            lab.run("server", async || {
+            lab.run(
+                "client",
+                &format!("ip link set out0 gso_max_segs {segments}"),
+            );
+            lab.on_server(async || {
                 let Some(role) = start_or_skip(plan_to(&lab, server)).await else {
                     return;
                 };
                 if role.decapsulation() == Decapsulation::Kernel
                     && checksums == Checksums::Unfinished
                 {
-                    let _ = writeln!(
-                        std::io::stderr(),
-                        "skipped: the kernel's tunnel wants finished checksums"
-                    );
+                    skipped("the kernel's tunnel wants finished checksums");
                     return role.stop().await.unwrap();
                 }
                 tcp(&lab, &role, (server, vip, mss), checksums, &what);
@@ -65,7 +68,7 @@ fn a_client_reaches_the_vip_through_each_tunnel_and_the_answer_comes_directly() 
 
 /// One connection that carries bytes there and back.
 fn tcp(
-    lab: &Lab,
+    lab: &Hosts,
     role: &ServerRole,
     (server, vip, mss): (IpAddr, IpAddr, u16),
     checksums: Checksums,
@@ -80,8 +83,8 @@ fn tcp(
         stream.write_all(&received).unwrap();
         peer
     });
-    let seen = lab.within("client", || {
-        let encapsulator = Encapsulator::start(checksums, server);
+    let seen = lab.on("client", || {
+        let mut encapsulator = Encapsulator::start(checksums, server);
         let mut stream =
             connect(vip, Duration::from_secs(5)).unwrap_or_else(|error| panic!("{what}: {error}"));
         let sent: Vec<u8> = (0..BYTES)
@@ -91,7 +94,7 @@ fn tcp(
         let mut echoed = vec![0; BYTES];
         stream.read_exact(&mut echoed).unwrap();
         assert!(echoed == sent, "the bytes came back changed: {what}");
-        encapsulator.end()
+        encapsulator.stop().unwrap()
     });
     assert_eq!(echo.join().unwrap().ip(), client(vip), "{what}");
     assert!(
@@ -109,23 +112,21 @@ fn tcp(
     let is_unfinished = checksums == Checksums::Unfinished;
     assert_eq!(seen.unfinished > 0, is_unfinished, "{what}: {seen:?}");
     // Each packet, and whether its checksum was unfinished: the last may still be on its way, or have one of its two counts.
-    let by = Instant::now() + Duration::from_secs(5);
-    loop {
+    let delivered = || {
         let counters = role.counters();
-        let delivered = (counters.delivered, counters.delivered_partial_checksum);
-        if delivered == (seen.tunnelled, seen.unfinished) {
-            break;
-        }
-        assert!(Instant::now() < by, "{what}: {seen:?} {counters:?}");
-        std::thread::sleep(Duration::from_millis(10));
-    }
+        (counters.delivered, counters.delivered_partial_checksum)
+    };
+    until(
+        || delivered() == (seen.tunnelled, seen.unfinished),
+        || format!("{what}: {seen:?} {:?}", role.counters()),
+    );
 }
 
 #[test]
 fn datagrams_reach_the_vip_through_each_tunnel() {
-    let Some(lab) = Lab::build() else { return };
+    let Some(lab) = Hosts::start() else { return };
     for (server, vip, _) in COMBINATIONS {
-        lab.run("server", async || {
+        lab.on_server(async || {
             let Some(role) = start_or_skip(plan_to(&lab, server)).await else {
                 return;
             };
@@ -139,7 +140,7 @@ fn datagrams_reach_the_vip_through_each_tunnel() {
                 service.send_to(&buffer[..length], peer).unwrap();
             });
             let question = vec![0x5a_u8; 1200];
-            lab.within("client", || {
+            lab.on("client", || {
                 let _encapsulator = Encapsulator::start(Checksums::Finished, server);
                 let socket = UdpSocket::bind((client(vip), 0)).unwrap();
                 socket
@@ -160,53 +161,56 @@ fn datagrams_reach_the_vip_through_each_tunnel() {
     }
 }
 
-/// A header alone: ICMP of either version without a byte of it.
+/// Builds an IP header without a payload, for ICMP or ICMPv6.
 fn packet(source: IpAddr, destination: IpAddr) -> Vec<u8> {
+    let mut bytes = vec![0; if source.is_ipv4() { 20 } else { 40 }];
     match (source, destination) {
-        (IpAddr::V4(source), IpAddr::V4(destination)) => [
-            &[0x45, 0, 0, 20, 0, 0, 0, 0, 64, 1, 0, 0][..],
-            &source.octets(),
-            &destination.octets(),
-        ]
-        .concat(),
-        (IpAddr::V6(source), IpAddr::V6(destination)) => [
-            &[0x60, 0, 0, 0, 0, 0, 58, 64][..],
-            &source.octets(),
-            &destination.octets(),
-        ]
-        .concat(),
-        _ => panic!("one packet has one version"),
+        (IpAddr::V4(source), IpAddr::V4(destination)) => {
+            let mut header = MutableIpv4Packet::new(&mut bytes).unwrap();
+            header.set_version(4);
+            header.set_header_length(5);
+            header.set_total_length(20);
+            header.set_next_level_protocol(IpNextHeaderProtocols::Icmp);
+            header.set_source(source);
+            header.set_destination(destination);
+        }
+        (IpAddr::V6(source), IpAddr::V6(destination)) => {
+            let mut header = MutableIpv6Packet::new(&mut bytes).unwrap();
+            header.set_version(6);
+            header.set_next_header(IpNextHeaderProtocols::Icmpv6);
+            header.set_source(source);
+            header.set_destination(destination);
+        }
+        _ => panic!("a packet has one IP version"),
     }
+    bytes
 }
 
 #[test]
 fn packets_that_do_not_belong_are_counted_by_name_and_not_delivered() {
-    let Some(lab) = Lab::build() else { return };
+    let Some(lab) = Hosts::start() else { return };
     for server in [SERVER, SERVER6] {
-        lab.run("server", async || {
+        lab.on_server(async || {
             let only_v4 = Plan {
-                vips: vec![VIP, STANDING_VIP],
+                vips: vec![VIP, EXISTING_VIP],
                 ..plan_to(&lab, server)
             };
             let Some(mut role) = start_or_skip(only_v4).await else {
                 return;
             };
             if role.decapsulation() == Decapsulation::Kernel {
-                let _ = writeln!(
-                    std::io::stderr(),
-                    "skipped: the kernel unpacks, and nftables counts"
-                );
+                skipped("the kernel unpacks, and nftables counts");
                 return role.stop().await.unwrap();
             }
             let (to_server4, to_server6) = (packet(CLIENT, SERVER), packet(CLIENT6, SERVER6));
-            lab.within("client", || {
-                let way = Way::to(server);
-                way.send(&to_server4);
-                way.send(&to_server6);
-                way.send_as(0, &to_server4[..19]);
-                way.send_as(1, &to_server6[..39]);
-                way.send_as(0, &[0x60; 40]);
-                way.send_as(1, &[0x45; 40]);
+            lab.on("client", || {
+                let sender = TunnelSender::to(server);
+                sender.send(&to_server4);
+                sender.send(&to_server6);
+                sender.send_as(0, &to_server4[..19]);
+                sender.send_as(1, &to_server6[..39]);
+                sender.send_as(0, &[0x60; 40]);
+                sender.send_as(1, &[0x45; 40]);
             });
             let counted = |role: &ServerRole| {
                 let counters = role.counters();
@@ -224,10 +228,10 @@ fn packets_that_do_not_belong_are_counted_by_name_and_not_delivered() {
 
             // VIP2 and VIP6 are let through only once they are this server's.
             let to_new_vips = || {
-                lab.within("client", || {
-                    let way = Way::to(server);
-                    way.send(&packet(CLIENT, VIP2));
-                    way.send(&packet(CLIENT6, VIP6));
+                lab.on("client", || {
+                    let sender = TunnelSender::to(server);
+                    sender.send(&packet(CLIENT, VIP2));
+                    sender.send(&packet(CLIENT6, VIP6));
                 });
             };
             to_new_vips();
@@ -235,7 +239,7 @@ fn packets_that_do_not_belong_are_counted_by_name_and_not_delivered() {
                 || role.counters().inner_destination == 4,
                 || format!("{server}: {:?}", role.counters()),
             );
-            role.update(vec![VIP, VIP2, VIP6, STANDING_VIP], vec![client(server)])
+            role.update(vec![VIP, VIP2, VIP6, EXISTING_VIP], vec![client(server)])
                 .await
                 .unwrap();
             to_new_vips();
@@ -245,17 +249,17 @@ fn packets_that_do_not_belong_are_counted_by_name_and_not_delivered() {
             );
 
             // A congestion mark that the packet inside cannot carry.
-            lab.within("client", || {
-                let way = Way::to(server);
-                for socket in &way.sockets {
+            lab.on("client", || {
+                let sender = TunnelSender::to(server);
+                for socket in &sender.sockets {
                     if server.is_ipv4() {
                         set_ip_tos(socket, 0b11).unwrap();
                     } else {
                         set_ipv6_tclass(socket, 0b11).unwrap();
                     }
                 }
-                way.send(&packet(CLIENT, VIP2));
-                way.send(&packet(CLIENT6, VIP6));
+                sender.send(&packet(CLIENT, VIP2));
+                sender.send(&packet(CLIENT6, VIP6));
             });
             until(
                 || role.counters().outer_congestion == 2,
@@ -272,7 +276,7 @@ fn packets_that_do_not_belong_are_counted_by_name_and_not_delivered() {
             let Some(mut role) = start_or_skip(stranger).await else {
                 return;
             };
-            lab.within("client", || {
+            lab.on("client", || {
                 let _encapsulator = Encapsulator::start(Checksums::Finished, server);
                 assert!(connect(VIP, Duration::from_millis(300)).is_err());
                 assert!(connect(VIP6, Duration::from_millis(300)).is_err());
@@ -292,8 +296,8 @@ fn packets_that_do_not_belong_are_counted_by_name_and_not_delivered() {
             };
             assert!(!role.can_become(&direct));
             role.update(known.vips, known.atms).await.unwrap();
-            lab.within("client", || {
-                Way::to(server).send(&packet(client(VIP), VIP));
+            lab.on("client", || {
+                TunnelSender::to(server).send(&packet(client(VIP), VIP));
             });
             until(
                 || role.counters().delivered == 1,
@@ -306,9 +310,9 @@ fn packets_that_do_not_belong_are_counted_by_name_and_not_delivered() {
 
 #[test]
 fn an_ipv6_vip_that_comes_later_serves_connections() {
-    let Some(lab) = Lab::build() else { return };
+    let Some(lab) = Hosts::start() else { return };
     let before = lab.snapshot();
-    lab.run("server", async || {
+    lab.on_server(async || {
         let only_v4 = Plan {
             vips: vec![VIP],
             ..plan(&lab)
@@ -323,7 +327,7 @@ fn an_ipv6_vip_that_comes_later_serves_connections() {
         }
         role.stop().await.unwrap();
     });
-    lab.assert_is(&before, "at the end");
+    lab.assert_unchanged(&before, "at the end");
 }
 
 fn connect(vip: IpAddr, patience: Duration) -> std::io::Result<TcpStream> {
@@ -333,10 +337,7 @@ fn connect(vip: IpAddr, patience: Duration) -> std::io::Result<TcpStream> {
     Ok(stream)
 }
 
-pub(crate) fn until(holds: impl Fn() -> bool, what: impl Fn() -> String) {
-    let patience = Instant::now() + Duration::from_secs(5);
-    while !holds() {
-        assert!(Instant::now() < patience, "never came: {}", what());
-        std::thread::sleep(Duration::from_millis(5));
-    }
+pub(super) fn until(holds: impl Fn() -> bool, state: impl Fn() -> String) {
+    let check = || holds().then_some(()).ok_or_else(&state);
+    wait_until("a condition", Duration::from_secs(5), check).unwrap();
 }

@@ -1,33 +1,31 @@
-//! The server role on real hosts: network namespaces, the kernel's TCP, kills.
-//!
-//! Each test builds its own hosts and prints `skipped:` with the reason where that is impossible.
+//! The server role against a real kernel.
 
 mod encapsulator;
+mod hosts;
 mod kills;
-mod lab;
 mod nat;
 mod silence;
 mod tunnel;
 
-use std::io::Write as _;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 
+use chaos_tests::lab::skipped;
 use node::real_server::role::{
     Decapsulation, Method, Plan, ServerRole, ServerRoleError, clean_up, start,
 };
 
-use lab::{CLIENT, Lab, SERVER, SERVER6, STANDING_VIP, STANDING_VIP6, VIP, VIP2, VIP6};
+use hosts::{CLIENT, EXISTING_VIP, EXISTING_VIP6, Hosts, SERVER, SERVER6, VIP, VIP2, VIP6};
 
-fn plan(lab: &Lab) -> Plan {
-    plan_in(lab.state.path().join("state"))
+fn plan(lab: &Hosts) -> Plan {
+    plan_in(lab.state_dir())
 }
 
 fn plan_in(state_dir: PathBuf) -> Plan {
     Plan {
         interface: "eth0".to_owned(),
         address: SERVER,
-        vips: vec![VIP, STANDING_VIP, VIP6, STANDING_VIP6],
+        vips: vec![VIP, EXISTING_VIP, VIP6, EXISTING_VIP6],
         method: Method::Tunnel,
         atms: vec![CLIENT],
         nat_gateway: None,
@@ -40,10 +38,9 @@ async fn start_or_skip(plan: Plan) -> Option<ServerRole> {
     match start(plan).await {
         Ok(role) => Some(role),
         Err(ServerRoleError::NoTun { source }) => {
-            let _ = writeln!(
-                std::io::stderr(),
-                "skipped: no tunnel devices in this kernel and no TUN ({source})"
-            );
+            skipped(format_args!(
+                "no tunnel devices in this kernel and no TUN ({source})"
+            ));
             None
         }
         Err(error) => panic!("{error}"),
@@ -52,13 +49,13 @@ async fn start_or_skip(plan: Plan) -> Option<ServerRole> {
 
 #[test]
 fn start_sets_everything_up_and_stop_puts_the_host_back() {
-    let Some(lab) = Lab::build() else { return };
+    let Some(lab) = Hosts::start() else { return };
     let before = lab.snapshot();
-    lab.run("server", async || {
+    lab.on_server(async || {
         let Some(mut role) = start_or_skip(plan(&lab)).await else {
             return;
         };
-        let addresses = lab.show("ip", &["-o", "addr", "show", "dev", "lo"]);
+        let addresses = lab.server("ip -o addr show dev lo");
         assert!(
             addresses.contains(&format!("{VIP}/32")) && addresses.contains(&format!("{VIP6}/128")),
             "{addresses}"
@@ -77,9 +74,9 @@ fn start_sets_everything_up_and_stop_puts_the_host_back() {
         ] {
             assert_eq!(lab.setting(interface, "rp_filter"), value, "{interface}");
         }
-        let link = lab.show("ip", &["link", "show", "atmtun0"]);
+        let link = lab.server("ip link show atmtun0");
         assert!(link.contains("mtu 1480") && link.contains("UP"), "{link}");
-        let table = lab.show("nft", &["list", "table", "inet", "atm_server"]);
+        let table = lab.server("nft list table inet atm_server");
         assert!(
             table.contains("set 1440") && table.contains(&VIP.to_string()),
             "{table}"
@@ -89,20 +86,20 @@ fn start_sets_everything_up_and_stop_puts_the_host_back() {
             "{table}"
         );
 
-        role.update(vec![VIP2, STANDING_VIP, STANDING_VIP6], vec![CLIENT])
+        role.update(vec![VIP2, EXISTING_VIP, EXISTING_VIP6], vec![CLIENT])
             .await
             .unwrap();
-        let addresses = lab.show("ip", &["-o", "addr", "show", "dev", "lo"]);
+        let addresses = lab.server("ip -o addr show dev lo");
         assert!(
             addresses.contains(&format!("{VIP2}/32")) && !addresses.contains(&format!("{VIP}/32")),
             "{addresses}"
         );
         assert!(
             !addresses.contains(&VIP6.to_string())
-                && addresses.contains(&STANDING_VIP6.to_string()),
+                && addresses.contains(&EXISTING_VIP6.to_string()),
             "{addresses}"
         );
-        let table = lab.show("nft", &["list", "table", "inet", "atm_server"]);
+        let table = lab.server("nft list table inet atm_server");
         assert!(
             table.contains(&VIP2.to_string()) && !table.contains(&VIP.to_string()),
             "{table}"
@@ -116,8 +113,8 @@ fn start_sets_everything_up_and_stop_puts_the_host_back() {
             Vec::<String>::new()
         );
     });
-    lab.assert_is(&before, "at the end");
-    let left: Vec<_> = std::fs::read_dir(lab.state.path().join("state"))
+    lab.assert_unchanged(&before, "at the end");
+    let left: Vec<_> = std::fs::read_dir(lab.state_dir())
         .unwrap()
         .map(|e| e.unwrap().file_name())
         .collect();
@@ -126,9 +123,9 @@ fn start_sets_everything_up_and_stop_puts_the_host_back() {
 
 #[test]
 fn a_direct_server_has_its_vips_and_its_silence_and_nothing_else() {
-    let Some(lab) = Lab::build() else { return };
+    let Some(lab) = Hosts::start() else { return };
     let before = lab.snapshot();
-    lab.run("server", async || {
+    lab.on_server(async || {
         let role = start(Plan {
             method: Method::Direct,
             ..plan(&lab)
@@ -136,25 +133,25 @@ fn a_direct_server_has_its_vips_and_its_silence_and_nothing_else() {
         .await
         .unwrap();
         assert_eq!(role.decapsulation(), Decapsulation::None);
-        let addresses = lab.show("ip", &["-o", "addr", "show", "dev", "lo"]);
+        let addresses = lab.server("ip -o addr show dev lo");
         assert!(
             addresses.contains(&format!("{VIP}/32")) && addresses.contains(&format!("{VIP6}/128")),
             "{addresses}"
         );
         assert_eq!(lab.setting("all", "arp_ignore"), "1");
         assert_eq!(lab.setting("all", "rp_filter"), "1");
-        assert!(!lab.show("ip", &["link"]).contains("atmtun0"));
-        assert!(!lab.show("nft", &["list", "tables"]).contains("atm_server"));
+        assert!(!lab.server("ip link").contains("atmtun0"));
+        assert!(!lab.server("nft list tables").contains("atm_server"));
         role.stop().await.unwrap();
     });
-    lab.assert_is(&before, "at the end");
+    lab.assert_unchanged(&before, "at the end");
 }
 
 #[test]
 fn what_start_refuses_it_leaves_untouched() {
-    let Some(lab) = Lab::build() else { return };
+    let Some(lab) = Hosts::start() else { return };
     let before = lab.snapshot();
-    let refusal = |plan: Plan| lab.run("server", async || start(plan).await.unwrap_err());
+    let refusal = |plan: Plan| lab.on_server(async || start(plan).await.unwrap_err());
     let cases = [
         (
             Plan {
@@ -169,7 +166,7 @@ fn what_start_refuses_it_leaves_untouched() {
                 vips: vec![VIP, SERVER],
                 ..plan(&lab)
             },
-            "10.77.0.11 is an address of this host's interface eth0",
+            "10.1.0.11 is an address of this host's interface eth0",
             78,
         ),
         (
@@ -177,7 +174,7 @@ fn what_start_refuses_it_leaves_untouched() {
                 vips: vec![VIP6, SERVER6],
                 ..plan(&lab)
             },
-            "2001:db8:77::11 is an address of this host's interface eth0",
+            "fd00:10:1::11 is an address of this host's interface eth0",
             78,
         ),
         (
@@ -209,9 +206,9 @@ fn what_start_refuses_it_leaves_untouched() {
         let error = refusal(plan);
         assert!(error.to_string().contains(words), "{error}");
         assert_eq!(error.exit_code(), code, "{error}");
-        lab.assert_is(&before, words);
+        lab.assert_unchanged(&before, words);
     }
-    lab.show("nft", &["add", "table", "inet", "atm_server"]);
+    lab.server("nft add table inet atm_server");
     let error = refusal(plan(&lab));
     assert!(
         error
@@ -219,35 +216,35 @@ fn what_start_refuses_it_leaves_untouched() {
             .contains("nft delete table inet atm_server"),
         "{error}"
     );
-    lab.show("nft", &["delete", "table", "inet", "atm_server"]);
-    lab.assert_is(&before, "with a table in the way");
+    lab.server("nft delete table inet atm_server");
+    lab.assert_unchanged(&before, "with a table in the way");
     // So small that the kernel takes IPv6 off the interface, and then too small for any tunnel.
-    lab.show("ip", &["link", "set", "eth0", "mtu", "1279"]);
+    lab.server("ip link set eth0 mtu 1279");
     let before = lab.snapshot();
     let error = refusal(plan(&lab));
     assert!(
         error
             .to_string()
-            .contains("the VIP 2001:db8:77::100 is IPv6, which is off on eth0"),
+            .contains("the VIP fd00:10:1::100 is IPv6, which is off on eth0"),
         "{error}"
     );
     assert_eq!(error.exit_code(), 78, "{error}");
-    lab.assert_is(&before, "without IPv6");
-    lab.show("ip", &["link", "set", "eth0", "mtu", "100"]);
+    lab.assert_unchanged(&before, "without IPv6");
+    lab.server("ip link set eth0 mtu 100");
     let before = lab.snapshot();
     let error = refusal(Plan {
         vips: vec![VIP],
         ..plan(&lab)
     });
     assert!(error.to_string().contains("the MTU 100 of eth0"), "{error}");
-    lab.assert_is(&before, "with a small MTU");
+    lab.assert_unchanged(&before, "with a small MTU");
 }
 
 #[test]
 fn without_the_capability_the_refusal_names_it() {
-    let Some(lab) = Lab::build() else { return };
+    let Some(lab) = Hosts::start() else { return };
     let before = lab.snapshot();
-    let error = lab.run("server", async || {
+    let error = lab.on_server(async || {
         // Capabilities belong to the thread, and this one ends with the call.
         let mut held = rustix::thread::capabilities(None).unwrap();
         held.effective
@@ -260,17 +257,17 @@ fn without_the_capability_the_refusal_names_it() {
         "{error}"
     );
     assert_eq!(error.exit_code(), 77);
-    lab.assert_is(&before, "at the end");
+    lab.assert_unchanged(&before, "at the end");
 }
 
 #[test]
 fn a_damaged_journal_stops_the_start_and_names_the_file() {
-    let Some(lab) = Lab::build() else { return };
+    let Some(lab) = Hosts::start() else { return };
     let before = lab.snapshot();
     let directory = plan(&lab).state_dir;
     std::fs::create_dir_all(&directory).unwrap();
     std::fs::write(directory.join("server-role.json"), "{\"version\":1,").unwrap();
-    lab.run("server", async || {
+    lab.on_server(async || {
         for error in [
             start(plan(&lab)).await.unwrap_err(),
             clean_up(&directory).await.unwrap_err(),
@@ -283,5 +280,5 @@ fn a_damaged_journal_stops_the_start_and_names_the_file() {
             assert_eq!(error.exit_code(), 78);
         }
     });
-    lab.assert_is(&before, "at the end");
+    lab.assert_unchanged(&before, "at the end");
 }

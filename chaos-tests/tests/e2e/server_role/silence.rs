@@ -1,16 +1,16 @@
 //! Who speaks for an IPv6 VIP on the wire: never the server.
 
 use std::net::{IpAddr, UdpSocket};
-use std::process::Command;
+use std::time::Duration;
 
 use super::encapsulator::{Checksums, Encapsulator};
-use super::lab::{CLIENT6, Lab, SERVER, SERVER6, VIP6};
+use super::hosts::{CLIENT6, Hosts, SERVER, SERVER6, VIP6};
 use super::tunnel::until;
 use super::{plan, start_or_skip};
 
 /// What the client knows of the link-layer address of a neighbour, having asked for it.
-fn asked(lab: &Lab, address: IpAddr) -> String {
-    lab.within("client", || {
+fn asked(lab: &Hosts, address: IpAddr) -> String {
+    lab.on("client", || {
         // The packet itself has no receiver; the solicitation before it does.
         let socket = UdpSocket::bind((CLIENT6, 0)).unwrap();
         socket.send_to(b"?", (address, 9)).unwrap();
@@ -18,35 +18,18 @@ fn asked(lab: &Lab, address: IpAddr) -> String {
     neighbour(lab, address)
 }
 
-fn neighbour(lab: &Lab, address: IpAddr) -> String {
-    lab.within("client", || {
-        let show = ["-6", "neigh", "show", &address.to_string(), "dev", "eth0"];
-        let output = Command::new("ip").args(show).output().unwrap();
-        String::from_utf8_lossy(&output.stdout).into_owned()
-    })
-}
-
-fn in_client(lab: &Lab, arguments: &[&str]) {
-    lab.within("client", || {
-        assert!(
-            Command::new("ip")
-                .args(arguments)
-                .status()
-                .unwrap()
-                .success(),
-            "{arguments:?}"
-        );
-    });
+fn neighbour(lab: &Hosts, address: IpAddr) -> String {
+    lab.run("client", &format!("ip -6 neigh show {address} dev eth0"))
 }
 
 #[test]
 fn the_server_answers_no_solicitation_for_a_vip_and_makes_none_with_it() {
-    let Some(lab) = Lab::build() else { return };
-    lab.run("server", async || {
+    let Some(lab) = Hosts::start() else { return };
+    lab.on_server(async || {
         let Some(role) = start_or_skip(plan(&lab)).await else {
             return;
         };
-        let standing = lab.show("ip", &["-6", "-o", "addr", "show", "dev", "lo"]);
+        let standing = lab.server("ip -6 -o addr show dev lo");
         let vip = standing
             .lines()
             .find(|line| line.contains(&format!("{VIP6}/128")))
@@ -63,10 +46,13 @@ fn the_server_answers_no_solicitation_for_a_vip_and_makes_none_with_it() {
             let (length, peer) = service.recv_from(&mut buffer).unwrap();
             service.send_to(&buffer[..length], peer).unwrap();
         });
-        lab.within("client", || {
+        lab.on("client", || {
             let _encapsulator = Encapsulator::start(Checksums::Finished, SERVER);
             let socket = UdpSocket::bind((CLIENT6, 0)).unwrap();
             socket.connect((VIP6, 5353)).unwrap();
+            socket
+                .set_read_timeout(Some(Duration::from_secs(10)))
+                .unwrap();
             socket.send(b"who").unwrap();
             let mut answer = [0; 64];
             assert_eq!(socket.recv(&mut answer).unwrap(), 3);
@@ -74,22 +60,17 @@ fn the_server_answers_no_solicitation_for_a_vip_and_makes_none_with_it() {
         echo.join().unwrap();
         assert_eq!(neighbour(&lab, VIP6), "", "nobody told of the VIP");
         assert!(
-            lab.show("ip", &["-6", "neigh", "show", "dev", "eth0"])
+            lab.server("ip -6 neigh show dev eth0")
                 .contains(&CLIENT6.to_string()),
             "the server did ask for the client"
         );
 
         // Asked on the wire, and even where the host forwards and may be a proxy.
-        let vip = format!("{VIP6}/128");
-        in_client(&lab, &["-6", "route", "del", &vip]);
+        lab.run("client", &format!("ip -6 route del {VIP6}"));
         for forwarding in ["0", "1"] {
-            lab.within("server", || {
-                for key in ["all/forwarding", "eth0/proxy_ndp"] {
-                    let path = format!("/proc/sys/net/ipv6/conf/{key}");
-                    std::fs::write(path, forwarding).unwrap();
-                }
-            });
-            in_client(&lab, &["-6", "neigh", "flush", "dev", "eth0"]);
+            lab.sysctl("serv1", "ipv6/conf/all/forwarding", forwarding);
+            lab.sysctl("serv1", "ipv6/conf/eth0/proxy_ndp", forwarding);
+            lab.run("client", "ip -6 neigh flush dev eth0");
             until(
                 || asked(&lab, SERVER6).contains("lladdr"),
                 || "the server answers for itself".to_owned(),

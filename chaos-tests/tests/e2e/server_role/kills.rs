@@ -1,110 +1,88 @@
 //! A process in the server role that is killed, and what the next start makes of it.
 
-use std::io::Write as _;
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use chaos_tests::lab::skipped;
 use node::real_server::role::{clean_up, start};
 
-use super::lab::{Lab, VIP, VIP6};
+use super::hosts::{Hosts, VIP, VIP6};
 use super::{plan, plan_in};
+use crate::bare_lab::block_on;
 
 #[test]
 fn without_tun_the_start_fails_half_way_and_leaves_nothing() {
-    let Some(lab) = Lab::build() else { return };
+    let Some(lab) = Hosts::start() else { return };
     let before = lab.snapshot();
     let hidden = "mount -t tmpfs none /dev/net && exec \"$@\"";
-    let mut child = Command::new("ip");
-    child.args([
-        "netns",
-        "exec",
-        &lab.namespace("server"),
-        "unshare",
-        "-m",
-        "sh",
-        "-c",
-        hidden,
-        "sh",
-    ]);
-    let mut child = role_in_a_child(child, &lab);
+    let mut child = role_in_a_child(&lab, &["unshare", "-m", "sh", "-c", hidden, "sh"]);
     let said = child.first_line();
     if said == "ready" {
-        let _ = writeln!(
-            std::io::stderr(),
-            "skipped: this kernel has ipip and needs no TUN"
-        );
+        skipped("this kernel has ipip and needs no TUN");
         return;
     }
     assert!(
         said.contains("modprobe tun") && said.ends_with("(exit code 69)"),
         "{said}"
     );
-    lab.assert_is(&before, "at the end");
+    lab.assert_unchanged(&before, "at the end");
 }
 
 #[test]
 fn after_a_kill_the_host_is_put_back_by_the_next_start() {
-    let Some(lab) = Lab::build() else { return };
+    let Some(lab) = Hosts::start() else { return };
     let before = lab.snapshot();
-    let mut child = role_in_a_child(in_the_server(&lab), &lab);
+    let mut child = role_in_a_child(&lab, &[]);
     if child.first_line() != "ready" {
-        let _ = writeln!(std::io::stderr(), "skipped: no tunnel here");
+        skipped("no tunnel here");
         return;
     }
     child.kill();
     assert_ne!(lab.snapshot(), before, "the killed role left its changes");
-    let done = lab.run("server", async || {
-        clean_up(&plan(&lab).state_dir).await.unwrap()
-    });
+    let done = lab.on_server(async || clean_up(&plan(&lab).state_dir).await.unwrap());
     for vip in [VIP, VIP6] {
         assert!(
             done.contains(&format!("VIP {vip} taken off lo")),
             "{done:?}"
         );
     }
-    lab.assert_is(&before, "at the end");
+    lab.assert_unchanged(&before, "at the end");
 
-    let mut child = role_in_a_child(in_the_server(&lab), &lab);
+    let mut child = role_in_a_child(&lab, &[]);
     assert_eq!(child.first_line(), "ready");
     child.kill();
-    lab.run("server", async || {
-        start(plan(&lab)).await.unwrap().stop().await.unwrap()
-    });
-    lab.assert_is(&before, "at the end");
+    lab.on_server(async || start(plan(&lab)).await.unwrap().stop().await.unwrap());
+    lab.assert_unchanged(&before, "at the end");
 }
 
 #[test]
 fn a_kill_at_any_moment_of_the_start_is_put_back() {
     const MOMENTS: u32 = 16;
-    let Some(lab) = Lab::build() else { return };
+    let Some(lab) = Hosts::start() else { return };
     let before = lab.snapshot();
-    let mut child = role_in_a_child(in_the_server(&lab), &lab);
+    let mut child = role_in_a_child(&lab, &[]);
     child.wait_for_begin();
     let begun = Instant::now();
     if child.next_line() != "ready" {
-        let _ = writeln!(std::io::stderr(), "skipped: no tunnel here");
+        skipped("no tunnel here");
         return;
     }
     let whole = begun.elapsed();
     child.kill();
     for moment in 0..=MOMENTS {
-        lab.run("server", async || {
-            clean_up(&plan(&lab).state_dir).await.unwrap()
-        });
-        lab.assert_is(
+        lab.on_server(async || clean_up(&plan(&lab).state_dir).await.unwrap());
+        lab.assert_unchanged(
             &before,
             &format!("killed at {moment} of {MOMENTS} of {whole:?}"),
         );
-        let mut child = role_in_a_child(in_the_server(&lab), &lab);
+        let mut child = role_in_a_child(&lab, &[]);
         child.wait_for_begin();
         std::thread::sleep(whole * moment / MOMENTS);
         child.kill();
     }
-    lab.run("server", async || {
-        clean_up(&plan(&lab).state_dir).await.unwrap()
-    });
-    lab.assert_is(&before, "killed at the end of the start");
+    lab.on_server(async || clean_up(&plan(&lab).state_dir).await.unwrap());
+    lab.assert_unchanged(&before, "killed at the end of the start");
 }
 
 const STATE: &str = "SERVER_ROLE_TEST_STATE";
@@ -116,24 +94,17 @@ struct Killable {
     lines: std::io::Lines<BufReader<std::process::ChildStdout>>,
 }
 
-fn in_the_server(lab: &Lab) -> Command {
-    let mut command = Command::new("ip");
-    command.args(["netns", "exec", &lab.namespace("server")]);
+/// Runs [`child_server_role`] on the server in a child process, through the command `wrapper`.
+fn role_in_a_child(lab: &Hosts, wrapper: &[&str]) -> Killable {
+    let mut command = Command::new("env");
     command
-}
-
-/// Lets `command` execute this very program as the process that [`child_server_role`].
-fn role_in_a_child(mut command: Command, lab: &Lab) -> Killable {
-    command.arg(std::env::current_exe().unwrap());
-    command
-        .args([
-            "--ignored",
-            "--exact",
-            "--nocapture",
-            "server_role::kills::child_server_role",
-        ])
-        .env(STATE, lab.state.path().join("state"));
-    let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
+        .args(wrapper)
+        .arg(std::env::current_exe().unwrap())
+        .args(["--ignored", "--exact", "--nocapture"])
+        .arg("server_role::kills::child_server_role")
+        .env(STATE, lab.state_dir())
+        .stdout(Stdio::piped());
+    let mut child = lab.on("serv1", || command.spawn().unwrap());
     let lines = BufReader::new(child.stdout.take().unwrap()).lines();
     Killable { child, lines }
 }
@@ -169,15 +140,10 @@ impl Drop for Killable {
 #[ignore = "the process that the other tests start in a namespace and kill"]
 fn child_server_role() {
     let Some(state_dir) = std::env::var_os(STATE) else {
-        let _ = writeln!(std::io::stderr(), "skipped: not started by a test");
         return;
     };
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .unwrap();
     println!("{BEGIN}");
-    runtime.block_on(async {
+    block_on(async {
         match start(plan_in(state_dir.into())).await {
             Ok(_role) => {
                 println!("ready");

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use crate::{Count, ReceiveCounters};
 use dataplane_core::{Event, Verdict};
 
-const REFERENCE: &str = include_str!("../../../docs/OPERATIONS.md");
+const REFERENCE: &str = include_str!("../../docs/OPERATIONS.md");
 
 #[test]
 fn every_counter_is_documented() {

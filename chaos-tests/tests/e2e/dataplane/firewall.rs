@@ -1,0 +1,121 @@
+//! The host firewall keeps the kernel from replying for a VIP, and leaves ARP alone.
+
+use std::net::{IpAddr, Ipv4Addr, TcpListener, TcpStream, UdpSocket};
+use std::time::Duration;
+
+use conf::Protocol;
+use dataplane::{FirewallSpec, NatServer, firewall_table};
+
+use super::{PORT, start_lab};
+use crate::bare_lab::{ATM, BareLab, CLIENT, SERVER, VIP};
+
+#[test]
+fn the_kernel_does_not_reply_for_an_ipv4_vip() {
+    let Some(lab) = start_lab() else { return };
+    // The worst case: the ATM's own kernel has the VIP, and a program listens on it.
+    lab.run("atm1", &format!("ip addr add {VIP}/32 dev lo"));
+    let vip = IpAddr::from(VIP);
+    let _listener = lab.on("atm1", || TcpListener::bind((vip, PORT)).unwrap());
+    assert!(connects(&lab, vip, 3000), "without the firewall");
+
+    protect(&lab, &[vip]);
+    assert!(!connects(&lab, vip, 700));
+    let neighbours = lab.run("client", &format!("ip neigh show {vip}"));
+    assert!(neighbours.contains("lladdr"), "ARP must pass: {neighbours}");
+
+    protect(&lab, &[vip]);
+    assert!(!connects(&lab, vip, 300), "after the same update again");
+    protect(&lab, &[]);
+    assert!(connects(&lab, vip, 3000), "with an empty firewall");
+}
+
+#[test]
+fn the_kernel_does_not_reply_for_an_ipv6_vip() {
+    let Some(lab) = start_lab() else { return };
+    let vip: IpAddr = "fd00:9::100".parse().unwrap();
+    lab.run("client", "ip addr add fd00:9::1/64 dev eth0 nodad");
+    lab.run("atm1", "ip addr add fd00:9::100/64 dev eth0 nodad");
+    let _listener = lab.on("atm1", || TcpListener::bind((vip, PORT)).unwrap());
+    assert!(connects(&lab, vip, 3000), "without the firewall");
+
+    protect(&lab, &[vip]);
+    lab.run("client", "ip neigh flush dev eth0");
+    assert!(!connects(&lab, vip, 700));
+    let neighbours = lab.run("client", "ip -6 neigh show fd00:9::100");
+    assert!(
+        neighbours.contains("lladdr"),
+        "solicitations must pass: {neighbours}"
+    );
+    lab.run(
+        "atm1",
+        &format!("nft delete table {}", firewall_table("eth0")),
+    );
+    assert!(connects(&lab, vip, 3000));
+}
+
+/// With `ip_forward=1`, the ATM's kernel would pass a reply to the client untranslated.
+#[test]
+fn the_kernel_does_not_forward_replies_of_nat_servers() {
+    let Some(lab) = start_lab() else { return };
+    let far = Ipv4Addr::new(10, 77, 0, 1);
+    lab.run("client", &format!("ip addr add {far}/32 dev lo"));
+    lab.run("atm1", &format!("ip route add {far} via {CLIENT}"));
+    lab.run("serv1", &format!("ip route add {far} via {ATM}"));
+    lab.sysctl("atm1", "ipv4/ip_forward", "1");
+
+    let bind = |host, address: Ipv4Addr, port: u16| {
+        lab.on(host, || UdpSocket::bind((address, port)).unwrap())
+    };
+    let (at_client, at_atm) = (bind("client", far, 9000), bind("atm1", ATM, 9000));
+    let [service, other] = [53, 5353].map(|port| bind("serv1", SERVER, port));
+    let receive = |socket: &UdpSocket| {
+        socket
+            .set_read_timeout(Some(Duration::from_secs(5)))
+            .unwrap();
+        let mut bytes = [0; 16];
+        let length = socket.recv(&mut bytes).unwrap();
+        String::from_utf8_lossy(&bytes[..length]).into_owned()
+    };
+    service.send_to(b"unfiltered", (far, 9000)).unwrap();
+    assert_eq!(receive(&at_client), "unfiltered");
+
+    let server = |address, protocol, port: u16, own| NatServer {
+        address,
+        protocol,
+        ports: port.into(),
+        checked_from: Some(own),
+    };
+    let (server6, atm6) = ("fd00:9::3".parse().unwrap(), "fd00:9::2".parse().unwrap());
+    let spec = FirewallSpec {
+        nat_servers: vec![
+            server(SERVER.into(), Protocol::Udp, 53, ATM.into()),
+            server(SERVER.into(), Protocol::Tcp, 80, ATM.into()),
+            server(server6, Protocol::Udp, 53, atm6),
+            server(server6, Protocol::Tcp, 80, atm6),
+        ],
+        ..FirewallSpec::default()
+    };
+    lab.exec("atm1", &["nft", &spec.ruleset("eth0")]);
+    // The reply would arrive first if it were not dropped.
+    service.send_to(b"reply", (far, 9000)).unwrap();
+    other.send_to(b"other port", (far, 9000)).unwrap();
+    assert_eq!(receive(&at_client), "other port");
+    // Replies to health checks still reach the host.
+    service.send_to(b"check", (ATM, 9000)).unwrap();
+    assert_eq!(receive(&at_atm), "check");
+}
+
+fn connects(lab: &BareLab, vip: IpAddr, limit_ms: u64) -> bool {
+    let limit = Duration::from_millis(limit_ms);
+    lab.on("client", || {
+        TcpStream::connect_timeout(&(vip, PORT).into(), limit).is_ok()
+    })
+}
+
+fn protect(lab: &BareLab, vips: &[IpAddr]) {
+    let spec = FirewallSpec {
+        vips: vips.to_vec(),
+        ..FirewallSpec::default()
+    };
+    lab.exec("atm1", &["nft", &spec.ruleset("eth0")]);
+}

@@ -1,0 +1,109 @@
+//! Routing of the packets that a cluster host itself sends to a VIP (ADR-0017).
+
+use std::time::Duration;
+
+use chaos_tests::cluster::eventually;
+use conf::ForwardingMethod;
+use dataplane::PortKind;
+use dataplane::network::HairpinRoutes;
+
+use super::traffic::{serve_uploads, upload};
+use super::{Router, start_lab};
+use crate::bare_lab::{BareLab, SERVER, VIP};
+
+const BULK_BYTES: usize = 1 << 20;
+/// The kernel may take a second to notice a change of carrier.
+const CARRIER_MAX: Duration = Duration::from_secs(5);
+
+#[test]
+fn an_active_atm_uses_its_own_engine_and_a_backup_uses_the_network() {
+    let Some(lab) = start_lab() else { return };
+    serve_uploads(&lab);
+    let router = Router::start(&lab, PortKind::Ring, ForwardingMethod::Direct);
+    lab.on("atm1", || install(HairpinRoutes::Engine));
+    assert!(routes_via(&lab, "atm1", "eth0"));
+    let wait_for = |device| eventually(device, CARRIER_MAX, || routes_via(&lab, "atm1", device));
+    for epoch in [1, 2] {
+        router.grant(epoch);
+        wait_for("atmvip0").unwrap();
+        let uploaded = lab.on("atm1", || upload(BULK_BYTES));
+        assert_eq!(uploaded.unwrap(), BULK_BYTES, "{}", router.counters());
+        router.lease.revoke();
+        wait_for("eth0").unwrap();
+    }
+}
+
+#[test]
+fn rules_are_installed_in_order_and_removed_completely() {
+    let Some(lab) = start_lab() else { return };
+    lab.run("serv1", "ip addr add fd00:9::3/64 dev eth0 nodad");
+    lab.run("serv1", "ip link add atmvip0 up type veth");
+    lab.run("serv1", "ip rule add pref 100 from 10.7.0.0/16 lookup 7");
+    let rules = || {
+        ["ip -d -4 rule", "ip -d -6 rule"].map(|command| {
+            let listed = lab.run("serv1", command);
+            Vec::from_iter(listed.lines().map(|line| line.trim().to_owned()))
+        })
+    };
+    let remove = |routes: HairpinRoutes| lab.on("serv1", || routes.remove().unwrap());
+    let before = rules();
+    let expected = [(&before[0], "icmp"), (&before[1], "ipv6-icmp")].map(|(before, icmp)| {
+        let [tcp, udp, icmp] = ["tcp", "udp", icmp].map(|protocol| {
+            format!("0:\tfrom all iif lo ipproto {protocol} lookup 7412 proto kernel")
+        });
+        let network = "0:\tfrom all iif lo lookup 7411 proto kernel".to_owned();
+        vec![tcp, udp, icmp, network, before[0].clone()]
+    });
+    for order in [
+        [HairpinRoutes::Engine, HairpinRoutes::Network],
+        [HairpinRoutes::Network, HairpinRoutes::Engine],
+    ] {
+        lab.on("serv1", || order.map(install));
+        assert_eq!(rules().map(|all| all[..5].to_vec()), expected, "{order:?}");
+        assert_eq!(order.map(remove), [true, true]);
+        assert_eq!(rules(), before, "{order:?}");
+    }
+    assert!(!remove(HairpinRoutes::Engine), "nothing is left to remove");
+
+    // Simulate a crash after each step of installing a rule.
+    let steps = ["iif lo lookup 7411", "lookup local"];
+    for done in [&steps[..1], &steps] {
+        for step in done {
+            lab.run("serv1", &format!("ip rule add pref 0 {step}"));
+        }
+        assert!(remove(HairpinRoutes::Network));
+        assert_eq!(rules(), before, "{done:?}");
+    }
+}
+
+/// The kernel deletes routes together with their link, and the next update restores them.
+#[test]
+fn a_server_reaches_its_vip_over_the_network_after_a_link_flap() {
+    let Some(lab) = start_lab() else { return };
+    assert!(routes_via(&lab, "serv1", "lo"));
+    for (state, device) in [("up", "eth0"), ("down", "lo"), ("up", "eth0")] {
+        lab.run("serv1", &format!("ip link set eth0 {state}"));
+        lab.on("serv1", || install(HairpinRoutes::Network));
+        assert!(routes_via(&lab, "serv1", device), "{state}");
+    }
+    let route = lab.run("serv1", "ip route show table 7411");
+    let expected = format!("{VIP} dev eth0 proto static scope link src {SERVER}");
+    assert_eq!(route.trim(), expected);
+    lab.on("serv1", || {
+        HairpinRoutes::Network
+            .keep(&["eth0".to_owned()], &[])
+            .unwrap()
+    });
+    assert!(routes_via(&lab, "serv1", "lo"));
+}
+
+fn install(routes: HairpinRoutes) {
+    let vips = [VIP.into(), "fd00:9::100".parse().unwrap()];
+    routes.keep(&["eth0".to_owned()], &vips).unwrap();
+}
+
+/// Returns whether the host's own TCP packets to the VIP leave through `device`.
+fn routes_via(lab: &BareLab, host: &str, device: &str) -> bool {
+    let route = lab.run(host, &format!("ip route get {VIP} ipproto tcp"));
+    route.contains(&format!("dev {device}"))
+}

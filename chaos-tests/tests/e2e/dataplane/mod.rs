@@ -1,0 +1,193 @@
+//! The packet engine between real kernels, with the clients' default offloads. Only replication
+//! is simulated.
+
+mod failures;
+mod fast_path;
+mod fencing;
+mod firewall;
+mod forwarding;
+mod hairpin;
+mod multicast;
+mod trace;
+mod traffic;
+mod vlan;
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::thread;
+use std::time::Duration;
+
+use chaos_tests::cluster::eventually;
+use conf::{ForwardingMethod, Protocol, Replication, Scheduler};
+use dataplane::{
+    Count, Ended, EngineConfig, Event, Handle, LeaseCell, OffloadMode, PortKind, Snapshot, boottime,
+};
+use dataplane_core::{ForwardingTable, Limits, NextHop, RealServer, VirtualService};
+use model::connections::ConnectionChange;
+use model::ids::{Epoch, ServerId, VirtualServiceId};
+use model::sticky::StickyRules;
+
+use crate::bare_lab::{BareLab, SERVER, VIP, block_on};
+
+const PORT: u16 = 80;
+const PORTS: [PortKind; 2] = [PortKind::Ring, PortKind::Pnet];
+/// The longest wait for a condition.
+const LIMIT: Duration = Duration::from_secs(20);
+
+/// Starts a lab whose server has the VIP on `lo` and does not answer ARP for it.
+fn start_lab() -> Option<BareLab> {
+    let lab = BareLab::start()?;
+    lab.sysctl("serv1", "ipv4/conf/all/arp_ignore", "1");
+    lab.sysctl("serv1", "ipv4/conf/all/arp_announce", "2");
+    lab.run("serv1", &format!("ip addr add {VIP}/32 dev lo"));
+    Some(lab)
+}
+
+fn set_mtu(lab: &BareLab, mtu: u16) {
+    for host in ["client", "atm1", "serv1"] {
+        lab.run("switch", &format!("ip link set p-{host} mtu {mtu}"));
+        lab.run(host, &format!("ip link set eth0 mtu {mtu}"));
+    }
+}
+
+/// An engine whose sync records are all committed at once.
+struct Router {
+    handle: Handle,
+    lease: Arc<LeaseCell>,
+}
+
+impl Router {
+    /// Starts an engine on `atm1`, without the fast path.
+    fn start(lab: &BareLab, port: PortKind, method: ForwardingMethod) -> Self {
+        lab.on("atm1", || Self::start_here(port, method, OffloadMode::Off))
+    }
+
+    /// Starts an engine that holds the lease and knows the connection of [`traffic::Stream`].
+    fn start_active(lab: &BareLab, port: PortKind) -> Self {
+        let router = Self::start(lab, port, ForwardingMethod::Direct);
+        router.commit_stream();
+        router.grant(1);
+        router
+    }
+
+    /// Starts an engine in the calling thread's network namespace.
+    fn start_here(port: PortKind, method: ForwardingMethod, offload: OffloadMode) -> Self {
+        let lease = Arc::new(LeaseCell::new());
+        let config = config("eth0", port, offload);
+        let (handle, mut events) = dataplane::start(config, Arc::clone(&lease)).unwrap();
+        block_on(handle.install(table(method))).unwrap();
+        block_on(handle.barrier()).unwrap();
+        let replicator = handle.clone();
+        let replicate = async move {
+            while let Some(event) = events.recv().await {
+                let change = match event {
+                    Event::Open(key, binding) => ConnectionChange::Open(key, binding),
+                    Event::Close(key) => ConnectionChange::Close(key),
+                    Event::Unstick(key) => ConnectionChange::Unstick(key),
+                };
+                if replicator.commit(vec![change]).await.is_err() {
+                    return;
+                }
+            }
+        };
+        thread::spawn(move || block_on(replicate));
+        Self { handle, lease }
+    }
+
+    fn commit_stream(&self) {
+        block_on(self.handle.commit(vec![traffic::stream_record()])).unwrap();
+    }
+
+    /// Grants a lease that outlasts the test.
+    fn grant(&self, epoch: u64) {
+        assert!(self.lease.grant(Epoch(epoch), boottime() + 10 * LIMIT));
+    }
+
+    fn count(&self, count: Count) -> u64 {
+        self.handle.stats().count(count)
+    }
+
+    fn snapshot(&self) -> Snapshot {
+        block_on(self.handle.snapshot()).unwrap()
+    }
+
+    fn shutdown(&self) -> Ended {
+        block_on(self.handle.shutdown())
+    }
+
+    /// Waits for a condition, and panics with the engine's counters after [`LIMIT`].
+    #[track_caller]
+    fn wait_for(&self, what: &str, condition: impl FnMut() -> bool) {
+        if let Err(error) = eventually(what, LIMIT, condition) {
+            panic!("{error}: {}", self.counters());
+        }
+    }
+
+    fn counters(&self) -> String {
+        let counts = Count::ALL.map(|count| (count.name(), self.count(count)));
+        format!("{:?} {counts:?}", self.snapshot())
+    }
+}
+
+impl Drop for Router {
+    /// The replicator's handle would keep the engine running.
+    fn drop(&mut self) {
+        self.shutdown();
+    }
+}
+
+fn config(interface: &str, port: PortKind, offload: OffloadMode) -> EngineConfig {
+    EngineConfig {
+        ifaces: vec![interface.into()],
+        port,
+        offload,
+        limits: Limits {
+            pending_max: 1000,
+            connections_max: 10_000,
+        },
+    }
+}
+
+fn table(method: ForwardingMethod) -> ForwardingTable {
+    let (service, server) = (VirtualServiceId(1), ServerId(1));
+    ForwardingTable {
+        applied_index: 1,
+        next_hop: NextHop::default(),
+        sticky: StickyRules::default(),
+        vip_ifaces: vec![],
+        atms: vec![],
+        snat_servers: vec![],
+        vips: vec![VIP.into()],
+        silent_vips: vec![],
+        gateways: vec![],
+        blocked: vec![],
+        services: vec![VirtualService {
+            id: service,
+            vip: VIP.into(),
+            protocol: Protocol::Tcp,
+            ports: PORT.into(),
+            former_ports: Default::default(),
+            outbound: false,
+            per_packet: false,
+            scheduler: Scheduler::Wrr,
+            replication: Replication::Quorum,
+            silent: false,
+            share: vec![(server, 1)],
+            reset: vec![],
+            max_per_client: None,
+            offering: vec![server],
+            serving: vec![server],
+        }],
+        servers: vec![RealServer {
+            id: server,
+            address: SERVER.into(),
+            next_hop: Some(IpAddr::from(SERVER).into()),
+            here: false,
+            method,
+            source: None,
+        }],
+        connections_max: 10_000,
+        connection_timeout: Duration::from_secs(30),
+        send_arp_delay: Duration::from_secs(20),
+    }
+}

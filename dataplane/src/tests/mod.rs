@@ -1,4 +1,0 @@
-//! Tests that span several modules.
-
-mod counters_docs;
-mod namespaces;
