@@ -323,7 +323,8 @@ impl Sink for TxQueue {
     fn transmit_uncut(&mut self, iface: IfaceId, head: &[u8], body: &[u8], uncut: Uncut) -> bool {
         let at = usize::from(iface.0);
         let has_device = |wire: &Wire| {
-            matches!(wire.sender, Some(Sender::Ring(_))) && !head.starts_with(&wire.own.0)
+            matches!(wire.sender, Some(Sender::Ring(_) | Sender::Pnet(_)))
+                && !head.starts_with(&wire.own.0)
         };
         if !self.wires.get(at).is_some_and(has_device) {
             return false;

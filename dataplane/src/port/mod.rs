@@ -38,7 +38,7 @@ pub enum PortKind {
     /// A receive ring shared with the kernel, sendmmsg, virtio-net headers. The default.
     #[default]
     Ring,
-    /// pnet's datalink channel: one system call per frame, offloads inferred.
+    /// pnet's datalink channel: one system call per frame.
     Pnet,
 }
 
@@ -122,7 +122,7 @@ pub(crate) fn open(kind: PortKind, found: &Found) -> io::Result<(Receiver, Sende
             (Receiver::Ring(receiver), Sender::Ring(sender))
         }
         PortKind::Pnet => {
-            let (receiver, sender) = pnet::open(&found.link, mtu)?;
+            let (receiver, sender) = pnet::open(&found.link)?;
             (Receiver::Pnet(receiver), Sender::Pnet(sender))
         }
     })

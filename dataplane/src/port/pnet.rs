@@ -1,8 +1,7 @@
 //! The `pnet` port: pnet's datalink channel, one frame per system call. The simplest port, and the slowest.
 //!
-//! pnet would read its own sends when two channels share an interface, and cut frames longer than its read buffer
-//! without a word: it is given a socket with `PACKET_IGNORE_OUTGOING` and a buffer for the longest frame. There is no
-//! virtio-net header here: what the sender's stack left undone is inferred ([`offload::infer`]).
+//! pnet passes bytes to and from its socket unchanged, so we give it a socket that is set up like
+//! the ring's. Each frame then starts with a virtio-net header, in both directions (ADR-0026).
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, IntoRawFd, OwnedFd};
@@ -12,8 +11,8 @@ use std::time::Duration;
 use dataplane_core::{Frame, MacAddr};
 use pnet::datalink::{self, Channel, Config, DataLinkReceiver, DataLinkSender, NetworkInterface};
 
-use super::outbox::Outbox;
-use super::{ETHERNET_OVERHEAD, FRAME_LEN_MAX, ReceiveCounters, offload, socket, vlan};
+use super::outbox::{Outbox, VNET_HDR_LEN};
+use super::{FRAME_LEN_MAX, ReceiveCounters, offload, socket, vlan};
 use crate::clock;
 use crate::network::Link;
 
@@ -25,7 +24,6 @@ const RECEIVE_BUFFER_BYTES: usize = 1 << 20;
 pub(crate) struct Receiver {
     channel: Box<dyn DataLinkReceiver>,
     socket: Arc<OwnedFd>,
-    mtu: u16,
     /// The frame of this batch (a batch is one frame here), with a copy since pnet lends it read-only.
     frame: Box<[u8]>,
     len: usize,
@@ -41,14 +39,14 @@ pub(crate) struct Sender {
 }
 
 /// Opens both halves.
-pub(crate) fn open(link: &Link, mtu: u16) -> io::Result<(Receiver, Sender)> {
+pub(crate) fn open(link: &Link) -> io::Result<(Receiver, Sender)> {
     let socket = socket::open(RECEIVE_BUFFER_BYTES)?;
+    socket::set_option(&socket, libc::PACKET_VNET_HDR, &1_i32)?;
     vlan::cut_tagged(&socket)?;
     let config = Config {
         // pnet closes the number that it is given, also when it fails.
         socket_fd: Some(socket.try_clone()?.into_raw_fd()),
-        read_buffer_size: FRAME_LEN_MAX,
-        write_buffer_size: ETHERNET_OVERHEAD + usize::from(mtu),
+        read_buffer_size: VNET_HDR_LEN + FRAME_LEN_MAX,
         read_timeout: Some(Duration::ZERO),
         write_timeout: Some(Duration::ZERO),
         // A VIP is reached at our own Ethernet address.
@@ -70,8 +68,7 @@ pub(crate) fn open(link: &Link, mtu: u16) -> io::Result<(Receiver, Sender)> {
     let receiver = Receiver {
         channel: receiver,
         socket: Arc::clone(&socket),
-        mtu,
-        frame: vec![0; FRAME_LEN_MAX].into_boxed_slice(),
+        frame: vec![0; VNET_HDR_LEN + FRAME_LEN_MAX].into_boxed_slice(),
         len: 0,
         taken_at: 0,
         stamp: None,
@@ -98,10 +95,15 @@ impl Receiver {
                 return Ok(0);
             }
             Err(error) if error.kind() == io::ErrorKind::Interrupted => return Ok(0),
+            // The kernel has dropped a frame that a virtio-net header cannot describe.
+            Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {
+                self.counters.kernel_dropped += 1;
+                return Ok(0);
+            }
             // pnet's word for POLLERR; the socket has the reason.
             Err(error) => return Err(super::pending_error(self.fd()).unwrap_or(error)),
         };
-        if frame.len() == vlan::CUT_LEN as usize {
+        if frame.len() == VNET_HDR_LEN + vlan::CUT_LEN as usize {
             self.counters.other_vlan += 1;
             return Ok(0);
         }
@@ -122,7 +124,7 @@ impl Receiver {
             return None;
         }
         // A frame that fills the buffer was cut by the kernel, which tells pnet nothing of it.
-        if self.len == FRAME_LEN_MAX {
+        if self.len == self.frame.len() {
             self.counters.truncated += 1;
             return None;
         }
@@ -130,8 +132,8 @@ impl Receiver {
             self.stamp
                 .map_or(0, |stamp| self.taken_at.saturating_sub(stamp)),
         );
-        let bytes = self.frame.get_mut(..self.len)?;
-        let offload = offload::infer(bytes, self.mtu);
+        let (header, bytes) = self.frame.get_mut(..self.len)?.split_first_chunk_mut()?;
+        let offload = offload::from_vnet_header(header);
         Some((Frame { bytes, offload }, waited))
     }
 
@@ -153,7 +155,7 @@ impl Sender {
 
     /// Sends one frame.
     pub(crate) fn send(&mut self, outbox: &Outbox, from: usize) -> io::Result<usize> {
-        match self.channel.send_to(outbox.frame(from), None) {
+        match self.channel.send_to(outbox.with_vnet_header(from), None) {
             Some(Ok(())) => Ok(1),
             // pnet's word for a full send queue.
             Some(Err(error)) if error.kind() == io::ErrorKind::TimedOut => {

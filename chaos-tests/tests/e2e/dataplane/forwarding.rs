@@ -70,11 +70,8 @@ fn check_upload(port: PortKind, method: ForwardingMethod, mtu: u16) {
         assert!(tunnel.longest.load(Ordering::Relaxed) <= u64::from(mtu));
     } else {
         assert_eq!(tunnel.packets.load(Ordering::Relaxed), 0);
-        // Only the ring leaves the segmentation of large frames to the device.
-        assert_eq!(
-            router.count(Count::Sent) < full_packets,
-            port == PortKind::Ring
-        );
+        // The engine leaves the segmentation of large frames to the device.
+        assert!(router.count(Count::Sent) < full_packets);
     }
     let stats = router.handle.stats();
     assert_eq!(stats.epoch(), Some(Epoch(1)));
