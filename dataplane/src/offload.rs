@@ -11,7 +11,7 @@ use model::planted::{self, Bug};
 use tracing::info;
 
 use crate::handle::EngineConfig;
-use crate::port::{PortKind, Receiver};
+use crate::port::Receiver;
 
 /// Rules in the kernel at most: 64 MiB from the start, and 192 bytes for each one in use.
 const RULES_MAX: u32 = 1 << 22;
@@ -45,11 +45,7 @@ impl Offload {
         if planted::is(Bug::LeaseOff) || planted::is(Bug::StaleFramesAfterPause) {
             return offload;
         }
-        // The socket of `pnet` has a filter of its own.
-        offload.mode = match config.port {
-            PortKind::Ring => config.offload,
-            PortKind::Pnet => OffloadMode::Off,
-        };
+        offload.mode = config.offload;
         let rules = u32::try_from(2 * config.limits.connections_max).unwrap_or(u32::MAX);
         let loaded = match offload.mode {
             OffloadMode::Off => Kernel::load(0, 0),
@@ -141,6 +137,7 @@ mod tests {
 
     use super::*;
     use crate::clock::boottime;
+    use crate::port::{self, Outbox, PortKind, Push};
 
     #[test]
     fn what_is_marked_passes_before_the_deadline_only() {
@@ -176,10 +173,17 @@ mod tests {
     fn stand(gate: &Kernel) -> io::Result<()> {
         gate.attach_gate(Some(0), "lo")?;
         gate.attach_gate(Some(0), "lo")?;
-        let made = Command::new("ip")
-            .args(["link", "add", "other", "type", "veth"])
-            .status()?;
-        assert!(made.success());
+        for arguments in [
+            "link add other up type veth",
+            "addr add 10.1.0.1/24 dev other",
+        ] {
+            assert!(
+                Command::new("ip")
+                    .args(arguments.split(' '))
+                    .status()?
+                    .success()
+            );
+        }
         gate.attach_gate(Some(1), "other")
     }
 
@@ -195,7 +199,7 @@ mod tests {
         let to = receiver.local_addr().unwrap();
         let passes = |mark: u32| {
             let sender = UdpSocket::bind("127.0.0.1:0").unwrap();
-            crate::port::set_mark(&sender, mark).unwrap();
+            port::set_mark(&sender, mark).unwrap();
             // The kernel may report the drop; what counts is what arrives.
             let _ = sender.send_to(b"x", to);
             receiver.recv(&mut [0; 8]).is_ok()
@@ -212,5 +216,19 @@ mod tests {
         assert_eq!(gate.dropped(), 2);
         gate.set_deadline(u64::MAX);
         assert!(passes(TX_MARK));
+
+        let mut outbox = Outbox::new(60);
+        assert_eq!(outbox.push(&[2; 60], &[]), Push::Stored);
+        let found = port::find("other", None).unwrap();
+        for kind in [PortKind::Ring, PortKind::Pnet] {
+            let (_receiver, mut sender) = port::open(kind, &found).unwrap();
+            sender.set_mark(TX_MARK).unwrap();
+            for (deadline, drops) in [(u64::MAX, 0), (now() - 1, 1)] {
+                gate.set_deadline(deadline);
+                let before = gate.dropped();
+                let _ = sender.send(&outbox, 0);
+                assert_eq!(gate.dropped() - before, drops, "{kind}");
+            }
+        }
     }
 }

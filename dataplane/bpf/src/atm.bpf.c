@@ -41,6 +41,9 @@ HELPER(long, xdp_adjust_head, void *, int);
 #define DONT_FRAGMENT 0x4000
 #define OUTER_TTL 64
 #define SEGMENT_MIN 48
+// These match dataplane/src/port/vlan.rs.
+#define VLAN_ID_MASK 0x0fff
+#define OTHER_VLAN_LEN 12
 // After a lost packet, user space forwards everything for this long.
 #define PAUSE_NS 10000000000ull
 
@@ -395,7 +398,10 @@ INLINE int send_taken(struct __sk_buff *skb)
 // so the one decision is made here.
 SEC("socket") int atm_filter(struct __sk_buff *skb)
 {
-	return take(skb) ? 0 : skb->len;
+	if (take(skb))
+		return 0;
+	// The pnet port sees no VLAN tags, so it recognizes frames of other VLANs by this length.
+	return skb->vlan_present && skb->vlan_tci & VLAN_ID_MASK ? OTHER_VLAN_LEN : skb->len;
 }
 
 // At the ingress of tc: sends what the filter has taken.

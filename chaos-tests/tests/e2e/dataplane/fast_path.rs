@@ -7,7 +7,7 @@ use std::time::Duration;
 use chaos_tests::lab::{skipped, tool_path};
 use conf::ForwardingMethod::{self, Direct, Tunnel};
 use dataplane::OffloadMode::{self, Auto, Xdp};
-use dataplane::PortKind::{self, Ring};
+use dataplane::PortKind::{self, Pnet, Ring};
 use dataplane::{Count, boottime};
 use dataplane_core::{Event, Verdict};
 use model::ids::Epoch;
@@ -16,7 +16,7 @@ use super::traffic::{Stream, capture, decapsulate, forwarded, serve_uploads, upl
 use super::{Router, set_mtu, start_lab, table};
 use crate::bare_lab::{BareLab, block_on};
 
-const MODES: [(PortKind, OffloadMode); 2] = [(Ring, Auto), (Ring, Xdp)];
+const MODES: [(PortKind, OffloadMode); 4] = [(Ring, Auto), (Ring, Xdp), (Pnet, Auto), (Pnet, Xdp)];
 
 #[test]
 fn an_upload_arrives_with_right_checksums_and_sizes() {

@@ -1,5 +1,7 @@
 //! The engine ignores frames of other VLANs, and accepts a tag that only carries a priority.
 
+use conf::ForwardingMethod;
+use dataplane::OffloadMode;
 use pnet::packet::ethernet::{EtherTypes, MutableEthernetPacket};
 use pnet::packet::vlan::{ClassOfService, MutableVlanPacket};
 use pnet::util::MacAddr;
@@ -9,10 +11,16 @@ use super::{PORTS, Router, start_lab};
 
 #[test]
 fn both_ports_count_and_ignore_frames_of_another_vlan() {
-    for port in PORTS {
+    // The fast path replaces the socket filter of the pnet port.
+    let modes = PORTS.map(|port| [(port, OffloadMode::Off), (port, OffloadMode::Auto)]);
+    for (port, mode) in modes.concat() {
         let Some(lab) = start_lab() else { return };
         let at_server = capture(&lab, "serv1");
-        let router = Router::start_active(&lab, port);
+        let router = lab.on("atm1", || {
+            Router::start_here(port, ForwardingMethod::Direct, mode)
+        });
+        router.commit_stream();
+        router.grant(1);
         let (mut sender, _) = open_channel(&lab, "client");
         // The counts differ, so that one kind cannot be mistaken for another.
         for (tag, count) in [(Some((9, 0)), 7), (Some((0, 5)), 20), (None, 30)] {
@@ -21,7 +29,7 @@ fn both_ports_count_and_ignore_frames_of_another_vlan() {
             }
         }
         let mut arrived = 0;
-        router.wait_for(&format!("the frames on {port}"), || {
+        router.wait_for(&format!("the frames on {port}, {mode:?}"), || {
             arrived += forwarded(&at_server).len();
             router.snapshot().ifaces[0].missed.other_vlan == 7 && arrived == 20 + 30
         });
