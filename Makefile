@@ -88,6 +88,11 @@ test-capture:
 test-offload-off: tools dns ftp build
 	ATM_OFFLOAD=off $(CARGO_TEST) --test e2e -- promises:: forwarding::
 
+# The promises and the forwarding scenarios again, on the pnet port.
+.PHONY: test-pnet
+test-pnet: tools dns ftp build
+	ATM_PORT=pnet $(CARGO_TEST) --test e2e -- promises:: forwarding::
+
 # The real node library on a simulated network, disk and clock: SEEDS seeds from SEED on, until one breaks a promise.
 sim:
 	cargo build --workspace --bins

@@ -8,7 +8,7 @@ use super::life::Silent;
 use super::programs::Programs;
 use super::scenario::{Method, Path, Scenario};
 use crate::cluster::{Cluster, ClusterError};
-use crate::lab::{Lab, LabError, has_ipv6, require_decapsulation};
+use crate::lab::{Builder, Lab, LabError, has_ipv6, require_decapsulation};
 
 /// A running scenario.
 pub struct Rig {
@@ -46,7 +46,12 @@ impl Rig {
     }
 
     pub fn start(scenario: &Scenario) -> Result<Self, RigError> {
-        let builder = Lab::builder().conf(configuration(scenario));
+        Self::start_with(Lab::builder(), scenario)
+    }
+
+    /// Starts `scenario` in a lab with the settings of `builder`.
+    pub fn start_with(builder: Builder, scenario: &Scenario) -> Result<Self, RigError> {
+        let builder = builder.conf(configuration(scenario));
         let builder = match scenario.path {
             Path::Flat => builder,
             Path::ClientRouter => builder.client_behind_router(None),

@@ -63,7 +63,7 @@ impl Default for Builder {
             names: Vec::new(),
             switch: None,
             conf: None,
-            port: PortKind::default(),
+            port: PortKind::from_env(),
             settings: String::new(),
             dir: None,
             daemons: true,
@@ -149,7 +149,7 @@ impl Builder {
         self
     }
 
-    /// Sets the ATMs' packet port; default [`PortKind::Ring`].
+    /// Sets the ATMs' packet port. The default is `ATM_PORT` from the environment, or the ring.
     pub fn port(mut self, port: PortKind) -> Self {
         self.port = port;
         self

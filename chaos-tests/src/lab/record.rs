@@ -35,6 +35,15 @@ pub enum PortKind {
     Pnet,
 }
 
+impl PortKind {
+    /// Reads the environment variable `ATM_PORT`. Panics if it names no port.
+    pub(super) fn from_env() -> Self {
+        std::env::var("ATM_PORT").map_or(Self::Ring, |name| {
+            clap::ValueEnum::from_str(&name, false).expect("ATM_PORT is ring or pnet")
+        })
+    }
+}
+
 impl fmt::Display for PortKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {

@@ -7,5 +7,6 @@ mod interface_kinds;
 mod ipvs;
 mod methods;
 mod path_mtu;
+mod pnet;
 mod stale_neighbours;
 mod two_networks;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX};
-use chaos_tests::lab::ready;
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration};
+use chaos_tests::lab::{Builder, Lab, PortKind, ready};
 use chaos_tests::nemesis::Fault;
 use chaos_tests::observer::{Kind, Observer, Prober, active_periods};
 
@@ -14,10 +14,14 @@ const CONNECTIONS: usize = 40;
 
 /// Strikes the active ATM under traffic, mends it, and judges everything that any ATM said meanwhile.
 fn single_owner_under(fault: Fault) {
+    single_owner_in(Lab::builder(), fault);
+}
+
+fn single_owner_in(builder: Builder, fault: Fault) {
     if !ready() {
         return;
     }
-    let cluster = Cluster::start().unwrap();
+    let cluster = Cluster::start_with(builder.conf(steady_configuration(3, 3).unwrap())).unwrap();
     let observer = Observer::start(cluster.lab()).unwrap();
     let prober = Prober::start(cluster.lab(), cluster.vip(), PROBE_INTERVAL).unwrap();
     let lines = cluster.lines(CONNECTIONS).unwrap();
@@ -79,4 +83,9 @@ fn single_owner_when_the_active_atm_is_cut_off_from_everybody() {
 #[test]
 fn single_owner_at_a_planned_switchover() {
     single_owner_under(Fault::SWITCHOVER);
+}
+
+#[test]
+fn single_owner_on_pnet_when_the_active_atm_is_stopped_and_continued() {
+    single_owner_in(Lab::builder().port(PortKind::Pnet), Fault::STOP);
 }
