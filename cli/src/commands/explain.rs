@@ -6,11 +6,11 @@ use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use dataplane_core::summary::Summary;
 use dataplane_core::{IfaceId, MacAddr};
 use dataplane_replay::{
     Capture, CaptureError, CaptureWriter, Captured, Captures, Explained, Offline, Setup, SetupError,
 };
+use dataplane_wire::summary::Summary;
 
 use crate::args::{CaptureFile, ExplainArgs, Format, Global};
 use crate::error::CliError;

@@ -23,7 +23,6 @@ mod rewrite;
 mod routing;
 mod scheduler;
 mod sink;
-pub mod summary;
 mod table;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;

@@ -5,11 +5,11 @@ use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use dataplane_core::summary::Summary;
 use dataplane_core::{
     DropReason, Forwarder, ForwardingTable, Frame, IfaceId, Lease, Limits, MacAddr, Offload, Sink,
     Verdict,
 };
+use dataplane_wire::summary::Summary;
 use model::Instant;
 use model::command::{BATCH_CHANGES_MAX, Command, Response};
 use model::connections::{Binding, ConnectionChange, ConnectionKey};

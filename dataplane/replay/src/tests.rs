@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use dataplane_core::IfaceId;
-use dataplane_core::summary::Summary;
+use dataplane_wire::summary::Summary;
 
 use crate::{Capture, CaptureWriter, Offline, Resolution, Setup};
 

@@ -9,8 +9,8 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use dataplane_core::summary::{self, Summary};
 use dataplane_core::{FlowLabels, Verdict};
+use dataplane_wire::summary::{self, Summary};
 use model::Instant;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;

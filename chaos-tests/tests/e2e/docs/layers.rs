@@ -21,10 +21,19 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("dataplane-wire", &[]),
     ("dataplane-core", &["conf", "model", "dataplane-wire"]),
     ("dataplane-bpf", &[]),
-    ("dataplane-replay", &["dataplane-core", "conf", "model"]),
+    (
+        "dataplane-replay",
+        &["dataplane-core", "dataplane-wire", "conf", "model"],
+    ),
     (
         "dataplane",
-        &["dataplane-bpf", "dataplane-core", "conf", "model"],
+        &[
+            "dataplane-bpf",
+            "dataplane-core",
+            "dataplane-wire",
+            "conf",
+            "model",
+        ],
     ),
     (
         "node",
@@ -36,6 +45,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "trust",
             "dataplane",
             "dataplane-core",
+            "dataplane-wire",
         ],
     ),
     (
@@ -45,6 +55,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "conf",
             "model",
             "dataplane-core",
+            "dataplane-wire",
             "dataplane-replay",
             "trust",
             "import",

@@ -6,4 +6,5 @@ mod fuzz;
 mod ipv4;
 mod ipv6;
 mod nd;
+mod summary;
 mod udp;
