@@ -36,7 +36,7 @@ pub use handle::{
 pub use lease_cell::LeaseCell;
 pub use local::probe_path::ProbePath;
 pub use local::tun::Tun;
-pub use multicast::{GroupError, SolicitedNodes, solicited_node};
+pub use multicast::{GroupError, SolicitedNodes};
 pub use offload::OffloadMode;
 pub use port::{InterfaceError, Port, PortKind, ReceiveCounters, UnknownPort};
 pub use stats::{Count, Stats};

@@ -12,6 +12,7 @@ use std::io;
 use std::net::{IpAddr, Ipv6Addr};
 use std::os::fd::OwnedFd;
 
+use dataplane_wire::nd::solicited_node;
 use rustix::net::sockopt::{set_ipv6_add_membership, set_ipv6_drop_membership};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 
@@ -141,12 +142,6 @@ impl SolicitedNodes {
     }
 }
 
-/// The solicited-node multicast address: ff02::1:ff00:0/104 and the last 24 bits of the address (RFC 4291 §2.7.1).
-pub const fn solicited_node(address: Ipv6Addr) -> Ipv6Addr {
-    let [.., a, b, c] = address.octets();
-    Ipv6Addr::from_octets([0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff, a, b, c])
-}
-
 /// The groups of all IPv6 VIPs. Addresses with the same last 24 bits share one.
 fn groups(vips: &[IpAddr]) -> BTreeSet<Ipv6Addr> {
     vips.iter()
@@ -160,14 +155,6 @@ fn groups(vips: &[IpAddr]) -> BTreeSet<Ipv6Addr> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_group_is_that_of_the_rfc() {
-        // The example of RFC 4291 §2.7.1.
-        let address: Ipv6Addr = "4037::01:800:200e:8c6c".parse().unwrap();
-        let group: Ipv6Addr = "ff02::1:ff0e:8c6c".parse().unwrap();
-        assert_eq!(solicited_node(address), group);
-    }
 
     #[test]
     fn addresses_with_the_same_end_share_a_group() {

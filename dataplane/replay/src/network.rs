@@ -2,21 +2,13 @@
 //! solicitation, and every host answers.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 
-use dataplane_core::MacAddr;
-
-/// Ethernet types (IEEE 802 numbers of IANA).
-const ARP: [u8; 2] = [0x08, 0x06];
-const IPV6: [u8; 2] = [0x86, 0xdd];
-/// Ethernet over IPv4 (RFC 826), up to the operation.
-const ARP_OF_IPV4: [u8; 6] = [0, 1, 8, 0, 6, 4];
-const ICMPV6: u8 = 58;
-/// RFC 4861 §4.3 and §4.4.
-const SOLICITATION: u8 = 135;
-const ADVERTISEMENT: u8 = 136;
-/// Neighbour discovery never passes a router (RFC 4861 §7.1.1).
-const HOP_LIMIT: u8 = 255;
+use dataplane_wire::MacAddr;
+use dataplane_wire::arp::{Arp, Operation};
+use dataplane_wire::ethernet::{self, Ethernet};
+use dataplane_wire::ipv6::Ipv6;
+use dataplane_wire::nd::{self, Neighbour};
 
 /// Which Ethernet address each host has.
 #[derive(Clone, Debug, Default)]
@@ -48,11 +40,10 @@ impl Network {
     /// The answer of the host that `frame` asks for; `None`: it is no question. An announcement is none, and neither is
     /// the question whether an address is taken.
     pub(crate) fn answer(&self, frame: &[u8]) -> Option<Vec<u8>> {
-        let (header, packet) = frame.split_first_chunk::<14>()?;
-        let asker = MacAddr(*header[6..].first_chunk()?);
-        match [header[12], header[13]] {
-            ARP => self.arp(packet, asker),
-            IPV6 => self.advertisement(packet, asker),
+        let (header, packet) = Ethernet::parse(frame)?;
+        match header.ethertype {
+            ethernet::ARP => self.arp(packet, header.source),
+            ethernet::IPV6 => self.advertisement(packet, header.source),
             _ => None,
         }
     }
@@ -63,74 +54,42 @@ impl Network {
     }
 
     fn arp(&self, packet: &[u8], asker: MacAddr) -> Option<Vec<u8>> {
-        let (kind, rest) = packet.split_first_chunk::<6>()?;
-        let (operation, rest) = rest.split_first_chunk::<2>()?;
-        let sender_mac = rest.first_chunk::<6>()?;
-        let sender = Ipv4Addr::from(*rest.get(6..)?.first_chunk::<4>()?);
-        let target = Ipv4Addr::from(*rest.get(16..)?.first_chunk::<4>()?);
-        if *kind != ARP_OF_IPV4 || *operation != [0, 1] || sender == target {
-            return None;
-        }
-        let mac = self.mac(target.into());
-        let frame = [
-            &asker.0[..],
-            &mac.0,
-            &ARP,
-            &ARP_OF_IPV4,
-            &[0, 2],
-            &mac.0,
-            &target.octets(),
-            sender_mac,
-            &sender.octets(),
-        ];
-        Some(frame.concat())
+        let request = Arp::parse(packet).ok()?;
+        let reply = Arp {
+            operation: Operation::Reply,
+            sender_mac: self.mac(request.target.into()),
+            sender: request.target,
+            target_mac: request.sender_mac,
+            target: request.sender,
+        };
+        let asks = request.operation == Operation::Request && request.sender != request.target;
+        asks.then(|| reply.frame(asker).to_vec())
     }
 
     fn advertisement(&self, packet: &[u8], asker: MacAddr) -> Option<Vec<u8>> {
-        let (header, message) = packet.split_first_chunk::<40>()?;
-        let asking = Ipv6Addr::from(*header[8..].first_chunk::<16>()?);
-        let (kind, rest) = message.split_first()?;
-        let target = *rest.get(7..)?.first_chunk::<16>()?;
-        if header[6] != ICMPV6 || *kind != SOLICITATION || asking.is_unspecified() {
-            return None;
-        }
-        let mac = self.mac(Ipv6Addr::from(target).into());
-        // Solicited and override, and the target's Ethernet address as its one option.
-        let mut message = [
-            &[ADVERTISEMENT, 0, 0, 0, 0x60, 0, 0, 0][..],
-            &target,
-            &[2, 1],
-            &mac.0,
-        ]
-        .concat();
-        let checksum = !checksum_of(&target, &asking.octets(), &message);
-        message[2..4].copy_from_slice(&checksum.to_be_bytes());
-        let frame = [
-            &asker.0[..],
-            &mac.0,
-            &IPV6,
-            &[0x60, 0, 0, 0, 0, 32, ICMPV6, HOP_LIMIT],
-            &target,
-            &asking.octets(),
-            &message,
-        ];
-        Some(frame.concat())
+        let packet = Ipv6::parse(packet)
+            .ok()
+            .filter(|_| nd::is_message(packet))?;
+        let Neighbour {
+            kind,
+            source,
+            target,
+            ..
+        } = Neighbour::parse(&packet).ok()?;
+        let reply = nd::advertisement(
+            self.mac(target.into()),
+            target,
+            false,
+            Some((asker, source)),
+        );
+        (kind == nd::Kind::Solicitation && !source.is_unspecified()).then(|| reply.to_vec())
     }
-}
-
-/// The one's complement sum over an ICMPv6 message of even length and its pseudo-header (RFC 8200 §8.1).
-fn checksum_of(source: &[u8; 16], destination: &[u8; 16], message: &[u8]) -> u16 {
-    let words = [source, destination, message];
-    let mut sum = u32::from(ICMPV6) + u32::try_from(message.len()).unwrap_or_default();
-    for word in words.iter().flat_map(|part| part.chunks_exact(2)) {
-        sum += u32::from(word[0]) << 8 | u32::from(word[1]);
-    }
-    let sum = (sum & 0xffff) + (sum >> 16);
-    u16::try_from((sum & 0xffff) + (sum >> 16)).unwrap_or(u16::MAX)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::net::Ipv6Addr;
+
     use super::*;
 
     const ASKER: MacAddr = MacAddr([2, 0, 10, 0, 0, 1]);
@@ -144,16 +103,14 @@ mod tests {
     }
 
     fn question(sender: [u8; 4], target: [u8; 4]) -> Vec<u8> {
-        let head = [
-            &[0xff; 6][..],
-            &ASKER.0,
-            &ARP,
-            &ARP_OF_IPV4,
-            &[0, 1],
-            &ASKER.0,
-        ]
-        .concat();
-        [&head[..], &sender, &[0; 6], &target].concat()
+        let request = Arp {
+            operation: Operation::Request,
+            sender_mac: ASKER,
+            sender: sender.into(),
+            target_mac: MacAddr::ZERO,
+            target: target.into(),
+        };
+        request.frame(MacAddr::BROADCAST).to_vec()
     }
 
     #[test]
@@ -198,19 +155,11 @@ mod tests {
     fn a_solicitation_is_answered_with_a_right_checksum() {
         let asking: Ipv6Addr = "fe80::1".parse().unwrap();
         let target: Ipv6Addr = "2001:db8::b".parse().unwrap();
-        let head = [&[0x33, 0x33, 0xff, 0, 0, 0x0b][..], &ASKER.0, &IPV6].concat();
-        let header = [
-            &[0x60, 0, 0, 0, 0, 24, 58, 255][..],
-            &asking.octets(),
-            &[0xff; 16],
-        ]
-        .concat();
-        let message = [&[135, 0, 0, 0, 0, 0, 0, 0][..], &target.octets()].concat();
-        let question = [head, header, message].concat();
+        let question = nd::solicitation(ASKER, asking, target, None);
         let answer = network().answer(&question).unwrap();
         assert_eq!(
             answer[..14],
-            [&ASKER.0[..], &[2, 0, 0, 0, 0, 0x0b], &IPV6].concat()
+            [&ASKER.0[..], &[2, 0, 0, 0, 0, 0x0b], &[0x86, 0xdd]].concat()
         );
         assert_eq!(answer[18..22], [0, 32, 58, 255]);
         assert_eq!(answer[22..54], [target.octets(), asking.octets()].concat());
@@ -220,13 +169,9 @@ mod tests {
             answer[62..],
             [&target.octets()[..], &[2, 1, 2, 0, 0, 0, 0, 0x0b]].concat()
         );
-        // A message summed with its own checksum gives all ones (RFC 1071 §1).
-        assert_eq!(
-            checksum_of(&target.octets(), &asking.octets(), &answer[54..]),
-            0xffff
-        );
-        let mut duplicate = question;
-        duplicate[22..38].fill(0);
+        // Parsing verifies the checksum.
+        Neighbour::parse(&Ipv6::parse(&answer[14..]).unwrap()).unwrap();
+        let duplicate = nd::solicitation(ASKER, Ipv6Addr::UNSPECIFIED, target, None);
         assert_eq!(network().answer(&duplicate), None);
     }
 }

@@ -2,14 +2,11 @@
 
 use std::borrow::Cow;
 
+use dataplane_wire::ethernet::{OUTER_VLAN, VLAN, VLAN_ID_MASK};
+
 /// Bytes of both Ethernet addresses, behind which a tag stands.
 const ADDRESSES: usize = 12;
 const TAG: usize = 4;
-/// Ethernet types of a tag (IEEE 802.1Q), and of an outer one (IEEE 802.1ad).
-const CUSTOMER: u16 = 0x8100;
-const SERVICE: u16 = 0x88a8;
-/// Of a tag's second half, the VLAN; 0: it is only a priority.
-const VLAN: u16 = 0x0fff;
 
 /// What an interface gets of a frame that comes in below it; `None`: it is another interface's. `vlan`: the interface is that of a VLAN
 /// (`eth0.5`); without one it is the one below, which gets what has no tag or a mere priority.
@@ -18,8 +15,8 @@ pub(crate) fn received(frame: &mut [u8], vlan: Option<u16>) -> Option<&mut [u8]>
         return vlan.is_none().then_some(frame);
     };
     let is_ours = match vlan {
-        Some(vlan) => kind == CUSTOMER && tag & VLAN == vlan,
-        None => tag & VLAN == 0,
+        Some(vlan) => kind == VLAN && tag & VLAN_ID_MASK == vlan,
+        None => tag & VLAN_ID_MASK == 0,
     };
     if !is_ours {
         return None;
@@ -33,7 +30,7 @@ pub(crate) fn sent(frame: &[u8], vlan: Option<u16>) -> Cow<'_, [u8]> {
     let (Some(vlan), Some((addresses, rest))) = (vlan, frame.split_at_checked(ADDRESSES)) else {
         return Cow::Borrowed(frame);
     };
-    let tag = [CUSTOMER.to_be_bytes(), vlan.to_be_bytes()].concat();
+    let tag = [VLAN.to_be_bytes(), vlan.to_be_bytes()].concat();
     Cow::Owned([addresses, &tag, rest].concat())
 }
 
@@ -41,7 +38,7 @@ pub(crate) fn sent(frame: &[u8], vlan: Option<u16>) -> Cow<'_, [u8]> {
 fn tag(frame: &[u8]) -> Option<(u16, u16)> {
     let [a, b, c, d] = *frame.get(ADDRESSES..)?.first_chunk::<TAG>()?;
     let kind = u16::from_be_bytes([a, b]);
-    matches!(kind, CUSTOMER | SERVICE).then_some((kind, u16::from_be_bytes([c, d])))
+    matches!(kind, VLAN | OUTER_VLAN).then_some((kind, u16::from_be_bytes([c, d])))
 }
 
 #[cfg(test)]

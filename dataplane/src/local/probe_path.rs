@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 
 use conf::{ForwardingMethod, Protocol};
 use dataplane_core::{FiveTuple, MacAddr, readdress};
+use dataplane_wire::ethernet::{self, Ethernet, HEADER_LEN as ETHERNET_LEN};
 use model::state::IfaceEntry;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{
@@ -62,8 +63,6 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// missing.
 const NEIGHBOURS_TIME: Duration = Duration::from_secs(2);
 const NEIGHBOURS_PAUSE: Duration = Duration::from_millis(200);
-
-const ETHERNET_LEN: usize = 14;
 
 /// Leads checks to virtual addresses. The device goes with the last clone.
 #[derive(Clone, Debug)]
@@ -327,7 +326,7 @@ impl Side {
         if way.method == ForwardingMethod::Tunnel {
             return self.tunnels.send(way, packet);
         }
-        let Some(MacAddr(mac)) = self.neighbour(way.server) else {
+        let Some(destination) = self.neighbour(way.server) else {
             // The kernel asks who has the address, and the check says it again.
             let port_of_discard = SocketAddr::new(way.server, 9);
             let any = match way.server {
@@ -338,13 +337,16 @@ impl Side {
                 .send_to(&[], port_of_discard)
                 .map(drop);
         };
-        let MacAddr(own) = self.mac;
-        let ethertype: [u8; 2] = if way.vip.is_ipv4() {
-            [0x08, 0x00]
-        } else {
-            [0x86, 0xdd]
+        let header = Ethernet {
+            destination,
+            source: self.mac,
+            ethertype: if way.vip.is_ipv4() {
+                ethernet::IPV4
+            } else {
+                ethernet::IPV6
+            },
         };
-        let frame = [&mac[..], &own, &ethertype, packet].concat();
+        let frame = [&header.bytes()[..], packet].concat();
         send(&self.packets, &frame, SendFlags::DONTWAIT)?;
         Ok(())
     }

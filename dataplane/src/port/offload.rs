@@ -1,6 +1,7 @@
 //! Converts between virtio-net headers and the core's description of offloads.
 
 use dataplane_core::{Checksum, Gso, Offload, Uncut};
+use dataplane_wire::tcp;
 
 use super::outbox::VNET_HDR_LEN;
 
@@ -14,9 +15,6 @@ const GSO_TCPV6: u8 = 4;
 const GSO_ECN: u8 = 0x80;
 /// `VIRTIO_NET_HDR_GSO_UDP_L4`
 const GSO_UDP_L4: u8 = 5;
-
-const TCP_LEN_MIN: usize = 20;
-const TCP_CHECKSUM_AT: usize = 16;
 
 /// Reads a virtio-net header (VIRTIO 1.2 §5.1.6) in host byte order, as AF_PACKET gives it.
 pub(super) fn from_vnet_header(header: &[u8; VNET_HDR_LEN]) -> Offload {
@@ -42,7 +40,10 @@ pub(super) fn from_vnet_header(header: &[u8; VNET_HDR_LEN]) -> Offload {
 pub(super) fn to_vnet_header(uncut: Uncut) -> [u8; VNET_HDR_LEN] {
     let kind = if uncut.is_ipv6 { GSO_TCPV6 } else { GSO_TCPV4 };
     #[expect(clippy::cast_possible_truncation, reason = "they are 20 and 16")]
-    let (headers, field) = (uncut.start + TCP_LEN_MIN as u16, TCP_CHECKSUM_AT as u16);
+    let (headers, field) = (
+        uncut.start + tcp::MIN_HEADER_LEN as u16,
+        tcp::CHECKSUM_AT as u16,
+    );
     let words = [headers, uncut.segment, uncut.start, field];
     let [[a, b], [c, d], [e, f], [g, h]] = words.map(u16::to_ne_bytes);
     [NEEDS_CSUM, kind, a, b, c, d, e, f, g, h]

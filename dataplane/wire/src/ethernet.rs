@@ -44,7 +44,14 @@ impl Ethernet {
     /// Splits a frame into its header and payload. Returns `None` if it is shorter than a header.
     #[inline]
     pub fn split(frame: &mut [u8]) -> Option<(Self, &mut [u8])> {
-        let (header, rest) = frame.split_first_chunk_mut::<HEADER_LEN>()?;
+        let (header, _) = Self::parse(frame)?;
+        Some((header, frame.get_mut(HEADER_LEN..)?))
+    }
+
+    /// Like [`Self::split`], for a frame that is only read.
+    #[inline]
+    pub fn parse(frame: &[u8]) -> Option<(Self, &[u8])> {
+        let (header, rest) = frame.split_first_chunk::<HEADER_LEN>()?;
         let [d0, d1, d2, d3, d4, d5, s0, s1, s2, s3, s4, s5, t0, t1] = *header;
         let header = Self {
             destination: MacAddr([d0, d1, d2, d3, d4, d5]),
@@ -67,4 +74,23 @@ impl Ethernet {
         bytes[6..12].copy_from_slice(&self.source.0);
         bytes[12..].copy_from_slice(&self.ethertype.to_be_bytes());
     }
+}
+
+/// The EtherType of a VLAN tag (IEEE 802.1Q).
+pub const VLAN: u16 = 0x8100;
+/// The EtherType of an outer VLAN tag (IEEE 802.1ad).
+pub const OUTER_VLAN: u16 = 0x88a8;
+/// Selects the VLAN identifier in a tag. Identifier 0 means that the tag only carries a priority.
+pub const VLAN_ID_MASK: u16 = 0x0fff;
+
+/// Splits a VLAN tag off the payload of a frame of this EtherType. Returns the VLAN identifier,
+/// the inner EtherType and the inner payload, or `None` if there is no complete tag.
+pub fn split_vlan(ethertype: u16, payload: &[u8]) -> Option<(u16, u16, &[u8])> {
+    let (tag, rest) = payload.split_first_chunk::<4>()?;
+    let split = (
+        crate::word(tag, 0) & VLAN_ID_MASK,
+        crate::word(tag, 2),
+        rest,
+    );
+    matches!(ethertype, VLAN | OUTER_VLAN).then_some(split)
 }

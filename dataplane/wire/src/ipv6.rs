@@ -54,10 +54,10 @@ pub struct Ipv6<B> {
 
 /// The result of walking the extension headers.
 #[derive(Clone, Copy, Debug)]
-struct Headers {
-    header_len: usize,
-    protocol: u8,
-    fragment: Option<Fragment>,
+pub(crate) struct Headers {
+    pub(crate) header_len: usize,
+    pub(crate) protocol: u8,
+    pub(crate) fragment: Option<Fragment>,
     source_routed: bool,
 }
 
@@ -138,7 +138,7 @@ pub fn fragment_header(
 }
 
 /// Follows the chain of headers of a packet that `fixed` begins, as far as `bytes` go.
-fn walk(fixed: &[u8; HEADER_LEN], bytes: &[u8]) -> Result<Headers, Malformed> {
+pub(crate) fn walk(fixed: &[u8; HEADER_LEN], bytes: &[u8]) -> Result<Headers, Malformed> {
     let mut found = Headers {
         header_len: HEADER_LEN,
         protocol: fixed[6],

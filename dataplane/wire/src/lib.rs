@@ -11,6 +11,7 @@ pub mod ip;
 pub mod ipv4;
 pub mod ipv6;
 pub mod nd;
+pub mod peek;
 pub mod summary;
 pub mod tcp;
 pub mod udp;

@@ -1,35 +1,32 @@
-//! What a frame is, for people: from whom to whom, protocol, ports, flags. Nothing is decided by it, and nothing in a
-//! frame is believed further than its bytes reach.
+//! Describes a frame in one line, for `atmctl trace` and `atmctl explain`. The frame may be
+//! truncated or damaged.
 
 use std::fmt::Write;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 
-use crate::MacAddr;
+use crate::ethernet::{self, Ethernet, split_vlan};
+use crate::peek::Peek;
+use crate::{MacAddr, arp, ipv4, ipv6, nd, tcp, udp, word};
 
-/// Extension headers that are looked behind: more than any sane packet has.
-const EXTENSIONS_MAX: usize = 8;
-
-/// A frame in one line, and what the line is made of.
+/// A one-line description of a frame, and the fields that it shows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Summary {
-    /// Where the frame goes on the wire.
     pub link_destination: Option<MacAddr>,
-    /// Where its packet comes from; the sender of an ARP packet.
+    /// The packet's source, or the sender of an ARP packet.
     pub source: Option<IpAddr>,
-    /// Where its packet goes; the target of an ARP packet.
+    /// The packet's destination, or the target of an ARP packet.
     pub destination: Option<IpAddr>,
-    /// Source and destination port, of TCP and UDP.
+    /// The TCP or UDP source and destination ports.
     pub ports: Option<(u16, u16)>,
     /// `arp`, or the protocol in the IP packet: `tcp`, `udp`, `icmp`.
     pub protocol: Option<String>,
     /// The flags of a TCP segment: `SYN,ACK`.
     pub flags: Option<String>,
-    /// The line: `192.0.2.7:40000 > 10.0.0.100:80 tcp [SYN] len 0`.
+    /// The description, such as `192.0.2.7:40000 > 10.0.0.100:80 tcp [SYN] len 0`.
     pub text: String,
 }
 
 impl Summary {
-    /// Looks into a frame, cut off or not.
     pub fn of(frame: &[u8]) -> Self {
         let mut summary = Self {
             link_destination: frame.first_chunk().map(|mac| MacAddr(*mac)),
@@ -42,184 +39,96 @@ impl Summary {
     }
 
     fn ethernet(&mut self, frame: &[u8]) -> Option<()> {
-        let mut rest = frame.get(12..)?;
-        loop {
-            let ethertype = word(rest, 0)?;
-            rest = rest.get(2..)?;
-            let shown = match ethertype {
-                // IEEE 802.1Q and 802.1ad.
-                0x8100 | 0x88a8 => {
-                    let _ = write!(self.text, "vlan {} ", word(rest, 0)? & 0x0fff);
-                    rest = rest.get(2..)?;
-                    continue;
-                }
-                0x0800 => self.ipv4(rest),
-                0x86dd => self.ipv6(rest),
-                0x0806 => self.arp(rest),
-                _ => None,
-            };
-            if shown.is_none() {
-                let _ = write!(self.text, "ethertype 0x{ethertype:04x}");
-            }
-            return Some(());
+        let (Ethernet { mut ethertype, .. }, mut packet) = Ethernet::parse(frame)?;
+        while let Some((vlan, inner, rest)) = split_vlan(ethertype, packet) {
+            let _ = write!(self.text, "vlan {vlan} ");
+            (ethertype, packet) = (inner, rest);
         }
+        let described = match ethertype {
+            ethernet::IPV4 => Peek::v4(packet).map(|ip| self.ip(&ip, packet)),
+            ethernet::IPV6 => Peek::v6_with_extensions(packet).map(|ip| self.ip(&ip, packet)),
+            ethernet::ARP => self.arp(packet),
+            _ => None,
+        };
+        if described.is_none() {
+            let _ = write!(self.text, "ethertype 0x{ethertype:04x}");
+        }
+        Some(())
     }
 
     fn arp(&mut self, packet: &[u8]) -> Option<()> {
-        let sender = v4(packet, 14)?;
-        let target = v4(packet, 24)?;
-        self.source = Some(sender.into());
-        self.destination = Some(target.into());
+        let (sender, target) = arp::addresses(packet)?;
+        let header = packet.first_chunk::<14>()?;
+        (self.source, self.destination) = (Some(sender.into()), Some(target.into()));
         self.protocol = Some("arp".to_owned());
-        let _ = match word(packet, 6)? {
+        let _ = match word(header, 6) {
             1 => write!(self.text, "arp who-has {target} tell {sender}"),
             2 => write!(
                 self.text,
                 "arp {sender} is-at {}",
-                MacAddr(*packet.get(8..)?.first_chunk()?)
+                MacAddr(*header.last_chunk()?)
             ),
             operation => write!(self.text, "arp operation {operation}"),
         };
         Some(())
     }
 
-    fn ipv4(&mut self, packet: &[u8]) -> Option<()> {
-        let (source, destination) = (v4(packet, 12)?, v4(packet, 16)?);
-        let header = usize::from(*packet.first()? & 0x0f) * 4;
-        let length = usize::from(word(packet, 2)?).saturating_sub(header);
-        let fragment = word(packet, 6)?;
-        let data = Data::new(packet.get(header..).unwrap_or_default(), length);
-        let place = Fragment {
-            offset: (fragment & 0x1fff) * 8,
-            more: fragment & 0x2000 != 0,
-        };
-        self.transport((source.into(), destination.into()), packet[9], data, place);
-        Some(())
-    }
-
-    fn ipv6(&mut self, packet: &[u8]) -> Option<()> {
-        let (source, destination) = (v6(packet, 8)?, v6(packet, 24)?);
-        let mut protocol = packet[6];
-        let length = usize::from(word(packet, 4)?);
-        let mut data = Data::new(packet.get(40..).unwrap_or_default(), length);
-        let mut place = Fragment::default();
-        for _ in 0..EXTENSIONS_MAX {
-            // Hop-by-hop, routing, fragment and destination options (RFC 8200 §4.1).
-            let length = match protocol {
-                0 | 43 | 60 => 8 + data.bytes.get(1).map_or(0, |units| usize::from(*units) * 8),
-                44 => {
-                    let field = word(data.bytes, 2).unwrap_or_default();
-                    place = Fragment {
-                        offset: field & 0xfff8,
-                        more: field & 1 != 0,
-                    };
-                    8
-                }
-                _ => break,
-            };
-            let (Some(next), Some(rest)) = (data.bytes.first(), data.bytes.get(length..)) else {
-                break;
-            };
-            protocol = *next;
-            data = Data::new(rest, data.length.saturating_sub(length));
-            if place.offset > 0 {
-                break;
-            }
+    fn ip(&mut self, ip: &Peek, packet: &[u8]) {
+        let (payload, name) = (ip.payload(packet), name(ip.protocol));
+        let length = ip.total_len.saturating_sub(ip.header_len);
+        (self.source, self.destination) = (Some(ip.source), Some(ip.destination));
+        if ip.fragment_offset == 0 && matches!(ip.protocol, ipv4::TCP | ipv4::UDP) {
+            self.ports = payload
+                .first_chunk::<4>()
+                .map(|ports| (word(ports, 0), word(ports, 2)));
         }
-        self.transport((source.into(), destination.into()), protocol, data, place);
-        Some(())
-    }
-
-    fn transport(&mut self, ends: (IpAddr, IpAddr), protocol: u8, data: Data<'_>, place: Fragment) {
-        let (source, destination) = ends;
-        self.source = Some(source);
-        self.destination = Some(destination);
-        self.protocol = Some(name(protocol));
         let text = &mut self.text;
-        let ports = word(data.bytes, 0)
-            .zip(word(data.bytes, 2))
-            .filter(|_| place.offset == 0);
-        let _ = match (protocol, ports) {
-            (6 | 17, Some((from, to))) => {
-                self.ports = ports;
-                let (from, to) = (
-                    SocketAddr::new(source, from),
-                    SocketAddr::new(destination, to),
-                );
-                write!(text, "{from} > {to} ")
+        let _ = match self.ports {
+            Some((from, to)) => {
+                let [from, to] = [(ip.source, from), (ip.destination, to)].map(SocketAddr::from);
+                write!(text, "{from} > {to} {name}")
             }
-            _ => write!(text, "{source} > {destination} "),
+            None => write!(text, "{} > {} {name}", ip.source, ip.destination),
         };
-        let _ = match protocol {
-            _ if place.offset > 0 => write!(text, "{}", name(protocol)),
-            1 | 58 => write!(text, "{} {}", name(protocol), message(protocol, data.bytes)),
-            6 => match flags(data) {
-                Some((flags, length)) => {
-                    let written = write!(text, "tcp [{flags}] len {length}");
-                    self.flags = Some(flags);
-                    written
+        let _ = match ip.protocol {
+            _ if ip.fragment_offset > 0 => Ok(()),
+            ipv4::ICMP | ipv6::ICMPV6 => write!(text, " {}", message(ip.protocol, payload)),
+            ipv4::TCP => match flags(payload) {
+                Some((flags, header_len)) => {
+                    let flags = self.flags.insert(flags);
+                    write!(text, " [{flags}] len {}", length.saturating_sub(header_len))
                 }
-                None => write!(text, "tcp cut"),
+                None => write!(text, " cut"),
             },
-            17 => write!(text, "udp len {}", data.length.saturating_sub(8)),
-            _ => write!(text, "{}", name(protocol)),
+            ipv4::UDP => write!(text, " len {}", length.saturating_sub(udp::HEADER_LEN)),
+            _ => Ok(()),
         };
-        if place.offset > 0 || place.more {
-            let _ = write!(text, " fragment at {}", place.offset);
+        if ip.is_fragment() {
+            let _ = write!(text, " fragment at {}", ip.fragment_offset);
         }
+        self.protocol = Some(name);
     }
 }
 
-/// Between whom a frame is: source and destination of its packet. An ARP packet or a neighbour solicitation or
-/// advertisement is to the address it asks for or tells of. Costs a few loads: for every frame while somebody looks.
+/// Returns the source and destination of a frame's packet. For ARP and neighbour discovery, the
+/// destination is the target address. This is cheap enough to call for every frame.
 pub fn ends(frame: &[u8]) -> Option<(IpAddr, IpAddr)> {
-    let mut at = 12;
-    // No sane frame has more than two VLAN tags (IEEE 802.1ad).
-    for _tag in 0..3 {
-        let packet = frame.get(at + 2..)?;
-        return match word(frame, at)? {
-            0x8100 | 0x88a8 => {
-                at += 4;
-                continue;
-            }
-            0x0800 => Some((v4(packet, 12)?.into(), v4(packet, 16)?.into())),
-            0x0806 => Some((v4(packet, 14)?.into(), v4(packet, 24)?.into())),
-            0x86dd => {
-                // RFC 4861 §4.3 and §4.4: the target stands behind four bytes of header and four of flags.
-                let neighbour = packet.get(6) == Some(&58)
-                    && packet.get(40).is_some_and(|kind| matches!(kind, 135 | 136));
-                let to = if neighbour { 48 } else { 24 };
-                Some((v6(packet, 8)?.into(), v6(packet, to)?.into()))
-            }
-            _ => None,
-        };
-    }
-    None
-}
-
-/// What follows an IP header.
-#[derive(Clone, Copy, Debug)]
-struct Data<'a> {
-    /// As much as there is of it.
-    bytes: &'a [u8],
-    /// How long the header says it is.
-    length: usize,
-}
-
-impl<'a> Data<'a> {
-    fn new(bytes: &'a [u8], length: usize) -> Self {
-        Self {
-            bytes: bytes.get(..length).unwrap_or(bytes),
-            length,
+    let (Ethernet { mut ethertype, .. }, mut packet) = Ethernet::parse(frame)?;
+    // IEEE 802.1ad allows two tags.
+    for _ in 0..2 {
+        if let Some((_, inner, rest)) = split_vlan(ethertype, packet) {
+            (ethertype, packet) = (inner, rest);
         }
     }
-}
-
-/// Where a fragment's bytes belong, and whether there are more behind it.
-#[derive(Clone, Copy, Debug, Default)]
-struct Fragment {
-    offset: u16,
-    more: bool,
+    match ethertype {
+        ethernet::ARP => arp::addresses(packet).map(|(from, to)| (from.into(), to.into())),
+        ethernet::IPV4 => Peek::v4(packet).map(|ip| (ip.source, ip.destination)),
+        ethernet::IPV6 if nd::is_message(packet) => {
+            Some((ipv6::source(packet)?.into(), nd::target(packet)?.into()))
+        }
+        ethernet::IPV6 => Peek::v6(packet).map(|ip| (ip.source, ip.destination)),
+        _ => None,
+    }
 }
 
 fn name(protocol: u8) -> String {
@@ -234,21 +143,16 @@ fn name(protocol: u8) -> String {
     }
 }
 
-/// Flags and length of a TCP segment.
-fn flags(data: Data<'_>) -> Option<(String, usize)> {
-    const FLAGS: [&str; 8] = ["FIN", "SYN", "RST", "PSH", "ACK", "URG", "ECE", "CWR"];
-    let (offset, flags) = (data.bytes.get(12)?, data.bytes.get(13)?);
-    let set = FLAGS
-        .iter()
-        .enumerate()
-        .filter(|(bit, _)| flags >> bit & 1 != 0)
-        .map(|(_, name)| *name);
-    let set: Vec<_> = set.collect();
-    let length = data.length.saturating_sub(usize::from(offset >> 4) * 4);
-    Some((set.join(","), length))
+/// Returns the names of a TCP segment's flags, and the length of its header.
+fn flags(segment: &[u8]) -> Option<(String, usize)> {
+    const NAMES: [&str; 8] = ["FIN", "SYN", "RST", "PSH", "ACK", "URG", "ECE", "CWR"];
+    let (offset, flags) = (segment.get(12)?, segment.get(tcp::FLAGS_AT)?);
+    let set = (0..8).filter(|bit| flags >> bit & 1 != 0);
+    let names: Vec<_> = set.map(|bit: usize| NAMES[bit]).collect();
+    Some((names.join(","), usize::from(offset >> 4) * 4))
 }
 
-/// An ICMP message by the names that matter here.
+/// Names the type and code of an ICMP or ICMPv6 message.
 fn message(protocol: u8, data: &[u8]) -> String {
     let (Some(kind), Some(code)) = (data.first(), data.get(1)) else {
         return "cut".to_owned();
@@ -265,16 +169,4 @@ fn message(protocol: u8, data: &[u8]) -> String {
         (58, 136, _) => "neighbour-advertisement".to_owned(),
         _ => format!("type {kind} code {code}"),
     }
-}
-
-fn word(bytes: &[u8], at: usize) -> Option<u16> {
-    Some(u16::from_be_bytes(*bytes.get(at..)?.first_chunk()?))
-}
-
-fn v4(bytes: &[u8], at: usize) -> Option<Ipv4Addr> {
-    Some(Ipv4Addr::from(*bytes.get(at..)?.first_chunk::<4>()?))
-}
-
-fn v6(bytes: &[u8], at: usize) -> Option<Ipv6Addr> {
-    Some(Ipv6Addr::from(*bytes.get(at..)?.first_chunk::<16>()?))
 }

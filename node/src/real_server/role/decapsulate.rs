@@ -21,8 +21,7 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, ipproto, socket_with};
 use tracing::{debug, warn};
 
 use super::counters::{Counters, Tally};
-use super::header::Version;
-use super::packet::{Filter, Inner, Outer};
+use super::packet::{Filter, Inner, Outer, Version};
 use super::sys::{Batch, HEADROOM, Received, receive_drops};
 use super::{ServerRoleError, TUNNEL_DEVICE};
 

@@ -19,7 +19,6 @@
 mod counters;
 mod decapsulate;
 mod error;
-mod header;
 mod host;
 mod journal;
 mod nat;

@@ -5,7 +5,18 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
-use super::header::{Header, Version, set_ecn};
+use dataplane_wire::peek::Peek;
+use dataplane_wire::{checksum, ipv4, tcp, udp, word};
+
+/// The ECN field of IPv4's type of service and of IPv6's traffic class (RFC 3168 §5).
+const ECN_MASK: u8 = 0b11;
+
+/// The IP version that the outer protocol number announces: 4 (RFC 2003) or 41 (RFC 4213).
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Version {
+    V4,
+    V6,
+}
 
 /// What may come out of the tunnel.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
@@ -89,31 +100,89 @@ impl Filter {
     ) -> Result<Inner, Discard> {
         let (start, end, source, outer_ecn) = match outer {
             Outer::V4 => {
-                let outer =
-                    Header::parse(Version::V4, bytes).map_err(|_| Discard::OuterMalformed)?;
-                (outer.header_len, outer.total_len, outer.source, outer.ecn)
+                let outer = parse(Version::V4, bytes).map_err(|_| Discard::OuterMalformed)?;
+                (
+                    outer.header_len,
+                    outer.total_len,
+                    outer.source,
+                    outer.tos & ECN_MASK,
+                )
             }
             Outer::V6 {
                 source,
                 traffic_class,
-            } => (0, bytes.len(), source.into(), traffic_class & 0b11),
+            } => (0, bytes.len(), source.into(), traffic_class & ECN_MASK),
         };
         if !self.atms.is_empty() && self.atms.binary_search(&source).is_err() {
             return Err(Discard::OuterSource);
         }
         let packet = &bytes[start..end];
-        let inner = Header::parse(version, packet)?;
+        let inner = parse(version, packet)?;
         if self.vips.binary_search(&inner.destination).is_err() {
             return Err(Discard::InnerDestination);
         }
-        let ecn = decapsulated_ecn(inner.ecn, outer_ecn)?;
+        let ecn = decapsulated_ecn(inner.tos & ECN_MASK, outer_ecn)?;
         Ok(Inner {
             start,
             len: inner.total_len,
-            partial: inner.partial_checksum(packet),
-            ecn: (ecn != inner.ecn).then_some(ecn),
+            partial: partial_checksum(&inner, packet),
+            ecn: (ecn != inner.tos & ECN_MASK).then_some(ecn),
         })
     }
+}
+
+/// Checks the version and the lengths of a packet. The server's kernel checks everything else.
+fn parse(version: Version, bytes: &[u8]) -> Result<Peek, Discard> {
+    let (header, number) = match version {
+        Version::V4 => (Peek::v4(bytes), 4),
+        Version::V6 => (Peek::v6(bytes), 6),
+    };
+    let header = header.ok_or(Discard::InnerTruncated)?;
+    if header.version != number {
+        Err(Discard::InnerVersion)
+    } else if !(ipv4::MIN_HEADER_LEN..=bytes.len()).contains(&header.header_len) {
+        Err(Discard::InnerHeaderLength)
+    } else if !(header.header_len..=bytes.len()).contains(&header.total_len) {
+        Err(Discard::InnerTotalLength)
+    } else {
+        Ok(header)
+    }
+}
+
+/// Detects an unfinished checksum, which holds only the sum of the pseudo-header.
+///
+/// Packets from the same machine and packets merged by receive offload have one, and a raw socket
+/// does not flag them. Offloads leave fragments and IPv6 extension headers alone.
+fn partial_checksum(header: &Peek, packet: &[u8]) -> Option<PartialChecksum> {
+    let offset = match header.protocol {
+        _ if header.is_fragment() => return None,
+        ipv4::TCP => tcp::CHECKSUM_AT,
+        ipv4::UDP => udp::CHECKSUM_AT,
+        _ => return None,
+    };
+    let segment = header.payload(packet);
+    let field = u16::from_be_bytes(*segment.get(offset..)?.first_chunk()?);
+    let pseudo = header.pseudo_header(u16::try_from(segment.len()).ok()?);
+    let partial = PartialChecksum {
+        start: u16::try_from(header.header_len).ok()?,
+        offset: u16::try_from(offset).ok()?,
+    };
+    (field == pseudo.folded() && pseudo.bytes(segment).finish() != 0).then_some(partial)
+}
+
+/// Sets the ECN codepoint. An IPv4 checksum is updated incrementally, so a wrong one stays wrong.
+fn set_ecn(packet: &mut [u8], ecn: u8) {
+    let Some(header) = packet.first_chunk_mut::<{ ipv4::MIN_HEADER_LEN }>() else {
+        return;
+    };
+    if header[0] >> 4 == 6 {
+        header[1] = header[1] & !(ECN_MASK << 4) | ecn << 4;
+        return;
+    }
+    let before = word(header, 0);
+    header[1] = header[1] & !ECN_MASK | ecn;
+    let checksum = checksum::update(word(header, 10), before, word(header, 0));
+    header[10..12].copy_from_slice(&checksum.to_be_bytes());
 }
 
 impl Inner {

@@ -2,9 +2,11 @@
 
 use std::net::Ipv4Addr;
 
+use dataplane_wire::checksum::Sum;
+use dataplane_wire::ipv4::MIN_HEADER_LEN as IPV4_MIN;
+use dataplane_wire::ipv6::HEADER_LEN as IPV6_LEN;
 use proptest::prelude::*;
 
-use super::super::header::{IPV4_MIN, IPV6_LEN, fold, sum};
 use super::*;
 
 const ATM: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 1);
@@ -37,8 +39,7 @@ fn ipv4(source: Ipv4Addr, destination: Ipv4Addr, protocol: u8, payload: &[u8]) -
     packet[9] = protocol;
     packet[12..16].copy_from_slice(&source.octets());
     packet[16..20].copy_from_slice(&destination.octets());
-    let checksum = !fold(sum(0, &packet));
-    packet[10..12].copy_from_slice(&checksum.to_be_bytes());
+    ipv4::seal(&mut packet);
     packet.extend_from_slice(payload);
     packet
 }
@@ -304,9 +305,7 @@ fn congestion_on_the_way_arrives_inside() {
                         Version::V6 => packet[..2].copy_from_slice(&[0x6b, 0b0100_1111]),
                     }
                     if version == Version::V4 {
-                        packet[10..12].fill(0);
-                        let checksum = !fold(sum(0, &packet[..20]));
-                        packet[10..12].copy_from_slice(&checksum.to_be_bytes());
+                        ipv4::seal(&mut packet[..20]);
                     }
                     set_ecn(&mut packet, inner_ecn);
                     let (carried, mut bytes) = delivered(outer, outer_ecn, &packet);
@@ -328,7 +327,7 @@ fn congestion_on_the_way_arrives_inside() {
                     assert_eq!(out[1] >> at & 0b11, expected, "{what}");
                     assert_eq!(out[1] & !(0b11 << at), packet[1] & !(0b11 << at), "{what}");
                     if version == Version::V4 {
-                        assert_eq!(fold(sum(0, &out[..20])), 0xffff, "{what}");
+                        assert_eq!(Sum::default().bytes(&out[..20]).folded(), 0xffff, "{what}");
                     }
                 }
             }
@@ -337,8 +336,8 @@ fn congestion_on_the_way_arrives_inside() {
 }
 
 /// The pseudo header's sum of a segment from the client to the VIP.
-fn pseudo(version: Version, protocol: u8, len: usize) -> u64 {
-    Header::parse(version, &inside(version, protocol, &[]))
+fn pseudo(version: Version, protocol: u8, len: usize) -> Sum {
+    parse(version, &inside(version, protocol, &[]))
         .unwrap()
         .pseudo_header(u16::try_from(len).unwrap())
 }
@@ -356,7 +355,7 @@ fn an_unfinished_checksum_is_told_from_a_finished_one() {
                 let mut segment = vec![0x5a; header + 33];
                 segment[offset..offset + 2].fill(0);
                 let pseudo = pseudo(version, protocol, segment.len());
-                let full = !fold(sum(pseudo, &segment));
+                let full = pseudo.bytes(&segment).finish();
                 let mut check = |value: u16| {
                     segment[offset..offset + 2].copy_from_slice(&value.to_be_bytes());
                     partial_of(outer, version, &inside(version, protocol, &segment))
@@ -369,7 +368,7 @@ fn an_unfinished_checksum_is_told_from_a_finished_one() {
                     offset: u16::try_from(offset).unwrap(),
                 };
                 let what = format!("protocol {protocol}, {version:?} in {outer:?}");
-                assert_eq!(check(fold(pseudo)), Some(partial), "{what}");
+                assert_eq!(check(pseudo.folded()), Some(partial), "{what}");
                 assert_eq!(check(full), None, "a full checksum, {what}");
                 assert_eq!(check(full ^ 1), None, "a wrong one stays wrong, {what}");
             }
@@ -382,9 +381,9 @@ fn a_full_checksum_that_looks_unfinished_is_left_alone() {
     for version in VERSIONS {
         // The last two bytes are chosen so that the right checksum has the value of the pseudo header's sum.
         let mut segment = vec![0_u8; 22];
-        let pseudo = fold(pseudo(version, 6, 22));
+        let pseudo = pseudo(version, 6, 22).folded();
         segment[16..18].copy_from_slice(&pseudo.to_be_bytes());
-        let missing = !fold(sum(u64::from(pseudo), &segment));
+        let missing = Sum::default().word(pseudo).bytes(&segment).finish();
         segment[20..22].copy_from_slice(&missing.to_be_bytes());
         assert_eq!(
             partial_of(Version::V4, version, &inside(version, 6, &segment)),
@@ -396,7 +395,7 @@ fn a_full_checksum_that_looks_unfinished_is_left_alone() {
 #[test]
 fn a_fragment_keeps_its_checksum() {
     let mut segment = vec![0_u8; 24];
-    let sum = fold(pseudo(Version::V4, 6, 24));
+    let sum = pseudo(Version::V4, 6, 24).folded();
     segment[16..18].copy_from_slice(&sum.to_be_bytes());
     segment[20] = 7;
     let whole = inside(Version::V4, 6, &segment);
@@ -405,7 +404,7 @@ fn a_fragment_keeps_its_checksum() {
     assert_eq!(partial(&edited(whole.clone(), 6, 0x20)), None);
     assert_eq!(partial(&edited(whole, 7, 1)), None);
 
-    let sum = fold(pseudo(Version::V6, 6, 24));
+    let sum = pseudo(Version::V6, 6, 24).folded();
     segment[16..18].copy_from_slice(&sum.to_be_bytes());
     assert!(partial_of(Version::V6, Version::V6, &inside(Version::V6, 6, &segment)).is_some());
     // The fragment header (RFC 8200 §4.5) in front of TCP.
