@@ -28,10 +28,10 @@ use crate::clock::Clock;
 use crate::handle::IfaceConfig;
 use crate::local::hairpin_tun::HairpinTun;
 use crate::network::{Addresses6, LinkState};
-use crate::offload::Offload;
-use crate::port::{self, Found, PortKind, ReceiveCounters, Receiver};
+use crate::offload::KernelOffload;
+use crate::port::{self, PortKind, ReceiveCounters, Receiver, ResolvedInterface};
 use crate::stats::{Count, Stats};
-use crate::trace::{NewTrace, TraceError, Traces};
+use crate::trace::{TraceError, TraceSender, Traces};
 use crate::tx_queue::TxQueue;
 use crate::wake;
 
@@ -49,13 +49,13 @@ const REOPEN_MAX: Duration = Duration::from_secs(1);
 /// [`WAIT_MAX`].
 const QUIET: Duration = Duration::from_millis(900);
 /// An interface is deaf once so many of these questions have brought nothing.
-const QUESTIONS_MAX: u8 = 3;
+const PROBES_MAX: u8 = 3;
 
 /// Looks at the forwarder between two batches.
-pub(crate) type Read = Box<dyn FnOnce(&Forwarder, Instant) + Send>;
+pub(crate) type ReadFn = Box<dyn FnOnce(&Forwarder, Instant) + Send>;
 
 /// What the node asks of the engine.
-pub(crate) enum Control {
+pub(crate) enum EngineRequest {
     Install(Box<ForwardingTable>),
     Link(IfaceId, LinkState),
     OtherAtms(IfaceId, Box<OtherAtms>),
@@ -65,8 +65,8 @@ pub(crate) enum Control {
     Barrier(oneshot::Sender<()>),
     Relinquish(oneshot::Sender<()>),
     Snapshot(oneshot::Sender<Snapshot>),
-    Read(Read),
-    Trace(NewTrace, oneshot::Sender<Result<(), TraceError>>),
+    Read(ReadFn),
+    Trace(TraceSender, oneshot::Sender<Result<(), TraceError>>),
     Shutdown,
 }
 
@@ -100,7 +100,7 @@ pub struct IfaceCounters {
 
 /// Why an engine ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Ended {
+pub enum EngineExit {
     /// It was told to, or the node let go of every handle.
     Shutdown,
     /// The interface came back as another one: the forwarder cannot go on with it.
@@ -122,8 +122,8 @@ pub(crate) struct Engine {
     /// Where this host's own packets to VIPs come from.
     pub(crate) hairpin_tun: Option<HairpinTun>,
     pub(crate) tx_queue: TxQueue,
-    pub(crate) offload: Arc<Offload>,
-    pub(crate) control: mpsc::Receiver<Control>,
+    pub(crate) offload: Arc<KernelOffload>,
+    pub(crate) control: mpsc::Receiver<EngineRequest>,
     /// A snapshot that is not in force yet. All further control waits for it.
     pub(crate) replacement: Option<Replacement>,
     pub(crate) waker: Arc<OwnedFd>,
@@ -158,13 +158,13 @@ pub(crate) struct Opener {
 }
 
 /// What a batch begins with.
-pub(crate) struct Arrived {
+pub(crate) struct RxBatch {
     frames: usize,
     /// Only with a planted bug: what it takes the time to be.
     stale: Option<Instant>,
 }
 
-impl Arrived {
+impl RxBatch {
     pub(crate) const fn is_empty(&self) -> bool {
         self.frames == 0
     }
@@ -172,7 +172,7 @@ impl Arrived {
 
 /// What is answered when the batch is sent.
 #[derive(Default)]
-pub(crate) struct Answers {
+pub(crate) struct PendingResponses {
     reached: Vec<oneshot::Sender<()>>,
     snapshots: Vec<oneshot::Sender<Snapshot>>,
     pub(crate) shutdown: bool,
@@ -180,8 +180,8 @@ pub(crate) struct Answers {
 
 impl Engine {
     /// Runs until told to end.
-    pub(crate) fn run(mut self) -> Ended {
-        let mut answers = Answers {
+    pub(crate) fn run(mut self) -> EngineExit {
+        let mut responses = PendingResponses {
             reached: Vec::with_capacity(CONTROL_PER_BATCH_MAX),
             snapshots: Vec::with_capacity(CONTROL_PER_BATCH_MAX),
             shutdown: false,
@@ -194,8 +194,8 @@ impl Engine {
                 }
                 arrived.frames = self.fill();
             }
-            let ended = self.batch(&arrived, &mut answers).err();
-            if let Some(ended) = ended.or(answers.shutdown.then_some(Ended::Shutdown)) {
+            let ended = self.batch(&arrived, &mut responses).err();
+            if let Some(ended) = ended.or(responses.shutdown.then_some(EngineExit::Shutdown)) {
                 self.ifaces().for_each(|iface| self.offload.stop(iface));
                 return ended;
             }
@@ -203,30 +203,34 @@ impl Engine {
     }
 
     /// Begins a batch: takes what has arrived, without waiting.
-    pub(crate) fn receive(&mut self) -> Arrived {
+    pub(crate) fn receive(&mut self) -> RxBatch {
         let stale = planted::is(Bug::StaleFramesAfterPause).then(|| self.clock.now());
         let frames = self.fill();
-        Arrived { frames, stale }
+        RxBatch { frames, stale }
     }
 
     /// The rest of the batch.
-    pub(crate) fn batch(&mut self, arrived: &Arrived, answers: &mut Answers) -> Result<(), Ended> {
+    pub(crate) fn batch(
+        &mut self,
+        arrived: &RxBatch,
+        responses: &mut PendingResponses,
+    ) -> Result<(), EngineExit> {
         self.stats.add(Count::Batches, 1);
         let now = arrived.stale.unwrap_or_else(|| self.clock.now());
         let lease = self.tx_queue.begin(now);
         self.forwarder.set_lease(lease, now, &mut self.tx_queue);
-        self.take_control(now, answers);
+        self.take_control(now, responses);
         self.traces.drop_ended();
         self.watch_ifaces(now);
         let mut decide = |iface, frame: Frame<'_>, waited| {
             // The core may change the bytes.
-            let glimpse = self.traces.glimpse(frame.bytes);
+            let sample = self.traces.sample(frame.bytes);
             let verdict = self
                 .forwarder
                 .receive(iface, frame, waited, now, &mut self.tx_queue);
-            if let Some(glimpse) = glimpse {
-                let about = self.forwarder.labels();
-                self.traces.tell(&glimpse, now, verdict, about);
+            if let Some(sample) = sample {
+                let labels = self.forwarder.labels();
+                self.traces.record(&sample, now, verdict, labels);
             }
         };
         for (iface, port) in (0..).map(IfaceId).zip(&mut self.ports) {
@@ -242,7 +246,7 @@ impl Engine {
             }
         }
         if let Some(hairpin_tun) = &mut self.hairpin_tun {
-            hairpin_tun.plug(lease.is_some_and(|lease| now < lease.until));
+            hairpin_tun.set_active(lease.is_some_and(|lease| now < lease.until));
             for _ in 0..OWN_PER_BATCH_MAX {
                 let Some(frame) = hairpin_tun.next() else {
                     break;
@@ -266,20 +270,20 @@ impl Engine {
                 self.open_port(iface, now)?;
             }
         }
-        self.update_rules();
-        self.answer(answers);
+        self.update_flow_entries();
+        self.respond(responses);
         Ok(())
     }
 
     /// Tells the kernel what this batch has changed. The batch has left, so nothing overtakes it.
-    fn update_rules(&mut self) {
+    fn update_flow_entries(&mut self) {
         let Some(kernel) = self.offload.fast_path() else {
             return;
         };
         let fast_path = self.forwarder.fast_path();
         kernel.set_generation(fast_path.generation());
-        for (key, rule) in fast_path.take_changes() {
-            if !kernel.set_rule(&key, rule.as_ref()) {
+        for (key, entry) in fast_path.take_changes() {
+            if !kernel.set_entry(&key, entry.as_ref()) {
                 self.stats.add(Count::OffloadFull, 1);
             }
         }
@@ -293,15 +297,15 @@ impl Engine {
     fn watch_ifaces(&mut self, now: Instant) {
         let mut deaf = None;
         for (iface, port) in (0..).map(IfaceId).zip(&mut self.ports) {
-            let (since, questions) = port.quiet;
+            let (since, probes) = port.quiet;
             // A port that the caller provides has no network behind it that would answer.
             if port.frames > 0 || port.receiver.as_ref().and_then(Receiver::fd).is_none() {
                 port.quiet = (now, 0);
             } else if now >= since + QUIET {
                 let asks = self.forwarder.ask_other_atms(iface);
-                port.quiet = (now, if asks { questions.saturating_add(1) } else { 0 });
+                port.quiet = (now, if asks { probes.saturating_add(1) } else { 0 });
             }
-            deaf = deaf.or((port.quiet.1 > QUESTIONS_MAX).then_some(iface));
+            deaf = deaf.or((port.quiet.1 > PROBES_MAX).then_some(iface));
         }
         self.stats.set_deaf_iface(deaf);
     }
@@ -329,7 +333,7 @@ impl Engine {
     /// Whether [`wait`](Self::wait) would return at once for another reason than a frame.
     pub(crate) fn is_due(&self) -> bool {
         let due = self.forwarder.poll_timeout();
-        wake::answer(&self.waker)
+        wake::drain(&self.waker)
             || self.has_control()
             || due.is_some_and(|due| due <= self.clock.now())
     }
@@ -349,20 +353,22 @@ impl Engine {
         let timeout = timespec(timeout);
         let mut failed = Vec::new();
         {
-            let bell = self.waker.as_fd();
+            let waker = self.waker.as_fd();
             let sockets = self.ports.iter().map(|port| port.receiver.as_ref()?.fd());
             let hairpin_tun = self.hairpin_tun.as_ref().and_then(HairpinTun::fd);
-            let all = [Some(bell), hairpin_tun].into_iter().chain(sockets.clone());
+            let all = [Some(waker), hairpin_tun]
+                .into_iter()
+                .chain(sockets.clone());
             // Nothing is wanted of the bell in the place of one that is not there.
             let all = all.map(|fd| match fd {
                 Some(fd) => PollFd::from_borrowed_fd(fd, PollFlags::IN),
-                None => PollFd::from_borrowed_fd(bell, PollFlags::empty()),
+                None => PollFd::from_borrowed_fd(waker, PollFlags::empty()),
             });
             let mut all: Vec<_> = all.collect();
             // An interrupted poll is a wait that ended early.
             let ended = poll(&mut all, Some(&timeout));
-            let told = |fd: &PollFd<'_>| fd.revents();
-            let frames = all.iter().skip(2).map(told);
+            let events = |fd: &PollFd<'_>| fd.revents();
+            let frames = all.iter().skip(2).map(events);
             for (iface, (socket, frames)) in self.ifaces().zip(sockets.zip(frames)) {
                 if let Some(socket) = socket
                     && frames.intersects(PollFlags::ERR | PollFlags::HUP | PollFlags::NVAL)
@@ -371,9 +377,9 @@ impl Engine {
                     failed.push((iface, error));
                 }
             }
-            let rung = all.first().map_or(PollFlags::empty(), told);
-            if ended.is_ok() && rung.contains(PollFlags::IN) {
-                wake::answer(&self.waker);
+            let woken = all.first().map_or(PollFlags::empty(), events);
+            if ended.is_ok() && woken.contains(PollFlags::IN) {
+                wake::drain(&self.waker);
             }
         }
         for (iface, error) in failed {
@@ -381,7 +387,7 @@ impl Engine {
         }
     }
 
-    fn take_control(&mut self, now: Instant, answers: &mut Answers) {
+    fn take_control(&mut self, now: Instant, responses: &mut PendingResponses) {
         let mut records = 0;
         for _ in 0..CONTROL_PER_BATCH_MAX {
             if let Some(mut with) = self.replacement.take()
@@ -394,16 +400,16 @@ impl Engine {
                 Ok(message) => message,
                 Err(TryRecvError::Empty) => return,
                 // The node let go of every handle.
-                Err(TryRecvError::Disconnected) => Control::Shutdown,
+                Err(TryRecvError::Disconnected) => EngineRequest::Shutdown,
             };
             match message {
-                Control::Install(table) => {
+                EngineRequest::Install(table) => {
                     if table.servers.iter().any(|server| server.here) {
-                        self.tx_queue.reach_local_delivery();
+                        self.tx_queue.open_local_delivery();
                     }
                     self.forwarder.install(*table, now);
                 }
-                Control::Link(iface, link) => {
+                EngineRequest::Link(iface, link) => {
                     if let Some(mac) = link.mac {
                         self.adopt(iface, mac, link.mtu);
                     }
@@ -414,32 +420,32 @@ impl Engine {
                     self.forwarder.set_addresses6(iface, address, link_local);
                     self.forwarder.links_changed(now);
                 }
-                Control::OtherAtms(iface, others) => {
+                EngineRequest::OtherAtms(iface, others) => {
                     self.forwarder.set_other_atms(iface, *others, now)
                 }
-                Control::Commit(changes) => {
+                EngineRequest::Commit(changes) => {
                     self.forwarder.commit(&changes, now, &mut self.tx_queue);
                     records += changes.len();
                     if records >= Forwarder::RECORDS_AT_ONCE {
                         return;
                     }
                 }
-                Control::Replace(with) => self.replacement = Some(with),
-                Control::Refuse(key) => self.forwarder.refuse(key, now),
-                Control::Barrier(reached) => answers.reached.push(reached),
-                Control::Relinquish(reached) => {
+                EngineRequest::Replace(with) => self.replacement = Some(with),
+                EngineRequest::Refuse(key) => self.forwarder.refuse(key, now),
+                EngineRequest::Barrier(reached) => responses.reached.push(reached),
+                EngineRequest::Relinquish(reached) => {
                     self.tx_queue.relinquish();
                     self.forwarder.set_lease(None, now, &mut self.tx_queue);
-                    answers.reached.push(reached);
+                    responses.reached.push(reached);
                 }
-                Control::Snapshot(wanted) => answers.snapshots.push(wanted),
-                Control::Read(read) => read(&self.forwarder, now),
-                Control::Trace(trace, begun) => {
+                EngineRequest::Snapshot(wanted) => responses.snapshots.push(wanted),
+                EngineRequest::Read(read) => read(&self.forwarder, now),
+                EngineRequest::Trace(trace, begun) => {
                     // Who asked and went away has dropped the other end of the trace, too.
                     let _gone = begun.send(self.traces.begin(trace));
                 }
-                Control::Shutdown => {
-                    answers.shutdown = true;
+                EngineRequest::Shutdown => {
+                    responses.shutdown = true;
                     return;
                 }
             }
@@ -452,7 +458,7 @@ impl Engine {
             return;
         };
         let most = port.opener.expected.mtu;
-        self.tx_queue.set_own(iface, mac);
+        self.tx_queue.set_mac(iface, mac);
         if iface == IfaceId::FIRST
             && let Some(hairpin_tun) = &mut self.hairpin_tun
         {
@@ -463,11 +469,11 @@ impl Engine {
     }
 
     /// Whoever asked may have gone away meanwhile; then nobody misses the answer.
-    fn answer(&mut self, answers: &mut Answers) {
-        for reached in answers.reached.drain(..) {
+    fn respond(&mut self, responses: &mut PendingResponses) {
+        for reached in responses.reached.drain(..) {
             let _gone = reached.send(());
         }
-        for wanted in answers.snapshots.drain(..) {
+        for wanted in responses.snapshots.drain(..) {
             let ports = self.ports.iter_mut().zip(self.tx_queue.sent());
             let mut ifaces: Vec<_> = ports.map(|(port, sent)| port.counters(sent)).collect();
             if let Some(kernel) = self.offload.fast_path() {
@@ -504,7 +510,7 @@ impl Engine {
         opener.back_off(now);
     }
 
-    fn open_port(&mut self, iface: IfaceId, now: Instant) -> Result<(), Ended> {
+    fn open_port(&mut self, iface: IfaceId, now: Instant) -> Result<(), EngineExit> {
         let port = &mut self.ports[usize::from(iface.0)];
         let opener = &mut port.opener;
         match opener.open(iface, &self.offload) {
@@ -521,7 +527,7 @@ impl Engine {
                 opener.back_off(now);
                 Ok(())
             }
-            Err(Reopen::Never(what)) => Err(Ended::InterfaceChanged {
+            Err(Reopen::Never(what)) => Err(EngineExit::InterfaceChanged {
                 interface: opener.name.clone(),
                 what,
             }),
@@ -573,9 +579,9 @@ impl Opener {
     fn open(
         &self,
         iface: IfaceId,
-        offload: &Offload,
+        offload: &KernelOffload,
     ) -> Result<(Interface, Receiver, port::Sender), Reopen> {
-        let found: Found =
+        let found: ResolvedInterface =
             port::find(&self.name, self.address).map_err(|_missing| Reopen::Later)?;
         if let Some(what) = difference(&self.expected, &found.interface) {
             return Err(Reopen::Never(what));
@@ -598,7 +604,7 @@ impl Opener {
 }
 
 /// What the forwarder cannot go on with, for a person. IPv6 addresses come and go (duplicate address detection, router
-/// advertisements), as may the Ethernet address and the MTU (a bond, an interface that was made anew); [`Control::Link`] tells them. The
+/// advertisements), as may the Ethernet address and the MTU (a bond, an interface that was made anew); [`EngineRequest::Link`] tells them. The
 /// prefix is the forwarding table's.
 fn difference(expected: &Interface, found: &Interface) -> Option<String> {
     let (address, now) = (expected.address, found.address);
@@ -620,7 +626,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_interface_is_another_one_by_its_address() {
+    fn only_a_new_ipv4_address_is_a_fatal_change() {
         let was = Interface {
             mac: MacAddr([2, 0, 0, 0, 0, 1]),
             address: Ipv4Addr::new(10, 0, 0, 2),

@@ -23,7 +23,7 @@ pub enum Event {
 pub struct Events {
     queue: mpsc::Receiver<Event>,
     /// Gets a permit for each event.
-    bell: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     sender: mpsc::WeakSender<Event>,
 }
 
@@ -31,20 +31,20 @@ pub struct Events {
 #[derive(Clone, Debug)]
 pub struct EventSender {
     queue: mpsc::Sender<Event>,
-    bell: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     unannounced: usize,
 }
 
 /// Makes a queue with room for so many events.
 pub(crate) fn queue(capacity: usize) -> (EventSender, Events) {
     let (sender, queue) = mpsc::channel(capacity);
-    let bell = Arc::new(Semaphore::new(0));
+    let permits = Arc::new(Semaphore::new(0));
     let events = Events {
         queue,
-        bell: Arc::clone(&bell),
+        permits: Arc::clone(&permits),
         sender: sender.downgrade(),
     };
-    (EventSender::new(sender, bell), events)
+    (EventSender::new(sender, permits), events)
 }
 
 impl Events {
@@ -56,13 +56,13 @@ impl Events {
     /// Returns once at least so many events wait. It takes none, so it may be cancelled.
     pub async fn wait_for(&mut self, count: u16) {
         loop {
-            self.bell.forget_permits(usize::MAX);
+            self.permits.forget_permits(usize::MAX);
             let waiting = u16::try_from(self.queue.len()).unwrap_or(u16::MAX);
             if waiting >= count {
                 return;
             }
             // These may be for events that were counted already.
-            let _never_closed = self.bell.acquire_many((count - waiting).into()).await;
+            let _never_closed = self.permits.acquire_many((count - waiting).into()).await;
         }
     }
 
@@ -74,15 +74,15 @@ impl Events {
     /// Returns another writing end, unless the engine has ended.
     pub fn sender(&self) -> Option<EventSender> {
         let queue = self.sender.upgrade()?;
-        Some(EventSender::new(queue, Arc::clone(&self.bell)))
+        Some(EventSender::new(queue, Arc::clone(&self.permits)))
     }
 }
 
 impl EventSender {
-    const fn new(queue: mpsc::Sender<Event>, bell: Arc<Semaphore>) -> Self {
+    const fn new(queue: mpsc::Sender<Event>, permits: Arc<Semaphore>) -> Self {
         Self {
             queue,
-            bell,
+            permits,
             unannounced: 0,
         }
     }
@@ -96,7 +96,8 @@ impl EventSender {
 
     /// Ends a batch of events, and wakes the reader if it has enough.
     pub fn flush(&mut self) {
-        self.bell.add_permits(std::mem::take(&mut self.unannounced));
+        self.permits
+            .add_permits(std::mem::take(&mut self.unannounced));
     }
 }
 

@@ -74,42 +74,42 @@ impl FirewallSpec {
         }
         for ip in ["ip", "ip6"] {
             // nft refuses ranges that overlap.
-            let mut answers: BTreeMap<_, BTreeMap<IpAddr, Ports>> = BTreeMap::new();
+            let mut replies: BTreeMap<_, BTreeMap<IpAddr, Ports>> = BTreeMap::new();
             for server in self.nat_servers.iter().filter(|it| has(ip, &it.address)) {
-                let alike = answers.entry((server.protocol, server.checked_from));
+                let alike = replies.entry((server.protocol, server.checked_from));
                 let ports = alike.or_default().entry(server.address).or_default();
                 *ports = ports.with(&server.ports);
             }
-            for ((protocol, checked_from), servers) in answers {
+            for ((protocol, checked_from), servers) in replies {
                 let word = match protocol {
                     Protocol::Tcp => "tcp",
                     Protocol::Udp => "udp",
                 };
-                let answering = servers.iter().flat_map(|(from, ports)| {
+                let sources = servers.iter().flat_map(|(from, ports)| {
                     let ranges = ports.ranges();
                     ranges.map(|range| (*from, *range.start(), *range.end()))
                 });
-                let answering = set(answering, |(from, first, last)| match last - first {
+                let sources = set(sources, |(from, first, last)| match last - first {
                     0 => format!("{from} . {first}"),
                     _ => format!("{from} . {first}-{last}"),
                 });
                 let elsewhere =
                     checked_from.map_or(String::new(), |own| format!(" {ip} daddr != {own}"));
-                if let Some(answering) = answering {
+                if let Some(sources) = sources {
                     rules += &format!(
-                        "    {ip} saddr . {word} sport {answering}{elsewhere} counter drop\n"
+                        "    {ip} saddr . {word} sport {sources}{elsewhere} counter drop\n"
                     );
                 }
             }
         }
         for ip in ["ip", "ip6"] {
-            let of = |all: &[IpAddr]| {
+            let address_set = |all: &[IpAddr]| {
                 let all = all.iter().copied().filter(|address| has(ip, address));
                 set(all.collect::<Vec<_>>().into_iter(), IpAddr::to_string)
             };
-            if let Some(servers) = of(&self.outbound) {
-                let elsewhere =
-                    of(&self.own).map_or(String::new(), |own| format!(" {ip} daddr != {own}"));
+            if let Some(servers) = address_set(&self.outbound) {
+                let elsewhere = address_set(&self.own)
+                    .map_or(String::new(), |own| format!(" {ip} daddr != {own}"));
                 rules += &format!(
                     "    {ip} saddr {servers}{elsewhere} meta l4proto {{ tcp, udp }} counter drop\n"
                 );
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn what_servers_say_to_the_outside_is_dropped_and_what_they_say_to_this_host_is_not() {
+    fn outbound_packets_are_dropped_unless_they_are_for_this_host() {
         let addresses = |all: &[&str]| all.iter().map(|one| one.parse().unwrap()).collect();
         let guarded = FirewallSpec {
             outbound: addresses(&["172.16.0.11", "fd00::11"]),
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_of_nat_servers_are_dropped_unless_they_are_to_who_checks_them() {
+    fn replies_of_nat_servers_are_dropped_except_for_health_checks() {
         let mut guarded = guarded(&["10.0.0.1"]);
         let server = |address: &str, protocol, port: u16, from: Option<&str>| NatServer {
             address: address.parse().unwrap(),

@@ -15,12 +15,14 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tracing::info;
 
 use crate::clock::{Clock, SystemClock};
-use crate::engine::{Answers, Arrived, Control, Ended, Engine, OpenPort, Opener, Snapshot};
+use crate::engine::{
+    Engine, EngineExit, EngineRequest, OpenPort, Opener, PendingResponses, RxBatch, Snapshot,
+};
 use crate::events::{self, Events};
 use crate::lease_cell::LeaseCell;
 use crate::local::hairpin_tun::HairpinTun;
 use crate::network::LinkState;
-use crate::offload::{Offload, OffloadMode};
+use crate::offload::{KernelOffload, OffloadMode};
 use crate::port::{self, InterfaceError, Port, PortKind};
 use crate::stats::Stats;
 use crate::trace::{self, Trace, TraceError, TraceFilter, Traces};
@@ -108,24 +110,24 @@ pub struct Gone;
 /// An engine from outside. Clones are the same engine; it ends with `shutdown` or with the last clone.
 #[derive(Clone, Debug)]
 pub struct Handle {
-    control: mpsc::Sender<Control>,
-    shared: Arc<Shared>,
+    control: mpsc::Sender<EngineRequest>,
+    shared: Arc<HandleState>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct HandleState {
     waker: Arc<OwnedFd>,
     stats: Arc<Stats>,
     interfaces: Vec<Interface>,
-    offload: Arc<Offload>,
-    ended: watch::Receiver<Option<Ended>>,
+    offload: Arc<KernelOffload>,
+    ended: watch::Receiver<Option<EngineExit>>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
-impl Drop for Shared {
+impl Drop for HandleState {
     /// The control channel closes just before or after; the engine must look.
     fn drop(&mut self) {
-        wake::ring(&self.waker);
+        wake::notify(&self.waker);
     }
 }
 
@@ -140,7 +142,7 @@ pub fn start(config: EngineConfig, lease: Arc<LeaseCell>) -> Result<(Handle, Eve
         ifaces.push((there.interface.clone(), port));
         found.push(there);
     }
-    let offload = Arc::new(Offload::open(&config));
+    let offload = Arc::new(KernelOffload::open(&config));
     for ((iface, config), (found, (_, port))) in
         (0..).zip(&config.ifaces).zip(found.iter().zip(&ifaces))
     {
@@ -154,17 +156,17 @@ pub fn start(config: EngineConfig, lease: Arc<LeaseCell>) -> Result<(Handle, Eve
     });
     let name = config.ifaces.first().map_or("dp", |iface| &iface.interface);
     let name = format!("dp-{name}");
-    let machine = Machine {
+    let platform = Platform {
         ifaces,
         hairpin_tun,
         offload,
         clock: Arc::new(SystemClock),
     };
-    let (handle, events, engine, tell_end) = assemble(config, machine, lease)?;
+    let (handle, events, engine, exit_sender) = assemble(config, platform, lease)?;
     let thread = thread::Builder::new().name(name).spawn(move || {
         // A panic drops the sender without a word: that is how it is told.
         let end = engine.run();
-        tell_end.send_replace(Some(end));
+        exit_sender.send_replace(Some(end));
     })?;
     *handle
         .shared
@@ -175,14 +177,14 @@ pub fn start(config: EngineConfig, lease: Arc<LeaseCell>) -> Result<(Handle, Eve
 }
 
 /// An engine that does not run yet, the grip on it, and where its end is to be told.
-type Assembled = (Handle, Events, Engine, watch::Sender<Option<Ended>>);
+type Assembled = (Handle, Events, Engine, watch::Sender<Option<EngineExit>>);
 
 /// An engine without a thread, which works when it is told to.
 pub struct Stepper {
     engine: Engine,
-    arrived: Option<Arrived>,
-    answers: Answers,
-    tell_end: watch::Sender<Option<Ended>>,
+    arrived: Option<RxBatch>,
+    responses: PendingResponses,
+    exit_sender: watch::Sender<Option<EngineExit>>,
 }
 
 impl Stepper {
@@ -193,7 +195,7 @@ impl Stepper {
 
     /// Begins a batch: takes the frames that have arrived. What comes later waits for the next one.
     pub fn receive(&mut self) {
-        if self.arrived.as_ref().is_none_or(Arrived::is_empty) {
+        if self.arrived.as_ref().is_none_or(RxBatch::is_empty) {
             self.arrived = Some(self.engine.receive());
         }
     }
@@ -204,12 +206,12 @@ impl Stepper {
         let Some(arrived) = self.arrived.take() else {
             return true;
         };
-        let end = match self.engine.batch(&arrived, &mut self.answers) {
+        let end = match self.engine.batch(&arrived, &mut self.responses) {
             Err(ended) => ended,
-            Ok(()) if self.answers.shutdown => Ended::Shutdown,
+            Ok(()) if self.responses.shutdown => EngineExit::Shutdown,
             Ok(()) => return true,
         };
-        self.tell_end.send_replace(Some(end));
+        self.exit_sender.send_replace(Some(end));
         false
     }
 }
@@ -221,44 +223,44 @@ pub fn start_stepped(
     clock: Arc<dyn Clock>,
     lease: Arc<LeaseCell>,
 ) -> Result<(Handle, Events, Stepper), StartError> {
-    let machine = Machine {
+    let platform = Platform {
         ifaces: ifaces
             .iter()
-            .map(|(interface, port)| (interface.clone(), port::given(port)))
+            .map(|(interface, port)| (interface.clone(), port::external(port)))
             .collect(),
         hairpin_tun: None,
         offload: Arc::default(),
         clock,
     };
-    let (handle, events, engine, tell_end) = assemble(config, machine, lease)?;
+    let (handle, events, engine, exit_sender) = assemble(config, platform, lease)?;
     let stepper = Stepper {
         engine,
         arrived: None,
-        answers: Answers::default(),
-        tell_end,
+        responses: PendingResponses::default(),
+        exit_sender,
     };
     Ok((handle, events, stepper))
 }
 
 /// What an engine is put together around.
-struct Machine {
+struct Platform {
     ifaces: Vec<(Interface, (port::Receiver, port::Sender))>,
     hairpin_tun: Option<HairpinTun>,
-    offload: Arc<Offload>,
+    offload: Arc<KernelOffload>,
     clock: Arc<dyn Clock>,
 }
 
 fn assemble(
     config: EngineConfig,
-    machine: Machine,
+    platform: Platform,
     lease: Arc<LeaseCell>,
 ) -> Result<Assembled, StartError> {
-    let Machine {
+    let Platform {
         ifaces,
         hairpin_tun,
         offload,
         clock,
-    } = machine;
+    } = platform;
     let waker = wake::waker().map_err(io::Error::from)?;
     if !lease.attach(Arc::clone(&waker)) {
         return Err(StartError::LeaseInUse);
@@ -278,7 +280,7 @@ fn assemble(
         Arc::clone(&clock),
     );
     if let Some(gate) = &offload.kernel {
-        lease.guard_with(Arc::clone(gate));
+        lease.attach_gate(Arc::clone(gate));
     }
     tx_queue.gate = offload.kernel.clone();
     if offload.fast_path().is_some() {
@@ -297,7 +299,7 @@ fn assemble(
         });
     }
     if hairpin_tun.is_some() {
-        tx_queue.keep_own();
+        tx_queue.enable_hairpin();
     }
     let engine = Engine {
         forwarder,
@@ -312,8 +314,8 @@ fn assemble(
         traces: Traces::default(),
         clock,
     };
-    let (tell_end, ended) = watch::channel(None);
-    let shared = Shared {
+    let (exit_sender, ended) = watch::channel(None);
+    let shared = HandleState {
         waker,
         stats,
         interfaces,
@@ -325,7 +327,7 @@ fn assemble(
         control,
         shared: Arc::new(shared),
     };
-    Ok((handle, event_receiver, engine, tell_end))
+    Ok((handle, event_receiver, engine, exit_sender))
 }
 
 impl Handle {
@@ -356,24 +358,25 @@ impl Handle {
 
     /// Swaps the forwarding table between two batches. Waits while the engine has 256 messages before it.
     pub async fn install(&self, table: ForwardingTable) -> Result<(), Gone> {
-        self.send(Control::Install(Box::new(table))).await
+        self.send(EngineRequest::Install(Box::new(table))).await
     }
 
     /// An interface is like this from the next batch on. The VIPs are announced anew, if this ATM speaks for them: the network may know
     /// another way to us.
     pub async fn set_link(&self, iface: IfaceId, link: LinkState) -> Result<(), Gone> {
-        self.send(Control::Link(iface, link)).await
+        self.send(EngineRequest::Link(iface, link)).await
     }
 
     /// The other ATMs on the network of an interface, and which of them is active, are these from the next batch on.
     pub async fn set_other_atms(&self, iface: IfaceId, others: OtherAtms) -> Result<(), Gone> {
-        self.send(Control::OtherAtms(iface, Box::new(others))).await
+        self.send(EngineRequest::OtherAtms(iface, Box::new(others)))
+            .await
     }
 
     /// Hands over committed records; frames held for them leave with this batch (while the lease is held).
     pub async fn commit(&self, changes: Vec<ConnectionChange>) -> Result<(), Gone> {
         for slice in changes.chunks(Forwarder::RECORDS_AT_ONCE) {
-            self.send(Control::Commit(slice.to_vec())).await?;
+            self.send(EngineRequest::Commit(slice.to_vec())).await?;
         }
         Ok(())
     }
@@ -381,39 +384,39 @@ impl Handle {
     /// Replaces the connections and the sticky clients by those of a snapshot. Frames pass
     /// meanwhile, and whatever else is sent to the engine waits.
     pub async fn replace(&self, with: Replacement) -> Result<(), Gone> {
-        self.send(Control::Replace(with)).await
+        self.send(EngineRequest::Replace(with)).await
     }
 
     /// The record of this connection was refused: its held frame is thrown away.
     pub async fn refuse(&self, key: ConnectionKey) -> Result<(), Gone> {
-        self.send(Control::Refuse(key)).await
+        self.send(EngineRequest::Refuse(key)).await
     }
 
     /// Returns when everything sent before is in the forwarder, and what it made leave has left.
     pub async fn barrier(&self) -> Result<(), Gone> {
-        self.ask(Control::Barrier).await
+        self.request(EngineRequest::Barrier).await
     }
 
     /// Returns when nothing of the present epoch will be sent any more: all of it is on the wire or thrown away. Only
     /// a newer epoch in the cell lets the engine speak again. Revoke the cell first.
     pub async fn relinquish(&self) -> Result<(), Gone> {
-        self.ask(Control::Relinquish).await
+        self.request(EngineRequest::Relinquish).await
     }
 
     /// Counters and sizes between two batches; costs the engine one copy of them.
     pub async fn snapshot(&self) -> Result<Snapshot, Gone> {
-        self.ask(Control::Snapshot).await
+        self.request(EngineRequest::Snapshot).await
     }
 
     /// Looks at the forwarder between two batches. Packets wait for it meanwhile.
     pub async fn read<T: Send + 'static>(
         &self,
-        look: impl FnOnce(&Forwarder, Instant) -> T + Send + 'static,
+        inspect: impl FnOnce(&Forwarder, Instant) -> T + Send + 'static,
     ) -> Result<T, Gone> {
-        self.ask(|answer| {
-            Control::Read(Box::new(move |forwarder, now| {
+        self.request(|response| {
+            EngineRequest::Read(Box::new(move |forwarder, now| {
                 // Who asked may have gone away.
-                let _gone = answer.send(look(forwarder, now));
+                let _gone = response.send(inspect(forwarder, now));
             }))
         })
         .await
@@ -435,7 +438,7 @@ impl Handle {
     /// path never waits for whoever follows: it loses decisions, and learns how many.
     pub async fn trace(&self, filter: TraceFilter) -> Result<Trace, TraceError> {
         let (new, trace) = trace::new(filter, Arc::clone(&self.shared.waker));
-        self.ask(|begun| Control::Trace(new, begun))
+        self.request(|begun| EngineRequest::Trace(new, begun))
             .await
             .map_err(|Gone| TraceError::Gone)??;
         Ok(trace)
@@ -447,18 +450,18 @@ impl Handle {
     }
 
     /// Returns when the engine has ended, with the reason.
-    pub async fn closed(&self) -> Ended {
+    pub async fn closed(&self) -> EngineExit {
         let mut ended = self.shared.ended.clone();
         match ended.wait_for(Option::is_some).await {
-            Ok(end) => end.clone().unwrap_or(Ended::Panicked),
-            Err(_sender_dropped) => Ended::Panicked,
+            Ok(end) => end.clone().unwrap_or(EngineExit::Panicked),
+            Err(_sender_dropped) => EngineExit::Panicked,
         }
     }
 
     /// Ends the engine after what was sent before, and joins its thread.
-    pub async fn shutdown(&self) -> Ended {
+    pub async fn shutdown(&self) -> EngineExit {
         // An engine that is already gone ended for another reason, which `closed` knows.
-        let _gone = self.send(Control::Shutdown).await;
+        let _gone = self.send(EngineRequest::Shutdown).await;
         let end = self.closed().await;
         let thread = self
             .shared
@@ -473,18 +476,18 @@ impl Handle {
         end
     }
 
-    async fn ask<T>(
+    async fn request<T>(
         &self,
-        question: impl FnOnce(oneshot::Sender<T>) -> Control,
+        make_request: impl FnOnce(oneshot::Sender<T>) -> EngineRequest,
     ) -> Result<T, Gone> {
         let (sender, receiver) = oneshot::channel();
-        self.send(question(sender)).await?;
+        self.send(make_request(sender)).await?;
         receiver.await.map_err(|_dropped| Gone)
     }
 
-    async fn send(&self, message: Control) -> Result<(), Gone> {
+    async fn send(&self, message: EngineRequest) -> Result<(), Gone> {
         self.control.send(message).await.map_err(|_closed| Gone)?;
-        wake::ring(&self.shared.waker);
+        wake::notify(&self.shared.waker);
         Ok(())
     }
 }
@@ -503,12 +506,14 @@ mod tests {
     }
 
     #[test]
-    fn a_panic_of_the_engine_is_told_to_whoever_waits() {
+    fn an_engine_panic_is_reported_to_every_caller() {
         let (control, engine) = mpsc::channel(1);
-        let (tell_end, ended) = watch::channel(None);
+        let (exit_sender, ended) = watch::channel(None);
         let thread = thread::spawn(move || {
-            let (_control, _tell_end): (mpsc::Receiver<Control>, watch::Sender<Option<Ended>>) =
-                (engine, tell_end);
+            let (_control, _tell_end): (
+                mpsc::Receiver<EngineRequest>,
+                watch::Sender<Option<EngineExit>>,
+            ) = (engine, exit_sender);
             std::panic::resume_unwind(Box::new("without a message on stderr"));
         });
         let interface = Interface {
@@ -520,7 +525,7 @@ mod tests {
             mtu: 1500,
         };
         let (waker, stats) = (wake::waker().unwrap(), Arc::new(Stats::default()));
-        let shared = Shared {
+        let shared = HandleState {
             waker,
             stats,
             interfaces: vec![interface],
@@ -532,8 +537,8 @@ mod tests {
             control,
             shared: Arc::new(shared),
         };
-        assert_eq!(block_on(handle.closed()), Ended::Panicked);
+        assert_eq!(block_on(handle.closed()), EngineExit::Panicked);
         assert_eq!(block_on(handle.barrier()), Err(Gone));
-        assert_eq!(block_on(handle.shutdown()), Ended::Panicked);
+        assert_eq!(block_on(handle.shutdown()), EngineExit::Panicked);
     }
 }

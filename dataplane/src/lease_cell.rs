@@ -37,7 +37,7 @@ pub struct LeaseCell {
     epoch: AtomicU64,
     until: AtomicU64,
     /// Whether the present epoch was revoked: nothing extends it any more.
-    writer: Mutex<Revoked>,
+    writer: Mutex<IsRevoked>,
     /// Wakes the engine, so that a new active ATM speaks at once.
     waker: OnceLock<Arc<OwnedFd>>,
     /// The same deadline where the kernel sees it.
@@ -45,9 +45,9 @@ pub struct LeaseCell {
 }
 
 #[derive(Debug)]
-struct Revoked(bool);
+struct IsRevoked(bool);
 
-impl Default for Revoked {
+impl Default for IsRevoked {
     /// Before the first grant there is nothing to extend.
     fn default() -> Self {
         Self(true)
@@ -72,7 +72,7 @@ impl LeaseCell {
         self.until.store(NONE, Ordering::Release);
         self.epoch.store(epoch.0, Ordering::Release);
         self.until.store(until.as_nanos(), Ordering::Release);
-        self.tell_gate(until.as_nanos());
+        self.update_gate(until.as_nanos());
         revoked.0 = false;
         drop(revoked);
         self.wake();
@@ -89,7 +89,7 @@ impl LeaseCell {
             && until.as_nanos() > self.until.load(Ordering::Relaxed);
         if allowed {
             self.until.store(until.as_nanos(), Ordering::Release);
-            self.tell_gate(until.as_nanos());
+            self.update_gate(until.as_nanos());
         }
         allowed
     }
@@ -99,7 +99,7 @@ impl LeaseCell {
         let mut revoked = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
         revoked.0 = true;
         self.until.store(NONE, Ordering::Release);
-        self.tell_gate(NONE);
+        self.update_gate(NONE);
         drop(revoked);
         self.wake();
     }
@@ -124,14 +124,14 @@ impl LeaseCell {
     }
 
     /// From now on every deadline is written for the kernel's gate, too.
-    pub(crate) fn guard_with(&self, gate: Arc<Kernel>) {
+    pub(crate) fn attach_gate(&self, gate: Arc<Kernel>) {
         let _writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
         // A cell serves one engine, and that has one gate.
         let _first = self.gate.set(gate);
-        self.tell_gate(self.until.load(Ordering::Relaxed));
+        self.update_gate(self.until.load(Ordering::Relaxed));
     }
 
-    fn tell_gate(&self, until: u64) {
+    fn update_gate(&self, until: u64) {
         if let Some(gate) = self.gate.get() {
             // In this order, no rule of an earlier ownership meets the new deadline.
             gate.set_epoch(self.epoch.load(Ordering::Relaxed));
@@ -146,7 +146,7 @@ impl LeaseCell {
 
     fn wake(&self) {
         if let Some(waker) = self.waker.get() {
-            crate::wake::ring(waker);
+            crate::wake::notify(waker);
         }
     }
 }
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ownership_from_grant_to_revoke() {
+    fn an_ownership_from_grant_to_revoke() {
         let cell = LeaseCell::new();
         assert_eq!(cell.read(), None);
         assert!(!cell.extend(Epoch(1), at(5)), "nothing was granted");

@@ -27,7 +27,7 @@ mod who_has;
 
 pub use clock::{Clock, SystemClock, boottime};
 pub use dataplane_core::{IfaceId, MacAddr};
-pub use engine::{Ended, IfaceCounters, Snapshot};
+pub use engine::{EngineExit, IfaceCounters, Snapshot};
 pub use events::{Event, EventSender, Events};
 pub use firewall::{FirewallSpec, NatServer, firewall_table};
 pub use handle::{

@@ -14,7 +14,7 @@ use crate::handle::EngineConfig;
 use crate::port::Receiver;
 
 /// Rules in the kernel at most: 64 MiB from the start, and 192 bytes for each one in use.
-const RULES_MAX: u32 = 1 << 22;
+const ENTRIES_MAX: u32 = 1 << 22;
 
 /// Who forwards the packets of established connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub enum OffloadMode {
 
 /// The kernel's part of one engine.
 #[derive(Debug, Default)]
-pub(crate) struct Offload {
+pub(crate) struct KernelOffload {
     /// `None`: there is no BPF, and the engine's own look at the lease is the last one.
     pub(crate) kernel: Option<Arc<Kernel>>,
     mode: OffloadMode,
@@ -38,7 +38,7 @@ pub(crate) struct Offload {
     lack: Mutex<Option<String>>,
 }
 
-impl Offload {
+impl KernelOffload {
     /// Loads the programs, and puts the gate at every interface.
     pub(crate) fn open(config: &EngineConfig) -> Self {
         let mut offload = Self::default();
@@ -46,11 +46,11 @@ impl Offload {
             return offload;
         }
         offload.mode = config.offload;
-        let rules = u32::try_from(2 * config.limits.connections_max).unwrap_or(u32::MAX);
+        let entries = u32::try_from(2 * config.limits.connections_max).unwrap_or(u32::MAX);
         let loaded = match offload.mode {
             OffloadMode::Off => Kernel::load(0, 0),
             OffloadMode::Auto | OffloadMode::Xdp => {
-                Kernel::load(rules.min(RULES_MAX), FastPath::COUNTERS_MAX)
+                Kernel::load(entries.min(ENTRIES_MAX), FastPath::COUNTERS_MAX)
             }
         };
         let guarded = loaded.and_then(|kernel| {
@@ -143,7 +143,7 @@ mod tests {
     fn what_is_marked_passes_before_the_deadline_only() {
         // A namespace of this thread alone: its loopback is nobody else's.
         thread::spawn(|| match namespace().and_then(|()| Kernel::load(0, 0)) {
-            Ok(gate) => judge(&gate),
+            Ok(gate) => check_gate(&gate),
             Err(reason) => {
                 let _ = writeln!(
                     io::stderr(),
@@ -170,7 +170,7 @@ mod tests {
     }
 
     /// At lo for the first interface, twice, and at another interface for the second.
-    fn stand(gate: &Kernel) -> io::Result<()> {
+    fn attach(gate: &Kernel) -> io::Result<()> {
         gate.attach_gate(Some(0), "lo")?;
         gate.attach_gate(Some(0), "lo")?;
         for arguments in [
@@ -187,8 +187,8 @@ mod tests {
         gate.attach_gate(Some(1), "other")
     }
 
-    fn judge(gate: &Kernel) {
-        if let Err(reason) = stand(gate) {
+    fn check_gate(gate: &Kernel) {
+        if let Err(reason) = attach(gate) {
             let _ = writeln!(io::stderr(), "skipped: no gate in this kernel: {reason}");
             return;
         }

@@ -155,7 +155,13 @@ impl Stats {
     }
 
     /// Notes what a send carried. One call per send, not per frame.
-    pub(crate) fn note_send(&self, epoch: Epoch, now: Instant, forwarded: bool, gratuitous: bool) {
+    pub(crate) fn record_send(
+        &self,
+        epoch: Epoch,
+        now: Instant,
+        forwarded: bool,
+        gratuitous: bool,
+    ) {
         if self.epoch.load(Ordering::Relaxed) != epoch.0 {
             self.first_transmit.store(0, Ordering::Relaxed);
             self.first_gratuitous_arp.store(0, Ordering::Relaxed);
@@ -188,17 +194,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn firsts_belong_to_one_epoch() {
+    fn first_send_times_restart_with_each_epoch() {
         let stats = Stats::default();
         let at = Instant::from_nanos;
         assert_eq!((stats.epoch(), stats.last_transmit_at()), (None, None));
-        stats.note_send(Epoch(1), at(5), false, true);
-        stats.note_send(Epoch(1), at(7), true, false);
-        stats.note_send(Epoch(1), at(9), true, true);
+        stats.record_send(Epoch(1), at(5), false, true);
+        stats.record_send(Epoch(1), at(7), true, false);
+        stats.record_send(Epoch(1), at(9), true, true);
         assert_eq!(stats.first_gratuitous_arp_of_epoch_at(), Some(at(5)));
         assert_eq!(stats.first_transmit_of_epoch_at(), Some(at(7)));
         assert_eq!(stats.last_transmit_at(), Some(at(9)));
-        stats.note_send(Epoch(2), at(20), false, true);
+        stats.record_send(Epoch(2), at(20), false, true);
         assert_eq!(
             (stats.epoch(), stats.first_transmit_of_epoch_at()),
             (Some(Epoch(2)), None)

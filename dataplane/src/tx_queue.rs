@@ -26,18 +26,18 @@ use crate::stats::{Count, Stats};
 /// The core's [`Sink`].
 pub(crate) struct TxQueue {
     /// By interface.
-    wires: Vec<Wire>,
+    ports: Vec<TxPort>,
     /// The kernel's look at the lease, where there is one.
     pub(crate) gate: Option<Arc<Kernel>>,
     /// The way to the host's own stack, once the table has a server there or the host uses the VIPs.
     local_delivery: Option<LocalDelivery>,
     /// This host uses the VIPs: a switch would not bring it what it is sent.
-    keeps_own: bool,
+    hairpin: bool,
     lease: Arc<LeaseCell>,
     /// The ownership this batch was decided under; `None`: no lease was held.
     authorised: Option<Epoch>,
     /// This epoch and every earlier one was given up by [`relinquish`](Self::relinquish).
-    barred: Option<Epoch>,
+    relinquished: Option<Epoch>,
     staged: Staged,
     /// An announcement was withheld, for the engine to have it made again.
     pub(crate) announcement_withheld: bool,
@@ -47,7 +47,7 @@ pub(crate) struct TxQueue {
 }
 
 /// The way out of one interface.
-struct Wire {
+struct TxPort {
     sender: Option<Sender>,
     /// Whether the sender's frames carry the gate's mark.
     marked: bool,
@@ -57,7 +57,7 @@ struct Wire {
     /// Frames that the kernel took.
     sent: u64,
     /// Our own Ethernet address.
-    own: MacAddr,
+    mac: MacAddr,
     frame_len_max: usize,
 }
 
@@ -81,13 +81,13 @@ impl TxQueue {
         clock: Arc<dyn Clock>,
     ) -> Self {
         Self {
-            wires: Vec::new(),
+            ports: Vec::new(),
             gate: None,
             local_delivery: None,
-            keeps_own: false,
+            hairpin: false,
             lease,
             authorised: None,
-            barred: None,
+            relinquished: None,
             staged: Staged::default(),
             announcement_withheld: false,
             events,
@@ -97,46 +97,46 @@ impl TxQueue {
     }
 
     /// Adds the next interface, with our Ethernet address there. Its frames are at most so long.
-    pub(crate) fn add(&mut self, own: MacAddr, frame_len_max: usize, sender: Sender) {
-        self.wires.push(Wire {
+    pub(crate) fn add(&mut self, mac: MacAddr, frame_len_max: usize, sender: Sender) {
+        self.ports.push(TxPort {
             sender: Some(sender),
-            own,
-            ..Wire::closed(frame_len_max)
+            mac,
+            ..TxPort::closed(frame_len_max)
         });
     }
 
     /// Sends what leaves by this interface through this port from now on; `None`: through none.
     pub(crate) fn use_sender(&mut self, iface: IfaceId, sender: Option<Sender>) {
-        if let Some(wire) = self.wires.get_mut(usize::from(iface.0)) {
-            wire.sender = sender;
-            wire.marked = false;
+        if let Some(port) = self.ports.get_mut(usize::from(iface.0)) {
+            port.sender = sender;
+            port.marked = false;
         }
     }
 
     /// Our Ethernet address on an interface is this one now.
-    pub(crate) fn set_own(&mut self, iface: IfaceId, own: MacAddr) {
-        if let Some(wire) = self.wires.get_mut(usize::from(iface.0)) {
-            wire.own = own;
+    pub(crate) fn set_mac(&mut self, iface: IfaceId, mac: MacAddr) {
+        if let Some(port) = self.ports.get_mut(usize::from(iface.0)) {
+            port.mac = mac;
         }
     }
 
     /// Frames that the kernel took, by interface.
     pub(crate) fn sent(&self) -> impl Iterator<Item = u64> {
-        self.wires.iter().map(|wire| wire.sent)
+        self.ports.iter().map(|port| port.sent)
     }
 
     /// The error that closed the port of this interface, once.
     pub(crate) fn take_fault(&mut self, iface: IfaceId) -> Option<io::Error> {
-        self.wires.get_mut(usize::from(iface.0))?.fault.take()
+        self.ports.get_mut(usize::from(iface.0))?.fault.take()
     }
 
     /// A server of the table is this very host: opens the way to it, unless it is open. Where it cannot be opened, what is for it is
     /// thrown away and counted, and the next table tries again.
-    pub(crate) fn reach_local_delivery(&mut self) {
+    pub(crate) fn open_local_delivery(&mut self) {
         if self.local_delivery.is_some() {
             return;
         }
-        let longest = self.wires.iter().map(|wire| wire.frame_len_max).max();
+        let longest = self.ports.iter().map(|port| port.frame_len_max).max();
         match LocalDelivery::open(longest.unwrap_or_default(), self.gate.as_deref()) {
             Ok(local_delivery) => self.local_delivery = Some(local_delivery),
             Err(error) => {
@@ -146,17 +146,17 @@ impl TxQueue {
     }
 
     /// Frames to our own addresses are for the host's own stack from now on.
-    pub(crate) fn keep_own(&mut self) {
-        self.reach_local_delivery();
-        self.keeps_own = true;
+    pub(crate) fn enable_hairpin(&mut self) {
+        self.open_local_delivery();
+        self.hairpin = true;
     }
 
     /// Reads the lease for a batch that begins at `now`: what the core is to be told.
     pub(crate) fn begin(&mut self, now: Instant) -> Option<Lease> {
-        let lease = self
-            .lease
-            .read()
-            .filter(|lease| self.barred.is_none_or(|barred| lease.epoch > barred));
+        let lease = self.lease.read().filter(|lease| {
+            self.relinquished
+                .is_none_or(|relinquished| lease.epoch > relinquished)
+        });
         self.authorised = lease
             .filter(|lease| now < lease.until)
             .map(|lease| lease.epoch);
@@ -167,43 +167,43 @@ impl TxQueue {
     pub(crate) fn relinquish(&mut self) {
         self.flush();
         let present = self.lease.read().map(|lease| lease.epoch);
-        self.barred = self.barred.max(present).max(self.authorised);
+        self.relinquished = self.relinquished.max(present).max(self.authorised);
         self.authorised = None;
     }
 
     /// Sends or throws away everything staged.
     pub(crate) fn flush(&mut self) {
         self.events.flush();
-        let mut wires = std::mem::take(&mut self.wires);
-        for wire in &mut wires {
-            self.flush_wire(wire);
+        let mut ports = std::mem::take(&mut self.ports);
+        for port in &mut ports {
+            self.flush_port(port);
         }
-        self.wires = wires;
+        self.ports = ports;
         self.flush_local_delivery();
         self.staged = Staged::default();
     }
 
     /// Sends or discards the frames that are staged for one interface.
-    fn flush_wire(&mut self, wire: &mut Wire) {
-        self.mark(wire);
+    fn flush_port(&mut self, port: &mut TxPort) {
+        self.mark(port);
         let mut next = 0;
-        while next < wire.outbox.len() {
-            let left = wire.outbox.len() - next;
+        while next < port.outbox.len() {
+            let left = port.outbox.len() - next;
             let now = self.clock.now();
-            if !self.covered(now) {
+            if !self.is_permitted(now) {
                 self.stats.add(Count::WithheldAtSend, left);
                 self.announcement_withheld |= self.staged.gratuitous;
                 break;
             }
-            let Some(sender) = &mut wire.sender else {
+            let Some(sender) = &mut port.sender else {
                 self.stats.add(Count::NoPort, left);
                 break;
             };
-            match sender.send(&wire.outbox, next) {
+            match sender.send(&port.outbox, next) {
                 Ok(sent) => {
                     // A port never reports zero frames sent; a loop that cannot end must not hang on that.
                     next += sent.max(1);
-                    wire.sent += sent as u64;
+                    port.sent += sent as u64;
                     self.stats.add(Count::Sent, sent);
                     if let Some(epoch) = self.authorised {
                         let Staged {
@@ -211,7 +211,7 @@ impl TxQueue {
                             gratuitous,
                             ..
                         } = self.staged;
-                        self.stats.note_send(epoch, now, forwarded, gratuitous);
+                        self.stats.record_send(epoch, now, forwarded, gratuitous);
                     }
                 }
                 Err(error) => match Errno::from_io_error(&error) {
@@ -232,13 +232,13 @@ impl TxQueue {
                     }
                     _ => {
                         self.stats.add(Count::SendFailed, left);
-                        wire.fault = Some(error);
+                        port.fault = Some(error);
                         break;
                     }
                 },
             }
         }
-        wire.outbox.clear();
+        port.outbox.clear();
     }
 
     /// The same for what goes to the host's own stack. Each packet is a system call, so each has a look at the lease of its own.
@@ -249,7 +249,7 @@ impl TxQueue {
         let staged = local_delivery.outbox.len();
         for index in 0..staged {
             let now = self.clock.now();
-            if !self.covered(now) {
+            if !self.is_permitted(now) {
                 self.stats.add(Count::WithheldAtSend, staged - index);
                 break;
             }
@@ -257,7 +257,7 @@ impl TxQueue {
                 Ok(()) => {
                     self.stats.add(Count::Delivered, 1);
                     if let Some(epoch) = self.authorised {
-                        self.stats.note_send(epoch, now, true, false);
+                        self.stats.record_send(epoch, now, true, false);
                     }
                     continue;
                 }
@@ -276,22 +276,22 @@ impl TxQueue {
     }
 
     /// Has the gate look at what needs the lease, and at nothing else: a backup's ARP requests and relayed frames pass without one.
-    fn mark(&self, wire: &mut Wire) {
+    fn mark(&self, port: &mut TxPort) {
         let permit = self.authorised.is_some();
-        let Some(sender) = wire.sender.as_ref() else {
+        let Some(sender) = port.sender.as_ref() else {
             return;
         };
-        if self.gate.is_none() || wire.marked == permit || wire.outbox.len() == 0 {
+        if self.gate.is_none() || port.marked == permit || port.outbox.len() == 0 {
             return;
         }
         match sender.set_mark(if permit { TX_MARK } else { 0 }) {
-            Ok(()) => wire.marked = permit,
-            Err(error) => wire.fault = Some(error),
+            Ok(()) => port.marked = permit,
+            Err(error) => port.fault = Some(error),
         }
     }
 
     /// Whether what is staged may leave at `now`.
-    fn covered(&self, now: Instant) -> bool {
+    fn is_permitted(&self, now: Instant) -> bool {
         if planted::is(Bug::LeaseOff) || planted::is(Bug::StaleFramesAfterPause) {
             return true;
         }
@@ -309,10 +309,10 @@ impl TxQueue {
 impl Sink for TxQueue {
     fn transmit(&mut self, iface: IfaceId, head: &[u8], body: &[u8]) {
         // Ethernet addresses and type.
-        if self.keeps_own
+        if self.hairpin
             && let Some((link, head)) = head.split_first_chunk::<14>()
-            && let Some(wire) = self.wires.get(usize::from(iface.0))
-            && link.starts_with(&wire.own.0)
+            && let Some(port) = self.ports.get(usize::from(iface.0))
+            && link.starts_with(&port.mac.0)
         {
             self.deliver(head, body);
         } else if self.stage(iface, head, body) {
@@ -322,17 +322,17 @@ impl Sink for TxQueue {
 
     fn transmit_uncut(&mut self, iface: IfaceId, head: &[u8], body: &[u8], uncut: Uncut) -> bool {
         let at = usize::from(iface.0);
-        let has_device = |wire: &Wire| {
-            matches!(wire.sender, Some(Sender::Ring(_) | Sender::Pnet(_)))
-                && !head.starts_with(&wire.own.0)
+        let has_device = |port: &TxPort| {
+            matches!(port.sender, Some(Sender::Ring(_) | Sender::Pnet(_)))
+                && !head.starts_with(&port.mac.0)
         };
-        if !self.wires.get(at).is_some_and(has_device) {
+        if !self.ports.get(at).is_some_and(has_device) {
             return false;
         }
-        let mut push = self.wires[at].outbox.push_uncut(head, body, uncut);
+        let mut push = self.ports[at].outbox.push_uncut(head, body, uncut);
         if push == Push::Full {
             self.flush();
-            push = self.wires[at].outbox.push_uncut(head, body, uncut);
+            push = self.ports[at].outbox.push_uncut(head, body, uncut);
         }
         self.staged.note(head, body);
         push == Push::Stored
@@ -363,15 +363,15 @@ impl Sink for TxQueue {
     }
 
     fn open(&mut self, key: ConnectionKey, binding: Binding) -> bool {
-        self.tell(Event::Open(key, binding))
+        self.send_event(Event::Open(key, binding))
     }
 
     fn close(&mut self, key: ConnectionKey) -> bool {
-        self.tell(Event::Close(key))
+        self.send_event(Event::Close(key))
     }
 
     fn unstick(&mut self, key: StickyKey) -> bool {
-        self.tell(Event::Unstick(key))
+        self.send_event(Event::Unstick(key))
     }
 }
 
@@ -393,19 +393,19 @@ impl TxQueue {
     }
 
     fn push(&mut self, iface: IfaceId, head: &[u8], body: &[u8]) -> Push {
-        let wire = self.wires.get_mut(usize::from(iface.0));
+        let port = self.ports.get_mut(usize::from(iface.0));
         // The core names no interface that there is not.
-        wire.map_or(Push::TooLong, |wire| wire.outbox.push(head, body))
+        port.map_or(Push::TooLong, |port| port.outbox.push(head, body))
     }
 
-    fn tell(&mut self, event: Event) -> bool {
-        let told = self.events.send(event);
-        self.stats.add(Count::EventsFull, usize::from(!told));
-        told
+    fn send_event(&mut self, event: Event) -> bool {
+        let queued = self.events.send(event);
+        self.stats.add(Count::EventsFull, usize::from(!queued));
+        queued
     }
 }
 
-impl Wire {
+impl TxPort {
     /// Without a port.
     fn closed(frame_len_max: usize) -> Self {
         Self {
@@ -414,7 +414,7 @@ impl Wire {
             fault: None,
             outbox: Outbox::new(frame_len_max),
             sent: 0,
-            own: MacAddr::ZERO,
+            mac: MacAddr::ZERO,
             frame_len_max,
         }
     }
@@ -477,7 +477,7 @@ mod tests {
         let (events, receiver) = queue(1);
         let clock = Arc::new(SystemClock);
         let mut tx_queue = TxQueue::new(Arc::clone(&lease), events, Arc::clone(&stats), clock);
-        tx_queue.wires.push(Wire::closed(1518));
+        tx_queue.ports.push(TxPort::closed(1518));
         (tx_queue, lease, stats, receiver)
     }
 
@@ -486,7 +486,7 @@ mod tests {
     }
 
     /// Without a port, what the lease covers ends as `NoPort`; what it does not as `WithheldAtSend`.
-    fn fate(tx_queue: &mut TxQueue, stats: &Stats, frame: &[u8]) -> (u64, u64) {
+    fn try_send(tx_queue: &mut TxQueue, stats: &Stats, frame: &[u8]) -> (u64, u64) {
         let before = (
             stats.count(Count::NoPort),
             stats.count(Count::WithheldAtSend),
@@ -508,21 +508,33 @@ mod tests {
         let _planted = planted::on_this_thread(Bug::LeaseOff);
         let (mut tx_queue, _lease, stats, _events) = tx_queue();
         assert_eq!(tx_queue.begin(boottime()), None);
-        assert_eq!(fate(&mut tx_queue, &stats, &[0; 60]), ALLOWED);
+        assert_eq!(try_send(&mut tx_queue, &stats, &[0; 60]), ALLOWED);
     }
 
     #[test]
-    fn a_backup_may_only_ask() {
+    fn a_backup_may_only_resolve_addresses() {
         let (mut tx_queue, _lease, stats, _events) = tx_queue();
         assert_eq!(tx_queue.begin(boottime()), None);
-        assert_eq!(fate(&mut tx_queue, &stats, &arp(1, 9)), ALLOWED, "request");
         assert_eq!(
-            fate(&mut tx_queue, &stats, &arp(1, 1)),
+            try_send(&mut tx_queue, &stats, &arp(1, 9)),
+            ALLOWED,
+            "request"
+        );
+        assert_eq!(
+            try_send(&mut tx_queue, &stats, &arp(1, 1)),
             WITHHELD,
             "gratuitous"
         );
-        assert_eq!(fate(&mut tx_queue, &stats, &arp(2, 9)), WITHHELD, "reply");
-        assert_eq!(fate(&mut tx_queue, &stats, &[0; 60]), WITHHELD, "packet");
+        assert_eq!(
+            try_send(&mut tx_queue, &stats, &arp(2, 9)),
+            WITHHELD,
+            "reply"
+        );
+        assert_eq!(
+            try_send(&mut tx_queue, &stats, &[0; 60]),
+            WITHHELD,
+            "packet"
+        );
         let neighbour = |kind: u8| {
             let mut frame = vec![0; 86];
             frame[12..14].copy_from_slice(&[0x86, 0xdd]);
@@ -531,17 +543,17 @@ mod tests {
             frame
         };
         assert_eq!(
-            fate(&mut tx_queue, &stats, &neighbour(135)),
+            try_send(&mut tx_queue, &stats, &neighbour(135)),
             ALLOWED,
             "solicitation"
         );
         assert_eq!(
-            fate(&mut tx_queue, &stats, &neighbour(136)),
+            try_send(&mut tx_queue, &stats, &neighbour(136)),
             WITHHELD,
             "advertisement"
         );
         assert_eq!(
-            fate(&mut tx_queue, &stats, &neighbour(1)),
+            try_send(&mut tx_queue, &stats, &neighbour(1)),
             WITHHELD,
             "ICMPv6 error"
         );
@@ -609,18 +621,18 @@ mod tests {
         let (mut tx_queue, lease, stats, _events) = tx_queue();
         lease.grant(Epoch(1), soon());
         assert!(tx_queue.begin(boottime()).is_some());
-        assert_eq!(fate(&mut tx_queue, &stats, &[0; 60]), ALLOWED);
+        assert_eq!(try_send(&mut tx_queue, &stats, &[0; 60]), ALLOWED);
         lease.grant(Epoch(2), soon());
         assert_eq!(
-            fate(&mut tx_queue, &stats, &[0; 60]),
+            try_send(&mut tx_queue, &stats, &[0; 60]),
             WITHHELD,
             "decided under another epoch"
         );
         tx_queue.begin(boottime());
-        assert_eq!(fate(&mut tx_queue, &stats, &[0; 60]), ALLOWED);
+        assert_eq!(try_send(&mut tx_queue, &stats, &[0; 60]), ALLOWED);
         lease.revoke();
         assert_eq!(
-            fate(&mut tx_queue, &stats, &[0; 60]),
+            try_send(&mut tx_queue, &stats, &[0; 60]),
             WITHHELD,
             "revoked after the decision"
         );
@@ -635,52 +647,52 @@ mod tests {
         while boottime() < until {
             std::thread::sleep(std::time::Duration::from_millis(1));
         }
-        assert_eq!(fate(&mut tx_queue, &stats, &[0; 60]), WITHHELD);
+        assert_eq!(try_send(&mut tx_queue, &stats, &[0; 60]), WITHHELD);
     }
 
     /// As after a failover on a starved machine: nobody would know who has the VIP now.
     #[test]
-    fn a_withheld_announcement_is_told_to_the_engine() {
+    fn a_withheld_announcement_is_reported_to_the_engine() {
         let (mut tx_queue, lease, stats, _events) = tx_queue();
         lease.grant(Epoch(1), soon());
         tx_queue.begin(boottime());
         lease.revoke();
-        assert_eq!(fate(&mut tx_queue, &stats, &[0; 60]), WITHHELD);
+        assert_eq!(try_send(&mut tx_queue, &stats, &[0; 60]), WITHHELD);
         assert!(!tx_queue.announcement_withheld);
-        assert_eq!(fate(&mut tx_queue, &stats, &arp(1, 1)), WITHHELD);
+        assert_eq!(try_send(&mut tx_queue, &stats, &arp(1, 1)), WITHHELD);
         assert!(tx_queue.announcement_withheld);
     }
 
     #[test]
-    fn a_relinquished_epoch_stays_silent_although_the_cell_holds_it() {
+    fn a_relinquished_epoch_stays_fenced_although_its_lease_is_valid() {
         let (mut tx_queue, lease, stats, _events) = tx_queue();
         lease.grant(Epoch(3), soon());
         tx_queue.begin(boottime());
         tx_queue.relinquish();
-        assert_eq!(fate(&mut tx_queue, &stats, &[0; 60]), WITHHELD);
+        assert_eq!(try_send(&mut tx_queue, &stats, &[0; 60]), WITHHELD);
         assert_eq!(tx_queue.begin(boottime()), None);
         lease.grant(Epoch(4), soon());
         assert!(tx_queue.begin(boottime()).is_some());
-        assert_eq!(fate(&mut tx_queue, &stats, &[0; 60]), ALLOWED);
+        assert_eq!(try_send(&mut tx_queue, &stats, &[0; 60]), ALLOWED);
     }
 
     #[test]
-    fn a_frame_is_told_wherever_it_is_divided() {
+    fn a_frame_is_classified_wherever_it_is_split() {
         let mut packet = vec![0; 60];
         packet[12] = 8;
         packet[23] = 6;
         let mut ping = packet.clone();
         ping[23] = 1;
         for at in [0, 12, 14, 23, 24, 34] {
-            let told = |frame: &[u8]| {
+            let queued = |frame: &[u8]| {
                 let mut staged = Staged::default();
                 staged.note(&frame[..at], &frame[at..]);
                 (staged.forwarded, staged.gratuitous, staged.permit)
             };
-            assert_eq!(told(&packet), (true, false, true), "{at}");
-            assert_eq!(told(&ping), (false, false, true), "{at}");
-            assert_eq!(told(&arp(1, 1)), (false, true, true), "{at}");
-            assert_eq!(told(&arp(1, 9)), (false, false, false), "{at}");
+            assert_eq!(queued(&packet), (true, false, true), "{at}");
+            assert_eq!(queued(&ping), (false, false, true), "{at}");
+            assert_eq!(queued(&arp(1, 1)), (false, true, true), "{at}");
+            assert_eq!(queued(&arp(1, 9)), (false, false, false), "{at}");
         }
     }
 

@@ -15,11 +15,11 @@ pub(crate) fn waker() -> Result<Arc<OwnedFd>> {
 }
 
 /// Ends the present or the next wait. It can only fail when 2^64 - 2 rings are unanswered: then one more says nothing new.
-pub(crate) fn ring(waker: &impl AsFd) {
+pub(crate) fn notify(waker: &impl AsFd) {
     let _full = write(waker, &1_u64.to_ne_bytes());
 }
 
 /// Takes all rings. `false`: there was none.
-pub(crate) fn answer(waker: &impl AsFd) -> bool {
+pub(crate) fn drain(waker: &impl AsFd) -> bool {
     read(waker, &mut [0_u8; 8]).is_ok()
 }

@@ -12,9 +12,9 @@ use dataplane_wire::ipv6::Ipv6;
 use dataplane_wire::nd::{self, Neighbour};
 use pnet::datalink::{self, Channel, Config};
 
-const READ_EVERY: Duration = Duration::from_millis(20);
+const READ_TIMEOUT: Duration = Duration::from_millis(20);
 /// Questions are asked this often: a first one may get lost while a switch learns.
-const ASK_EVERY: Duration = Duration::from_millis(300);
+const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 
 /// Asks on `interface` who has `address`, and waits so long for an answer. Takes that long if
 /// nobody has it.
@@ -29,14 +29,14 @@ pub fn who_has(interface: &str, address: IpAddr, wait: Duration) -> io::Result<O
     let link = link.ok_or_else(missing)?;
     let own = MacAddr(link.mac.unwrap_or_default().octets());
     let config = Config {
-        read_timeout: Some(READ_EVERY),
+        read_timeout: Some(READ_TIMEOUT),
         ..Config::default()
     };
     let Channel::Ethernet(mut sender, mut receiver) = datalink::channel(link, config)? else {
         return Err(io::Error::other("pnet opened a channel of an unknown kind"));
     };
     let mut ips = link.ips.iter().map(|network| network.ip());
-    let question = match address {
+    let request = match address {
         IpAddr::V4(v4) => {
             let from = ips.find_map(|ip| match ip {
                 IpAddr::V4(from) => Some(from),
@@ -60,11 +60,11 @@ pub fn who_has(interface: &str, address: IpAddr, wait: Duration) -> io::Result<O
         }
     };
     let begun = Instant::now();
-    let mut asked = None::<Instant>;
+    let mut sent_at = None::<Instant>;
     while begun.elapsed() < wait {
-        if asked.is_none_or(|at| at.elapsed() > ASK_EVERY) {
-            asked = Some(Instant::now());
-            sender.send_to(&question, None).transpose()?;
+        if sent_at.is_none_or(|at| at.elapsed() > RETRY_INTERVAL) {
+            sent_at = Some(Instant::now());
+            sender.send_to(&request, None).transpose()?;
         }
         let frame = match receiver.next() {
             Ok(frame) => frame,

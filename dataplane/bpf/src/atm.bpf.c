@@ -67,7 +67,7 @@ struct key {
 
 enum action { DIRECT, NAT, TUNNEL4, TUNNEL6 };
 
-struct rule {
+struct flow_entry {
 	__u64 last_use, seal;
 	__u32 epoch, generation, counter;
 	__u16 mtu;
@@ -102,7 +102,7 @@ struct headers {
 // The packet that one processor is working on.
 struct work {
 	struct key key;
-	struct rule rule;
+	struct flow_entry entry;
 	struct headers in, out;
 	// The length of a frame that the filter has kept from user space, until tc has sent it.
 	__u32 taken;
@@ -116,8 +116,8 @@ struct map {
 SEC("maps") struct map atm_shared = { BPF_MAP_TYPE_ARRAY, 4, sizeof(struct shared), 1, BPF_F_MMAPABLE };
 SEC("maps") struct map atm_work = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, sizeof(struct work), 1, 0 };
 SEC("maps") struct map atm_counters = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, 8, 1, 0 };
-SEC("maps") struct map atm_rules = { BPF_MAP_TYPE_HASH, sizeof(struct key), sizeof(struct rule), 1,
-				     BPF_F_NO_PREALLOC };
+SEC("maps") struct map atm_rules = { BPF_MAP_TYPE_HASH, sizeof(struct key),
+				     sizeof(struct flow_entry), 1, BPF_F_NO_PREALLOC };
 SEC("license") char atm_license[] = "Apache-2.0";
 
 INLINE void *only(struct map *map)
@@ -145,12 +145,12 @@ INLINE __u16 checksum(const struct iphdr *ip)
 // only if its seal fits both its contents and the key.
 INLINE bool is_sealed(const struct work *work)
 {
-	const __u64 *key = (const void *)&work->key, *rule = (const void *)&work->rule;
+	const __u64 *key = (const void *)&work->key, *entry = (const void *)&work->entry;
 	__u64 seal = 0;
 #pragma unroll
 	for (int at = 0; at < 15; at++)
-		seal = ((seal << 23 | seal >> 41) ^ (at < 5 ? key[at] : rule[at - 3])) * 0x2545f491;
-	return seal == work->rule.seal;
+		seal = ((seal << 23 | seal >> 41) ^ (at < 5 ? key[at] : entry[at - 3])) * 0x2545f491;
+	return seal == work->entry.seal;
 }
 
 // Returns the length of the transport header, or 0 if user space has to see the packet.
@@ -210,29 +210,29 @@ INLINE bool decide(struct work *work, void *frame, long (*load)(void *, __u32, v
 	// Only the padding of a short frame may follow the packet.
 	if (!headers || end > len || (end < len && len > ETH_ZLEN))
 		return false;
-	struct rule *found = map_lookup_elem(&atm_rules, &work->key), *rule = &work->rule;
+	struct flow_entry *found = map_lookup_elem(&atm_rules, &work->key), *entry = &work->entry;
 	volatile struct shared *shared = only(&atm_shared);
 	if (!found || !shared)
 		return false;
-	*rule = *found;
+	*entry = *found;
 	asm volatile("" ::: "memory");
-	if (!is_sealed(work) || shared->interfaces[rule->iface_in] != work->interface_in ||
-	    !is_same_address(work->in.link, rule->link_in) ||
-	    (rule->checks_sender && !is_same_address(work->in.link + 3, rule->link_in + 3)))
+	if (!is_sealed(work) || shared->interfaces[entry->iface_in] != work->interface_in ||
+	    !is_same_address(work->in.link, entry->link_in) ||
+	    (entry->checks_sender && !is_same_address(work->in.link + 3, entry->link_in + 3)))
 		return false;
 	// A server that reads its tunnel from a socket would take several datagrams for one.
 	if (segment && (work->key.protocol != IPPROTO_TCP || segment < SEGMENT_MIN))
 		return false;
-	if ((segment ? headers + segment : work->ip_len) > rule->mtu ||
-	    (rule->action >= TUNNEL4 && work->ip_len > 0xffff - 40))
+	if ((segment ? headers + segment : work->ip_len) > entry->mtu ||
+	    (entry->action >= TUNNEL4 && work->ip_len > 0xffff - 40))
 		return false;
 	__u64 now = ktime_get_boot_ns();
-	if (now >= shared->deadline || rule->epoch != (__u32)shared->epoch ||
-	    rule->generation != shared->generation || now < shared->paused_until)
+	if (now >= shared->deadline || entry->epoch != (__u32)shared->epoch ||
+	    entry->generation != shared->generation || now < shared->paused_until)
 		return false;
 	found->last_use = now;
-	work->interface_out = shared->interfaces[rule->iface_out];
-	copy(work->out.link, rule->link_out, 12);
+	work->interface_out = shared->interfaces[entry->iface_out];
+	copy(work->out.link, entry->link_out, 12);
 	work->out.type = work->in.type;
 	return work->interface_out;
 }
@@ -251,7 +251,7 @@ INLINE void encapsulate(struct work *work, bool in_ipv6)
 		ip->payload_len = swap16(work->ip_len);
 		ip->nexthdr = protocol;
 		ip->hop_limit = OUTER_TTL;
-		copy((__u64 *)ip + 1, &work->rule.addresses, 32);
+		copy((__u64 *)ip + 1, &work->entry.addresses, 32);
 		return;
 	}
 	work->out.type = swap16(ETH_P_IP);
@@ -264,8 +264,8 @@ INLINE void encapsulate(struct work *work, bool in_ipv6)
 		.frag_off = is_ipv6 ? 0 : work->in.v4.ip.frag_off,
 		.ttl = OUTER_TTL,
 		.protocol = protocol,
-		.saddr = work->rule.addresses.source[0],
-		.daddr = work->rule.addresses.destination[0],
+		.saddr = work->entry.addresses.source[0],
+		.daddr = work->entry.addresses.destination[0],
 	};
 	work->out.v4.ip.check = checksum(&work->out.v4.ip);
 }
@@ -277,17 +277,17 @@ INLINE __u16 translate(struct work *work, bool is_ipv6)
 	if (is_ipv6) {
 		work->out.v6.ip = work->in.v6.ip;
 		work->out.v6.ip.hop_limit--;
-		copy((__u64 *)&work->out.v6.ip + 1, &work->rule.addresses, 32);
+		copy((__u64 *)&work->out.v6.ip + 1, &work->entry.addresses, 32);
 	} else {
 		struct iphdr *ip = &work->out.v4.ip;
 		*ip = work->in.v4.ip;
 		ip->ttl--;
-		ip->saddr = work->rule.addresses.source[0];
-		ip->daddr = work->rule.addresses.destination[0];
+		ip->saddr = work->entry.addresses.source[0];
+		ip->daddr = work->entry.addresses.destination[0];
 		ip->check = 0;
 		ip->check = checksum(ip);
 	}
-	const __u32 *old = (void *)&work->key.addresses, *new = (void *)&work->rule.addresses;
+	const __u32 *old = (void *)&work->key.addresses, *new = (void *)&work->entry.addresses;
 	__u64 change = 0;
 #pragma unroll
 	for (int at = 0; at < 8; at += is_ipv6 ? 1 : 4)
@@ -307,7 +307,7 @@ INLINE void lose(void)
 
 INLINE void count(struct work *work)
 {
-	__u64 *frames = map_lookup_elem(&atm_counters, &work->rule.counter);
+	__u64 *frames = map_lookup_elem(&atm_counters, &work->entry.counter);
 	if (frames)
 		++*frames;
 }
@@ -331,9 +331,9 @@ INLINE bool tc_nat(struct __sk_buff *skb, struct work *work, __u32 size)
 	if (l4_csum_replace(skb, field, 0, translate(work, size == 40), flags | BPF_F_PSEUDO_HDR) ||
 	    skb_store_bytes(skb, ETH_HLEN, &work->out.v6, size, BPF_F_RECOMPUTE_CSUM))
 		return true;
-	return work->key.ports != work->rule.ports &&
-	       (l4_csum_replace(skb, field, work->key.ports, work->rule.ports, flags | 4) ||
-		skb_store_bytes(skb, ETH_HLEN + size, &work->rule.ports, 4, 0));
+	return work->key.ports != work->entry.ports &&
+	       (l4_csum_replace(skb, field, work->key.ports, work->entry.ports, flags | 4) ||
+		skb_store_bytes(skb, ETH_HLEN + size, &work->entry.ports, 4, 0));
 }
 
 INLINE bool xdp_tunnel(struct xdp_md *xdp, struct work *work, __u32 size)
@@ -345,9 +345,9 @@ INLINE bool xdp_tunnel(struct xdp_md *xdp, struct work *work, __u32 size)
 INLINE bool xdp_nat(struct xdp_md *xdp, struct work *work, __u32 size)
 {
 	union transport *header = size == 40 ? &work->out.v6.transport : &work->out.v4.transport;
-	__u64 change = translate(work, size == 40) + (__u64)~work->key.ports + work->rule.ports;
+	__u64 change = translate(work, size == 40) + (__u64)~work->key.ports + work->entry.ports;
 	*header = size == 40 ? work->in.v6.transport : work->in.v4.transport;
-	header->ports = work->rule.ports;
+	header->ports = work->entry.ports;
 	if (work->key.protocol == IPPROTO_TCP) {
 		header->tcp.check = ~fold(change + (__u16)~header->tcp.check);
 		return xdp_store_bytes(xdp, ETH_HLEN, &work->out.v6, size + sizeof(struct tcphdr));
@@ -381,10 +381,10 @@ INLINE int send_taken(struct __sk_buff *skb)
 		return TC_ACT_UNSPEC;
 	work->taken = 0;
 	bool failed = false;
-	if (work->rule.action == NAT)
+	if (work->entry.action == NAT)
 		failed = work->key.is_ipv6 ? tc_nat(skb, work, 40) : tc_nat(skb, work, 20);
-	else if (work->rule.action != DIRECT)
-		failed = work->rule.action == TUNNEL6 ? tc_tunnel(skb, work, 40) : tc_tunnel(skb, work, 20);
+	else if (work->entry.action != DIRECT)
+		failed = work->entry.action == TUNNEL6 ? tc_tunnel(skb, work, 40) : tc_tunnel(skb, work, 20);
 	if (failed || skb_store_bytes(skb, 0, work->out.link, ETH_HLEN, 0)) {
 		lose();
 		return TC_ACT_SHOT;
@@ -430,10 +430,10 @@ SEC("xdp") int atm_xdp(struct xdp_md *xdp)
 	if (work->interface_out != work->interface_in)
 		return XDP_PASS;
 	bool failed = false;
-	if (work->rule.action == NAT)
+	if (work->entry.action == NAT)
 		failed = work->key.is_ipv6 ? xdp_nat(xdp, work, 40) : xdp_nat(xdp, work, 20);
-	else if (work->rule.action != DIRECT)
-		failed = work->rule.action == TUNNEL6 ? xdp_tunnel(xdp, work, 40) : xdp_tunnel(xdp, work, 20);
+	else if (work->entry.action != DIRECT)
+		failed = work->entry.action == TUNNEL6 ? xdp_tunnel(xdp, work, 40) : xdp_tunnel(xdp, work, 20);
 	if (failed || xdp_store_bytes(xdp, 0, work->out.link, ETH_HLEN)) {
 		lose();
 		return XDP_DROP;

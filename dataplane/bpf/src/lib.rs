@@ -23,7 +23,7 @@ use aya::programs::{
 use aya::util::KernelVersion;
 use aya::{Ebpf, EbpfLoader};
 
-use shared::{Shared, Word};
+use shared::{SharedField, SharedPage};
 
 /// `SO_MARK` of a socket whose frames need the lease. The gate lets all others pass.
 pub const TX_MARK: u32 = 0x4154_4d01;
@@ -32,17 +32,17 @@ pub const TX_MARK: u32 = 0x4154_4d01;
 const PRIORITY: u16 = 7;
 
 /// A `struct key`.
-pub type Key = [u8; 40];
+pub type FlowKeyBytes = [u8; 40];
 
 /// A `struct rule`.
-pub type FlowEntry = [u8; 96];
+pub type FlowEntryBytes = [u8; 96];
 
 /// The programs and maps of one ATM. Dropping it detaches them.
 pub struct Kernel {
     programs: Mutex<Programs>,
-    rules: Mutex<HashMap<MapData, Key, FlowEntry>>,
+    entries: Mutex<HashMap<MapData, FlowKeyBytes, FlowEntryBytes>>,
     counters: PerCpuArray<MapData, u64>,
-    shared: Shared,
+    shared: SharedPage,
     /// How far this process's clock is ahead of the kernel's own: not 0 in a time namespace.
     ahead: i64,
 }
@@ -56,22 +56,22 @@ struct Programs {
 impl Kernel {
     /// Makes room for so many rules and counters. Nothing that needs the lease passes until a
     /// deadline is set.
-    pub fn load(rules_max: u32, counters_max: u32) -> io::Result<Self> {
+    pub fn load(entries_max: u32, counters_max: u32) -> io::Result<Self> {
         let mut object = EbpfLoader::new()
             .btf(None)
-            .map_max_entries("atm_rules", rules_max.max(1))
+            .map_max_entries("atm_rules", entries_max.max(1))
             .map_max_entries("atm_counters", counters_max.max(1))
             .load(aya::include_bytes_aligned!("atm.bpf.o"))
-            .map_err(explain)?;
+            .map_err(flatten_error)?;
         let Some(Map::Array(shared)) = object.map("atm_shared") else {
             return Err(io::ErrorKind::NotFound.into());
         };
-        let shared = Shared::new(shared.fd())?;
+        let shared = SharedPage::new(shared.fd())?;
         let mut map = |name| object.take_map(name).ok_or(io::ErrorKind::NotFound);
         let offsets = std::fs::read_to_string(TIME_NAMESPACE).unwrap_or_default();
         Ok(Self {
-            rules: Mutex::new(map("atm_rules")?.try_into().map_err(explain)?),
-            counters: map("atm_counters")?.try_into().map_err(explain)?,
+            entries: Mutex::new(map("atm_rules")?.try_into().map_err(flatten_error)?),
+            counters: map("atm_counters")?.try_into().map_err(flatten_error)?,
             programs: Mutex::new(Programs {
                 object,
                 links: BTreeMap::new(),
@@ -98,7 +98,7 @@ impl Kernel {
         let mut programs = lock(&self.programs);
         programs.attach("atm_forward", Some(iface), interface, TcAttachType::Ingress)?;
         let filter = programs.get("atm_filter", SocketFilter::load)?;
-        filter.attach(socket).map_err(explain)
+        filter.attach(socket).map_err(flatten_error)
     }
 
     /// Forwards in the interface's driver what leaves by the same interface.
@@ -109,66 +109,68 @@ impl Kernel {
         let program = programs.get(place.0, Xdp::load)?;
         let link = program
             .attach(interface, XdpMode::Driver)
-            .map_err(explain)?;
-        let link = program.take_link(link).map_err(explain)?;
+            .map_err(flatten_error)?;
+        let link = program.take_link(link).map_err(flatten_error)?;
         programs.links.insert(place, Box::new(link));
         Ok(())
     }
 
     /// Says which interface an interface has. With 0, the fast path does not use that interface.
     pub fn set_interface(&self, iface: u8, index: u32) {
-        self.store(Word::Interface(iface), index.into());
+        self.store(SharedField::Interface(iface), index.into());
     }
 
     /// Sets the deadline of the lease; 0 lets nothing pass.
     pub fn set_deadline(&self, nanos: u64) {
         // The programs read the clock of the machine, whatever namespace the process is in.
         let machine = nanos.saturating_add_signed(self.ahead.saturating_neg());
-        self.store(Word::Deadline, if nanos == 0 { 0 } else { machine });
+        self.store(SharedField::Deadline, if nanos == 0 { 0 } else { machine });
     }
 
     /// Sets the epoch of the lease. Rules of any other are void.
     pub fn set_epoch(&self, epoch: u64) {
-        self.store(Word::Epoch, epoch);
+        self.store(SharedField::Epoch, epoch);
     }
 
     /// Sets the generation of rules. Those of any other are void.
     pub fn set_generation(&self, generation: u32) {
-        self.store(Word::Generation, generation.into());
+        self.store(SharedField::Generation, generation.into());
     }
 
     /// Adds, replaces or removes a rule. Returns `false` if a new one finds no room.
-    pub fn set_rule(&self, key: &Key, rule: Option<&FlowEntry>) -> bool {
-        let mut rules = lock(&self.rules);
-        if rule.is_some_and(|rule| rules.insert(key, rule, 0).is_ok()) {
+    pub fn set_entry(&self, key: &FlowKeyBytes, entry: Option<&FlowEntryBytes>) -> bool {
+        let mut entries = lock(&self.entries);
+        if entry.is_some_and(|entry| entries.insert(key, entry, 0).is_ok()) {
             return true;
         }
-        let _there_was_none = rules.remove(key);
-        rule.is_none()
+        let _there_was_none = entries.remove(key);
+        entry.is_none()
     }
 
     /// Returns when a rule last forwarded a packet, if it ever did.
-    pub fn last_use(&self, key: &Key) -> Option<u64> {
-        let rule = lock(&self.rules).get(key, 0).ok()?;
-        let machine = u64::from_ne_bytes(*rule.first_chunk()?);
+    pub fn last_use(&self, key: &FlowKeyBytes) -> Option<u64> {
+        let entry = lock(&self.entries).get(key, 0).ok()?;
+        let machine = u64::from_ne_bytes(*entry.first_chunk()?);
         (machine != 0).then(|| machine.saturating_add_signed(self.ahead))
     }
 
     /// Returns how many frames the rules with this counter have forwarded.
     pub fn forwarded(&self, counter: u32) -> u64 {
-        let by_processor = self.counters.get(&counter, 0);
-        by_processor.map_or(0, |frames| frames.iter().sum())
+        let by_cpu = self.counters.get(&counter, 0);
+        by_cpu.map_or(0, |frames| frames.iter().sum())
     }
 
     /// Returns how many frames the gate has dropped.
     pub fn dropped(&self) -> u64 {
-        self.shared.word(Word::Dropped).load(Ordering::Relaxed)
+        self.shared
+            .field(SharedField::Dropped)
+            .load(Ordering::Relaxed)
     }
 
     /// Returns how many frames the fast path took and could not send. It pauses for 10 s after
     /// each.
     pub fn lost(&self) -> u64 {
-        self.shared.word(Word::Lost).load(Ordering::Relaxed)
+        self.shared.field(SharedField::Lost).load(Ordering::Relaxed)
     }
 
     /// Runs the fast path on a frame from interface 1, and sends nothing (BPF_PROG_TEST_RUN).
@@ -187,15 +189,15 @@ impl Kernel {
                     .get("atm_rehearse", SchedClassifier::load)?
                     .test_run(options),
             };
-            let ran = ran.map_err(explain)?;
+            let ran = ran.map_err(flatten_error)?;
             out.truncate(ran.data_size_out as usize);
             Ok::<_, io::Error>((ran.return_value == sends).then_some(out))
         });
         Ok([tc?, xdp?])
     }
 
-    fn store(&self, word: Word, value: u64) {
-        self.shared.word(word).store(value, Ordering::Release);
+    fn store(&self, field: SharedField, value: u64) {
+        self.shared.field(field).store(value, Ordering::Release);
     }
 }
 
@@ -219,10 +221,10 @@ impl Programs {
             .object
             .program_mut(name)
             .ok_or(io::ErrorKind::NotFound)?;
-        let program: &mut P = program.try_into().map_err(explain)?;
+        let program: &mut P = program.try_into().map_err(flatten_error)?;
         match load(program) {
             Ok(()) | Err(ProgramError::AlreadyLoaded) => Ok(program),
-            Err(error) => Err(explain(error)),
+            Err(error) => Err(flatten_error(error)),
         }
     }
 
@@ -257,13 +259,13 @@ impl Programs {
         };
         let link = program
             .attach_with_options(interface, hook, options)
-            .map_err(explain)?;
+            .map_err(flatten_error)?;
         // That qdisc takes filters for the egress, too, and runs them at the ingress.
         if !has_tcx && is_gate && remove(TcAttachType::Ingress) {
             let why = format!("{interface} has the qdisc `ingress`: replace it with `clsact`");
             return Err(io::Error::other(why));
         }
-        let link = program.take_link(link).map_err(explain)?;
+        let link = program.take_link(link).map_err(flatten_error)?;
         self.links.insert((name, iface), Box::new(link));
         Ok(())
     }
@@ -275,7 +277,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// Puts an error and its causes into one line. Of the verifier's log, only the end says what is
 /// wrong.
-fn explain(error: impl Error + 'static) -> io::Error {
+fn flatten_error(error: impl Error + 'static) -> io::Error {
     let causes = std::iter::successors(Some::<&dyn Error>(&error), |error| (*error).source());
     let mut causes: Vec<String> = causes.map(ToString::to_string).collect();
     causes.dedup_by(|cause, error| error.contains(&*cause));

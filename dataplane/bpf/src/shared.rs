@@ -13,7 +13,7 @@ const PAGE: usize = 4096;
 
 /// A field of `struct shared`.
 #[derive(Clone, Copy)]
-pub(crate) enum Word {
+pub(crate) enum SharedField {
     Deadline,
     Dropped,
     Epoch,
@@ -24,16 +24,16 @@ pub(crate) enum Word {
 
 /// The map's page in this process.
 #[derive(Debug)]
-pub(crate) struct Shared {
+pub(crate) struct SharedPage {
     base: NonNull<AtomicU64>,
 }
 
 // SAFETY: the page is only reached through atomics, and mapped until this value is dropped.
-unsafe impl Send for Shared {}
+unsafe impl Send for SharedPage {}
 // SAFETY: as above.
-unsafe impl Sync for Shared {}
+unsafe impl Sync for SharedPage {}
 
-impl Shared {
+impl SharedPage {
     pub(crate) fn new(map: impl AsFd) -> io::Result<Self> {
         // SAFETY: no address is asked for, so no existing mapping is touched.
         let base = unsafe {
@@ -51,14 +51,14 @@ impl Shared {
             .ok_or_else(|| io::Error::other("mmap gave address 0"))
     }
 
-    pub(crate) fn word(&self, word: Word) -> &AtomicU64 {
-        let index = match word {
-            Word::Deadline => 0,
-            Word::Dropped => 1,
-            Word::Epoch => 2,
-            Word::Generation => 3,
-            Word::Lost => 4,
-            Word::Interface(iface) => 6 + usize::from(iface),
+    pub(crate) fn field(&self, field: SharedField) -> &AtomicU64 {
+        let index = match field {
+            SharedField::Deadline => 0,
+            SharedField::Dropped => 1,
+            SharedField::Epoch => 2,
+            SharedField::Generation => 3,
+            SharedField::Lost => 4,
+            SharedField::Interface(iface) => 6 + usize::from(iface),
         };
         // SAFETY: the mapping is a page, page aligned, lives as long as `self`, and `index` is
         // below 512.
@@ -66,7 +66,7 @@ impl Shared {
     }
 }
 
-impl Drop for Shared {
+impl Drop for SharedPage {
     fn drop(&mut self) {
         // SAFETY: the mapping made in `new`, which nothing else unmaps; every reference borrows
         // `self`.

@@ -116,7 +116,7 @@ pub enum Resolution {
 pub struct Capture<R: Read> {
     file: File<Input<R>>,
     resolution: Resolution,
-    place: Place,
+    position: Position,
     /// The time of the last frame, for those that have none.
     time: u64,
 }
@@ -144,7 +144,7 @@ impl<R: Read> Read for Input<R> {
 
 /// Where the next frame is.
 #[derive(Debug)]
-struct Place {
+struct Position {
     packet: u64,
     offset: u64,
     /// Whether the crate has read the whole file. It reports an early end also if a length exceeds
@@ -155,7 +155,7 @@ struct Place {
 impl<R: Read> Capture<R> {
     /// Recognises the format.
     pub fn new(mut reader: R) -> Result<Self, CaptureError> {
-        let mut place = Place {
+        let mut position = Position {
             packet: 1,
             offset: 0,
             ended: Rc::default(),
@@ -165,12 +165,12 @@ impl<R: Read> Capture<R> {
             if error.kind() == io::ErrorKind::UnexpectedEof {
                 CaptureError::NotACapture
             } else {
-                place.io(error)
+                position.io(error)
             }
         })?;
         let input = Input {
             bytes: Cursor::new(magic).chain(reader),
-            ended: Rc::clone(&place.ended),
+            ended: Rc::clone(&position.ended),
         };
         let mut resolution = Resolution::default();
         let file = match magic {
@@ -178,32 +178,32 @@ impl<R: Read> Capture<R> {
             | [0xa1, 0xb2, 0xc3, 0xd4]
             | [0x4d, 0x3c, 0xb2, 0xa1]
             | [0xa1, 0xb2, 0x3c, 0x4d] => {
-                let reader = PcapReader::new(input).map_err(|error| place.classic(error))?;
+                let reader = PcapReader::new(input).map_err(|error| position.classic(error))?;
                 let header = reader.header();
                 let (major, minor) = (header.version_major, header.version_minor);
                 // 2.3 and before had the two lengths of a record in the other order.
                 if (major, minor) != (2, 4) {
                     let what = format!("version {major}.{minor} of the format is not known");
-                    return Err(place.damaged(what));
+                    return Err(position.damaged(what));
                 }
                 // The upper half may say that frames end with their checksum. Bytes behind the packet
                 // do not matter.
-                place.ethernet(u32::from(header.datalink) & 0xffff)?;
+                position.ethernet(u32::from(header.datalink) & 0xffff)?;
                 if header.ts_resolution == PcapTsResolution::NanoSecond {
                     resolution = Resolution::Nanos;
                 }
-                place.offset = FILE_HEADER;
+                position.offset = FILE_HEADER;
                 File::Classic(reader)
             }
             [0x0a, 0x0d, 0x0d, 0x0a] => {
-                File::Next(PcapNgReader::new(input).map_err(|error| place.next(error))?)
+                File::Next(PcapNgReader::new(input).map_err(|error| position.next(error))?)
             }
             _ => return Err(CaptureError::NotACapture),
         };
         Ok(Self {
             file,
             resolution,
-            place,
+            position,
             time: 0,
         })
     }
@@ -217,10 +217,10 @@ impl<R: Read> Capture<R> {
     /// do not call it again.
     pub fn next(&mut self, bytes: &mut Vec<u8>) -> Result<Option<Captured>, CaptureError> {
         bytes.clear();
-        let place = &mut self.place;
+        let position = &mut self.position;
         let found = match &mut self.file {
-            File::Classic(reader) => record(reader, place, bytes)?,
-            File::Next(reader) => packet(reader, place, bytes)?,
+            File::Classic(reader) => record(reader, position, bytes)?,
+            File::Next(reader) => packet(reader, position, bytes)?,
         };
         let Some((time, length, resolution)) = found else {
             return Ok(None);
@@ -230,8 +230,8 @@ impl<R: Read> Capture<R> {
         }
         let latest = |time: Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
         self.time = time.map_or(self.time, latest).min(TIME_MAX);
-        let index = place.packet;
-        place.packet += 1;
+        let index = position.packet;
+        position.packet += 1;
         Ok(Some(Captured {
             index,
             time: self.time,
@@ -242,14 +242,14 @@ impl<R: Read> Capture<R> {
 }
 
 /// Time, if it has one, original length, and how finely its time is told.
-type Found = Option<(Option<Duration>, u32, Resolution)>;
+type RawFrame = Option<(Option<Duration>, u32, Resolution)>;
 
 /// The next record of the classic format.
 fn record<R: Read>(
     reader: &mut PcapReader<R>,
-    place: &mut Place,
+    position: &mut Position,
     bytes: &mut Vec<u8>,
-) -> Result<Found, CaptureError> {
+) -> Result<RawFrame, CaptureError> {
     let (unit, resolution) = match reader.header().ts_resolution {
         PcapTsResolution::MicroSecond => (1000, Resolution::Micros),
         PcapTsResolution::NanoSecond => (1, Resolution::Nanos),
@@ -259,9 +259,9 @@ fn record<R: Read>(
     };
     // The crate's checked form refuses records that are longer than the snap length or the original
     // frame. Real captures have such records.
-    let record = record.map_err(|error| place.classic(error))?;
-    place.take(&record.data, bytes)?;
-    place.offset += RECORD_HEADER + u64::from(record.incl_len);
+    let record = record.map_err(|error| position.classic(error))?;
+    position.take(&record.data, bytes)?;
+    position.offset += RECORD_HEADER + u64::from(record.incl_len);
     let fraction = Duration::from_nanos(u64::from(record.ts_frac) * unit);
     let time = Duration::from_secs(record.ts_sec.into()) + fraction;
     Ok(Some((Some(time), record.orig_len, resolution)))
@@ -270,23 +270,23 @@ fn record<R: Read>(
 /// The next packet of a pcapng file. Skips other blocks.
 fn packet<R: Read>(
     reader: &mut PcapNgReader<R>,
-    place: &mut Place,
+    position: &mut Position,
     bytes: &mut Vec<u8>,
-) -> Result<Found, CaptureError> {
+) -> Result<RawFrame, CaptureError> {
     loop {
-        place.offset = reader.bytes_parsed();
+        position.offset = reader.bytes_parsed();
         let Some(block) = reader.next_raw_block() else {
             return Ok(None);
         };
-        let (block, state) = block.map_err(|error| place.next(error))?;
+        let (block, state) = block.map_err(|error| position.next(error))?;
         if state.interfaces().len() > INTERFACES_MAX {
-            return Err(place.damaged(format!("more than {INTERFACES_MAX} interfaces")));
+            return Err(position.damaged(format!("more than {INTERFACES_MAX} interfaces")));
         }
         if ![PACKET_BLOCK, SIMPLE_PACKET_BLOCK, ENHANCED_PACKET_BLOCK].contains(&block.type_) {
             continue;
         }
         let block = block.try_into_block(state);
-        let block = block.map_err(|error| place.because(&error))?;
+        let block = block.map_err(|error| position.because(&error))?;
         let (interface, time, length, data) = if let Block::EnhancedPacket(it) = block {
             (
                 it.interface_id,
@@ -305,9 +305,10 @@ fn packet<R: Read>(
         let interface = usize::try_from(interface)
             .ok()
             .and_then(|at| state.interfaces().get(at));
-        let interface = interface.ok_or_else(|| place.damaged("no such interface".to_owned()))?;
-        place.ethernet(interface.linktype.into())?;
-        place.take(&data, bytes)?;
+        let interface =
+            interface.ok_or_else(|| position.damaged("no such interface".to_owned()))?;
+        position.ethernet(interface.linktype.into())?;
+        position.take(&data, bytes)?;
         let resolution = match interface.ts_resolution().to_u8() {
             0..=6 => Resolution::Micros,
             _ => Resolution::Nanos,
@@ -316,7 +317,7 @@ fn packet<R: Read>(
     }
 }
 
-impl Place {
+impl Position {
     /// Takes the bytes of a frame.
     fn take(&self, data: &[u8], bytes: &mut Vec<u8>) -> Result<(), CaptureError> {
         if data.len() > FRAME_BYTES_MAX as usize {
@@ -502,10 +503,10 @@ mod tests {
     #[test]
     fn errors_say_which_packet_and_where() {
         let good = classic(0xa1b2_c3d4, u32::to_le_bytes, &[[0, 0, 4, 4]; 2]);
-        let place = "packet 2 at offset 44: ";
+        let position = "packet 2 at offset 44: ";
         for cut in 1..20 {
             let error = read(&good[..good.len() - cut]).2.unwrap().to_string();
-            let expected = format!("{place}the file ends in the middle of it");
+            let expected = format!("{position}the file ends in the middle of it");
             assert_eq!(error, expected, "{cut}");
         }
         let long = [[0, 0, 4, 4], [0, 0, FRAME_BYTES_MAX + 1, 4]];
@@ -513,14 +514,16 @@ mod tests {
         assert_eq!(
             read(&long).2.unwrap().to_string(),
             format!(
-                "{place}262145 bytes, at most 262144 can be: the file is damaged here or before"
+                "{position}262145 bytes, at most 262144 can be: the file is damaged here or before"
             )
         );
         let mut longer = classic(0xa1b2_c3d4, u32::to_le_bytes, &[[0, 0, 4, 4]]);
         longer.resize(9_000_000, 0xff);
         assert_eq!(
             read(&longer).2.unwrap().to_string(),
-            format!("{place}longer than anything in a capture: the file is damaged here or before")
+            format!(
+                "{position}longer than anything in a capture: the file is damaged here or before"
+            )
         );
         let with = |at: usize, byte| {
             let mut file = good.clone();
@@ -612,7 +615,7 @@ mod tests {
         let begin = section.get_ref().len();
         section.write_pcapng_block(packet(0, 0)).unwrap();
         let good = section.into_inner();
-        let place = format!("packet 1 at offset {begin}: ");
+        let position = format!("packet 1 at offset {begin}: ");
         let of = |file: &[u8]| read(file).2.map(|error| error.to_string());
         assert_eq!(
             of(&good[..begin]),
@@ -621,12 +624,12 @@ mod tests {
         );
         let said = of(&good).unwrap();
         assert!(
-            said.starts_with(&format!("{place}link type 127 (IEEE 802.11)")),
+            said.starts_with(&format!("{position}link type 127 (IEEE 802.11)")),
             "{said}"
         );
         for cut in begin + 1..good.len() {
             let said = of(&good[..cut]).unwrap();
-            assert_eq!(said, format!("{place}the file ends in the middle of it"));
+            assert_eq!(said, format!("{position}the file ends in the middle of it"));
         }
         // Another interface, a length that cannot be, more bytes than there are, two lengths that
         // differ.
@@ -637,7 +640,7 @@ mod tests {
             bad.resize(bad.len() + 64, 0);
             let said = of(&bad).unwrap();
             let is_damaged = said.ends_with(": the file is damaged here or before");
-            assert!(said.starts_with(&place) && is_damaged, "{said}");
+            assert!(said.starts_with(&position) && is_damaged, "{said}");
         }
     }
 

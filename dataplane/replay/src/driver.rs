@@ -18,7 +18,7 @@ use model::state::State;
 use model::sticky::StickyKey;
 
 use crate::capture::Captured;
-use crate::network::Network;
+use crate::network::Neighbours;
 use crate::setup::{self, Setup, SetupError};
 use crate::vlan;
 
@@ -29,7 +29,7 @@ const TABLE_BEFORE: Duration = Duration::from_secs(15);
 const ACTIVE_BEFORE: Duration = Duration::from_secs(1);
 /// Wakings of the forwarder between two frames that come at their own instants: at the shortest `SendArpDelay` those of
 /// seven minutes. In a longer gap (or one that a damaged file pretends) the others come at its end.
-const WAKINGS_MAX: usize = 4096;
+const TIMEOUTS_MAX: usize = 4096;
 /// What one call of the core brings about is settled in this many rounds: a question is answered in one, a record in two
 /// (its connection may be opened anew). More would be an endless talk.
 const ROUNDS_MAX: usize = 8;
@@ -114,7 +114,7 @@ pub struct Offline {
     epoch: Epoch,
     table: Option<ForwardingTable>,
     forwarder: Forwarder,
-    network: Network,
+    network: Neighbours,
     /// On each interface, the ATM's first address and its Ethernet address.
     own: Vec<(IpAddr, MacAddr)>,
     vlan: Option<u16>,
@@ -126,7 +126,7 @@ impl Offline {
     /// An ATM that is about to become active.
     pub fn new(setup: Setup) -> Result<Self, SetupError> {
         let (state, epoch) = setup::replicated(setup.source, setup.hosts)?;
-        let network = Network::new(setup.neighbours);
+        let network = Neighbours::new(setup.neighbours);
         let names = &setup.interfaces;
         let sides = setup::sides(names, &setup.own, setup.mtu, &state, &network)?;
         let next_hop = setup::next_hop(names, &sides, &state);
@@ -207,19 +207,19 @@ impl Offline {
         let Some(bytes) = vlan::received(bytes, vlan) else {
             return Ok(Explained::unseen(Outcome::OtherVlan));
         };
-        let mut wire = Wire::new(captured.time, emit);
+        let mut sink = ReplaySink::new(captured.time, emit);
         let before = *self.forwarder.counters().all_held_dropped();
         let verdict = self
             .forwarder
-            .receive(iface, whole(bytes), Duration::ZERO, now, &mut wire);
+            .receive(iface, whole(bytes), Duration::ZERO, now, &mut sink);
         let about = self.forwarder.labels();
         if verdict == Verdict::Held {
             // The next hop of a connection to the outside is asked for while the record is on its way.
-            self.forwarder.handle_timeout(now, &mut wire);
+            self.forwarder.handle_timeout(now, &mut sink);
         }
-        self.settle(now, &mut wire);
-        let (delivered, out) = (wire.delivered, wire.out);
-        let emitted = wire.finish()?;
+        self.settle(now, &mut sink);
+        let (delivered, out) = (sink.delivered, sink.out);
+        let emitted = sink.finish()?;
         let outcome = match verdict {
             Verdict::Held if delivered > 0 => Outcome::RecordedHere,
             Verdict::Held if emitted > 0 => Outcome::Recorded,
@@ -264,65 +264,66 @@ impl Offline {
         };
         // Nothing is written, so nothing can fail.
         let _ = self.pass(ready, active, &mut unseen);
-        let mut wire = Wire::new(0, &mut unseen);
-        self.forwarder.set_lease(Some(held), active, &mut wire);
-        self.settle(active, &mut wire);
+        let mut sink = ReplaySink::new(0, &mut unseen);
+        self.forwarder.set_lease(Some(held), active, &mut sink);
+        self.settle(active, &mut sink);
         let _ = self.pass(active, first, &mut unseen);
     }
 
     /// Lets time pass.
     fn pass(&mut self, from: Instant, to: Instant, emit: &mut Emit<'_>) -> io::Result<()> {
         let mut moment = from;
-        for waking in 0..2 * WAKINGS_MAX {
+        for waking in 0..2 * TIMEOUTS_MAX {
             let Some(due) = self.forwarder.poll_timeout().filter(|&due| due <= to) else {
                 return Ok(());
             };
-            moment = if waking < WAKINGS_MAX {
+            moment = if waking < TIMEOUTS_MAX {
                 moment.max(due)
             } else {
                 to
             };
-            let mut wire = Wire::new(time(moment), emit);
-            self.forwarder.handle_timeout(moment, &mut wire);
-            self.settle(moment, &mut wire);
-            wire.finish()?;
+            let mut sink = ReplaySink::new(time(moment), emit);
+            self.forwarder.handle_timeout(moment, &mut sink);
+            self.settle(moment, &mut sink);
+            sink.finish()?;
         }
         Ok(())
     }
 
     /// Answers what the core asks and commits what it wants recorded, until it wants nothing more.
-    fn settle(&mut self, now: Instant, wire: &mut Wire<'_, '_>) {
+    fn settle(&mut self, now: Instant, sink: &mut ReplaySink<'_, '_>) {
         for _ in 0..ROUNDS_MAX {
-            let changes = std::mem::take(&mut wire.changes);
-            let questions = std::mem::take(&mut wire.questions);
-            if changes.is_empty() && questions.is_empty() {
+            let changes = std::mem::take(&mut sink.changes);
+            let requests = std::mem::take(&mut sink.requests);
+            if changes.is_empty() && requests.is_empty() {
                 return;
             }
-            for (iface, question) in questions {
-                if let Some(mut answer) = self.network.answer(&question) {
-                    let _counted = self.forwarder.receive(
-                        iface,
-                        whole(&mut answer),
-                        Duration::ZERO,
-                        now,
-                        wire,
-                    );
+            for (iface, request) in requests {
+                if let Some(mut reply) = self.network.reply(&request) {
+                    let _counted =
+                        self.forwarder
+                            .receive(iface, whole(&mut reply), Duration::ZERO, now, sink);
                 }
             }
             for batch in changes.chunks(BATCH_CHANGES_MAX) {
-                self.commit(batch.to_vec(), now, wire);
+                self.commit(batch.to_vec(), now, sink);
             }
         }
     }
 
-    fn commit(&mut self, changes: Vec<ConnectionChange>, now: Instant, wire: &mut Wire<'_, '_>) {
+    fn commit(
+        &mut self,
+        changes: Vec<ConnectionChange>,
+        now: Instant,
+        sink: &mut ReplaySink<'_, '_>,
+    ) {
         let epoch = self.epoch;
         let response = self.state.apply(Command::Connections { epoch, changes });
         if let Response::Connections {
             accepted, refused, ..
         } = response
         {
-            self.forwarder.commit(&accepted, now, wire);
+            self.forwarder.commit(&accepted, now, sink);
             for (key, _) in refused {
                 self.forwarder.refuse(key, now);
             }
@@ -367,7 +368,7 @@ fn time(instant: Instant) -> u64 {
 }
 
 /// Where the core's output goes during one call.
-struct Wire<'e, 'f> {
+struct ReplaySink<'e, 'f> {
     time: u64,
     emit: &'e mut Emit<'f>,
     emitted: u64,
@@ -378,10 +379,10 @@ struct Wire<'e, 'f> {
     failed: Option<io::Error>,
     changes: Vec<ConnectionChange>,
     /// Asked of the neighbours: part of the make-believe around the core, and not of what is sent.
-    questions: Vec<(IfaceId, Vec<u8>)>,
+    requests: Vec<(IfaceId, Vec<u8>)>,
 }
 
-impl<'e, 'f> Wire<'e, 'f> {
+impl<'e, 'f> ReplaySink<'e, 'f> {
     fn new(time: u64, emit: &'e mut Emit<'f>) -> Self {
         Self {
             time,
@@ -391,7 +392,7 @@ impl<'e, 'f> Wire<'e, 'f> {
             delivered: 0,
             failed: None,
             changes: Vec::new(),
-            questions: Vec::new(),
+            requests: Vec::new(),
         }
     }
 
@@ -401,11 +402,11 @@ impl<'e, 'f> Wire<'e, 'f> {
     }
 }
 
-impl Sink for Wire<'_, '_> {
+impl Sink for ReplaySink<'_, '_> {
     fn transmit(&mut self, iface: IfaceId, head: &[u8], body: &[u8]) {
         let frame = [head, body].concat();
-        if Network::is_question(&frame) {
-            self.questions.push((iface, frame));
+        if Neighbours::is_request(&frame) {
+            self.requests.push((iface, frame));
             return;
         }
         self.emitted += 1;

@@ -12,11 +12,11 @@ use dataplane_wire::nd::{self, Neighbour};
 
 /// Which Ethernet address each host has.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Network {
+pub(crate) struct Neighbours {
     given: BTreeMap<IpAddr, MacAddr>,
 }
 
-impl Network {
+impl Neighbours {
     /// All hosts follow the rule of [`mac`](Self::mac) but those that are `given`.
     pub(crate) const fn new(given: BTreeMap<IpAddr, MacAddr>) -> Self {
         Self { given }
@@ -39,7 +39,7 @@ impl Network {
 
     /// The answer of the host that `frame` asks for; `None`: it is no question. An announcement is none, and neither is
     /// the question whether an address is taken.
-    pub(crate) fn answer(&self, frame: &[u8]) -> Option<Vec<u8>> {
+    pub(crate) fn reply(&self, frame: &[u8]) -> Option<Vec<u8>> {
         let (header, packet) = Ethernet::parse(frame)?;
         match header.ethertype {
             ethernet::ARP => self.arp(packet, header.source),
@@ -49,8 +49,8 @@ impl Network {
     }
 
     /// Whether somebody is asked for its Ethernet address.
-    pub(crate) fn is_question(frame: &[u8]) -> bool {
-        Self::default().answer(frame).is_some()
+    pub(crate) fn is_request(frame: &[u8]) -> bool {
+        Self::default().reply(frame).is_some()
     }
 
     fn arp(&self, packet: &[u8], asker: MacAddr) -> Option<Vec<u8>> {
@@ -94,15 +94,15 @@ mod tests {
 
     const ASKER: MacAddr = MacAddr([2, 0, 10, 0, 0, 1]);
 
-    fn network() -> Network {
+    fn network() -> Neighbours {
         let given = (
             "10.0.0.12".parse().unwrap(),
             MacAddr([0x52, 0x54, 0, 0, 0, 0x12]),
         );
-        Network::new(BTreeMap::from([given]))
+        Neighbours::new(BTreeMap::from([given]))
     }
 
-    fn question(sender: [u8; 4], target: [u8; 4]) -> Vec<u8> {
+    fn request(sender: [u8; 4], target: [u8; 4]) -> Vec<u8> {
         let request = Arp {
             operation: Operation::Request,
             sender_mac: ASKER,
@@ -125,9 +125,9 @@ mod tests {
     }
 
     #[test]
-    fn arp_is_answered_by_whom_it_asks_for() {
-        let answer = network()
-            .answer(&question([10, 0, 0, 1], [10, 0, 0, 12]))
+    fn an_arp_request_gets_a_reply_from_its_target() {
+        let reply = network()
+            .reply(&request([10, 0, 0, 1], [10, 0, 0, 12]))
             .unwrap();
         let expected = [
             &[2, 0, 10, 0, 0, 1, 0x52, 0x54, 0, 0, 0, 0x12, 8, 6][..],
@@ -136,18 +136,18 @@ mod tests {
             ],
             &[2, 0, 10, 0, 0, 1, 10, 0, 0, 1],
         ];
-        assert_eq!(answer, expected.concat());
+        assert_eq!(reply, expected.concat());
     }
 
     #[test]
-    fn an_announcement_is_no_question() {
+    fn an_announcement_gets_no_reply() {
         assert_eq!(
-            network().answer(&question([10, 0, 0, 100], [10, 0, 0, 100])),
+            network().reply(&request([10, 0, 0, 100], [10, 0, 0, 100])),
             None
         );
-        let good = question([10, 0, 0, 1], [10, 0, 0, 12]);
+        let good = request([10, 0, 0, 1], [10, 0, 0, 12]);
         for cut in 1..=good.len() {
-            assert_eq!(network().answer(&good[..good.len() - cut]), None);
+            assert_eq!(network().reply(&good[..good.len() - cut]), None);
         }
     }
 
@@ -155,23 +155,23 @@ mod tests {
     fn a_solicitation_is_answered_with_a_right_checksum() {
         let asking: Ipv6Addr = "fe80::1".parse().unwrap();
         let target: Ipv6Addr = "2001:db8::b".parse().unwrap();
-        let question = nd::solicitation(ASKER, asking, target, None);
-        let answer = network().answer(&question).unwrap();
+        let request = nd::solicitation(ASKER, asking, target, None);
+        let reply = network().reply(&request).unwrap();
         assert_eq!(
-            answer[..14],
+            reply[..14],
             [&ASKER.0[..], &[2, 0, 0, 0, 0, 0x0b], &[0x86, 0xdd]].concat()
         );
-        assert_eq!(answer[18..22], [0, 32, 58, 255]);
-        assert_eq!(answer[22..54], [target.octets(), asking.octets()].concat());
-        assert_eq!(answer[54..56], [136, 0]);
-        assert_eq!(answer[58..62], [0x60, 0, 0, 0]);
+        assert_eq!(reply[18..22], [0, 32, 58, 255]);
+        assert_eq!(reply[22..54], [target.octets(), asking.octets()].concat());
+        assert_eq!(reply[54..56], [136, 0]);
+        assert_eq!(reply[58..62], [0x60, 0, 0, 0]);
         assert_eq!(
-            answer[62..],
+            reply[62..],
             [&target.octets()[..], &[2, 1, 2, 0, 0, 0, 0, 0x0b]].concat()
         );
         // Parsing verifies the checksum.
-        Neighbour::parse(&Ipv6::parse(&answer[14..]).unwrap()).unwrap();
+        Neighbour::parse(&Ipv6::parse(&reply[14..]).unwrap()).unwrap();
         let duplicate = nd::solicitation(ASKER, Ipv6Addr::UNSPECIFIED, target, None);
-        assert_eq!(network().answer(&duplicate), None);
+        assert_eq!(network().reply(&duplicate), None);
     }
 }

@@ -14,7 +14,7 @@ use model::command::{Command, Control, Refusal, Response};
 use model::ids::{Epoch, NodeId};
 use model::state::State;
 
-use crate::network::Network;
+use crate::network::Neighbours;
 
 /// MTU of Ethernet (RFC 894).
 const MTU: u16 = 1500;
@@ -139,7 +139,7 @@ pub(crate) fn replicated(
 }
 
 /// An interface of the ATM.
-pub(crate) struct Side {
+pub(crate) struct ReplayIface {
     pub(crate) interface: Interface,
     /// The address that gives the Ethernet address.
     pub(crate) own: IpAddr,
@@ -152,8 +152,8 @@ pub(crate) fn sides(
     own: &[Own],
     mtu: Option<u16>,
     state: &State,
-    network: &Network,
-) -> Result<Vec<Side>, SetupError> {
+    network: &Neighbours,
+) -> Result<Vec<ReplayIface>, SetupError> {
     if interfaces.len() > INTERFACES_MAX {
         return Err(SetupError::TooMany(interfaces.len()));
     }
@@ -192,8 +192,8 @@ fn side(
     own: &[Own],
     mtu: Option<u16>,
     state: &State,
-    network: &Network,
-) -> Result<Side, SetupError> {
+    network: &Neighbours,
+) -> Result<ReplayIface, SetupError> {
     let mask = state
         .current()
         .and_then(|current| current.config.network_mask);
@@ -235,7 +235,7 @@ fn side(
         };
         networks.push(Prefix::new(address, prefix_len));
     }
-    Ok(Side {
+    Ok(ReplayIface {
         interface,
         own: first,
         networks,
@@ -244,7 +244,7 @@ fn side(
 
 /// By which interface an address is reached: that whose network it is in; for a VIP, that which the configuration names; else the
 /// first. Servers behind a router are taken to be their own next hops: there is no routing table to ask.
-pub(crate) fn next_hop(interfaces: &[String], sides: &[Side], state: &State) -> NextHop {
+pub(crate) fn next_hop(interfaces: &[String], sides: &[ReplayIface], state: &State) -> NextHop {
     let mut places = Vec::new();
     for (iface, side) in (0..).map(IfaceId).zip(sides) {
         places.extend(side.networks.iter().map(|network| (*network, iface)));
@@ -311,7 +311,7 @@ mod tests {
             address: address.parse().unwrap(),
             prefix_len,
         });
-        let sides = sides(&interfaces, &own, None, &state, &Network::default()).unwrap();
+        let sides = sides(&interfaces, &own, None, &state, &Neighbours::default()).unwrap();
         let next_hop = next_hop(&interfaces, &sides, &state);
         for (address, iface) in [
             ("10.0.0.100", 0),

@@ -29,7 +29,7 @@ pub(crate) struct HairpinTun {
     tun: Tun,
     /// Ours on the first interface.
     pub(crate) mac: MacAddr,
-    plugged: bool,
+    has_carrier: bool,
     /// Room for an Ethernet header, in which the virtio-net header arrives, and for one packet.
     frame: Box<[u8]>,
 }
@@ -53,14 +53,14 @@ impl HairpinTun {
         Ok(Self {
             tun,
             mac: interface.mac,
-            plugged: false,
+            has_carrier: false,
             frame: vec![0; ETHERNET_OVERHEAD + usize::from(interface.mtu)].into_boxed_slice(),
         })
     }
 
     /// Plugs it in for as long as this ATM may speak.
-    pub(crate) fn plug(&mut self, active: bool) {
-        if active == self.plugged {
+    pub(crate) fn set_active(&mut self, active: bool) {
+        if active == self.has_carrier {
             return;
         }
         if active {
@@ -71,7 +71,7 @@ impl HairpinTun {
                 }
             }
         }
-        self.plugged = active;
+        self.has_carrier = active;
         if let Err(error) = self.tun.set_carrier(active) {
             warn!(%error, device = DEVICE, active, "this host cannot use the VIPs of its own ATM");
         }
@@ -80,7 +80,7 @@ impl HairpinTun {
     /// The next packet, as a frame from this host to itself.
     pub(crate) fn next(&mut self) -> Option<Frame<'_>> {
         const HEADERS_APART: usize = LINK_LEN - VNET_HDR_LEN;
-        if !self.plugged {
+        if !self.has_carrier {
             return None;
         }
         let length = self.tun.read(&mut self.frame[HEADERS_APART..]).ok()?;
@@ -101,7 +101,7 @@ impl HairpinTun {
 
     /// To be polled for packets; `None`: none are wanted.
     pub(crate) fn fd(&self) -> Option<BorrowedFd<'_>> {
-        self.plugged.then(|| self.tun.as_fd())
+        self.has_carrier.then(|| self.tun.as_fd())
     }
 }
 

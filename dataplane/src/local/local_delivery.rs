@@ -176,11 +176,11 @@ mod tests {
         }
 
         /// What comes within 5 s.
-        fn hears(&self) -> Option<Vec<u8>> {
-            self.hears_within(Duration::from_secs(5))
+        fn receive(&self) -> Option<Vec<u8>> {
+            self.receive_within(Duration::from_secs(5))
         }
 
-        fn hears_within(&self, wait: Duration) -> Option<Vec<u8>> {
+        fn receive_within(&self, wait: Duration) -> Option<Vec<u8>> {
             set_socket_timeout(&self.0, Timeout::Recv, Some(wait)).unwrap();
             let mut bytes = [0; 4096];
             let (length, _) = recv(&self.0, &mut bytes[..], RecvFlags::empty()).ok()?;
@@ -199,50 +199,50 @@ mod tests {
         .unwrap();
     }
 
-    fn send(way: &mut LocalDelivery, packet: &[u8]) -> io::Result<()> {
-        way.outbox.clear();
-        assert_eq!(way.outbox.push(packet, &[]), Push::Stored);
-        way.send(0)
+    fn send(delivery: &mut LocalDelivery, packet: &[u8]) -> io::Result<()> {
+        delivery.outbox.clear();
+        assert_eq!(delivery.outbox.push(packet, &[]), Push::Stored);
+        delivery.send(0)
     }
 
     #[test]
     fn a_tunnel_packet_to_oneself_arrives_as_one_from_the_wire_would() {
         in_a_namespace(|| {
-            let mut way = LocalDelivery::open(1518, None).unwrap();
+            let mut delivery = LocalDelivery::open(1518, None).unwrap();
             let inner = [7; 100];
             let role = Role::new(AddressFamily::INET);
-            send(&mut way, &in_v4(&inner)).unwrap();
-            let heard = role.hears().unwrap();
+            send(&mut delivery, &in_v4(&inner)).unwrap();
+            let received = role.receive().unwrap();
             assert_eq!(
-                (&heard[12..20], &heard[20..]),
+                (&received[12..20], &received[20..]),
                 (&[OWN4, OWN4].concat()[..], &inner[..])
             );
             // A raw IPv6 socket never gives the header. The kernel makes the local route a moment after it has acknowledged the address.
             let role = Role::new(AddressFamily::INET6);
-            let heard = (0..50).find_map(|_| {
+            let received = (0..50).find_map(|_| {
                 // Without the route this is an error, or goes nowhere.
-                let _sent = send(&mut way, &in_v6(&inner));
-                role.hears_within(Duration::from_millis(100))
+                let _sent = send(&mut delivery, &in_v6(&inner));
+                role.receive_within(Duration::from_millis(100))
             });
-            assert_eq!(heard.unwrap(), inner);
+            assert_eq!(received.unwrap(), inner);
         });
     }
 
     #[test]
     fn what_the_kernel_refuses_is_an_error_of_that_packet_alone() {
         in_a_namespace(|| {
-            let mut way = LocalDelivery::open(1518, None).unwrap();
+            let mut delivery = LocalDelivery::open(1518, None).unwrap();
             ip("link set lo mtu 1400");
-            let refused = send(&mut way, &in_v4(&[7; 1400])).unwrap_err();
+            let refused = send(&mut delivery, &in_v4(&[7; 1400])).unwrap_err();
             assert_eq!(refused.raw_os_error(), Some(libc::EMSGSIZE), "{refused}");
-            assert!(send(&mut way, &in_v4(&[7; 1000])).is_ok());
-            let nobody = send(&mut way, &[0x45; 19]).unwrap_err();
+            assert!(send(&mut delivery, &in_v4(&[7; 1000])).is_ok());
+            let nobody = send(&mut delivery, &[0x45; 19]).unwrap_err();
             assert_eq!(nobody.kind(), io::ErrorKind::InvalidInput);
         });
     }
 
     #[test]
-    fn the_gate_stands_on_this_way_too() {
+    fn the_egress_gate_covers_local_delivery() {
         in_a_namespace(|| {
             let gate = match Kernel::load(0, 0) {
                 Ok(gate) => gate,
@@ -251,16 +251,16 @@ mod tests {
                     return;
                 }
             };
-            let mut way = LocalDelivery::open(1518, Some(&gate)).unwrap();
+            let mut delivery = LocalDelivery::open(1518, Some(&gate)).unwrap();
             let role = Role::new(AddressFamily::INET);
             gate.set_deadline(boottime().as_nanos() + 60_000_000_000);
-            send(&mut way, &in_v4(&[1; 60])).unwrap();
-            assert!(role.hears().is_some(), "the lease is held");
+            send(&mut delivery, &in_v4(&[1; 60])).unwrap();
+            assert!(role.receive().is_some(), "the lease is held");
             gate.set_deadline(boottime().as_nanos() - 1);
             // Whether the socket hears of it is the kernel's business.
-            let _told = send(&mut way, &in_v4(&[2; 60]));
+            let _told = send(&mut delivery, &in_v4(&[2; 60]));
             assert_eq!(
-                role.hears_within(Duration::from_millis(300)),
+                role.receive_within(Duration::from_millis(300)),
                 None,
                 "the lease has run out"
             );

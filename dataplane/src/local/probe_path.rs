@@ -30,7 +30,7 @@ use tracing::{debug, warn};
 
 use crate::local::tun::Tun;
 use crate::network::{self, Network};
-use crate::port::{VNET_HDR_LEN, answers};
+use crate::port::{VNET_HDR_LEN, probe_replies};
 
 /// The device. No other software has a reason to use this name.
 const DEVICE: &str = "atmchk0";
@@ -44,7 +44,7 @@ const HOST4: (Ipv4Addr, u8) = (Ipv4Addr::new(198, 18, 0, 1), 15);
 const HOST6: (Ipv6Addr, u8) = (Ipv6Addr::new(0x2001, 2, 0, 0, 0, 0, 0, 1), 48);
 
 /// Ways at most: as many as the smaller network has addresses.
-const WAYS_MAX: usize = (1 << 17) - 3;
+const TARGETS_MAX: usize = (1 << 17) - 3;
 
 /// The ports that checks come from: above those that the kernel gives out (ip_local_port_range).
 pub(crate) const PROBE_PORTS: RangeInclusive<u16> = 61_000..=65_534;
@@ -54,7 +54,7 @@ const FLOW_TIME: Duration = Duration::from_secs(60);
 
 /// A flow that was silent for so long gives its port to one that needs it: it is over, or waits for
 /// a server that hardly lives. So 900 checks a second have room at one port of one address.
-const SILENCE: Duration = Duration::from_secs(5);
+const IDLE_TIME: Duration = Duration::from_secs(5);
 
 /// Between two looks at whether anybody still checks.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -66,21 +66,21 @@ const NEIGHBOURS_PAUSE: Duration = Duration::from_millis(200);
 
 /// Leads checks to virtual addresses. The device goes with the last clone.
 #[derive(Clone, Debug)]
-pub struct ProbePath(Arc<Mutex<Ways>>);
+pub struct ProbePath(Arc<Mutex<ProbeTargets>>);
 
 /// A way, and its address: the one with the same number.
 #[derive(Debug, Default)]
-struct Ways {
-    numbers: HashMap<Way, usize>,
-    ways: Vec<Way>,
+struct ProbeTargets {
+    numbers: HashMap<ProbeTarget, usize>,
+    targets: Vec<ProbeTarget>,
     /// When a check last found no port.
-    crowded: Option<Instant>,
+    exhausted_at: Option<Instant>,
     /// Nobody carries packets any more.
     ended: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-struct Way {
+struct ProbeTarget {
     server: IpAddr,
     vip: IpAddr,
     method: ForwardingMethod,
@@ -96,8 +96,8 @@ impl ProbePath {
     /// the device.
     pub fn open(ifaces: &[IfaceEntry]) -> io::Result<Self> {
         let found = Network::read()?;
-        let sides = ifaces.iter().map(|iface| Side::open(&found, iface));
-        let sides = sides.collect::<io::Result<Vec<_>>>()?;
+        let ports = ifaces.iter().map(|iface| ProbePort::open(&found, iface));
+        let ports = ports.collect::<io::Result<Vec<_>>>()?;
         let mut own = ifaces.iter().flat_map(|iface| &iface.addresses);
         let tun = Tun::create(DEVICE)?;
         network::add_address(DEVICE, HOST4.0.into(), HOST4.1)?;
@@ -108,16 +108,16 @@ impl ProbePath {
         }
         network::set_mtu(DEVICE, MTU.into())?;
         network::set_up(DEVICE)?;
-        let ways = Arc::default();
-        let carrier = Carrier {
+        let targets = Arc::default();
+        let forwarder = ProbeForwarder {
             tun,
-            sides,
-            flows: Flows::default(),
-            ways: Arc::downgrade(&ways),
+            ports,
+            flows: ProbeFlows::default(),
+            targets: Arc::downgrade(&targets),
         };
         let thread = thread::Builder::new().name("probe-path".to_owned());
-        thread.spawn(move || carrier.run())?;
-        Ok(Self(ways))
+        thread.spawn(move || forwarder.run())?;
+        Ok(Self(targets))
     }
 
     /// Whether packets are still carried: somebody else may take the device away.
@@ -128,23 +128,26 @@ impl ProbePath {
     /// The address at which `vip` is asked through `server`, of the VIP's IP version. `None`: there
     /// are too many, or too many checks at once.
     pub fn through(&self, server: IpAddr, vip: IpAddr, method: ForwardingMethod) -> Option<IpAddr> {
-        let way = Way {
+        let target = ProbeTarget {
             server,
             vip,
             method,
         };
-        let mut ways = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut targets = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         // Without a port a check would fail that has nothing to do with its server.
-        if ways.crowded.is_some_and(|at| at.elapsed() < FLOW_TIME) {
+        if targets
+            .exhausted_at
+            .is_some_and(|at| at.elapsed() < FLOW_TIME)
+        {
             return None;
         }
-        let next = ways.ways.len();
-        let number = match ways.numbers.get(&way) {
+        let next = targets.targets.len();
+        let number = match targets.numbers.get(&target) {
             Some(number) => *number,
-            None if next == WAYS_MAX => return None,
+            None if next == TARGETS_MAX => return None,
             None => {
-                ways.ways.push(way);
-                ways.numbers.insert(way, next);
+                targets.targets.push(target);
+                targets.numbers.insert(target, next);
                 next
             }
         };
@@ -156,26 +159,26 @@ impl ProbePath {
     }
 }
 
-impl Ways {
-    fn at(&self, address: IpAddr) -> Option<Way> {
+impl ProbeTargets {
+    fn at(&self, address: IpAddr) -> Option<ProbeTarget> {
         let number = match address {
             IpAddr::V4(v4) => v4.to_bits().checked_sub(HOST4.0.to_bits() + 1)?.into(),
             IpAddr::V6(v6) => v6.to_bits().checked_sub(HOST6.0.to_bits() + 1)?,
         };
-        self.ways.get(usize::try_from(number).ok()?).copied()
+        self.targets.get(usize::try_from(number).ok()?).copied()
     }
 }
 
 /// The thread's own.
-struct Carrier {
+struct ProbeForwarder {
     tun: Tun,
-    sides: Vec<Side>,
-    flows: Flows,
-    ways: Weak<Mutex<Ways>>,
+    ports: Vec<ProbePort>,
+    flows: ProbeFlows,
+    targets: Weak<Mutex<ProbeTargets>>,
 }
 
 /// One of the interfaces.
-struct Side {
+struct ProbePort {
     /// Answers come in, and packets to `direct` servers go out.
     packets: OwnedFd,
     tunnels: Tunnels,
@@ -186,18 +189,18 @@ struct Side {
     neighbours_read: Option<Instant>,
 }
 
-impl Carrier {
+impl ProbeForwarder {
     fn run(mut self) {
         let mut buffer = vec![0; ETHERNET_LEN + usize::from(u16::MAX)].into_boxed_slice();
         let pause = Timespec::try_from(PAUSE).ok();
-        while let Some(ways) = self.ways.upgrade() {
-            self.flows.forget_old(Instant::now());
-            while self.carry_out(&mut buffer, &ways) {}
-            for at in 0..self.sides.len() {
-                while self.carry_in(at, &mut buffer) {}
+        while let Some(targets) = self.targets.upgrade() {
+            self.flows.expire(Instant::now());
+            while self.forward_request(&mut buffer, &targets) {}
+            for at in 0..self.ports.len() {
+                while self.forward_reply(at, &mut buffer) {}
             }
-            drop(ways);
-            let packets = self.sides.iter().map(|side| &side.packets);
+            drop(targets);
+            let packets = self.ports.iter().map(|port| &port.packets);
             let packets = packets.map(|packets| PollFd::new(packets, PollFlags::IN));
             let tun = PollFd::new(&self.tun, PollFlags::IN);
             let mut sources: Vec<_> = std::iter::once(tun).chain(packets).collect();
@@ -209,44 +212,44 @@ impl Carrier {
                 }
                 Err(_) => true,
             };
-            if failed && let Some(ways) = self.ways.upgrade() {
+            if failed && let Some(targets) = self.targets.upgrade() {
                 warn!(
                     device = DEVICE,
                     "somebody has taken the device away that checks go through"
                 );
-                ways.lock().unwrap_or_else(PoisonError::into_inner).ended = true;
+                targets.lock().unwrap_or_else(PoisonError::into_inner).ended = true;
                 return;
             }
         }
     }
 
     /// Sends one packet of a check on its way. `false`: there was none.
-    fn carry_out(&mut self, buffer: &mut [u8], ways: &Mutex<Ways>) -> bool {
+    fn forward_request(&mut self, buffer: &mut [u8], targets: &Mutex<ProbeTargets>) -> bool {
         let Ok(length) = self.tun.read(buffer) else {
             return false;
         };
         let Some(packet) = buffer.get_mut(VNET_HDR_LEN..length) else {
             return true;
         };
-        let mut way = None;
+        let mut target = None;
         let length = readdress(packet, |ends| {
             // What others have routed here is none of ours.
             let host = [IpAddr::V4(HOST4.0), IpAddr::V6(HOST6.0)];
             if !host.contains(&ends.source.ip()) {
                 return None;
             }
-            let mut ways = ways.lock().unwrap_or_else(PoisonError::into_inner);
-            let found = *way.insert(ways.at(ends.destination.ip())?);
+            let mut targets = targets.lock().unwrap_or_else(PoisonError::into_inner);
+            let found = *target.insert(targets.at(ends.destination.ip())?);
             let mut own = self
-                .sides
-                .get(side_towards(&self.sides, found.server))?
+                .ports
+                .get(port_towards(&self.ports, found.server))?
                 .own
                 .iter();
             let own = *own.find(|own| own.is_ipv4() == found.vip.is_ipv4())?;
             let vip = SocketAddr::new(found.vip, ends.destination.port());
             let now = Instant::now();
             let Some(port) = self.flows.port(ends, vip, now) else {
-                ways.crowded = Some(now);
+                targets.exhausted_at = Some(now);
                 return None;
             };
             Some(FiveTuple {
@@ -255,18 +258,19 @@ impl Carrier {
                 ..ends
             })
         });
-        if let (Some(way), Some(packet)) = (way, length.and_then(|length| packet.get(..length)))
-            && let at = side_towards(&self.sides, way.server)
-            && let Some(Err(error)) = self.sides.get_mut(at).map(|side| side.send(way, packet))
+        if let (Some(target), Some(packet)) =
+            (target, length.and_then(|length| packet.get(..length)))
+            && let at = port_towards(&self.ports, target.server)
+            && let Some(Err(error)) = self.ports.get_mut(at).map(|port| port.send(target, packet))
         {
-            debug!(%error, server = %way.server, "a check is not sent");
+            debug!(%error, server = %target.server, "a check is not sent");
         }
         true
     }
 
     /// Gives one answer back to its check. `false`: there was none.
-    fn carry_in(&mut self, at: usize, buffer: &mut [u8]) -> bool {
-        let Ok((length, _)) = recv(&self.sides[at].packets, &mut *buffer, RecvFlags::DONTWAIT)
+    fn forward_reply(&mut self, at: usize, buffer: &mut [u8]) -> bool {
+        let Ok((length, _)) = recv(&self.ports[at].packets, &mut *buffer, RecvFlags::DONTWAIT)
         else {
             return false;
         };
@@ -296,23 +300,23 @@ impl Carrier {
 }
 
 /// The side by which the kernel sends to a server.
-fn side_towards(sides: &[Side], server: IpAddr) -> usize {
-    if sides.len() < 2 {
+fn port_towards(ports: &[ProbePort], server: IpAddr) -> usize {
+    if ports.len() < 2 {
         return 0;
     }
     let from = network::source_towards(server).ok();
-    let has = |side: &Side| from.is_some_and(|from| side.own.contains(&from));
-    sides.iter().position(has).unwrap_or(0)
+    let has = |port: &ProbePort| from.is_some_and(|from| port.own.contains(&from));
+    ports.iter().position(has).unwrap_or(0)
 }
 
-impl Side {
+impl ProbePort {
     fn open(network: &Network, iface: &IfaceEntry) -> io::Result<Self> {
         let link = network
             .link(&iface.interface)
             .ok_or(io::ErrorKind::NotFound)?;
         let own = &iface.addresses;
         Ok(Self {
-            packets: answers::open(link.index, own, *PROBE_PORTS.start())?,
+            packets: probe_replies::open(link.index, own, *PROBE_PORTS.start())?,
             tunnels: Tunnels::open(own)?,
             own: own.clone(),
             mac: link.mac.unwrap_or(MacAddr::ZERO),
@@ -322,14 +326,14 @@ impl Side {
         })
     }
 
-    fn send(&mut self, way: Way, packet: &[u8]) -> io::Result<()> {
-        if way.method == ForwardingMethod::Tunnel {
-            return self.tunnels.send(way, packet);
+    fn send(&mut self, target: ProbeTarget, packet: &[u8]) -> io::Result<()> {
+        if target.method == ForwardingMethod::Tunnel {
+            return self.tunnels.send(target, packet);
         }
-        let Some(destination) = self.neighbour(way.server) else {
+        let Some(destination) = self.neighbour(target.server) else {
             // The kernel asks who has the address, and the check says it again.
-            let port_of_discard = SocketAddr::new(way.server, 9);
-            let any = match way.server {
+            let port_of_discard = SocketAddr::new(target.server, 9);
+            let any = match target.server {
                 IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
                 IpAddr::V6(_) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
             };
@@ -340,7 +344,7 @@ impl Side {
         let header = Ethernet {
             destination,
             source: self.mac,
-            ethertype: if way.vip.is_ipv4() {
+            ethertype: if target.vip.is_ipv4() {
                 ethernet::IPV4
             } else {
                 ethernet::IPV6
@@ -393,11 +397,12 @@ impl Tunnels {
         Ok(Self(sockets))
     }
 
-    fn send(&self, way: Way, packet: &[u8]) -> io::Result<()> {
-        let [outer, inner] = [way.server, way.vip].map(|address| usize::from(address.is_ipv6()));
+    fn send(&self, target: ProbeTarget, packet: &[u8]) -> io::Result<()> {
+        let [outer, inner] =
+            [target.server, target.vip].map(|address| usize::from(address.is_ipv6()));
         let socket = self.0[outer][inner].as_ref();
         let socket = socket.ok_or(io::ErrorKind::AddrNotAvailable)?;
-        match way.server {
+        match target.server {
             IpAddr::V4(v4) => sendto(
                 socket,
                 packet,
@@ -416,22 +421,22 @@ impl Tunnels {
 /// Which answers belong to which check: all servers answer with the VIP, so the ports tell them
 /// apart.
 #[derive(Default)]
-struct Flows {
+struct ProbeFlows {
     /// By protocol, end at the VIP, and our port.
-    flows: HashMap<(Protocol, SocketAddr, u16), Flow>,
+    flows: HashMap<(Protocol, SocketAddr, u16), ProbeFlow>,
     /// By the ends that the check sees.
     ports: HashMap<FiveTuple, u16>,
     next: u16,
     swept: Option<Instant>,
 }
 
-struct Flow {
+struct ProbeFlow {
     /// As the check sees it.
     ends: FiveTuple,
     used: Instant,
 }
 
-impl Flows {
+impl ProbeFlows {
     /// The port from which the VIP is asked. `None`: all are taken.
     fn port(&mut self, ends: FiveTuple, vip: SocketAddr, now: Instant) -> Option<u16> {
         if let Some(port) = self.ports.get(&ends).copied() {
@@ -445,11 +450,11 @@ impl Flows {
             let key = (ends.protocol, vip, port);
             // The next port is the one that was given out longest ago.
             match self.flows.get(&key) {
-                Some(flow) if now - flow.used < SILENCE => continue,
+                Some(flow) if now - flow.used < IDLE_TIME => continue,
                 Some(over) => drop(self.ports.remove(&over.ends)),
                 None => {}
             }
-            self.flows.insert(key, Flow { ends, used: now });
+            self.flows.insert(key, ProbeFlow { ends, used: now });
             self.ports.insert(ends, port);
             return Some(port);
         }
@@ -457,14 +462,14 @@ impl Flows {
     }
 
     /// Whom an answer is for, and where it asked.
-    fn check(&mut self, answer: FiveTuple, now: Instant) -> Option<(SocketAddr, SocketAddr)> {
-        let key = (answer.protocol, answer.source, answer.destination.port());
+    fn check(&mut self, reply: FiveTuple, now: Instant) -> Option<(SocketAddr, SocketAddr)> {
+        let key = (reply.protocol, reply.source, reply.destination.port());
         let flow = self.flows.get_mut(&key)?;
         flow.used = now;
         Some((flow.ends.source, flow.ends.destination))
     }
 
-    fn forget_old(&mut self, now: Instant) {
+    fn expire(&mut self, now: Instant) {
         if self.swept.is_some_and(|at| now - at < FLOW_TIME / 6) {
             return;
         }
@@ -493,13 +498,13 @@ mod tests {
     }
 
     #[test]
-    fn each_way_has_an_address() {
+    fn each_target_has_an_address() {
         let path = ProbePath(Arc::default());
         let through = |server: &str, vip: &str| {
             let (server, vip) = (server.parse().unwrap(), vip.parse().unwrap());
             let address = path.through(server, vip, ForwardingMethod::Tunnel).unwrap();
-            let way = path.0.lock().unwrap().at(address).unwrap();
-            assert_eq!((way.server, way.vip), (server, vip));
+            let target = path.0.lock().unwrap().at(address).unwrap();
+            assert_eq!((target.server, target.vip), (server, vip));
             address.to_string()
         };
         assert_eq!(through("10.0.0.11", "10.0.0.100"), "198.18.0.2");
@@ -513,8 +518,8 @@ mod tests {
     }
 
     #[test]
-    fn answers_of_one_vip_find_their_checks() {
-        let (mut flows, now) = (Flows::default(), Instant::now());
+    fn replies_of_one_vip_reach_their_checks() {
+        let (mut flows, now) = (ProbeFlows::default(), Instant::now());
         let vip: SocketAddr = "10.0.0.100:80".parse().unwrap();
         // One port of the host, two servers.
         let first = ends("198.18.0.1:40000", "198.18.0.2:80");
@@ -522,23 +527,23 @@ mod tests {
         let ports = [first, second, first].map(|ends| flows.port(ends, vip, now).unwrap());
         assert_eq!(ports, [61_000, 61_001, 61_000]);
         for (ends, port) in [(first, 61_000), (second, 61_001)] {
-            let answer = FiveTuple {
+            let reply = FiveTuple {
                 protocol: Protocol::Tcp,
                 source: vip,
                 destination: SocketAddr::new("10.0.0.1".parse().unwrap(), port),
             };
-            let check = flows.check(answer, now);
+            let check = flows.check(reply, now);
             assert_eq!(check, Some((ends.source, ends.destination)));
         }
-        flows.forget_old(now + FLOW_TIME);
+        flows.expire(now + FLOW_TIME);
         assert!(flows.flows.is_empty() && flows.ports.is_empty());
     }
 
     #[test]
     fn ports_run_out_and_come_back() {
-        let (mut flows, now) = (Flows::default(), Instant::now());
+        let (mut flows, now) = (ProbeFlows::default(), Instant::now());
         let vip: SocketAddr = "10.0.0.100:80".parse().unwrap();
-        let ask = |flows: &mut Flows, number: u32, now| {
+        let ask = |flows: &mut ProbeFlows, number: u32, now| {
             let address = Ipv4Addr::from_bits(HOST4.0.to_bits() + 1 + number);
             let ends = ends("198.18.0.1:40000", &format!("{address}:80"));
             flows.port(ends, vip, now)
@@ -549,7 +554,7 @@ mod tests {
         }
         assert_eq!(ask(&mut flows, room, now), None);
         for number in room..3 * room {
-            let now = now + SILENCE * (number / room);
+            let now = now + IDLE_TIME * (number / room);
             assert!(ask(&mut flows, number, now).is_some());
         }
         let room = PROBE_PORTS.len();

@@ -40,21 +40,27 @@ impl Tun {
             .map_err(io::Error::other)?
             .cast_signed();
         // SAFETY: TUNSETIFF reads and writes one `ifreq`, and `request` is one, borrowed mutably for the call.
-        done(unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, &raw mut request) })?;
+        check_result(unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, &raw mut request) })?;
         Ok(Self(file))
     }
 
     /// Plugs its cable in, or out: the kernel passes over the routes of a device without one, if it is told to
     /// (`ignore_routes_with_linkdown`).
-    pub(crate) fn set_carrier(&self, plugged: bool) -> io::Result<()> {
-        let plugged = c_int::from(plugged);
+    pub(crate) fn set_carrier(&self, has_carrier: bool) -> io::Result<()> {
+        let has_carrier = c_int::from(has_carrier);
         // SAFETY: TUNSETCARRIER reads one `int`, which lives here.
-        done(unsafe { libc::ioctl(self.0.as_raw_fd(), libc::TUNSETCARRIER, &raw const plugged) })
+        check_result(unsafe {
+            libc::ioctl(
+                self.0.as_raw_fd(),
+                libc::TUNSETCARRIER,
+                &raw const has_carrier,
+            )
+        })
     }
 }
 
-fn done(answer: c_int) -> io::Result<()> {
-    if answer < 0 {
+fn check_result(result: c_int) -> io::Result<()> {
+    if result < 0 {
         Err(io::Error::last_os_error())
     } else {
         Ok(())

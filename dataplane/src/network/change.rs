@@ -14,7 +14,7 @@ use rtnetlink::packet_route::address::{
 use rtnetlink::packet_route::link::Ip6TunnelFlags;
 use rtnetlink::{LinkIp6Tnl, LinkIpIp, LinkSit, LinkUnspec};
 
-use super::{Network, family, tell};
+use super::{Network, apply, family};
 
 const CREATE: u16 = NLM_F_CREATE | NLM_F_EXCL;
 
@@ -32,7 +32,7 @@ pub enum KernelTunnel {
 pub(crate) fn add_address(link: &str, address: IpAddr, prefix_len: u8) -> io::Result<()> {
     let network = Network::read()?;
     let link = network.link(link).ok_or(io::ErrorKind::NotFound)?;
-    tell(
+    apply(
         NewAddress(address_message(link.index, address, prefix_len)),
         CREATE,
     )
@@ -53,14 +53,14 @@ pub fn add_vip(link: u32, vip: IpAddr) -> io::Result<bool> {
             .attributes
             .push(AddressAttribute::CacheInfo(lifetime));
     }
-    unless(libc::EEXIST, tell(NewAddress(message), CREATE))
+    unless(libc::EEXIST, apply(NewAddress(message), CREATE))
 }
 
 /// Removes a VIP from the link with this index. Returns `false` if it was not there.
 pub fn remove_vip(link: u32, vip: IpAddr) -> io::Result<bool> {
     unless(
         libc::EADDRNOTAVAIL,
-        tell(DelAddress(vip_message(link, vip)), 0),
+        apply(DelAddress(vip_message(link, vip)), 0),
     )
 }
 
@@ -75,27 +75,27 @@ pub fn add_tunnel(name: &str, kind: KernelTunnel) -> io::Result<bool> {
             .set_flag(Ip6TunnelFlags::AllowLocalRemote, true)
             .build(),
     };
-    unless(libc::EOPNOTSUPP, tell(NewLink(message), CREATE))
+    unless(libc::EOPNOTSUPP, apply(NewLink(message), CREATE))
 }
 
 /// Removes a link. Returns `false` if it was not there.
 pub fn remove_link(name: &str) -> io::Result<bool> {
     unless(
         libc::ENODEV,
-        tell(DelLink(LinkUnspec::new_with_name(name).build()), 0),
+        apply(DelLink(LinkUnspec::new_with_name(name).build()), 0),
     )
 }
 
 pub fn set_mtu(name: &str, mtu: u32) -> io::Result<()> {
-    tell(SetLink(LinkUnspec::new_with_name(name).mtu(mtu).build()), 0)
+    apply(SetLink(LinkUnspec::new_with_name(name).mtu(mtu).build()), 0)
 }
 
 pub fn set_up(name: &str) -> io::Result<()> {
-    tell(SetLink(LinkUnspec::new_with_name(name).up().build()), 0)
+    apply(SetLink(LinkUnspec::new_with_name(name).up().build()), 0)
 }
 
 pub fn set_down(name: &str) -> io::Result<()> {
-    tell(SetLink(LinkUnspec::new_with_name(name).down().build()), 0)
+    apply(SetLink(LinkUnspec::new_with_name(name).down().build()), 0)
 }
 
 /// Uses a host prefix, so that no other address of the VIP's subnet becomes local.

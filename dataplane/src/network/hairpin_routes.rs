@@ -19,9 +19,9 @@ use rtnetlink::packet_route::route::{
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use rtnetlink::packet_route::{AddressFamily, IpProtocol, RouteNetlinkMessage};
 
-use super::message::Parts;
+use super::message::RouteAttributes;
 use super::table::masked;
-use super::{Link, Network, all_routes, ask, family, routes, tell};
+use super::{Link, Network, all_routes, apply, dump, family, routes};
 use crate::local::hairpin_tun;
 
 /// Where the host's packets to VIPs go. Both may stand at once; the first one with a usable route counts.
@@ -34,14 +34,14 @@ pub enum HairpinRoutes {
 }
 
 /// Changes rules one after the other: each change depends on what is there.
-static ALONE: Mutex<()> = Mutex::new(());
+static UPDATE_LOCK: Mutex<()> = Mutex::new(());
 
 /// The kernel's table of the host's own addresses (`RT_TABLE_LOCAL`, linux/rtnetlink.h).
 const LOCAL_TABLE: u32 = 255;
 
 /// A route to one VIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Way {
+struct VipRoute {
     vip: IpAddr,
     /// The link's index.
     link: u32,
@@ -52,7 +52,7 @@ struct Way {
 
 /// A rule that matters here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
+enum PolicyRule {
     Ours(HairpinRoutes, Option<IpProtocol>),
     /// To the table of the host's own addresses.
     Local,
@@ -75,39 +75,39 @@ impl HairpinRoutes {
         let links: Vec<&Link> = links.collect();
         let indexes: Vec<u32> = links.iter().map(|link| link.index).collect();
         let routes = routes(&indexes, false).or_else(|_too_many| routes(&indexes, true))?;
-        let ways = vips.iter().filter_map(|vip| {
+        let vip_routes = vips.iter().filter_map(|vip| {
             let next_hop = routes.next_hop(*vip)?;
             let link = links.get(usize::from(next_hop.iface.0))?;
-            let way = Way::on(&network, link, next_hop.address, *vip)?;
+            let route = VipRoute::on(&network, link, next_hop.address, *vip)?;
             Some(match self {
-                Self::Network => way,
-                Self::Engine => Way {
+                Self::Network => route,
+                Self::Engine => VipRoute {
                     link: network.link(hairpin_tun::DEVICE)?.index,
                     router: None,
-                    ..way
+                    ..route
                 },
             })
         });
-        self.put(&ways.collect()).map(drop)
+        self.update_routes(&vip_routes.collect()).map(drop)
     }
 
     /// Removes everything that [`keep`](Self::keep) made, also in another process. Returns whether there was anything.
     pub fn remove(self) -> io::Result<bool> {
-        self.put(&BTreeSet::new())
+        self.update_routes(&BTreeSet::new())
     }
 
-    fn put(self, wanted: &BTreeSet<Way>) -> io::Result<bool> {
-        let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+    fn update_routes(self, wanted: &BTreeSet<VipRoute>) -> io::Result<bool> {
+        let _lock = UPDATE_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
         let table = self.table();
-        let found: BTreeSet<Way> = ask(all_routes(), |found: &mut BTreeSet<_>, message| {
+        let found: BTreeSet<VipRoute> = dump(all_routes(), |found: &mut BTreeSet<_>, message| {
             if let RouteNetlinkMessage::NewRoute(message) = message {
-                found.extend(Way::of(&message, table));
+                found.extend(VipRoute::from_message(&message, table));
             }
             Ok(())
         })?;
         for gone in found.difference(wanted) {
             let message = RouteNetlinkMessage::DelRoute(gone.message(table));
-            match tell(message, 0) {
+            match apply(message, 0) {
                 // It went with its link or its address meanwhile.
                 Err(error) if error.raw_os_error() == Some(libc::ESRCH) => {}
                 other => other?,
@@ -115,34 +115,35 @@ impl HairpinRoutes {
         }
         for new in wanted.difference(&found) {
             let message = RouteNetlinkMessage::NewRoute(new.message(table));
-            tell(message, NLM_F_CREATE | NLM_F_EXCL)?;
+            apply(message, NLM_F_CREATE | NLM_F_EXCL)?;
         }
         let mut changed = !found.is_empty();
         for ipv6 in [false, true] {
-            let is_wanted = wanted.iter().any(|way| way.vip.is_ipv6() == ipv6);
-            changed |= self.arrange(ipv6, is_wanted)?;
+            let is_wanted = wanted.iter().any(|route| route.vip.is_ipv6() == ipv6);
+            changed |= self.update_rules(ipv6, is_wanted)?;
         }
         Ok(changed)
     }
 
     /// Puts the rules for one IP version in order. Returns whether there was anything to do.
-    fn arrange(self, ipv6: bool, is_wanted: bool) -> io::Result<bool> {
+    fn update_rules(self, ipv6: bool, is_wanted: bool) -> io::Result<bool> {
         let found = match rules(ipv6) {
             Ok(found) => found,
             // This kernel has no IPv6.
             Err(_) if ipv6 && !is_wanted => return Ok(false),
             Err(error) => return Err(error),
         };
-        let Some((priority, _, _)) = found.iter().find(|(_, step, _)| *step == Step::Local) else {
+        let Some((priority, _, _)) = found.iter().find(|(_, step, _)| *step == PolicyRule::Local)
+        else {
             return Err(io::Error::other(
                 "no rule leads to the table `local` (ip rule)",
             ));
         };
         let here = found.iter().filter(|(at, step, _)| {
             // Others may have a second rule for this table, further down.
-            *step != Step::Local || at == priority
+            *step != PolicyRule::Local || at == priority
         });
-        let steps: Vec<Step> = here.clone().map(|(_, step, _)| *step).collect();
+        let steps: Vec<PolicyRule> = here.clone().map(|(_, step, _)| *step).collect();
         let wanted = self.order(&steps, ipv6, is_wanted);
         if steps == wanted {
             return Ok(false);
@@ -150,22 +151,22 @@ impl HairpinRoutes {
         // A rule comes behind those of the same priority, and the first of several equal ones is deleted first. So the new ones, which
         // end with that for the host's own addresses, stand before the old ones go.
         for step in wanted {
-            tell(
+            apply(
                 RouteNetlinkMessage::NewRule(step.message(ipv6, *priority)),
                 NLM_F_CREATE,
             )?;
         }
         for (_, _, old) in here {
-            tell(RouteNetlinkMessage::DelRule(old.clone()), 0)?;
+            apply(RouteNetlinkMessage::DelRule(old.clone()), 0)?;
         }
         Ok(true)
     }
 
     /// The rules there should be where there are these.
-    fn order(self, found: &[Step], ipv6: bool, is_wanted: bool) -> Vec<Step> {
+    fn order(self, found: &[PolicyRule], ipv6: bool, is_wanted: bool) -> Vec<PolicyRule> {
         let standing = found.iter().filter_map(|step| match step {
-            Step::Ours(hairpin_routes, _) => Some(*hairpin_routes),
-            Step::Local => None,
+            PolicyRule::Ours(hairpin_routes, _) => Some(*hairpin_routes),
+            PolicyRule::Local => None,
         });
         let mut hairpin_routes: BTreeSet<Self> = standing.collect();
         hairpin_routes.remove(&self);
@@ -174,9 +175,9 @@ impl HairpinRoutes {
         }
         let ours = hairpin_routes.into_iter().flat_map(|hairpin_routes| {
             let protocols = hairpin_routes.protocols(ipv6).into_iter();
-            protocols.map(move |protocol| Step::Ours(hairpin_routes, protocol))
+            protocols.map(move |protocol| PolicyRule::Ours(hairpin_routes, protocol))
         });
-        ours.chain([Step::Local]).collect()
+        ours.chain([PolicyRule::Local]).collect()
     }
 
     /// A server's answer comes over the wire, also while the way there leads to the engine. The kernel's reverse path filter asks for
@@ -194,7 +195,7 @@ impl HairpinRoutes {
     }
 }
 
-impl Way {
+impl VipRoute {
     /// The way to a VIP on this link by this next hop: from the link's address in the network of the next hop, or else from
     /// another one of its addresses.
     fn on(network: &Network, link: &Link, next_hop: IpAddr, vip: IpAddr) -> Option<Self> {
@@ -226,16 +227,16 @@ impl Way {
     }
 
     /// The way that a route of this table is. Others than ours have no place there.
-    fn of(message: &RouteMessage, table: u32) -> Option<Self> {
-        let parts = Parts::of(message);
-        if parts.table != table {
+    fn from_message(message: &RouteMessage, table: u32) -> Option<Self> {
+        let fields = RouteAttributes::from_message(message);
+        if fields.table != table {
             return None;
         }
         Some(Self {
-            vip: parts.prefix?,
-            link: parts.leaves_by?,
-            router: parts.router,
-            source: parts.source?,
+            vip: fields.prefix?,
+            link: fields.out_link?,
+            router: fields.router,
+            source: fields.source?,
         })
     }
 
@@ -282,10 +283,10 @@ pub fn has_policies() -> io::Result<bool> {
     let ours = [HairpinRoutes::Engine, HairpinRoutes::Network].map(HairpinRoutes::table);
     let mut any = false;
     for ipv6 in [false, true] {
-        let mut question = RuleMessage::default();
-        question.header.family = family(ipv6);
-        let question = RouteNetlinkMessage::GetRule(question);
-        any |= ask(question, |any: &mut bool, message| {
+        let mut request = RuleMessage::default();
+        request.header.family = family(ipv6);
+        let request = RouteNetlinkMessage::GetRule(request);
+        any |= dump(request, |any: &mut bool, message| {
             if let RouteNetlinkMessage::NewRule(rule) = message {
                 let table = table_of(&rule);
                 let is_known = (LAST_TABLE..=LOCAL_TABLE).contains(&table) || ours.contains(&table);
@@ -310,22 +311,24 @@ fn table_of(rule: &RuleMessage) -> u32 {
 }
 
 /// The rules that matter, in the kernel's order, with their priorities.
-fn rules(ipv6: bool) -> io::Result<Vec<(u32, Step, RuleMessage)>> {
-    let mut question = RuleMessage::default();
-    question.header.family = family(ipv6);
-    ask(
-        RouteNetlinkMessage::GetRule(question),
+fn rules(ipv6: bool) -> io::Result<Vec<(u32, PolicyRule, RuleMessage)>> {
+    let mut request = RuleMessage::default();
+    request.header.family = family(ipv6);
+    dump(
+        RouteNetlinkMessage::GetRule(request),
         |rules: &mut Vec<_>, message| {
             if let RouteNetlinkMessage::NewRule(rule) = message {
-                rules.extend(Step::of(&rule).map(|(priority, step)| (priority, step, rule)));
+                rules.extend(
+                    PolicyRule::from_message(&rule).map(|(priority, step)| (priority, step, rule)),
+                );
             }
             Ok(())
         },
     )
 }
 
-impl Step {
-    fn of(rule: &RuleMessage) -> Option<(u32, Self)> {
+impl PolicyRule {
+    fn from_message(rule: &RuleMessage) -> Option<(u32, Self)> {
         let (table, mut priority, mut protocol) = (table_of(rule), 0, None);
         // Whether it is for everything, as the kernel's own rule is.
         let mut for_all = rule.header.src_len == 0 && rule.header.dst_len == 0;

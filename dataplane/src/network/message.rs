@@ -8,7 +8,7 @@ use rtnetlink::packet_route::route::{
     RouteNextHopFlags, RouteType, RouteVia,
 };
 
-use super::table::{Route, Way};
+use super::table::{Route, RouteAction};
 use dataplane_core::{Hop, IfaceId};
 
 /// The route, if it is one of the main table that says something of packets on the interfaces with these indexes, by interface: it
@@ -23,10 +23,10 @@ pub(super) fn route(message: &RouteMessage, ifaces: &[u32]) -> Option<Route> {
         flags,
         ..
     } = message.header;
-    let parts = Parts::of(message);
+    let fields = RouteAttributes::from_message(message);
     // Routes for some senders or some kinds of traffic only, and what was learned for one destination, decide nothing here.
     let for_all = tos == 0 && from_len == 0 && !flags.contains(RouteFlags::Cloned);
-    if !for_all || parts.table != u32::from(RouteHeader::RT_TABLE_MAIN) {
+    if !for_all || fields.table != u32::from(RouteHeader::RT_TABLE_MAIN) {
         return None;
     }
     let everything = if address_family == AddressFamily::Inet {
@@ -43,63 +43,63 @@ pub(super) fn route(message: &RouteMessage, ifaces: &[u32]) -> Option<Route> {
         RouteType::Prohibit,
         RouteType::Throw,
     ];
-    let way = if refusing.contains(&kind) {
-        Way::Nowhere
+    let action = if refusing.contains(&kind) {
+        RouteAction::Nowhere
     } else if kind == RouteType::Unicast {
         let dead = flags.contains(RouteFlags::Dead);
-        parts.way(dead, ifaces)?
+        fields.action(dead, ifaces)?
     } else {
         return None;
     };
     Some(Route {
-        prefix: parts.prefix.unwrap_or(everything),
+        prefix: fields.prefix.unwrap_or(everything),
         prefix_len,
-        metric: parts.metric,
-        way,
+        metric: fields.metric,
+        action,
     })
 }
 
 /// The metric and the routers of a default route of the main table.
 pub(super) fn default_route(message: &RouteMessage) -> Option<(u32, Vec<IpAddr>)> {
-    let parts = Parts::of(message);
-    let is_main = parts.table == u32::from(RouteHeader::RT_TABLE_MAIN);
-    let several = parts.hops.iter().filter_map(|hop| {
-        let mut parts = Parts::default();
-        parts.take(&hop.attributes);
-        parts.router
+    let fields = RouteAttributes::from_message(message);
+    let is_main = fields.table == u32::from(RouteHeader::RT_TABLE_MAIN);
+    let several = fields.hops.iter().filter_map(|hop| {
+        let mut fields = RouteAttributes::default();
+        fields.take(&hop.attributes);
+        fields.router
     });
     (message.header.destination_prefix_length == 0 && is_main).then(|| {
         (
-            parts.metric,
-            parts.router.into_iter().chain(several).collect(),
+            fields.metric,
+            fields.router.into_iter().chain(several).collect(),
         )
     })
 }
 
 /// What the attributes of a route say.
 #[derive(Default)]
-pub(super) struct Parts<'a> {
+pub(super) struct RouteAttributes<'a> {
     pub(super) table: u32,
     pub(super) prefix: Option<IpAddr>,
     metric: u32,
-    pub(super) leaves_by: Option<u32>,
+    pub(super) out_link: Option<u32>,
     pub(super) router: Option<IpAddr>,
     /// The address that the host sends from on this route.
     pub(super) source: Option<IpAddr>,
     /// Packets would have to be wrapped first (MPLS, segment routing, ..), which the packet path does not do.
-    wrapped: bool,
+    encapsulated: bool,
     hops: &'a [RouteNextHop],
 }
 
-impl<'a> Parts<'a> {
-    pub(super) fn of(message: &'a RouteMessage) -> Self {
-        let mut parts = Self {
+impl<'a> RouteAttributes<'a> {
+    pub(super) fn from_message(message: &'a RouteMessage) -> Self {
+        let mut fields = Self {
             // A table number above 255 stands in an attribute of its own.
             table: message.header.table.into(),
             ..Self::default()
         };
-        parts.take(&message.attributes);
-        parts
+        fields.take(&message.attributes);
+        fields
     }
 
     fn take(&mut self, attributes: &'a [RouteAttribute]) {
@@ -111,7 +111,7 @@ impl<'a> Parts<'a> {
             } else if let RouteAttribute::Priority(metric) = attribute {
                 self.metric = *metric;
             } else if let RouteAttribute::Oif(index) = attribute {
-                self.leaves_by = Some(*index);
+                self.out_link = Some(*index);
             } else if let RouteAttribute::PrefSource(source) = attribute {
                 self.source = ip(source);
             } else if let RouteAttribute::Gateway(router) = attribute {
@@ -122,7 +122,7 @@ impl<'a> Parts<'a> {
                 // An IPv4 network behind a router with an IPv6 address (RFC 5549).
                 self.router = Some((*router).into());
             } else if let RouteAttribute::EncapType(_) = attribute {
-                self.wrapped = true;
+                self.encapsulated = true;
             } else if let RouteAttribute::MultiPath(hops) = attribute {
                 self.hops = hops;
             }
@@ -130,29 +130,30 @@ impl<'a> Parts<'a> {
     }
 
     /// `None`: the route is another interface's, or dead, and the kernel goes on to the next one.
-    fn way(&self, dead: bool, ifaces: &[u32]) -> Option<Way> {
+    fn action(&self, dead: bool, ifaces: &[u32]) -> Option<RouteAction> {
         if self.hops.is_empty() {
-            return self.one(dead, self.leaves_by?, ifaces);
+            return self.one(dead, self.out_link?, ifaces);
         }
-        let mut ways = self.hops.iter().filter_map(|hop| {
-            let mut parts = Parts::default();
-            parts.take(&hop.attributes);
+        let mut actions = self.hops.iter().filter_map(|hop| {
+            let mut fields = RouteAttributes::default();
+            fields.take(&hop.attributes);
             let dead = hop.flags.contains(RouteNextHopFlags::Dead);
-            parts.one(dead, hop.interface_index, ifaces)
+            fields.one(dead, hop.interface_index, ifaces)
         });
         // A server is one way for all its connections: the first that can be used.
-        let first = ways.next()?;
-        let usable = ways.find(|way| first == Way::Nowhere && *way != Way::Nowhere);
+        let first = actions.next()?;
+        let usable =
+            actions.find(|action| first == RouteAction::Nowhere && *action != RouteAction::Nowhere);
         Some(usable.unwrap_or(first))
     }
 
-    fn one(&self, dead: bool, leaves_by: u32, ifaces: &[u32]) -> Option<Way> {
-        let iface = ifaces.iter().position(|index| *index == leaves_by)?;
+    fn one(&self, dead: bool, out_link: u32, ifaces: &[u32]) -> Option<RouteAction> {
+        let iface = ifaces.iter().position(|index| *index == out_link)?;
         let iface = IfaceId(u8::try_from(iface).ok()?);
         (!dead).then_some(match self.router {
-            _ if self.wrapped => Way::Nowhere,
-            Some(address) => Way::Via(Hop { iface, address }),
-            None => Way::OnLink(iface),
+            _ if self.encapsulated => RouteAction::Nowhere,
+            Some(address) => RouteAction::Via(Hop { iface, address }),
+            None => RouteAction::OnLink(iface),
         })
     }
 }
@@ -209,12 +210,12 @@ mod tests {
         RouteAttribute::Gateway(addr(router))
     }
 
-    fn way(message: &RouteMessage) -> Option<Way> {
-        route(message, &[E0]).map(|route| route.way)
+    fn action(message: &RouteMessage) -> Option<RouteAction> {
+        route(message, &[E0]).map(|route| route.action)
     }
 
-    fn via(router: &str) -> Option<Way> {
-        Some(Way::Via(router.parse::<IpAddr>().unwrap().into()))
+    fn via(router: &str) -> Option<RouteAction> {
+        Some(RouteAction::Via(router.parse::<IpAddr>().unwrap().into()))
     }
 
     #[test]
@@ -231,7 +232,7 @@ mod tests {
             prefix: "0.0.0.0".parse().unwrap(),
             prefix_len: 0,
             metric: 100,
-            way: Way::Via("10.0.0.254".parse::<IpAddr>().unwrap().into()),
+            action: RouteAction::Via("10.0.0.254".parse::<IpAddr>().unwrap().into()),
         };
         assert_eq!(route(&default, &[E0]), Some(expected));
         let link = unicast("2001:db8::/64", vec![RouteAttribute::Oif(E0)]);
@@ -239,7 +240,7 @@ mod tests {
             prefix: "2001:db8::".parse().unwrap(),
             prefix_len: 64,
             metric: 0,
-            way: Way::OnLink(IfaceId::FIRST),
+            action: RouteAction::OnLink(IfaceId::FIRST),
         };
         assert_eq!(route(&link, &[E0]), Some(expected));
         let mixed = unicast(
@@ -249,57 +250,70 @@ mod tests {
                 RouteAttribute::Via(RouteVia::Inet6("fe80::1".parse().unwrap())),
             ],
         );
-        assert_eq!(way(&mixed), via("fe80::1"));
+        assert_eq!(action(&mixed), via("fe80::1"));
     }
 
     #[test]
     fn other_interfaces_tables_and_kinds_decide_nothing() {
         assert_eq!(
-            way(&unicast("10.5.0.0/16", vec![RouteAttribute::Oif(E1)])),
+            action(&unicast("10.5.0.0/16", vec![RouteAttribute::Oif(E1)])),
             None
         );
         let ours = || vec![RouteAttribute::Oif(E0)];
         let mut other = unicast("10.5.0.0/16", ours());
         other.header.table = 255;
-        assert_eq!(way(&other), None);
+        assert_eq!(action(&other), None);
         let mut far = unicast("10.5.0.0/16", ours());
         far.attributes.push(RouteAttribute::Table(1000));
-        assert_eq!(way(&far), None);
+        assert_eq!(action(&far), None);
         let mut main = unicast("10.5.0.0/16", ours());
         main.header.table = RouteHeader::RT_TABLE_UNSPEC;
         main.attributes.push(RouteAttribute::Table(254));
-        assert_eq!(way(&main), Some(Way::OnLink(IfaceId::FIRST)));
+        assert_eq!(action(&main), Some(RouteAction::OnLink(IfaceId::FIRST)));
         let mut some = unicast("10.5.0.0/16", ours());
         some.header.tos = 8;
-        assert_eq!(way(&some), None);
+        assert_eq!(action(&some), None);
         let mut learned = unicast("10.5.0.1/32", ours());
         learned.header.flags = RouteFlags::Cloned;
-        assert_eq!(way(&learned), None);
+        assert_eq!(action(&learned), None);
         for kind in [
             RouteType::Local,
             RouteType::Broadcast,
             RouteType::Multicast,
             RouteType::Anycast,
         ] {
-            assert_eq!(way(&message(kind, "10.5.0.0/16", ours())), None, "{kind:?}");
+            assert_eq!(
+                action(&message(kind, "10.5.0.0/16", ours())),
+                None,
+                "{kind:?}"
+            );
         }
     }
 
     #[test]
     fn a_route_names_its_iface() {
-        let ways = |to: &str, index, router: Option<&str>| {
+        let actions = |to: &str, index, router: Option<&str>| {
             let mut attributes = vec![RouteAttribute::Oif(index)];
             attributes.extend(router.map(gateway));
-            route(&unicast(to, attributes), &[E0, E1]).map(|route| route.way)
+            route(&unicast(to, attributes), &[E0, E1]).map(|route| route.action)
         };
-        assert_eq!(ways("10.6.0.0/16", E1, None), Some(Way::OnLink(IfaceId(1))));
+        assert_eq!(
+            actions("10.6.0.0/16", E1, None),
+            Some(RouteAction::OnLink(IfaceId(1)))
+        );
         let behind = Hop {
             iface: IfaceId(1),
             address: "10.6.0.1".parse().unwrap(),
         };
         let router = Some("10.6.0.1");
-        assert_eq!(ways("0.0.0.0/0", E1, router), Some(Way::Via(behind)));
-        assert_eq!(ways("10.5.0.0/16", E0, None), Some(Way::OnLink(IfaceId(0))));
+        assert_eq!(
+            actions("0.0.0.0/0", E1, router),
+            Some(RouteAction::Via(behind))
+        );
+        assert_eq!(
+            actions("10.5.0.0/16", E0, None),
+            Some(RouteAction::OnLink(IfaceId(0)))
+        );
     }
 
     #[test]
@@ -311,7 +325,7 @@ mod tests {
             RouteType::Throw,
         ] {
             let message = message(kind, "2001:db8::/32", vec![RouteAttribute::Oif(1)]);
-            assert_eq!(way(&message), Some(Way::Nowhere), "{kind:?}");
+            assert_eq!(action(&message), Some(RouteAction::Nowhere), "{kind:?}");
         }
     }
 
@@ -330,9 +344,9 @@ mod tests {
         let (elsewhere, broken) = (hop(E1, up, "10.1.0.1"), hop(E0, dead, "10.0.0.1"));
         let (sound, second) = (hop(E0, up, "10.0.0.2"), hop(E0, up, "10.0.0.3"));
         let all = several(vec![elsewhere.clone(), broken.clone(), sound, second]);
-        assert_eq!(way(&all), via("10.0.0.2"));
+        assert_eq!(action(&all), via("10.0.0.2"));
         assert_eq!(
-            way(&several(vec![elsewhere.clone(), broken])),
+            action(&several(vec![elsewhere.clone(), broken])),
             None,
             "the kernel goes on to a route with a higher metric"
         );
@@ -340,12 +354,15 @@ mod tests {
         labelled
             .attributes
             .push(RouteAttribute::EncapType(RouteLwEnCapType::Mpls));
-        assert_eq!(way(&several(vec![labelled.clone()])), Some(Way::Nowhere));
         assert_eq!(
-            way(&several(vec![labelled, hop(E0, up, "10.0.0.2")])),
+            action(&several(vec![labelled.clone()])),
+            Some(RouteAction::Nowhere)
+        );
+        assert_eq!(
+            action(&several(vec![labelled, hop(E0, up, "10.0.0.2")])),
             via("10.0.0.2")
         );
-        assert_eq!(way(&several(vec![elsewhere])), None);
+        assert_eq!(action(&several(vec![elsewhere])), None);
     }
 
     #[test]
@@ -355,7 +372,7 @@ mod tests {
             vec![RouteAttribute::Oif(E0), gateway("10.0.0.1")],
         );
         dead.header.flags = RouteFlags::Dead;
-        assert_eq!(way(&dead), None);
+        assert_eq!(action(&dead), None);
         let mut labelled = unicast(
             "10.5.0.0/16",
             vec![RouteAttribute::Oif(E0), gateway("10.0.0.1")],
@@ -363,10 +380,13 @@ mod tests {
         labelled
             .attributes
             .push(RouteAttribute::EncapType(RouteLwEnCapType::Mpls));
-        assert_eq!(way(&labelled), Some(Way::Nowhere));
+        assert_eq!(action(&labelled), Some(RouteAction::Nowhere));
         // A carrier that is away comes back: the kernel keeps the route, and so do we.
         let mut unplugged = unicast("10.5.0.0/16", vec![RouteAttribute::Oif(E0)]);
         unplugged.header.flags = RouteFlags::Linkdown;
-        assert_eq!(way(&unplugged), Some(Way::OnLink(IfaceId::FIRST)));
+        assert_eq!(
+            action(&unplugged),
+            Some(RouteAction::OnLink(IfaceId::FIRST))
+        );
     }
 }

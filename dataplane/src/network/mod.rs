@@ -43,13 +43,13 @@ pub use change::{
 };
 pub use hairpin_routes::{HairpinRoutes, has_policies};
 pub use table::RouteTable;
-use table::{Full, ROUTES_MAX, Way};
+use table::{ROUTES_MAX, RouteAction, TableFull};
 
 /// The most that the kernel sends at once (`NLMSG_GOODSIZE` and `max_recvmsg_len`,
 /// net/netlink/af_netlink.c), doubled.
-const ANSWER_MAX: usize = 65_536;
+const RESPONSE_MAX: usize = 65_536;
 /// The kernel answers at once. After this long it will not.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a request is made if the answer changes while it is given.
 const TRIES_MAX: usize = 3;
 
@@ -120,15 +120,15 @@ impl Network {
         let links = RouteNetlinkMessage::GetLink(LinkMessage::default());
         let addresses = RouteNetlinkMessage::GetAddress(AddressMessage::default());
         Ok(Self {
-            links: ask(links, |links: &mut Vec<_>, message| {
+            links: dump(links, |links: &mut Vec<_>, message| {
                 if let RouteNetlinkMessage::NewLink(message) = message {
                     links.push(Link::from(message));
                 }
                 Ok(())
             })?,
-            addresses: ask(addresses, |addresses: &mut Vec<_>, message| {
+            addresses: dump(addresses, |addresses: &mut Vec<_>, message| {
                 if let RouteNetlinkMessage::NewAddress(message) = message {
-                    addresses.extend(Address::of(&message));
+                    addresses.extend(Address::from_message(&message));
                 }
                 Ok(())
             })?,
@@ -198,16 +198,16 @@ impl Network {
 /// for 100 ms if there are as many as a table holds. `few`: only the links' networks and the default
 /// routes, for when there are more.
 pub fn routes(ifaces: &[u32], few: bool) -> io::Result<RouteTable> {
-    ask(all_routes(), |routes: &mut RouteTable, message| {
+    dump(all_routes(), |routes: &mut RouteTable, message| {
         let RouteNetlinkMessage::NewRoute(message) = message else {
             return Ok(());
         };
         let route = message::route(&message, ifaces);
-        match route
-            .filter(|route| !few || route.prefix_len == 0 || matches!(route.way, Way::OnLink(_)))
-        {
+        match route.filter(|route| {
+            !few || route.prefix_len == 0 || matches!(route.action, RouteAction::OnLink(_))
+        }) {
             None => Ok(()),
-            Some(route) => routes.add(route).map_err(|Full| {
+            Some(route) => routes.add(route).map_err(|TableFull| {
                 io::Error::other(format!("the interfaces have more than {ROUTES_MAX} routes"))
             }),
         }
@@ -217,7 +217,7 @@ pub fn routes(ifaces: &[u32], few: bool) -> io::Result<RouteTable> {
 /// The routers of this host's default route for IPv4, or for IPv6. Of several default routes the one
 /// with the lowest metric counts.
 pub fn default_routers(v6: bool) -> io::Result<Vec<IpAddr>> {
-    let routes = ask(all_routes(), |routes: &mut Vec<_>, message| {
+    let routes = dump(all_routes(), |routes: &mut Vec<_>, message| {
         if let RouteNetlinkMessage::NewRoute(message) = message
             && message.header.address_family == family(v6)
         {
@@ -247,13 +247,13 @@ fn all_routes() -> RouteNetlinkMessage {
 }
 
 /// Makes a request and collects the answers.
-fn ask<T: Default>(
-    question: RouteNetlinkMessage,
+fn dump<T: Default>(
+    request: RouteNetlinkMessage,
     take: impl Fn(&mut T, RouteNetlinkMessage) -> io::Result<()>,
 ) -> io::Result<T> {
     let mut tries = 0;
     loop {
-        let (found, consistent) = answer(&sent(question.clone(), NLM_F_DUMP)?, &take)?;
+        let (found, consistent) = read_dump(&send_request(request.clone(), NLM_F_DUMP)?, &take)?;
         tries += 1;
         // If it keeps changing, the report about the last change leads here again.
         if consistent || tries == TRIES_MAX {
@@ -263,14 +263,14 @@ fn ask<T: Default>(
 }
 
 /// Has the kernel change something, which `flags` say more about.
-fn tell(change: RouteNetlinkMessage, flags: u16) -> io::Result<()> {
-    let NetlinkPayload::Error(answer) = exchange(change, NLM_F_ACK | flags)? else {
+fn apply(change: RouteNetlinkMessage, flags: u16) -> io::Result<()> {
+    let NetlinkPayload::Error(response) = exchange(change, NLM_F_ACK | flags)? else {
         return Err(io::ErrorKind::InvalidData.into());
     };
     // Without a code it is an acknowledgement.
-    match answer.code {
+    match response.code {
         None => Ok(()),
-        Some(_) => Err(answer.to_io()),
+        Some(_) => Err(response.to_io()),
     }
 }
 
@@ -279,8 +279,8 @@ fn exchange(
     request: RouteNetlinkMessage,
     flags: u16,
 ) -> io::Result<NetlinkPayload<RouteNetlinkMessage>> {
-    let socket = sent(request, flags)?;
-    let mut datagram = vec![0; ANSWER_MAX];
+    let socket = send_request(request, flags)?;
+    let mut datagram = vec![0; RESPONSE_MAX];
     let (length, _) = retry_on_intr(|| recv(&socket, &mut datagram[..], RecvFlags::empty()))?;
     let response = NetlinkMessage::deserialize(&datagram[..length]).map_err(io::Error::other)?;
     Ok(response.payload)
@@ -300,8 +300,8 @@ pub fn is_local(address: Ipv6Addr) -> bool {
 
 /// The Ethernet addresses that the kernel knows on a link.
 pub(crate) fn neighbours(link: u32) -> io::Result<HashMap<IpAddr, MacAddr>> {
-    let question = RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default());
-    ask(question, |found: &mut HashMap<_, _>, message| {
+    let request = RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default());
+    dump(request, |found: &mut HashMap<_, _>, message| {
         if let RouteNetlinkMessage::NewNeighbour(message) = message
             && message.header.ifindex == link
         {
@@ -332,7 +332,7 @@ fn family(ipv6: bool) -> AddressFamily {
 }
 
 /// A socket that has sent this to the kernel, and receives what the kernel answers.
-fn sent(request: RouteNetlinkMessage, flags: u16) -> io::Result<OwnedFd> {
+fn send_request(request: RouteNetlinkMessage, flags: u16) -> io::Result<OwnedFd> {
     let mut request = NetlinkMessage::from(request);
     request.header.flags = NLM_F_REQUEST | flags;
     request.finalize();
@@ -343,20 +343,20 @@ fn sent(request: RouteNetlinkMessage, flags: u16) -> io::Result<OwnedFd> {
     let socket = socket_with(SocketFamily::NETLINK, SocketType::RAW, flags, None)?;
     // Accepts messages of the kernel only: nobody else has port 0.
     connect(&socket, &SocketAddrNetlink::new(0, 0))?;
-    set_socket_timeout(&socket, Timeout::Recv, Some(ANSWER_TIMEOUT))?;
+    set_socket_timeout(&socket, Timeout::Recv, Some(RESPONSE_TIMEOUT))?;
     send(&socket, &bytes, SendFlags::empty())?;
     Ok(socket)
 }
 
 /// Reads one answer. `false`: something changed meanwhile, so parts may be missing
 /// (`NLM_F_DUMP_INTR`).
-fn answer<T: Default>(
+fn read_dump<T: Default>(
     socket: &OwnedFd,
     take: impl Fn(&mut T, RouteNetlinkMessage) -> io::Result<()>,
 ) -> io::Result<(T, bool)> {
     let mut found = T::default();
     let mut consistent = true;
-    let mut datagram = vec![0; ANSWER_MAX];
+    let mut datagram = vec![0; RESPONSE_MAX];
     loop {
         let (length, _) = retry_on_intr(|| recv(socket, &mut datagram[..], RecvFlags::empty()))?;
         let mut rest = &datagram[..length];
@@ -429,7 +429,7 @@ fn carried_by(about: &LinkInfo) -> Option<u32> {
 }
 
 impl Address {
-    fn of(message: &AddressMessage) -> Option<Self> {
+    fn from_message(message: &AddressMessage) -> Option<Self> {
         // If there is a `Local`, `Address` is the peer's. IPv6 addresses without a peer have no `Local`.
         let (mut local, mut any) = (None, None);
         for attribute in &message.attributes {
@@ -539,7 +539,7 @@ mod tests {
     }
 
     #[test]
-    fn the_kernel_tells_its_network() {
+    fn the_host_network_can_be_read() {
         // What this host has is not known, but all of it must be readable, and nothing leaves by
         // the loopback.
         let network = Network::read().unwrap();

@@ -13,7 +13,7 @@ pub(super) const ROUTES_MAX: usize = 65_536;
 
 /// Where packets to a prefix go.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Way {
+pub(super) enum RouteAction {
     /// To the destination itself, by this interface.
     OnLink(IfaceId),
     /// To this router.
@@ -30,19 +30,19 @@ pub(super) struct Route {
     pub(super) prefix_len: u8,
     /// The lowest wins.
     pub(super) metric: u32,
-    pub(super) way: Way,
+    pub(super) action: RouteAction,
 }
 
 /// Routes of both families: the longest prefix that has the address decides.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RouteTable {
-    by_length: BTreeMap<Reverse<u8>, BTreeMap<IpAddr, (u32, Way)>>,
+    by_length: BTreeMap<Reverse<u8>, BTreeMap<IpAddr, (u32, RouteAction)>>,
     len: usize,
 }
 
 /// There is no room for another prefix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Full;
+pub(super) struct TableFull;
 
 impl RouteTable {
     /// The routes of a host whose interfaces lead to their own networks only: an address and a prefix length for each interface.
@@ -53,7 +53,7 @@ impl RouteTable {
                 prefix: *prefix,
                 prefix_len: *prefix_len,
                 metric: 0,
-                way: Way::OnLink(iface),
+                action: RouteAction::OnLink(iface),
             });
         }
         routes
@@ -61,12 +61,12 @@ impl RouteTable {
 
     /// Adds a route. Of several to one prefix the one with the lowest metric counts, and of those
     /// the first.
-    pub(super) fn add(&mut self, route: Route) -> Result<(), Full> {
+    pub(super) fn add(&mut self, route: Route) -> Result<(), TableFull> {
         let Route {
             prefix,
             prefix_len,
             metric,
-            way,
+            action,
         } = route;
         let Some(prefix) = masked(prefix, prefix_len) else {
             return Ok(());
@@ -74,28 +74,28 @@ impl RouteTable {
         let routes = self.by_length.entry(Reverse(prefix_len)).or_default();
         if let Some(known) = routes.get_mut(&prefix) {
             if metric < known.0 {
-                *known = (metric, way);
+                *known = (metric, action);
             }
             return Ok(());
         }
         if self.len == ROUTES_MAX {
-            return Err(Full);
+            return Err(TableFull);
         }
         self.len += 1;
-        routes.insert(prefix, (metric, way));
+        routes.insert(prefix, (metric, action));
         Ok(())
     }
 
     /// Where packets to this address go; `None`: it cannot be reached.
     pub fn next_hop(&self, to: IpAddr) -> Option<Hop> {
-        let way = self.by_length.iter().find_map(|(Reverse(length), routes)| {
-            let (_, way) = routes.get(&masked(to, *length)?)?;
-            Some(*way)
+        let action = self.by_length.iter().find_map(|(Reverse(length), routes)| {
+            let (_, action) = routes.get(&masked(to, *length)?)?;
+            Some(*action)
         });
-        match way? {
-            Way::OnLink(iface) => Some(Hop { iface, address: to }),
-            Way::Via(router) => Some(router),
-            Way::Nowhere => None,
+        match action? {
+            RouteAction::OnLink(iface) => Some(Hop { iface, address: to }),
+            RouteAction::Via(router) => Some(router),
+            RouteAction::Nowhere => None,
         }
     }
 }
@@ -127,16 +127,16 @@ mod tests {
     }
 
     fn via(prefix: &str, metric: u32, router: &str) -> Route {
-        route(prefix, metric, Way::Via(ip(router).into()))
+        route(prefix, metric, RouteAction::Via(ip(router).into()))
     }
 
-    fn route(prefix: &str, metric: u32, way: Way) -> Route {
+    fn route(prefix: &str, metric: u32, action: RouteAction) -> Route {
         let (prefix, length) = prefix.split_once('/').unwrap();
         Route {
             prefix: ip(prefix),
             prefix_len: length.parse().unwrap(),
             metric,
-            way,
+            action,
         }
     }
 
@@ -156,14 +156,14 @@ mod tests {
     fn the_longest_prefix_decides() {
         let table = table(&[
             via("0.0.0.0/0", 0, "10.0.0.254"),
-            route("10.0.0.0/24", 0, Way::OnLink(IfaceId::FIRST)),
+            route("10.0.0.0/24", 0, RouteAction::OnLink(IfaceId::FIRST)),
             via("10.1.0.0/16", 0, "10.0.0.253"),
             via("10.1.2.0/24", 0, "10.0.0.252"),
-            route("10.1.2.3/32", 0, Way::OnLink(IfaceId::FIRST)),
-            route("10.9.0.0/16", 0, Way::Nowhere),
+            route("10.1.2.3/32", 0, RouteAction::OnLink(IfaceId::FIRST)),
+            route("10.9.0.0/16", 0, RouteAction::Nowhere),
             via("::/0", 0, "fe80::1"),
-            route("2001:db8::/64", 0, Way::OnLink(IfaceId::FIRST)),
-            route("2001:db8::1:0/112", 0, Way::Nowhere),
+            route("2001:db8::/64", 0, RouteAction::OnLink(IfaceId::FIRST)),
+            route("2001:db8::1:0/112", 0, RouteAction::Nowhere),
         ]);
         for (to, next_hop) in [
             ("10.0.0.7", Some("10.0.0.7")),
@@ -186,7 +186,7 @@ mod tests {
         assert_eq!(empty.next_hop(ip("10.0.0.1")), None);
         let four = table(&[via("0.0.0.0/0", 0, "10.0.0.254")]);
         assert_eq!(four.next_hop(ip("2001:db8::1")), None);
-        let six = table(&[route("::/0", 0, Way::OnLink(IfaceId::FIRST))]);
+        let six = table(&[route("::/0", 0, RouteAction::OnLink(IfaceId::FIRST))]);
         assert_eq!(six.next_hop(ip("10.0.0.1")), None);
     }
 
@@ -195,7 +195,7 @@ mod tests {
         let worse = via("10.1.0.0/16", 200, "10.0.0.2");
         let better = via("10.1.0.0/16", 100, "10.0.0.1");
         let equal = via("10.1.0.0/16", 100, "10.0.0.3");
-        let refusing = route("10.1.0.0/16", 4096, Way::Nowhere);
+        let refusing = route("10.1.0.0/16", 4096, RouteAction::Nowhere);
         for routes in [
             [worse, better, equal, refusing],
             [refusing, better, worse, equal],
@@ -212,17 +212,17 @@ mod tests {
             prefix: IpAddr::V4(number.into()),
             prefix_len: 32,
             metric: 0,
-            way: Way::OnLink(IfaceId::FIRST),
+            action: RouteAction::OnLink(IfaceId::FIRST),
         };
         let max = u32::try_from(ROUTES_MAX).unwrap();
         for it in 0..max {
             table.add(number(it)).unwrap();
         }
-        assert_eq!(table.add(number(max)), Err(Full));
+        assert_eq!(table.add(number(max)), Err(TableFull));
         // What is known may change.
         let replaced = Route {
             metric: 0,
-            way: Way::Nowhere,
+            action: RouteAction::Nowhere,
             ..number(0)
         };
         assert_eq!(table.add(replaced), Ok(()));
@@ -242,7 +242,7 @@ mod tests {
                 prefix: IpAddr::V4((prefix & 0x8181_ffff).into()),
                 prefix_len,
                 metric,
-                way: if nowhere { Way::Nowhere } else { Way::Via(IpAddr::V4(u32::try_from(at).unwrap().into()).into()) },
+                action: if nowhere { RouteAction::Nowhere } else { RouteAction::Via(IpAddr::V4(u32::try_from(at).unwrap().into()).into()) },
             }).collect();
             let to = if routes.is_empty() { IpAddr::V4(to.into()) } else { near.get(&routes).prefix };
             let mut best: Option<&Route> = None;
@@ -255,10 +255,10 @@ mod tests {
                     best = Some(route);
                 }
             }
-            let expected = best.and_then(|route| match route.way {
-                Way::Via(router) => Some(router),
-                Way::OnLink(iface) => Some(Hop { iface, address: to }),
-                Way::Nowhere => None,
+            let expected = best.and_then(|route| match route.action {
+                RouteAction::Via(router) => Some(router),
+                RouteAction::OnLink(iface) => Some(Hop { iface, address: to }),
+                RouteAction::Nowhere => None,
             });
             prop_assert_eq!(table(&routes).next_hop(to), expected);
         }

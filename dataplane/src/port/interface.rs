@@ -68,14 +68,17 @@ impl InterfaceError {
 
 /// An interface as found, for the core and for a port.
 #[derive(Clone, Debug)]
-pub(crate) struct Found {
+pub(crate) struct ResolvedInterface {
     pub(crate) interface: Interface,
     pub(crate) link: Link,
 }
 
 /// Finds an interface of this thread's network namespace. Without `address` its first IPv4 address is
 /// taken.
-pub(crate) fn find(name: &str, address: Option<Ipv4Addr>) -> Result<Found, InterfaceError> {
+pub(crate) fn find(
+    name: &str,
+    address: Option<Ipv4Addr>,
+) -> Result<ResolvedInterface, InterfaceError> {
     let network = Network::read().map_err(|source| InterfaceError::io(name, source))?;
     let Some(link) = network.link(name).cloned() else {
         let links = network.links.into_iter();
@@ -115,5 +118,5 @@ pub(crate) fn find(name: &str, address: Option<Ipv4Addr>) -> Result<Found, Inter
         // IPv4 packets are never longer, whatever the device could carry.
         mtu: u16::try_from(link.mtu).unwrap_or(u16::MAX),
     };
-    Ok(Found { interface, link })
+    Ok(ResolvedInterface { interface, link })
 }

@@ -1,11 +1,11 @@
 //! The packet sources and sinks. The only code that opens a packet socket or uses `unsafe`.
 
-pub(crate) mod answers;
-mod given;
+mod external;
 mod interface;
 mod offload;
 mod outbox;
 mod pnet;
+pub(crate) mod probe_replies;
 mod ring;
 mod socket;
 mod vlan;
@@ -19,9 +19,9 @@ use std::time::Duration;
 
 use dataplane_core::{Frame, Interface};
 
-pub use given::Port;
+pub use external::Port;
 pub use interface::InterfaceError;
-pub(crate) use interface::{Found, find};
+pub(crate) use interface::{ResolvedInterface, find};
 pub(crate) use outbox::{Outbox, Push, VNET_HDR_LEN};
 
 /// Frames received in one batch. 64 frames of 1514 bytes stay inside the second-level cache, and a batch lasts about
@@ -103,18 +103,18 @@ impl ReceiveCounters {
 pub(crate) enum Receiver {
     Ring(ring::Receiver),
     Pnet(pnet::Receiver),
-    Given(given::Receiver),
+    External(external::Receiver),
 }
 
 /// The sending half of a port.
 pub(crate) enum Sender {
     Ring(ring::Sender),
     Pnet(pnet::Sender),
-    Given(given::Sender),
+    External(external::Sender),
 }
 
 /// Opens a port on an interface that was found before.
-pub(crate) fn open(kind: PortKind, found: &Found) -> io::Result<(Receiver, Sender)> {
+pub(crate) fn open(kind: PortKind, found: &ResolvedInterface) -> io::Result<(Receiver, Sender)> {
     let Interface { mtu, .. } = found.interface;
     Ok(match kind {
         PortKind::Ring => {
@@ -129,9 +129,9 @@ pub(crate) fn open(kind: PortKind, found: &Found) -> io::Result<(Receiver, Sende
 }
 
 /// Both halves of a port that the caller provides.
-pub(crate) fn given(port: &Arc<dyn Port>) -> (Receiver, Sender) {
-    let (receiver, sender) = given::open(port);
-    (Receiver::Given(receiver), Sender::Given(sender))
+pub(crate) fn external(port: &Arc<dyn Port>) -> (Receiver, Sender) {
+    let (receiver, sender) = external::open(port);
+    (Receiver::External(receiver), Sender::External(sender))
 }
 
 /// Marks what any socket sends from now on (`SO_MARK`, socket(7)). Needs CAP_NET_ADMIN.
@@ -150,7 +150,7 @@ impl Receiver {
         match self {
             Self::Ring(port) => Ok(port.fill()),
             Self::Pnet(port) => port.fill(),
-            Self::Given(port) => Ok(port.fill()),
+            Self::External(port) => Ok(port.fill()),
         }
     }
 
@@ -159,7 +159,7 @@ impl Receiver {
         match self {
             Self::Ring(port) => port.frame(index),
             Self::Pnet(port) => port.frame(index),
-            Self::Given(port) => port.frame(index),
+            Self::External(port) => port.frame(index),
         }
     }
 
@@ -167,7 +167,7 @@ impl Receiver {
     pub(crate) fn release(&mut self) {
         match self {
             Self::Ring(port) => port.release(),
-            Self::Pnet(_) | Self::Given(_) => {}
+            Self::Pnet(_) | Self::External(_) => {}
         }
     }
 
@@ -176,7 +176,7 @@ impl Receiver {
         match self {
             Self::Ring(port) => port.counters(),
             Self::Pnet(port) => port.counters(),
-            Self::Given(_) => ReceiveCounters::default(),
+            Self::External(_) => ReceiveCounters::default(),
         }
     }
 
@@ -185,7 +185,7 @@ impl Receiver {
         match self {
             Self::Ring(port) => Some(port.fd()),
             Self::Pnet(port) => Some(port.fd()),
-            Self::Given(_) => None,
+            Self::External(_) => None,
         }
     }
 }
@@ -197,7 +197,7 @@ impl Sender {
             Self::Ring(port) => port.fd(),
             Self::Pnet(port) => port.fd(),
             // The kernel's gate, which looks at the mark, stands on interfaces only.
-            Self::Given(_) => return Ok(()),
+            Self::External(_) => return Ok(()),
         };
         socket::set_mark(&fd, mark)
     }
@@ -207,7 +207,7 @@ impl Sender {
         match self {
             Self::Ring(port) => port.send(outbox, from),
             Self::Pnet(port) => port.send(outbox, from),
-            Self::Given(port) => port.send(outbox, from),
+            Self::External(port) => port.send(outbox, from),
         }
     }
 }

@@ -14,9 +14,9 @@ pub(super) const CUT_LEN: u32 = 12;
 const ALL: u32 = 1 << 18;
 
 /// What a filter knows of a packet beside its bytes begins here (linux/filter.h).
-const BESIDE: u32 = libc::SKF_AD_OFF.cast_unsigned();
-const TAG_PRESENT: u32 = BESIDE + libc::SKF_AD_VLAN_TAG_PRESENT.cast_unsigned();
-const TAG: u32 = BESIDE + libc::SKF_AD_VLAN_TAG.cast_unsigned();
+const ANCILLARY: u32 = libc::SKF_AD_OFF.cast_unsigned();
+const TAG_PRESENT: u32 = ANCILLARY + libc::SKF_AD_VLAN_TAG_PRESENT.cast_unsigned();
+const TAG: u32 = ANCILLARY + libc::SKF_AD_VLAN_TAG.cast_unsigned();
 /// Of a tag, the VLAN (IEEE 802.1Q); 0: it is only a priority.
 const VLAN: u32 = 0x0fff;
 

@@ -21,10 +21,10 @@ pub struct TraceFilter {
 
 impl TraceFilter {
     /// Whether a frame between these ends, about this service, is one of those.
-    pub(super) fn passes(&self, ends: Option<(IpAddr, IpAddr)>, about: FlowLabels) -> bool {
+    pub(super) fn passes(&self, ends: Option<(IpAddr, IpAddr)>, labels: FlowLabels) -> bool {
         let either =
             |wanted: &dyn Fn(IpAddr) -> bool| ends.is_some_and(|(a, b)| wanted(a) || wanted(b));
-        let of_service = about
+        let of_service = labels
             .service
             .is_some_and(|service| self.services.contains(&service));
         let concerns = of_service || (!self.only_services && either(&|end| end == self.vip));
@@ -61,29 +61,29 @@ mod tests {
             only_services: true,
             ..all.clone()
         };
-        let about = |service: u16| FlowLabels {
+        let labels = |service: u16| FlowLabels {
             service: Some(VirtualServiceId(service)),
             server: None,
         };
         let none = FlowLabels::default();
-        for (ends, about, expected) in [
+        for (ends, labels, expected) in [
             (Some((client, vip)), none, [true, true, false]),
-            (Some((client, vip)), about(1), [true, true, true]),
-            (Some((client, vip)), about(2), [true, true, false]),
+            (Some((client, vip)), labels(1), [true, true, true]),
+            (Some((client, vip)), labels(2), [true, true, false]),
             (
                 Some((ip("198.51.100.1"), vip)),
-                about(1),
+                labels(1),
                 [true, false, true],
             ),
-            (Some((server, client)), about(1), [true, true, true]),
-            (Some((server, client)), about(9), [false, false, false]),
+            (Some((server, client)), labels(1), [true, true, true]),
+            (Some((server, client)), labels(9), [false, false, false]),
             (Some((server, client)), none, [false, false, false]),
             (Some((vip, client)), none, [true, true, false]),
             (None, none, [false, false, false]),
-            (None, about(1), [true, false, true]),
+            (None, labels(1), [true, false, true]),
         ] {
-            let passes = [&all, &near, &web].map(|filter| filter.passes(ends, about));
-            assert_eq!(passes, expected, "{ends:?} {about:?}");
+            let passes = [&all, &near, &web].map(|filter| filter.passes(ends, labels));
+            assert_eq!(passes, expected, "{ends:?} {labels:?}");
         }
     }
 }

@@ -55,15 +55,15 @@ pub struct Decision {
     /// Its end; [`Verdict::Held`] is followed by another that is not told.
     pub verdict: Verdict,
     /// Which service and server it was about.
-    pub about: FlowLabels,
-    head: Head,
+    pub labels: FlowLabels,
+    head: FrameHead,
     /// Decisions that were lost right before this one.
     missed: u64,
 }
 
 /// The beginning of a frame.
 #[derive(Clone, Copy, Debug)]
-struct Head {
+struct FrameHead {
     bytes: [u8; HEAD_BYTES],
     /// Of the whole frame.
     length: usize,
@@ -71,18 +71,18 @@ struct Head {
 
 /// What is kept of a frame until it is decided.
 #[derive(Debug)]
-pub(crate) struct Glimpse {
-    head: Head,
+pub(crate) struct FrameSample {
+    head: FrameHead,
     ends: Option<(std::net::IpAddr, std::net::IpAddr)>,
 }
 
 /// The engine's side: all traces that somebody reads.
 #[derive(Debug, Default)]
-pub(crate) struct Traces(Vec<NewTrace>);
+pub(crate) struct Traces(Vec<TraceSender>);
 
 /// The engine's side of one trace.
 #[derive(Debug)]
-pub(crate) struct NewTrace {
+pub(crate) struct TraceSender {
     filter: TraceFilter,
     decisions: mpsc::Sender<Decision>,
     missed: Arc<AtomicU64>,
@@ -100,10 +100,10 @@ pub struct Trace {
 }
 
 /// Both sides of a trace. `waker` rings the engine.
-pub(crate) fn new(filter: TraceFilter, waker: Arc<OwnedFd>) -> (NewTrace, Trace) {
+pub(crate) fn new(filter: TraceFilter, waker: Arc<OwnedFd>) -> (TraceSender, Trace) {
     let (sender, receiver) = mpsc::channel(DECISIONS_MAX);
     let missed = Arc::new(AtomicU64::new(0));
-    let new = NewTrace {
+    let new = TraceSender {
         filter,
         decisions: sender,
         missed: Arc::clone(&missed),
@@ -119,7 +119,7 @@ pub(crate) fn new(filter: TraceFilter, waker: Arc<OwnedFd>) -> (NewTrace, Trace)
 
 impl Traces {
     /// Adds a trace.
-    pub(crate) fn begin(&mut self, trace: NewTrace) -> Result<(), TraceError> {
+    pub(crate) fn begin(&mut self, trace: TraceSender) -> Result<(), TraceError> {
         self.drop_ended();
         if self.0.len() >= TRACES_MAX {
             return Err(TraceError::TooMany);
@@ -136,33 +136,39 @@ impl Traces {
     }
 
     /// What is to be kept of a frame; `None`: nobody looks.
-    pub(crate) fn glimpse(&self, frame: &[u8]) -> Option<Glimpse> {
+    pub(crate) fn sample(&self, frame: &[u8]) -> Option<FrameSample> {
         if self.0.is_empty() {
             return None;
         }
-        Some(Glimpse {
-            head: Head::of(frame),
+        Some(FrameSample {
+            head: FrameHead::new(frame),
             ends: summary::ends(frame),
         })
     }
 
     /// Tells everybody whose filter the frame passes.
-    pub(crate) fn tell(&self, frame: &Glimpse, at: Instant, verdict: Verdict, about: FlowLabels) {
+    pub(crate) fn record(
+        &self,
+        frame: &FrameSample,
+        at: Instant,
+        verdict: Verdict,
+        labels: FlowLabels,
+    ) {
         for trace in &self.0 {
-            if trace.filter.passes(frame.ends, about) {
-                trace.tell(frame, at, verdict, about);
+            if trace.filter.passes(frame.ends, labels) {
+                trace.record(frame, at, verdict, labels);
             }
         }
     }
 }
 
-impl NewTrace {
-    fn tell(&self, frame: &Glimpse, at: Instant, verdict: Verdict, about: FlowLabels) {
+impl TraceSender {
+    fn record(&self, frame: &FrameSample, at: Instant, verdict: Verdict, labels: FlowLabels) {
         match self.decisions.try_reserve() {
             Ok(room) => room.send(Decision {
                 at,
                 verdict,
-                about,
+                labels,
                 head: frame.head,
                 missed: self.missed.swap(0, Ordering::Relaxed),
             }),
@@ -204,7 +210,7 @@ impl Drop for Trace {
     /// An idle engine looks, too.
     fn drop(&mut self) {
         self.decisions.close();
-        wake::ring(&self.waker);
+        wake::notify(&self.waker);
     }
 }
 
@@ -220,8 +226,8 @@ impl Decision {
     }
 }
 
-impl Head {
-    fn of(frame: &[u8]) -> Self {
+impl FrameHead {
+    fn new(frame: &[u8]) -> Self {
         let mut bytes = [0; HEAD_BYTES];
         let kept = frame.len().min(HEAD_BYTES);
         bytes[..kept].copy_from_slice(&frame[..kept]);
@@ -272,9 +278,9 @@ mod tests {
     }
 
     fn pass(traces: &Traces, frame: &[u8]) {
-        let glimpse = traces.glimpse(frame).unwrap();
-        traces.tell(
-            &glimpse,
+        let sample = traces.sample(frame).unwrap();
+        traces.record(
+            &sample,
             Instant::BOOT,
             Verdict::Transmit,
             FlowLabels::default(),
@@ -298,28 +304,31 @@ mod tests {
     }
 
     #[test]
-    fn nobody_looks_nothing_is_kept() {
-        assert!(Traces::default().glimpse(&frame(1)).is_none());
+    fn nothing_is_copied_without_a_trace() {
+        assert!(Traces::default().sample(&frame(1)).is_none());
     }
 
     #[test]
-    fn a_frame_is_told_as_it_came_with_its_whole_length() {
+    fn a_frame_is_traced_as_received_with_its_full_length() {
         let (traces, mut trace) = traces(filter());
         let mut long = frame(7);
         long.resize(9000, 1);
-        let glimpse = traces.glimpse(&long).unwrap();
+        let sample = traces.sample(&long).unwrap();
         long.fill(0);
         let service = FlowLabels {
             service: Some(model::ids::VirtualServiceId(3)),
             server: None,
         };
-        traces.tell(&glimpse, Instant::BOOT, Verdict::Held, service);
+        traces.record(&sample, Instant::BOOT, Verdict::Held, service);
         let Some(Traced::Decision(decision)) = read(&mut trace) else {
             panic!("nothing told");
         };
         assert_eq!(decision.summary().source, Some([192, 0, 2, 7].into()));
         assert_eq!(decision.length(), 9000);
-        assert_eq!((decision.verdict, decision.about), (Verdict::Held, service));
+        assert_eq!(
+            (decision.verdict, decision.labels),
+            (Verdict::Held, service)
+        );
         assert!(read(&mut trace).is_none());
     }
 

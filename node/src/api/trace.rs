@@ -132,8 +132,8 @@ fn frame(names: &NameTable, decision: &Decision, clock: &dyn Clock) -> v1::Trace
         flags: summary.flags.unwrap_or_default(),
         summary: summary.text,
         verdict: decision.verdict.name().into(),
-        service: names.service(decision.about),
-        server: names.server(decision.about),
+        service: names.service(decision.labels),
+        server: names.server(decision.labels),
         reason: decision.verdict.why().into(),
     }
 }

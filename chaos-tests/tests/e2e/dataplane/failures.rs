@@ -5,7 +5,7 @@ use std::time::Duration;
 use chaos_tests::cluster::eventually;
 use conf::ForwardingMethod::{Direct, Tunnel};
 use dataplane::network::Network;
-use dataplane::{Count, Ended, Gone, OffloadMode, PortKind, StartError, boottime};
+use dataplane::{Count, EngineExit, Gone, OffloadMode, PortKind, StartError, boottime};
 use model::ids::Epoch;
 use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
 
@@ -30,7 +30,7 @@ fn a_link_that_goes_down_and_up_is_used_again_by_both_ports() {
         router.wait_for("a new port", || router.count(Count::PortReopened) > 0);
         let reopened = boottime();
         router.wait_for("a new packet", || stats.last_transmit_at() > Some(reopened));
-        assert_eq!(router.shutdown(), Ended::Shutdown);
+        assert_eq!(router.shutdown(), EngineExit::Shutdown);
     }
 }
 
@@ -56,7 +56,7 @@ fn an_idle_engine_sleeps() {
         lab.run("atm1", "ip link set eth0 down");
         assert_sleeps("without a link");
         lab.run("atm1", "ip link set eth0 up");
-        assert_eq!(router.shutdown(), Ended::Shutdown);
+        assert_eq!(router.shutdown(), EngineExit::Shutdown);
     }
 }
 
@@ -77,7 +77,10 @@ fn a_recreated_interface_is_used_again_unless_its_address_changed() {
     recreate("10.1.0.3/24");
     let ended =
         block_on(async { tokio::time::timeout(LIMIT, router.handle.closed()).await }).unwrap();
-    assert!(matches!(ended, Ended::InterfaceChanged { .. }), "{ended:?}");
+    assert!(
+        matches!(ended, EngineExit::InterfaceChanged { .. }),
+        "{ended:?}"
+    );
     assert_eq!(block_on(router.handle.barrier()), Err(Gone));
     assert_eq!(router.shutdown(), ended);
 }
@@ -95,7 +98,7 @@ fn changing_ipv6_addresses_do_not_stop_the_engine() {
         lab.run("atm1", "ip link set eth0 up");
         router.wait_for("a new port", || router.count(Count::PortReopened) == times);
     }
-    assert_eq!(router.shutdown(), Ended::Shutdown);
+    assert_eq!(router.shutdown(), EngineExit::Shutdown);
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use conf::ForwardingMethod::{self, Direct, Tunnel};
-use dataplane::{Count, Ended, OffloadMode, PortKind};
+use dataplane::{Count, EngineExit, OffloadMode, PortKind};
 use dataplane_core::Verdict;
 use model::ids::Epoch;
 
@@ -89,5 +89,5 @@ fn check_upload(port: PortKind, method: ForwardingMethod, mtu: u16) {
     let snapshot = router.snapshot();
     assert_eq!(snapshot.ifaces[0].missed.truncated, 0);
     assert!(snapshot.verdicts.verdict(Verdict::Transmit) > 0);
-    assert_eq!(router.shutdown(), Ended::Shutdown);
+    assert_eq!(router.shutdown(), EngineExit::Shutdown);
 }

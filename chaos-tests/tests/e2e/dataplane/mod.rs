@@ -20,7 +20,8 @@ use std::time::Duration;
 use chaos_tests::cluster::eventually;
 use conf::{ForwardingMethod, Protocol, Replication, Scheduler};
 use dataplane::{
-    Count, Ended, EngineConfig, Event, Handle, LeaseCell, OffloadMode, PortKind, Snapshot, boottime,
+    Count, EngineConfig, EngineExit, Event, Handle, LeaseCell, OffloadMode, PortKind, Snapshot,
+    boottime,
 };
 use dataplane_core::{ForwardingTable, Limits, NextHop, RealServer, VirtualService};
 use model::connections::ConnectionChange;
@@ -111,7 +112,7 @@ impl Router {
         block_on(self.handle.snapshot()).unwrap()
     }
 
-    fn shutdown(&self) -> Ended {
+    fn shutdown(&self) -> EngineExit {
         block_on(self.handle.shutdown())
     }
 

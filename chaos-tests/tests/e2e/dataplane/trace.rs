@@ -42,8 +42,8 @@ fn a_slow_reader_misses_decisions_but_costs_no_packet() {
         match item {
             Traced::Missed(more) => missed += more,
             Traced::Decision(decision) if decision.verdict == Verdict::Transmit => {
-                assert_eq!(decision.about.service, Some(VirtualServiceId(1)));
-                assert_eq!(decision.about.server, Some(ServerId(1)));
+                assert_eq!(decision.labels.service, Some(VirtualServiceId(1)));
+                assert_eq!(decision.labels.server, Some(ServerId(1)));
                 assert_eq!(decision.summary().source, Some(CLIENT.into()));
                 assert_eq!(decision.length(), 58);
                 traced += 1;

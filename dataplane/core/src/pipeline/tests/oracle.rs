@@ -56,7 +56,7 @@ impl KernelOracle {
         let kernel = self.kernel.get_or_insert_with(take);
         forwarder.fast_path().enable();
         for (key, rule) in forwarder.fast_path().take_changes() {
-            kernel.set_rule(&key, rule.as_ref());
+            kernel.set_entry(&key, rule.as_ref());
             match rule {
                 Some(_) => self.rules.insert(key),
                 None => self.rules.remove(&key),
@@ -83,7 +83,7 @@ impl Drop for KernelOracle {
     fn drop(&mut self) {
         if let (Some(kernel), Some(spare)) = (self.kernel.take(), &*SPARE) {
             for key in &self.rules {
-                kernel.set_rule(key, None);
+                kernel.set_entry(key, None);
             }
             spare.lock().unwrap().push(kernel);
         }
