@@ -1,4 +1,4 @@
-//! The clocks of the shell. Read once per batch, never per frame.
+//! Clocks. The engine reads them once per batch or send, never per frame.
 
 use std::fmt;
 use std::time::Duration;
@@ -8,10 +8,11 @@ use rustix::time::{ClockId, Timespec, clock_gettime};
 
 /// The clocks of one host.
 pub trait Clock: fmt::Debug + Send + Sync {
-    /// The clock of every rule: monotonic, counts suspend, and nobody can step it.
+    /// Returns the monotonic time that all timeouts use. It advances during suspend and never
+    /// steps.
     fn now(&self) -> Instant;
 
-    /// The time since 1970 by the wall clock, which can step: for people who read it, never for a rule.
+    /// Returns the wall-clock time since 1970. It can step, so use it only for display.
     fn since_1970(&self) -> Duration;
 }
 
@@ -29,17 +30,18 @@ impl Clock for SystemClock {
     }
 }
 
-/// Nanoseconds of this machine's `CLOCK_BOOTTIME`.
+/// Reads this machine's `CLOCK_BOOTTIME`.
 pub fn boottime() -> Instant {
     Instant::from_nanos(nanos(clock_gettime(ClockId::Boottime)))
 }
 
-/// The clock of the kernel's packet timestamps, `CLOCK_REALTIME`. It can step: use it only to tell how long a frame waited.
+/// Reads `CLOCK_REALTIME`, which the kernel's packet timestamps use. It can step, so use it only to
+/// measure how long a frame was queued.
 pub(crate) fn realtime_nanos() -> u64 {
     nanos(clock_gettime(ClockId::Realtime))
 }
 
-/// Nanoseconds since the clock's zero; a time before it (a wall clock set to before 1970) is zero.
+/// Converts a time to nanoseconds. Negative seconds become zero.
 fn nanos(time: Timespec) -> u64 {
     let seconds = u64::try_from(time.tv_sec).unwrap_or(0);
     let nanos = u64::try_from(time.tv_nsec).unwrap_or(0);

@@ -1,4 +1,4 @@
-//! `docs/OPERATIONS.md` says of every counter what it means.
+//! Checks that `docs/OPERATIONS.md` documents every counter.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ fn every_counter_is_documented() {
     let documented: BTreeSet<&str> = cells
         .flat_map(|cell| cell.split('`').skip(1).step_by(2))
         .collect();
-    // Rows of a kind: `malformed-*`.
+    // A row such as `malformed-*` covers all counters with that prefix.
     let kinds: Vec<&str> = documented
         .iter()
         .filter_map(|name| name.strip_suffix('*'))
@@ -30,7 +30,7 @@ fn every_counter_is_documented() {
     let all = verdicts.iter().chain(&events).chain(&received).chain(&sent);
     let missing: Vec<&String> = all
         .filter(|name| !documented.contains(name.as_str()))
-        // Of packets that were held only.
+        // Some verdicts occur only for held packets.
         .filter(|name| !documented.contains(format!("held-{name}").as_str()))
         .filter(|name| !kinds.iter().any(|kind| name.starts_with(kind)))
         .collect();

@@ -1,8 +1,8 @@
-//! The engine: one plain thread that owns the ports and the forwarder of an ATM. No decision is made here.
+//! The packet engine: one thread that owns an ATM's ports and its forwarder.
 //!
-//! One batch: take what arrived; read clock and lease, in this order after receiving, once; hand over what the node
-//! sent; let the core decide each frame; look at clock and lease again; send. Control is answered after the send, so an
-//! acknowledgement means that its effects are on the wire or thrown away.
+//! Each batch receives frames, reads the clock and the lease, applies the node's requests, and lets
+//! the core decide each frame. It then checks the lease again and sends. Requests are acknowledged
+//! after the send, so their effects have been sent or discarded by then.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -35,26 +35,26 @@ use crate::trace::{TraceError, TraceSender, Traces};
 use crate::tx_queue::TxQueue;
 use crate::wake;
 
-/// Control messages taken per batch, so that a busy node cannot keep frames waiting.
+/// Limits the requests per batch, so that a busy node cannot delay frames.
 const CONTROL_PER_BATCH_MAX: usize = 64;
-/// Packets of this host itself taken per batch, as many as frames.
+/// Limits the packets taken from the hairpin device per batch.
 const OWN_PER_BATCH_MAX: usize = 64;
-/// The longest wait without any reason to wake: only a bound for what was not thought of.
+/// The longest sleep. This is only a safety net against a missed wake-up.
 const WAIT_MAX: Duration = Duration::from_secs(1);
-/// Waits before a failed port is opened again, doubling.
+/// The first delay before a failed port is reopened. It doubles up to [`REOPEN_MAX`].
 const REOPEN_MIN: Duration = Duration::from_millis(20);
 const REOPEN_MAX: Duration = Duration::from_secs(1);
 
-/// On an interface that has received nothing for this long, the other ATMs are asked. Less than
-/// [`WAIT_MAX`].
+/// The engine probes the other ATMs on an interface that has received nothing for this long. Must
+/// be less than [`WAIT_MAX`].
 const QUIET: Duration = Duration::from_millis(900);
-/// An interface is deaf once so many of these questions have brought nothing.
+/// An interface is reported as deaf after this many unanswered probes.
 const PROBES_MAX: u8 = 3;
 
-/// Looks at the forwarder between two batches.
+/// A function that inspects the forwarder between two batches.
 pub(crate) type ReadFn = Box<dyn FnOnce(&Forwarder, Instant) + Send>;
 
-/// What the node asks of the engine.
+/// A request from the node to the engine.
 pub(crate) enum EngineRequest {
     Install(Box<ForwardingTable>),
     Link(IfaceId, LinkState),
@@ -70,61 +70,59 @@ pub(crate) enum EngineRequest {
     Shutdown,
 }
 
-/// The state of an engine between two batches.
+/// The engine's counters and table sizes between two batches.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
-    /// One counter per verdict, and the core's events.
+    /// The counters of all verdicts and of the core's events.
     pub verdicts: Counters,
-    /// The frames of each interface.
+    /// Frame counters, indexed by interface.
     pub ifaces: Vec<IfaceCounters>,
-    /// Entries of the connection table, held ones included.
+    /// The size of the connection table, including pending connections.
     pub connections: usize,
-    /// Connections that wait for their record.
+    /// The number of connections that wait for their sync record to be committed.
     pub pending: usize,
-    /// Connections by virtual service and server.
+    /// The connection counts of each virtual service and server.
     pub loads: BTreeMap<(VirtualServiceId, ServerId), Load>,
-    /// Who else claims a VIP, oldest first; bounded.
+    /// Other hosts that claim a VIP, oldest first. The list is bounded.
     pub conflicts: Vec<Conflict>,
 }
 
-/// The frames of one interface.
+/// The frame counters of one interface.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct IfaceCounters {
-    /// Given to the core.
+    /// Frames that the core or the fast path received.
     pub received: u64,
-    /// Taken by the kernel.
+    /// Frames that the kernel accepted for sending.
     pub sent: u64,
-    /// That never reached the core.
+    /// Frames that were lost before they reached the core.
     pub missed: ReceiveCounters,
 }
 
-/// Why an engine ended.
+/// The reason why an engine stopped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum EngineExit {
-    /// It was told to, or the node let go of every handle.
+    /// The node requested a shutdown, or dropped every handle.
     Shutdown,
-    /// The interface came back as another one: the forwarder cannot go on with it.
+    /// An interface came back with a different IPv4 address, which the forwarder cannot adopt.
     InterfaceChanged {
-        /// The interface.
         interface: String,
-        /// What differs, for a person.
+        /// A description of the change, for the operator.
         what: String,
     },
-    /// Its thread panicked.
+    /// The engine's thread panicked.
     Panicked,
 }
 
-/// The engine's parts.
 pub(crate) struct Engine {
     pub(crate) forwarder: Forwarder,
-    /// By interface.
+    /// Indexed by interface.
     pub(crate) ports: Vec<OpenPort>,
-    /// Where this host's own packets to VIPs come from.
+    /// The source of packets that this host itself sends to a VIP.
     pub(crate) hairpin_tun: Option<HairpinTun>,
     pub(crate) tx_queue: TxQueue,
     pub(crate) offload: Arc<KernelOffload>,
     pub(crate) control: mpsc::Receiver<EngineRequest>,
-    /// A snapshot that is not in force yet. All further control waits for it.
+    /// A snapshot that is still being installed. Further requests wait until it is complete.
     pub(crate) replacement: Option<Replacement>,
     pub(crate) waker: Arc<OwnedFd>,
     pub(crate) stats: Arc<Stats>,
@@ -132,20 +130,20 @@ pub(crate) struct Engine {
     pub(crate) clock: Arc<dyn Clock>,
 }
 
-/// The port of an interface.
+/// The receiving side of one interface.
 pub(crate) struct OpenPort {
-    /// `None`: it failed, and is opened again.
+    /// `None` while the port has failed and waits to be reopened.
     pub(crate) receiver: Option<Receiver>,
-    /// Frames of this batch.
+    /// The number of frames in the current batch.
     pub(crate) frames: usize,
-    /// All that the core was given.
+    /// The total number of frames passed to the core.
     pub(crate) received: u64,
-    /// When it last received a frame or asked for one, and how often it has asked in vain.
+    /// The time of the last frame or probe, and the number of unanswered probes.
     pub(crate) quiet: (Instant, u8),
     pub(crate) opener: Opener,
 }
 
-/// How to open a port again.
+/// The settings and the back-off state for reopening a port.
 pub(crate) struct Opener {
     pub(crate) name: String,
     pub(crate) address: Option<Ipv4Addr>,
@@ -153,14 +151,14 @@ pub(crate) struct Opener {
     pub(crate) expected: Interface,
     wait: Duration,
     next: Instant,
-    /// Counters of the ports that were closed.
+    /// The summed counters of earlier ports on this interface.
     before: ReceiveCounters,
 }
 
-/// What a batch begins with.
+/// The result of receiving, which starts a batch.
 pub(crate) struct RxBatch {
     frames: usize,
-    /// Only with a planted bug: what it takes the time to be.
+    /// The time before receiving. Only a planted bug uses it.
     stale: Option<Instant>,
 }
 
@@ -170,7 +168,7 @@ impl RxBatch {
     }
 }
 
-/// What is answered when the batch is sent.
+/// Requests that are acknowledged once the batch has been sent.
 #[derive(Default)]
 pub(crate) struct PendingResponses {
     reached: Vec<oneshot::Sender<()>>,
@@ -179,7 +177,7 @@ pub(crate) struct PendingResponses {
 }
 
 impl Engine {
-    /// Runs until told to end.
+    /// Runs batches until the engine is shut down or fails.
     pub(crate) fn run(mut self) -> EngineExit {
         let mut responses = PendingResponses {
             reached: Vec::with_capacity(CONTROL_PER_BATCH_MAX),
@@ -202,14 +200,14 @@ impl Engine {
         }
     }
 
-    /// Begins a batch: takes what has arrived, without waiting.
+    /// Starts a batch with the frames that have arrived. Does not block.
     pub(crate) fn receive(&mut self) -> RxBatch {
         let stale = planted::is(Bug::StaleFramesAfterPause).then(|| self.clock.now());
         let frames = self.fill();
         RxBatch { frames, stale }
     }
 
-    /// The rest of the batch.
+    /// Completes a batch: applies requests, decides the frames and sends the results.
     pub(crate) fn batch(
         &mut self,
         arrived: &RxBatch,
@@ -223,7 +221,7 @@ impl Engine {
         self.traces.drop_ended();
         self.watch_ifaces(now);
         let mut decide = |iface, frame: Frame<'_>, waited| {
-            // The core may change the bytes.
+            // Copy the headers first, because the core may rewrite the frame.
             let sample = self.traces.sample(frame.bytes);
             let verdict = self
                 .forwarder
@@ -275,7 +273,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Tells the kernel what this batch has changed. The batch has left, so nothing overtakes it.
+    /// Writes this batch's flow entries to the kernel. Call it after sending, so that offloaded
+    /// packets cannot overtake the batch.
     fn update_flow_entries(&mut self) {
         let Some(kernel) = self.offload.fast_path() else {
             return;
@@ -293,12 +292,12 @@ impl Engine {
         (0..self.ports.len()).filter_map(|at| u8::try_from(at).ok().map(IfaceId))
     }
 
-    /// Finds interfaces that have a carrier and lead nowhere, as behind a switch that has hung.
+    /// Detects interfaces that have a carrier but receive nothing, as behind a hung switch.
     fn watch_ifaces(&mut self, now: Instant) {
         let mut deaf = None;
         for (iface, port) in (0..).map(IfaceId).zip(&mut self.ports) {
             let (since, probes) = port.quiet;
-            // A port that the caller provides has no network behind it that would answer.
+            // An external port has no real network that would reply to a probe.
             if port.frames > 0 || port.receiver.as_ref().and_then(Receiver::fd).is_none() {
                 port.quiet = (now, 0);
             } else if now >= since + QUIET {
@@ -310,7 +309,7 @@ impl Engine {
         self.stats.set_deaf_iface(deaf);
     }
 
-    /// Frames of the next batch, on all interfaces. An error closes the port.
+    /// Receives on all interfaces and returns the number of frames. Closes a port that fails.
     fn fill(&mut self) -> usize {
         let mut all = 0;
         for iface in self.ifaces() {
@@ -330,7 +329,7 @@ impl Engine {
         all
     }
 
-    /// Whether [`wait`](Self::wait) would return at once for another reason than a frame.
+    /// Returns whether [`wait`](Self::wait) would return at once even without a frame.
     pub(crate) fn is_due(&self) -> bool {
         let due = self.forwarder.poll_timeout();
         wake::drain(&self.waker)
@@ -342,7 +341,7 @@ impl Engine {
         self.replacement.is_some() || !self.control.is_empty()
     }
 
-    /// Waits for a frame, a ring of the bell, or the next instant something is due.
+    /// Sleeps until a frame arrives, the waker fires, or a timer is due.
     fn wait(&mut self) {
         let closed = self.ports.iter().filter(|port| port.receiver.is_none());
         let opening = closed.map(|port| port.opener.next).min();
@@ -359,13 +358,13 @@ impl Engine {
             let all = [Some(waker), hairpin_tun]
                 .into_iter()
                 .chain(sockets.clone());
-            // Nothing is wanted of the bell in the place of one that is not there.
+            // Fill the slot of a missing descriptor with one that requests no events.
             let all = all.map(|fd| match fd {
                 Some(fd) => PollFd::from_borrowed_fd(fd, PollFlags::IN),
                 None => PollFd::from_borrowed_fd(waker, PollFlags::empty()),
             });
             let mut all: Vec<_> = all.collect();
-            // An interrupted poll is a wait that ended early.
+            // An interrupted poll only ends the wait early.
             let ended = poll(&mut all, Some(&timeout));
             let events = |fd: &PollFd<'_>| fd.revents();
             let frames = all.iter().skip(2).map(events);
@@ -399,7 +398,7 @@ impl Engine {
             let message = match self.control.try_recv() {
                 Ok(message) => message,
                 Err(TryRecvError::Empty) => return,
-                // The node let go of every handle.
+                // The node has dropped every handle.
                 Err(TryRecvError::Disconnected) => EngineRequest::Shutdown,
             };
             match message {
@@ -441,7 +440,7 @@ impl Engine {
                 EngineRequest::Snapshot(wanted) => responses.snapshots.push(wanted),
                 EngineRequest::Read(read) => read(&self.forwarder, now),
                 EngineRequest::Trace(trace, begun) => {
-                    // Who asked and went away has dropped the other end of the trace, too.
+                    // If the caller is gone, it has dropped its end of the trace as well.
                     let _gone = begun.send(self.traces.begin(trace));
                 }
                 EngineRequest::Shutdown => {
@@ -452,7 +451,7 @@ impl Engine {
         }
     }
 
-    /// Goes on with another Ethernet address or MTU on an interface. Longer frames than at the start are not sent.
+    /// Adopts an interface's new MAC address and MTU. The MTU cannot exceed its value at the start.
     fn adopt(&mut self, iface: IfaceId, mac: MacAddr, mtu: u32) {
         let Some(port) = self.ports.get(usize::from(iface.0)) else {
             return;
@@ -468,7 +467,7 @@ impl Engine {
         self.forwarder.set_link(iface, mac, mtu);
     }
 
-    /// Whoever asked may have gone away meanwhile; then nobody misses the answer.
+    /// Acknowledges this batch's requests. Callers that have gone away are ignored.
     fn respond(&mut self, responses: &mut PendingResponses) {
         for reached in responses.reached.drain(..) {
             let _gone = reached.send(());
@@ -536,9 +535,9 @@ impl Engine {
 }
 
 enum Reopen {
-    /// Not there yet, or the kernel refuses.
+    /// The interface is missing or down, or the kernel refused the socket.
     Later,
-    /// There, but another one.
+    /// The interface has changed too much to be used.
     Never(String),
 }
 
@@ -586,12 +585,12 @@ impl Opener {
         if let Some(what) = difference(&self.expected, &found.interface) {
             return Err(Reopen::Never(what));
         }
-        // Binding to an interface that is down succeeds and fails with the first wait.
+        // Binding to an interface that is down would succeed, and fail at the first poll.
         if !found.link.up {
             return Err(Reopen::Later);
         }
         if let Some(kernel) = &offload.kernel {
-            // The interface may be another one of the same name, where the gate does not stand yet.
+            // A recreated interface has lost the egress gate.
             kernel
                 .attach_gate(Some(iface.0), &self.name)
                 .map_err(|_refused| Reopen::Later)?;
@@ -603,12 +602,12 @@ impl Opener {
     }
 }
 
-/// What the forwarder cannot go on with, for a person. IPv6 addresses come and go (duplicate address detection, router
-/// advertisements), as may the Ethernet address and the MTU (a bond, an interface that was made anew); [`EngineRequest::Link`] tells them. The
-/// prefix is the forwarding table's.
+/// Describes a change that the forwarder cannot adopt. Changes of the IPv6 addresses, the MAC
+/// address and the MTU are fine, and arrive as [`EngineRequest::Link`]. The prefix length comes
+/// from the forwarding table.
 fn difference(expected: &Interface, found: &Interface) -> Option<String> {
     let (address, now) = (expected.address, found.address);
-    // Servers take packets from the addresses that this ATM has told them.
+    // Servers accept tunnel packets only from the addresses that this ATM has announced.
     (address != now).then(|| format!("its address was {address} and is {now}"))
 }
 

@@ -1,5 +1,5 @@
-//! The queue by which the engine asks for records. Whoever reads it sleeps until enough of them
-//! wait: to wake a thread costs more than to forward a packet.
+//! The queue through which the engine requests sync records. The reader sleeps until enough events
+//! are queued, because waking a thread costs more than forwarding a packet.
 
 use std::sync::Arc;
 
@@ -7,27 +7,27 @@ use model::connections::{Binding, ConnectionKey};
 use model::sticky::StickyKey;
 use tokio::sync::{Semaphore, mpsc};
 
-/// What the engine tells the node.
+/// A change that the engine asks the node to replicate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// A connection is to be opened: replicate it and give it back with `commit` (or `refuse`).
+    /// A new connection. The node must respond with `commit` or `refuse`.
     Open(ConnectionKey, Binding),
-    /// A connection is over: replicate that.
+    /// A connection has ended.
     Close(ConnectionKey),
-    /// A sticky client's time is over: replicate that.
+    /// A sticky client has expired.
     Unstick(StickyKey),
 }
 
-/// The reading end.
+/// The receiving end of the event queue.
 #[derive(Debug)]
 pub struct Events {
     queue: mpsc::Receiver<Event>,
-    /// Gets a permit for each event.
+    /// Gets one permit for each event.
     permits: Arc<Semaphore>,
     sender: mpsc::WeakSender<Event>,
 }
 
-/// A writing end.
+/// A sending end of the event queue.
 #[derive(Clone, Debug)]
 pub struct EventSender {
     queue: mpsc::Sender<Event>,
@@ -35,7 +35,6 @@ pub struct EventSender {
     unannounced: usize,
 }
 
-/// Makes a queue with room for so many events.
 pub(crate) fn queue(capacity: usize) -> (EventSender, Events) {
     let (sender, queue) = mpsc::channel(capacity);
     let permits = Arc::new(Semaphore::new(0));
@@ -48,12 +47,12 @@ pub(crate) fn queue(capacity: usize) -> (EventSender, Events) {
 }
 
 impl Events {
-    /// Returns the next event, or `None` when nobody can send one any more.
+    /// Returns the next event, or `None` once all senders are gone.
     pub async fn recv(&mut self) -> Option<Event> {
         self.queue.recv().await
     }
 
-    /// Returns once at least so many events wait. It takes none, so it may be cancelled.
+    /// Waits until at least `count` events are queued. This consumes none, so it is cancel-safe.
     pub async fn wait_for(&mut self, count: u16) {
         loop {
             self.permits.forget_permits(usize::MAX);
@@ -61,17 +60,17 @@ impl Events {
             if waiting >= count {
                 return;
             }
-            // These may be for events that were counted already.
+            // These permits may belong to events that were already counted, so check again.
             let _never_closed = self.permits.acquire_many((count - waiting).into()).await;
         }
     }
 
-    /// Takes the events that wait, as far as they are read.
+    /// Returns an iterator that removes queued events as it advances.
     pub fn take(&mut self) -> impl Iterator<Item = Event> {
         std::iter::from_fn(|| self.queue.try_recv().ok())
     }
 
-    /// Returns another writing end, unless the engine has ended.
+    /// Returns another sender, unless the engine has stopped.
     pub fn sender(&self) -> Option<EventSender> {
         let queue = self.sender.upgrade()?;
         Some(EventSender::new(queue, Arc::clone(&self.permits)))
@@ -87,14 +86,14 @@ impl EventSender {
         }
     }
 
-    /// Adds an event. Returns `false` if there is no room.
+    /// Queues an event. Returns `false` if the queue is full.
     pub fn send(&mut self, event: Event) -> bool {
         let sent = self.queue.try_send(event).is_ok();
         self.unannounced += usize::from(sent);
         sent
     }
 
-    /// Ends a batch of events, and wakes the reader if it has enough.
+    /// Ends a batch of events, and wakes the reader if enough are queued.
     pub fn flush(&mut self) {
         self.permits
             .add_permits(std::mem::take(&mut self.unannounced));
@@ -119,7 +118,7 @@ mod tests {
     fn the_reader_waits_until_enough_events_are_there() {
         let (mut sender, mut events) = queue(3);
         let context = &mut Context::from_waker(Waker::noop());
-        // Its permit comes after it was counted.
+        // This event's permit arrives only after the reader has counted the event.
         assert!(sender.send(EVENT));
         {
             let mut waiting = pin!(events.wait_for(3));

@@ -1,19 +1,16 @@
-//! The guard: keeps the host's own kernel from what the forwarder answers for.
+//! Generates the host firewall, which hides the forwarder's traffic from the host's own kernel.
 //!
-//! nftables rules at netdev ingress drop packets to the VIPs, and what servers behind NAT answer to
-//! clients. AF_PACKET, XDP and tc see every frame before them, so the engine loses nothing. Without
-//! them a host with ip_forward=1, or with a VIP on lo, would send resets, redirects or
-//! host-unreachable to clients, or carry an answer on with the server's own address.
+//! nftables rules at the netdev ingress hook drop packets to the VIPs, and replies of NAT servers
+//! to clients. AF_PACKET, XDP and tc run before that hook, so the engine still gets every frame.
+//! Without the rules, a host with `ip_forward=1` or with a VIP on `lo` would send resets, redirects
+//! or ICMP errors to clients, or forward replies untranslated.
 //!
-//! ARP is neither IPv4 nor IPv6 and passes. So does a neighbour solicitation for a VIP: it goes to
-//! the solicited-node multicast address (RFC 4291 §2.7.1). The unicast probe of a client that
-//! doubts its entry (RFC 4861 §7.3.3) goes to the VIP itself and is dropped for the kernel, which
-//! has no such address; the engine has seen it.
+//! ARP passes, and so do neighbour solicitations, which go to a multicast address (RFC 4291
+//! §2.7.1). A unicast solicitation to the VIP (RFC 4861 §7.3.3) is dropped after the engine has
+//! seen it.
 //!
-//! The rules stay when this process dies: a kernel without a forwarder beside it must be just as
-//! silent. An orderly end removes them.
-//!
-//! Pure: who puts the table in place is not this crate's business.
+//! The rules outlive a crash, because the kernel must not reply in the forwarder's place. An
+//! orderly shutdown removes them. The node installs the text that this module generates.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -22,39 +19,36 @@ use conf::{Ports, Protocol};
 
 use crate::local::probe_path::PROBE_PORTS;
 
-/// What the kernel is kept from. Order and repetitions do not matter.
+/// The traffic to hide from the kernel. The order of the lists and duplicates do not matter.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FirewallSpec {
-    /// Packets to these addresses.
+    /// Packets to these addresses are dropped.
     pub vips: Vec<IpAddr>,
-    /// What these send to clients: the forwarder carries it on.
+    /// These servers' replies to clients are dropped, because the forwarder translates them.
     pub nat_servers: Vec<NatServer>,
-    /// What these open to the outside: the forwarder carries that on, too.
+    /// These servers' outbound connections are dropped, because the forwarder translates them.
     pub outbound: Vec<IpAddr>,
-    /// Addresses of this host, with whom they may talk.
+    /// This host's addresses, which the `outbound` servers may still reach.
     pub own: Vec<IpAddr>,
-    /// Answers of the VIPs to checks: they are for a [`ProbePath`](crate::ProbePath), and the
-    /// kernel would reset their connections.
+    /// Whether to drop replies to the checks of a [`ProbePath`](crate::ProbePath). The kernel would
+    /// reset those connections.
     pub probes: bool,
 }
 
 /// A service of a server behind NAT.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct NatServer {
-    /// Where it is.
     pub address: IpAddr,
-    /// By which protocol.
     pub protocol: Protocol,
-    /// From which ports it answers. (A fragment after the first has no port and passes: a client
-    /// that gets it from an address it never spoke to throws it away.)
+    /// The source ports of its replies. Later fragments have no port and pass, but the client
+    /// discards them because of their unknown source address.
     pub ports: Ports,
-    /// The address from which this host checks it: answers to that one stay the kernel's.
+    /// The source address of this host's health checks. Replies to it still reach the kernel.
     pub checked_from: Option<IpAddr>,
 }
 
 impl FirewallSpec {
-    /// The nftables transaction that puts the guard on an interface in place of an earlier one: at
-    /// no time is something unguarded that is in both.
+    /// Returns an nftables transaction that atomically replaces the firewall on an interface.
     pub fn ruleset(&self, interface: &str) -> String {
         let has = |ip: &str, address: &IpAddr| address.is_ipv4() == (ip == "ip");
         let mut rules = String::new();
@@ -73,7 +67,7 @@ impl FirewallSpec {
             }
         }
         for ip in ["ip", "ip6"] {
-            // nft refuses ranges that overlap.
+            // Merge the ports of each server, because nft rejects overlapping ranges.
             let mut replies: BTreeMap<_, BTreeMap<IpAddr, Ports>> = BTreeMap::new();
             for server in self.nat_servers.iter().filter(|it| has(ip, &it.address)) {
                 let alike = replies.entry((server.protocol, server.checked_from));
@@ -127,8 +121,8 @@ impl FirewallSpec {
     }
 }
 
-/// Family and name of the guard's table on an interface. Bytes that an nft identifier cannot have
-/// are written in hexadecimal.
+/// Returns the family and name of an interface's firewall table. Bytes that are invalid in an nft
+/// identifier are written in hexadecimal.
 pub fn firewall_table(interface: &str) -> String {
     let mut name = String::from("netdev atm_guard_");
     for byte in interface.bytes() {
@@ -141,8 +135,8 @@ pub fn firewall_table(interface: &str) -> String {
     name
 }
 
-/// An anonymous set, sorted and without repetitions; `None` without elements, for an empty one is a
-/// syntax error to nft.
+/// Formats a sorted anonymous set without duplicates. Returns `None` if it would be empty, which is
+/// a syntax error in nft.
 fn set<T: Ord>(elements: impl Iterator<Item = T>, word: impl Fn(&T) -> String) -> Option<String> {
     let elements: BTreeSet<T> = elements.collect();
     let words: Vec<String> = elements.iter().map(word).collect();
@@ -160,7 +154,7 @@ mod tests {
         }
     }
 
-    /// The rules of the chain, without counters and verdicts.
+    /// Returns the chain's rules without their counters and verdicts.
     fn rules(guarded: &FirewallSpec) -> Vec<String> {
         guarded
             .ruleset("e0")

@@ -1,4 +1,4 @@
-//! The node's grip on an engine.
+//! Starts a packet engine, and gives the node a handle to control it.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -29,36 +29,32 @@ use crate::trace::{self, Trace, TraceError, TraceFilter, Traces};
 use crate::tx_queue::TxQueue;
 use crate::wake;
 
-/// Messages that wait for the engine. It takes up to 64 per batch, so this is a few milliseconds; past it the node waits.
+/// The length of the request queue. The engine takes up to 64 requests per batch, so this is a few
+/// milliseconds of work. The node waits while the queue is full.
 const CONTROL_MAX: usize = 256;
-/// Events that wait for the node: what arrives in 100 ms at 160,000 new connections a second. Past it new connections are
-/// refused by name, and the client's TCP tries again.
+/// The length of the event queue: 100 ms at 160,000 new connections a second. While it is full, the
+/// core drops and counts new connections, and the client's TCP retries.
 const EVENTS_MAX: usize = 16_384;
 
-/// What an engine is made of.
+/// The settings of an engine.
 #[derive(Clone, Debug)]
 pub struct EngineConfig {
-    /// The interfaces, 1 to 256: the place of each is its [`IfaceId`].
+    /// 1 to 256 interfaces. The index of each is its [`IfaceId`].
     pub ifaces: Vec<IfaceConfig>,
-    /// How packets are received and sent.
     pub port: PortKind,
-    /// Who forwards established connections.
     pub offload: OffloadMode,
-    /// Bounds of the forwarder.
     pub limits: Limits,
 }
 
-/// One interface of an engine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IfaceConfig {
-    /// The interface's name.
     pub interface: String,
-    /// Which of its IPv4 addresses is ours; `None`: its first.
+    /// The IPv4 address that the ATM uses. `None` selects the interface's first one.
     pub address: Option<Ipv4Addr>,
 }
 
 impl From<&str> for IfaceConfig {
-    /// The interface of this name, with its first address.
+    /// Selects the interface with this name, and its first address.
     fn from(interface: &str) -> Self {
         Self {
             interface: interface.to_owned(),
@@ -67,24 +63,21 @@ impl From<&str> for IfaceConfig {
     }
 }
 
-/// Why an engine did not start.
+/// An error from starting an engine.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// Packet sockets are not allowed: the process lacks CAP_NET_RAW. Exit code 77 (EX_NOPERM).
+    /// The process lacks CAP_NET_RAW. The daemon exits with code 77 (EX_NOPERM).
     #[error(
         "no permission for packet sockets: run as root or give the program CAP_NET_RAW and CAP_NET_ADMIN"
     )]
     NotPermitted,
-    /// An interface cannot be used.
     #[error(transparent)]
     Interface(InterfaceError),
-    /// There has to be one.
     #[error("the packet engine has no interface")]
     NoInterface,
-    /// The cell already belongs to an engine.
     #[error("this lease already belongs to another engine")]
     LeaseInUse,
-    /// The system has no room for a thread or an eventfd.
+    /// A thread or an eventfd could not be created.
     #[error("cannot start the packet engine")]
     System(#[from] io::Error),
 }
@@ -102,12 +95,13 @@ impl From<InterfaceError> for StartError {
     }
 }
 
-/// The engine is gone: see [`Handle::closed`] for the reason.
+/// The engine has stopped. [`Handle::closed`] returns the reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the packet engine has ended")]
 pub struct Gone;
 
-/// An engine from outside. Clones are the same engine; it ends with `shutdown` or with the last clone.
+/// Controls a running engine. The engine stops on [`Handle::shutdown`], or when the last clone of
+/// its handle is dropped.
 #[derive(Clone, Debug)]
 pub struct Handle {
     control: mpsc::Sender<EngineRequest>,
@@ -125,13 +119,14 @@ struct HandleState {
 }
 
 impl Drop for HandleState {
-    /// The control channel closes just before or after; the engine must look.
+    /// Wakes the engine, so that it notices the closed request channel.
     fn drop(&mut self) {
         wake::notify(&self.waker);
     }
 }
 
-/// Opens the ports, in this thread's network namespace, and starts the engine's thread. `lease` serves this engine alone.
+/// Opens the ports in the calling thread's network namespace, and starts the engine's thread. A
+/// `lease` can serve only one engine.
 pub fn start(config: EngineConfig, lease: Arc<LeaseCell>) -> Result<(Handle, Events), StartError> {
     let mut found = Vec::new();
     let mut ifaces = Vec::new();
@@ -164,7 +159,7 @@ pub fn start(config: EngineConfig, lease: Arc<LeaseCell>) -> Result<(Handle, Eve
     };
     let (handle, events, engine, exit_sender) = assemble(config, platform, lease)?;
     let thread = thread::Builder::new().name(name).spawn(move || {
-        // A panic drops the sender without a word: that is how it is told.
+        // A panic drops the sender without a value, which `closed` reports as `Panicked`.
         let end = engine.run();
         exit_sender.send_replace(Some(end));
     })?;
@@ -176,10 +171,10 @@ pub fn start(config: EngineConfig, lease: Arc<LeaseCell>) -> Result<(Handle, Eve
     Ok((handle, events))
 }
 
-/// An engine that does not run yet, the grip on it, and where its end is to be told.
+/// An engine that has not started yet, with its handle, its events and its exit channel.
 type Assembled = (Handle, Events, Engine, watch::Sender<Option<EngineExit>>);
 
-/// An engine without a thread, which works when it is told to.
+/// An engine without a thread, which the caller runs one batch at a time.
 pub struct Stepper {
     engine: Engine,
     arrived: Option<RxBatch>,
@@ -188,19 +183,20 @@ pub struct Stepper {
 }
 
 impl Stepper {
-    /// Whether somebody has called the engine since the last batch, or the time has come for something. Frames are the port's matter.
+    /// Returns whether a request or a timer is pending. The caller must check its ports for frames.
     pub fn is_due(&self) -> bool {
         self.arrived.is_some() || self.engine.is_due()
     }
 
-    /// Begins a batch: takes the frames that have arrived. What comes later waits for the next one.
+    /// Starts a batch with the frames that have arrived. Later frames wait for the next batch.
     pub fn receive(&mut self) {
         if self.arrived.as_ref().is_none_or(RxBatch::is_empty) {
             self.arrived = Some(self.engine.receive());
         }
     }
 
-    /// Does the rest of the batch, or a whole one. `false`: the engine has ended.
+    /// Completes the current batch, or runs a whole one. Returns `false` once the engine has
+    /// stopped.
     pub fn step(&mut self) -> bool {
         self.receive();
         let Some(arrived) = self.arrived.take() else {
@@ -216,7 +212,8 @@ impl Stepper {
     }
 }
 
-/// An engine on the caller's own ports, one for each interface, and clock. It has no thread: the caller steps it.
+/// Creates an engine that uses the caller's ports and clock, as in a simulation. The caller runs it
+/// through the [`Stepper`].
 pub fn start_stepped(
     config: EngineConfig,
     ifaces: &[(Interface, Arc<dyn Port>)],
@@ -242,7 +239,7 @@ pub fn start_stepped(
     Ok((handle, events, stepper))
 }
 
-/// What an engine is put together around.
+/// The ports, devices and clock that an engine runs on.
 struct Platform {
     ifaces: Vec<(Interface, (port::Receiver, port::Sender))>,
     hairpin_tun: Option<HairpinTun>,
@@ -331,49 +328,53 @@ fn assemble(
 }
 
 impl Handle {
-    /// The interfaces as found at the start, by interface. Their IPv6 addresses may have changed since.
+    /// Returns the interfaces as they were at the start. Their IPv6 addresses may have changed
+    /// since.
     pub fn interfaces(&self) -> &[Interface] {
         &self.shared.interfaces
     }
 
-    /// Frames that the kernel's look at the lease threw away; `None`: there is no such look.
+    /// Returns how many frames the egress gate has dropped, or `None` without a gate.
     pub fn gate_dropped(&self) -> Option<u64> {
         Some(self.shared.offload.kernel.as_ref()?.dropped())
     }
 
-    /// Frames that the fast path took and could not send; `None`: there is no fast path.
+    /// Returns how many frames the fast path took but could not send, or `None` without a fast
+    /// path.
     pub fn offload_lost(&self) -> Option<u64> {
         Some(self.shared.offload.fast_path()?.lost())
     }
 
-    /// Says why the kernel forwards less than it was asked to, in words that follow the ATM's name.
+    /// Explains why the kernel offloads less than configured. The text continues a sentence that
+    /// starts with the ATM's name.
     pub fn offload_lack(&self) -> Option<String> {
         self.shared.offload.lack()
     }
 
-    /// Counters and instants that are read without asking the engine.
+    /// Returns the statistics that can be read without a request to the engine.
     pub fn stats(&self) -> &Stats {
         &self.shared.stats
     }
 
-    /// Swaps the forwarding table between two batches. Waits while the engine has 256 messages before it.
+    /// Replaces the forwarding table between two batches. Like every request, this waits while 256
+    /// others are queued.
     pub async fn install(&self, table: ForwardingTable) -> Result<(), Gone> {
         self.send(EngineRequest::Install(Box::new(table))).await
     }
 
-    /// An interface is like this from the next batch on. The VIPs are announced anew, if this ATM speaks for them: the network may know
-    /// another way to us.
+    /// Updates an interface's state from the next batch on. An active ATM announces its VIPs again,
+    /// because the switches may have forgotten its port.
     pub async fn set_link(&self, iface: IfaceId, link: LinkState) -> Result<(), Gone> {
         self.send(EngineRequest::Link(iface, link)).await
     }
 
-    /// The other ATMs on the network of an interface, and which of them is active, are these from the next batch on.
+    /// Sets the other ATMs on an interface's network, and which of them is active.
     pub async fn set_other_atms(&self, iface: IfaceId, others: OtherAtms) -> Result<(), Gone> {
         self.send(EngineRequest::OtherAtms(iface, Box::new(others)))
             .await
     }
 
-    /// Hands over committed records; frames held for them leave with this batch (while the lease is held).
+    /// Applies committed sync records. Frames held for them are sent if the lease is valid.
     pub async fn commit(&self, changes: Vec<ConnectionChange>) -> Result<(), Gone> {
         for slice in changes.chunks(Forwarder::RECORDS_AT_ONCE) {
             self.send(EngineRequest::Commit(slice.to_vec())).await?;
@@ -381,48 +382,48 @@ impl Handle {
         Ok(())
     }
 
-    /// Replaces the connections and the sticky clients by those of a snapshot. Frames pass
-    /// meanwhile, and whatever else is sent to the engine waits.
+    /// Replaces the connections and sticky clients with those of a snapshot. Forwarding continues
+    /// meanwhile, but other requests wait.
     pub async fn replace(&self, with: Replacement) -> Result<(), Gone> {
         self.send(EngineRequest::Replace(with)).await
     }
 
-    /// The record of this connection was refused: its held frame is thrown away.
+    /// Reports that a connection's sync record was rejected, which drops its held frame.
     pub async fn refuse(&self, key: ConnectionKey) -> Result<(), Gone> {
         self.send(EngineRequest::Refuse(key)).await
     }
 
-    /// Returns when everything sent before is in the forwarder, and what it made leave has left.
+    /// Waits until all earlier requests have been applied and their frames have been sent.
     pub async fn barrier(&self) -> Result<(), Gone> {
         self.request(EngineRequest::Barrier).await
     }
 
-    /// Returns when nothing of the present epoch will be sent any more: all of it is on the wire or thrown away. Only
-    /// a newer epoch in the cell lets the engine speak again. Revoke the cell first.
+    /// Waits until every frame of the current epoch has been sent or discarded. After that the
+    /// engine stays fenced until a newer epoch is granted. Revoke the lease first.
     pub async fn relinquish(&self) -> Result<(), Gone> {
         self.request(EngineRequest::Relinquish).await
     }
 
-    /// Counters and sizes between two batches; costs the engine one copy of them.
+    /// Copies the engine's counters and table sizes between two batches.
     pub async fn snapshot(&self) -> Result<Snapshot, Gone> {
         self.request(EngineRequest::Snapshot).await
     }
 
-    /// Looks at the forwarder between two batches. Packets wait for it meanwhile.
+    /// Runs `inspect` on the engine's thread between two batches. Forwarding pauses meanwhile.
     pub async fn read<T: Send + 'static>(
         &self,
         inspect: impl FnOnce(&Forwarder, Instant) -> T + Send + 'static,
     ) -> Result<T, Gone> {
         self.request(|response| {
             EngineRequest::Read(Box::new(move |forwarder, now| {
-                // Who asked may have gone away.
+                // The caller may have gone away.
                 let _gone = response.send(inspect(forwarder, now));
             }))
         })
         .await
     }
 
-    /// Returns how far these connections are, counting the packets that the kernel has forwarded.
+    /// Returns the state of these connections, including packets that the fast path has forwarded.
     pub async fn progress(&self, keys: Vec<ConnectionKey>) -> Result<Vec<Option<Progress>>, Gone> {
         let offload = Arc::clone(&self.shared.offload);
         let last_use = move |key: &_| offload.fast_path()?.last_use(key).map(Instant::from_nanos);
@@ -434,8 +435,8 @@ impl Handle {
         .await
     }
 
-    /// Follows the decisions on the frames that pass `filter`, from the next batch on, until the trace is dropped. The packet
-    /// path never waits for whoever follows: it loses decisions, and learns how many.
+    /// Traces the decisions on frames that match `filter`, until the trace is dropped. The engine
+    /// never waits for the reader: a slow reader misses decisions, and learns how many.
     pub async fn trace(&self, filter: TraceFilter) -> Result<Trace, TraceError> {
         let (new, trace) = trace::new(filter, Arc::clone(&self.shared.waker));
         self.request(|begun| EngineRequest::Trace(new, begun))
@@ -444,12 +445,12 @@ impl Handle {
         Ok(trace)
     }
 
-    /// Entries of the connection table.
+    /// Returns the size of the connection table.
     pub async fn connections(&self) -> Result<usize, Gone> {
         Ok(self.snapshot().await?.connections)
     }
 
-    /// Returns when the engine has ended, with the reason.
+    /// Waits until the engine has stopped, and returns the reason.
     pub async fn closed(&self) -> EngineExit {
         let mut ended = self.shared.ended.clone();
         match ended.wait_for(Option::is_some).await {
@@ -458,9 +459,9 @@ impl Handle {
         }
     }
 
-    /// Ends the engine after what was sent before, and joins its thread.
+    /// Stops the engine after all earlier requests, and joins its thread.
     pub async fn shutdown(&self) -> EngineExit {
-        // An engine that is already gone ended for another reason, which `closed` knows.
+        // If the engine has already stopped, `closed` returns the reason.
         let _gone = self.send(EngineRequest::Shutdown).await;
         let end = self.closed().await;
         let thread = self
@@ -470,7 +471,7 @@ impl Handle {
             .unwrap_or_else(PoisonError::into_inner)
             .take();
         if let Some(thread) = thread {
-            // The thread has spoken its last word, so this does not wait; its panic is already told by `closed`.
+            // The thread is about to exit, so this barely blocks. `closed` has reported any panic.
             let _panicked = thread.join();
         }
         end

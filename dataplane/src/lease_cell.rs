@@ -1,6 +1,7 @@
-//! The lease as the node writes it and the engine reads it: two words of memory, so that silence needs no message.
+//! Shares the lease between the node and the engine in two atomic words, so that fencing needs no
+//! message.
 //!
-//! Invariant: a deadline is only ever seen together with the epoch it was granted to. Readers never wait.
+//! Invariant: a reader sees a deadline only together with its own epoch. Readers never block.
 
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,36 +12,38 @@ use dataplane_core::Lease;
 use model::Instant;
 use model::ids::Epoch;
 
-/// No deadline: no lease.
+/// The deadline that means "no lease".
 const NONE: u64 = 0;
 
-/// How often a reader looks again when a grant came in between. Grants are elections apart, so one retry is already
-/// unheard of; after the last one the answer is "no lease", which is safe.
+/// How often a reader retries if a grant interferes. Grants are an election apart, so even one
+/// retry is rare. After the last attempt the result is "no lease", which is safe.
 const READS_MAX: usize = 4;
 
-/// A lease shared between the node, which writes it, and the engine, which checks it on every batch.
+/// A lease shared between the node, which writes it, and the engine, which checks it on every
+/// batch.
 ///
 /// # Why a torn read can only shorten a lease
-/// A grant of a newer epoch stores `until = 0`, then the epoch, then the new deadline; each store is a release and each
-/// load an acquire. A reader loads epoch, deadline, epoch:
+/// A grant of a newer epoch stores `until = 0`, then the epoch, then the new deadline; each store
+/// is a release and each load an acquire. A reader loads epoch, deadline, epoch:
 /// - it sees deadline 0: no lease, whatever the epochs are;
 /// - it sees the old deadline and twice the old epoch: the lease as it was before the grant;
-/// - it sees the new deadline: that load acquired everything stored before it, so its second load of the epoch gives
-///   the new one (or a later one). The reader answers only when both loads agree, and epochs grow, so the epoch it
-///   names is the deadline's own;
-/// - it sees the old deadline and the new epoch first: impossible, since loading the new epoch acquired `until = 0`.
+/// - it sees the new deadline: that load acquired everything stored before it, so its second load
+///   of the epoch gives the new one (or a later one). The reader answers only when both loads
+///   agree, and epochs grow, so the epoch it names is the deadline's own;
+/// - it sees the old deadline and the new epoch first: impossible, since loading the new epoch
+///   acquired `until = 0`.
 ///
-/// So what comes out is a pair that was granted, or nothing.
-/// Writers exclude one another with a mutex that no reader takes: an extension belongs to the epoch that was checked.
+/// So what comes out is a pair that was granted, or nothing. Writers exclude one another with a
+/// mutex that no reader takes: an extension belongs to the epoch that was checked.
 #[derive(Debug, Default)]
 pub struct LeaseCell {
     epoch: AtomicU64,
     until: AtomicU64,
-    /// Whether the present epoch was revoked: nothing extends it any more.
+    /// Serializes writers, and records whether the current epoch was revoked.
     writer: Mutex<IsRevoked>,
-    /// Wakes the engine, so that a new active ATM speaks at once.
+    /// Wakes the engine, so that a newly active ATM announces its VIPs at once.
     waker: OnceLock<Arc<OwnedFd>>,
-    /// The same deadline where the kernel sees it.
+    /// The egress gate, which gets a copy of every deadline.
     gate: OnceLock<Arc<Kernel>>,
 }
 
@@ -55,15 +58,15 @@ impl Default for IsRevoked {
 }
 
 impl LeaseCell {
-    /// A cell without a lease.
+    /// Creates a cell without a lease.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Begins the ownership of `epoch`, held until just before `until`, and wakes the engine.
+    /// Grants a lease for `epoch` that expires at `until`, and wakes the engine.
     ///
-    /// `false`, and nothing changes, when `epoch` is not newer than every epoch granted here before: epochs are never
-    /// reused, and the first is 1.
+    /// Returns `false` and changes nothing unless `epoch` is newer than every earlier one. The
+    /// first epoch is 1.
     pub fn grant(&self, epoch: Epoch, until: Instant) -> bool {
         let mut revoked = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
         if epoch.0 <= self.epoch.load(Ordering::Relaxed) {
@@ -81,7 +84,8 @@ impl LeaseCell {
 
     /// Moves the deadline of `epoch` to `until`.
     ///
-    /// `false`, and nothing changes, when another epoch is in the cell, when it was revoked, or when `until` is not later.
+    /// Returns `false` and changes nothing if `epoch` is not current or was revoked, or if `until`
+    /// is not later than the current deadline.
     pub fn extend(&self, epoch: Epoch, until: Instant) -> bool {
         let revoked = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
         let allowed = !revoked.0
@@ -94,7 +98,7 @@ impl LeaseCell {
         allowed
     }
 
-    /// Ends the present ownership: nothing extends it again. Takes effect with the engine's next look, which is before its next send.
+    /// Ends the current lease for good. The engine notices before its next send.
     pub fn revoke(&self) {
         let mut revoked = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
         revoked.0 = true;
@@ -104,7 +108,7 @@ impl LeaseCell {
         self.wake();
     }
 
-    /// The lease as last written, held or run out. Never waits.
+    /// Returns the last lease written, which may have expired. Never blocks.
     pub fn read(&self) -> Option<Lease> {
         for _ in 0..READS_MAX {
             let before = self.epoch.load(Ordering::Acquire);
@@ -123,7 +127,7 @@ impl LeaseCell {
         None
     }
 
-    /// From now on every deadline is written for the kernel's gate, too.
+    /// Copies the current deadline and all future ones to the kernel's egress gate.
     pub(crate) fn attach_gate(&self, gate: Arc<Kernel>) {
         let _writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
         // A cell serves one engine, and that has one gate.
@@ -133,13 +137,13 @@ impl LeaseCell {
 
     fn update_gate(&self, until: u64) {
         if let Some(gate) = self.gate.get() {
-            // In this order, no rule of an earlier ownership meets the new deadline.
+            // Set the epoch first, so that no flow entry of an earlier epoch sees the new deadline.
             gate.set_epoch(self.epoch.load(Ordering::Relaxed));
             gate.set_deadline(until);
         }
     }
 
-    /// Names the engine to be woken by a grant. A cell serves one engine; a second one is refused.
+    /// Sets the engine that a grant wakes. Returns `false` if the cell already has an engine.
     pub(crate) fn attach(&self, waker: Arc<OwnedFd>) -> bool {
         self.waker.set(waker).is_ok()
     }
@@ -195,7 +199,7 @@ mod tests {
         );
     }
 
-    /// Every deadline names its epoch in its upper bits: a reader that mixes two ownerships is caught at once.
+    /// Each deadline encodes its epoch in its upper bits, so a torn read is detected at once.
     #[test]
     fn a_reader_never_mixes_two_ownerships() {
         const EPOCHS: u64 = 100_000;
@@ -219,7 +223,7 @@ mod tests {
                     })
                 })
                 .collect();
-            // A second writer extends whatever epoch it last saw, late as metrics are.
+            // A second writer extends the epoch that it last read, which may be outdated.
             scope.spawn(|| {
                 while !done.load(Ordering::Relaxed) {
                     if let Some(lease) = cell.read() {
@@ -234,7 +238,7 @@ mod tests {
                     cell.revoke();
                 }
             }
-            // The readers must have had their turn, also on one core.
+            // Give the readers time to run, even on a single CPU.
             assert!(cell.grant(Epoch(EPOCHS + 1), deadline(EPOCHS + 1, 1)));
             thread::sleep(std::time::Duration::from_millis(50));
             done.store(true, Ordering::Relaxed);

@@ -1,9 +1,10 @@
-//! The packet path's input and output: ports, the engine thread that drives the core, and the node's handle on it.
+//! The I/O side of the packet path: packet ports, the engine thread that drives the core, and the
+//! node's handle on that engine.
 //!
-//! Every decision is made by `dataplane-core`; this crate moves bytes, reads clocks and looks at the lease.
-//! Never imports: openraft, tonic.
+//! This crate moves bytes, reads clocks and checks the lease. `dataplane-core` makes every
+//! forwarding decision. Never imports: openraft, tonic.
 
-// Whoever reads it may have stopped: in the daemon only `node/src/telemetry.rs` writes to stderr, and it never waits.
+// Writing to stderr can block. In the daemon only `node/src/telemetry.rs` does it, without waiting.
 #![warn(clippy::print_stderr, clippy::print_stdout)]
 
 mod clock;

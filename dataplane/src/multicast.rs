@@ -1,11 +1,12 @@
-//! Neighbour solicitations for IPv6 VIPs: the groups they are sent to, joined on the interface.
+//! Joins the multicast groups in which neighbour solicitations for IPv6 VIPs arrive.
 //!
-//! Who looks for an IPv6 address asks its solicited-node multicast group, not everybody (RFC 4861 §7.2.2). The VIP is no
-//! address of this host's kernel, so nobody else joins that group: without it the network card's filter and switches
-//! that watch MLD (RFC 4541 §3) would keep the question from us. A socket that joins makes the kernel do all of that:
-//! filter, MLD reports (RFC 3810), and again after the link was away.
+//! A host resolves an IPv6 address through its solicited-node group (RFC 4861 §7.2.2). The kernel
+//! does not own the VIP and so does not join that group. The network card and switches that snoop
+//! MLD (RFC 4541 §3) would then filter out the solicitations. Joining through a socket makes the
+//! kernel program the card and send MLD reports (RFC 3810), also after a link flap.
 //!
-//! Active and backup ATMs join alike, so that a failover waits for no switch. The groups are left when the process ends.
+//! Backups join as well, so that a failover never waits for a switch. The groups are left when the
+//! process exits.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -18,42 +19,38 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 
 use crate::network::Network;
 
-/// Groups joined at most: about 64 bytes each of the 20 KiB that a socket may have for options on older kernels
-/// (`net.core.optmem_max`), and of a network card's filter more than most can hold before they take every group.
+/// The most groups that are joined. Each takes about 64 bytes of a socket's option memory, which is
+/// 20 KiB on older kernels (`net.core.optmem_max`).
 const GROUPS_MAX: usize = 256;
 
-/// Why solicitations for some IPv6 VIPs may not arrive. All other groups are joined.
+/// A failure to join the groups of some IPv6 VIPs. All other groups are still joined.
 #[derive(Debug, thiserror::Error)]
 pub enum GroupError {
-    /// The interface is not there.
     #[error("no interface {0} to join the groups of IPv6 VIPs on")]
     Interface(String),
-    /// The kernel does not tell which interfaces there are.
     #[error("cannot ask the kernel for its interfaces")]
     Network(#[source] io::Error),
-    /// No socket for IPv6: the kernel has none.
+    /// The kernel has no IPv6 support.
     #[error("cannot open an IPv6 socket")]
     Socket(#[source] io::Error),
-    /// The kernel refused groups.
     #[error("cannot join {count} multicast groups of IPv6 VIPs, {group} and others")]
     Refused {
         /// The first group that was refused.
         group: Ipv6Addr,
-        /// How many were.
+        /// The number of groups that were refused.
         count: usize,
-        /// The kernel's reason for the first.
+        /// The error for the first group.
         #[source]
         source: io::Error,
     },
-    /// More groups than are joined.
     #[error("IPv6 VIPs need {wanted} multicast groups, and only {GROUPS_MAX} are joined")]
     TooMany {
-        /// Groups of all VIPs.
+        /// The number of groups that the VIPs need.
         wanted: usize,
     },
 }
 
-/// The solicited-node groups of the VIPs, joined on one interface for as long as this value lives.
+/// Membership in the VIPs' solicited-node groups on one interface. Dropping it leaves the groups.
 #[derive(Debug)]
 pub struct SolicitedNodes {
     interface: String,
@@ -62,15 +59,15 @@ pub struct SolicitedNodes {
 
 #[derive(Debug)]
 struct Joined {
-    /// Bound to nothing, so it receives nothing itself.
+    /// The socket is unbound, so it receives nothing itself.
     socket: OwnedFd,
-    /// The interface that had the name. Another one under it knows nothing of what was joined on this.
+    /// The interface's index. A recreated interface has a new index and has lost its groups.
     index: u32,
     groups: BTreeSet<Ipv6Addr>,
 }
 
 impl SolicitedNodes {
-    /// Of an interface of the calling thread's network namespace. Joins nothing yet.
+    /// Names an interface in the calling thread's network namespace. No group is joined yet.
     pub fn new(interface: &str) -> Self {
         Self {
             interface: interface.to_owned(),
@@ -78,11 +75,11 @@ impl SolicitedNodes {
         }
     }
 
-    /// Joins the groups of these VIPs and leaves all others. What failed is tried again by the next call.
+    /// Joins the groups of these VIPs and leaves all others. The next call retries any failures.
     pub fn follow(&mut self, vips: &[IpAddr]) -> Result<(), GroupError> {
         let all = groups(vips);
         if all.is_empty() {
-            // Closing the socket leaves whatever was joined.
+            // Closing the socket leaves all its groups.
             self.joined = None;
             return Ok(());
         }
@@ -91,7 +88,7 @@ impl SolicitedNodes {
         let joined = self.on_interface()?;
         let superfluous: Vec<Ipv6Addr> = joined.groups.difference(&wanted).copied().collect();
         for group in superfluous {
-            // The kernel refuses only what it does not have: then it is left as well.
+            // This fails only if the group has been left already.
             let _left = set_ipv6_drop_membership(&joined.socket, &group, joined.index);
             joined.groups.remove(&group);
         }
@@ -118,7 +115,7 @@ impl SolicitedNodes {
         }
     }
 
-    /// What is joined on the interface as it is now.
+    /// Returns the current membership, which starts empty again if the interface was recreated.
     fn on_interface(&mut self) -> Result<&mut Joined, GroupError> {
         let network = Network::read().map_err(GroupError::Network)?;
         let index = network.link(&self.interface).map(|link| link.index);
@@ -142,7 +139,7 @@ impl SolicitedNodes {
     }
 }
 
-/// The groups of all IPv6 VIPs. Addresses with the same last 24 bits share one.
+/// Returns the groups of all IPv6 VIPs. Addresses with the same last 24 bits share a group.
 fn groups(vips: &[IpAddr]) -> BTreeSet<Ipv6Addr> {
     vips.iter()
         .filter_map(|vip| match vip {

@@ -1,6 +1,6 @@
-//! What the kernel does for the engine, where it can: the egress gate and the fast path.
+//! Sets up the engine's BPF programs, if the kernel allows it: the egress gate and the fast path.
 //!
-//! Invariant: the fast path uses an interface only while the gate stands at its interface.
+//! Invariant: the fast path uses an interface only while the egress gate is attached to it.
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -13,33 +13,33 @@ use tracing::info;
 use crate::handle::EngineConfig;
 use crate::port::Receiver;
 
-/// Rules in the kernel at most: 64 MiB from the start, and 192 bytes for each one in use.
+/// The most flow entries in the kernel. The map takes 64 MiB up front, plus 192 bytes per entry.
 const ENTRIES_MAX: u32 = 1 << 22;
 
-/// Who forwards the packets of established connections.
+/// Selects where the packets of established connections are forwarded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OffloadMode {
-    /// The kernel, at the ingress of tc, where it can.
+    /// In the kernel at the tc ingress hook, if possible.
     #[default]
     Auto,
-    /// The same, and before that the interface's driver.
+    /// In the interface's driver if possible, and otherwise like `Auto`.
     Xdp,
-    /// The engine.
+    /// In the engine only.
     Off,
 }
 
-/// The kernel's part of one engine.
+/// The BPF programs of one engine.
 #[derive(Debug, Default)]
 pub(crate) struct KernelOffload {
-    /// `None`: there is no BPF, and the engine's own look at the lease is the last one.
+    /// `None` if BPF is unavailable. Then only the engine checks the lease.
     pub(crate) kernel: Option<Arc<Kernel>>,
     mode: OffloadMode,
-    /// What the kernel refused first.
+    /// A description of the first thing that the kernel refused.
     lack: Mutex<Option<String>>,
 }
 
 impl KernelOffload {
-    /// Loads the programs, and puts the gate at every interface.
+    /// Loads the programs, and attaches the egress gate to every interface.
     pub(crate) fn open(config: &EngineConfig) -> Self {
         let mut offload = Self::default();
         if planted::is(Bug::LeaseOff) || planted::is(Bug::StaleFramesAfterPause) {
@@ -70,14 +70,14 @@ impl KernelOffload {
         offload
     }
 
-    /// Returns the kernel if it is to forward.
+    /// Returns the programs if the fast path is enabled.
     pub(crate) fn fast_path(&self) -> Option<&Kernel> {
         self.kernel
             .as_deref()
             .filter(|_| self.mode != OffloadMode::Off)
     }
 
-    /// Has the kernel forward on an interface whose port has just been opened.
+    /// Enables the fast path on an interface whose port has just been opened.
     pub(crate) fn start(
         &self,
         IfaceId(iface): IfaceId,
@@ -99,14 +99,14 @@ impl KernelOffload {
         }
     }
 
-    /// Stops that, because the port is closed.
+    /// Disables the fast path on an interface whose port has been closed.
     pub(crate) fn stop(&self, IfaceId(iface): IfaceId) {
         if let Some(kernel) = self.fast_path() {
             kernel.set_interface(iface, 0);
         }
     }
 
-    /// Says why the kernel does less than it was asked to, in words that follow the ATM's name.
+    /// See [`Handle::offload_lack`](crate::Handle::offload_lack).
     pub(crate) fn lack(&self) -> Option<String> {
         let lack = self.lack.lock().unwrap_or_else(PoisonError::into_inner);
         let lost = self.fast_path().is_some_and(|kernel| kernel.lost() > 0);
@@ -141,7 +141,7 @@ mod tests {
 
     #[test]
     fn what_is_marked_passes_before_the_deadline_only() {
-        // A namespace of this thread alone: its loopback is nobody else's.
+        // The thread gets its own network namespace, with a private loopback interface.
         thread::spawn(|| match namespace().and_then(|()| Kernel::load(0, 0)) {
             Ok(gate) => check_gate(&gate),
             Err(reason) => {
@@ -156,8 +156,8 @@ mod tests {
     }
 
     fn namespace() -> io::Result<()> {
-        // SAFETY: only the network namespace of this thread changes; nothing of the process depends
-        // on it.
+        // SAFETY: this changes only the calling thread's network namespace, on which the rest of
+        // the process does not depend.
         unsafe { unshare_unsafe(UnshareFlags::NEWNET)? };
         let up = Command::new("ip")
             .args(["link", "set", "lo", "up"])
@@ -169,7 +169,7 @@ mod tests {
         }
     }
 
-    /// At lo for the first interface, twice, and at another interface for the second.
+    /// Attaches the gate to `lo` twice, and to a second interface.
     fn attach(gate: &Kernel) -> io::Result<()> {
         gate.attach_gate(Some(0), "lo")?;
         gate.attach_gate(Some(0), "lo")?;
@@ -200,7 +200,7 @@ mod tests {
         let passes = |mark: u32| {
             let sender = UdpSocket::bind("127.0.0.1:0").unwrap();
             port::set_mark(&sender, mark).unwrap();
-            // The kernel may report the drop; what counts is what arrives.
+            // The kernel may or may not report the drop, so only check what arrives.
             let _ = sender.send_to(b"x", to);
             receiver.recv(&mut [0; 8]).is_ok()
         };

@@ -1,4 +1,4 @@
-//! What the engine did, readable from any thread without asking it.
+//! The engine's statistics, which any thread can read without a lock.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -6,24 +6,24 @@ use dataplane_core::IfaceId;
 use model::Instant;
 use model::ids::Epoch;
 
-/// Counters and instants of one engine. The engine alone writes.
+/// The counters and timestamps of one engine. Only the engine writes them.
 #[derive(Debug, Default)]
 pub struct Stats {
     epoch: AtomicU64,
     first_transmit: AtomicU64,
     last_transmit: AtomicU64,
     first_gratuitous_arp: AtomicU64,
-    /// One more than its number; 0: none.
+    /// The interface's index plus one, or 0 for none.
     deaf_iface: AtomicU64,
     counts: [AtomicU64; Count::ALL.len()],
 }
 
-/// What happened to frames between the core and the wire, and to the port.
+/// A counter for sent frames, send errors or port events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Count {
-    /// Handed to the kernel.
+    /// Frames that the kernel accepted.
     Sent,
-    /// Thrown away because the lease that authorised them was no longer held just before the send.
+    /// Frames that were discarded because the lease ended just before the send.
     WithheldAtSend,
     /// The device's queue was full (`ENOBUFS`).
     NoBuffers,
@@ -31,34 +31,34 @@ pub enum Count {
     SendBufferFull,
     /// The kernel found the frame longer than the device's MTU (`EMSGSIZE`).
     FrameTooLong,
-    /// Longer than any frame of the interface: never offered to the kernel.
+    /// The frame exceeded the interface's MTU, and was not offered to the kernel.
     FrameBeyondMtu,
-    /// Any other refusal of the kernel.
+    /// The kernel refused the frame for any other reason.
     SendFailed,
     /// There was no open port (the interface is gone or down).
     NoPort,
-    /// Given to the host's own stack.
+    /// Packets delivered to this host's own stack.
     Delivered,
-    /// The host's own stack had no room (`ENOBUFS`, `EAGAIN`).
+    /// Local delivery had no buffer space (`ENOBUFS`, `EAGAIN`).
     DeliverNoRoom,
-    /// Longer than the loopback interface's MTU (`EMSGSIZE`).
+    /// The packet exceeded the loopback interface's MTU (`EMSGSIZE`).
     DeliverTooLong,
-    /// Any other refusal of the host's own stack, or there is no way to it.
+    /// Local delivery failed for any other reason, or could not be opened.
     DeliverFailed,
     /// The port failed and was closed.
     PortFailures,
     /// The port was opened again.
     PortReopened,
-    /// An event found the channel to the node full; the core refused the connection or asks again later.
+    /// The event queue to the node was full. The core drops the connection or retries later.
     EventsFull,
-    /// Turns of the engine's loop, each with any number of frames.
+    /// Iterations of the engine's loop, with or without frames.
     Batches,
-    /// The kernel had no room for a rule: the engine goes on forwarding that connection.
+    /// The kernel's flow table was full, so the engine keeps forwarding that connection itself.
     OffloadFull,
 }
 
 impl Count {
-    /// All of them, each at its place.
+    /// All counters, in the order of their discriminants.
     pub const ALL: [Self; 17] = [
         Self::Sent,
         Self::WithheldAtSend,
@@ -79,7 +79,7 @@ impl Count {
         Self::OffloadFull,
     ];
 
-    /// The name in telemetry: kebab-case, never given to another.
+    /// Returns the counter's name in metrics. Names are kebab-case and are never reused.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Sent => "sent",
@@ -104,18 +104,18 @@ impl Count {
 }
 
 impl Stats {
-    /// How often this happened since the engine started.
+    /// Returns a counter's value since the engine started.
     pub fn count(&self, what: Count) -> u64 {
         self.counts[what as usize].load(Ordering::Relaxed)
     }
 
-    /// Whether the packet port is open.
+    /// Returns whether all packet ports are open.
     pub fn has_port(&self) -> bool {
         self.count(Count::PortFailures) <= self.count(Count::PortReopened)
     }
 
-    /// Returns an interface that has received nothing for four seconds, although other ATMs were asked
-    /// there.
+    /// Returns an interface that has received nothing for four seconds, although the engine has
+    /// probed the other ATMs there.
     pub fn deaf_iface(&self) -> Option<IfaceId> {
         let number = self.deaf_iface.load(Ordering::Relaxed).checked_sub(1)?;
         u8::try_from(number).ok().map(IfaceId)
@@ -126,24 +126,25 @@ impl Stats {
         self.deaf_iface.store(stored, Ordering::Relaxed);
     }
 
-    /// The epoch that the two "first" instants belong to: the last one in which anything was sent under a lease.
+    /// Returns the last epoch in which the engine sent a frame under a lease.
     pub fn epoch(&self) -> Option<Epoch> {
         Some(self.epoch.load(Ordering::Acquire))
             .filter(|epoch| *epoch != 0)
             .map(Epoch)
     }
 
-    /// When the last packet was forwarded, in any epoch. ARP and ICMP do not count.
+    /// Returns when the last packet was forwarded, in any epoch. ARP and ICMP are ignored.
     pub fn last_transmit_at(&self) -> Option<Instant> {
         instant(&self.last_transmit)
     }
 
-    /// When the first packet of [`epoch`](Self::epoch) was forwarded. ARP and ICMP do not count.
+    /// Returns when the first packet of [`epoch`](Self::epoch) was forwarded. ARP and ICMP are
+    /// ignored.
     pub fn first_transmit_of_epoch_at(&self) -> Option<Instant> {
         instant(&self.first_transmit)
     }
 
-    /// When the first gratuitous ARP of [`epoch`](Self::epoch) was sent.
+    /// Returns when the first gratuitous ARP of [`epoch`](Self::epoch) was sent.
     pub fn first_gratuitous_arp_of_epoch_at(&self) -> Option<Instant> {
         instant(&self.first_gratuitous_arp)
     }
@@ -154,7 +155,7 @@ impl Stats {
         }
     }
 
-    /// Notes what a send carried. One call per send, not per frame.
+    /// Updates the timestamps after a send. Call it once per send, not per frame.
     pub(crate) fn record_send(
         &self,
         epoch: Epoch,

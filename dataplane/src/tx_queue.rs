@@ -1,7 +1,8 @@
-//! The way out: where the core's frames wait for the end of the batch, and the last look at the lease before they leave.
+//! Queues the core's outgoing frames until the end of a batch, and checks the lease again before
+//! sending them.
 //!
-//! Invariant: between the last read of clock and lease and the send there is nothing but the system call. What the lease
-//! no longer covers at that moment is thrown away and counted, never kept for later.
+//! Invariant: only the port's send call runs between that check and the transmission. Frames that
+//! the lease no longer covers are discarded and counted, never kept for later.
 
 use std::io;
 use std::sync::Arc;
@@ -25,55 +26,56 @@ use crate::stats::{Count, Stats};
 
 /// The core's [`Sink`].
 pub(crate) struct TxQueue {
-    /// By interface.
+    /// Indexed by interface.
     ports: Vec<TxPort>,
-    /// The kernel's look at the lease, where there is one.
+    /// The kernel's egress gate, if BPF is available.
     pub(crate) gate: Option<Arc<Kernel>>,
-    /// The way to the host's own stack, once the table has a server there or the host uses the VIPs.
+    /// Opened once this host is a server or uses the VIPs itself.
     local_delivery: Option<LocalDelivery>,
-    /// This host uses the VIPs: a switch would not bring it what it is sent.
+    /// Whether frames to our own MAC address are delivered locally. A switch would not send them
+    /// back.
     hairpin: bool,
     lease: Arc<LeaseCell>,
-    /// The ownership this batch was decided under; `None`: no lease was held.
+    /// The epoch in which this batch was decided, or `None` if no lease was held.
     authorised: Option<Epoch>,
-    /// This epoch and every earlier one was given up by [`relinquish`](Self::relinquish).
+    /// The latest epoch given up by [`relinquish`](Self::relinquish). Earlier ones are barred, too.
     relinquished: Option<Epoch>,
     staged: Staged,
-    /// An announcement was withheld, for the engine to have it made again.
+    /// Set when an announcement was discarded, so that the engine repeats it.
     pub(crate) announcement_withheld: bool,
     events: EventSender,
     stats: Arc<Stats>,
     clock: Arc<dyn Clock>,
 }
 
-/// The way out of one interface.
+/// The sending side of one interface.
 struct TxPort {
     sender: Option<Sender>,
-    /// Whether the sender's frames carry the gate's mark.
+    /// Whether the socket sets the mark that the egress gate checks.
     marked: bool,
-    /// The error that closed the port, for the engine to see after a flush.
+    /// A fatal send error, which the engine collects after the flush.
     fault: Option<io::Error>,
     outbox: Outbox,
-    /// Frames that the kernel took.
+    /// The number of frames that the kernel has accepted.
     sent: u64,
-    /// Our own Ethernet address.
     mac: MacAddr,
     frame_len_max: usize,
 }
 
-/// What waits for the end of the batch, on all ways out.
+/// The kinds of frames that are queued on any interface.
 #[derive(Clone, Copy, Debug, Default)]
 struct Staged {
-    /// A packet of a client on its way to a server.
+    /// A client's packet to a server.
     forwarded: bool,
-    /// A gratuitous ARP.
+    /// A gratuitous ARP or an unsolicited neighbour advertisement.
     gratuitous: bool,
-    /// Anything that only the holder of the lease may send: everything but a question of our own and what is passed to another ATM.
+    /// A frame that requires the lease. Only address resolution requests and frames relayed to
+    /// another ATM do not.
     permit: bool,
 }
 
 impl TxQueue {
-    /// Without any interface.
+    /// Creates a queue without interfaces.
     pub(crate) fn new(
         lease: Arc<LeaseCell>,
         events: EventSender,
@@ -96,7 +98,7 @@ impl TxQueue {
         }
     }
 
-    /// Adds the next interface, with our Ethernet address there. Its frames are at most so long.
+    /// Adds the next interface. `frame_len_max` is its longest frame in bytes.
     pub(crate) fn add(&mut self, mac: MacAddr, frame_len_max: usize, sender: Sender) {
         self.ports.push(TxPort {
             sender: Some(sender),
@@ -105,7 +107,7 @@ impl TxQueue {
         });
     }
 
-    /// Sends what leaves by this interface through this port from now on; `None`: through none.
+    /// Replaces an interface's sender. With `None`, its frames are dropped and counted.
     pub(crate) fn use_sender(&mut self, iface: IfaceId, sender: Option<Sender>) {
         if let Some(port) = self.ports.get_mut(usize::from(iface.0)) {
             port.sender = sender;
@@ -113,25 +115,24 @@ impl TxQueue {
         }
     }
 
-    /// Our Ethernet address on an interface is this one now.
     pub(crate) fn set_mac(&mut self, iface: IfaceId, mac: MacAddr) {
         if let Some(port) = self.ports.get_mut(usize::from(iface.0)) {
             port.mac = mac;
         }
     }
 
-    /// Frames that the kernel took, by interface.
+    /// Returns how many frames the kernel has accepted on each interface.
     pub(crate) fn sent(&self) -> impl Iterator<Item = u64> {
         self.ports.iter().map(|port| port.sent)
     }
 
-    /// The error that closed the port of this interface, once.
+    /// Takes the fatal send error of an interface, if there was one.
     pub(crate) fn take_fault(&mut self, iface: IfaceId) -> Option<io::Error> {
         self.ports.get_mut(usize::from(iface.0))?.fault.take()
     }
 
-    /// A server of the table is this very host: opens the way to it, unless it is open. Where it cannot be opened, what is for it is
-    /// thrown away and counted, and the next table tries again.
+    /// Opens local delivery unless it is open already. On failure, packets for this host are
+    /// dropped and counted, and the next forwarding table tries again.
     pub(crate) fn open_local_delivery(&mut self) {
         if self.local_delivery.is_some() {
             return;
@@ -145,13 +146,13 @@ impl TxQueue {
         }
     }
 
-    /// Frames to our own addresses are for the host's own stack from now on.
+    /// Delivers frames addressed to our own MAC address to the local stack from now on.
     pub(crate) fn enable_hairpin(&mut self) {
         self.open_local_delivery();
         self.hairpin = true;
     }
 
-    /// Reads the lease for a batch that begins at `now`: what the core is to be told.
+    /// Reads the lease for a batch that starts at `now`, and returns it for the core.
     pub(crate) fn begin(&mut self, now: Instant) -> Option<Lease> {
         let lease = self.lease.read().filter(|lease| {
             self.relinquished
@@ -163,7 +164,7 @@ impl TxQueue {
         lease
     }
 
-    /// Sends what is staged and then nothing more for the present epoch, whatever the cell says.
+    /// Flushes the queue, and then refuses to send in the current epoch even if its lease is valid.
     pub(crate) fn relinquish(&mut self) {
         self.flush();
         let present = self.lease.read().map(|lease| lease.epoch);
@@ -171,7 +172,7 @@ impl TxQueue {
         self.authorised = None;
     }
 
-    /// Sends or throws away everything staged.
+    /// Sends or discards all queued frames.
     pub(crate) fn flush(&mut self) {
         self.events.flush();
         let mut ports = std::mem::take(&mut self.ports);
@@ -201,7 +202,7 @@ impl TxQueue {
             };
             match sender.send(&port.outbox, next) {
                 Ok(sent) => {
-                    // A port never reports zero frames sent; a loop that cannot end must not hang on that.
+                    // Always make progress, even if a port should report zero frames.
                     next += sent.max(1);
                     port.sent += sent as u64;
                     self.stats.add(Count::Sent, sent);
@@ -215,7 +216,7 @@ impl TxQueue {
                     }
                 }
                 Err(error) => match Errno::from_io_error(&error) {
-                    // The kernel reports an error only for the first frame of a send: that one is lost, the next may pass.
+                    // The error concerns only the first frame of the send, so skip it and go on.
                     Some(Errno::NOBUFS) => {
                         self.stats.add(Count::NoBuffers, 1);
                         next += 1;
@@ -226,7 +227,7 @@ impl TxQueue {
                     }
                     Some(Errno::INTR) => {}
                     _ if error.kind() == io::ErrorKind::WouldBlock => {
-                        // Waiting would make the frames older than the lease that covers them.
+                        // Do not wait for room: the lease could expire meanwhile.
                         self.stats.add(Count::SendBufferFull, left);
                         break;
                     }
@@ -241,7 +242,7 @@ impl TxQueue {
         port.outbox.clear();
     }
 
-    /// The same for what goes to the host's own stack. Each packet is a system call, so each has a look at the lease of its own.
+    /// Sends or discards the packets for the local stack, and checks the lease before each of them.
     fn flush_local_delivery(&mut self) {
         let Some(local_delivery) = &self.local_delivery else {
             return;
@@ -275,7 +276,8 @@ impl TxQueue {
         }
     }
 
-    /// Has the gate look at what needs the lease, and at nothing else: a backup's ARP requests and relayed frames pass without one.
+    /// Marks the socket for the egress gate only while a lease is held. A backup's ARP requests and
+    /// relayed frames must pass without one.
     fn mark(&self, port: &mut TxPort) {
         let permit = self.authorised.is_some();
         let Some(sender) = port.sender.as_ref() else {
@@ -290,13 +292,13 @@ impl TxQueue {
         }
     }
 
-    /// Whether what is staged may leave at `now`.
+    /// Returns whether the queued frames may be sent at `now`.
     fn is_permitted(&self, now: Instant) -> bool {
         if planted::is(Bug::LeaseOff) || planted::is(Bug::StaleFramesAfterPause) {
             return true;
         }
         match self.authorised {
-            // A backup asks for Ethernet addresses and passes frames to the active ATM, and says nothing else.
+            // A backup may only resolve MAC addresses and relay frames to the active ATM.
             None => !self.staged.permit,
             Some(epoch) => self
                 .lease
@@ -308,7 +310,7 @@ impl TxQueue {
 
 impl Sink for TxQueue {
     fn transmit(&mut self, iface: IfaceId, head: &[u8], body: &[u8]) {
-        // Ethernet addresses and type.
+        // The first 14 bytes are the Ethernet header.
         if self.hairpin
             && let Some((link, head)) = head.split_first_chunk::<14>()
             && let Some(port) = self.ports.get(usize::from(iface.0))
@@ -338,7 +340,7 @@ impl Sink for TxQueue {
         push == Push::Stored
     }
 
-    /// Staged like any other frame: a batch that was decided under a lease leaves under it or not at all.
+    /// Queues a relayed frame like any other, so it is discarded if the batch's lease expires.
     fn relay(&mut self, iface: IfaceId, head: &[u8], body: &[u8]) {
         let _counted_if_too_long = self.stage(iface, head, body);
     }
@@ -376,7 +378,7 @@ impl Sink for TxQueue {
 }
 
 impl TxQueue {
-    /// Stores a frame until the end of the batch, or counts it as too long.
+    /// Queues a frame until the end of the batch. Returns `false` and counts it if it is too long.
     fn stage(&mut self, iface: IfaceId, head: &[u8], body: &[u8]) -> bool {
         let mut push = self.push(iface, head, body);
         if push == Push::Full {
@@ -394,7 +396,7 @@ impl TxQueue {
 
     fn push(&mut self, iface: IfaceId, head: &[u8], body: &[u8]) -> Push {
         let port = self.ports.get_mut(usize::from(iface.0));
-        // The core names no interface that there is not.
+        // The core only uses interfaces that exist.
         port.map_or(Push::TooLong, |port| port.outbox.push(head, body))
     }
 
@@ -406,7 +408,7 @@ impl TxQueue {
 }
 
 impl TxPort {
-    /// Without a port.
+    /// Creates a port without a sender.
     fn closed(frame_len_max: usize) -> Self {
         Self {
             sender: None,
@@ -421,7 +423,7 @@ impl TxPort {
 }
 
 impl Staged {
-    /// Looks at a frame the core built (no VLAN tag), wherever it is divided.
+    /// Classifies an untagged frame that the core has built. The frame may be split anywhere.
     fn note(&mut self, head: &[u8], body: &[u8]) {
         const ARP: [Option<u8>; 2] = [Some(0x08), Some(0x06)];
         const ARP_REQUEST: [Option<u8>; 2] = [Some(0), Some(1)];
@@ -440,12 +442,13 @@ impl Staged {
         if ethertype == IPV6 {
             let is_icmp = byte(20) == Some(IP_PROTOCOL_ICMPV6);
             let announces = is_icmp && byte(54) == Some(ADVERTISEMENT);
-            // RFC 4861 §7.2.6: to all nodes, ff02::1.
+            // An unsolicited advertisement goes to all nodes, ff02::1 (RFC 4861 §7.2.6).
             self.gratuitous |= announces && byte(38) == Some(0xff);
             self.permit |= !(is_icmp && byte(54) == Some(SOLICITATION));
             self.forwarded |= !is_icmp;
         } else if ethertype == ARP {
-            // RFC 826: operation at 20, sender's protocol address at 28, target's at 38; both equal: gratuitous (RFC 5227 §3).
+            // The operation is at offset 20, the sender's IP address at 28 and the target's at 38
+            // (RFC 826). In a gratuitous ARP both addresses are equal (RFC 5227 §3).
             let gratuitous = (28..32).map(byte).eq((38..42).map(byte));
             self.gratuitous |= gratuitous;
             self.permit |= gratuitous || [byte(20), byte(21)] != ARP_REQUEST;
@@ -462,7 +465,7 @@ mod tests {
     use crate::clock::{SystemClock, boottime};
     use crate::events::{Events, queue};
 
-    /// Sender 10.0.0.1.
+    /// Builds an ARP frame from 10.0.0.1 to 10.0.0.`target`.
     fn arp(operation: u8, target: u8) -> Vec<u8> {
         let mut frame = vec![0xff; 12];
         frame.extend([
@@ -485,7 +488,8 @@ mod tests {
         boottime() + std::time::Duration::from_secs(60)
     }
 
-    /// Without a port, what the lease covers ends as `NoPort`; what it does not as `WithheldAtSend`.
+    /// Sends a frame without a port. Returns the increase of `NoPort` (the frame was permitted) and
+    /// of `WithheldAtSend` (it was not).
     fn try_send(tx_queue: &mut TxQueue, stats: &Stats, frame: &[u8]) -> (u64, u64) {
         let before = (
             stats.count(Count::NoPort),
@@ -568,14 +572,14 @@ mod tests {
         let counts =
             |stats: &Stats| [Count::NoPort, Count::WithheldAtSend].map(|count| stats.count(count));
         assert_eq!(counts(&stats), [1, 0]);
-        // Nothing rides along with it.
+        // A relayed frame must not let other frames of its batch through.
         tx_queue.relay(IfaceId::FIRST, &[0; 60], &[]);
         tx_queue.transmit(IfaceId::FIRST, &[0; 60], &[]);
         tx_queue.flush();
         assert_eq!(counts(&stats), [1, 2]);
     }
 
-    /// A way that takes nothing: what the lease covers ends as `DeliverFailed`.
+    /// Local delivery is closed here, so permitted packets count as `DeliverFailed`.
     #[test]
     fn what_goes_to_the_local_delivery_is_withheld_like_a_frame() {
         let (mut tx_queue, lease, stats, _events) = tx_queue();
@@ -650,7 +654,8 @@ mod tests {
         assert_eq!(try_send(&mut tx_queue, &stats, &[0; 60]), WITHHELD);
     }
 
-    /// As after a failover on a starved machine: nobody would know who has the VIP now.
+    /// This happens after a failover on an overloaded machine. Without a repeat, the network would
+    /// not learn the VIP's new owner.
     #[test]
     fn a_withheld_announcement_is_reported_to_the_engine() {
         let (mut tx_queue, lease, stats, _events) = tx_queue();

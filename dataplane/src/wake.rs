@@ -1,4 +1,4 @@
-//! The eventfd that ends the engine's wait.
+//! The eventfd that wakes the engine.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
@@ -6,7 +6,6 @@ use std::sync::Arc;
 use rustix::event::{EventfdFlags, eventfd};
 use rustix::io::{Result, read, write};
 
-/// A new waker.
 pub(crate) fn waker() -> Result<Arc<OwnedFd>> {
     Ok(Arc::new(eventfd(
         0,
@@ -14,12 +13,12 @@ pub(crate) fn waker() -> Result<Arc<OwnedFd>> {
     )?))
 }
 
-/// Ends the present or the next wait. It can only fail when 2^64 - 2 rings are unanswered: then one more says nothing new.
+/// Ends the engine's current or next wait. A failure means that a wake-up is already pending.
 pub(crate) fn notify(waker: &impl AsFd) {
     let _full = write(waker, &1_u64.to_ne_bytes());
 }
 
-/// Takes all rings. `false`: there was none.
+/// Clears pending wake-ups, and returns whether there were any.
 pub(crate) fn drain(waker: &impl AsFd) -> bool {
     read(waker, &mut [0_u8; 8]).is_ok()
 }

@@ -1,5 +1,6 @@
-//! Asking a network who has an address (RFC 826, RFC 4861 section 7.2.2). A probe without a sender
-//! (RFC 5227) would be a claim to it.
+//! Finds the host that has an IP address, by ARP (RFC 826) or neighbour discovery (RFC 4861 section
+//! 7.2.2). We send an ordinary request, because a probe without a sender address (RFC 5227) would
+//! claim the address.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -13,15 +14,14 @@ use dataplane_wire::nd::{self, Neighbour};
 use pnet::datalink::{self, Channel, Config};
 
 const READ_TIMEOUT: Duration = Duration::from_millis(20);
-/// Questions are asked this often: a first one may get lost while a switch learns.
+/// Requests are repeated, because the first one may be lost while a switch is learning.
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 
-/// Asks on `interface` who has `address`, and waits so long for an answer. Takes that long if
-/// nobody has it.
+/// Resolves `address` on `interface`. Returns `None` if no other host replies within `wait`.
 ///
 /// # Errors
 ///
-/// There is no such interface, or packet sockets are not allowed.
+/// Fails if the interface does not exist, or if packet sockets are not permitted.
 pub fn who_has(interface: &str, address: IpAddr, wait: Duration) -> io::Result<Option<MacAddr>> {
     let links = datalink::interfaces();
     let link = links.iter().find(|link| link.name == interface);

@@ -1,11 +1,11 @@
 // The kernel's part of the packet path: the egress gate (ADR-0006) and the fast path (ADR-0022).
-// `make bpf` compiles it.
+// `make bpf` compiles this file.
 //
-// It decides nothing about connections. A rule says what the core did with one packet, and the same
-// is done with every plain packet between the same ends. All others go to user space unchanged.
+// The fast path is only a cache. A flow entry records what the core did with one packet, and the
+// same is done with every plain packet of that flow. All other packets go to user space unchanged.
 //
-// Packets are read and written by helpers only, and little lives on the stack: without CAP_PERFMON
-// the verifier refuses to compare pointers, and puts a barrier behind stores to the stack.
+// Packets are accessed only through helpers, and little is kept on the stack. Without CAP_PERFMON,
+// the verifier refuses pointer comparisons and adds a barrier after each store to the stack.
 
 #include <linux/bpf.h>
 #include <linux/if_ether.h>
@@ -47,7 +47,7 @@ HELPER(long, xdp_adjust_head, void *, int);
 // After a lost packet, user space forwards everything for this long.
 #define PAUSE_NS 10000000000ull
 
-// `Word` in shared.rs names the same fields.
+// `SharedField` in shared.rs must match this layout.
 struct shared {
 	__u64 deadline, dropped, epoch, generation, lost, paused_until;
 	__u64 interfaces[256];
@@ -58,7 +58,7 @@ struct addresses {
 	__u32 source[4], destination[4];
 };
 
-// dataplane/core/src/fast_path.rs writes these two.
+// dataplane/core/src/fast_path.rs must match the layout of the key and of the flow entry.
 struct key {
 	struct addresses addresses;
 	__u32 ports;
@@ -73,7 +73,7 @@ struct flow_entry {
 	__u16 mtu;
 	__u8 iface_in, iface_out;
 	__u16 link_in[6], link_out[6];
-	// The new ends, or those of the tunnel.
+	// The translated addresses and ports, or the tunnel's endpoints.
 	struct addresses addresses;
 	__u32 ports;
 	__u8 action, checks_sender, zero[2];
@@ -99,12 +99,12 @@ struct headers {
 	};
 } __attribute__((aligned(8)));
 
-// The packet that one processor is working on.
+// Per-CPU scratch space for the current packet.
 struct work {
 	struct key key;
 	struct flow_entry entry;
 	struct headers in, out;
-	// The length of a frame that the filter has kept from user space, until tc has sent it.
+	// The length of the frame that the filter has claimed, or 0 once tc has sent it.
 	__u32 taken;
 	__u32 interface_in, interface_out, ip_len;
 };
@@ -141,8 +141,8 @@ INLINE __u16 checksum(const struct iphdr *ip)
 	return ~fold((__u64)word[0] + word[1] + word[2] + word[3] + word[4]);
 }
 
-// The map reuses the memory of a removed rule at once, even while a program reads it. A copy counts
-// only if its seal fits both its contents and the key.
+// The map reuses a deleted entry's memory at once, even while a program reads it. So a copy is
+// valid only if its seal, a hash of the key and the contents, matches.
 INLINE bool is_sealed(const struct work *work)
 {
 	const __u64 *key = (const void *)&work->key, *entry = (const void *)&work->entry;
@@ -165,7 +165,8 @@ INLINE __u32 parse_transport(struct work *work, const union transport *header, _
 	return tcp->doff >= 5 && tcp->doff * 4u <= len ? tcp->doff * 4 : 0;
 }
 
-// Makes the key. Returns the length of the IP and transport headers, or 0 as above.
+// Fills in the key. Returns the length of the IP and transport headers, or 0 if user space has to
+// see the packet.
 INLINE __u32 parse(struct work *work)
 {
 	struct key *key = &work->key;
@@ -199,11 +200,12 @@ INLINE bool is_same_address(const __u16 *one, const __u16 *other)
 	return !((one[0] ^ other[0]) | (one[1] ^ other[1]) | (one[2] ^ other[2]));
 }
 
-// Whether the kernel forwards a frame of `len` bytes. `segment` is its GSO size, or 0.
+// Returns whether the fast path forwards this frame of `len` bytes. `segment` is its GSO size, or
+// 0.
 INLINE bool decide(struct work *work, void *frame, long (*load)(void *, __u32, void *, __u32),
 		   __u32 len, __u32 segment)
 {
-	// The headers of TCP or UDP, in IPv6 or IPv4. `parse` uses no more than the frame has.
+	// Load as many of the IP and transport headers as the frame can hold.
 	if (load(frame, 0, work->in.link, len >= 74 ? 74 : len >= 62 ? 62 : len >= 54 ? 54 : 42))
 		return false;
 	__u32 headers = parse(work), end = ETH_HLEN + work->ip_len;
@@ -220,7 +222,7 @@ INLINE bool decide(struct work *work, void *frame, long (*load)(void *, __u32, v
 	    !is_same_address(work->in.link, entry->link_in) ||
 	    (entry->checks_sender && !is_same_address(work->in.link + 3, entry->link_in + 3)))
 		return false;
-	// A server that reads its tunnel from a socket would take several datagrams for one.
+	// Leave merged UDP to user space: a server would read it from its tunnel as one datagram.
 	if (segment && (work->key.protocol != IPPROTO_TCP || segment < SEGMENT_MIN))
 		return false;
 	if ((segment ? headers + segment : work->ip_len) > entry->mtu ||
@@ -237,7 +239,7 @@ INLINE bool decide(struct work *work, void *frame, long (*load)(void *, __u32, v
 	return work->interface_out;
 }
 
-// Makes the outer header as `Head::begin` of the core does (RFC 2003, RFC 2473, RFC 4213).
+// Builds the outer header in the same way as the core (RFC 2003, RFC 2473, RFC 4213).
 INLINE void encapsulate(struct work *work, bool in_ipv6)
 {
 	bool is_ipv6 = work->key.is_ipv6;
@@ -270,7 +272,7 @@ INLINE void encapsulate(struct work *work, bool in_ipv6)
 	work->out.v4.ip.check = checksum(&work->out.v4.ip);
 }
 
-// Makes the translated IP header. Returns what that adds to the pseudo-header (RFC 1624, section
+// Builds the translated IP header. Returns the change to the pseudo-header's sum (RFC 1624, section
 // 3).
 INLINE __u16 translate(struct work *work, bool is_ipv6)
 {
@@ -295,7 +297,7 @@ INLINE __u16 translate(struct work *work, bool is_ipv6)
 	return fold(change);
 }
 
-// Whatever lost this packet may lose the next one, too, so user space takes over for a while.
+// Counts a lost packet. The next one may be lost as well, so user space takes over for a while.
 INLINE void lose(void)
 {
 	struct shared *shared = only(&atm_shared);
@@ -312,7 +314,7 @@ INLINE void count(struct work *work)
 		++*frames;
 }
 
-// These return whether they failed. `size` is that of the IP header that they write.
+// The rewrite functions return true on failure. `size` is the length of the new IP header.
 INLINE bool tc_tunnel(struct __sk_buff *skb, struct work *work, __u32 size)
 {
 	__u64 kind = size == 40 ? BPF_F_ADJ_ROOM_ENCAP_L3_IPV6 : BPF_F_ADJ_ROOM_ENCAP_L3_IPV4;
@@ -327,7 +329,7 @@ INLINE bool tc_nat(struct __sk_buff *skb, struct work *work, __u32 size)
 	__u32 field = ETH_HLEN + size +
 		      (is_udp ? offsetof(struct udphdr, check) : offsetof(struct tcphdr, check));
 	__u64 flags = is_udp ? BPF_F_MARK_MANGLED_0 : 0;
-	// Only the kernel knows whether the checksum is finished.
+	// Use the helper, because only the kernel knows whether the checksum is finished.
 	if (l4_csum_replace(skb, field, 0, translate(work, size == 40), flags | BPF_F_PSEUDO_HDR) ||
 	    skb_store_bytes(skb, ETH_HLEN, &work->out.v6, size, BPF_F_RECOMPUTE_CSUM))
 		return true;
@@ -352,7 +354,7 @@ INLINE bool xdp_nat(struct xdp_md *xdp, struct work *work, __u32 size)
 		header->tcp.check = ~fold(change + (__u16)~header->tcp.check);
 		return xdp_store_bytes(xdp, ETH_HLEN, &work->out.v6, size + sizeof(struct tcphdr));
 	}
-	// Zero says that there is no checksum (RFC 768).
+	// Zero means that the datagram has no checksum (RFC 768).
 	if (header->udp.check)
 		header->udp.check = (__u16)~fold(change + (__u16)~header->udp.check) ?: 0xffff;
 	return xdp_store_bytes(xdp, ETH_HLEN, &work->out.v6, size + sizeof(struct udphdr));
@@ -363,7 +365,7 @@ INLINE bool take(struct __sk_buff *skb)
 	struct work *work = only(&atm_work);
 	if (!work)
 		return false;
-	// Somebody has removed `atm_forward`, or another program has taken the last frame before it.
+	// The previous frame was never sent: `atm_forward` was detached, or another program took it.
 	if (work->taken)
 		lose();
 	work->taken = 0;
@@ -394,8 +396,8 @@ INLINE int send_taken(struct __sk_buff *skb)
 	return redirect(work->interface_out, 0);
 }
 
-// The filter of the packet socket. The socket sees a frame before tc does, on the same processor,
-// so the one decision is made here.
+// The packet socket's filter, which makes the only decision about a frame. It runs before tc, on
+// the same CPU.
 SEC("socket") int atm_filter(struct __sk_buff *skb)
 {
 	if (take(skb))
@@ -404,20 +406,21 @@ SEC("socket") int atm_filter(struct __sk_buff *skb)
 	return skb->vlan_present && skb->vlan_tci & VLAN_ID_MASK ? OTHER_VLAN_LEN : skb->len;
 }
 
-// At the ingress of tc: sends what the filter has taken.
+// Runs at the tc ingress hook, and sends the frame that the filter has claimed.
 SEC("classifier") int atm_forward(struct __sk_buff *skb)
 {
 	return send_taken(skb);
 }
 
-// Both in one, for BPF_PROG_TEST_RUN, which gives a socket's filter no Ethernet header.
+// Combines the filter and the sender for BPF_PROG_TEST_RUN, which gives a socket filter no Ethernet
+// header.
 SEC("classifier") int atm_rehearse(struct __sk_buff *skb)
 {
 	take(skb);
 	return send_taken(skb);
 }
 
-// In the driver. Its frames pass no egress gate, so its look at the lease is the last one.
+// Runs in the driver. XDP frames bypass the egress gate, so this is their last check of the lease.
 SEC("xdp") int atm_xdp(struct xdp_md *xdp)
 {
 	struct work *work = only(&atm_work);
@@ -426,7 +429,7 @@ SEC("xdp") int atm_xdp(struct xdp_md *xdp)
 	work->interface_in = xdp->ingress_ifindex;
 	if (!decide(work, xdp, xdp_load_bytes, xdp_get_buff_len(xdp), 0))
 		return XDP_PASS;
-	// A driver that cannot send the frames of another one drops them silently, so tc does that.
+	// Leave other interfaces to tc, because some drivers silently drop redirected frames.
 	if (work->interface_out != work->interface_in)
 		return XDP_PASS;
 	bool failed = false;
@@ -442,7 +445,7 @@ SEC("xdp") int atm_xdp(struct xdp_md *xdp)
 	return XDP_TX;
 }
 
-// At the egress of tc: drops what needs the lease and comes after its deadline.
+// Runs at the tc egress hook, and drops marked frames once the lease has expired.
 SEC("classifier") int atm_gate(struct __sk_buff *skb)
 {
 	if (skb->mark != TX_MARK)

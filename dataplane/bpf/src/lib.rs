@@ -1,8 +1,9 @@
 //! Loads the BPF programs of `atm.bpf.c`, and reads and writes their maps.
 //!
 //! The egress gate drops marked frames after the lease's deadline (ADR-0006). The fast path
-//! forwards packets by rules that the core makes (ADR-0022); here they are only bytes. Both need
-//! Linux 5.18, CAP_BPF and CAP_NET_ADMIN. Times are nanoseconds of this process's CLOCK_BOOTTIME.
+//! forwards packets by flow entries, which the core builds and this crate treats as opaque bytes
+//! (ADR-0022). Both need Linux 5.18, CAP_BPF and CAP_NET_ADMIN. Times are nanoseconds of this
+//! process's CLOCK_BOOTTIME.
 
 mod shared;
 
@@ -25,16 +26,16 @@ use aya::{Ebpf, EbpfLoader};
 
 use shared::{SharedField, SharedPage};
 
-/// `SO_MARK` of a socket whose frames need the lease. The gate lets all others pass.
+/// The `SO_MARK` of frames that need the lease. The egress gate lets all other frames pass.
 pub const TX_MARK: u32 = 0x4154_4d01;
 
-/// Of the filters before Linux 6.6: early, and not the 1 that filters of other kinds often have.
+/// The tc filter priority before Linux 6.6. It is early, but avoids the commonly used 1.
 const PRIORITY: u16 = 7;
 
-/// A `struct key`.
+/// The bytes of a `struct key` in atm.bpf.c.
 pub type FlowKeyBytes = [u8; 40];
 
-/// A `struct rule`.
+/// The bytes of a `struct flow_entry` in atm.bpf.c.
 pub type FlowEntryBytes = [u8; 96];
 
 /// The programs and maps of one ATM. Dropping it detaches them.
@@ -43,18 +44,18 @@ pub struct Kernel {
     entries: Mutex<HashMap<MapData, FlowKeyBytes, FlowEntryBytes>>,
     counters: PerCpuArray<MapData, u64>,
     shared: SharedPage,
-    /// How far this process's clock is ahead of the kernel's own: not 0 in a time namespace.
+    /// The offset of this process's clock from the kernel's, which is nonzero in a time namespace.
     ahead: i64,
 }
 
 struct Programs {
     object: Ebpf,
-    /// By program and interface; the loopback interface is no interface.
+    /// Keyed by program name and interface. `None` stands for the loopback interface.
     links: BTreeMap<(&'static str, Option<u8>), Box<dyn Any + Send>>,
 }
 
 impl Kernel {
-    /// Makes room for so many rules and counters. Nothing that needs the lease passes until a
+    /// Loads the object with maps of these sizes. The egress gate drops all marked frames until a
     /// deadline is set.
     pub fn load(entries_max: u32, counters_max: u32) -> io::Result<Self> {
         let mut object = EbpfLoader::new()
@@ -81,14 +82,15 @@ impl Kernel {
         })
     }
 
-    /// Puts the gate at the egress of an interface of this thread's network namespace, and takes it
-    /// from where it stood for this interface. Nobody may send on that interface meanwhile.
+    /// Attaches the egress gate to an interface in the calling thread's network namespace. Any
+    /// earlier gate for `iface` is detached first, so do not send on it meanwhile.
     pub fn attach_gate(&self, iface: Option<u8>, interface: &str) -> io::Result<()> {
         lock(&self.programs).attach("atm_gate", iface, interface, TcAttachType::Egress)
     }
 
-    /// Forwards what arrives at the interface of an interface and has a rule. The interface's packet socket no
-    /// longer gets those frames. Forwarding ends when that socket is closed.
+    /// Attaches the fast path to an interface, replacing the filter of its packet socket. Frames
+    /// that match a flow entry no longer reach that socket. Forwarding ends when the socket is
+    /// closed.
     pub fn attach_fast_path(
         &self,
         iface: u8,
@@ -101,7 +103,7 @@ impl Kernel {
         filter.attach(socket).map_err(flatten_error)
     }
 
-    /// Forwards in the interface's driver what leaves by the same interface.
+    /// Attaches the XDP program, which forwards packets that leave through the same interface.
     pub fn attach_xdp(&self, iface: u8, interface: &str) -> io::Result<()> {
         let mut programs = lock(&self.programs);
         let place = ("atm_xdp", Some(iface));
@@ -115,29 +117,29 @@ impl Kernel {
         Ok(())
     }
 
-    /// Says which interface an interface has. With 0, the fast path does not use that interface.
+    /// Sets the kernel's index for an interface. Index 0 disables the fast path there.
     pub fn set_interface(&self, iface: u8, index: u32) {
         self.store(SharedField::Interface(iface), index.into());
     }
 
-    /// Sets the deadline of the lease; 0 lets nothing pass.
+    /// Sets the lease's deadline. With 0, no marked frame passes.
     pub fn set_deadline(&self, nanos: u64) {
-        // The programs read the clock of the machine, whatever namespace the process is in.
+        // The programs read the machine's clock, regardless of this process's time namespace.
         let machine = nanos.saturating_add_signed(self.ahead.saturating_neg());
         self.store(SharedField::Deadline, if nanos == 0 { 0 } else { machine });
     }
 
-    /// Sets the epoch of the lease. Rules of any other are void.
+    /// Sets the lease's epoch, which invalidates flow entries of other epochs.
     pub fn set_epoch(&self, epoch: u64) {
         self.store(SharedField::Epoch, epoch);
     }
 
-    /// Sets the generation of rules. Those of any other are void.
+    /// Sets the current generation, which invalidates flow entries of other generations.
     pub fn set_generation(&self, generation: u32) {
         self.store(SharedField::Generation, generation.into());
     }
 
-    /// Adds, replaces or removes a rule. Returns `false` if a new one finds no room.
+    /// Adds, replaces or removes a flow entry. Returns `false` if the map is full.
     pub fn set_entry(&self, key: &FlowKeyBytes, entry: Option<&FlowEntryBytes>) -> bool {
         let mut entries = lock(&self.entries);
         if entry.is_some_and(|entry| entries.insert(key, entry, 0).is_ok()) {
@@ -147,14 +149,14 @@ impl Kernel {
         entry.is_none()
     }
 
-    /// Returns when a rule last forwarded a packet, if it ever did.
+    /// Returns when a flow entry last forwarded a packet, if it ever did.
     pub fn last_use(&self, key: &FlowKeyBytes) -> Option<u64> {
         let entry = lock(&self.entries).get(key, 0).ok()?;
         let machine = u64::from_ne_bytes(*entry.first_chunk()?);
         (machine != 0).then(|| machine.saturating_add_signed(self.ahead))
     }
 
-    /// Returns how many frames the rules with this counter have forwarded.
+    /// Returns how many frames the flow entries with this counter have forwarded.
     pub fn forwarded(&self, counter: u32) -> u64 {
         let by_cpu = self.counters.get(&counter, 0);
         by_cpu.map_or(0, |frames| frames.iter().sum())
@@ -167,8 +169,8 @@ impl Kernel {
             .load(Ordering::Relaxed)
     }
 
-    /// Returns how many frames the fast path took and could not send. It pauses for 10 s after
-    /// each.
+    /// Returns how many frames the fast path took but could not send. It pauses for 10 s after each
+    /// loss.
     pub fn lost(&self) -> u64 {
         self.shared.field(SharedField::Lost).load(Ordering::Relaxed)
     }
@@ -248,8 +250,8 @@ impl Programs {
             TcAttachOptions::TcxOrder(LinkOrder::first())
         } else {
             let _there_is_one = tc::qdisc_add_clsact(interface);
-            // A filter outlives a process that is killed, and its gate would stay shut. Its handle
-            // finds it: without CAP_PERFMON, aya gives programs no names.
+            // The filter of a killed process stays attached, and its gate would stay closed. Remove
+            // it by handle, because aya cannot name programs without CAP_PERFMON.
             remove(hook);
             TcAttachOptions::Netlink(NlOptions {
                 priority: PRIORITY,
@@ -260,7 +262,7 @@ impl Programs {
         let link = program
             .attach_with_options(interface, hook, options)
             .map_err(flatten_error)?;
-        // That qdisc takes filters for the egress, too, and runs them at the ingress.
+        // An `ingress` qdisc accepts egress filters, but runs them at the ingress.
         if !has_tcx && is_gate && remove(TcAttachType::Ingress) {
             let why = format!("{interface} has the qdisc `ingress`: replace it with `clsact`");
             return Err(io::Error::other(why));
@@ -275,8 +277,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Puts an error and its causes into one line. Of the verifier's log, only the end says what is
-/// wrong.
+/// Joins an error and its causes into one line. Keeps only the end of the verifier's log, which
+/// names the problem.
 fn flatten_error(error: impl Error + 'static) -> io::Error {
     let causes = std::iter::successors(Some::<&dyn Error>(&error), |error| (*error).source());
     let mut causes: Vec<String> = causes.map(ToString::to_string).collect();
@@ -286,11 +288,12 @@ fn flatten_error(error: impl Error + 'static) -> io::Error {
     io::Error::other(lines[lines.len().saturating_sub(7)..].join("; "))
 }
 
-/// Offsets of the clocks of this process's time namespace (time_namespaces(7)); not there where the
-/// kernel has none.
+/// Lists the clock offsets of this process (time_namespaces(7)). The file is missing if the kernel
+/// has no time namespaces.
 const TIME_NAMESPACE: &str = "/proc/self/timens_offsets";
 
-/// The offset of CLOCK_BOOTTIME in nanoseconds. A line is the clock's name, seconds, nanoseconds.
+/// Parses the offset of CLOCK_BOOTTIME in nanoseconds. Each line has a clock name, seconds and
+/// nanoseconds.
 fn boottime_ahead(offsets: &str) -> i64 {
     let found = offsets.lines().find_map(|line| {
         let mut fields = line.split_whitespace();

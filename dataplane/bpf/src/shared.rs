@@ -1,4 +1,4 @@
-//! The words that the programs and the process share, without system calls.
+//! A memory-mapped page that the process shares with the BPF programs, without system calls.
 #![expect(unsafe_code, reason = "aya cannot map an array into memory")]
 
 use std::io;
@@ -8,7 +8,7 @@ use std::sync::atomic::AtomicU64;
 
 use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
 
-/// An array map that can be mapped takes whole pages.
+/// A mappable array map occupies whole pages.
 const PAGE: usize = 4096;
 
 /// A field of `struct shared`.
@@ -22,7 +22,7 @@ pub(crate) enum SharedField {
     Interface(u8),
 }
 
-/// The map's page in this process.
+/// This process's mapping of the page.
 #[derive(Debug)]
 pub(crate) struct SharedPage {
     base: NonNull<AtomicU64>,
@@ -30,7 +30,7 @@ pub(crate) struct SharedPage {
 
 // SAFETY: the page is only reached through atomics, and mapped until this value is dropped.
 unsafe impl Send for SharedPage {}
-// SAFETY: as above.
+// SAFETY: all access is through atomics.
 unsafe impl Sync for SharedPage {}
 
 impl SharedPage {

@@ -2,8 +2,8 @@
 //! microseconds or nanoseconds, and pcapng. This module adds frame numbers, limits, and errors that
 //! say where the file is wrong.
 //!
-//! Whatever the file says, memory is bounded by the crate's buffer (8 MB) and the number of
-//! interfaces.
+//! Memory use is bounded by that crate's 8 MB buffer and by the number of interfaces, even for a
+//! malicious file.
 
 use std::cell::Cell;
 use std::error::Error;
@@ -19,63 +19,48 @@ use pcap_file::pcapng::blocks::{ENHANCED_PACKET_BLOCK, PACKET_BLOCK, SIMPLE_PACK
 use pcap_file::pcapng::{Block, PcapNgReadError, PcapNgReader};
 use pcap_file::{DataLink, Endianness};
 
-/// The longest frame in bytes, as for libpcap and Wireshark (MAXIMUM_SNAPLEN).
+/// The longest frame in bytes, the same as MAXIMUM_SNAPLEN in libpcap and Wireshark.
 const FRAME_BYTES_MAX: u32 = 262_144;
-/// The latest time of a frame in nanoseconds. Sums of two fit into 64 bits.
+/// The latest timestamp in nanoseconds. The sum of two timestamps still fits into 64 bits.
 const TIME_MAX: u64 = u64::MAX / 2;
 /// The most interfaces in a section. A merged capture has one for each file.
 const INTERFACES_MAX: usize = 4096;
-/// Before the first record of the classic format, and before each frame (draft-ietf-opsawg-pcap §4,
-/// §5).
+/// The lengths of the file header and of each record header in classic pcap (draft-ietf-opsawg-pcap
+/// §4, §5).
 const FILE_HEADER: u64 = 24;
 const RECORD_HEADER: u64 = 16;
 
-/// A capture that cannot be read, or not to its end. `packet` counts from 1; `offset` is that of
-/// the record or block, in bytes from the begin of the file.
+/// An error from reading a capture. `packet` starts at 1. `offset` is the position of the record or
+/// block in the file, in bytes.
 #[derive(Debug, thiserror::Error)]
 pub enum CaptureError {
-    /// Neither format's magic number.
     #[error("not a capture: it begins with neither the magic number of pcap nor that of pcapng")]
     NotACapture,
-    /// Not Ethernet.
+    /// The link type is not Ethernet.
     #[error(
         "packet {packet} at offset {offset}: link type {link_type}{}, only Ethernet (1) can be explained: capture on one Ethernet interface, not on `any`",
         link_type_name(*.link_type)
     )]
     LinkType {
-        /// Which.
         packet: u64,
-        /// Where.
         offset: u64,
-        /// What it is instead.
         link_type: u32,
     },
     /// The file ends within a header, record or block.
     #[error("packet {packet} at offset {offset}: the file ends in the middle of it")]
-    Truncated {
-        /// Which.
-        packet: u64,
-        /// Where.
-        offset: u64,
-    },
-    /// A record or block that contradicts itself or what came before.
+    Truncated { packet: u64, offset: u64 },
+    /// A record or block is inconsistent.
     #[error("packet {packet} at offset {offset}: {what}: the file is damaged here or before")]
     Damaged {
-        /// The packet that it is, or that would have come next.
+        /// The damaged packet, or the one that would have come next.
         packet: u64,
-        /// Where.
         offset: u64,
-        /// How.
         what: String,
     },
-    /// The system.
     #[error("packet {packet} at offset {offset}: {source}")]
     Io {
-        /// Which.
         packet: u64,
-        /// Where.
         offset: u64,
-        /// What the system says.
         source: io::Error,
     },
 }
@@ -90,34 +75,34 @@ fn link_type_name(link_type: u32) -> &'static str {
     }
 }
 
-/// What a capture says about one frame; its bytes are in the caller's buffer.
+/// The metadata of a captured frame. Its bytes are in the caller's buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Captured {
-    /// From 1, as Wireshark counts.
+    /// The frame's number, starting at 1 as in Wireshark.
     pub index: u64,
     /// Nanoseconds since 1970, at most 2^63.
     pub time: u64,
-    /// Bytes that the frame had on the wire; more than there are when it was cut off.
+    /// The frame's original length in bytes. The capture may have kept fewer.
     pub length: u32,
 }
 
-/// How finely a capture tells time.
+/// The resolution of a capture's timestamps.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Resolution {
     /// Microseconds, or coarser.
     #[default]
     Micros,
-    /// Nanoseconds, or anything else that microseconds cannot tell.
+    /// Anything finer than microseconds.
     Nanos,
 }
 
-/// A capture that is being read.
+/// A reader for a pcap or pcapng file.
 #[derive(Debug)]
 pub struct Capture<R: Read> {
     file: File<Input<R>>,
     resolution: Resolution,
     position: Position,
-    /// The time of the last frame, for those that have none.
+    /// The time of the previous frame, which is reused for frames without a timestamp.
     time: u64,
 }
 
@@ -127,7 +112,7 @@ enum File<R: Read> {
     Next(PcapNgReader<R>),
 }
 
-/// The whole file, from its magic number on.
+/// The input, with the magic number that was already read put back in front.
 #[derive(Debug)]
 struct Input<R> {
     bytes: Chain<Cursor<[u8; 4]>, R>,
@@ -142,18 +127,18 @@ impl<R: Read> Read for Input<R> {
     }
 }
 
-/// Where the next frame is.
+/// The position of the next frame, for error messages.
 #[derive(Debug)]
 struct Position {
     packet: u64,
     offset: u64,
-    /// Whether the crate has read the whole file. It reports an early end also if a length exceeds
-    /// its buffer.
+    /// Whether the input has really ended. `pcap-file` also reports an early end if a length
+    /// exceeds its buffer.
     ended: Rc<Cell<bool>>,
 }
 
 impl<R: Read> Capture<R> {
-    /// Recognises the format.
+    /// Detects the format and reads the file header.
     pub fn new(mut reader: R) -> Result<Self, CaptureError> {
         let mut position = Position {
             packet: 1,
@@ -181,13 +166,12 @@ impl<R: Read> Capture<R> {
                 let reader = PcapReader::new(input).map_err(|error| position.classic(error))?;
                 let header = reader.header();
                 let (major, minor) = (header.version_major, header.version_minor);
-                // 2.3 and before had the two lengths of a record in the other order.
+                // Versions before 2.4 swapped the two lengths of a record.
                 if (major, minor) != (2, 4) {
                     let what = format!("version {major}.{minor} of the format is not known");
                     return Err(position.damaged(what));
                 }
-                // The upper half may say that frames end with their checksum. Bytes behind the packet
-                // do not matter.
+                // The upper half may flag a trailing frame checksum, which the core ignores anyway.
                 position.ethernet(u32::from(header.datalink) & 0xffff)?;
                 if header.ts_resolution == PcapTsResolution::NanoSecond {
                     resolution = Resolution::Nanos;
@@ -208,13 +192,13 @@ impl<R: Read> Capture<R> {
         })
     }
 
-    /// How finely the frames read so far tell time.
+    /// Returns the finest timestamp resolution among the frames read so far.
     pub const fn resolution(&self) -> Resolution {
         self.resolution
     }
 
-    /// Reads the next frame into `bytes`, at most 256 KiB. `None`: there are no more. After an error,
-    /// do not call it again.
+    /// Reads the next frame of at most 256 KiB into `bytes`. Returns `None` at the end. Do not call
+    /// this again after an error.
     pub fn next(&mut self, bytes: &mut Vec<u8>) -> Result<Option<Captured>, CaptureError> {
         bytes.clear();
         let position = &mut self.position;
@@ -241,10 +225,10 @@ impl<R: Read> Capture<R> {
     }
 }
 
-/// Time, if it has one, original length, and how finely its time is told.
+/// A frame's timestamp if it has one, its original length, and the timestamp's resolution.
 type RawFrame = Option<(Option<Duration>, u32, Resolution)>;
 
-/// The next record of the classic format.
+/// Reads the next record of a classic pcap file.
 fn record<R: Read>(
     reader: &mut PcapReader<R>,
     position: &mut Position,
@@ -257,8 +241,8 @@ fn record<R: Read>(
     let Some(record) = reader.next_raw_packet() else {
         return Ok(None);
     };
-    // The crate's checked form refuses records that are longer than the snap length or the original
-    // frame. Real captures have such records.
+    // Use the raw record, because the checked one rejects records that exceed the snap length or
+    // the original length. Real captures contain those.
     let record = record.map_err(|error| position.classic(error))?;
     position.take(&record.data, bytes)?;
     position.offset += RECORD_HEADER + u64::from(record.incl_len);
@@ -267,7 +251,7 @@ fn record<R: Read>(
     Ok(Some((Some(time), record.orig_len, resolution)))
 }
 
-/// The next packet of a pcapng file. Skips other blocks.
+/// Reads the next packet of a pcapng file, and skips other blocks.
 fn packet<R: Read>(
     reader: &mut PcapNgReader<R>,
     position: &mut Position,
@@ -318,7 +302,7 @@ fn packet<R: Read>(
 }
 
 impl Position {
-    /// Takes the bytes of a frame.
+    /// Copies a frame into `bytes`, unless it is too long.
     fn take(&self, data: &[u8], bytes: &mut Vec<u8>) -> Result<(), CaptureError> {
         if data.len() > FRAME_BYTES_MAX as usize {
             let what = format!("{} bytes, at most {FRAME_BYTES_MAX} can be", data.len());
@@ -328,7 +312,7 @@ impl Position {
         Ok(())
     }
 
-    /// Whether this link type can be explained.
+    /// Fails unless the link type is Ethernet.
     fn ethernet(&self, link_type: u32) -> Result<(), CaptureError> {
         let &Self { packet, offset, .. } = self;
         if DataLink::from(link_type) == DataLink::ETHERNET {
@@ -387,12 +371,12 @@ impl Position {
     }
 }
 
-/// Writes a capture as classic pcap, little endian, which every tool reads.
+/// Writes a capture as classic little-endian pcap, which every tool can read.
 #[derive(Debug)]
 pub struct CaptureWriter<W: Write>(PcapWriter<W>);
 
 impl<W: Write> CaptureWriter<W> {
-    /// Writes the header. `output` should be buffered: it gets small pieces.
+    /// Writes the file header. `output` should be buffered, because it gets many small writes.
     pub fn new(output: W, resolution: Resolution) -> io::Result<Self> {
         let header = PcapHeader {
             snaplen: FRAME_BYTES_MAX,
@@ -408,7 +392,7 @@ impl<W: Write> CaptureWriter<W> {
             .map_err(to_io)
     }
 
-    /// Writes a frame. `time` is in nanoseconds since 1970; the format ends in 2106.
+    /// Writes a frame. `time` is in nanoseconds since 1970, and is capped at the year 2106.
     pub fn frame(&mut self, time: u64, bytes: &[u8]) -> io::Result<()> {
         let length = u32::try_from(bytes.len()).map_err(io::Error::other)?;
         let latest = Duration::from_secs(u32::MAX.into());
@@ -417,7 +401,6 @@ impl<W: Write> CaptureWriter<W> {
         self.0.write_packet(&packet).map(drop).map_err(to_io)
     }
 
-    /// Writes out what is buffered.
     pub fn flush(&mut self) -> io::Result<()> {
         self.0.flush().map_err(to_io)
     }
@@ -444,7 +427,7 @@ mod tests {
 
     type Frames = Vec<(u64, u32, Vec<u8>)>;
 
-    /// Time, length and bytes of the frames before an error, if there is one.
+    /// Reads the time, length and bytes of each frame, up to the end or the first error.
     fn read(file: &[u8]) -> (Frames, Resolution, Option<CaptureError>) {
         let (mut frames, mut bytes) = (Vec::new(), Vec::new());
         let mut capture = match Capture::new(file) {
@@ -463,8 +446,8 @@ mod tests {
         }
     }
 
-    /// A file of the classic format in the byte order of `number`, whose records are longer than
-    /// its snap length.
+    /// Builds a classic pcap file in the byte order of `number`. Its records exceed its snap
+    /// length.
     fn classic(magic: u32, number: fn(u32) -> [u8; 4], records: &[[u32; 4]]) -> Vec<u8> {
         let version = if number(1) == [1, 0, 0, 0] {
             0x0004_0002
@@ -631,12 +614,12 @@ mod tests {
             let said = of(&good[..cut]).unwrap();
             assert_eq!(said, format!("{position}the file ends in the middle of it"));
         }
-        // Another interface, a length that cannot be, more bytes than there are, two lengths that
-        // differ.
+        // The cases are an unknown interface, an impossible block length, too much data, and two
+        // block lengths that differ.
         for (at, byte) in [(8, 1), (4, 37), (20, 200), (good.len() - begin - 4, 44)] {
             let mut bad = good.clone();
             bad[begin + at] = byte;
-            // There is more of the file, so that no end of it comes first.
+            // Pad the file, so that the error is not an early end.
             bad.resize(bad.len() + 64, 0);
             let said = of(&bad).unwrap();
             let is_damaged = said.ends_with(": the file is damaged here or before");

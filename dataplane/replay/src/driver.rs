@@ -1,5 +1,5 @@
-//! Plays the engine, the cluster and the wire around one forwarder: the lease is held, every server is healthy, each
-//! record is committed at once, every neighbour answers, and the clock is that of the capture.
+//! Simulates everything around one forwarder. The lease is held, every server is healthy, sync
+//! records commit at once, every neighbour replies, and the capture provides the clock.
 
 use std::io;
 use std::net::IpAddr;
@@ -22,36 +22,35 @@ use crate::network::Neighbours;
 use crate::setup::{self, Setup, SetupError};
 use crate::vlan;
 
-/// How long before the first frame the ATM gets its table, so that all next hops are known by then: they are asked
-/// for at 6,400 a second, and a table has at most 65,535.
+/// The ATM gets its table this long before the first frame, so that it can resolve all next hops.
+/// It resolves 6,400 a second, and a table has at most 65,535.
 const TABLE_BEFORE: Duration = Duration::from_secs(15);
-/// How long before the first frame it becomes active: its announcements at a failover are over after half a second.
+/// The ATM becomes active this long before the first frame. Its announcements take half a second.
 const ACTIVE_BEFORE: Duration = Duration::from_secs(1);
-/// Wakings of the forwarder between two frames that come at their own instants: at the shortest `SendArpDelay` those of
-/// seven minutes. In a longer gap (or one that a damaged file pretends) the others come at its end.
+/// The most timers between two frames that fire at their exact times: seven minutes' worth at the
+/// shortest `SendArpDelay`. In a longer gap, the rest fire at its end.
 const TIMEOUTS_MAX: usize = 4096;
-/// What one call of the core brings about is settled in this many rounds: a question is answered in one, a record in two
-/// (its connection may be opened anew). More would be an endless talk.
+/// Limits the rounds of follow-up work after one call of the core. Address resolution needs one
+/// round, and a sync record up to two.
 const ROUNDS_MAX: usize = 8;
 
-/// Takes a frame that is sent, and the time (nanoseconds since 1970) of the frame or moment that caused it.
+/// Receives each sent frame, with the time of its cause in nanoseconds since 1970.
 pub type Emit<'a> = dyn FnMut(u64, &[u8]) -> io::Result<()> + 'a;
 
-/// What became of one frame.
+/// The result of replaying one frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Explained<'a> {
-    /// What was decided.
     pub outcome: Outcome,
-    /// Name of the server it went to, or would have gone to.
+    /// The name of the server that was chosen for the frame.
     pub server: Option<&'a str>,
-    /// Frames that were sent on its account.
+    /// The number of frames sent because of this one.
     pub emitted: u64,
-    /// By which interface they were sent; that of the first one.
+    /// The interface on which the first of them was sent.
     pub out: Option<IfaceId>,
 }
 
 impl Explained<'_> {
-    /// The ATM does not get the frame.
+    /// Returns the result for a frame that never reaches the core.
     const fn unseen(outcome: Outcome) -> Self {
         Self {
             outcome,
@@ -62,25 +61,25 @@ impl Explained<'_> {
     }
 }
 
-/// What was decided about a frame.
+/// The decision on a replayed frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// By the core, at once.
+    /// The core decided at once.
     Decided(Verdict),
-    /// Held for its connection's record, which was committed, and then sent.
+    /// The frame was held until its sync record was committed, and then sent.
     Recorded,
-    /// The same, and its server is the ATM itself: given to its own stack.
+    /// Like `Recorded`, but the ATM is itself the server, so the packet was delivered locally.
     RecordedHere,
-    /// Held, and then thrown away.
+    /// The frame was held, and then dropped.
     HeldDropped(DropReason),
-    /// The capture does not have all of it: nobody can tell what the ATM would do.
+    /// The capture has only part of the frame, so it cannot be replayed.
     CutOff,
-    /// Of another VLAN than that of the ATM's interface, which never sees it.
+    /// The frame belongs to a VLAN other than that of the ATM's interface.
     OtherVlan,
 }
 
 impl Outcome {
-    /// Its name: that of a verdict, or `cut-off` or `other-vlan`.
+    /// Returns the verdict's name, or else `cut-off` or `other-vlan`.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Decided(verdict) => verdict.name(),
@@ -92,7 +91,7 @@ impl Outcome {
         }
     }
 
-    /// Why, in one short sentence.
+    /// Explains the outcome in one short sentence.
     pub const fn why(self) -> &'static str {
         match self {
             Self::Decided(verdict) => verdict.why(),
@@ -107,7 +106,7 @@ impl Outcome {
     }
 }
 
-/// An active ATM that lives in a capture.
+/// A simulated active ATM that processes captured frames.
 #[derive(Debug)]
 pub struct Offline {
     state: State,
@@ -115,15 +114,15 @@ pub struct Offline {
     table: Option<ForwardingTable>,
     forwarder: Forwarder,
     network: Neighbours,
-    /// On each interface, the ATM's first address and its Ethernet address.
+    /// The ATM's first IP address and its MAC address on each interface.
     own: Vec<(IpAddr, MacAddr)>,
     vlan: Option<u16>,
-    /// The time of the latest frame; `None` before the first.
+    /// The time of the latest frame, or `None` before the first.
     now: Option<Instant>,
 }
 
 impl Offline {
-    /// An ATM that is about to become active.
+    /// Creates an ATM, which becomes active just before the first frame.
     pub fn new(setup: Setup) -> Result<Self, SetupError> {
         let (state, epoch) = setup::replicated(setup.source, setup.hosts)?;
         let network = Neighbours::new(setup.neighbours);
@@ -136,7 +135,7 @@ impl Offline {
                 .any(|it| address == it.address || Some(address) == it.address6.map(IpAddr::V6))
         });
         let limits = Limits {
-            // A held frame is released before the next one comes.
+            // Held frames are released before the next frame, so few are ever pending.
             pending_max: BATCH_CHANGES_MAX,
             connections_max: state.connections_max(),
         };
@@ -158,13 +157,13 @@ impl Offline {
         })
     }
 
-    /// The ATM's first address on an interface, and its Ethernet address there.
+    /// Returns the ATM's first IP address and its MAC address on an interface.
     pub fn own(&self, iface: IfaceId) -> (IpAddr, MacAddr) {
         self.own[usize::from(iface.0)]
     }
 
-    /// Whether such a packet usually goes to the ATM: it is for a VIP, or comes from a server on a further interface, whose way to the
-    /// clients is through the ATM.
+    /// Returns whether a packet would normally go to the ATM. That is so if it is for a VIP, or
+    /// comes from a server on an interface other than the first.
     pub fn should_get(&self, iface: IfaceId, packet: &Summary) -> bool {
         let is_server = |address| {
             let mut servers = self.state.servers().values();
@@ -176,8 +175,12 @@ impl Offline {
             || iface != IfaceId::FIRST && packet.source.is_some_and(is_server)
     }
 
-    /// Takes one frame that came by `iface` at its time; a frame that is older than the one before is taken at that one's.
-    /// `bytes` may be changed. What is sent meanwhile and on its account goes to `emit`, whose errors are returned.
+    /// Replays one frame that was captured on `iface`, and may rewrite `bytes`. Time never runs
+    /// backwards, even if the timestamps do. Frames sent since the previous call go to `emit`.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of `emit`.
     pub fn frame(
         &mut self,
         iface: IfaceId,
@@ -214,7 +217,7 @@ impl Offline {
             .receive(iface, whole(bytes), Duration::ZERO, now, &mut sink);
         let about = self.forwarder.labels();
         if verdict == Verdict::Held {
-            // The next hop of a connection to the outside is asked for while the record is on its way.
+            // An outbound connection resolves its next hop while its sync record is pending.
             self.forwarder.handle_timeout(now, &mut sink);
         }
         self.settle(now, &mut sink);
@@ -248,7 +251,7 @@ impl Offline {
         Some(&self.state.servers().get(&id)?.name)
     }
 
-    /// Everything before the first frame, which nobody wants to see: the ATM has long been the active one.
+    /// Runs the ATM's start-up before the first frame, and discards the output.
     fn begin(&mut self, first: Instant) {
         let mut unseen = |_, _: &[u8]| Ok(());
         let (ready, active) = (
@@ -262,7 +265,7 @@ impl Offline {
             epoch: self.epoch,
             until: Instant::from_nanos(u64::MAX),
         };
-        // Nothing is written, so nothing can fail.
+        // The output is discarded, so this cannot fail.
         let _ = self.pass(ready, active, &mut unseen);
         let mut sink = ReplaySink::new(0, &mut unseen);
         self.forwarder.set_lease(Some(held), active, &mut sink);
@@ -270,7 +273,7 @@ impl Offline {
         let _ = self.pass(active, first, &mut unseen);
     }
 
-    /// Lets time pass.
+    /// Advances the clock, and fires the timers that are due.
     fn pass(&mut self, from: Instant, to: Instant, emit: &mut Emit<'_>) -> io::Result<()> {
         let mut moment = from;
         for waking in 0..2 * TIMEOUTS_MAX {
@@ -290,7 +293,7 @@ impl Offline {
         Ok(())
     }
 
-    /// Answers what the core asks and commits what it wants recorded, until it wants nothing more.
+    /// Replies to the core's address resolution and commits its sync records, until none are left.
     fn settle(&mut self, now: Instant, sink: &mut ReplaySink<'_, '_>) {
         for _ in 0..ROUNDS_MAX {
             let changes = std::mem::take(&mut sink.changes);
@@ -330,7 +333,7 @@ impl Offline {
         }
     }
 
-    /// Why a held frame was thrown away since then.
+    /// Returns the reason why a held frame was dropped since the counters were `before`.
     fn held_dropped_since(&self, before: &[u64; Verdict::COUNT]) -> Option<DropReason> {
         let now = self.forwarder.counters().all_held_dropped();
         Verdict::ALL.into_iter().find_map(|verdict| match verdict {
@@ -349,7 +352,7 @@ impl Offline {
     }
 }
 
-/// A frame that left its sender finished: a capture does not tell what a sending stack left undone.
+/// Wraps a captured frame. Captures do not record offloads, so it is assumed to be finished.
 fn whole(bytes: &mut [u8]) -> Frame<'_> {
     Frame {
         bytes,
@@ -357,7 +360,7 @@ fn whole(bytes: &mut [u8]) -> Frame<'_> {
     }
 }
 
-/// The core's clock is the capture's, moved so that there is time before a first frame of 1970.
+/// Converts a capture time to the core's clock, which is shifted to leave room for the start-up.
 fn instant(time: u64) -> Instant {
     Instant::from_nanos(time) + TABLE_BEFORE
 }
@@ -367,18 +370,19 @@ fn time(instant: Instant) -> u64 {
     instant.saturating_sub(TABLE_BEFORE).as_nanos()
 }
 
-/// Where the core's output goes during one call.
+/// Collects the core's output during one call.
 struct ReplaySink<'e, 'f> {
     time: u64,
     emit: &'e mut Emit<'f>,
     emitted: u64,
-    /// By which interface the first of them left.
+    /// The interface of the first frame that was sent.
     out: Option<IfaceId>,
-    /// Packets for the ATM's own stack: nothing of them is sent.
+    /// The number of packets delivered locally, which are not emitted.
     delivered: u64,
     failed: Option<io::Error>,
     changes: Vec<ConnectionChange>,
-    /// Asked of the neighbours: part of the make-believe around the core, and not of what is sent.
+    /// Address resolution requests. The simulated neighbours reply to them, and they are not
+    /// emitted.
     requests: Vec<(IfaceId, Vec<u8>)>,
 }
 
@@ -396,7 +400,7 @@ impl<'e, 'f> ReplaySink<'e, 'f> {
         }
     }
 
-    /// How many frames were sent, or why they could not be kept.
+    /// Returns the number of frames emitted, or the first error from `emit`.
     fn finish(self) -> io::Result<u64> {
         self.failed.map_or(Ok(self.emitted), Err)
     }

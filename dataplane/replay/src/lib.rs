@@ -1,8 +1,9 @@
-//! Captures through the core, offline: what an active ATM with a configuration would do with each frame of a file.
+//! Replays packet captures through the forwarding core, to show what an active ATM would do with
+//! each frame. This is the engine behind `atmctl explain`.
 //!
-//! `capture` reads and writes files, `merged` reads those of several interfaces, `setup` makes the state and the interfaces of
-//! the ATM, `driver` plays the engine and the cluster around the core, `network` the hosts on the wire, `vlan` the tags there.
-//! No decision is made here.
+//! `capture` reads and writes files, and `merged` interleaves the captures of several interfaces.
+//! `setup` builds the ATM's state. `driver` simulates the engine and the cluster, `network` the
+//! neighbours, and `vlan` the kernel's handling of tags.
 
 mod capture;
 mod driver;

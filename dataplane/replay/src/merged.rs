@@ -1,4 +1,4 @@
-//! The captures of an ATM's interfaces, read as one in the order of their time stamps.
+//! Merges the captures of an ATM's interfaces in timestamp order.
 
 use std::io::Read;
 
@@ -6,7 +6,7 @@ use dataplane_core::IfaceId;
 
 use crate::capture::{Capture, CaptureError, Captured, Resolution};
 
-/// One capture for each interface. Keeps one frame of each in memory.
+/// One capture for each interface. Only the next frame of each is kept in memory.
 #[derive(Debug)]
 pub struct Captures<R: Read>(Vec<Ahead<R>>);
 
@@ -20,7 +20,7 @@ struct Ahead<R: Read> {
 }
 
 impl<R: Read> Captures<R> {
-    /// The captures in the order of their interfaces.
+    /// Takes the captures in the order of their interfaces.
     pub fn new(captures: Vec<Capture<R>>) -> Self {
         let ahead = |capture| Ahead {
             capture,
@@ -31,7 +31,7 @@ impl<R: Read> Captures<R> {
         Self(captures.into_iter().map(ahead).collect())
     }
 
-    /// How finely the frames read so far tell time.
+    /// Returns the finest timestamp resolution among the frames read so far.
     pub fn resolution(&self) -> Resolution {
         let mut all = self.0.iter().map(|ahead| ahead.capture.resolution());
         let is_fine = all.any(|resolution| resolution == Resolution::Nanos);
@@ -42,9 +42,12 @@ impl<R: Read> Captures<R> {
         }
     }
 
-    /// Reads the next frame of all into `bytes`, and says on which interface it was captured. Of two with the same time, that of
-    /// the lower interface comes first. `None`: there are no more. An error is that of the interface's capture; after one, do not call it
-    /// again.
+    /// Reads the earliest remaining frame into `bytes`, and returns it with its interface. On a
+    /// tie, the lower interface comes first. Returns `None` at the end.
+    ///
+    /// # Errors
+    ///
+    /// Returns the interface whose capture is unreadable. Do not call this again after an error.
     pub fn next(
         &mut self,
         bytes: &mut Vec<u8>,
@@ -85,7 +88,7 @@ mod tests {
     fn frames_come_in_the_order_of_their_times() {
         let first = capture(Resolution::Micros, &[1000, 5000, 5000]);
         let second = capture(Resolution::Nanos, &[2000, 2001, 5000, 9000]);
-        // Its second frame is not whole.
+        // This capture's second frame is truncated.
         let third = &capture(Resolution::Micros, &[7000, 7000])[..50];
         let files = [&first[..], &second, third];
         let mut captures = Captures::new(files.map(|file| Capture::new(file).unwrap()).into());

@@ -1,5 +1,4 @@
-//! The hosts on the wire beside the ATM, as far as the core asks for them: it asks by ARP and by neighbour
-//! solicitation, and every host answers.
+//! Simulates the ATM's neighbours. Every host replies to ARP and to neighbour solicitations.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,19 +9,20 @@ use dataplane_wire::ethernet::{self, Ethernet};
 use dataplane_wire::ipv6::Ipv6;
 use dataplane_wire::nd::{self, Neighbour};
 
-/// Which Ethernet address each host has.
+/// The MAC addresses of the simulated hosts.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Neighbours {
     given: BTreeMap<IpAddr, MacAddr>,
 }
 
 impl Neighbours {
-    /// All hosts follow the rule of [`mac`](Self::mac) but those that are `given`.
+    /// Hosts that are not in `given` get a generated address; see [`mac`](Self::mac).
     pub(crate) const fn new(given: BTreeMap<IpAddr, MacAddr>) -> Self {
         Self { given }
     }
 
-    /// 02:00 (locally administered), then the IPv4 address or the last four bytes of the IPv6 address.
+    /// Returns a host's MAC address. By default, that is 02:00 and the last four bytes of its IP
+    /// address.
     pub(crate) fn mac(&self, host: IpAddr) -> MacAddr {
         if let Some(mac) = self.given.get(&host) {
             return *mac;
@@ -37,8 +37,8 @@ impl Neighbours {
         MacAddr([2, 0, a, b, c, d])
     }
 
-    /// The answer of the host that `frame` asks for; `None`: it is no question. An announcement is none, and neither is
-    /// the question whether an address is taken.
+    /// Returns the reply to an address resolution request. Returns `None` for any other frame,
+    /// including announcements and duplicate address detection.
     pub(crate) fn reply(&self, frame: &[u8]) -> Option<Vec<u8>> {
         let (header, packet) = Ethernet::parse(frame)?;
         match header.ethertype {
@@ -48,7 +48,7 @@ impl Neighbours {
         }
     }
 
-    /// Whether somebody is asked for its Ethernet address.
+    /// Returns whether the frame asks for a host's MAC address.
     pub(crate) fn is_request(frame: &[u8]) -> bool {
         Self::default().reply(frame).is_some()
     }

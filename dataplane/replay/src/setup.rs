@@ -1,6 +1,6 @@
-//! From the options of a run to the replicated state and the interfaces of the ATM that it plays.
+//! Builds the replicated state and the interfaces of the simulated ATM.
 //!
-//! The configuration goes the daemon's way: a committed command, applied to the state.
+//! The configuration is applied as a committed command, just as in the daemon.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -16,53 +16,52 @@ use model::state::State;
 
 use crate::network::Neighbours;
 
-/// MTU of Ethernet (RFC 894).
+/// The MTU of Ethernet (RFC 894).
 const MTU: u16 = 1500;
-/// Prefix of an ATM's IPv4 network where the file has no `NetworkMask`, and of its IPv6 network.
+/// The default prefix lengths of an ATM's networks. `NetworkMask` overrides the one for IPv4.
 const PREFIX_LEN: u8 = 24;
 const PREFIX_LEN6: u8 = 64;
 
 /// The most interfaces of an ATM, as in `atmd.toml`.
 const INTERFACES_MAX: usize = 16;
 
-/// The lease that the ownership is recorded with; nobody waits for it.
+/// The lease time in the recorded ownership. The replay never waits for it.
 const LEASE: Duration = Duration::from_secs(1);
 
-/// What an ATM is made of.
+/// The settings of the simulated ATM.
 #[derive(Clone, Debug, Default)]
 pub struct Setup {
-    /// The configuration.
+    /// The text of clusterserver.conf.
     pub source: String,
-    /// Addresses of the names in it.
+    /// The addresses of the host names in the configuration.
     pub hosts: BTreeMap<String, IpAddr>,
-    /// Names of the ATM's interfaces, each an interface; none: it has one without a name. What is on the network of none is behind
-    /// the first.
+    /// The names of the ATM's interfaces. If this is empty, it has one unnamed interface. Addresses
+    /// outside all their networks are reached through the first.
     pub interfaces: Vec<String>,
-    /// The ATM's own addresses, one of a family on each interface; none on the first: that of the first `AddAtm`. The first
-    /// one there gives the Ethernet address.
+    /// The ATM's addresses, at most one per IP version and interface. The first interface defaults
+    /// to the first `AddAtm`. An interface's first address determines its MAC address.
     pub own: Vec<Own>,
-    /// Ethernet addresses of hosts (the ATM itself among them) that do not follow the rule: 02:00, then the IPv4 address or
-    /// the last four bytes of the IPv6 address.
+    /// MAC addresses of hosts, including the ATM itself. Any other host has 02:00 followed by the
+    /// last four bytes of its IP address.
     pub neighbours: BTreeMap<IpAddr, MacAddr>,
-    /// MTU of the ATM's interfaces in bytes; none: that of Ethernet, 1500.
+    /// The MTU of the ATM's interfaces in bytes. The default is 1500.
     pub mtu: Option<u16>,
-    /// The VLAN whose interfaces they are, 1 to 4094; none: they are those without tags.
+    /// The VLAN of the ATM's interfaces, 1 to 4094, or `None` for untagged interfaces.
     pub vlan: Option<u16>,
 }
 
-/// An address of the ATM's own.
+/// One of the ATM's own addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Own {
-    /// The interface that has it; none: the first.
+    /// `None` means the first interface.
     pub interface: Option<String>,
-    /// The address.
     pub address: IpAddr,
-    /// Prefix of the network there; none: that of `NetworkMask`, or else 24, and 64 for IPv6.
+    /// Defaults to `NetworkMask` or else 24 for IPv4, and to 64 for IPv6.
     pub prefix_len: Option<u8>,
 }
 
 impl From<IpAddr> for Own {
-    /// On the first interface.
+    /// Puts the address on the first interface.
     fn from(address: IpAddr) -> Self {
         Self {
             interface: None,
@@ -72,40 +71,36 @@ impl From<IpAddr> for Own {
     }
 }
 
-/// Why there is nothing to explain with.
+/// An error in the settings of the simulated ATM.
 #[derive(Debug, thiserror::Error)]
 pub enum SetupError {
-    /// The configuration has errors; the first one.
+    /// The line and message of the first error in the configuration.
     #[error("line {0}: {1}")]
     Invalid(usize, String),
-    /// The configuration is refused, as a cluster would.
+    /// A cluster would refuse this configuration.
     #[error("the configuration is refused: {0}")]
     Refused(Refusal),
-    /// The configuration names no ATM with an address.
     #[error("the first ATM of the configuration has no address: give it with --own")]
     NoOwn,
-    /// More interfaces than an ATM can have.
     #[error("{0} interfaces: an ATM has {INTERFACES_MAX} at most")]
     TooMany(usize),
-    /// The configuration does not tell the address on a further interface.
+    /// An interface other than the first has no address.
     #[error("the ATM's address on {0} is not known: give it with --own {0}=IP/PREFIX")]
     NoOwnOn(String),
-    /// An address on an interface that there is not.
+    /// An address names an interface that has no capture.
     #[error(
         "{0}={1}: there is no capture of {0}: correct the name, or add the capture with --pcap {0}=FILE"
     )]
     UnknownInterface(String, IpAddr),
-    /// Two addresses of one family.
     #[error(
         "{0} and {1} have the same IP version: an ATM has one address for each on an interface"
     )]
     TwoOwn(IpAddr, IpAddr),
-    /// A VIP is never an address of an ATM.
     #[error("{0} is a virtual address, it cannot be the ATM's own")]
     OwnIsVirtual(IpAddr),
 }
 
-/// The state of a cluster of one that has taken the configuration and made its ATM the active one.
+/// Returns the state of a one-node cluster that has applied the configuration and is active.
 pub(crate) fn replicated(
     source: String,
     hosts: BTreeMap<String, IpAddr>,
@@ -141,12 +136,12 @@ pub(crate) fn replicated(
 /// An interface of the ATM.
 pub(crate) struct ReplayIface {
     pub(crate) interface: Interface,
-    /// The address that gives the Ethernet address.
+    /// The IP address that determines the interface's MAC address.
     pub(crate) own: IpAddr,
     networks: Vec<Prefix>,
 }
 
-/// The interfaces of the ATM, with its own addresses there.
+/// Builds the ATM's interfaces with their addresses.
 pub(crate) fn sides(
     interfaces: &[String],
     own: &[Own],
@@ -242,8 +237,9 @@ fn side(
     })
 }
 
-/// By which interface an address is reached: that whose network it is in; for a VIP, that which the configuration names; else the
-/// first. Servers behind a router are taken to be their own next hops: there is no routing table to ask.
+/// Builds the next-hop lookup. An address is reached through the interface that has its network, a
+/// VIP through its configured device, and anything else through the first interface. There is no
+/// routing table, so every host is its own next hop.
 pub(crate) fn next_hop(interfaces: &[String], sides: &[ReplayIface], state: &State) -> NextHop {
     let mut places = Vec::new();
     for (iface, side) in (0..).map(IfaceId).zip(sides) {
@@ -257,7 +253,7 @@ pub(crate) fn next_hop(interfaces: &[String], sides: &[ReplayIface], state: &Sta
             places.push((Prefix::new(*vip, u8::MAX), iface));
         }
     }
-    // The longest prefix counts, as in the kernel's table.
+    // The longest prefix wins, as in the kernel.
     places.sort_by_key(|(network, _)| Reverse(network.length()));
     NextHop::new(move |address| {
         let place = places.iter().find(|(network, _)| network.contains(address));
@@ -270,7 +266,7 @@ pub(crate) fn is_virtual(state: &State, address: IpAddr) -> bool {
     state.services().values().any(|entry| entry.vip == address)
 }
 
-/// The link-local address that an interface gives itself (RFC 4291 §2.5.6 and appendix A).
+/// Derives an interface's link-local address from its MAC address (RFC 4291 §2.5.6 and appendix A).
 fn link_local(mac: MacAddr) -> Ipv6Addr {
     let [a, b, c, d, e, f] = mac.0;
     let word = |high, low| u16::from_be_bytes([high, low]);
@@ -322,7 +318,7 @@ mod tests {
             ("2001:db8::b", 1),
             ("2001:db8:0:1::b", 0),
             ("192.0.2.1", 1),
-            // As the daemon does with an interface that it does not have.
+            // Like the daemon, fall back to the first interface if the device is unknown.
             ("192.0.2.2", 0),
         ] {
             let address: IpAddr = address.parse().unwrap();

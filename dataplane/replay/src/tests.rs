@@ -1,4 +1,4 @@
-//! Captures of any content through an offline ATM: no bytes make it panic, hang, or send what it should not.
+//! No capture may make the replay panic, hang or send unexpected frames.
 
 use std::collections::BTreeMap;
 
@@ -37,10 +37,10 @@ fn atm() -> Offline {
     Offline::new(setup).unwrap()
 }
 
-/// Frames by name of their verdict, and what was sent, with its times.
+/// The number of frames with each verdict, and the sent frames with their times.
 type Run = (BTreeMap<&'static str, u64>, Vec<(u64, Vec<u8>)>);
 
-/// Runs a file to its end or first error.
+/// Replays a file up to its end or its first error.
 fn run(file: &[u8]) -> Run {
     let mut atm = atm();
     let mut verdicts = BTreeMap::new();
@@ -61,7 +61,7 @@ fn run(file: &[u8]) -> Run {
         *verdicts.entry(explained.outcome.name()).or_default() += 1;
         let emitted = usize::try_from(explained.emitted).unwrap();
         assert!(before + emitted <= sent.len());
-        // Its own frames come last, and have its time.
+        // The frames caused by this one come last, and have its timestamp.
         let own = sent.iter().rev().take(emitted);
         assert!(own.map(|(time, _)| *time).all(|time| time == captured.time));
     }
@@ -122,7 +122,8 @@ fn a_gap_of_a_century_ends() {
     let century = 100 * 365 * 86_400 * 1_000_000_000;
     let (verdicts, sent) = run(&capture(&[(0, &[0; 60]), (century, &[0; 60])]));
     assert_eq!(verdicts, BTreeMap::from([("host", 2)]));
-    // Announced every 100 ms, twice a time, for as long as it is followed; then once more, at the end.
+    // Two announcements are sent every 100 ms up to the timer limit, and two more at the end of the
+    // gap.
     assert_eq!(sent[0].0, 100_000_000);
     let at_end = sent.iter().filter(|(time, _)| *time == century).count();
     assert_eq!((at_end, sent.len() > 1000), (2, true), "{}", sent.len());

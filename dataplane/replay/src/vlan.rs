@@ -1,15 +1,16 @@
-//! VLAN tags as Linux treats them around a packet socket: taken off for the interface whose VLAN it is, put on again behind it.
+//! Strips and adds VLAN tags as Linux does for a VLAN interface.
 
 use std::borrow::Cow;
 
 use dataplane_wire::ethernet::{OUTER_VLAN, VLAN, VLAN_ID_MASK};
 
-/// Bytes of both Ethernet addresses, behind which a tag stands.
+/// The offset of a tag, which follows the two MAC addresses.
 const ADDRESSES: usize = 12;
 const TAG: usize = 4;
 
-/// What an interface gets of a frame that comes in below it; `None`: it is another interface's. `vlan`: the interface is that of a VLAN
-/// (`eth0.5`); without one it is the one below, which gets what has no tag or a mere priority.
+/// Returns the frame as the interface would receive it, or `None` if it belongs to another VLAN.
+/// With `vlan`, the interface is a VLAN interface such as `eth0.5`. Without it, the interface gets
+/// untagged and priority-tagged frames.
 pub(crate) fn received(frame: &mut [u8], vlan: Option<u16>) -> Option<&mut [u8]> {
     let Some((kind, tag)) = tag(frame) else {
         return vlan.is_none().then_some(frame);
@@ -25,7 +26,7 @@ pub(crate) fn received(frame: &mut [u8], vlan: Option<u16>) -> Option<&mut [u8]>
     frame.get_mut(TAG..)
 }
 
-/// What goes out below the interface for a frame that it sends.
+/// Returns a sent frame as it appears on the wire, with the interface's tag if it has one.
 pub(crate) fn sent(frame: &[u8], vlan: Option<u16>) -> Cow<'_, [u8]> {
     let (Some(vlan), Some((addresses, rest))) = (vlan, frame.split_at_checked(ADDRESSES)) else {
         return Cow::Borrowed(frame);
@@ -34,7 +35,7 @@ pub(crate) fn sent(frame: &[u8], vlan: Option<u16>) -> Cow<'_, [u8]> {
     Cow::Owned([addresses, &tag, rest].concat())
 }
 
-/// The outermost tag: which kind, and the rest of it.
+/// Returns the EtherType and the control information of the outermost tag.
 fn tag(frame: &[u8]) -> Option<(u16, u16)> {
     let [a, b, c, d] = *frame.get(ADDRESSES..)?.first_chunk::<TAG>()?;
     let kind = u16::from_be_bytes([a, b]);

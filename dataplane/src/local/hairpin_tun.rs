@@ -1,8 +1,8 @@
-//! The cable between this host's own stack and the engine: what the host sends to a VIP while its ATM is active (ADR-0017).
+//! The TUN device through which an active ATM's own host reaches the VIPs (ADR-0017).
 //!
-//! On the wire such a packet would find nobody, for a switch does not send a frame back where it came from. So a route leads it into a
-//! TUN device instead, but only while the device has a carrier, which says that this ATM may speak. Without one the kernel passes
-//! over the route, and the packet takes the wire to the active ATM like everybody else's.
+//! A switch never sends a frame back to the port it came from, so a route leads these packets into
+//! the device instead. The device has a carrier only while this ATM is active. Without one, the
+//! kernel skips the route and sends the packets over the network to the active ATM.
 
 use std::fs;
 use std::io::{self, Read};
@@ -16,32 +16,31 @@ use crate::local::tun::Tun;
 use crate::network::{set_mtu, set_up};
 use crate::port::{ETHERNET_OVERHEAD, VNET_HDR_LEN};
 
-/// The device. No other software has a reason to use this name.
+/// The name of the TUN device.
 pub(crate) const DEVICE: &str = "atmvip0";
-/// Ethernet addresses and type.
+/// The length of an Ethernet header.
 const LINK_LEN: usize = 14;
-/// What the device may have queued when it is plugged in: its `txqueuelen`, and as much again for those that are coming.
+/// The most packets to discard on activation: twice the device's `txqueuelen`.
 const QUEUED_MAX: usize = 1000;
 
-/// Our end.
 #[derive(Debug)]
 pub(crate) struct HairpinTun {
     tun: Tun,
-    /// Ours on the first interface.
+    /// The MAC address of the first interface.
     pub(crate) mac: MacAddr,
     has_carrier: bool,
-    /// Room for an Ethernet header, in which the virtio-net header arrives, and for one packet.
+    /// The buffer for one packet. Its virtio-net header is overwritten with an Ethernet header.
     frame: Box<[u8]>,
 }
 
 impl HairpinTun {
-    /// Makes the device, not plugged in, in this thread's network namespace.
+    /// Creates the device without a carrier, in the calling thread's network namespace.
     pub(crate) fn open(interface: &Interface) -> io::Result<Self> {
         let tun = Tun::create(DEVICE)?;
         tun.set_carrier(false)?;
         configure("ipv4", "ignore_routes_with_linkdown")?;
         let configured6 = configure("ipv6", "ignore_routes_with_linkdown")
-            // No address of its own.
+            // The device needs no link-local address.
             .and_then(|()| configure("ipv6", "addr_gen_mode"));
         match configured6 {
             // This kernel has no IPv6.
@@ -58,13 +57,13 @@ impl HairpinTun {
         })
     }
 
-    /// Plugs it in for as long as this ATM may speak.
+    /// Turns the carrier on while this ATM is active, and off otherwise.
     pub(crate) fn set_active(&mut self, active: bool) {
         if active == self.has_carrier {
             return;
         }
         if active {
-            // What came too late for an earlier ownership must not be the first word of this one.
+            // Discard packets that are left over from an earlier epoch.
             for _ in 0..QUEUED_MAX {
                 if self.tun.read(&mut self.frame).is_err() {
                     break;
@@ -77,7 +76,7 @@ impl HairpinTun {
         }
     }
 
-    /// The next packet, as a frame from this host to itself.
+    /// Returns the next packet, as a frame from this host to itself.
     pub(crate) fn next(&mut self) -> Option<Frame<'_>> {
         const HEADERS_APART: usize = LINK_LEN - VNET_HDR_LEN;
         if !self.has_carrier {
@@ -94,12 +93,12 @@ impl HairpinTun {
         link[12..].copy_from_slice(&ethertype.to_be_bytes());
         Some(Frame {
             bytes,
-            // The device offers to finish nothing, so the stack has done it.
+            // The device offers no offloads, so the packet is finished.
             offload: Offload::default(),
         })
     }
 
-    /// To be polled for packets; `None`: none are wanted.
+    /// Returns the descriptor to poll, or `None` while this ATM is not active.
     pub(crate) fn fd(&self) -> Option<BorrowedFd<'_>> {
         self.has_carrier.then(|| self.tun.as_fd())
     }
@@ -107,6 +106,6 @@ impl HairpinTun {
 
 fn configure(family: &str, key: &str) -> io::Result<()> {
     let settings = Path::new("/proc/sys/net").join(family).join("conf");
-    // No newline: Linux 6.1 reports one byte written for some keys, and refuses the rest.
+    // Write no newline: for some keys, Linux 6.1 accepts one byte and rejects the rest.
     fs::write(settings.join(DEVICE).join(key), "1")
 }

@@ -1,7 +1,7 @@
-//! The way to the host's own stack: tunnel packets from this host to itself, for the server role beside this ATM (ADR-0012).
+//! Delivers packets to this host's own stack, for a host that is both ATM and server (ADR-0012).
 //!
-//! A raw socket of IPPROTO_RAW takes whole IP packets of its family (raw(7), and inet6_create of Linux). One that is addressed
-//! to the host itself comes out of the loopback interface, and the server role unpacks it like one that came over the wire.
+//! An IPPROTO_RAW socket sends complete IP packets (raw(7)). A tunnel packet addressed to the host
+//! itself arrives on the loopback interface, where the server role decapsulates it as usual.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddrV4, SocketAddrV6};
@@ -15,22 +15,22 @@ use tracing::info;
 
 use crate::port::{self, Outbox};
 
-/// The longest outer header: that of IPv6.
+/// The length of the longest outer header, which is IPv6's.
 const OUTER_LEN_MAX: usize = 40;
 
-/// Packets for the host's own stack until the end of the batch, and the sockets that take them.
+/// The queued packets for the local stack, and the sockets that send them.
 #[derive(Debug)]
 pub(crate) struct LocalDelivery {
-    /// Packets, without Ethernet header.
+    /// Holds IP packets without an Ethernet header.
     pub(crate) outbox: Outbox,
     v4: Result<OwnedFd, io::Error>,
     v6: Result<OwnedFd, io::Error>,
 }
 
 impl LocalDelivery {
-    /// Opens the way, in this thread's network namespace. `frame_len_max` bounds what the interface brings. A family that the kernel
-    /// does not have is told in the log, and each packet of it fails. Where `gate` can stand at the loopback interface it looks at these
-    /// packets, too.
+    /// Opens the sockets in the calling thread's network namespace, and attaches `gate` to the
+    /// loopback interface if possible. If one IP version is unavailable, this is logged and its
+    /// packets fail. `frame_len_max` is the longest frame of any interface.
     pub(crate) fn open(frame_len_max: usize, gate: Option<&Kernel>) -> io::Result<Self> {
         let v4 = socket(AddressFamily::INET);
         let v6 = socket(AddressFamily::INET6);
@@ -60,7 +60,7 @@ impl LocalDelivery {
         })
     }
 
-    /// A way that takes nothing.
+    /// Creates an instance on which every send fails.
     #[cfg(test)]
     pub(crate) fn closed(frame_len_max: usize) -> Self {
         let closed = || Err(io::ErrorKind::NotConnected.into());
@@ -71,7 +71,7 @@ impl LocalDelivery {
         }
     }
 
-    /// Hands over the packet in slot `index` without waiting.
+    /// Sends the packet in slot `index` without blocking.
     pub(crate) fn send(&self, index: usize) -> io::Result<()> {
         let packet = self.outbox.frame(index);
         let sent = match packet.first().map(|first| first >> 4) {
@@ -126,7 +126,8 @@ mod tests {
     const OWN4: [u8; 4] = [10, 9, 0, 1];
     const OWN6: [u8; 16] = [0xfd, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1];
 
-    /// An IPv4 packet in a packet of IPv4 (RFC 2003) from this host to itself; its checksum is the kernel's to make.
+    /// Wraps a packet in IPv4 (RFC 2003) from this host to itself. The kernel fills in the
+    /// checksum.
     fn in_v4(inner: &[u8]) -> Vec<u8> {
         let len = u16::try_from(20 + inner.len()).unwrap().to_be_bytes();
         let mut outer = vec![0x45, 0, len[0], len[1], 0, 7, 0x40, 0, 64, 4, 0, 0];
@@ -135,7 +136,7 @@ mod tests {
         [&outer[..], inner].concat()
     }
 
-    /// The same in a packet of IPv6 (RFC 2473).
+    /// Wraps a packet in IPv6 (RFC 2473) from this host to itself.
     fn in_v6(inner: &[u8]) -> Vec<u8> {
         let len = u16::try_from(inner.len()).unwrap().to_be_bytes();
         let mut outer = vec![0x60, 0, 0, 0, len[0], len[1], 4, 64];
@@ -150,7 +151,8 @@ mod tests {
     }
 
     fn namespace() -> io::Result<()> {
-        // SAFETY: only the network namespace of this thread changes; nothing of the process depends on it.
+        // SAFETY: this changes only the calling thread's network namespace, on which the rest of
+        // the process does not depend.
         #[expect(
             unsafe_code,
             reason = "the tests need a loopback interface of their own"
@@ -164,7 +166,7 @@ mod tests {
         Ok(())
     }
 
-    /// What arrives for the server role, which listens with sockets like this one.
+    /// A raw socket like the one on which the server role receives tunnel packets.
     struct Role(OwnedFd);
 
     impl Role {
@@ -175,7 +177,7 @@ mod tests {
             Self(socket)
         }
 
-        /// What comes within 5 s.
+        /// Waits up to 5 s for a packet.
         fn receive(&self) -> Option<Vec<u8>> {
             self.receive_within(Duration::from_secs(5))
         }
@@ -217,10 +219,11 @@ mod tests {
                 (&received[12..20], &received[20..]),
                 (&[OWN4, OWN4].concat()[..], &inner[..])
             );
-            // A raw IPv6 socket never gives the header. The kernel makes the local route a moment after it has acknowledged the address.
+            // A raw IPv6 socket omits the header. Retry, because the kernel installs the local
+            // route a moment after the address.
             let role = Role::new(AddressFamily::INET6);
             let received = (0..50).find_map(|_| {
-                // Without the route this is an error, or goes nowhere.
+                // Without the route, the send fails or the packet is lost.
                 let _sent = send(&mut delivery, &in_v6(&inner));
                 role.receive_within(Duration::from_millis(100))
             });
@@ -257,7 +260,7 @@ mod tests {
             send(&mut delivery, &in_v4(&[1; 60])).unwrap();
             assert!(role.receive().is_some(), "the lease is held");
             gate.set_deadline(boottime().as_nanos() - 1);
-            // Whether the socket hears of it is the kernel's business.
+            // The kernel may or may not report the drop.
             let _told = send(&mut delivery, &in_v4(&[2; 60]));
             assert_eq!(
                 role.receive_within(Duration::from_millis(300)),

@@ -1,12 +1,13 @@
-//! The clients' path for checks: to a virtual address through one server, by its method.
+//! Sends health checks along the clients' path: to a VIP, through one server, by that server's
+//! forwarding method (ADR-0018).
 //!
-//! A check at the server's own address proves nothing about tunnel, virtual address or firewall. So
-//! each pair of a server and a VIP has an address of its own behind a TUN device, at which any
-//! program can ask. A thread gives its packets the VIP as destination, sends them by the server's
-//! method, and gives the answers back (ADR-0018).
+//! A check of the server's own address proves nothing about its tunnel, VIP or firewall. So each
+//! pair of server and VIP gets an alias address behind a TUN device, which any program can connect
+//! to. A thread rewrites those packets to the VIP, sends them to the server, and translates the
+//! replies back.
 //!
-//! No lease, no record: what leaves has this host's own address as source, and is no more a voice
-//! of the VIP than a client's packet.
+//! This needs no lease and no sync record, because the packets have this host's own address as
+//! their source, like those of any client.
 
 use std::collections::HashMap;
 use std::io::{self, Read, Write};
@@ -32,50 +33,49 @@ use crate::local::tun::Tun;
 use crate::network::{self, Network};
 use crate::port::{VNET_HDR_LEN, probe_replies};
 
-/// The device. No other software has a reason to use this name.
+/// The name of the TUN device.
 const DEVICE: &str = "atmchk0";
 
-/// Its packets fit into a tunnel on every way that carries IPv6 (RFC 8200, section 5).
+/// Packets of this size fit into a tunnel on any path that carries IPv6 (RFC 8200, section 5).
 const MTU: u16 = 1280;
 
-/// Networks that are kept for tests of devices: nobody routes them (RFC 2544 and RFC 5180). The
-/// host has the first address of each.
+/// The alias networks, which are reserved for benchmarks and never routed (RFC 2544, RFC 5180).
+/// This host has the first address of each.
 const HOST4: (Ipv4Addr, u8) = (Ipv4Addr::new(198, 18, 0, 1), 15);
 const HOST6: (Ipv6Addr, u8) = (Ipv6Addr::new(0x2001, 2, 0, 0, 0, 0, 0, 1), 48);
 
-/// Ways at most: as many as the smaller network has addresses.
+/// The number of alias addresses in the IPv4 network.
 const TARGETS_MAX: usize = (1 << 17) - 3;
 
-/// The ports that checks come from: above those that the kernel gives out (ip_local_port_range).
+/// The source ports of checks. They lie above the kernel's default `ip_local_port_range`.
 pub(crate) const PROBE_PORTS: RangeInclusive<u16> = 61_000..=65_534;
 
-/// A check is over by then.
+/// An idle flow expires after this time.
 const FLOW_TIME: Duration = Duration::from_secs(60);
 
-/// A flow that was silent for so long gives its port to one that needs it: it is over, or waits for
-/// a server that hardly lives. So 900 checks a second have room at one port of one address.
+/// A new check may take over the port of a flow that has been idle for this long. This allows 900
+/// checks a second to one port of one VIP.
 const IDLE_TIME: Duration = Duration::from_secs(5);
 
-/// Between two looks at whether anybody still checks.
+/// How often an idle thread checks whether its `ProbePath` still exists.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Ethernet addresses of neighbours are asked for again after this, and sooner only if one is
-/// missing.
+/// How long neighbours' MAC addresses are cached. A miss rereads them after `NEIGHBOURS_PAUSE`.
 const NEIGHBOURS_TIME: Duration = Duration::from_secs(2);
 const NEIGHBOURS_PAUSE: Duration = Duration::from_millis(200);
 
-/// Leads checks to virtual addresses. The device goes with the last clone.
+/// Routes health checks to VIPs. The TUN device is removed when the last clone is dropped.
 #[derive(Clone, Debug)]
 pub struct ProbePath(Arc<Mutex<ProbeTargets>>);
 
-/// A way, and its address: the one with the same number.
+/// All targets. A target's index determines its alias address.
 #[derive(Debug, Default)]
 struct ProbeTargets {
     numbers: HashMap<ProbeTarget, usize>,
     targets: Vec<ProbeTarget>,
-    /// When a check last found no port.
+    /// The last time that a check found no free source port.
     exhausted_at: Option<Instant>,
-    /// Nobody carries packets any more.
+    /// Set when the forwarding thread has stopped.
     ended: bool,
 }
 
@@ -87,13 +87,13 @@ struct ProbeTarget {
 }
 
 impl ProbePath {
-    /// Makes the device, and begins to carry. `ifaces`: the interfaces towards the servers, with the
-    /// addresses from which this host speaks there.
+    /// Creates the device and starts the forwarding thread. `ifaces` are the interfaces that lead
+    /// to the servers, with this host's addresses on them.
     ///
     /// # Errors
     ///
-    /// Without CAP_NET_ADMIN and CAP_NET_RAW, without /dev/net/tun, and where another process has
-    /// the device.
+    /// Fails without CAP_NET_ADMIN, CAP_NET_RAW or /dev/net/tun, or if another process has the
+    /// device.
     pub fn open(ifaces: &[IfaceEntry]) -> io::Result<Self> {
         let found = Network::read()?;
         let ports = ifaces.iter().map(|iface| ProbePort::open(&found, iface));
@@ -102,7 +102,7 @@ impl ProbePath {
         let tun = Tun::create(DEVICE)?;
         network::add_address(DEVICE, HOST4.0.into(), HOST4.1)?;
         match network::add_address(DEVICE, HOST6.0.into(), HOST6.1) {
-            // This kernel has no IPv6, or not here.
+            // IPv6 is missing or disabled, and this host does not need it.
             Err(error) if own.all(IpAddr::is_ipv4) => debug!(%error, "no checks by IPv6"),
             other => other?,
         }
@@ -120,13 +120,13 @@ impl ProbePath {
         Ok(Self(targets))
     }
 
-    /// Whether packets are still carried: somebody else may take the device away.
+    /// Returns `false` once forwarding has stopped, because another program deleted the device.
     pub fn is_open(&self) -> bool {
         !self.0.lock().unwrap_or_else(PoisonError::into_inner).ended
     }
 
-    /// The address at which `vip` is asked through `server`, of the VIP's IP version. `None`: there
-    /// are too many, or too many checks at once.
+    /// Returns the alias address that reaches `vip` through `server`, in the VIP's IP version.
+    /// Returns `None` if the aliases or the source ports have run out.
     pub fn through(&self, server: IpAddr, vip: IpAddr, method: ForwardingMethod) -> Option<IpAddr> {
         let target = ProbeTarget {
             server,
@@ -134,7 +134,7 @@ impl ProbePath {
             method,
         };
         let mut targets = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        // Without a port a check would fail that has nothing to do with its server.
+        // A check that finds no port would fail, and blame a healthy server.
         if targets
             .exhausted_at
             .is_some_and(|at| at.elapsed() < FLOW_TIME)
@@ -169,7 +169,7 @@ impl ProbeTargets {
     }
 }
 
-/// The thread's own.
+/// The state of the forwarding thread.
 struct ProbeForwarder {
     tun: Tun,
     ports: Vec<ProbePort>,
@@ -177,9 +177,9 @@ struct ProbeForwarder {
     targets: Weak<Mutex<ProbeTargets>>,
 }
 
-/// One of the interfaces.
+/// The sockets and neighbours of one interface.
 struct ProbePort {
-    /// Answers come in, and packets to `direct` servers go out.
+    /// Receives replies, and sends packets to `direct` servers.
     packets: OwnedFd,
     tunnels: Tunnels,
     own: Vec<IpAddr>,
@@ -207,7 +207,8 @@ impl ProbeForwarder {
             let failed = match poll(&mut sources, pause.as_ref()) {
                 Ok(_) | Err(rustix::io::Errno::INTR) => {
                     let broken = PollFlags::ERR | PollFlags::HUP | PollFlags::NVAL;
-                    // The interface of a packet socket may go down and come back.
+                    // Only the TUN device's errors are fatal. An interface may go down and come
+                    // back.
                     sources[0].revents().intersects(broken)
                 }
                 Err(_) => true,
@@ -223,7 +224,7 @@ impl ProbeForwarder {
         }
     }
 
-    /// Sends one packet of a check on its way. `false`: there was none.
+    /// Forwards one packet of a check to its server. Returns `false` if none was waiting.
     fn forward_request(&mut self, buffer: &mut [u8], targets: &Mutex<ProbeTargets>) -> bool {
         let Ok(length) = self.tun.read(buffer) else {
             return false;
@@ -233,7 +234,7 @@ impl ProbeForwarder {
         };
         let mut target = None;
         let length = readdress(packet, |ends| {
-            // What others have routed here is none of ours.
+            // Ignore packets that other hosts have routed into the device.
             let host = [IpAddr::V4(HOST4.0), IpAddr::V6(HOST6.0)];
             if !host.contains(&ends.source.ip()) {
                 return None;
@@ -268,7 +269,7 @@ impl ProbeForwarder {
         true
     }
 
-    /// Gives one answer back to its check. `false`: there was none.
+    /// Passes one reply back to its check. Returns `false` if none was waiting.
     fn forward_reply(&mut self, at: usize, buffer: &mut [u8]) -> bool {
         let Ok((length, _)) = recv(&self.ports[at].packets, &mut *buffer, RecvFlags::DONTWAIT)
         else {
@@ -288,8 +289,7 @@ impl ProbeForwarder {
         let Some(length) = length else {
             return true;
         };
-        // The device wants a virtio-net header, which says by its zeroes that nothing is left to be
-        // done.
+        // The device expects a virtio-net header. All zeroes means that the packet is finished.
         let begin = ETHERNET_LEN - VNET_HDR_LEN;
         buffer[begin..ETHERNET_LEN].fill(0);
         if let Err(error) = self.tun.write(&buffer[begin..ETHERNET_LEN + length]) {
@@ -299,7 +299,7 @@ impl ProbeForwarder {
     }
 }
 
-/// The side by which the kernel sends to a server.
+/// Returns the index of the interface through which the kernel reaches a server.
 fn port_towards(ports: &[ProbePort], server: IpAddr) -> usize {
     if ports.len() < 2 {
         return 0;
@@ -331,7 +331,7 @@ impl ProbePort {
             return self.tunnels.send(target, packet);
         }
         let Some(destination) = self.neighbour(target.server) else {
-            // The kernel asks who has the address, and the check says it again.
+            // Make the kernel resolve the address. The check will retransmit its packet.
             let port_of_discard = SocketAddr::new(target.server, 9);
             let any = match target.server {
                 IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
@@ -373,11 +373,11 @@ impl ProbePort {
     }
 }
 
-/// Raw sockets that put a packet of either version into one of either version.
+/// Raw tunnel sockets, indexed by outer and then inner IP version.
 struct Tunnels([[Option<OwnedFd>; 2]; 2]);
 
 impl Tunnels {
-    /// From the host's own addresses: servers take packets from nobody else.
+    /// Binds to the host's own addresses, because servers accept tunnel packets only from ATMs.
     fn open(own: &[IpAddr]) -> io::Result<Self> {
         let mut sockets = [[None, None], [None, None]];
         for address in own {
@@ -388,7 +388,7 @@ impl Tunnels {
             for (inner, protocol) in [ipproto::IPIP, ipproto::IPV6].into_iter().enumerate() {
                 let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
                 let socket = socket_with(family, SocketType::RAW, flags, Some(protocol))?;
-                // It gets a copy of whatever comes by this protocol, and nobody reads it.
+                // The socket gets a copy of every incoming tunnel packet, and is never read.
                 sockopt::set_socket_recv_buffer_size(&socket, 0)?;
                 bind(&socket, &SocketAddr::new(*address, 0))?;
                 sockets[usize::from(address.is_ipv6())][inner].get_or_insert(socket);
@@ -418,26 +418,26 @@ impl Tunnels {
     }
 }
 
-/// Which answers belong to which check: all servers answer with the VIP, so the ports tell them
-/// apart.
+/// Maps replies to checks. All servers reply from the same VIP, so each check gets its own source
+/// port.
 #[derive(Default)]
 struct ProbeFlows {
-    /// By protocol, end at the VIP, and our port.
+    /// Keyed by protocol, the VIP with its port, and our source port.
     flows: HashMap<(Protocol, SocketAddr, u16), ProbeFlow>,
-    /// By the ends that the check sees.
+    /// Our source port for each connection, keyed as the check sees it.
     ports: HashMap<FiveTuple, u16>,
     next: u16,
     swept: Option<Instant>,
 }
 
 struct ProbeFlow {
-    /// As the check sees it.
+    /// The connection as the check sees it.
     ends: FiveTuple,
     used: Instant,
 }
 
 impl ProbeFlows {
-    /// The port from which the VIP is asked. `None`: all are taken.
+    /// Returns the source port for a check's connection, or `None` if all ports are in use.
     fn port(&mut self, ends: FiveTuple, vip: SocketAddr, now: Instant) -> Option<u16> {
         if let Some(port) = self.ports.get(&ends).copied() {
             let flow = self.flows.get_mut(&(ends.protocol, vip, port))?;
@@ -448,7 +448,7 @@ impl ProbeFlows {
             let port = PROBE_PORTS.start() + self.next;
             self.next = (self.next + 1) % (PROBE_PORTS.end() - PROBE_PORTS.start() + 1);
             let key = (ends.protocol, vip, port);
-            // The next port is the one that was given out longest ago.
+            // Ports are tried round-robin, so this one was assigned longest ago.
             match self.flows.get(&key) {
                 Some(flow) if now - flow.used < IDLE_TIME => continue,
                 Some(over) => drop(self.ports.remove(&over.ends)),
@@ -461,7 +461,7 @@ impl ProbeFlows {
         None
     }
 
-    /// Whom an answer is for, and where it asked.
+    /// Returns the check's own socket address and its alias destination for a reply.
     fn check(&mut self, reply: FiveTuple, now: Instant) -> Option<(SocketAddr, SocketAddr)> {
         let key = (reply.protocol, reply.source, reply.destination.port());
         let flow = self.flows.get_mut(&key)?;
@@ -521,7 +521,7 @@ mod tests {
     fn replies_of_one_vip_reach_their_checks() {
         let (mut flows, now) = (ProbeFlows::default(), Instant::now());
         let vip: SocketAddr = "10.0.0.100:80".parse().unwrap();
-        // One port of the host, two servers.
+        // Two servers are checked from the same local port.
         let first = ends("198.18.0.1:40000", "198.18.0.2:80");
         let second = ends("198.18.0.1:40000", "198.18.0.3:80");
         let ports = [first, second, first].map(|ends| flows.port(ends, vip, now).unwrap());

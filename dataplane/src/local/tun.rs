@@ -1,5 +1,5 @@
-//! TUN devices: whoever holds one gets the IP packets that the kernel routes into it, and gives it packets as if they had arrived
-//! there (Linux: Documentation/networking/tuntap.rst).
+//! TUN devices, through which a process exchanges IP packets with the kernel
+//! (Documentation/networking/tuntap.rst in Linux).
 #![expect(
     unsafe_code,
     reason = "TUNSETIFF and TUNSETCARRIER have no safe wrapper"
@@ -12,20 +12,21 @@ use std::mem;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::fs::OpenOptionsExt;
 
-/// A TUN device. It is gone with this value, also when the process is killed, and so are its routes.
+/// A TUN device. It disappears with its routes when this value is dropped or the process dies.
 ///
-/// Each read and each write is one packet behind a virtio-net header of 10 bytes, and never waits.
+/// Each read or write transfers one packet after a 10-byte virtio-net header, and never blocks.
 #[derive(Debug)]
 pub struct Tun(File);
 
 impl Tun {
-    /// Makes the device `name` in this thread's network namespace. There must be none.
+    /// Creates the device in the calling thread's network namespace. Fails if `name` exists.
     pub fn create(name: &str) -> io::Result<Self> {
         let nonblocking = rustix::fs::OFlags::NONBLOCK.bits().cast_signed();
         let mut options = OpenOptions::new();
         let options = options.read(true).write(true).custom_flags(nonblocking);
         let file = options.open("/dev/net/tun")?;
-        // SAFETY: `ifreq` is a C struct of integers and a union of plain data; all zeroes is a valid value.
+        // SAFETY: `ifreq` is a C struct of integers and a union of plain data; all zeroes is a
+        // valid value.
         let mut request: libc::ifreq = unsafe { mem::zeroed() };
         // The last byte stays zero: the kernel reads the name as a C string.
         let room = request.ifr_name.len() - 1;
@@ -39,13 +40,14 @@ impl Tun {
         request.ifr_ifru.ifru_flags = u16::try_from(flags)
             .map_err(io::Error::other)?
             .cast_signed();
-        // SAFETY: TUNSETIFF reads and writes one `ifreq`, and `request` is one, borrowed mutably for the call.
+        // SAFETY: TUNSETIFF reads and writes one `ifreq`, and `request` is one, borrowed mutably
+        // for the call.
         check_result(unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, &raw mut request) })?;
         Ok(Self(file))
     }
 
-    /// Plugs its cable in, or out: the kernel passes over the routes of a device without one, if it is told to
-    /// (`ignore_routes_with_linkdown`).
+    /// Turns the carrier on or off. With `ignore_routes_with_linkdown`, the kernel skips the routes
+    /// of a device that has no carrier.
     pub(crate) fn set_carrier(&self, has_carrier: bool) -> io::Result<()> {
         let has_carrier = c_int::from(has_carrier);
         // SAFETY: TUNSETCARRIER reads one `int`, which lives here.

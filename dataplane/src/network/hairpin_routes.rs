@@ -1,10 +1,11 @@
-//! Leads what this host itself sends to a VIP to the active ATM, as if the VIP were not on this host (ADR-0017).
+//! Routes this host's own packets for a VIP to the active ATM, even if the host has the VIP itself
+//! (ADR-0017).
 //!
-//! Before all others the kernel asks the table of the host's own addresses, where a server has its VIPs. A policy rule in front of it
-//! sends what comes from the host itself (`iif lo`) to a table of ours, which has a route for each VIP and nothing else. What
-//! arrives from elsewhere does not meet the rule.
+//! The kernel consults the table `local` first, which holds a server's VIPs. We put a policy rule
+//! in front of it. That rule sends locally generated packets (`iif lo`) to a table of ours, which
+//! has one route per VIP. Packets from other hosts do not match the rule.
 //!
-//! Invariant: whatever happens in between, the kernel has a rule for the table of its own addresses at every moment.
+//! Invariant: a rule for the table `local` exists at every moment, even after a crash.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -24,16 +25,17 @@ use super::table::masked;
 use super::{Link, Network, all_routes, apply, dump, family, routes};
 use crate::local::hairpin_tun;
 
-/// Where the host's packets to VIPs go. Both may stand at once; the first one with a usable route counts.
+/// The destination of this host's packets to VIPs. Both kinds may be installed at once. The first
+/// one with a usable route wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum HairpinRoutes {
-    /// To the packet engine of this host, while it is active.
+    /// This host's own packet engine, while it is active.
     Engine,
-    /// Onto the network, where the active ATM answers for the VIPs.
+    /// The network, where the active ATM owns the VIPs.
     Network,
 }
 
-/// Changes rules one after the other: each change depends on what is there.
+/// Serializes updates, because each one depends on the rules that it finds.
 static UPDATE_LOCK: Mutex<()> = Mutex::new(());
 
 /// The kernel's table of the host's own addresses (`RT_TABLE_LOCAL`, linux/rtnetlink.h).
@@ -50,16 +52,16 @@ struct VipRoute {
     source: IpAddr,
 }
 
-/// A rule that matters here.
+/// A policy rule that this module manages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PolicyRule {
     Ours(HairpinRoutes, Option<IpProtocol>),
-    /// To the table of the host's own addresses.
+    /// The rule for the table `local`.
     Local,
 }
 
 impl HairpinRoutes {
-    /// The number of its table.
+    /// Returns the number of its routing table.
     pub const fn table(self) -> u32 {
         match self {
             Self::Engine => 7412,
@@ -67,8 +69,9 @@ impl HairpinRoutes {
         }
     }
 
-    /// Leads packets to these VIPs here, and to no others. `interfaces`: where the networks of the VIPs are. A VIP to which they have
-    /// no route, or no address to speak from, is left out. Blocks for some milliseconds. Calling it again repairs what others changed.
+    /// Installs routes for exactly these VIPs, and repairs any changes made by other programs. A
+    /// VIP is skipped if `interfaces` have no route to it or no source address for it. Blocks for a
+    /// few milliseconds.
     pub fn keep(self, interfaces: &[String], vips: &[IpAddr]) -> io::Result<()> {
         let network = Network::read()?;
         let links = interfaces.iter().filter_map(|name| network.link(name));
@@ -91,7 +94,8 @@ impl HairpinRoutes {
         self.update_routes(&vip_routes.collect()).map(drop)
     }
 
-    /// Removes everything that [`keep`](Self::keep) made, also in another process. Returns whether there was anything.
+    /// Removes all routes and rules that [`keep`](Self::keep) installed, even in another process.
+    /// Returns whether there were any.
     pub fn remove(self) -> io::Result<bool> {
         self.update_routes(&BTreeSet::new())
     }
@@ -108,7 +112,7 @@ impl HairpinRoutes {
         for gone in found.difference(wanted) {
             let message = RouteNetlinkMessage::DelRoute(gone.message(table));
             match apply(message, 0) {
-                // It went with its link or its address meanwhile.
+                // The kernel has already deleted the route together with its link or address.
                 Err(error) if error.raw_os_error() == Some(libc::ESRCH) => {}
                 other => other?,
             }
@@ -125,7 +129,7 @@ impl HairpinRoutes {
         Ok(changed)
     }
 
-    /// Puts the rules for one IP version in order. Returns whether there was anything to do.
+    /// Updates the policy rules of one IP version. Returns whether anything changed.
     fn update_rules(self, ipv6: bool, is_wanted: bool) -> io::Result<bool> {
         let found = match rules(ipv6) {
             Ok(found) => found,
@@ -140,7 +144,7 @@ impl HairpinRoutes {
             ));
         };
         let here = found.iter().filter(|(at, step, _)| {
-            // Others may have a second rule for this table, further down.
+            // Leave alone any further rule for the table `local` at another priority.
             *step != PolicyRule::Local || at == priority
         });
         let steps: Vec<PolicyRule> = here.clone().map(|(_, step, _)| *step).collect();
@@ -148,8 +152,9 @@ impl HairpinRoutes {
         if steps == wanted {
             return Ok(false);
         }
-        // A rule comes behind those of the same priority, and the first of several equal ones is deleted first. So the new ones, which
-        // end with that for the host's own addresses, stand before the old ones go.
+        // The kernel appends a rule after others of the same priority, and deletes the first of
+        // several equal rules. So add the new rules, which end with `local`, before deleting the
+        // old ones.
         for step in wanted {
             apply(
                 RouteNetlinkMessage::NewRule(step.message(ipv6, *priority)),
@@ -162,7 +167,7 @@ impl HairpinRoutes {
         Ok(true)
     }
 
-    /// The rules there should be where there are these.
+    /// Returns the rules that should replace `found`, in order.
     fn order(self, found: &[PolicyRule], ipv6: bool, is_wanted: bool) -> Vec<PolicyRule> {
         let standing = found.iter().filter_map(|step| match step {
             PolicyRule::Ours(hairpin_routes, _) => Some(*hairpin_routes),
@@ -180,8 +185,8 @@ impl HairpinRoutes {
         ours.chain([PolicyRule::Local]).collect()
     }
 
-    /// A server's answer comes over the wire, also while the way there leads to the engine. The kernel's reverse path filter asks for
-    /// that way without a protocol, so rules with one do not stand in the way of the answer.
+    /// Returns the protocols to match. The engine's rules name protocols so that the reverse path
+    /// filter, which looks up routes without one, still accepts a server's reply from the network.
     fn protocols(self, ipv6: bool) -> Vec<Option<IpProtocol>> {
         let icmp = if ipv6 {
             IpProtocol::Other(libc::IPPROTO_ICMPV6)
@@ -196,8 +201,8 @@ impl HairpinRoutes {
 }
 
 impl VipRoute {
-    /// The way to a VIP on this link by this next hop: from the link's address in the network of the next hop, or else from
-    /// another one of its addresses.
+    /// Builds the route to a VIP through `next_hop` on `link`. The source is the link's address in
+    /// the next hop's network, or else another of its addresses.
     fn on(network: &Network, link: &Link, next_hop: IpAddr, vip: IpAddr) -> Option<Self> {
         let near = network.addresses_of(link.index).find(|found| {
             let network = masked(found.address, found.prefix_len);
@@ -226,7 +231,7 @@ impl VipRoute {
         })
     }
 
-    /// The way that a route of this table is. Others than ours have no place there.
+    /// Parses a route if it is in `table`, which holds only our routes.
     fn from_message(message: &RouteMessage, table: u32) -> Option<Self> {
         let fields = RouteAttributes::from_message(message);
         if fields.table != table {
@@ -276,9 +281,10 @@ fn route_address(address: IpAddr) -> RouteAddress {
     }
 }
 
-/// Whether the kernel has rules that lead to other tables than its own three and ours (`ip rule`). The packet path knows the table `main`.
+/// Returns whether any policy rule leads to a table other than the kernel's three and ours. The
+/// engine ignores such rules, and uses only the table `main`.
 pub fn has_policies() -> io::Result<bool> {
-    // `default`, linux/rtnetlink.h.
+    // The table `default` (linux/rtnetlink.h).
     const LAST_TABLE: u32 = 253;
     let ours = [HairpinRoutes::Engine, HairpinRoutes::Network].map(HairpinRoutes::table);
     let mut any = false;
@@ -298,7 +304,7 @@ pub fn has_policies() -> io::Result<bool> {
     Ok(any)
 }
 
-/// A table number above 255 stands in an attribute of its own.
+/// Returns a rule's table. Numbers above 255 are stored in a separate attribute.
 fn table_of(rule: &RuleMessage) -> u32 {
     let further = rule.attributes.iter().find_map(|attribute| {
         if let RuleAttribute::Table(table) = attribute {
@@ -310,7 +316,7 @@ fn table_of(rule: &RuleMessage) -> u32 {
     further.unwrap_or(rule.header.table.into())
 }
 
-/// The rules that matter, in the kernel's order, with their priorities.
+/// Returns the managed rules with their priorities, in the kernel's order.
 fn rules(ipv6: bool) -> io::Result<Vec<(u32, PolicyRule, RuleMessage)>> {
     let mut request = RuleMessage::default();
     request.header.family = family(ipv6);
@@ -330,7 +336,7 @@ fn rules(ipv6: bool) -> io::Result<Vec<(u32, PolicyRule, RuleMessage)>> {
 impl PolicyRule {
     fn from_message(rule: &RuleMessage) -> Option<(u32, Self)> {
         let (table, mut priority, mut protocol) = (table_of(rule), 0, None);
-        // Whether it is for everything, as the kernel's own rule is.
+        // The kernel's own rule for `local` matches all packets.
         let mut for_all = rule.header.src_len == 0 && rule.header.dst_len == 0;
         for attribute in &rule.attributes {
             if let RuleAttribute::Priority(found) = attribute {
@@ -365,7 +371,7 @@ impl PolicyRule {
         message.header.action = RuleAction::ToTable;
         message.attributes = vec![
             RuleAttribute::Priority(priority),
-            // systemd-networkd removes the rules of all others when it starts.
+            // systemd-networkd deletes rules with any other protocol when it starts.
             RuleAttribute::Protocol(RouteProtocol::Kernel),
         ];
         let table = match self {

@@ -1,4 +1,4 @@
-//! What a message of the kernel's routing socket says of one route. Pure.
+//! Parses the kernel's netlink messages about routes.
 
 use std::net::IpAddr;
 
@@ -11,8 +11,8 @@ use rtnetlink::packet_route::route::{
 use super::table::{Route, RouteAction};
 use dataplane_core::{Hop, IfaceId};
 
-/// The route, if it is one of the main table that says something of packets on the interfaces with these indexes, by interface: it
-/// leaves there, or it refuses its prefix on every interface.
+/// Parses a route of the main table. Returns `None` unless it leaves through one of the links in
+/// `ifaces`, or rejects its prefix on all links.
 pub(super) fn route(message: &RouteMessage, ifaces: &[u32]) -> Option<Route> {
     let RouteHeader {
         address_family,
@@ -24,7 +24,7 @@ pub(super) fn route(message: &RouteMessage, ifaces: &[u32]) -> Option<Route> {
         ..
     } = message.header;
     let fields = RouteAttributes::from_message(message);
-    // Routes for some senders or some kinds of traffic only, and what was learned for one destination, decide nothing here.
+    // Ignore routes that depend on the source or the type of service, and cached routes.
     let for_all = tos == 0 && from_len == 0 && !flags.contains(RouteFlags::Cloned);
     if !for_all || fields.table != u32::from(RouteHeader::RT_TABLE_MAIN) {
         return None;
@@ -36,7 +36,7 @@ pub(super) fn route(message: &RouteMessage, ifaces: &[u32]) -> Option<Route> {
     } else {
         return None;
     };
-    // Beyond "throw" there are only tables that nobody fills.
+    // A `throw` route continues in tables that are normally empty, so treat it as a rejection.
     let refusing = [
         RouteType::BlackHole,
         RouteType::Unreachable,
@@ -59,7 +59,7 @@ pub(super) fn route(message: &RouteMessage, ifaces: &[u32]) -> Option<Route> {
     })
 }
 
-/// The metric and the routers of a default route of the main table.
+/// Returns the metric and the routers if this is a default route of the main table.
 pub(super) fn default_route(message: &RouteMessage) -> Option<(u32, Vec<IpAddr>)> {
     let fields = RouteAttributes::from_message(message);
     let is_main = fields.table == u32::from(RouteHeader::RT_TABLE_MAIN);
@@ -76,7 +76,6 @@ pub(super) fn default_route(message: &RouteMessage) -> Option<(u32, Vec<IpAddr>)
     })
 }
 
-/// What the attributes of a route say.
 #[derive(Default)]
 pub(super) struct RouteAttributes<'a> {
     pub(super) table: u32,
@@ -84,9 +83,9 @@ pub(super) struct RouteAttributes<'a> {
     metric: u32,
     pub(super) out_link: Option<u32>,
     pub(super) router: Option<IpAddr>,
-    /// The address that the host sends from on this route.
+    /// The preferred source address.
     pub(super) source: Option<IpAddr>,
-    /// Packets would have to be wrapped first (MPLS, segment routing, ..), which the packet path does not do.
+    /// The route needs MPLS, segment routing or the like, which the engine does not support.
     encapsulated: bool,
     hops: &'a [RouteNextHop],
 }
@@ -94,7 +93,7 @@ pub(super) struct RouteAttributes<'a> {
 impl<'a> RouteAttributes<'a> {
     pub(super) fn from_message(message: &'a RouteMessage) -> Self {
         let mut fields = Self {
-            // A table number above 255 stands in an attribute of its own.
+            // A table number above 255 is stored in a separate attribute.
             table: message.header.table.into(),
             ..Self::default()
         };
@@ -129,7 +128,8 @@ impl<'a> RouteAttributes<'a> {
         }
     }
 
-    /// `None`: the route is another interface's, or dead, and the kernel goes on to the next one.
+    /// Returns `None` if the route is dead or uses another interface, so that the next route
+    /// applies.
     fn action(&self, dead: bool, ifaces: &[u32]) -> Option<RouteAction> {
         if self.hops.is_empty() {
             return self.one(dead, self.out_link?, ifaces);
@@ -140,7 +140,7 @@ impl<'a> RouteAttributes<'a> {
             let dead = hop.flags.contains(RouteNextHopFlags::Dead);
             fields.one(dead, hop.interface_index, ifaces)
         });
-        // A server is one way for all its connections: the first that can be used.
+        // All connections to a server share one next hop, so take the first usable one.
         let first = actions.next()?;
         let usable =
             actions.find(|action| first == RouteAction::Nowhere && *action != RouteAction::Nowhere);
@@ -381,7 +381,7 @@ mod tests {
             .attributes
             .push(RouteAttribute::EncapType(RouteLwEnCapType::Mpls));
         assert_eq!(action(&labelled), Some(RouteAction::Nowhere));
-        // A carrier that is away comes back: the kernel keeps the route, and so do we.
+        // A route without carrier is kept, as in the kernel, because the carrier may come back.
         let mut unplugged = unicast("10.5.0.0/16", vec![RouteAttribute::Oif(E0)]);
         unplugged.header.flags = RouteFlags::Linkdown;
         assert_eq!(

@@ -1,5 +1,5 @@
-//! What the kernel knows of this host's network: links, their addresses, and the routes of a link
-//! (rtnetlink(7)).
+//! The netlink client, which reads and changes this host's links, addresses and routes
+//! (rtnetlink(7)). Every request blocks, and applies to the calling thread's network namespace.
 //!
 //! Each request is for all objects of a kind, in the calling thread's network namespace. Only this
 //! module makes such requests.
@@ -45,39 +45,38 @@ pub use hairpin_routes::{HairpinRoutes, has_policies};
 pub use table::RouteTable;
 use table::{ROUTES_MAX, RouteAction, TableFull};
 
-/// The most that the kernel sends at once (`NLMSG_GOODSIZE` and `max_recvmsg_len`,
-/// net/netlink/af_netlink.c), doubled.
+/// The receive buffer size: twice the kernel's largest datagram (`max_recvmsg_len` in
+/// net/netlink/af_netlink.c).
 const RESPONSE_MAX: usize = 65_536;
-/// The kernel answers at once. After this long it will not.
+/// The kernel responds at once, so this only guards against hanging forever.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often a request is made if the answer changes while it is given.
+/// How often a dump is attempted if the data keeps changing during it.
 const TRIES_MAX: usize = 3;
 
 /// The links of this host, and their addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Network {
-    /// In the order in which they were made.
+    /// The links, in order of creation.
     pub links: Vec<Link>,
-    /// Those of one link are in the order in which it got them.
+    /// The addresses. Each link's addresses are in the order in which they were added.
     pub addresses: Vec<Address>,
 }
 
 /// A network interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Link {
-    /// The kernel's number for it.
+    /// The kernel's interface index.
     pub index: u32,
-    /// Its name.
     pub name: String,
-    /// `None`: this is no Ethernet interface.
+    /// `None` if this is not an Ethernet interface.
     pub mac: Option<MacAddr>,
-    /// The largest IP packet in bytes.
+    /// The largest IP packet, in bytes.
     pub mtu: u32,
-    /// Somebody set it up. There may be no cable.
+    /// The link is administratively up. It may still lack a carrier.
     pub up: bool,
-    /// It can carry packets: it is up, and there is a carrier where it needs one.
+    /// The link is up and has a carrier, so it can carry packets.
     pub running: bool,
-    /// Of a bond in active-backup mode: the member that carries them.
+    /// The index of the active member, if this is a bond in active-backup mode.
     pub carried_by: Option<u32>,
 }
 
@@ -86,31 +85,28 @@ pub struct Link {
 pub struct Address {
     /// The link's index.
     pub link: u32,
-    /// The address.
     pub address: IpAddr,
-    /// The length of its network's prefix.
     pub prefix_len: u8,
-    /// Whether it is tentative, deprecated and so on.
+    /// Flags such as tentative or deprecated.
     pub flags: AddressHeaderFlags,
 }
 
-/// What may change about an interface of the packet path while it is used.
+/// The properties of an interface that may change while the engine uses it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LinkState {
-    /// Its Ethernet address; `None`: not known.
+    /// `None` if the MAC address is unknown.
     pub mac: Option<MacAddr>,
-    /// The largest IP packet in bytes.
+    /// The largest IP packet, in bytes.
     pub mtu: u32,
-    /// Its own IPv6 addresses.
     pub ours6: Addresses6,
 }
 
 /// The IPv6 addresses an interface sends from.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Addresses6 {
-    /// Global or unique local (RFC 4193): source of the outer header of a tunnel over IPv6.
+    /// A global or unique local address (RFC 4193), used as the source of tunnels over IPv6.
     pub address: Option<Ipv6Addr>,
-    /// Link-local: source of neighbour solicitations.
+    /// The source address of neighbour solicitations.
     pub link_local: Option<Ipv6Addr>,
 }
 
@@ -135,18 +131,17 @@ impl Network {
         })
     }
 
-    /// The link of this name.
     pub fn link(&self, name: &str) -> Option<&Link> {
         self.links.iter().find(|link| link.name == name)
     }
 
-    /// The addresses of the link with this index.
+    /// Returns the addresses of the link with this index.
     pub fn addresses_of(&self, link: u32) -> impl Iterator<Item = &Address> + Clone {
         let all = self.addresses.iter();
         all.filter(move |found| found.link == link)
     }
 
-    /// The addresses of all interfaces but the loopback's, sorted.
+    /// Returns all addresses of this host except loopback addresses, sorted.
     pub fn own(&self) -> Vec<IpAddr> {
         let all = self.addresses.iter().map(|found| found.address);
         let mut own: Vec<IpAddr> = all.filter(|address| !address.is_loopback()).collect();
@@ -156,9 +151,9 @@ impl Network {
     }
 
     /// Chooses the IPv6 addresses that a link sends from. `preferred` wins if the link has it.
-    /// Otherwise a permanent address wins over one with a lifetime, a global one over a unique local
-    /// one, and then the lowest, so the choice is the same every time. Temporary and deprecated
-    /// addresses never win, nor do those that failed duplicate address detection.
+    /// Otherwise a permanent address wins over one with a lifetime, a global one over a unique
+    /// local one, and then the lowest, so the choice is the same every time. Temporary and
+    /// deprecated addresses never win, nor do those that failed duplicate address detection.
     pub fn addresses6(&self, link: &Link, preferred: Option<Ipv6Addr>) -> Addresses6 {
         let usable: Vec<(Ipv6Addr, AddressHeaderFlags)> = self
             .addresses_of(link.index)
@@ -168,7 +163,7 @@ impl Network {
                 IpAddr::V4(_) => None,
             })
             .collect();
-        // An address that was asked for by name may be deprecated.
+        // A preferred address is accepted even if it is deprecated.
         let named = usable
             .iter()
             .map(|(address, _)| *address)
@@ -194,9 +189,9 @@ impl Network {
     }
 }
 
-/// Reads all routes of both families that matter to packets on these links, which are the interfaces. Blocks for microseconds, or
-/// for 100 ms if there are as many as a table holds. `few`: only the links' networks and the default
-/// routes, for when there are more.
+/// Reads the IPv4 and IPv6 routes for the links with these indexes. A full table takes about 100
+/// ms. With `few`, only connected networks and default routes are read, which is the fallback for
+/// hosts with too many routes.
 pub fn routes(ifaces: &[u32], few: bool) -> io::Result<RouteTable> {
     dump(all_routes(), |routes: &mut RouteTable, message| {
         let RouteNetlinkMessage::NewRoute(message) = message else {
@@ -214,8 +209,7 @@ pub fn routes(ifaces: &[u32], few: bool) -> io::Result<RouteTable> {
     })
 }
 
-/// The routers of this host's default route for IPv4, or for IPv6. Of several default routes the one
-/// with the lowest metric counts.
+/// Returns the routers of the IPv4 or IPv6 default route with the lowest metric.
 pub fn default_routers(v6: bool) -> io::Result<Vec<IpAddr>> {
     let routes = dump(all_routes(), |routes: &mut Vec<_>, message| {
         if let RouteNetlinkMessage::NewRoute(message) = message
@@ -229,9 +223,9 @@ pub fn default_routers(v6: bool) -> io::Result<Vec<IpAddr>> {
     Ok(best.map_or_else(Vec::new, |(_, routers)| routers))
 }
 
-/// The address that this host's kernel chooses for connections there. Nothing is sent.
+/// Returns the source address that the kernel would use to reach `to`. Nothing is sent.
 pub fn source_towards(to: IpAddr) -> io::Result<IpAddr> {
-    /// Any will do.
+    /// Any port would do.
     const DISCARD: u16 = 9;
     let any: IpAddr = match to {
         IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
@@ -246,7 +240,7 @@ fn all_routes() -> RouteNetlinkMessage {
     RouteNetlinkMessage::GetRoute(RouteMessage::default())
 }
 
-/// Makes a request and collects the answers.
+/// Requests all objects of one kind, and folds them into a `T` with `take`.
 fn dump<T: Default>(
     request: RouteNetlinkMessage,
     take: impl Fn(&mut T, RouteNetlinkMessage) -> io::Result<()>,
@@ -255,19 +249,19 @@ fn dump<T: Default>(
     loop {
         let (found, consistent) = read_dump(&send_request(request.clone(), NLM_F_DUMP)?, &take)?;
         tries += 1;
-        // If it keeps changing, the report about the last change leads here again.
+        // If the data keeps changing, the notification of the last change triggers another dump.
         if consistent || tries == TRIES_MAX {
             return Ok(found);
         }
     }
 }
 
-/// Has the kernel change something, which `flags` say more about.
+/// Sends a change request with these extra `flags`, and waits for its acknowledgement.
 fn apply(change: RouteNetlinkMessage, flags: u16) -> io::Result<()> {
     let NetlinkPayload::Error(response) = exchange(change, NLM_F_ACK | flags)? else {
         return Err(io::ErrorKind::InvalidData.into());
     };
-    // Without a code it is an acknowledgement.
+    // An error message without a code is an acknowledgement.
     match response.code {
         None => Ok(()),
         Some(_) => Err(response.to_io()),
@@ -298,7 +292,7 @@ pub fn is_local(address: Ipv6Addr) -> bool {
     )
 }
 
-/// The Ethernet addresses that the kernel knows on a link.
+/// Returns the MAC addresses in the kernel's neighbour table for a link.
 pub(crate) fn neighbours(link: u32) -> io::Result<HashMap<IpAddr, MacAddr>> {
     let request = RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default());
     dump(request, |found: &mut HashMap<_, _>, message| {
@@ -331,7 +325,7 @@ fn family(ipv6: bool) -> AddressFamily {
     }
 }
 
-/// A socket that has sent this to the kernel, and receives what the kernel answers.
+/// Sends a request on a new socket, and returns that socket for reading the response.
 fn send_request(request: RouteNetlinkMessage, flags: u16) -> io::Result<OwnedFd> {
     let mut request = NetlinkMessage::from(request);
     request.header.flags = NLM_F_REQUEST | flags;
@@ -341,15 +335,15 @@ fn send_request(request: RouteNetlinkMessage, flags: u16) -> io::Result<OwnedFd>
     let flags = SocketFlags::CLOEXEC;
     // NETLINK_ROUTE is protocol 0.
     let socket = socket_with(SocketFamily::NETLINK, SocketType::RAW, flags, None)?;
-    // Accepts messages of the kernel only: nobody else has port 0.
+    // Only the kernel has port 0, so no other process can send to this socket.
     connect(&socket, &SocketAddrNetlink::new(0, 0))?;
     set_socket_timeout(&socket, Timeout::Recv, Some(RESPONSE_TIMEOUT))?;
     send(&socket, &bytes, SendFlags::empty())?;
     Ok(socket)
 }
 
-/// Reads one answer. `false`: something changed meanwhile, so parts may be missing
-/// (`NLM_F_DUMP_INTR`).
+/// Reads the response to a dump. The flag is `false` if the data changed meanwhile, so that parts
+/// may be missing (`NLM_F_DUMP_INTR`).
 fn read_dump<T: Default>(
     socket: &OwnedFd,
     take: impl Fn(&mut T, RouteNetlinkMessage) -> io::Result<()>,
@@ -362,7 +356,7 @@ fn read_dump<T: Default>(
         let mut rest = &datagram[..length];
         while !rest.is_empty() {
             let length = NetlinkBuffer::new_checked(rest).map_err(io::Error::other)?;
-            // Each message is followed by zeroes to a multiple of four bytes.
+            // Messages are padded to a multiple of four bytes.
             let length = (length.length() as usize).next_multiple_of(4);
             let (message, after) = rest.split_at(length.min(rest.len()));
             rest = after;
@@ -430,7 +424,8 @@ fn carried_by(about: &LinkInfo) -> Option<u32> {
 
 impl Address {
     fn from_message(message: &AddressMessage) -> Option<Self> {
-        // If there is a `Local`, `Address` is the peer's. IPv6 addresses without a peer have no `Local`.
+        // If `Local` is present, `Address` is the peer's. IPv6 addresses without a peer lack
+        // `Local`.
         let (mut local, mut any) = (None, None);
         for attribute in &message.attributes {
             if let AddressAttribute::Local(address) = attribute {
@@ -447,8 +442,8 @@ impl Address {
         })
     }
 
-    /// Whether the kernel would send from it: nobody else has it (RFC 4862 §5.4.5), and this is
-    /// proven (§5.4) or assumed (RFC 4429).
+    /// Returns whether the kernel would send from this address. It must have passed duplicate
+    /// address detection (RFC 4862 §5.4), or be optimistic (RFC 4429).
     fn is_usable(&self) -> bool {
         let is = |flags| self.flags.contains(flags);
         !is(AddressHeaderFlags::Dadfailed)
@@ -456,7 +451,7 @@ impl Address {
     }
 }
 
-/// Whether packets with this source may leave the link.
+/// Returns whether packets from this address may leave the link.
 const fn is_global(address: Ipv6Addr) -> bool {
     !(address.is_unicast_link_local()
         || address.is_multicast()
@@ -468,7 +463,7 @@ const fn is_global(address: Ipv6Addr) -> bool {
 mod tests {
     use super::*;
 
-    /// On a link, with flags as linux/if_addr.h numbers them.
+    /// Builds an address with flags as numbered in linux/if_addr.h.
     fn found(link: u32, address: &str, flags: u8) -> Address {
         Address {
             link,
@@ -517,16 +512,16 @@ mod tests {
             (Some("fd00::1"), "fd00::1"),
             (Some("2001:db8::4"), "2001:db8::4"),   // deprecated
             (Some("2001:db8::3"), "2001:db8::20"),  // tentative
-            (Some("2001:db8::99"), "2001:db8::20"), // another interface's
+            (Some("2001:db8::99"), "2001:db8::20"), // on another interface
             (Some("fe80::aa"), "2001:db8::20"),
         ] {
             let expected = [some(address), some("fe80::aa")];
             assert_eq!(chosen(&network, 2, preferred), expected, "{preferred:?}");
         }
-        // An optimistic address counts and a tentative one does not.
+        // An optimistic address is usable, but a tentative one is not.
         assert_eq!(chosen(&network, 3, None), [some("2001:db8::99"), None]);
-        // Without a permanent global one: a permanent unique local one, then one with a lifetime.
-        // What is temporary, deprecated, tentative or a duplicate is never chosen.
+        // After a permanent global address comes a permanent unique local one, and then one with a
+        // lifetime. Temporary, deprecated, tentative and duplicate addresses are never chosen.
         for (gone, next) in [
             ("2001:db8::20", some("fd00::1")),
             ("fd00::1", some("2001:db8::10")),
@@ -540,8 +535,8 @@ mod tests {
 
     #[test]
     fn the_host_network_can_be_read() {
-        // What this host has is not known, but all of it must be readable, and nothing leaves by
-        // the loopback.
+        // The host's network is unknown, so only check that it can be read and that no route leads
+        // out through the loopback interface.
         let network = Network::read().unwrap();
         let lo = network.link("lo").unwrap();
         assert_eq!((lo.mac, network.link("no-such-if")), (None, None));

@@ -1,4 +1,4 @@
-//! From the kernel's routes to the next hop of an address. Pure.
+//! A copy of the kernel's routing table, for looking up next hops.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -6,46 +6,45 @@ use std::net::IpAddr;
 
 use dataplane_core::{Hop, IfaceId};
 
-/// Prefixes with a route on the interfaces, or with one that refuses: 64 Ki take 6 MB and are read
-/// from the kernel within 100 ms. A host with more carries a good part of the Internet's routes (a
-/// million), and not towards servers.
+/// The most prefixes in the table. This many take 6 MB and 100 ms to read. A host with more is
+/// carrying Internet routes, which do not lead to servers.
 pub(super) const ROUTES_MAX: usize = 65_536;
 
-/// Where packets to a prefix go.
+/// The action of a route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RouteAction {
-    /// To the destination itself, by this interface.
+    /// Send them directly to their destination on this interface.
     OnLink(IfaceId),
-    /// To this router.
+    /// Send them to this router.
     Via(Hop),
-    /// Nowhere: the route says so, or wants of packets what the packet path cannot do.
+    /// Drop them, because the route rejects them or needs a feature that the engine lacks.
     Nowhere,
 }
 
-/// One route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Route {
     pub(super) prefix: IpAddr,
     /// 0..=32 for IPv4, 0..=128 for IPv6.
     pub(super) prefix_len: u8,
-    /// The lowest wins.
+    /// The route with the lowest metric wins.
     pub(super) metric: u32,
     pub(super) action: RouteAction,
 }
 
-/// Routes of both families: the longest prefix that has the address decides.
+/// IPv4 and IPv6 routes, looked up by longest prefix.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RouteTable {
     by_length: BTreeMap<Reverse<u8>, BTreeMap<IpAddr, (u32, RouteAction)>>,
     len: usize,
 }
 
-/// There is no room for another prefix.
+/// The table has no room for another prefix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct TableFull;
 
 impl RouteTable {
-    /// The routes of a host whose interfaces lead to their own networks only: an address and a prefix length for each interface.
+    /// Builds a table with only the connected networks, from each interface's address and prefix
+    /// length.
     pub fn connected(ifaces: &[(IpAddr, u8)]) -> Self {
         let mut routes = Self::default();
         for (iface, (prefix, prefix_len)) in (0..).map(IfaceId).zip(ifaces) {
@@ -59,8 +58,7 @@ impl RouteTable {
         routes
     }
 
-    /// Adds a route. Of several to one prefix the one with the lowest metric counts, and of those
-    /// the first.
+    /// Adds a route. Among routes to the same prefix, the first one with the lowest metric wins.
     pub(super) fn add(&mut self, route: Route) -> Result<(), TableFull> {
         let Route {
             prefix,
@@ -86,7 +84,7 @@ impl RouteTable {
         Ok(())
     }
 
-    /// Where packets to this address go; `None`: it cannot be reached.
+    /// Returns the next hop towards an address, or `None` if it is unreachable.
     pub fn next_hop(&self, to: IpAddr) -> Option<Hop> {
         let action = self.by_length.iter().find_map(|(Reverse(length), routes)| {
             let (_, action) = routes.get(&masked(to, *length)?)?;
@@ -100,7 +98,7 @@ impl RouteTable {
     }
 }
 
-/// The first `length` bits of an address; `None`: it has fewer.
+/// Keeps the first `length` bits of an address. Returns `None` if `length` is too large.
 pub(super) fn masked(address: IpAddr, length: u8) -> Option<IpAddr> {
     Some(match address {
         IpAddr::V4(v4) => {
@@ -219,7 +217,7 @@ mod tests {
             table.add(number(it)).unwrap();
         }
         assert_eq!(table.add(number(max)), Err(TableFull));
-        // What is known may change.
+        // A full table still accepts routes to known prefixes.
         let replaced = Route {
             metric: 0,
             action: RouteAction::Nowhere,
@@ -229,8 +227,7 @@ mod tests {
     }
 
     proptest! {
-        /// The table against the definition: among the routes whose prefix has the address, the
-        /// longest.
+        /// Compares the table with a linear search for the longest matching prefix.
         #[test]
         fn agrees_with_a_linear_search(
             routes in prop::collection::vec((any::<u32>(), 0_u8..=32, 0_u32..3, any::<bool>()), 0..40),

@@ -1,4 +1,4 @@
-//! A port that is no socket of this machine: whoever starts the engine provides it.
+//! An adapter for packet ports that the caller implements, such as those of the simulator.
 
 use std::io;
 use std::sync::Arc;
@@ -10,23 +10,19 @@ use super::{BATCH_FRAMES_MAX, Outbox};
 
 /// A packet port that the caller provides.
 pub trait Port: Send + Sync {
-    /// Takes the next frame that has arrived, and how long it has waited. `None`: there is no other.
+    /// Returns the next received frame and how long it was queued, or `None` if there is none.
     fn receive(&self) -> Option<(Vec<u8>, Duration)>;
 
-    /// Sends a frame.
     fn send(&self, frame: &[u8]);
 }
 
-/// The receiving half.
 pub(crate) struct Receiver {
     port: Arc<dyn Port>,
     batch: Vec<(Vec<u8>, Duration)>,
 }
 
-/// The sending half.
 pub(crate) struct Sender(Arc<dyn Port>);
 
-/// Both halves of a port.
 pub(crate) fn open(port: &Arc<dyn Port>) -> (Receiver, Sender) {
     let receiver = Receiver {
         port: Arc::clone(port),
@@ -51,7 +47,7 @@ impl Receiver {
 }
 
 impl Sender {
-    /// Sends everything from slot `from` on.
+    /// Sends all frames starting at slot `from`.
     pub(crate) fn send(&mut self, outbox: &Outbox, from: usize) -> io::Result<usize> {
         for slot in from..outbox.len() {
             self.0.send(outbox.frame(slot));

@@ -1,4 +1,4 @@
-//! What the engine needs to know of an interface, asked of the kernel.
+//! Looks up an interface's addresses and MTU in the kernel.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
@@ -7,53 +7,40 @@ use dataplane_core::Interface;
 
 use crate::network::{Link, Network};
 
-/// Why an interface cannot be used.
+/// The reason why an interface cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum InterfaceError {
-    /// There is none of that name.
     #[error("no interface named {name} (there are: {})", there_are.join(", "))]
     Missing {
-        /// What was asked for.
         name: String,
-        /// Every interface of this network namespace.
+        /// The names of all interfaces in this network namespace.
         there_are: Vec<String>,
     },
-    /// It has no Ethernet address.
     #[error(
         "interface {0} has no Ethernet address: packets can only be forwarded on an Ethernet interface"
     )]
     NotEthernet(String),
-    /// It has no IPv4 address.
     #[error(
         "interface {0} has no IPv4 address: give it one (ip addr add), it is the source of the tunnel's packets"
     )]
     NoIpv4(String),
-    /// It does not have the address that was asked for.
     #[error("interface {name} does not have the address {address}")]
-    NoSuchAddress {
-        /// The interface.
-        name: String,
-        /// What was asked for.
-        address: Ipv4Addr,
-    },
-    /// Opening a packet socket is not allowed.
+    NoSuchAddress { name: String, address: Ipv4Addr },
     #[error(
         "no permission for packet sockets: run as root or give the program CAP_NET_RAW and CAP_NET_ADMIN"
     )]
     NotPermitted,
-    /// The kernel refused something else.
+    /// Any other error from the kernel.
     #[error("cannot use interface {name}")]
     Io {
-        /// The interface.
         name: String,
-        /// The kernel's reason.
         #[source]
         source: io::Error,
     },
 }
 
 impl InterfaceError {
-    /// An error of the kernel about `name`.
+    /// Converts an I/O error that concerns the interface `name`.
     pub(crate) fn io(name: &str, source: io::Error) -> Self {
         if source.kind() == io::ErrorKind::PermissionDenied {
             Self::NotPermitted
@@ -66,15 +53,15 @@ impl InterfaceError {
     }
 }
 
-/// An interface as found, for the core and for a port.
+/// An interface as the core sees it, together with the kernel's link.
 #[derive(Clone, Debug)]
 pub(crate) struct ResolvedInterface {
     pub(crate) interface: Interface,
     pub(crate) link: Link,
 }
 
-/// Finds an interface of this thread's network namespace. Without `address` its first IPv4 address is
-/// taken.
+/// Finds an interface in the calling thread's network namespace. Without `address`, its first IPv4
+/// address is used.
 pub(crate) fn find(
     name: &str,
     address: Option<Ipv4Addr>,
@@ -115,7 +102,7 @@ pub(crate) fn find(
         prefix_len,
         address6: ours6.address,
         link_local: ours6.link_local,
-        // IPv4 packets are never longer, whatever the device could carry.
+        // An IPv4 packet cannot be longer, even if the device's MTU is.
         mtu: u16::try_from(link.mtu).unwrap_or(u16::MAX),
     };
     Ok(ResolvedInterface { interface, link })

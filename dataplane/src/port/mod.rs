@@ -1,4 +1,4 @@
-//! The packet sources and sinks. The only code that opens a packet socket or uses `unsafe`.
+//! Packet ports, through which the engine receives and sends frames.
 
 mod external;
 mod interface;
@@ -24,25 +24,26 @@ pub use interface::InterfaceError;
 pub(crate) use interface::{ResolvedInterface, find};
 pub(crate) use outbox::{Outbox, Push, VNET_HDR_LEN};
 
-/// Frames received in one batch. 64 frames of 1514 bytes stay inside the second-level cache, and a batch lasts about
-/// 200 microseconds, so the lease is looked at at least that often under full load.
+/// The most frames in one batch. 64 frames of 1514 bytes fit into the L2 cache and take about 200
+/// microseconds, so the lease is checked at least that often under full load.
 const BATCH_FRAMES_MAX: usize = 64;
-/// Ethernet header and one VLAN tag.
+/// The length of an Ethernet header with one VLAN tag.
 pub(crate) const ETHERNET_OVERHEAD: usize = 14 + 4;
-/// The longest frame a port takes: an IPv4 packet of 65,535 bytes in its Ethernet header, with room to see that one was longer.
+/// The size of a receive buffer: a 65,535-byte IP packet with its Ethernet header, plus one byte to
+/// detect longer frames.
 const FRAME_LEN_MAX: usize = 65_535 + ETHERNET_OVERHEAD + 1;
 
-/// Which port an engine uses.
+/// The implementation of an engine's packet ports.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum PortKind {
-    /// A receive ring shared with the kernel, sendmmsg, virtio-net headers. The default.
+    /// A receive ring shared with the kernel, and `sendmmsg`.
     #[default]
     Ring,
     /// pnet's datalink channel: one system call per frame.
     Pnet,
 }
 
-/// A word that names no port.
+/// The error from parsing an unknown port name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("no port is named {0:?}: use ring or pnet")]
 pub struct UnknownPort(pub String);
@@ -67,19 +68,19 @@ impl fmt::Display for PortKind {
     }
 }
 
-/// Frames that never became frames of the core. Never reset.
+/// Counts frames that were lost or ignored before they reached the core. Never reset.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReceiveCounters {
-    /// The kernel had no room: the engine did not keep up, or was stopped.
+    /// The socket's queue was full, because the engine was too slow or stopped.
     pub kernel_dropped: u64,
-    /// Longer than 64 KiB, or the queue for long frames was full.
+    /// The frame exceeded 64 KiB, or the queue for long frames was full.
     pub truncated: u64,
-    /// Tagged for another VLAN.
+    /// The frame was tagged for another VLAN.
     pub other_vlan: u64,
 }
 
 impl ReceiveCounters {
-    /// Each with its name in telemetry: kebab-case, never given to another.
+    /// Returns the counters with their names in metrics. Names are kebab-case and are never reused.
     pub const fn named(self) -> [(&'static str, u64); 3] {
         [
             ("kernel-dropped", self.kernel_dropped),
@@ -88,7 +89,7 @@ impl ReceiveCounters {
         ]
     }
 
-    /// The sum of both, field by field.
+    /// Adds two sets of counters field by field.
     #[must_use]
     pub const fn plus(self, other: Self) -> Self {
         Self {
@@ -99,7 +100,8 @@ impl ReceiveCounters {
     }
 }
 
-/// The receiving half of a port. A batch is `fill`, `frame` for each index below what it returned, `release`.
+/// The receiving half of a port. For each batch, call `fill`, then `frame` with each index below
+/// its result, and then `release`.
 pub(crate) enum Receiver {
     Ring(ring::Receiver),
     Pnet(pnet::Receiver),
@@ -113,7 +115,7 @@ pub(crate) enum Sender {
     External(external::Sender),
 }
 
-/// Opens a port on an interface that was found before.
+/// Opens a port on an interface that [`find`] has returned.
 pub(crate) fn open(kind: PortKind, found: &ResolvedInterface) -> io::Result<(Receiver, Sender)> {
     let Interface { mtu, .. } = found.interface;
     Ok(match kind {
@@ -128,24 +130,24 @@ pub(crate) fn open(kind: PortKind, found: &ResolvedInterface) -> io::Result<(Rec
     })
 }
 
-/// Both halves of a port that the caller provides.
+/// Wraps a port that the caller provides.
 pub(crate) fn external(port: &Arc<dyn Port>) -> (Receiver, Sender) {
     let (receiver, sender) = external::open(port);
     (Receiver::External(receiver), Sender::External(sender))
 }
 
-/// Marks what any socket sends from now on (`SO_MARK`, socket(7)). Needs CAP_NET_ADMIN.
+/// Sets the mark on packets that a socket sends (`SO_MARK`, socket(7)). Needs CAP_NET_ADMIN.
 pub(crate) fn set_mark(socket: &impl AsFd, mark: u32) -> io::Result<()> {
     socket::set_mark(socket, mark)
 }
 
-/// Has the kernel queue as much for any socket as for that of a port.
+/// Gives any socket the same send buffer size as a port.
 pub(crate) fn enlarge_send_buffer(socket: &impl AsFd) -> io::Result<()> {
     socket::enlarge_send_buffer(socket)
 }
 
 impl Receiver {
-    /// Takes what has arrived without waiting: how many frames this batch has, at most [`BATCH_FRAMES_MAX`].
+    /// Receives up to [`BATCH_FRAMES_MAX`] frames without blocking, and returns their number.
     pub(crate) fn fill(&mut self) -> io::Result<usize> {
         match self {
             Self::Ring(port) => Ok(port.fill()),
@@ -154,7 +156,8 @@ impl Receiver {
         }
     }
 
-    /// A frame of this batch and how long it waited since the kernel received it. `None`: not for us, and counted here.
+    /// Returns a frame of this batch and how long it was queued. Returns `None` and counts the
+    /// frame if it is truncated or belongs to another VLAN.
     pub(crate) fn frame(&mut self, index: usize) -> Option<(Frame<'_>, Duration)> {
         match self {
             Self::Ring(port) => port.frame(index),
@@ -171,7 +174,6 @@ impl Receiver {
         }
     }
 
-    /// What went wrong so far.
     pub(crate) fn counters(&mut self) -> ReceiveCounters {
         match self {
             Self::Ring(port) => port.counters(),
@@ -180,7 +182,8 @@ impl Receiver {
         }
     }
 
-    /// To be polled for input. An error there (the link went down) is fetched with [`pending_error`]. `None`: there is nothing to poll.
+    /// Returns the descriptor to poll for input, or `None` for an external port. If polling reports
+    /// an error, fetch it with [`pending_error`].
     pub(crate) fn fd(&self) -> Option<BorrowedFd<'_>> {
         match self {
             Self::Ring(port) => Some(port.fd()),
@@ -191,18 +194,19 @@ impl Receiver {
 }
 
 impl Sender {
-    /// Marks everything sent from now on (`SO_MARK`, socket(7)); 0: no mark. Needs CAP_NET_ADMIN.
+    /// Sets the mark on sent frames (`SO_MARK`), or clears it with 0. Needs CAP_NET_ADMIN.
     pub(crate) fn set_mark(&self, mark: u32) -> io::Result<()> {
         let fd = match self {
             Self::Ring(port) => port.fd(),
             Self::Pnet(port) => port.fd(),
-            // The kernel's gate, which looks at the mark, stands on interfaces only.
+            // An external port has no egress gate that would check the mark.
             Self::External(_) => return Ok(()),
         };
         socket::set_mark(&fd, mark)
     }
 
-    /// Sends frames from slot `from` on without waiting. `Ok(n)`: the first n of them went out, n > 0.
+    /// Sends frames starting at slot `from`, without blocking. Returns how many were sent, which is
+    /// at least one.
     pub(crate) fn send(&mut self, outbox: &Outbox, from: usize) -> io::Result<usize> {
         match self {
             Self::Ring(port) => port.send(outbox, from),
@@ -212,7 +216,7 @@ impl Sender {
     }
 }
 
-/// The error a socket has stored (`SO_ERROR`), if any.
+/// Takes a socket's pending error (`SO_ERROR`), if there is one.
 pub(crate) fn pending_error(socket: BorrowedFd<'_>) -> Option<io::Error> {
     match rustix::net::sockopt::socket_error(socket) {
         Ok(Ok(())) => None,

@@ -11,12 +11,13 @@ const NEEDS_CSUM: u8 = 1;
 const GSO_TCPV4: u8 = 1;
 /// `VIRTIO_NET_HDR_GSO_TCPV6`
 const GSO_TCPV6: u8 = 4;
-/// `VIRTIO_NET_HDR_GSO_ECN`: a flag beside the type. The segments carry the frame's own ECN bits, so it asks nothing more.
+/// `VIRTIO_NET_HDR_GSO_ECN`, a flag in the type field. We can ignore it, because segments inherit
+/// the frame's ECN bits.
 const GSO_ECN: u8 = 0x80;
 /// `VIRTIO_NET_HDR_GSO_UDP_L4`
 const GSO_UDP_L4: u8 = 5;
 
-/// Reads a virtio-net header (VIRTIO 1.2 §5.1.6) in host byte order, as AF_PACKET gives it.
+/// Parses a virtio-net header (VIRTIO 1.2 §5.1.6). AF_PACKET uses host byte order.
 pub(super) fn from_vnet_header(header: &[u8; VNET_HDR_LEN]) -> Offload {
     let word = |at: usize| u16::from_ne_bytes([header[at], header[at + 1]]);
     let checksum = if header[0] & NEEDS_CSUM == 0 {
@@ -36,7 +37,7 @@ pub(super) fn from_vnet_header(header: &[u8; VNET_HDR_LEN]) -> Offload {
     Offload { checksum, gso }
 }
 
-/// Writes the virtio-net header of a frame that the device has to cut.
+/// Builds the virtio-net header for a frame that the device must segment.
 pub(super) fn to_vnet_header(uncut: Uncut) -> [u8; VNET_HDR_LEN] {
     let kind = if uncut.is_ipv6 { GSO_TCPV6 } else { GSO_TCPV4 };
     #[expect(clippy::cast_possible_truncation, reason = "they are 20 and 16")]
@@ -79,7 +80,7 @@ mod tests {
         assert_eq!(from_vnet_header(&header).gso, Gso::Udp { segment: 1448 });
         header[1] = 3;
         assert_eq!(from_vnet_header(&header).gso, Gso::Other(3));
-        // NEEDS_CSUM is bit 0; DATA_VALID (bit 1) means the device checked it.
+        // Bit 1 is DATA_VALID, which means that the device has verified the checksum.
         header[0] = 2;
         assert_eq!(from_vnet_header(&header).checksum, Checksum::Complete);
     }

@@ -1,39 +1,37 @@
-//! Frames on their way out: preallocated slots, filled by the core and sent in one go.
+//! A preallocated buffer for outgoing frames, which the core fills and the port sends as a batch.
 
 use dataplane_core::Uncut;
 
 use super::{FRAME_LEN_MAX, offload};
 
-/// Slots: one GSO frame of 64 KiB becomes 46 segments of 1448 bytes; four of them, or four batches of small frames.
+/// The number of slots: enough for four batches of small frames, or for four 64 KiB GSO frames of
+/// 46 segments each.
 pub(crate) const FRAMES_MAX: usize = 256;
 
-/// Room for the virtio-net header before each frame (VIRTIO 1.2 §5.1.6, the form without
-/// `num_buffers`).
+/// The length of a virtio-net header without `num_buffers` (VIRTIO 1.2 §5.1.6).
 pub(crate) const VNET_HDR_LEN: usize = 10;
 
-/// What became of a frame that was to be stored.
+/// The result of adding a frame to an [`Outbox`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Push {
-    /// It has a slot.
     Stored,
-    /// Every slot is taken: send first.
+    /// The outbox must be sent before it can take this frame.
     Full,
-    /// Longer than any frame of this interface.
+    /// The frame exceeds the interface's MTU.
     TooLong,
 }
 
-/// The slots.
 #[derive(Debug)]
 pub(crate) struct Outbox {
-    /// The frames one after the other, each behind its virtio-net header. It never grows.
+    /// The frames back to back, each after its virtio-net header. This never reallocates.
     bytes: Vec<u8>,
     frame_len_max: usize,
-    /// Where each slot ends.
+    /// The end offset of each slot in `bytes`.
     ends: Vec<usize>,
 }
 
 impl Outbox {
-    /// Slots for finished frames of at most `frame_len_max` bytes from the Ethernet header on.
+    /// Creates an outbox for frames of up to `frame_len_max` bytes, including the Ethernet header.
     pub(crate) fn new(frame_len_max: usize) -> Self {
         Self {
             bytes: Vec::with_capacity((VNET_HDR_LEN + frame_len_max) * FRAMES_MAX + FRAME_LEN_MAX),
@@ -42,7 +40,7 @@ impl Outbox {
         }
     }
 
-    /// Stores one finished frame given in two parts.
+    /// Stores a finished frame that is given in two parts.
     pub(crate) fn push(&mut self, head: &[u8], body: &[u8]) -> Push {
         if head.len() + body.len() > self.frame_len_max {
             return Push::TooLong;
@@ -50,7 +48,7 @@ impl Outbox {
         self.store([&[0; VNET_HDR_LEN], head, body])
     }
 
-    /// Stores a frame that the device has to cut. An empty outbox has room for any.
+    /// Stores a frame that the device must segment. An empty outbox has room for any such frame.
     pub(crate) fn push_uncut(&mut self, head: &[u8], body: &[u8], uncut: Uncut) -> Push {
         self.store([&offload::to_vnet_header(uncut), head, body])
     }
@@ -67,23 +65,21 @@ impl Outbox {
         Push::Stored
     }
 
-    /// Frames stored.
     pub(crate) fn len(&self) -> usize {
         self.ends.len()
     }
 
-    /// The frame in slot `index`, after its virtio-net header.
+    /// Returns the frame in slot `index`, preceded by its virtio-net header.
     pub(crate) fn with_vnet_header(&self, index: usize) -> &[u8] {
         let start = index.checked_sub(1).map_or(0, |before| self.ends[before]);
         &self.bytes[start..self.ends[index]]
     }
 
-    /// The frame in slot `index`.
+    /// Returns the frame in slot `index`, without its virtio-net header.
     pub(crate) fn frame(&self, index: usize) -> &[u8] {
         &self.with_vnet_header(index)[VNET_HDR_LEN..]
     }
 
-    /// Empties every slot.
     pub(crate) fn clear(&mut self) {
         self.bytes.clear();
         self.ends.clear();

@@ -1,4 +1,5 @@
-//! The `pnet` port: pnet's datalink channel, one frame per system call. The simplest port, and the slowest.
+//! The `pnet` port, which moves one frame at a time through pnet's datalink channel. It is simpler
+//! and slower than the ring.
 //!
 //! pnet passes bytes to and from its socket unchanged, so we give it a socket that is set up like
 //! the ring's. Each frame then starts with a virtio-net header, in both directions (ADR-0026).
@@ -16,15 +17,15 @@ use super::{FRAME_LEN_MAX, ReceiveCounters, offload, socket, vlan};
 use crate::clock;
 use crate::network::Link;
 
-/// About 30 GSO frames, or 2,700 small ones, which are 20 ms of work. More is worse: under overload every frame would
-/// wait longer than the core's age limit and be received only to be thrown away (16 MiB cost half of the throughput).
+/// Room for about 30 GSO frames or 2,700 small ones, which is 20 ms of work. With a larger buffer,
+/// frames would exceed the core's age limit under overload and be dropped: 16 MiB halved the
+/// throughput.
 const RECEIVE_BUFFER_BYTES: usize = 1 << 20;
 
-/// The receiving half.
 pub(crate) struct Receiver {
     channel: Box<dyn DataLinkReceiver>,
     socket: Arc<OwnedFd>,
-    /// The frame of this batch (a batch is one frame here), with a copy since pnet lends it read-only.
+    /// A copy of the current frame with its virtio-net header. pnet lends frames read-only.
     frame: Box<[u8]>,
     len: usize,
     taken_at: u64,
@@ -32,24 +33,22 @@ pub(crate) struct Receiver {
     counters: ReceiveCounters,
 }
 
-/// The sending half.
 pub(crate) struct Sender {
     channel: Box<dyn DataLinkSender>,
     socket: Arc<OwnedFd>,
 }
 
-/// Opens both halves.
 pub(crate) fn open(link: &Link) -> io::Result<(Receiver, Sender)> {
     let socket = socket::open(RECEIVE_BUFFER_BYTES)?;
     socket::set_option(&socket, libc::PACKET_VNET_HDR, &1_i32)?;
     vlan::cut_tagged(&socket)?;
     let config = Config {
-        // pnet closes the number that it is given, also when it fails.
+        // pnet closes the descriptor that it is given, even on failure.
         socket_fd: Some(socket.try_clone()?.into_raw_fd()),
         read_buffer_size: VNET_HDR_LEN + FRAME_LEN_MAX,
         read_timeout: Some(Duration::ZERO),
         write_timeout: Some(Duration::ZERO),
-        // A VIP is reached at our own Ethernet address.
+        // Frames for a VIP are addressed to our own MAC address.
         promiscuous: false,
         ..Config::default()
     };
@@ -74,14 +73,14 @@ pub(crate) fn open(link: &Link) -> io::Result<(Receiver, Sender)> {
         stamp: None,
         counters: ReceiveCounters::default(),
     };
-    // Switches the kernel's stamps on, so that the first frame has one.
+    // The first request turns timestamps on, so that the first frame already has one.
     let _none_yet = socket::last_stamp(&receiver.fd());
     let channel = sender;
     Ok((receiver, Sender { channel, socket }))
 }
 
 impl Receiver {
-    /// Takes one frame if there is one, without waiting.
+    /// Receives one frame if there is one, without blocking.
     pub(crate) fn fill(&mut self) -> io::Result<usize> {
         self.len = 0;
         let frame = match self.channel.next() {
@@ -100,7 +99,7 @@ impl Receiver {
                 self.counters.kernel_dropped += 1;
                 return Ok(0);
             }
-            // pnet's word for POLLERR; the socket has the reason.
+            // pnet reports POLLERR as a generic error, so ask the socket for the cause.
             Err(error) => return Err(super::pending_error(self.fd()).unwrap_or(error)),
         };
         if frame.len() == VNET_HDR_LEN + vlan::CUT_LEN as usize {
@@ -118,12 +117,12 @@ impl Receiver {
         Ok(1)
     }
 
-    /// The frame and how long it waited in the socket.
+    /// Returns the frame and how long it was queued in the socket.
     pub(crate) fn frame(&mut self, index: usize) -> Option<(Frame<'_>, Duration)> {
         if index > 0 || self.len == 0 {
             return None;
         }
-        // A frame that fills the buffer was cut by the kernel, which tells pnet nothing of it.
+        // A frame that fills the whole buffer was truncated, which pnet does not report.
         if self.len == self.frame.len() {
             self.counters.truncated += 1;
             return None;
@@ -137,7 +136,6 @@ impl Receiver {
         Some((Frame { bytes, offload }, waited))
     }
 
-    /// What went wrong so far.
     pub(crate) fn counters(&mut self) -> ReceiveCounters {
         self.counters.kernel_dropped += socket::take_drops(&self.fd());
         self.counters
@@ -157,7 +155,7 @@ impl Sender {
     pub(crate) fn send(&mut self, outbox: &Outbox, from: usize) -> io::Result<usize> {
         match self.channel.send_to(outbox.with_vnet_header(from), None) {
             Some(Ok(())) => Ok(1),
-            // pnet's word for a full send queue.
+            // pnet reports a full send queue as a timeout.
             Some(Err(error)) if error.kind() == io::ErrorKind::TimedOut => {
                 Err(io::ErrorKind::WouldBlock.into())
             }

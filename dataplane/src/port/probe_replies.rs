@@ -1,4 +1,4 @@
-//! A packet socket for the answers to checks alone: TCP and UDP for this host, to certain ports.
+//! A packet socket that receives only the replies to health checks.
 
 use std::io;
 use std::net::IpAddr;
@@ -11,17 +11,16 @@ use libc::{
 
 use super::{socket, vlan};
 
-/// Answers that the kernel may queue: checks come in small numbers.
 const RECEIVE_BUFFER_BYTES: usize = 1 << 20;
 
-/// More than a frame can have.
+/// A filter result that keeps the whole frame.
 const ALL: u32 = 1 << 18;
 
-/// Behind the Ethernet header.
+/// The offset of the IP header in a frame.
 const IP: u32 = 14;
 
-/// Receives what arrives at an interface for `own` at `first_port` and above, as whole frames.
-/// Sends frames as they are.
+/// Opens a socket for the frames that arrive on an interface for one of the `own` addresses, at
+/// `first_port` or above. The socket can also send raw frames.
 pub(crate) fn open(interface_index: u32, own: &[IpAddr], first_port: u16) -> io::Result<OwnedFd> {
     let socket = socket::open(RECEIVE_BUFFER_BYTES)?;
     socket::set_filter(&socket, &mut filter(own, first_port)?)?;
@@ -29,7 +28,7 @@ pub(crate) fn open(interface_index: u32, own: &[IpAddr], first_port: u16) -> io:
     Ok(socket)
 }
 
-/// A packet goes from test to test. One that fails is compared with the next address.
+/// Builds one block of tests for each address. A failed test jumps to the next block.
 fn filter(own: &[IpAddr], first_port: u16) -> io::Result<Vec<libc::sock_filter>> {
     let mut program = Vec::new();
     for address in own {
@@ -47,7 +46,7 @@ fn filter(own: &[IpAddr], first_port: u16) -> io::Result<Vec<libc::sock_filter>>
         for (at, word) in (destination_at..).step_by(4).zip(words) {
             tests.push((BPF_LD | BPF_W | BPF_ABS, at, BPF_JEQ, word));
         }
-        // TCP and UDP alike begin with the ports. What is neither is sorted out later.
+        // TCP and UDP both start with the ports. The reader discards other protocols.
         let port = (
             BPF_LD | BPF_H | BPF_IND,
             IP + 2,
@@ -59,7 +58,7 @@ fn filter(own: &[IpAddr], first_port: u16) -> io::Result<Vec<libc::sock_filter>>
             IpAddr::V4(_) => (BPF_LDX | BPF_B | BPF_MSH, IP),
             IpAddr::V6(_) => (BPF_LDX | BPF_W | libc::BPF_IMM, 40),
         };
-        // Each test is two instructions; the index and the end are one each.
+        // Each test takes two instructions. Loading the index and returning take one each.
         let mut left = u8::try_from(2 * tests.len() + 4).map_err(io::Error::other)?;
         for (load, at, test, value) in tests {
             left -= 2;
@@ -75,7 +74,7 @@ fn filter(own: &[IpAddr], first_port: u16) -> io::Result<Vec<libc::sock_filter>>
     Ok(program)
 }
 
-/// If the test fails, the next `skipped` are passed over.
+/// Builds a jump that skips `skipped` instructions if the test fails.
 fn jump(test: u32, value: u32, skipped: u8) -> io::Result<libc::sock_filter> {
     let passing = vlan::instruction(BPF_JMP | test | BPF_K, value, 0)?;
     Ok(libc::sock_filter {

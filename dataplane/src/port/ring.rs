@@ -1,10 +1,12 @@
-//! The `ring` port: a TPACKET_V2 receive ring with virtio-net headers, and sendmmsg.
+//! The `ring` port: a TPACKET_V2 receive ring with virtio-net headers, and `sendmmsg`.
 //!
-//! Each frame is in a slot as soon as the kernel has it (V3 would hand over blocks by a timer: see ADR 0004). A slot holds
-//! one frame of the MTU. A longer one (GSO, GRO: up to 64 KiB) is queued whole at the socket as well, by
-//! `PACKET_COPY_THRESH`, and its slot says so. So the ring stays small and nothing is truncated.
+//! V2 delivers each frame at once, whereas V3 hands over blocks on a timer (ADR-0004). A slot holds
+//! one frame of the MTU. With `PACKET_COPY_THRESH`, the kernel also queues a longer frame (GSO or
+//! GRO, up to 64 KiB) on the socket and flags its slot. This keeps the ring small without
+//! truncating frames.
 //!
-//! Invariant: slots are taken and given back in ring order; a frame lent out lies in a slot that is ours.
+//! Invariant: slots are taken and released in ring order, and a borrowed frame always lies in a
+//! slot that user space owns.
 #![expect(
     unsafe_code,
     reason = "the ring is memory shared with the kernel, and sendmmsg takes C structures"
@@ -26,36 +28,36 @@ use super::outbox::{Outbox, VNET_HDR_LEN};
 use super::{BATCH_FRAMES_MAX, ETHERNET_OVERHEAD, FRAME_LEN_MAX, ReceiveCounters, offload, socket};
 use crate::clock;
 
-/// Memory of the ring: 4096 slots of 2 KiB, 11 ms of frames at 365,000 a second, the most this port can forward.
+/// The ring's size: 4096 slots of 2 KiB, or 11 ms at this port's top rate of 365,000 frames a
+/// second.
 const RING_BYTES: usize = 8 << 20;
-/// What the kernel allocates at a time: a multiple of the page and of every slot size.
+/// The kernel's unit of allocation. It must be a multiple of the page size and of every slot size.
 const BLOCK_BYTES: usize = 256 << 10;
-/// Room for frames longer than a slot: some 250 of 64 KiB, the windows of a few bulk transfers; 30 ms of work.
+/// The socket buffer for frames that exceed a slot: about 250 frames of 64 KiB, or 30 ms of work.
 const LONG_FRAMES_BYTES: usize = 8 << 20;
-/// Before the frame in its slot: `tpacket2_hdr`, `sockaddr_ll`, the virtio-net header and alignment (packet_mmap.rst).
+/// The bytes before the frame in a slot: `tpacket2_hdr`, `sockaddr_ll`, the virtio-net header and
+/// padding (packet_mmap.rst).
 const SLOT_HEADERS: usize = 128;
-/// Frames in one sendmmsg: one batch.
+/// The most frames in one `sendmmsg` call.
 const SEND_FRAMES_MAX: usize = BATCH_FRAMES_MAX;
 
-/// The receiving half.
 #[derive(Debug)]
 pub(crate) struct Receiver {
     socket: Arc<OwnedFd>,
     ring: Mapping,
     slot_len: usize,
     slots: usize,
-    /// The first slot not yet given back.
+    /// The first slot that has not been released yet.
     head: usize,
-    /// Slots from `head` on that hold frames of this batch.
+    /// The number of slots in the current batch, starting at `head`.
     ready: usize,
-    /// `CLOCK_REALTIME` when this batch was taken.
+    /// The time at which this batch was received, in nanoseconds of `CLOCK_REALTIME`.
     taken_at: u64,
-    /// A frame that is longer than a slot, after its virtio-net header.
+    /// The buffer for a frame that exceeds a slot, with its virtio-net header.
     long: Box<[u8]>,
     counters: ReceiveCounters,
 }
 
-/// The sending half.
 #[derive(Debug)]
 pub(crate) struct Sender {
     socket: Arc<OwnedFd>,
@@ -101,7 +103,7 @@ fn tpacket_version() -> io::Result<i32> {
 }
 
 impl Receiver {
-    /// Takes what has arrived, at most [`BATCH_FRAMES_MAX`] frames, without waiting.
+    /// Receives up to [`BATCH_FRAMES_MAX`] frames without blocking.
     pub(crate) fn fill(&mut self) -> usize {
         self.ready = 0;
         while self.ready < BATCH_FRAMES_MAX
@@ -115,14 +117,14 @@ impl Receiver {
         self.ready
     }
 
-    /// Frame `index` of this batch and how long it waited in the ring. `None`: not a frame for us; it is counted.
+    /// Returns a frame of this batch and how long it was queued, or `None` if it is unusable.
     pub(crate) fn frame(&mut self, index: usize) -> Option<(Frame<'_>, Duration)> {
         if index >= self.ready {
             return None;
         }
         let at = self.offset(index);
         let header = self.header(at);
-        // A step of the wall clock makes this too long or zero for one batch, nothing worse.
+        // A step of the wall clock makes this too long or zero, but only for one batch.
         let stamp = u64::from(header.tp_sec) * 1_000_000_000 + u64::from(header.tp_nsec);
         let waited = Duration::from_nanos(self.taken_at.saturating_sub(stamp));
         if header.tp_status & libc::TP_STATUS_COPY != 0 {
@@ -139,10 +141,11 @@ impl Receiver {
             self.counters.truncated += 1;
             return None;
         }
-        // SAFETY: `at` is the start of slot `head + index`, the slot is `slot_len` bytes inside the mapping and
-        // `start + len <= slot_len`. The slot's status is TP_STATUS_USER (checked with acquire in `fill`), so the
-        // kernel leaves it alone until `release`, which needs `&mut self` and so ends this borrow. No other reference
-        // into the slot's data lives: `header` is a copy.
+        // SAFETY: `at` is the start of slot `head + index`, the slot is `slot_len` bytes inside the
+        // mapping and `start + len <= slot_len`. The slot's status is TP_STATUS_USER (checked with
+        // acquire in `fill`), so the kernel leaves it alone until `release`, which needs
+        // `&mut self` and so ends this borrow. No other reference into the slot's data lives:
+        // `header` is a copy.
         let slot = unsafe {
             std::slice::from_raw_parts_mut(self.ring.base.as_ptr().add(at), self.slot_len)
         };
@@ -157,7 +160,7 @@ impl Receiver {
         ))
     }
 
-    /// Gives this batch's slots back to the kernel.
+    /// Returns this batch's slots to the kernel.
     pub(crate) fn release(&mut self) {
         for index in 0..self.ready {
             self.status(index)
@@ -167,7 +170,6 @@ impl Receiver {
         self.ready = 0;
     }
 
-    /// What went wrong so far.
     pub(crate) fn counters(&mut self) -> ReceiveCounters {
         self.counters.kernel_dropped += socket::take_drops(&self.socket);
         self.counters
@@ -177,8 +179,8 @@ impl Receiver {
         self.socket.as_fd()
     }
 
-    /// Takes a frame longer than its slot from the socket's queue. Both are in the same order (the kernel appends to
-    /// both under one lock), and each queued frame is complete in itself.
+    /// Reads a frame that exceeds its slot from the socket's queue. The ring and the queue have the
+    /// same order, because the kernel appends to both under one lock.
     fn long_frame(
         &mut self,
         header: libc::tpacket2_hdr,
@@ -190,7 +192,7 @@ impl Receiver {
             rustix::net::RecvFlags::TRUNC,
         );
         let whole = match received {
-            // With MSG_TRUNC the second number is the frame's own length.
+            // With MSG_TRUNC, the second value is the frame's full length.
             Ok((_, whole)) if whole <= self.long.len() && whole > VNET_HDR_LEN => whole,
             Ok(_) | Err(_) => {
                 self.counters.truncated += 1;
@@ -211,7 +213,8 @@ impl Receiver {
         ))
     }
 
-    /// A frame of a VLAN belongs to that VLAN's own interface (the kernel took the tag out of the bytes). Tag 0 is only a priority.
+    /// Returns `false` and counts the frame if it belongs to another VLAN. The kernel has moved the
+    /// tag into the slot header. VLAN 0 only carries a priority.
     fn is_ours(&mut self, header: &libc::tpacket2_hdr) -> bool {
         let tagged =
             header.tp_status & libc::TP_STATUS_VLAN_VALID != 0 && header.tp_vlan_tci & 0x0fff != 0;
@@ -219,20 +222,22 @@ impl Receiver {
         !tagged
     }
 
-    /// Byte offset of the slot of frame `index` of this batch.
+    /// Returns the byte offset of the slot that holds frame `index` of this batch.
     fn offset(&self, index: usize) -> usize {
         (self.head + index) % self.slots * self.slot_len
     }
 
     fn status(&self, index: usize) -> &AtomicU32 {
         let at = self.offset(index);
-        // SAFETY: `at` is a slot's start inside the mapping, aligned to the slot size (a power of two >= 2048);
-        // `tp_status` is the slot's first field, a u32 that kernel and user space access atomically.
+        // SAFETY: `at` is a slot's start inside the mapping, aligned to the slot size (a power of
+        // two >= 2048); `tp_status` is the slot's first field, a u32 that kernel and user space
+        // access atomically.
         unsafe { AtomicU32::from_ptr(self.ring.base.as_ptr().add(at).cast()) }
     }
 
     fn header(&self, at: usize) -> libc::tpacket2_hdr {
-        // SAFETY: as in `status`; a slot begins with a `tpacket2_hdr`, and all bit patterns are values of it. The slot is ours.
+        // SAFETY: as in `status`; a slot begins with a `tpacket2_hdr`, and all bit patterns are
+        // values of it. The slot is ours.
         unsafe {
             self.ring
                 .base
@@ -249,10 +254,11 @@ impl Sender {
         self.socket.as_fd()
     }
 
-    /// Sends frames from `from` on, at most [`SEND_FRAMES_MAX`]. `Ok(n)`: the first n went out, n > 0.
+    /// Sends up to [`SEND_FRAMES_MAX`] frames starting at `from`. Returns how many were sent.
     pub(crate) fn send(&self, outbox: &Outbox, from: usize) -> io::Result<usize> {
         let count = (outbox.len() - from).min(SEND_FRAMES_MAX);
-        // SAFETY: `iovec` and `mmsghdr` are C structures of integers and pointers; all zeroes is a value of them.
+        // SAFETY: `iovec` and `mmsghdr` are C structures of integers and pointers; all zeroes is a
+        // value of them.
         let (mut parts, mut messages): (
             [libc::iovec; SEND_FRAMES_MAX],
             [libc::mmsghdr; SEND_FRAMES_MAX],
@@ -267,7 +273,8 @@ impl Sender {
             messages[index].msg_hdr.msg_iovlen = 1;
         }
         let vlen = c_uint::try_from(count).map_err(io::Error::other)?;
-        // SAFETY: the first `count` messages each point to one live iovec, which points into the borrowed outbox; sending only reads them.
+        // SAFETY: the first `count` messages each point to one live iovec, which points into the
+        // borrowed outbox; sending only reads them.
         let sent = unsafe {
             libc::sendmmsg(
                 self.socket.as_raw_fd(),
@@ -310,7 +317,8 @@ impl Mapping {
 
 impl Drop for Mapping {
     fn drop(&mut self) {
-        // SAFETY: the range was mapped in `new` with this length, and nothing borrows from it any more: every borrow is of the `Receiver`.
+        // SAFETY: the range was mapped in `new` with this length, and nothing borrows from it any
+        // more: every borrow is of the `Receiver`.
         let _still_mapped = unsafe { munmap(self.base.as_ptr().cast(), RING_BYTES) };
     }
 }

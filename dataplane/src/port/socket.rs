@@ -1,4 +1,4 @@
-//! What both ports need of AF_PACKET and `rustix` does not have (packet(7), netdevice(7)).
+//! AF_PACKET socket operations that `rustix` lacks (packet(7), netdevice(7)).
 #![expect(
     unsafe_code,
     reason = "socket options and ioctls of packet(7) exist only as C structures"
@@ -11,11 +11,11 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 
-/// Asked of the kernel for frames it queues for the device: four full outboxes.
+/// The send buffer size, which is enough for four full outboxes.
 const SEND_BUFFER_BYTES: usize = 4 << 20;
 
-/// A packet socket that receives nothing yet (protocol 0), and never what this host itself sends. The kernel may queue
-/// frames of `receive_buffer_bytes` for it, twice that with its own bookkeeping (socket(7)).
+/// Opens a packet socket that receives nothing until it is bound, and never receives outgoing
+/// frames. The kernel doubles `receive_buffer_bytes` for its bookkeeping (socket(7)).
 pub(super) fn open(receive_buffer_bytes: usize) -> io::Result<OwnedFd> {
     let socket = socket_with(
         AddressFamily::PACKET,
@@ -23,9 +23,10 @@ pub(super) fn open(receive_buffer_bytes: usize) -> io::Result<OwnedFd> {
         SocketFlags::CLOEXEC | SocketFlags::NONBLOCK,
         None,
     )?;
-    // Without it a port would read what another port on the same interface sends, and forward it again.
+    // Otherwise two ports on one interface would forward each other's frames.
     set_option(&socket, libc::PACKET_IGNORE_OUTGOING, &1_i32)?;
-    // SO_*BUFFORCE needs CAP_NET_ADMIN in the first user namespace; the plain option is cut to the host's bound.
+    // SO_RCVBUFFORCE needs CAP_NET_ADMIN in the initial user namespace. The plain option is capped
+    // by the host's limit.
     if rustix::net::sockopt::set_socket_recv_buffer_size_force(&socket, receive_buffer_bytes)
         .is_err()
     {
@@ -35,7 +36,7 @@ pub(super) fn open(receive_buffer_bytes: usize) -> io::Result<OwnedFd> {
     Ok(socket)
 }
 
-/// As above, for what is sent.
+/// Sets the send buffer to [`SEND_BUFFER_BYTES`], or as close to that as we are allowed.
 pub(super) fn enlarge_send_buffer(socket: &impl AsFd) -> io::Result<()> {
     if rustix::net::sockopt::set_socket_send_buffer_size_force(socket, SEND_BUFFER_BYTES).is_err() {
         rustix::net::sockopt::set_socket_send_buffer_size(socket, SEND_BUFFER_BYTES)?;
@@ -52,7 +53,8 @@ pub(super) fn bind(socket: &impl AsFd, interface_index: u32) -> io::Result<()> {
         .map_err(io::Error::other)?
         .to_be();
     address.sll_ifindex = c_int::try_from(interface_index).map_err(io::Error::other)?;
-    // SAFETY: the pointer and the length are those of a live `sockaddr_ll`, which the call only reads.
+    // SAFETY: the pointer and the length are those of a live `sockaddr_ll`, which the call only
+    // reads.
     let result = unsafe {
         libc::bind(
             socket.as_fd().as_raw_fd(),
@@ -67,17 +69,18 @@ pub(super) fn bind(socket: &impl AsFd, interface_index: u32) -> io::Result<()> {
     }
 }
 
-/// Marks what the socket sends from now on (`SO_MARK`).
+/// Sets the mark on packets that the socket sends (`SO_MARK`).
 pub(super) fn set_mark(socket: &impl AsFd, mark: u32) -> io::Result<()> {
     set_option_at(socket, libc::SOL_SOCKET, libc::SO_MARK, &mark)
 }
 
-/// What the socket receives from now on passes this filter, which says how much of it is kept (`SO_ATTACH_FILTER`, socket(7)).
+/// Attaches a classic BPF filter, which returns how many bytes of each frame to keep
+/// (`SO_ATTACH_FILTER`, socket(7)).
 pub(super) fn set_filter(
     socket: &impl AsFd,
     instructions: &mut [libc::sock_filter],
 ) -> io::Result<()> {
-    // The kernel copies the instructions, behind a pointer to live ones of this number, and keeps no pointer.
+    // The kernel copies the instructions during the call, and does not keep the pointer.
     let program = libc::sock_fprog {
         len: u16::try_from(instructions.len()).map_err(io::Error::other)?,
         filter: instructions.as_mut_ptr(),
@@ -96,7 +99,8 @@ fn set_option_at<T: Copy>(
     option: c_int,
     value: &T,
 ) -> io::Result<()> {
-    // SAFETY: the pointer and the length are those of a live `T`, which the call only reads; what a `T` points to is its maker's to keep.
+    // SAFETY: the pointer and the length describe a live `T`, which the call only reads. The caller
+    // keeps alive anything that `T` points to.
     let result = unsafe {
         libc::setsockopt(
             socket.as_fd().as_raw_fd(),
@@ -113,7 +117,7 @@ fn set_option_at<T: Copy>(
     }
 }
 
-/// Frames the kernel dropped because nobody fetched them, since the last call (`PACKET_STATISTICS` resets itself).
+/// Returns how many frames the kernel has dropped since the last call (`PACKET_STATISTICS`).
 pub(super) fn take_drops(socket: &impl AsFd) -> u64 {
     let mut stats = libc::tpacket_stats {
         tp_packets: 0,
@@ -122,7 +126,8 @@ pub(super) fn take_drops(socket: &impl AsFd) -> u64 {
     let Ok(mut length) = length_of::<libc::tpacket_stats>() else {
         return 0;
     };
-    // SAFETY: the kernel writes at most `length` bytes, the size of the live structure behind the pointer.
+    // SAFETY: the kernel writes at most `length` bytes, the size of the live structure behind the
+    // pointer.
     let result = unsafe {
         libc::getsockopt(
             socket.as_fd().as_raw_fd(),
@@ -139,16 +144,17 @@ pub(super) fn take_drops(socket: &impl AsFd) -> u64 {
     }
 }
 
-/// `CLOCK_REALTIME` nanoseconds at which the frame arrived that this socket handed out last (`SIOCGSTAMPNS`, socket(7)).
-/// `None` before the first: asking is what switches the stamps on.
+/// Returns when the most recently read frame arrived, in nanoseconds of `CLOCK_REALTIME`
+/// (`SIOCGSTAMPNS`, socket(7)). The first call turns timestamps on and returns `None`.
 pub(super) fn last_stamp(socket: &impl AsFd) -> Option<u64> {
-    /// asm-generic/sockios.h; the same on every 64-bit architecture of Rust's Linux targets but sparc and mips.
+    /// From asm-generic/sockios.h. Of the 64-bit Linux targets, only SPARC and MIPS differ.
     const SIOCGSTAMPNS: libc::Ioctl = 0x8907;
     let mut stamp = libc::timespec {
         tv_sec: 0,
         tv_nsec: 0,
     };
-    // SAFETY: this request writes one `timespec`, the size of the live structure behind the pointer.
+    // SAFETY: this request writes one `timespec`, the size of the live structure behind the
+    // pointer.
     let result = unsafe { libc::ioctl(socket.as_fd().as_raw_fd(), SIOCGSTAMPNS, &raw mut stamp) };
     if result != 0 || stamp.tv_sec <= 0 {
         return None;

@@ -1,5 +1,5 @@
-//! For a port that reads nothing but bytes: which frames are another VLAN's. The kernel takes a tag out of the bytes, and only a filter
-//! of the socket still sees it (BPF; `PACKET_AUXDATA` would take other calls than pnet's).
+//! Lets the pnet port recognize frames of other VLANs. The kernel strips the tag, and pnet cannot
+//! read `PACKET_AUXDATA`, so a socket filter truncates those frames to a telltale length.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -8,19 +8,20 @@ use libc::{BPF_ABS, BPF_ALU, BPF_AND, BPF_JEQ, BPF_JMP, BPF_K, BPF_LD, BPF_RET, 
 
 use super::socket;
 
-/// What is left of another VLAN's frame: both Ethernet addresses. No whole frame is that short.
+/// The length of a frame of another VLAN after filtering. No real frame is this short. The fast
+/// path's filter in atm.bpf.c replaces ours, and uses the same length.
 pub(super) const CUT_LEN: u32 = 12;
-/// More than a frame can have.
+/// A filter result that keeps the whole frame.
 const ALL: u32 = 1 << 18;
 
-/// What a filter knows of a packet beside its bytes begins here (linux/filter.h).
+/// The offset at which a filter can load a packet's metadata (linux/filter.h).
 const ANCILLARY: u32 = libc::SKF_AD_OFF.cast_unsigned();
 const TAG_PRESENT: u32 = ANCILLARY + libc::SKF_AD_VLAN_TAG_PRESENT.cast_unsigned();
 const TAG: u32 = ANCILLARY + libc::SKF_AD_VLAN_TAG.cast_unsigned();
-/// Of a tag, the VLAN (IEEE 802.1Q); 0: it is only a priority.
+/// Selects the VLAN identifier in a tag (IEEE 802.1Q). VLAN 0 only carries a priority.
 const VLAN: u32 = 0x0fff;
 
-/// From now on this packet socket gives frames that are tagged for another VLAN cut to [`CUT_LEN`].
+/// Makes a packet socket truncate frames of other VLANs to [`CUT_LEN`].
 pub(super) fn cut_tagged(socket: &impl AsFd) -> io::Result<()> {
     let load = |from| instruction(BPF_LD | BPF_W | BPF_ABS, from, 0);
     let skip_if_zero = |skipped| instruction(BPF_JMP | BPF_JEQ | BPF_K, 0, skipped);
@@ -37,7 +38,7 @@ pub(super) fn cut_tagged(socket: &impl AsFd) -> io::Result<()> {
     socket::set_filter(socket, &mut filter)
 }
 
-/// If it compares, and finds what it looks for, the next `skipped` are passed over.
+/// Builds a filter instruction. A jump skips `skipped` instructions if its test succeeds.
 pub(super) fn instruction(code: u32, operand: u32, skipped: u8) -> io::Result<libc::sock_filter> {
     Ok(libc::sock_filter {
         code: u16::try_from(code).map_err(io::Error::other)?,

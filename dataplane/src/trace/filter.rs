@@ -1,4 +1,4 @@
-//! Which frames a trace is about.
+//! Selects the frames of a trace.
 
 use std::net::IpAddr;
 
@@ -6,21 +6,21 @@ use dataplane_core::FlowLabels;
 use model::Prefix;
 use model::ids::VirtualServiceId;
 
-/// Which frames a trace is about: those from or to a VIP, or about a service on it.
+/// Matches frames from or to a VIP, and frames that belong to one of its services.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TraceFilter {
-    /// The VIP.
     pub vip: IpAddr,
-    /// Only frames from or to an address in it.
+    /// If set, only frames from or to this network match.
     pub client: Option<Prefix>,
-    /// Services on the VIP. Frames about them pass also when they do not name the VIP, as replies of a server do.
+    /// The VIP's services. Their frames match even without the VIP, as a NAT server's replies do.
     pub services: Vec<VirtualServiceId>,
-    /// Only frames about one of `services`; those that were dropped before their service was known are not.
+    /// If set, only frames of `services` match. That excludes frames dropped before their service
+    /// was known.
     pub only_services: bool,
 }
 
 impl TraceFilter {
-    /// Whether a frame between these ends, about this service, is one of those.
+    /// Returns whether a frame with these addresses and labels matches.
     pub(super) fn passes(&self, ends: Option<(IpAddr, IpAddr)>, labels: FlowLabels) -> bool {
         let either =
             |wanted: &dyn Fn(IpAddr) -> bool| ends.is_some_and(|(a, b)| wanted(a) || wanted(b));

@@ -1,7 +1,8 @@
-//! Live decisions for whoever looks: filters in the engine, a bounded queue out of it for each.
+//! Streams the engine's decisions to `atmctl trace`. Each trace has a filter and a bounded queue.
 //!
-//! Invariant: the packet path never waits for a reader. A decision that finds the queue full is counted instead, and the
-//! reader is told how many are missing, at their place. Without a trace a frame costs one branch.
+//! Invariant: the engine never waits for a reader. If a queue is full, the decision is counted
+//! instead, and the reader learns how many are missing at that point. Without a trace, a frame
+//! costs one branch.
 
 mod filter;
 
@@ -18,19 +19,20 @@ use tokio::sync::mpsc::error::TrySendError;
 pub use self::filter::TraceFilter;
 use crate::wake;
 
-/// Traces at a time: each costs every frame a comparison, and nobody reads more.
+/// The most traces at a time. Each one costs a comparison for every frame.
 pub const TRACES_MAX: usize = 4;
 
-/// Decisions that wait for a reader: 160 KiB, and what 100 ms of 10,000 frames a second make.
+/// The length of a trace's queue: 160 KiB, or 100 ms at 10,000 frames a second.
 const DECISIONS_MAX: usize = 1024;
 
-/// Bytes kept of a frame: more than the headers of any sane one (Ethernet 14, VLAN 4, IPv4 60, TCP 20; IPv6 with 50 bytes of extensions).
+/// The bytes kept of each frame. This covers Ethernet, VLAN, IPv4 with options and TCP, or IPv6
+/// with 50 bytes of extension headers.
 const HEAD_BYTES: usize = 128;
 
-/// Why there is no trace.
+/// An error from starting a trace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TraceError {
-    /// [`TRACES_MAX`] is reached.
+    /// [`TRACES_MAX`] traces are running already.
     #[error("this ATM already has {TRACES_MAX} traces: end one of them")]
     TooMany,
     /// See [`Handle::closed`](crate::Handle::closed).
@@ -38,45 +40,44 @@ pub enum TraceError {
     Gone,
 }
 
-/// What is read of a trace.
+/// An item read from a [`Trace`].
 #[derive(Clone, Debug)]
 pub enum Traced {
-    /// One frame and what became of it.
     Decision(Box<Decision>),
-    /// So many decisions were made here and lost, since the reader was slow.
+    /// This many decisions were lost at this point, because the reader was too slow.
     Missed(u64),
 }
 
-/// One frame and what became of it.
+/// The core's decision on one frame.
 #[derive(Clone, Debug)]
 pub struct Decision {
-    /// When it was decided, by the boot-time clock, to the batch.
+    /// The start of the frame's batch, on the boot-time clock.
     pub at: Instant,
-    /// Its end; [`Verdict::Held`] is followed by another that is not told.
+    /// The verdict. For [`Verdict::Held`], the final outcome is not traced.
     pub verdict: Verdict,
-    /// Which service and server it was about.
+    /// The frame's service and server, if known.
     pub labels: FlowLabels,
     head: FrameHead,
-    /// Decisions that were lost right before this one.
+    /// The number of decisions that were lost right before this one.
     missed: u64,
 }
 
-/// The beginning of a frame.
+/// The first bytes of a frame.
 #[derive(Clone, Copy, Debug)]
 struct FrameHead {
     bytes: [u8; HEAD_BYTES],
-    /// Of the whole frame.
+    /// The length of the whole frame.
     length: usize,
 }
 
-/// What is kept of a frame until it is decided.
+/// A copy of a frame's headers, taken before the core rewrites them.
 #[derive(Debug)]
 pub(crate) struct FrameSample {
     head: FrameHead,
     ends: Option<(std::net::IpAddr, std::net::IpAddr)>,
 }
 
-/// The engine's side: all traces that somebody reads.
+/// The engine's side of all running traces.
 #[derive(Debug, Default)]
 pub(crate) struct Traces(Vec<TraceSender>);
 
@@ -88,18 +89,18 @@ pub(crate) struct TraceSender {
     missed: Arc<AtomicU64>,
 }
 
-/// The reader's side of one trace. It ends when it is dropped.
+/// The reader's side of one trace. Dropping it ends the trace.
 #[derive(Debug)]
 pub struct Trace {
     decisions: mpsc::Receiver<Decision>,
-    /// Decisions that found the queue full and that nobody has been told of.
+    /// The number of lost decisions that have not been reported yet.
     missed: Arc<AtomicU64>,
-    /// The decision that comes after the missed ones that were told last.
+    /// A decision held back while the gap before it is reported.
     next: Option<Decision>,
     waker: Arc<OwnedFd>,
 }
 
-/// Both sides of a trace. `waker` rings the engine.
+/// Creates both sides of a trace. `waker` is the engine's.
 pub(crate) fn new(filter: TraceFilter, waker: Arc<OwnedFd>) -> (TraceSender, Trace) {
     let (sender, receiver) = mpsc::channel(DECISIONS_MAX);
     let missed = Arc::new(AtomicU64::new(0));
@@ -118,7 +119,6 @@ pub(crate) fn new(filter: TraceFilter, waker: Arc<OwnedFd>) -> (TraceSender, Tra
 }
 
 impl Traces {
-    /// Adds a trace.
     pub(crate) fn begin(&mut self, trace: TraceSender) -> Result<(), TraceError> {
         self.drop_ended();
         if self.0.len() >= TRACES_MAX {
@@ -128,14 +128,14 @@ impl Traces {
         Ok(())
     }
 
-    /// Forgets the traces that nobody reads any more.
+    /// Removes the traces whose reader is gone.
     pub(crate) fn drop_ended(&mut self) {
         if !self.0.is_empty() {
             self.0.retain(|trace| !trace.decisions.is_closed());
         }
     }
 
-    /// What is to be kept of a frame; `None`: nobody looks.
+    /// Copies a frame's headers, or returns `None` if no trace is running.
     pub(crate) fn sample(&self, frame: &[u8]) -> Option<FrameSample> {
         if self.0.is_empty() {
             return None;
@@ -146,7 +146,7 @@ impl Traces {
         })
     }
 
-    /// Tells everybody whose filter the frame passes.
+    /// Passes a decision to every trace whose filter matches the frame.
     pub(crate) fn record(
         &self,
         frame: &FrameSample,
@@ -175,20 +175,20 @@ impl TraceSender {
             Err(TrySendError::Full(())) => {
                 self.missed.fetch_add(1, Ordering::Relaxed);
             }
-            // The next batch forgets it.
+            // The next batch removes this trace.
             Err(TrySendError::Closed(())) => {}
         }
     }
 }
 
 impl Trace {
-    /// The next decision, or how many are missing before it. `None`: the engine has ended. Nothing is lost when this is
-    /// cancelled.
+    /// Returns the next decision or gap, or `None` once the engine has stopped. This is
+    /// cancel-safe.
     pub async fn next(&mut self) -> Option<Traced> {
         if let Some(decision) = self.next.take() {
             return Some(Traced::Decision(Box::new(decision)));
         }
-        // A queue that is read to its end has room: what is missing was made after everything in it.
+        // If the queue is empty, any lost decisions came after everything that was read.
         if self.decisions.is_empty() {
             let missed = self.missed.swap(0, Ordering::Relaxed);
             if missed > 0 {
@@ -207,7 +207,7 @@ impl Trace {
 }
 
 impl Drop for Trace {
-    /// An idle engine looks, too.
+    /// Wakes an idle engine, so that it removes the trace.
     fn drop(&mut self) {
         self.decisions.close();
         wake::notify(&self.waker);
@@ -215,12 +215,12 @@ impl Drop for Trace {
 }
 
 impl Decision {
-    /// What the frame was, as it came.
+    /// Describes the frame as it was received.
     pub fn summary(&self) -> Summary {
         Summary::of(self.head.kept())
     }
 
-    /// The frame's length in bytes, its Ethernet header included.
+    /// Returns the frame's length in bytes, including its Ethernet header.
     pub const fn length(&self) -> usize {
         self.head.length
     }
@@ -259,7 +259,7 @@ mod tests {
         }
     }
 
-    /// An IPv4 packet from 192.0.2.`last` to the VIP.
+    /// Builds an IPv4 packet from 192.0.2.`last` to the VIP.
     fn frame(last: u8) -> Vec<u8> {
         let mut frame = vec![0; 54];
         frame[12..14].copy_from_slice(&[8, 0]);
@@ -339,7 +339,7 @@ mod tests {
             pass(&traces, &frame(1));
         }
         assert!(source(read(&mut trace)).is_some());
-        // There is room for one.
+        // The queue now has room for one decision.
         pass(&traces, &frame(2));
         pass(&traces, &frame(3));
         for _ in 1..DECISIONS_MAX {
@@ -347,7 +347,7 @@ mod tests {
         }
         assert!(matches!(read(&mut trace), Some(Traced::Missed(5))));
         assert_eq!(source(read(&mut trace)), Some([192, 0, 2, 2].into()));
-        // Missing at the end.
+        // A gap at the end is reported, too.
         assert!(matches!(read(&mut trace), Some(Traced::Missed(1))));
         assert!(read(&mut trace).is_none());
         pass(&traces, &frame(4));

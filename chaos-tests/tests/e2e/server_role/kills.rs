@@ -1,4 +1,4 @@
-//! A process in the server role that is killed, and what the next start makes of it.
+//! Cleaning up after a server role that was killed.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
@@ -88,7 +88,7 @@ fn a_kill_at_any_moment_of_the_start_is_put_back() {
 const STATE: &str = "SERVER_ROLE_TEST_STATE";
 const BEGIN: &str = "begin";
 
-/// A process that plays the role until it is killed.
+/// A child process that runs the role until it is killed.
 struct Killable {
     child: Child,
     lines: std::io::Lines<BufReader<std::process::ChildStdout>>,

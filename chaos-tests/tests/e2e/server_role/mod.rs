@@ -33,7 +33,7 @@ fn plan_in(state_dir: PathBuf) -> Plan {
     }
 }
 
-/// Starts the role, or prints why this machine has no tunnel.
+/// Starts the role, or skips the test if this machine has no tunnel device.
 async fn start_or_skip(plan: Plan) -> Option<ServerRole> {
     match start(plan).await {
         Ok(role) => Some(role),
@@ -64,7 +64,8 @@ fn start_sets_everything_up_and_stop_puts_the_host_back() {
             assert_eq!(lab.setting(interface, "arp_ignore"), "1", "{interface}");
             assert_eq!(lab.setting(interface, "arp_announce"), "2", "{interface}");
         }
-        // The larger of `all` and the device rules: off for the tunnel, as strict as before elsewhere.
+        // The kernel uses the maximum of `all` and the device's value. The filter must be off for
+        // the tunnel, and as strict as before elsewhere.
         for (interface, value) in [
             ("all", "0"),
             ("atmtun0", "0"),
@@ -218,7 +219,7 @@ fn what_start_refuses_it_leaves_untouched() {
     );
     lab.server("nft delete table inet atm_server");
     lab.assert_unchanged(&before, "with a table in the way");
-    // So small that the kernel takes IPv6 off the interface, and then too small for any tunnel.
+    // The first MTU is too small for IPv6, and the second for any tunnel.
     lab.server("ip link set eth0 mtu 1279");
     let before = lab.snapshot();
     let error = refusal(plan(&lab));
@@ -245,7 +246,7 @@ fn without_the_capability_the_refusal_names_it() {
     let Some(lab) = Hosts::start() else { return };
     let before = lab.snapshot();
     let error = lab.on_server(async || {
-        // Capabilities belong to the thread, and this one ends with the call.
+        // This affects only the calling thread, which exits afterwards.
         let mut held = rustix::thread::capabilities(None).unwrap();
         held.effective
             .remove(rustix::thread::CapabilitySet::NET_ADMIN);

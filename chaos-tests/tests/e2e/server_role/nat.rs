@@ -1,4 +1,4 @@
-//! A server that is reached by `nat`: nothing of the host changes, and a wrong default route is told.
+//! A NAT server changes nothing on its host, and warns about a wrong default route.
 
 use std::io::Write;
 use std::net::IpAddr;
@@ -9,7 +9,7 @@ use node::real_server::role::{Decapsulation, Method, Plan, start};
 use super::hosts::{CLIENT, CLIENT6, Hosts, VIP};
 use super::plan;
 
-/// Where a test's log goes.
+/// Collects log output.
 #[derive(Clone, Default)]
 struct Log(Arc<Mutex<Vec<u8>>>);
 
@@ -24,7 +24,7 @@ impl Write for Log {
     }
 }
 
-/// What starting and stopping such a role says, while the host must stay as it is.
+/// Starts and stops a NAT role, checks that the host is unchanged, and returns the log.
 fn said(lab: &Hosts, gateway: IpAddr) -> String {
     let before = lab.snapshot();
     let log = Log::default();
@@ -69,7 +69,7 @@ fn a_nat_server_keeps_its_host_as_it_is_and_warns_of_another_default_route() {
             && other.contains("ip route replace default via 10.1.0.200"),
         "{other}"
     );
-    // Of two default routes that of the lower metric counts.
+    // The default route with the lower metric wins.
     lab.server("ip route del default");
     lab.server("ip route add default via 10.1.0.99 metric 9");
     lab.server("ip route add default via 10.1.0.200 metric 5");
@@ -77,7 +77,7 @@ fn a_nat_server_keeps_its_host_as_it_is_and_warns_of_another_default_route() {
     assert!(!good.contains("WARN"), "{good}");
     assert!(good.contains("the default route is the Gateway"), "{good}");
 
-    // The default route of IPv6 is another.
+    // IPv6 has its own default route.
     let none = said(&lab, CLIENT6);
     assert!(
         none.contains("has no router in its default route")

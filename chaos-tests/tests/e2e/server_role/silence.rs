@@ -1,4 +1,4 @@
-//! Who speaks for an IPv6 VIP on the wire: never the server.
+//! A server never advertises an IPv6 VIP on the network.
 
 use std::net::{IpAddr, UdpSocket};
 use std::time::Duration;
@@ -8,10 +8,10 @@ use super::hosts::{CLIENT6, Hosts, SERVER, SERVER6, VIP6};
 use super::tunnel::until;
 use super::{plan, start_or_skip};
 
-/// What the client knows of the link-layer address of a neighbour, having asked for it.
+/// Makes the client resolve an address, and returns its neighbour entry.
 fn asked(lab: &Hosts, address: IpAddr) -> String {
     lab.on("client", || {
-        // The packet itself has no receiver; the solicitation before it does.
+        // Nothing listens on this port. The packet only triggers a solicitation.
         let socket = UdpSocket::bind((CLIENT6, 0)).unwrap();
         socket.send_to(b"?", (address, 9)).unwrap();
     });
@@ -39,7 +39,8 @@ fn the_server_answers_no_solicitation_for_a_vip_and_makes_none_with_it() {
             "never a source of this host's own connections: {vip}"
         );
 
-        // An answer from the VIP makes the server ask for the client: with which address?
+        // To reply, the server must resolve the client. It must not use the VIP as the source of
+        // that solicitation.
         let service = UdpSocket::bind((VIP6, 5353)).unwrap();
         let echo = std::thread::spawn(move || {
             let mut buffer = [0; 64];
@@ -65,7 +66,7 @@ fn the_server_answers_no_solicitation_for_a_vip_and_makes_none_with_it() {
             "the server did ask for the client"
         );
 
-        // Asked on the wire, and even where the host forwards and may be a proxy.
+        // The server must ignore solicitations for the VIP, even with forwarding and proxying on.
         lab.run("client", &format!("ip -6 route del {VIP6}"));
         for forwarding in ["0", "1"] {
             lab.sysctl("serv1", "ipv6/conf/all/forwarding", forwarding);
@@ -76,7 +77,8 @@ fn the_server_answers_no_solicitation_for_a_vip_and_makes_none_with_it() {
                 || "the server answers for itself".to_owned(),
             );
             asked(&lab, VIP6);
-            // Three solicitations, one second apart (RFC 4861 §10), and nothing came.
+            // The entry fails after three unanswered solicitations, one second apart (RFC 4861
+            // §10).
             until(
                 || neighbour(&lab, VIP6).contains("FAILED"),
                 || format!("forwarding {forwarding}: {}", neighbour(&lab, VIP6)),

@@ -1,4 +1,4 @@
-//! Packets through the tunnel: a client's kernel TCP and UDP at one end, the server's at the other.
+//! TCP and UDP between real kernels, through the server role's tunnel.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -18,7 +18,7 @@ use super::hosts::{
 };
 use super::{plan, start_or_skip};
 
-/// Outer and inner version, and the MSS that fits an MTU of 1500 (docs/adr/0009-server-role-ipv6.md).
+/// The outer address, the VIP, and the MSS that fits an MTU of 1500 (ADR-0009).
 const COMBINATIONS: [(IpAddr, IpAddr, u16); 4] = [
     (SERVER, VIP, 1440),
     (SERVER, VIP6, 1420),
@@ -38,7 +38,7 @@ fn plan_to(lab: &Hosts, server: IpAddr) -> Plan {
 fn a_client_reaches_the_vip_through_each_tunnel_and_the_answer_comes_directly() {
     let Some(lab) = Hosts::start() else { return };
     for (server, vip, mss) in COMBINATIONS {
-        // Single segments as over a wire, and large frames as between hosts of one machine.
+        // Try single segments as on a wire, and GSO frames as between hosts on one machine.
         for (segments, checksums) in [
             ("1", Checksums::Finished),
             ("16", Checksums::Finished),
@@ -66,7 +66,7 @@ fn a_client_reaches_the_vip_through_each_tunnel_and_the_answer_comes_directly() 
     }
 }
 
-/// One connection that carries bytes there and back.
+/// Echoes 400 kB over one connection, and checks the MSS, the packet sizes and the counters.
 fn tcp(
     lab: &Hosts,
     role: &ServerRole,
@@ -101,7 +101,7 @@ fn tcp(
         !seen.mss.is_empty() && seen.mss.iter().all(|announced| *announced == mss),
         "{what}: {seen:?}"
     );
-    // With one segment in each frame what is seen is what a wire would carry.
+    // Without GSO, the captured packets have the sizes that a wire would carry.
     if what.contains(", 1 segments") {
         assert!(
             seen.longest <= 1500,
@@ -111,7 +111,7 @@ fn tcp(
     }
     let is_unfinished = checksums == Checksums::Unfinished;
     assert_eq!(seen.unfinished > 0, is_unfinished, "{what}: {seen:?}");
-    // Each packet, and whether its checksum was unfinished: the last may still be on its way, or have one of its two counts.
+    // The last packet may still be in flight, or only half counted.
     let delivered = || {
         let counters = role.counters();
         (counters.delivered, counters.delivered_partial_checksum)
@@ -226,7 +226,7 @@ fn packets_that_do_not_belong_are_counted_by_name_and_not_delivered() {
             );
             assert_eq!(role.counters().delivered, 0);
 
-            // VIP2 and VIP6 are let through only once they are this server's.
+            // Packets for VIP2 and VIP6 are accepted only after an update adds those VIPs.
             let to_new_vips = || {
                 lab.on("client", || {
                     let sender = TunnelSender::to(server);
@@ -248,7 +248,7 @@ fn packets_that_do_not_belong_are_counted_by_name_and_not_delivered() {
                 || format!("{server}: {:?}", role.counters()),
             );
 
-            // A congestion mark that the packet inside cannot carry.
+            // Mark congestion on packets whose inner header does not support ECN.
             lab.on("client", || {
                 let sender = TunnelSender::to(server);
                 for socket in &sender.sockets {
@@ -287,7 +287,7 @@ fn packets_that_do_not_belong_are_counted_by_name_and_not_delivered() {
                 role.counters()
             );
 
-            // Another version of the configuration has other ATMs.
+            // A new configuration can change the list of ATMs.
             let known = plan_to(&lab, server);
             assert!(role.can_become(&known));
             let direct = Plan {
