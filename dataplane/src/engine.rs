@@ -514,7 +514,7 @@ impl Engine {
         let opener = &mut port.opener;
         match opener.open(iface, &self.offload) {
             Ok((Interface { mac, mtu, .. }, receiver, sender)) => {
-                info!(interface = %opener.name, port = %opener.kind, "packet port open again");
+                info!(interface = %opener.name, port = %opener.kind, "packet port reopened");
                 self.stats.add(Count::PortReopened, 1);
                 port.receiver = Some(receiver);
                 self.tx_queue.use_sender(iface, Some(sender));

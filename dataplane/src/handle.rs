@@ -146,7 +146,7 @@ pub fn start(config: EngineConfig, lease: Arc<LeaseCell>) -> Result<(Handle, Eve
     let hairpin_tun = found.first().and_then(|first| {
         let hairpin_tun = HairpinTun::open(&first.interface);
         hairpin_tun.map_err(|error| {
-            info!(%error, "this host cannot use the VIPs while it is the active ATM: no TUN device");
+            info!(%error, "no hairpin TUN device: this host cannot reach the VIPs while it is the active ATM");
         }).ok()
     });
     let name = config.ifaces.first().map_or("dp", |iface| &iface.interface);

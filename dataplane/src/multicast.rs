@@ -26,7 +26,7 @@ const GROUPS_MAX: usize = 256;
 /// A failure to join the groups of some IPv6 VIPs. All other groups are still joined.
 #[derive(Debug, thiserror::Error)]
 pub enum GroupError {
-    #[error("no interface {0} to join the groups of IPv6 VIPs on")]
+    #[error("cannot join the multicast groups of IPv6 VIPs: no interface named {0}")]
     Interface(String),
     #[error("cannot ask the kernel for its interfaces")]
     Network(#[source] io::Error),

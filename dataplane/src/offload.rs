@@ -63,7 +63,7 @@ impl KernelOffload {
         match guarded {
             Ok(kernel) => offload.kernel = Some(Arc::new(kernel)),
             Err(error) => {
-                info!(%error, "the kernel does not check the lease (it needs CAP_BPF)");
+                info!(%error, "no egress gate (it needs CAP_BPF): only atmd checks the lease");
                 offload.note("forwards in user space, since it cannot use BPF", &error);
             }
         }

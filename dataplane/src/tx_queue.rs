@@ -141,7 +141,7 @@ impl TxQueue {
         match LocalDelivery::open(longest.unwrap_or_default(), self.gate.as_deref()) {
             Ok(local_delivery) => self.local_delivery = Some(local_delivery),
             Err(error) => {
-                warn!(%error, "this host's own server cannot be reached: no raw socket");
+                warn!(%error, "local delivery unavailable: cannot open a raw socket");
             }
         }
     }

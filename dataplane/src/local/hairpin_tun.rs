@@ -72,7 +72,7 @@ impl HairpinTun {
         }
         self.has_carrier = active;
         if let Err(error) = self.tun.set_carrier(active) {
-            warn!(%error, device = DEVICE, active, "this host cannot use the VIPs of its own ATM");
+            warn!(%error, device = DEVICE, active, "cannot set the carrier of the hairpin device");
         }
     }
 

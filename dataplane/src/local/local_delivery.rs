@@ -39,7 +39,7 @@ impl LocalDelivery {
         }
         for (family, socket) in [("IPv4", &v4), ("IPv6", &v6)] {
             if let Err(error) = socket {
-                info!(%error, family, "no tunnel of this family reaches this host's own server");
+                info!(%error, family, "local delivery unavailable for this IP version");
             }
         }
         if let Some(gate) = gate {
@@ -50,7 +50,7 @@ impl LocalDelivery {
                     .try_for_each(|socket| port::set_mark(socket, TX_MARK))
             });
             if let Err(error) = marked {
-                info!(%error, "the kernel does not check the lease on the way to this host's own server");
+                info!(%error, "no egress gate on lo: only atmd checks the lease for local delivery");
             }
         }
         Ok(Self {

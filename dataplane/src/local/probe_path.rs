@@ -103,7 +103,9 @@ impl ProbePath {
         network::add_address(DEVICE, HOST4.0.into(), HOST4.1)?;
         match network::add_address(DEVICE, HOST6.0.into(), HOST6.1) {
             // IPv6 is missing or disabled, and this host does not need it.
-            Err(error) if own.all(IpAddr::is_ipv4) => debug!(%error, "no checks by IPv6"),
+            Err(error) if own.all(IpAddr::is_ipv4) => {
+                debug!(%error, "health checks through IPv6 VIPs unavailable")
+            }
             other => other?,
         }
         network::set_mtu(DEVICE, MTU.into())?;
@@ -216,7 +218,7 @@ impl ProbeForwarder {
             if failed && let Some(targets) = self.targets.upgrade() {
                 warn!(
                     device = DEVICE,
-                    "somebody has taken the device away that checks go through"
+                    "the TUN device for health checks was deleted"
                 );
                 targets.lock().unwrap_or_else(PoisonError::into_inner).ended = true;
                 return;
@@ -264,7 +266,7 @@ impl ProbeForwarder {
             && let at = port_towards(&self.ports, target.server)
             && let Some(Err(error)) = self.ports.get_mut(at).map(|port| port.send(target, packet))
         {
-            debug!(%error, server = %target.server, "a check is not sent");
+            debug!(%error, server = %target.server, "cannot send a health check packet");
         }
         true
     }
@@ -293,7 +295,7 @@ impl ProbeForwarder {
         let begin = ETHERNET_LEN - VNET_HDR_LEN;
         buffer[begin..ETHERNET_LEN].fill(0);
         if let Err(error) = self.tun.write(&buffer[begin..ETHERNET_LEN + length]) {
-            debug!(%error, "an answer to a check is lost");
+            debug!(%error, "cannot deliver a health check reply");
         }
         true
     }
@@ -367,7 +369,7 @@ impl ProbePort {
         self.neighbours_read = Some(Instant::now());
         match network::neighbours(self.link) {
             Ok(found) => self.neighbours = found,
-            Err(error) => debug!(%error, "the kernel does not tell its neighbours"),
+            Err(error) => debug!(%error, "cannot read the neighbour table"),
         }
         self.neighbours.get(&address).copied()
     }

@@ -364,7 +364,7 @@ fn read_dump<T: Default>(
                 Ok(message) => message,
                 Err(error) => {
                     // A message of an unknown kind must not hide the others.
-                    debug!(%error, "a message of the kernel cannot be read");
+                    debug!(%error, "cannot parse a netlink message");
                     continue;
                 }
             };

@@ -17,7 +17,7 @@ pub enum InterfaceError {
         there_are: Vec<String>,
     },
     #[error(
-        "interface {0} has no Ethernet address: packets can only be forwarded on an Ethernet interface"
+        "interface {0} has no MAC address: packets can only be forwarded on an Ethernet interface"
     )]
     NotEthernet(String),
     #[error(

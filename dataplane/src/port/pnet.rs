@@ -160,7 +160,7 @@ impl Sender {
                 Err(io::ErrorKind::WouldBlock.into())
             }
             Some(Err(error)) => Err(error),
-            None => Err(io::Error::other("pnet took no frame")),
+            None => Err(io::Error::other("pnet did not accept the frame")),
         }
     }
 }

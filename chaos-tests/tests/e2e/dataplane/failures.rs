@@ -133,7 +133,7 @@ fn errors_name_the_unusable_interface() {
     );
     let text = error("lo");
     assert!(
-        text.starts_with("interface lo has no Ethernet address"),
+        text.starts_with("interface lo has no MAC address"),
         "{text}"
     );
     lab.run("atm1", "ip addr flush dev eth0");
