@@ -10,6 +10,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
 
 use dataplane_core::{Frame, Interface, MacAddr, Offload};
+use dataplane_wire::ethernet::{self, Ethernet, HEADER_LEN as LINK_LEN};
 use tracing::warn;
 
 use crate::local::tun::Tun;
@@ -18,8 +19,6 @@ use crate::port::{ETHERNET_OVERHEAD, VNET_HDR_LEN};
 
 /// The name of the TUN device.
 pub(crate) const DEVICE: &str = "atmvip0";
-/// The length of an Ethernet header.
-const LINK_LEN: usize = 14;
 /// The most packets to discard on activation: twice the device's `txqueuelen`.
 const QUEUED_MAX: usize = 1000;
 
@@ -85,12 +84,17 @@ impl HairpinTun {
         let length = self.tun.read(&mut self.frame[HEADERS_APART..]).ok()?;
         let bytes = self.frame.get_mut(..HEADERS_APART + length)?;
         let (link, packet) = bytes.split_first_chunk_mut::<LINK_LEN>()?;
-        let MacAddr(own) = self.mac;
-        link[..6].copy_from_slice(&own);
-        link[6..12].copy_from_slice(&own);
         let is_ipv6 = packet.first().is_some_and(|first| first >> 4 == 6);
-        let ethertype: u16 = if is_ipv6 { 0x86dd } else { 0x0800 };
-        link[12..].copy_from_slice(&ethertype.to_be_bytes());
+        let header = Ethernet {
+            destination: self.mac,
+            source: self.mac,
+            ethertype: if is_ipv6 {
+                ethernet::IPV6
+            } else {
+                ethernet::IPV4
+            },
+        };
+        header.write(link);
         Some(Frame {
             bytes,
             // The device offers no offloads, so the packet is finished.

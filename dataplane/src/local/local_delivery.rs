@@ -4,10 +4,11 @@
 //! itself arrives on the loopback interface, where the server role decapsulates it as usual.
 
 use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddrV4, SocketAddrV6};
+use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 
 use dataplane_bpf::{Kernel, TX_MARK};
+use dataplane_wire::peek::Peek;
 use rustix::net::{
     AddressFamily, SendFlags, SocketFlags, SocketType, ipproto, sendto, socket_with,
 };
@@ -74,19 +75,13 @@ impl LocalDelivery {
     /// Sends the packet in slot `index` without blocking.
     pub(crate) fn send(&self, index: usize) -> io::Result<()> {
         let packet = self.outbox.frame(index);
-        let sent = match packet.first().map(|first| first >> 4) {
-            Some(4) => {
-                let to: [u8; 4] = part(packet, 16)?;
-                let to = SocketAddrV4::new(Ipv4Addr::from(to), 0);
-                sendto(open(&self.v4)?, packet, SendFlags::DONTWAIT, &to)
-            }
-            _ => {
-                let to: [u8; 16] = part(packet, 24)?;
-                let to = SocketAddrV6::new(Ipv6Addr::from(to), 0, 0, 0);
-                sendto(open(&self.v6)?, packet, SendFlags::DONTWAIT, &to)
-            }
+        let (socket, header) = match packet.first().map(|first| first >> 4) {
+            Some(4) => (&self.v4, Peek::v4(packet)),
+            _ => (&self.v6, Peek::v6(packet)),
         };
-        sent.map(drop).map_err(io::Error::from)
+        let to = SocketAddr::new(header.ok_or(io::ErrorKind::InvalidInput)?.destination, 0);
+        sendto(open(socket)?, packet, SendFlags::DONTWAIT, &to)?;
+        Ok(())
     }
 }
 
@@ -101,11 +96,6 @@ fn open(socket: &Result<OwnedFd, io::Error>) -> io::Result<&OwnedFd> {
     socket
         .as_ref()
         .map_err(|error| io::Error::new(error.kind(), error.to_string()))
-}
-
-fn part<const N: usize>(packet: &[u8], at: usize) -> io::Result<[u8; N]> {
-    let found = packet.get(at..).and_then(|rest| rest.first_chunk());
-    found.copied().ok_or(io::ErrorKind::InvalidInput.into())
 }
 
 #[cfg(test)]
