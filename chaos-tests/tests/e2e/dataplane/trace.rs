@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use conf::ForwardingMethod;
 use dataplane::{Count, PortKind, TRACES_MAX, Trace, TraceError, TraceFilter, Traced};
-use dataplane_core::Verdict;
+use dataplane_core::{DropReason, Verdict};
 use model::ids::{ServerId, VirtualServiceId};
 
 use super::traffic::Stream;
@@ -28,6 +28,10 @@ fn a_slow_reader_misses_decisions_but_costs_no_packet() {
 
     let mut trace = block_on(router.handle.trace(filter())).unwrap();
     let transmitted = || router.snapshot().verdicts.verdict(Verdict::Transmit);
+    // On a busy machine, part of the flood waits too long and is dropped.
+    let stale = Verdict::Drop(DropReason::Stale);
+    let decided = || transmitted() + router.snapshot().verdicts.verdict(stale);
+    let decided_before = decided();
     let (before, sent_before) = (transmitted(), router.count(Count::Sent));
     let stream = Stream::start(&lab, Duration::ZERO);
     router.wait_for("many packets", || transmitted() - before > FRAMES);
@@ -48,11 +52,12 @@ fn a_slow_reader_misses_decisions_but_costs_no_packet() {
                 assert_eq!(decision.length(), 58);
                 traced += 1;
             }
-            Traced::Decision(_) => {}
+            Traced::Decision(decision) => traced += u64::from(decision.verdict == stale),
         }
     }
     assert!(missed > 0, "{traced} traced");
     // The missed decisions may include ARP for the VIP.
+    let frames = decided() - decided_before;
     let expected = frames..frames + 100;
     assert!(
         expected.contains(&(traced + missed)),
