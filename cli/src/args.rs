@@ -10,7 +10,7 @@ use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::{Args, Parser, Subcommand, ValueEnum, ValueHint};
 use clap_complete::Shell;
 use dataplane_core::MacAddr;
-use dataplane_replay::Own;
+use dataplane_replay::OwnAddress;
 use model::{BadPrefix, Prefix};
 use trust::Role;
 
@@ -378,7 +378,7 @@ pub(crate) struct ExplainArgs {
     /// The ATM's own address; repeat for each interface and IP version [default for the first
     /// interface: the first AddAtm]
     #[arg(long, value_name = "[INTERFACE=]IP[/PREFIX]", value_parser = parse_own)]
-    pub(crate) own: Vec<Own>,
+    pub(crate) own: Vec<OwnAddress>,
     /// The MAC address of a host or of the ATM [default: 02:00 and the last four bytes of IP]
     #[arg(long, value_name = "IP=MAC", value_parser = parse_neighbour)]
     pub(crate) neigh: Vec<(IpAddr, MacAddr)>,
@@ -648,7 +648,7 @@ fn parse_weight(text: &str) -> Result<Weight, String> {
     weight.map_err(|_| "must be a whole number from 0 to 65535, or `default`".to_owned())
 }
 
-fn parse_own(text: &str) -> Result<Own, String> {
+fn parse_own(text: &str) -> Result<OwnAddress, String> {
     let (interface, network) = match text.split_once('=') {
         Some((name, network)) => (Some(name.to_owned()), network),
         None => (None, text),
@@ -657,7 +657,7 @@ fn parse_own(text: &str) -> Result<Own, String> {
         .parse()
         .map_err(|error: BadPrefix| error.to_string())?;
     let address = network.split('/').next().unwrap_or(network);
-    Ok(Own {
+    Ok(OwnAddress {
         interface,
         address: address
             .parse()
@@ -749,7 +749,7 @@ mod tests {
             ("eth1=10.0.0.1/16", Some("eth1"), "10.0.0.1", Some(16)),
             ("2001:db8::1/56", None, "2001:db8::1", Some(56)),
         ] {
-            let own = Own {
+            let own = OwnAddress {
                 interface: interface.map(str::to_owned),
                 address: address.parse().unwrap(),
                 prefix_len,

@@ -64,7 +64,7 @@ pub(crate) enum EngineRequest {
     Refuse(ConnectionKey),
     Barrier(oneshot::Sender<()>),
     Relinquish(oneshot::Sender<()>),
-    Snapshot(oneshot::Sender<Snapshot>),
+    Snapshot(oneshot::Sender<EngineSnapshot>),
     Read(ReadFn),
     Trace(TraceSender, oneshot::Sender<Result<(), TraceError>>),
     Shutdown,
@@ -72,7 +72,7 @@ pub(crate) enum EngineRequest {
 
 /// The engine's counters and table sizes between two batches.
 #[derive(Clone, Debug)]
-pub struct Snapshot {
+pub struct EngineSnapshot {
     /// The counters of all verdicts and of the core's events.
     pub verdicts: Counters,
     /// Frame counters, indexed by interface.
@@ -172,7 +172,7 @@ impl RxBatch {
 #[derive(Default)]
 pub(crate) struct PendingResponses {
     reached: Vec<oneshot::Sender<()>>,
-    snapshots: Vec<oneshot::Sender<Snapshot>>,
+    snapshots: Vec<oneshot::Sender<EngineSnapshot>>,
     pub(crate) shutdown: bool,
 }
 
@@ -485,7 +485,7 @@ impl Engine {
                     ifaces[usize::from(to)].sent += frames;
                 }
             }
-            let _gone = wanted.send(Snapshot {
+            let _gone = wanted.send(EngineSnapshot {
                 verdicts: self.forwarder.counters().clone(),
                 ifaces,
                 connections: self.forwarder.connections(),

@@ -9,7 +9,7 @@ use tokio::sync::{Semaphore, mpsc};
 
 /// A change that the engine asks the node to replicate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Event {
+pub enum SyncEvent {
     /// A new connection. The node must respond with `commit` or `refuse`.
     Open(ConnectionKey, Binding),
     /// A connection has ended.
@@ -20,25 +20,25 @@ pub enum Event {
 
 /// The receiving end of the event queue.
 #[derive(Debug)]
-pub struct Events {
-    queue: mpsc::Receiver<Event>,
+pub struct SyncEvents {
+    queue: mpsc::Receiver<SyncEvent>,
     /// Gets one permit for each event.
     permits: Arc<Semaphore>,
-    sender: mpsc::WeakSender<Event>,
+    sender: mpsc::WeakSender<SyncEvent>,
 }
 
 /// A sending end of the event queue.
 #[derive(Clone, Debug)]
 pub struct EventSender {
-    queue: mpsc::Sender<Event>,
+    queue: mpsc::Sender<SyncEvent>,
     permits: Arc<Semaphore>,
     unannounced: usize,
 }
 
-pub(crate) fn queue(capacity: usize) -> (EventSender, Events) {
+pub(crate) fn queue(capacity: usize) -> (EventSender, SyncEvents) {
     let (sender, queue) = mpsc::channel(capacity);
     let permits = Arc::new(Semaphore::new(0));
-    let events = Events {
+    let events = SyncEvents {
         queue,
         permits: Arc::clone(&permits),
         sender: sender.downgrade(),
@@ -46,9 +46,9 @@ pub(crate) fn queue(capacity: usize) -> (EventSender, Events) {
     (EventSender::new(sender, permits), events)
 }
 
-impl Events {
+impl SyncEvents {
     /// Returns the next event, or `None` once all senders are gone.
-    pub async fn recv(&mut self) -> Option<Event> {
+    pub async fn recv(&mut self) -> Option<SyncEvent> {
         self.queue.recv().await
     }
 
@@ -66,7 +66,7 @@ impl Events {
     }
 
     /// Returns an iterator that removes queued events as it advances.
-    pub fn take(&mut self) -> impl Iterator<Item = Event> {
+    pub fn take(&mut self) -> impl Iterator<Item = SyncEvent> {
         std::iter::from_fn(|| self.queue.try_recv().ok())
     }
 
@@ -78,7 +78,7 @@ impl Events {
 }
 
 impl EventSender {
-    const fn new(queue: mpsc::Sender<Event>, permits: Arc<Semaphore>) -> Self {
+    const fn new(queue: mpsc::Sender<SyncEvent>, permits: Arc<Semaphore>) -> Self {
         Self {
             queue,
             permits,
@@ -87,7 +87,7 @@ impl EventSender {
     }
 
     /// Queues an event. Returns `false` if the queue is full.
-    pub fn send(&mut self, event: Event) -> bool {
+    pub fn send(&mut self, event: SyncEvent) -> bool {
         let sent = self.queue.try_send(event).is_ok();
         self.unannounced += usize::from(sent);
         sent
@@ -109,7 +109,7 @@ mod tests {
 
     use super::*;
 
-    const EVENT: Event = Event::Unstick(StickyKey {
+    const EVENT: SyncEvent = SyncEvent::Unstick(StickyKey {
         service: VirtualServiceId(1),
         client: std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST),
     });

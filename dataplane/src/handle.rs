@@ -16,9 +16,9 @@ use tracing::info;
 
 use crate::clock::{Clock, SystemClock};
 use crate::engine::{
-    Engine, EngineExit, EngineRequest, OpenPort, Opener, PendingResponses, RxBatch, Snapshot,
+    Engine, EngineExit, EngineRequest, EngineSnapshot, OpenPort, Opener, PendingResponses, RxBatch,
 };
-use crate::events::{self, Events};
+use crate::events::{self, SyncEvents};
 use crate::lease_cell::LeaseCell;
 use crate::local::hairpin_tun::HairpinTun;
 use crate::network::LinkState;
@@ -127,7 +127,10 @@ impl Drop for HandleState {
 
 /// Opens the ports in the calling thread's network namespace, and starts the engine's thread. A
 /// `lease` can serve only one engine.
-pub fn start(config: EngineConfig, lease: Arc<LeaseCell>) -> Result<(Handle, Events), StartError> {
+pub fn start(
+    config: EngineConfig,
+    lease: Arc<LeaseCell>,
+) -> Result<(Handle, SyncEvents), StartError> {
     let mut found = Vec::new();
     let mut ifaces = Vec::new();
     for IfaceConfig { interface, address } in &config.ifaces {
@@ -172,7 +175,12 @@ pub fn start(config: EngineConfig, lease: Arc<LeaseCell>) -> Result<(Handle, Eve
 }
 
 /// An engine that has not started yet, with its handle, its events and its exit channel.
-type Assembled = (Handle, Events, Engine, watch::Sender<Option<EngineExit>>);
+type Assembled = (
+    Handle,
+    SyncEvents,
+    Engine,
+    watch::Sender<Option<EngineExit>>,
+);
 
 /// An engine without a thread, which the caller runs one batch at a time.
 pub struct Stepper {
@@ -219,7 +227,7 @@ pub fn start_stepped(
     ifaces: &[(Interface, Arc<dyn Port>)],
     clock: Arc<dyn Clock>,
     lease: Arc<LeaseCell>,
-) -> Result<(Handle, Events, Stepper), StartError> {
+) -> Result<(Handle, SyncEvents, Stepper), StartError> {
     let platform = Platform {
         ifaces: ifaces
             .iter()
@@ -405,7 +413,7 @@ impl Handle {
     }
 
     /// Copies the engine's counters and table sizes between two batches.
-    pub async fn snapshot(&self) -> Result<Snapshot, Gone> {
+    pub async fn snapshot(&self) -> Result<EngineSnapshot, Gone> {
         self.request(EngineRequest::Snapshot).await
     }
 

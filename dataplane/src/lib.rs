@@ -28,8 +28,8 @@ mod who_has;
 
 pub use clock::{Clock, SystemClock, boottime};
 pub use dataplane_core::{IfaceId, MacAddr};
-pub use engine::{EngineExit, IfaceCounters, Snapshot};
-pub use events::{Event, EventSender, Events};
+pub use engine::{EngineExit, EngineSnapshot, IfaceCounters};
+pub use events::{EventSender, SyncEvent, SyncEvents};
 pub use firewall::{FirewallSpec, NatServer, firewall_table};
 pub use handle::{
     EngineConfig, Gone, Handle, IfaceConfig, StartError, Stepper, start, start_stepped,

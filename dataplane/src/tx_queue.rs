@@ -18,7 +18,7 @@ use rustix::io::Errno;
 use tracing::warn;
 
 use crate::clock::Clock;
-use crate::events::{Event, EventSender};
+use crate::events::{EventSender, SyncEvent};
 use crate::lease_cell::LeaseCell;
 use crate::local::local_delivery::LocalDelivery;
 use crate::port::{Outbox, Push, Sender};
@@ -365,15 +365,15 @@ impl Sink for TxQueue {
     }
 
     fn open(&mut self, key: ConnectionKey, binding: Binding) -> bool {
-        self.send_event(Event::Open(key, binding))
+        self.send_event(SyncEvent::Open(key, binding))
     }
 
     fn close(&mut self, key: ConnectionKey) -> bool {
-        self.send_event(Event::Close(key))
+        self.send_event(SyncEvent::Close(key))
     }
 
     fn unstick(&mut self, key: StickyKey) -> bool {
-        self.send_event(Event::Unstick(key))
+        self.send_event(SyncEvent::Unstick(key))
     }
 }
 
@@ -400,7 +400,7 @@ impl TxQueue {
         port.map_or(Push::TooLong, |port| port.outbox.push(head, body))
     }
 
-    fn send_event(&mut self, event: Event) -> bool {
+    fn send_event(&mut self, event: SyncEvent) -> bool {
         let queued = self.events.send(event);
         self.stats.add(Count::EventsFull, usize::from(!queued));
         queued
@@ -463,7 +463,7 @@ impl Staged {
 mod tests {
     use super::*;
     use crate::clock::{SystemClock, boottime};
-    use crate::events::{Events, queue};
+    use crate::events::{SyncEvents, queue};
 
     /// Builds an ARP frame from 10.0.0.1 to 10.0.0.`target`.
     fn arp(operation: u8, target: u8) -> Vec<u8> {
@@ -475,7 +475,7 @@ mod tests {
         frame
     }
 
-    fn tx_queue() -> (TxQueue, Arc<LeaseCell>, Arc<Stats>, Events) {
+    fn tx_queue() -> (TxQueue, Arc<LeaseCell>, Arc<Stats>, SyncEvents) {
         let (lease, stats) = (Arc::new(LeaseCell::new()), Arc::new(Stats::default()));
         let (events, receiver) = queue(1);
         let clock = Arc::new(SystemClock);

@@ -14,7 +14,7 @@ use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use dataplane::Event;
+use dataplane::SyncEvent;
 use model::connections::ConnectionKey;
 use node::{App, AtmView, Failure, Linux, Settings};
 
@@ -75,7 +75,7 @@ fn load(atm: &AtmView, rate: u32, clients: &mut impl Iterator<Item = Ipv4Addr>) 
         let client = client.into();
         let key = ConnectionKey { client, ..like };
         // What finds no room is lost, and missing from the rate.
-        if events.send(Event::Open(key, binding)) {
+        if events.send(SyncEvent::Open(key, binding)) {
             (asked, last) = (asked + 1, key);
         }
     }

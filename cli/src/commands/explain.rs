@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use dataplane_core::{IfaceId, MacAddr};
 use dataplane_replay::{
-    Capture, CaptureError, CaptureWriter, Captured, Captures, Explained, Offline, Setup, SetupError,
+    Capture, CaptureError, CaptureWriter, Captured, Captures, Explained, Replay, Setup, SetupError,
 };
 use dataplane_wire::summary::Summary;
 
@@ -96,7 +96,7 @@ fn atm(
     global: &Global,
     arguments: &ExplainArgs,
     interfaces: &[String],
-) -> Result<Offline, CliError> {
+) -> Result<Replay, CliError> {
     let known = match &arguments.hosts {
         Some(path) => hosts::read(path)?,
         None => BTreeMap::new(),
@@ -126,7 +126,7 @@ fn atm(
         mtu: Some(arguments.mtu),
         vlan: arguments.vlan,
     };
-    Offline::new(setup).map_err(|error| match error {
+    Replay::new(setup).map_err(|error| match error {
         SetupError::Invalid(..) => CliError::Refused(error.to_string()),
         SetupError::Refused(refusal) => CliError::Refused(refusal.to_string()),
         SetupError::TooMany(_) => CliError::Usage(format!("--pcap: {error}")),
@@ -264,7 +264,7 @@ impl FramePrinter {
         }
     }
 
-    fn note_destination(&mut self, atm: &Offline, iface: IfaceId, summary: &Summary) {
+    fn note_destination(&mut self, atm: &Replay, iface: IfaceId, summary: &Summary) {
         let Some(mac) = summary.link_destination.filter(|mac| !mac.is_group()) else {
             return;
         };
@@ -336,7 +336,7 @@ impl FramePrinter {
         self.line(&line)
     }
 
-    fn finish(&mut self, atm: &Offline, sent: u64) -> Result<(), CliError> {
+    fn finish(&mut self, atm: &Replay, sent: u64) -> Result<(), CliError> {
         if self.format == Format::Table {
             let frames: u64 = self.totals.values().sum();
             let mut text = "\nFRAMES  VERDICT".to_owned();

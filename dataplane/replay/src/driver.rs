@@ -18,7 +18,7 @@ use model::state::State;
 use model::sticky::StickyKey;
 
 use crate::capture::Captured;
-use crate::network::Neighbours;
+use crate::network::SimulatedHosts;
 use crate::setup::{self, Setup, SetupError};
 use crate::vlan;
 
@@ -108,12 +108,12 @@ impl Outcome {
 
 /// A simulated active ATM that processes captured frames.
 #[derive(Debug)]
-pub struct Offline {
+pub struct Replay {
     state: State,
     epoch: Epoch,
     table: Option<ForwardingTable>,
     forwarder: Forwarder,
-    network: Neighbours,
+    network: SimulatedHosts,
     /// The ATM's first IP address and its MAC address on each interface.
     own: Vec<(IpAddr, MacAddr)>,
     vlan: Option<u16>,
@@ -121,11 +121,11 @@ pub struct Offline {
     now: Option<Instant>,
 }
 
-impl Offline {
+impl Replay {
     /// Creates an ATM, which becomes active just before the first frame.
     pub fn new(setup: Setup) -> Result<Self, SetupError> {
         let (state, epoch) = setup::replicated(setup.source, setup.hosts)?;
-        let network = Neighbours::new(setup.neighbours);
+        let network = SimulatedHosts::new(setup.neighbours);
         let names = &setup.interfaces;
         let sides = setup::sides(names, &setup.own, setup.mtu, &state, &network)?;
         let next_hop = setup::next_hop(names, &sides, &state);
@@ -409,7 +409,7 @@ impl<'e, 'f> ReplaySink<'e, 'f> {
 impl Sink for ReplaySink<'_, '_> {
     fn transmit(&mut self, iface: IfaceId, head: &[u8], body: &[u8]) {
         let frame = [head, body].concat();
-        if Neighbours::is_request(&frame) {
+        if SimulatedHosts::is_request(&frame) {
             self.requests.push((iface, frame));
             return;
         }

@@ -15,6 +15,6 @@ mod tests;
 mod vlan;
 
 pub use capture::{Capture, CaptureError, CaptureWriter, Captured, Resolution};
-pub use driver::{Emit, Explained, Offline, Outcome};
+pub use driver::{Emit, Explained, Outcome, Replay};
 pub use merged::Captures;
-pub use setup::{Own, Setup, SetupError};
+pub use setup::{OwnAddress, Setup, SetupError};

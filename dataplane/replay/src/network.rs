@@ -11,11 +11,11 @@ use dataplane_wire::nd::{self, Neighbour};
 
 /// The MAC addresses of the simulated hosts.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Neighbours {
+pub(crate) struct SimulatedHosts {
     given: BTreeMap<IpAddr, MacAddr>,
 }
 
-impl Neighbours {
+impl SimulatedHosts {
     /// Hosts that are not in `given` get a generated address; see [`mac`](Self::mac).
     pub(crate) const fn new(given: BTreeMap<IpAddr, MacAddr>) -> Self {
         Self { given }
@@ -94,12 +94,12 @@ mod tests {
 
     const ASKER: MacAddr = MacAddr([2, 0, 10, 0, 0, 1]);
 
-    fn network() -> Neighbours {
+    fn network() -> SimulatedHosts {
         let given = (
             "10.0.0.12".parse().unwrap(),
             MacAddr([0x52, 0x54, 0, 0, 0, 0x12]),
         );
-        Neighbours::new(BTreeMap::from([given]))
+        SimulatedHosts::new(BTreeMap::from([given]))
     }
 
     fn request(sender: [u8; 4], target: [u8; 4]) -> Vec<u8> {

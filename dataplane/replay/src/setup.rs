@@ -14,7 +14,7 @@ use model::command::{Command, Control, Refusal, Response};
 use model::ids::{Epoch, NodeId};
 use model::state::State;
 
-use crate::network::Neighbours;
+use crate::network::SimulatedHosts;
 
 /// The MTU of Ethernet (RFC 894).
 const MTU: u16 = 1500;
@@ -40,7 +40,7 @@ pub struct Setup {
     pub interfaces: Vec<String>,
     /// The ATM's addresses, at most one per IP version and interface. The first interface defaults
     /// to the first `AddAtm`. An interface's first address determines its MAC address.
-    pub own: Vec<Own>,
+    pub own: Vec<OwnAddress>,
     /// MAC addresses of hosts, including the ATM itself. Any other host has 02:00 followed by the
     /// last four bytes of its IP address.
     pub neighbours: BTreeMap<IpAddr, MacAddr>,
@@ -52,7 +52,7 @@ pub struct Setup {
 
 /// One of the ATM's own addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Own {
+pub struct OwnAddress {
     /// `None` means the first interface.
     pub interface: Option<String>,
     pub address: IpAddr,
@@ -60,7 +60,7 @@ pub struct Own {
     pub prefix_len: Option<u8>,
 }
 
-impl From<IpAddr> for Own {
+impl From<IpAddr> for OwnAddress {
     /// Puts the address on the first interface.
     fn from(address: IpAddr) -> Self {
         Self {
@@ -144,10 +144,10 @@ pub(crate) struct ReplayIface {
 /// Builds the ATM's interfaces with their addresses.
 pub(crate) fn sides(
     interfaces: &[String],
-    own: &[Own],
+    own: &[OwnAddress],
     mtu: Option<u16>,
     state: &State,
-    network: &Neighbours,
+    network: &SimulatedHosts,
 ) -> Result<Vec<ReplayIface>, SetupError> {
     if interfaces.len() > INTERFACES_MAX {
         return Err(SetupError::TooMany(interfaces.len()));
@@ -184,10 +184,10 @@ fn first_atm(state: &State) -> Option<IpAddr> {
 
 fn side(
     first: IpAddr,
-    own: &[Own],
+    own: &[OwnAddress],
     mtu: Option<u16>,
     state: &State,
-    network: &Neighbours,
+    network: &SimulatedHosts,
 ) -> Result<ReplayIface, SetupError> {
     let mask = state
         .current()
@@ -202,7 +202,7 @@ fn side(
         mtu: mtu.unwrap_or(MTU),
     };
     let mut networks = Vec::new();
-    for &Own {
+    for &OwnAddress {
         address,
         prefix_len,
         ..
@@ -211,7 +211,7 @@ fn side(
         if is_virtual(state, address) {
             return Err(SetupError::OwnIsVirtual(address));
         }
-        let same_family = |network: &&Own| network.address.is_ipv4() == address.is_ipv4();
+        let same_family = |network: &&OwnAddress| network.address.is_ipv4() == address.is_ipv4();
         if let Some(other) = own.iter().find(same_family)
             && other.address != address
         {
@@ -302,12 +302,12 @@ mod tests {
             ("eth1", "2001:db8::1", None),
             ("eth2", "172.17.0.1", None),
         ];
-        let own = own.map(|(name, address, prefix_len)| Own {
+        let own = own.map(|(name, address, prefix_len)| OwnAddress {
             interface: Some(name.to_owned()),
             address: address.parse().unwrap(),
             prefix_len,
         });
-        let sides = sides(&interfaces, &own, None, &state, &Neighbours::default()).unwrap();
+        let sides = sides(&interfaces, &own, None, &state, &SimulatedHosts::default()).unwrap();
         let next_hop = next_hop(&interfaces, &sides, &state);
         for (address, iface) in [
             ("10.0.0.100", 0),

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use dataplane_core::IfaceId;
 use dataplane_wire::summary::Summary;
 
-use crate::{Capture, CaptureWriter, Offline, Resolution, Setup};
+use crate::{Capture, CaptureWriter, Replay, Resolution, Setup};
 
 const CONF: &str = "\
 Services
@@ -29,12 +29,12 @@ VirtualHost 10.0.0.100
 EndVirtualHost
 ";
 
-fn atm() -> Offline {
+fn atm() -> Replay {
     let setup = Setup {
         source: CONF.to_owned(),
         ..Setup::default()
     };
-    Offline::new(setup).unwrap()
+    Replay::new(setup).unwrap()
 }
 
 /// The number of frames with each verdict, and the sent frames with their times.

@@ -57,14 +57,14 @@ pub struct Decision {
     pub verdict: Verdict,
     /// The frame's service and server, if known.
     pub labels: FlowLabels,
-    head: FrameHead,
+    head: FramePrefix,
     /// The number of decisions that were lost right before this one.
     missed: u64,
 }
 
 /// The first bytes of a frame.
 #[derive(Clone, Copy, Debug)]
-struct FrameHead {
+struct FramePrefix {
     bytes: [u8; HEAD_BYTES],
     /// The length of the whole frame.
     length: usize,
@@ -73,7 +73,7 @@ struct FrameHead {
 /// A copy of a frame's headers, taken before the core rewrites them.
 #[derive(Debug)]
 pub(crate) struct FrameSample {
-    head: FrameHead,
+    head: FramePrefix,
     ends: Option<(std::net::IpAddr, std::net::IpAddr)>,
 }
 
@@ -141,7 +141,7 @@ impl Traces {
             return None;
         }
         Some(FrameSample {
-            head: FrameHead::new(frame),
+            head: FramePrefix::new(frame),
             ends: summary::ends(frame),
         })
     }
@@ -226,7 +226,7 @@ impl Decision {
     }
 }
 
-impl FrameHead {
+impl FramePrefix {
     fn new(frame: &[u8]) -> Self {
         let mut bytes = [0; HEAD_BYTES];
         let kept = frame.len().min(HEAD_BYTES);

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dataplane::Snapshot;
+use dataplane::EngineSnapshot;
 use dataplane_core::{Counters, Event, Verdict};
 use proto::admin::v1;
 use tokio::sync::watch;
@@ -112,7 +112,12 @@ impl TrafficHistory {
         Some(news.into_inner())
     }
 
-    fn measure(&self, before: &Counters, now: &Snapshot, time: Duration) -> v1::GetTrafficResponse {
+    fn measure(
+        &self,
+        before: &Counters,
+        now: &EngineSnapshot,
+        time: Duration,
+    ) -> v1::GetTrafficResponse {
         let rate = |before: u64, now: u64| now.saturating_sub(before) as f64 / time.as_secs_f64();
         let verdicts = Verdict::ALL.into_iter().map(|verdict| {
             (

@@ -45,7 +45,7 @@ pub(crate) struct Prepared {
     /// The Peer port and the local Admin socket.
     pub(crate) listeners: [Box<dyn Listener>; 2],
     pub(crate) data: DataDir,
-    pub(crate) events: dataplane::Events,
+    pub(crate) events: dataplane::SyncEvents,
 }
 
 /// The opened resources that several tasks share.

@@ -323,7 +323,7 @@ impl Startup {
         &mut self,
         this: &Arc<Node>,
         pause: HeartbeatPause,
-        events: dataplane::Events,
+        events: dataplane::SyncEvents,
         commands: Commands,
         data: &Arc<Mutex<DataDir>>,
     ) -> Api {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use dataplane::{Event, Events, Handle};
+use dataplane::{Handle, SyncEvent, SyncEvents};
 use model::command::{BATCH_CHANGES_MAX, Command, Response};
 use model::connections::ConnectionChange;
 use tokio::time::{Instant, timeout};
@@ -42,7 +42,7 @@ struct Replicator {
 pub(crate) async fn run(
     node: Arc<Node>,
     engine: Handle,
-    events: Events,
+    events: SyncEvents,
     counters: Arc<ReplicatorCounters>,
 ) {
     Replicator {
@@ -55,7 +55,7 @@ pub(crate) async fn run(
 }
 
 impl Replicator {
-    async fn run(self, mut events: Events) {
+    async fn run(self, mut events: SyncEvents) {
         let mut batcher = Batcher::new(Instant::now());
         let replicate = async {
             loop {
@@ -140,10 +140,10 @@ impl Replicator {
     }
 }
 
-fn change(event: Event) -> ConnectionChange {
+fn change(event: SyncEvent) -> ConnectionChange {
     match event {
-        Event::Open(key, binding) => ConnectionChange::Open(key, binding),
-        Event::Close(key) => ConnectionChange::Close(key),
-        Event::Unstick(key) => ConnectionChange::Unstick(key),
+        SyncEvent::Open(key, binding) => ConnectionChange::Open(key, binding),
+        SyncEvent::Close(key) => ConnectionChange::Close(key),
+        SyncEvent::Unstick(key) => ConnectionChange::Unstick(key),
     }
 }

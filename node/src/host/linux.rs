@@ -9,7 +9,7 @@ use std::thread;
 use std::time::Duration;
 
 use dataplane::{
-    Clock, EngineConfig, Events, IfaceConfig, LeaseCell, MacAddr, ProbePath, StartError,
+    Clock, EngineConfig, IfaceConfig, LeaseCell, MacAddr, ProbePath, StartError, SyncEvents,
     SystemClock,
 };
 use futures_util::future::BoxFuture;
@@ -127,7 +127,7 @@ impl Host for Linux {
         &self,
         mut config: EngineConfig,
         lease: Arc<LeaseCell>,
-    ) -> Result<(dataplane::Handle, Events), StartError> {
+    ) -> Result<(dataplane::Handle, SyncEvents), StartError> {
         // Ignore an address that is not on the interface, since the ATMs may use a separate network
         // for peer traffic.
         for IfaceConfig { interface, address } in &mut config.ifaces {

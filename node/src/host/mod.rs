@@ -27,7 +27,8 @@ use std::time::Duration;
 
 use dataplane::network::Network;
 use dataplane::{
-    Clock, EngineConfig, Events, FirewallSpec, Handle, LeaseCell, MacAddr, ProbePath, StartError,
+    Clock, EngineConfig, FirewallSpec, Handle, LeaseCell, MacAddr, ProbePath, StartError,
+    SyncEvents,
 };
 use futures_util::future::BoxFuture;
 use model::state::IfaceEntry;
@@ -131,7 +132,7 @@ pub trait Host: Send + Sync {
         &self,
         config: EngineConfig,
         lease: Arc<LeaseCell>,
-    ) -> Result<(Handle, Events), StartError>;
+    ) -> Result<(Handle, SyncEvents), StartError>;
 }
 
 /// A bound socket that is ready to serve gRPC.

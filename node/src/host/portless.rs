@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dataplane::network::RouteTable;
-use dataplane::{Clock, EngineConfig, Events, Handle, LeaseCell, Port, StartError};
+use dataplane::{Clock, EngineConfig, Handle, LeaseCell, Port, StartError, SyncEvents};
 use dataplane_core::{Interface, MacAddr};
 use futures_util::future::BoxFuture;
 use tonic::transport::{Channel, Endpoint};
@@ -113,7 +113,7 @@ impl Host for Portless {
         &self,
         mut config: EngineConfig,
         lease: Arc<LeaseCell>,
-    ) -> Result<(Handle, Events), StartError> {
+    ) -> Result<(Handle, SyncEvents), StartError> {
         let interface = Interface {
             mac: MacAddr([0; 6]),
             address: Ipv4Addr::UNSPECIFIED,

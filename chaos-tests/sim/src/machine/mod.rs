@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use dataplane::network::RouteTable;
-use dataplane::{EngineConfig, Events, Handle, LeaseCell, Port, StartError};
+use dataplane::{EngineConfig, Handle, LeaseCell, Port, StartError, SyncEvents};
 use dataplane_core::Interface;
 use futures_util::future::BoxFuture;
 use node::{
@@ -229,7 +229,7 @@ impl Host for Machine {
         &self,
         config: EngineConfig,
         lease: Arc<LeaseCell>,
-    ) -> Result<(Handle, Events), StartError> {
+    ) -> Result<(Handle, SyncEvents), StartError> {
         let ports = self.ifaces.each_ref().map(|(_, port)| port.clone());
         let ifaces = self.ifaces.clone().map(|(interface, port)| {
             let port: Arc<dyn Port> = Arc::new(port);

@@ -20,8 +20,8 @@ use std::time::Duration;
 use chaos_tests::cluster::eventually;
 use conf::{ForwardingMethod, Protocol, Replication, Scheduler};
 use dataplane::{
-    Count, EngineConfig, EngineExit, Event, Handle, LeaseCell, OffloadMode, PortKind, Snapshot,
-    boottime,
+    Count, EngineConfig, EngineExit, EngineSnapshot, Handle, LeaseCell, OffloadMode, PortKind,
+    SyncEvent, boottime,
 };
 use dataplane_core::{ForwardingTable, Limits, NextHop, RealServer, VirtualService};
 use model::connections::ConnectionChange;
@@ -82,9 +82,9 @@ impl Router {
         let replicate = async move {
             while let Some(event) = events.recv().await {
                 let change = match event {
-                    Event::Open(key, binding) => ConnectionChange::Open(key, binding),
-                    Event::Close(key) => ConnectionChange::Close(key),
-                    Event::Unstick(key) => ConnectionChange::Unstick(key),
+                    SyncEvent::Open(key, binding) => ConnectionChange::Open(key, binding),
+                    SyncEvent::Close(key) => ConnectionChange::Close(key),
+                    SyncEvent::Unstick(key) => ConnectionChange::Unstick(key),
                 };
                 if replicator.commit(vec![change]).await.is_err() {
                     return;
@@ -108,7 +108,7 @@ impl Router {
         self.handle.stats().count(count)
     }
 
-    fn snapshot(&self) -> Snapshot {
+    fn snapshot(&self) -> EngineSnapshot {
         block_on(self.handle.snapshot()).unwrap()
     }
 

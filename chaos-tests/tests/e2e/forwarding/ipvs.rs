@@ -8,7 +8,7 @@ use std::fs::File;
 use std::net::IpAddr;
 
 use dataplane::IfaceId;
-use dataplane_replay::{Capture, Captured, Offline, Setup};
+use dataplane_replay::{Capture, Captured, Replay, Setup};
 use pnet_packet::Packet as _;
 use pnet_packet::ip::IpNextHeaderProtocol;
 use pnet_packet::ip::IpNextHeaderProtocols::{
@@ -75,7 +75,7 @@ fn replay(captures: &[&str]) {
             own: own.to_vec(),
             ..Setup::default()
         };
-        let (mut atm, mut index) = (Offline::new(setup).unwrap(), 0);
+        let (mut atm, mut index) = (Replay::new(setup).unwrap(), 0);
         let steps = read_steps(capture);
         assert!(steps.len() > 20, "{capture} has only {} steps", steps.len());
         for step in steps {
