@@ -27,8 +27,8 @@ pub use app::{
 };
 pub use host::realtime::runtime;
 pub use host::{
-    Caller, Change, Connection, Host, HostFirewall, IfaceView, Keyring, Linux, Listener, LogDisk,
-    LogRoom, Records, Routes, Space, Still, View, Visit,
+    Caller, Change, Connection, ConnectionInfo, Host, HostFirewall, IfaceView, Keyring, Linux,
+    Listener, LogDisk, LogRoom, Records, Routes, Space, StaticNetwork, View,
 };
 pub use rules::{BadRule, Rule, Rules};
 pub use settings::{DEFAULT_PATH, Settings, SettingsError};

@@ -37,7 +37,7 @@ pub struct Settings {
     #[serde(default)]
     pub port: PortKind,
     /// Whether established flows are offloaded to the BPF fast path.
-    #[serde(default, with = "Offload")]
+    #[serde(default, with = "OffloadModeDef")]
     pub offload: OffloadMode,
     /// The listen address for the other ATMs. All ATMs must use the same port.
     #[serde(default = "default_peer_listen")]
@@ -122,7 +122,7 @@ impl TryFrom<String> for Listen {
 
 #[derive(Deserialize)]
 #[serde(remote = "OffloadMode", rename_all = "lowercase")]
-enum Offload {
+enum OffloadModeDef {
     Auto,
     Xdp,
     Off,

@@ -58,7 +58,7 @@ pub fn init(settings: &Settings) {
         .unwrap_or_else(|_| EnvFilter::new("info"));
     let log = tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(|| Line);
+        .with_writer(|| QueueWriter);
     let started = match settings.log_format {
         LogFormat::Text => log.with_ansi(io::stderr().is_terminal()).try_init(),
         LogFormat::Json => log.json().try_init(),
@@ -82,9 +82,9 @@ pub(crate) fn flush() {
 }
 
 /// The writer that tracing calls once per event.
-struct Line;
+struct QueueWriter;
 
-impl Write for Line {
+impl Write for QueueWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         queue(line.to_vec());
         let mut recent = RECENT.lock().unwrap_or_else(PoisonError::into_inner);

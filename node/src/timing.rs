@@ -13,15 +13,15 @@ const ALLOWANCE_MAX: Duration = Duration::from_millis(50);
 /// Bounds on the head start that a backup's early election (`model::suspicion`) gets over
 /// openraft's election timeout. The head start is a quarter of the detection time, enough for two
 /// round trips and two syncs.
-const STANDING_MIN: Duration = Duration::from_millis(20);
-const STANDING_MAX: Duration = Duration::from_millis(100);
+const HEAD_START_MIN: Duration = Duration::from_millis(20);
+const HEAD_START_MAX: Duration = Duration::from_millis(100);
 
 /// openraft's tick period as a fraction of the heartbeat interval (`Config::tick_interval`).
 const TICK: (u32, u32) = (13, 64);
 
 /// The lower bound on the disk stall timeout. A sync on a shared disk sometimes takes 100 to 200
 /// ms. The other ATMs can commit meanwhile, so waiting is cheaper than a switchover.
-const DISK_PATIENCE_MIN: Duration = Duration::from_millis(500);
+const DISK_STALL_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 
 /// The timeouts of this process. They are fixed at startup, so a configuration change takes effect
 /// when atmd restarts.
@@ -41,16 +41,17 @@ pub(crate) struct Timing {
 
 impl Timing {
     /// Computes the timeouts for an ATM pool.
-    pub(crate) fn of(pool: &AtmPool) -> Self {
+    pub(crate) fn from_pool(pool: &AtmPool) -> Self {
         let lost = pool.heartbeat_delay * pool.max_lost_heartbeats;
         let detection = lost + (pool.heartbeat_delay / 5).min(ALLOWANCE_MAX);
         // Unless a quorum suspects the leader sooner, openraft starts an election `election_max`
         // plus a random time in `election_min..election_max` after the last append. The two values
-        // therefore sum to `patience`, and the gap between them makes split votes unlikely.
-        let patience = detection + (detection / 4).clamp(STANDING_MIN, STANDING_MAX);
-        let election_min = (patience * 2 / 5).max(pool.heartbeat_delay + Duration::from_millis(5));
+        // therefore sum to `election_delay`, and the gap between them makes split votes unlikely.
+        let election_delay = detection + (detection / 4).clamp(HEAD_START_MIN, HEAD_START_MAX);
+        let election_min =
+            (election_delay * 2 / 5).max(pool.heartbeat_delay + Duration::from_millis(5));
         let election_max =
-            (patience - patience * 2 / 5).max(election_min + Duration::from_millis(10));
+            (election_delay - election_delay * 2 / 5).max(election_min + Duration::from_millis(10));
         Self {
             heartbeat: pool.heartbeat_delay,
             detection,
@@ -64,9 +65,9 @@ impl Timing {
 
     /// Returns how long a disk sync may take before the ATM gives up its lease. This is half the
     /// detection time, so that a switchover precedes any election, but at least
-    /// [`DISK_PATIENCE_MIN`].
-    pub(crate) fn disk_patience(&self) -> Duration {
-        (self.detection / 2).max(DISK_PATIENCE_MIN)
+    /// [`DISK_STALL_TIMEOUT_MIN`].
+    pub(crate) fn disk_stall_timeout(&self) -> Duration {
+        (self.detection / 2).max(DISK_STALL_TIMEOUT_MIN)
     }
 
     /// Builds the openraft configuration.
@@ -125,7 +126,7 @@ mod tests {
                     "AtmPool a\nAddAtm 10.0.0.1\nHeartBeatDelay {heartbeat}ms\nMaxLostHeartbeats {lost}\nEndAtmPool\n"
                 ),
             );
-            let timing = Timing::of(
+            let timing = Timing::from_pool(
                 &checked
                     .config
                     .unwrap_or_else(|| panic!("{:?}", checked.diagnostics))
@@ -134,7 +135,7 @@ mod tests {
             assert!(lease_wait(timing.lease) < timing.detection, "{timing:?}");
             // A backup's early election must start before openraft's election timeout.
             assert!(
-                timing.election_min + timing.election_max >= timing.detection + STANDING_MIN,
+                timing.election_min + timing.election_max >= timing.detection + HEAD_START_MIN,
                 "{timing:?}"
             );
             assert!(

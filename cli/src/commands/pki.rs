@@ -91,7 +91,7 @@ pub(super) async fn run(global: &Global, command: &PkiCommand) -> Result<(), Cli
             out,
         } => {
             let read = |path: &Path| Authority::read(path).map_err(|error| failed(path, &error));
-            let both = read(authority)?.and_believes(&read(other)?);
+            let both = read(authority)?.also_trust(&read(other)?);
             both.write(out).map_err(|error| failed(out, &error))
         }
         PkiCommand::Revoke { revoked, comment } => revoke(global, revoked, comment.text()).await,

@@ -26,7 +26,7 @@ const EXIT_CODES: &str =
 /// Check whether a service works.
 #[derive(Debug, Parser)]
 #[command(after_help = EXIT_CODES)]
-struct Args {
+struct AgentArgs {
     /// The server
     #[arg(value_name = "SERVER-IP")]
     address: IpAddr,
@@ -81,7 +81,7 @@ struct Args {
 }
 
 /// Returns true if `agent` supports the named option.
-fn has(agent: Agent, option: &str) -> bool {
+fn supports_option(agent: Agent, option: &str) -> bool {
     match option {
         "path" | "expect" => agent == Agent::Http,
         "query" => agent == Agent::Dns,
@@ -91,33 +91,33 @@ fn has(agent: Agent, option: &str) -> bool {
     }
 }
 
-/// Runs the agent named by the program name or, failing that, by the first argument. `words` is the
+/// Runs the agent named by the program name or, failing that, by the first argument. `argv` is the
 /// whole command line, including the program name.
 #[must_use]
-pub fn run(words: Vec<OsString>) -> ExitCode {
-    for (at, word) in words.iter().enumerate().take(2) {
+pub fn run(argv: Vec<OsString>) -> ExitCode {
+    for (at, word) in argv.iter().enumerate().take(2) {
         if let Some(agent) = Agent::by_program(word) {
-            return run_agent(agent, &words[at..]);
+            return run_agent(agent, &argv[at..]);
         }
     }
     let names = Agent::PROGRAMS.map(|(name, _)| name).join(" ");
     let usage = format!(
         "Usage: atm-agent <AGENT> [OPTIONS] <SERVER-IP> <PORT> <SOCKTYPE>\n\nAgents: {names}\n"
     );
-    if words.iter().any(|word| word == "--help" || word == "-h") {
-        let _nobody_listens = io::stdout().write_all(usage.as_bytes());
+    if argv.iter().any(|word| word == "--help" || word == "-h") {
+        let _ignored = io::stdout().write_all(usage.as_bytes());
         return ExitCode::SUCCESS;
     }
-    say(format_args!("error: name an agent first\n\n{usage}"));
+    print_error(format_args!("error: name an agent first\n\n{usage}"));
     ExitCode::from(2)
 }
 
 /// Parses the command line, runs the check, and prints the reason if it fails.
-fn run_agent(agent: Agent, words: &[OsString]) -> ExitCode {
+fn run_agent(agent: Agent, argv: &[OsString]) -> ExitCode {
     let name = agent.program().unwrap_or("agent");
-    let args = match parse(agent, name, words) {
+    let args = match parse(agent, name, argv) {
         Ok(args) => args,
-        Err(error) => return refuse(name, &error),
+        Err(error) => return print_usage_error(name, &error),
     };
     let target = args.target();
     let options = args.options(agent);
@@ -134,52 +134,55 @@ fn run_agent(agent: Agent, words: &[OsString]) -> ExitCode {
         }
         Err(error) => format!("start: expected resources for one connection: {error}"),
     };
-    say(format_args!("{name}: {target}: {failure}\n"));
+    print_error(format_args!("{name}: {target}: {failure}\n"));
     ExitCode::FAILURE
 }
 
 /// Prints the help text or a usage error. Adds the usage line, which clap omits when only a value
 /// is invalid.
-fn refuse(name: &'static str, error: &clap::Error) -> ExitCode {
+fn print_usage_error(name: &'static str, error: &clap::Error) -> ExitCode {
     if !error.use_stderr() {
         error.exit();
     }
-    let sentence = error.to_string();
-    if sentence.contains("Usage: ") {
-        say(format_args!("{sentence}"));
+    let message = error.to_string();
+    if message.contains("Usage: ") {
+        print_error(format_args!("{message}"));
     } else {
-        let usage = Args::command().name(name).bin_name(name).render_usage();
-        say(format_args!("{}\n\n{usage}\n", sentence.trim_end()));
+        let usage = AgentArgs::command()
+            .name(name)
+            .bin_name(name)
+            .render_usage();
+        print_error(format_args!("{}\n\n{usage}\n", message.trim_end()));
     }
     ExitCode::from(2)
 }
 
 /// Writes to standard error. Ignores write errors so that the program still exits with the right
 /// status.
-fn say(words: fmt::Arguments<'_>) {
-    let _nobody_listens = io::stderr().lock().write_fmt(words);
+fn print_error(text: fmt::Arguments<'_>) {
+    let _ignored = io::stderr().lock().write_fmt(text);
 }
 
-fn parse(agent: Agent, name: &'static str, words: &[OsString]) -> Result<Args, clap::Error> {
-    let ids: Vec<String> = Args::command()
+fn parse(agent: Agent, name: &'static str, argv: &[OsString]) -> Result<AgentArgs, clap::Error> {
+    let ids: Vec<String> = AgentArgs::command()
         .get_arguments()
         .map(|argument| argument.get_id().to_string())
         .collect();
-    let foreign = || ids.iter().filter(|id| !has(agent, id));
-    let mut command = Args::command().name(name).bin_name(name);
+    let foreign = || ids.iter().filter(|id| !supports_option(agent, id));
+    let mut command = AgentArgs::command().name(name).bin_name(name);
     for id in foreign() {
         command = command.mut_arg(id, |argument| argument.hide(true));
     }
-    let matches = command.clone().try_get_matches_from(words)?;
-    let said = |id: &&String| matches.value_source(id) == Some(ValueSource::CommandLine);
-    if let Some(id) = foreign().find(said) {
-        let sentence = format!("{name} has no option --{id}");
-        return Err(command.error(ErrorKind::UnknownArgument, sentence));
+    let matches = command.clone().try_get_matches_from(argv)?;
+    let was_given = |id: &&String| matches.value_source(id) == Some(ValueSource::CommandLine);
+    if let Some(id) = foreign().find(was_given) {
+        let message = format!("{name} has no option --{id}");
+        return Err(command.error(ErrorKind::UnknownArgument, message));
     }
-    Args::from_arg_matches(&matches)
+    AgentArgs::from_arg_matches(&matches)
 }
 
-impl Args {
+impl AgentArgs {
     fn target(&self) -> Target {
         Target {
             address: self.address,
@@ -291,6 +294,6 @@ mod tests {
 
     #[test]
     fn the_command_line_is_well_formed() {
-        Args::command().debug_assert();
+        AgentArgs::command().debug_assert();
     }
 }

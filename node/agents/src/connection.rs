@@ -9,7 +9,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::agent::Target;
-use crate::failure::{Failure, Progress, Seen, Step};
+use crate::failure::{Cause, CheckFailure, CurrentStep, Step};
 use crate::options::Options;
 use crate::tls;
 
@@ -29,30 +29,30 @@ const CONNECT: Step = Step::new("connect", "a TCP connection");
 const HANDSHAKE: Step = Step::new("TLS handshake", "a TLS session");
 
 /// A byte stream, with or without TLS.
-pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+pub(crate) trait CheckStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
-impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> CheckStream for S {}
 
-pub(crate) struct Connection<'p> {
-    stream: Option<Box<dyn Stream>>,
+pub(crate) struct CheckSession<'p> {
+    stream: Option<Box<dyn CheckStream>>,
     /// Bytes received but not yet consumed.
     unread: Vec<u8>,
     received: usize,
     lines: usize,
     own_address: IpAddr,
-    progress: &'p Progress,
-    took_leave: bool,
+    progress: &'p CurrentStep,
+    quit_sent: bool,
 }
 
-impl<'p> Connection<'p> {
+impl<'p> CheckSession<'p> {
     /// Connects to the target, and performs the TLS handshake if TLS is implicit.
     pub(crate) async fn open(
         target: &Target,
         options: &Options,
-        progress: &'p Progress,
-    ) -> Result<Self, Failure> {
-        progress.reached(&CONNECT);
-        let failed = |error| CONNECT.failed(Seen::Io(error));
+        progress: &'p CurrentStep,
+    ) -> Result<Self, CheckFailure> {
+        progress.set(&CONNECT);
+        let failed = |error| CONNECT.failed(Cause::Io(error));
         let stream = TcpStream::connect(target.socket_address())
             .await
             .map_err(failed)?;
@@ -66,9 +66,9 @@ impl<'p> Connection<'p> {
 
     /// Wraps a stream that is already connected.
     pub(crate) fn over(
-        stream: Box<dyn Stream>,
+        stream: Box<dyn CheckStream>,
         own_address: IpAddr,
-        progress: &'p Progress,
+        progress: &'p CurrentStep,
     ) -> Self {
         Self {
             stream: Some(stream),
@@ -77,7 +77,7 @@ impl<'p> Connection<'p> {
             lines: 0,
             own_address,
             progress,
-            took_leave: false,
+            quit_sent: false,
         }
     }
 
@@ -97,42 +97,46 @@ impl<'p> Connection<'p> {
         &mut self,
         target: &Target,
         options: &Options,
-    ) -> Result<(), Failure> {
-        self.progress.reached(&HANDSHAKE);
+    ) -> Result<(), CheckFailure> {
+        self.progress.set(&HANDSHAKE);
         if !self.unread.is_empty() {
             let said = crate::text::quoted(&self.unread);
-            return Err(HANDSHAKE.failed(Seen::Unencrypted(said)));
+            return Err(HANDSHAKE.failed(Cause::Unencrypted(said)));
         }
-        let stream = self.stream.take().ok_or_else(|| gone(&HANDSHAKE))?;
+        let stream = self.stream.take().ok_or_else(|| closed_error(&HANDSHAKE))?;
         let encrypted = tls::client(stream, target, options).await;
-        self.stream = Some(encrypted.map_err(|seen| HANDSHAKE.failed(seen))?);
+        self.stream = Some(encrypted.map_err(|cause| HANDSHAKE.failed(cause))?);
         Ok(())
     }
 
-    pub(crate) async fn say(&mut self, step: &Step, words: &[u8]) -> Result<(), Failure> {
-        self.progress.reached(step);
+    pub(crate) async fn send(&mut self, step: &Step, command: &[u8]) -> Result<(), CheckFailure> {
+        self.progress.set(step);
         let Some(stream) = &mut self.stream else {
-            return Err(gone(step));
+            return Err(closed_error(step));
         };
-        let said = match stream.write_all(words).await {
+        let said = match stream.write_all(command).await {
             Ok(()) => stream.flush().await,
             Err(error) => Err(error),
         };
         said.map_err(|error| {
             self.stream = None;
-            step.failed(Seen::Io(error))
+            step.failed(Cause::Io(error))
         })
     }
 
     /// Sends the quit command for a check that depends on the reply to it.
-    pub(crate) async fn say_goodbye(&mut self, step: &Step, words: &[u8]) -> Result<(), Failure> {
-        self.took_leave = true;
-        self.say(step, words).await
+    pub(crate) async fn send_quit(
+        &mut self,
+        step: &Step,
+        command: &[u8],
+    ) -> Result<(), CheckFailure> {
+        self.quit_sent = true;
+        self.send(step, command).await
     }
 
     /// Reads the next line and strips its line ending.
-    pub(crate) async fn line(&mut self, step: &Step) -> Result<Vec<u8>, Failure> {
-        self.progress.reached(step);
+    pub(crate) async fn line(&mut self, step: &Step) -> Result<Vec<u8>, CheckFailure> {
+        self.progress.set(step);
         let mut searched = 0;
         loop {
             let end = self.unread[searched..]
@@ -140,12 +144,12 @@ impl<'p> Connection<'p> {
                 .position(|byte| *byte == b'\n');
             let end = end.map(|position| searched + position);
             if end.unwrap_or(self.unread.len()) > LINE_BYTES_MAX {
-                return Err(step.failed(Seen::LongLine));
+                return Err(step.failed(Cause::LineTooLong));
             }
             if let Some(end) = end {
                 self.lines += 1;
                 if self.lines > LINES_MAX {
-                    return Err(step.failed(Seen::ManyLines));
+                    return Err(step.failed(Cause::TooManyLines));
                 }
                 let mut line = self.take(end + 1);
                 line.pop();
@@ -155,44 +159,48 @@ impl<'p> Connection<'p> {
                 return Ok(line);
             }
             searched = self.unread.len();
-            self.more(step).await?;
+            self.read_more(step).await?;
         }
     }
 
     /// Reads exactly `count` bytes.
-    pub(crate) async fn exactly(&mut self, step: &Step, count: usize) -> Result<Vec<u8>, Failure> {
-        self.progress.reached(step);
+    pub(crate) async fn read_exact(
+        &mut self,
+        step: &Step,
+        count: usize,
+    ) -> Result<Vec<u8>, CheckFailure> {
+        self.progress.set(step);
         while self.unread.len() < count {
-            self.more(step).await?;
+            self.read_more(step).await?;
         }
         Ok(self.take(count))
     }
 
-    /// Waits for more bytes and appends them to [`Connection::unread`].
-    pub(crate) async fn more(&mut self, step: &Step) -> Result<(), Failure> {
-        self.progress.reached(step);
+    /// Waits for more bytes and appends them to [`CheckSession::unread`].
+    pub(crate) async fn read_more(&mut self, step: &Step) -> Result<(), CheckFailure> {
+        self.progress.set(step);
         let Some(stream) = &mut self.stream else {
-            return Err(gone(step));
+            return Err(closed_error(step));
         };
         let mut chunk = [0; 4096];
-        let seen = match stream.read(&mut chunk).await {
-            Ok(0) => Seen::Closed(self.unread.clone()),
+        let cause = match stream.read(&mut chunk).await {
+            Ok(0) => Cause::Closed(self.unread.clone()),
             // rustls returns this error when the server closes without a `close_notify` alert.
             Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => {
-                Seen::Closed(self.unread.clone())
+                Cause::Closed(self.unread.clone())
             }
-            Err(error) => Seen::Io(error),
+            Err(error) => Cause::Io(error),
             Ok(count) => {
                 self.received += count;
                 if self.received > BYTES_MAX {
-                    return Err(step.failed(Seen::ManyBytes));
+                    return Err(step.failed(Cause::TooManyBytes));
                 }
                 self.unread.extend_from_slice(&chunk[..count]);
                 return Ok(());
             }
         };
         self.stream = None;
-        Err(step.failed(seen))
+        Err(step.failed(cause))
     }
 
     /// Removes and returns up to `count` buffered bytes.
@@ -204,34 +212,34 @@ impl<'p> Connection<'p> {
     /// Sends the quit command if it has not been sent, then closes the connection. Ignores all
     /// errors.
     ///
-    /// Waits for the server's reply only if the check succeeded. Returns within `patience`.
-    pub(crate) async fn part(mut self, goodbye: &Goodbye, behaved: bool, patience: Duration) {
-        let parting = async {
-            if !self.took_leave && !goodbye.words.is_empty() {
-                self.say(&PARTING, goodbye.words).await?;
-                if let (true, Some(last)) = (behaved, goodbye.last_line) {
-                    while !self.line(&PARTING).await?.starts_with(last) {}
+    /// Waits for the server's reply only if the check succeeded. Returns within `time_limit`.
+    pub(crate) async fn close(mut self, quit: &QuitCommand, succeeded: bool, time_limit: Duration) {
+        let closing = async {
+            if !self.quit_sent && !quit.command.is_empty() {
+                self.send(&CLOSING, quit.command).await?;
+                if let (true, Some(last)) = (succeeded, quit.last_line) {
+                    while !self.line(&CLOSING).await?.starts_with(last) {}
                 }
             }
             if let Some(stream) = &mut self.stream {
                 // On a TLS connection this also sends `close_notify`.
                 let _closed_anyway = stream.shutdown().await;
             }
-            Ok::<_, Failure>(())
+            Ok::<_, CheckFailure>(())
         };
-        let _nothing_depends_on_it = tokio::time::timeout(patience, parting).await;
+        let _ignored = tokio::time::timeout(time_limit, closing).await;
     }
 }
 
-const PARTING: Step = Step::new("goodbye", "an answer");
+const CLOSING: Step = Step::new("goodbye", "an answer");
 
 /// The command that ends a session in a given protocol.
-pub(crate) struct Goodbye {
-    pub(crate) words: &'static [u8],
+pub(crate) struct QuitCommand {
+    pub(crate) command: &'static [u8],
     /// The prefix of the reply's last line, or `None` if no reply is expected.
     pub(crate) last_line: Option<&'static [u8]>,
 }
 
-fn gone(step: &Step) -> Failure {
-    step.failed(Seen::Closed(Vec::new()))
+fn closed_error(step: &Step) -> CheckFailure {
+    step.failed(Cause::Closed(Vec::new()))
 }

@@ -27,71 +27,71 @@ impl Step {
         }
     }
 
-    pub(crate) fn failed(&self, seen: Seen) -> Failure {
-        Failure {
+    pub(crate) fn failed(&self, cause: Cause) -> CheckFailure {
+        CheckFailure {
             step: self.clone(),
-            seen,
+            cause,
         }
     }
 
-    pub(crate) fn answered(&self, answer: &[u8]) -> Failure {
-        self.failed(Seen::Answer(quoted(answer)))
+    pub(crate) fn answered(&self, answer: &[u8]) -> CheckFailure {
+        self.failed(Cause::Response(quoted(answer)))
     }
 }
 
 /// A failed health check. Displays as one line of printable ASCII, except for any OS error text.
 #[derive(Debug, thiserror::Error)]
-#[error("{}: expected {}: {seen}", step.name, step.expected)]
-pub struct Failure {
+#[error("{}: expected {}: {cause}", step.name, step.expected)]
+pub struct CheckFailure {
     pub step: Step,
-    pub seen: Seen,
+    pub cause: Cause,
 }
 
-impl Failure {
+impl CheckFailure {
     /// Returns true if the check failed because this host lacks file descriptors, memory or a
     /// permission. The health of the service is then unknown.
     #[must_use]
-    pub fn is_of_this_host(&self) -> bool {
-        match &self.seen {
-            Seen::Io(error) => is_of_this_host(error),
-            Seen::Unable(_) => true,
-            Seen::Answer(_)
-            | Seen::Closed(_)
-            | Seen::Tls(_)
-            | Seen::Nothing(_)
-            | Seen::LongLine
-            | Seen::ManyLines
-            | Seen::ManyBytes
-            | Seen::Unencrypted(_) => false,
+    pub fn is_local_error(&self) -> bool {
+        match &self.cause {
+            Cause::Io(error) => is_local_error(error),
+            Cause::Local(_) => true,
+            Cause::Response(_)
+            | Cause::Closed(_)
+            | Cause::Tls(_)
+            | Cause::TimedOut(_)
+            | Cause::LineTooLong
+            | Cause::TooManyLines
+            | Cause::TooManyBytes
+            | Cause::Unencrypted(_) => false,
         }
     }
 }
 
-impl Failure {
+impl CheckFailure {
     /// Returns true if the server sent anything, even a TCP reset. That proves that the network
     /// path works in both directions.
     #[must_use]
     pub fn was_answered(&self) -> bool {
         use io::ErrorKind::{BrokenPipe, ConnectionRefused, ConnectionReset};
-        match &self.seen {
-            Seen::Io(error) => {
+        match &self.cause {
+            Cause::Io(error) => {
                 [BrokenPipe, ConnectionRefused, ConnectionReset].contains(&error.kind())
             }
-            Seen::Nothing(_) | Seen::Unable(_) => false,
-            Seen::Answer(_)
-            | Seen::Closed(_)
-            | Seen::Tls(_)
-            | Seen::LongLine
-            | Seen::ManyLines
-            | Seen::ManyBytes
-            | Seen::Unencrypted(_) => true,
+            Cause::TimedOut(_) | Cause::Local(_) => false,
+            Cause::Response(_)
+            | Cause::Closed(_)
+            | Cause::Tls(_)
+            | Cause::LineTooLong
+            | Cause::TooManyLines
+            | Cause::TooManyBytes
+            | Cause::Unencrypted(_) => true,
         }
     }
 }
 
 /// Returns true if `error` is caused by this host rather than by the server or the network.
 #[must_use]
-pub fn is_of_this_host(error: &io::Error) -> bool {
+pub fn is_local_error(error: &io::Error) -> bool {
     const OURS: [Errno; 8] = [
         Errno::MFILE,
         Errno::NFILE,
@@ -109,10 +109,10 @@ pub fn is_of_this_host(error: &io::Error) -> bool {
 
 /// The reason that a step of a health check failed.
 #[derive(Debug, thiserror::Error)]
-pub enum Seen {
+pub enum Cause {
     /// The server sent an unexpected response, stored here quoted and escaped.
     #[error("the answer was {0}")]
-    Answer(String),
+    Response(String),
     /// The server closed the connection. Holds any partial line or message.
     #[error("the server closed the connection{}", after(.0))]
     Closed(Vec<u8>),
@@ -123,23 +123,23 @@ pub enum Seen {
     Tls(String),
     /// The step did not finish within the caller's time limit.
     #[error("it did not come within {0:?}")]
-    Nothing(Duration),
+    TimedOut(Duration),
     /// The server sent a line longer than [`LINE_BYTES_MAX`].
     #[error("a line of more than {LINE_BYTES_MAX} bytes")]
-    LongLine,
+    LineTooLong,
     /// The server sent more than [`LINES_MAX`] lines.
     #[error("more than {LINES_MAX} lines")]
-    ManyLines,
+    TooManyLines,
     /// The server sent more than [`BYTES_MAX`] bytes.
     #[error("more than {BYTES_MAX} bytes")]
-    ManyBytes,
+    TooManyBytes,
     /// More plaintext arrived after the server agreed to start TLS. A man in the middle may have
     /// injected it (CVE-2011-0411).
     #[error("the server went on without TLS: {0}")]
     Unencrypted(String),
     /// The agent could not run the check. The server is not at fault.
     #[error("{0}")]
-    Unable(String),
+    Local(String),
 }
 
 fn after(partial: &[u8]) -> String {
@@ -152,10 +152,10 @@ fn after(partial: &[u8]) -> String {
 
 /// Records the current step of a check, so that a timeout error can name it.
 #[derive(Default)]
-pub(crate) struct Progress(Mutex<Option<Step>>);
+pub(crate) struct CurrentStep(Mutex<Option<Step>>);
 
-impl Progress {
-    pub(crate) fn reached(&self, step: &Step) {
+impl CurrentStep {
+    pub(crate) fn set(&self, step: &Step) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(step.clone());
     }
 
@@ -172,59 +172,55 @@ mod tests {
     #[test]
     fn a_failure_names_step_expectation_and_what_was_seen() {
         let greeting = Step::new("greeting", "220");
-        for (seen, sentence) in [
+        for (cause, sentence) in [
             (
-                Seen::Answer(quoted(b"554 no")),
+                Cause::Response(quoted(b"554 no")),
                 r#"greeting: expected 220: the answer was "554 no""#,
             ),
             (
-                Seen::Closed(Vec::new()),
+                Cause::Closed(Vec::new()),
                 "greeting: expected 220: the server closed the connection",
             ),
             (
-                Seen::Closed(b"22".to_vec()),
+                Cause::Closed(b"22".to_vec()),
                 r#"greeting: expected 220: the server closed the connection after "22""#,
             ),
             (
-                Seen::Nothing(Duration::from_secs(10)),
+                Cause::TimedOut(Duration::from_secs(10)),
                 "greeting: expected 220: it did not come within 10s",
             ),
             (
-                Seen::LongLine,
+                Cause::LineTooLong,
                 "greeting: expected 220: a line of more than 8192 bytes",
             ),
         ] {
-            assert_eq!(greeting.failed(seen).to_string(), sentence);
+            assert_eq!(greeting.failed(cause).to_string(), sentence);
         }
     }
 
     #[test]
     fn what_this_host_lacks_is_no_word_about_a_service() {
         let connect = Step::new("connect", "a TCP connection");
-        let failed = |error: Errno| connect.failed(Seen::Io(error.into()));
-        assert!(failed(Errno::MFILE).is_of_this_host());
-        assert!(
-            connect
-                .failed(Seen::Unable(String::new()))
-                .is_of_this_host()
-        );
+        let failed = |error: Errno| connect.failed(Cause::Io(error.into()));
+        assert!(failed(Errno::MFILE).is_local_error());
+        assert!(connect.failed(Cause::Local(String::new())).is_local_error());
         for of_the_service in [Errno::CONNREFUSED, Errno::HOSTUNREACH, Errno::NETUNREACH] {
-            assert!(!failed(of_the_service).is_of_this_host());
+            assert!(!failed(of_the_service).is_local_error());
         }
-        assert!(!connect.failed(Seen::Closed(Vec::new())).is_of_this_host());
+        assert!(!connect.failed(Cause::Closed(Vec::new())).is_local_error());
 
         assert!(failed(Errno::CONNREFUSED).was_answered());
         assert!(!failed(Errno::NETUNREACH).was_answered());
-        let silence = connect.failed(Seen::Nothing(Duration::from_secs(1)));
+        let silence = connect.failed(Cause::TimedOut(Duration::from_secs(1)));
         assert!(!silence.was_answered());
     }
 
     #[test]
     fn progress_is_the_latest_step() {
-        let progress = Progress::default();
+        let progress = CurrentStep::default();
         assert_eq!(progress.step().name, "start");
-        progress.reached(&Step::new("greeting", "220"));
-        progress.reached(&Step::new("EHLO", "250"));
+        progress.set(&Step::new("greeting", "220"));
+        progress.set(&Step::new("EHLO", "250"));
         assert_eq!(progress.step(), Step::new("EHLO", "250"));
     }
 }

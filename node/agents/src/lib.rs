@@ -56,15 +56,15 @@ use std::time::{Duration, Instant};
 
 pub use agent::{Agent, Target, Transport};
 pub use connection::{BYTES_MAX, LINE_BYTES_MAX, LINES_MAX};
-pub use failure::{Failure, Seen, Step, is_of_this_host};
+pub use failure::{Cause, CheckFailure, Step, is_local_error};
 pub use login::{BadLogin, Login};
 pub use options::{BadOption, Options, Statuses, Tls};
 
-use failure::Progress;
+use failure::CurrentStep;
 
 /// How long to wait for the reply to the quit command. The reply does not affect the result, but
 /// servers log an error if the client closes before they send it.
-const GOODBYE: Duration = Duration::from_secs(1);
+const QUIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs the health check `agent` against `target`.
 ///
@@ -74,32 +74,32 @@ const GOODBYE: Duration = Duration::from_secs(1);
 /// # Errors
 ///
 /// Returns the step that failed and the server's response.
-pub async fn check(agent: Agent, target: &Target, options: &Options) -> Result<(), Failure> {
-    let progress = Progress::default();
-    let finished = protocol::converse(agent, target, options, &progress).await;
-    finished.part(GOODBYE).await
+pub async fn check(agent: Agent, target: &Target, options: &Options) -> Result<(), CheckFailure> {
+    let progress = CurrentStep::default();
+    let finished = protocol::run_check(agent, target, options, &progress).await;
+    finished.close(QUIT_TIMEOUT).await
 }
 
 /// Like [`check`], but fails after `limit` with an error that names the current step.
 ///
 /// # Errors
 ///
-/// Returns the errors of [`check`], or [`Seen::Nothing`] on timeout.
+/// Returns the errors of [`check`], or [`Cause::TimedOut`] on timeout.
 pub async fn check_within(
     agent: Agent,
     target: &Target,
     options: &Options,
     limit: Duration,
-) -> Result<(), Failure> {
+) -> Result<(), CheckFailure> {
     let begin = Instant::now();
-    let progress = Progress::default();
-    let transaction = protocol::converse(agent, target, options, &progress);
+    let progress = CurrentStep::default();
+    let transaction = protocol::run_check(agent, target, options, &progress);
     match tokio::time::timeout(limit, transaction).await {
         Ok(finished) => {
             let left = limit.saturating_sub(begin.elapsed());
-            finished.part(left.min(GOODBYE)).await
+            finished.close(left.min(QUIT_TIMEOUT)).await
         }
-        Err(_elapsed) => Err(progress.step().failed(Seen::Nothing(limit))),
+        Err(_elapsed) => Err(progress.step().failed(Cause::TimedOut(limit))),
     }
 }
 
@@ -117,10 +117,10 @@ mod tests {
             transport: Transport::Tcp,
         };
         let options = Options::default();
-        let limits = program::Limits::within(GOODBYE);
+        let limits = program::ProgramLimits::within(QUIT_TIMEOUT);
         wanders(check(Agent::Smtp, &target, &options));
-        wanders(check_within(Agent::Dns, &target, &options, GOODBYE));
-        let rights = program::Rights::Least("nobody".to_owned());
+        wanders(check_within(Agent::Dns, &target, &options, QUIT_TIMEOUT));
+        let rights = program::Privileges::Restricted("nobody".to_owned());
         let program = std::path::Path::new("/");
         wanders(program::run(program, &rights, &target, &limits));
     }

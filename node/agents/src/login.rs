@@ -26,15 +26,15 @@ pub enum BadLogin {
     Unreadable(#[from] io::Error),
     /// The file is accessible to its group or to other users.
     #[error("others than its owner can read or change it: chmod 600")]
-    Open,
+    NotPrivate,
     /// The file belongs to another user. Holds the owner's UID and this process's UID.
     #[error("it belongs to user {0}, who could change it: chown it to user {1}")]
-    Foreign(u32, u32),
+    WrongOwner(u32, u32),
     /// The file is not a single `NAME:PASSWORD` line.
     #[error(
         "it is not one line of the form NAME:PASSWORD, each of 1 to {BYTES_MAX} bytes without control characters"
     )]
-    Form,
+    Malformed,
 }
 
 impl Login {
@@ -45,18 +45,18 @@ impl Login {
     /// Fails if the file is unreadable or malformed, or is not private to this process's user.
     pub fn read(path: &Path) -> Result<Self, BadLogin> {
         let file = File::open(path)?;
-        let about = file.metadata()?;
+        let metadata = file.metadata()?;
         let me = rustix::process::geteuid().as_raw();
-        if about.uid() != me {
-            return Err(BadLogin::Foreign(about.uid(), me));
+        if metadata.uid() != me {
+            return Err(BadLogin::WrongOwner(metadata.uid(), me));
         }
-        if about.mode() & 0o077 != 0 {
-            return Err(BadLogin::Open);
+        if metadata.mode() & 0o077 != 0 {
+            return Err(BadLogin::NotPrivate);
         }
         let mut text = String::new();
-        let most = 2 * BYTES_MAX as u64 + 4;
-        file.take(most).read_to_string(&mut text)?;
-        Self::parse(&text).ok_or(BadLogin::Form)
+        let read_limit = 2 * BYTES_MAX as u64 + 4;
+        file.take(read_limit).read_to_string(&mut text)?;
+        Self::parse(&text).ok_or(BadLogin::Malformed)
     }
 
     fn parse(text: &str) -> Option<Self> {
@@ -81,7 +81,7 @@ impl Login {
     }
 
     /// Returns the name and password, unescaped.
-    pub(crate) fn words(&self) -> [&str; 2] {
+    pub(crate) fn name_and_password(&self) -> [&str; 2] {
         [&self.name, &self.password]
     }
 
@@ -117,16 +117,19 @@ mod tests {
         let read = |text: &str, mode: u32| {
             fs::write(&path, text).unwrap();
             fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
-            Login::read(&path).map(|login| login.words().join(" "))
+            Login::read(&path).map(|login| login.name_and_password().join(" "))
         };
         assert_eq!(read("check:a:b\n", 0o600).unwrap(), "check a:b");
         assert_eq!(read("cn=check,dc=my:x", 0o400).unwrap(), "cn=check,dc=my x");
-        assert!(matches!(read("check:x", 0o640), Err(BadLogin::Open)));
+        assert!(matches!(read("check:x", 0o640), Err(BadLogin::NotPrivate)));
         for text in ["", "check", "check:", ":x", "a:b\nc:d\n", "a:b\r\nQUIT"] {
-            assert!(matches!(read(text, 0o600), Err(BadLogin::Form)), "{text:?}");
+            assert!(
+                matches!(read(text, 0o600), Err(BadLogin::Malformed)),
+                "{text:?}"
+            );
         }
         let long = format!("a:{}", "x".repeat(256));
-        assert!(matches!(read(&long, 0o600), Err(BadLogin::Form)));
+        assert!(matches!(read(&long, 0o600), Err(BadLogin::Malformed)));
         let missing = Login::read(&directory.path().join("none"));
         assert!(matches!(missing, Err(BadLogin::Unreadable(_))));
     }

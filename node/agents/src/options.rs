@@ -111,7 +111,7 @@ const STATUSES_MAX: usize = 16;
 
 impl Statuses {
     #[must_use]
-    pub fn contain(&self, status: u16) -> bool {
+    pub fn contains(&self, status: u16) -> bool {
         self.0
             .iter()
             .any(|(first, last)| (*first..=*last).contains(&status))
@@ -208,7 +208,7 @@ mod tests {
             (499, true),
             (500, false),
         ] {
-            assert_eq!(statuses.contain(status), contained, "{status}");
+            assert_eq!(statuses.contains(status), contained, "{status}");
         }
         assert_eq!(statuses.to_string(), "2xx,301,4xx");
         assert_eq!(Statuses::default(), "2xx,3xx".parse().unwrap());

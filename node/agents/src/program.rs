@@ -6,6 +6,7 @@
 mod owners;
 mod rights;
 
+use std::convert::Infallible;
 use std::fmt;
 use std::io::{self, Write as _};
 use std::os::fd::OwnedFd;
@@ -23,7 +24,7 @@ use tokio::process::{Child, Command};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
-pub use rights::{Rights, scripts_have_units};
+pub use rights::{Privileges, scripts_have_units};
 
 use crate::agent::Target;
 use crate::text::quoted;
@@ -34,7 +35,7 @@ const REAP_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Resource limits for an external program.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Limits {
+pub struct ProgramLimits {
     /// The maximum run time.
     pub time: Duration,
     /// The number of output bytes to keep. Further output is read and discarded, so the program
@@ -42,7 +43,7 @@ pub struct Limits {
     pub output_bytes: usize,
 }
 
-impl Limits {
+impl ProgramLimits {
     /// Returns limits with the given run time and 4 KiB of output, enough for an error message.
     #[must_use]
     pub fn within(time: Duration) -> Self {
@@ -64,7 +65,7 @@ pub struct Output {
 
 /// The result of running a program. Displays as one line.
 #[derive(Debug)]
-pub enum Ended {
+pub enum ProgramExit {
     /// The program exited. Status 0 means that the service is healthy.
     Exited { code: i32, output: Output },
     /// The program was killed by a signal that this process did not send.
@@ -75,7 +76,7 @@ pub enum Ended {
     NotStarted(io::Error),
 }
 
-impl Ended {
+impl ProgramExit {
     /// Returns true if the program exited with status 0.
     #[must_use]
     pub fn is_healthy(&self) -> bool {
@@ -83,7 +84,7 @@ impl Ended {
     }
 }
 
-impl fmt::Display for Ended {
+impl fmt::Display for ProgramExit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let output = match self {
             Self::Exited { code, output } => {
@@ -117,7 +118,12 @@ impl fmt::Display for Ended {
 ///
 /// Standard input is empty, the working directory is `/`, and the environment contains only `PATH`.
 /// Requires pidfds (Linux 5.3) and a tokio runtime with IO and time enabled.
-pub async fn run(program: &Path, rights: &Rights, target: &Target, limits: &Limits) -> Ended {
+pub async fn run(
+    program: &Path,
+    rights: &Privileges,
+    target: &Target,
+    limits: &ProgramLimits,
+) -> ProgramExit {
     let arguments = vec![
         target.address.to_string(),
         target.port.to_string(),
@@ -144,10 +150,15 @@ pub struct Call {
 }
 
 /// Like [`run`], but with arbitrary arguments and input.
-pub async fn run_with(program: &Path, rights: &Rights, call: Call, limits: &Limits) -> Ended {
+pub async fn run_with(
+    program: &Path,
+    rights: &Privileges,
+    call: Call,
+    limits: &ProgramLimits,
+) -> ProgramExit {
     match Running::start(program, rights, call, limits.time).await {
-        Ok(mut running) => running.attend(limits).await,
-        Err(error) => Ended::NotStarted(error),
+        Ok(mut running) => running.supervise(limits).await,
+        Err(error) => ProgramExit::NotStarted(error),
     }
 }
 
@@ -164,24 +175,24 @@ impl Running {
     /// inherits them, and can block on a file server or directory service.
     async fn start(
         program: &Path,
-        rights: &Rights,
+        rights: &Privileges,
         call: Call,
         time: Duration,
     ) -> io::Result<Self> {
         let (program, rights) = (program.to_owned(), rights.clone());
         let runtime = Handle::current();
-        let (tell, started) = oneshot::channel();
+        let (sender, started) = oneshot::channel();
         let starter = thread::Builder::new().name("program".to_owned());
         starter.spawn(move || {
             let _entered = runtime.enter();
             let command = owners::check(&program).and_then(|()| rights.command(&program, time));
             // If the caller has gone, the send fails and dropping the value kills the program.
-            let _ = tell.send(command.and_then(|command| Self::begin(command, &call)));
+            let _ = sender.send(command.and_then(|command| Self::spawn(command, &call)));
         })?;
         started.await.map_err(io::Error::other)?
     }
 
-    fn begin(mut command: Command, call: &Call) -> io::Result<Self> {
+    fn spawn(mut command: Command, call: &Call) -> io::Result<Self> {
         let input = if call.input.is_empty() {
             Stdio::null()
         } else {
@@ -201,7 +212,7 @@ impl Running {
             .stderr(write)
             .process_group(0)
             .kill_on_drop(true);
-        let group = Group(command.spawn().map_err(with_way_out)?);
+        let group = Group(command.spawn().map_err(add_permission_hint)?);
         let pid = group.pid().ok_or_else(|| io::Error::other("no process"))?;
         let pidfd = pidfd_open(pid, PidfdFlags::NONBLOCK)?;
         Ok(Self {
@@ -211,26 +222,26 @@ impl Running {
         })
     }
 
-    async fn attend(&mut self, limits: &Limits) -> Ended {
+    async fn supervise(&mut self, limits: &ProgramLimits) -> ProgramExit {
         let mut output = Output::default();
         let ended = tokio::select! {
             biased;
             ended = self.ended.readable() => Some(ended.map(drop)),
             () = tokio::time::sleep(limits.time) => None,
-            never = listen(&mut self.said, &mut output, limits.output_bytes) => match never {},
+            never = collect_output(&mut self.said, &mut output, limits.output_bytes) => match never {},
         };
         self.group.kill();
         let reaped = tokio::time::timeout(REAP_TIME_MAX, self.group.0.wait()).await;
         drain(&self.said, &mut output, limits.output_bytes);
         match (ended, reaped) {
-            (Some(Err(error)), _) | (_, Ok(Err(error))) => Ended::NotStarted(error),
+            (Some(Err(error)), _) | (_, Ok(Err(error))) => ProgramExit::NotStarted(error),
             (Some(Ok(())), Ok(Ok(status))) => outcome(status, output),
-            (None, _) | (_, Err(_)) => Ended::TimedOut { output },
+            (None, _) | (_, Err(_)) => ProgramExit::TimedOut { output },
         }
     }
 }
 
-fn with_way_out(error: io::Error) -> io::Error {
+fn add_permission_hint(error: io::Error) -> io::Error {
     if error.kind() != io::ErrorKind::PermissionDenied {
         return error;
     }
@@ -246,21 +257,23 @@ fn watched(pidfd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     AsyncFd::with_interest(pidfd, Interest::READABLE)
 }
 
-fn outcome(status: ExitStatus, output: Output) -> Ended {
+fn outcome(status: ExitStatus, output: Output) -> ProgramExit {
     match (status.code(), status.signal()) {
-        (Some(code), _) => Ended::Exited { code, output },
-        (None, signal) => Ended::Signalled {
+        (Some(code), _) => ProgramExit::Exited { code, output },
+        (None, signal) => ProgramExit::Signalled {
             signal: signal.unwrap_or_default(),
             output,
         },
     }
 }
 
-enum Never {}
-
 /// Collects the program's output. Never returns, because a program can close its output and keep
 /// running.
-async fn listen(said: &mut pipe::Receiver, output: &mut Output, bytes_max: usize) -> Never {
+async fn collect_output(
+    said: &mut pipe::Receiver,
+    output: &mut Output,
+    bytes_max: usize,
+) -> Infallible {
     let mut chunk = [0; 4096];
     loop {
         match said.read(&mut chunk).await {

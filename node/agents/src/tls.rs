@@ -17,8 +17,8 @@ use tokio_rustls::rustls::{
 };
 
 use crate::agent::Target;
-use crate::connection::Stream;
-use crate::failure::Seen;
+use crate::connection::CheckStream;
+use crate::failure::Cause;
 use crate::options::{BadOption, Options};
 use crate::text::plain;
 
@@ -29,27 +29,27 @@ pub(crate) fn server_name(name: &str) -> Result<ServerName<'static>, BadOption> 
 
 /// Performs the client side of the TLS handshake.
 pub(crate) async fn client(
-    stream: Box<dyn Stream>,
+    stream: Box<dyn CheckStream>,
     target: &Target,
     options: &Options,
-) -> Result<Box<dyn Stream>, Seen> {
-    let unable = |error: &dyn ToString| Seen::Unable(error.to_string());
+) -> Result<Box<dyn CheckStream>, Cause> {
+    let unable = |error: &dyn ToString| Cause::Local(error.to_string());
     let name = match &options.server_name {
         Some(name) => server_name(name).map_err(|error| unable(&error))?,
         None => ServerName::from(target.address),
     };
     let config = if options.verify {
-        verifying().map_err(Seen::Unable)?
+        verifying().map_err(Cause::Local)?
     } else {
         trusting().map_err(|error| unable(&error))?
     };
-    let shaken = TlsConnector::from(config).connect(name, stream).await;
-    match shaken {
+    let handshake = TlsConnector::from(config).connect(name, stream).await;
+    match handshake {
         Ok(session) => Ok(Box::new(session)),
         // TLS errors arrive wrapped in an `io::Error`. An error without an inner one comes from the
         // socket.
-        Err(error) if error.get_ref().is_some() => Err(Seen::Tls(plain(&error.to_string()))),
-        Err(error) => Err(Seen::Io(error)),
+        Err(error) if error.get_ref().is_some() => Err(Cause::Tls(plain(&error.to_string()))),
+        Err(error) => Err(Cause::Io(error)),
     }
 }
 
@@ -88,7 +88,7 @@ fn trusting() -> Result<Arc<ClientConfig>, Error> {
                 ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
                     .with_safe_default_protocol_versions()?
                     .dangerous()
-                    .with_custom_certificate_verifier(Arc::new(Anybody))
+                    .with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate))
                     .with_no_client_auth();
             config.resumption = Resumption::disabled();
             Ok(Arc::new(config))
@@ -99,9 +99,9 @@ fn trusting() -> Result<Arc<ClientConfig>, Error> {
 /// Accepts any certificate and any signature, so that a check does not depend on the certificate's
 /// age, encoding or owner.
 #[derive(Debug)]
-struct Anybody;
+struct AcceptAnyCertificate;
 
-impl ServerCertVerifier for Anybody {
+impl ServerCertVerifier for AcceptAnyCertificate {
     fn verify_server_cert(
         &self,
         _end_entity: &CertificateDer<'_>,

@@ -39,7 +39,7 @@ pub(super) async fn apply_config(
         | ClusterFileError::Local { .. } => Status::failed_precondition(error.to_string()),
     })?;
     let mut warnings: Vec<_> = found.iter().map(convert::warning).collect();
-    if Timing::of(&file.config.atm_pool) != node.timing {
+    if Timing::from_pool(&file.config.atm_pool) != node.timing {
         let message =
             "HeartBeatDelay or MaxLostHeartbeats changed: restart each atmd to put it into force";
         warnings.push(convert::general_warning(

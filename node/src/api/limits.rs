@@ -26,7 +26,7 @@ const SOURCE_PORTS: u64 = 64_512;
 
 fn needs_restart(node: &Node) -> Option<String> {
     let differs = node.read(|state| {
-        let timing = Timing::of(&state.current()?.config.atm_pool);
+        let timing = Timing::from_pool(&state.current()?.config.atm_pool);
         Some(timing != node.timing || state.connections_max() > node.connections_max)
     })?;
     let atm = &node.local.name;

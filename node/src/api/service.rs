@@ -18,7 +18,7 @@ use super::{
     keys, lists, report, trace,
 };
 use crate::cluster::rpc::access::Sessions;
-use crate::host::Visit;
+use crate::host::ConnectionInfo;
 
 /// The Admin service. It refuses every request until the ATM has joined its Raft group.
 #[derive(Clone)]
@@ -206,7 +206,7 @@ impl admin_service_server::AdminService for AdminService {
         &self,
         request: Request<v1::OpenConsoleRequest>,
     ) -> Result<Response<v1::OpenConsoleResponse>, Status> {
-        let caller = Visit::find(request.extensions())?.caller.clone();
+        let caller = ConnectionInfo::find(request.extensions())?.caller.clone();
         self.api()?;
         let (link, fingerprint) = self.sessions.link(caller)?;
         Ok(v1::OpenConsoleResponse { link, fingerprint }.into())

@@ -23,7 +23,7 @@ use crate::cluster::raft::{LogStore, StateMachine};
 use crate::cluster_file::ClusterFile;
 use crate::forwarding::dataplane::Dataplane;
 use crate::host::Keyring;
-use crate::host::portless::Portless;
+use crate::host::portless::WitnessHost;
 use crate::host::{Host, Listener};
 use crate::settings::{PortKind, Settings};
 use crate::vip::conflicts::Conflicts;
@@ -86,13 +86,13 @@ impl Prepared {
             .await;
         let peers = peers.map_err(|error| ExitReason::Listen(address.to_string(), error))?;
         let socket = &settings.admin_socket;
-        let admins = host.listen_here(socket).await;
+        let admins = host.listen_unix(socket).await;
         let admins =
             admins.map_err(|error| ExitReason::Listen(socket.display().to_string(), error))?;
         let data = DataDir::open(&settings.data_dir, name, || host.random())?;
         let file = in_force(&data, file);
         let host: Arc<dyn Host> = if file.has_witness(name) {
-            Arc::new(Portless(host))
+            Arc::new(WitnessHost(host))
         } else if settings.interfaces.is_empty() {
             return Err(ExitReason::NoInterface);
         } else {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use agents::program::{self, Call, Ended, Limits, Rights};
+use agents::program::{self, Call, Privileges, ProgramExit, ProgramLimits};
 use conf::Config;
 use model::health::Event;
 use model::ids::Epoch;
@@ -51,7 +51,7 @@ struct Notifier {
     /// The startup configuration, replaced by the replicated one once the state has caught up.
     config: Arc<Config>,
     queues: BTreeMap<ProgramKey, CallQueue>,
-    running: JoinSet<(ProgramKey, Ended)>,
+    running: JoinSet<(ProgramKey, ProgramExit)>,
     /// The number of the last event that was processed.
     last_event: u64,
     /// Events before this time are replays from the log, and were reported when they happened.
@@ -209,9 +209,9 @@ impl Notifier {
             let role = queue.waiting.iter().position(|(state, _)| *state != EVENT);
             if let Some((_, call)) = queue.waiting.remove(role.unwrap_or(0)) {
                 queue.is_running = true;
-                let (rights, program) = (Rights::Whole(program.1.clone()), program.clone());
+                let (rights, program) = (Privileges::Full(program.1.clone()), program.clone());
                 self.running.spawn(async move {
-                    let limits = Limits::within(RUN_MAX);
+                    let limits = ProgramLimits::within(RUN_MAX);
                     let ended =
                         program::run_with(Path::new(&program.0), &rights, call, &limits).await;
                     (program, ended)
@@ -220,7 +220,7 @@ impl Notifier {
         }
     }
 
-    fn finish(&mut self, (program, ended): (ProgramKey, Ended)) {
+    fn finish(&mut self, (program, ended): (ProgramKey, ProgramExit)) {
         let (local_node, path) = (&self.node.local, &program.0);
         let failed = format!(
             "the Notify program {path} fails on {}: see the log there",

@@ -268,7 +268,7 @@ impl Startup {
         let (id, group) = (NodeId(member.node), member.group());
         let lease = LeaseKeeper::new(id, Arc::clone(&self.shared.cell), host.clock());
         store.set_lease(lease.clone());
-        let timing = Timing::of(&file.config.atm_pool);
+        let timing = Timing::from_pool(&file.config.atm_pool);
         let channels = self.channels.clone();
         let network = PeerNetwork::new(
             id,

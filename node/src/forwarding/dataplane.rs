@@ -232,7 +232,7 @@ impl Dataplane {
                 return;
             }
         };
-        if let Some(view) = routes.look() {
+        if let Some(view) = routes.read_view() {
             self.set_view(view).await;
         }
         *self.routes.lock().unwrap_or_else(PoisonError::into_inner) = Some(routes);

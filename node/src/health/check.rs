@@ -8,7 +8,7 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use agents::program::{self, Ended, Rights};
+use agents::program::{self, Privileges, ProgramExit};
 use agents::{Login, Options, Tls, Transport};
 use conf::{Agent, CheckTls, Program, Protocol, is_built_in_program};
 use dataplane::ProbePath;
@@ -307,7 +307,7 @@ impl Checks {
                 options.known_as = vip.map(|(vip, _)| vip);
                 let check = agents::check_within(agent, &at, &options, time);
                 let done = self.own.within(time, is_slow, check).await;
-                done.map_err(|failure| match failure.is_of_this_host() {
+                done.map_err(|failure| match failure.is_local_error() {
                     true => CheckError::Local(Reason::Agent(failure.to_string())),
                     false if failure.was_answered() => {
                         CheckError::Failed(Reason::Agent(failure.to_string()))
@@ -316,18 +316,20 @@ impl Checks {
                 })
             }
             Runner::Program(Program { path, user }) => {
-                let limits = program::Limits::within(time);
-                let rights = Rights::Least(user.clone());
+                let limits = program::ProgramLimits::within(time);
+                let rights = Privileges::Restricted(user.clone());
                 let run = program::run(Path::new(path), &rights, &at, &limits);
                 let ended = self.programs.within(time, is_slow, run).await;
                 let path = path.clone();
                 match &ended {
                     _ if ended.is_healthy() => Ok(()),
-                    Ended::NotStarted(error) => {
+                    ProgramExit::NotStarted(error) => {
                         let error = error.to_string();
                         Err(CheckError::Local(Reason::ProgramNotStarted { path, error }))
                     }
-                    Ended::Exited { .. } | Ended::Signalled { .. } | Ended::TimedOut { .. } => {
+                    ProgramExit::Exited { .. }
+                    | ProgramExit::Signalled { .. }
+                    | ProgramExit::TimedOut { .. } => {
                         // We cannot know whether the program got a response from the server.
                         let exit = ended.to_string();
                         Err(CheckError::NoResponse(Reason::ProgramFailed { path, exit }))

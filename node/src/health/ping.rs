@@ -38,7 +38,7 @@ impl Pinger {
             Err(SurgeError::Timeout { .. }) => {
                 Err(CheckError::Failed(Reason::PingTimeout(timeout)))
             }
-            Err(SurgeError::IOError(error)) if agents::is_of_this_host(&error) => {
+            Err(SurgeError::IOError(error)) if agents::is_local_error(&error) => {
                 Err(CheckError::Local(Reason::Ping(error.to_string())))
             }
             Err(error) => Err(CheckError::Failed(Reason::Ping(error.to_string()))),

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
-use agents::program::{self, Limits, Rights};
+use agents::program::{self, Privileges, ProgramLimits};
 use model::Instant;
 use model::health::ScriptRun;
 use model::health::judge::GRACE;
@@ -161,8 +161,8 @@ impl Scripts {
         let run = run.clone();
         self.spawn(number, async move {
             let target = agent_target(run.address, run.port, run.protocol);
-            let limits = Limits::within(TIME_MAX);
-            let rights = Rights::Whole(run.program.user);
+            let limits = ProgramLimits::within(TIME_MAX);
+            let rights = Privileges::Full(run.program.user);
             let (program, server, service) = (run.program.path, run.server, run.service);
             let ended = program::run(Path::new(&program), &rights, &target, &limits).await;
             if ended.is_healthy() {

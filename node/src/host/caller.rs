@@ -31,17 +31,17 @@ impl fmt::Display for Caller {
 
 /// Connection details that tonic attaches to each request.
 #[derive(Clone, Debug)]
-pub struct Visit {
+pub struct ConnectionInfo {
     pub(crate) caller: Caller,
     /// Cancelled when the caller is authorized, which ends the connection's probation.
     pub(super) probation: CancellationToken,
 }
 
-impl Visit {
+impl ConnectionInfo {
     /// Returns the connection details stored in a request's extensions.
     pub(crate) fn find(extensions: &Extensions) -> Result<&Self, Status> {
-        let visit = extensions.get();
-        visit.ok_or_else(|| Status::internal("nobody knows who calls"))
+        let info = extensions.get();
+        info.ok_or_else(|| Status::internal("nobody knows who calls"))
     }
 
     /// Ends the connection's probation, which removes its time and byte limits.

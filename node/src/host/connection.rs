@@ -14,8 +14,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::server::Connected;
 use trust::Role;
 
-use super::pace::{self, Pace};
-use super::{Caller, Visit};
+use super::pace::{self, RateLimiter};
+use super::{Caller, ConnectionInfo};
 
 /// A future that completes when a connection must be closed.
 pub(super) type End = Pin<Box<dyn Future<Output = ()> + Send + Sync>>;
@@ -23,30 +23,30 @@ pub(super) type End = Pin<Box<dyn Future<Output = ()> + Send + Sync>>;
 /// A connection and the identity of its remote end.
 pub struct Connection<S> {
     stream: S,
-    visit: Visit,
+    info: ConnectionInfo,
     /// While on probation: a future that completes on admission, and the number of bytes that may
     /// still be read.
     probation: Option<(End, usize)>,
     /// Completes when the connection must be closed. `None` once that has happened.
     end: Option<End>,
     /// The rate limiter charged for bytes read, and a timer to wait for it.
-    pace: Option<(Arc<Pace>, Pin<Box<Sleep>>)>,
-    _place: Box<dyn Any + Send + Sync>,
+    rate_limit: Option<(Arc<RateLimiter>, Pin<Box<Sleep>>)>,
+    _slot: Box<dyn Any + Send + Sync>,
 }
 
 impl<S> Connection<S> {
-    /// Wraps a stream opened by `caller`. `place` is held until the connection is dropped.
-    pub fn new(stream: S, caller: Caller, place: impl Any + Send + Sync) -> Self {
+    /// Wraps a stream opened by `caller`. `slot` is held until the connection is dropped.
+    pub fn new(stream: S, caller: Caller, slot: impl Any + Send + Sync) -> Self {
         Self {
             stream,
-            visit: Visit {
+            info: ConnectionInfo {
                 caller,
                 probation: CancellationToken::new(),
             },
             probation: None,
-            pace: None,
+            rate_limit: None,
             end: Some(Box::pin(pending())),
-            _place: Box::new(place),
+            _slot: Box::new(slot),
         }
     }
 
@@ -60,15 +60,15 @@ impl<S> Connection<S> {
 
     /// Stops reading after `bytes` bytes until `probation` is cancelled.
     pub(super) fn on_probation(mut self, probation: CancellationToken, bytes: usize) -> Self {
-        self.visit.probation = probation.clone();
+        self.info.probation = probation.clone();
         self.probation = Some((Box::pin(probation.cancelled_owned()), bytes));
         self
     }
 
     /// Limits the read rate. The limit is lifted on admission, unless a certificate shows that the
     /// caller is not an ATM.
-    pub(super) fn at_pace(mut self, pace: Arc<Pace>) -> Self {
-        self.pace = Some((pace, Box::pin(sleep(Duration::ZERO))));
+    pub(super) fn rate_limited(mut self, rate_limit: Arc<RateLimiter>) -> Self {
+        self.rate_limit = Some((rate_limit, Box::pin(sleep(Duration::ZERO))));
         self
     }
 
@@ -81,10 +81,10 @@ impl<S> Connection<S> {
 }
 
 impl<S> Connected for Connection<S> {
-    type ConnectInfo = Visit;
+    type ConnectInfo = ConnectionInfo;
 
-    fn connect_info(&self) -> Visit {
-        self.visit.clone()
+    fn connect_info(&self) -> ConnectionInfo {
+        self.info.clone()
     }
 }
 
@@ -100,10 +100,10 @@ impl<S: AsyncRead + Unpin> AsyncRead for Connection<S> {
             .probation
             .take_if(|(end, _)| end.as_mut().poll(cx).is_ready());
         let is_no_atm =
-            matches!(&self.visit.caller, Caller::Certified(who, ..) if who.role != Role::Peer);
-        self.pace.take_if(|_| passed.is_some() && !is_no_atm);
-        while let Some((pace, wait)) = &mut self.pace
-            && let Some(debt) = pace.debt()
+            matches!(&self.info.caller, Caller::Certified(who, ..) if who.role != Role::Peer);
+        self.rate_limit.take_if(|_| passed.is_some() && !is_no_atm);
+        while let Some((rate_limit, wait)) = &mut self.rate_limit
+            && let Some(debt) = rate_limit.debt()
         {
             wait.set(sleep(debt + Duration::from_millis(1)));
             ready!(wait.as_mut().poll(cx));
@@ -113,8 +113,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for Connection<S> {
         }
         let read = ready!(Pin::new(&mut self.stream).poll_read(cx, buffer));
         let count = buffer.filled().len() - before;
-        if let Some((pace, _)) = &self.pace {
-            pace.spend(pace::BYTE * u32::try_from(count).unwrap_or(u32::MAX));
+        if let Some((rate_limit, _)) = &self.rate_limit {
+            rate_limit.spend(pace::BYTE * u32::try_from(count).unwrap_or(u32::MAX));
         }
         if let Some((_, left)) = &mut self.probation {
             *left = left.saturating_sub(count);

@@ -52,7 +52,7 @@ async fn open(uri: &Uri, from: Option<IpAddr>, keyring: &Keyring) -> io::Result<
             Ok(Box::new(Connection::new(stream, other, ()).until(revoked)))
         }
         // While TLS is being rolled out, the peer may not have keys yet. Retry without TLS.
-        Err(error) if has_ended(&error) && !keyring.demands() => Ok(Box::new(plain().await?)),
+        Err(error) if has_ended(&error) && !keyring.requires_tls() => Ok(Box::new(plain().await?)),
         Err(error) if has_ended(&error) => Err(io::Error::other(
             "it hung up: it has no cluster.key, or refuses this address; its log says which",
         )),

@@ -60,10 +60,10 @@ pub enum FilterError {
 /// A managed nftables table. It stays in the kernel after this value is dropped or the process
 /// exits.
 #[derive(Clone, Debug)]
-pub(crate) struct Table(Arc<Shared>);
+pub(crate) struct NftTable(Arc<TableInner>);
 
 #[derive(Debug)]
-struct Shared {
+struct TableInner {
     /// The table's family and name, separated by a space.
     name: String,
     /// A file that each `nft` process inherits, so that it stays open until the change is complete.
@@ -71,11 +71,11 @@ struct Shared {
     /// Receives notifications about all tables. Subscribed before this table is first written.
     changes: SetOnce<UnixDatagram>,
     /// Locked while `nft` is changing the table.
-    state: Mutex<State>,
+    state: Mutex<TableState>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct TableState {
     /// The nft script that creates the table, or `None` if the table should not exist.
     wanted: Option<String>,
     reports: Reports,
@@ -83,11 +83,11 @@ struct State {
     failing: bool,
 }
 
-impl Table {
+impl NftTable {
     /// Creates a handle for the table `name`, which includes the family. `held` stays open until
     /// every `nft` process that changes the table has exited.
     pub(crate) fn new(name: &str, held: Option<File>) -> Self {
-        Self(Arc::new(Shared {
+        Self(Arc::new(TableInner {
             name: name.to_owned(),
             held,
             changes: SetOnce::new(),
@@ -147,7 +147,7 @@ impl Table {
     /// reordered.
     async fn run<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&Shared, &mut State) -> Result<T, FilterError> + Send + 'static,
+        work: impl FnOnce(&TableInner, &mut TableState) -> Result<T, FilterError> + Send + 'static,
     ) -> Result<T, FilterError> {
         let table = Arc::clone(&self.0);
         let done = tokio::task::spawn_blocking(move || {
@@ -159,10 +159,10 @@ impl Table {
     }
 }
 
-impl Shared {
+impl TableInner {
     /// Rewrites the table if another process changed it. Returns false if the caller should retry
     /// after a delay.
-    fn restore(&self, state: &mut State) -> bool {
+    fn restore(&self, state: &mut TableState) -> bool {
         if state.wanted.is_none() || self.is_intact(state) {
             return true;
         }
@@ -178,7 +178,7 @@ impl Shared {
         self.write(state).is_ok() && reported
     }
 
-    fn write(&self, state: &mut State) -> Result<(), FilterError> {
+    fn write(&self, state: &mut TableState) -> Result<(), FilterError> {
         let Some(transaction) = &state.wanted else {
             return Ok(());
         };
@@ -204,7 +204,7 @@ impl Shared {
     }
 
     /// Returns true if the table is unchanged since we last wrote it.
-    fn is_intact(&self, state: &mut State) -> bool {
+    fn is_intact(&self, state: &mut TableState) -> bool {
         self.read_reports(&mut state.reports);
         state.reports.ours_is_last && !state.reports.lost
     }
@@ -382,11 +382,11 @@ mod tests {
     }
 
     /// Runs `work` in a new network namespace while a task keeps the table restored.
-    fn on_host(test: &str, work: impl AsyncFnOnce(&Table) + Send) {
+    fn on_host(test: &str, work: impl AsyncFnOnce(&NftTable) + Send) {
         let Some(host) = Host::new(test) else { return };
         host.on(|| {
             block_on(async {
-                let table = Table::new(OURS, None);
+                let table = NftTable::new(OURS, None);
                 let keeping = tokio::spawn({
                     let table = table.clone();
                     async move { table.keep().await }
@@ -487,7 +487,7 @@ mod tests {
             return;
         };
         host.on(|| {
-            let refused = block_on(Table::new(OURS, None).put(with("no-address\"")));
+            let refused = block_on(NftTable::new(OURS, None).put(with("no-address\"")));
             let refused = refused.unwrap_err().to_string();
             assert!(refused.starts_with("nft refuses: "), "{refused}");
         });

@@ -15,7 +15,7 @@ use futures_util::future::{BoxFuture, join_all};
 use tracing::warn;
 
 use super::HostFirewall;
-use super::filter::Table;
+use super::filter::NftTable;
 use super::hairpin_routes::KeptHairpinRoutes;
 
 /// The firewall tables of all interfaces, and the hairpin routes.
@@ -27,7 +27,7 @@ pub(super) struct KernelFirewall {
 /// The firewall table and multicast memberships of one interface.
 struct FirewallIface {
     interface: String,
-    table: Table,
+    table: NftTable,
     groups: Mutex<Groups>,
 }
 
@@ -42,7 +42,7 @@ impl KernelFirewall {
     pub(super) fn new(interfaces: &[String]) -> Self {
         let ifaces = interfaces.iter().map(|interface| FirewallIface {
             interface: interface.clone(),
-            table: Table::new(&firewall_table(interface), None),
+            table: NftTable::new(&firewall_table(interface), None),
             groups: Mutex::new(Groups {
                 joined: SolicitedNodes::new(interface),
                 failure: None,

@@ -15,29 +15,29 @@ use tracing::info;
 use trust::{KeyError, Keys, Role};
 
 /// The interval between checks of the key file.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 const NO_KEYS: &str =
     "without keys, addresses say who other hosts are: `atmctl pki init` makes keys";
 
 /// The current TLS keys of this process. Clones share the same keys.
 #[derive(Clone)]
-pub struct Keyring(Arc<Ring>);
+pub struct Keyring(Arc<KeyringInner>);
 
-struct Ring {
+struct KeyringInner {
     path: PathBuf,
     role: Role,
     name: String,
-    demands: bool,
-    held: Mutex<Held>,
+    requires_tls: bool,
+    loaded: Mutex<LoadedKeys>,
     renewed: Notify,
     /// A revocation token for each certificate seen, by serial number. Only the CA can issue
     /// certificates, so an attacker cannot grow this map.
-    shown: Mutex<BTreeMap<String, CancellationToken>>,
+    revocations: Mutex<BTreeMap<String, CancellationToken>>,
 }
 
 #[derive(Clone, Default)]
-struct Held {
+struct LoadedKeys {
     keys: Option<Arc<Keys>>,
     /// The inode and ctime of the file that the keys were read from.
     file: Option<(u64, i64, i64)>,
@@ -46,14 +46,14 @@ struct Held {
 impl Default for Keyring {
     /// Returns a keyring without keys.
     fn default() -> Self {
-        Self(Arc::new(Ring {
+        Self(Arc::new(KeyringInner {
             path: PathBuf::new(),
             role: Role::Peer,
             name: String::new(),
-            demands: false,
-            held: Mutex::default(),
+            requires_tls: false,
+            loaded: Mutex::default(),
             renewed: Notify::new(),
-            shown: Mutex::default(),
+            revocations: Mutex::default(),
         }))
     }
 }
@@ -62,24 +62,24 @@ impl Keyring {
     /// Loads the key file, if it exists. If it holds the cluster's CA, issues a certificate for
     /// `name` and `role`.
     pub(crate) fn open(path: PathBuf, role: Role, name: String) -> Result<Self, KeyError> {
-        let mut ring = Ring {
+        let mut ring = KeyringInner {
             path,
             role,
             name,
-            demands: false,
-            held: Mutex::default(),
+            requires_tls: false,
+            loaded: Mutex::default(),
             renewed: Notify::new(),
-            shown: Mutex::default(),
+            revocations: Mutex::default(),
         };
-        let held = ring.read()?;
-        ring.demands = held.keys.is_some();
-        ring.held = Mutex::new(held);
+        let loaded = ring.read()?;
+        ring.requires_tls = loaded.keys.is_some();
+        ring.loaded = Mutex::new(loaded);
         Ok(Self(Arc::new(ring)))
     }
 
     /// Returns the current keys, or `None` if this process has none.
     pub(crate) fn now(&self) -> Option<Arc<Keys>> {
-        self.0.held().keys.clone()
+        self.0.loaded().keys.clone()
     }
 
     /// Returns a future that completes when the keys are next replaced.
@@ -89,13 +89,17 @@ impl Keyring {
 
     /// Returns true if peers must use TLS, which is so if this process had keys at startup. This
     /// lets a running cluster roll out its first keys one host at a time.
-    pub(crate) fn demands(&self) -> bool {
-        self.0.demands
+    pub(crate) fn requires_tls(&self) -> bool {
+        self.0.requires_tls
     }
 
     /// Returns a token that is cancelled when the certificate with this serial number is revoked.
     pub(crate) fn revocation(&self, serial: &str) -> CancellationToken {
-        self.0.shown().entry(serial.to_owned()).or_default().clone()
+        self.0
+            .revocations()
+            .entry(serial.to_owned())
+            .or_default()
+            .clone()
     }
 
     /// Marks these certificates as revoked.
@@ -105,40 +109,40 @@ impl Keyring {
         }
     }
 
-    /// Polls the key file forever. Calls `tell` whenever the warning for operators appears, changes
-    /// or clears.
-    pub(crate) async fn keep(&self, tell: impl Fn(Option<String>)) {
-        let mut told = None;
+    /// Polls the key file forever. Calls `report` whenever the warning for operators appears,
+    /// changes or clears.
+    pub(crate) async fn keep(&self, report: impl Fn(Option<String>)) {
+        let mut reported = None;
         loop {
             let notice = self.0.reload().err().or_else(|| self.0.notice());
-            if notice != told {
-                told.clone_from(&notice);
-                tell(notice);
+            if notice != reported {
+                reported.clone_from(&notice);
+                report(notice);
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
 
-impl Ring {
+impl KeyringInner {
     /// Reloads the keys if the file has changed or the certificate is due for renewal. Keeps the
     /// old keys on failure.
     fn reload(&self) -> Result<(), String> {
-        let Held { keys, file } = self.held().clone();
-        if file == self.file() && !keys.is_some_and(|keys| keys.is_due(SystemTime::now())) {
+        let LoadedKeys { keys, file } = self.loaded().clone();
+        if file == self.file() && !keys.is_some_and(|keys| keys.is_renewal_due(SystemTime::now())) {
             return Ok(());
         }
         let (name, path) = (&self.name, self.path.display());
-        let held = self.read().map_err(|error| {
+        let loaded = self.read().map_err(|error| {
             let why = error.in_file(&self.path);
             format!("{name} goes on without its new keys: {why}")
         })?;
-        if held.keys.is_none() {
+        if loaded.keys.is_none() {
             return Err(format!(
                 "{name} will have no keys after a restart: restore {path}"
             ));
         }
-        *self.held() = held;
+        *self.loaded() = loaded;
         self.renewed.notify_waiters();
         info!(file = %path, "this process has new keys");
         Ok(())
@@ -146,10 +150,10 @@ impl Ring {
 
     fn notice(&self) -> Option<String> {
         let name = &self.name;
-        let Some(keys) = self.held().keys.clone() else {
+        let Some(keys) = self.loaded().keys.clone() else {
             return (self.role == Role::Peer).then(|| NO_KEYS.to_owned());
         };
-        if !self.demands {
+        if !self.requires_tls {
             return Some(format!(
                 "{name} still accepts hosts without keys: restart its atmd"
             ));
@@ -158,12 +162,14 @@ impl Ring {
         Some(format!("the key of {name} {warning}"))
     }
 
-    fn held(&self) -> MutexGuard<'_, Held> {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+    fn loaded(&self) -> MutexGuard<'_, LoadedKeys> {
+        self.loaded.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn shown(&self) -> MutexGuard<'_, BTreeMap<String, CancellationToken>> {
-        self.shown.lock().unwrap_or_else(PoisonError::into_inner)
+    fn revocations(&self) -> MutexGuard<'_, BTreeMap<String, CancellationToken>> {
+        self.revocations
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     fn file(&self) -> Option<(u64, i64, i64)> {
@@ -171,7 +177,7 @@ impl Ring {
         self.path.metadata().ok().map(mark)
     }
 
-    fn read(&self) -> Result<Held, KeyError> {
+    fn read(&self) -> Result<LoadedKeys, KeyError> {
         let file = self.file();
         match Keys::read(&self.path, self.role, &self.name) {
             Ok(Keys { own, .. })
@@ -194,14 +200,14 @@ impl Ring {
                     "it is another ATM's: its name has to be that of this host's AddAtm line",
                 ))
             }
-            Ok(keys) => Ok(Held {
+            Ok(keys) => Ok(LoadedKeys {
                 keys: Some(Arc::new(keys)),
                 file,
             }),
             Err(KeyError::File { source, .. })
                 if source.kind() == io::ErrorKind::NotFound && !self.path.is_symlink() =>
             {
-                Ok(Held::default())
+                Ok(LoadedKeys::default())
             }
             Err(error) => Err(error),
         }

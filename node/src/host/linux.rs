@@ -19,9 +19,9 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::Keyring;
 use super::firewall::KernelFirewall;
-use super::listener::Door;
+use super::listener::PeerListener;
 use super::log_disk::Fjall;
-use super::routing::Follower;
+use super::routing::RouteMonitor;
 use super::socket::Socket;
 use super::{Host, HostFirewall, Listener, LogDisk, Routes, connector};
 use crate::rules::Rules;
@@ -68,12 +68,12 @@ impl Host for Linux {
     ) -> BoxFuture<'a, io::Result<Box<dyn Listener>>> {
         Box::pin(async move {
             let listener: Box<dyn Listener> =
-                Box::new(Door::open(address, rules, keyring, known).await?);
+                Box::new(PeerListener::open(address, rules, keyring, known).await?);
             Ok(listener)
         })
     }
 
-    fn listen_here<'a>(&'a self, path: &'a Path) -> BoxFuture<'a, io::Result<Box<dyn Listener>>> {
+    fn listen_unix<'a>(&'a self, path: &'a Path) -> BoxFuture<'a, io::Result<Box<dyn Listener>>> {
         Box::pin(async move {
             let listener: Box<dyn Listener> = Box::new(Socket::open(path).await?);
             Ok(listener)
@@ -108,7 +108,7 @@ impl Host for Linux {
         interfaces: &[String],
         preferred6: Option<Ipv6Addr>,
     ) -> io::Result<Box<dyn Routes>> {
-        Ok(Box::new(Follower::open(interfaces, preferred6)?))
+        Ok(Box::new(RouteMonitor::open(interfaces, preferred6)?))
     }
 
     fn firewall(&self, interfaces: &[String]) -> Box<dyn HostFirewall> {

@@ -30,19 +30,19 @@ use trust::Role;
 use super::Listener;
 use super::connection::{Connection, End};
 use super::connector::Stream;
-use super::pace::{self, Pace};
+use super::pace::{self, RateLimiter};
 use super::{Caller, Keyring};
 use crate::rules::Rules;
 
 /// The connection limit per port, enough for four ATMs and the maximum number of server agents. A
 /// low file descriptor limit reduces it.
-const PLACES_MAX: usize = 8192;
+const SLOTS_MAX: usize = 8192;
 
 /// One port may use an eighth of this process's file descriptors.
 const DESCRIPTORS_PART: usize = 8;
 
 /// The connection limit per address. Another ATM needs ten, and a monitoring host may need many.
-const PLACES_EACH_MAX: usize = 256;
+const SLOTS_PER_ADDRESS_MAX: usize = 256;
 
 /// A quarter of an address's connections may be on probation.
 const PROBATION_PART: usize = 4;
@@ -64,7 +64,7 @@ const YEAR: Duration = Duration::from_hours(365 * 24);
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// The minimum interval between log messages about refused connections.
-const TOLD_EVERY: Duration = Duration::from_secs(60);
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 static REFUSED: AtomicU64 = AtomicU64::new(0);
 
@@ -78,26 +78,26 @@ pub(crate) fn count_refusal() {
     REFUSED.fetch_add(1, Ordering::Relaxed);
 }
 
-type Guest = Connection<Box<dyn Stream>>;
+type PeerConnection = Connection<Box<dyn Stream>>;
 
 /// A TCP listener that enforces the access rules and connection limits.
-pub(super) struct Door {
+pub(super) struct PeerListener {
     listener: TcpListener,
     address: SocketAddr,
     rules: Rules,
     keyring: Keyring,
-    places: Arc<Places>,
+    slots: Arc<Slots>,
     /// Handshakes in progress. Each one holds a slot.
-    arriving: JoinSet<Result<Guest, String>>,
+    handshakes: JoinSet<Result<PeerConnection, String>>,
     /// Tasks that hold the slot of an unknown client until its probation ends.
     probations: JoinSet<()>,
     /// The admission and eviction tokens of each known host's connections on probation, oldest
     /// first.
     unproven: HashMap<IpAddr, VecDeque<[CancellationToken; 2]>>,
-    told: Option<Instant>,
+    last_warning: Option<Instant>,
 }
 
-struct Places {
+struct Slots {
     /// The connection limit, applied separately to unknown and to known hosts. ATMs are exempt.
     all_max: usize,
     each_max: usize,
@@ -107,8 +107,8 @@ struct Places {
 
 #[derive(Default)]
 struct Taken {
-    by_address: HashMap<IpAddr, (usize, Arc<Pace>)>,
-    by_kind: HashMap<Kind, usize>,
+    by_address: HashMap<IpAddr, (usize, Arc<RateLimiter>)>,
+    by_kind: HashMap<ClientClass, usize>,
     /// The addresses of servers and of previously admitted clients. Holds at most `all_max`
     /// entries.
     known: HashSet<IpAddr>,
@@ -116,37 +116,37 @@ struct Taken {
 
 /// The class of a client. Each class has its own quota, so one cannot lock out another.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-enum Kind {
+enum ClientClass {
     Atm,
     Known,
-    Stranger,
+    Unknown,
 }
 
-impl Door {
+impl PeerListener {
     pub(super) async fn open(
         address: SocketAddr,
         rules: &Rules,
         keyring: &Keyring,
         [atms, servers]: [&[IpAddr]; 2],
     ) -> io::Result<Self> {
-        let all_max = (super::descriptors_max() / DESCRIPTORS_PART).clamp(4, PLACES_MAX);
-        let places = Arc::new(Places::of(all_max, atms));
-        servers.iter().for_each(|server| places.remember(*server));
+        let all_max = (super::descriptors_max() / DESCRIPTORS_PART).clamp(4, SLOTS_MAX);
+        let slots = Arc::new(Slots::new(all_max, atms));
+        servers.iter().for_each(|server| slots.remember(*server));
         Ok(Self {
             listener: TcpListener::bind(address).await?,
             address,
             rules: rules.clone(),
             keyring: keyring.clone(),
-            arriving: JoinSet::new(),
-            places,
+            handshakes: JoinSet::new(),
+            slots,
             probations: JoinSet::new(),
             unproven: HashMap::new(),
-            told: None,
+            last_warning: None,
         })
     }
 
     /// Returns the next connection whose caller has been identified.
-    async fn next(&mut self) -> Guest {
+    async fn next(&mut self) -> PeerConnection {
         loop {
             tokio::select! {
                 accepted = self.listener.accept() => match accepted {
@@ -154,16 +154,16 @@ impl Door {
                     // A connection that was aborted before being accepted is not worth logging.
                     Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
                     Err(error) => {
-                        self.tell(format_args!("cannot accept connections: {error}"));
+                        self.warn_throttled(format_args!("cannot accept connections: {error}"));
                         tokio::time::sleep(PAUSE).await;
                     }
                 },
                 Some(_) = self.probations.join_next() => {}
-                Some(Ok(greeted)) = self.arriving.join_next() => match greeted {
-                    Ok(guest) => return guest,
+                Some(Ok(identified)) = self.handshakes.join_next() => match identified {
+                    Ok(connection) => return connection,
                     Err(why) => {
                         count_refusal();
-                        self.tell(format_args!("{why}"));
+                        self.warn_throttled(format_args!("{why}"));
                     }
                 },
             }
@@ -174,12 +174,12 @@ impl Door {
     fn admit(&mut self, stream: TcpStream, address: IpAddr) {
         if !self.rules.allow(address) {
             count_refusal();
-            self.tell(format_args!("{address} was refused, as `access` says"));
+            self.warn_throttled(format_args!("{address} was refused, as `access` says"));
             return;
         }
-        let Some(place) = Place::take(&self.places, address) else {
+        let Some(slot) = Slot::take(&self.slots, address) else {
             count_refusal();
-            self.tell(format_args!(
+            self.warn_throttled(format_args!(
                 "too many connections: one from {address} was refused"
             ));
             return;
@@ -188,61 +188,64 @@ impl Door {
         // connection.
         let _broken = stream.set_nodelay(true);
         let keyring = self.keyring.clone();
-        let (place, probation) = (Arc::new(place), CancellationToken::new());
+        let (slot, probation) = (Arc::new(slot), CancellationToken::new());
         let deadline = Instant::now() + PROBATION;
         let admitted = || timeout_at(deadline, probation.clone().cancelled_owned());
         let eviction = CancellationToken::new();
-        if place.kind == Kind::Stranger {
-            let (place, admitted) = (Arc::clone(&place), admitted());
+        if slot.kind == ClientClass::Unknown {
+            let (slot, admitted) = (Arc::clone(&slot), admitted());
             self.probations.spawn(async move {
                 if admitted.await.is_ok() {
-                    place.places.remember(address);
+                    slot.slots.remember(address);
                 }
             });
         } else {
             let unproven = self.unproven.entry(address).or_default();
             unproven.retain(|[probation, _]| !probation.is_cancelled());
             unproven.push_back([probation.clone(), eviction.clone()]);
-            if unproven.len() > self.places.unproven_max()
+            if unproven.len() > self.slots.unproven_max()
                 && let Some([_, oldest]) = unproven.pop_front()
             {
                 oldest.cancel();
             }
         }
         let admitted = admitted();
-        self.arriving.spawn(async move {
-            let greeted = timeout_at(deadline, greet(stream, address, &keyring));
+        self.handshakes.spawn(async move {
+            let identified = timeout_at(deadline, identify(stream, address, &keyring));
             let (stream, caller, end_of_key) = eviction
-                .run_until_cancelled(greeted)
+                .run_until_cancelled(identified)
                 .await
                 .ok_or_else(|| format!("{address} has too many connections that say nothing"))?
                 .map_err(|_late| format!("{address} has connected and says nothing"))??;
             if end_of_key.is_some() {
                 probation.cancel();
             }
-            let pace = Arc::clone(&place.pace);
-            let guest = Connection::new(stream, caller, place)
-                .at_pace(pace)
+            let rate_limit = Arc::clone(&slot.rate_limit);
+            let connection = Connection::new(stream, caller, slot)
+                .rate_limited(rate_limit)
                 .until(async move {
                     if let Some(Ok(())) = eviction.run_until_cancelled(admitted).await {
                         end_of_key.unwrap_or_else(|| Box::pin(pending())).await;
                     }
                 });
-            Ok(guest.on_probation(probation, PROBATION_BYTES))
+            Ok(connection.on_probation(probation, PROBATION_BYTES))
         });
     }
 
-    fn tell(&mut self, what: std::fmt::Arguments<'_>) {
-        if self.told.is_none_or(|at| at.elapsed() >= TOLD_EVERY) {
+    fn warn_throttled(&mut self, what: std::fmt::Arguments<'_>) {
+        if self
+            .last_warning
+            .is_none_or(|at| at.elapsed() >= WARNING_INTERVAL)
+        {
             warn!(port = %self.address, "{what}");
-            self.told = Some(Instant::now());
+            self.last_warning = Some(Instant::now());
         }
     }
 }
 
 /// Identifies the caller, performing a TLS handshake if the client starts one. For a valid
 /// certificate, also returns a future that completes on expiry or revocation.
-async fn greet(
+async fn identify(
     stream: TcpStream,
     address: IpAddr,
     keyring: &Keyring,
@@ -261,14 +264,14 @@ async fn greet(
     let (who, issued, stream) = keys.accept(stream).await.map_err(failed)?;
     let (now, revocation) = (SystemTime::now(), keyring.revocation(&issued.serial));
     let has_dates = who.role != Role::Peer;
-    let is_void = revocation.is_cancelled() || (has_dates && issued.invalid_at(now).is_some());
+    let is_invalid = revocation.is_cancelled() || (has_dates && issued.invalid_at(now).is_some());
     let left = issued
         .not_after
         .duration_since(now)
         .ok()
         .filter(|_| has_dates);
     let caller = Caller::Certified(who, address, Box::new(issued));
-    if is_void {
+    if is_invalid {
         // Leave the connection on probation, long enough to tell the client why its requests are
         // refused.
         return Ok((Box::new(stream), caller, None));
@@ -282,25 +285,25 @@ async fn greet(
     Ok((Box::new(stream), caller, Some(Box::pin(end))))
 }
 
-impl Listener for Door {
+impl Listener for PeerListener {
     fn serve(
         self: Box<Self>,
         services: Router,
     ) -> BoxFuture<'static, Result<(), tonic::transport::Error>> {
-        let incoming = stream::unfold(*self, |mut door| async move {
-            let guest = door.next().await;
-            Some((Ok::<_, io::Error>(guest), door))
+        let incoming = stream::unfold(*self, |mut acceptor| async move {
+            let connection = acceptor.next().await;
+            Some((Ok::<_, io::Error>(connection), acceptor))
         });
         Box::pin(services.serve_with_incoming(incoming))
     }
 }
 
-impl Places {
-    fn of(all_max: usize, atms: &[IpAddr]) -> Self {
+impl Slots {
+    fn new(all_max: usize, atms: &[IpAddr]) -> Self {
         Self {
             all_max,
             // One address may take at most half of the slots.
-            each_max: (all_max / 2).min(PLACES_EACH_MAX),
+            each_max: (all_max / 2).min(SLOTS_PER_ADDRESS_MAX),
             atms: atms.to_vec(),
             taken: Mutex::default(),
         }
@@ -323,60 +326,60 @@ impl Places {
 }
 
 /// A connection slot, released on drop.
-struct Place {
-    places: Arc<Places>,
+struct Slot {
+    slots: Arc<Slots>,
     address: IpAddr,
-    kind: Kind,
-    pace: Arc<Pace>,
+    kind: ClientClass,
+    rate_limit: Arc<RateLimiter>,
 }
 
-impl Place {
-    fn take(places: &Arc<Places>, address: IpAddr) -> Option<Self> {
-        let mut taken = places.taken();
-        let kind = if places.atms.contains(&address) {
-            Kind::Atm
+impl Slot {
+    fn take(slots: &Arc<Slots>, address: IpAddr) -> Option<Self> {
+        let mut taken = slots.taken();
+        let kind = if slots.atms.contains(&address) {
+            ClientClass::Atm
         } else if taken.known.contains(&address) {
-            Kind::Known
+            ClientClass::Known
         } else {
-            Kind::Stranger
+            ClientClass::Unknown
         };
-        let (of_address, pace) = taken.by_address.get(&address).cloned().unwrap_or_default();
+        let (of_address, rate_limit) = taken.by_address.get(&address).cloned().unwrap_or_default();
         // Give each connection from an ATM its own budget, so that other programs on that host
         // cannot starve its daemon.
-        let pace = if kind == Kind::Atm {
+        let rate_limit = if kind == ClientClass::Atm {
             Arc::default()
         } else {
-            pace
+            rate_limit
         };
-        if pace.debt().is_some() {
+        if rate_limit.debt().is_some() {
             return None;
         }
         let each_max = match kind {
-            Kind::Stranger => places.unproven_max(),
-            Kind::Atm | Kind::Known => places.each_max,
+            ClientClass::Unknown => slots.unproven_max(),
+            ClientClass::Atm | ClientClass::Known => slots.each_max,
         };
         let of_kind = taken.by_kind.entry(kind).or_default();
-        if (*of_kind >= places.all_max && kind != Kind::Atm) || of_address >= each_max {
+        if (*of_kind >= slots.all_max && kind != ClientClass::Atm) || of_address >= each_max {
             return None;
         }
         *of_kind += 1;
-        pace.spend(pace::CONNECTION);
+        rate_limit.spend(pace::CONNECTION);
         taken
             .by_address
-            .insert(address, (of_address + 1, Arc::clone(&pace)));
+            .insert(address, (of_address + 1, Arc::clone(&rate_limit)));
         drop(taken);
         Some(Self {
-            places: Arc::clone(places),
+            slots: Arc::clone(slots),
             address,
             kind,
-            pace,
+            rate_limit,
         })
     }
 }
 
-impl Drop for Place {
+impl Drop for Slot {
     fn drop(&mut self) {
-        let mut taken = self.places.taken();
+        let mut taken = self.slots.taken();
         taken
             .by_kind
             .entry(self.kind)
@@ -400,47 +403,50 @@ mod tests {
     #[test]
     fn one_address_never_has_all_places_and_an_atm_always_has_some() {
         let one = |n: u8| IpAddr::from([192, 0, 2, n]);
-        let places = Arc::new(Places::of(4, &[one(9)]));
-        let mut taken: Vec<_> = (0..3).map(|_| Place::take(&places, one(1))).collect();
-        let there = |taken: &[Option<Place>]| taken.iter().flatten().count();
+        let slots = Arc::new(Slots::new(4, &[one(9)]));
+        let mut taken: Vec<_> = (0..3).map(|_| Slot::take(&slots, one(1))).collect();
+        let there = |taken: &[Option<Slot>]| taken.iter().flatten().count();
         assert_eq!(there(&taken), 2);
-        taken.extend([2, 3, 4].map(|n| Place::take(&places, one(n))));
+        taken.extend([2, 3, 4].map(|n| Slot::take(&slots, one(n))));
         assert_eq!(there(&taken), 4);
-        taken.extend([one(9), one(9), one(9)].map(|atm| Place::take(&places, atm)));
+        taken.extend([one(9), one(9), one(9)].map(|atm| Slot::take(&slots, atm)));
         assert_eq!(there(&taken), 6);
-        places.remember(one(4));
-        assert!(Place::take(&places, one(4)).is_some());
+        slots.remember(one(4));
+        assert!(Slot::take(&slots, one(4)).is_some());
         taken.clear();
-        assert!(places.taken().by_address.is_empty());
+        assert!(slots.taken().by_address.is_empty());
     }
 
     #[tokio::test]
     async fn silent_connections_do_not_lock_the_daemon_of_their_host_out() {
         let here = SocketAddr::from(([127, 0, 0, 1], 0));
         let (rules, keyring) = (Rules::default(), Keyring::default());
-        let mut door = Door::open(here, &rules, &keyring, [&[], &[here.ip()]])
+        let mut acceptor = PeerListener::open(here, &rules, &keyring, [&[], &[here.ip()]])
             .await
             .unwrap();
-        let address = door.listener.local_addr().unwrap();
+        let address = acceptor.listener.local_addr().unwrap();
         let mut all = Vec::new();
         let callers = async {
-            for _ in 0..PLACES_EACH_MAX + 10 {
+            for _ in 0..SLOTS_PER_ADDRESS_MAX + 10 {
                 all.push(TcpStream::connect(address).await.unwrap());
             }
             all.last_mut().unwrap().write_all(b"P").await.unwrap();
         };
-        let (guest, ()) = tokio::join!(tokio::time::timeout(2 * PROBATION, door.next()), callers);
-        assert!(guest.is_ok());
+        let (connection, ()) = tokio::join!(
+            tokio::time::timeout(2 * PROBATION, acceptor.next()),
+            callers
+        );
+        assert!(connection.is_ok());
     }
 
     #[tokio::test]
     async fn only_who_is_admitted_may_say_much_and_stay() {
         let here = ([127, 0, 0, 1], 0).into();
         let (rules, keyring) = (Rules::default(), Keyring::default());
-        let mut door = Door::open(here, &rules, &keyring, [&[], &[]])
+        let mut acceptor = PeerListener::open(here, &rules, &keyring, [&[], &[]])
             .await
             .unwrap();
-        let address = door.listener.local_addr().unwrap();
+        let address = acceptor.listener.local_addr().unwrap();
         let mut bytes = [b'P'; PROBATION_BYTES];
         for is_admitted in [true, false] {
             let mut caller = TcpStream::connect(address).await.unwrap();
@@ -448,15 +454,15 @@ mod tests {
                 .write_all(&[b'P'; PROBATION_BYTES + 1])
                 .await
                 .unwrap();
-            let mut guest = door.next().await;
-            guest.read_exact(&mut bytes).await.unwrap();
+            let mut connection = acceptor.next().await;
+            connection.read_exact(&mut bytes).await.unwrap();
             tokio::time::pause();
             if is_admitted {
-                guest.connect_info().admit();
+                connection.connect_info().admit();
                 tokio::time::advance(2 * PROBATION).await;
             }
-            assert_eq!(guest.read_u8().await.is_ok(), is_admitted);
-            assert_eq!(guest.write_u8(0).await.is_ok(), is_admitted);
+            assert_eq!(connection.read_u8().await.is_ok(), is_admitted);
+            assert_eq!(connection.write_u8(0).await.is_ok(), is_admitted);
             tokio::time::resume();
         }
     }

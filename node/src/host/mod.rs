@@ -39,13 +39,13 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::rules::Rules;
 
-pub use caller::{Caller, Visit};
+pub use caller::{Caller, ConnectionInfo};
 pub use connection::Connection;
 pub use keyring::Keyring;
 pub use linux::Linux;
 pub use log_disk::{Change, LogDisk, Records, Space};
 pub use routing::{IfaceView, View};
-pub use still::Still;
+pub use still::StaticNetwork;
 
 /// Twice the file descriptors needed for 16,000 connections and 8,000 checks. The limit is capped
 /// because child programs inherit it, and some are slow to close a million descriptors.
@@ -81,7 +81,7 @@ pub trait Host: Send + Sync {
     ) -> BoxFuture<'a, io::Result<Box<dyn Listener>>>;
 
     /// Listens on the Unix socket for local administrators.
-    fn listen_here<'a>(&'a self, path: &'a Path) -> BoxFuture<'a, io::Result<Box<dyn Listener>>>;
+    fn listen_unix<'a>(&'a self, path: &'a Path) -> BoxFuture<'a, io::Result<Box<dyn Listener>>>;
 
     /// Listens on a TCP address for HTTP.
     fn listen_web(&self, _address: SocketAddr) -> io::Result<tokio::net::TcpListener> {
@@ -149,7 +149,7 @@ pub trait Listener: Send {
 pub trait Routes: Send {
     /// Reads the current state, which may block briefly. On failure, logs the error and returns
     /// `None`.
-    fn look(&mut self) -> Option<View>;
+    fn read_view(&mut self) -> Option<View>;
 
     /// Waits for a change and returns the new state, which may equal the previous one.
     fn next(&mut self) -> BoxFuture<'_, View>;

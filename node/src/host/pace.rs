@@ -14,15 +14,15 @@ pub(super) const BYTE: Duration = Duration::from_micros(4);
 const BURST: Duration = Duration::from_secs(5);
 
 /// A token bucket, stored as the time at which it will be full again.
-pub(super) struct Pace(Mutex<Instant>);
+pub(super) struct RateLimiter(Mutex<Instant>);
 
-impl Default for Pace {
+impl Default for RateLimiter {
     fn default() -> Self {
         Self(Mutex::new(Instant::now()))
     }
 }
 
-impl Pace {
+impl RateLimiter {
     pub(super) fn spend(&self, cost: Duration) {
         let mut full = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         *full = Instant::now().max(*full) + cost;

@@ -15,17 +15,19 @@ use tonic::transport::{Channel, Endpoint};
 use super::Keyring;
 use crate::rules::Rules;
 
-use super::{Host, HostFirewall, IfaceView, Listener, LogDisk, LogRoom, Routes, Still, View};
+use super::{
+    Host, HostFirewall, IfaceView, Listener, LogDisk, LogRoom, Routes, StaticNetwork, View,
+};
 
 /// The engine's polling interval. On a witness it only applies table updates.
 const ENGINE_STEP: Duration = Duration::from_millis(20);
 
 /// Wraps a host so that it opens no network interface and installs no firewall rules.
-pub(crate) struct Portless(pub(crate) Arc<dyn Host>);
+pub(crate) struct WitnessHost(pub(crate) Arc<dyn Host>);
 
-struct Nothing;
+struct NullPort;
 
-impl Port for Nothing {
+impl Port for NullPort {
     fn receive(&self) -> Option<(Vec<u8>, Duration)> {
         None
     }
@@ -34,15 +36,15 @@ impl Port for Nothing {
 }
 
 /// Returns a network state with no routes or addresses.
-fn still() -> Still {
-    Still(View {
+fn empty_network() -> StaticNetwork {
+    StaticNetwork(View {
         ifaces: vec![IfaceView::default()],
         routes: Arc::new(RouteTable::default()),
         own: Vec::new(),
     })
 }
 
-impl Host for Portless {
+impl Host for WitnessHost {
     fn name(&self) -> String {
         self.0.name()
     }
@@ -77,8 +79,8 @@ impl Host for Portless {
         self.0.listen(address, rules, keyring, known)
     }
 
-    fn listen_here<'a>(&'a self, path: &'a Path) -> BoxFuture<'a, io::Result<Box<dyn Listener>>> {
-        self.0.listen_here(path)
+    fn listen_unix<'a>(&'a self, path: &'a Path) -> BoxFuture<'a, io::Result<Box<dyn Listener>>> {
+        self.0.listen_unix(path)
     }
 
     fn listen_web(&self, address: SocketAddr) -> io::Result<tokio::net::TcpListener> {
@@ -102,11 +104,11 @@ impl Host for Portless {
     }
 
     fn routes(&self, _: &[String], _: Option<Ipv6Addr>) -> io::Result<Box<dyn Routes>> {
-        Ok(Box::new(still()))
+        Ok(Box::new(empty_network()))
     }
 
     fn firewall(&self, _: &[String]) -> Box<dyn HostFirewall> {
-        Box::new(still())
+        Box::new(empty_network())
     }
 
     fn start_engine(
@@ -123,7 +125,7 @@ impl Host for Portless {
             mtu: 1500,
         };
         config.ifaces = vec!["".into()];
-        let port: Arc<dyn Port> = Arc::new(Nothing);
+        let port: Arc<dyn Port> = Arc::new(NullPort);
         let (handle, events, mut stepper) =
             dataplane::start_stepped(config, &[(interface, port)], self.clock(), lease)?;
         tokio::spawn(async move {
@@ -164,7 +166,7 @@ mod tests {
                 connections_max: 50_000,
             },
         };
-        let host = Portless(Arc::new(Linux));
+        let host = WitnessHost(Arc::new(Linux));
         let (engine, _events) = host.start_engine(config, Arc::default()).unwrap();
         let open = |port| {
             let key = ConnectionKey {

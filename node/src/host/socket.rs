@@ -22,7 +22,7 @@ use super::connection::Connection;
 const GROUP: &str = "atm";
 
 /// The connection limit, enough for operators and monitoring programs. Further clients wait.
-const PLACES_MAX: usize = 256;
+const SLOTS_MAX: usize = 256;
 
 /// The delay after a failed accept.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -66,9 +66,9 @@ impl Listener for Socket {
         self: Box<Self>,
         services: Router,
     ) -> BoxFuture<'static, Result<(), tonic::transport::Error>> {
-        let places = Arc::new(Semaphore::new(PLACES_MAX));
-        let incoming = stream::unfold((self.0, places), |(listener, places)| async move {
-            let place = Arc::clone(&places).acquire_owned().await.ok()?;
+        let slots = Arc::new(Semaphore::new(SLOTS_MAX));
+        let incoming = stream::unfold((self.0, slots), |(listener, slots)| async move {
+            let slot = Arc::clone(&slots).acquire_owned().await.ok()?;
             let (stream, user) = loop {
                 let accepted = listener.accept().await;
                 match accepted.and_then(|(stream, _)| Ok((user(&stream)?, stream))) {
@@ -77,8 +77,8 @@ impl Listener for Socket {
                     Err(_) => tokio::time::sleep(PAUSE).await,
                 }
             };
-            let guest = Connection::new(stream, Caller::User(user), place);
-            Some((Ok::<_, io::Error>(guest), (listener, places)))
+            let connection = Connection::new(stream, Caller::User(user), slot);
+            Some((Ok::<_, io::Error>(connection), (listener, slots)))
         });
         Box::pin(services.serve_with_incoming(incoming))
     }

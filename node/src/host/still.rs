@@ -8,10 +8,10 @@ use futures_util::future::BoxFuture;
 use super::{HostFirewall, Routes, View};
 
 /// A network whose routes and addresses never change, and whose firewall does nothing.
-pub struct Still(pub View);
+pub struct StaticNetwork(pub View);
 
-impl Routes for Still {
-    fn look(&mut self) -> Option<View> {
+impl Routes for StaticNetwork {
+    fn read_view(&mut self) -> Option<View> {
         Some(self.0.clone())
     }
 
@@ -20,7 +20,7 @@ impl Routes for Still {
     }
 }
 
-impl HostFirewall for Still {
+impl HostFirewall for StaticNetwork {
     fn put(&self, _: FirewallSpec) -> BoxFuture<'_, ()> {
         Box::pin(ready(()))
     }

@@ -162,7 +162,7 @@ impl FailoverDriver {
         let may_lead = is_active || self.bar().is_none();
         Observation {
             leading: (leads && may_lead).then_some(metrics.vote.leader_id().term),
-            disk_stalled: self.node.store.busy_for() > self.node.timing.disk_patience(),
+            disk_stalled: self.node.store.busy_for() > self.node.timing.disk_stall_timeout(),
             configured,
             latest,
         }

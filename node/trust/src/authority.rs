@@ -18,13 +18,13 @@ use crate::identity::{Identity, Role};
 use crate::verifier::Verifier;
 
 /// The CA cannot be renewed, only replaced, so its lifetime should exceed that of the hosts.
-const VALID: Duration = Duration::from_hours(20 * 365 * 24);
+const CA_LIFETIME: Duration = Duration::from_hours(20 * 365 * 24);
 
 /// The DNS name in every ATM's certificate.
 const ATM: &str = "atm";
 
 /// New certificates are backdated by this much to tolerate clock skew.
-const EARLIER: Duration = Duration::from_hours(24);
+const BACKDATE: Duration = Duration::from_hours(24);
 
 /// The cluster's certificate authority, which can issue a certificate for any role.
 pub struct Authority {
@@ -38,7 +38,7 @@ impl Authority {
     /// Creates a CA that is valid for 20 years.
     pub fn create() -> Result<Self, KeyError> {
         let key = KeyPair::generate()?;
-        let mut params = params("authority of a cluster of ATMs", VALID);
+        let mut params = params("authority of a cluster of ATMs", CA_LIFETIME);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let certificates = params.self_signed(&key)?.pem();
@@ -52,16 +52,18 @@ impl Authority {
 
     /// Loads a CA from a file. Fails if the file is accessible to other users.
     pub fn read(path: &Path) -> Result<Self, KeyError> {
-        Self::of_pem(&file::read(path)?)
+        Self::from_pem(&file::read(path)?)
     }
 
     /// Parses a CA from PEM text that holds its private key and certificates. The CA's own
     /// certificate must come first.
-    pub(crate) fn of_pem(text: &str) -> Result<Self, KeyError> {
+    pub(crate) fn from_pem(text: &str) -> Result<Self, KeyError> {
         let certificates = CertificateDer::pem_slice_iter(text.as_bytes());
         let certificates = certificates.collect::<Result<Vec<_>, _>>()?;
-        let own = certificates.first().ok_or(KeyError::Lacks("certificate"))?;
-        if Issued::of(own)?.identity.is_some() {
+        let own = certificates
+            .first()
+            .ok_or(KeyError::Missing("certificate"))?;
+        if Issued::parse(own)?.identity.is_some() {
             return Err(KeyError::Kind(
                 "it is no authority: take the file of `atmctl pki init`",
             ));
@@ -81,7 +83,7 @@ impl Authority {
 
     /// Adds `other` to the CAs trusted by certificates issued from now on.
     #[must_use]
-    pub fn and_believes(mut self, other: &Self) -> Self {
+    pub fn also_trust(mut self, other: &Self) -> Self {
         self.certificates.push_str(&other.certificates);
         self
     }
@@ -127,7 +129,7 @@ impl Authority {
     /// self-signed certificate could be renewed into a real `admin` one.
     pub fn renew(&self, path: &Path, valid: Duration) -> Result<Issued, KeyError> {
         let certificate = CertificateDer::from_pem_slice(file::read_any(path)?.as_bytes())?;
-        let old = Issued::of(&certificate)?;
+        let old = Issued::parse(&certificate)?;
         let owner = old.identity.as_ref().ok_or(KeyError::Kind(
             "it is an authority, and ATMs renew their certificates themselves",
         ))?;
@@ -150,7 +152,7 @@ fn params(name: &str, valid: Duration) -> CertificateParams {
     // A common name has at most 64 characters (RFC 5280, appendix A.1).
     let name = name.get(..64).unwrap_or(name);
     params.distinguished_name.push(DnType::CommonName, name);
-    params.not_before = (now - EARLIER).into();
+    params.not_before = (now - BACKDATE).into();
     params.not_after = (now + valid).into();
     params
 }
@@ -159,7 +161,7 @@ fn params(name: &str, valid: Duration) -> CertificateParams {
 fn private_key(text: &str) -> Result<String, KeyError> {
     let key = blocks(text, "PRIVATE KEY");
     if key.is_empty() {
-        return Err(KeyError::Lacks("private key"));
+        return Err(KeyError::Missing("private key"));
     }
     Ok(key)
 }

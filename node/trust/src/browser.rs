@@ -13,7 +13,7 @@ use crate::file::{self, Issued, KeyError};
 pub fn write_p12(path: &Path, pem: &str, password: &str) -> Result<Issued, KeyError> {
     let certificate = CertificateDer::from_pem_slice(pem.as_bytes())?;
     let key = PrivateKey::from_der(PrivateKeyDer::from_pem_slice(pem.as_bytes())?.secret_der())?;
-    let issued = Issued::of(&certificate)?;
+    let issued = Issued::parse(&certificate)?;
     let chain = PrivateKeyChain::new(
         issued.serial.as_bytes(),
         key,

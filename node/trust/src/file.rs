@@ -33,7 +33,7 @@ pub enum KeyError {
     Open(PathBuf),
     /// The file lacks the named item.
     #[error("it has no {0}")]
-    Lacks(&'static str),
+    Missing(&'static str),
     /// The file is not valid PEM.
     #[error("it has no certificate or no unencrypted private key as PEM text")]
     Pem(#[from] pki_types::pem::Error),
@@ -54,7 +54,7 @@ pub enum KeyError {
     Tls(#[from] rustls::Error),
     /// The certificate would fail verification on other hosts.
     #[error("others would refuse its certificate: {0}")]
-    Useless(#[source] rustls::Error),
+    Unverifiable(#[source] rustls::Error),
     /// The key is of the wrong kind, such as a CA where a host's certificate is needed.
     #[error("{0}")]
     Kind(&'static str),
@@ -74,11 +74,11 @@ impl KeyError {
 
 /// Reads a private file. Fails if the file is accessible to other users.
 pub(crate) fn read(path: &Path) -> Result<String, KeyError> {
-    let about = path.metadata().map_err(|source| KeyError::File {
+    let metadata = path.metadata().map_err(|source| KeyError::File {
         path: path.to_owned(),
         source,
     })?;
-    if about.mode() & 0o077 != 0 {
+    if metadata.mode() & 0o077 != 0 {
         return Err(KeyError::Open(path.to_owned()));
     }
     read_any(path)
@@ -154,11 +154,11 @@ impl Issued {
         let text = read_any(path)?;
         let certificates = CertificateDer::pem_slice_iter(text.as_bytes());
         let issued: Result<Vec<_>, KeyError> = certificates
-            .map(|certificate| Self::of(&certificate?))
+            .map(|certificate| Self::parse(&certificate?))
             .collect();
         let issued = issued?;
         if issued.is_empty() {
-            return Err(KeyError::Lacks("certificate"));
+            return Err(KeyError::Missing("certificate"));
         }
         Ok(issued)
     }
@@ -183,7 +183,7 @@ impl Issued {
     }
 
     /// Parses a certificate without verifying it.
-    pub fn of(certificate: &CertificateDer<'_>) -> Result<Self, KeyError> {
+    pub fn parse(certificate: &CertificateDer<'_>) -> Result<Self, KeyError> {
         let parsed = X509Certificate::from_der(certificate);
         let (_, parsed) = parsed.map_err(|error| KeyError::Certificate(error.to_string()))?;
         let names = parsed
@@ -198,8 +198,8 @@ impl Issued {
         });
         let identity = match uris.next() {
             _ if parsed.is_ca() => None,
-            Some(uri) => Some(Identity::of_uri(uri)?),
-            None => return Err(KeyError::Lacks("URI name like atm://ROLE/NAME")),
+            Some(uri) => Some(Identity::from_uri(uri)?),
+            None => return Err(KeyError::Missing("URI name like atm://ROLE/NAME")),
         };
         let time = |time: x509_parser::time::ASN1Time| {
             let seconds = u64::try_from(time.timestamp()).unwrap_or(0);
@@ -208,7 +208,7 @@ impl Issued {
         let serial = parse_serial(&parsed.raw_serial_as_string());
         Ok(Self {
             identity,
-            serial: serial.ok_or(KeyError::Lacks("serial number of 1 to 20 bytes"))?,
+            serial: serial.ok_or(KeyError::Missing("serial number of 1 to 20 bytes"))?,
             not_before: time(parsed.validity().not_before),
             not_after: time(parsed.validity().not_after),
         })

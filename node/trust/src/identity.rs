@@ -80,7 +80,7 @@ impl Identity {
     }
 
     /// Parses a URI of the form `atm://ROLE/NAME`.
-    pub(crate) fn of_uri(uri: &str) -> Result<Self, BadIdentity> {
+    pub(crate) fn from_uri(uri: &str) -> Result<Self, BadIdentity> {
         let parts = uri
             .strip_prefix(SCHEME)
             .and_then(|rest| rest.split_once('/'));
@@ -125,7 +125,7 @@ mod tests {
     fn an_identity_is_what_its_uri_says() {
         for role in Role::ALL {
             let identity = Identity::new(role, "atm1.my.org").unwrap();
-            assert_eq!(Identity::of_uri(&identity.uri()), Ok(identity));
+            assert_eq!(Identity::from_uri(&identity.uri()), Ok(identity));
         }
         for uri in [
             "https://admin/eve",
@@ -134,7 +134,7 @@ mod tests {
             "atm://admin/",
             "atm://admin/a/b",
         ] {
-            assert!(Identity::of_uri(uri).is_err(), "{uri}");
+            assert!(Identity::from_uri(uri).is_err(), "{uri}");
         }
         assert!(Identity::new(Role::Admin, &"a".repeat(254)).is_err());
     }

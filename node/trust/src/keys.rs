@@ -28,7 +28,7 @@ use crate::identity::{Identity, Role};
 use crate::verifier::Verifier;
 
 /// The lifetime of a certificate that a host issues to itself. The host renews it halfway through.
-const OWN_VALID: Duration = Duration::from_hours(90 * 24);
+const SELF_ISSUED_LIFETIME: Duration = Duration::from_hours(90 * 24);
 
 /// The ALPN identifier of HTTP/2 (RFC 7301).
 const ALPN: &[u8] = b"h2";
@@ -53,11 +53,12 @@ impl Keys {
     pub fn read(path: &Path, role: Role, name: &str) -> Result<Self, KeyError> {
         let text = file::read(path)?;
         let first = CertificateDer::from_pem_slice(text.as_bytes())?;
-        if Issued::of(&first)?.identity.is_some() {
-            return Self::of_pem(&text);
+        if Issued::parse(&first)?.identity.is_some() {
+            return Self::from_pem(&text);
         }
-        let authority = Authority::of_pem(&text)?;
-        let keys = Self::of_pem(&authority.issue(&Identity::new(role, name)?, OWN_VALID)?)?;
+        let authority = Authority::from_pem(&text)?;
+        let keys =
+            Self::from_pem(&authority.issue(&Identity::new(role, name)?, SELF_ISSUED_LIFETIME)?)?;
         Ok(Self {
             renews: true,
             ..keys
@@ -66,11 +67,13 @@ impl Keys {
 
     /// Parses PEM text that holds a certificate, any intermediate certificates, the private key and
     /// the CA certificates.
-    pub fn of_pem(text: &str) -> Result<Self, KeyError> {
+    pub fn from_pem(text: &str) -> Result<Self, KeyError> {
         let certificates = CertificateDer::pem_slice_iter(text.as_bytes());
         let certificates = certificates.collect::<Result<Vec<_>, _>>()?;
-        let own = certificates.first().ok_or(KeyError::Lacks("certificate"))?;
-        let own = Issued::of(own)?;
+        let own = certificates
+            .first()
+            .ok_or(KeyError::Missing("certificate"))?;
+        let own = Issued::parse(own)?;
         if own.identity.is_none() {
             return Err(KeyError::Kind(
                 "it is an authority's: issue a certificate with it first",
@@ -81,14 +84,14 @@ impl Keys {
             roots.add(certificate.clone())?;
         }
         if roots.is_empty() {
-            return Err(KeyError::Lacks("certificate of an authority"));
+            return Err(KeyError::Missing("certificate of an authority"));
         }
         let key = PrivateKeyDer::from_pem_slice(text.as_bytes())?;
         let provider = Arc::new(ring::default_provider());
         let verifier = Arc::new(Verifier::new(roots.clone(), &provider)?);
         verifier
             .verify_own(&certificates[0])
-            .map_err(KeyError::Useless)?;
+            .map_err(KeyError::Unverifiable)?;
         let acceptor = |verifier: Arc<dyn ClientCertVerifier>, protocol: &[u8]| {
             let mut server = ServerConfig::builder_with_provider(Arc::clone(&provider))
                 .with_protocol_versions(&[&TLS13])?
@@ -137,10 +140,10 @@ impl Keys {
         S: AsyncRead + AsyncWrite + Unpin,
     {
         // The verifier ignores the server name, and an IP address is not sent as SNI.
-        let nobody = ServerName::from(IpAddr::from([0, 0, 0, 0]));
+        let any_name = ServerName::from(IpAddr::from([0, 0, 0, 0]));
         let stream = self
             .connector
-            .connect(nobody, stream)
+            .connect(any_name, stream)
             .await
             .map_err(explain)?;
         Ok((certificate(stream.get_ref().1)?, stream))
@@ -182,12 +185,12 @@ impl Keys {
     /// Generates keys from a temporary CA, for a host that has no keys configured.
     pub fn throwaway() -> Result<Self, KeyError> {
         let who = Identity::new(Role::Peer, "atm")?;
-        Self::of_pem(&Authority::create()?.issue(&who, 4 * OWN_VALID)?)
+        Self::from_pem(&Authority::create()?.issue(&who, 4 * SELF_ISSUED_LIFETIME)?)
     }
 
     /// Returns true if this process can renew its certificate and over half of its lifetime has
     /// passed.
-    pub fn is_due(&self, now: SystemTime) -> bool {
+    pub fn is_renewal_due(&self, now: SystemTime) -> bool {
         if !self.renews {
             return false;
         }
@@ -201,7 +204,7 @@ impl Keys {
 /// Returns the details of the peer's certificate.
 fn certificate(connection: &CommonState) -> io::Result<Issued> {
     let shown = connection.peer_certificates().unwrap_or_default().first();
-    Issued::of(shown.ok_or(io::ErrorKind::InvalidData)?).map_err(io::Error::other)
+    Issued::parse(shown.ok_or(io::ErrorKind::InvalidData)?).map_err(io::Error::other)
 }
 
 /// Replaces the most common handshake error, a CA mismatch, with a message that an operator can act

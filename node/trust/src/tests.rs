@@ -12,7 +12,7 @@ const DAY: Duration = Duration::from_hours(24);
 
 fn keys(authority: &Authority, role: Role, valid: Duration) -> Keys {
     let who = Identity::new(role, "somebody").unwrap();
-    Keys::of_pem(&authority.issue(&who, valid).unwrap()).unwrap()
+    Keys::from_pem(&authority.issue(&who, valid).unwrap()).unwrap()
 }
 
 /// Connects `from` to `to`, exchanges data, and returns the identity that `to` sees.
@@ -57,13 +57,13 @@ async fn an_atm_knows_its_callers_and_they_know_an_atm() {
     );
 
     // During CA rotation, hosts trust the new CA before it is used.
-    let both = authority.and_believes(&other);
+    let both = authority.also_trust(&other);
     assert!(
         call(&stranger, &keys(&both, Role::Peer, DAY))
             .await
             .is_err()
     );
-    let old = keys(&other.and_believes(&both), Role::Admin, DAY);
+    let old = keys(&other.also_trust(&both), Role::Admin, DAY);
     assert!(call(&old, &keys(&both, Role::Peer, DAY)).await.is_ok());
 }
 
@@ -126,7 +126,7 @@ fn files_are_for_their_owner_and_say_what_they_are() {
     // An ATM issues its own certificate, while a user presents the one in the file.
     let atm = Keys::read(&path("cluster.key"), Role::Peer, "atm1").unwrap();
     let now = SystemTime::now();
-    let due = [now - 2 * DAY, now, now + 46 * DAY].map(|at| atm.is_due(at));
+    let due = [now - 2 * DAY, now, now + 46 * DAY].map(|at| atm.is_renewal_due(at));
     assert_eq!(due, [true, false, true]);
     assert_eq!(atm.own.identity.unwrap().to_string(), "atm1 (peer)");
     let person = Keys::read(&path("alice.key"), Role::Peer, "atm1").unwrap();
@@ -137,7 +137,7 @@ fn files_are_for_their_owner_and_say_what_they_are() {
     let refused = Keys::read(&path("cluster.key"), Role::Peer, "atm1").unwrap_err();
     assert!(refused.to_string().contains("chmod 600"), "{refused}");
     for (text, lacks) in [("", "no"), ("-----BEGIN CERTIFICATE-----\n", "PEM")] {
-        let refused = Keys::of_pem(text).unwrap_err().to_string();
+        let refused = Keys::from_pem(text).unwrap_err().to_string();
         assert!(refused.contains(lacks), "{refused}");
     }
 }
@@ -164,7 +164,7 @@ async fn mistakes_of_another_pki_are_refused() {
         let uris = ["spiffe://my.org/x", uri].map(|uri| SanType::URI(uri.try_into().unwrap()));
         (params.subject_alt_names, params.extended_key_usages) = (uris.into(), usages);
         let own = params.signed_by(&key, &between).unwrap().pem();
-        Keys::of_pem(&[own, key.serialize_pem(), between.pem(), root.pem()].concat())
+        Keys::from_pem(&[own, key.serialize_pem(), between.pem(), root.pem()].concat())
     };
     for usage in [ClientAuth, ServerAuth] {
         assert!(issue("atm://peer/atm1", vec![usage], 4000).is_err());

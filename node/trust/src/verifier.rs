@@ -49,8 +49,8 @@ impl Verifier {
         let now = UnixTime::now();
         self.verify_client_cert(certificate, &[], now)?;
         if owner(certificate)?.0.role == Role::Peer {
-            let nobody = ServerName::from(std::net::Ipv4Addr::UNSPECIFIED);
-            self.verify_server_cert(certificate, &[], &nobody, &[], now)?;
+            let any_name = ServerName::from(std::net::Ipv4Addr::UNSPECIFIED);
+            self.verify_server_cert(certificate, &[], &any_name, &[], now)?;
         }
         Ok(())
     }
@@ -59,7 +59,7 @@ impl Verifier {
 /// Runs `verify`, but tolerates a certificate outside its validity period. For an ATM this only
 /// logs a warning, because a wrong clock must not break consensus. Other clients are rejected
 /// later, on each request, with an explanation.
-fn in_time<T>(
+fn verify_ignoring_dates<T>(
     (who, issued): &(Identity, Issued),
     now: UnixTime,
     verify: impl Fn(UnixTime) -> Result<T, Error>,
@@ -89,7 +89,7 @@ fn in_time<T>(
 
 /// Returns the identity that a certificate claims, without verifying it.
 fn owner(certificate: &CertificateDer<'_>) -> Result<(Identity, Issued), Error> {
-    let issued = Issued::of(certificate).map_err(|error| Error::General(error.to_string()))?;
+    let issued = Issued::parse(certificate).map_err(|error| Error::General(error.to_string()))?;
     let identity = issued.identity.clone();
     Ok((
         identity.ok_or(CertificateError::ApplicationVerificationFailure)?,
@@ -108,7 +108,7 @@ impl ClientCertVerifier for Verifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        in_time(&owner(certificate)?, now, |now| {
+        verify_ignoring_dates(&owner(certificate)?, now, |now| {
             self.clients
                 .verify_client_cert(certificate, intermediates, now)
         })
@@ -154,7 +154,7 @@ impl ServerCertVerifier for Verifier {
         }
         let parsed = ParsedCertificate::try_from(certificate)?;
         let algorithms = self.provider.signature_verification_algorithms.all;
-        in_time(&who, now, |now| {
+        verify_ignoring_dates(&who, now, |now| {
             verify_server_cert_signed_by_trust_anchor(
                 &parsed,
                 &self.roots,

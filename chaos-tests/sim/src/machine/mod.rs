@@ -18,7 +18,7 @@ use dataplane_core::Interface;
 use futures_util::future::BoxFuture;
 use node::{
     App, AtmView, Host, HostFirewall, IfaceView, Keyring, Listener, LogDisk, LogRoom, Routes,
-    Rules, Settings, Still, View,
+    Rules, Settings, StaticNetwork, View,
 };
 use rand::prelude::*;
 use rand_pcg::Pcg64;
@@ -136,12 +136,12 @@ impl Machine {
     }
 
     /// Returns a static kernel that has only the routes to the directly connected networks.
-    fn kernel(&self) -> Still {
+    fn kernel(&self) -> StaticNetwork {
         let networks = self
             .ifaces
             .each_ref()
             .map(|(interface, _)| (IpAddr::from(interface.address), interface.prefix_len));
-        Still(View {
+        StaticNetwork(View {
             ifaces: vec![IfaceView::default(); IFACES],
             routes: Arc::new(RouteTable::connected(&networks)),
             own: self.addresses(),
@@ -188,8 +188,8 @@ impl Host for Machine {
     }
 
     /// Listens on a TCP port, because simulated operators run on other hosts.
-    fn listen_here<'a>(&'a self, _: &'a Path) -> BoxFuture<'a, io::Result<Box<dyn Listener>>> {
-        Box::pin(net::listen_here(([0, 0, 0, 0], OPERATORS_PORT).into()))
+    fn listen_unix<'a>(&'a self, _: &'a Path) -> BoxFuture<'a, io::Result<Box<dyn Listener>>> {
+        Box::pin(net::listen_unix(([0, 0, 0, 0], OPERATORS_PORT).into()))
     }
 
     /// Creates `directory` to mark that a log exists, as a real store does.

@@ -33,7 +33,7 @@ pub(super) async fn listen(address: SocketAddr) -> io::Result<Box<dyn Listener>>
 }
 
 /// Listens in place of the admin socket, and treats every caller as a local user.
-pub(super) async fn listen_here(address: SocketAddr) -> io::Result<Box<dyn Listener>> {
+pub(super) async fn listen_unix(address: SocketAddr) -> io::Result<Box<dyn Listener>> {
     bind(address, |_| Caller::User("operator".to_owned())).await
 }
 

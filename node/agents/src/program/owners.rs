@@ -22,7 +22,7 @@ const LINKS_MAX: usize = 40;
 pub(super) fn check(program: &Path) -> io::Result<()> {
     let me = geteuid().as_raw();
     let mut at = PathBuf::new();
-    let mut steps = steps_back(program);
+    let mut steps = reversed_components(program);
     let mut links = 0;
     while let Some(step) = steps.pop() {
         if step == ".." {
@@ -45,7 +45,7 @@ pub(super) fn check(program: &Path) -> io::Result<()> {
             }
             let target = at.read_link()?;
             at.pop();
-            steps.extend(steps_back(&target));
+            steps.extend(reversed_components(&target));
             continue;
         }
         // In a sticky directory such as /tmp, users can add files but cannot replace those of other
@@ -63,7 +63,7 @@ pub(super) fn check(program: &Path) -> io::Result<()> {
 
 /// Returns the components of a path in reverse order. For an absolute path the last one is `/`, and
 /// pushing it onto a `PathBuf` restarts at the root.
-fn steps_back(path: &Path) -> Vec<OsString> {
+fn reversed_components(path: &Path) -> Vec<OsString> {
     let parts = path.components().rev();
     let parts = parts.filter(|part| *part != Component::CurDir);
     parts.map(|part| part.as_os_str().to_owned()).collect()

@@ -19,16 +19,16 @@ const PATH_DEFAULT: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/s
 /// The user and privileges that a program runs with. The user name applies only if this process is
 /// root. Otherwise the program runs as this process's user.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Rights {
+pub enum Privileges {
     /// For health checks: the user and its primary group only, with no capabilities and no way to
     /// gain any. A check that runs as root keeps this process's capabilities.
-    Least(String),
+    Restricted(String),
     /// For scripts, which may need to restart services: the user's full privileges. Under systemd
     /// the script runs in its own unit, outside this process's sandbox.
-    Whole(String),
+    Full(String),
 }
 
-impl Rights {
+impl Privileges {
     /// Builds the command that runs `program` with these privileges for at most `time`. The calling
     /// thread may lose privileges here, and must be the one that spawns the command.
     ///
@@ -36,13 +36,13 @@ impl Rights {
     ///
     /// Fails if the user does not exist on this host.
     pub(super) fn command(&self, program: &Path, time: Duration) -> io::Result<Command> {
-        let (Self::Least(name) | Self::Whole(name)) = self;
+        let (Self::Restricted(name) | Self::Full(name)) = self;
         let user = match geteuid().is_root() {
             true => Some(find_user(name)?),
             false => None,
         };
-        if let Self::Least(_) = self {
-            give_up()?;
+        if let Self::Restricted(_) = self {
+            drop_privileges()?;
         } else if let Some(systemd_run) = systemd_run() {
             return Ok(unit(&systemd_run, name, program, time));
         }
@@ -77,7 +77,7 @@ fn find_user(name: &str) -> io::Result<User> {
 }
 
 /// Stops programs started by this thread from inheriting or gaining capabilities.
-fn give_up() -> io::Result<()> {
+fn drop_privileges() -> io::Result<()> {
     // Leave the bounding set alone. With an empty one, the kernel refuses to run programs that have
     // file capabilities, such as ping.
     set_no_new_privs(true)?;
@@ -127,7 +127,7 @@ fn unit(systemd_run: &Path, user: &str, program: &Path, time: Duration) -> Comma
 #[cfg(test)]
 mod tests {
 
-    use super::super::{Limits, Running};
+    use super::super::{ProgramLimits, Running};
     use super::*;
 
     /// Uses `echo` in place of systemd-run to capture the arguments.
@@ -140,7 +140,7 @@ mod tests {
         };
         let command = unit(Path::new("/bin/echo"), "pager", Path::new("/opt/up"), time);
         let mut running = Running::begin(command, &call).unwrap();
-        let ended = running.attend(&Limits::within(time)).await;
+        let ended = running.attend(&ProgramLimits::within(time)).await;
         let said = "--quiet --collect --wait --pipe --uid=pager --property=RuntimeMaxSec=60000ms \
                     --property=KillSignal=SIGKILL --property=DefaultDependencies=no /opt/up 192.0.2.7";
         assert_eq!(ended.to_string(), format!("exit status 0: \"{said}\""));

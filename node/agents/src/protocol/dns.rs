@@ -7,8 +7,8 @@ use simple_dns::{CLASS, Name, Packet, PacketFlag, QCLASS, QTYPE, Question, RCODE
 use tokio::net::UdpSocket;
 
 use crate::agent::Target;
-use crate::connection::Connection;
-use crate::failure::{Failure, Progress, Seen, Step};
+use crate::connection::CheckSession;
+use crate::failure::{Cause, CheckFailure, CurrentStep, Step};
 use crate::options::{BadOption, Options};
 use crate::text::{plain, quoted};
 
@@ -18,9 +18,9 @@ const QUERY: Step = Step::new(
 );
 
 /// The retransmission interval for UDP queries. Resolvers also wait a second or more.
-const ASK_AGAIN: Duration = Duration::from_secs(1);
+const RETRANSMIT_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of times a query is sent. After that the agent only waits.
-const ASK_MAX: u32 = 10;
+const SENDS_MAX: u32 = 10;
 /// The number of unrelated datagrams to ignore. A few may be late responses to an earlier user of
 /// the port, but more suggest an attack.
 const STRAY_MAX: u32 = 64;
@@ -41,36 +41,36 @@ pub(crate) fn checked_name(name: &str) -> Result<Name<'_>, BadOption> {
 }
 
 pub(super) async fn over_tcp(
-    connection: &mut Connection<'_>,
+    connection: &mut CheckSession<'_>,
     options: &Options,
-) -> Result<(), Failure> {
+) -> Result<(), CheckFailure> {
     let query = Query::new(&options.query)?;
     let length = u16::try_from(query.bytes.len()).expect("a question is no longer than its name");
-    let words = [&length.to_be_bytes(), &*query.bytes].concat();
-    connection.say(&QUERY, &words).await?;
-    let length = connection.exactly(&QUERY, 2).await?;
+    let command = [&length.to_be_bytes(), &*query.bytes].concat();
+    connection.send(&QUERY, &command).await?;
+    let length = connection.read_exact(&QUERY, 2).await?;
     let length = length
         .into_iter()
         .fold(0, |length, byte| length << 8 | usize::from(byte));
-    let answer = connection.exactly(&QUERY, length).await?;
-    match query.judge(&answer) {
-        Judgement::Stray => Err(QUERY.failed(Seen::Answer(format!(
+    let answer = connection.read_exact(&QUERY, length).await?;
+    match query.classify(&answer) {
+        Classification::Stray => Err(QUERY.failed(Cause::Response(format!(
             "{}, to another question",
             quoted(&answer)
         )))),
-        Judgement::Healthy => Ok(()),
-        Judgement::Ill(seen) => Err(QUERY.failed(seen)),
+        Classification::Healthy => Ok(()),
+        Classification::Unhealthy(cause) => Err(QUERY.failed(cause)),
     }
 }
 
 pub(super) async fn over_udp(
     target: &Target,
     options: &Options,
-    progress: &Progress,
-) -> Result<(), Failure> {
-    progress.reached(&QUERY);
+    progress: &CurrentStep,
+) -> Result<(), CheckFailure> {
+    progress.set(&QUERY);
     let query = Query::new(&options.query)?;
-    let failed = |error| QUERY.failed(Seen::Io(error));
+    let failed = |error| QUERY.failed(Cause::Io(error));
     let any: IpAddr = match target.address {
         IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
@@ -85,11 +85,11 @@ pub(super) async fn over_udp(
         .map_err(failed)?;
     let mut asked = 0;
     let mut stray = 0;
-    let mut again = tokio::time::interval(ASK_AGAIN);
+    let mut again = tokio::time::interval(RETRANSMIT_INTERVAL);
     let mut datagram = vec![0; DATAGRAM_BYTES_MAX];
     loop {
         let due = async {
-            if asked < ASK_MAX {
+            if asked < SENDS_MAX {
                 again.tick().await;
             } else {
                 std::future::pending().await
@@ -104,14 +104,14 @@ pub(super) async fn over_udp(
             }
             received = socket.recv(&mut datagram) => received.map_err(failed)?,
         };
-        match query.judge(&datagram[..length]) {
-            Judgement::Healthy => return Ok(()),
-            Judgement::Ill(seen) => return Err(QUERY.failed(seen)),
-            Judgement::Stray if stray < STRAY_MAX => stray += 1,
-            Judgement::Stray => {
+        match query.classify(&datagram[..length]) {
+            Classification::Healthy => return Ok(()),
+            Classification::Unhealthy(cause) => return Err(QUERY.failed(cause)),
+            Classification::Stray if stray < STRAY_MAX => stray += 1,
+            Classification::Stray => {
                 let said = quoted(&datagram[..length]);
-                let seen = format!("{said}, like {STRAY_MAX} before it to another question");
-                return Err(QUERY.failed(Seen::Answer(seen)));
+                let cause = format!("{said}, like {STRAY_MAX} before it to another question");
+                return Err(QUERY.failed(Cause::Response(cause)));
             }
         }
     }
@@ -125,16 +125,16 @@ struct Query {
 }
 
 #[derive(Debug)]
-enum Judgement {
+enum Classification {
     Healthy,
-    Ill(Seen),
+    Unhealthy(Cause),
     /// The message is not a response to this query.
     Stray,
 }
 
 impl Query {
-    fn new(name: &str) -> Result<Self, Failure> {
-        let unable = |why: String| QUERY.failed(Seen::Unable(why));
+    fn new(name: &str) -> Result<Self, CheckFailure> {
+        let unable = |why: String| QUERY.failed(Cause::Local(why));
         // A random ID makes responses hard to spoof (RFC 5452 §9.2).
         let mut id = [0; 2];
         getrandom::fill(&mut id).map_err(|error| unable(error.to_string()))?;
@@ -156,30 +156,32 @@ impl Query {
         })
     }
 
-    fn judge(&self, bytes: &[u8]) -> Judgement {
+    fn classify(&self, bytes: &[u8]) -> Classification {
         // Compare the ID first, so that a malformed message with another ID is ignored.
         if bytes.get(..2) != Some(&self.id.to_be_bytes()) {
-            return Judgement::Stray;
+            return Classification::Stray;
         }
         let answer = match Packet::parse(bytes) {
             Ok(answer) => answer,
             Err(error) => {
                 let why = plain(&error.to_string());
                 let said = quoted(bytes);
-                return Judgement::Ill(Seen::Answer(format!("{said}, no message of DNS ({why})")));
+                return Classification::Unhealthy(Cause::Response(format!(
+                    "{said}, no message of DNS ({why})"
+                )));
             }
         };
         if !answer.has_flags(PacketFlag::RESPONSE) {
-            return Judgement::Stray;
+            return Classification::Stray;
         }
         match (answer.rcode(), &*answer.questions) {
             // An error response may omit the question. Unbound does so when it refuses a query.
-            (rcode, []) if rcode != RCODE::NoError => ill(bytes),
+            (rcode, []) if rcode != RCODE::NoError => rcode_failure(bytes),
             (RCODE::NoError | RCODE::NameError, [question]) if self.is(question) => {
-                Judgement::Healthy
+                Classification::Healthy
             }
-            (_, [question]) if self.is(question) => ill(bytes),
-            _ => Judgement::Stray,
+            (_, [question]) if self.is(question) => rcode_failure(bytes),
+            _ => Classification::Stray,
         }
     }
 
@@ -199,7 +201,7 @@ impl Query {
 }
 
 /// Returns a failure that gives the IANA name of the message's RCODE.
-fn ill(bytes: &[u8]) -> Judgement {
+fn rcode_failure(bytes: &[u8]) -> Classification {
     const NAMES: [&str; 6] = [
         "NOERROR", "FORMERR", "SERVFAIL", "NXDOMAIN", "NOTIMP", "REFUSED",
     ];
@@ -208,7 +210,7 @@ fn ill(bytes: &[u8]) -> Judgement {
         || format!("RCODE {rcode}"),
         |name| format!("{name} (RCODE {rcode})"),
     );
-    Judgement::Ill(Seen::Answer(name))
+    Classification::Unhealthy(Cause::Response(name))
 }
 
 #[cfg(test)]
@@ -229,8 +231,8 @@ mod tests {
     fn only_the_answer_to_the_question_counts() {
         let query = Query::new("www.Example.com.").unwrap();
         let other = Query::new("example.com").unwrap();
-        let healthy = |bytes: &[u8]| matches!(query.judge(bytes), Judgement::Healthy);
-        let stray = |bytes: &[u8]| matches!(query.judge(bytes), Judgement::Stray);
+        let healthy = |bytes: &[u8]| matches!(query.classify(bytes), Classification::Healthy);
+        let stray = |bytes: &[u8]| matches!(query.classify(bytes), Classification::Stray);
         assert!(healthy(&answer(&query, |_| {})));
         assert!(healthy(&answer(&query, |packet| {
             *packet.rcode_mut() = RCODE::NameError;
@@ -265,10 +267,10 @@ mod tests {
             (RCODE::YXDOMAIN, "RCODE 6"),
         ] {
             let bytes = answer(&query, |packet| *packet.rcode_mut() = rcode);
-            let Judgement::Ill(Seen::Answer(seen)) = query.judge(&bytes) else {
+            let Classification::Unhealthy(Cause::Response(cause)) = query.classify(&bytes) else {
                 panic!("{rcode:?}");
             };
-            assert_eq!(seen, said);
+            assert_eq!(cause, said);
         }
     }
 
@@ -279,7 +281,10 @@ mod tests {
             *packet.rcode_mut() = RCODE::Refused;
             packet.questions.clear();
         });
-        assert!(matches!(query.judge(&bytes), Judgement::Ill(_)));
+        assert!(matches!(
+            query.classify(&bytes),
+            Classification::Unhealthy(_)
+        ));
     }
 
     #[test]
@@ -304,9 +309,9 @@ mod tests {
     fn no_bytes_are_too_strange() {
         let query = Query::new("localhost").unwrap();
         bolero::check!().for_each(|bytes: &[u8]| {
-            let _any = query.judge(bytes);
+            let _any = query.classify(bytes);
             let ours = [&query.id.to_be_bytes(), bytes].concat();
-            let _any = query.judge(&ours);
+            let _any = query.classify(&ours);
         });
     }
 }

@@ -1,10 +1,10 @@
 //! The FTP check (RFC 959): greeting, optional AUTH TLS (RFC 4217), FEAT (RFC 2389) or NOOP, and
 //! QUIT.
 
-use super::reply::{Form, ask};
+use super::reply::{Form, exchange};
 use crate::agent::Target;
-use crate::connection::Connection;
-use crate::failure::{Failure, Step};
+use crate::connection::CheckSession;
+use crate::failure::{CheckFailure, Step};
 use crate::options::{Options, Tls};
 
 const FORM: Form = Form::FreeBetween;
@@ -17,34 +17,34 @@ const FEAT: Step = Step::new("FEAT", "211");
 const NOOP: Step = Step::new("NOOP", "200 or 530");
 
 /// Reply codes of servers that do not support FEAT, or that require a login for it.
-const NOT_TOLD: [u16; 3] = [500, 502, 530];
+const FEAT_UNAVAILABLE: [u16; 3] = [500, 502, 530];
 
-pub(super) async fn converse(
-    connection: &mut Connection<'_>,
+pub(super) async fn run_check(
+    connection: &mut CheckSession<'_>,
     target: &Target,
     options: &Options,
-) -> Result<(), Failure> {
-    ask(connection, &GREETING, b"", FORM, &[220]).await?;
+) -> Result<(), CheckFailure> {
+    exchange(connection, &GREETING, b"", FORM, &[220]).await?;
     if options.tls == Tls::StartTls {
-        ask(connection, &AUTH, b"AUTH TLS\r\n", FORM, &[234]).await?;
+        exchange(connection, &AUTH, b"AUTH TLS\r\n", FORM, &[234]).await?;
         connection.encrypt(target, options).await?;
     }
     if let Some(login) = &options.login {
-        let [name, password] = login.words();
+        let [name, password] = login.name_and_password();
         let user = format!("USER {name}\r\n");
-        let reply = ask(connection, &USER, user.as_bytes(), FORM, &[230, 331]).await?;
+        let reply = exchange(connection, &USER, user.as_bytes(), FORM, &[230, 331]).await?;
         if reply.code == 331 {
             let pass = format!("PASS {password}\r\n");
-            ask(connection, &PASS, pass.as_bytes(), FORM, &[202, 230]).await?;
+            exchange(connection, &PASS, pass.as_bytes(), FORM, &[202, 230]).await?;
         }
     }
-    let [unknown, unimplemented, not_logged_in] = NOT_TOLD;
+    let [unknown, unimplemented, not_logged_in] = FEAT_UNAVAILABLE;
     let codes = [211, unknown, unimplemented, not_logged_in];
-    let feat = ask(connection, &FEAT, b"FEAT\r\n", FORM, &codes).await?;
-    if NOT_TOLD.contains(&feat.code) {
+    let feat = exchange(connection, &FEAT, b"FEAT\r\n", FORM, &codes).await?;
+    if FEAT_UNAVAILABLE.contains(&feat.code) {
         // Some servers require a login even for NOOP. A 530 reply still shows that the server
         // works.
-        ask(connection, &NOOP, b"NOOP\r\n", FORM, &[200, 530]).await?;
+        exchange(connection, &NOOP, b"NOOP\r\n", FORM, &[200, 530]).await?;
     }
     Ok(())
 }

@@ -4,8 +4,8 @@ use std::borrow::Cow;
 use std::net::IpAddr;
 
 use crate::agent::Target;
-use crate::connection::Connection;
-use crate::failure::{Failure, Seen, Step};
+use crate::connection::CheckSession;
+use crate::failure::{Cause, CheckFailure, Step};
 use crate::options::{BadOption, Options, Tls};
 
 /// The start of a status line, up to the minor version.
@@ -20,25 +20,25 @@ pub(crate) fn checked_path(path: &str) -> Result<&str, BadOption> {
     }
 }
 
-pub(super) async fn converse(
-    connection: &mut Connection<'_>,
+pub(super) async fn run_check(
+    connection: &mut CheckSession<'_>,
     target: &Target,
     options: &Options,
-) -> Result<(), Failure> {
+) -> Result<(), CheckFailure> {
     let get = Step {
         name: "GET",
         expected: Cow::Owned(format!("a status of {}", options.expect)),
     };
     let request =
-        request(target, options).map_err(|error| get.failed(Seen::Unable(error.to_string())))?;
-    connection.say(&get, request.as_bytes()).await?;
+        request(target, options).map_err(|error| get.failed(Cause::Local(error.to_string())))?;
+    connection.send(&get, request.as_bytes()).await?;
     loop {
         match head(connection.unread()) {
-            Head::Unfinished => connection.more(&get).await?,
+            ResponseHead::Incomplete => connection.read_more(&get).await?,
             // Skip interim responses such as 100 Continue and 103 Early Hints (RFC 9110 §15.2).
-            Head::Whole(length, 100 | 102..=199) => drop(connection.take(length)),
-            Head::Whole(_, status) if options.expect.contain(status) => return Ok(()),
-            Head::Whole(..) | Head::Foreign => {
+            ResponseHead::Complete(length, 100 | 102..=199) => drop(connection.take(length)),
+            ResponseHead::Complete(_, status) if options.expect.contains(status) => return Ok(()),
+            ResponseHead::Complete(..) | ResponseHead::Invalid => {
                 return Err(get.answered(first_line(connection.unread())));
             }
         }
@@ -70,38 +70,38 @@ fn request(target: &Target, options: &Options) -> Result<String, BadOption> {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Head {
+enum ResponseHead {
     /// The headers are complete. Holds their length in bytes and the status code.
-    Whole(usize, u16),
-    Unfinished,
+    Complete(usize, u16),
+    Incomplete,
     /// The data does not start with an HTTP/1 status line.
-    Foreign,
+    Invalid,
 }
 
 /// Parses a response up to the empty line that ends the headers (RFC 9112 §2.1). Header fields are
 /// not validated, because browsers accept malformed ones too.
-fn head(bytes: &[u8]) -> Head {
+fn head(bytes: &[u8]) -> ResponseHead {
     let mut lines = bytes.split_inclusive(|byte| *byte == b'\n');
     let first = lines.next().unwrap_or_default();
     let mut length = first.len();
     if !first.ends_with(b"\n") {
         let begins = first.iter().zip(HTTP_1).all(|(there, here)| there == here);
         return if begins {
-            Head::Unfinished
+            ResponseHead::Incomplete
         } else {
-            Head::Foreign
+            ResponseHead::Invalid
         };
     }
     let Some(status) = status(first) else {
-        return Head::Foreign;
+        return ResponseHead::Invalid;
     };
     for line in lines {
         length += line.len();
         if matches!(line, b"\r\n" | b"\n") {
-            return Head::Whole(length, status);
+            return ResponseHead::Complete(length, status);
         }
     }
-    Head::Unfinished
+    ResponseHead::Incomplete
 }
 
 /// Parses a status line: the version, a space, three digits and an optional reason (RFC 9112 §4).

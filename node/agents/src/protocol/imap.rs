@@ -1,12 +1,12 @@
 //! The IMAP check (RFC 9051): greeting, optional STARTTLS, CAPABILITY and LOGOUT.
 
 use crate::agent::Target;
-use crate::connection::{Connection, Goodbye};
-use crate::failure::{Failure, Step};
+use crate::connection::{CheckSession, QuitCommand};
+use crate::failure::{CheckFailure, Step};
 use crate::options::{Options, Tls};
 
-pub(super) const GOODBYE: Goodbye = Goodbye {
-    words: b"a9 LOGOUT\r\n",
+pub(super) const QUIT_COMMAND: QuitCommand = QuitCommand {
+    command: b"a9 LOGOUT\r\n",
     last_line: Some(b"a9 "),
 };
 
@@ -17,9 +17,9 @@ const CAPABILITY: Step = Step::new("CAPABILITY", "a list of capabilities and OK"
 
 /// The type of a response line, determined by its first two words.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Line {
+enum ResponseLine {
     /// A greeting that accepts the client: `* OK` or `* PREAUTH`.
-    Welcome,
+    Greeting,
     /// The server is closing the connection: `* BYE`.
     Bye,
     /// A capability list: `* CAPABILITY`.
@@ -30,13 +30,13 @@ enum Line {
     Done(bool),
 }
 
-pub(super) async fn converse(
-    connection: &mut Connection<'_>,
+pub(super) async fn run_check(
+    connection: &mut CheckSession<'_>,
     target: &Target,
     options: &Options,
-) -> Result<(), Failure> {
+) -> Result<(), CheckFailure> {
     let greeting = connection.line(&GREETING).await?;
-    if parse(&greeting, b"") != Line::Welcome {
+    if parse(&greeting, b"") != ResponseLine::Greeting {
         return Err(GREETING.answered(&greeting));
     }
     if options.tls == Tls::StartTls {
@@ -49,13 +49,13 @@ pub(super) async fn converse(
     }
     if let Some(login) = &options.login {
         let words = format!("a3 LOGIN {}\r\n", login.quoted().join(" "));
-        connection.say(&LOGIN, words.as_bytes()).await?;
-        done(connection, &LOGIN, "a3").await?;
+        connection.send(&LOGIN, words.as_bytes()).await?;
+        read_until_tag(connection, &LOGIN, "a3").await?;
     }
     Ok(())
 }
 
-struct Answer {
+struct TaggedResponse {
     /// Whether the response included a capability list.
     listed: bool,
     last: Vec<u8>,
@@ -63,46 +63,50 @@ struct Answer {
 
 /// Sends the step's name as a command and reads the response.
 async fn command(
-    connection: &mut Connection<'_>,
+    connection: &mut CheckSession<'_>,
     step: &Step,
     tag: &str,
-) -> Result<Answer, Failure> {
+) -> Result<TaggedResponse, CheckFailure> {
     let words = format!("{tag} {}\r\n", step.name);
-    connection.say(step, words.as_bytes()).await?;
-    done(connection, step, tag).await
+    connection.send(step, words.as_bytes()).await?;
+    read_until_tag(connection, step, tag).await
 }
 
 /// Reads lines up to and including the one tagged `tag`.
-async fn done(connection: &mut Connection<'_>, step: &Step, tag: &str) -> Result<Answer, Failure> {
+async fn read_until_tag(
+    connection: &mut CheckSession<'_>,
+    step: &Step,
+    tag: &str,
+) -> Result<TaggedResponse, CheckFailure> {
     let mut listed = false;
     loop {
         let line = connection.line(step).await?;
         match parse(&line, tag.as_bytes()) {
-            Line::Capabilities => listed = true,
-            Line::Done(true) => return Ok(Answer { listed, last: line }),
-            Line::Done(false) | Line::Bye => return Err(step.answered(&line)),
-            Line::Welcome | Line::Other => {}
+            ResponseLine::Capabilities => listed = true,
+            ResponseLine::Done(true) => return Ok(TaggedResponse { listed, last: line }),
+            ResponseLine::Done(false) | ResponseLine::Bye => return Err(step.answered(&line)),
+            ResponseLine::Greeting | ResponseLine::Other => {}
         }
     }
 }
 
-fn parse(line: &[u8], tag: &[u8]) -> Line {
+fn parse(line: &[u8], tag: &[u8]) -> ResponseLine {
     let mut words = line.split(|byte| *byte == b' ');
     let (first, second) = (words.next().unwrap_or(b""), words.next().unwrap_or(b""));
     let is = |word: &str| second.eq_ignore_ascii_case(word.as_bytes());
     if first == b"*" {
         if is("OK") || is("PREAUTH") {
-            Line::Welcome
+            ResponseLine::Greeting
         } else if is("BYE") {
-            Line::Bye
+            ResponseLine::Bye
         } else if is("CAPABILITY") {
-            Line::Capabilities
+            ResponseLine::Capabilities
         } else {
-            Line::Other
+            ResponseLine::Other
         }
     } else if !tag.is_empty() && first.eq_ignore_ascii_case(tag) {
-        Line::Done(is("OK"))
+        ResponseLine::Done(is("OK"))
     } else {
-        Line::Other
+        ResponseLine::Other
     }
 }

@@ -6,15 +6,15 @@
 
 use super::CLOSE;
 use crate::agent::Target;
-use crate::connection::{Connection, Goodbye, LINES_MAX};
-use crate::failure::{Failure, Seen, Step};
+use crate::connection::{CheckSession, LINES_MAX, QuitCommand};
+use crate::failure::{Cause, CheckFailure, Step};
 use crate::options::{Options, Tls};
 use crate::text::quoted;
 
 /// The server does not respond to an unbind request (RFC 4511 §4.3).
-pub(super) const GOODBYE: Goodbye = Goodbye {
+pub(super) const QUIT_COMMAND: QuitCommand = QuitCommand {
     // SEQUENCE { messageID 3, [APPLICATION 2] NULL }
-    words: &[0x30, 0x05, 0x02, 0x01, 0x03, 0x42, 0x00],
+    command: &[0x30, 0x05, 0x02, 0x01, 0x03, 0x42, 0x00],
     ..CLOSE
 };
 
@@ -28,7 +28,7 @@ const SUCCESS: u32 = 0;
 /// Result codes of a working directory that refuses anonymous clients: strongerAuthRequired,
 /// confidentialityRequired, inappropriateAuthentication, insufficientAccessRights and
 /// unwillingToPerform. OpenLDAP returns the last with `require authc`.
-const NOT_FOR_ANYBODY: [u32; 5] = [8, 13, 48, 50, 53];
+const AUTH_REQUIRED: [u32; 5] = [8, 13, 48, 50, 53];
 /// The generic operationsError code. Active Directory, and OpenLDAP with `require bind`, also
 /// return it to demand a bind.
 const OPERATIONS_ERROR: u32 = 1;
@@ -47,15 +47,15 @@ const SEARCH_REFERENCE: u8 = 0x73;
 const EXTENDED_REQUEST: u8 = 0x77;
 const EXTENDED_RESPONSE: u8 = 0x78;
 
-pub(super) async fn converse(
-    connection: &mut Connection<'_>,
+pub(super) async fn run_check(
+    connection: &mut CheckSession<'_>,
     target: &Target,
     options: &Options,
-) -> Result<(), Failure> {
+) -> Result<(), CheckFailure> {
     if options.tls == Tls::StartTls {
         let oid = tlv(0x80, &[START_TLS_OID]);
         let request = request(1, EXTENDED_REQUEST, &[&oid]);
-        let outcome = ask(connection, &START_TLS, &request, (1, EXTENDED_RESPONSE)).await?;
+        let outcome = exchange(connection, &START_TLS, &request, (1, EXTENDED_RESPONSE)).await?;
         if outcome.code != SUCCESS {
             return Err(outcome.failed(&START_TLS));
         }
@@ -63,16 +63,16 @@ pub(super) async fn converse(
     }
     if let Some(login) = &options.login {
         // Send an LDAPv3 simple bind (RFC 4511 section 4.2).
-        let [name, password] = login.words().map(str::as_bytes);
+        let [name, password] = login.name_and_password().map(str::as_bytes);
         let (version, name) = (tlv(INTEGER, &[&[3]]), tlv(OCTET_STRING, &[name]));
         let bind = request(4, BIND_REQUEST, &[&version, &name, &tlv(0x80, &[password])]);
-        let outcome = ask(connection, &BIND, &bind, (4, BIND_RESPONSE)).await?;
+        let outcome = exchange(connection, &BIND, &bind, (4, BIND_RESPONSE)).await?;
         if outcome.code != SUCCESS {
             return Err(outcome.failed(&BIND));
         }
     }
-    let outcome = ask(connection, &ROOT_DSE, &root_dse(), (2, SEARCH_DONE)).await?;
-    if outcome.code == SUCCESS || outcome.wants_somebody() {
+    let outcome = exchange(connection, &ROOT_DSE, &root_dse(), (2, SEARCH_DONE)).await?;
+    if outcome.code == SUCCESS || outcome.requires_auth() {
         Ok(())
     } else {
         Err(outcome.failed(&ROOT_DSE))
@@ -80,17 +80,17 @@ pub(super) async fn converse(
 }
 
 /// Sends `request` and reads until the response with the `awaited` message ID and tag arrives.
-async fn ask(
-    connection: &mut Connection<'_>,
+async fn exchange(
+    connection: &mut CheckSession<'_>,
     step: &Step,
     request: &[u8],
     awaited: (u32, u8),
-) -> Result<Outcome, Failure> {
-    connection.say(step, request).await?;
+) -> Result<LdapResult, CheckFailure> {
+    connection.send(step, request).await?;
     for _ in 0..LINES_MAX {
         let bytes = receive(connection, step).await?;
         let unexpected = || {
-            step.failed(Seen::Answer(format!(
+            step.failed(Cause::Response(format!(
                 "{}, no answer of LDAP",
                 quoted(&bytes)
             )))
@@ -107,18 +107,18 @@ async fn ask(
             _ => return Err(unexpected()),
         }
     }
-    Err(step.failed(Seen::ManyLines))
+    Err(step.failed(Cause::TooManyLines))
 }
 
 /// Reads one complete message. The connection enforces the size limit.
-async fn receive(connection: &mut Connection<'_>, step: &Step) -> Result<Vec<u8>, Failure> {
+async fn receive(connection: &mut CheckSession<'_>, step: &Step) -> Result<Vec<u8>, CheckFailure> {
     loop {
         match measure(connection.unread()) {
-            Measured::Whole(length) => return connection.exactly(step, length).await,
-            Measured::Unfinished => connection.more(step).await?,
-            Measured::Foreign => {
+            Measured::Complete(length) => return connection.read_exact(step, length).await,
+            Measured::Incomplete => connection.read_more(step).await?,
+            Measured::Invalid => {
                 let said = quoted(connection.unread());
-                return Err(step.failed(Seen::Answer(format!("{said}, no message of LDAP"))));
+                return Err(step.failed(Cause::Response(format!("{said}, no message of LDAP"))));
             }
         }
     }
@@ -126,24 +126,24 @@ async fn receive(connection: &mut Connection<'_>, step: &Step) -> Result<Vec<u8>
 
 enum Measured {
     /// The total length of the message, which may not have fully arrived.
-    Whole(usize),
-    Unfinished,
-    Foreign,
+    Complete(usize),
+    Incomplete,
+    Invalid,
 }
 
 /// Decodes the length of the message at the start of `bytes`.
 fn measure(bytes: &[u8]) -> Measured {
     match bytes {
-        [] | [SEQUENCE] => Measured::Unfinished,
-        [SEQUENCE, short @ ..=0x7f, ..] => Measured::Whole(2 + usize::from(*short)),
+        [] | [SEQUENCE] => Measured::Incomplete,
+        [SEQUENCE, short @ ..=0x7f, ..] => Measured::Complete(2 + usize::from(*short)),
         [SEQUENCE, 0x81..=0x84, ..] => {
             let count = usize::from(bytes[1] & 0x7f);
             match bytes.get(2..2 + count) {
-                Some(length) => Measured::Whole((2 + count).saturating_add(number(length))),
-                None => Measured::Unfinished,
+                Some(length) => Measured::Complete((2 + count).saturating_add(number(length))),
+                None => Measured::Incomplete,
             }
         }
-        _ => Measured::Foreign,
+        _ => Measured::Invalid,
     }
 }
 
@@ -176,35 +176,35 @@ fn message(bytes: &[u8]) -> Option<Message<'_>> {
 
 /// The fields of an LDAPResult (RFC 4511 §4.1.9) that the check uses.
 #[derive(Debug, PartialEq, Eq)]
-struct Outcome {
+struct LdapResult {
     code: u32,
     diagnostics: Vec<u8>,
 }
 
-impl Outcome {
+impl LdapResult {
     /// Returns true if the directory works but requires authentication.
-    fn wants_somebody(&self) -> bool {
+    fn requires_auth(&self) -> bool {
         let says_bind = || {
             let mut words = self.diagnostics.windows(4);
             words.any(|word| word.eq_ignore_ascii_case(b"bind"))
         };
-        NOT_FOR_ANYBODY.contains(&self.code) || self.code == OPERATIONS_ERROR && says_bind()
+        AUTH_REQUIRED.contains(&self.code) || self.code == OPERATIONS_ERROR && says_bind()
     }
 
-    fn failed(&self, step: &Step) -> Failure {
+    fn failed(&self, step: &Step) -> CheckFailure {
         let diagnostics = quoted(&self.diagnostics);
-        step.failed(Seen::Answer(format!(
+        step.failed(Cause::Response(format!(
             "resultCode {} {diagnostics}",
             self.code
         )))
     }
 }
 
-fn outcome(content: &[u8]) -> Option<Outcome> {
+fn outcome(content: &[u8]) -> Option<LdapResult> {
     let (code, rest) = element(content, ENUMERATED)?;
     let (_matched_dn, rest) = element(rest, OCTET_STRING)?;
     let (diagnostics, _) = element(rest, OCTET_STRING)?;
-    Some(Outcome {
+    Some(LdapResult {
         code: unsigned(code)?,
         diagnostics: diagnostics.to_vec(),
     })
@@ -299,7 +299,7 @@ mod tests {
             0x07, 0x0a, 0x01, 0x33, 0x04, 0x00, 0x04, 0x00,
         ];
         for bytes in [&short[..], &long[..]] {
-            let Measured::Whole(length) = measure(bytes) else {
+            let Measured::Complete(length) = measure(bytes) else {
                 panic!("{bytes:?}");
             };
             assert_eq!(length, bytes.len());

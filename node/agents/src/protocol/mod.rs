@@ -18,98 +18,98 @@ pub(crate) use http::checked_path;
 use std::time::Duration;
 
 use crate::agent::{Agent, Target, Transport};
-use crate::connection::{Connection, Goodbye};
-use crate::failure::{Failure, Progress, Seen, Step};
+use crate::connection::{CheckSession, QuitCommand};
+use crate::failure::{Cause, CheckFailure, CurrentStep, Step};
 use crate::options::{Options, Tls};
 
 const TRANSPORT: Step = Step::new("transport", "one that the agent speaks");
 
 /// For protocols that end a session by closing the connection.
-const CLOSE: Goodbye = Goodbye {
-    words: b"",
+const CLOSE: QuitCommand = QuitCommand {
+    command: b"",
     last_line: None,
 };
 
 /// The quit command of SMTP, POP3, FTP and NNTP.
-const QUIT: Goodbye = Goodbye {
-    words: b"QUIT\r\n",
+const QUIT: QuitCommand = QuitCommand {
+    command: b"QUIT\r\n",
     last_line: Some(b""),
 };
 
 /// Connects to the target and runs the check, up to but not including the quit command.
-pub(crate) async fn converse<'p>(
+pub(crate) async fn run_check<'p>(
     agent: Agent,
     target: &Target,
     options: &Options,
-    progress: &'p Progress,
+    progress: &'p CurrentStep,
 ) -> Finished<'p> {
-    progress.reached(&TRANSPORT);
+    progress.set(&TRANSPORT);
     if target.transport == Transport::Udp {
         return Finished::alone(over_udp(agent, target, options, progress).await);
     }
     if options.tls == Tls::StartTls && !agent.has_starttls() {
         let why = "this protocol has no request that starts TLS: choose TLS from the first byte (tls=implicit, --tls)";
-        return Finished::alone(Err(TRANSPORT.failed(Seen::Unable(why.to_owned()))));
+        return Finished::alone(Err(TRANSPORT.failed(Cause::Local(why.to_owned()))));
     }
-    let mut connection = match Connection::open(target, options, progress).await {
+    let mut connection = match CheckSession::open(target, options, progress).await {
         Ok(connection) => connection,
         Err(failure) => return Finished::alone(Err(failure)),
     };
-    let outcome = converse_over(agent, &mut connection, target, options).await;
-    let goodbye = match agent {
+    let outcome = run_check_over(agent, &mut connection, target, options).await;
+    let quit = match agent {
         Agent::Http | Agent::Connect | Agent::Dns => &CLOSE,
         Agent::Smtp | Agent::Pop | Agent::Ftp | Agent::Nntp => &QUIT,
-        Agent::Imap => &imap::GOODBYE,
-        Agent::Ldap => &ldap::GOODBYE,
+        Agent::Imap => &imap::QUIT_COMMAND,
+        Agent::Ldap => &ldap::QUIT_COMMAND,
     };
     Finished {
         outcome,
-        parting: Some((connection, goodbye)),
+        closing: Some((connection, quit)),
     }
 }
 
 /// A completed check whose session is still open.
 pub(crate) struct Finished<'p> {
-    outcome: Result<(), Failure>,
-    parting: Option<(Connection<'p>, &'static Goodbye)>,
+    outcome: Result<(), CheckFailure>,
+    closing: Option<(CheckSession<'p>, &'static QuitCommand)>,
 }
 
 impl Finished<'_> {
-    fn alone(outcome: Result<(), Failure>) -> Self {
+    fn alone(outcome: Result<(), CheckFailure>) -> Self {
         Self {
             outcome,
-            parting: None,
+            closing: None,
         }
     }
 
-    /// Ends the session within `patience` and returns the check's result. Errors while closing are
-    /// ignored.
-    pub(crate) async fn part(self, patience: Duration) -> Result<(), Failure> {
-        if let Some((connection, goodbye)) = self.parting {
-            let behaved = self.outcome.is_ok();
-            connection.part(goodbye, behaved, patience).await;
+    /// Ends the session within `time_limit` and returns the check's result. Errors while closing
+    /// are ignored.
+    pub(crate) async fn close(self, time_limit: Duration) -> Result<(), CheckFailure> {
+        if let Some((connection, quit)) = self.closing {
+            let succeeded = self.outcome.is_ok();
+            connection.close(quit, succeeded, time_limit).await;
         }
         self.outcome
     }
 }
 
 /// Runs the check on an open connection, up to but not including the quit command.
-async fn converse_over(
+async fn run_check_over(
     agent: Agent,
-    connection: &mut Connection<'_>,
+    connection: &mut CheckSession<'_>,
     target: &Target,
     options: &Options,
-) -> Result<(), Failure> {
+) -> Result<(), CheckFailure> {
     match agent {
-        Agent::Http => http::converse(connection, target, options).await,
+        Agent::Http => http::run_check(connection, target, options).await,
         Agent::Connect => Ok(()),
-        Agent::Smtp => smtp::converse(connection, target, options).await,
-        Agent::Pop => pop::converse(connection, target, options).await,
-        Agent::Imap => imap::converse(connection, target, options).await,
-        Agent::Ftp => ftp::converse(connection, target, options).await,
-        Agent::Nntp => nntp::converse(connection, target, options).await,
+        Agent::Smtp => smtp::run_check(connection, target, options).await,
+        Agent::Pop => pop::run_check(connection, target, options).await,
+        Agent::Imap => imap::run_check(connection, target, options).await,
+        Agent::Ftp => ftp::run_check(connection, target, options).await,
+        Agent::Nntp => nntp::run_check(connection, target, options).await,
         Agent::Dns => dns::over_tcp(connection, options).await,
-        Agent::Ldap => ldap::converse(connection, target, options).await,
+        Agent::Ldap => ldap::run_check(connection, target, options).await,
     }
 }
 
@@ -117,8 +117,8 @@ async fn over_udp(
     agent: Agent,
     target: &Target,
     options: &Options,
-    progress: &Progress,
-) -> Result<(), Failure> {
+    progress: &CurrentStep,
+) -> Result<(), CheckFailure> {
     let why = match agent {
         Agent::Dns if options.tls == Tls::None => {
             return dns::over_udp(target, options, progress).await;
@@ -133,5 +133,5 @@ async fn over_udp(
         | Agent::Nntp
         | Agent::Ldap => "this agent speaks TCP only, and the service is of UDP",
     };
-    Err(TRANSPORT.failed(Seen::Unable(why.to_owned())))
+    Err(TRANSPORT.failed(Cause::Local(why.to_owned())))
 }

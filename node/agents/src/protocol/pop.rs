@@ -1,8 +1,8 @@
 //! The POP3 check (RFC 1939): greeting, optional STLS (RFC 2595), CAPA (RFC 2449) and QUIT.
 
 use crate::agent::Target;
-use crate::connection::Connection;
-use crate::failure::{Failure, Step};
+use crate::connection::CheckSession;
+use crate::failure::{CheckFailure, Step};
 use crate::options::{Options, Tls};
 
 const GREETING: Step = Step::new("greeting", "+OK");
@@ -18,41 +18,41 @@ enum Status {
     Err,
 }
 
-pub(super) async fn converse(
-    connection: &mut Connection<'_>,
+pub(super) async fn run_check(
+    connection: &mut CheckSession<'_>,
     target: &Target,
     options: &Options,
-) -> Result<(), Failure> {
-    agreed(connection, &GREETING).await?;
+) -> Result<(), CheckFailure> {
+    expect_ok(connection, &GREETING).await?;
     if options.tls == Tls::StartTls {
-        connection.say(&STLS, b"STLS\r\n").await?;
-        agreed(connection, &STLS).await?;
+        connection.send(&STLS, b"STLS\r\n").await?;
+        expect_ok(connection, &STLS).await?;
         connection.encrypt(target, options).await?;
     }
     if let Some(login) = &options.login {
-        let [name, password] = login.words();
-        for (step, words) in [
+        let [name, password] = login.name_and_password();
+        for (step, command) in [
             (&USER, format!("USER {name}\r\n")),
             (&PASS, format!("PASS {password}\r\n")),
         ] {
-            connection.say(step, words.as_bytes()).await?;
-            agreed(connection, step).await?;
+            connection.send(step, command.as_bytes()).await?;
+            expect_ok(connection, step).await?;
         }
     }
-    connection.say(&CAPA, b"CAPA\r\n").await?;
+    connection.send(&CAPA, b"CAPA\r\n").await?;
     let answer = connection.line(&CAPA).await?;
     match status(&answer).ok_or_else(|| CAPA.answered(&answer))? {
         Status::Ok => while connection.line(&CAPA).await? != b"." {},
         // A plain RFC 1939 server does not support CAPA, so check its reply to QUIT instead.
         Status::Err => {
-            connection.say_goodbye(&QUIT, super::QUIT.words).await?;
-            agreed(connection, &QUIT).await?;
+            connection.send_quit(&QUIT, super::QUIT.command).await?;
+            expect_ok(connection, &QUIT).await?;
         }
     }
     Ok(())
 }
 
-async fn agreed(connection: &mut Connection<'_>, step: &Step) -> Result<(), Failure> {
+async fn expect_ok(connection: &mut CheckSession<'_>, step: &Step) -> Result<(), CheckFailure> {
     let line = connection.line(step).await?;
     match status(&line) {
         Some(Status::Ok) => Ok(()),

@@ -1,8 +1,8 @@
 //! Parses the three-digit replies of SMTP (RFC 5321 §4.2), FTP (RFC 959 §4.2) and NNTP (RFC 3977
 //! §3.2).
 
-use crate::connection::Connection;
-use crate::failure::{Failure, Step};
+use crate::connection::CheckSession;
+use crate::failure::{CheckFailure, Step};
 
 /// A protocol's format for multi-line replies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,16 +23,16 @@ pub(super) struct Reply {
     line: Vec<u8>,
 }
 
-/// Sends `words` and reads the reply. Fails unless its code is in `codes`. To read a greeting, pass
-/// an empty command.
-pub(super) async fn ask(
-    connection: &mut Connection<'_>,
+/// Sends `command` and reads the reply. Fails unless its code is in `codes`. To read a greeting,
+/// pass an empty command.
+pub(super) async fn exchange(
+    connection: &mut CheckSession<'_>,
     step: &Step,
-    words: &[u8],
+    command: &[u8],
     form: Form,
     codes: &[u16],
-) -> Result<Reply, Failure> {
-    connection.say(step, words).await?;
+) -> Result<Reply, CheckFailure> {
+    connection.send(step, command).await?;
     let reply = reply(connection, step, form).await?;
     if codes.contains(&reply.code) {
         Ok(reply)
@@ -42,7 +42,11 @@ pub(super) async fn ask(
 }
 
 /// Reads one reply, which may span several lines.
-async fn reply(connection: &mut Connection<'_>, step: &Step, form: Form) -> Result<Reply, Failure> {
+async fn reply(
+    connection: &mut CheckSession<'_>,
+    step: &Step,
+    form: Form,
+) -> Result<Reply, CheckFailure> {
     let first = connection.line(step).await?;
     let (code, mut last) = parse(&first).ok_or_else(|| step.answered(&first))?;
     while !last && form != Form::OneLine {

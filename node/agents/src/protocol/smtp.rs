@@ -2,10 +2,10 @@
 
 use std::net::IpAddr;
 
-use super::reply::{Form, ask};
+use super::reply::{Form, exchange};
 use crate::agent::Target;
-use crate::connection::Connection;
-use crate::failure::{Failure, Step};
+use crate::connection::CheckSession;
+use crate::failure::{CheckFailure, Step};
 use crate::options::{Options, Tls};
 
 const FORM: Form = Form::EachLineMarked;
@@ -16,38 +16,38 @@ const HELO: Step = Step::new("HELO", "250");
 const AUTH: Step = Step::new("AUTH", "235");
 const STARTTLS: Step = Step::new("STARTTLS", "220");
 
-pub(super) async fn converse(
-    connection: &mut Connection<'_>,
+pub(super) async fn run_check(
+    connection: &mut CheckSession<'_>,
     target: &Target,
     options: &Options,
-) -> Result<(), Failure> {
-    ask(connection, &GREETING, b"", FORM, &[220]).await?;
+) -> Result<(), CheckFailure> {
+    exchange(connection, &GREETING, b"", FORM, &[220]).await?;
     hello(connection).await?;
     if options.tls == Tls::StartTls {
-        ask(connection, &STARTTLS, b"STARTTLS\r\n", FORM, &[220]).await?;
+        exchange(connection, &STARTTLS, b"STARTTLS\r\n", FORM, &[220]).await?;
         connection.encrypt(target, options).await?;
         // STARTTLS resets the session, so send EHLO again (RFC 3207 §4.2).
         hello(connection).await?;
     }
     if let Some(login) = &options.login {
-        let words = format!("AUTH PLAIN {}\r\n", login.plain());
-        ask(connection, &AUTH, words.as_bytes(), FORM, &[235]).await?;
+        let command = format!("AUTH PLAIN {}\r\n", login.plain());
+        exchange(connection, &AUTH, command.as_bytes(), FORM, &[235]).await?;
     }
     Ok(())
 }
 
 /// Sends EHLO, and falls back to HELO if the server does not support it (RFC 5321 §3.2).
-async fn hello(connection: &mut Connection<'_>) -> Result<(), Failure> {
+async fn hello(connection: &mut CheckSession<'_>) -> Result<(), CheckFailure> {
     // Use an address literal, because the server might reject this host's name (RFC 5321 §4.1.3).
     let who = match connection.own_address() {
         IpAddr::V4(address) => format!("[{address}]\r\n"),
         IpAddr::V6(address) => format!("[IPv6:{address}]\r\n"),
     };
     let ehlo = format!("EHLO {who}");
-    let reply = ask(connection, &EHLO, ehlo.as_bytes(), FORM, &[250, 500, 502]).await?;
+    let reply = exchange(connection, &EHLO, ehlo.as_bytes(), FORM, &[250, 500, 502]).await?;
     if reply.code != 250 {
         let helo = format!("HELO {who}");
-        ask(connection, &HELO, helo.as_bytes(), FORM, &[250]).await?;
+        exchange(connection, &HELO, helo.as_bytes(), FORM, &[250]).await?;
     }
     Ok(())
 }

@@ -61,7 +61,7 @@ fn said() -> impl Strategy<Value = Vec<u8>> {
 
 /// Runs a check against a server that ignores requests, sends `bytes` in chunks of `piece` bytes,
 /// and closes.
-fn hear_out(agent: Agent, bytes: &[u8], piece: usize) -> Result<(), Failure> {
+fn run_against(agent: Agent, bytes: &[u8], piece: usize) -> Result<(), CheckFailure> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .build()
@@ -73,13 +73,13 @@ fn hear_out(agent: Agent, bytes: &[u8], piece: usize) -> Result<(), Failure> {
     };
     runtime.block_on(async {
         let (ours, mut theirs) = tokio::io::duplex(16 * 1024);
-        let progress = Progress::default();
+        let progress = CurrentStep::default();
         let transaction = async {
-            let mut connection = Connection::over(Box::new(ours), target.address, &progress);
+            let mut connection = CheckSession::over(Box::new(ours), target.address, &progress);
             let options = Options::default();
-            let outcome = converse_over(agent, &mut connection, &target, &options).await;
-            let patience = Duration::from_secs(10);
-            connection.part(&QUIT, outcome.is_ok(), patience).await;
+            let outcome = run_check_over(agent, &mut connection, &target, &options).await;
+            let time_limit = Duration::from_secs(10);
+            connection.close(&QUIT, outcome.is_ok(), time_limit).await;
             outcome
         };
         let server = async {
@@ -102,7 +102,7 @@ proptest! {
 
     #[test]
     fn no_server_is_too_strange(agent in 0..AGENTS.len(), bytes in said(), piece in 1_usize..64) {
-        if let Err(failure) = hear_out(AGENTS[agent], &bytes, piece) {
+        if let Err(failure) = run_against(AGENTS[agent], &bytes, piece) {
             let sentence = failure.to_string();
             prop_assert!(
                 sentence.bytes().all(|byte| byte == b' ' || byte.is_ascii_graphic()),
@@ -117,8 +117,8 @@ proptest! {
     fn pieces_make_no_difference(agent in 0..AGENTS.len(), bytes in said(), piece in 1_usize..64) {
         // Skip DNS, whose query ID differs between runs.
         prop_assume!(AGENTS[agent] != Agent::Dns);
-        let whole = hear_out(AGENTS[agent], &bytes, usize::MAX);
-        let pieces = hear_out(AGENTS[agent], &bytes, piece);
+        let whole = run_against(AGENTS[agent], &bytes, usize::MAX);
+        let pieces = run_against(AGENTS[agent], &bytes, piece);
         prop_assert_eq!(whole.is_ok(), pieces.is_ok());
     }
 }
@@ -136,8 +136,8 @@ fn the_fragments_reach_the_end() {
         (Agent::Http, "HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\n"),
     ] {
         for piece in [1, 7, 1000] {
-            hear_out(agent, said.as_bytes(), piece).unwrap();
+            run_against(agent, said.as_bytes(), piece).unwrap();
         }
     }
-    hear_out(Agent::Ldap, FRAGMENTS[21], 1).unwrap();
+    run_against(Agent::Ldap, FRAGMENTS[21], 1).unwrap();
 }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use agents::program::{self, Ended, Limits, Rights};
+use agents::program::{self, Privileges, ProgramExit, ProgramLimits};
 use agents::{Target, Transport};
 use rustix::process::{Pid, geteuid, test_kill_process};
 
@@ -18,8 +18,8 @@ const TARGET: Target = Target {
     transport: Transport::Tcp,
 };
 
-fn limits() -> Limits {
-    Limits::within(Duration::from_secs(30))
+fn limits() -> ProgramLimits {
+    ProgramLimits::within(Duration::from_secs(30))
 }
 
 /// Creates a directory that only root and the current user can modify.
@@ -30,13 +30,25 @@ fn folder() -> tempfile::TempDir {
 }
 
 /// Runs a program with the privileges of a health check.
-async fn run(program: &Path, target: &Target, limits: &Limits) -> Ended {
-    program::run(program, &Rights::Least("nobody".to_owned()), target, limits).await
+async fn run(program: &Path, target: &Target, limits: &ProgramLimits) -> ProgramExit {
+    program::run(
+        program,
+        &Privileges::Restricted("nobody".to_owned()),
+        target,
+        limits,
+    )
+    .await
 }
 
 /// Runs a program with the privileges of a script, so that it can write to its directory.
-async fn run_script(program: &Path, limits: &Limits) -> Ended {
-    program::run(program, &Rights::Whole("root".to_owned()), &TARGET, limits).await
+async fn run_script(program: &Path, limits: &ProgramLimits) -> ProgramExit {
+    program::run(
+        program,
+        &Privileges::Full("root".to_owned()),
+        &TARGET,
+        limits,
+    )
+    .await
 }
 
 /// Creates an agent from a shell script.
@@ -87,7 +99,7 @@ async fn a_program_gets_the_originals_arguments_and_nothing_else() {
     let directory = folder();
     let words = r#"echo "$# $1 $2 $3"; pwd; cat; env | grep -v -e ^PATH= -e ^PWD= -e ^SHLVL= -e ^_= -e ^OLDPWD=; echo "on stderr" >&2; test -n "$PATH" && exit 7"#;
     let ended = run(&script(directory.path(), words), &TARGET, &limits()).await;
-    let Ended::Exited { code, output } = &ended else {
+    let ProgramExit::Exited { code, output } = &ended else {
         panic!("{ended:?}");
     };
     assert_eq!(
@@ -125,7 +137,7 @@ async fn a_signal_is_told() {
     )
     .await;
     assert!(
-        matches!(&ended, Ended::Signalled { signal: 15, output } if output.bytes == b"dying\n"),
+        matches!(&ended, ProgramExit::Signalled { signal: 15, output } if output.bytes == b"dying\n"),
         "{ended:?}"
     );
 }
@@ -136,7 +148,7 @@ async fn what_cannot_be_started_is_told() {
     let missing = directory.path().join("missing");
     let ended = run(&missing, &TARGET, &limits()).await;
     assert!(
-        matches!(&ended, Ended::NotStarted(error) if error.kind() == std::io::ErrorKind::NotFound),
+        matches!(&ended, ProgramExit::NotStarted(error) if error.kind() == std::io::ErrorKind::NotFound),
         "{ended:?}"
     );
     let forbidden = script(directory.path(), "exit 0");
@@ -154,12 +166,12 @@ async fn what_cannot_be_started_is_told() {
 async fn only_the_first_of_the_output_is_kept_and_nobody_waits_for_a_reader() {
     let directory = folder();
     let words = "head -c 1000000 /dev/zero | tr '\\0' x; exit 3";
-    let limits = Limits {
+    let limits = ProgramLimits {
         output_bytes: 100,
         ..limits()
     };
     let ended = run(&script(directory.path(), words), &TARGET, &limits).await;
-    let Ended::Exited { code: 3, output } = ended else {
+    let ProgramExit::Exited { code: 3, output } = ended else {
         panic!("{ended:?}");
     };
     assert_eq!(output.bytes, [b'x'; 100]);
@@ -178,10 +190,10 @@ async fn the_whole_group_is_gone_at_the_time_limit() {
         child = child.display(),
     );
     let program = script(directory.path(), &words);
-    let limits = Limits::within(Duration::from_secs(1));
+    let limits = ProgramLimits::within(Duration::from_secs(1));
     let ended = run_script(&program, &limits).await;
     assert!(
-        matches!(&ended, Ended::TimedOut { output } if output.bytes == b"waiting\n"),
+        matches!(&ended, ProgramExit::TimedOut { output } if output.bytes == b"waiting\n"),
         "{ended:?}"
     );
     gone(pid_in(&leader).await).await;
@@ -213,7 +225,7 @@ async fn what_a_program_leaves_behind_is_gone_with_it_and_not_waited_for() {
     let words = format!("sleep 1000 & echo $! > {}; echo done", child.display());
     let ended = run_script(&script(directory.path(), &words), &limits()).await;
     assert!(
-        matches!(&ended, Ended::Exited { code: 0, output } if output.bytes == b"done\n"),
+        matches!(&ended, ProgramExit::Exited { code: 0, output } if output.bytes == b"done\n"),
         "{ended:?}"
     );
     gone(pid_in(&child).await).await;
@@ -228,7 +240,7 @@ async fn a_check_is_nobody_and_cannot_become_more() {
     let directory = folder();
     let words = "id -un; id -G; grep -E '^(Cap(Inh|Prm|Eff|Amb)|NoNewPrivs)' /proc/self/status";
     let ended = run(&script(directory.path(), words), &TARGET, &limits()).await;
-    let Ended::Exited { code: 0, output } = &ended else {
+    let ProgramExit::Exited { code: 0, output } = &ended else {
         panic!("{ended:?}");
     };
     let said = String::from_utf8_lossy(&output.bytes);
@@ -277,7 +289,7 @@ async fn a_user_that_is_not_there_is_named() {
     }
     let directory = folder();
     let program = script(directory.path(), "exit 0");
-    for rights in [Rights::Least, Rights::Whole] {
+    for rights in [Privileges::Restricted, Privileges::Full] {
         let rights = rights("no-such-user".to_owned());
         let ended = program::run(&program, &rights, &TARGET, &limits()).await;
         let told = ended.to_string();

@@ -27,7 +27,7 @@ use crate::cluster::raft::codec::{self, MalformedMessage};
 use crate::cluster::raft::plausible::{self, Appends, Implausible, Known};
 use crate::cluster::raft::{APPEND_TIMEOUT, LogStore, Raft, StateMachine, Suspicion, Vote, seeded};
 use crate::cluster::rpc::access::Unauthorized;
-use crate::host::{Caller, Visit};
+use crate::host::{Caller, ConnectionInfo};
 
 /// How long a heartbeat waits for a disk sync. At the shortest interval, a heartbeat times out
 /// after 8 ms.
@@ -433,7 +433,7 @@ pub(crate) fn missing_programs(mut paths: Vec<String>) -> Vec<String> {
 }
 
 fn caller<T>(request: &Request<T>) -> Result<Caller, Status> {
-    Ok(Visit::find(request.extensions())?.caller.clone())
+    Ok(ConnectionInfo::find(request.extensions())?.caller.clone())
 }
 
 /// Rejects a caller whose certificate has a different name.

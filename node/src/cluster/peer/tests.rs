@@ -604,7 +604,7 @@ impl Member {
         let conf = format!(
             "AtmPool a\nAddAtm 10.0.0.1\nHeartBeatDelay {heartbeat_ms}ms\nMaxLostHeartbeats 10\nEndAtmPool\n"
         );
-        let timing = Timing::of(&conf::check("x", &conf).config.unwrap().atm_pool);
+        let timing = Timing::from_pool(&conf::check("x", &conf).config.unwrap().atm_pool);
         let channels = Channels::new(Arc::clone(&host), Keyring::default());
         let lease = LeaseKeeper::new(NodeId(id), Arc::default(), host.clock());
         let store = LogStore::open(&*host, &directory.path().join("log")).unwrap();

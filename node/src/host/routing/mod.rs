@@ -84,8 +84,8 @@ impl Default for IfaceView {
 /// Any notification triggers a full read, so lost notifications are harmless. Incremental updates
 /// would not work: the kernel reports some changes in pieces, and does not report the IPv4 routes
 /// that vanish with a link.
-pub(crate) struct Follower {
-    place: Place,
+pub(crate) struct RouteMonitor {
+    scope: Scope,
     changes: UnixDatagram,
     pause: Duration,
     /// Set after a failed read, so that the failure is logged only once.
@@ -93,18 +93,18 @@ pub(crate) struct Follower {
 }
 
 #[derive(Clone)]
-struct Place {
+struct Scope {
     interfaces: Vec<String>,
     preferred6: Option<Ipv6Addr>,
 }
 
-impl Follower {
+impl RouteMonitor {
     /// Starts monitoring this thread's network namespace. `preferred6` is the IPv6 address to use
     /// on an interface that has it.
     pub(crate) fn open(interfaces: &[String], preferred6: Option<Ipv6Addr>) -> io::Result<Self> {
         let groups = GROUPS.map(|group| 1 << (group as u32 - 1));
         Ok(Self {
-            place: Place {
+            scope: Scope {
                 interfaces: interfaces.to_vec(),
                 preferred6,
             },
@@ -124,9 +124,9 @@ impl Follower {
         }
     }
 
-    fn seen(&mut self, view: io::Result<View>, begun: Instant) -> Option<View> {
+    fn record_result(&mut self, view: io::Result<View>, begun: Instant) -> Option<View> {
         self.pause = SETTLE.max(begun.elapsed() * REST);
-        let interfaces = self.place.interfaces.join(" ");
+        let interfaces = self.scope.interfaces.join(" ");
         let failed_before = std::mem::replace(&mut self.failing, view.is_err());
         match &view {
             Ok(_) if failed_before => info!(interfaces, "the kernel's routes are followed again"),
@@ -140,13 +140,13 @@ impl Follower {
     }
 }
 
-impl Routes for Follower {
+impl Routes for RouteMonitor {
     /// If there are too many routes, falls back to the connected networks and default routes.
-    fn look(&mut self) -> Option<View> {
+    fn read_view(&mut self) -> Option<View> {
         let begun = Instant::now();
-        let view = self.place.look(false);
-        self.seen(view, begun)
-            .or_else(|| self.place.look(true).ok())
+        let view = self.scope.read_view(false);
+        self.record_result(view, begun)
+            .or_else(|| self.scope.read_view(true).ok())
     }
 
     fn next(&mut self) -> BoxFuture<'_, View> {
@@ -161,11 +161,11 @@ impl Routes for Follower {
                 }
                 // Discard before reading, so that any later change triggers another read.
                 self.discard_reports();
-                let (place, begun) = (self.place.clone(), Instant::now());
-                let view = tokio::task::spawn_blocking(move || place.look(false)).await;
+                let (scope, begun) = (self.scope.clone(), Instant::now());
+                let view = tokio::task::spawn_blocking(move || scope.read_view(false)).await;
                 // The task is cancelled only during runtime shutdown.
                 let view = view.unwrap_or_else(|error| Err(error.into()));
-                if let Some(view) = self.seen(view, begun) {
+                if let Some(view) = self.record_result(view, begun) {
                     return view;
                 }
             }
@@ -173,9 +173,9 @@ impl Routes for Follower {
     }
 }
 
-impl Place {
+impl Scope {
     /// Reads the network state. If `few` is true, reads only connected and default routes.
-    fn look(&self, few: bool) -> io::Result<View> {
+    fn read_view(&self, few: bool) -> io::Result<View> {
         let network = Network::read()?;
         let iface = |name: &String| match network.link(name) {
             Some(link) => IfaceView {
@@ -200,8 +200,8 @@ impl Place {
             return Err(io::Error::new(io::ErrorKind::NotFound, missing));
         }
         if has_policies()? {
-            static TOLD: Once = Once::new();
-            TOLD.call_once(|| {
+            static WARNED: Once = Once::new();
+            WARNED.call_once(|| {
                 warn!("the kernel has policy rules for further tables (see `ip rule`): checks obey them, packets go by the table main alone");
             });
         }

@@ -104,8 +104,8 @@ pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
     runtime.block_on(future)
 }
 
-async fn until(follower: &mut Follower, what: &str, seen: impl Fn(&View) -> bool) {
-    let wait = async { while !seen(&follower.next().await) {} };
+async fn until(monitor: &mut RouteMonitor, what: &str, seen: impl Fn(&View) -> bool) {
+    let wait = async { while !seen(&monitor.next().await) {} };
     tokio::time::timeout(LIMIT, wait)
         .await
         .unwrap_or_else(|_| panic!("not seen: {what}"));
@@ -124,8 +124,8 @@ fn the_kernels_routes_and_addresses_are_followed() {
     host.on(|| {
         block_on(async {
             let preferred = "fd00:9::2".parse().unwrap();
-            let mut follower = Follower::open(&["e0".to_owned()], Some(preferred)).unwrap();
-            let first = follower.look().unwrap();
+            let mut monitor = RouteMonitor::open(&["e0".to_owned()], Some(preferred)).unwrap();
+            let first = monitor.read_view().unwrap();
             assert_eq!(next_hop(&first, "10.9.0.77").unwrap(), "10.9.0.77");
             assert_eq!(next_hop(&first, "10.50.0.1"), None);
             assert_eq!(first.own.first().unwrap(), &IpAddr::from([10, 9, 0, 2]));
@@ -189,25 +189,25 @@ fn the_kernels_routes_and_addresses_are_followed() {
                 host.ip(&format!(
                     "{commands}\naddr add 10.60.0.2/24 dev p0\naddr del 10.60.0.2/24 dev p0\n"
                 ));
-                until(&mut follower, commands, |view| {
+                until(&mut monitor, commands, |view| {
                     next_hop(view, to).as_deref() == expected
                 })
                 .await;
             }
 
             host.ip("addr add fd00:9::2/64 dev e0 nodad\n");
-            until(&mut follower, "the preferred address", |view| {
+            until(&mut monitor, "the preferred address", |view| {
                 view.ifaces[0].link.ours6.address == Some(preferred)
             })
             .await;
             // The kernel sends no notification for IPv4 routes that are removed with a link.
             host.ip("link set e0 down\n");
-            until(&mut follower, "the link that went", |view| {
+            until(&mut monitor, "the link that went", |view| {
                 next_hop(view, "10.9.0.77").is_none()
             })
             .await;
             host.ip("link set e0 up\n");
-            until(&mut follower, "the link that came", |view| {
+            until(&mut monitor, "the link that came", |view| {
                 next_hop(view, "10.9.0.77").is_some() && next_hop(view, "10.51.0.1").is_none()
             })
             .await;
@@ -223,7 +223,7 @@ fn lost_messages_lose_no_route() {
     };
     host.on(|| {
         block_on(async {
-            let mut follower = Follower::open(&["e0".to_owned()], None).unwrap();
+            let mut monitor = RouteMonitor::open(&["e0".to_owned()], None).unwrap();
             let mut commands = String::new();
             for number in 0..3000 {
                 let (high, low) = (number / 250, number % 250);
@@ -231,12 +231,12 @@ fn lost_messages_lose_no_route() {
             }
             host.ip(&commands);
             // The buffer holds only the oldest notifications, so the last route needs a full read.
-            until(&mut follower, "the last of many", |view| {
+            until(&mut monitor, "the last of many", |view| {
                 next_hop(view, "10.50.11.249").as_deref() == Some("10.9.0.254")
             })
             .await;
             host.ip("route replace 10.50.11.249/32 via 10.9.0.253\n");
-            until(&mut follower, "what came after them", |view| {
+            until(&mut monitor, "what came after them", |view| {
                 next_hop(view, "10.50.11.249").as_deref() == Some("10.9.0.253")
             })
             .await;
@@ -252,16 +252,16 @@ fn an_interface_that_comes_back_is_followed_again() {
     };
     host.on(|| {
         block_on(async {
-            let mut follower = Follower::open(&["e0".to_owned()], None).unwrap();
-            follower.look().unwrap();
+            let mut monitor = RouteMonitor::open(&["e0".to_owned()], None).unwrap();
+            monitor.read_view().unwrap();
             host.ip("link del e0\n");
-            let none = tokio::time::timeout(2 * RETRY, follower.next()).await;
+            let none = tokio::time::timeout(2 * RETRY, monitor.next()).await;
             assert!(none.is_err(), "{none:?}");
             host.ip(
                 "link add e0 type veth peer name p0\nlink set p0 up\nlink set e0 up\n\
                      addr add 10.9.0.2/24 dev e0\nroute add 10.50.0.0/24 via 10.9.0.1\n",
             );
-            until(&mut follower, "the interface that came back", |view| {
+            until(&mut monitor, "the interface that came back", |view| {
                 next_hop(view, "10.50.0.1").as_deref() == Some("10.9.0.1")
             })
             .await;

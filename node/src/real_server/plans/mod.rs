@@ -32,7 +32,7 @@ use trust::Identity;
 use crate::cluster::raft::StateMachine;
 use crate::cluster::readiness::Readiness;
 use crate::cluster::rpc::access::Unauthorized;
-use crate::host::{Caller, Visit};
+use crate::host::{Caller, ConnectionInfo};
 use crate::real_server::wire;
 use reports::{InForce, Told, notice, seen};
 
@@ -89,7 +89,7 @@ impl plan_service_server::PlanService for PlanService {
             .get()
             .ok_or_else(|| Status::unavailable("this ATM does not take part in consensus yet"))?;
         let unauthorized = request.extensions().get::<Unauthorized>().cloned();
-        let visit = Visit::find(request.extensions())?.clone();
+        let visit = ConnectionInfo::find(request.extensions())?.clone();
         if let (Some(Unauthorized(why)), Caller::Certified(who, ..)) =
             (&unauthorized, &visit.caller)
         {

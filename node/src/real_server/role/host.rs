@@ -12,7 +12,7 @@ use super::error::refused;
 use super::{
     LOOPBACK, Method, Plan, ServerRoleError, TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4, VIPS_MAX, sysctl,
 };
-use crate::host::filter::Table;
+use crate::host::filter::NftTable;
 
 /// The links and addresses of this host, as they were when it was read.
 pub(super) struct Host {
@@ -131,7 +131,7 @@ impl Host {
     /// Puts into the table what a plan needs.
     pub(super) async fn fill(
         &self,
-        table: &Table,
+        table: &NftTable,
         plan: &Plan,
         kernel: Option<Devices>,
     ) -> Result<(), ServerRoleError> {
@@ -150,7 +150,7 @@ impl Host {
     pub(super) async fn check_unoccupied(
         &self,
         method: Method,
-        table: &Table,
+        table: &NftTable,
     ) -> Result<(), ServerRoleError> {
         if method != Method::Tunnel {
             return Ok(());

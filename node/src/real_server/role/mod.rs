@@ -40,7 +40,7 @@ pub use counters::Counters;
 pub use error::ServerRoleError;
 pub use model::server::{Method, TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4, VIPS_MAX};
 
-use crate::host::filter::Table;
+use crate::host::filter::NftTable;
 use crate::host::hairpin_routes::KeptHairpinRoutes;
 use error::refused;
 use host::Host;
@@ -94,7 +94,7 @@ pub struct ServerRole {
     journal_file: JournalFile,
     journal: Journal,
     tunnel: Tunnel,
-    table: Table,
+    table: NftTable,
     hairpin_routes: KeptHairpinRoutes,
 }
 
@@ -355,7 +355,7 @@ async fn change(
     plan: &Plan,
     host: &Host,
     journal: &Journal,
-    table: &Table,
+    table: &NftTable,
 ) -> Result<Tunnel, ServerRoleError> {
     for setting in &journal.sysctls {
         sysctl::apply(setting)?;
@@ -375,8 +375,8 @@ async fn change(
 
 /// The role's table. Each `nft` that changes it holds the lock of the journal, so that nobody takes back what the `nft` of a killed
 /// process is still to do.
-fn table(journal_file: &JournalFile) -> Result<Table, ServerRoleError> {
-    Ok(Table::new(TABLE, Some(journal_file.share()?)))
+fn table(journal_file: &JournalFile) -> Result<NftTable, ServerRoleError> {
+    Ok(NftTable::new(TABLE, Some(journal_file.share()?)))
 }
 
 /// Refuses early, with one sentence, what would fail half-way.
@@ -399,7 +399,7 @@ fn check_capabilities(method: Method) -> Result<(), ServerRoleError> {
 
 async fn take_back_found(
     journal_file: &JournalFile,
-    table: &Table,
+    table: &NftTable,
 ) -> Result<Vec<String>, ServerRoleError> {
     match journal_file.load()? {
         Found::Nothing => Ok(Vec::new()),
@@ -417,7 +417,7 @@ async fn take_back_found(
 async fn take_back(
     journal_file: &JournalFile,
     journal: &Journal,
-    table: &Table,
+    table: &NftTable,
 ) -> Result<Vec<String>, ServerRoleError> {
     let undone = undo::undo(journal, table).await;
     if !undone.failures.is_empty() {

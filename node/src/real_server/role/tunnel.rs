@@ -13,7 +13,7 @@ use super::error::refused;
 use super::host::Host;
 use super::packet::Filter;
 use super::{Plan, ServerRoleError, TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4, sysctl};
-use crate::host::filter::Table;
+use crate::host::filter::NftTable;
 
 #[derive(Debug)]
 pub(super) enum Tunnel {
@@ -26,7 +26,7 @@ pub(super) enum Tunnel {
 pub(super) async fn open(
     plan: &Plan,
     host: &Host,
-    table: &Table,
+    table: &NftTable,
 ) -> Result<Tunnel, ServerRoleError> {
     let kernel = in_kernel(plan, host)?;
     let tun = match kernel {

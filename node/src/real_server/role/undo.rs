@@ -7,7 +7,7 @@ use super::error::refused;
 use super::host::network;
 use super::journal::Journal;
 use super::{LOOPBACK, ServerRoleError, TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4, sysctl};
-use crate::host::filter::Table;
+use crate::host::filter::NftTable;
 
 /// What became of the list: one sentence for each thing taken back, one for each thing that stayed.
 #[derive(Debug, Default)]
@@ -18,7 +18,7 @@ pub(super) struct Undone {
 
 /// Takes everything back in the order that lets this host never speak for a VIP on the way: addresses, tunnel, table,
 /// settings. What is not there any more is no failure; a failure does not keep the rest from being taken back.
-pub(super) async fn undo(journal: &Journal, table: &Table) -> Undone {
+pub(super) async fn undo(journal: &Journal, table: &NftTable) -> Undone {
     let mut undone = Undone::default();
     undone.links(journal).await;
     if journal.hairpin_routes {

@@ -54,7 +54,7 @@ fn every_call_is_made_with_every_kind_of_key() {
     let (active, _) = cluster.active().unwrap();
     let backup = &cluster.others(&active)[0];
     // Its keys accept our ATMs, so it is the ATMs that have to refuse.
-    let other = Authority::create().unwrap().and_believes(&authority);
+    let other = Authority::create().unwrap().also_trust(&authority);
     let mut void = vec![
         (Some(self_signed(&authority)), Answer::NoConnection),
         (None, Answer::Denied),
@@ -282,7 +282,7 @@ fn a_cluster_gets_a_new_authority_and_outlives_the_key_of_its_server() {
     let path = cluster.lab().dir().join("new.key");
     Authority::create().unwrap().write(&path).unwrap();
     let new = || Authority::read(&path).unwrap();
-    let (both_new, both_old) = (new().and_believes(&old), old.and_believes(&new()));
+    let (both_new, both_old) = (new().also_trust(&old), old.also_trust(&new()));
     let is_heard = |authority| {
         let keys = key(authority, Role::Viewer, "vic", YEAR);
         let path = "/atm.admin.v1.AdminService/GetDigest";
@@ -365,7 +365,7 @@ fn start() -> Option<(Cluster, Authority)> {
 
 fn key(authority: &Authority, role: Role, name: &str, valid: Duration) -> Keys {
     let who = Identity::new(role, name).unwrap();
-    Keys::of_pem(&authority.issue(&who, valid).unwrap()).unwrap()
+    Keys::from_pem(&authority.issue(&who, valid).unwrap()).unwrap()
 }
 
 /// Returns an administrator's key that no authority has issued, and that accepts ATMs of this one.
@@ -375,7 +375,7 @@ fn self_signed(authority: &Authority) -> Keys {
     params.subject_alt_names = vec![rcgen::SanType::URI("atm://admin/eve".try_into().unwrap())];
     let genuine = authority.issue(&Identity::new(Role::Viewer, "eve").unwrap(), YEAR);
     let own = params.self_signed(&key).unwrap().pem().repeat(2) + &key.serialize_pem();
-    Keys::of_pem(&(own + &genuine.unwrap())).unwrap()
+    Keys::from_pem(&(own + &genuine.unwrap())).unwrap()
 }
 
 /// Returns every call of the contracts, and who may make it. What a viewer may follows from the

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use agents::{Agent, Failure, Options, Target, Transport, check_within};
+use agents::{Agent, CheckFailure, Options, Target, Transport, check_within};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
@@ -239,7 +239,7 @@ pub(crate) async fn play_all(agent: Agent, goodbye: &str, cases: impl IntoIterat
     }
 }
 
-fn judge(case: &Case, outcome: &Result<(), Failure>) {
+fn judge(case: &Case, outcome: &Result<(), CheckFailure>) {
     match (outcome, case.failure) {
         (Ok(()), None) => {}
         (Err(failure), Some(expected)) => {

@@ -31,7 +31,7 @@ use trust::Role;
 use crate::cluster::raft::StateMachine;
 use crate::cluster::readiness::Readiness;
 use crate::cluster_file::ClusterFile;
-use crate::host::{Caller, Keyring, Visit};
+use crate::host::{Caller, ConnectionInfo, Keyring};
 pub(crate) use budget::Budgets;
 use budget::{CallLimits, Charge};
 use calls::needed;
@@ -129,7 +129,10 @@ impl Access {
     /// Authorizes a request. Returns the name of the original caller and the charge to their
     /// budget.
     fn admit(&self, request: &mut http::Request<Body>) -> Result<(String, Charge), Status> {
-        let (path, visit) = (request.uri().path(), Visit::find(request.extensions())?);
+        let (path, visit) = (
+            request.uri().path(),
+            ConnectionInfo::find(request.extensions())?,
+        );
         let relayed_for = request.headers().get(RELAYED).map(relayed_caller);
         let checked = self.check(path, &visit.caller, relayed_for.is_some());
         let unauthorized =
@@ -231,7 +234,7 @@ impl Access {
             }
         };
         // Hello and Follow stay reachable, so that a removed host can learn of its removal.
-        if !self.keyring.demands() && (path.ends_with("/Hello") || path.ends_with("/Follow")) {
+        if !self.keyring.requires_tls() && (path.ends_with("/Hello") || path.ends_with("/Follow")) {
             return Ok(Some(Unauthorized(why)));
         }
         Err(Status::permission_denied(why))
@@ -260,14 +263,14 @@ impl Access {
                 is_relayed && self.is_atm(address, &self.name)
             }
         };
-        is_trusted || (!self.keyring.demands() && is_known())
+        is_trusted || (!self.keyring.requires_tls() && is_known())
     }
 
     /// Explains why a host is refused and how to grant it access.
     fn refusal_reason(&self, address: IpAddr, needed: Role) -> String {
         let trust = format!("write `trust = [\"{address}\"]` in the ATMs' atmd.toml");
         match needed {
-            Role::Peer if self.keyring.demands() => {
+            Role::Peer if self.keyring.requires_tls() => {
                 format!(
                     "{address} shows no certificate: give its atmd the cluster.key of this cluster"
                 )
@@ -275,7 +278,7 @@ impl Access {
             Role::Peer => format!(
                 "{address} is not an ATM in this configuration: add its `AddAtm` line and run `atmctl config apply`"
             ),
-            Role::Server if self.keyring.demands() => format!(
+            Role::Server if self.keyring.requires_tls() => format!(
                 "{address} shows no certificate: give its atmd a key of `atmctl pki issue --role server`, or {trust}"
             ),
             Role::Server => format!(
