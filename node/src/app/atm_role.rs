@@ -23,7 +23,7 @@ use crate::cluster::raft::{LogStore, StateMachine};
 use crate::cluster_file::ClusterFile;
 use crate::forwarding::dataplane::Dataplane;
 use crate::host::Keyring;
-use crate::host::portless::WitnessHost;
+use crate::host::witness::WitnessHost;
 use crate::host::{Host, Listener};
 use crate::settings::{PortKind, Settings};
 use crate::vip::conflicts::Conflicts;

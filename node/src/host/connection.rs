@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::server::Connected;
 use trust::Role;
 
-use super::pace::{self, RateLimiter};
+use super::rate_limit::{self, RateLimiter};
 use super::{Caller, ConnectionInfo};
 
 /// A future that completes when a connection must be closed.
@@ -114,7 +114,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Connection<S> {
         let read = ready!(Pin::new(&mut self.stream).poll_read(cx, buffer));
         let count = buffer.filled().len() - before;
         if let Some((rate_limit, _)) = &self.rate_limit {
-            rate_limit.spend(pace::BYTE * u32::try_from(count).unwrap_or(u32::MAX));
+            rate_limit.spend(rate_limit::BYTE * u32::try_from(count).unwrap_or(u32::MAX));
         }
         if let Some((_, left)) = &mut self.probation {
             *left = left.saturating_sub(count);

@@ -30,7 +30,7 @@ use trust::Role;
 use super::Listener;
 use super::connection::{Connection, End};
 use super::connector::Stream;
-use super::pace::{self, RateLimiter};
+use super::rate_limit::{self, RateLimiter};
 use super::{Caller, Keyring};
 use crate::rules::Rules;
 
@@ -363,7 +363,7 @@ impl Slot {
             return None;
         }
         *of_kind += 1;
-        rate_limit.spend(pace::CONNECTION);
+        rate_limit.spend(rate_limit::CONNECTION);
         taken
             .by_address
             .insert(address, (of_address + 1, Arc::clone(&rate_limit)));

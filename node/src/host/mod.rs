@@ -12,12 +12,12 @@ mod keyring;
 mod linux;
 pub(crate) mod listener;
 mod log_disk;
-mod pace;
-pub(crate) mod portless;
+mod rate_limit;
 pub(crate) mod realtime;
 pub(crate) mod routing;
 mod socket;
-mod still;
+mod static_network;
+pub(crate) mod witness;
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -45,7 +45,7 @@ pub use keyring::Keyring;
 pub use linux::Linux;
 pub use log_disk::{Change, LogDisk, Records, Space};
 pub use routing::{IfaceView, View};
-pub use still::StaticNetwork;
+pub use static_network::StaticNetwork;
 
 /// Twice the file descriptors needed for 16,000 connections and 8,000 checks. The limit is capped
 /// because child programs inherit it, and some are slow to close a million descriptors.
