@@ -21,15 +21,14 @@ struct Args {
     /// The name of this host in the configuration; overrides `name` in the settings
     #[arg(long)]
     name: Option<String>,
-    /// Check both files, say what this host would do, and change nothing
+    /// Validate atmd.toml and clusterserver.conf, print this host's roles, and exit
     #[arg(long)]
     check: bool,
-    /// Make a new group of this ATM alone, from what it has: when the majority of the ATMs is gone
-    /// for good, and every other ATM of the old group is off. NAME is this ATM, as its AddAtm line
-    /// writes it
+    /// Form a new cluster from this ATM's data alone. Use only if a majority of the ATMs is
+    /// permanently lost and all other ATMs are off. NAME is this ATM's name in its AddAtm line
     #[arg(long, value_name = "NAME", conflicts_with = "check")]
     recover: Option<String>,
-    /// Undo what a killed atmd left on this host as a server
+    /// Remove the server network settings that a killed atmd left on this host
     #[arg(long, conflicts_with = "check")]
     clean_up: bool,
 }

@@ -118,7 +118,7 @@ fn write_lines(queue: &Receiver<Vec<u8>>) {
             let lost = LOST.load(Ordering::Relaxed);
             if lost != reported {
                 reported = lost;
-                error!(lost, "lines of this log were lost since the start");
+                error!(lost, "log lines lost since startup");
             }
         }
         UNWRITTEN.fetch_sub(1, Ordering::Release);

@@ -23,9 +23,9 @@ fn keys_are_made_shown_and_revoked() {
     for (arguments, named) in [
         (
             vec!["pki", "issue", "a b", "--role", "viewer"],
-            "\"a b\" is no name",
+            "\"a b\" is not a valid name",
         ),
-        (vec!["pki", "issue", "bob", "--role", "root"], "no role"),
+        (vec!["pki", "issue", "bob", "--role", "root"], "not a role"),
     ] {
         let out = path("other.key");
         let files = ["--authority", &authority, "--out", &out];

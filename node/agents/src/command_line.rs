@@ -71,7 +71,7 @@ struct AgentArgs {
     #[arg(long, value_name = "STATUSES", default_value = "2xx,3xx")]
     expect: Statuses,
 
-    /// Log in as the file says: NAME:PASSWORD, readable by its owner only
+    /// Log in with the NAME:PASSWORD in this file, which only its owner may read
     #[arg(long, value_name = "FILE", value_parser = parse_login)]
     login: Option<Login>,
 

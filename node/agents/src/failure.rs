@@ -122,7 +122,7 @@ pub enum Cause {
     #[error("{0}")]
     Tls(String),
     /// The step did not finish within the caller's time limit.
-    #[error("it did not come within {0:?}")]
+    #[error("timed out after {0:?}")]
     TimedOut(Duration),
     /// The server sent a line longer than [`LINE_BYTES_MAX`].
     #[error("a line of more than {LINE_BYTES_MAX} bytes")]
@@ -135,7 +135,7 @@ pub enum Cause {
     TooManyBytes,
     /// More plaintext arrived after the server agreed to start TLS. A man in the middle may have
     /// injected it (CVE-2011-0411).
-    #[error("the server went on without TLS: {0}")]
+    #[error("the server sent plaintext before the handshake: {0}")]
     Unencrypted(String),
     /// The agent could not run the check. The server is not at fault.
     #[error("{0}")]
@@ -187,7 +187,7 @@ mod tests {
             ),
             (
                 Cause::TimedOut(Duration::from_secs(10)),
-                "greeting: expected 220: it did not come within 10s",
+                "greeting: expected 220: timed out after 10s",
             ),
             (
                 Cause::LineTooLong,

@@ -25,7 +25,7 @@ pub enum BadLogin {
     #[error(transparent)]
     Unreadable(#[from] io::Error),
     /// The file is accessible to its group or to other users.
-    #[error("others than its owner can read or change it: chmod 600")]
+    #[error("other users can read or change it: chmod 600")]
     NotPrivate,
     /// The file belongs to another user. Holds the owner's UID and this process's UID.
     #[error("it belongs to user {0}, who could change it: chown it to user {1}")]

@@ -96,7 +96,7 @@ impl fmt::Display for ProgramExit {
                 output
             }
             Self::TimedOut { output } => {
-                f.write_str("no end within the time limit")?;
+                f.write_str("killed at the time limit")?;
                 output
             }
             Self::NotStarted(error) => return write!(f, "cannot be started: {error}"),

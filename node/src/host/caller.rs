@@ -41,7 +41,7 @@ impl ConnectionInfo {
     /// Returns the connection details stored in a request's extensions.
     pub(crate) fn find(extensions: &Extensions) -> Result<&Self, Status> {
         let info = extensions.get();
-        info.ok_or_else(|| Status::internal("nobody knows who calls"))
+        info.ok_or_else(|| Status::internal("the request has no connection information"))
     }
 
     /// Ends the connection's probation, which removes its time and byte limits.

@@ -39,7 +39,7 @@ pub(crate) fn drop_capabilities() {
     // units, since they may need any capability to restart services.
     if let Err(error) = drop_others(scripts_have_units()) {
         say(format_args!(
-            "atmd: it keeps capabilities that it does not need: {error}"
+            "atmd: cannot drop unneeded capabilities: {error}"
         ));
     }
 }

@@ -54,7 +54,7 @@ async fn open(uri: &Uri, from: Option<IpAddr>, keyring: &Keyring) -> io::Result<
         // While TLS is being rolled out, the peer may not have keys yet. Retry without TLS.
         Err(error) if has_ended(&error) && !keyring.requires_tls() => Ok(Box::new(plain().await?)),
         Err(error) if has_ended(&error) => Err(io::Error::other(
-            "it hung up: it has no cluster.key, or refuses this address; its log says which",
+            "the peer closed the connection: it has no cluster.key, or refuses this address; see its log",
         )),
         Err(error) => Err(error),
     }

@@ -169,7 +169,7 @@ impl TableInner {
         if !state.failing {
             warn!(
                 table = self.name,
-                "somebody changed this table in the packet filter, or may have (nft flush ruleset?): restoring it"
+                "another process may have changed this nftables table (nft flush ruleset?): restoring it"
             );
         }
         // If the notification of our own write was lost, later changes cannot be distinguished from
@@ -189,13 +189,10 @@ impl TableInner {
         let failed_before = std::mem::replace(&mut state.failing, done.is_err());
         match &done {
             Err(error) if !failed_before => {
-                warn!(table = self.name, %error, "cannot write this table to the packet filter");
+                warn!(table = self.name, %error, "cannot write this nftables table");
             }
             Ok(_) if failed_before => {
-                info!(
-                    table = self.name,
-                    "this table is in the packet filter again"
-                );
+                info!(table = self.name, "nftables table restored");
             }
             Ok(_) | Err(_) => {}
         }

@@ -111,7 +111,7 @@ impl HostFirewall for KernelFirewall {
             self.hairpin_routes.put(Vec::new()).await;
             for iface in &self.ifaces {
                 if let Err(error) = iface.table.remove().await {
-                    warn!(%error, "cannot remove the guard of the VIPs");
+                    warn!(%error, "cannot remove the VIP firewall table");
                 }
             }
         })

@@ -103,10 +103,10 @@ impl KeptHairpinRoutes {
             let failed_before = std::mem::replace(&mut wanted.failing, done.is_err());
             match &done {
                 Err(error) if !failed_before => {
-                    warn!(%error, ?hairpin_routes, "this host itself cannot use the VIPs as others do");
+                    warn!(%error, ?hairpin_routes, "cannot install hairpin routes: this host cannot reach the VIPs");
                 }
                 Ok(()) if failed_before => {
-                    info!(?hairpin_routes, "this host can use the VIPs again")
+                    info!(?hairpin_routes, "hairpin routes restored")
                 }
                 Ok(()) | Err(_) => {}
             }

@@ -18,7 +18,7 @@ use trust::{KeyError, Keys, Role};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 const NO_KEYS: &str =
-    "without keys, addresses say who other hosts are: `atmctl pki init` makes keys";
+    "without keys, hosts are identified by IP address only: create keys with `atmctl pki init`";
 
 /// The current TLS keys of this process. Clones share the same keys.
 #[derive(Clone)]
@@ -135,7 +135,7 @@ impl KeyringInner {
         let (name, path) = (&self.name, self.path.display());
         let loaded = self.read().map_err(|error| {
             let why = error.in_file(&self.path);
-            format!("{name} goes on without its new keys: {why}")
+            format!("{name} cannot load its new keys: {why}")
         })?;
         if loaded.keys.is_none() {
             return Err(format!(
@@ -184,9 +184,9 @@ impl KeyringInner {
                 if own.identity.as_ref().map(|who| who.role) != Some(self.role) =>
             {
                 Err(KeyError::Kind(if self.role == Role::Peer {
-                    "it is no ATM's: copy the cluster.key of the other ATMs"
+                    "not an ATM key: copy cluster.key from another ATM"
                 } else {
-                    "it is no server's: make one with `atmctl pki issue --role server`"
+                    "not a server key: create one with `atmctl pki issue --role server`"
                 }))
             }
             Ok(Keys { own, .. })
@@ -197,7 +197,7 @@ impl KeyringInner {
                         .is_some_and(|who| !who.is_named(&self.name)) =>
             {
                 Err(KeyError::Kind(
-                    "it is another ATM's: its name has to be that of this host's AddAtm line",
+                    "the key belongs to another ATM: its name must match this host's AddAtm line",
                 ))
             }
             Ok(keys) => Ok(LoadedKeys {

@@ -174,7 +174,7 @@ impl PeerListener {
     fn admit(&mut self, stream: TcpStream, address: IpAddr) {
         if !self.rules.allow(address) {
             count_refusal();
-            self.warn_throttled(format_args!("{address} was refused, as `access` says"));
+            self.warn_throttled(format_args!("{address} was refused by the access list"));
             return;
         }
         let Some(slot) = Slot::take(&self.slots, address) else {
@@ -215,8 +215,8 @@ impl PeerListener {
             let (stream, caller, end_of_key) = eviction
                 .run_until_cancelled(identified)
                 .await
-                .ok_or_else(|| format!("{address} has too many connections that say nothing"))?
-                .map_err(|_late| format!("{address} has connected and says nothing"))??;
+                .ok_or_else(|| format!("{address} has too many idle connections"))?
+                .map_err(|_late| format!("{address} connected but timed out in the handshake"))??;
             if end_of_key.is_some() {
                 probation.cancel();
             }
@@ -258,7 +258,7 @@ async fn identify(
     }
     let Some(keys) = keyring.now() else {
         return Err(format!(
-            "{address} speaks TLS, and this ATM has no cluster.key"
+            "{address} uses TLS, but this ATM has no cluster.key"
         ));
     };
     let (who, issued, stream) = keys.accept(stream).await.map_err(failed)?;

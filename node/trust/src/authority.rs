@@ -65,7 +65,7 @@ impl Authority {
             .ok_or(KeyError::Missing("certificate"))?;
         if Issued::parse(own)?.identity.is_some() {
             return Err(KeyError::Kind(
-                "it is no authority: take the file of `atmctl pki init`",
+                "not a certificate authority: use the file created by `atmctl pki init`",
             ));
         }
         let key = private_key(text)?;

@@ -41,7 +41,7 @@ pub enum KeyError {
     #[error("a certificate in it cannot be read: {0}")]
     Certificate(String),
     /// The certificate does not contain a valid identity.
-    #[error("its certificate is not one of a cluster: {0}")]
+    #[error("its certificate has no valid cluster identity: {0}")]
     Identity(#[from] BadIdentity),
     /// Generating a key or signing a certificate failed.
     #[error("{0}")]
@@ -53,7 +53,7 @@ pub enum KeyError {
     #[error("{0}")]
     Tls(#[from] rustls::Error),
     /// The certificate would fail verification on other hosts.
-    #[error("others would refuse its certificate: {0}")]
+    #[error("other hosts would reject its certificate: {0}")]
     Unverifiable(#[source] rustls::Error),
     /// The key is of the wrong kind, such as a CA where a host's certificate is needed.
     #[error("{0}")]

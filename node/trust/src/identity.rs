@@ -40,12 +40,12 @@ pub struct Identity {
 /// An error from parsing an [`Identity`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadIdentity {
-    #[error("{0:?} is no role: peer, server, viewer, operator or admin")]
+    #[error("{0:?} is not a role: use peer, server, viewer, operator or admin")]
     Role(String),
     /// The name is empty, too long, or contains an invalid character.
-    #[error("{0:?} is no name: 1 to 253 letters, digits and .-_:@")]
+    #[error("{0:?} is not a valid name: 1 to 253 letters, digits and .-_:@")]
     Name(String),
-    #[error("{0:?} is not like atm://ROLE/NAME")]
+    #[error("{0:?} is not of the form atm://ROLE/NAME")]
     Uri(String),
 }
 

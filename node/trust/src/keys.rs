@@ -76,7 +76,7 @@ impl Keys {
         let own = Issued::parse(own)?;
         if own.identity.is_none() {
             return Err(KeyError::Kind(
-                "it is an authority's: issue a certificate with it first",
+                "this is the certificate authority: issue a certificate with it first",
             ));
         }
         let mut roots = RootCertStore::empty();

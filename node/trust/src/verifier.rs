@@ -82,7 +82,7 @@ fn verify_ignoring_dates<T>(
     }
     let verified = verify(then)?;
     if who.role == Role::Peer {
-        warn!(%who, "a certificate is outside its dates: issue a new one, unless a clock is wrong");
+        warn!(%who, "certificate expired or not yet valid: check the clocks, or issue a new one");
     }
     Ok(verified)
 }

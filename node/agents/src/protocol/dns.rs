@@ -167,7 +167,7 @@ impl Query {
                 let why = plain(&error.to_string());
                 let said = quoted(bytes);
                 return Classification::Unhealthy(Cause::Response(format!(
-                    "{said}, no message of DNS ({why})"
+                    "{said}, not a DNS message ({why})"
                 )));
             }
         };

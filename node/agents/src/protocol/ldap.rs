@@ -91,7 +91,7 @@ async fn exchange(
         let bytes = receive(connection, step).await?;
         let unexpected = || {
             step.failed(Cause::Response(format!(
-                "{}, no answer of LDAP",
+                "{}, not the expected LDAP response",
                 quoted(&bytes)
             )))
         };
@@ -118,7 +118,7 @@ async fn receive(connection: &mut CheckSession<'_>, step: &Step) -> Result<Vec<u
             Measured::Incomplete => connection.read_more(step).await?,
             Measured::Invalid => {
                 let said = quoted(connection.unread());
-                return Err(step.failed(Cause::Response(format!("{said}, no message of LDAP"))));
+                return Err(step.failed(Cause::Response(format!("{said}, not an LDAP message"))));
             }
         }
     }

@@ -131,7 +131,7 @@ async fn over_udp(
         | Agent::Imap
         | Agent::Ftp
         | Agent::Nntp
-        | Agent::Ldap => "this agent speaks TCP only, and the service is of UDP",
+        | Agent::Ldap => "this agent supports only TCP, but the service uses UDP",
     };
     Err(TRANSPORT.failed(Cause::Local(why.to_owned())))
 }

@@ -151,13 +151,11 @@ fn a_failed_transaction_is_1_and_one_line() {
     assert_eq!(output.status.code(), Some(1), "{output:?}");
     assert_eq!(
         stderr(&output),
-        format!(
-            "popAgent: 127.0.0.1 tcp:{port}: greeting: expected +OK: it did not come within 200ms\n"
-        )
+        format!("popAgent: 127.0.0.1 tcp:{port}: greeting: expected +OK: timed out after 200ms\n")
     );
     let output = run("ftpAgent", &["127.0.0.1", &port, "2"]);
     assert_eq!(output.status.code(), Some(1), "{output:?}");
-    assert!(stderr(&output).contains("speaks TCP only"), "{output:?}");
+    assert!(stderr(&output).contains("supports only TCP"), "{output:?}");
 }
 
 #[test]

@@ -129,10 +129,10 @@ impl RouteMonitor {
         let interfaces = self.scope.interfaces.join(" ");
         let failed_before = std::mem::replace(&mut self.failing, view.is_err());
         match &view {
-            Ok(_) if failed_before => info!(interfaces, "the kernel's routes are followed again"),
+            Ok(_) if failed_before => info!(interfaces, "route monitoring resumed"),
             Err(error) if !failed_before => warn!(
                 interfaces, %error,
-                "the kernel's routes are not followed; the last known ones stay in force"
+                "route monitoring failed; using the last known routes"
             ),
             Ok(_) | Err(_) => {}
         }
@@ -202,7 +202,7 @@ impl Scope {
         if has_policies()? {
             static WARNED: Once = Once::new();
             WARNED.call_once(|| {
-                warn!("the kernel has policy rules for further tables (see `ip rule`): checks obey them, packets go by the table main alone");
+                warn!("policy routing rules found (see `ip rule`): health checks follow them, but forwarding uses only the main table");
             });
         }
         let links: Vec<u32> = ifaces.iter().map(|iface| iface.index).collect();

@@ -60,8 +60,8 @@ async fn ldap() {
             healthy("in pieces", [SEARCH, say(&whole[..1]), say(&whole[1..5]), say(&whole[5..])]),
             ill("busy", [SEARCH, done(51, "busy")], r#"search of the root DSE: expected resultCode 0: the answer was resultCode 51 "busy""#),
             ill("going down", [SEARCH, say(&notice)], r#"the answer was resultCode 52 "going down""#),
-            ill("another id", [SEARCH, say(message(7, 0x65, &result(0, "")))], "no answer of LDAP"),
-            ill("SMTP", [SEARCH, say("220 ready\r\n")], r#"the answer was "220 ready\r\n", no message of LDAP"#),
+            ill("another id", [SEARCH, say(message(7, 0x65, &result(0, "")))], "not the expected LDAP response"),
+            ill("SMTP", [SEARCH, say("220 ready\r\n")], r#"the answer was "220 ready\r\n", not an LDAP message"#),
             ill("no end", [SEARCH, entry()], SILENCE).last(""),
             ill("half a message", [SEARCH, say(&whole[..5])], SILENCE).last(""),
             ill("silence", [SEARCH], SILENCE).last(""),
@@ -119,7 +119,7 @@ const DNS_CASES: [(Answer, Option<&str>); 8] = [
     (Answer::Rcode(2), Some("the answer was SERVFAIL (RCODE 2)")),
     (Answer::Rcode(5), Some("the answer was REFUSED (RCODE 5)")),
     (Answer::Rcode(9), Some("the answer was RCODE 9")),
-    (Answer::Half, Some("no message of DNS")),
+    (Answer::Half, Some("not a DNS message")),
     (Answer::Nothing, Some(SILENCE)),
 ];
 

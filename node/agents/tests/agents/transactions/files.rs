@@ -254,7 +254,7 @@ async fn protocols_of_tcp_say_so() {
             .unwrap_err();
         assert_eq!(
             failure.to_string(),
-            "transport: expected one that the agent speaks: this agent speaks TCP only, and the service is of UDP"
+            "transport: expected one that the agent speaks: this agent supports only TCP, but the service uses UDP"
         );
     }
 }

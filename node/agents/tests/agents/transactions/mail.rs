@@ -87,12 +87,7 @@ async fn smtp() {
                 [say("220\r\n"), hear("EHLO"), say("250-a\r\n550 b\r\n")],
                 r#"EHLO: expected 250: the answer was "550 b""#,
             ),
-            ill(
-                "silence",
-                [],
-                "greeting: expected 220: it did not come within 1s",
-            )
-            .last(""),
+            ill("silence", [], "greeting: expected 220: timed out after 1s").last(""),
             ill(
                 "half an answer and silence",
                 [say("220\r\n"), hear("EHLO"), say("250-mx\r\n25")],
@@ -195,7 +190,7 @@ async fn pop() {
             ill(
                 "a list without an end",
                 [say("+OK\r\n"), hear("CAPA"), say("+OK\r\nTOP\r\n")],
-                "CAPA: expected +OK and a list that ends: it did not come within 1s",
+                "CAPA: expected +OK and a list that ends: timed out after 1s",
             )
             .last("CAPA"),
             ill(
@@ -300,7 +295,7 @@ async fn starttls_without_tls_behind_it() {
                     hear("STARTTLS"),
                     say("220 go\r\n250 slipped in\r\n"),
                 ],
-                r#"TLS handshake: expected a TLS session: the server went on without TLS: "250 slipped in\r\n""#,
+                r#"TLS handshake: expected a TLS session: the server sent plaintext before the handshake: "250 slipped in\r\n""#,
             ),
             ill(
                 "no TLS after all",

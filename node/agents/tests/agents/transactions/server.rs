@@ -215,7 +215,7 @@ impl Case {
 const PATIENCE: Duration = Duration::from_secs(1);
 
 /// The error text for a server that stops responding.
-pub(crate) const SILENCE: &str = "it did not come within 1s";
+pub(crate) const SILENCE: &str = "timed out after 1s";
 
 pub(crate) async fn play_all(agent: Agent, goodbye: &str, cases: impl IntoIterator<Item = Case>) {
     for case in cases {

@@ -243,6 +243,6 @@ async fn no_tls_there() {
         .unwrap_err();
     assert_eq!(
         failure.to_string(),
-        "TLS handshake: expected a TLS session: it did not come within 200ms"
+        "TLS handshake: expected a TLS session: timed out after 200ms"
     );
 }
