@@ -6,10 +6,10 @@ use std::time::Duration;
 use agents::{Agent, Options, Target, Tls, Transport, check_within};
 use tokio::net::UdpSocket;
 
-use super::server::{Act, SILENCE, Scripted, healthy, ill, play_all, say};
+use super::server::{Act, SILENCE, Scripted, failing, healthy, play_all, send};
 
 /// Reads the agent's search request, which is 44 bytes long.
-const SEARCH: Act = Act::HearBytes(44);
+const SEARCH: Act = Act::RecvBytes(44);
 
 /// Encodes an LDAPMessage.
 fn message(id: u8, tag: u8, content: &[u8]) -> Vec<u8> {
@@ -36,12 +36,12 @@ fn result(code: u8, diagnostics: &str) -> Vec<u8> {
 }
 
 fn done(code: u8, diagnostics: &str) -> Act {
-    say(message(2, 0x65, &result(code, diagnostics)))
+    send(message(2, 0x65, &result(code, diagnostics)))
 }
 
 /// Sends a root DSE entry with an empty name and no attributes.
 fn entry() -> Act {
-    say(message(2, 0x64, &[0x04, 0x00, 0x30, 0x00]))
+    send(message(2, 0x64, &[0x04, 0x00, 0x30, 0x00]))
 }
 
 #[tokio::test]
@@ -56,18 +56,18 @@ async fn ldap() {
             healthy("an entry and the end", [SEARCH, entry(), done(0, "")]),
             healthy("not for anybody", [SEARCH, done(53, "authentication required")]),
             healthy("a bind first", [SEARCH, done(1, "BIND required")]),
-            ill("an error", [SEARCH, done(1, "no database")], r#"the answer was resultCode 1 "no database""#),
-            healthy("in pieces", [SEARCH, say(&whole[..1]), say(&whole[1..5]), say(&whole[5..])]),
-            ill("busy", [SEARCH, done(51, "busy")], r#"search of the root DSE: expected resultCode 0: the answer was resultCode 51 "busy""#),
-            ill("going down", [SEARCH, say(&notice)], r#"the answer was resultCode 52 "going down""#),
-            ill("another id", [SEARCH, say(message(7, 0x65, &result(0, "")))], "not the expected LDAP response"),
-            ill("SMTP", [SEARCH, say("220 ready\r\n")], r#"the answer was "220 ready\r\n", not an LDAP message"#),
-            ill("no end", [SEARCH, entry()], SILENCE).last(""),
-            ill("half a message", [SEARCH, say(&whole[..5])], SILENCE).last(""),
-            ill("silence", [SEARCH], SILENCE).last(""),
-            ill("closed", [SEARCH, say(&whole[..5]), Act::Close], r#"the server closed the connection after "0\x0c\x02\x01\x02""#).last(""),
-            ill("endless entries", [SEARCH, Act::Flood(&[0x30, 0x05, 0x02, 0x01, 0x02, 0x64, 0x00])], "more than 512 lines").flooded(),
-            ill("a message without end", [SEARCH, say([0x30, 0x84, 0xff, 0xff, 0xff, 0xff]), Act::Flood(b"x")], "more than 65536 bytes").flooded(),
+            failing("an error", [SEARCH, done(1, "no database")], r#"the answer was resultCode 1 "no database""#),
+            healthy("in pieces", [SEARCH, send(&whole[..1]), send(&whole[1..5]), send(&whole[5..])]),
+            failing("busy", [SEARCH, done(51, "busy")], r#"search of the root DSE: expected resultCode 0: the answer was resultCode 51 "busy""#),
+            failing("going down", [SEARCH, send(&notice)], r#"the answer was resultCode 52 "going down""#),
+            failing("another id", [SEARCH, send(message(7, 0x65, &result(0, "")))], "not the expected LDAP response"),
+            failing("SMTP", [SEARCH, send("220 ready\r\n")], r#"the answer was "220 ready\r\n", not an LDAP message"#),
+            failing("no end", [SEARCH, entry()], SILENCE).last(""),
+            failing("half a message", [SEARCH, send(&whole[..5])], SILENCE).last(""),
+            failing("silence", [SEARCH], SILENCE).last(""),
+            failing("closed", [SEARCH, send(&whole[..5]), Act::Close], r#"the server closed the connection after "0\x0c\x02\x01\x02""#).last(""),
+            failing("endless entries", [SEARCH, Act::Flood(&[0x30, 0x05, 0x02, 0x01, 0x02, 0x64, 0x00])], "more than 512 lines").flooded(),
+            failing("a message without end", [SEARCH, send([0x30, 0x84, 0xff, 0xff, 0xff, 0xff]), Act::Flood(b"x")], "more than 65536 bytes").flooded(),
         ],
     )
     .await;
@@ -283,15 +283,15 @@ async fn dns_over_tcp_with_half_a_length() {
         Agent::Dns,
         "",
         [
-            ill(
+            failing(
                 "half a length",
-                [say([0x00]), Act::Close],
+                [send([0x00]), Act::Close],
                 r#"the server closed the connection after "\x00""#,
             )
             .flooded(),
-            ill(
+            failing(
                 "half a message",
-                [say([0x00, 0x20, 0x01]), Act::Close],
+                [send([0x00, 0x20, 0x01]), Act::Close],
                 r#"after "\x01""#,
             )
             .flooded(),
@@ -304,7 +304,7 @@ async fn dns_over_tcp_with_half_a_length() {
 async fn start_tls_is_refused_before_the_search() {
     // The StartTLS request is 31 bytes long.
     let refusal = message(1, 0x78, &result(2, "no TLS"));
-    let server = Scripted::start(vec![Act::HearBytes(31), say(&refusal)]).await;
+    let server = Scripted::start(vec![Act::RecvBytes(31), send(&refusal)]).await;
     let options = Options {
         tls: Tls::StartTls,
         ..Options::default()
@@ -316,5 +316,5 @@ async fn start_tls_is_refused_before_the_search() {
         failure.to_string(),
         r#"StartTLS: expected resultCode 0: the answer was resultCode 2 "no TLS""#
     );
-    server.heard().await;
+    server.received().await;
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use agents::{Agent, Options, Target, Transport, check_within};
 use tokio::net::TcpListener;
 
-use super::server::{Act, SILENCE, Scripted, healthy, hear, ill, play_all, say};
+use super::server::{Act, SILENCE, Scripted, failing, healthy, play_all, recv, send};
 
 #[tokio::test]
 async fn ftp() {
@@ -17,91 +17,91 @@ async fn ftp() {
             healthy(
                 "features, and a greeting with free lines",
                 [
-                    say("220-Welcome\r\n230 is not the end\r\n  nor is this\r\n220 ready\r\n"),
-                    hear("FEAT"),
-                    say("211-Features:\r\n MDTM\r\n211 End\r\n"),
-                    hear("QUIT"),
-                    say("221 bye\r\n"),
+                    send("220-Welcome\r\n230 is not the end\r\n  nor is this\r\n220 ready\r\n"),
+                    recv("FEAT"),
+                    send("211-Features:\r\n MDTM\r\n211 End\r\n"),
+                    recv("QUIT"),
+                    send("221 bye\r\n"),
                 ],
             ),
             healthy(
                 "no FEAT",
                 [
-                    say("220\r\n"),
-                    hear("FEAT"),
-                    say("500 what?\r\n"),
-                    hear("NOOP"),
-                    say("200 zzz\r\n"),
-                    hear("QUIT"),
-                    say("221\r\n"),
+                    send("220\r\n"),
+                    recv("FEAT"),
+                    send("500 what?\r\n"),
+                    recv("NOOP"),
+                    send("200 zzz\r\n"),
+                    recv("QUIT"),
+                    send("221\r\n"),
                 ],
             ),
             healthy(
                 "nothing without a login",
                 [
-                    say("220\r\n"),
-                    hear("FEAT"),
-                    say("530 log in\r\n"),
-                    hear("NOOP"),
-                    say("530 log in\r\n"),
-                    hear("QUIT"),
-                    say("221\r\n"),
+                    send("220\r\n"),
+                    recv("FEAT"),
+                    send("530 log in\r\n"),
+                    recv("NOOP"),
+                    send("530 log in\r\n"),
+                    recv("QUIT"),
+                    send("221\r\n"),
                 ],
             ),
-            ill(
+            failing(
                 "not yet",
-                [say("120 ready in 5 minutes\r\n")],
+                [send("120 ready in 5 minutes\r\n")],
                 r#"greeting: expected 220: the answer was "120 ready in 5 minutes""#,
             ),
-            ill(
+            failing(
                 "full",
-                [say("421 too many users\r\n")],
+                [send("421 too many users\r\n")],
                 r#"the answer was "421 too many users""#,
             ),
-            ill(
+            failing(
                 "neither of both",
                 [
-                    say("220\r\n"),
-                    hear("FEAT"),
-                    say("502 no\r\n"),
-                    hear("NOOP"),
-                    say("421 shutting down\r\n"),
+                    send("220\r\n"),
+                    recv("FEAT"),
+                    send("502 no\r\n"),
+                    recv("NOOP"),
+                    send("421 shutting down\r\n"),
                 ],
                 r#"NOOP: expected 200 or 530: the answer was "421 shutting down""#,
             ),
-            ill(
+            failing(
                 "features without an end",
                 [
-                    say("220\r\n"),
-                    hear("FEAT"),
-                    say("211-Features:\r\n MDTM\r\n"),
+                    send("220\r\n"),
+                    recv("FEAT"),
+                    send("211-Features:\r\n MDTM\r\n"),
                 ],
                 SILENCE,
             )
             .last("FEAT"),
-            ill(
+            failing(
                 "closed within the features",
                 [
-                    say("220\r\n"),
-                    hear("FEAT"),
-                    say("211-Features:\r\n"),
+                    send("220\r\n"),
+                    recv("FEAT"),
+                    send("211-Features:\r\n"),
                     Act::Close,
                 ],
                 "FEAT: expected 211: the server closed the connection",
             )
             .last("FEAT"),
-            ill(
+            failing(
                 "endless features",
                 [
-                    say("220\r\n"),
-                    hear("FEAT"),
-                    say("211-\r\n"),
+                    send("220\r\n"),
+                    recv("FEAT"),
+                    send("211-\r\n"),
                     Act::Flood(b" A\r\n"),
                 ],
                 "more than 512 lines",
             )
             .flooded(),
-            ill("silence", [], SILENCE).last(""),
+            failing("silence", [], SILENCE).last(""),
         ],
     )
     .await;
@@ -116,61 +116,61 @@ async fn nntp() {
             healthy(
                 "capabilities",
                 [
-                    say("200 posting allowed\r\n"),
-                    hear("CAPABILITIES"),
-                    say("101 list:\r\nVERSION 2\r\nREADER\r\n.\r\n"),
-                    hear("QUIT"),
-                    say("205 bye\r\n"),
+                    send("200 posting allowed\r\n"),
+                    recv("CAPABILITIES"),
+                    send("101 list:\r\nVERSION 2\r\nREADER\r\n.\r\n"),
+                    recv("QUIT"),
+                    send("205 bye\r\n"),
                 ],
             ),
             healthy(
                 "no posting, no capabilities",
                 [
-                    say("201 no posting\r\n"),
-                    hear("CAPABILITIES"),
-                    say("500 what?\r\n"),
-                    hear("QUIT"),
-                    say("205 bye\r\n"),
+                    send("201 no posting\r\n"),
+                    recv("CAPABILITIES"),
+                    send("500 what?\r\n"),
+                    recv("QUIT"),
+                    send("205 bye\r\n"),
                 ],
             ),
-            ill(
+            failing(
                 "no capabilities and no goodbye",
                 [
-                    say("200\r\n"),
-                    hear("CAPABILITIES"),
-                    say("500\r\n"),
-                    hear("QUIT"),
-                    say("503 broken\r\n"),
+                    send("200\r\n"),
+                    recv("CAPABILITIES"),
+                    send("500\r\n"),
+                    recv("QUIT"),
+                    send("503 broken\r\n"),
                 ],
                 r#"QUIT: expected 205: the answer was "503 broken""#,
             ),
-            ill(
+            failing(
                 "not now",
-                [say("400 out of space\r\n")],
+                [send("400 out of space\r\n")],
                 r#"greeting: expected 200 or 201: the answer was "400 out of space""#,
             ),
-            ill(
+            failing(
                 "not you",
-                [say("502 no permission\r\n")],
+                [send("502 no permission\r\n")],
                 r#"the answer was "502 no permission""#,
             ),
-            ill(
+            failing(
                 "a list without an end",
                 [
-                    say("200\r\n"),
-                    hear("CAPABILITIES"),
-                    say("101\r\nVERSION 2\r\n"),
+                    send("200\r\n"),
+                    recv("CAPABILITIES"),
+                    send("101\r\nVERSION 2\r\n"),
                 ],
                 SILENCE,
             )
             .last("CAPABILITIES"),
-            ill(
+            failing(
                 "closed",
-                [say("200\r\n"), hear("CAPABILITIES"), Act::Close],
+                [send("200\r\n"), recv("CAPABILITIES"), Act::Close],
                 "the server closed the connection",
             )
             .last("CAPABILITIES"),
-            ill(
+            failing(
                 "an endless line",
                 [Act::Flood(b"200 ")],
                 "a line of more than 8192 bytes",
@@ -188,7 +188,7 @@ async fn a_connection_is_enough_for_connect() {
         "",
         [
             healthy("silence", []),
-            healthy("anything", [say("554 no\r\n")]).flooded(),
+            healthy("anything", [send("554 no\r\n")]).flooded(),
         ],
     )
     .await;
@@ -219,17 +219,17 @@ async fn nobody_there() {
 #[tokio::test]
 async fn ipv6() {
     let acts = vec![
-        say("220\r\n"),
-        hear("EHLO [IPv6:::1]"),
-        say("250\r\n"),
-        hear("QUIT"),
-        say("221\r\n"),
+        send("220\r\n"),
+        recv("EHLO [IPv6:::1]"),
+        send("250\r\n"),
+        recv("QUIT"),
+        send("221\r\n"),
     ];
     let server = Scripted::start_at(IpAddr::V6(Ipv6Addr::LOCALHOST), acts).await;
     agents::check(Agent::Smtp, &server.target, &Options::default())
         .await
         .unwrap();
-    assert_eq!(server.heard().await, ["EHLO [IPv6:::1]", "QUIT"]);
+    assert_eq!(server.received().await, ["EHLO [IPv6:::1]", "QUIT"]);
 }
 
 #[tokio::test]
@@ -262,10 +262,10 @@ async fn protocols_of_tcp_say_so() {
 /// A caller's timeout drops the future, and that must not leak the socket.
 #[tokio::test]
 async fn a_transaction_that_is_dropped_closes_its_connection() {
-    let server = Scripted::start(vec![say("220\r\n"), hear("EHLO")]).await;
+    let server = Scripted::start(vec![send("220\r\n"), recv("EHLO")]).await;
     let options = Options::default();
     let transaction = agents::check(Agent::Smtp, &server.target, &options);
     let dropped = tokio::time::timeout(Duration::from_secs(1), transaction).await;
     assert!(dropped.is_err(), "{dropped:?}");
-    assert_eq!(server.heard().await, ["EHLO [127.0.0.1]"]);
+    assert_eq!(server.received().await, ["EHLO [127.0.0.1]"]);
 }

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use agents::{Agent, Login, Options, check_within};
 
-use super::server::{Act, Scripted, hear, say};
+use super::server::{Act, Scripted, recv, send};
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIME_LIMIT: Duration = Duration::from_secs(20);
 
 fn login() -> Login {
     let directory = tempfile::tempdir().unwrap();
@@ -29,18 +29,24 @@ async fn agents_log_in_with_the_words_of_their_protocol() {
     let refused = [0x30, 0x0c, 2, 1, 4, 0x61, 7, 0x0a, 1, 49, 4, 0, 4, 0];
     let smtp = |answer: &str| {
         vec![
-            say("220\r\n"),
-            hear("EHLO"),
-            say("250\r\n"),
-            hear("AUTH PLAIN AGNoZWNrAHNlY3JldA=="),
-            say(answer),
-            hear("QUIT"),
+            send("220\r\n"),
+            recv("EHLO"),
+            send("250\r\n"),
+            recv("AUTH PLAIN AGNoZWNrAHNlY3JldA=="),
+            send(answer),
+            recv("QUIT"),
         ]
     };
     let get = |answer: &str| -> Vec<Act> {
-        let lines = ["GET /", "Host", "User-Agent", "Accept"].map(hear);
-        let login = hear("Authorization: Basic Y2hlY2s6c2VjcmV0");
-        let rest = [login, hear("Connection"), hear(""), say(answer), Act::Close];
+        let lines = ["GET /", "Host", "User-Agent", "Accept"].map(recv);
+        let login = recv("Authorization: Basic Y2hlY2s6c2VjcmV0");
+        let rest = [
+            login,
+            recv("Connection"),
+            recv(""),
+            send(answer),
+            Act::Close,
+        ];
         lines.into_iter().chain(rest).collect()
     };
     for (agent, acts, expected) in [
@@ -53,60 +59,60 @@ async fn agents_log_in_with_the_words_of_their_protocol() {
         (
             Agent::Imap,
             vec![
-                say("* OK\r\n"),
-                hear("a2 CAPABILITY"),
-                say("* CAPABILITY IMAP4rev1\r\na2 OK\r\n"),
-                hear(r#"a3 LOGIN "check" "secret""#),
-                say("* CAPABILITY IMAP4rev1\r\na3 OK\r\n"),
-                hear("a9 LOGOUT"),
+                send("* OK\r\n"),
+                recv("a2 CAPABILITY"),
+                send("* CAPABILITY IMAP4rev1\r\na2 OK\r\n"),
+                recv(r#"a3 LOGIN "check" "secret""#),
+                send("* CAPABILITY IMAP4rev1\r\na3 OK\r\n"),
+                recv("a9 LOGOUT"),
             ],
             "",
         ),
         (
             Agent::Pop,
             vec![
-                say("+OK\r\n"),
-                hear("USER check"),
-                say("+OK\r\n"),
-                hear("PASS secret"),
-                say("-ERR [AUTH] no\r\n"),
+                send("+OK\r\n"),
+                recv("USER check"),
+                send("+OK\r\n"),
+                recv("PASS secret"),
+                send("-ERR [AUTH] no\r\n"),
             ],
             r#"PASS: expected +OK: the answer was "-ERR [AUTH] no""#,
         ),
         (
             Agent::Ftp,
             vec![
-                say("220\r\n"),
-                hear("USER check"),
-                say("331\r\n"),
-                hear("PASS secret"),
-                say("230\r\n"),
-                hear("FEAT"),
-                say("211\r\n"),
-                hear("QUIT"),
+                send("220\r\n"),
+                recv("USER check"),
+                send("331\r\n"),
+                recv("PASS secret"),
+                send("230\r\n"),
+                recv("FEAT"),
+                send("211\r\n"),
+                recv("QUIT"),
             ],
             "",
         ),
         (
             Agent::Nntp,
             vec![
-                say("200\r\n"),
-                hear("AUTHINFO USER check"),
-                say("381\r\n"),
-                hear("AUTHINFO PASS secret"),
-                say("281\r\n"),
-                hear("CAPABILITIES"),
-                say("101\r\n.\r\n"),
-                hear("QUIT"),
+                send("200\r\n"),
+                recv("AUTHINFO USER check"),
+                send("381\r\n"),
+                recv("AUTHINFO PASS secret"),
+                send("281\r\n"),
+                recv("CAPABILITIES"),
+                send("101\r\n.\r\n"),
+                recv("QUIT"),
             ],
             "",
         ),
         (Agent::Http, get("HTTP/1.1 200 OK\r\n\r\n"), ""),
         // The bind request is 25 bytes long.
-        (Agent::Ldap, vec![Act::HearBytes(25), say(bound)], ""),
+        (Agent::Ldap, vec![Act::RecvBytes(25), send(bound)], ""),
         (
             Agent::Ldap,
-            vec![Act::HearBytes(25), say(refused)],
+            vec![Act::RecvBytes(25), send(refused)],
             r#"bind: expected resultCode 0: the answer was resultCode 49 """#,
         ),
     ] {
@@ -115,7 +121,7 @@ async fn agents_log_in_with_the_words_of_their_protocol() {
             login: Some(login()),
             ..Options::default()
         };
-        let checked = check_within(agent, &scripted.target, &options, PATIENCE).await;
+        let checked = check_within(agent, &scripted.target, &options, TIME_LIMIT).await;
         let found = checked.err().map(|failure| failure.to_string());
         assert_eq!(found.unwrap_or_default(), expected, "{agent:?}");
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use agents::{Agent, Options, Tls, check_within};
 
-use super::server::{Act, Case, SILENCE, Scripted, healthy, hear, ill, play_all, say};
+use super::server::{Act, Case, SILENCE, Scripted, failing, healthy, play_all, recv, send};
 
 #[tokio::test]
 async fn smtp() {
@@ -16,122 +16,122 @@ async fn smtp() {
             healthy(
                 "answers over several lines",
                 [
-                    say("220-mx.example ESMTP\r\n220 ready\r\n"),
-                    hear("EHLO [127.0.0.1]"),
-                    say("250-mx.example\r\n250-PIPELINING\r\n250 8BITMIME\r\n"),
-                    hear("QUIT"),
-                    say("221 bye\r\n"),
+                    send("220-mx.example ESMTP\r\n220 ready\r\n"),
+                    recv("EHLO [127.0.0.1]"),
+                    send("250-mx.example\r\n250-PIPELINING\r\n250 8BITMIME\r\n"),
+                    recv("QUIT"),
+                    send("221 bye\r\n"),
                 ],
             ),
             healthy(
                 "an answer that comes in pieces, with bare line feeds",
                 [
-                    say("22"),
-                    say("0 ready\n"),
-                    hear("EHLO"),
-                    say("250-a"),
-                    say("\n25"),
-                    say("0\n"),
-                    hear("QUIT"),
-                    say("221\n"),
+                    send("22"),
+                    send("0 ready\n"),
+                    recv("EHLO"),
+                    send("250-a"),
+                    send("\n25"),
+                    send("0\n"),
+                    recv("QUIT"),
+                    send("221\n"),
                 ],
             ),
             healthy(
                 "a server that knows no EHLO",
                 [
-                    say("220\r\n"),
-                    hear("EHLO"),
-                    say("500 unknown command\r\n"),
-                    hear("HELO [127.0.0.1]"),
-                    say("250\r\n"),
-                    hear("QUIT"),
-                    say("221\r\n"),
+                    send("220\r\n"),
+                    recv("EHLO"),
+                    send("500 unknown command\r\n"),
+                    recv("HELO [127.0.0.1]"),
+                    send("250\r\n"),
+                    recv("QUIT"),
+                    send("221\r\n"),
                 ],
             ),
             healthy(
                 "no answer to the goodbye decides nothing",
                 [
-                    say("220\r\n"),
-                    hear("EHLO"),
-                    say("250\r\n"),
-                    hear("QUIT"),
+                    send("220\r\n"),
+                    recv("EHLO"),
+                    send("250\r\n"),
+                    recv("QUIT"),
                     Act::Close,
                 ],
             ),
-            ill(
+            failing(
                 "too busy",
-                [say("421 4.3.2 too busy\r\n")],
+                [send("421 4.3.2 too busy\r\n")],
                 r#"greeting: expected 220: the answer was "421 4.3.2 too busy""#,
             ),
-            ill(
+            failing(
                 "no service",
-                [say("554-no\r\n554 SMTP service\r\n")],
+                [send("554-no\r\n554 SMTP service\r\n")],
                 r#"greeting: expected 220: the answer was "554-no""#,
             ),
-            ill(
+            failing(
                 "another protocol",
-                [say("+OK POP3 \x1b[2J\r\n")],
+                [send("+OK POP3 \x1b[2J\r\n")],
                 r#"greeting: expected 220: the answer was "+OK POP3 \x1b[2J""#,
             ),
-            ill(
+            failing(
                 "refused after the greeting",
                 [
-                    say("220\r\n"),
-                    hear("EHLO"),
-                    say("550 5.7.1 who are you\r\n"),
+                    send("220\r\n"),
+                    recv("EHLO"),
+                    send("550 5.7.1 who are you\r\n"),
                 ],
                 r#"EHLO: expected 250: the answer was "550 5.7.1 who are you""#,
             ),
-            ill(
+            failing(
                 "the code changes within an answer",
-                [say("220\r\n"), hear("EHLO"), say("250-a\r\n550 b\r\n")],
+                [send("220\r\n"), recv("EHLO"), send("250-a\r\n550 b\r\n")],
                 r#"EHLO: expected 250: the answer was "550 b""#,
             ),
-            ill("silence", [], "greeting: expected 220: timed out after 1s").last(""),
-            ill(
+            failing("silence", [], "greeting: expected 220: timed out after 1s").last(""),
+            failing(
                 "half an answer and silence",
-                [say("220\r\n"), hear("EHLO"), say("250-mx\r\n25")],
+                [send("220\r\n"), recv("EHLO"), send("250-mx\r\n25")],
                 SILENCE,
             )
             .last("EHLO [127.0.0.1]"),
-            ill(
+            failing(
                 "closed at once",
                 [Act::Close],
                 "greeting: expected 220: the server closed the connection",
             )
             .last(""),
-            ill(
+            failing(
                 "closed within an answer",
                 [
-                    say("220\r\n"),
-                    hear("EHLO"),
-                    say("250-a\r\n250"),
+                    send("220\r\n"),
+                    recv("EHLO"),
+                    send("250-a\r\n250"),
                     Act::Close,
                 ],
                 r#"EHLO: expected 250: the server closed the connection after "250""#,
             )
             .last("EHLO [127.0.0.1]"),
-            ill(
+            failing(
                 "a long line",
-                [say(&long)],
+                [send(&long)],
                 "a line of more than 8192 bytes",
             )
             .flooded(),
-            ill(
+            failing(
                 "an endless line",
                 [Act::Flood(b"220 x")],
                 "a line of more than 8192 bytes",
             )
             .flooded(),
-            ill(
+            failing(
                 "endless lines",
                 [Act::Flood(b"220-x\r\n")],
                 "more than 512 lines",
             )
             .flooded(),
-            ill(
+            failing(
                 "endless long lines",
-                [say("220 ready\r\n"), hear("EHLO"), Act::Flood(b"250-")],
+                [send("220 ready\r\n"), recv("EHLO"), Act::Flood(b"250-")],
                 "a line of more than 8192 bytes",
             )
             .flooded(),
@@ -149,62 +149,62 @@ async fn pop() {
             healthy(
                 "capabilities",
                 [
-                    say("+OK ready <1@x>\r\n"),
-                    hear("CAPA"),
-                    say("+OK\r\nTOP\r\nUIDL\r\n.\r\n"),
-                    hear("QUIT"),
-                    say("+OK\r\n"),
+                    send("+OK ready <1@x>\r\n"),
+                    recv("CAPA"),
+                    send("+OK\r\nTOP\r\nUIDL\r\n.\r\n"),
+                    recv("QUIT"),
+                    send("+OK\r\n"),
                 ],
             ),
             healthy(
                 "no CAPA",
                 [
-                    say("+OK\r\n"),
-                    hear("CAPA"),
-                    say("-ERR unknown command\r\n"),
-                    hear("QUIT"),
-                    say("+OK bye\r\n"),
+                    send("+OK\r\n"),
+                    recv("CAPA"),
+                    send("-ERR unknown command\r\n"),
+                    recv("QUIT"),
+                    send("+OK bye\r\n"),
                 ],
             ),
-            ill(
+            failing(
                 "no CAPA and no goodbye",
                 [
-                    say("+OK\r\n"),
-                    hear("CAPA"),
-                    say("-ERR\r\n"),
-                    hear("QUIT"),
-                    say("-ERR out of memory\r\n"),
+                    send("+OK\r\n"),
+                    recv("CAPA"),
+                    send("-ERR\r\n"),
+                    recv("QUIT"),
+                    send("-ERR out of memory\r\n"),
                 ],
                 r#"QUIT: expected +OK: the answer was "-ERR out of memory""#,
             ),
-            ill(
+            failing(
                 "refused",
-                [say("-ERR [SYS/TEMP] full\r\n")],
+                [send("-ERR [SYS/TEMP] full\r\n")],
                 r#"greeting: expected +OK: the answer was "-ERR [SYS/TEMP] full""#,
             ),
-            ill(
+            failing(
                 "another word",
-                [say("+OKAY\r\n")],
+                [send("+OKAY\r\n")],
                 r#"the answer was "+OKAY""#,
             ),
-            ill(
+            failing(
                 "a list without an end",
-                [say("+OK\r\n"), hear("CAPA"), say("+OK\r\nTOP\r\n")],
+                [send("+OK\r\n"), recv("CAPA"), send("+OK\r\nTOP\r\n")],
                 "CAPA: expected +OK and a list that ends: timed out after 1s",
             )
             .last("CAPA"),
-            ill(
+            failing(
                 "closed within the list",
                 [
-                    say("+OK\r\n"),
-                    hear("CAPA"),
-                    say("+OK\r\nTOP\r\nUI"),
+                    send("+OK\r\n"),
+                    recv("CAPA"),
+                    send("+OK\r\nTOP\r\nUI"),
                     Act::Close,
                 ],
                 r#"the server closed the connection after "UI""#,
             )
             .last("CAPA"),
-            ill("silence", [], SILENCE).last(""),
+            failing("silence", [], SILENCE).last(""),
         ],
     )
     .await;
@@ -219,50 +219,50 @@ async fn imap() {
             healthy(
                 "capabilities",
                 [
-                    say("* OK [CAPABILITY IMAP4rev1] ready\r\n"),
-                    hear("a2 CAPABILITY"),
-                    say("* CAPABILITY IMAP4rev1 IDLE\r\na2 OK done\r\n"),
-                    hear("a9 LOGOUT"),
-                    say("* BYE\r\na9 OK\r\n"),
+                    send("* OK [CAPABILITY IMAP4rev1] ready\r\n"),
+                    recv("a2 CAPABILITY"),
+                    send("* CAPABILITY IMAP4rev1 IDLE\r\na2 OK done\r\n"),
+                    recv("a9 LOGOUT"),
+                    send("* BYE\r\na9 OK\r\n"),
                 ],
             ),
             healthy(
                 "already authenticated, lower case, something else between",
                 [
-                    say("* preauth hello\r\n"),
-                    hear("a2 CAPABILITY"),
-                    say("* 3 EXISTS\r\n* capability imap4rev1\r\na2 ok\r\n"),
-                    hear("a9 LOGOUT"),
-                    say("* BYE\r\na9 OK\r\n"),
+                    send("* preauth hello\r\n"),
+                    recv("a2 CAPABILITY"),
+                    send("* 3 EXISTS\r\n* capability imap4rev1\r\na2 ok\r\n"),
+                    recv("a9 LOGOUT"),
+                    send("* BYE\r\na9 OK\r\n"),
                 ],
             ),
-            ill(
+            failing(
                 "turned away",
-                [say("* BYE too many connections\r\n")],
+                [send("* BYE too many connections\r\n")],
                 r#"greeting: expected * OK or * PREAUTH: the answer was "* BYE too many connections""#,
             ),
-            ill(
+            failing(
                 "refused",
-                [say("* OK\r\n"), hear("a2"), say("a2 NO not today\r\n")],
+                [send("* OK\r\n"), recv("a2"), send("a2 NO not today\r\n")],
                 r#"CAPABILITY: expected a list of capabilities and OK: the answer was "a2 NO not today""#,
             ),
-            ill(
+            failing(
                 "ends in the middle",
-                [say("* OK\r\n"), hear("a2"), say("* CAPABILITY X\r\n* BYE shutting down\r\n")],
+                [send("* OK\r\n"), recv("a2"), send("* CAPABILITY X\r\n* BYE shutting down\r\n")],
                 r#"the answer was "* BYE shutting down""#,
             ),
-            ill(
+            failing(
                 "another tag",
-                [say("* OK\r\n"), hear("a2"), say("* CAPABILITY X\r\na1 OK\r\n")],
+                [send("* OK\r\n"), recv("a2"), send("* CAPABILITY X\r\na1 OK\r\n")],
                 SILENCE,
             )
             .last("a2 CAPABILITY"),
-            ill(
+            failing(
                 "OK without a list",
-                [say("* OK\r\n"), hear("a2"), say("a2 OK\r\n")],
+                [send("* OK\r\n"), recv("a2"), send("a2 OK\r\n")],
                 r#"the answer was "a2 OK""#,
             ),
-            ill("SMTP", [say("220 ready\r\n")], r#"the answer was "220 ready""#),
+            failing("SMTP", [send("220 ready\r\n")], r#"the answer was "220 ready""#),
         ],
     )
     .await;
@@ -275,38 +275,38 @@ async fn starttls_without_tls_behind_it() {
         Agent::Smtp,
         "QUIT",
         [
-            ill(
+            failing(
                 "no TLS here",
                 [
-                    say("220\r\n"),
-                    hear("EHLO"),
-                    say("250\r\n"),
-                    hear("STARTTLS"),
-                    say("454 not available\r\n"),
+                    send("220\r\n"),
+                    recv("EHLO"),
+                    send("250\r\n"),
+                    recv("STARTTLS"),
+                    send("454 not available\r\n"),
                 ],
                 r#"STARTTLS: expected 220: the answer was "454 not available""#,
             ),
-            ill(
+            failing(
                 "words slipped in between",
                 [
-                    say("220\r\n"),
-                    hear("EHLO"),
-                    say("250\r\n"),
-                    hear("STARTTLS"),
-                    say("220 go\r\n250 slipped in\r\n"),
+                    send("220\r\n"),
+                    recv("EHLO"),
+                    send("250\r\n"),
+                    recv("STARTTLS"),
+                    send("220 go\r\n250 slipped in\r\n"),
                 ],
                 r#"TLS handshake: expected a TLS session: the server sent plaintext before the handshake: "250 slipped in\r\n""#,
             ),
-            ill(
+            failing(
                 "no TLS after all",
                 [
-                    say("220\r\n"),
-                    hear("EHLO"),
-                    say("250\r\n"),
-                    hear("STARTTLS"),
-                    say("220 go\r\n"),
-                    Act::HearBytes(1),
-                    say("500 what?\r\n"),
+                    send("220\r\n"),
+                    recv("EHLO"),
+                    send("250\r\n"),
+                    recv("STARTTLS"),
+                    send("220 go\r\n"),
+                    Act::RecvBytes(1),
+                    send("500 what?\r\n"),
                     Act::Close,
                 ],
                 "TLS handshake: expected a TLS session: ",
@@ -321,11 +321,11 @@ async fn starttls_without_tls_behind_it() {
 /// The result is final once the quit command is sent, however short the time limit is.
 #[tokio::test]
 async fn silence_after_the_goodbye_decides_nothing() {
-    let acts = vec![say("220\r\n"), hear("EHLO"), say("250\r\n")];
+    let acts = vec![send("220\r\n"), recv("EHLO"), send("250\r\n")];
     let server = Scripted::start(acts).await;
     let limit = Duration::from_secs(1);
     check_within(Agent::Smtp, &server.target, &Options::default(), limit)
         .await
         .unwrap();
-    assert_eq!(server.heard().await, ["EHLO [127.0.0.1]", "QUIT"]);
+    assert_eq!(server.received().await, ["EHLO [127.0.0.1]", "QUIT"]);
 }

@@ -17,11 +17,11 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs
 #[derive(Clone, Debug)]
 pub(crate) enum Act {
     /// Sends these bytes.
-    Say(Vec<u8>),
+    Send(Vec<u8>),
     /// Reads a line that must start with this prefix.
-    Hear(&'static str),
+    Recv(&'static str),
     /// Reads this many bytes.
-    HearBytes(usize),
+    RecvBytes(usize),
     /// Upgrades the connection to TLS.
     Tls,
     /// Sends these bytes repeatedly until the client disconnects.
@@ -30,19 +30,19 @@ pub(crate) enum Act {
     Close,
 }
 
-pub(crate) fn say(words: impl AsRef<[u8]>) -> Act {
-    Act::Say(words.as_ref().to_vec())
+pub(crate) fn send(words: impl AsRef<[u8]>) -> Act {
+    Act::Send(words.as_ref().to_vec())
 }
 
-pub(crate) fn hear(line: &'static str) -> Act {
-    Act::Hear(line)
+pub(crate) fn recv(line: &'static str) -> Act {
+    Act::Recv(line)
 }
 
 /// A server that runs a script for its first client and records the lines received until the client
 /// closes.
 pub(crate) struct Scripted {
     pub(crate) target: Target,
-    heard: JoinHandle<Vec<String>>,
+    received: JoinHandle<Vec<String>>,
 }
 
 impl Scripted {
@@ -59,17 +59,17 @@ impl Scripted {
             port: listener.local_addr().unwrap().port(),
             transport: Transport::Tcp,
         };
-        let heard = tokio::spawn(async move {
+        let received = tokio::spawn(async move {
             let (stream, _) = listener.accept().await.unwrap();
             drop(listener);
             play(Box::new(stream), acts).await
         });
-        Self { target, heard }
+        Self { target, received }
     }
 
     /// Waits up to ten seconds for the client to close, and returns the lines received.
-    pub(crate) async fn heard(self) -> Vec<String> {
-        tokio::time::timeout(Duration::from_secs(10), self.heard)
+    pub(crate) async fn received(self) -> Vec<String> {
+        tokio::time::timeout(Duration::from_secs(10), self.received)
             .await
             .expect("the client has closed")
             .unwrap()
@@ -80,28 +80,28 @@ trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
 async fn play(mut stream: Box<dyn Stream>, acts: Vec<Act>) -> Vec<String> {
-    let mut heard = Vec::new();
+    let mut received = Vec::new();
     for act in acts {
         match act {
-            Act::Say(words) => {
+            Act::Send(words) => {
                 stream.write_all(&words).await.unwrap();
                 stream.flush().await.unwrap();
             }
-            Act::Hear(expected) => {
+            Act::Recv(expected) => {
                 let line = line(&mut stream).await.unwrap_or_default();
                 assert!(
                     line.starts_with(expected),
                     "expected {expected}, heard {line:?}"
                 );
-                heard.push(line);
+                received.push(line);
             }
-            Act::HearBytes(count) => {
+            Act::RecvBytes(count) => {
                 let mut bytes = vec![0; count];
                 stream.read_exact(&mut bytes).await.unwrap();
             }
             Act::Tls => match acceptor().accept(stream).await {
                 Ok(session) => stream = Box::new(session),
-                Err(_) => return heard,
+                Err(_) => return received,
             },
             Act::Flood(words) => {
                 let many = words.repeat(1024);
@@ -109,14 +109,14 @@ async fn play(mut stream: Box<dyn Stream>, acts: Vec<Act>) -> Vec<String> {
             }
             Act::Close => {
                 let _closed_anyway = stream.shutdown().await;
-                return heard;
+                return received;
             }
         }
     }
     while let Some(line) = line(&mut stream).await {
-        heard.push(line);
+        received.push(line);
     }
-    heard
+    received
 }
 
 /// Reads the next line, or the remaining bytes at end of stream.
@@ -183,7 +183,11 @@ pub(crate) fn healthy(name: &'static str, acts: impl Into<Vec<Act>>) -> Case {
     }
 }
 
-pub(crate) fn ill(name: &'static str, acts: impl Into<Vec<Act>>, failure: &'static str) -> Case {
+pub(crate) fn failing(
+    name: &'static str,
+    acts: impl Into<Vec<Act>>,
+    failure: &'static str,
+) -> Case {
     Case {
         failure: Some(failure),
         ..healthy(name, acts)
@@ -212,7 +216,7 @@ impl Case {
 }
 
 /// The time limit for checks against a server that stops responding.
-const PATIENCE: Duration = Duration::from_secs(1);
+const TIME_LIMIT: Duration = Duration::from_secs(1);
 
 /// The error text for a server that stops responding.
 pub(crate) const SILENCE: &str = "timed out after 1s";
@@ -222,20 +226,20 @@ pub(crate) async fn play_all(agent: Agent, goodbye: &str, cases: impl IntoIterat
         let server = Scripted::start(case.acts.clone()).await;
         let silent = case.failure.is_some_and(|why| why.contains(SILENCE));
         let limit = if silent {
-            PATIENCE
+            TIME_LIMIT
         } else {
             Duration::from_secs(10)
         };
         let outcome = check_within(agent, &server.target, &case.options, limit).await;
         judge(&case, &outcome);
-        let heard = server.heard().await;
+        let received = server.received().await;
         let expected = match case.last {
             Last::Goodbye => goodbye,
             Last::Line(line) => line,
             Last::Any => continue,
         };
-        let last = heard.last().map_or("", String::as_str);
-        assert_eq!(last, expected, "{agent:?}, {}: {heard:?}", case.name);
+        let last = received.last().map_or("", String::as_str);
+        assert_eq!(last, expected, "{agent:?}, {}: {received:?}", case.name);
     }
 }
 

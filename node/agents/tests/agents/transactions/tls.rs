@@ -6,71 +6,71 @@ use std::time::Duration;
 
 use agents::{Agent, Options, Target, Tls, Transport, check_within};
 
-use super::server::{Act, Scripted, hear, say};
+use super::server::{Act, Scripted, recv, send};
 
 /// Returns a server's script in four parts, so that a test can start TLS implicitly or with
 /// STARTTLS.
 fn parts(agent: Agent) -> (Vec<Act>, Vec<Act>, Vec<Act>, Vec<Act>) {
     match agent {
         Agent::Smtp => (
-            vec![say("220\r\n")],
+            vec![send("220\r\n")],
             vec![
-                hear("EHLO"),
-                say("250\r\n"),
-                hear("STARTTLS"),
-                say("220 go\r\n"),
+                recv("EHLO"),
+                send("250\r\n"),
+                recv("STARTTLS"),
+                send("220 go\r\n"),
             ],
-            vec![hear("EHLO"), say("250\r\n")],
-            vec![hear("QUIT"), say("221\r\n")],
+            vec![recv("EHLO"), send("250\r\n")],
+            vec![recv("QUIT"), send("221\r\n")],
         ),
         Agent::Pop => (
-            vec![say("+OK\r\n")],
-            vec![hear("STLS"), say("+OK\r\n")],
-            vec![hear("CAPA"), say("+OK\r\n.\r\n")],
-            vec![hear("QUIT"), say("+OK\r\n")],
+            vec![send("+OK\r\n")],
+            vec![recv("STLS"), send("+OK\r\n")],
+            vec![recv("CAPA"), send("+OK\r\n.\r\n")],
+            vec![recv("QUIT"), send("+OK\r\n")],
         ),
         Agent::Imap => (
-            vec![say("* OK\r\n")],
-            vec![hear("a1 STARTTLS"), say("a1 OK\r\n")],
-            vec![hear("a2 CAPABILITY"), say("* CAPABILITY X\r\na2 OK\r\n")],
-            vec![hear("a9 LOGOUT"), say("* BYE\r\na9 OK\r\n")],
+            vec![send("* OK\r\n")],
+            vec![recv("a1 STARTTLS"), send("a1 OK\r\n")],
+            vec![recv("a2 CAPABILITY"), send("* CAPABILITY X\r\na2 OK\r\n")],
+            vec![recv("a9 LOGOUT"), send("* BYE\r\na9 OK\r\n")],
         ),
         Agent::Ftp => (
-            vec![say("220\r\n")],
-            vec![hear("AUTH TLS"), say("234\r\n")],
-            vec![hear("FEAT"), say("211\r\n")],
-            vec![hear("QUIT"), say("221\r\n")],
+            vec![send("220\r\n")],
+            vec![recv("AUTH TLS"), send("234\r\n")],
+            vec![recv("FEAT"), send("211\r\n")],
+            vec![recv("QUIT"), send("221\r\n")],
         ),
         Agent::Nntp => (
-            vec![say("200\r\n")],
-            vec![hear("STARTTLS"), say("382\r\n")],
-            vec![hear("CAPABILITIES"), say("101\r\n.\r\n")],
-            vec![hear("QUIT"), say("205\r\n")],
+            vec![send("200\r\n")],
+            vec![recv("STARTTLS"), send("382\r\n")],
+            vec![recv("CAPABILITIES"), send("101\r\n.\r\n")],
+            vec![recv("QUIT"), send("205\r\n")],
         ),
         Agent::Ldap => (
             vec![],
             vec![
-                Act::HearBytes(31),
-                say([
+                Act::RecvBytes(31),
+                send([
                     0x30, 0x0c, 0x02, 0x01, 0x01, 0x78, 0x07, 0x0a, 0x01, 0x00, 0x04, 0x00, 0x04,
                     0x00,
                 ]),
             ],
             vec![
-                Act::HearBytes(44),
-                say([
+                Act::RecvBytes(44),
+                send([
                     0x30, 0x0c, 0x02, 0x01, 0x02, 0x65, 0x07, 0x0a, 0x01, 0x00, 0x04, 0x00, 0x04,
                     0x00,
                 ]),
             ],
-            vec![Act::HearBytes(7)],
+            vec![Act::RecvBytes(7)],
         ),
         Agent::Http => (
             vec![],
             vec![],
             [
-                &["GET / HTTP/1.1", "Host", "", "", "", ""].map(hear)[..],
-                &[say("HTTP/1.1 200 OK\r\n\r\n")],
+                &["GET / HTTP/1.1", "Host", "", "", "", ""].map(recv)[..],
+                &[send("HTTP/1.1 200 OK\r\n\r\n")],
             ]
             .concat(),
             vec![],
@@ -83,9 +83,9 @@ async fn check(agent: Agent, acts: Vec<Act>, options: &Options) -> Result<Vec<St
     let server = Scripted::start(acts).await;
     let limit = Duration::from_secs(10);
     let outcome = check_within(agent, &server.target, options, limit).await;
-    let heard = server.heard().await;
+    let received = server.received().await;
     outcome
-        .map(|()| heard)
+        .map(|()| received)
         .map_err(|failure| failure.to_string())
 }
 
@@ -107,8 +107,8 @@ async fn from_the_first_byte() {
     ] {
         let (greeting, _, transaction, goodbye) = parts(agent);
         let acts = [vec![Act::Tls], greeting, transaction, goodbye].concat();
-        let heard = check(agent, acts, &options).await;
-        assert!(heard.is_ok(), "{agent:?}: {heard:?}");
+        let received = check(agent, acts, &options).await;
+        assert!(received.is_ok(), "{agent:?}: {received:?}");
     }
 }
 
@@ -129,8 +129,8 @@ async fn by_the_protocols_own_request() {
     ] {
         let (greeting, request, transaction, goodbye) = parts(agent);
         let acts = [greeting, request, vec![Act::Tls], transaction, goodbye].concat();
-        let heard = check(agent, acts, &options).await;
-        assert!(heard.is_ok(), "{agent:?}: {heard:?}");
+        let received = check(agent, acts, &options).await;
+        assert!(received.is_ok(), "{agent:?}: {received:?}");
     }
     for agent in [Agent::Http, Agent::Connect, Agent::Dns] {
         let server = Scripted::start(Vec::new()).await;
@@ -229,7 +229,7 @@ async fn no_tls_there() {
         tls: Tls::Implicit,
         ..Options::default()
     };
-    let acts = vec![say("220 ready\r\n"), Act::HearBytes(1), Act::Close];
+    let acts = vec![send("220 ready\r\n"), Act::RecvBytes(1), Act::Close];
     let sentence = check(Agent::Smtp, acts, &options).await.unwrap_err();
     assert!(
         sentence.starts_with("TLS handshake: expected a TLS session: "),

@@ -2,7 +2,7 @@
 
 use agents::{Agent, Options};
 
-use super::server::{Act, SILENCE, Scripted, healthy, hear, ill, play_all, say};
+use super::server::{Act, SILENCE, Scripted, failing, healthy, play_all, recv, send};
 
 /// Returns the steps that read the agent's request line and headers.
 fn request() -> [Act; 6] {
@@ -14,11 +14,11 @@ fn request() -> [Act; 6] {
         "Connection: close",
         "",
     ]
-    .map(hear)
+    .map(recv)
 }
 
 fn answering(answer: &str) -> Vec<Act> {
-    [&request()[..], &[say(answer)]].concat()
+    [&request()[..], &[send(answer)]].concat()
 }
 
 #[tokio::test]
@@ -49,45 +49,45 @@ async fn http() {
                 answering("HTTP/1.1 401 Who?\r\n\r\n"),
             )
             .with(|options| options.expect = "2xx,401".parse().unwrap()),
-            ill(
+            failing(
                 "not there",
                 answering("HTTP/1.1 404 Not Found\r\n\r\n"),
                 r#"GET: expected a status of 2xx,3xx: the answer was "HTTP/1.1 404 Not Found""#,
             ),
-            ill(
+            failing(
                 "broken",
                 answering("HTTP/1.1 503 Busy\r\nRetry-After: 3\r\n\r\n"),
                 r#"the answer was "HTTP/1.1 503 Busy""#,
             ),
-            ill(
+            failing(
                 "200 where another one is expected",
                 answering("HTTP/1.1 200 OK\r\n\r\n"),
                 r#"GET: expected a status of 3xx: the answer was "HTTP/1.1 200 OK""#,
             )
             .with(|options| options.expect = "3xx".parse().unwrap()),
-            ill(
+            failing(
                 "SMTP",
                 answering("220 ready\r\n"),
                 r#"the answer was "220 ready""#,
             ),
-            ill(
+            failing(
                 "HTTP/2",
                 answering("HTTP/2.0 200 OK\r\n\r\n"),
                 r#"the answer was "HTTP/2.0 200 OK""#,
             ),
-            ill(
+            failing(
                 "a head without an end",
                 answering("HTTP/1.1 200 OK\r\nServer: x\r\n"),
                 SILENCE,
             ),
-            ill(
+            failing(
                 "closed within the head",
                 [answering("HTTP/1.1 200 OK\r\nServ"), vec![Act::Close]].concat(),
                 r#"the server closed the connection after "HTTP/1.1 200 OK\r\nServ""#,
             ),
-            ill("silence", request(), SILENCE),
-            ill("a large head", answering(&large), "more than 65536 bytes").flooded(),
-            ill(
+            failing("silence", request(), SILENCE),
+            failing("a large head", answering(&large), "more than 65536 bytes").flooded(),
+            failing(
                 "endless headers of early hints",
                 [&request()[..], &[Act::Flood(b"HTTP/1.1 103 E\r\n\r\n")]].concat(),
                 "more than 65536 bytes",
@@ -101,13 +101,13 @@ async fn http() {
 #[tokio::test]
 async fn path_and_name_stand_in_the_request() {
     let acts = vec![
-        hear("GET /health?full=1 HTTP/1.1"),
-        hear("Host: www.example:"),
-        hear(""),
-        hear(""),
-        hear(""),
-        hear(""),
-        say("HTTP/1.1 200 OK\r\n\r\n"),
+        recv("GET /health?full=1 HTTP/1.1"),
+        recv("Host: www.example:"),
+        recv(""),
+        recv(""),
+        recv(""),
+        recv(""),
+        send("HTTP/1.1 200 OK\r\n\r\n"),
     ];
     let server = Scripted::start(acts).await;
     let host = format!("Host: www.example:{}", server.target.port);
@@ -119,9 +119,13 @@ async fn path_and_name_stand_in_the_request() {
     agents::check(Agent::Http, &server.target, &options)
         .await
         .unwrap();
-    let heard = server.heard().await;
-    assert_eq!(heard[1], host);
-    assert_eq!(heard.last().unwrap(), "", "the request ends with its head");
+    let received = server.received().await;
+    assert_eq!(received[1], host);
+    assert_eq!(
+        received.last().unwrap(),
+        "",
+        "the request ends with its head"
+    );
 }
 
 #[tokio::test]
@@ -144,6 +148,6 @@ async fn nothing_is_slipped_into_a_request() {
             .await
             .unwrap_err();
         assert!(failure.to_string().contains(" is not a "), "{failure}");
-        assert_eq!(server.heard().await, [""; 0], "{path:?} {name:?}");
+        assert_eq!(server.received().await, [""; 0], "{path:?} {name:?}");
     }
 }
