@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use chaos_tests::demo::{DemoArgs, Output, Screen, play};
 use chaos_tests::lab::{Identity, Record, Signal, ready, registered, skipped};
 
-/// From the signal to the end: killing processes, removing namespaces.
+/// Time allowed after the signal to kill the processes and remove the namespaces.
 const END_MAX: Duration = Duration::from_secs(10);
 
 #[test]
@@ -26,7 +26,7 @@ fn three_computers_that_are_atm_and_server_at_once_lose_nothing() {
     let outcome = play(&args, &dir.path().join("lab"), &mut screen).unwrap();
     println!("{}", outcome.table());
     if !outcome.ok {
-        // The logs are what one wants to see after a failed test.
+        // Keep the logs for debugging.
         panic!("logs: {}", dir.keep().display());
     }
     if let Some(reason) = outcome.mail_left_out {

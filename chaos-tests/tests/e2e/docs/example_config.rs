@@ -1,4 +1,4 @@
-//! The tutorial's own values take over, and its own file runs.
+//! The example configuration runs, and a failover works with its heartbeat settings.
 
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
@@ -8,7 +8,7 @@ use chaos_tests::lab::{Lab, ready};
 use chaos_tests::lines::{Client, Options, Server, ServerArgs};
 use chaos_tests::nemesis::Fault;
 
-/// Its smtp: any service will do, and numbered lines are spoken on it here.
+/// The example's SMTP port. The test runs the numbered-lines protocol on it.
 const SERVICE_PORT: u16 = 25;
 
 #[test]
@@ -16,7 +16,7 @@ fn the_tutorials_heartbeats_take_over_as_well() {
     if !ready() {
         return;
     }
-    // The lab's own configuration has them: 1 s, 3 lost.
+    // The lab's default configuration has the same heartbeats: every 1 s, at most 3 lost.
     let cluster = Cluster::start_with(Lab::builder()).unwrap();
     let lines = cluster.lines(40).unwrap();
     let injected = cluster.fail_over(Fault::KILL).unwrap();
@@ -71,7 +71,7 @@ fn the_tutorials_file_runs_with_its_single_atm() {
     assert_eq!(spread.get("serv1"), Some(&10), "{spread:?}");
     assert_eq!(spread.get("serv2"), Some(&10), "{spread:?}");
 
-    // A group of one is its own quorum after a crash as well, and its connections go on.
+    // A single ATM is its own quorum, so it recovers from a crash and keeps its connections.
     cluster.lab().inject(Fault::RESTART, "atm1").unwrap();
     let after = cluster
         .wait_for("active again", &["atm1"], SETTLE_MAX, |now| {

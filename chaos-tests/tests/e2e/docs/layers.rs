@@ -1,4 +1,4 @@
-//! The layer rules: who may depend on whom, what the pure crates may never see, and where versions stand.
+//! Checks the layering: allowed dependencies, purity of the core crates, and workspace versions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -6,7 +6,7 @@ use std::path::Path;
 
 use cargo_metadata::{DependencyKind, Metadata, MetadataCommand, Package};
 
-/// Dependencies inside the workspace. A crate that is not listed here has no place in the layers yet.
+/// Allowed dependencies within the workspace. Every crate must be listed.
 const ALLOWED: &[(&str, &[&str])] = &[
     ("faulty-disk", &[]),
     ("faulty-clock", &[]),
@@ -87,7 +87,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ),
 ];
 
-/// What a crate never reaches, directly or through others.
+/// Crates that each crate must not depend on, directly or transitively.
 const FORBIDDEN: [(&str, &[&str]); 4] = [
     (
         "model",
@@ -191,7 +191,7 @@ fn no_folders_of_node_import_from_one_another() {
         let name = |part: &Path| part.with_extension("").to_string_lossy().into_owned();
         let module = name(below.iter().next().unwrap().as_ref());
         let text = fs::read_to_string(&path).unwrap();
-        // Tests may look at everything.
+        // Unit tests may import anything.
         let product = text.split("#[cfg(test)]\nmod tests").next().unwrap();
         let used = product.split("crate::").skip(1).map(|rest| {
             let end = rest.find(|c: char| !c.is_alphanumeric() && c != '_');
@@ -201,7 +201,7 @@ fn no_folders_of_node_import_from_one_another() {
         uses.extend(used.filter(|used| *used != module));
     }
     assert!(imports.len() > 10, "{imports:?}");
-    // Who imports from none of those that are left lies below them.
+    // Repeatedly remove a module that imports none of the remaining ones.
     let lowest = |left: &BTreeMap<String, BTreeSet<String>>| {
         let mut all = left.iter();
         let found = all.find(|(_, uses)| !uses.iter().any(|used| left.contains_key(used)));
@@ -257,7 +257,7 @@ fn pure_crates_forbid_clocks_and_hash_order_by_lint() {
 }
 
 fn metadata() -> Metadata {
-    // Other platforms' dependencies of dependencies are not ours.
+    // Ignore transitive dependencies that only apply to other platforms.
     let platform = format!("{}-unknown-linux-gnu", std::env::consts::ARCH);
     MetadataCommand::new()
         .manifest_path(concat!(env!("CARGO_MANIFEST_DIR"), "/../Cargo.toml"))

@@ -1,4 +1,4 @@
-//! The documents are true: the tutorials, the demo and the layers.
+//! Checks the documentation against the product: the tutorials, the demo and the layering.
 
 mod demo;
 mod example_config;

@@ -1,5 +1,5 @@
-//! Hosts that are ATM and server at once: the active ATM's own server gets its connections like every other one, and when the roles
-//! swap nothing breaks (ADR-0012).
+//! Hosts that are both ATM and server (ADR-0012). The active ATM's local server gets its share of
+//! connections, and a switchover breaks none of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -18,27 +18,27 @@ use chaos_tests::nemesis::Fault;
 use chaos_tests::observer::Observer;
 use chaos_tests::services::{HttpServer, Response, content, digest, get, put};
 
-/// The hosts that serve: three ATMs, and one that is no ATM.
+/// The server hosts: three that are also ATMs, and one that is not.
 const SERVERS: [&str; 4] = ["atm1", "atm2", "atm3", "serv4"];
-/// Connections with lines: ten on each server.
+/// Number of long-lived connections: ten per server.
 const LINES: usize = 40;
-/// New ones while a server is out: two on each of the others.
+/// Connections opened while one server is down: two for each of the others.
 const LINES_MISSED: usize = 6;
-/// An ATM misses a server for twelve seconds, and may have found it up or down just before by a check, which comes every thirty.
+/// Covers the 12 s until an ATM gives up on a server agent, plus the 30 s health check interval.
 const SERVED_MAX: Duration = Duration::from_secs(90);
-/// What was not answered for half a minute TCP repeats after 51 s or so (RFC 6298 section 5.5).
+/// After a 30 s outage, TCP's next retransmission comes at about 51 s (RFC 6298 section 5.5).
 const REPEATED_WITHIN: Duration = Duration::from_secs(150);
 const HTTP_PORT: u16 = 80;
-/// Offered, and nobody listens there: the server's kernel refuses.
+/// A configured service port without a listener, so the server's kernel sends a reset.
 const CLOSED_PORT: u16 = 9;
-/// Hundreds of full windows' worth of segments.
+/// Large enough to fill the TCP window hundreds of times.
 const BULK_BYTES: usize = 4 << 20;
 
-/// The addresses of the servers' hosts, and of the virtual host.
+/// The server addresses, VIPs and forwarding method of a test.
 struct Layout {
     server: fn(u8) -> String,
     vips: &'static [&'static str],
-    /// As the ATMs' `Server` lines say.
+    /// Forwarding method of the servers that run on ATMs.
     method: &'static str,
 }
 
@@ -48,13 +48,13 @@ const V4: Layout = Layout {
     method: "tunnel",
 };
 
-/// IPv4 and IPv6 inside of IPv4.
+/// IPv4 and IPv6 VIPs, tunnelled over IPv4.
 const BOTH_IN_V4: Layout = Layout {
     vips: &["fd00:10:1::100", "10.1.0.100"],
     ..V4
 };
 
-/// IPv4 and IPv6 inside of IPv6.
+/// IPv4 and IPv6 VIPs, tunnelled over IPv6.
 const BOTH_IN_V6: Layout = Layout {
     server: |host| format!("fd00:10:1::{host}"),
     ..BOTH_IN_V4
@@ -83,7 +83,7 @@ fn configuration(layout: &Layout) -> String {
     for atm in 1..=3 {
         writeln!(text, " AddAtm 10.1.0.{atm}").unwrap();
     }
-    // How soon a failover comes is no matter here: hosts that do everything at once are loaded.
+    // Use slow heartbeats: these hosts are busy, and failover time does not matter here.
     text += " HeartBeatDelay 200ms\n MaxLostHeartbeats 5\nEndAtmPool\nVirtualHost vip\n";
     for vip in layout.vips {
         writeln!(text, " Address {vip}").unwrap();
@@ -91,13 +91,13 @@ fn configuration(layout: &Layout) -> String {
     text + " AddAtmPool ATMs\n AddServerPool pool\nEndVirtualHost\n"
 }
 
-/// A running cluster, HTTP on its servers, and whoever looks whether a kernel says what it must not.
+/// A running cluster with HTTP servers, and a reset counter on the client.
 struct Rig {
     _http: Vec<HttpServer>,
     cluster: Cluster,
 }
 
-/// `None`: this machine cannot do it, and the reason was said.
+/// Starts the rig. Prints the reason and returns `None` if this machine cannot run it.
 fn rig(layout: &Layout) -> Option<Rig> {
     if !ready() {
         return None;
@@ -141,7 +141,7 @@ impl Rig {
         client.said(["sh", "-c", script]).unwrap()
     }
 
-    /// Counts the resets that come to the client in the name of a virtual address.
+    /// Starts counting the TCP resets that the client receives from a VIP.
     fn watch_resets(&self) {
         let mut rules = String::new();
         for vip in self.targets() {
@@ -153,7 +153,7 @@ impl Rig {
         ));
     }
 
-    /// How many there were, by virtual address.
+    /// Returns the number of resets received from each VIP.
     fn resets(&self) -> BTreeMap<IpAddr, u64> {
         let listed = self.on_client("nft list table inet watch");
         let after = |line: &str, word| {
@@ -185,11 +185,12 @@ impl Rig {
         talk(&self.cluster.connect(target, HTTP_PORT, OPEN_MAX).unwrap())
     }
 
-    /// New connections come to every server, at every virtual address, and each is answered right.
+    /// Checks that new connections reach every server through every VIP and get a correct response.
     fn meet_all(&self, talk: impl Fn(&TcpStream) -> Response, right: impl Fn(&Response) -> bool) {
         for target in self.targets() {
             let mut met = BTreeSet::new();
-            // With equal weights each is met in one round, unless a failover begins it anew.
+            // With equal weights one round reaches every server, unless a failover restarts the
+            // round.
             for _ in 0..4 * SERVERS.len() {
                 let answer = self.http(target, &talk);
                 assert!(right(&answer), "{} at {target}", answer.server);
@@ -207,7 +208,7 @@ impl Rig {
         self.meet_all(name, |answer| answer.body == answer.server.as_bytes());
     }
 
-    /// Waits until the server on the host that was struck gets new connections, or none.
+    /// Waits until the server on the faulted host is healthy (`served`) or down.
     fn until_served(&self, injected: &InjectedFault, served: bool) {
         let own = format!("on-{}", injected.before);
         let others = self.cluster.others(&injected.before);
@@ -219,7 +220,7 @@ impl Rig {
         waited.unwrap();
     }
 
-    /// Content of many full segments comes through whole, to and from every server.
+    /// Checks a bulk upload to, and a bulk download from, every server.
     fn bulk(&self) {
         let up = content(1, BULK_BYTES);
         let expected = digest(&up).into_bytes();
@@ -235,7 +236,8 @@ impl Rig {
         self.cluster.counter(host, "deliver").unwrap()
     }
 
-    /// The watch over resets is worth something: a port where nobody listens shows one, at every virtual address.
+    /// Checks that no reset was seen, then proves that the counter works by connecting to a closed
+    /// port on every VIP.
     fn resets_would_have_been_seen(&self) {
         self.no_resets("until the end");
         for target in self.targets() {
@@ -259,7 +261,7 @@ fn on_every_server(report: &Report) {
     assert_eq!(servers, SERVERS, "{report:#?}");
 }
 
-/// Connections with lines on every server, while every ATM becomes the active one.
+/// Keeps connections open to every server while each ATM in turn becomes active.
 fn roles_swap(layout: &Layout) {
     let Some(rig) = rig(layout) else { return };
     let cluster = &rig.cluster;
@@ -307,7 +309,7 @@ fn roles_swap_by_tunnel() {
     roles_swap(&V4);
 }
 
-/// The active ATM takes `direct` to an ATM for `tunnel`, and so does the server role there.
+/// For a server on an ATM, both the active ATM and the server role treat `direct` as `tunnel`.
 #[test]
 fn roles_swap_where_the_file_says_direct() {
     roles_swap(&DIRECT);
@@ -323,8 +325,9 @@ fn roles_swap_with_both_versions_inside_of_ipv6() {
     roles_swap(&BOTH_IN_V6);
 }
 
-/// What goes to the other servers goes on at once. The killed daemon's own server gets nothing while nobody opens its tunnel, and says
-/// nothing wrong meanwhile; new connections pass it by as soon as the other ATMs have missed it for long enough; then it goes on where it was.
+/// Connections to the other servers continue at once. Those to the killed daemon's local server
+/// stall without a reset, because nothing decapsulates their packets, and resume when the daemon
+/// restarts. New connections avoid that server once the other ATMs have marked it down.
 #[test]
 fn a_killed_atm_keeps_the_connections_of_its_own_server() {
     let Some(rig) = rig(&V4) else { return };
@@ -333,7 +336,7 @@ fn a_killed_atm_keeps_the_connections_of_its_own_server() {
     let lines = cluster.lines(LINES).unwrap();
     on_every_server(&lines.snapshot());
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-    // Who never heard of a daemon does not miss it.
+    // An ATM only notices a lost server agent if that agent has connected before.
     wait_until("servers that follow every ATM", SETTLE_MAX, || {
         for host in SERVERS {
             let log = cluster.log(host).unwrap();
@@ -374,7 +377,7 @@ fn a_killed_atm_keeps_the_connections_of_its_own_server() {
     observer.stop().assert_single_owner();
 }
 
-/// The tables of a ruleset in order, without what was counted.
+/// Normalizes an nftables ruleset: sorts the tables and masks the counter values.
 fn without_counts(ruleset: &str) -> String {
     let mut tables: Vec<String> = ruleset
         .split("\ntable ")
@@ -396,8 +399,8 @@ fn without_counts(ruleset: &str) -> String {
     tables.join("\n")
 }
 
-/// The backup has the VIP on `lo`, and a client takes it for the active ATM: its kernel answers nothing, neither while its daemon runs
-/// nor from the moment it is told to end.
+/// A backup has the VIP on `lo`, and a client with a stale ARP entry sends to it. The backup's
+/// kernel must not reply, neither while the daemon runs nor while it shuts down.
 #[test]
 fn a_backups_kernel_does_not_answer_stragglers() {
     let Some(rig) = rig(&V4) else { return };
@@ -407,7 +410,7 @@ fn a_backups_kernel_does_not_answer_stragglers() {
     let mac = format_mac(cluster.lab().host(&backup).unwrap().mac());
     let vip = cluster.vip();
     let lines = cluster.lines(LINES).unwrap();
-    // Who loads a firewall anew begins so.
+    // Reloading a firewall usually starts by flushing the ruleset.
     let on_backup = |argv: &[&str]| {
         let host = cluster.lab().host(&backup).unwrap();
         host.said(argv).unwrap()
@@ -432,7 +435,7 @@ fn a_backups_kernel_does_not_answer_stragglers() {
     assert!(cluster.counter(&backup, "relayed").unwrap() > 100);
     rig.no_resets("while its daemon ran");
 
-    // An orderly end, with packets of all connections on their way to it all the time.
+    // Shut the backup down gracefully while the client keeps sending to it.
     cluster.end(&backup).unwrap();
     let log = cluster.log(&backup).unwrap();
     assert!(log.contains("out of the server role"), "{log}");

@@ -1,5 +1,5 @@
-//! Connections and flows of UDP that are open while the active ATM is killed, or hands over, go on with the server they had: by
-//! every forwarding method, with IPv4 and with IPv6.
+//! Open TCP connections and UDP flows keep their server when the active ATM is killed or switches
+//! over. Covers every forwarding method, with IPv4 and IPv6.
 
 use chaos_tests::forwarding::{Check, Method, Path, Rig, Scenario, none_lost, run};
 use chaos_tests::lab::ready;

@@ -1,5 +1,5 @@
-//! Every host of the cluster uses its virtual addresses like any client (ADR-0017): ATMs, active or not, and servers, whoever runs the
-//! service.
+//! Hairpinning (ADR-0017): every ATM and server can use the VIPs like any other client, whichever
+//! server handles the connection.
 
 use std::fmt::Write as _;
 use std::io;
@@ -15,7 +15,8 @@ use chaos_tests::lines::{Client, Options};
 use chaos_tests::observer::Observer;
 use chaos_tests::services::{HttpServer, content, digest, get, put};
 
-/// One server for each way to be reached, the first one on an ATM, and the port of a service that only this server offers.
+/// One server per forwarding method, each with a port that only it serves. The first runs on an
+/// ATM.
 const SERVERS: [(Ipv4Addr, &str, u16); 5] = [
     (Ipv4Addr::new(10, 1, 0, 3), "tunnel", 8001),
     (Ipv4Addr::new(10, 1, 0, 12), "tunnel", 8002),
@@ -23,14 +24,14 @@ const SERVERS: [(Ipv4Addr, &str, u16); 5] = [
     (Ipv4Addr::new(10, 1, 0, 15), "nat source=", 8004),
     (Ipv4Addr::new(192, 168, 7, 16), "nat", NAT_PORT),
 ];
-/// The one exception: what this server answers to itself does not pass the ATM.
+/// The NAT server cannot reach itself through the VIP, because its replies bypass the ATM.
 const NAT_PORT: u16 = 8005;
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(192, 168, 7, 1);
 const SOURCE: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 90);
 const VIP: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 100);
-/// Hundreds of full segments.
+/// Enough for hundreds of full-sized segments.
 const BULK_BYTES: usize = 300_000;
-/// Connections of each host: two to each server.
+/// Connections per host: two to each server.
 const LINES: usize = 8;
 /// Services are checked every 30 s.
 const SERVED_MAX: Duration = Duration::from_secs(90);
@@ -68,7 +69,7 @@ fn on<T: Send>(host: &Host<'_>, work: impl FnOnce() -> io::Result<T> + Send) -> 
     done.unwrap_or_else(|error| panic!("on {}: {error}", host.name()))
 }
 
-/// The host gets an answer from every service, of few bytes and of many, both ways.
+/// Checks a small request, a bulk upload and a bulk download from `host` to every service.
 fn uses_every_service(host: &Host<'_>, vip: IpAddr) {
     let (own, up) = (host.address(), content(1, BULK_BYTES));
     for (server, _, port) in SERVERS {
@@ -111,7 +112,8 @@ fn every_host_uses_every_service(at: fn(Ipv4Addr) -> IpAddr) {
         let host = hosts.iter().find(|host| host.address() == address).unwrap();
         let (listen, name) = (on_every_address(port), address.to_string());
         http.push(on(host, || HttpServer::start(listen, &name)));
-        // A server that answers a client by itself has a way to it. ATMs have an address there.
+        // A server that replies directly needs a route to the client. ATMs already have an address
+        // on that network.
         if !host.is_atm() && address != SERVERS[4].0 {
             let (version, network) = match at(GATEWAY) {
                 IpAddr::V4(_) => ("-4", "192.168.7.0/24"),
@@ -133,7 +135,7 @@ fn every_host_uses_every_service(at: fn(Ipv4Addr) -> IpAddr) {
             client
         })
         .collect();
-    // The last one is a server, too.
+    // The last ATM is also a server.
     for active in ["atm1", "atm2", "atm3"] {
         cluster.switchover(active).unwrap();
         for (host, lines) in hosts.iter().zip(&lines) {
@@ -168,8 +170,8 @@ fn every_host_uses_every_service_by_ipv6() {
     every_host_uses_every_service(|address| twin(address).into());
 }
 
-/// Has postfix send what this machine writes to one user by SMTP to mail.my.org, as if the mailbox were elsewhere. It listens on
-/// every address, but does not take that of the virtual host for its own (docs/OPERATIONS.md).
+/// Makes postfix relay one user's mail by SMTP to mail.my.org, as if the mailbox were remote.
+/// Postfix listens on all addresses but does not treat the VIP as its own (docs/OPERATIONS.md).
 const SET_UP_SH: &str = r#"
 set -eu
 user=$1@mail.my.org
@@ -180,7 +182,7 @@ touch -d '1 hour ago' /etc/postfix/*
 { postfix stop || true; /usr/lib/postfix/configure-instance.sh -; postfix start; } </dev/null >/var/log/again.log 2>&1
 "#;
 
-/// Sends six mails to the user, and prints what became of them.
+/// Sends six mails to the user and prints their delivery status.
 const SEND_SH: &str = r#"
 set -eu
 user=$1@mail.my.org
@@ -194,7 +196,7 @@ done
 grep "to=<$user>.*status=" /var/log/postfix.log
 "#;
 
-/// serv1 and serv2 take mail for mail.my.org, serv3 only has its mailboxes.
+/// serv1 and serv2 accept mail for mail.my.org. serv3 only serves the mailboxes.
 #[test]
 fn mail_servers_send_mail_to_their_own_virtual_host() {
     if !ready() {

@@ -1,4 +1,5 @@
-//! ATMs whose second interface is no plain interface, while connections flow: each has another kind, deleted and made again.
+//! ATMs forward on VLAN, bond, bridge and macvlan interfaces, and survive their deletion and
+//! re-creation under traffic.
 
 use std::fs;
 
@@ -8,16 +9,17 @@ use dataplane::firewall_table;
 
 const CONNECTIONS: usize = 40;
 
-/// An interface that stands in for `eth1`.
+/// A kind of interface that replaces `eth1`.
 struct Kind {
     name: &'static str,
-    /// What the other end of the cable needs, by ip(8). PORT is its name, SWITCH its namespace.
+    /// ip(8) commands for the switch. PORT stands for the switch port, HOST for the ATM's
+    /// namespace.
     beyond: &'static str,
-    /// How the ATM makes it, by ip(8).
+    /// ip(8) commands that create the interface on the ATM.
     made: &'static str,
 }
 
-/// One for each ATM.
+/// One kind of interface per ATM.
 const KINDS: [Kind; 4] = [
     Kind {
         name: "eth1.7",
@@ -42,7 +44,7 @@ const KINDS: [Kind; 4] = [
         made: "link add br-lan type bridge forward_delay 0
             link set eth1 master br-lan",
     },
-    // With another Ethernet address each time.
+    // A macvlan gets a new MAC address each time it is created.
     Kind {
         name: "mac1",
         beyond: "",
@@ -50,7 +52,7 @@ const KINDS: [Kind; 4] = [
     },
 ];
 
-/// Runs commands of ip(8), one a line, in a namespace of the lab.
+/// Runs ip(8) commands, one per line, in a namespace of the lab.
 fn ip(lab: &Lab, namespace: &str, commands: &str) -> Result<(), LabError> {
     let host = lab.host("client")?;
     for command in commands.lines() {
@@ -61,7 +63,7 @@ fn ip(lab: &Lab, namespace: &str, commands: &str) -> Result<(), LabError> {
 }
 
 impl Kind {
-    /// Makes the interface, with the address that `eth1` had.
+    /// Creates the interface and moves the address of `eth1` to it.
     fn make(&self, lab: &Lab, atm: &str) -> Result<(), LabError> {
         let (record, name) = (lab.record(), self.name);
         let host = record.host(atm)?;
@@ -73,7 +75,8 @@ impl Kind {
         ip(lab, &host.namespace, &commands)
     }
 
-    /// Makes it the second interface of an ATM that does not run yet; `false` if the kernel has no such interfaces.
+    /// Configures this as the second interface of an ATM that has not started yet. Returns `false`
+    /// if the kernel lacks this kind of interface.
     fn install(&self, lab: &Lab, atm: &str) -> Result<bool, LabError> {
         let record = lab.record();
         let beyond = self.beyond.replace("PORT", &format!("q-{atm}"));
@@ -89,14 +92,14 @@ impl Kind {
     }
 }
 
-/// Why an ATM cannot serve, as the active one knows.
+/// Returns the reason why `atm` cannot serve, as reported by the active ATM.
 fn unfit(cluster: &Cluster, atm: &str) -> Option<String> {
     let (_, status) = cluster.active().unwrap();
     let name = cluster.name_of(atm).unwrap();
     Some(status.atm(&name).unwrap().fault.clone()).filter(|fault| !fault.is_empty())
 }
 
-/// The rules on an interface have dropped something for the kernel: they are in force.
+/// Succeeds if the host firewall on `interface` has dropped a packet, which proves it is in effect.
 fn is_guarded(cluster: &Cluster, atm: &str, interface: &str) -> Result<(), String> {
     let table = firewall_table(interface);
     let list = ["nft", "list", "table"].into_iter();
@@ -107,7 +110,7 @@ fn is_guarded(cluster: &Cluster, atm: &str, interface: &str) -> Result<(), Strin
     has_dropped.then_some(()).ok_or(rules)
 }
 
-/// The lab starts no atmd again that has ended: all of this happens to running ones.
+/// The lab never restarts atmd by itself, so the daemons must survive all of these changes.
 #[test]
 fn a_iface_may_be_of_any_kind_and_be_made_anew() {
     if !ready() {

@@ -64,7 +64,7 @@ fn servers_behind_a_router_serve_every_client() {
     holds(|row| row.path == Path::ServerRouter);
 }
 
-/// Linux is the second opinion on our encapsulation, for IPv4 and IPv6 in IPv4 and IPv6.
+/// Checks our encapsulation against Linux, for IPv4 and IPv6 inside IPv4 and IPv6.
 #[test]
 fn the_kernel_of_a_server_decapsulates_every_tunnel() {
     if !ready() {

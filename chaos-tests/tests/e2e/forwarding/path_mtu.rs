@@ -1,5 +1,6 @@
-//! A router on the way that passes no packet on above 1400 and 1280 bytes: bulk transfer is finished in both directions, and the
-//! client's route shows what it was told. It is the ICMP errors of the router, and the ATM's, that make it so.
+//! Path MTU discovery through a router with MTUs of 1400 and 1280 bytes. ICMP errors from the
+//! router and the ATM must let bulk transfers finish in both directions and update the client's
+//! route.
 
 use chaos_tests::forwarding::{Check, Method, Path, content_passes_path_mtu, run};
 use chaos_tests::lab::ready;

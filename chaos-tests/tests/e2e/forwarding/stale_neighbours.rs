@@ -1,4 +1,5 @@
-//! A client, or a server behind NAT, that has not heard of a failover goes on talking; a foreign host that claims the VIP is found and contradicted.
+//! Clients and NAT servers with a stale neighbour entry keep working after a failover. A foreign
+//! host that claims the VIP is reported, and the active ATM defends the address.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -9,7 +10,7 @@ use chaos_tests::lab::{Lab, format_mac, has_ipv6, read_configuration, ready, ski
 use chaos_tests::observer::{Kind, Observer, RawPort, gratuitous_arp};
 use serde_json::Value;
 
-/// `host` takes `address` to be at the Ethernet address of the ATM `at`, whatever it hears.
+/// Adds a permanent neighbour entry on `host` that maps `address` to the MAC address of ATM `at`.
 fn binding(cluster: &Cluster, host: &str, address: IpAddr, at: &str) {
     let mac = format_mac(cluster.lab().host(at).unwrap().mac());
     let pinned = format!("ip neigh replace {address} lladdr {mac} nud permanent dev eth0");
@@ -17,8 +18,8 @@ fn binding(cluster: &Cluster, host: &str, address: IpAddr, at: &str) {
     host.said(pinned.split(' ')).unwrap();
 }
 
-/// Hands over from `before` to another ATM, while lines pass on old connections and then on new ones as well, all through `before`.
-/// Returns who is active then.
+/// Switches over from `before` and checks that it relays both old and new connections. Returns the
+/// new active ATM.
 fn switchover_and_talk(cluster: &Cluster, before: &str) -> String {
     let lines = cluster.lines(20).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
@@ -49,7 +50,7 @@ fn a_client_with_a_stale_entry_goes_on_talking_after_a_failover() {
     let observer = Observer::start(cluster.lab()).unwrap();
     let after = switchover_and_talk(&cluster, &before);
 
-    // Who passes packets on is no second voice.
+    // Relaying packets does not count as split brain.
     let observation = observer.stop();
     observation.assert_single_owner();
 
@@ -89,7 +90,7 @@ fn a_nat_server_with_a_stale_entry_goes_on_answering_after_a_failover() {
             binding(&cluster, server, gateway, &before);
         }
         eprintln!("{row}");
-        // What servers answer comes to the former ATM.
+        // The servers' replies arrive at the previously active ATM.
         switchover_and_talk(&cluster, &before);
     }
 }
@@ -106,7 +107,7 @@ fn a_foreign_host_that_claims_the_vip_is_told_by_every_atm_and_contradicted() {
     }
     let cluster = Cluster::start().unwrap();
     let (active, _) = cluster.active().unwrap();
-    // The active one has announced itself to all: none takes it for a stranger.
+    // The active ATM's own announcements are not reported as conflicts.
     assert_eq!(conflicts(&cluster, &active), Vec::<Value>::new());
     let announced = cluster.counter(&active, "gratuitous-arp").unwrap();
 
@@ -138,7 +139,8 @@ fn a_foreign_host_that_claims_the_vip_is_told_by_every_atm_and_contradicted() {
         let warned = log.matches("another host claims a virtual address").count();
         assert_eq!(warned, 1, "{atm}: {log}");
     }
-    // It does so once in ten seconds; the announcements of the failover are over by now or come on top.
+    // The active ATM defends the VIP at most once in ten seconds. Late failover announcements can
+    // only raise the count.
     let defended = cluster.counter(&active, "gratuitous-arp").unwrap();
     assert!(defended >= announced + 2, "{announced} and {defended}");
 }

@@ -1,4 +1,5 @@
-//! ATMs between two networks, clients on one and servers behind NAT on the other, whose only way out is the gateway.
+//! ATMs between two networks: clients on one, and NAT servers on the other, with the ATMs' gateway
+//! address as their only route out.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -14,13 +15,14 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(2);
 
 const CONNECTIONS: usize = 40;
 
-/// With so many networks for each of three ATMs.
+/// Starts three ATMs, each attached to `networks` networks.
 fn cluster(networks: usize) -> Cluster {
     let text = steady_configuration_on(networks, 3, 3).unwrap();
     Cluster::start_with(Lab::builder().conf(text).networks(networks)).unwrap()
 }
 
-/// Strikes the active ATM and mends it: connections live, and one voice speaks on each network.
+/// Injects `fault` on the active ATM and heals it. Connections must survive, with no split brain on
+/// any network.
 fn single_owner_on_both_sides(networks: usize, fault: Fault) {
     if !ready() {
         return;
@@ -40,7 +42,7 @@ fn single_owner_on_both_sides(networks: usize, fault: Fault) {
     let observation = observer.stop();
     let heard = active_periods(&observation.events);
     observation.assert_single_owner();
-    // The gateway went with the virtual address, and never alone.
+    // The gateway address must move together with the VIP.
     let new = cluster.lab().host(&injected.after).unwrap().mac();
     let claimed = |address| {
         heard
@@ -118,13 +120,14 @@ fn loses_either_iface(cluster: &Cluster) {
     let observation = observer.stop();
     let heard = active_periods(&observation.events);
     observation.assert_single_owner();
-    // The virtual address and the gateway have each moved twice.
+    // The VIP and the gateway address have each moved twice.
     assert!(heard.len() >= 4, "{heard:#?}");
     let report = lines.finish(SETTLE_MAX);
     assert!(report.is_unbroken(), "{report:#?}");
 }
 
-/// The ATMs still hear one another and the servers, so only the interface itself can tell.
+/// The ATMs still reach each other and the servers, so only the interface check can detect the
+/// fault.
 #[test]
 fn an_atm_hands_over_when_its_public_iface_is_useless_with_a_carrier() {
     if !ready() {
@@ -157,7 +160,7 @@ fn an_atm_hands_over_when_its_public_iface_is_useless_with_a_carrier() {
     assert!(report.is_unbroken(), "{report:#?}");
 }
 
-/// Runs commands of ip(8) on a host, one a line.
+/// Runs ip(8) commands on a host, one per line.
 fn ip(cluster: &Cluster, host: &str, commands: &str) {
     for command in commands.lines() {
         let words = std::iter::once("ip").chain(command.split_whitespace());
@@ -165,7 +168,7 @@ fn ip(cluster: &Cluster, host: &str, commands: &str) {
     }
 }
 
-/// Who a server takes the gateway to be.
+/// Returns the gateway's MAC address from the neighbour table of `server`.
 fn gateway_of(cluster: &Cluster, server: &str) -> String {
     let gateway = cluster.lab().record().gateway.unwrap();
     let host = cluster.lab().host(server).unwrap();
@@ -178,7 +181,7 @@ fn gateway_of(cluster: &Cluster, server: &str) -> String {
     words.nth(1).unwrap_or_default().to_owned()
 }
 
-/// As a bond changes it with its member, and a network manager takes addresses away for a moment.
+/// A bond may change its MAC address, and a network manager may briefly remove IP addresses.
 #[test]
 fn a_iface_may_change_under_a_running_atm() {
     if !ready() {
@@ -212,7 +215,7 @@ fn a_iface_may_change_under_a_running_atm() {
     ip(&cluster, &active, &format!("addr add {foot}/24 dev eth1"));
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
 
-    // Nobody forwards by an interface that is not there, or has another name.
+    // An ATM cannot forward on an interface that was removed or renamed.
     ip(
         &cluster,
         &active,
@@ -229,7 +232,7 @@ fn a_iface_may_change_under_a_running_atm() {
     let heard = observer.stop();
     let own = cluster.lab().host(&active).unwrap().mac();
     let gateway = cluster.lab().record().gateway.unwrap();
-    // On the network of the clients its Ethernet address stayed as it was.
+    // The ATM's MAC address on the client network did not change.
     let astray = heard
         .events
         .iter()
@@ -243,7 +246,7 @@ fn a_iface_may_change_under_a_running_atm() {
     assert!(report.is_unbroken(), "{report:#?}");
 }
 
-/// The address and port that one end of a connection sees of the other.
+/// Sends `what` over the connection in both directions and checks that it arrives.
 fn talk(outside: &TcpStream, inside: &mut TcpStream, what: &str) {
     inside.write_all(what.as_bytes()).unwrap();
     let mut heard = vec![0; what.len()];
@@ -254,7 +257,8 @@ fn talk(outside: &TcpStream, inside: &mut TcpStream, what: &str) {
     assert_eq!(heard, what.as_bytes());
 }
 
-/// Servers have no other way out than the gateway, whatever their method is; whom they call sees the virtual address.
+/// Outbound connections of servers pass through the gateway and use the VIP as their source,
+/// whatever the forwarding method.
 #[test]
 fn servers_reach_the_outside_in_the_name_of_the_virtual_address() {
     const PORT: u16 = 2525;
@@ -271,7 +275,7 @@ fn servers_reach_the_outside_in_the_name_of_the_virtual_address() {
     let mixed = mixed.replace("serv4 172.16.0.14 nat", "serv4 172.16.0.14 direct");
     assert_ne!(mixed, text);
     let cluster = Cluster::start_with(Lab::builder().conf(mixed).networks(2)).unwrap();
-    // What it answers to clients takes the same way.
+    // Replies to clients also pass through the gateway.
     let lines = cluster.lines(12).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
     let lab = cluster.lab();

@@ -1,4 +1,4 @@
-//! The numbered lines: every fault that a relay puts into a connection is reported as what it is, and nothing else is.
+//! The numbered-lines workload reports exactly the faults that a relay injects into a connection.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -29,19 +29,19 @@ fn client(address: SocketAddr, count: usize) -> Client {
     client
 }
 
-/// What a relay does with a line.
+/// The relay's action on a line.
 #[derive(Clone, Copy, Debug)]
 enum Fault {
     Pass,
     Drop,
     Repeat,
-    /// Sends it after the line that follows.
+    /// Sends the line after the next one.
     Delay,
-    /// Breaks the connection off.
+    /// Closes the connection.
     Break,
 }
 
-/// Passes lines between clients and `server`; `fault` decides on each.
+/// Relays lines between clients and `server`, applying `fault` to each.
 fn relay<F>(server: SocketAddr, fault: F) -> SocketAddr
 where
     F: Fn(&str) -> Fault + Copy + Send + 'static,
@@ -83,7 +83,7 @@ fn pass(from: TcpStream, mut to: TcpStream, fault: impl Fn(&str) -> Fault) {
     let _ = to.shutdown(std::net::Shutdown::Both);
 }
 
-/// Does `fault` to the line `at`, and nothing to any other.
+/// Applies `fault` to the line `at` only.
 fn only(at: &'static str, fault: Fault) -> impl Fn(&str) -> Fault + Copy {
     move |line| if line == at { fault } else { Fault::Pass }
 }
@@ -124,7 +124,7 @@ fn a_line_that_is_lost_repeated_or_late_is_reported_in_either_direction() {
         assert_eq!(faults(&report), expected, "{at} {fault:?}: {report:?}");
         assert_eq!(report.is_unbroken(), expected == [0; 5]);
     }
-    // An acknowledgement that overtakes a numbered line is no fault; two of the same kind are swapped here.
+    // An acknowledgement may overtake a numbered line, so swap two numbered lines here.
     let report = report_of(|line| match line {
         "S c0 3" => Fault::Delay,
         line if line.starts_with("A ") => Fault::Drop,
@@ -135,7 +135,7 @@ fn a_line_that_is_lost_repeated_or_late_is_reported_in_either_direction() {
 
 #[test]
 fn lines_lost_at_the_very_end_are_reported() {
-    // From its number 5 on, nothing numbered comes through; the goodbye does.
+    // Drop the numbered lines from 5 on, but let the goodbye through.
     let from_five = |kind: &'static str| {
         move |line: &str| match line.strip_prefix(kind) {
             Some(number) if number.parse::<u64>().unwrap() >= 5 => Fault::Drop,

@@ -1,6 +1,6 @@
-//! A lab whose owner is killed: the kernel, the janitor or the next start ends each of its parts.
+//! When a lab's owner is killed, the kernel, the janitor or the next lab start cleans up after it.
 //!
-//! Alone in its file, since every start of a lab ends what killed owners left: another test beside it would do so too early.
+//! Starting any lab cleans up after killed owners, so a concurrent test can do that too early.
 
 use std::fs;
 use std::io::Read as _;
@@ -81,7 +81,8 @@ fn nothing_is_left_after_the_owner_is_killed() {
     }
 }
 
-/// Builds a lab with a process that has a child, writes where to `report`, and waits to be killed.
+/// Starts a lab with a process that has a child, writes the lab's directory and the child's PID to
+/// `report`, and waits to be killed.
 fn become_the_victim(report: &Path) -> ! {
     let lab = Lab::builder()
         .atms(2)
@@ -102,7 +103,7 @@ fn become_the_victim(report: &Path) -> ! {
     let fresh = report.with_extension("new");
     fs::write(&fresh, format!("{}\n{child}", lab.dir().display())).unwrap();
     fs::rename(fresh, report).unwrap();
-    // Ends with its parent in any case: the pipe of standard input closes, or the signal comes.
+    // Never outlive the parent: standard input closes even if no signal arrives.
     let _ = std::io::stdin().read_to_end(&mut Vec::new());
     std::thread::sleep(GONE_WAIT * 3);
     panic!("nobody killed the victim");

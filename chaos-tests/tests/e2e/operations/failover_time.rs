@@ -1,4 +1,5 @@
-//! How long a failover takes, and how long first packets are held, with HeartBeatDelay 50 ms and MaxLostHeartbeats 3.
+//! How long a failover takes, and how long first packets are held, with HeartBeatDelay 50 ms and
+//! MaxLostHeartbeats 3.
 //!
 //! The medians are requirements; everything else is printed.
 
@@ -13,15 +14,16 @@ use chaos_tests::observer::{Kind, Observer};
 
 const KILLS: usize = 10;
 
-/// From kill -9 to the first client packet through the new ATM, at the median.
+/// Maximum median time from kill -9 to the first client packet through the new active ATM.
 const FAILOVER_MS_MAX: f64 = 600.0;
 
-/// New connections a second: retransmissions of the old ones come at 0.2 and 0.6 s and would measure nothing but themselves.
+/// New connections per second. Old connections only retransmit after 0.2 and 0.6 s, which is too
+/// coarse to measure a failover.
 const OPENINGS: u32 = 200;
 
 const CONNECTS: usize = 200;
 
-/// First packets are held for this long at the median; a whole connect contains it.
+/// Maximum median connect time, which includes the time for which the first packet is held.
 const CONNECT_MS_MAX: f64 = 5.0;
 
 const PHASES: [&str; 6] = [
@@ -98,7 +100,7 @@ fn a_connect_takes_at_most_5_ms_at_the_median() {
     }
     let cluster =
         Cluster::start_with(Lab::builder().conf(fast_configuration(3, 3).unwrap())).unwrap();
-    // A busy machine slows some series down, and a timer in the product all of them.
+    // A busy machine slows down some series, whereas a timer in the product would slow down all.
     wait_until("a series of quick connects", 3 * SETTLE_MAX, || {
         let median = median_connect_ms(&cluster);
         (median <= CONNECT_MS_MAX)
@@ -133,7 +135,7 @@ fn ms(nanos: u64) -> f64 {
     Duration::from_nanos(nanos).as_secs_f64() * 1e3
 }
 
-/// What `of_100` percent of `values` do not exceed.
+/// Returns the `of_100`th percentile of `values`.
 fn part(values: &[f64], of_100: usize) -> f64 {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);

@@ -1,5 +1,5 @@
-//! A leader whose process is gone is not waited for, and one that is only silent is: with HeartBeatDelay 1 s the difference
-//! is three seconds.
+//! Backups replace a dead leader at once, but wait for the heartbeat timeout if it is merely
+//! unresponsive. With HeartBeatDelay 1 s the difference is three seconds.
 
 use std::thread::sleep;
 use std::time::Duration;
@@ -14,8 +14,8 @@ use chaos_tests::nemesis::Fault;
 const HEARTBEAT: Duration = Duration::from_secs(1);
 const LOST: u32 = 3;
 
-/// Silence takes 3.05 s after the last heartbeat, which may have been a second before the fault. Half a second is for a
-/// loaded machine, on either side.
+/// The timeout is 3.05 s after the last heartbeat, which can be up to 1 s before the fault. The
+/// half second between the two limits allows for a loaded machine.
 const BY_SILENCE_MIN: Duration = Duration::from_millis(2000);
 const BY_REFUSAL_MAX: Duration = Duration::from_millis(1500);
 
@@ -44,7 +44,8 @@ fn a_refused_connection_is_an_election_at_once_and_a_stopped_process_is_none() {
     );
 }
 
-/// Five seconds of silence are allowed here, which leaves a second to a loaded machine.
+/// The heartbeat timeout is five seconds here, which leaves a margin of one second for a loaded
+/// machine.
 #[test]
 fn a_pause_within_the_allowed_silence_is_no_failover() {
     if !ready() {
@@ -71,8 +72,8 @@ fn a_pause_within_the_allowed_silence_is_no_failover() {
     }
 }
 
-/// The backup that still hears it would never suspect it, and two others are no quorum (openraft
-/// issue 2080). Each read of the configuration asks for a heartbeat of its own.
+/// The backup that still hears the leader never suspects it, and the other two are not a quorum
+/// (openraft issue 2080). Each configuration read triggers an extra heartbeat.
 #[test]
 fn a_leader_that_reaches_only_one_of_four_backups_makes_way() {
     if !ready() {
@@ -86,7 +87,7 @@ fn a_leader_that_reaches_only_one_of_four_backups_makes_way() {
     let cut = Impairment::cut(std::slice::from_ref(&leader), &backups[1..]);
     let cuts = [cut.reversed(), cut];
     cluster.lab().impair("bridge", &cuts).unwrap();
-    // `status` would wait for those who are cut off, and leave a gap between the reads.
+    // `status` would wait for the unreachable ATMs and leave a gap between the reads.
     let begun = format!("lease acquired epoch={}", before.epoch + 1);
     wait_until("another one is active", SETTLE_MAX, || {
         let read = ["--timeout", "0.1", "config", "show"];

@@ -1,4 +1,5 @@
-//! A member whose data directory is lost: it never harms the group, and with the operator's word it joins anew.
+//! A member that lost its data directory never harms the cluster, and rejoins after
+//! `atmctl atm forget`.
 
 use std::fs;
 
@@ -6,7 +7,7 @@ use chaos_tests::cluster::{Cluster, SETTLE_MAX, wait_until};
 use chaos_tests::lab::ready;
 use chaos_tests::nemesis::Fault;
 
-/// Kills an ATM and removes its directory. No start yet.
+/// Kills an ATM and removes its data directory, without restarting it.
 fn lose(cluster: &Cluster, host: &str) {
     cluster.lab().inject(Fault::KILL, host).unwrap();
     let dir = cluster.lab().host(host).unwrap().dir().join("data");
@@ -65,7 +66,7 @@ fn a_forgotten_directory_is_replaced_and_the_atm_votes_again() {
         .unwrap();
     assert_eq!((joined.active, joined.epoch), (before.active, before.epoch));
 
-    // Without the active one, two of three are left: nobody is elected unless the ATM that joined anew votes.
+    // With the active ATM dead, an election needs the vote of the ATM that rejoined.
     cluster.lab().inject(Fault::KILL, &active).unwrap();
     let third = cluster
         .others(&active)

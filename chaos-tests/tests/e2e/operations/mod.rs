@@ -1,4 +1,4 @@
-//! Restarts, failovers, server agents and monitoring, as an operator meets them.
+//! Operational tests: restarts, failovers, server agents and monitoring.
 
 mod failover_time;
 mod failure_detection;

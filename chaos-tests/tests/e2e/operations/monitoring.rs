@@ -1,4 +1,5 @@
-//! What operators see and are told. `make acceptance` does the same with a browser and Prometheus.
+//! Metrics, notifications and the console. `make acceptance` also tests them with a browser and
+//! Prometheus.
 
 use std::fs;
 use std::net::TcpListener;

@@ -1,4 +1,4 @@
-//! What is left after kill -9: of all ATMs at once, of one that returns, of the server role.
+//! Recovery after kill -9 of all ATMs at once, of one ATM, and of a server's daemon.
 
 use std::fs;
 
@@ -31,7 +31,7 @@ fn nothing_committed_is_lost_when_all_atms_are_killed_at_once() {
             .signal(Signal::KILL)
             .unwrap();
     }
-    // A member knows the version in force, whatever has become of its file.
+    // A member uses the replicated configuration even if its local file is damaged.
     let first = cluster.lab().host(&atms[0]).unwrap();
     fs::write(first.dir().join("clusterserver.conf"), "Services\n").unwrap();
     let second = cluster.lab().host(&atms[1]).unwrap();
@@ -79,7 +79,7 @@ fn an_atm_that_missed_much_catches_up_and_preempts_nobody() {
     );
     assert_eq!(cluster.connections(&absent).unwrap(), known);
 
-    // It is as good as any other: it takes over without breaking a connection it was absent for.
+    // The restarted ATM can take over connections that were opened while it was down.
     let name = cluster.name_of(&absent).unwrap();
     let answer = cluster
         .atmctl(&active, &["failover", "--to", &name])
@@ -94,11 +94,11 @@ fn an_atm_that_missed_much_catches_up_and_preempts_nobody() {
     assert!(report.is_unbroken(), "{report:#?}");
 }
 
-/// Addresses, links and sysctls of a host.
+/// Prints the addresses, links and sysctls of a host.
 const SETTINGS: &str = "ip -o -4 addr show | sed 's/ valid_lft.*//'; ip -o link show | cut -d: -f2 | cut -d@ -f1; \
                         cd /proc/sys/net/ipv4/conf && grep . */arp_ignore */arp_announce */rp_filter */accept_local";
 
-/// Its packet filters.
+/// Prints the packet filter rules of a host.
 const RULES: &str = "nft list ruleset";
 
 fn state_of(cluster: &Cluster, host: &str, script: &str) -> String {
@@ -153,7 +153,7 @@ fn a_server_role_that_was_killed_is_cleaned_up_by_the_next_start_and_by_its_orde
     );
     drop(lines);
 
-    // Killed once more, so that the orderly end has to undo what another process did.
+    // Kill it again, so that the graceful shutdown has to undo another process's changes.
     cluster.lab().inject(Fault::KILL, "serv1").unwrap();
     cluster.lab().inject(Fault::RESTART, "serv1").unwrap();
     wait_for_state(&cluster, "the server role once more", running);
@@ -163,7 +163,8 @@ fn a_server_role_that_was_killed_is_cleaned_up_by_the_next_start_and_by_its_orde
         .unwrap()
         .signal(Signal::TERM)
         .unwrap();
-    // The client's host has the same kernel and never had the role; it only has an address and an interface of its own.
+    // Compare with the client host, which never had the server role. It differs only in its address
+    // and the observer's interface.
     let client = cluster.lab().host("client").unwrap().address().to_string();
     let server = cluster.lab().host("serv1").unwrap().address().to_string();
     let fresh = state_of(&cluster, "client", SETTINGS);

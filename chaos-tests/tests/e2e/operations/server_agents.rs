@@ -1,5 +1,5 @@
-//! Servers follow what the ATMs agree on, remember it, report how they are, and leave their hosts as they found them; and a
-//! server without the daemon does as well by the printed commands.
+//! Server agents apply and persist the replicated configuration, report their state, and restore
+//! their hosts on exit. A server without the daemon works with the output of `atmctl server setup`.
 
 use std::fs;
 use std::net::IpAddr;
@@ -12,23 +12,23 @@ use chaos_tests::lab::{ATMD, LINES_PORT, Lab, program, read_configuration, ready
 use chaos_tests::nemesis::Fault;
 use conf::print;
 
-/// The second virtual host's address, and what stands for it.
+/// The VIP of the second virtual host.
 const SECOND: &str = "10.1.0.101";
 
-/// A version reaches a server at once; one that could not be reached is asked again within five seconds.
+/// A server gets a new version at once, and retries an unreachable ATM within five seconds.
 const FOLLOW_MAX: Duration = Duration::from_secs(20);
 
-/// Connections of earlier versions are looked for every five seconds, and one that was closed is kept for ConnectionTimeout, anew
-/// after each failover, of which a loaded machine may have some.
+/// Connections of earlier versions are scanned every five seconds. A closed one is kept for
+/// ConnectionTimeout, which restarts at each failover, and a loaded machine may have several.
 const GONE_MAX: Duration = Duration::from_secs(180);
 
-/// A new active ATM judges after the grace and the next reports (5 s and 2 s) at the latest.
+/// A new active ATM judges server health after its grace period (5 s) and the next reports (2 s).
 const JUDGED_WITHIN: Duration = Duration::from_secs(9);
 
-/// What was not answered for half a minute TCP repeats after 51 s or so (RFC 6298 section 5.5).
+/// After a 30 s outage, TCP's next retransmission comes at about 51 s (RFC 6298 section 5.5).
 const REPEATED_WITHIN: Duration = Duration::from_secs(150);
 
-/// Three ATMs and three servers, and closed connections that are soon forgotten.
+/// Returns a configuration with three ATMs, three servers and a short ConnectionTimeout.
 fn configuration() -> String {
     let text = steady_configuration(3, 3).unwrap();
     let mut config = read_configuration("fast", &text).unwrap();
@@ -36,7 +36,7 @@ fn configuration() -> String {
     print(&config)
 }
 
-/// The text with a second virtual host of the same pools.
+/// Adds a second virtual host with the same pools.
 fn with_second(text: &str) -> String {
     let first = &text[text.find("VirtualHost ").unwrap()..];
     let block = &first[..first.find("EndVirtualHost").unwrap()];
@@ -48,20 +48,20 @@ fn with_second(text: &str) -> String {
     format!("{text}\nVirtualHost second.my.org\n  Address {SECOND}\n{pools}EndVirtualHost\n")
 }
 
-/// Without the first virtual host.
+/// Removes the first virtual host.
 fn without_first(text: &str) -> String {
     let (before, first) = text.split_once("VirtualHost ").unwrap();
     let (_, after) = first.split_once("EndVirtualHost\n").unwrap();
     format!("{before}{after}")
 }
 
-/// Without every line that has `word` in it.
+/// Removes every line that contains `word`.
 fn without(text: &str, word: &str) -> String {
     let lines = text.lines().filter(|line| !line.contains(word));
     lines.map(|line| format!("{line}\n")).collect()
 }
 
-/// Makes a text the configuration, and returns its version.
+/// Applies `text` as the configuration and returns the new version.
 fn apply(cluster: &Cluster, text: &str) -> u64 {
     let (active, _) = cluster.active().unwrap();
     let applied: Applied = cluster.apply(&active, text, &[]).unwrap().json().unwrap();
@@ -77,7 +77,7 @@ fn has_vip(cluster: &Cluster, host: &str, vip: &str) -> bool {
     addresses.contains(&format!(" {vip}/32 "))
 }
 
-/// Waits until `vip` stands on `host`, or does not.
+/// Waits until `vip` is present on `host`, or absent if `stands` is false.
 fn until_vip(cluster: &Cluster, host: &str, vip: &str, stands: bool) {
     let what = format!("{vip} on {host}: {stands}");
     let limit = if stands { FOLLOW_MAX } else { GONE_MAX };
@@ -96,7 +96,7 @@ fn until_vip(cluster: &Cluster, host: &str, vip: &str, stands: bool) {
     }
 }
 
-/// Waits until the leading ATM has such a report of `host`.
+/// Waits until the active ATM's report from `host` satisfies `holds`.
 fn until_report(
     cluster: &Cluster,
     host: &str,
@@ -112,7 +112,7 @@ fn until_report(
     }
 }
 
-/// What the server role may touch, as text. The link and its counters are the lab's.
+/// Dumps the host state that the server role may change, except links and their counters.
 fn snapshot(cluster: &Cluster, host: &str) -> String {
     let settings = "for f in /proc/sys/net/ipv4/conf/*/*; do echo $f $(cat $f 2> /dev/null); done";
     [
@@ -144,7 +144,7 @@ fn servers_follow_each_version_and_connections_go_on() {
     let first = cluster.vip().to_string();
     let lines = cluster.lines(30).unwrap();
 
-    // The first version is that of the files, and its number is known to the servers.
+    // The servers report version 1, which comes from the initial files.
     for host in servers {
         until_report(
             &cluster,
@@ -172,7 +172,7 @@ fn servers_follow_each_version_and_connections_go_on() {
     drop(cluster.connect(second, LINES_PORT, SETTLE_MAX).unwrap());
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
 
-    // Another method: what is open comes by the old one until it ends.
+    // Change the method. Open connections keep the old one until they close.
     let direct = text.replace(" tunnel", " direct");
     let version = apply(&cluster, &with_second(&direct));
     let tunnelled = |host: &str| show(&cluster, host, &["ip", "-o", "link"]).contains("atmtun0");
@@ -186,7 +186,7 @@ fn servers_follow_each_version_and_connections_go_on() {
     cluster.wait_until_all_flow(&newer, SETTLE_MAX).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
 
-    // So it is with a VIP that leaves, and it has no connections any more.
+    // Remove the second VIP, which has no connections left.
     apply(&cluster, &direct);
     for host in servers {
         until_vip(&cluster, host, SECOND, false);
@@ -205,7 +205,7 @@ fn servers_follow_each_version_and_connections_go_on() {
         .unwrap();
         until_vip(&cluster, host, &first, true);
     }
-    // The role was stopped and started, and nothing that came to the VIP meanwhile was refused.
+    // The role was restarted without refusing any packet for the VIP.
     cluster.wait_until_all_flow(&newer, SETTLE_MAX).unwrap();
     let report = newer.finish(SETTLE_MAX);
     assert!(report.is_unbroken(), "{report:#?}");
@@ -286,7 +286,7 @@ fn a_fallback_that_is_in_no_pool_serves_its_first_client() {
     let report = cluster.lines(1).unwrap().finish(SETTLE_MAX);
     assert!(report.is_unbroken(), "{report:#?}");
     assert_eq!(report.per_connection[0].server.as_deref(), Some(host));
-    // One that was asked for more with its first connection would wait for the next version.
+    // If the first connection had changed its plan, the server would wait for the next version.
     until_report(&cluster, host, "the version in force", |report| {
         report.is_some_and(|report| report.config_version == 1 && report.error.is_empty())
     });
@@ -311,7 +311,8 @@ fn a_server_that_left_the_version_gives_its_vips_back_and_goes_on_following() {
         report.is_some_and(|report| report.config_version == version)
     });
 
-    // One that ends in order says so, and is a server without a daemon from then on.
+    // An agent that shuts down gracefully deregisters, and the host then counts as a server without
+    // a daemon.
     cluster.end("serv3").unwrap();
     until_report(&cluster, "serv3", "no report", |report| report.is_none());
     assert!(!has_vip(&cluster, "serv3", &first));
@@ -351,21 +352,21 @@ fn a_killed_server_is_cleaned_and_starts_with_the_last_version_where_no_atm_answ
     assert_eq!(snapshot(&cluster, host), clean);
     assert_eq!(show(&cluster, host, &clean_up), "nothing to clean up\n");
 
-    // The last version knows two VIPs, and there is no file any more.
+    // Remove the file, so the server must use the cached version with two VIPs.
     fs::remove_file(lab.host(host).unwrap().dir().join("clusterserver.conf")).unwrap();
     lab.inject(Fault::CUT, host).unwrap();
     lab.inject(Fault::RESTART, host).unwrap();
     for vip in [first.as_str(), SECOND] {
         until_vip(&cluster, host, vip, true);
     }
-    // What was agreed meanwhile is made up for.
+    // The server catches up on a version that was committed while it was cut off.
     apply(&cluster, &text);
     assert!(has_vip(&cluster, host, SECOND));
     lab.heal_link(host).unwrap();
     until_vip(&cluster, host, SECOND, false);
     assert!(has_vip(&cluster, host, &first));
 
-    // After a kill the next start is as good, and its end leaves nothing.
+    // A restart after a kill also works, and the shutdown that follows leaves nothing behind.
     let started = |log: &str| log.matches("this server follows an ATM").count();
     let before = started(&cluster.log(host).unwrap());
     lab.inject(Fault::RESTART, host).unwrap();
@@ -378,7 +379,8 @@ fn a_killed_server_is_cleaned_and_starts_with_the_last_version_where_no_atm_answ
     assert_eq!(snapshot(&cluster, host), clean);
 }
 
-/// Where `atmd` unpacks the tunnel, a killed one leaves a host that passes every check and serves nobody.
+/// With user-space decapsulation, a host whose `atmd` was killed passes every health check but
+/// cannot serve clients.
 #[test]
 fn a_server_whose_daemon_is_gone_gets_no_new_connections_until_it_is_back() {
     if !ready() {
@@ -393,7 +395,7 @@ fn a_server_whose_daemon_is_gone_gets_no_new_connections_until_it_is_back() {
         skipped("this kernel unpacks the tunnel itself");
         return;
     }
-    // Who never heard of a daemon does not miss it.
+    // An ATM only notices a lost server agent if that agent has connected before.
     wait_until("a server that follows every ATM", FOLLOW_MAX, || {
         let log = cluster.log(host).unwrap();
         let follows = log.matches("this server follows an ATM").count();
@@ -405,7 +407,7 @@ fn a_server_whose_daemon_is_gone_gets_no_new_connections_until_it_is_back() {
         let atms = cluster.atms();
         let what = format!("{host} is up: {up}");
         cluster.wait_for(&what, &atms, FOLLOW_MAX + SETTLE_MAX, |status| {
-            // The server's own finding is committed first, and its services' follow.
+            // The server's health is committed first, then that of its services.
             let offer = served(status).unwrap();
             status.active.is_some() && offer.healthy == up && (up || offer.down.is_some())
         })
@@ -430,7 +432,7 @@ fn a_server_whose_daemon_is_gone_gets_no_new_connections_until_it_is_back() {
         "{report:#?}"
     );
 
-    // Another active ATM has missed it as well, and says so when it judges.
+    // The next active ATM has also lost the agent and must keep the server down.
     let injected = cluster.fail_over(Fault::KILL).unwrap();
     let judged = Instant::now() + JUDGED_WITHIN;
     while Instant::now() < judged {
@@ -441,7 +443,7 @@ fn a_server_whose_daemon_is_gone_gets_no_new_connections_until_it_is_back() {
     assert!(report.is_unbroken(), "{report:#?}");
     cluster.heal(&injected).unwrap();
 
-    // What was open there waits, and goes on.
+    // The stalled connections to that server resume.
     lab.inject(Fault::RESTART, host).unwrap();
     is_up(true).unwrap();
     cluster
@@ -451,7 +453,8 @@ fn a_server_whose_daemon_is_gone_gets_no_new_connections_until_it_is_back() {
     assert!(report.is_unbroken(), "{report:#?}");
 }
 
-/// Runs what `atmctl server setup` prints on the only server, which has no daemon, and then the way back.
+/// Runs the output of `atmctl server setup` on the only server, which has no daemon, then undoes
+/// it.
 fn by_printed_commands(method: &str) {
     let text = steady_configuration(1, 1)
         .unwrap()
@@ -488,7 +491,7 @@ fn by_printed_commands(method: &str) {
         let file = printed(further);
         show(&cluster, host, &["sh", "-e", file.to_str().unwrap()])
     };
-    // Twice: what stands already is no obstacle, and what was saved first is kept.
+    // Run it twice: the setup is idempotent and keeps the originally saved values.
     run(&[]);
     run(&[]);
     let lines = cluster.lines(3).unwrap();

@@ -1,4 +1,4 @@
-//! A few seconds of every kind of trouble, mixed, from seeds that stay the same. `chaos run` makes longer ones.
+//! Short runs of mixed faults with fixed seeds. `chaos run` does longer runs.
 
 use std::time::Duration;
 
@@ -6,10 +6,10 @@ use chaos_tests::checkers::{Checker, Outcome};
 use chaos_tests::lab::ready;
 use chaos_tests::run::{Faults, Interrupt, Options, SERVERS, run};
 
-/// How long there are faults.
+/// Duration of the fault phase.
 const TIME: Duration = Duration::from_secs(10);
 
-/// Runs `faults` drawn from `seed` against three ATMs; every checker must have had something to check, and hold.
+/// Runs `faults` drawn from `seed` against three ATMs. Every checker must have evidence and pass.
 fn survives(seed: u64, faults: &str) {
     if !ready() {
         return;
@@ -28,7 +28,8 @@ fn survives(seed: u64, faults: &str) {
         panic!("{schedule}\n{judgement}\nreport: {}", kept.display());
     }
     for verdict in &judgement.verdicts.0 {
-        // Whether there is a failover within ten seconds is up to the seed; that there is an ownership is not.
+        // A failover depends on the seed, but some ATM is always active, so every checker has
+        // evidence.
         assert_eq!(verdict.outcome, Outcome::Holds, "{verdict}");
     }
     let checked = |checker| judgement.verdicts.of(checker).is_some();

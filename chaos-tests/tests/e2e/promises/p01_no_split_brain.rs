@@ -1,4 +1,5 @@
-//! P1: at every instant at most one ATM answers ARP for the VIP or forwards its packets, whatever happens to the active one.
+//! P1: at every instant at most one ATM answers ARP for the VIP or forwards its packets, whatever
+//! happens to the active one.
 
 use std::time::Duration;
 
@@ -7,12 +8,13 @@ use chaos_tests::lab::{Builder, Lab, PortKind, ready};
 use chaos_tests::nemesis::Fault;
 use chaos_tests::observer::{Kind, Observer, Prober, active_periods};
 
-/// Every ATM that believes in itself is asked for the VIP this often.
+/// Interval between ARP requests for the VIP.
 const PROBE_INTERVAL: Duration = Duration::from_millis(2);
 
 const CONNECTIONS: usize = 40;
 
-/// Strikes the active ATM under traffic, mends it, and judges everything that any ATM said meanwhile.
+/// Injects `fault` on the active ATM under traffic, heals it, and checks all frames for split
+/// brain.
 fn single_owner_under(fault: Fault) {
     single_owner_in(Lab::builder(), fault);
 }
@@ -39,8 +41,8 @@ fn single_owner_in(builder: Builder, fault: Fault) {
     observation.assert_single_owner();
     let heard = active_periods(&observation.events);
 
-    // It proves something only if both ATMs spoke, in this order, and were asked and given packets. A failover for want of
-    // processor time in between breaks no promise.
+    // The test is only meaningful if both ATMs were active, in this order, and both answered ARP
+    // and forwarded packets. An extra failover caused by CPU starvation is acceptable.
     let mac = |host: &str| cluster.lab().host(host).unwrap().mac();
     let speakers = [mac(&injected.before), mac(&injected.after)];
     let first = |speaker| heard.iter().position(|period| period.mac == speaker);

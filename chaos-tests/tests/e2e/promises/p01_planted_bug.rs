@@ -1,4 +1,4 @@
-//! The observer is itself tested: with a daemon whose lease check is switched off it must hear two voices.
+//! Tests the observer: it must detect split brain when the daemon's lease check is disabled.
 
 use crate::planted;
 
@@ -32,7 +32,7 @@ fn split_brain_under(fault: Fault) {
     if fault == Fault::STOP {
         cluster.end_fault(&injected).unwrap();
     }
-    // Found while it happens, or the wait says what was heard instead.
+    // Poll while the split brain lasts. On timeout the error shows how many frames were seen.
     wait_until("a split brain", SETTLE_MAX, || {
         let heard = observer.events_from(0);
         if split_brains(&heard).is_empty() {

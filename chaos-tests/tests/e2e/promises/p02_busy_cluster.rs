@@ -1,4 +1,5 @@
-//! P2 and P8 where entries wait for more records, and one backup gets them late (ADR-0025).
+//! P2 and P8 under load, when sync records are batched and one backup receives them late
+//! (ADR-0025).
 
 use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration, wait_until};
 use chaos_tests::injectors::Injectors;
@@ -6,11 +7,11 @@ use chaos_tests::lab::{ATMD, Lab, program, ready};
 use chaos_tests::lines::Churn;
 use chaos_tests::nemesis::{DiskFault, Fault, Nemesis, Target};
 
-/// New connections a second, and the lines of each.
+/// New connections per second. Each sends `LINES` lines.
 const OPENINGS: u32 = 600;
 const LINES: u64 = 4;
 
-/// Runs `trouble` while connections come and go. It gets a function that waits for more of them.
+/// Runs `fault` while connections open and close. Its second argument waits for more connections.
 fn nothing_is_lost(configuration: String, fault: impl FnOnce(&Cluster, &dyn Fn())) {
     let injectors = Injectors {
         faulty_disk: true,
@@ -28,7 +29,7 @@ fn nothing_is_lost(configuration: String, fault: impl FnOnce(&Cluster, &dyn Fn()
         (0, report.opened),
         "{report:?}"
     );
-    // The last records reach every backup, though no entry follows them.
+    // The last sync records reach every backup, although no entry follows them.
     cluster.wait_until_whole(SETTLE_MAX).unwrap();
 }
 
@@ -79,7 +80,7 @@ fn either_backup_takes_over() {
     }
     nothing_is_lost(steady_configuration(3, 3).unwrap(), |cluster, go_on| {
         for _ in 0..2 {
-            // A backup with a slow disk is the one that the leader lets fall behind.
+            // The leader makes the backup with the slow disk its lazy follower.
             let (active, _) = cluster.active().unwrap();
             let (nemesis, late) = (Nemesis::new(cluster), cluster.others(&active).remove(0));
             let slow = Fault::Disk(DiskFault::SlowSync {

@@ -1,4 +1,5 @@
-//! P2: a client that got its SYN-ACK keeps its server, and every line of its connection, through the loss of the active ATM.
+//! P2: a client that got its SYN-ACK keeps its server, and every line of its connection, through
+//! the loss of the active ATM.
 
 use std::collections::BTreeMap;
 
@@ -9,8 +10,8 @@ use chaos_tests::nemesis::Fault;
 
 const CONNECTIONS: usize = 60;
 
-/// New connections a second while the fault strikes, and how many lines (2 ms apart) each of them lives: at the moment of
-/// the fault there are some of every age, from SYN to FIN.
+/// New connections per second during the fault. Each lasts `LINES` lines, 2 ms apart, so the fault
+/// hits connections at every stage from SYN to FIN.
 const OPENINGS: u32 = 150;
 const LINES: u64 = 150;
 

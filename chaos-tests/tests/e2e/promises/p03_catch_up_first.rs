@@ -1,5 +1,5 @@
-//! P3: a new active ATM speaks for the VIP only after it has applied everything committed before its term, and its
-//! forwarding table holds it.
+//! P3: a new active ATM sends for the VIP only after it has applied everything committed before its
+//! term and loaded it into the forwarding table.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,7 +13,8 @@ const CONNECTIONS: usize = 80;
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(2);
 
-/// What converting an instant between two clocks may cost: the clocks are read one after the other, and one of them is slewed.
+/// Tolerance for converting between two clocks, which are read at different moments and of which
+/// one is slewed.
 const CLOCKS_AGREE_NS: u64 = 200_000;
 
 fn the_gate_holds_under(fault: Fault) {
@@ -44,7 +45,7 @@ fn the_gate_holds_under(fault: Fault) {
     drop(prober);
     let observation = observer.stop();
 
-    // The order of the gate, as the new active ATM tells it.
+    // Check the order of the failover steps, as reported by the new active ATM.
     assert_eq!(ownership.epoch, injected.status.epoch);
     assert!(
         ownership.elected_at_ns > 0 && ownership.elected_at_ns <= ownership.committed_at_ns,
@@ -59,7 +60,7 @@ fn the_gate_holds_under(fault: Fault) {
         "{ownership:?}"
     );
 
-    // The same as the wire tells it: not one frame, of whatever kind, before the lease began.
+    // Check on the wire that the ATM sent no frame before its lease began.
     let mac = cluster.lab().host(&injected.after).unwrap().mac();
     let heard = active_periods(&observation.events);
     let period = heard.iter().rfind(|period| period.mac == mac).unwrap();
@@ -74,7 +75,7 @@ fn the_gate_holds_under(fault: Fault) {
         "its first frame announces it: {heard:#?}"
     );
 
-    // And every old connection was known there from its first packet on.
+    // The new active ATM knew every existing connection from its first packet on.
     let flows = |source| -> BTreeSet<_> {
         let events = observation.events.iter();
         let forwarded = events.filter(|e| e.source == source && e.kind == Kind::Tunnelled);

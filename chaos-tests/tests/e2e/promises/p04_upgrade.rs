@@ -1,4 +1,5 @@
-//! A rolling upgrade: two versions of atmd in one group, of which the newer reads one more format level.
+//! A rolling upgrade: two versions of atmd in one group, of which the newer reads one more format
+//! level.
 
 use crate::planted;
 
@@ -8,7 +9,7 @@ use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration, wait_until
 use chaos_tests::lab::{Signal, program, ready};
 use serde_json::Value;
 
-/// Starts this daemon on the directory of `host`, as soon as the one before has ended.
+/// Starts `daemon` on `host` as soon as the previous daemon has exited.
 fn start(cluster: &Cluster, host: &str, daemon: &str, env: &[(String, String)]) {
     let host = cluster.lab().host(host).unwrap();
     let config = host.dir().join("atmd.toml");
@@ -20,7 +21,7 @@ fn start(cluster: &Cluster, host: &str, daemon: &str, env: &[(String, String)]) 
     .unwrap();
 }
 
-/// The same in the place of one that runs.
+/// Stops the running daemon on `host` and starts `daemon` in its place.
 fn replace(cluster: &Cluster, host: &str, daemon: &str, env: &[(String, String)]) {
     cluster
         .lab()
@@ -31,7 +32,7 @@ fn replace(cluster: &Cluster, host: &str, daemon: &str, env: &[(String, String)]
     start(cluster, host, daemon, env);
 }
 
-/// Waits until what `atmctl` says on `host` holds.
+/// Waits until the JSON output of `atmctl` on `host` satisfies `holds`.
 fn said(cluster: &Cluster, host: &str, args: &[&str], holds: impl Fn(&Value) -> bool) -> Value {
     wait_until(&format!("{args:?} on {host}"), SETTLE_MAX, || {
         let answer = cluster
@@ -46,7 +47,7 @@ fn said(cluster: &Cluster, host: &str, args: &[&str], holds: impl Fn(&Value) -> 
     .unwrap()
 }
 
-/// The state of all ATMs at one index (P4).
+/// Checks that all ATMs have the same state digest at the same index (P4).
 fn digests_agree(cluster: &Cluster) {
     wait_until("one digest", SETTLE_MAX, || {
         let digest = |host: &String| {
@@ -106,7 +107,7 @@ fn the_group_writes_a_new_format_once_its_last_atm_reads_it() {
             status["format_level"] == 2 && !status["notices"].to_string().contains("format level")
         });
     }
-    // Something that is written at the new level, and read by all.
+    // Commit an entry at the new format level, which every ATM must read.
     let file = cluster.lab().dir().join("second.conf");
     let second = format!("# second\n{}", steady_configuration(3, 3).unwrap());
     fs::write(&file, second).unwrap();
@@ -118,7 +119,7 @@ fn the_group_writes_a_new_format_once_its_last_atm_reads_it() {
     let report = lines.finish(SETTLE_MAX);
     assert!(report.is_unbroken(), "{report:#?}");
 
-    // The version of before does not touch what it cannot read.
+    // The old version refuses a data directory that it cannot read.
     let sound = program("atmd").unwrap();
     replace(&cluster, &backups[0], sound.to_str().unwrap(), &[]);
     wait_until("the old version refuses", SETTLE_MAX, || {

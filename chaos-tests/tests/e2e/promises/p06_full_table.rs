@@ -1,5 +1,5 @@
-//! Many clients at once, and a table that has no room for all of them: those who wait keep their
-//! place, and new ones get one.
+//! With more clients than the connection table can hold, idle connections keep their entries and
+//! new clients can still connect.
 //!
 //! The ignored test is the same at full size:
 //!
@@ -22,8 +22,8 @@ use rustix::net::{
 
 /// Port of the first service of the example.
 const GREETING_PORT: u16 = 25;
-/// Longer than `ConnectionTimeout` below: between two lines a connection that waits has no
-/// guarantee.
+/// Idle time between two lines. It exceeds `ConnectionTimeout`, so idle entries are not protected
+/// by the timeout.
 const SILENCE: Duration = Duration::from_secs(3);
 
 fn cluster(places: u32) -> Cluster {
@@ -37,13 +37,12 @@ fn cluster(places: u32) -> Cluster {
     Cluster::start_with(Lab::builder().conf(conf::print(&config))).unwrap()
 }
 
-/// Says its name to whoever connects, and closes. One thread is enough, so it costs next to
-/// nothing.
+/// Starts a cheap single-threaded server that sends its name to each client and closes.
 fn greet(cluster: &Cluster, server: &str) {
     let host = cluster.lab().host(server).unwrap();
     let listener = host.in_netns(|| TcpListener::bind(on_every_address(GREETING_PORT)));
     let (listener, name) = (listener.unwrap().unwrap(), server.to_owned());
-    // It ends with the test.
+    // The thread runs until the test program exits.
     thread::spawn(move || {
         for stream in listener.incoming().flatten() {
             let _ = (&stream).write_all(name.as_bytes());
@@ -59,7 +58,7 @@ fn is_greeted(connect: impl Fn() -> io::Result<TcpStream>) -> io::Result<bool> {
     Ok(name.starts_with("serv"))
 }
 
-/// Opens `count` connections, `rate` a second if it can, and counts those that were not greeted.
+/// Opens `count` connections at up to `rate` per second. Returns how many got no greeting.
 fn come_and_go(cluster: &Cluster, count: u64, rate: u32) -> u64 {
     let client = cluster.lab().host("client").unwrap();
     let to = SocketAddr::from((cluster.target(), GREETING_PORT));
@@ -96,8 +95,9 @@ fn come_and_go(cluster: &Cluster, count: u64, rate: u32) -> u64 {
     lost.into_inner()
 }
 
-/// `waiting` connections say little while `count` others come and go through a table of `places`.
-/// Then the active ATM dies, `new` clients connect, and a tenth as many others come and go.
+/// Keeps `waiting` connections idle while `count` short ones pass through a table of `places`
+/// entries. Then kills the active ATM, connects `new` clients, and opens `count / 10` more short
+/// connections.
 fn crowd(places: u32, waiting: usize, count: u64, rate: u32, new: usize) {
     if !ready() {
         return;
@@ -139,7 +139,7 @@ fn who_waits_keeps_its_place_while_a_million_come_and_go() {
     crowd(10_000, 1_000, 1_000_000, 2_000, 1_000);
 }
 
-/// Sends SYNs of clients that do not exist, `rate` a second, until `stop`. `sent` counts them.
+/// Sends `rate` spoofed SYNs per second until `stop` is set, counting them in `sent`.
 fn flood(to: SocketAddr, rate: u32, stop: &AtomicBool, sent: &AtomicU64) -> io::Result<()> {
     let SocketAddr::V4(to) = to else {
         return Err(io::ErrorKind::Unsupported.into());
@@ -155,7 +155,7 @@ fn flood(to: SocketAddr, rate: u32, stop: &AtomicBool, sent: &AtomicU64) -> io::
         let due = begun.elapsed().as_secs_f64() * f64::from(rate);
         while (sent.load(Ordering::Relaxed) as f64) < due {
             let number = sent.fetch_add(1, Ordering::Relaxed);
-            // Benchmarking addresses (RFC 2544): nobody answers.
+            // Use benchmarking addresses (RFC 2544), which never reply.
             let [.., a, b, c, d] = number.to_be_bytes();
             let from = (Ipv4Addr::new(198, 18 | a & 1, b, c), 1024 + u16::from(d));
             let syn = Packet::tcp(from, (*to.ip(), to.port()), SYN, b"");
@@ -166,7 +166,7 @@ fn flood(to: SocketAddr, rate: u32, stop: &AtomicBool, sent: &AtomicU64) -> io::
     Ok(())
 }
 
-/// A handshake needs a round trip, and a flood of forged ones leaves it that.
+/// A SYN flood must not evict a real handshake before its round trip completes.
 #[test]
 fn new_clients_connect_during_a_flood_of_syns() {
     const RATE: u32 = 20_000;

@@ -1,4 +1,5 @@
-//! P7 and P8: a configuration is committed at one index on all ATMs or rejected whole, and live connections stay untouched.
+//! P7 and P8: a configuration is committed at one index on all ATMs or rejected whole, and live
+//! connections stay untouched.
 
 use chaos_tests::cluster::{
     Answer, Applied, Cluster, SETTLE_MAX, steady_configuration, wait_until,
@@ -13,7 +14,7 @@ fn apply(cluster: &Cluster, host: &str, text: &str, further: &[&str]) -> Answer 
     cluster.apply(host, text, further).unwrap()
 }
 
-/// The text in force and its version, as the ATM on `host` has it.
+/// Returns the current configuration version and text on `host`.
 fn shown(cluster: &Cluster, host: &str) -> (u64, String) {
     let shown: serde_json::Value = cluster
         .atmctl(host, &["config", "show"])
@@ -26,7 +27,7 @@ fn shown(cluster: &Cluster, host: &str) -> (u64, String) {
     )
 }
 
-/// Why the ATM on `host` refuses `text` from a program that has not checked it.
+/// Sends `text` directly over gRPC, bypassing the checks of `atmctl`, and returns the error.
 fn refusal(cluster: &Cluster, host: &str, text: &str) -> Status {
     let request = v1::ApplyConfigRequest {
         source: text.to_owned(),
@@ -45,7 +46,7 @@ fn refusal(cluster: &Cluster, host: &str, text: &str) -> Status {
     runtime.unwrap().block_on(call)
 }
 
-/// Without every line that has `word` in it.
+/// Removes every line that contains `word`.
 fn without(text: &str, word: &str) -> String {
     let lines = text.lines().filter(|line| !line.contains(word));
     lines.map(|line| format!("{line}\n")).collect()
@@ -71,7 +72,7 @@ fn a_version_is_in_force_everywhere_and_live_connections_stay_where_they_are() {
     assert!(before.values().any(|server| server == "serv1"));
     assert!(!before.values().any(|server| server == "serv4"));
 
-    // One server leaves the file and another one comes, through a backup.
+    // Replace one server with another, sending the change through a backup.
     let backup = cluster.others(&active).remove(0);
     let changed = without(&four, "serv1");
     let applied: Applied = apply(&cluster, &backup, &changed, &[]).json().unwrap();
@@ -115,7 +116,7 @@ fn what_is_refused_changes_nothing() {
     let sound = steady_configuration(3, 3).unwrap();
     let before = shown(&cluster, &active);
 
-    // Every problem at once, each at its place.
+    // All errors are reported at once, each with its line number.
     let broken =
         format!("{sound}\nNonsense\nServers\n  Server serv9 10.1.0.19 teleport\nEndServers\n");
     let line = |word: &str| broken.lines().position(|l| l.contains(word)).unwrap() as u64 + 1;
@@ -132,7 +133,7 @@ fn what_is_refused_changes_nothing() {
             assert!(named, "{word}: {refused:#?}");
             assert!(answer.stderr.contains(word), "{}", answer.stderr);
         }
-        // A backup passes on what the leader says, details included.
+        // A backup relays the leader's error, including its details.
         let status = refusal(&cluster, host, &broken);
         assert_eq!(status.code(), Code::InvalidArgument, "{status}");
         let details = status.get_details_bad_request().unwrap();
@@ -144,7 +145,7 @@ fn what_is_refused_changes_nothing() {
         }
     }
 
-    // A name that nobody knows; only the cluster can find that out.
+    // Only the cluster can detect a host name that does not resolve.
     let unknown = sound.replace("10.1.0.13", "nobody.example.invalid");
     let answer = apply(&cluster, &active, &unknown, &[]);
     assert_eq!(answer.code, Some(1), "{answer:?}");
@@ -154,7 +155,7 @@ fn what_is_refused_changes_nothing() {
         answer.stderr
     );
 
-    // Somebody else was faster.
+    // The expected version does not match, as after a concurrent change.
     let commented = format!("# mine\n{sound}");
     let wrong = (status.config_version + 1).to_string();
     for host in [&active, &backup] {

@@ -1,5 +1,5 @@
-//! ATMs come, go and change places while clients are served: no connection notices, and one voice
-//! speaks.
+//! ATMs join, leave and are replaced under traffic, without breaking a connection or causing split
+//! brain.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -14,7 +14,7 @@ use chaos_tests::observer::{Observer, Prober};
 const CONNECTIONS: usize = 300;
 const PROBE_INTERVAL: Duration = Duration::from_millis(2);
 
-/// `steady_configuration` with these ATMs only, in this order; a `w` behind the number makes a
+/// Returns `steady_configuration` with only these ATMs, in this order. The suffix `w` marks a
 /// witness.
 fn with(atms: &[&str]) -> String {
     let all = steady_configuration(7, 3).unwrap();
@@ -37,8 +37,7 @@ fn names(atms: &[&str]) -> BTreeSet<String> {
     atms.iter().map(number).collect()
 }
 
-/// Applies a version with these ATMs, asked of whoever is active, and waits until they are the
-/// group.
+/// Applies a configuration with these ATMs and waits until the membership matches it.
 fn become_these(cluster: &Cluster, atms: &[&str]) -> Status {
     let (active, _) = cluster.active().unwrap();
     let answer = cluster.apply(&active, &with(atms), &[]).unwrap();
@@ -67,7 +66,7 @@ fn the_group_grows_shrinks_and_is_replaced_without_a_lost_line() {
     if !ready() {
         return;
     }
-    // All hosts have a file with all of them: who is not in the group waits to be let in.
+    // Every host's file lists all ATMs, so a non-member waits to be admitted.
     let text = steady_configuration(7, 3).unwrap();
     let cluster = Cluster::start_with(Lab::builder().conf(text)).unwrap();
     become_these(&cluster, &["1"]);
@@ -79,7 +78,7 @@ fn the_group_grows_shrinks_and_is_replaced_without_a_lost_line() {
         &["1", "2", "3"][..],
         &["1", "2", "3", "4", "5"],
         &["1", "2", "3"],
-        // Every host is replaced, one after the other; the active one, too.
+        // Replace every ATM in turn, including the active one.
         &["4", "2", "3"],
         &["4", "5", "3"],
         &["4", "5", "6"],
@@ -125,7 +124,7 @@ fn two_atms_and_a_witness_survive_the_loss_of_either_and_the_witness_never_speak
     let lines = cluster.lines(20).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
     let witness = cluster.host_of("10.1.0.3").unwrap();
-    // It needs no interface towards clients.
+    // A witness needs no client-facing interface.
     let settings = cluster
         .lab()
         .host(&witness)
@@ -153,7 +152,7 @@ fn two_atms_and_a_witness_survive_the_loss_of_either_and_the_witness_never_speak
         cluster.lab().inject(Fault::RESTART, &active).unwrap();
         cluster.wait_until_whole(SETTLE_MAX).unwrap();
     }
-    // Alone with a dead ATM's log it leads, and says nothing.
+    // The witness may become the Raft leader, but must never acquire the lease.
     let log = cluster.log(&witness).unwrap();
     assert!(!log.contains("lease acquired"), "{log}");
     let report = lines.finish(SETTLE_MAX);
@@ -227,7 +226,7 @@ fn who_has_left_founds_no_second_group_and_who_is_to_leave_serves_until_others_c
     let cluster = Cluster::start().unwrap();
     let lines = cluster.lines(20).unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-    // Nobody is there of those that are wanted now.
+    // None of the newly configured ATMs exists.
     let (active, before) = cluster.active().unwrap();
     let nobody = with(&["4", "5"]);
     let answer = cluster.apply(&active, &nobody, &[]).unwrap();
@@ -250,7 +249,7 @@ fn who_has_left_founds_no_second_group_and_who_is_to_leave_serves_until_others_c
     })
     .unwrap();
     cluster.lab().inject(Fault::KILL, &first).unwrap();
-    // Longer than the last of them would stand in for the first.
+    // Wait longer than any of the others would before bootstrapping in place of the first ATM.
     thread::sleep(Duration::from_secs(6));
     for other in &others {
         let log = cluster.log(other).unwrap();

@@ -1,4 +1,5 @@
-//! Whatever is wrong at a start: one sentence that names it and the way out, the right exit code, and nothing left behind.
+//! For every startup error, atmd names the problem and the remedy, exits with the right code, and
+//! leaves nothing behind.
 
 use std::fs;
 use std::net::TcpListener;
@@ -10,28 +11,28 @@ use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration, wait_until
 use chaos_tests::lab::{ATMD, Condition, Lab, PEER_PORT, program, ready};
 use chaos_tests::nemesis::Fault;
 
-/// sysexits.h.
+/// Exit codes from sysexits.h.
 const UNAVAILABLE: i32 = 69;
 const NO_PERMISSION: i32 = 77;
 const CONFIG: i32 = 78;
 
-/// A daemon that ends because of bad input does so at once; name servers that are not there take longest.
+/// The daemon exits promptly on bad input. Unreachable name servers cause the longest delay.
 const END_MAX: Duration = Duration::from_secs(20);
 
-/// A lab whose daemons are started by the test, each with files of its own.
+/// A lab in which the test starts each daemon itself.
 struct Bench {
     lab: Lab,
     atmd: PathBuf,
 }
 
-/// How a daemon ended.
+/// The exit code and output of a daemon.
 struct End {
     code: Option<i32>,
     said: String,
 }
 
 impl Bench {
-    /// `None`: there are no namespaces here.
+    /// Returns `None` if namespaces are unavailable.
     fn new(atms: usize) -> Option<Self> {
         if !ready() {
             return None;
@@ -46,7 +47,7 @@ impl Bench {
         })
     }
 
-    /// A file of `host`.
+    /// Returns the path of a file in the directory of `host`.
     fn file(&self, host: &str, name: &str) -> PathBuf {
         self.lab.host(host).unwrap().dir().join(name)
     }
@@ -60,7 +61,7 @@ impl Bench {
         fs::write(path, changed).unwrap();
     }
 
-    /// Runs atmd on `host` to its end, through `wrapper` (a command that becomes what follows it).
+    /// Runs atmd on `host` until it exits. `wrapper` is a command prefix such as `setpriv`.
     fn run_through(&self, host: &str, wrapper: &[&str], further: &[&str]) -> End {
         let atmd = self.atmd.to_string_lossy();
         let config = self.file(host, "atmd.toml");
@@ -98,9 +99,9 @@ impl Bench {
         fs::read_to_string(self.lab.host(host).unwrap().log(ATMD)).unwrap_or_default()
     }
 
-    /// Starts a group of one and kills it once it has made its group.
+    /// Starts a single-ATM cluster and kills it once it has acquired the lease.
     fn live_once(&self, host: &str) {
-        // The log holds earlier lives as well.
+        // The log also contains earlier runs.
         let leases = || self.log(host).matches("lease acquired").count();
         let before = leases();
         self.spawn(host);
@@ -115,7 +116,7 @@ impl Bench {
         self.lab.inject(Fault::KILL, host).unwrap();
     }
 
-    /// Addresses, links and packet filters of a host.
+    /// Dumps the addresses, links and packet filter rules of a host.
     fn state(&self, host: &str) -> String {
         let script = "ip -o addr | sed 's/valid_lft.*//'; ip -o link; nft --stateless list ruleset";
         let output = self
@@ -132,7 +133,7 @@ impl Bench {
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
-    /// No VIP on an interface, no packet filter, no socket.
+    /// Asserts that no VIP, packet filter rule or listening socket remains.
     fn assert_nothing_left(&self, host: &str) {
         let state = self.state(host);
         for forbidden in ["10.1.0.100", "table", "tun"] {
@@ -150,7 +151,7 @@ impl Bench {
 }
 
 impl End {
-    /// It ended with `code`, said every one of `words`, and did not say it at length.
+    /// Asserts that the daemon exited with `code`, printed all of `words`, and did not panic.
     fn is(&self, code: i32, words: &[&str]) {
         assert_eq!(self.code, Some(code), "{}", self.said);
         for word in words {
@@ -286,7 +287,7 @@ fn a_missing_interface_is_named_with_those_that_are_there() {
         bench.change(host, "atmd.toml", |text| {
             text.replace("\"eth0\"", "\"eth7\"")
         });
-        // It may come later, as a VLAN does: whoever restarts atmd then shall go on.
+        // The interface may appear later, as a VLAN does, so the exit code must allow a restart.
         bench.run(host).is(UNAVAILABLE, &["eth7", way_out]);
         bench.assert_nothing_left(host);
     }
@@ -320,7 +321,8 @@ fn a_data_directory_that_cannot_be_trusted_is_refused() {
     let Some(bench) = Bench::new(1) else { return };
     let data = bench.file("atm1", "data");
     let data_name = data.to_string_lossy().into_owned();
-    // A predecessor that was killed leaves the guard of its VIPs, which protects them until the next orderly end.
+    // A killed daemon leaves its host firewall, which protects the VIPs until the next graceful
+    // shutdown.
     let refused = |words: &[&str]| {
         let before = bench.state("atm1");
         bench
@@ -390,7 +392,8 @@ fn a_data_directory_in_use_is_refused() {
     );
 }
 
-/// Membership 0, the leader's blank 1, version 2, ownership 3, three directories.
+/// Log index after startup: membership (0), the leader's blank entry (1), the configuration (2),
+/// the first epoch (3), and three data directories.
 const KNOWN_INDEX: u64 = 6;
 
 #[test]
@@ -399,7 +402,7 @@ fn a_known_member_that_lost_its_data_directory_waits_and_says_why() {
         return;
     }
     let cluster = Cluster::start().unwrap();
-    // The group, the first configuration, an ownership, and then each member's directory are committed.
+    // Wait until every member's data directory is recorded in the log.
     let hosts = cluster.atms();
     cluster
         .wait_for("three directories known", &hosts, SETTLE_MAX, |s| {

@@ -1,5 +1,5 @@
-//! Faults of disks and power in a running cluster: what one ATM suffers the others make up for, and nothing that was
-//! acknowledged is lost.
+//! Disk faults and power cuts in a running cluster. The other ATMs take over for a failed one, and
+//! nothing that was acknowledged is lost.
 
 use std::fs;
 use std::io::Write as _;
@@ -10,7 +10,7 @@ use chaos_tests::injectors::{Class, Count, Disk, DiskKind, Injectors, disk_page}
 use chaos_tests::lab::{ATMD, Condition, Lab, program, ready};
 use chaos_tests::nemesis::{DiskFault, Fault, Nemesis, PowerFault, Target, heal_all};
 
-/// A cluster whose ATMs have disks that can fail.
+/// Starts a cluster whose ATMs have disks that can fail.
 fn cluster(injectors: &Injectors) -> Cluster {
     cluster_of(steady_configuration(3, 3).unwrap(), injectors)
 }
@@ -39,7 +39,7 @@ fn an_active_atm_whose_disk_hangs_falls_silent_and_another_takes_over() {
     let lines = cluster.lines(20).unwrap();
     let (active, before) = cluster.active().unwrap();
 
-    // Nobody waits for whoever reads the log.
+    // A blocked log reader must not stall the daemon.
     let (_, mut undo) = nemesis
         .inject(
             Target::Host(active.clone()),
@@ -55,7 +55,7 @@ fn an_active_atm_whose_disk_hangs_falls_silent_and_another_takes_over() {
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
     undo.run(&nemesis).unwrap();
 
-    // Slow, but patient enough: nobody is deposed for it.
+    // A moderately slow disk does not cause a failover.
     let slow = Fault::Disk(DiskFault::SlowSync {
         ms: 20,
         jitter_ms: 20,
@@ -78,7 +78,7 @@ fn an_active_atm_whose_disk_hangs_falls_silent_and_another_takes_over() {
         .inject(Target::Active, Fault::Disk(DiskFault::HangSync))
         .unwrap();
     assert_eq!(struck, std::slice::from_ref(&active));
-    // A connection that opens has something written.
+    // New connections cause disk writes.
     let churn = cluster.churn(20, 3).unwrap();
     let name = cluster.name_of(&active).unwrap();
     let survivors = cluster.others(&active);
@@ -92,7 +92,8 @@ fn an_active_atm_whose_disk_hangs_falls_silent_and_another_takes_over() {
         .count(Class::Sync)
         .unwrap();
     assert!(hanging.hanging > 0, "{hanging:?}");
-    // As a backup it still answers, and would be no help in the next failover.
+    // The stalled ATM still responds as a backup, but the status must show that it cannot take
+    // over.
     let notice = format!("{name} cannot serve clients: the disk of its data_dir hangs");
     cluster
         .wait_for(&notice, &survivors, SETTLE_MAX, |status| {
@@ -111,7 +112,7 @@ fn an_active_atm_whose_disk_hangs_falls_silent_and_another_takes_over() {
     assert!(report.is_unbroken(), "{report:#?}");
 }
 
-/// Each sync takes four leases.
+/// Each sync takes four times the lease duration.
 #[test]
 fn slow_disks_at_all_backups_depose_nobody() {
     if !ready() {
@@ -126,7 +127,7 @@ fn slow_disks_at_all_backups_depose_nobody() {
         ms: 600,
         jitter_ms: 0,
     });
-    // A busy machine can depose an ATM, too, but not every time.
+    // A busy machine can also cause a failover, so retry until one attempt has none.
     let mut numbers = 1..;
     wait_until("a slow commit within one ownership", SETTLE_MAX, || {
         let before = cluster.wait_until_whole(SETTLE_MAX).unwrap();
@@ -174,7 +175,7 @@ fn a_backup_whose_disk_is_full_says_so_and_comes_back() {
             .inject(Target::Backup(1), Fault::Disk(fault))
             .unwrap();
         let struck = &struck[0];
-        // The others are a majority: the change is committed all the same.
+        // The other ATMs form a majority, so the change is still committed.
         let version = apply(&cluster, &active, &format!("version of fault {number}"));
         wait_until("it says what is wrong with its disk", SETTLE_MAX, || {
             let log = cluster.log(struck).unwrap();
@@ -185,7 +186,7 @@ fn a_backup_whose_disk_is_full_says_so_and_comes_back() {
         cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
         undo.run(&nemesis).unwrap();
         let whole = cluster.wait_until_whole(SETTLE_MAX).or_else(|_| {
-            // It was about to end when its disk was mended, and is started now.
+            // The daemon may have exited just as its disk was healed. Restart it.
             let _tried = heal_all(&nemesis);
             cluster.wait_until_whole(SETTLE_MAX)
         });
@@ -220,7 +221,7 @@ fn a_power_cut_of_one_or_of_all_loses_nothing_that_was_acknowledged() {
         let (active, _) = cluster.active().unwrap();
         let version = apply(&cluster, &active, &format!("before cut {number}"));
         let known = cluster.connections(&active).unwrap();
-        // Something is always being written.
+        // Keep the disks busy with writes.
         let churn = cluster.churn(50, 2).unwrap();
         let (struck, mut undo) = nemesis.inject(on, Fault::Power(fault)).unwrap();
         for host in &struck {
@@ -236,7 +237,7 @@ fn a_power_cut_of_one_or_of_all_loses_nothing_that_was_acknowledged() {
         for atm in cluster.atms() {
             let now = cluster.connections(&atm).unwrap();
             for (client, server) in &known {
-                // The short connections come and go; those with lines stay.
+                // Short connections may have ended. The long-lived ones remain.
                 if let Some(present) = now.get(client) {
                     assert_eq!(present, server, "{client} on {atm}");
                 }

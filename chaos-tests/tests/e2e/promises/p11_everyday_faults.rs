@@ -1,5 +1,4 @@
-//! What happens to every host one day: a link that is gone, a network manager that restarts, a file
-//! that somebody edits. None of it is an outage.
+//! Routine faults cause no outage: a lost link, a restarting network manager, an edited file.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -17,7 +16,7 @@ fn an_atm_that_has_lost_its_clients_hands_over_to_one_that_has_not() {
     if !ready() {
         return;
     }
-    // Checks that find out in a second what takes half a minute by default.
+    // Speed up the health checks, which take half a minute by default.
     let text = steady_configuration(3, 3).unwrap();
     let mut config = read_configuration("generated", &text).unwrap();
     for pool in &mut config.server_pools {
@@ -42,7 +41,7 @@ fn an_atm_that_has_lost_its_clients_hands_over_to_one_that_has_not() {
         .unwrap();
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
 
-    // One that reaches the servers is right, however many others do not.
+    // An ATM that reaches the servers is trusted, even if the majority does not reach them.
     let (active, _) = cluster.active().unwrap();
     let second = others.iter().find(|other| **other != active).unwrap();
     cluster.lab().inject(Fault::CUT_CLIENTS, second).unwrap();
@@ -62,7 +61,7 @@ fn an_atm_that_has_lost_its_clients_hands_over_to_one_that_has_not() {
         assert!(!log.contains(r#"service="" healthy=false"#), "{log}");
     }
 
-    // Where none is better off than the others, the role stays where it is.
+    // If all ATMs are equally unfit, the active one stays active.
     for other in &others {
         cluster.lab().inject(Fault::CUT_CLIENTS, other).unwrap();
     }
@@ -87,7 +86,7 @@ fn an_atm_that_has_lost_its_clients_hands_over_to_one_that_has_not() {
     assert!(report.is_unbroken(), "{report:#?}");
 }
 
-/// What an operator asks after a failover: who is where, how far, and why not elsewhere.
+/// After a switchover, `atmctl` reports connections and scheduling decisions correctly.
 #[test]
 fn a_successor_counts_no_connection_that_has_ended() {
     if !ready() {
@@ -134,7 +133,7 @@ fn a_successor_counts_no_connection_that_has_ended() {
     );
 }
 
-/// Its own address says nothing of the way that clients take.
+/// A server may respond at its own address while the path through the VIP is broken.
 #[test]
 fn a_server_whose_vip_nobody_reaches_is_down() {
     if !ready() {
@@ -146,7 +145,7 @@ fn a_server_whose_vip_nobody_reaches_is_down() {
         pool.check_port_frequency = SOON;
         pool.check_port_timeout = SOON;
     }
-    // Two of each: what fails at all of them is the ATM's own way.
+    // Use two servers per method. If all servers of a method fail, the ATM blames its own path.
     use ForwardingMethod::{Direct, Tunnel};
     for (server, method) in config
         .servers
@@ -265,7 +264,7 @@ fn a_changed_file_is_taken_in_once(cluster: &Cluster) {
     edit("atm1", setting, "ConnectionTimeout 1");
     logs("atm1", "reloaded");
     assert_eq!(version(), 2);
-    // Edited under version 1, which is over; however often.
+    // This edit is based on the outdated version 1, so every reload is refused.
     for times in 1..=2 {
         edit("atm2", setting, "ConnectionTimeout 2");
         wait_until("atm2 refuses", SETTLE_MAX, || {
@@ -310,7 +309,7 @@ fn the_log_stands_still_while_an_atm_hears_nothing(cluster: &Cluster) {
     while Instant::now() < until {
         std::thread::sleep(WHILE / 10);
     }
-    // It asks to be registered four times a second.
+    // The ATM asks to be registered four times a second, which must not grow the log.
     let written = index() - before;
     assert!(written < 8, "{written} entries in {WHILE:?}");
 }

@@ -1,5 +1,5 @@
-//! Health on the wire: agents and pings take servers out of rotation and back, scripts run once, orders are kept, and an ATM that alone
-//! sees everything down is not believed.
+//! Health checks and pings take servers out of rotation and back, scripts run once, admin states
+//! persist, and an ATM that alone sees every server down is ignored.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -17,22 +17,23 @@ use chaos_tests::nemesis::Fault;
 use conf::{Agent, OnDown, Program, UserCheck, print};
 use proto::admin::v1::Event;
 
-/// Between two checks, and the time of one.
+/// Interval between two health checks.
 const FREQUENCY: Duration = Duration::from_millis(300);
 const TIMEOUT: Duration = Duration::from_millis(250);
 
 const LINES: &str = "lines";
 
-/// A cluster whose service `lines` is checked by a program of this test, offered by serv1 and serv2, with serv3 as its fallback.
+/// A cluster in which a test script checks the service `lines`. serv1 and serv2 offer the service,
+/// and serv3 is the fallback.
 struct Scene {
     cluster: Cluster,
-    /// Where the program looks, and where the scripts write.
+    /// Holds the marker files that the check reads and the output of the scripts.
     dir: tempfile::TempDir,
     source: String,
 }
 
 impl Scene {
-    /// `None`: there are no namespaces here.
+    /// Returns `None` if this machine cannot run the test.
     fn start() -> Option<Self> {
         if !ready() {
             return None;
@@ -43,7 +44,7 @@ impl Scene {
             );
             return None;
         }
-        // Only root can change the programs there, and everybody can run them.
+        // The programs must be writable only by root, and executable by all users.
         let mode = fs::Permissions::from_mode(0o755);
         let dir = tempfile::Builder::new()
             .permissions(mode)
@@ -51,7 +52,7 @@ impl Scene {
             .unwrap();
         let at = |name: &str| dir.path().join(name);
         let here = dir.path().display();
-        // On the ATM whose address stands in `blind` it sees nothing.
+        // The check always fails on the ATM whose address is in the file `blind`.
         let sees = format!(
             "! {{ [ -e {here}/blind ] && ip -4 -o addr | grep -q \"$(cat {here}/blind)/\"; }}"
         );
@@ -104,7 +105,7 @@ impl Scene {
         text.lines().map(str::to_owned).collect()
     }
 
-    /// The file whose presence makes the agent fail for a server.
+    /// Returns the marker file that makes the check fail for `server`.
     fn mark(&self, server: u8) -> PathBuf {
         self.dir.path().join(format!("down-10.1.0.{}", 10 + server))
     }
@@ -119,7 +120,7 @@ impl Scene {
             .collect()
     }
 
-    /// Waits until this holds of the status of the active ATM, which judges.
+    /// Waits until the status of the active ATM satisfies `holds`.
     fn until(&self, what: &str, holds: impl Fn(&Status) -> bool) -> Status {
         let atms = self.cluster.atms();
         let waited = self.cluster.wait_for(what, &atms, SETTLE_MAX, |status| {
@@ -128,7 +129,7 @@ impl Scene {
         waited.unwrap()
     }
 
-    /// The servers that so many new connections come to.
+    /// Opens `count` connections and returns the servers that they reach.
     fn servers_of_new(&self, count: usize) -> BTreeSet<String> {
         let lines = self.cluster.lines(count).unwrap();
         let report = lines.finish(SETTLE_MAX);
@@ -157,7 +158,7 @@ fn script(path: &Path, text: &str) {
     write_program(path, format!("#!/bin/sh\n{text}\n").as_bytes()).unwrap();
 }
 
-/// The service `lines` of a server.
+/// Returns the status of the service `lines` on `server`.
 fn lines_of<'a>(status: &'a Status, server: &str) -> &'a ServerService {
     status.server(server).unwrap().service(LINES).unwrap()
 }
@@ -324,7 +325,7 @@ fn a_blocked_client_stays_out_across_a_failover_until_its_time_is_over() {
     assert!(lasting.finish(SETTLE_MAX).is_unbroken());
 }
 
-/// A server that returns gets none of its sticky clients back, unless they are forgotten.
+/// A recovered server gets its sticky clients back only after `atmctl client forget`.
 #[test]
 fn a_forgotten_client_is_shared_out_anew() {
     let Some(scene) = Scene::start() else { return };
@@ -405,7 +406,7 @@ fn on_down_reset_sends_clients_to_a_server_that_works() {
 #[test]
 fn a_server_that_answers_no_ping_is_down_and_an_atm_alone_is_not_believed() {
     let Some(scene) = Scene::start() else { return };
-    // Its own answers are lost; what it serves goes on.
+    // Drop only the server's ping replies. Its services keep working.
     let mute = "table ip mute { chain out { type filter hook output priority 0; icmp type echo-reply drop; }; }";
     scene.nft("serv2", mute);
     let status = scene.until("serv2 answers no ping", |status| {
@@ -419,7 +420,7 @@ fn a_server_that_answers_no_ping_is_down_and_an_atm_alone_is_not_believed() {
     scene.nft("serv2", "delete table ip mute");
     scene.until("serv2 is up", |status| lines_of(status, "serv2").healthy);
 
-    // One backup loses its way to the servers.
+    // One backup can no longer reach the servers.
     let (active, _) = scene.cluster.active().unwrap();
     let blind = scene.cluster.others(&active).remove(0);
     let name = scene.cluster.name_of(&blind).unwrap();
@@ -437,7 +438,7 @@ fn a_server_that_answers_no_ping_is_down_and_an_atm_alone_is_not_believed() {
     );
     assert_eq!(scene.servers_of_new(4), names(&["serv1", "serv2"]));
 
-    // One of three is outvoted anyhow: that it does not count shows where the others say the same.
+    // One ATM of three is always outvoted, so check that its vote is excluded when all three agree.
     fs::write(scene.mark(1), "").unwrap();
     let status = scene.until("lines of serv1 is down", |status| {
         !lines_of(status, "serv1").healthy

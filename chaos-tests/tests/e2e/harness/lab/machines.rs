@@ -1,4 +1,4 @@
-//! Hosts that are machines of their own: what they see, what they keep over a power cut, what is left of them.
+//! Isolated lab machines: what they can see, what survives a power cut, and how they are torn down.
 
 use std::path::{Path, PathBuf};
 
@@ -34,18 +34,18 @@ fn a_machine_keeps_to_itself_and_a_power_cut_ends_everything_but_its_disk() {
     assert_eq!(said(&host, "hostname"), "first.my.org");
     let first = said(&host, "tr '\\0' ' ' < /proc/1/cmdline | cut -d' ' -f1");
     assert_eq!(first, "sh", "its processes are its own");
-    // Its network is that of its host, and it knows the others by name.
+    // The machine uses its lab host's network and resolves the other hosts by name.
     assert!(said(&host, "ip -br addr show eth0").contains("10.1.0.1/24"));
     let other = said(&host, "getent hosts serv1 | cut -d' ' -f1");
     assert_eq!(other, "10.1.0.11");
-    // What it writes nobody else sees: not this machine, not another host.
+    // Files that the machine writes are invisible to the real host and to other lab hosts.
     let starts = Path::new("/etc/lab-machine-starts");
     assert!(!starts.exists());
     let elsewhere = ["test", "-e", starts.to_str().unwrap()];
     let elsewhere = lab.host("serv1").unwrap().exec(elsewhere).unwrap();
     assert!(!elsewhere.status.success());
 
-    // A process that has left every session that the lab knows of.
+    // Start a process in a new session, which the lab does not track.
     let sleep = "setsid sleep 600 >/dev/null 2>&1 &";
     let write = "echo kept > /root/kept; echo too > /srv/shared/file";
     said(&host, &format!("{write}; {sleep}"));
@@ -67,7 +67,7 @@ fn a_machine_keeps_to_itself_and_a_power_cut_ends_everything_but_its_disk() {
     assert!(matches!(error, LabError::NoMachine { .. }), "{error}");
     assert!(error.to_string().contains("nothing works here"), "{error}");
 
-    // The end of the lab is its end, too.
+    // Taking the lab down also stops the machine.
     said(&host, sleep);
     let sleeping = sleeper(host.namespace());
     drop(host);
@@ -75,7 +75,8 @@ fn a_machine_keeps_to_itself_and_a_power_cut_ends_everything_but_its_disk() {
     assert!(!sleeping.is_alive());
 }
 
-/// The one process `sleep 600` in a network namespace: its shell may end before it has got its name.
+/// Waits for exactly one `sleep 600` process in a network namespace. The shell may exit before its
+/// child has called exec.
 fn sleeper(namespace: &str) -> Identity {
     let one = wait_until("one sleep", SETTLE_MAX, || {
         let pids = std::process::Command::new("ip")

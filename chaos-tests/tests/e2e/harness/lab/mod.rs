@@ -1,5 +1,5 @@
-//! What all other tests rely on, in real namespaces: a lab is what it says, ends whole, and each of its faults has the effect that
-//! it names and none once it has ended; the observer hears everybody. A killed owner: `harness::owner_killed`.
+//! Tests of the lab in real namespaces: setup, teardown, the effect and healing of each fault, and
+//! the observer. `harness::owner_killed` covers cleanup after the lab's owner is killed.
 
 mod machines;
 mod network;

@@ -1,4 +1,5 @@
-//! Hosts reach one another, by the bridge and by the userspace switch, but for what the faults of one host's link name.
+//! Hosts reach each other over the bridge and the userspace switch. A link fault blocks only the
+//! intended directions.
 
 use crate::harness::lab::probing::{introduce, look, passes};
 use chaos_tests::lab::{Lab, Link, ready};
@@ -73,7 +74,7 @@ fn faults_of_a_link_cut_what_they_name_and_nothing_else() {
                 let carrier = lab.host("atm1").unwrap().said(carrier).unwrap();
                 (lab.status().unwrap().hosts[0].link, carrier)
             };
-            // Twice is once.
+            // Injecting and healing are idempotent.
             for _ in 0..2 {
                 lab.inject(fault.clone(), "atm1").unwrap();
             }

@@ -1,4 +1,4 @@
-//! The observer sees what ATMs send, also behind a cut, and tells one voice from two.
+//! The observer captures what ATMs send, even behind a partition, and detects split brain.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -16,10 +16,10 @@ use chaos_tests::observer::{
 
 const VIP: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 100);
 
-/// Longer than the shortest ownership.
+/// Longer than the shortest period for which an ATM can be active.
 const OWNERSHIP: Duration = Duration::from_millis(150);
 
-/// An ATM of which only the wire side exists.
+/// A fake ATM that only sends frames.
 struct Speaker {
     mac: Mac,
     server: Mac,
@@ -51,7 +51,7 @@ impl Speaker {
         self.port.send(&frame).unwrap();
     }
 
-    /// An IPIP packet to the server with a TCP segment for the VIP in it.
+    /// Sends the server an IPIP packet that contains a TCP segment for the VIP.
     fn forward(&self, client_port: u16) {
         let mut frame = [&self.server[..], &self.mac, &[0x08, 0]].concat();
         frame.extend([
@@ -116,7 +116,7 @@ fn sending_after_losing_the_vip_is_a_split_brain() {
     let cases: [(Speaks<'_>, Kind, bool); 3] = [
         (&forwards, Kind::Tunnelled, false),
         (&Speaker::answer, Kind::ArpReply, false),
-        // Nobody else hears it, and the observer does.
+        // The observer sees frames of a partitioned ATM, although no host receives them.
         (&forwards, Kind::Tunnelled, true),
     ];
     for (speaks, kind, cut) in cases {
@@ -143,7 +143,7 @@ fn sending_after_losing_the_vip_is_a_split_brain() {
 #[test]
 fn a_prober_asks_and_its_answers_reach_no_client() {
     let Some(lab) = lab(2) else { return };
-    // A kernel that has the address answers like an ATM would, and from the ATM's MAC.
+    // A kernel that has the address replies like an ATM, from the same MAC address.
     let holder = lab.host("atm1").unwrap();
     let take = ["ip", "addr", "add", "10.1.0.100/32", "dev", "eth0"];
     holder.said(take).unwrap();
@@ -172,7 +172,7 @@ fn nothing_is_missed_and_the_clients_own_kernel_does_not_see_the_copies() {
     let observation = observer.stop();
     assert!(observation.complete && observation.missed == 0 && observation.overflow == 0);
     assert_eq!(observation.events.len(), 1000);
-    // Two frames may change places when their sender moves to another processor.
+    // Frames may be reordered when their sender moves to another CPU.
     let flows = observation.events.iter().filter_map(|event| event.flow);
     let ports: BTreeSet<u16> = flows.map(|flow| flow.client_port).collect();
     assert!(ports.into_iter().eq(0..1000), "each frame once");

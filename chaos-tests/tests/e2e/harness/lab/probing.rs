@@ -1,17 +1,19 @@
-//! Numbered datagrams from one host of a lab to another: what arrives, how often, in which order and when.
+//! Helpers that check with UDP datagrams whether one lab host can reach another.
 
 use std::net::UdpSocket;
 use std::time::{Duration, Instant};
 
 use chaos_tests::lab::{Lab, format_mac, ready};
 
-/// ATMs without daemons, a server and a client; `None`: there are no namespaces here.
+/// Starts a lab with a server, a client and ATMs without daemons. Returns `None` if namespaces are
+/// unavailable.
 pub(crate) fn lab(atms: usize) -> Option<Lab> {
     let lab = Lab::builder().atms(atms).servers(1).client();
     ready().then(|| lab.without_daemons().start().unwrap())
 }
 
-/// Looks at directions such as `atm1>client atm1>atm2`: whether those of `cut` are, and those of `open` are not.
+/// Asserts that the directions in `cut` are blocked and those in `open` are not. Both are lists
+/// such as `atm1>client atm1>atm2`.
 pub(crate) fn look(lab: &Lab, when: &str, cut: &str, open: &str) {
     for (directions, reach) in [(cut, false), (open, true)] {
         for (from, to) in directions
@@ -28,7 +30,8 @@ pub(crate) fn look(lab: &Lab, when: &str, cut: &str, open: &str) {
     }
 }
 
-/// Makes every host know every other one's Ethernet address for ever: a cut in one direction must not stop the other one.
+/// Adds permanent neighbour entries for all hosts, so that a one-way cut does not block the other
+/// direction by breaking ARP.
 pub(crate) fn introduce(lab: &Lab) {
     let hosts = lab.hosts();
     for host in &hosts {
@@ -41,12 +44,12 @@ pub(crate) fn introduce(lab: &Lab) {
     }
 }
 
-/// Whether datagrams arrive, of some that are sent until one has, or for longer than a link takes to come up.
+/// Returns whether a datagram arrives. Keeps trying for longer than a link takes to come up.
 pub(crate) fn passes(lab: &Lab, from: &str, to: &str) -> bool {
     arrives_within(lab, from, to, Duration::from_secs(3))
 }
 
-/// Whether none arrives of those sent for a tenth of a second.
+/// Returns whether all datagrams sent during 100 ms are lost.
 fn is_cut(lab: &Lab, from: &str, to: &str) -> bool {
     !arrives_within(lab, from, to, Duration::from_millis(100))
 }

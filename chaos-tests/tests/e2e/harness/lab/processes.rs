@@ -1,4 +1,5 @@
-//! Processes of a lab: signals reach the right one, and nothing outlives the lab; the command `lab` does the same from outside.
+//! Lab processes: signals reach the right process and none outlives the lab, through both the
+//! library and the `lab` command.
 
 use std::fs;
 use std::path::Path;
@@ -14,7 +15,7 @@ use chaos_tests::lab::{
 /// How long a killed process or namespace may take to be gone on a loaded machine.
 const GONE_WAIT: Duration = Duration::from_secs(10);
 
-/// A process that stands in for the daemon, under its name.
+/// Starts a dummy process under the daemon's name.
 fn stand_in(lab: &Lab, host: &str) -> Identity {
     let sleep = ["sleep", "1000"];
     let started = lab.host(host).unwrap().spawn(ATMD, sleep, &[]);
@@ -26,7 +27,7 @@ fn nothing_is_left_after_drop() {
     let Some(lab) = lab(2) else { return };
     let record = lab.record();
     let direct = stand_in(&lab, "atm1");
-    // A shell that dies leaves its child behind; the child is the lab's as well.
+    // Killing a shell orphans its child, which the lab must also clean up.
     let host = lab.host("atm2").unwrap();
     let env = [("GREETING".to_owned(), "hello".to_owned())];
     let script = "sleep 1000 & echo $GREETING $!; wait";
@@ -62,7 +63,8 @@ fn a_command_that_hangs_is_killed_with_all_it_started() {
     assert!(began.elapsed() < GONE_WAIT);
 }
 
-/// Runs the program `lab` on the lab in `dir`, with `programs` in place of the built ones. Returns its exit code and what it said.
+/// Runs the `lab` command on `dir`, using the binaries in `programs`. Returns the exit code and the
+/// output.
 fn run(dir: &Path, programs: &Path, args: &[&str]) -> (i32, String) {
     let (verb, further) = args.split_first().unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_lab"));

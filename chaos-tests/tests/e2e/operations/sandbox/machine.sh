@@ -1,5 +1,5 @@
-# Starts a systemd with the units of DIR in namespaces of its own: DIR PROGRAMS. It ends when a unit
-# says `systemctl exit`. What it writes to /said is in DIR afterwards.
+# Boots systemd in new namespaces with the units in DIR. Usage: DIR PROGRAMS. Exits when a unit
+# runs `systemctl exit`. Output written to /said ends up in DIR.
 set -eu
 dir=$1 programs=$2
 groups=$dir/groups
@@ -19,7 +19,7 @@ enter)
     ;;
 esac
 
-# The files of this machine, as a copy.
+# Use an overlay of the host's root file system.
 root=$dir/root
 mount -t tmpfs tmpfs "$root"
 mkdir "$root/upper" "$root/work" "$root/merged"
@@ -35,7 +35,7 @@ cp "$programs/atmctl" usr/bin
 touch said
 mount --bind "$dir/said" said
 
-# No devices but these, and of the kernel's settings only those of its own network.
+# Expose only these devices, and make all sysctls read-only except the network ones.
 mount -t proc proc proc
 mount --bind proc/sys proc/sys
 mount --bind proc/sys/net proc/sys/net

@@ -1,5 +1,5 @@
-//! The unit of the package under a real systemd: `atmd` does all of its work in that sandbox, and
-//! its scripts leave it.
+//! Runs the packaged unit under a real systemd. `atmd` must work inside the unit's sandbox, and its
+//! scripts must run outside it.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -12,7 +12,7 @@ use rustix::process::geteuid;
 const UNIT: &str = include_str!("../../../../../packaging/atmd.service");
 const MACHINE: &str = include_str!("machine.sh");
 
-/// An ATM that is its own server: it needs all rights that any `atmd` may need.
+/// An ATM that is also a server, and so needs every privilege that `atmd` can need.
 const CLUSTER: &str = "\
 UserCheck mine
   Check /usr/local/sbin/check
@@ -47,7 +47,7 @@ touch /usr/touched && echo \"down by $(id -un) in $(sed -n 's/^0:://p' /proc/sel
 exit 7
 ";
 
-/// Waits until `atmd` has done everything, and says what there is then.
+/// Waits until `atmd` has done its work, then prints events, exposure level and log.
 const PROOF: &str = "#!/bin/sh
 for _ in $(seq 600); do
     atmctl events | grep -q script-ended && ip addr show lo | grep 10.1.0.100 && break
@@ -68,7 +68,7 @@ StandardError=append:/said
 ";
 const PROOF_TARGET: &str = "[Unit]\nWants=dbus.socket atmd.service proof.service\n";
 
-/// More than the proof waits.
+/// Timeout in seconds. Longer than the `PROOF` script waits.
 const TIME_MAX: &str = "120";
 
 #[test]

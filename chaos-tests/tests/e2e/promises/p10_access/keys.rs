@@ -1,4 +1,4 @@
-//! Single calls with every kind of key, new keys, and floods.
+//! Tests every RPC with every kind of certificate, certificate rotation, and connection floods.
 
 use std::time::{Duration, SystemTime};
 
@@ -19,7 +19,7 @@ use tonic::{Code, Request};
 use tonic_prost::ProstCodec;
 use trust::{Authority, Identity, Keys, Role};
 
-/// Nothing is checked and no heartbeat is late, so only callers change the state.
+/// Has no health checks and slow heartbeats, so that only the test's calls change the state.
 const CONF: &str = "
 Services
   Service lines tcp:7000 none
@@ -53,7 +53,7 @@ fn every_call_is_made_with_every_kind_of_key() {
     };
     let (active, _) = cluster.active().unwrap();
     let backup = &cluster.others(&active)[0];
-    // Its keys accept our ATMs, so it is the ATMs that have to refuse.
+    // The foreign certificates trust our ATMs, so the rejection has to come from the ATMs.
     let other = Authority::create().unwrap().also_trust(&authority);
     let mut void = vec![
         (Some(self_signed(&authority)), Answer::NoConnection),
@@ -87,7 +87,8 @@ fn every_call_is_made_with_every_kind_of_key() {
             with_channel(&cluster, backup, keys.as_ref(), async |channel| {
                 for (path, _) in &calls {
                     let answer = call(&channel, path, false).await;
-                    // A revocation also ends the connections that its key has just opened.
+                    // A revocation also closes connections that were just opened with that
+                    // certificate.
                     if answer != *expected && answer == Answer::NoConnection {
                         return Err(format!("{path} with {keys:?}"));
                     }
@@ -98,7 +99,7 @@ fn every_call_is_made_with_every_kind_of_key() {
         };
         wait_until("a refusal of every call", SETTLE_MAX, tried).unwrap();
     }
-    // Refused connections keep the few places of a stranger until their probation is over.
+    // Rejected connections occupy the few slots for unauthenticated clients until they time out.
     let valid = key(&authority, Role::Viewer, "vic", YEAR);
     wait_until("a place for a valid key", SETTLE_MAX, || {
         let ask = async |channel| call(&channel, &calls[0].0, false).await;
@@ -122,7 +123,7 @@ fn every_call_is_made_with_every_kind_of_key() {
                     call(&channel, path, true).await,
                 ]
             });
-            // Only ATMs pass calls of people on.
+            // Only ATMs may relay admin calls.
             let relays = if allowed.contains(&Role::Admin) {
                 &[Role::Peer]
             } else {
@@ -278,7 +279,7 @@ fn a_cluster_gets_a_new_authority_and_outlives_the_key_of_its_server() {
         cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
     }
 
-    // The steps of "A new authority" in OPERATIONS.md.
+    // Follow the steps of "A new authority" in OPERATIONS.md.
     let path = cluster.lab().dir().join("new.key");
     Authority::create().unwrap().write(&path).unwrap();
     let new = || Authority::read(&path).unwrap();
@@ -340,7 +341,7 @@ fn floods_stop_neither_clients_nor_a_failover() {
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
     drop(flood);
 
-    // One connection alone announces 300 MB.
+    // A single flooding connection announces 300 MB of messages.
     let after = ["VmHWM", "VmPeak"].map(peak);
     println!("resident and reserved bytes: {before:?} before, {after:?} after");
     assert!(after[0] - before[0] < 128 << 20 && after[1] - before[1] < 1 << 30);
@@ -368,7 +369,7 @@ fn key(authority: &Authority, role: Role, name: &str, valid: Duration) -> Keys {
     Keys::from_pem(&authority.issue(&who, valid).unwrap()).unwrap()
 }
 
-/// Returns an administrator's key that no authority has issued, and that accepts ATMs of this one.
+/// Returns a self-signed admin certificate that trusts the ATMs of `authority`.
 fn self_signed(authority: &Authority) -> Keys {
     let key = rcgen::KeyPair::generate().unwrap();
     let mut params = rcgen::CertificateParams::default();
@@ -378,8 +379,8 @@ fn self_signed(authority: &Authority) -> Keys {
     Keys::from_pem(&(own + &genuine.unwrap())).unwrap()
 }
 
-/// Returns every call of the contracts, and who may make it. What a viewer may follows from the
-/// contract, and not from the daemon's table.
+/// Returns every RPC and the roles that may call it. A viewer's rights are derived from the .proto
+/// files, independently of the daemon's table.
 fn calls() -> Vec<(String, &'static [Role])> {
     const PEOPLE: &[Role] = &[Role::Viewer, Role::Operator, Role::Admin];
     let reflection = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo";
@@ -438,7 +439,7 @@ async fn call(channel: &Channel, path: &str, is_relayed: bool) -> Answer {
     }
 }
 
-/// Does some work with a channel from the client's host to an ATM.
+/// Runs `work` with a gRPC channel from the client host to `atm`.
 fn with_channel<T: Send>(
     cluster: &Cluster,
     atm: &str,

@@ -1,4 +1,4 @@
-//! Hosts that the configuration does not name, and users who are not administrators, read and change nothing.
+//! Unknown hosts and unprivileged users can neither read nor change anything.
 
 mod keys;
 
@@ -20,7 +20,7 @@ use tonic::transport::Endpoint;
 use tonic::{Code, Request, Status};
 use trust::{Authority, Role};
 
-/// What an ATM says to a host that calls everything it could do harm with.
+/// Makes every dangerous call from `from` to `atm` and returns the errors.
 fn attack(from: &Host<'_>, atm: &Host<'_>, text: &str) -> Vec<(&'static str, Status)> {
     let address = format!("http://{}:{PEER_PORT}", atm.address());
     let text = text.to_owned();
@@ -97,7 +97,7 @@ fn a_host_that_nobody_named_and_a_user_without_rights_are_refused() {
         assert!(answer.message().contains(&who), "{call}: {answer}");
     }
 
-    // Who asks an ATM what keeps it out hears that, and nothing about the cluster.
+    // The cluster is unchanged, and its status reports the refused calls.
     let (_, after) = cluster.active().unwrap();
     assert_eq!(after.epoch, before.epoch);
     assert_eq!(after.config_version, before.config_version);
@@ -108,7 +108,7 @@ fn a_host_that_nobody_named_and_a_user_without_rights_are_refused() {
     assert_eq!(told.count(), 1, "{:?}", after.notices);
     assert!(cluster.counter(&active, "calls-refused").unwrap() >= 7);
 
-    // A user of the ATM's own host.
+    // Try as an unprivileged user on the ATM's own host.
     let atmctl = program("atmctl").unwrap();
     let atmctl = atmctl.to_str().unwrap();
     let output = atm
@@ -159,7 +159,7 @@ fn atmd_toml_says_which_other_hosts_may_come() {
     .unwrap();
 }
 
-/// What `atmctl` on the client says to an ATM with somebody's key.
+/// Runs `atmctl` on the client with the given key. Returns the exit code and stderr.
 fn with_key(cluster: &Cluster, atm: &str, key: &Path, args: &[&str]) -> (Option<i32>, String) {
     let atmctl = program("atmctl").unwrap();
     let address = cluster.lab().host(atm).unwrap().address().to_string();
@@ -176,7 +176,7 @@ fn a_running_cluster_gets_its_first_keys_and_then_demands_them() {
     if !ready() {
         return;
     }
-    // A verdict of a check would change the digest.
+    // Disable health checks, whose results would change the digest.
     let text = steady_configuration(3, 3)
         .unwrap()
         .replace(" connect", " none");
@@ -205,7 +205,7 @@ fn a_running_cluster_gets_its_first_keys_and_then_demands_them() {
         cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
     }
 
-    // Now an address alone is worth nothing, not even another ATM's.
+    // A source address no longer grants access, not even that of another ATM.
     let (active, _) = cluster.active().unwrap();
     let atm = cluster.lab().host(&active).unwrap();
     let other = cluster.lab().host(&cluster.others(&active)[0]).unwrap();
@@ -222,7 +222,7 @@ fn a_running_cluster_gets_its_first_keys_and_then_demands_them() {
     });
     reported.unwrap();
 
-    // A certificate says what a person may do, at every ATM.
+    // Every ATM enforces the role in a user's certificate.
     let key = |role, name| cluster.lab().key_of(&authority, role, name).unwrap();
     let stranger = Authority::create().unwrap();
     let stranger = cluster.lab().key_of(&stranger, Role::Admin, "eve").unwrap();
@@ -258,7 +258,7 @@ fn a_running_cluster_gets_its_first_keys_and_then_demands_them() {
         let (code, said) = with_key(&cluster, backup, who, args);
         assert_eq!(code, Some(0), "{who:?} {args:?}: {said}");
     }
-    // A revoked key is of no use, nor is a connection that it has opened.
+    // Revoking a certificate also closes its open connections.
     let watching = std::thread::scope(|scope| {
         let watching = scope.spawn(|| {
             let follow = ["events", "--follow"];
@@ -280,7 +280,7 @@ fn a_running_cluster_gets_its_first_keys_and_then_demands_them() {
         .unwrap();
     }
 
-    // On record are the person and the address, whichever ATM was asked.
+    // The history and the audit log record the user and the address, even for a relayed call.
     let history = cluster.atmctl(&active, &["config", "history"]).unwrap();
     let who = format!(
         "ada (admin) at {}",
