@@ -12,7 +12,7 @@ use chaos_tests::nemesis::Fault;
 const SERVICE_PORT: u16 = 25;
 
 #[test]
-fn the_tutorials_heartbeats_take_over_as_well() {
+fn failover_works_with_the_tutorials_heartbeats() {
     if !ready() {
         return;
     }

@@ -174,7 +174,7 @@ fn pure_crates_reach_nothing_impure() {
 }
 
 #[test]
-fn no_folders_of_node_import_from_one_another() {
+fn modules_of_node_have_no_import_cycle() {
     let source = metadata()
         .workspace_root
         .join("node/src")
@@ -214,7 +214,7 @@ fn no_folders_of_node_import_from_one_another() {
 }
 
 #[test]
-fn versions_stand_in_the_workspace_only() {
+fn versions_are_declared_only_in_the_workspace() {
     for package in metadata().workspace_packages() {
         let text = fs::read_to_string(&package.manifest_path).unwrap();
         let mut in_dependencies = false;

@@ -402,7 +402,7 @@ fn without_counts(ruleset: &str) -> String {
 /// A backup has the VIP on `lo`, and a client with a stale ARP entry sends to it. The backup's
 /// kernel must not reply, neither while the daemon runs nor while it shuts down.
 #[test]
-fn a_backups_kernel_does_not_answer_stragglers() {
+fn a_backups_kernel_does_not_answer_stale_arp_frames() {
     let Some(rig) = rig(&V4) else { return };
     let cluster = &rig.cluster;
     let (active, _) = cluster.active().unwrap();

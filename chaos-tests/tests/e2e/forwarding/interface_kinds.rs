@@ -112,17 +112,17 @@ fn is_guarded(cluster: &Cluster, atm: &str, interface: &str) -> Result<(), Strin
 
 /// The lab never restarts atmd by itself, so the daemons must survive all of these changes.
 #[test]
-fn a_iface_may_be_of_any_kind_and_be_made_anew() {
+fn an_interface_of_any_kind_can_be_deleted_and_recreated() {
     if !ready() {
         return;
     }
-    let mut ifaces = Vec::new();
+    let mut interfaces = Vec::new();
     let text = steady_configuration_on(2, KINDS.len(), 3).unwrap();
     let cluster = Cluster::start_prepared(Lab::builder().conf(text).networks(2), |lab| {
         for (number, kind) in (1..).zip(&KINDS) {
             let atm = format!("atm{number}");
             if kind.install(lab, &atm)? {
-                ifaces.push((atm, kind));
+                interfaces.push((atm, kind));
             } else {
                 skipped(format_args!(
                     "this kernel cannot make an interface {}",
@@ -136,7 +136,7 @@ fn a_iface_may_be_of_any_kind_and_be_made_anew() {
     let lab = cluster.lab();
     let lines = cluster.lines(CONNECTIONS).unwrap();
     let flow = || cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
-    for (atm, kind) in &ifaces {
+    for (atm, kind) in &interfaces {
         cluster.switchover(atm).unwrap();
         flow();
         if kind.name == "bond0" {
@@ -159,7 +159,7 @@ fn a_iface_may_be_of_any_kind_and_be_made_anew() {
         flow();
         kind.make(lab, atm).unwrap();
     }
-    for (atm, kind) in &ifaces {
+    for (atm, kind) in &interfaces {
         let fit = || unfit(&cluster, atm).map_or(Ok(()), Err);
         wait_until("a fit ATM", SETTLE_MAX, fit).unwrap();
         cluster.switchover(atm).unwrap();

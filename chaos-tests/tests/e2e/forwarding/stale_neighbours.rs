@@ -11,7 +11,7 @@ use chaos_tests::observer::{Kind, Observer, RawPort, gratuitous_arp};
 use serde_json::Value;
 
 /// Adds a permanent neighbour entry on `host` that maps `address` to the MAC address of ATM `at`.
-fn binding(cluster: &Cluster, host: &str, address: IpAddr, at: &str) {
+fn pin_neighbour(cluster: &Cluster, host: &str, address: IpAddr, at: &str) {
     let mac = format_mac(cluster.lab().host(at).unwrap().mac());
     let pinned = format!("ip neigh replace {address} lladdr {mac} nud permanent dev eth0");
     let host = cluster.lab().host(host).unwrap();
@@ -46,7 +46,7 @@ fn a_client_with_a_stale_entry_goes_on_talking_after_a_failover() {
     }
     let cluster = Cluster::start().unwrap();
     let (before, _) = cluster.active().unwrap();
-    binding(&cluster, "client", cluster.vip().into(), &before);
+    pin_neighbour(&cluster, "client", cluster.vip().into(), &before);
     let observer = Observer::start(cluster.lab()).unwrap();
     let after = switchover_and_talk(&cluster, &before);
 
@@ -87,7 +87,7 @@ fn a_nat_server_with_a_stale_entry_goes_on_answering_after_a_failover() {
         let cluster = Cluster::start_with(Lab::builder().conf(text)).unwrap();
         let (before, _) = cluster.active().unwrap();
         for server in ["serv1", "serv2"] {
-            binding(&cluster, server, gateway, &before);
+            pin_neighbour(&cluster, server, gateway, &before);
         }
         eprintln!("{row}");
         // The servers' replies arrive at the previously active ATM.
@@ -101,7 +101,7 @@ fn conflicts(cluster: &Cluster, host: &str) -> Vec<Value> {
 }
 
 #[test]
-fn a_foreign_host_that_claims_the_vip_is_told_by_every_atm_and_contradicted() {
+fn a_vip_conflict_is_reported_by_every_atm_and_the_vip_is_defended() {
     if !ready() {
         return;
     }

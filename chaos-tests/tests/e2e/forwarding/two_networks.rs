@@ -71,15 +71,15 @@ fn atms_with_a_network_of_their_own_are_cut_off_from_one_another() {
 }
 
 #[test]
-fn an_atm_that_loses_either_iface_hands_over() {
+fn an_atm_that_loses_either_interface_switches_over() {
     if !ready() {
         return;
     }
-    loses_either_iface(&cluster(2));
+    loses_either_interface(&cluster(2));
 }
 
 #[test]
-fn with_ipv6_single_owner_speaks_through_every_fault() {
+fn no_fault_causes_split_brain_with_ipv6() {
     if !ready() || !has_ipv6() {
         return;
     }
@@ -91,10 +91,10 @@ fn with_ipv6_single_owner_speaks_through_every_fault() {
         none_lost(&rig, fault).unwrap();
     }
     observer.stop().assert_single_owner();
-    loses_either_iface(rig.cluster());
+    loses_either_interface(rig.cluster());
 }
 
-fn loses_either_iface(cluster: &Cluster) {
+fn loses_either_interface(cluster: &Cluster) {
     let observer = Observer::start(cluster.lab()).unwrap();
     let lines = cluster.lines(CONNECTIONS).unwrap();
     for interface in ["eth0", "eth1"] {
@@ -129,7 +129,7 @@ fn loses_either_iface(cluster: &Cluster) {
 /// The ATMs still reach each other and the servers, so only the interface check can detect the
 /// fault.
 #[test]
-fn an_atm_hands_over_when_its_public_iface_is_useless_with_a_carrier() {
+fn an_atm_switches_over_when_its_public_interface_fails_with_carrier_up() {
     if !ready() {
         return;
     }
@@ -183,7 +183,7 @@ fn gateway_of(cluster: &Cluster, server: &str) -> String {
 
 /// A bond may change its MAC address, and a network manager may briefly remove IP addresses.
 #[test]
-fn a_iface_may_change_under_a_running_atm() {
+fn an_interface_may_change_under_a_running_atm() {
     if !ready() {
         return;
     }
@@ -260,7 +260,7 @@ fn talk(outside: &TcpStream, inside: &mut TcpStream, what: &str) {
 /// Outbound connections of servers pass through the gateway and use the VIP as their source,
 /// whatever the forwarding method.
 #[test]
-fn servers_reach_the_outside_in_the_name_of_the_virtual_address() {
+fn outbound_connections_of_servers_use_the_vip_as_source() {
     const PORT: u16 = 2525;
     if !ready() {
         return;

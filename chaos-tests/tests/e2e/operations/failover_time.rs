@@ -62,14 +62,14 @@ fn a_failover_after_kill_takes_at_most_600_ms_at_the_median() {
             .iter()
             .find(|e| e.source == mac && e.kind == Kind::GratuitousArp)
             .unwrap();
-        let ownership = injected.status.last_failover.unwrap();
-        let told = [
-            ownership.elected_at_ns,
-            ownership.committed_at_ns,
-            ownership.table_at_ns,
-            ownership.claimed_at_ns,
+        let timeline = injected.status.last_failover.unwrap();
+        let timestamps = [
+            timeline.elected_at_ns,
+            timeline.committed_at_ns,
+            timeline.table_at_ns,
+            timeline.claimed_at_ns,
         ];
-        let [leader, begun, table, claimed] = told.map(|at| ownership.unix_ns(at));
+        let [leader, begun, table, claimed] = timestamps.map(|at| timeline.unix_ns(at));
         let ends = [leader, begun, table, claimed, announced.at, first.at];
         let mut before = killed;
         for (phase, end) in phases.iter_mut().zip(ends) {
@@ -90,7 +90,7 @@ fn a_failover_after_kill_takes_at_most_600_ms_at_the_median() {
     for (name, phase) in PHASES.iter().zip(&phases) {
         println!("  {name:<22}{}", spread(phase));
     }
-    assert!(part(&totals, 50) <= FAILOVER_MS_MAX, "{totals:?}");
+    assert!(percentile(&totals, 50) <= FAILOVER_MS_MAX, "{totals:?}");
 }
 
 #[test]
@@ -124,29 +124,29 @@ fn median_connect_ms(cluster: &Cluster) -> f64 {
     let took = connects.join().unwrap();
     println!(
         "connect through three ATMs, {CONNECTS} times, ms: p50 {:.2} p95 {:.2} p99 {:.2}",
-        part(&took, 50),
-        part(&took, 95),
-        part(&took, 99)
+        percentile(&took, 50),
+        percentile(&took, 95),
+        percentile(&took, 99)
     );
-    part(&took, 50)
+    percentile(&took, 50)
 }
 
 fn ms(nanos: u64) -> f64 {
     Duration::from_nanos(nanos).as_secs_f64() * 1e3
 }
 
-/// Returns the `of_100`th percentile of `values`.
-fn part(values: &[f64], of_100: usize) -> f64 {
+/// Returns the given percentile of `values`.
+fn percentile(values: &[f64], percent: usize) -> f64 {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
-    sorted[(sorted.len() * of_100 / 100).min(sorted.len() - 1)]
+    sorted[(sorted.len() * percent / 100).min(sorted.len() - 1)]
 }
 
 fn spread(values: &[f64]) -> String {
     format!(
         "min {:.1} median {:.1} max {:.1}",
-        part(values, 0),
-        part(values, 50),
-        part(values, 100)
+        percentile(values, 0),
+        percentile(values, 50),
+        percentile(values, 100)
     )
 }

@@ -20,7 +20,7 @@ const BY_SILENCE_MIN: Duration = Duration::from_millis(2000);
 const BY_REFUSAL_MAX: Duration = Duration::from_millis(1500);
 
 #[test]
-fn a_refused_connection_is_an_election_at_once_and_a_stopped_process_is_none() {
+fn a_killed_leader_is_replaced_at_once_and_a_stopped_one_after_the_timeout() {
     if !ready() {
         return;
     }
@@ -29,8 +29,8 @@ fn a_refused_connection_is_an_election_at_once_and_a_stopped_process_is_none() {
     let elected_after = |fault| {
         let struck = realtime_ns();
         let injected = cluster.fail_over(fault).unwrap();
-        let ownership = injected.status.last_failover.unwrap();
-        let elected = ownership.unix_ns(ownership.elected_at_ns);
+        let timeline = injected.status.last_failover.unwrap();
+        let elected = timeline.unix_ns(timeline.elected_at_ns);
         cluster.heal(&injected).unwrap();
         Duration::from_nanos(elected.saturating_sub(struck))
     };

@@ -15,7 +15,7 @@ fn lose(cluster: &Cluster, host: &str) {
 }
 
 #[test]
-fn a_directory_lost_soon_after_the_founding_does_not_stop_the_leader() {
+fn a_directory_lost_soon_after_bootstrap_does_not_stop_the_leader() {
     if !ready() {
         return;
     }

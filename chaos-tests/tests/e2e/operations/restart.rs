@@ -56,7 +56,7 @@ fn nothing_committed_is_lost_when_all_atms_are_killed_at_once() {
 }
 
 #[test]
-fn an_atm_that_missed_much_catches_up_and_preempts_nobody() {
+fn a_restarted_atm_catches_up_without_preempting() {
     if !ready() {
         return;
     }

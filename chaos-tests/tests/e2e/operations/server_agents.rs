@@ -212,7 +212,7 @@ fn servers_follow_each_version_and_connections_go_on() {
 }
 
 #[test]
-fn a_server_and_a_vip_that_leave_stay_for_what_is_open() {
+fn a_removed_server_keeps_its_vip_until_its_connections_close() {
     if !ready() {
         return;
     }
@@ -293,7 +293,7 @@ fn a_fallback_that_is_in_no_pool_serves_its_first_client() {
 }
 
 #[test]
-fn a_server_that_left_the_version_gives_its_vips_back_and_goes_on_following() {
+fn a_removed_server_releases_its_vips_and_can_be_added_again() {
     if !ready() {
         return;
     }

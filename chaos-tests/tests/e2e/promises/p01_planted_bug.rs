@@ -56,11 +56,11 @@ fn split_brain_under(fault: Fault) {
 }
 
 #[test]
-fn without_the_lease_a_cut_makes_split_brain() {
+fn without_the_lease_a_partition_causes_split_brain() {
     split_brain_under(Fault::CUT_PEERS);
 }
 
 #[test]
-fn without_the_lease_a_stopped_atm_that_continues_is_a_second_voice() {
+fn without_the_lease_a_resumed_atm_causes_split_brain() {
     split_brain_under(Fault::STOP);
 }

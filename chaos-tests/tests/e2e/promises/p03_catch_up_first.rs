@@ -17,7 +17,7 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(2);
 /// one is slewed.
 const CLOCKS_AGREE_NS: u64 = 200_000;
 
-fn the_gate_holds_under(fault: Fault) {
+fn barrier_holds_under(fault: Fault) {
     if !ready() {
         return;
     }
@@ -31,14 +31,14 @@ fn the_gate_holds_under(fault: Fault) {
     let unknown_before: BTreeMap<_, _> = atms.iter().map(|h| (h.clone(), unknown(h))).collect();
 
     let injected = cluster.fail_over(fault).unwrap();
-    let ownership = injected.status.last_failover.unwrap();
-    let told = [
-        ownership.committed_at_ns,
-        ownership.table_at_ns,
-        ownership.wait_until_ns,
-        ownership.claimed_at_ns,
+    let timeline = injected.status.last_failover.unwrap();
+    let timestamps = [
+        timeline.committed_at_ns,
+        timeline.table_at_ns,
+        timeline.wait_until_ns,
+        timeline.claimed_at_ns,
     ];
-    let [begun, table, waited, claimed] = told.map(|at| ownership.unix_ns(at));
+    let [begun, table, waited, claimed] = timestamps.map(|at| timeline.unix_ns(at));
     cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
     let unknown_after = unknown(&injected.after);
     assert!(lines.snapshot().is_unbroken(), "{:#?}", lines.snapshot());
@@ -46,18 +46,18 @@ fn the_gate_holds_under(fault: Fault) {
     let observation = observer.stop();
 
     // Check the order of the failover steps, as reported by the new active ATM.
-    assert_eq!(ownership.epoch, injected.status.epoch);
+    assert_eq!(timeline.epoch, injected.status.epoch);
     assert!(
-        ownership.elected_at_ns > 0 && ownership.elected_at_ns <= ownership.committed_at_ns,
-        "{ownership:?}"
+        timeline.elected_at_ns > 0 && timeline.elected_at_ns <= timeline.committed_at_ns,
+        "{timeline:?}"
     );
     assert!(
         begun <= table && table <= claimed && waited <= claimed,
-        "{ownership:?}"
+        "{timeline:?}"
     );
     assert!(
-        ownership.first_arp_at_ns >= ownership.claimed_at_ns,
-        "{ownership:?}"
+        timeline.first_arp_at_ns >= timeline.claimed_at_ns,
+        "{timeline:?}"
     );
 
     // Check on the wire that the ATM sent no frame before its lease began.
@@ -93,25 +93,25 @@ fn the_gate_holds_under(fault: Fault) {
 
 #[test]
 fn the_catch_up_barrier_holds_when_the_active_atm_is_killed() {
-    the_gate_holds_under(Fault::KILL);
+    barrier_holds_under(Fault::KILL);
 }
 
 #[test]
 fn the_catch_up_barrier_holds_when_the_active_atm_is_stopped() {
-    the_gate_holds_under(Fault::STOP);
+    barrier_holds_under(Fault::STOP);
 }
 
 #[test]
 fn the_catch_up_barrier_holds_when_the_active_atm_is_cut_off_from_the_others() {
-    the_gate_holds_under(Fault::CUT_PEERS);
+    barrier_holds_under(Fault::CUT_PEERS);
 }
 
 #[test]
 fn the_catch_up_barrier_holds_when_the_active_atm_is_cut_off_from_everybody() {
-    the_gate_holds_under(Fault::CUT);
+    barrier_holds_under(Fault::CUT);
 }
 
 #[test]
 fn the_catch_up_barrier_holds_at_a_planned_switchover() {
-    the_gate_holds_under(Fault::SWITCHOVER);
+    barrier_holds_under(Fault::SWITCHOVER);
 }

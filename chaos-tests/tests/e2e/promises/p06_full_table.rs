@@ -129,13 +129,13 @@ fn crowd(places: u32, waiting: usize, count: u64, rate: u32, new: usize) {
 }
 
 #[test]
-fn who_waits_keeps_its_place_while_others_come_and_go() {
+fn idle_connections_survive_a_full_table() {
     crowd(1_000, 100, 4_000, 200, 100);
 }
 
 #[test]
 #[ignore = "a million connections take nine minutes"]
-fn who_waits_keeps_its_place_while_a_million_come_and_go() {
+fn idle_connections_survive_a_million_short_ones() {
     crowd(10_000, 1_000, 1_000_000, 2_000, 1_000);
 }
 

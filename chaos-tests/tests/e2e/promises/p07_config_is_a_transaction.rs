@@ -106,7 +106,7 @@ fn a_version_is_in_force_everywhere_and_live_connections_stay_where_they_are() {
 }
 
 #[test]
-fn what_is_refused_changes_nothing() {
+fn a_rejected_configuration_changes_nothing() {
     if !ready() {
         return;
     }

@@ -116,7 +116,7 @@ fn an_atm_that_was_away_follows_a_leader_that_joined_meanwhile() {
 }
 
 #[test]
-fn two_atms_and_a_witness_survive_the_loss_of_either_and_the_witness_never_speaks() {
+fn two_atms_and_a_witness_survive_the_loss_of_either_and_the_witness_is_never_active() {
     if !ready() {
         return;
     }
@@ -219,7 +219,7 @@ fn the_last_atm_of_three_makes_a_new_group_that_the_others_join() {
 }
 
 #[test]
-fn who_has_left_founds_no_second_group_and_who_is_to_leave_serves_until_others_come() {
+fn removed_atms_serve_until_replaced_and_never_bootstrap_a_second_cluster() {
     if !ready() {
         return;
     }
@@ -264,7 +264,7 @@ fn who_has_left_founds_no_second_group_and_who_is_to_leave_serves_until_others_c
 }
 
 #[test]
-fn a_disabled_atm_hands_over_and_stays_a_backup_until_it_is_enabled() {
+fn a_disabled_atm_switches_over_and_stays_a_backup_until_it_is_enabled() {
     if !ready() {
         return;
     }

@@ -233,7 +233,7 @@ fn a_wrong_atmd_toml_is_shown_at_its_place() {
 }
 
 #[test]
-fn a_host_that_nobody_knows_is_named() {
+fn an_unresolvable_host_is_named() {
     let Some(bench) = Bench::new(1) else { return };
     bench.change("atm1", "clusterserver.conf", |text| {
         text.replace("10.1.0.11", "nobody.example.invalid")
@@ -245,7 +245,7 @@ fn a_host_that_nobody_knows_is_named() {
 }
 
 #[test]
-fn a_host_without_a_part_is_told_so() {
+fn a_host_without_a_role_is_rejected() {
     let Some(bench) = Bench::new(1) else { return };
     bench.change("atm1", "atmd.toml", |text| {
         text.replace("\"10.1.0.1\"", "\"10.1.0.77\"")
@@ -478,7 +478,7 @@ fn an_atm_with_another_configuration_waits_and_names_the_other() {
 }
 
 #[test]
-fn a_check_of_good_files_says_the_part_of_the_host_and_changes_nothing() {
+fn checking_valid_files_prints_the_hosts_role_and_changes_nothing() {
     let Some(bench) = Bench::new(1) else { return };
     for (host, part) in [
         ("atm1", "this host is ATM 10.1.0.1"),
@@ -493,7 +493,7 @@ fn a_check_of_good_files_says_the_part_of_the_host_and_changes_nothing() {
 }
 
 #[test]
-fn atmctl_says_that_nobody_is_there() {
+fn atmctl_reports_that_atmd_is_not_running() {
     let Some(bench) = Bench::new(1) else { return };
     let atmctl = program("atmctl").unwrap();
     let output = bench

@@ -30,7 +30,7 @@ fn apply(cluster: &Cluster, host: &str, note: &str) -> u64 {
 }
 
 #[test]
-fn an_active_atm_whose_disk_hangs_falls_silent_and_another_takes_over() {
+fn an_active_atm_whose_disk_hangs_is_fenced_and_another_takes_over() {
     if !ready() {
         return;
     }
@@ -114,7 +114,7 @@ fn an_active_atm_whose_disk_hangs_falls_silent_and_another_takes_over() {
 
 /// Each sync takes four times the lease duration.
 #[test]
-fn slow_disks_at_all_backups_depose_nobody() {
+fn slow_disks_at_all_backups_cause_no_failover() {
     if !ready() {
         return;
     }

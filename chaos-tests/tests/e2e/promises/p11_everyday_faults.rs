@@ -12,7 +12,7 @@ use serde_json::Value;
 const SOON: Duration = Duration::from_millis(500);
 
 #[test]
-fn an_atm_that_has_lost_its_clients_hands_over_to_one_that_has_not() {
+fn an_atm_that_cannot_reach_clients_switches_over() {
     if !ready() {
         return;
     }
@@ -135,7 +135,7 @@ fn a_successor_counts_no_connection_that_has_ended() {
 
 /// A server may respond at its own address while the path through the VIP is broken.
 #[test]
-fn a_server_whose_vip_nobody_reaches_is_down() {
+fn a_server_that_is_unreachable_through_the_vip_is_down() {
     if !ready() {
         return;
     }
@@ -187,7 +187,7 @@ fn a_server_whose_vip_nobody_reaches_is_down() {
 }
 
 #[test]
-fn hosts_get_back_what_others_take_away_and_files_are_read_again() {
+fn host_settings_are_restored_and_files_are_reloaded() {
     if !ready() {
         return;
     }

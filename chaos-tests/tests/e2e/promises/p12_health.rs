@@ -259,7 +259,7 @@ fn a_check_that_others_can_change_is_not_run_and_status_says_what_to_do() {
 }
 
 #[test]
-fn orders_take_servers_out_of_rotation_and_outlast_a_failover() {
+fn admin_states_take_servers_out_of_rotation_and_survive_a_failover() {
     let Some(scene) = Scene::start() else { return };
     let lasting = scene.cluster.lines(6).unwrap();
     scene.order(&["drain", "serv1"]);
@@ -327,7 +327,7 @@ fn a_blocked_client_stays_out_across_a_failover_until_its_time_is_over() {
 
 /// A recovered server gets its sticky clients back only after `atmctl client forget`.
 #[test]
-fn a_forgotten_client_is_shared_out_anew() {
+fn a_forgotten_sticky_client_is_rescheduled() {
     let Some(scene) = Scene::start() else { return };
     let mut config = read_configuration("generated", &scene.source).unwrap();
     for service in &mut config.services {
@@ -453,7 +453,7 @@ fn a_server_that_answers_no_ping_is_down_and_an_atm_alone_is_not_believed() {
 }
 
 #[test]
-fn a_script_whose_atm_died_runs_again_and_says_so() {
+fn a_script_whose_atm_died_is_restarted_with_an_event() {
     let Some(scene) = Scene::start() else { return };
     fs::write(scene.dir.path().join("linger"), "").unwrap();
     fs::write(scene.mark(1), "").unwrap();

@@ -14,7 +14,7 @@ fn said(host: &Host<'_>, script: &str) -> String {
 }
 
 #[test]
-fn a_machine_keeps_to_itself_and_a_power_cut_ends_everything_but_its_disk() {
+fn a_machine_is_isolated_and_only_its_disk_survives_a_power_cut() {
     if !ready() {
         return;
     }

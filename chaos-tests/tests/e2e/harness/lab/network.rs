@@ -1,7 +1,7 @@
 //! Hosts reach each other over the bridge and the userspace switch. A link fault blocks only the
 //! intended directions.
 
-use crate::harness::lab::probing::{introduce, look, passes};
+use crate::harness::lab::probing::{assert_reachability, passes, pin_neighbours};
 use chaos_tests::lab::{Lab, Link, ready};
 use chaos_tests::nemesis::{Fault, HostFault};
 
@@ -24,7 +24,7 @@ fn faults_of_a_link_cut_what_they_name_and_nothing_else() {
                 assert!(passes(&lab, from, to), "{from} to {to}");
             }
         }
-        introduce(&lab);
+        pin_neighbours(&lab);
         for (fault, link, carrier, cut, open) in [
             (
                 Fault::CUT,
@@ -79,12 +79,12 @@ fn faults_of_a_link_cut_what_they_name_and_nothing_else() {
                 lab.inject(fault.clone(), "atm1").unwrap();
             }
             assert_eq!(state(), (link, format!("{carrier}\n")), "{fault:?}");
-            look(&lab, &format!("{fault:?}"), cut, open);
+            assert_reachability(&lab, &format!("{fault:?}"), cut, open);
             for _ in 0..2 {
                 lab.heal_link("atm1").unwrap();
             }
-            introduce(&lab);
-            look(&lab, &format!("{fault:?} is healed"), "", cut);
+            pin_neighbours(&lab);
+            assert_reachability(&lab, &format!("{fault:?} is healed"), "", cut);
             assert_eq!(state(), (Link::Up, "1\n".to_owned()), "{fault:?} is healed");
         }
         let refused = lab.inject(Fault::CUT_PEERS, "serv1").unwrap_err();

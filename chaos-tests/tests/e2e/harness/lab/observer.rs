@@ -17,7 +17,7 @@ use chaos_tests::observer::{
 const VIP: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 100);
 
 /// Longer than the shortest period for which an ATM can be active.
-const OWNERSHIP: Duration = Duration::from_millis(150);
+const ACTIVE_PERIOD: Duration = Duration::from_millis(150);
 
 /// A fake ATM that only sends frames.
 struct Speaker {
@@ -68,18 +68,18 @@ impl Speaker {
 }
 
 #[test]
-fn an_orderly_failover_is_single_owner() {
+fn an_orderly_failover_is_not_a_split_brain() {
     let Some(lab) = lab(2) else { return };
     let (first, second) = (Speaker::on(&lab, "atm1"), Speaker::on(&lab, "atm2"));
     let observer = Observer::start(&lab).unwrap();
     first.claim();
     first.forward(40001);
     first.answer();
-    sleep(OWNERSHIP);
+    sleep(ACTIVE_PERIOD);
     first.claim();
     second.claim();
     second.forward(40001);
-    sleep(OWNERSHIP);
+    sleep(ACTIVE_PERIOD);
     first.claim();
     first.forward(40002);
     let observation = observer.stop();
@@ -126,7 +126,7 @@ fn sending_after_losing_the_vip_is_a_split_brain() {
         if cut {
             lab.inject(Fault::CUT, "atm1").unwrap();
         }
-        sleep(OWNERSHIP);
+        sleep(ACTIVE_PERIOD);
         second.claim();
         speaks(&second);
         sleep(Duration::from_millis(20));
@@ -182,7 +182,7 @@ fn nothing_is_missed_and_the_clients_own_kernel_does_not_see_the_copies() {
 }
 
 #[test]
-fn an_observation_with_a_hole_or_without_its_end_proves_nothing() {
+fn an_incomplete_observation_is_invalid() {
     for (complete, missed) in [(false, 0), (true, 1)] {
         let observation = Observation {
             complete,

@@ -14,7 +14,7 @@ pub(crate) fn lab(atms: usize) -> Option<Lab> {
 
 /// Asserts that the directions in `cut` are blocked and those in `open` are not. Both are lists
 /// such as `atm1>client atm1>atm2`.
-pub(crate) fn look(lab: &Lab, when: &str, cut: &str, open: &str) {
+pub(crate) fn assert_reachability(lab: &Lab, when: &str, cut: &str, open: &str) {
     for (directions, reach) in [(cut, false), (open, true)] {
         for (from, to) in directions
             .split_whitespace()
@@ -32,7 +32,7 @@ pub(crate) fn look(lab: &Lab, when: &str, cut: &str, open: &str) {
 
 /// Adds permanent neighbour entries for all hosts, so that a one-way cut does not block the other
 /// direction by breaking ARP.
-pub(crate) fn introduce(lab: &Lab) {
+pub(crate) fn pin_neighbours(lab: &Lab) {
     let hosts = lab.hosts();
     for host in &hosts {
         let mut script = String::new();

@@ -142,7 +142,7 @@ fn every_call_is_made_with_every_kind_of_key() {
 }
 
 #[test]
-fn the_key_of_one_atm_does_not_speak_for_another() {
+fn an_atm_cannot_impersonate_another() {
     let Some((cluster, authority)) = start() else {
         return;
     };
@@ -209,7 +209,7 @@ fn the_key_of_one_atm_does_not_speak_for_another() {
 }
 
 #[test]
-fn without_keys_the_identity_of_the_group_makes_nobody_an_atm() {
+fn without_tls_knowing_the_cluster_id_grants_no_access() {
     if !ready() {
         return;
     }

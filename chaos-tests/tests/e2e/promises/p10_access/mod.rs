@@ -82,7 +82,7 @@ fn attack(from: &Host<'_>, atm: &Host<'_>, text: &str) -> Vec<(&'static str, Sta
 }
 
 #[test]
-fn a_host_that_nobody_named_and_a_user_without_rights_are_refused() {
+fn unknown_hosts_and_unprivileged_users_are_refused() {
     if !ready() {
         return;
     }
@@ -130,7 +130,7 @@ fn a_host_that_nobody_named_and_a_user_without_rights_are_refused() {
 }
 
 #[test]
-fn atmd_toml_says_which_other_hosts_may_come() {
+fn atmd_toml_allows_and_denies_hosts() {
     if !ready() {
         return;
     }
