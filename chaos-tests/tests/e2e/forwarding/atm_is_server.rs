@@ -354,7 +354,7 @@ fn a_killed_atm_keeps_the_connections_of_its_own_server() {
     if cluster
         .log(&injected.before)
         .unwrap()
-        .contains("unpacking=Process")
+        .contains("decapsulation=Process")
     {
         rig.until_served(&injected, false);
         let report = cluster.lines(LINES_MISSED).unwrap().finish(SETTLE_MAX);

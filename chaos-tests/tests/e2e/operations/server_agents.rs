@@ -391,7 +391,7 @@ fn a_server_whose_daemon_is_gone_gets_no_new_connections_until_it_is_back() {
     let cluster = cluster.unwrap();
     let lab = cluster.lab();
     until_vip(&cluster, host, &cluster.vip().to_string(), true);
-    if !cluster.log(host).unwrap().contains("unpacking=Process") {
+    if !cluster.log(host).unwrap().contains("decapsulation=Process") {
         skipped("this kernel unpacks the tunnel itself");
         return;
     }
