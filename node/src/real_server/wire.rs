@@ -1,4 +1,4 @@
-//! Plans and names of servers as those of `proto/atm/server/v1/server.proto`, in both directions.
+//! Converts plans and server names to and from the messages of `proto/atm/server/v1/server.proto`.
 
 use std::net::IpAddr;
 
@@ -7,45 +7,37 @@ use model::server::{Method, Names, NodePlan, ServerPart, VIPS_MAX};
 use proto::server::v1;
 use v1::server_config::Method as Wire;
 
-/// Host names of a report that are looked at: a host has its whole one and the short one.
+/// Most host names accepted in a report. A host normally has two: the full name and the short one.
 const HOST_NAMES_MAX: usize = 4;
 
-/// Addresses of a report that are looked at: more than one host has interfaces and VIPs.
+/// Most addresses accepted in a report. This exceeds the interfaces and VIPs of any one host.
 const ADDRESSES_MAX: usize = 4096;
 
-/// One of each IP version, and some that a later version may want.
+/// Most source addresses accepted from an ATM: one per IP version, plus room for later releases.
 const SENDS_FROM_MAX: usize = 8;
 
-/// ATMs of a plan that are looked at: as many as a configuration may have.
+/// Most ATMs accepted in a plan.
 const ATMS_MAX: usize = conf::ATMS_MAX;
 
-/// A message that cannot be what its sender meant.
+/// An invalid message of the Plan service.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Malformed {
-    /// An address that is none.
+    /// A field does not contain an IP address.
     #[error("{field}: {text:?} is not an IP address")]
-    Address {
-        /// Where it stands.
-        field: &'static str,
-        /// What stands there.
-        text: String,
-    },
-    /// A method of another version of atmd.
+    Address { field: &'static str, text: String },
+    /// The forwarding method is unknown to this version of atmd.
     #[error("server.method: {0} is none that this version knows")]
     Method(i32),
-    /// More than there can be.
+    /// A list exceeds its limit.
     #[error("{field}: {count} are too many; the most is {max}")]
     Many {
-        /// Which list.
         field: &'static str,
-        /// How many it has.
         count: usize,
-        /// How many it may have.
         max: usize,
     },
 }
 
-/// By what a host may be called, for a report.
+/// Encodes a host's names for its first report.
 pub(crate) fn names_to(names: &Names) -> v1::ServerNames {
     v1::ServerNames {
         configured: names.given.clone().unwrap_or_default(),
@@ -54,7 +46,7 @@ pub(crate) fn names_to(names: &Names) -> v1::ServerNames {
     }
 }
 
-/// The same from a report.
+/// Decodes the names in a report.
 pub(crate) fn names_from(names: v1::ServerNames) -> Result<Names, Malformed> {
     at_most("names.host_names", names.host_names.len(), HOST_NAMES_MAX)?;
     Ok(Names {
@@ -64,7 +56,7 @@ pub(crate) fn names_from(names: v1::ServerNames) -> Result<Names, Malformed> {
     })
 }
 
-/// A plan, to a server, from an ATM that sends its packets from these addresses.
+/// Encodes a plan. `sends_from` lists the source addresses of this ATM's packets.
 pub(crate) fn plan_to(plan: &NodePlan, sends_from: &[IpAddr]) -> v1::FollowResponse {
     let atm = |(name, address): &(String, IpAddr)| v1::Atm {
         name: name.clone(),
@@ -79,7 +71,7 @@ pub(crate) fn plan_to(plan: &NodePlan, sends_from: &[IpAddr]) -> v1::FollowRespo
     }
 }
 
-/// The addresses from which the ATM that sent a plan sends its packets.
+/// Decodes the source addresses of the ATM that sent `plan`.
 pub(crate) fn sends_from(plan: &v1::FollowResponse) -> Result<Vec<IpAddr>, Malformed> {
     addresses("source_addresses", &plan.source_addresses, SENDS_FROM_MAX)
 }
@@ -100,7 +92,7 @@ fn part_to(part: &ServerPart) -> v1::ServerConfig {
     }
 }
 
-/// A plan, as an ATM sent it.
+/// Decodes a plan received from an ATM.
 pub(crate) fn plan_from(plan: v1::FollowResponse) -> Result<NodePlan, Malformed> {
     at_most("atms", plan.atms.len(), ATMS_MAX)?;
     let atms = plan.atms.into_iter().map(|atm| {

@@ -1,4 +1,4 @@
-//! Following one ATM: what it says comes in, what this server reports goes out, and a broken connection is made again.
+//! The server agent's connection to one ATM: receives plans, sends reports, and reconnects.
 
 use std::collections::hash_map::RandomState;
 use std::hash::{BuildHasher, Hasher};
@@ -19,44 +19,40 @@ use crate::host::Host;
 use crate::host::Keyring;
 use crate::real_server::wire;
 
-/// Pauses between two attempts: the first, and the longest. An ATM that is back is followed within the longest.
+/// Bounds of the exponential backoff between connection attempts.
 const PAUSE_MIN: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// An ATM that takes a connection and does not answer within this counts as one that is down.
+/// An ATM that accepts the connection but does not respond within this time is treated as down.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
 
-/// What a follower tells the server.
+/// An event that an ATM connection sends to the agent.
 #[derive(Debug)]
 pub(super) enum Word {
-    /// The ATM at the first address said what to do, and that it sends from the others.
+    /// The ATM with this address sent a plan and the source addresses of its packets.
     Said(IpAddr, NodePlan, Vec<IpAddr>),
-    /// It cannot be heard any more.
+    /// The connection to the ATM with this address was lost.
     Lost(IpAddr),
 }
 
-/// Who is followed, and how the server is called.
+/// A client of one ATM's Plan service.
 pub(super) struct Follower {
-    /// The host of the server.
     pub(super) host: Arc<dyn Host>,
-    /// The keys of the server.
     pub(super) keyring: Keyring,
-    /// The ATM.
     pub(super) atm: IpAddr,
-    /// The address of its `Server` line, by which ATMs without keys know it.
+    /// The address in this server's `Server` line. Without TLS, ATMs identify the server by it.
     pub(super) own: Option<IpAddr>,
-    /// The port of all ATMs' Peer addresses.
+    /// The peer port, which is the same on all ATMs.
     pub(super) port: u16,
-    /// The name in atmd.toml.
+    /// The server name configured in atmd.toml.
     pub(super) given: Option<String>,
-    /// What this server reports; ends with it.
+    /// The latest report to send. The client stops when this channel closes.
     pub(super) reports: watch::Receiver<v1::FollowRequest>,
-    /// Where words go.
     pub(super) words: mpsc::Sender<Word>,
 }
 
 impl Follower {
-    /// Runs until the reports end, or it is dropped.
+    /// Stays connected to the ATM until the report channel closes or the future is dropped.
     pub(super) async fn run(self) {
         let (mut pause, mut logged) = (PAUSE_MIN, String::new());
         let mut from = None;
@@ -69,7 +65,8 @@ impl Follower {
             if self.reports.has_changed().is_err() {
                 return;
             }
-            // The routes may choose another address, as on a network of the ATMs' own.
+            // Routing may pick a source address that the ATM does not know, for example on a
+            // dedicated ATM network. If access is denied, retry from the configured address.
             let is_denied = ended
                 .as_ref()
                 .is_err_and(|why| why.code() == Code::PermissionDenied);
@@ -99,8 +96,8 @@ impl Follower {
         }
     }
 
-    /// One connection, until it breaks. Once the ATM answers, `heard` says whether it knows this
-    /// host.
+    /// Runs one connection until it breaks. After the first response, `heard` holds whether the ATM
+    /// knows this host.
     async fn session(&self, from: Option<IpAddr>, heard: &mut Option<bool>) -> Result<(), Status> {
         let address = peer_address(self.atm, self.port);
         let channel = Channels::new(Arc::clone(&self.host), self.keyring.clone())
@@ -120,7 +117,7 @@ impl Follower {
             let malformed = |error: wire::Malformed| Status::invalid_argument(error.to_string());
             let sends_from = wire::sends_from(&plan).map_err(malformed)?;
             let plan = wire::plan_from(plan).map_err(malformed)?;
-            // An ATM tells a host that it does not know of no ATMs, and soon hangs up.
+            // An ATM sends an empty ATM list to an unknown host, and soon disconnects.
             let is_known = !plan.atms.is_empty();
             if heard.replace(is_known).is_none() && is_known {
                 info!(atm = %self.atm, version = plan.version.0, "this server follows an ATM");
@@ -134,7 +131,7 @@ impl Follower {
     }
 }
 
-/// The reports as they change, the present one first, with the names.
+/// Returns a stream of reports, starting with the current one. Only the first carries the names.
 fn outgoing(
     reports: watch::Receiver<v1::FollowRequest>,
     names: v1::ServerNames,
@@ -149,10 +146,9 @@ fn outgoing(
     })
 }
 
-/// A random time around this one, so that servers that began together do not come together.
+/// Returns 75 to 125 % of `time`, so that servers that started together do not stay in step.
 pub(super) fn jittered(time: Duration) -> Duration {
     let random = RandomState::new().build_hasher().finish();
-    // 75 to 125 per cent.
     let percent = 75 + u32::try_from(random % 51).unwrap_or(25);
     time * percent / 100
 }

@@ -1,4 +1,4 @@
-//! How busy this host is: the load average, and the established TCP connections to its VIPs.
+//! Measures this host's load: the load average and the established TCP connections to its VIPs.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -6,13 +6,14 @@ use std::io::{self, BufRead, BufReader};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::{Duration, Instant};
 
-/// Sockets that are looked at, of each IP version: half a second of a processor's time. With more of them none are counted.
+/// Most sockets scanned per IP version, about half a second of CPU time. With more sockets, no
+/// count is reported.
 const SOCKETS_MAX: usize = 400_000;
 
-/// Counting takes at most one part in so many of a processor's time.
+/// Counting uses at most `1 / COUNTING_SHARE` of one CPU.
 const COUNTING_SHARE: u32 = 50;
 
-/// The load average of the last minute; `None` where /proc has none.
+/// Returns the one-minute load average, or `None` if /proc does not provide it.
 pub(super) fn load_1m() -> Option<f64> {
     parse_load(&fs::read_to_string("/proc/loadavg").ok()?)
 }
@@ -22,7 +23,7 @@ fn parse_load(text: &str) -> Option<f64> {
     load.is_finite().then_some(load)
 }
 
-/// Counts connections now and then: the more there are to look at, the more rarely.
+/// Counts connections and caches the result. The longer a scan takes, the less often it runs.
 #[derive(Debug, Default)]
 pub(super) struct Counting {
     next: Option<Instant>,
@@ -30,8 +31,8 @@ pub(super) struct Counting {
 }
 
 impl Counting {
-    /// The established TCP connections to one of `vips` as they were counted last. `None`: there are no VIPs, there are too
-    /// many sockets, or /proc does not tell.
+    /// Returns the latest count of established TCP connections to `vips`. Returns `None` if there
+    /// are no VIPs, there are too many sockets, or /proc cannot be read.
     pub(super) async fn count(&mut self, vips: &[IpAddr]) -> Option<u64> {
         if vips.is_empty() {
             *self = Self::default();
@@ -52,7 +53,7 @@ impl Counting {
     }
 }
 
-/// Counts in both tables; connections of IPv4 to a socket of both versions are in the one of IPv6.
+/// Scans both socket tables, because IPv4 connections to a dual-stack socket appear in `tcp6`.
 fn count_all(vips: &BTreeSet<IpAddr>) -> io::Result<u64> {
     let v4 = count_in(open("/proc/thread-self/net/tcp")?, vips)?;
     match open("/proc/thread-self/net/tcp6") {
@@ -78,8 +79,9 @@ fn count_in(table: impl BufRead, vips: &BTreeSet<IpAddr>) -> io::Result<u64> {
     Ok(count)
 }
 
-/// The local address of an established connection. Columns (Linux net/ipv4/tcp_ipv4.c, `get_tcp4_sock`): number, local
-/// address, remote address, state, ..; 1 is TCP_ESTABLISHED.
+/// Returns the local address if `line` describes an established connection. The columns are slot,
+/// local address, remote address and state, where 1 is TCP_ESTABLISHED (`get_tcp4_sock` in Linux's
+/// net/ipv4/tcp_ipv4.c).
 fn established_to(line: &str) -> Option<IpAddr> {
     let mut columns = line.split_whitespace().skip(1);
     let local = columns.next()?;
@@ -87,7 +89,7 @@ fn established_to(line: &str) -> Option<IpAddr> {
         return None;
     }
     let (address, _port) = local.split_once(':')?;
-    // Words of 32 bits in the host's byte order.
+    // The address is printed as 32-bit words in host byte order.
     let word = |at: usize| u32::from_str_radix(address.get(at * 8..at * 8 + 8)?, 16).ok();
     match address.len() {
         8 => Some(Ipv4Addr::from(word(0)?.to_ne_bytes()).into()),

@@ -1,5 +1,4 @@
-//! The last word that was followed, kept on disk: a server that starts while it reaches no ATM goes on with it, as an ATM goes
-//! on with the version that was in force when it last ran.
+//! Caches the last plan on disk, so that a server can start while no ATM is reachable.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -9,7 +8,7 @@ use model::server::NodePlan;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
-/// 1024 VIPs have some 40 kB.
+/// Size limit of the file. A plan with 1024 VIPs takes about 40 kB.
 const BYTES_MAX: u64 = 1 << 20;
 
 const FORMAT: u32 = 1;
@@ -18,12 +17,12 @@ const FORMAT: u32 = 1;
 #[serde(deny_unknown_fields)]
 struct Remembered {
     format: u32,
-    /// What the host was called: a directory that was copied from another host is none of ours.
+    /// The name of the host that wrote the file, to detect a directory copied from another host.
     host: String,
     plan: NodePlan,
 }
 
-/// Where the last word lies.
+/// The file that holds the last plan.
 #[derive(Clone, Debug)]
 pub(super) struct Memory {
     path: PathBuf,
@@ -31,7 +30,6 @@ pub(super) struct Memory {
 }
 
 impl Memory {
-    /// In `directory`, of the host that is called `host`.
     pub(super) fn new(directory: &Path, host: String) -> Self {
         Self {
             path: directory.join("server-plan.json"),
@@ -39,7 +37,7 @@ impl Memory {
         }
     }
 
-    /// The last word. What cannot be used is told in the log and counts as none: the file is there.
+    /// Returns the cached plan. Logs a warning and returns `None` if the file is unusable.
     pub(super) fn recall(&self) -> Option<NodePlan> {
         let unusable = |why: &str| {
             let path = self.path.display();
@@ -83,7 +81,7 @@ impl Memory {
         }
     }
 
-    /// Keeps a word for the next start. A crash leaves the one of before or this one.
+    /// Saves `plan` atomically for the next start. Errors are only logged.
     pub(super) async fn keep(&self, plan: NodePlan) {
         let path = self.path.clone();
         let remembered = Remembered {

@@ -1,7 +1,9 @@
-//! A server as a node of the cluster: it follows what the ATMs agree on, changes its host accordingly, and tells them how it is.
+//! The server agent: receives plans from the ATMs, applies them to this host, and reports back.
 //!
-//! Decides nothing: what a version asks of this host the model says (`model::server`), and so whose word counts.
-//! Invariant: one task owns the role; an ATM that is down, behind or of another group never makes it do anything.
+//! `model::server` decides what a configuration requires of this host and which ATM's plan to use.
+//!
+//! Invariant: a single task owns the server role. An ATM that is down, lagging or in another
+//! cluster never causes a change.
 
 mod follower;
 mod load;
@@ -33,36 +35,39 @@ use follower::{Follower, Word, jittered};
 use load::Counting;
 use memory::Memory;
 
-/// A name server that does not answer within this counts as not knowing the name.
+/// Timeout for resolving an ATM's host name.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Between two reports.
+/// Interval between two reports to the ATMs.
 const REPORT_EVERY: Duration = Duration::from_secs(5);
 
-/// Before what failed is tried again: its cause may be gone.
+/// Delay before retrying a plan that could not be applied.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
-/// Words that may wait: one of each ATM of two versions.
+/// Capacity of the event queue: one event per ATM, for two configuration versions.
 const WORDS_MAX: usize = 2 * conf::ATMS_MAX;
 
-/// The last report leaves within this, or does not.
+/// Time allowed at shutdown for sending the final report.
 const LEAVE_MAX: Duration = Duration::from_millis(500);
 
-/// A running server. [`stop`](Self::stop) puts the host back.
+/// A handle to the running server agent. [`stop`](Self::stop) restores the host.
 pub(crate) struct ServerNode {
     stop: CancellationToken,
     task: JoinHandle<Result<(), ServerRoleError>>,
 }
 
 impl ServerNode {
-    /// Whether a start needs no file: this host was a server before, and remembers the last version.
+    /// Returns whether this host has a cached plan, and can thus start without a configuration
+    /// file.
     pub(crate) fn has_followed(settings: &Settings, host: &dyn Host) -> bool {
         memory(settings, host).recall().is_some()
     }
 
-    /// Takes the role that the last version asked for, or the server `name` of `file` if none is
-    /// remembered, and begins to follow the ATMs. `guard`: this host is an ATM as well, whose kernel
-    /// has to be kept from the VIPs that it serves.
+    /// Applies the cached plan, or else the entry for server `name` in `file`, and connects to the
+    /// ATMs.
+    ///
+    /// Pass `guard` if this host is also an ATM. Its host firewall must then cover the VIPs that
+    /// this server serves.
     pub(crate) async fn start(
         settings: &Settings,
         file: Option<&ClusterFile>,
@@ -96,7 +101,7 @@ impl ServerNode {
             interface: settings.interfaces.first().cloned().unwrap_or_default(),
             state_dir: settings.data_dir.clone(),
             port: settings.peer_listen.port(),
-            // The name of an ATM need not be that of its server.
+            // A host's ATM name may differ from its server name.
             given: match (&settings.name, &guard) {
                 (Some(_), Some(_)) if name.is_some() => name.map(str::to_owned),
                 (given, _) => given.clone(),
@@ -118,7 +123,8 @@ impl ServerNode {
             strange: Vec::new(),
         };
         if let Err(error) = node.change().await {
-            // Of a remembered version the ATMs may have a newer one, in which the reason is gone.
+            // A cached plan may be outdated, so keep running: the ATMs may have a version that
+            // works.
             if node.following.current().version.0 == 0 || !error.is_of_the_configuration() {
                 return Err(error.into());
             }
@@ -129,7 +135,7 @@ impl ServerNode {
         Ok(Self { stop, task })
     }
 
-    /// Returns when it has ended by itself. There is nothing to stop then.
+    /// Waits for the agent's task to exit unexpectedly. Do not call `stop` afterwards.
     pub(crate) async fn ended(&mut self) -> ServerError {
         match (&mut self.task).await {
             Ok(_) => ServerError::Ended("nobody has ended it".to_owned()),
@@ -137,7 +143,7 @@ impl ServerNode {
         }
     }
 
-    /// Tells the ATMs, and puts the host back as it was.
+    /// Notifies the ATMs that this server is leaving, and restores the host.
     pub(crate) async fn stop(self) -> Result<(), ServerError> {
         self.stop.cancel();
         match self.task.await {
@@ -147,20 +153,20 @@ impl ServerNode {
     }
 }
 
-/// What this host remembers as a server.
+/// Returns this host's plan cache.
 fn memory(settings: &Settings, host: &dyn Host) -> Memory {
     let called = settings.name.clone().unwrap_or_else(|| host.name());
     Memory::new(&settings.data_dir, called)
 }
 
-/// Why this host does not serve, or serves no more.
+/// An error that prevents the server agent from starting or continuing.
 #[derive(Debug)]
 pub(crate) enum ServerError {
     /// The configuration has no such server.
     NoPart,
-    /// The host could not be changed, or not be put back.
+    /// The host could not be configured or restored.
     Role(ServerRoleError),
-    /// The task ended by itself.
+    /// The agent's task exited unexpectedly.
     Ended(String),
 }
 
@@ -170,7 +176,7 @@ impl From<ServerRoleError> for ServerError {
     }
 }
 
-/// What the task owns.
+/// The state of the agent's task.
 struct Node {
     host: Arc<dyn Host>,
     keyring: Keyring,
@@ -181,12 +187,13 @@ struct Node {
     guard: Option<Arc<Dataplane>>,
     memory: Memory,
     following: PlanSelector,
-    /// Those of the file are followed as well: the ATMs of the last version may all have been replaced since.
+    /// The ATMs in the local file. The agent also connects to these, because all ATMs of the cached
+    /// plan may have been replaced.
     file_atms: Vec<(String, IpAddr)>,
     role: Option<ServerRole>,
-    /// Group and version that were last in force here as a whole.
+    /// The cluster ID and version of the last plan that was applied completely.
     in_force: Option<(Vec<u8>, ConfigNumber)>,
-    /// Why the version that is followed is not; empty: it is.
+    /// The error from applying the current plan, or empty if it was applied.
     error: String,
     counting: Counting,
     reports: watch::Sender<v1::FollowRequest>,
@@ -194,7 +201,7 @@ struct Node {
     incoming: mpsc::Receiver<Word>,
     followers: JoinSet<()>,
     followed: BTreeMap<IpAddr, AbortHandle>,
-    /// From which addresses each ATM that is followed sends its packets, as it said.
+    /// The source addresses that each ATM has reported for its packets.
     senders: BTreeMap<IpAddr, Vec<IpAddr>>,
     strange: Vec<IpAddr>,
 }
@@ -237,10 +244,10 @@ impl Node {
         self.leave().await
     }
 
-    /// Returns whether another word is followed from now on.
+    /// Handles an event from an ATM connection. Returns whether the plan must be applied again.
     fn hear(&mut self, word: Word) -> bool {
         let changed = match word {
-            // Said before this ATM left the configuration.
+            // The plan was queued before this ATM left the configuration.
             Word::Said(from, ..) if !self.followed.contains_key(&from) => return false,
             Word::Said(from, plan, sends_from) => {
                 let is_new = self.is_new_sender(from, &sends_from);
@@ -257,7 +264,7 @@ impl Node {
         changed
     }
 
-    /// Whether the tunnel may come from an address that it is not accepted from yet.
+    /// Returns whether `sends_from` has a tunnel source address that is not yet accepted.
     fn is_new_sender(&self, atm: IpAddr, sends_from: &[IpAddr]) -> bool {
         let Some(part) = &self.following.current().part else {
             return false;
@@ -269,9 +276,9 @@ impl Node {
         tunnel.any(|sender| *sender != atm && !known.contains(sender))
     }
 
-    /// Puts the version that is followed into force, and follows its ATMs.
+    /// Connects to the ATMs of the selected plan, then caches and applies that plan.
     async fn obey(&mut self) {
-        // Each further turn is without an ATM that was followed before it.
+        // This terminates, because every repetition drops at least one ATM.
         while self.follow_all() {}
         let kept = self.following.current().clone();
         if kept.version.0 > 0 {
@@ -284,7 +291,7 @@ impl Node {
         self.report().await;
     }
 
-    /// Puts the host back, and makes it a server once more.
+    /// Restores the host and sets up the server role from scratch.
     async fn begin_anew(&mut self) {
         let stopped = match self.role.take() {
             Some(role) => role.stop().await,
@@ -300,8 +307,8 @@ impl Node {
         self.report().await;
     }
 
-    /// Changes the host to what the version that is followed asks of it. VIPs that stay are touched only where the way the
-    /// packets come changes.
+    /// Configures the host for the selected plan. VIPs that remain are only touched if the
+    /// forwarding method or the tunnel changes.
     async fn change(&mut self) -> Result<(), ServerRoleError> {
         let kept = self.following.current().clone();
         let standing = self.role.as_ref().map_or(&[][..], ServerRole::vips);
@@ -315,13 +322,14 @@ impl Node {
                     );
                     role.stop().await?;
                 } else {
-                    // What a role that could not be stopped has left.
+                    // Clean up after an earlier stop that failed.
                     role::clean_up(&self.state_dir).await?;
                 }
             }
             Some(part) => {
                 let plan = self.plan(part, &kept.atms).await;
-                // Before a VIP stands here, and for as long as one that goes does.
+                // The firewall must cover new VIPs before they are added, and old ones until they
+                // are removed.
                 self.keep_quiet(&[&standing[..], &plan.vips].concat()).await;
                 if self.guard.is_some() && plan.method != Method::Tunnel {
                     warn!(
@@ -333,7 +341,7 @@ impl Node {
                 match self.role.take() {
                     Some(mut role) if role.can_become(&plan) => {
                         let updated = role.update(plan.vips, plan.atms).await;
-                        // Half changed it is still ours to stop or to change once more.
+                        // Keep the role even if the update failed, so it can be retried or stopped.
                         self.role = Some(role);
                         updated?;
                     }
@@ -352,7 +360,7 @@ impl Node {
         Ok(())
     }
 
-    /// Has the ATM on this host, if there is one, keep the kernel from these VIPs besides its own.
+    /// If this host is also an ATM, adds `vips` to the addresses that its host firewall covers.
     async fn keep_quiet(&self, vips: &[IpAddr]) {
         if let Some(guard) = &self.guard {
             guard.guard_served(vips).await;
@@ -383,8 +391,8 @@ impl Node {
         self.error = why.to_string();
     }
 
-    /// Begins to follow the ATMs of the version and of the file, and ends following all others. Returns whether another word is
-    /// followed without those.
+    /// Connects to the ATMs of the selected plan and of the local file, and disconnects from all
+    /// others. Returns whether a disconnect changed the selected plan.
     fn follow_all(&mut self) -> bool {
         let kept = self.following.current().atms.iter();
         let atms: Vec<IpAddr> = kept
@@ -465,7 +473,7 @@ impl Node {
             ..
         } = self;
         reports.send_modify(|report| report.leaving = true);
-        // The followers end with these, once the last report has left.
+        // Closing the channels stops the ATM clients once they have sent the final report.
         drop((reports, incoming));
         let told = async { while followers.join_next().await.is_some() {} };
         let stopped = async {
@@ -479,7 +487,8 @@ impl Node {
     }
 }
 
-/// As long as there is a role, what others could change of it stays as it is. Returns what is gone.
+/// Repairs outside changes to `role`, and returns the first one that needs a restart. Never returns
+/// if there is no role.
 async fn keep(role: Option<&ServerRole>) -> String {
     match role {
         Some(role) => role.keep().await,
@@ -487,9 +496,11 @@ async fn keep(role: Option<&ServerRole>) -> String {
     }
 }
 
-/// The addresses that the tunnel of a server at `address` is accepted from; none: from everywhere.
-/// The configuration has one address of each ATM, and the ATM itself says from where it sends.
-/// Where all of that is of the other IP version than the tunnel, its name may have more.
+/// Returns the source addresses from which a server at `address` accepts tunnel packets. An empty
+/// list accepts every source.
+///
+/// Uses each ATM's configured and reported addresses. If none has the tunnel's IP version, also
+/// resolves the ATM's host name.
 async fn accepted(
     atms: &[(String, IpAddr)],
     senders_heard: &BTreeMap<IpAddr, Vec<IpAddr>>,

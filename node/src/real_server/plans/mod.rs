@@ -1,6 +1,7 @@
-//! The Plan service: what the configuration asks of each server, told to all that follow this ATM, and what they report.
+//! The Plan service, which streams each server's plan to its agent and collects the agents'
+//! reports.
 //!
-//! Reports are not replicated: every server tells every ATM.
+//! Reports are not replicated, because every agent reports to every ATM.
 
 mod reports;
 
@@ -36,30 +37,33 @@ use crate::host::{Caller, ConnectionInfo};
 use crate::real_server::wire;
 use reports::{InForce, Told, notice, seen};
 
-/// Servers that follow one ATM: each costs a connection and a few kB. Four times the default of `NumServers`.
+/// Most agents connected to one ATM: four times the default `NumServers`. Each costs a connection
+/// and a few kB.
 const FOLLOWERS_MAX: usize = 4000;
 
-/// How often it is looked whether connections of earlier versions have ended. What is left over for them does no harm.
+/// Interval at which the ATM checks whether connections of earlier versions have drained. Keeping
+/// their VIPs and tunnels a little longer is harmless.
 const REMNANTS_EVERY: Duration = Duration::from_secs(5);
 
-/// A follower says who it is within this.
+/// Time allowed for an agent to send its first report, which identifies it.
 const FIRST_MAX: Duration = Duration::from_secs(5);
 
-/// The service. Until the ATM takes part in consensus every server is sent away, with the reason.
+/// The gRPC service. It rejects all agents as unavailable until the ATM has joined the cluster.
 #[derive(Clone, Default)]
 pub(crate) struct PlanService {
     servers: Arc<OnceLock<Arc<Servers>>>,
 }
 
-/// The servers as this ATM hears them. One per process.
+/// This ATM's view of the server agents. There is one instance per process.
 pub(crate) struct Servers {
     machine: StateMachine,
     group: Bytes,
-    /// The addresses from which this ATM sends to servers.
+    /// The source addresses of this ATM's packets to servers.
     sends_from: Vec<IpAddr>,
     followers: Arc<Semaphore>,
     version: watch::Sender<InForce>,
-    /// By the server's own address: a host may have several `Server` lines. No more than the configuration has servers.
+    /// The latest reports, keyed by server address because a host may have several `Server` lines.
+    /// Bounded by the number of configured servers.
     told: Mutex<BTreeMap<IpAddr, Told>>,
     presence: Mutex<Presence>,
     readiness: Arc<Readiness>,
@@ -67,9 +71,9 @@ pub(crate) struct Servers {
 }
 
 impl PlanService {
-    /// From now on servers are answered.
+    /// Starts accepting agents.
     pub(crate) fn start(&self, servers: Arc<Servers>) {
-        // There is one start in the life of a process.
+        // This is called only once per process.
         let _ = self.servers.set(servers);
     }
 }
@@ -132,7 +136,7 @@ impl plan_service_server::PlanService for PlanService {
             said: None,
             _place: place,
         };
-        // What is in force now is the first thing to say.
+        // Send the current plan first.
         follower.versions.mark_changed();
         let plans = stream::unfold(follower, |mut follower| async move {
             let plan = follower.next().await?;
@@ -142,7 +146,7 @@ impl plan_service_server::PlanService for PlanService {
     }
 }
 
-/// Returns the names of a server that shows a certificate: only that says which server it is.
+/// Returns the names of a server with a certificate. Only the name in the certificate is trusted.
 fn certified(who: &Identity) -> Names {
     Names {
         given: Some(who.name().to_owned()),
@@ -151,15 +155,15 @@ fn certified(who: &Identity) -> Names {
     }
 }
 
-/// One server that follows.
+/// The ATM's side of one agent's connection.
 struct Follower {
     servers: Arc<Servers>,
     names: Names,
-    /// What it calls itself, which its certificate may contradict.
+    /// The names that the agent claims, which may differ from its certificate.
     claimed: Names,
     incoming: Streaming<v1::FollowRequest>,
     versions: watch::Receiver<InForce>,
-    /// Its own address in the present version; `None`: that has no such server.
+    /// The server's address in the current version, or `None` if that version lacks the server.
     address: Option<IpAddr>,
     last: Told,
     said: Option<NodePlan>,
@@ -167,7 +171,8 @@ struct Follower {
 }
 
 impl Follower {
-    /// The next thing to say that is not what was said last; `None`: the server has ended the connection.
+    /// Records incoming reports until the plan changes, then returns the new plan. Returns `None`
+    /// when the agent disconnects.
     async fn next(&mut self) -> Option<Result<v1::FollowResponse, Status>> {
         loop {
             tokio::select! {
@@ -200,8 +205,9 @@ impl Follower {
         }
     }
 
-    /// Refuses a server whose key has another name than its `Server` line, as after that was
-    /// renamed. It keeps its last plan; told that it is no server, it would give up its VIPs.
+    /// Rejects an agent whose certificate does not match its `Server` line, for example after a
+    /// rename. A rejected agent keeps its last plan, whereas an empty plan would make it drop its
+    /// VIPs.
     fn check_key(&mut self) -> Result<(), Status> {
         let Some((name, address)) = self.servers.find(&self.claimed) else {
             return Ok(());
@@ -221,7 +227,7 @@ impl Follower {
         Err(Status::permission_denied(why))
     }
 
-    /// What the present version asks of the server. There is no version in a group that has just been made.
+    /// Computes this server's current plan. Returns `None` if the cluster has no configuration yet.
     fn plan(&mut self) -> Option<NodePlan> {
         let in_force = self.versions.borrow_and_update().clone();
         let (current, draining) = (in_force.current?, in_force.draining);
@@ -255,7 +261,6 @@ impl Follower {
 }
 
 impl Drop for Follower {
-    /// However the connection ends.
     fn drop(&mut self) {
         if let Some(address) = self.address {
             self.servers
@@ -265,7 +270,7 @@ impl Drop for Follower {
     }
 }
 
-/// What a version asks of the host that is called by one of `names`.
+/// Computes the plan for the host identified by `names`.
 fn plan(
     group: &[u8],
     current: &Current,
@@ -291,8 +296,7 @@ fn plan(
 }
 
 impl Servers {
-    /// The servers of a group, as an ATM with this state hears them that sends to them from these
-    /// addresses.
+    /// `sends_from` lists the source addresses of this ATM's packets to servers.
     pub(crate) fn new(
         machine: StateMachine,
         group: Bytes,
@@ -320,8 +324,9 @@ impl Servers {
         }
     }
 
-    /// Tells all followers of each version, until `stop`. One task looks at the state for all of them: it changes with every
-    /// entry of the log, and versions are rare.
+    /// Publishes each new version to the agents' sessions until `stop` is cancelled. One task
+    /// watches the state for all sessions, because the state changes with every log entry while
+    /// versions are rare.
     pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) {
         let mut state_watches = self.machine.watch();
         let mut tick = tokio::time::interval(REMNANTS_EVERY);
@@ -339,9 +344,11 @@ impl Servers {
         }
     }
 
-    /// Tells a host that the configuration does not name that it is no server, until there is another
-    /// version, and nothing else: it may be anybody. One that takes itself for a server is refused,
-    /// or it would give up its VIPs.
+    /// Answers an unauthorized host with an empty plan that reveals nothing about the cluster. The
+    /// stream ends at the next version.
+    ///
+    /// A host whose names match a configured server is rejected instead, because an empty plan
+    /// would make it drop its VIPs.
     fn say_no(&self, names: &Names, why: String) -> Result<Response<Plans>, Status> {
         let mut versions = self.version.subscribe();
         let current = versions.borrow_and_update().current.clone();
@@ -354,13 +361,13 @@ impl Servers {
         });
         let current = current.ok_or_else(|| Status::permission_denied(why))?;
         let no_part = v1::FollowResponse {
-            // Who knows the group's identity counts as one of its hosts.
+            // Send only a hash, because knowing the cluster ID would authorize the host.
             group: Sha256::digest(&self.group).to_vec().into(),
             config_version: current.number.0,
             ..Default::default()
         };
         let until_changed = stream::once(async move {
-            // The end of the process ends it as well.
+            // This also returns at shutdown.
             let _changed = versions.changed().await;
             Err(Status::unavailable("there is another version"))
         });
@@ -368,15 +375,16 @@ impl Servers {
         Ok(Response::new(plans.boxed()))
     }
 
-    /// Leaves it to the checks whether a server with an expired key serves. Its daemon runs, and
-    /// keys that were issued together expire together: that must not take all servers out.
+    /// Leaves the health of a server with an expired certificate to the health checks. Its daemon
+    /// still runs, and certificates issued together expire together, which must not take all
+    /// servers down.
     fn spare(&self, names: &Names) {
         if let Some((_, address)) = self.find(names) {
             self.presence().reported(address, false);
         }
     }
 
-    /// Returns the name and the address of a server in the version in force.
+    /// Returns the name and address of a server in the current version.
     fn find(&self, names: &Names) -> Option<(String, IpAddr)> {
         let current = self.version.borrow().current.clone()?;
         let version = Resolved {
@@ -387,7 +395,8 @@ impl Servers {
         Some((line.name.clone(), current.address(&line.host)?))
     }
 
-    /// Wakes the followers if another version is in force, or less is left of earlier ones.
+    /// Wakes the sessions if the version, the draining connections or the leaving ATMs have
+    /// changed.
     fn look(&self) {
         let (state, _) = self.machine.state();
         let version = state.config_number();
@@ -406,7 +415,7 @@ impl Servers {
             .map(|server| server.address)
             .collect();
         self.told().retain(|address, _| known.contains(address));
-        // One that left the configuration is forgotten at once, and so can be put in again as a server without a daemon.
+        // Forget a removed server at once, so that it can be added again without a daemon.
         let configured = state.servers().values().filter(|server| server.configured);
         let configured = configured.map(|server| server.address).collect();
         self.presence().retain(&configured);
@@ -431,7 +440,7 @@ impl Servers {
         });
     }
 
-    /// Members of the group that the version in force does not have.
+    /// Returns the cluster members that are no longer in the current configuration.
     fn leaving(&self, state: &State) -> Vec<(String, IpAddr)> {
         let current = state.current().map(|current| Resolved {
             config: &current.config,
@@ -447,7 +456,7 @@ impl Servers {
         members.filter(|(name, _)| !has_place(name)).collect()
     }
 
-    /// Adds to each server what it reported last, and returns what an operator should know of them.
+    /// Adds each server's latest report to `servers`, and returns notices for the operator.
     pub(crate) fn tell(&self, servers: &mut [admin::ServerStatus]) -> Vec<String> {
         let (now, in_force) = (self.clock.now(), self.version.borrow().clone());
         let told = self.told();
@@ -463,19 +472,20 @@ impl Servers {
                 Some(format!("the key of server {} {warning}", server.name))
             });
             if let Some(notice) = notice {
-                // Several lines of one host have one notice.
+                // Several `Server` lines for one host share a notice.
                 notices.entry(*address).or_insert(notice);
             }
         }
         notices.into_values().collect()
     }
 
-    /// Returns when the certificate that a server has shown expires.
+    /// Returns the expiry time of the certificate that a server presented.
     pub(crate) fn key_expiry(&self, server: IpAddr) -> Option<SystemTime> {
         Some(self.told().get(&server)?.key.as_ref()?.not_after)
     }
 
-    /// Servers that pass checks, perhaps, and serve nobody: their daemon is away.
+    /// Returns the tunnel servers whose agent is gone and was needed for decapsulation. They may
+    /// pass health checks, but cannot serve clients.
     pub(crate) fn gone(&self) -> BTreeSet<ServerId> {
         let gone = self.presence().gone(self.clock.now());
         let by_tunnel = Arc::clone(&self.version.borrow().by_tunnel);

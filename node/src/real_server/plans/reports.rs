@@ -1,4 +1,4 @@
-//! What a server reported last, as status shows it, and what an operator is told of it.
+//! Turns the server agents' reports into status fields and operator notices.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -12,41 +12,40 @@ use model::state::Current;
 use proto::admin::v1 as admin;
 use proto::server::v1;
 
-/// Four reports were missed: the server has fallen silent.
+/// A report is stale after four missed reporting intervals.
 const STALE_AFTER: Duration = Duration::from_secs(20);
 
-/// A server has this long to put a version into force before anybody is told that it has not.
+/// Time that a server has to apply a new version before the status shows a notice.
 const IN_FORCE_WITHIN: Duration = Duration::from_secs(10);
 
-/// What is kept of the reason of a failure, in characters, and of its counters.
+/// Most characters kept of a report's error message.
 const ERROR_MAX: usize = 500;
 const COUNTERS_MAX: usize = 32;
 
-/// The version in force on this ATM, since when, and what connections of earlier ones still need.
+/// The configuration version in effect on this ATM, and what is still draining from earlier ones.
 #[derive(Clone, Debug)]
 pub(super) struct InForce {
     pub(super) version: ConfigNumber,
     pub(super) since: Instant,
-    /// The version itself: what is told of it is of one moment with the remnants.
+    /// The configuration, taken from the same state as `draining` so that the two are consistent.
     pub(super) current: Option<Current>,
-    /// The servers that it reaches by tunnel.
+    /// The servers that use tunnel forwarding.
     pub(super) by_tunnel: Arc<BTreeMap<ServerId, IpAddr>>,
     pub(super) draining: Arc<BTreeMap<IpAddr, Draining>>,
-    /// ATMs that it does not have any more, and that are still members.
+    /// ATMs that were removed from the configuration but are still cluster members.
     pub(super) leaving: Arc<[(String, IpAddr)]>,
 }
 
-/// The last report of a server.
+/// The latest report from a server agent.
 #[derive(Clone, Debug)]
 pub(super) struct Told {
     at: Instant,
     report: v1::FollowRequest,
-    /// The certificate that came with it.
+    /// The certificate that the agent presented.
     pub(super) key: Option<trust::Issued>,
 }
 
 impl Told {
-    /// A report that has come now.
     pub(super) fn new(report: v1::FollowRequest, key: Option<trust::Issued>, now: Instant) -> Self {
         Self {
             key,
@@ -55,18 +54,18 @@ impl Told {
         }
     }
 
-    /// Whether the server ends in order: then it is one without a daemon.
+    /// Returns whether the agent is shutting down gracefully.
     pub(super) fn is_leaving(&self) -> bool {
         self.report.leaving
     }
 
-    /// Whether it serves nobody by tunnel while its daemon is away, however that ends: its kernel does not unpack.
+    /// Returns whether the agent decapsulates in user space, so that the tunnel fails without it.
     pub(super) fn needs_daemon(&self) -> bool {
         self.report.decapsulates
     }
 }
 
-/// A report without what nobody would read.
+/// Truncates a report to bound its memory use, and drops unneeded or invalid fields.
 fn bounded(mut report: v1::FollowRequest) -> v1::FollowRequest {
     if let Some((end, _)) = report.error.char_indices().nth(ERROR_MAX) {
         report.error.truncate(end);
@@ -78,7 +77,7 @@ fn bounded(mut report: v1::FollowRequest) -> v1::FollowRequest {
     report
 }
 
-/// For status.
+/// Converts a report for the status API.
 pub(super) fn seen(told: &Told, now: Instant) -> admin::ServerReport {
     let (age, report) = (now.saturating_since(told.at), &told.report);
     let counters = report
@@ -97,7 +96,8 @@ pub(super) fn seen(told: &Told, now: Instant) -> admin::ServerReport {
     }
 }
 
-/// What an operator should know of a server. One that has fallen silent may have been ended on purpose.
+/// Returns a notice if the server has not applied the current version. A stale report causes none,
+/// because the agent may have been stopped on purpose.
 pub(super) fn notice(
     name: &str,
     told: &Told,
@@ -175,7 +175,7 @@ mod tests {
         };
         for (told, since, now, expected) in [
             (told(5, ""), 90, 101, None),
-            // Older, and for how long the newer one has been in force.
+            // An outdated server causes a notice only after `IN_FORCE_WITHIN`.
             (told(4, ""), 91, 101, None),
             (told(4, ""), 90, 101, Some("at version 4, and version 5")),
             (told(0, ""), 90, 101, Some("its own file")),
@@ -186,7 +186,7 @@ mod tests {
                 Some("not put version 5 into force: no room"),
             ),
             (strange, 90, 101, Some("another group (version 9 there)")),
-            // Fallen silent: an older version is no wonder.
+            // A stale report causes no notice.
             (told(4, "no room"), 90, 121, None),
         ] {
             let in_force = InForce {

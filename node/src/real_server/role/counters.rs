@@ -1,40 +1,42 @@
-//! What became of the tunnel's packets, counted by name.
+//! Packet counters for the server's end of the tunnel.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::packet::Discard;
 
-/// What became of the packets of the tunnel since the start, each packet in exactly one field.
+/// Tunnel packet counters since the role started. Each packet is either delivered or counted under
+/// one drop reason.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Counters {
-    /// Handed to this host's own stack.
+    /// Delivered to this host's network stack.
     pub delivered: u64,
-    /// Of these: with a transport checksum that the sender, or this host's receive offload, left unfinished.
+    /// Delivered packets whose transport checksum the sender or receive offload left unfinished.
     pub delivered_partial_checksum: u64,
-    /// Discarded: the outer header is no IP header.
+    /// Dropped: the outer IP header is malformed.
     pub outer_malformed: u64,
-    /// Discarded: the sender is none of the ATMs.
+    /// Dropped: the outer source address is not an ATM.
     pub outer_source: u64,
-    /// Discarded: congestion was marked on the way, and the packet inside cannot carry the mark (RFC 6040).
+    /// Dropped: the outer header signals congestion, but the inner packet is not ECN-capable (RFC
+    /// 6040).
     pub outer_congestion: u64,
-    /// Discarded: fewer bytes inside than a header of its version has.
+    /// Dropped: the inner packet is shorter than an IP header.
     pub inner_truncated: u64,
-    /// Discarded: inside is not the version that the protocol number announced.
+    /// Dropped: the inner IP version does not match the outer protocol number.
     pub inner_version: u64,
-    /// Discarded: an IPv4 header length below 20 bytes or behind the end.
+    /// Dropped: the inner IPv4 header length is below 20 bytes or exceeds the packet.
     pub inner_header_length: u64,
-    /// Discarded: a total or payload length below the header's or behind the end.
+    /// Dropped: the inner length field is smaller than the header or exceeds the packet.
     pub inner_total_length: u64,
-    /// Discarded: to an address that is none of the VIPs.
+    /// Dropped: the inner destination is not a VIP.
     pub inner_destination: u64,
-    /// Discarded by the tunnel device, which somebody set down or removed.
+    /// Dropped: the tunnel device is down or was removed.
     pub tunnel_refused: u64,
-    /// Discarded by the kernel because the receive buffer was full.
+    /// Dropped by the kernel because the receive buffer was full.
     pub receive_buffer_full: u64,
 }
 
 impl Counters {
-    /// Every counter with its name, in a fixed order.
+    /// Returns every counter with its name, in a fixed order.
     #[must_use]
     pub fn named(&self) -> [(&'static str, u64); 12] {
         [
@@ -57,7 +59,7 @@ impl Counters {
     }
 }
 
-/// The counters while they are counted, by one thread.
+/// The live counters, written only by the decapsulation thread.
 #[derive(Debug, Default)]
 pub(super) struct Tally {
     delivered: AtomicU64,
@@ -82,7 +84,7 @@ impl Tally {
         self.discarded[reason as usize].fetch_add(1, Ordering::Relaxed);
     }
 
-    /// The counters as they stand; `receive_buffer_full` is the kernel's own count.
+    /// Returns the current values. `receive_buffer_full` comes from the kernel.
     pub(super) fn snapshot(&self, receive_buffer_full: u64) -> Counters {
         let discarded = |reason: Discard| self.discarded[reason as usize].load(Ordering::Relaxed);
         Counters {

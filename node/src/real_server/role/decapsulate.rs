@@ -1,8 +1,8 @@
-//! Our own end of the tunnel, for kernels without tunnel devices: two raw sockets, one for the IPv4 packets inside
-//! (protocol 4) and one for the IPv6 packets (protocol 41), a TUN device and one plain thread.
+//! User-space decapsulation for kernels without tunnel devices. One thread reads two raw sockets,
+//! for protocol 4 (inner IPv4) and protocol 41 (inner IPv6), and writes to a TUN device.
 //!
-//! Invariant: only the thread reads the sockets and writes the device; what it may let through reaches it by a bounded
-//! channel that it drains before each batch.
+//! Invariant: only that thread reads the sockets and writes to the device. It receives filter
+//! updates over a bounded channel, which it drains before each batch.
 
 use std::io::{self, Write};
 use std::net::IpAddr;
@@ -25,7 +25,7 @@ use super::packet::{Filter, Inner, Outer, Version};
 use super::sys::{Batch, HEADROOM, Received, receive_drops};
 use super::{ServerRoleError, TUNNEL_DEVICE};
 
-/// The running thread. Dropping it ends the thread and, with it, the device.
+/// A handle to the decapsulation thread. Dropping it stops the thread and removes the TUN device.
 #[derive(Debug)]
 pub(super) struct Decapsulator {
     control: SyncSender<Filter>,
@@ -35,26 +35,28 @@ pub(super) struct Decapsulator {
     thread: Option<JoinHandle<()>>,
 }
 
-/// One of the two sockets, and what its protocol number says to be inside.
+/// A raw socket, and the inner IP version that its protocol number implies.
 #[derive(Debug)]
 struct Lane {
     socket: OwnedFd,
     version: Version,
 }
 
-/// 8 MiB hold 3500 full packets with the kernel's bookkeeping: 40 ms at 1 Gbit/s, longer than the thread ever waits
-/// for a busy core.
+/// 8 MiB hold 3500 full-sized packets including kernel overhead. That is 40 ms at 1 Gbit/s, longer
+/// than the thread has to wait for a busy CPU.
 const RECEIVE_BUFFER_BYTES: usize = 8 << 20;
-/// Changes of the VIPs that may wait for the thread, which takes them before each batch.
+/// Most filter updates that can be queued for the thread.
 const CONTROL_MAX: usize = 16;
-/// After an error of the socket, so that a lasting one does not take a core.
+/// Delay after a socket error, so that a persistent error does not occupy a CPU.
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(10);
-/// The virtio network header before each packet (virtio 1.2 §5.1.6, legacy form without `num_buffers`).
+/// The virtio network header before each packet (virtio 1.2 §5.1.6, legacy form without
+/// `num_buffers`).
 const VIRTIO_HEADER_LEN: usize = 10;
 const _: () = assert!(VIRTIO_HEADER_LEN <= HEADROOM);
 
 impl Decapsulator {
-    /// Starts unpacking into `tun` what `filter` accepts of the packets that come in the IP version of `address`.
+    /// Starts writing the packets that `filter` accepts to `tun`. The IP version of `address` is
+    /// the outer IP version.
     pub(super) fn start(
         tun: Tun,
         address: IpAddr,
@@ -95,7 +97,7 @@ impl Decapsulator {
         })
     }
 
-    /// Changes what is let through: every packet received after the return is judged by `filter`.
+    /// Replaces the filter. It applies to every packet received after this call returns.
     pub(super) async fn set_filter(&self, filter: Filter) -> Result<(), ServerRoleError> {
         let mut waiting = filter;
         loop {
@@ -107,7 +109,7 @@ impl Decapsulator {
                     return Err(ServerRoleError::Decapsulator { source });
                 }
             };
-            // The channel is only drained when packets come; the event makes the thread look.
+            // The thread only drains the channel when it wakes up, so wake it.
             let _ = rustix::io::write(&*self.stop, &WAKE.to_ne_bytes());
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
@@ -122,16 +124,16 @@ impl Decapsulator {
     }
 }
 
-/// Added to the event: look at the channel.
+/// Value added to the eventfd to make the thread drain the channel.
 const WAKE: u64 = 1;
-/// Added to the event: end. Greater than any sum of wakes.
+/// Value added to the eventfd to stop the thread. It exceeds any possible sum of `WAKE`s.
 const STOP: u64 = 1 << 32;
 
 impl Drop for Decapsulator {
     fn drop(&mut self) {
         let _ = rustix::io::write(&*self.stop, &STOP.to_ne_bytes());
         if let Some(thread) = self.thread.take() {
-            // At most one batch away from its end.
+            // The thread exits after at most one more batch.
             let _ = thread.join();
         }
     }
@@ -150,7 +152,7 @@ impl Lane {
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let socket = socket_with(family, SocketType::RAW, flags, Some(protocol))?;
         if address.is_ipv6() {
-            // The header itself is not delivered, and its congestion mark is needed.
+            // A raw IPv6 socket strips the outer header, so request its ECN bits as ancillary data.
             set_ipv6_recvtclass(&socket, true)?;
         }
         enlarge_receive_buffer(&socket)?;
@@ -158,7 +160,7 @@ impl Lane {
     }
 }
 
-/// What the thread owns.
+/// The state of the decapsulation thread.
 struct Worker {
     lanes: Arc<[Lane; 2]>,
     stop: Arc<OwnedFd>,
@@ -176,7 +178,7 @@ impl Worker {
         while !self.stopped() {
             self.take_changes();
             let mut idle = true;
-            // One batch of each in turn, so that neither waits for the other.
+            // Alternate between the sockets so that neither is starved.
             for lane in &*lanes {
                 idle &= !self.serve(lane, &mut batch);
             }
@@ -187,7 +189,7 @@ impl Worker {
         debug!("decapsulation ended");
     }
 
-    /// Unpacks one batch. Says whether there was one.
+    /// Decapsulates one batch. Returns whether any packets were received.
     fn serve(&mut self, lane: &Lane, batch: &mut Batch) -> bool {
         let count = match batch.receive(lane.socket.as_fd()) {
             Ok(count) => count,
@@ -200,7 +202,8 @@ impl Worker {
                 return false;
             }
         };
-        // Once more: these packets may have come after a change that came while the thread slept.
+        // Check again, because a filter update may have been sent just before these packets
+        // arrived.
         self.take_changes();
         for received in batch.datagrams(count) {
             self.take(lane.version, received);
@@ -228,13 +231,13 @@ impl Worker {
         }
     }
 
-    /// Hands one packet to the host's stack. The virtio header takes the place of the bytes in front of it.
+    /// Writes one packet to the TUN device. The virtio header overwrites the bytes that precede it.
     fn deliver(&mut self, bytes: &mut [u8], inner: Inner) {
         let start = HEADROOM + inner.start;
         let frame = &mut bytes[start - VIRTIO_HEADER_LEN..start + inner.len];
         frame[..VIRTIO_HEADER_LEN].copy_from_slice(&virtio_header(inner));
         inner.finish(&mut frame[VIRTIO_HEADER_LEN..]);
-        // The device takes a packet whole or not at all, so this is one write.
+        // A TUN device never accepts part of a packet, so this is a single write.
         match self.tun.write_all(frame) {
             Ok(()) => {
                 self.tally.delivered(inner.partial.is_some());
@@ -250,7 +253,7 @@ impl Worker {
         }
     }
 
-    /// Sleeps until a packet or an event comes.
+    /// Blocks until a packet arrives or the eventfd is signalled.
     fn wait(&self) {
         let [first, second] = &*self.lanes;
         let mut waiting = [
@@ -258,7 +261,7 @@ impl Worker {
             PollFd::new(&second.socket, PollFlags::IN),
             PollFd::new(&*self.stop, PollFlags::IN),
         ];
-        // An interrupted or failed wait only makes the loop turn once more.
+        // If the poll fails or is interrupted, the main loop simply runs again.
         if poll(&mut waiting, None).is_err() {
             std::thread::sleep(PAUSE_AFTER_ERROR);
         }
@@ -270,8 +273,8 @@ impl Worker {
     }
 }
 
-/// An unfinished checksum is named in the header, and the stack treats it as it treats its own: right by
-/// construction. All other checksums are the stack's to verify. Native byte order: the device's default.
+/// Builds the virtio header, in native byte order (the device's default). It flags an unfinished
+/// checksum, which the kernel then trusts. The kernel verifies all other checksums.
 fn virtio_header(inner: Inner) -> [u8; VIRTIO_HEADER_LEN] {
     const NEEDS_CSUM: u8 = 1;
     let mut header = [0; VIRTIO_HEADER_LEN];
@@ -283,7 +286,8 @@ fn virtio_header(inner: Inner) -> [u8; VIRTIO_HEADER_LEN] {
     header
 }
 
-/// Only CAP_NET_ADMIN of the machine may go beyond `net.core.rmem_max`; in a user namespace that limit holds.
+/// Exceeding `net.core.rmem_max` needs CAP_NET_ADMIN in the initial user namespace. Without it,
+/// this falls back to that limit.
 fn enlarge_receive_buffer(socket: &OwnedFd) -> io::Result<()> {
     match set_socket_recv_buffer_size_force(socket, RECEIVE_BUFFER_BYTES) {
         Err(rustix::io::Errno::PERM) => {

@@ -1,4 +1,4 @@
-//! What is to be known of this host before anything on it is changed, and the refusals that follow from it.
+//! Reads the host's network state and checks a plan against it before anything is changed.
 
 use std::io;
 use std::net::IpAddr;
@@ -14,7 +14,7 @@ use super::{
 };
 use crate::host::filter::NftTable;
 
-/// The links and addresses of this host, as they were when it was read.
+/// A snapshot of this host's links and addresses.
 pub(super) struct Host {
     pub(super) interface: Link,
     pub(super) loopback: Link,
@@ -36,7 +36,6 @@ impl Host {
         })
     }
 
-    /// The link of this name.
     pub(super) fn link(&self, name: &str) -> Option<&Link> {
         self.network.link(name)
     }
@@ -56,8 +55,8 @@ impl Host {
         Err(failed()(io::ErrorKind::TimedOut.into()))
     }
 
-    /// Where the tunnel arrives: the planned address, or, where the way there translates it, the first address of its
-    /// version on the interface.
+    /// Returns the local tunnel endpoint. This is `planned` if the host has that address.
+    /// Otherwise, as behind NAT, it is the interface's first address of the same IP version.
     pub(super) fn local(&self, planned: IpAddr) -> Option<IpAddr> {
         let addresses = &self.network.addresses;
         if addresses.iter().any(|found| found.address == planned) {
@@ -70,7 +69,7 @@ impl Host {
         found.map(|found| found.address)
     }
 
-    /// Those of `vips` that have to be put on `lo`.
+    /// Validates `vips` and returns those that still have to be added to `lo`.
     pub(super) fn missing(&self, vips: &[IpAddr]) -> Result<Vec<IpAddr>, ServerRoleError> {
         if vips.len() > VIPS_MAX {
             return Err(ServerRoleError::TooManyVips(vips.len()));
@@ -97,7 +96,8 @@ impl Host {
         Ok(missing)
     }
 
-    /// Refuses an IPv6 VIP where the kernel would with a number, or would take it and be silent.
+    /// Rejects an IPv6 VIP if IPv6 is disabled. The kernel would return an obscure errno, or accept
+    /// the address and never reply.
     fn check_ipv6(&self, vip: IpAddr) -> Result<(), ServerRoleError> {
         let without = [&self.loopback, &self.interface]
             .into_iter()
@@ -111,7 +111,7 @@ impl Host {
         }
     }
 
-    /// The largest TCP segments whose packets still fit the tunnel.
+    /// Returns the largest TCP segment sizes that fit through the tunnel.
     pub(super) fn mss(&self, plan: &Plan) -> Result<Mss, ServerRoleError> {
         let mtu = self.interface.mtu;
         model::server::mss(mtu, plan.address, plan.has_ipv6()).map_err(|needed| {
@@ -123,12 +123,12 @@ impl Host {
         })
     }
 
-    /// The MTU of the tunnel device.
+    /// Returns the MTU for the tunnel device.
     pub(super) fn tunnel_mtu(&self, plan: &Plan) -> u32 {
         model::server::tunnel_mtu(self.interface.mtu, plan.address, plan.has_ipv6())
     }
 
-    /// Puts into the table what a plan needs.
+    /// Installs the nftables rules for `plan`.
     pub(super) async fn fill(
         &self,
         table: &NftTable,
@@ -146,7 +146,7 @@ impl Host {
         Ok(table.put(ruleset(&rules)).await?)
     }
 
-    /// Refuses to take over a device or a table that no journal calls ours.
+    /// Fails if a tunnel device or the nftables table already exists.
     pub(super) async fn check_unoccupied(
         &self,
         method: Method,
@@ -174,7 +174,7 @@ impl Host {
     }
 }
 
-/// The links and addresses of this host.
+/// Reads the links and addresses of this host.
 pub(super) async fn network() -> Result<Network, ServerRoleError> {
     let read = tokio::task::spawn_blocking(Network::read).await;
     let read = read.unwrap_or_else(|error| Err(error.into()));

@@ -1,6 +1,7 @@
-//! What the server role changed on this host, written down before it is changed.
+//! A write-ahead journal of the changes that the server role makes to this host.
 //!
-//! Invariant: whatever of ours stands on the host is in the journal on disk; the journal may list more than stands.
+//! Invariant: every change is on disk in the journal before it is made. The journal may also list
+//! changes that were never made.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -15,32 +16,33 @@ use serde::{Deserialize, Serialize};
 use super::ServerRoleError;
 use super::sysctl::Setting;
 
-/// Everything there is to take back.
+/// The changes that must be undone to restore the host.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Journal {
     version: u32,
-    /// The boot and network namespace that were changed: no other has anything of ours.
+    /// The boot and network namespace in which the changes were made.
     host: Host,
-    /// Settings with their values before and after.
+    /// Changed sysctls, with their old and new values.
     pub(super) sysctls: Vec<Setting>,
-    /// Addresses put on `lo` that were not there before.
+    /// Addresses that the role added to `lo`.
     pub(super) addresses: Vec<IpAddr>,
-    /// Whether the tunnel device was made.
+    /// Whether the tunnel device was created.
     pub(super) tunnel: bool,
-    /// Whether the second tunnel device was made, for IPv6 in IPv4. Absent in the journals of earlier versions.
+    /// Whether the second tunnel device, for IPv6 in IPv4, was created. Older journals lack this
+    /// field.
     #[serde(default)]
     pub(super) tunnel_6in4: bool,
-    /// Whether `lo` was down and was set up.
+    /// Whether the role had to bring `lo` up.
     pub(super) raised_loopback: bool,
-    /// Whether the nft table was made.
+    /// Whether the nftables table was created.
     pub(super) table: bool,
-    /// Whether the host's own packets to the VIPs were led past its own addresses. Absent in the journals of earlier versions.
+    /// Whether the hairpin routes were installed. Older journals lack this field.
     #[serde(default)]
     pub(super) hairpin_routes: bool,
 }
 
-/// Where the changes of a journal are.
+/// Identifies one network namespace during one boot.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(deny_unknown_fields)]
 struct Host {
@@ -48,32 +50,33 @@ struct Host {
     network_namespace: u64,
 }
 
-/// The journal's place on disk, held against other processes. The kernel lets go when the process and its `nft` are dead.
+/// The journal file and its exclusive lock. The kernel releases the lock once this process and its
+/// `nft` children have exited.
 #[derive(Debug)]
 pub(super) struct JournalFile {
     path: PathBuf,
     lock: File,
 }
 
-/// What a predecessor left.
+/// The result of loading a previous run's journal.
 #[derive(Debug, Eq, PartialEq)]
 pub(super) enum Found {
     Nothing,
-    /// Of an earlier boot or of a namespace that is not this one: there is nothing here to take back.
+    /// The journal is from an earlier boot or another namespace, so there is nothing to undo.
     Elsewhere,
     Changes(Journal),
 }
 
 const VERSION: u32 = 1;
 const NAME: &str = "server-role.json";
-/// A full journal of VIPS_MAX addresses and 1000 interfaces has 150 kB.
+/// Size limit of the file. A journal with `VIPS_MAX` addresses and 1000 interfaces takes 150 kB.
 const BYTES_MAX: u64 = 1 << 20;
-/// One second in all; a change by `nft` takes some 10 ms.
+/// Wait up to one second for the lock. One `nft` run takes about 10 ms.
 const LOCK_TRIES: u32 = 100;
 const LOCK_PAUSE: Duration = Duration::from_millis(10);
 
 impl Journal {
-    /// An empty journal for the host and network namespace of this thread.
+    /// Creates an empty journal for this boot and this thread's network namespace.
     pub(super) fn new(path: &Path) -> Result<Self, ServerRoleError> {
         let host = Host::this().map_err(at(path))?;
         Ok(Self {
@@ -102,15 +105,15 @@ impl Host {
     }
 }
 
-/// Whether a journal lies in `state_dir`.
+/// Returns whether `state_dir` contains a journal.
 pub(super) fn exists(state_dir: &Path) -> Result<bool, ServerRoleError> {
     let path = state_dir.join(NAME);
     path.try_exists().map_err(at(&path))
 }
 
 impl JournalFile {
-    /// Takes the journal's place in `state_dir`, which is made if it is missing. Waits a little for one that holds
-    /// it: of a killed process the last `nft` may still be at work.
+    /// Locks the journal in `state_dir`, creating the directory if needed. Waits briefly for the
+    /// lock, because an `nft` child of a killed process may still hold it.
     pub(super) async fn lock(state_dir: &Path) -> Result<Self, ServerRoleError> {
         let path = state_dir.join("server-role.lock");
         fs::create_dir_all(state_dir).map_err(at(state_dir))?;
@@ -130,7 +133,8 @@ impl JournalFile {
         Err(ServerRoleError::Busy(path))
     }
 
-    /// A second handle of the lock: who has it keeps other processes out, also when this one is killed.
+    /// Duplicates the lock for a child process, which keeps holding it even if this process is
+    /// killed.
     pub(super) fn share(&self) -> Result<File, ServerRoleError> {
         self.lock.try_clone().map_err(at(&self.path))
     }
@@ -139,7 +143,7 @@ impl JournalFile {
         &self.path
     }
 
-    /// Reads what a predecessor left.
+    /// Reads the journal that a previous run left behind.
     pub(super) fn load(&self) -> Result<Found, ServerRoleError> {
         let damaged = |reason: String| ServerRoleError::CorruptJournal {
             path: self.path.clone(),
@@ -163,7 +167,7 @@ impl JournalFile {
         })
     }
 
-    /// Replaces the journal; when this returns it is on the disk, and a crash leaves the old one or the new one.
+    /// Replaces the journal atomically and durably.
     pub(super) async fn store(&self, journal: &Journal) -> Result<(), ServerRoleError> {
         let path = self.path.clone();
         let text = serde_json::to_vec_pretty(journal).map_err(|error| at(&path)(error.into()))?;
@@ -177,7 +181,7 @@ impl JournalFile {
         .await
     }
 
-    /// Forgets the journal: everything in it was taken back.
+    /// Deletes the journal, after all its changes have been undone.
     pub(super) async fn remove(&self) -> Result<(), ServerRoleError> {
         self.on_disk(|path| match fs::remove_file(path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -186,7 +190,7 @@ impl JournalFile {
         .await
     }
 
-    /// Runs `change` where blocking is allowed, then makes the directory's entry durable.
+    /// Runs `change` on a blocking thread, then syncs the directory.
     async fn on_disk(
         &self,
         change: impl FnOnce(&Path) -> io::Result<()> + Send + 'static,
@@ -204,7 +208,7 @@ impl JournalFile {
     }
 }
 
-/// Reads a journal's text. A name that could lead out of `/proc/sys/net/ipv4/conf` makes it invalid.
+/// Parses a journal. Rejects interface names that could escape `/proc/sys/net/ipv4/conf`.
 fn parse(bytes: &[u8]) -> Result<Journal, String> {
     let journal: Journal = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
     if journal.version != VERSION {

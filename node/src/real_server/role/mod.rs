@@ -1,20 +1,23 @@
-//! The server role: what a host listed under Servers needs to answer for the VIPs.
+//! The server role: configures a host listed under `Servers` to accept traffic for the VIPs.
 //!
-//! The VIPs stand as /32 and /128 on `lo`, where they answer no ARP and no neighbour solicitation; the packets of the
-//! tunnel are unpacked by the kernel's devices where there are such and by a thread of ours where not, in each of the
-//! four combinations of IPv4 and IPv6; the MSS that the server announces fits the tunnel. A host that is reached by
-//! `nat` alone keeps everything as it is: the packets are addressed to it.
+//! The VIPs are added to `lo` as /32 or /128, where they answer neither ARP nor neighbour
+//! solicitations. Tunnel packets, IPv4 or IPv6 inside either version, are decapsulated by the
+//! kernel's tunnel devices if it has them, and otherwise by a thread. The advertised MSS is clamped
+//! to fit the tunnel. A host that only uses `nat` needs no changes, because its packets arrive at
+//! its own address.
 //!
-//! IPv4 takes sysctls: `arp_ignore`, `arp_announce`, and `rp_filter` for the tunnel. IPv6 takes none of the host's: Linux
-//! answers a solicitation only for an address of the interface that it came in on, and asks with an address of that
-//! interface. Only the tunnel device itself is told to have no addresses and no duplicate address detection.
+//! IPv4 needs the sysctls `arp_ignore` and `arp_announce`, plus `rp_filter` for the tunnel. IPv6
+//! needs no host-wide settings, because Linux runs neighbour discovery only with the addresses of
+//! the interface concerned. The tunnel device itself gets no IPv6 addresses and no duplicate
+//! address detection.
 //!
-//! What the host itself sends to a VIP goes to the active ATM all the same, past the table of the host's own addresses (ADR-0017).
+//! Hairpin routes send the host's own packets for a VIP to the active ATM, bypassing the local
+//! routing table (ADR-0017).
 //!
-//! Invariant: every change is in the journal (`server-role.json` in the state directory) before it is made, so that
-//! [`ServerRole::stop`], a failed [`start`] and, after a kill, the next [`start`] or [`clean_up`] put the host back as
-//! it was. The whole role belongs to the network namespace of the thread that calls it. Never imports: consensus,
-//! forwarding.
+//! Invariant: every change is recorded in the journal (`server-role.json` in the state directory)
+//! before it is made. [`ServerRole::stop`] and a failed [`start`] use it to restore the host, and
+//! so does the next [`start`] or [`clean_up`] after a kill. The role applies to the calling
+//! thread's network namespace. Never imports: consensus, forwarding.
 
 mod counters;
 mod decapsulate;
@@ -49,24 +52,24 @@ use model::server::nft::TABLE;
 use packet::Filter;
 use tunnel::Tunnel;
 
-/// What a host has to do as a server.
+/// The desired state of a server host.
 #[derive(Clone, Debug)]
 pub struct Plan {
     /// The interface towards the ATMs and the clients.
     pub interface: String,
-    /// This server's own address, to which the ATMs send the tunnel: its IP version is the tunnel's.
+    /// This server's own address and tunnel endpoint. It determines the outer IP version.
     pub address: IpAddr,
-    /// The virtual addresses, of both IP versions, at most [`VIPS_MAX`].
+    /// The VIPs of both IP versions, at most [`VIPS_MAX`].
     pub vips: Vec<IpAddr>,
-    /// How the ATMs forward to this server.
+    /// The method by which the ATMs forward to this server.
     pub method: Method,
-    /// The addresses from which the tunnel's packets may come, in the IP version of `address`; empty accepts every
-    /// sender.
+    /// Accepted source addresses of tunnel packets, in the IP version of `address`. If empty, every
+    /// source is accepted.
     pub atms: Vec<IpAddr>,
-    /// The router through which answers of services that are reached by `nat` have to go. The role never touches a
-    /// route: it warns where the default route is another.
+    /// The gateway through which replies of `nat` services must pass. The role only warns if the
+    /// default route differs, and never changes it.
     pub nat_gateway: Option<IpAddr>,
-    /// Where the journal lies; made if it is missing.
+    /// The directory for the journal. It is created if missing.
     pub state_dir: PathBuf,
 }
 
@@ -76,10 +79,10 @@ impl Plan {
     }
 }
 
-/// Who unpacks the tunnel.
+/// The component that decapsulates tunnel packets.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Decapsulation {
-    /// Nobody: the method is `direct` or `nat`.
+    /// There is no tunnel, because the method is `direct` or `nat`.
     None,
     /// The kernel's tunnel devices.
     Kernel,
@@ -87,7 +90,8 @@ pub enum Decapsulation {
     Process,
 }
 
-/// A host in the server role. Dropping it ends the unpacking only; [`stop`](Self::stop) puts the host back.
+/// A host configured as a server. Dropping this only stops user-space decapsulation. Call
+/// [`stop`](Self::stop) to restore the host.
 #[derive(Debug)]
 pub struct ServerRole {
     plan: Plan,
@@ -100,12 +104,12 @@ pub struct ServerRole {
 
 const LOOPBACK: &str = "lo";
 
-/// Makes this host a server.
+/// Configures this host as a server.
 ///
-/// First takes back what a killed predecessor with the same state directory left.
+/// First undoes any changes that a killed process left in the same state directory.
 ///
 /// # Errors
-/// Every [`ServerRoleError`]; whatever had been changed is taken back.
+/// Any [`ServerRoleError`]. The changes made so far are undone.
 pub async fn start(plan: Plan) -> Result<ServerRole, ServerRoleError> {
     check_capabilities(plan.method)?;
     let journal_file = JournalFile::lock(&plan.state_dir).await?;
@@ -144,7 +148,7 @@ pub async fn start(plan: Plan) -> Result<ServerRole, ServerRoleError> {
             Ok(role)
         }
         Err(error) => {
-            // The first error is the one to tell; what stays because of a second one is in the journal.
+            // Return the original error. Anything that cannot be undone remains in the journal.
             if let Err(second) = take_back(&journal_file, &journal, &table).await {
                 warn!(%second, "the server role could not be undone completely");
             }
@@ -153,7 +157,8 @@ pub async fn start(plan: Plan) -> Result<ServerRole, ServerRoleError> {
     }
 }
 
-/// Everything that [`change`] will do, and the refusals that it would meet half-way.
+/// Returns the journal of everything that [`change`] will do, and fails early if the plan cannot
+/// work.
 fn planned(
     plan: &Plan,
     host: &Host,
@@ -177,12 +182,12 @@ fn planned(
     Ok(journal)
 }
 
-/// Takes back what a killed predecessor left, and returns one sentence for each thing. Nothing to do is no error.
+/// Undoes the changes that a killed process left behind, and returns one message per change.
 ///
 /// # Errors
-/// [`Busy`](ServerRoleError::Busy) when the predecessor is alive, [`CorruptJournal`](ServerRoleError::CorruptJournal)
-/// when its journal cannot be understood, [`Incomplete`](ServerRoleError::Incomplete) when something could not be
-/// taken back.
+/// [`Busy`](ServerRoleError::Busy) if that process is still running,
+/// [`CorruptJournal`](ServerRoleError::CorruptJournal) if its journal cannot be parsed, and
+/// [`Incomplete`](ServerRoleError::Incomplete) if a change cannot be undone.
 pub async fn clean_up(state_dir: &Path) -> Result<Vec<String>, ServerRoleError> {
     if !journal::exists(state_dir)? {
         return Ok(Vec::new());
@@ -192,7 +197,8 @@ pub async fn clean_up(state_dir: &Path) -> Result<Vec<String>, ServerRoleError> 
 }
 
 impl ServerRole {
-    /// Whether [`update`](Self::update) is enough to do what `plan` says; else the role has to be stopped and started.
+    /// Returns whether [`update`](Self::update) can apply `plan`. If not, the role must be
+    /// restarted.
     #[must_use]
     pub fn can_become(&self, plan: &Plan) -> bool {
         let same = |plan: &Plan| {
@@ -207,12 +213,12 @@ impl ServerRole {
         same(&self.plan) == same(plan) && self.tunnel.takes(plan)
     }
 
-    /// Serves these VIPs instead, and takes the tunnel from these `atms`; connections to the VIPs that stay are not
-    /// touched. With [`Method::Nat`] there are none.
+    /// Replaces the VIPs and the accepted tunnel sources, without disturbing connections to the
+    /// VIPs that remain. Does nothing for [`Method::Nat`].
     ///
     /// # Errors
-    /// As [`start`]. The host then has the VIPs of before, the new ones, or some of both; calling again continues,
-    /// and [`stop`](Self::stop) takes all of them back.
+    /// The same as for [`start`]. The host may then have any mix of old and new VIPs. Another call
+    /// continues the update, and [`stop`](Self::stop) removes them all.
     pub async fn update(
         &mut self,
         vips: Vec<IpAddr>,
@@ -272,9 +278,9 @@ impl ServerRole {
         Ok(())
     }
 
-    /// Restores whatever others change of it, for as long as this is awaited: its VIPs, its tunnel,
-    /// its settings, its table in the packet filter and the way of the host's own packets. Returns
-    /// what is gone that only a new start brings back.
+    /// Repairs outside changes to the VIPs, tunnel, sysctls, nftables table and hairpin routes
+    /// while this future is polled. Returns the name of the first lost item that only a restart can
+    /// restore.
     pub async fn keep(&self) -> String {
         tokio::select! {
             gone = watch::watch(self) => gone,
@@ -283,18 +289,20 @@ impl ServerRole {
         }
     }
 
-    /// After the VIPs have changed: before, the kernel would not tell when they are there.
+    /// Updates the hairpin routes. Call this after changing the VIPs, because the routes depend on
+    /// the kernel already having them.
     async fn lead_own_packets(&self) {
         if self.journal.hairpin_routes {
             self.hairpin_routes.put(self.plan.vips.clone()).await;
         }
     }
 
-    /// Puts the host back as it was before [`start`]. A setting that somebody else changed since stays as it is.
+    /// Restores the host to its state before [`start`]. Sysctls that were changed externally in the
+    /// meantime are left alone.
     ///
     /// # Errors
-    /// [`Incomplete`](ServerRoleError::Incomplete) names what could not be taken back; its journal stays for the next
-    /// start.
+    /// [`Incomplete`](ServerRoleError::Incomplete) lists the changes that could not be undone. The
+    /// journal is kept for the next start.
     pub async fn stop(self) -> Result<(), ServerRoleError> {
         let Self {
             journal_file,
@@ -304,7 +312,7 @@ impl ServerRole {
             hairpin_routes,
             ..
         } = self;
-        // Ends what may be repairing it.
+        // Clear the hairpin routes first, so that no pending repair restores them.
         if journal.hairpin_routes {
             hairpin_routes.put(Vec::new()).await;
         }
@@ -319,13 +327,13 @@ impl ServerRole {
         Ok(())
     }
 
-    /// The VIPs that stand on this host.
+    /// Returns the VIPs of the current plan.
     #[must_use]
     pub fn vips(&self) -> &[IpAddr] {
         &self.plan.vips
     }
 
-    /// Who unpacks the tunnel.
+    /// Returns the component that decapsulates tunnel packets.
     #[must_use]
     pub fn decapsulation(&self) -> Decapsulation {
         match self.tunnel {
@@ -335,8 +343,8 @@ impl ServerRole {
         }
     }
 
-    /// What became of the tunnel's packets. Where the kernel unpacks, only `delivered` is counted here and the
-    /// discards are counters of the nft table `inet atm_server`.
+    /// Returns the tunnel's packet counters. With kernel decapsulation only `delivered` is set, and
+    /// drops are counted in the nftables table `inet atm_server`.
     #[must_use]
     pub fn counters(&self) -> Counters {
         match &self.tunnel {
@@ -350,7 +358,8 @@ impl ServerRole {
     }
 }
 
-/// Makes the changes of a plan. The VIPs come last: the host answers for them only when everything else stands.
+/// Applies a plan. The VIPs are added last, so the host only accepts traffic once everything else
+/// is ready.
 async fn change(
     plan: &Plan,
     host: &Host,
@@ -373,18 +382,18 @@ async fn change(
     Ok(tunnel)
 }
 
-/// The role's table. Each `nft` that changes it holds the lock of the journal, so that nobody takes back what the `nft` of a killed
-/// process is still to do.
+/// Returns the role's nftables table. Every `nft` child inherits the journal lock, so a cleanup
+/// cannot race with an `nft` that outlived a killed process.
 fn table(journal_file: &JournalFile) -> Result<NftTable, ServerRoleError> {
     Ok(NftTable::new(TABLE, Some(journal_file.share()?)))
 }
 
-/// Refuses early, with one sentence, what would fail half-way.
+/// Checks the required capabilities up front, so that the setup does not fail halfway.
 fn check_capabilities(method: Method) -> Result<(), ServerRoleError> {
     if method == Method::Nat {
         return Ok(());
     }
-    // Where the kernel does not tell, the changes themselves find out.
+    // If the capabilities cannot be read, let the changes themselves fail.
     let Ok(held) = rustix::thread::capabilities(None) else {
         return Ok(());
     };

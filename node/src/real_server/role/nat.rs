@@ -1,11 +1,11 @@
-//! What a server that is reached by `nat` needs is not ours to change: a look, and a warning.
+//! Checks the default route of a NAT server. The role only warns and never changes that route.
 
 use std::net::IpAddr;
 
 use dataplane::network::default_routers;
 use tracing::{info, warn};
 
-/// Warns where this host's answers would not go back through `gateway`. Routes belong to the host's owner.
+/// Logs a warning if this host's replies would not pass through `gateway`.
 pub(super) async fn advise(gateway: IpAddr) {
     let found = tokio::task::spawn_blocking(move || default_routers(gateway.is_ipv6())).await;
     match found.unwrap_or_else(|error| Err(error.into())) {
@@ -19,7 +19,7 @@ pub(super) async fn advise(gateway: IpAddr) {
     }
 }
 
-/// One sentence with the way out, unless every router of the default route is `gateway`.
+/// Returns a warning with the remedy, unless `gateway` is the only default router.
 fn warning(found: &[IpAddr], gateway: IpAddr) -> Option<String> {
     if !found.is_empty() && found.iter().all(|router| *router == gateway) {
         return None;

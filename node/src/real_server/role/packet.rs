@@ -1,7 +1,7 @@
-//! The check of one packet that came through the tunnel: which bytes of it the server's own stack may see.
+//! Validates tunnel packets before they reach the server's network stack.
 //!
-//! Invariant: an accepted packet is of the version that its protocol number announced, goes to one of the VIPs and
-//! lies whole inside the datagram. Never imports: sockets, clocks.
+//! Invariant: an accepted inner packet has the IP version that the outer protocol number announced,
+//! is addressed to a VIP, and fits within the datagram. Never imports: sockets, clocks.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -18,60 +18,60 @@ pub(super) enum Version {
     V6,
 }
 
-/// What may come out of the tunnel.
+/// The accepted inner destinations (VIPs) and outer sources (ATMs), each sorted.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub(super) struct Filter {
     vips: Vec<IpAddr>,
     atms: Vec<IpAddr>,
 }
 
-/// Where the outer header of a datagram is.
+/// The outer header of a received datagram.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Outer {
-    /// IPv4: in the bytes, in front of the packet inside.
+    /// The IPv4 header precedes the inner packet in the buffer.
     V4,
-    /// IPv6: taken off by the kernel with its extension headers; this is what the socket told of it.
+    /// The kernel has stripped the IPv6 headers, and the socket reported these fields.
     V6 { source: Ipv6Addr, traffic_class: u8 },
 }
 
-/// The packet inside, as a range of the bytes it came in.
+/// The position of the inner packet in the receive buffer.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) struct Inner {
     pub(super) start: usize,
-    /// Its length in bytes.
     pub(super) len: usize,
-    /// Set when only the pseudo header is summed up in its transport checksum.
+    /// Set if the transport checksum covers only the pseudo-header.
     pub(super) partial: Option<PartialChecksum>,
-    /// The ECN codepoint that the way through the tunnel gives it, where it has another.
+    /// The inner packet's new ECN codepoint, if decapsulation changes it.
     ecn: Option<u8>,
 }
 
-/// A checksum that the sending host left to its network card, in the words of the virtio network header: the sum
-/// from `start` to the end of the packet belongs at `start + offset`.
+/// A checksum that the sender left for its network card to finish. As in the virtio network header,
+/// the sum from `start` to the end of the packet belongs at `start + offset`.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) struct PartialChecksum {
     pub(super) start: u16,
     pub(super) offset: u16,
 }
 
-/// Why a datagram was thrown away. Each reason is one counter.
+/// The reason for dropping a tunnel packet. Each reason has its own counter.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Discard {
-    /// The outer header is no IP header (the kernel never delivers such).
+    /// The outer IP header is malformed. The kernel should never deliver such a packet.
     OuterMalformed,
-    /// The sender is none of the cluster's ATMs.
+    /// The outer source address is not an ATM.
     OuterSource,
-    /// A router on the way marked congestion, and the packet inside cannot carry the mark (RFC 6040 §4.2).
+    /// The outer header signals congestion, but the inner packet is not ECN-capable (RFC 6040
+    /// §4.2).
     OuterCongestion,
-    /// Fewer bytes than a header of its version has.
+    /// The inner packet is shorter than an IP header.
     InnerTruncated,
-    /// Not the version that the protocol number announced.
+    /// The inner IP version does not match the outer protocol number.
     InnerVersion,
-    /// An IPv4 header length below 20 bytes or behind the end.
+    /// The inner IPv4 header length is below 20 bytes or exceeds the packet.
     InnerHeaderLength,
-    /// A total or payload length below the header's or behind the end.
+    /// The inner length field is smaller than the header or exceeds the packet.
     InnerTotalLength,
-    /// To an address that is none of the VIPs.
+    /// The inner destination is not a VIP.
     InnerDestination,
 }
 
@@ -90,8 +90,9 @@ impl Filter {
         }
     }
 
-    /// Checks a datagram with a packet of `version` inside (RFC 2003, RFC 4213 §3, RFC 2473), as a raw socket
-    /// delivers it: over IPv4 with its outer header, over IPv6 without.
+    /// Validates a datagram that carries a packet of `version` (RFC 2003, RFC 4213 §3, RFC 2473).
+    /// `bytes` comes from a raw socket, so it includes an outer IPv4 header but not an outer IPv6
+    /// header.
     pub(super) fn check(
         &self,
         outer: Outer,
@@ -186,7 +187,7 @@ fn set_ecn(packet: &mut [u8], ecn: u8) {
 }
 
 impl Inner {
-    /// Writes what the tunnel changed into the packet, which lies at `start` of what was checked.
+    /// Writes the new ECN codepoint, if any, into `packet`, which is the inner packet.
     pub(super) fn finish(&self, packet: &mut [u8]) {
         if let Some(ecn) = self.ecn {
             set_ecn(packet, ecn);
@@ -194,8 +195,8 @@ impl Inner {
     }
 }
 
-/// The codepoint of a packet that leaves a tunnel (RFC 6040 §4.2, figure 4): a congestion mark of the way is never
-/// lost, and one that the sender cannot understand becomes the loss that it stands for.
+/// Returns the inner ECN codepoint after decapsulation (RFC 6040 §4.2, figure 4). A congestion mark
+/// is copied to the inner packet, or causes a drop if that packet is not ECN-capable.
 fn decapsulated_ecn(inner: u8, outer: u8) -> Result<u8, Discard> {
     const NOT_ECT: u8 = 0b00;
     const ECT1: u8 = 0b01;

@@ -1,7 +1,7 @@
-//! The two system calls of the tunnel that no safe wrapper offers.
+//! Wrappers for `recvmmsg` and `SO_MEMINFO`, for which no safe API exists.
 //!
-//! Invariant: every pointer handed to the kernel points into memory that outlives the call, with the length beside
-//! it; nothing here keeps a pointer.
+//! Invariant: every pointer passed to the kernel comes with its length and refers to memory that
+//! outlives the call. No pointer is stored.
 #![expect(
     unsafe_code,
     reason = "recvmmsg and SO_MEMINFO have no safe wrapper; each block says why it holds"
@@ -12,14 +12,15 @@ use std::mem;
 use std::net::Ipv6Addr;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
-/// Datagrams taken from the socket at once: at 1500 bytes the touched part of the buffers stays inside L2.
+/// Datagrams read per system call. At 1500 bytes each, the used part of the buffers fits in the L2
+/// cache.
 pub(super) const BATCH: usize = 32;
 
-/// No IPv4 datagram (RFC 791 §3.1) and no payload of IPv6 without the jumbo option (RFC 8200 §3) is longer, so none is
-/// ever cut off.
+/// The largest IPv4 datagram (RFC 791 §3.1) or non-jumbo IPv6 payload (RFC 8200 §3), so nothing is
+/// ever truncated.
 const DATAGRAM_MAX: usize = 65_535;
 
-/// Free bytes in front of each datagram: room for the header that the tunnel device wants there.
+/// Bytes reserved before each datagram for the TUN device's virtio header.
 pub(super) const HEADROOM: usize = 16;
 
 /// Buffers for one batch of datagrams: 2 MiB, allocated once.
@@ -28,18 +29,18 @@ pub(super) struct Batch {
     facts: [Facts; BATCH],
 }
 
-/// What the kernel says of one datagram.
+/// The metadata of one received datagram.
 #[derive(Clone, Copy, Default)]
 struct Facts {
     length: usize,
     outer: Option<OuterIpv6>,
 }
 
-/// What a socket says of the IPv6 header that it keeps to itself.
+/// The fields of the outer IPv6 header, which a raw socket reports separately from the data.
 #[derive(Clone, Copy)]
 pub(super) struct OuterIpv6 {
     pub(super) source: Ipv6Addr,
-    /// 0 unless the socket was told to deliver it.
+    /// Zero unless `IPV6_RECVTCLASS` is set on the socket.
     pub(super) traffic_class: u8,
 }
 
@@ -47,11 +48,11 @@ pub(super) struct OuterIpv6 {
 pub(super) struct Received<'a> {
     /// [`HEADROOM`] free bytes, then the datagram.
     pub(super) bytes: &'a mut [u8],
-    /// `None` when it came over IPv4, whose header is among the bytes.
+    /// `None` for IPv4, where the outer header is part of `bytes`.
     pub(super) outer: Option<OuterIpv6>,
 }
 
-/// Room for the one control message that the kernel may send along: the traffic class, an `int` (RFC 3542 §6.5).
+/// A buffer for the only expected control message: the traffic class, an `int` (RFC 3542 §6.5).
 #[repr(C)]
 #[derive(Clone, Copy)]
 struct Control {
@@ -68,7 +69,7 @@ impl Batch {
         }
     }
 
-    /// Fills the batch with what waits in the socket, without blocking, and says how many datagrams that are.
+    /// Reads the queued datagrams without blocking, and returns their number.
     pub(super) fn receive(&mut self, socket: BorrowedFd<'_>) -> io::Result<usize> {
         let mut parts = [const { mem::MaybeUninit::<libc::iovec>::uninit() }; BATCH];
         for (part, buffer) in parts.iter_mut().zip(&mut self.buffers) {
@@ -78,7 +79,8 @@ impl Batch {
                 iov_len: room.len(),
             });
         }
-        // SAFETY: all three are C structs of integers and pointers, for which all zeroes is a valid value.
+        // SAFETY: all three are C structs of integers and pointers, for which all zeroes is a valid
+        // value.
         let (mut headers, mut senders, mut controls): (
             [libc::mmsghdr; BATCH],
             [libc::sockaddr_in6; BATCH],
@@ -88,7 +90,7 @@ impl Batch {
         for (header, ((part, sender), control)) in headers.iter_mut().zip(places) {
             header.msg_hdr.msg_iov = part.as_mut_ptr();
             header.msg_hdr.msg_iovlen = 1;
-            // A sender over IPv4 is shorter and tells its family in the same place.
+            // A `sockaddr_in` is shorter, and has its address family at the same offset.
             header.msg_hdr.msg_name = (&raw mut *sender).cast();
             header.msg_hdr.msg_namelen = size_of::<libc::sockaddr_in6>()
                 .try_into()
@@ -96,9 +98,10 @@ impl Batch {
             header.msg_hdr.msg_control = (&raw mut *control).cast();
             header.msg_hdr.msg_controllen = size_of::<Control>();
         }
-        // SAFETY: the kernel writes at most `iov_len` bytes to each of the BATCH buffers, which are borrowed mutably
-        // for the whole call, at most `msg_namelen` and `msg_controllen` bytes to `senders` and `controls`, which are
-        // that long, and lengths and flags of the headers; all these arrays live here.
+        // SAFETY: the kernel writes at most `iov_len` bytes to each of the BATCH buffers, which are
+        // mutably borrowed for the whole call. It writes at most `msg_namelen` and `msg_controllen`
+        // bytes to each element of `senders` and `controls`, which have those sizes, and updates
+        // the lengths and flags in `headers`. All these arrays outlive the call.
         let received = unsafe {
             libc::recvmmsg(
                 socket.as_raw_fd(),
@@ -121,7 +124,7 @@ impl Batch {
         Ok(received.min(BATCH))
     }
 
-    /// The first `count` datagrams of the batch.
+    /// Returns the first `count` datagrams of the batch.
     pub(super) fn datagrams(&mut self, count: usize) -> impl Iterator<Item = Received<'_>> {
         self.buffers
             .iter_mut()
@@ -157,13 +160,14 @@ fn outer_ipv6(
     })
 }
 
-/// Datagrams that the kernel threw away because the socket's receive buffer was full.
+/// Returns the number of datagrams that the kernel dropped because the receive buffer was full.
 pub(super) fn receive_drops(socket: BorrowedFd<'_>) -> io::Result<u32> {
     // include/uapi/linux/sock_diag.h: SK_MEMINFO_DROPS is the last of nine counters.
     const SK_MEMINFO_DROPS: usize = 8;
     let mut info = [0_u32; SK_MEMINFO_DROPS + 1];
     let mut length = libc::socklen_t::try_from(size_of_val(&info)).unwrap_or(0);
-    // SAFETY: the kernel writes at most `length` bytes into `info`, which is that long, and the length it wrote.
+    // SAFETY: the kernel writes at most `length` bytes to `info`, which has that size, and updates
+    // `length`.
     let answer = unsafe {
         libc::getsockopt(
             socket.as_raw_fd(),
@@ -180,5 +184,5 @@ pub(super) fn receive_drops(socket: BorrowedFd<'_>) -> io::Result<u32> {
     }
 }
 
-/// include/uapi/asm-generic/socket.h; libc does not name it.
+/// From include/uapi/asm-generic/socket.h. The libc crate does not define it.
 const SO_MEMINFO: libc::c_int = 55;

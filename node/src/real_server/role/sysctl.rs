@@ -1,8 +1,8 @@
-//! The settings of `/proc/sys/net/ipv4/conf` that a server needs: which to change is decided here from what is read.
+//! Plans, applies and restores the sysctls under `/proc/sys/net/ipv4/conf` that a server needs.
 //!
-//! IPv6 needs none of them: neighbour solicitations are answered only for addresses of the interface they come in on,
-//! a VIP is never their source, and there is no reverse path filter in the kernel. Only the tunnel device, which goes
-//! away with its settings, is prepared for IPv6.
+//! IPv6 needs no equivalents. Linux answers neighbour solicitations only for addresses of the
+//! receiving interface, never uses a VIP on `lo` as their source, and has no IPv6 reverse path
+//! filter. Only the tunnel device gets IPv6 settings, and they disappear with it.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Method, ServerRoleError, TUNNEL_DEVICE};
 
-/// One changed setting.
+/// A change to one sysctl.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Setting {
@@ -23,19 +23,21 @@ pub(super) struct Setting {
     pub(super) after: i32,
 }
 
-/// The settings in question, each defined in the kernel's `ip-sysctl.rst`. The effective value of each is the larger
-/// of the interface's and that of `all`.
+/// The sysctls that the role may change (see the kernel's `ip-sysctl.rst`). The effective value is
+/// the larger of the interface's value and the value for `all`.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Key {
-    /// Which ARP requests are answered. 1: only for addresses of the interface the request came in on.
+    /// With 1, the host only answers ARP requests for addresses of the receiving interface.
     ArpIgnore,
-    /// Which sender address own ARP requests have. 2: the best one for the target, so never a VIP of `lo`.
+    /// With 2, the host's ARP requests use the best local address for the target, and never a VIP
+    /// on `lo`.
     ArpAnnounce,
-    /// Reverse path filter. A packet from the tunnel comes from a client that is routed elsewhere.
+    /// The reverse path filter. It would drop tunnel packets, because the route to the client uses
+    /// another interface.
     RpFilter,
-    /// Whether packets are taken that come from an address of this host. The active ATM may choose this server for a connection
-    /// that the server itself opens.
+    /// Accepts packets with a local source address. The active ATM may schedule a server's own
+    /// connection back to that server.
     AcceptLocal,
 }
 
@@ -51,9 +53,9 @@ impl Key {
 }
 
 impl Setting {
-    /// Whether the name is one that an interface can have, so that the path stays below `conf`.
+    /// Returns whether `interface` is a valid interface name, so that the path stays under `conf`.
     pub(super) fn is_sound(&self) -> bool {
-        // IFNAMSIZ with its zero byte; `default` and `all` are shorter.
+        // IFNAMSIZ minus the terminating zero. `default` and `all` also fit.
         const NAME_MAX: usize = 15;
         let name = self.interface.as_str();
         !name.is_empty()
@@ -68,7 +70,7 @@ impl Setting {
     }
 }
 
-/// The changes that make this host a server, in the order in which they are safe.
+/// Returns the sysctl changes that `method` needs, in an order that is safe to apply.
 pub(super) fn plan(interface: &str, method: Method) -> Result<Vec<Setting>, ServerRoleError> {
     let mut settings = Vec::new();
     if method == Method::Nat {
@@ -100,7 +102,7 @@ pub(super) fn plan(interface: &str, method: Method) -> Result<Vec<Setting>, Serv
     Ok(settings)
 }
 
-/// What a setting has to become, if it is not already as a server needs it: those for ARP keep a VIP on `lo` silent.
+/// Returns the change that a server needs for `key`, or `None` if the value `before` is sufficient.
 fn raised(interface: &str, key: Key, before: i32) -> Option<Setting> {
     let after = match key {
         Key::ArpIgnore if ARP_IGNORE_SILENT.contains(&before) => return None,
@@ -119,9 +121,9 @@ fn raised(interface: &str, key: Key, before: i32) -> Option<Setting> {
     })
 }
 
-/// Takes the reverse path filter off `all`, without which no single device can be without one, and puts it on each
-/// interface that had it through `all`, and on `default` for those that come later. `all` is last, so that no
-/// interface is without its filter in between.
+/// Moves the reverse path filter from `all` to the individual interfaces and to `default`, so that
+/// the tunnel device can turn it off. `all` is changed last, so no interface is ever left
+/// unfiltered.
 fn open_reverse_path(mut values: Vec<(String, i32)>) -> Vec<Setting> {
     values.sort();
     let Some(everywhere) = values
@@ -153,9 +155,9 @@ fn open_reverse_path(mut values: Vec<(String, i32)>) -> Vec<Setting> {
     settings
 }
 
-/// Takes the reverse path filter off the tunnel device, which goes away with its settings, and has it take packets from this host's
-/// own addresses. With `ipv6` it takes IPv6
-/// packets without having an address. Without, it has no IPv6 at all.
+/// Turns off the reverse path filter on the tunnel device and lets it accept local source
+/// addresses. With `ipv6` the device accepts IPv6 packets but has no address. Without it, IPv6 is
+/// disabled on the device.
 pub(super) fn prepare_tunnel(device: &str, ipv6: bool) -> Result<(), ServerRoleError> {
     write_path(&path(device, Key::RpFilter), 0)?;
     write_path(&path(device, Key::AcceptLocal), 1)?;
@@ -177,7 +179,7 @@ pub(super) fn prepare_tunnel(device: &str, ipv6: bool) -> Result<(), ServerRoleE
     }
 }
 
-/// Whether an interface has IPv6: the kernel has it and nobody switched it off.
+/// Returns whether IPv6 is available and enabled on `interface`.
 pub(super) fn has_ipv6(interface: &str) -> bool {
     let path = Path::new("/proc/sys/net/ipv6/conf")
         .join(interface)
@@ -185,22 +187,22 @@ pub(super) fn has_ipv6(interface: &str) -> bool {
     std::fs::read_to_string(path).is_ok_and(|value| value.trim() == "0")
 }
 
-/// Whether packets may come out of a tunnel device from wherever clients are.
+/// Returns whether the tunnel device's sysctls let it accept packets from any client.
 pub(super) fn is_tunnel_ready(device: &str) -> bool {
     let is = |key, wanted| read(device, key).is_ok_and(|value| value == wanted);
     is(Key::RpFilter, 0) && is(Key::AcceptLocal, 1)
 }
 
-/// Puts a setting into effect.
+/// Writes the new value of `setting`.
 pub(super) fn apply(setting: &Setting) -> Result<(), ServerRoleError> {
     write_path(&setting.path(), setting.after)
 }
 
-/// Puts a setting back, if it still has the value that was set here. Says whether it did.
+/// Restores the old value of `setting` if the sysctl still has the new one. Returns whether it did.
 pub(super) fn restore(setting: &Setting) -> Result<bool, ServerRoleError> {
     match read(&setting.interface, setting.key) {
         Ok(value) if value == setting.after => {}
-        // Never changed, or changed by somebody else since, who knows better.
+        // The change was never applied, or was overridden externally. Leave the value alone.
         Ok(_) => return Ok(false),
         // The interface is gone, and its settings with it.
         Err(ServerRoleError::Sysctl { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
@@ -225,7 +227,7 @@ fn interfaces() -> Result<Vec<String>, ServerRoleError> {
     };
     let mut names = Vec::new();
     for entry in directory.read_dir().map_err(failed)? {
-        // Kernel names are bytes; one that is no UTF-8 could not be journaled and keeps what it has.
+        // Skip interface names that are not UTF-8, because the journal cannot store them.
         names.extend(entry.map_err(failed)?.file_name().into_string().ok());
     }
     Ok(names)

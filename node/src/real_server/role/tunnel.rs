@@ -1,6 +1,7 @@
-//! Who unpacks the tunnel: the kernel's own devices where it has all that are needed, else a thread of ours.
+//! Sets up decapsulation, with kernel tunnel devices if all required types exist and otherwise in
+//! user space.
 //!
-//! Invariant: every device that is made here is in the journal already.
+//! Invariant: every device created here is already in the journal.
 
 use std::net::IpAddr;
 
@@ -22,7 +23,7 @@ pub(super) enum Tunnel {
     Process(Decapsulator),
 }
 
-/// Makes the devices of a plan ready, fills the role's table and begins to unpack.
+/// Creates the tunnel devices, installs the nftables rules and starts decapsulation.
 pub(super) async fn open(
     plan: &Plan,
     host: &Host,
@@ -51,9 +52,10 @@ pub(super) async fn open(
     })
 }
 
-/// Makes the kernel's devices for a plan, all of them or none.
+/// Creates all kernel tunnel devices that `plan` needs. Creates none if one type is unsupported.
 fn in_kernel(plan: &Plan, host: &Host) -> Result<Option<Devices>, ServerRoleError> {
-    // A device without a local address would be the kernel's own (tunl0, sit0, ip6tnl0), which belongs to nobody.
+    // A device needs a local address, or it would clash with the kernel's fallback device (tunl0,
+    // sit0 or ip6tnl0).
     let add = |name, kind| {
         network::add_tunnel(name, kind).map_err(refused(format!("make the tunnel device {name}")))
     };
@@ -86,7 +88,7 @@ impl Tunnel {
         }
     }
 
-    /// Its devices.
+    /// Returns the names of the tunnel's devices.
     pub(super) fn names(&self) -> &'static [&'static str] {
         match self {
             Self::None => &[],
@@ -94,12 +96,12 @@ impl Tunnel {
         }
     }
 
-    /// Whether it is one for the VIPs of `plan`, too.
+    /// Returns whether this tunnel can carry the IP versions of all VIPs in `plan`.
     pub(super) fn takes(&self, plan: &Plan) -> bool {
         !(matches!(self, Self::Kernel(Devices::Ipip)) && plan.has_ipv6())
     }
 
-    /// Makes the devices ready for other VIPs.
+    /// Reconfigures the devices for the VIPs of a new plan.
     pub(super) fn update(&self, plan: &Plan, host: &Host) -> Result<(), ServerRoleError> {
         if let (Self::Kernel(Devices::Ipip), Some(vip)) =
             (self, plan.vips.iter().find(|vip| vip.is_ipv6()))
@@ -109,7 +111,8 @@ impl Tunnel {
         prepare(self.names(), plan, host)
     }
 
-    /// The packets that came out of the kernel's devices; `/proc` shows those of this network namespace.
+    /// Returns the number of packets that the kernel's tunnel devices have received in this network
+    /// namespace.
     pub(super) fn received_by_kernel(&self) -> u64 {
         let table = std::fs::read_to_string("/proc/thread-self/net/dev").unwrap_or_default();
         let received = |device: &&str| {
@@ -124,7 +127,7 @@ impl Tunnel {
     }
 }
 
-/// The devices out of which the packets come: those of the kernel, or our own.
+/// Returns the names of the kernel's tunnel devices, or of the TUN device if `kernel` is `None`.
 fn names(kernel: Option<Devices>) -> &'static [&'static str] {
     match kernel {
         Some(Devices::IpipAndSit) => &[TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4],
@@ -132,10 +135,10 @@ fn names(kernel: Option<Devices>) -> &'static [&'static str] {
     }
 }
 
-/// Gives the devices the settings and the MTU that the plan's VIPs need.
+/// Sets the MTU and the sysctls of `devices` for the VIPs of `plan`.
 pub(super) fn prepare(devices: &[&str], plan: &Plan, host: &Host) -> Result<(), ServerRoleError> {
     for device in devices {
-        // The MTU first: below 1280 bytes a device has no IPv6 that could be set.
+        // Set the MTU first, because a device with an MTU below 1280 has no IPv6 sysctls.
         let mtu = host.tunnel_mtu(plan);
         network::set_mtu(device, mtu)
             .map_err(refused(format!("give the link {device} the MTU {mtu}")))?;

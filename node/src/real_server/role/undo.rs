@@ -1,4 +1,4 @@
-//! Takes back what a journal lists, also when only part of it was ever done.
+//! Undoes the changes in a journal, even if only some of them were made.
 
 use dataplane::network::{self, HairpinRoutes};
 use model::server::nft::TABLE;
@@ -9,15 +9,16 @@ use super::journal::Journal;
 use super::{LOOPBACK, ServerRoleError, TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4, sysctl};
 use crate::host::filter::NftTable;
 
-/// What became of the list: one sentence for each thing taken back, one for each thing that stayed.
+/// The result of an undo: one message per change that was undone, and one per failure.
 #[derive(Debug, Default)]
 pub(super) struct Undone {
     pub(super) done: Vec<String>,
     pub(super) failures: Vec<String>,
 }
 
-/// Takes everything back in the order that lets this host never speak for a VIP on the way: addresses, tunnel, table,
-/// settings. What is not there any more is no failure; a failure does not keep the rest from being taken back.
+/// Removes the addresses, the tunnel and the table, and then restores the sysctls. In this order
+/// the host never answers ARP for a VIP. Missing items are ignored, and a failure does not stop the
+/// remaining steps.
 pub(super) async fn undo(journal: &Journal, table: &NftTable) -> Undone {
     let mut undone = Undone::default();
     undone.links(journal).await;
@@ -37,7 +38,8 @@ pub(super) async fn undo(journal: &Journal, table: &NftTable) -> Undone {
             format!("nft table {TABLE} removed")
         });
     }
-    // Backwards: `all` gets its reverse path filter back before any interface loses the one it was lent.
+    // Restore in reverse order, so that `all` regains its reverse path filter before any interface
+    // loses its own.
     for setting in journal.sysctls.iter().rev() {
         undone.note(sysctl::restore(setting), || {
             format!(

@@ -1,6 +1,6 @@
-//! Whether this host still is what the role made of it. Network managers take addresses away when
-//! they restart, and `sysctl --system` writes every setting anew: clients would get no answer, and
-//! every check would pass.
+//! Detects and repairs outside changes to the server role. Network managers remove addresses when
+//! they restart, and `sysctl --system` resets settings. Clients would then get no reply although
+//! the health checks still pass.
 
 use std::time::Duration;
 
@@ -14,13 +14,14 @@ use super::host::Host;
 use super::{LOOPBACK, Method, ServerRole, ServerRoleError, sysctl, tunnel};
 use crate::host::changes::subscribe;
 
-/// The kernel does not report changed settings.
+/// Polling interval, needed because the kernel sends no notification when a sysctl changes.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 
-/// Whoever takes addresses away takes several, and may put them back.
+/// Delay after a notification. A network manager often removes several addresses, and may restore
+/// them.
 const SETTLE: Duration = Duration::from_millis(200);
 
-/// Reports that are thrown away at once; more lead to another look.
+/// Most netlink notifications discarded at a time. Any further ones trigger another check.
 const REPORTS_MAX: usize = 16_384;
 
 const GROUPS: [MulticastGroup; 3] = [
@@ -29,14 +30,14 @@ const GROUPS: [MulticastGroup; 3] = [
     MulticastGroup::Ipv6Ifaddr,
 ];
 
-/// Repairs the role whenever something of it is missing. Returns what cannot be repaired.
+/// Repairs the role whenever a part is missing. Returns the first part that cannot be repaired.
 pub(super) async fn watch(role: &ServerRole) -> String {
     if role.plan.method == Method::Nat {
-        // It has changed nothing.
+        // The role makes no changes for NAT.
         return std::future::pending().await;
     }
     let groups = GROUPS.map(|group| 1 << (group as u32 - 1));
-    // Without reports it looks every few seconds.
+    // If subscribing fails, fall back to polling.
     let changes = subscribe(None, groups.into_iter().sum()).ok();
     let mut failing = false;
     loop {
@@ -60,7 +61,7 @@ pub(super) async fn watch(role: &ServerRole) -> String {
 
 async fn changed(changes: Option<&UnixDatagram>) {
     match changes {
-        // An error of the socket shows when it is read.
+        // Socket errors surface at the next read.
         Some(changes) => drop(changes.readable().await),
         None => std::future::pending().await,
     }
@@ -74,7 +75,7 @@ fn discard(changes: Option<&UnixDatagram>) {
     }
 }
 
-/// Looks once, and puts back what is missing. Returns what cannot be put back.
+/// Checks the role once and restores missing parts. Returns a part that needs a restart, if any.
 async fn repair(role: &ServerRole) -> Result<Option<String>, ServerRoleError> {
     let host = Host::read(&role.plan.interface).await?;
     for device in role.tunnel.names() {
@@ -88,7 +89,7 @@ async fn repair(role: &ServerRole) -> Result<Option<String>, ServerRoleError> {
             network::set_up(device).map_err(refused(format!("set the link {device} up")))?;
         }
     }
-    // Each is put back and planned anew: what somebody else has set may have to go to every
+    // A changed sysctl needs a restart, because the new value may affect the settings of every
     // interface.
     if let Some(setting) = sysctl::plan(&role.plan.interface, role.plan.method)?.first() {
         return Ok(Some(format!("the setting {}", setting.path().display())));

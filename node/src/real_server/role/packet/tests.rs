@@ -1,4 +1,5 @@
-//! Every combination of outer and inner version, what is wrong with each, and what holds of any bytes.
+//! Tests the tunnel filter with valid, malformed and random packets in all combinations of IP
+//! versions.
 
 use std::net::Ipv4Addr;
 
@@ -56,7 +57,7 @@ fn ipv6(source: Ipv6Addr, destination: Ipv6Addr, protocol: u8, payload: &[u8]) -
     packet
 }
 
-/// A packet of the client to the VIP.
+/// Builds a packet from the client to the VIP.
 fn inside(version: Version, protocol: u8, payload: &[u8]) -> Vec<u8> {
     match version {
         Version::V4 => ipv4(CLIENT, VIP, protocol, payload),
@@ -64,7 +65,7 @@ fn inside(version: Version, protocol: u8, payload: &[u8]) -> Vec<u8> {
     }
 }
 
-/// As the socket for the outer version delivers it, when the ATM sent it with this ECN codepoint.
+/// Encapsulates `inner` with the given outer ECN codepoint, as the raw socket would deliver it.
 fn delivered(outer: Version, ecn: u8, inner: &[u8]) -> (Outer, Vec<u8>) {
     match outer {
         Version::V4 => {
@@ -112,7 +113,7 @@ fn edited(mut bytes: Vec<u8>, at: usize, value: u8) -> Vec<u8> {
 fn each_packet_inside_has_one_verdict_whatever_carries_it() {
     let v4 = || inside(Version::V4, 1, b"eightbyt");
     let v6 = || inside(Version::V6, 58, b"eightbyt");
-    /// Name, announced version, bytes inside, length of what is accepted.
+    /// Name, announced IP version, inner packet, and the accepted length or the drop reason.
     type Case = (&'static str, Version, Vec<u8>, Result<usize, Discard>);
     let cases: &[Case] = &[
         ("IPv4 to a VIP", Version::V4, v4(), Ok(28)),
@@ -255,7 +256,7 @@ fn the_outer_header_is_looked_at_first() {
         filter().check(stranger, Version::V4, &inner),
         Err(Discard::OuterSource)
     );
-    // Known in one version is not known in the other.
+    // Accepting an ATM's IPv4 address does not accept its IPv6 address.
     let only_v4 = Filter::new(&[VIP.into()], &[ATM.into()]);
     let from_atm6 = Outer::V6 {
         source: ATM6,
@@ -287,7 +288,8 @@ fn without_a_list_of_atms_every_sender_is_accepted() {
 
 #[test]
 fn congestion_on_the_way_arrives_inside() {
-    // RFC 6040 §4.2, figure 4: rows inside, columns outside; both Not-ECT, ECT(1), ECT(0), CE in order of their codes.
+    // RFC 6040 §4.2, figure 4. Rows are the inner codepoint and columns the outer one, both in the
+    // order Not-ECT, ECT(1), ECT(0), CE.
     let table = [
         [Some(0), Some(0), Some(0), None],
         [Some(1), Some(1), Some(1), Some(3)],
@@ -298,7 +300,7 @@ fn congestion_on_the_way_arrives_inside() {
         for version in VERSIONS {
             for (inner_ecn, row) in (0_u8..).zip(table) {
                 for (outer_ecn, expected) in (0_u8..).zip(row) {
-                    // The other bits of the field are the packet's own.
+                    // Set the field's other bits, to check that they are preserved.
                     let mut packet = inside(version, 17, b"eightbyt");
                     match version {
                         Version::V4 => packet[1] = 0b1011_0100,
@@ -335,7 +337,7 @@ fn congestion_on_the_way_arrives_inside() {
     }
 }
 
-/// The pseudo header's sum of a segment from the client to the VIP.
+/// Returns the pseudo-header sum for a segment from the client to the VIP.
 fn pseudo(version: Version, protocol: u8, len: usize) -> Sum {
     parse(version, &inside(version, protocol, &[]))
         .unwrap()
@@ -379,7 +381,7 @@ fn an_unfinished_checksum_is_told_from_a_finished_one() {
 #[test]
 fn a_full_checksum_that_looks_unfinished_is_left_alone() {
     for version in VERSIONS {
-        // The last two bytes are chosen so that the right checksum has the value of the pseudo header's sum.
+        // Choose the last two bytes so that the correct checksum equals the pseudo-header sum.
         let mut segment = vec![0_u8; 22];
         let pseudo = pseudo(version, 6, 22).folded();
         segment[16..18].copy_from_slice(&pseudo.to_be_bytes());
@@ -407,7 +409,7 @@ fn a_fragment_keeps_its_checksum() {
     let sum = pseudo(Version::V6, 6, 24).folded();
     segment[16..18].copy_from_slice(&sum.to_be_bytes());
     assert!(partial_of(Version::V6, Version::V6, &inside(Version::V6, 6, &segment)).is_some());
-    // The fragment header (RFC 8200 §4.5) in front of TCP.
+    // Put a fragment header (RFC 8200 §4.5) before the TCP header.
     let fragment = [[6, 0, 0, 1, 0, 0, 0, 9].as_slice(), &segment].concat();
     assert_eq!(
         partial_of(
@@ -444,7 +446,7 @@ proptest! {
         }
     }
 
-    /// What an ATM wraps comes out byte for byte, in each of the four combinations.
+    /// Decapsulation returns the original packet, for all four combinations of IP versions.
     #[test]
     fn what_is_wrapped_comes_out(
         segment in proptest::collection::vec(any::<u8>(), 0..64),
@@ -460,7 +462,8 @@ proptest! {
         prop_assert_eq!(&*out, &packet[..]);
     }
 
-    /// One changed byte of the packet inside never panics, and what is accepted is still to a VIP.
+    /// Corrupting one byte of the inner packet never causes a panic, and an accepted packet is
+    /// still addressed to a VIP.
     #[test]
     fn damage_is_noticed_or_harmless(
         at in 0_usize..60,
