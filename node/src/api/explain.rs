@@ -52,7 +52,7 @@ pub(super) async fn explain_server(
     let health = health.details();
     let mut known = convert::servers(&state, &now.loads, &health);
     known.retain(|server| server.name == name);
-    servers.tell(&mut known);
+    servers.add_reports(&mut known);
     let mut found = state.servers().iter();
     let found = found.find(|(_, entry)| entry.name == name);
     let (Some(server), Some((id, entry))) = (known.pop(), found) else {

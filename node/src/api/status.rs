@@ -197,7 +197,7 @@ impl StatusSources {
         let loads = snapshot.map(|snapshot| snapshot.loads).unwrap_or_default();
         let (connections, idle_connections) = convert::sum(&loads, |_, _| true);
         let mut servers = convert::servers(&state, &loads, &self.health.details());
-        notices.extend(self.servers.tell(&mut servers));
+        notices.extend(self.servers.add_reports(&mut servers));
         let unconfirmed = unconfirmed(&self.node, &state);
         notices.extend(unconfirmed.map(|v1::PendingConfirmation { version, reverts_to, left_ms }| {
             let left = left_ms.div_ceil(1000);

@@ -24,7 +24,7 @@ use crate::cluster::peer::bootstrap::BootstrapError;
 use crate::cluster::peer::identity;
 use crate::cluster_file::{ClusterFile, ClusterFileError, Part, own_names};
 use crate::host::Host;
-use crate::real_server::agent::ServerNode;
+use crate::real_server::agent::ServerAgent;
 use crate::real_server::role;
 use crate::settings::Settings;
 use atm_role::{AtmRole, Prepared};
@@ -36,7 +36,7 @@ pub use view::{AtmView, GroupMember, Role};
 
 /// The running daemon.
 pub struct App {
-    server: Option<ServerNode>,
+    server: Option<ServerAgent>,
     atm: Option<AtmRole>,
 }
 
@@ -98,7 +98,7 @@ impl App {
             .map_or(Part::default(), |file| file.part(&own));
         // A server that has received a plan from the ATMs before needs no file.
         let is_named = part.atm.is_some() || part.server.is_some();
-        let follows = !is_named && ServerNode::has_followed(&settings, &*host);
+        let follows = !is_named && ServerAgent::has_cached_plan(&settings, &*host);
         let file = match file {
             Err(error) if follows => {
                 warn!("the file cannot be used, and this server needs none: {error}");
@@ -138,7 +138,7 @@ impl App {
                 let called = name.map_or_else(|| host.name(), str::to_owned);
                 let keyring = atm_role::keyring(&settings, trust::Role::Server, &called)?;
                 let file = file.as_ref();
-                Some(ServerNode::start(&settings, file, name, guard, host, keyring).await?)
+                Some(ServerAgent::start(&settings, file, name, guard, host, keyring).await?)
             }
             false => None,
         };

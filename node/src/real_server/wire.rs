@@ -21,7 +21,7 @@ const ATMS_MAX: usize = conf::ATMS_MAX;
 
 /// An invalid message of the Plan service.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Malformed {
+pub(crate) enum InvalidMessage {
     /// A field does not contain an IP address.
     #[error("{field}: {text:?} is not an IP address")]
     Address { field: &'static str, text: String },
@@ -30,7 +30,7 @@ pub(crate) enum Malformed {
     Method(i32),
     /// A list exceeds its limit.
     #[error("{field}: {count} are too many; the most is {max}")]
-    Many {
+    TooMany {
         field: &'static str,
         count: usize,
         max: usize,
@@ -47,7 +47,7 @@ pub(crate) fn names_to(names: &Names) -> v1::ServerNames {
 }
 
 /// Decodes the names in a report.
-pub(crate) fn names_from(names: v1::ServerNames) -> Result<Names, Malformed> {
+pub(crate) fn names_from(names: v1::ServerNames) -> Result<Names, InvalidMessage> {
     at_most("names.host_names", names.host_names.len(), HOST_NAMES_MAX)?;
     Ok(Names {
         given: Some(names.configured).filter(|given| !given.is_empty()),
@@ -72,7 +72,7 @@ pub(crate) fn plan_to(plan: &NodePlan, sends_from: &[IpAddr]) -> v1::FollowRespo
 }
 
 /// Decodes the source addresses of the ATM that sent `plan`.
-pub(crate) fn sends_from(plan: &v1::FollowResponse) -> Result<Vec<IpAddr>, Malformed> {
+pub(crate) fn sends_from(plan: &v1::FollowResponse) -> Result<Vec<IpAddr>, InvalidMessage> {
     addresses("source_addresses", &plan.source_addresses, SENDS_FROM_MAX)
 }
 
@@ -93,7 +93,7 @@ fn part_to(part: &ServerPart) -> v1::ServerConfig {
 }
 
 /// Decodes a plan received from an ATM.
-pub(crate) fn plan_from(plan: v1::FollowResponse) -> Result<NodePlan, Malformed> {
+pub(crate) fn plan_from(plan: v1::FollowResponse) -> Result<NodePlan, InvalidMessage> {
     at_most("atms", plan.atms.len(), ATMS_MAX)?;
     let atms = plan.atms.into_iter().map(|atm| {
         let address = address("atms.address", &atm.address)?;
@@ -103,16 +103,16 @@ pub(crate) fn plan_from(plan: v1::FollowResponse) -> Result<NodePlan, Malformed>
         group: plan.group.to_vec(),
         version: ConfigNumber(plan.config_version),
         part: plan.server.map(part_from).transpose()?,
-        atms: atms.collect::<Result<_, Malformed>>()?,
+        atms: atms.collect::<Result<_, InvalidMessage>>()?,
     })
 }
 
-fn part_from(part: v1::ServerConfig) -> Result<ServerPart, Malformed> {
+fn part_from(part: v1::ServerConfig) -> Result<ServerPart, InvalidMessage> {
     let method = match Wire::try_from(part.method) {
         Ok(Wire::Tunnel) => Method::Tunnel,
         Ok(Wire::Direct) => Method::Direct,
         Ok(Wire::Nat) => Method::Nat,
-        Ok(Wire::Unspecified) | Err(_) => return Err(Malformed::Method(part.method)),
+        Ok(Wire::Unspecified) | Err(_) => return Err(InvalidMessage::Method(part.method)),
     };
     let gateway = Some(part.nat_gateway).filter(|gateway| !gateway.is_empty());
     let gateway = gateway.map(|text| address("server.nat_gateway", &text));
@@ -125,21 +125,25 @@ fn part_from(part: v1::ServerConfig) -> Result<ServerPart, Malformed> {
     })
 }
 
-fn addresses(field: &'static str, texts: &[String], max: usize) -> Result<Vec<IpAddr>, Malformed> {
+fn addresses(
+    field: &'static str,
+    texts: &[String],
+    max: usize,
+) -> Result<Vec<IpAddr>, InvalidMessage> {
     at_most(field, texts.len(), max)?;
     texts.iter().map(|text| address(field, text)).collect()
 }
 
-fn address(field: &'static str, text: &str) -> Result<IpAddr, Malformed> {
-    text.parse().map_err(|_| Malformed::Address {
+fn address(field: &'static str, text: &str) -> Result<IpAddr, InvalidMessage> {
+    text.parse().map_err(|_| InvalidMessage::Address {
         field,
         text: text.to_owned(),
     })
 }
 
-fn at_most(field: &'static str, count: usize, max: usize) -> Result<(), Malformed> {
+fn at_most(field: &'static str, count: usize, max: usize) -> Result<(), InvalidMessage> {
     if count > max {
-        return Err(Malformed::Many { field, count, max });
+        return Err(InvalidMessage::TooMany { field, count, max });
     }
     Ok(())
 }
@@ -189,10 +193,10 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_named() {
+    fn errors_name_the_invalid_field() {
         let mut wrong = plan_to(&plan(), &[]);
         wrong.server.as_mut().unwrap().method = 9;
-        assert_eq!(plan_from(wrong), Err(Malformed::Method(9)));
+        assert_eq!(plan_from(wrong), Err(InvalidMessage::Method(9)));
         let mut wrong = plan_to(&plan(), &[]);
         wrong.server.as_mut().unwrap().vips[0] = "10.1.0".to_owned();
         let error = plan_from(wrong).unwrap_err().to_string();
@@ -201,7 +205,7 @@ mod tests {
         wrong.atms = vec![wrong.atms[0].clone(); 8];
         assert!(matches!(
             plan_from(wrong),
-            Err(Malformed::Many { count: 8, .. })
+            Err(InvalidMessage::TooMany { count: 8, .. })
         ));
     }
 }

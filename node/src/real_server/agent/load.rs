@@ -25,12 +25,12 @@ fn parse_load(text: &str) -> Option<f64> {
 
 /// Counts connections and caches the result. The longer a scan takes, the less often it runs.
 #[derive(Debug, Default)]
-pub(super) struct Counting {
+pub(super) struct ConnectionCounter {
     next: Option<Instant>,
     last: Option<u64>,
 }
 
-impl Counting {
+impl ConnectionCounter {
     /// Returns the latest count of established TCP connections to `vips`. Returns `None` if there
     /// are no VIPs, there are too many sockets, or /proc cannot be read.
     pub(super) async fn count(&mut self, vips: &[IpAddr]) -> Option<u64> {
@@ -150,10 +150,10 @@ mod tests {
         let listener = TcpListener::bind("127.77.66.55:0").unwrap();
         let address = listener.local_addr().unwrap();
         let vips = [address.ip()];
-        assert_eq!(Counting::default().count(&vips).await, Some(0));
+        assert_eq!(ConnectionCounter::default().count(&vips).await, Some(0));
         let _client = TcpStream::connect(address).unwrap();
         let _server = listener.accept().unwrap();
-        assert_eq!(Counting::default().count(&vips).await, Some(1));
-        assert_eq!(Counting::default().count(&[]).await, None);
+        assert_eq!(ConnectionCounter::default().count(&vips).await, Some(1));
+        assert_eq!(ConnectionCounter::default().count(&[]).await, None);
     }
 }

@@ -5,9 +5,9 @@
 //! Invariant: a single task owns the server role. An ATM that is down, lagging or in another
 //! cluster never causes a change.
 
-mod follower;
+mod cache;
+mod client;
 mod load;
-mod memory;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -31,9 +31,9 @@ use crate::host::Host;
 use crate::host::Keyring;
 use crate::real_server::role::{self, Decapsulation, Method, Plan, ServerRole, ServerRoleError};
 use crate::settings::Settings;
-use follower::{Follower, Word, jittered};
-use load::Counting;
-use memory::Memory;
+use cache::PlanCache;
+use client::{AtmClient, AtmEvent, jittered};
+use load::ConnectionCounter;
 
 /// Timeout for resolving an ATM's host name.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -45,22 +45,22 @@ const REPORT_EVERY: Duration = Duration::from_secs(5);
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
 /// Capacity of the event queue: one event per ATM, for two configuration versions.
-const WORDS_MAX: usize = 2 * conf::ATMS_MAX;
+const EVENTS_MAX: usize = 2 * conf::ATMS_MAX;
 
 /// Time allowed at shutdown for sending the final report.
 const LEAVE_MAX: Duration = Duration::from_millis(500);
 
 /// A handle to the running server agent. [`stop`](Self::stop) restores the host.
-pub(crate) struct ServerNode {
+pub(crate) struct ServerAgent {
     stop: CancellationToken,
     task: JoinHandle<Result<(), ServerRoleError>>,
 }
 
-impl ServerNode {
+impl ServerAgent {
     /// Returns whether this host has a cached plan, and can thus start without a configuration
     /// file.
-    pub(crate) fn has_followed(settings: &Settings, host: &dyn Host) -> bool {
-        memory(settings, host).recall().is_some()
+    pub(crate) fn has_cached_plan(settings: &Settings, host: &dyn Host) -> bool {
+        cache(settings, host).load().is_some()
     }
 
     /// Applies the cached plan, or else the entry for server `name` in `file`, and connects to the
@@ -79,14 +79,14 @@ impl ServerNode {
         let file_atms = file.map(ClusterFile::atms).unwrap_or_default();
         let part = file.zip(name);
         let part = part.and_then(|(file, name)| ServerPart::from_config(&file.resolved(), name));
-        let said = part.map(|part| NodePlan {
+        let file_plan = part.map(|part| NodePlan {
             group: Vec::new(),
             version: ConfigNumber(0),
             part: Some(part),
             atms: file_atms.clone(),
         });
-        let memory = memory(settings, &*host);
-        let last = memory.recall();
+        let cache = cache(settings, &*host);
+        let last = cache.load();
         if let Some(last) = &last {
             info!(
                 version = last.version.0,
@@ -94,8 +94,8 @@ impl ServerNode {
             );
         }
         let (reports, _) = watch::channel(v1::FollowRequest::default());
-        let (words, incoming) = mpsc::channel(WORDS_MAX);
-        let mut node = Node {
+        let (events, incoming) = mpsc::channel(EVENTS_MAX);
+        let mut agent = AgentTask {
             host,
             keyring,
             interface: settings.interfaces.first().cloned().unwrap_or_default(),
@@ -107,31 +107,31 @@ impl ServerNode {
                 (given, _) => given.clone(),
             },
             guard,
-            memory,
-            following: PlanSelector::new(last.or(said).ok_or(ServerError::NoPart)?),
+            cache,
+            selector: PlanSelector::new(last.or(file_plan).ok_or(ServerError::NoPart)?),
             file_atms,
             role: None,
             in_force: None,
             error: String::new(),
-            counting: Counting::default(),
+            counter: ConnectionCounter::default(),
             reports,
-            words,
+            events,
             incoming,
-            followers: JoinSet::new(),
+            clients: JoinSet::new(),
             followed: BTreeMap::new(),
             senders: BTreeMap::new(),
-            strange: Vec::new(),
+            foreign_atms: Vec::new(),
         };
-        if let Err(error) = node.change().await {
+        if let Err(error) = agent.change().await {
             // A cached plan may be outdated, so keep running: the ATMs may have a version that
             // works.
-            if node.following.current().version.0 == 0 || !error.is_of_the_configuration() {
+            if agent.selector.current().version.0 == 0 || !error.is_configuration_error() {
                 return Err(error.into());
             }
-            node.failed(&error);
+            agent.record_failure(&error);
         }
         let stop = CancellationToken::new();
-        let task = tokio::spawn(node.run(stop.clone()));
+        let task = tokio::spawn(agent.run(stop.clone()));
         Ok(Self { stop, task })
     }
 
@@ -154,9 +154,9 @@ impl ServerNode {
 }
 
 /// Returns this host's plan cache.
-fn memory(settings: &Settings, host: &dyn Host) -> Memory {
+fn cache(settings: &Settings, host: &dyn Host) -> PlanCache {
     let called = settings.name.clone().unwrap_or_else(|| host.name());
-    Memory::new(&settings.data_dir, called)
+    PlanCache::new(&settings.data_dir, called)
 }
 
 /// An error that prevents the server agent from starting or continuing.
@@ -177,7 +177,7 @@ impl From<ServerRoleError> for ServerError {
 }
 
 /// The state of the agent's task.
-struct Node {
+struct AgentTask {
     host: Arc<dyn Host>,
     keyring: Keyring,
     interface: String,
@@ -185,8 +185,8 @@ struct Node {
     port: u16,
     given: Option<String>,
     guard: Option<Arc<Dataplane>>,
-    memory: Memory,
-    following: PlanSelector,
+    cache: PlanCache,
+    selector: PlanSelector,
     /// The ATMs in the local file. The agent also connects to these, because all ATMs of the cached
     /// plan may have been replaced.
     file_atms: Vec<(String, IpAddr)>,
@@ -195,21 +195,21 @@ struct Node {
     in_force: Option<(Vec<u8>, ConfigNumber)>,
     /// The error from applying the current plan, or empty if it was applied.
     error: String,
-    counting: Counting,
+    counter: ConnectionCounter,
     reports: watch::Sender<v1::FollowRequest>,
-    words: mpsc::Sender<Word>,
-    incoming: mpsc::Receiver<Word>,
-    followers: JoinSet<()>,
+    events: mpsc::Sender<AtmEvent>,
+    incoming: mpsc::Receiver<AtmEvent>,
+    clients: JoinSet<()>,
     followed: BTreeMap<IpAddr, AbortHandle>,
     /// The source addresses that each ATM has reported for its packets.
     senders: BTreeMap<IpAddr, Vec<IpAddr>>,
-    strange: Vec<IpAddr>,
+    foreign_atms: Vec<IpAddr>,
 }
 
-impl Node {
+impl AgentTask {
     async fn run(mut self, stop: CancellationToken) -> Result<(), ServerRoleError> {
         self.report().await;
-        self.follow_all();
+        self.connect_atms();
         let mut report_at = tokio::time::Instant::now() + jittered(REPORT_EVERY);
         let mut retry_at = tokio::time::Instant::now() + jittered(RETRY_AFTER);
         let keyring = self.keyring.clone();
@@ -222,51 +222,51 @@ impl Node {
             tokio::select! {
                 () = &mut keys => {}
                 () = stop.cancelled() => break,
-                Some(word) = self.incoming.recv() => if self.hear(word) {
-                    self.obey().await;
+                Some(event) = self.incoming.recv() => if self.handle_event(event) {
+                    self.apply_plan().await;
                     retry_at = tokio::time::Instant::now() + jittered(RETRY_AFTER);
                 },
                 gone = keep(self.role.as_ref()) => {
                     warn!(gone, "somebody took away what this server needs: beginning anew");
-                    self.begin_anew().await;
+                    self.restart_role().await;
                 }
                 () = tokio::time::sleep_until(retry_at), if !self.error.is_empty() => {
-                    self.obey().await;
+                    self.apply_plan().await;
                     retry_at = tokio::time::Instant::now() + jittered(RETRY_AFTER);
                 }
                 () = tokio::time::sleep_until(report_at) => {
                     self.report().await;
                     report_at = tokio::time::Instant::now() + jittered(REPORT_EVERY);
                 }
-                Some(_ended) = self.followers.join_next() => {}
+                Some(_ended) = self.clients.join_next() => {}
             }
         }
         self.leave().await
     }
 
     /// Handles an event from an ATM connection. Returns whether the plan must be applied again.
-    fn hear(&mut self, word: Word) -> bool {
-        let changed = match word {
+    fn handle_event(&mut self, event: AtmEvent) -> bool {
+        let changed = match event {
             // The plan was queued before this ATM left the configuration.
-            Word::Said(from, ..) if !self.followed.contains_key(&from) => return false,
-            Word::Said(from, plan, sends_from) => {
+            AtmEvent::Plan(from, ..) if !self.followed.contains_key(&from) => return false,
+            AtmEvent::Plan(from, plan, sends_from) => {
                 let is_new = self.is_new_sender(from, &sends_from);
                 self.senders.insert(from, sends_from);
-                self.following.receive(from, plan) || is_new
+                self.selector.receive(from, plan) || is_new
             }
-            Word::Lost(from) => self.following.disconnect(from),
+            AtmEvent::Disconnected(from) => self.selector.disconnect(from),
         };
-        let strange = self.following.foreign_atms();
-        if strange != self.strange && !strange.is_empty() {
-            warn!(atms = ?strange, "ATMs of another group answer this server; it follows the group that has more ATMs");
+        let foreign_atms = self.selector.foreign_atms();
+        if foreign_atms != self.foreign_atms && !foreign_atms.is_empty() {
+            warn!(atms = ?foreign_atms, "ATMs of another group answer this server; it follows the group that has more ATMs");
         }
-        self.strange = strange;
+        self.foreign_atms = foreign_atms;
         changed
     }
 
     /// Returns whether `sends_from` has a tunnel source address that is not yet accepted.
     fn is_new_sender(&self, atm: IpAddr, sends_from: &[IpAddr]) -> bool {
-        let Some(part) = &self.following.current().part else {
+        let Some(part) = &self.selector.current().part else {
             return false;
         };
         let known = self.senders.get(&atm).map_or(&[][..], Vec::as_slice);
@@ -277,22 +277,25 @@ impl Node {
     }
 
     /// Connects to the ATMs of the selected plan, then caches and applies that plan.
-    async fn obey(&mut self) {
+    async fn apply_plan(&mut self) {
         // This terminates, because every repetition drops at least one ATM.
-        while self.follow_all() {}
-        let kept = self.following.current().clone();
-        if kept.version.0 > 0 {
-            self.memory.keep(kept.clone()).await;
+        while self.connect_atms() {}
+        let selected = self.selector.current().clone();
+        if selected.version.0 > 0 {
+            self.cache.save(selected.clone()).await;
         }
         match self.change().await {
-            Ok(()) => info!(version = kept.version.0, "version in force on this server"),
-            Err(error) => self.failed(&error),
+            Ok(()) => info!(
+                version = selected.version.0,
+                "version in force on this server"
+            ),
+            Err(error) => self.record_failure(&error),
         }
         self.report().await;
     }
 
     /// Restores the host and sets up the server role from scratch.
-    async fn begin_anew(&mut self) {
+    async fn restart_role(&mut self) {
         let stopped = match self.role.take() {
             Some(role) => role.stop().await,
             None => Ok(()),
@@ -302,7 +305,7 @@ impl Node {
             Err(error) => Err(error),
         };
         if let Err(error) = done {
-            self.failed(&error);
+            self.record_failure(&error);
         }
         self.report().await;
     }
@@ -310,14 +313,14 @@ impl Node {
     /// Configures the host for the selected plan. VIPs that remain are only touched if the
     /// forwarding method or the tunnel changes.
     async fn change(&mut self) -> Result<(), ServerRoleError> {
-        let kept = self.following.current().clone();
+        let selected = self.selector.current().clone();
         let standing = self.role.as_ref().map_or(&[][..], ServerRole::vips);
         let standing = standing.to_vec();
-        match &kept.part {
+        match &selected.part {
             None => {
                 if let Some(role) = self.role.take() {
                     warn!(
-                        version = kept.version.0,
+                        version = selected.version.0,
                         "the version in force does not have this server: it removes its VIPs and goes on following"
                     );
                     role.stop().await?;
@@ -327,10 +330,11 @@ impl Node {
                 }
             }
             Some(part) => {
-                let plan = self.plan(part, &kept.atms).await;
+                let plan = self.plan(part, &selected.atms).await;
                 // The firewall must cover new VIPs before they are added, and old ones until they
                 // are removed.
-                self.keep_quiet(&[&standing[..], &plan.vips].concat()).await;
+                self.update_firewall(&[&standing[..], &plan.vips].concat())
+                    .await;
                 if self.guard.is_some() && plan.method != Method::Tunnel {
                     warn!(
                         server = part.name, address = %plan.address,
@@ -353,15 +357,15 @@ impl Node {
                 }
             }
         }
-        let vips = kept.part.as_ref().map_or(&[][..], |part| &part.vips);
-        self.keep_quiet(vips).await;
+        let vips = selected.part.as_ref().map_or(&[][..], |part| &part.vips);
+        self.update_firewall(vips).await;
         self.error.clear();
-        self.in_force = Some((kept.group, kept.version));
+        self.in_force = Some((selected.group, selected.version));
         Ok(())
     }
 
     /// If this host is also an ATM, adds `vips` to the addresses that its host firewall covers.
-    async fn keep_quiet(&self, vips: &[IpAddr]) {
+    async fn update_firewall(&self, vips: &[IpAddr]) {
         if let Some(guard) = &self.guard {
             guard.guard_served(vips).await;
         }
@@ -369,7 +373,7 @@ impl Node {
 
     async fn plan(&self, part: &ServerPart, atms: &[(String, IpAddr)]) -> Plan {
         let atms = match part.method {
-            Method::Tunnel => accepted(atms, &self.senders, part.address).await,
+            Method::Tunnel => accepted_sources(atms, &self.senders, part.address).await,
             Method::Direct | Method::Nat => Vec::new(),
         };
         Plan {
@@ -383,9 +387,9 @@ impl Node {
         }
     }
 
-    fn failed(&mut self, why: &ServerRoleError) {
+    fn record_failure(&mut self, why: &ServerRoleError) {
         error!(
-            version = self.following.current().version.0, error = %why, retry_s = RETRY_AFTER.as_secs(),
+            version = self.selector.current().version.0, error = %why, retry_s = RETRY_AFTER.as_secs(),
             "the version is not in force on this server"
         );
         self.error = why.to_string();
@@ -393,9 +397,9 @@ impl Node {
 
     /// Connects to the ATMs of the selected plan and of the local file, and disconnects from all
     /// others. Returns whether a disconnect changed the selected plan.
-    fn follow_all(&mut self) -> bool {
-        let kept = self.following.current().atms.iter();
-        let atms: Vec<IpAddr> = kept
+    fn connect_atms(&mut self) -> bool {
+        let selected = self.selector.current().atms.iter();
+        let atms: Vec<IpAddr> = selected
             .chain(&self.file_atms)
             .map(|(_, address)| *address)
             .collect();
@@ -403,22 +407,22 @@ impl Node {
         let gone: Vec<IpAddr> = followed.filter(|atm| !atms.contains(atm)).collect();
         let mut changed = false;
         for atm in gone {
-            if let Some(follower) = self.followed.remove(&atm) {
-                follower.abort();
+            if let Some(client) = self.followed.remove(&atm) {
+                client.abort();
             }
             self.senders.remove(&atm);
-            changed |= self.following.disconnect(atm);
+            changed |= self.selector.disconnect(atm);
         }
         for atm in atms {
             if self.followed.contains_key(&atm) {
                 continue;
             }
-            let follower = Follower {
+            let client = AtmClient {
                 host: Arc::clone(&self.host),
                 keyring: self.keyring.clone(),
                 atm,
                 own: self
-                    .following
+                    .selector
                     .current()
                     .part
                     .as_ref()
@@ -426,16 +430,15 @@ impl Node {
                 port: self.port,
                 given: self.given.clone(),
                 reports: self.reports.subscribe(),
-                words: self.words.clone(),
+                events: self.events.clone(),
             };
-            self.followed
-                .insert(atm, self.followers.spawn(follower.run()));
+            self.followed.insert(atm, self.clients.spawn(client.run()));
         }
         changed
     }
 
     async fn report(&mut self) {
-        let vips = match &self.following.current().part {
+        let vips = match &self.selector.current().part {
             Some(part) if self.role.is_some() => part.vips.clone(),
             Some(_) | None => Vec::new(),
         };
@@ -448,7 +451,7 @@ impl Node {
             config_version: version.0,
             error: self.error.clone(),
             load_1m: load::load_1m(),
-            connections: self.counting.count(&vips).await,
+            connections: self.counter.count(&vips).await,
             counters: counters
                 .map(|(name, value)| v1::Counter {
                     name: name.to_owned(),
@@ -468,21 +471,21 @@ impl Node {
         let Self {
             reports,
             incoming,
-            mut followers,
+            mut clients,
             role,
             ..
         } = self;
         reports.send_modify(|report| report.leaving = true);
         // Closing the channels stops the ATM clients once they have sent the final report.
         drop((reports, incoming));
-        let told = async { while followers.join_next().await.is_some() {} };
+        let notified = async { while clients.join_next().await.is_some() {} };
         let stopped = async {
             match role {
                 Some(role) => role.stop().await,
                 None => Ok(()),
             }
         };
-        let (stopped, _late) = tokio::join!(stopped, tokio::time::timeout(LEAVE_MAX, told));
+        let (stopped, _late) = tokio::join!(stopped, tokio::time::timeout(LEAVE_MAX, notified));
         stopped
     }
 }
@@ -501,14 +504,14 @@ async fn keep(role: Option<&ServerRole>) -> String {
 ///
 /// Uses each ATM's configured and reported addresses. If none has the tunnel's IP version, also
 /// resolves the ATM's host name.
-async fn accepted(
+async fn accepted_sources(
     atms: &[(String, IpAddr)],
-    senders_heard: &BTreeMap<IpAddr, Vec<IpAddr>>,
+    reported_sources: &BTreeMap<IpAddr, Vec<IpAddr>>,
     address: IpAddr,
 ) -> Vec<IpAddr> {
     let known = join_all(atms.iter().map(|(name, known)| async move {
         let mut known = vec![*known];
-        known.extend(senders_heard.get(&known[0]).into_iter().flatten());
+        known.extend(reported_sources.get(&known[0]).into_iter().flatten());
         let is_enough = known.iter().any(|known| same_version(*known, address));
         if !is_enough && name.parse::<IpAddr>().is_err() {
             let lookup = tokio::net::lookup_host((name.as_str(), 0));

@@ -35,18 +35,18 @@ use crate::cluster::readiness::Readiness;
 use crate::cluster::rpc::access::Unauthorized;
 use crate::host::{Caller, ConnectionInfo};
 use crate::real_server::wire;
-use reports::{InForce, Told, notice, seen};
+use reports::{AgentReport, InForce, notice, to_status};
 
 /// Most agents connected to one ATM: four times the default `NumServers`. Each costs a connection
 /// and a few kB.
-const FOLLOWERS_MAX: usize = 4000;
+const AGENTS_MAX: usize = 4000;
 
 /// Interval at which the ATM checks whether connections of earlier versions have drained. Keeping
 /// their VIPs and tunnels a little longer is harmless.
-const REMNANTS_EVERY: Duration = Duration::from_secs(5);
+const DRAIN_CHECK_EVERY: Duration = Duration::from_secs(5);
 
 /// Time allowed for an agent to send its first report, which identifies it.
-const FIRST_MAX: Duration = Duration::from_secs(5);
+const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The gRPC service. It rejects all agents as unavailable until the ATM has joined the cluster.
 #[derive(Clone, Default)]
@@ -60,11 +60,11 @@ pub(crate) struct Servers {
     group: Bytes,
     /// The source addresses of this ATM's packets to servers.
     sends_from: Vec<IpAddr>,
-    followers: Arc<Semaphore>,
+    session_slots: Arc<Semaphore>,
     version: watch::Sender<InForce>,
     /// The latest reports, keyed by server address because a host may have several `Server` lines.
     /// Bounded by the number of configured servers.
-    told: Mutex<BTreeMap<IpAddr, Told>>,
+    reports: Mutex<BTreeMap<IpAddr, AgentReport>>,
     presence: Mutex<Presence>,
     readiness: Arc<Readiness>,
     clock: Arc<dyn Clock>,
@@ -93,17 +93,17 @@ impl plan_service_server::PlanService for PlanService {
             .get()
             .ok_or_else(|| Status::unavailable("this ATM does not take part in consensus yet"))?;
         let unauthorized = request.extensions().get::<Unauthorized>().cloned();
-        let visit = ConnectionInfo::find(request.extensions())?.clone();
+        let connection = ConnectionInfo::find(request.extensions())?.clone();
         if let (Some(Unauthorized(why)), Caller::Certified(who, ..)) =
-            (&unauthorized, &visit.caller)
+            (&unauthorized, &connection.caller)
         {
-            servers.spare(&certified(who));
+            servers.ignore_absence(&certified(who));
             return Err(Status::unauthenticated(why));
         }
         let mut incoming = request.into_inner();
-        let first = tokio::time::timeout(FIRST_MAX, incoming.message()).await;
+        let first = tokio::time::timeout(FIRST_REPORT_TIMEOUT, incoming.message()).await;
         let first = first.map_err(|_elapsed| {
-            Status::deadline_exceeded(format!("no report within {FIRST_MAX:?}"))
+            Status::deadline_exceeded(format!("no report within {FIRST_REPORT_TIMEOUT:?}"))
         })??;
         let Some((names, first)) = first.and_then(|mut first| Some((first.names.take()?, first)))
         else {
@@ -114,33 +114,33 @@ impl plan_service_server::PlanService for PlanService {
         if let Some(Unauthorized(why)) = unauthorized
             && first.group != servers.group
         {
-            return servers.say_no(&names, why);
+            return servers.send_empty_plan(&names, why);
         }
-        visit.admit();
-        let place = Arc::clone(&servers.followers).try_acquire_owned();
+        connection.admit();
+        let place = Arc::clone(&servers.session_slots).try_acquire_owned();
         let place = place.map_err(|_full| {
-            Status::resource_exhausted(format!("{FOLLOWERS_MAX} servers already follow this ATM"))
+            Status::resource_exhausted(format!("{AGENTS_MAX} servers already follow this ATM"))
         })?;
         let (claimed, mut key) = (names.clone(), None);
-        if let Caller::Certified(who, _, issued) = visit.caller {
+        if let Caller::Certified(who, _, issued) = connection.caller {
             (names, key) = (certified(&who), Some(*issued));
         }
-        let mut follower = Follower {
+        let mut session = AgentSession {
             servers: Arc::clone(servers),
             names,
             claimed,
             incoming,
             versions: servers.version.subscribe(),
             address: None,
-            last: Told::new(first, key, servers.clock.now()),
-            said: None,
+            last: AgentReport::new(first, key, servers.clock.now()),
+            sent: None,
             _place: place,
         };
         // Send the current plan first.
-        follower.versions.mark_changed();
-        let plans = stream::unfold(follower, |mut follower| async move {
-            let plan = follower.next().await?;
-            Some((plan, follower))
+        session.versions.mark_changed();
+        let plans = stream::unfold(session, |mut session| async move {
+            let plan = session.next().await?;
+            Some((plan, session))
         });
         Ok(Response::new(plans.boxed()))
     }
@@ -156,7 +156,7 @@ fn certified(who: &Identity) -> Names {
 }
 
 /// The ATM's side of one agent's connection.
-struct Follower {
+struct AgentSession {
     servers: Arc<Servers>,
     names: Names,
     /// The names that the agent claims, which may differ from its certificate.
@@ -165,12 +165,12 @@ struct Follower {
     versions: watch::Receiver<InForce>,
     /// The server's address in the current version, or `None` if that version lacks the server.
     address: Option<IpAddr>,
-    last: Told,
-    said: Option<NodePlan>,
+    last: AgentReport,
+    sent: Option<NodePlan>,
     _place: OwnedSemaphorePermit,
 }
 
-impl Follower {
+impl AgentSession {
     /// Records incoming reports until the plan changes, then returns the new plan. Returns `None`
     /// when the agent disconnects.
     async fn next(&mut self) -> Option<Result<v1::FollowResponse, Status>> {
@@ -182,18 +182,18 @@ impl Follower {
                         return Some(Err(refusal));
                     }
                     if let Some(plan) = self.plan()
-                        && self.said.as_ref() != Some(&plan)
+                        && self.sent.as_ref() != Some(&plan)
                     {
-                        let said = wire::plan_to(&plan, &self.servers.sends_from);
-                        self.said = Some(plan);
-                        return Some(Ok(said));
+                        let sent = wire::plan_to(&plan, &self.servers.sends_from);
+                        self.sent = Some(plan);
+                        return Some(Ok(sent));
                     }
                 }
                 report = self.incoming.message() => match report {
                     Ok(Some(report)) => {
                         let key = self.last.key.take();
-                        self.last = Told::new(report, key, self.servers.clock.now());
-                        self.note();
+                        self.last = AgentReport::new(report, key, self.servers.clock.now());
+                        self.record_report();
                     }
                     Ok(None) => return None,
                     Err(status) => {
@@ -248,19 +248,19 @@ impl Follower {
             if let Some(address) = address {
                 self.servers.presence().connected(address);
             }
-            self.note();
+            self.record_report();
         }
         Some(plan)
     }
 
-    fn note(&self) {
+    fn record_report(&self) {
         if let Some(address) = self.address {
-            self.servers.note(address, &self.last);
+            self.servers.record_report(address, &self.last);
         }
     }
 }
 
-impl Drop for Follower {
+impl Drop for AgentSession {
     fn drop(&mut self) {
         if let Some(address) = self.address {
             self.servers
@@ -308,7 +308,7 @@ impl Servers {
             machine,
             group,
             sends_from,
-            followers: Arc::new(Semaphore::new(FOLLOWERS_MAX)),
+            session_slots: Arc::new(Semaphore::new(AGENTS_MAX)),
             version: watch::Sender::new(InForce {
                 version: ConfigNumber(0),
                 since: Instant::BOOT,
@@ -317,7 +317,7 @@ impl Servers {
                 draining: Arc::default(),
                 leaving: Arc::from([]),
             }),
-            told: Mutex::default(),
+            reports: Mutex::default(),
             presence: Mutex::default(),
             readiness,
             clock,
@@ -329,17 +329,17 @@ impl Servers {
     /// versions are rare.
     pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) {
         let mut state_watches = self.machine.watch();
-        let mut tick = tokio::time::interval(REMNANTS_EVERY);
+        let mut tick = tokio::time::interval(DRAIN_CHECK_EVERY);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let version = state_watches.borrow_and_update().config;
             if version != self.version.borrow().version {
-                self.look();
+                self.refresh();
             }
             tokio::select! {
                 () = stop.cancelled() => return,
                 changed = state_watches.changed() => if changed.is_err() { return },
-                _ = tick.tick() => self.look(),
+                _ = tick.tick() => self.refresh(),
             }
         }
     }
@@ -349,7 +349,7 @@ impl Servers {
     ///
     /// A host whose names match a configured server is rejected instead, because an empty plan
     /// would make it drop its VIPs.
-    fn say_no(&self, names: &Names, why: String) -> Result<Response<Plans>, Status> {
+    fn send_empty_plan(&self, names: &Names, why: String) -> Result<Response<Plans>, Status> {
         let mut versions = self.version.subscribe();
         let current = versions.borrow_and_update().current.clone();
         let current = current.filter(|current| {
@@ -378,7 +378,7 @@ impl Servers {
     /// Leaves the health of a server with an expired certificate to the health checks. Its daemon
     /// still runs, and certificates issued together expire together, which must not take all
     /// servers down.
-    fn spare(&self, names: &Names) {
+    fn ignore_absence(&self, names: &Names) {
         if let Some((_, address)) = self.find(names) {
             self.presence().reported(address, false);
         }
@@ -397,7 +397,7 @@ impl Servers {
 
     /// Wakes the sessions if the version, the draining connections or the leaving ATMs have
     /// changed.
-    fn look(&self) {
+    fn refresh(&self) {
         let (state, _) = self.machine.state();
         let version = state.config_number();
         let left = draining(&state);
@@ -414,7 +414,7 @@ impl Servers {
             .values()
             .map(|server| server.address)
             .collect();
-        self.told().retain(|address, _| known.contains(address));
+        self.reports().retain(|address, _| known.contains(address));
         // Forget a removed server at once, so that it can be added again without a daemon.
         let configured = state.servers().values().filter(|server| server.configured);
         let configured = configured.map(|server| server.address).collect();
@@ -457,18 +457,18 @@ impl Servers {
     }
 
     /// Adds each server's latest report to `servers`, and returns notices for the operator.
-    pub(crate) fn tell(&self, servers: &mut [admin::ServerStatus]) -> Vec<String> {
+    pub(crate) fn add_reports(&self, servers: &mut [admin::ServerStatus]) -> Vec<String> {
         let (now, in_force) = (self.clock.now(), self.version.borrow().clone());
-        let told = self.told();
+        let reports = self.reports();
         let mut notices = BTreeMap::new();
         for server in servers {
             let address = server.address.parse().ok();
-            let Some((address, told)) = address.and_then(|at| told.get_key_value(&at)) else {
+            let Some((address, report)) = address.and_then(|at| reports.get_key_value(&at)) else {
                 continue;
             };
-            server.report = Some(seen(told, now));
-            let notice = notice(&server.name, told, &self.group, &in_force, now).or_else(|| {
-                let warning = told.key.as_ref()?.warning_at(SystemTime::now())?;
+            server.report = Some(to_status(report, now));
+            let notice = notice(&server.name, report, &self.group, &in_force, now).or_else(|| {
+                let warning = report.key.as_ref()?.warning_at(SystemTime::now())?;
                 Some(format!("the key of server {} {warning}", server.name))
             });
             if let Some(notice) = notice {
@@ -481,7 +481,7 @@ impl Servers {
 
     /// Returns the expiry time of the certificate that a server presented.
     pub(crate) fn key_expiry(&self, server: IpAddr) -> Option<SystemTime> {
-        Some(self.told().get(&server)?.key.as_ref()?.not_after)
+        Some(self.reports().get(&server)?.key.as_ref()?.not_after)
     }
 
     /// Returns the tunnel servers whose agent is gone and was needed for decapsulation. They may
@@ -496,12 +496,12 @@ impl Servers {
             .collect()
     }
 
-    fn note(&self, address: IpAddr, told: &Told) {
-        self.presence().reported(address, told.needs_daemon());
-        if told.is_leaving() {
-            self.told().remove(&address);
+    fn record_report(&self, address: IpAddr, report: &AgentReport) {
+        self.presence().reported(address, report.needs_daemon());
+        if report.is_leaving() {
+            self.reports().remove(&address);
         } else {
-            self.told().insert(address, told.clone());
+            self.reports().insert(address, report.clone());
         }
     }
 
@@ -509,7 +509,7 @@ impl Servers {
         self.presence.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn told(&self) -> MutexGuard<'_, BTreeMap<IpAddr, Told>> {
-        self.told.lock().unwrap_or_else(PoisonError::into_inner)
+    fn reports(&self) -> MutexGuard<'_, BTreeMap<IpAddr, AgentReport>> {
+        self.reports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

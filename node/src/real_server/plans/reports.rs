@@ -38,14 +38,14 @@ pub(super) struct InForce {
 
 /// The latest report from a server agent.
 #[derive(Clone, Debug)]
-pub(super) struct Told {
+pub(super) struct AgentReport {
     at: Instant,
     report: v1::FollowRequest,
     /// The certificate that the agent presented.
     pub(super) key: Option<trust::Issued>,
 }
 
-impl Told {
+impl AgentReport {
     pub(super) fn new(report: v1::FollowRequest, key: Option<trust::Issued>, now: Instant) -> Self {
         Self {
             key,
@@ -78,8 +78,8 @@ fn bounded(mut report: v1::FollowRequest) -> v1::FollowRequest {
 }
 
 /// Converts a report for the status API.
-pub(super) fn seen(told: &Told, now: Instant) -> admin::ServerReport {
-    let (age, report) = (now.saturating_since(told.at), &told.report);
+pub(super) fn to_status(latest: &AgentReport, now: Instant) -> admin::ServerReport {
+    let (age, report) = (now.saturating_since(latest.at), &latest.report);
     let counters = report
         .counters
         .iter()
@@ -100,13 +100,13 @@ pub(super) fn seen(told: &Told, now: Instant) -> admin::ServerReport {
 /// because the agent may have been stopped on purpose.
 pub(super) fn notice(
     name: &str,
-    told: &Told,
+    latest: &AgentReport,
     group: &[u8],
     in_force: &InForce,
     now: Instant,
 ) -> Option<String> {
-    let (report, wanted) = (&told.report, in_force.version.0);
-    if now.saturating_since(told.at) > STALE_AFTER {
+    let (report, wanted) = (&latest.report, in_force.version.0);
+    if now.saturating_since(latest.at) > STALE_AFTER {
         return None;
     }
     if !report.error.is_empty() {
@@ -149,8 +149,8 @@ mod tests {
         Instant::from_nanos(seconds * 1_000_000_000)
     }
 
-    fn told(version: u64, error: &str) -> Told {
-        Told {
+    fn latest(version: u64, error: &str) -> AgentReport {
+        AgentReport {
             key: None,
             at: at(100),
             report: v1::FollowRequest {
@@ -165,29 +165,29 @@ mod tests {
     }
 
     #[test]
-    fn an_operator_is_told_of_what_lasts() {
-        let strange = Told {
+    fn only_lasting_problems_cause_a_notice() {
+        let strange = AgentReport {
             report: v1::FollowRequest {
                 group: Bytes::from_static(b"theirs"),
-                ..told(9, "").report
+                ..latest(9, "").report
             },
-            ..told(9, "")
+            ..latest(9, "")
         };
-        for (told, since, now, expected) in [
-            (told(5, ""), 90, 101, None),
+        for (latest, since, now, expected) in [
+            (latest(5, ""), 90, 101, None),
             // An outdated server causes a notice only after `IN_FORCE_WITHIN`.
-            (told(4, ""), 91, 101, None),
-            (told(4, ""), 90, 101, Some("at version 4, and version 5")),
-            (told(0, ""), 90, 101, Some("its own file")),
+            (latest(4, ""), 91, 101, None),
+            (latest(4, ""), 90, 101, Some("at version 4, and version 5")),
+            (latest(0, ""), 90, 101, Some("its own file")),
             (
-                told(4, "no room"),
+                latest(4, "no room"),
                 100,
                 101,
                 Some("not put version 5 into force: no room"),
             ),
             (strange, 90, 101, Some("another group (version 9 there)")),
             // A stale report causes no notice.
-            (told(4, "no room"), 90, 121, None),
+            (latest(4, "no room"), 90, 121, None),
         ] {
             let in_force = InForce {
                 version: ConfigNumber(5),
@@ -197,25 +197,25 @@ mod tests {
                 draining: Arc::default(),
                 leaving: Arc::from([]),
             };
-            let said = notice("serv1", &told, GROUP, &in_force, at(now));
-            match (said, expected) {
+            let text = notice("serv1", &latest, GROUP, &in_force, at(now));
+            match (text, expected) {
                 (None, None) => {}
-                (Some(said), Some(words)) => assert!(
-                    said.starts_with("server serv1 ") && said.contains(words),
-                    "{said}"
+                (Some(text), Some(words)) => assert!(
+                    text.starts_with("server serv1 ") && text.contains(words),
+                    "{text}"
                 ),
-                (said, expected) => panic!("{said:?} instead of {expected:?}"),
+                (text, expected) => panic!("{text:?} instead of {expected:?}"),
             }
         }
     }
 
     #[test]
     fn a_report_is_stale_when_four_were_missed() {
-        let seen_at = |seconds| seen(&told(5, ""), at(seconds));
-        assert_eq!((seen_at(102).age_ms, seen_at(102).stale), (2000, false));
-        assert!(!seen_at(120).stale);
-        assert!(seen_at(121).stale);
-        assert_eq!(seen_at(102).connections, Some(3));
+        let status_at = |seconds| to_status(&latest(5, ""), at(seconds));
+        assert_eq!((status_at(102).age_ms, status_at(102).stale), (2000, false));
+        assert!(!status_at(120).stale);
+        assert!(status_at(121).stale);
+        assert_eq!(status_at(102).connections, Some(3));
     }
 
     #[test]

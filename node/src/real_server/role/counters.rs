@@ -7,7 +7,7 @@ use super::packet::Discard;
 /// Tunnel packet counters since the role started. Each packet is either delivered or counted under
 /// one drop reason.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
-pub struct Counters {
+pub struct TunnelCounters {
     /// Delivered to this host's network stack.
     pub delivered: u64,
     /// Delivered packets whose transport checksum the sender or receive offload left unfinished.
@@ -35,7 +35,7 @@ pub struct Counters {
     pub receive_buffer_full: u64,
 }
 
-impl Counters {
+impl TunnelCounters {
     /// Returns every counter with its name, in a fixed order.
     #[must_use]
     pub fn named(&self) -> [(&'static str, u64); 12] {
@@ -61,14 +61,14 @@ impl Counters {
 
 /// The live counters, written only by the decapsulation thread.
 #[derive(Debug, Default)]
-pub(super) struct Tally {
+pub(super) struct AtomicCounters {
     delivered: AtomicU64,
     partial_checksum: AtomicU64,
     tunnel_refused: AtomicU64,
     discarded: [AtomicU64; 8],
 }
 
-impl Tally {
+impl AtomicCounters {
     pub(super) fn delivered(&self, partial_checksum: bool) {
         self.delivered.fetch_add(1, Ordering::Relaxed);
         if partial_checksum {
@@ -85,9 +85,9 @@ impl Tally {
     }
 
     /// Returns the current values. `receive_buffer_full` comes from the kernel.
-    pub(super) fn snapshot(&self, receive_buffer_full: u64) -> Counters {
+    pub(super) fn snapshot(&self, receive_buffer_full: u64) -> TunnelCounters {
         let discarded = |reason: Discard| self.discarded[reason as usize].load(Ordering::Relaxed);
-        Counters {
+        TunnelCounters {
             delivered: self.delivered.load(Ordering::Relaxed),
             delivered_partial_checksum: self.partial_checksum.load(Ordering::Relaxed),
             outer_malformed: discarded(Discard::OuterMalformed),
@@ -121,9 +121,9 @@ mod tests {
             (Discard::InnerDestination, "inner_destination"),
         ];
         for (reason, name) in reasons {
-            let tally = Tally::default();
-            tally.discarded(reason);
-            let counted: Vec<_> = tally
+            let counters = AtomicCounters::default();
+            counters.discarded(reason);
+            let counted: Vec<_> = counters
                 .snapshot(0)
                 .named()
                 .into_iter()

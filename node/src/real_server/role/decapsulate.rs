@@ -20,7 +20,7 @@ use rustix::net::sockopt::{
 use rustix::net::{AddressFamily, SocketFlags, SocketType, ipproto, socket_with};
 use tracing::{debug, warn};
 
-use super::counters::{Counters, Tally};
+use super::counters::{AtomicCounters, TunnelCounters};
 use super::packet::{Filter, Inner, Outer, Version};
 use super::sys::{Batch, HEADROOM, Received, receive_drops};
 use super::{ServerRoleError, TUNNEL_DEVICE};
@@ -30,14 +30,14 @@ use super::{ServerRoleError, TUNNEL_DEVICE};
 pub(super) struct Decapsulator {
     control: SyncSender<Filter>,
     stop: Arc<OwnedFd>,
-    lanes: Arc<[Lane; 2]>,
-    tally: Arc<Tally>,
+    sockets: Arc<[RawSocket; 2]>,
+    counters: Arc<AtomicCounters>,
     thread: Option<JoinHandle<()>>,
 }
 
 /// A raw socket, and the inner IP version that its protocol number implies.
 #[derive(Debug)]
-struct Lane {
+struct RawSocket {
     socket: OwnedFd,
     version: Version,
 }
@@ -69,20 +69,20 @@ impl Decapsulator {
                 ServerRoleError::Decapsulator { source }
             }
         };
-        let lane = |version| Lane::open(address, version).map_err(failed);
-        let lanes = Arc::new([lane(Version::V4)?, lane(Version::V6)?]);
+        let raw = |version| RawSocket::open(address, version).map_err(failed);
+        let sockets = Arc::new([raw(Version::V4)?, raw(Version::V6)?]);
         let stop = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)
             .map_err(|errno| failed(errno.into()))?;
         let stop = Arc::new(stop);
-        let tally = Arc::new(Tally::default());
+        let counters = Arc::new(AtomicCounters::default());
         let (control, changes) = sync_channel(CONTROL_MAX);
         let worker = Worker {
-            lanes: Arc::clone(&lanes),
+            sockets: Arc::clone(&sockets),
             stop: Arc::clone(&stop),
             tun,
             filter,
             changes,
-            tally: Arc::clone(&tally),
+            counters: Arc::clone(&counters),
             refused_before: false,
         };
         let thread = std::thread::Builder::new()
@@ -91,8 +91,8 @@ impl Decapsulator {
         Ok(Self {
             control,
             stop,
-            lanes,
-            tally,
+            sockets,
+            counters,
             thread: Some(thread.map_err(failed)?),
         })
     }
@@ -115,12 +115,12 @@ impl Decapsulator {
         }
     }
 
-    pub(super) fn counters(&self) -> Counters {
-        let dropped = self.lanes.iter().map(|lane| {
-            let dropped = receive_drops(lane.socket.as_fd()).unwrap_or_default();
+    pub(super) fn counters(&self) -> TunnelCounters {
+        let dropped = self.sockets.iter().map(|raw| {
+            let dropped = receive_drops(raw.socket.as_fd()).unwrap_or_default();
             u64::from(dropped)
         });
-        self.tally.snapshot(dropped.sum())
+        self.counters.snapshot(dropped.sum())
     }
 }
 
@@ -139,7 +139,7 @@ impl Drop for Decapsulator {
     }
 }
 
-impl Lane {
+impl RawSocket {
     fn open(address: IpAddr, version: Version) -> io::Result<Self> {
         let protocol = match version {
             Version::V4 => ipproto::IPIP,
@@ -162,25 +162,25 @@ impl Lane {
 
 /// The state of the decapsulation thread.
 struct Worker {
-    lanes: Arc<[Lane; 2]>,
+    sockets: Arc<[RawSocket; 2]>,
     stop: Arc<OwnedFd>,
     tun: Tun,
     filter: Filter,
     changes: Receiver<Filter>,
-    tally: Arc<Tally>,
+    counters: Arc<AtomicCounters>,
     refused_before: bool,
 }
 
 impl Worker {
     fn run(mut self) {
         let mut batch = Batch::new();
-        let lanes = Arc::clone(&self.lanes);
+        let sockets = Arc::clone(&self.sockets);
         while !self.stopped() {
             self.take_changes();
             let mut idle = true;
             // Alternate between the sockets so that neither is starved.
-            for lane in &*lanes {
-                idle &= !self.serve(lane, &mut batch);
+            for raw in &*sockets {
+                idle &= !self.serve(raw, &mut batch);
             }
             if idle {
                 self.wait();
@@ -190,8 +190,8 @@ impl Worker {
     }
 
     /// Decapsulates one batch. Returns whether any packets were received.
-    fn serve(&mut self, lane: &Lane, batch: &mut Batch) -> bool {
-        let count = match batch.receive(lane.socket.as_fd()) {
+    fn serve(&mut self, raw: &RawSocket, batch: &mut Batch) -> bool {
+        let count = match batch.receive(raw.socket.as_fd()) {
             Ok(count) => count,
             Err(error) => {
                 use io::ErrorKind::{Interrupted, WouldBlock};
@@ -206,7 +206,7 @@ impl Worker {
         // arrived.
         self.take_changes();
         for received in batch.datagrams(count) {
-            self.take(lane.version, received);
+            self.take(raw.version, received);
         }
         true
     }
@@ -221,7 +221,7 @@ impl Worker {
             .check(outer, version, &received.bytes[HEADROOM..])
         {
             Ok(inner) => self.deliver(received.bytes, inner),
-            Err(reason) => self.tally.discarded(reason),
+            Err(reason) => self.counters.discarded(reason),
         }
     }
 
@@ -240,11 +240,11 @@ impl Worker {
         // A TUN device never accepts part of a packet, so this is a single write.
         match self.tun.write_all(frame) {
             Ok(()) => {
-                self.tally.delivered(inner.partial.is_some());
+                self.counters.delivered(inner.partial.is_some());
                 self.refused_before = false;
             }
             Err(error) => {
-                self.tally.tunnel_refused();
+                self.counters.tunnel_refused();
                 if !self.refused_before {
                     self.refused_before = true;
                     warn!(%error, device = TUNNEL_DEVICE, "the tunnel device refuses packets");
@@ -255,7 +255,7 @@ impl Worker {
 
     /// Blocks until a packet arrives or the eventfd is signalled.
     fn wait(&self) {
-        let [first, second] = &*self.lanes;
+        let [first, second] = &*self.sockets;
         let mut waiting = [
             PollFd::new(&first.socket, PollFlags::IN),
             PollFd::new(&second.socket, PollFlags::IN),

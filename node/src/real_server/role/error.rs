@@ -141,7 +141,7 @@ impl ServerRoleError {
     /// Returns whether a different configuration could fix this error, as opposed to a repair of
     /// the host.
     #[must_use]
-    pub fn is_of_the_configuration(&self) -> bool {
+    pub fn is_configuration_error(&self) -> bool {
         match self {
             Self::VipIsHostAddress { .. }
             | Self::NotUnicast(_)

@@ -15,13 +15,13 @@ use super::{
 use crate::host::filter::NftTable;
 
 /// A snapshot of this host's links and addresses.
-pub(super) struct Host {
+pub(super) struct HostNetwork {
     pub(super) interface: Link,
     pub(super) loopback: Link,
     network: Network,
 }
 
-impl Host {
+impl HostNetwork {
     pub(super) async fn read(interface: &str) -> Result<Self, ServerRoleError> {
         let network = network().await?;
         let named = |name: &str| {
@@ -129,7 +129,7 @@ impl Host {
     }
 
     /// Installs the nftables rules for `plan`.
-    pub(super) async fn fill(
+    pub(super) async fn install_rules(
         &self,
         table: &NftTable,
         plan: &Plan,
@@ -198,7 +198,7 @@ mod tests {
 
     use super::*;
 
-    fn host(mtu: u32) -> Host {
+    fn host(mtu: u32) -> HostNetwork {
         let link = |index, name: &str| Link {
             index,
             name: name.to_owned(),
@@ -214,7 +214,7 @@ mod tests {
             prefix_len: 24,
             flags: AddressHeaderFlags::Permanent,
         };
-        Host {
+        HostNetwork {
             interface: link(2, "eth0"),
             loopback: link(1, "lo"),
             network: Network {

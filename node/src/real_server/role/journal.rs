@@ -22,7 +22,7 @@ use super::sysctl::Setting;
 pub(super) struct Journal {
     version: u32,
     /// The boot and network namespace in which the changes were made.
-    host: Host,
+    host: Namespace,
     /// Changed sysctls, with their old and new values.
     pub(super) sysctls: Vec<Setting>,
     /// Addresses that the role added to `lo`.
@@ -45,7 +45,7 @@ pub(super) struct Journal {
 /// Identifies one network namespace during one boot.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(deny_unknown_fields)]
-struct Host {
+struct Namespace {
     boot_id: String,
     network_namespace: u64,
 }
@@ -60,7 +60,7 @@ pub(super) struct JournalFile {
 
 /// The result of loading a previous run's journal.
 #[derive(Debug, Eq, PartialEq)]
-pub(super) enum Found {
+pub(super) enum LoadedJournal {
     Nothing,
     /// The journal is from an earlier boot or another namespace, so there is nothing to undo.
     Elsewhere,
@@ -78,7 +78,7 @@ const LOCK_PAUSE: Duration = Duration::from_millis(10);
 impl Journal {
     /// Creates an empty journal for this boot and this thread's network namespace.
     pub(super) fn new(path: &Path) -> Result<Self, ServerRoleError> {
-        let host = Host::this().map_err(at(path))?;
+        let host = Namespace::this().map_err(at(path))?;
         Ok(Self {
             version: VERSION,
             host,
@@ -93,7 +93,7 @@ impl Journal {
     }
 }
 
-impl Host {
+impl Namespace {
     fn this() -> io::Result<Self> {
         let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id")?
             .trim_end()
@@ -144,7 +144,7 @@ impl JournalFile {
     }
 
     /// Reads the journal that a previous run left behind.
-    pub(super) fn load(&self) -> Result<Found, ServerRoleError> {
+    pub(super) fn load(&self) -> Result<LoadedJournal, ServerRoleError> {
         let damaged = |reason: String| ServerRoleError::CorruptJournal {
             path: self.path.clone(),
             reason,
@@ -154,16 +154,18 @@ impl JournalFile {
                 return Err(damaged("it is longer than 1 MiB".to_owned()));
             }
             Ok(_) => {}
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Found::Nothing),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                return Ok(LoadedJournal::Nothing);
+            }
             Err(error) => return Err(at(&self.path)(error)),
         }
         let bytes = fs::read(&self.path).map_err(at(&self.path))?;
         let journal = parse(&bytes).map_err(damaged)?;
-        let here = Host::this().map_err(at(&self.path))?;
+        let here = Namespace::this().map_err(at(&self.path))?;
         Ok(if journal.host == here {
-            Found::Changes(journal)
+            LoadedJournal::Changes(journal)
         } else {
-            Found::Elsewhere
+            LoadedJournal::Elsewhere
         })
     }
 
@@ -233,7 +235,7 @@ fn at(path: &Path) -> impl FnOnce(io::Error) -> ServerRoleError {
 
 #[cfg(test)]
 mod tests {
-    use super::super::sysctl::Key;
+    use super::super::sysctl::SysctlKey;
     use super::*;
     use proptest::prelude::*;
 
@@ -243,13 +245,13 @@ mod tests {
             sysctls: vec![
                 Setting {
                     interface: "all".to_owned(),
-                    key: Key::ArpIgnore,
+                    key: SysctlKey::ArpIgnore,
                     before: 0,
                     after: 1,
                 },
                 Setting {
                     interface: "eth0.100".to_owned(),
-                    key: Key::RpFilter,
+                    key: SysctlKey::RpFilter,
                     before: 0,
                     after: 1,
                 },
@@ -271,13 +273,13 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         assert!(!exists(directory.path()).unwrap());
         let file = JournalFile::lock(directory.path()).await.unwrap();
-        assert_eq!(file.load().unwrap(), Found::Nothing);
+        assert_eq!(file.load().unwrap(), LoadedJournal::Nothing);
         file.store(&full()).await.unwrap();
         assert!(exists(directory.path()).unwrap());
-        assert_eq!(file.load().unwrap(), Found::Changes(full()));
+        assert_eq!(file.load().unwrap(), LoadedJournal::Changes(full()));
         file.remove().await.unwrap();
         file.remove().await.unwrap();
-        assert_eq!(file.load().unwrap(), Found::Nothing);
+        assert_eq!(file.load().unwrap(), LoadedJournal::Nothing);
     }
 
     #[tokio::test]
@@ -291,7 +293,7 @@ mod tests {
         let before = text.replace("\"tunnel_6in4\":false,", "");
         assert_ne!(before, text);
         fs::write(file.path(), before).unwrap();
-        assert_eq!(file.load().unwrap(), Found::Changes(journal));
+        assert_eq!(file.load().unwrap(), LoadedJournal::Changes(journal));
     }
 
     #[tokio::test]
@@ -304,7 +306,7 @@ mod tests {
         elsewhere.host.network_namespace += 1;
         for journal in [rebooted, elsewhere] {
             file.store(&journal).await.unwrap();
-            assert_eq!(file.load().unwrap(), Found::Elsewhere);
+            assert_eq!(file.load().unwrap(), LoadedJournal::Elsewhere);
         }
     }
 

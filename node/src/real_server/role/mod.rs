@@ -39,18 +39,18 @@ use dataplane::network::{self, HairpinRoutes};
 use rustix::thread::CapabilitySet;
 use tracing::{info, warn};
 
-pub use counters::Counters;
+pub use counters::TunnelCounters;
 pub use error::ServerRoleError;
 pub use model::server::{Method, TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4, VIPS_MAX};
 
 use crate::host::filter::NftTable;
 use crate::host::hairpin_routes::KeptHairpinRoutes;
 use error::refused;
-use host::Host;
-use journal::{Found, Journal, JournalFile};
+use host::HostNetwork;
+use journal::{Journal, JournalFile, LoadedJournal};
 use model::server::nft::TABLE;
 use packet::Filter;
-use tunnel::Tunnel;
+use tunnel::TunnelEndpoint;
 
 /// The desired state of a server host.
 #[derive(Clone, Debug)]
@@ -97,7 +97,7 @@ pub struct ServerRole {
     plan: Plan,
     journal_file: JournalFile,
     journal: Journal,
-    tunnel: Tunnel,
+    tunnel: TunnelEndpoint,
     table: NftTable,
     hairpin_routes: KeptHairpinRoutes,
 }
@@ -114,17 +114,17 @@ pub async fn start(plan: Plan) -> Result<ServerRole, ServerRoleError> {
     check_capabilities(plan.method)?;
     let journal_file = JournalFile::lock(&plan.state_dir).await?;
     let table = table(&journal_file)?;
-    for done in take_back_found(&journal_file, &table).await? {
+    for done in undo_previous_run(&journal_file, &table).await? {
         info!(done, "taken back from a predecessor");
     }
-    let host = Host::read(&plan.interface).await?;
+    let host = HostNetwork::read(&plan.interface).await?;
     host.check_unoccupied(plan.method, &table).await?;
     let journal = planned(&plan, &host, &journal_file)?;
     journal_file.store(&journal).await?;
     match change(&plan, &host, &journal, &table).await {
         Ok(tunnel) => {
             if let Some(gateway) = plan.nat_gateway {
-                nat::advise(gateway).await;
+                nat::check_default_route(gateway).await;
             }
             let role = ServerRole {
                 hairpin_routes: KeptHairpinRoutes::new(
@@ -137,7 +137,7 @@ pub async fn start(plan: Plan) -> Result<ServerRole, ServerRoleError> {
                 tunnel,
                 table,
             };
-            role.lead_own_packets().await;
+            role.update_hairpin_routes().await;
             let Plan {
                 interface,
                 vips,
@@ -149,7 +149,7 @@ pub async fn start(plan: Plan) -> Result<ServerRole, ServerRoleError> {
         }
         Err(error) => {
             // Return the original error. Anything that cannot be undone remains in the journal.
-            if let Err(second) = take_back(&journal_file, &journal, &table).await {
+            if let Err(second) = undo_journal(&journal_file, &journal, &table).await {
                 warn!(%second, "the server role could not be undone completely");
             }
             Err(error)
@@ -161,7 +161,7 @@ pub async fn start(plan: Plan) -> Result<ServerRole, ServerRoleError> {
 /// work.
 fn planned(
     plan: &Plan,
-    host: &Host,
+    host: &HostNetwork,
     journal_file: &JournalFile,
 ) -> Result<Journal, ServerRoleError> {
     let tunnelled = plan.method == Method::Tunnel;
@@ -193,7 +193,7 @@ pub async fn clean_up(state_dir: &Path) -> Result<Vec<String>, ServerRoleError> 
         return Ok(Vec::new());
     }
     let journal_file = JournalFile::lock(state_dir).await?;
-    take_back_found(&journal_file, &table(&journal_file)?).await
+    undo_previous_run(&journal_file, &table(&journal_file)?).await
 }
 
 impl ServerRole {
@@ -210,7 +210,7 @@ impl ServerRole {
                 plan.state_dir.clone(),
             )
         };
-        same(&self.plan) == same(plan) && self.tunnel.takes(plan)
+        same(&self.plan) == same(plan) && self.tunnel.supports(plan)
     }
 
     /// Replaces the VIPs and the accepted tunnel sources, without disturbing connections to the
@@ -227,7 +227,7 @@ impl ServerRole {
         if self.plan.method == Method::Nat {
             return Ok(());
         }
-        let host = Host::read(&self.plan.interface).await?;
+        let host = HostNetwork::read(&self.plan.interface).await?;
         let added = host.missing(&vips)?;
         let next = Plan {
             vips: vips.clone(),
@@ -251,13 +251,13 @@ impl ServerRole {
         }
         self.journal_file.store(&self.journal).await?;
         self.plan = next;
-        if let Tunnel::Process(decapsulation) = &self.tunnel {
+        if let TunnelEndpoint::Process(decapsulation) = &self.tunnel {
             decapsulation
                 .set_filter(Filter::new(&self.plan.vips, &self.plan.atms))
                 .await?;
         }
         if self.journal.table {
-            host.fill(&self.table, &self.plan, self.tunnel.in_kernel())
+            host.install_rules(&self.table, &self.plan, self.tunnel.in_kernel())
                 .await?;
         }
         for vip in &added {
@@ -273,7 +273,7 @@ impl ServerRole {
         addresses.dedup();
         self.journal.addresses = addresses;
         self.journal_file.store(&self.journal).await?;
-        self.lead_own_packets().await;
+        self.update_hairpin_routes().await;
         info!(vips = ?self.plan.vips, "VIPs of the server role changed");
         Ok(())
     }
@@ -291,7 +291,7 @@ impl ServerRole {
 
     /// Updates the hairpin routes. Call this after changing the VIPs, because the routes depend on
     /// the kernel already having them.
-    async fn lead_own_packets(&self) {
+    async fn update_hairpin_routes(&self) {
         if self.journal.hairpin_routes {
             self.hairpin_routes.put(self.plan.vips.clone()).await;
         }
@@ -322,7 +322,7 @@ impl ServerRole {
             .map_err(|error| ServerRoleError::Decapsulator {
                 source: std::io::Error::other(error),
             })?;
-        take_back(&journal_file, &journal, &table).await?;
+        undo_journal(&journal_file, &journal, &table).await?;
         info!("out of the server role");
         Ok(())
     }
@@ -337,23 +337,23 @@ impl ServerRole {
     #[must_use]
     pub fn decapsulation(&self) -> Decapsulation {
         match self.tunnel {
-            Tunnel::None => Decapsulation::None,
-            Tunnel::Kernel(_) => Decapsulation::Kernel,
-            Tunnel::Process(_) => Decapsulation::Process,
+            TunnelEndpoint::None => Decapsulation::None,
+            TunnelEndpoint::Kernel(_) => Decapsulation::Kernel,
+            TunnelEndpoint::Process(_) => Decapsulation::Process,
         }
     }
 
     /// Returns the tunnel's packet counters. With kernel decapsulation only `delivered` is set, and
     /// drops are counted in the nftables table `inet atm_server`.
     #[must_use]
-    pub fn counters(&self) -> Counters {
+    pub fn counters(&self) -> TunnelCounters {
         match &self.tunnel {
-            Tunnel::None => Counters::default(),
-            Tunnel::Kernel(_) => Counters {
+            TunnelEndpoint::None => TunnelCounters::default(),
+            TunnelEndpoint::Kernel(_) => TunnelCounters {
                 delivered: self.tunnel.received_by_kernel(),
-                ..Counters::default()
+                ..TunnelCounters::default()
             },
-            Tunnel::Process(decapsulation) => decapsulation.counters(),
+            TunnelEndpoint::Process(decapsulation) => decapsulation.counters(),
         }
     }
 }
@@ -362,10 +362,10 @@ impl ServerRole {
 /// is ready.
 async fn change(
     plan: &Plan,
-    host: &Host,
+    host: &HostNetwork,
     journal: &Journal,
     table: &NftTable,
-) -> Result<Tunnel, ServerRoleError> {
+) -> Result<TunnelEndpoint, ServerRoleError> {
     for setting in &journal.sysctls {
         sysctl::apply(setting)?;
     }
@@ -373,7 +373,7 @@ async fn change(
         network::set_up(LOOPBACK).map_err(refused(format!("set the link {LOOPBACK} up")))?;
     }
     let tunnel = match plan.method {
-        Method::Direct | Method::Nat => Tunnel::None,
+        Method::Direct | Method::Nat => TunnelEndpoint::None,
         Method::Tunnel => tunnel::open(plan, host, table).await?,
     };
     for vip in &journal.addresses {
@@ -406,14 +406,14 @@ fn check_capabilities(method: Method) -> Result<(), ServerRoleError> {
     Ok(())
 }
 
-async fn take_back_found(
+async fn undo_previous_run(
     journal_file: &JournalFile,
     table: &NftTable,
 ) -> Result<Vec<String>, ServerRoleError> {
     match journal_file.load()? {
-        Found::Nothing => Ok(Vec::new()),
-        Found::Changes(journal) => take_back(journal_file, &journal, table).await,
-        Found::Elsewhere => {
+        LoadedJournal::Nothing => Ok(Vec::new()),
+        LoadedJournal::Changes(journal) => undo_journal(journal_file, &journal, table).await,
+        LoadedJournal::Elsewhere => {
             journal_file.remove().await?;
             Ok(vec![format!(
                 "journal {} of an earlier boot or namespace dropped",
@@ -423,7 +423,7 @@ async fn take_back_found(
     }
 }
 
-async fn take_back(
+async fn undo_journal(
     journal_file: &JournalFile,
     journal: &Journal,
     table: &NftTable,

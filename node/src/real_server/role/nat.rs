@@ -6,7 +6,7 @@ use dataplane::network::default_routers;
 use tracing::{info, warn};
 
 /// Logs a warning if this host's replies would not pass through `gateway`.
-pub(super) async fn advise(gateway: IpAddr) {
+pub(super) async fn check_default_route(gateway: IpAddr) {
     let found = tokio::task::spawn_blocking(move || default_routers(gateway.is_ipv6())).await;
     match found.unwrap_or_else(|error| Err(error.into())) {
         Ok(found) => match warning(&found, gateway) {

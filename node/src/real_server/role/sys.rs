@@ -26,12 +26,12 @@ pub(super) const HEADROOM: usize = 16;
 /// Buffers for one batch of datagrams: 2 MiB, allocated once.
 pub(super) struct Batch {
     buffers: Vec<[u8; HEADROOM + DATAGRAM_MAX]>,
-    facts: [Facts; BATCH],
+    metadata: [Metadata; BATCH],
 }
 
 /// The metadata of one received datagram.
 #[derive(Clone, Copy, Default)]
-struct Facts {
+struct Metadata {
     length: usize,
     outer: Option<OuterIpv6>,
 }
@@ -55,7 +55,7 @@ pub(super) struct Received<'a> {
 /// A buffer for the only expected control message: the traffic class, an `int` (RFC 3542 §6.5).
 #[repr(C)]
 #[derive(Clone, Copy)]
-struct Control {
+struct TrafficClassCmsg {
     header: libc::cmsghdr,
     value: libc::c_int,
     padding: libc::c_int,
@@ -65,7 +65,7 @@ impl Batch {
     pub(super) fn new() -> Self {
         Self {
             buffers: vec![[0; HEADROOM + DATAGRAM_MAX]; BATCH],
-            facts: [Facts::default(); BATCH],
+            metadata: [Metadata::default(); BATCH],
         }
     }
 
@@ -84,7 +84,7 @@ impl Batch {
         let (mut headers, mut senders, mut controls): (
             [libc::mmsghdr; BATCH],
             [libc::sockaddr_in6; BATCH],
-            [Control; BATCH],
+            [TrafficClassCmsg; BATCH],
         ) = unsafe { mem::zeroed() };
         let places = parts.iter_mut().zip(&mut senders).zip(&mut controls);
         for (header, ((part, sender), control)) in headers.iter_mut().zip(places) {
@@ -96,7 +96,7 @@ impl Batch {
                 .try_into()
                 .unwrap_or_default();
             header.msg_hdr.msg_control = (&raw mut *control).cast();
-            header.msg_hdr.msg_controllen = size_of::<Control>();
+            header.msg_hdr.msg_controllen = size_of::<TrafficClassCmsg>();
         }
         // SAFETY: the kernel writes at most `iov_len` bytes to each of the BATCH buffers, which are
         // mutably borrowed for the whole call. It writes at most `msg_namelen` and `msg_controllen`
@@ -114,9 +114,11 @@ impl Batch {
         let Ok(received) = usize::try_from(received) else {
             return Err(io::Error::last_os_error());
         };
-        let told = headers.iter().zip(&senders).zip(&controls);
-        for (facts, ((header, sender), control)) in self.facts.iter_mut().zip(told).take(received) {
-            *facts = Facts {
+        let filled = headers.iter().zip(&senders).zip(&controls);
+        for (metadata, ((header, sender), control)) in
+            self.metadata.iter_mut().zip(filled).take(received)
+        {
+            *metadata = Metadata {
                 length: (header.msg_len as usize).min(DATAGRAM_MAX),
                 outer: outer_ipv6(&header.msg_hdr, sender, control),
             };
@@ -128,11 +130,11 @@ impl Batch {
     pub(super) fn datagrams(&mut self, count: usize) -> impl Iterator<Item = Received<'_>> {
         self.buffers
             .iter_mut()
-            .zip(self.facts)
+            .zip(self.metadata)
             .take(count)
-            .map(|(buffer, facts)| Received {
-                bytes: &mut buffer[..HEADROOM + facts.length],
-                outer: facts.outer,
+            .map(|(buffer, metadata)| Received {
+                bytes: &mut buffer[..HEADROOM + metadata.length],
+                outer: metadata.outer,
             })
     }
 }
@@ -140,12 +142,12 @@ impl Batch {
 fn outer_ipv6(
     header: &libc::msghdr,
     sender: &libc::sockaddr_in6,
-    control: &Control,
+    control: &TrafficClassCmsg,
 ) -> Option<OuterIpv6> {
     if libc::c_int::from(sender.sin6_family) != libc::AF_INET6 {
         return None;
     }
-    let complete = mem::offset_of!(Control, value) + size_of::<libc::c_int>();
+    let complete = mem::offset_of!(TrafficClassCmsg, value) + size_of::<libc::c_int>();
     let is_class = header.msg_controllen >= complete
         && control.header.cmsg_level == libc::IPPROTO_IPV6
         && control.header.cmsg_type == libc::IPV6_TCLASS;

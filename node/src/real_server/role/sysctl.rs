@@ -18,7 +18,7 @@ use super::{Method, ServerRoleError, TUNNEL_DEVICE};
 pub(super) struct Setting {
     /// An interface, or `all` or `default`.
     pub(super) interface: String,
-    pub(super) key: Key,
+    pub(super) key: SysctlKey,
     pub(super) before: i32,
     pub(super) after: i32,
 }
@@ -27,7 +27,7 @@ pub(super) struct Setting {
 /// the larger of the interface's value and the value for `all`.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Key {
+pub(super) enum SysctlKey {
     /// With 1, the host only answers ARP requests for addresses of the receiving interface.
     ArpIgnore,
     /// With 2, the host's ARP requests use the best local address for the target, and never a VIP
@@ -41,7 +41,7 @@ pub(super) enum Key {
     AcceptLocal,
 }
 
-impl Key {
+impl SysctlKey {
     fn file_name(self) -> &'static str {
         match self {
             Self::ArpIgnore => "arp_ignore",
@@ -77,19 +77,19 @@ pub(super) fn plan(interface: &str, method: Method) -> Result<Vec<Setting>, Serv
         return Ok(settings);
     }
     for name in ["all", interface] {
-        for key in [Key::ArpIgnore, Key::ArpAnnounce] {
+        for key in [SysctlKey::ArpIgnore, SysctlKey::ArpAnnounce] {
             settings.extend(raised(name, key, read(name, key)?));
         }
     }
     if method == Method::Direct {
-        let key = Key::AcceptLocal;
+        let key = SysctlKey::AcceptLocal;
         settings.extend(raised(interface, key, read(interface, key)?));
     }
     if method == Method::Tunnel {
         let names = interfaces()?;
         let mut values = Vec::with_capacity(names.len());
         for name in names {
-            match read(&name, Key::RpFilter) {
+            match read(&name, SysctlKey::RpFilter) {
                 Ok(value) => values.push((name, value)),
                 // The interface went away since the directory was read.
                 Err(ServerRoleError::Sysctl { source, .. })
@@ -103,15 +103,15 @@ pub(super) fn plan(interface: &str, method: Method) -> Result<Vec<Setting>, Serv
 }
 
 /// Returns the change that a server needs for `key`, or `None` if the value `before` is sufficient.
-fn raised(interface: &str, key: Key, before: i32) -> Option<Setting> {
+fn raised(interface: &str, key: SysctlKey, before: i32) -> Option<Setting> {
     let after = match key {
-        Key::ArpIgnore if ARP_IGNORE_SILENT.contains(&before) => return None,
-        Key::ArpIgnore => ARP_IGNORE,
-        Key::ArpAnnounce if before >= ARP_ANNOUNCE => return None,
-        Key::ArpAnnounce => ARP_ANNOUNCE,
-        Key::AcceptLocal if before != 0 => return None,
-        Key::AcceptLocal => 1,
-        Key::RpFilter => return None,
+        SysctlKey::ArpIgnore if ARP_IGNORE_SILENT.contains(&before) => return None,
+        SysctlKey::ArpIgnore => ARP_IGNORE,
+        SysctlKey::ArpAnnounce if before >= ARP_ANNOUNCE => return None,
+        SysctlKey::ArpAnnounce => ARP_ANNOUNCE,
+        SysctlKey::AcceptLocal if before != 0 => return None,
+        SysctlKey::AcceptLocal => 1,
+        SysctlKey::RpFilter => return None,
     };
     Some(Setting {
         interface: interface.to_owned(),
@@ -135,7 +135,7 @@ fn open_reverse_path(mut values: Vec<(String, i32)>) -> Vec<Setting> {
     if everywhere == 0 {
         return Vec::new();
     }
-    let key = Key::RpFilter;
+    let key = SysctlKey::RpFilter;
     let mut settings: Vec<Setting> = values
         .into_iter()
         .filter(|(name, value)| name != "all" && name != TUNNEL_DEVICE && *value < everywhere)
@@ -159,8 +159,8 @@ fn open_reverse_path(mut values: Vec<(String, i32)>) -> Vec<Setting> {
 /// addresses. With `ipv6` the device accepts IPv6 packets but has no address. Without it, IPv6 is
 /// disabled on the device.
 pub(super) fn prepare_tunnel(device: &str, ipv6: bool) -> Result<(), ServerRoleError> {
-    write_path(&path(device, Key::RpFilter), 0)?;
-    write_path(&path(device, Key::AcceptLocal), 1)?;
+    write_path(&path(device, SysctlKey::RpFilter), 0)?;
+    write_path(&path(device, SysctlKey::AcceptLocal), 1)?;
     let set = |key: &str, value| {
         let path = Path::new("/proc/sys/net/ipv6/conf").join(device).join(key);
         write_path(&path, value)
@@ -190,7 +190,7 @@ pub(super) fn has_ipv6(interface: &str) -> bool {
 /// Returns whether the tunnel device's sysctls let it accept packets from any client.
 pub(super) fn is_tunnel_ready(device: &str) -> bool {
     let is = |key, wanted| read(device, key).is_ok_and(|value| value == wanted);
-    is(Key::RpFilter, 0) && is(Key::AcceptLocal, 1)
+    is(SysctlKey::RpFilter, 0) && is(SysctlKey::AcceptLocal, 1)
 }
 
 /// Writes the new value of `setting`.
@@ -213,7 +213,7 @@ pub(super) fn restore(setting: &Setting) -> Result<bool, ServerRoleError> {
     write_path(&setting.path(), setting.before).map(|()| true)
 }
 
-fn path(interface: &str, key: Key) -> PathBuf {
+fn path(interface: &str, key: SysctlKey) -> PathBuf {
     Path::new("/proc/sys/net/ipv4/conf")
         .join(interface)
         .join(key.file_name())
@@ -233,7 +233,7 @@ fn interfaces() -> Result<Vec<String>, ServerRoleError> {
     Ok(names)
 }
 
-fn read(interface: &str, key: Key) -> Result<i32, ServerRoleError> {
+fn read(interface: &str, key: SysctlKey) -> Result<i32, ServerRoleError> {
     let path = path(interface, key);
     let value = std::fs::read_to_string(&path).and_then(|text| {
         text.trim()
@@ -265,14 +265,14 @@ mod tests {
         let after = |key, before| raised("all", key, before).map(|setting| setting.after);
         for (before, expected) in [(0, Some(1)), (1, None), (2, None), (3, Some(1)), (8, None)] {
             assert_eq!(
-                after(Key::ArpIgnore, before),
+                after(SysctlKey::ArpIgnore, before),
                 expected,
                 "arp_ignore {before}"
             );
         }
         for (before, expected) in [(0, Some(2)), (1, Some(2)), (2, None)] {
             assert_eq!(
-                after(Key::ArpAnnounce, before),
+                after(SysctlKey::ArpAnnounce, before),
                 expected,
                 "arp_announce {before}"
             );

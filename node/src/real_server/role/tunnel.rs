@@ -11,13 +11,13 @@ use model::server::nft::Devices;
 
 use super::decapsulate::Decapsulator;
 use super::error::refused;
-use super::host::Host;
+use super::host::HostNetwork;
 use super::packet::Filter;
 use super::{Plan, ServerRoleError, TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4, sysctl};
 use crate::host::filter::NftTable;
 
 #[derive(Debug)]
-pub(super) enum Tunnel {
+pub(super) enum TunnelEndpoint {
     None,
     Kernel(Devices),
     Process(Decapsulator),
@@ -26,9 +26,9 @@ pub(super) enum Tunnel {
 /// Creates the tunnel devices, installs the nftables rules and starts decapsulation.
 pub(super) async fn open(
     plan: &Plan,
-    host: &Host,
+    host: &HostNetwork,
     table: &NftTable,
-) -> Result<Tunnel, ServerRoleError> {
+) -> Result<TunnelEndpoint, ServerRoleError> {
     let kernel = in_kernel(plan, host)?;
     let tun = match kernel {
         Some(_) => None,
@@ -38,22 +38,22 @@ pub(super) async fn open(
         }
     };
     prepare(names(kernel), plan, host)?;
-    host.fill(table, plan, kernel).await?;
+    host.install_rules(table, plan, kernel).await?;
     for device in names(kernel) {
         network::set_up(device).map_err(refused(format!("set the link {device} up")))?;
     }
     Ok(match (tun, kernel) {
         (Some(tun), _) => {
             let filter = Filter::new(&plan.vips, &plan.atms);
-            Tunnel::Process(Decapsulator::start(tun, plan.address, filter)?)
+            TunnelEndpoint::Process(Decapsulator::start(tun, plan.address, filter)?)
         }
-        (None, Some(devices)) => Tunnel::Kernel(devices),
-        (None, None) => Tunnel::None,
+        (None, Some(devices)) => TunnelEndpoint::Kernel(devices),
+        (None, None) => TunnelEndpoint::None,
     })
 }
 
 /// Creates all kernel tunnel devices that `plan` needs. Creates none if one type is unsupported.
-fn in_kernel(plan: &Plan, host: &Host) -> Result<Option<Devices>, ServerRoleError> {
+fn in_kernel(plan: &Plan, host: &HostNetwork) -> Result<Option<Devices>, ServerRoleError> {
     // A device needs a local address, or it would clash with the kernel's fallback device (tunl0,
     // sit0 or ip6tnl0).
     let add = |name, kind| {
@@ -80,7 +80,7 @@ fn in_kernel(plan: &Plan, host: &Host) -> Result<Option<Devices>, ServerRoleErro
     Ok(devices)
 }
 
-impl Tunnel {
+impl TunnelEndpoint {
     pub(super) fn in_kernel(&self) -> Option<Devices> {
         match self {
             Self::Kernel(devices) => Some(*devices),
@@ -97,12 +97,12 @@ impl Tunnel {
     }
 
     /// Returns whether this tunnel can carry the IP versions of all VIPs in `plan`.
-    pub(super) fn takes(&self, plan: &Plan) -> bool {
+    pub(super) fn supports(&self, plan: &Plan) -> bool {
         !(matches!(self, Self::Kernel(Devices::Ipip)) && plan.has_ipv6())
     }
 
     /// Reconfigures the devices for the VIPs of a new plan.
-    pub(super) fn update(&self, plan: &Plan, host: &Host) -> Result<(), ServerRoleError> {
+    pub(super) fn update(&self, plan: &Plan, host: &HostNetwork) -> Result<(), ServerRoleError> {
         if let (Self::Kernel(Devices::Ipip), Some(vip)) =
             (self, plan.vips.iter().find(|vip| vip.is_ipv6()))
         {
@@ -136,7 +136,11 @@ fn names(kernel: Option<Devices>) -> &'static [&'static str] {
 }
 
 /// Sets the MTU and the sysctls of `devices` for the VIPs of `plan`.
-pub(super) fn prepare(devices: &[&str], plan: &Plan, host: &Host) -> Result<(), ServerRoleError> {
+pub(super) fn prepare(
+    devices: &[&str],
+    plan: &Plan,
+    host: &HostNetwork,
+) -> Result<(), ServerRoleError> {
     for device in devices {
         // Set the MTU first, because a device with an MTU below 1280 has no IPv6 sysctls.
         let mtu = host.tunnel_mtu(plan);

@@ -10,19 +10,19 @@ use tokio::net::UnixDatagram;
 use tracing::warn;
 
 use super::error::refused;
-use super::host::Host;
+use super::host::HostNetwork;
 use super::{LOOPBACK, Method, ServerRole, ServerRoleError, sysctl, tunnel};
 use crate::host::changes::subscribe;
 
 /// Polling interval, needed because the kernel sends no notification when a sysctl changes.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+const POLL_EVERY: Duration = Duration::from_secs(5);
 
 /// Delay after a notification. A network manager often removes several addresses, and may restore
 /// them.
 const SETTLE: Duration = Duration::from_millis(200);
 
 /// Most netlink notifications discarded at a time. Any further ones trigger another check.
-const REPORTS_MAX: usize = 16_384;
+const NOTIFICATIONS_MAX: usize = 16_384;
 
 const GROUPS: [MulticastGroup; 3] = [
     MulticastGroup::Link,
@@ -41,8 +41,8 @@ pub(super) async fn watch(role: &ServerRole) -> String {
     let changes = subscribe(None, groups.into_iter().sum()).ok();
     let mut failing = false;
     loop {
-        let looked = repair(role).await;
-        match &looked {
+        let outcome = repair(role).await;
+        match &outcome {
             Ok(None) => {}
             Ok(Some(gone)) => return gone.clone(),
             Err(error) if !failing => {
@@ -50,9 +50,9 @@ pub(super) async fn watch(role: &ServerRole) -> String {
             }
             Err(_) => {}
         }
-        failing = looked.is_err();
+        failing = outcome.is_err();
         tokio::select! {
-            () = tokio::time::sleep(LOOK_EVERY) => {}
+            () = tokio::time::sleep(POLL_EVERY) => {}
             () = changed(changes.as_ref()) => tokio::time::sleep(SETTLE).await,
         }
         discard(changes.as_ref());
@@ -68,7 +68,7 @@ async fn changed(changes: Option<&UnixDatagram>) {
 }
 
 fn discard(changes: Option<&UnixDatagram>) {
-    for _ in 0..REPORTS_MAX {
+    for _ in 0..NOTIFICATIONS_MAX {
         if changes.is_none_or(|changes| changes.try_recv(&mut [0]).is_err()) {
             return;
         }
@@ -77,7 +77,7 @@ fn discard(changes: Option<&UnixDatagram>) {
 
 /// Checks the role once and restores missing parts. Returns a part that needs a restart, if any.
 async fn repair(role: &ServerRole) -> Result<Option<String>, ServerRoleError> {
-    let host = Host::read(&role.plan.interface).await?;
+    let host = HostNetwork::read(&role.plan.interface).await?;
     for device in role.tunnel.names() {
         let Some(link) = host.link(device) else {
             return Ok(Some(format!("the tunnel device {device}")));

@@ -15,7 +15,7 @@ const FORMAT: u32 = 1;
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Remembered {
+struct CachedPlan {
     format: u32,
     /// The name of the host that wrote the file, to detect a directory copied from another host.
     host: String,
@@ -24,12 +24,12 @@ struct Remembered {
 
 /// The file that holds the last plan.
 #[derive(Clone, Debug)]
-pub(super) struct Memory {
+pub(super) struct PlanCache {
     path: PathBuf,
     host: String,
 }
 
-impl Memory {
+impl PlanCache {
     pub(super) fn new(directory: &Path, host: String) -> Self {
         Self {
             path: directory.join("server-plan.json"),
@@ -38,7 +38,7 @@ impl Memory {
     }
 
     /// Returns the cached plan. Logs a warning and returns `None` if the file is unusable.
-    pub(super) fn recall(&self) -> Option<NodePlan> {
+    pub(super) fn load(&self) -> Option<NodePlan> {
         let unusable = |why: &str| {
             let path = self.path.display();
             warn!(%path, "the last plan of this server cannot be used, so its file applies: {why}");
@@ -58,7 +58,7 @@ impl Memory {
             }
             Ok(_) => {}
         }
-        match serde_json::from_slice::<Remembered>(&bytes) {
+        match serde_json::from_slice::<CachedPlan>(&bytes) {
             Ok(found) if found.format != FORMAT => {
                 unusable(&format!(
                     "it has format {}, and this version knows {FORMAT}",
@@ -82,26 +82,26 @@ impl Memory {
     }
 
     /// Saves `plan` atomically for the next start. Errors are only logged.
-    pub(super) async fn keep(&self, plan: NodePlan) {
+    pub(super) async fn save(&self, plan: NodePlan) {
         let path = self.path.clone();
-        let remembered = Remembered {
+        let cached = CachedPlan {
             format: FORMAT,
             host: self.host.clone(),
             plan,
         };
-        let stored = tokio::task::spawn_blocking(move || store(&path, &remembered)).await;
+        let stored = tokio::task::spawn_blocking(move || store(&path, &cached)).await;
         if let Err(error) = stored.map_err(io::Error::other).flatten() {
             warn!(path = %self.path.display(), %error, "cannot save the plan in force for the next start");
         }
     }
 }
 
-fn store(path: &Path, remembered: &Remembered) -> io::Result<()> {
+fn store(path: &Path, cached: &CachedPlan) -> io::Result<()> {
     let directory = path.parent().unwrap_or(Path::new("."));
     fs::create_dir_all(directory)?;
     let beside = path.with_extension("json.new");
     let mut file = File::create(&beside)?;
-    file.write_all(&serde_json::to_vec_pretty(remembered)?)?;
+    file.write_all(&serde_json::to_vec_pretty(cached)?)?;
     file.sync_all()?;
     fs::rename(&beside, path)?;
     File::open(directory)?.sync_all()
@@ -123,30 +123,30 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_was_kept_is_recalled_by_the_same_host_only() {
+    async fn only_the_same_host_loads_a_saved_plan() {
         let directory = tempfile::tempdir().unwrap();
         let state = directory.path().join("state");
-        let memory = Memory::new(&state, "serv1".to_owned());
-        assert_eq!(memory.recall(), None);
-        memory.keep(plan()).await;
-        assert_eq!(memory.recall(), Some(plan()));
-        assert_eq!(Memory::new(&state, "serv2".to_owned()).recall(), None);
+        let cache = PlanCache::new(&state, "serv1".to_owned());
+        assert_eq!(cache.load(), None);
+        cache.save(plan()).await;
+        assert_eq!(cache.load(), Some(plan()));
+        assert_eq!(PlanCache::new(&state, "serv2".to_owned()).load(), None);
     }
 
     #[tokio::test]
-    async fn what_is_damaged_counts_as_nothing() {
+    async fn a_damaged_file_is_ignored() {
         let directory = tempfile::tempdir().unwrap();
-        let memory = Memory::new(directory.path(), "serv1".to_owned());
-        memory.keep(plan()).await;
-        let good = fs::read_to_string(&memory.path).unwrap();
+        let cache = PlanCache::new(directory.path(), "serv1".to_owned());
+        cache.save(plan()).await;
+        let good = fs::read_to_string(&cache.path).unwrap();
         for bad in [
             String::new(),
             good[..good.len() / 2].to_owned(),
             good.replace("\"format\": 1", "\"format\": 2"),
             " ".repeat(2 << 20),
         ] {
-            fs::write(&memory.path, bad).unwrap();
-            assert_eq!(memory.recall(), None);
+            fs::write(&cache.path, bad).unwrap();
+            assert_eq!(cache.load(), None);
         }
     }
 }

@@ -24,19 +24,19 @@ const PAUSE_MIN: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// An ATM that accepts the connection but does not respond within this time is treated as down.
-const ANSWER_MAX: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An event that an ATM connection sends to the agent.
 #[derive(Debug)]
-pub(super) enum Word {
+pub(super) enum AtmEvent {
     /// The ATM with this address sent a plan and the source addresses of its packets.
-    Said(IpAddr, NodePlan, Vec<IpAddr>),
+    Plan(IpAddr, NodePlan, Vec<IpAddr>),
     /// The connection to the ATM with this address was lost.
-    Lost(IpAddr),
+    Disconnected(IpAddr),
 }
 
 /// A client of one ATM's Plan service.
-pub(super) struct Follower {
+pub(super) struct AtmClient {
     pub(super) host: Arc<dyn Host>,
     pub(super) keyring: Keyring,
     pub(super) atm: IpAddr,
@@ -48,10 +48,10 @@ pub(super) struct Follower {
     pub(super) given: Option<String>,
     /// The latest report to send. The client stops when this channel closes.
     pub(super) reports: watch::Receiver<v1::FollowRequest>,
-    pub(super) words: mpsc::Sender<Word>,
+    pub(super) events: mpsc::Sender<AtmEvent>,
 }
 
-impl Follower {
+impl AtmClient {
     /// Stays connected to the ATM until the report channel closes or the future is dropped.
     pub(super) async fn run(self) {
         let (mut pause, mut logged) = (PAUSE_MIN, String::new());
@@ -84,7 +84,12 @@ impl Follower {
                 }
                 pause = PAUSE_MIN;
                 logged.clear();
-                if self.words.send(Word::Lost(self.atm)).await.is_err() {
+                if self
+                    .events
+                    .send(AtmEvent::Disconnected(self.atm))
+                    .await
+                    .is_err()
+                {
                     return;
                 }
             } else if why != logged && !was_second_try {
@@ -106,15 +111,16 @@ impl Follower {
         let mut client = channels::plan_client(channel);
         let names = wire::names_to(&own_names(&*self.host, self.given.as_deref()));
         let reports = outgoing(self.reports.clone(), names);
-        let answer = tokio::time::timeout(ANSWER_MAX, client.follow(reports));
-        let mut plans = answer
+        let response = tokio::time::timeout(RESPONSE_TIMEOUT, client.follow(reports));
+        let mut plans = response
             .await
             .map_err(|_elapsed| {
-                Status::deadline_exceeded(format!("no answer within {ANSWER_MAX:?}"))
+                Status::deadline_exceeded(format!("no answer within {RESPONSE_TIMEOUT:?}"))
             })??
             .into_inner();
         while let Some(plan) = plans.message().await? {
-            let malformed = |error: wire::Malformed| Status::invalid_argument(error.to_string());
+            let malformed =
+                |error: wire::InvalidMessage| Status::invalid_argument(error.to_string());
             let sends_from = wire::sends_from(&plan).map_err(malformed)?;
             let plan = wire::plan_from(plan).map_err(malformed)?;
             // An ATM sends an empty ATM list to an unknown host, and soon disconnects.
@@ -122,8 +128,8 @@ impl Follower {
             if heard.replace(is_known).is_none() && is_known {
                 info!(atm = %self.atm, version = plan.version.0, "this server follows an ATM");
             }
-            let word = Word::Said(self.atm, plan, sends_from);
-            if self.words.send(word).await.is_err() {
+            let event = AtmEvent::Plan(self.atm, plan, sends_from);
+            if self.events.send(event).await.is_err() {
                 return Ok(());
             }
         }
