@@ -26,10 +26,10 @@ pub(crate) enum InvalidMessage {
     #[error("{field}: {text:?} is not an IP address")]
     Address { field: &'static str, text: String },
     /// The forwarding method is unknown to this version of atmd.
-    #[error("server.method: {0} is none that this version knows")]
+    #[error("server.method: {0} is unknown to this version of atmd")]
     Method(i32),
     /// A list exceeds its limit.
-    #[error("{field}: {count} are too many; the most is {max}")]
+    #[error("{field}: {count} entries exceed the limit of {max}")]
     TooMany {
         field: &'static str,
         count: usize,

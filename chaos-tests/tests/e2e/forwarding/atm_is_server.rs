@@ -340,7 +340,7 @@ fn a_killed_atm_keeps_the_connections_of_its_own_server() {
     wait_until("servers that follow every ATM", SETTLE_MAX, || {
         for host in SERVERS {
             let log = cluster.log(host).unwrap();
-            if log.matches("this server follows an ATM").count() < cluster.atms().len() {
+            if log.matches("server agent connected to ATM").count() < cluster.atms().len() {
                 return Err(log);
             }
         }

@@ -304,7 +304,10 @@ fn a_removed_server_releases_its_vips_and_can_be_added_again() {
     apply(&cluster, &without(&text, "serv3"));
     until_vip(&cluster, "serv3", &first, false);
     let log = cluster.log("serv3").unwrap();
-    assert!(log.contains("does not have this server"), "{log}");
+    assert!(
+        log.contains("this server is not in the configuration"),
+        "{log}"
+    );
     let version = apply(&cluster, &text);
     until_vip(&cluster, "serv3", &first, true);
     until_report(&cluster, "serv3", "the version in force", |report| {
@@ -367,7 +370,7 @@ fn a_killed_server_is_cleaned_and_starts_with_the_last_version_where_no_atm_answ
     assert!(has_vip(&cluster, host, &first));
 
     // A restart after a kill also works, and the shutdown that follows leaves nothing behind.
-    let started = |log: &str| log.matches("this server follows an ATM").count();
+    let started = |log: &str| log.matches("server agent connected to ATM").count();
     let before = started(&cluster.log(host).unwrap());
     lab.inject(Fault::RESTART, host).unwrap();
     wait_until("a server that follows again", FOLLOW_MAX, || {
@@ -398,7 +401,7 @@ fn a_server_whose_daemon_is_gone_gets_no_new_connections_until_it_is_back() {
     // An ATM only notices a lost server agent if that agent has connected before.
     wait_until("a server that follows every ATM", FOLLOW_MAX, || {
         let log = cluster.log(host).unwrap();
-        let follows = log.matches("this server follows an ATM").count();
+        let follows = log.matches("server agent connected to ATM").count();
         (follows >= cluster.atms().len()).then_some(()).ok_or(log)
     })
     .unwrap();

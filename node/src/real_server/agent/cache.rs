@@ -41,7 +41,7 @@ impl PlanCache {
     pub(super) fn load(&self) -> Option<NodePlan> {
         let unusable = |why: &str| {
             let path = self.path.display();
-            warn!(%path, "the last plan of this server cannot be used, so its file applies: {why}");
+            warn!(%path, "ignoring the cached server plan and using the configuration file: {why}");
         };
         let mut bytes = Vec::new();
         let read = File::open(&self.path)
@@ -61,14 +61,14 @@ impl PlanCache {
         match serde_json::from_slice::<CachedPlan>(&bytes) {
             Ok(found) if found.format != FORMAT => {
                 unusable(&format!(
-                    "it has format {}, and this version knows {FORMAT}",
+                    "it has format {}, but this atmd reads format {FORMAT}",
                     found.format
                 ));
                 None
             }
             Ok(found) if found.host != self.host => {
                 unusable(&format!(
-                    "it is that of {}, and this host is {}",
+                    "it belongs to host {}, but this host is {}",
                     found.host, self.host
                 ));
                 None
@@ -91,7 +91,7 @@ impl PlanCache {
         };
         let stored = tokio::task::spawn_blocking(move || store(&path, &cached)).await;
         if let Err(error) = stored.map_err(io::Error::other).flatten() {
-            warn!(path = %self.path.display(), %error, "cannot save the plan in force for the next start");
+            warn!(path = %self.path.display(), %error, "cannot cache the server plan for the next start");
         }
     }
 }

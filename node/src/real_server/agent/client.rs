@@ -60,7 +60,7 @@ impl AtmClient {
             let mut heard = None;
             let ended = tokio::select! {
                 ended = self.session(from, &mut heard) => ended,
-                () = self.keyring.renewed() => Err(Status::cancelled("this server has a new key")),
+                () = self.keyring.renewed() => Err(Status::cancelled("this server's certificate was replaced")),
             };
             if self.reports.has_changed().is_err() {
                 return;
@@ -75,12 +75,12 @@ impl AtmClient {
                 .filter(|own| is_denied && own.is_ipv4() == self.atm.is_ipv4());
             let was_second_try = std::mem::replace(&mut from, own).is_some();
             let why = match ended {
-                Ok(()) => "it ended the connection".to_owned(),
+                Ok(()) => "the ATM closed the connection".to_owned(),
                 Err(status) => status.message().to_owned(),
             };
             if let Some(is_known) = heard {
                 if is_known {
-                    info!(atm = %self.atm, why, "this server has lost an ATM");
+                    info!(atm = %self.atm, why, "server agent disconnected from ATM");
                 }
                 pause = PAUSE_MIN;
                 logged.clear();
@@ -93,7 +93,7 @@ impl AtmClient {
                     return;
                 }
             } else if why != logged && !was_second_try {
-                info!(atm = %self.atm, why, "this server cannot follow an ATM");
+                info!(atm = %self.atm, why, "server agent cannot connect to ATM");
                 logged = why;
             }
             tokio::time::sleep(jittered(pause)).await;
@@ -115,7 +115,7 @@ impl AtmClient {
         let mut plans = response
             .await
             .map_err(|_elapsed| {
-                Status::deadline_exceeded(format!("no answer within {RESPONSE_TIMEOUT:?}"))
+                Status::deadline_exceeded(format!("no response within {RESPONSE_TIMEOUT:?}"))
             })??
             .into_inner();
         while let Some(plan) = plans.message().await? {
@@ -126,7 +126,7 @@ impl AtmClient {
             // An ATM sends an empty ATM list to an unknown host, and soon disconnects.
             let is_known = !plan.atms.is_empty();
             if heard.replace(is_known).is_none() && is_known {
-                info!(atm = %self.atm, version = plan.version.0, "this server follows an ATM");
+                info!(atm = %self.atm, version = plan.version.0, "server agent connected to ATM");
             }
             let event = AtmEvent::Plan(self.atm, plan, sends_from);
             if self.events.send(event).await.is_err() {

@@ -90,7 +90,7 @@ impl ServerAgent {
         if let Some(last) = &last {
             info!(
                 version = last.version.0,
-                "this server starts with the last version it heard of, not with its file"
+                "starting with the cached server plan instead of the configuration file"
             );
         }
         let (reports, _) = watch::channel(v1::FollowRequest::default());
@@ -138,7 +138,7 @@ impl ServerAgent {
     /// Waits for the agent's task to exit unexpectedly. Do not call `stop` afterwards.
     pub(crate) async fn ended(&mut self) -> ServerError {
         match (&mut self.task).await {
-            Ok(_) => ServerError::Ended("nobody has ended it".to_owned()),
+            Ok(_) => ServerError::Ended("its task exited unexpectedly".to_owned()),
             Err(panicked) => ServerError::Ended(panicked.to_string()),
         }
     }
@@ -227,7 +227,7 @@ impl AgentTask {
                     retry_at = tokio::time::Instant::now() + jittered(RETRY_AFTER);
                 },
                 gone = keep(self.role.as_ref()) => {
-                    warn!(gone, "somebody took away what this server needs: beginning anew");
+                    warn!(gone, "server setup was changed externally: beginning anew");
                     self.restart_role().await;
                 }
                 () = tokio::time::sleep_until(retry_at), if !self.error.is_empty() => {
@@ -258,7 +258,7 @@ impl AgentTask {
         };
         let foreign_atms = self.selector.foreign_atms();
         if foreign_atms != self.foreign_atms && !foreign_atms.is_empty() {
-            warn!(atms = ?foreign_atms, "ATMs of another group answer this server; it follows the group that has more ATMs");
+            warn!(atms = ?foreign_atms, "ATMs of two clusters send plans to this server; using the cluster with more ATMs");
         }
         self.foreign_atms = foreign_atms;
         changed
@@ -287,7 +287,7 @@ impl AgentTask {
         match self.change().await {
             Ok(()) => info!(
                 version = selected.version.0,
-                "version in force on this server"
+                "configuration applied on this server"
             ),
             Err(error) => self.record_failure(&error),
         }
@@ -321,7 +321,7 @@ impl AgentTask {
                 if let Some(role) = self.role.take() {
                     warn!(
                         version = selected.version.0,
-                        "the version in force does not have this server: it removes its VIPs and goes on following"
+                        "this server is not in the configuration: removing its VIPs"
                     );
                     role.stop().await?;
                 } else {
@@ -390,7 +390,7 @@ impl AgentTask {
     fn record_failure(&mut self, why: &ServerRoleError) {
         error!(
             version = self.selector.current().version.0, error = %why, retry_s = RETRY_AFTER.as_secs(),
-            "the version is not in force on this server"
+            "cannot apply the configuration on this server"
         );
         self.error = why.to_string();
     }

@@ -119,7 +119,9 @@ impl plan_service_server::PlanService for PlanService {
         connection.admit();
         let place = Arc::clone(&servers.session_slots).try_acquire_owned();
         let place = place.map_err(|_full| {
-            Status::resource_exhausted(format!("{AGENTS_MAX} servers already follow this ATM"))
+            Status::resource_exhausted(format!(
+                "{AGENTS_MAX} server agents are already connected to this ATM"
+            ))
         })?;
         let (claimed, mut key) = (names.clone(), None);
         if let Caller::Certified(who, _, issued) = connection.caller {
@@ -197,7 +199,7 @@ impl AgentSession {
                     }
                     Ok(None) => return None,
                     Err(status) => {
-                        debug!(server = ?self.address, %status, "a server is not heard any more");
+                        debug!(server = ?self.address, %status, "server agent disconnected");
                         return None;
                     }
                 },
@@ -369,7 +371,7 @@ impl Servers {
         let until_changed = stream::once(async move {
             // This also returns at shutdown.
             let _changed = versions.changed().await;
-            Err(Status::unavailable("there is another version"))
+            Err(Status::unavailable("the configuration has changed"))
         });
         let plans = stream::once(std::future::ready(Ok(no_part))).chain(until_changed);
         Ok(Response::new(plans.boxed()))

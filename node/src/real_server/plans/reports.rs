@@ -111,7 +111,7 @@ pub(super) fn notice(
     }
     if !report.error.is_empty() {
         return Some(format!(
-            "server {name} has not put version {wanted} into force: {}",
+            "server {name} cannot apply version {wanted}: {}",
             report.error
         ));
     }
@@ -120,7 +120,7 @@ pub(super) fn notice(
     }
     if report.config_version == 0 {
         return Some(format!(
-            "server {name} follows its own file, and not version {wanted}, which is in force"
+            "server {name} uses its own file instead of the current version {wanted}"
         ));
     }
     if report.group != group {
@@ -131,7 +131,7 @@ pub(super) fn notice(
     }
     (report.config_version != wanted).then(|| {
         format!(
-            "server {name} is at version {}, and version {wanted} is in force",
+            "server {name} is at version {}, but the current version is {wanted}",
             report.config_version
         )
     })
@@ -177,13 +177,18 @@ mod tests {
             (latest(5, ""), 90, 101, None),
             // An outdated server causes a notice only after `IN_FORCE_WITHIN`.
             (latest(4, ""), 91, 101, None),
-            (latest(4, ""), 90, 101, Some("at version 4, and version 5")),
+            (
+                latest(4, ""),
+                90,
+                101,
+                Some("at version 4, but the current version is 5"),
+            ),
             (latest(0, ""), 90, 101, Some("its own file")),
             (
                 latest(4, "no room"),
                 100,
                 101,
-                Some("not put version 5 into force: no room"),
+                Some("cannot apply version 5: no room"),
             ),
             (strange, 90, 101, Some("another group (version 9 there)")),
             // A stale report causes no notice.

@@ -96,7 +96,7 @@ pub enum ServerRoleError {
     },
     /// The raw sockets or the thread for decapsulation could not be created.
     #[error(
-        "cannot start unpacking the tunnel ({source}): see the limits of this process (`ulimit -a`)"
+        "cannot start tunnel decapsulation ({source}): see the limits of this process (`ulimit -a`)"
     )]
     Decapsulator { source: io::Error },
     /// The journal could not be read or written. No change is made without a journal entry.

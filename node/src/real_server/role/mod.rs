@@ -115,7 +115,7 @@ pub async fn start(plan: Plan) -> Result<ServerRole, ServerRoleError> {
     let journal_file = JournalFile::lock(&plan.state_dir).await?;
     let table = table(&journal_file)?;
     for done in undo_previous_run(&journal_file, &table).await? {
-        info!(done, "taken back from a predecessor");
+        info!(done, "undid a change left by a previous run");
     }
     let host = HostNetwork::read(&plan.interface).await?;
     host.check_unoccupied(plan.method, &table).await?;
@@ -285,7 +285,7 @@ impl ServerRole {
         tokio::select! {
             gone = watch::watch(self) => gone,
             () = self.table.keep() => "the packet filter".to_owned(),
-            () = self.hairpin_routes.keep() => "the way of this host's own packets".to_owned(),
+            () = self.hairpin_routes.keep() => "the hairpin routes".to_owned(),
         }
     }
 

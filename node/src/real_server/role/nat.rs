@@ -32,7 +32,7 @@ fn warning(found: &[IpAddr], gateway: IpAddr) -> Option<String> {
     };
     let ip = if gateway.is_ipv6() { "ip -6" } else { "ip" };
     Some(format!(
-        "services reach this server by nat, and this host {is}: answers that do not go back through the Gateway \
+        "services reach this server by nat, and this host {is}: replies that do not pass through the Gateway \
          {gateway} never reach the client (`{ip} route replace default via {gateway}`)"
     ))
 }

@@ -26,12 +26,10 @@ pub(super) async fn undo(journal: &Journal, table: &NftTable) -> Undone {
         let removed = tokio::task::spawn_blocking(|| HairpinRoutes::Network.remove()).await;
         let removed = removed.unwrap_or_else(|error| Err(error.into()));
         let removed = removed.map_err(|source| ServerRoleError::Netlink {
-            action: "remove the rule for this host's own packets".to_owned(),
+            action: "remove the hairpin routes".to_owned(),
             source,
         });
-        undone.note(removed, || {
-            "this host's own packets to the VIPs led as before".to_owned()
-        });
+        undone.note(removed, || "hairpin routes removed".to_owned());
     }
     if journal.table {
         undone.note(table.remove().await.map_err(Into::into), || {

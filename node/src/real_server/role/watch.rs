@@ -46,7 +46,7 @@ pub(super) async fn watch(role: &ServerRole) -> String {
             Ok(None) => {}
             Ok(Some(gone)) => return gone.clone(),
             Err(error) if !failing => {
-                warn!(%error, "this server cannot restore what was changed on it")
+                warn!(%error, "cannot repair the server setup")
             }
             Err(_) => {}
         }
@@ -84,7 +84,7 @@ async fn repair(role: &ServerRole) -> Result<Option<String>, ServerRoleError> {
         };
         let is_ready = link.up && link.mtu == host.tunnel_mtu(&role.plan);
         if !is_ready || !sysctl::is_tunnel_ready(device) {
-            warn!(device, "somebody changed the tunnel: restoring it");
+            warn!(device, "tunnel device was changed externally: restoring it");
             tunnel::prepare(&[device], &role.plan, &host)?;
             network::set_up(device).map_err(refused(format!("set the link {device} up")))?;
         }
@@ -95,7 +95,7 @@ async fn repair(role: &ServerRole) -> Result<Option<String>, ServerRoleError> {
         return Ok(Some(format!("the setting {}", setting.path().display())));
     }
     if !host.loopback.up {
-        warn!("somebody set {LOOPBACK} down: setting it up");
+        warn!("loopback interface was set down externally: restoring it");
         network::set_up(LOOPBACK).map_err(refused(format!("set the link {LOOPBACK} up")))?;
     }
     for vip in host.missing(&role.plan.vips)? {
@@ -104,7 +104,7 @@ async fn repair(role: &ServerRole) -> Result<Option<String>, ServerRoleError> {
                 "the VIP {vip}, which was there before this server started"
             )));
         }
-        warn!(%vip, "somebody took a VIP away: putting it back");
+        warn!(%vip, "VIP was removed externally: restoring it");
         host.add_vip(vip).await?;
     }
     Ok(None)
