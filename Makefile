@@ -1,31 +1,35 @@
-# Thin targets: each is one command a person could type. `make test` and `make demo` need root, or user namespaces.
+# docs/TESTING.md lists the targets. Those that build a lab need root, or user namespaces.
 
 LAB = $(or $(CARGO_TARGET_DIR),target)/debug/lab
 CHAOS = $(or $(CARGO_TARGET_DIR),target)/debug/chaos
 SIM = $(or $(CARGO_TARGET_DIR),target)/debug/sim
 
-# Checks the contracts in proto/.
+# buf lints the .proto files.
 BUF_VERSION = 1.76.0
 BUF_DIR = $(abspath $(or $(CARGO_TARGET_DIR),target))/buf-$(BUF_VERSION)
 BUF = $(BUF_DIR)/node_modules/.bin/buf
-# Checks the libraries. conda-forge has it ready; without micromamba it is compiled.
+# cargo-deny checks the dependencies. It is compiled here unless micromamba can install it.
 DENY_VERSION = 0.19.0
 DENY_DIR = $(abspath $(or $(CARGO_TARGET_DIR),target))/deny-$(DENY_VERSION)
 DENY = $(DENY_DIR)/bin/cargo-deny
-# Makes the package.
+# cargo-deb builds the package.
 DEB_VERSION = 3.7.0
 DEB_DIR = $(abspath $(or $(CARGO_TARGET_DIR),target))/cargo-deb-$(DEB_VERSION)
-# What the core's tests emit.
+# The tests of the forwarding core write their frames here.
 CAPTURES = $(abspath $(or $(CARGO_TARGET_DIR),target))/captures
 # The packages that chaos-tests/guest/run needs.
 QEMU = qemu-system-x86_64:qemu-system-x86 busybox:busybox-static depmod:kmod
 SEED ?= 1
 SEEDS ?= 100
 
-.PHONY: check test-full test-slow test-capture test-offload-off
-.PHONY: demo build test gate lint bpf bpf-check clang deny contracts release-api buf instructions fresh bench bench-engine bench-failover chaos bugs bugs-e2e planted sim tools peers dns ftp mail-packages test-guest
+.PHONY: acceptance bench bench-engine bench-failover bpf bpf-check buf bugs bugs-e2e build chaos \
+  check clang contracts deb deb-tools demo deny dns fresh ftp gate instructions ipvs-fixtures \
+  lint mail-packages peers planted release-api sim test test-capture test-clients test-console \
+  test-full test-guest test-import test-monitoring test-notify test-offload-off test-package \
+  test-pnet test-slow tools
 
-# Installs the missing ones of PROGRAM:PACKAGE pairs as root; says so where it may not or cannot.
+# Takes PROGRAM:PACKAGE pairs. As root, installs the packages of the missing programs; otherwise,
+# names them.
 define install
 	@missing=; for p in $(1); do \
 	  PATH="$$PATH:/usr/sbin:/sbin" command -v $${p%%:*} >/dev/null || missing="$$missing $${p##*:}"; done; \
@@ -89,13 +93,11 @@ test-offload-off: tools dns ftp build
 	ATM_OFFLOAD=off $(CARGO_TEST) --test e2e -- promises:: forwarding::
 
 # The promises and the forwarding scenarios again, on the pnet port.
-.PHONY: test-pnet
 test-pnet: tools dns ftp build
 	ATM_PORT=pnet $(CARGO_TEST) --test e2e -- promises:: forwarding::
 
-# The real node library on a simulated network, disk and clock: SEEDS seeds from SEED on, until one breaks a promise.
-sim:
-	cargo build --workspace --bins
+# Runs the daemon on a simulated network, disk and clock, for SEEDS seeds from SEED on.
+sim: build
 	$(SIM) run --seed $(SEED) --seeds $(SEEDS)
 
 # Static checks of everything: Rust, its documentation, BPF, the API and the dependencies.
@@ -104,7 +106,7 @@ lint: bpf-check contracts deny
 	cargo clippy --workspace --all-targets -- -D warnings
 	RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps
 
-# The object is committed, so that nobody needs clang to build. Another version of clang makes other bytes.
+# The object is committed, so a build needs no clang. Its bytes depend on the version of clang.
 BPF = dataplane/bpf/src/atm.bpf
 BPF_CC = clang-14 -target bpfel -mcpu=v2 -O2 -ffreestanding -fno-strict-aliasing -Wall -Wextra -Werror \
   -idirafter /usr/include/$$(gcc -print-multiarch) -c $(BPF).c
@@ -117,19 +119,19 @@ bpf-check: clang
 clang:
 	$(call install,clang-14:clang-14)
 
-# Licences and sources of libraries, and known weaknesses where their list can be had.
+# Checks licences and sources of the dependencies, and security advisories if they can be fetched.
 deny:
 	@test -x $(DENY) || micromamba create -qy -p $(DENY_DIR) -c conda-forge cargo-deny=$(DENY_VERSION) 2>/dev/null || \
 	  cargo install --locked --debug --root $(DENY_DIR) cargo-deny@$(DENY_VERSION)
 	@what="bans licenses sources"; \
-	  if timeout 60 $(DENY) fetch db 2>/dev/null; then what="$$what advisories"; else echo "left out: known weaknesses (no list)"; fi; \
+	  if timeout 60 $(DENY) fetch db 2>/dev/null; then what="$$what advisories"; else echo "left out: security advisories (cannot fetch the database)"; fi; \
 	  $(DENY) check $$what
 
-# Whether the contracts follow the rules, and whether programs written for the last release still work.
+# Lints the .proto files, and checks that the public API is compatible with the last release.
 contracts: buf
 	@! test -x $(BUF) || { cd proto && $(BUF) lint && $(BUF) breaking --path atm/admin --against released.binpb; }
 
-# Makes the public API as it is now the one that `contracts` compares with. For each release.
+# Records the public API as released. Run this for each release.
 release-api: buf
 	cd proto && $(BUF) build --path atm/admin --exclude-source-info --output released.binpb
 
@@ -139,12 +141,12 @@ buf:
 	  $(BUF) --version; } >/dev/null 2>&1 || { \
 	  rm -rf $(BUF_DIR); echo "left out: buf (npm is missing, or cannot install it)"; }
 
-# What each forwarding decision costs, beside what it cost before. RENEW=yes writes it anew.
+# Counts the instructions of each forwarding decision, and compares them with the recorded counts.
+# RENEW=yes records them again.
 instructions:
 	$(call install,valgrind:valgrind)
 	cargo bench -p dataplane-core --features testing --bench decide -- --instructions $(if $(RENEW),--renew)
 
-.PHONY: deb deb-tools test-package
 deb test-package: export PATH := $(DEB_DIR)/bin:$(PATH)
 
 # The Debian package, in target/debian.
@@ -157,16 +159,14 @@ deb-tools:
 	@test -x $(DEB_DIR)/bin/cargo-deb || \
 	  cargo install --locked --debug --root $(DEB_DIR) cargo-deb@$(DEB_VERSION)
 
-# A package of the debug programs, or ATM_DEB=FILE, on bare Debian 12 hosts with systemd.
+# Installs a package of the debug programs, or ATM_DEB=FILE, on bare Debian 12 hosts with systemd.
 test-package: tools deb-tools $(if $(ATM_PROGRAMS),,build)
 	$(call install,debootstrap:debootstrap prometheus:prometheus man:man-db podman:podman runc:runc)
 	$(call install,chromium:chromium chromedriver:chromium-driver \
 	  $(PYTHON_LIB)/selenium:python3-selenium $(PYTHON_LIB)/aiosmtpd:python3-aiosmtpd)
 	/usr/bin/python3 chaos-tests/acceptance/test_package.py -v
 
-.PHONY: acceptance test-console test-monitoring test-notify test-clients
-
-# The tests that need big programs of others. They need root.
+# Tests that need root and large third-party programs.
 acceptance: test-import test-clients test-notify test-console test-monitoring test-package
 
 # The console in Chromium. Screenshots go to target/console.
@@ -175,7 +175,7 @@ test-console: tools $(if $(ATM_PROGRAMS),,build)
 	  $(PYTHON_LIB)/selenium:python3-selenium)
 	/usr/bin/python3 chaos-tests/acceptance/test_console.py -v
 
-# Makes the fault of each alert, and lets promtool judge. QUIET=3600 has an hour without faults.
+# Causes the fault of each alert and checks the rules with promtool. QUIET=3600 adds a quiet hour.
 test-monitoring: tools $(if $(ATM_PROGRAMS),,build)
 	$(call install,promtool:prometheus curl:curl /usr/bin/python3:python3)
 	ATM_QUIET_SECONDS=$(QUIET) /usr/bin/python3 chaos-tests/acceptance/test_monitoring.py -v
@@ -197,16 +197,15 @@ test-clients: tools $(if $(ATM_PROGRAMS),,build)
 	/usr/bin/python3 chaos-tests/acceptance/test_clients.py -v
 
 # Imports the samples of Debian's keepalived package, and runs an imported file in a lab.
-.PHONY: test-import
 test-import: tools $(if $(ATM_PROGRAMS),,build)
 	$(call install,/usr/bin/python3:python3)
 	/usr/bin/python3 chaos-tests/acceptance/test_import.py -v
 
-# What has to pass before a change is proposed.
+# Everything that CI runs for a change.
 gate:
 	.ci/run
 
-# `make demo test` on a Debian 12 that has what the README names, and no more. For other targets: make fresh RUN=gate
+# Runs `make demo test` on a bare Debian 12. RUN=gate runs other targets.
 fresh:
 	$(call install,debootstrap:debootstrap)
 	.ci/fresh $(RUN)
@@ -224,13 +223,11 @@ bench-engine:
 
 # Measures failover beside keepalived, conntrackd and ucarp. An interrupted run continues where it
 # stopped. BENCH='--trials 5' measures less.
-bench-failover: tools peers
-	cargo build --workspace --bins
+bench-failover: tools peers build
 	$(or $(CARGO_TARGET_DIR),target)/debug/bench failover --write docs $(BENCH)
 
 # Records again what Debian's IPVS does with the frames of tests/e2e/forwarding/ipvs.rs.
 IPVS_FIXTURES = chaos-tests/tests/e2e/forwarding/ipvs
-.PHONY: ipvs-fixtures
 ipvs-fixtures: tools
 	$(call install,$(QEMU) ipvsadm:ipvsadm $(PYTHON_LIB)/scapy:python3-scapy)
 	chaos-tests/guest/run '/usr/bin/python3 chaos-tests/guest/record_ipvs.py $(IPVS_FIXTURES)' $(IPVS_FIXTURES)
@@ -244,9 +241,8 @@ test-guest: tools mail-packages build
 	e2e=$$(cargo test --workspace --no-run --test e2e 2>&1 | sed -n 's/.*Executable.*(\(.*\))/\1/p' | grep .) && \
 	  chaos-tests/guest/run "modprobe -a nfsd nfsv4; $$e2e --include-ignored --skip child_ --test-threads 1 $(GUEST_TESTS)"
 
-# Ten minutes of every kind of fault, mixed, then the judgement. For another time or seed: make chaos TIME=8h SEED=4711
-chaos: tools
-	cargo build --workspace
+# Injects random faults for ten minutes, then checks the history. TIME=8h SEED=4711 runs others.
+chaos: tools build
 	$(CHAOS) run --time $(or $(TIME),10m) $(if $(SEED),--seed $(SEED))
 
 # Mutation tests: each planted bug must make a unit test or the simulator fail. Needs no lab.
@@ -258,33 +254,33 @@ bugs: planted
 	$(SIM) bugs $(BUGS)
 
 # The same bugs in real daemons, in a lab.
-bugs-e2e: tools planted
-	cargo build --workspace $(BUILD)
+bugs-e2e: tools build planted
 	$(CHAOS) bugs $(BUGS)
 
-# The simulator and the daemon with the planted bugs compiled in. The daemon is an example, so it never replaces atmd.
+# Builds the simulator and the daemon with the planted bugs. The daemon is a cargo example, so it
+# never replaces atmd.
 planted:
 	cargo build --workspace --bin sim --example atmd-planted --features node/planted,sim/planted
 
-# What Debian 12 with Rust, gcc and make may lack: the lab's and the daemon's ip and nft, and sysctl for the commands that
-# `atmctl server setup` prints. With ethtool, tests make a veth behave like a wire.
+# The lab and the daemon need ip and nft, and the script of `atmctl server setup` needs sysctl.
+# Tests use ethtool to turn off the offloads of a veth.
 tools:
 	$(call install,ip:iproute2 nft:nftables sysctl:procps ethtool:ethtool)
 	@PATH="$$PATH:/usr/sbin:/sbin"; command -v ip >/dev/null && command -v nft >/dev/null || { echo "ip and nft are needed"; exit 69; }
 
-# A DNS server that is not ours, for the tests of UDP; they say so when it is missing.
+# A real DNS server, for the tests of UDP.
 dns:
 	$(call install,dnsmasq:dnsmasq-base)
 
-# An FTP server that is not ours, for the tests of services with several ports; they say so when it is missing.
+# A real FTP server, for the tests of services with several ports.
 ftp:
 	$(call install,vsftpd:vsftpd curl:curl python3:python3)
 
-# Mail daemons and clients that are not ours; the demo says so when one is missing.
+# The mail daemons and clients of the demo and the tutorial.
 mail-packages:
 	$(call install,postfix:postfix /usr/lib/dovecot/imap:dovecot-imapd /usr/lib/dovecot/pop3:dovecot-pop3d swaks:swaks curl:curl \
 	  python3:python3 hostname:hostname)
 
-# The routers to compare with. What cannot be had is skipped, by name.
+# The products that the failover benchmark compares with.
 peers:
 	$(call install,keepalived:keepalived ucarp:ucarp conntrackd:conntrackd conntrack:conntrack)
