@@ -10,7 +10,7 @@ case ${4-} in
     export group=groups/atm-package-$$
     mkdir "$group"
     unshare --mount --pid --uts --ipc --fork --kill-child sh "$0" "$@" enter 2>&1 |
-        grep -v sigprocmask || : # unshare cannot pass a SIGKILL on, and says so.
+        grep -v sigprocmask || : # Hide unshare's complaint that it cannot forward SIGKILL.
     exec find "$group" -depth -type d -exec rmdir {} +
     ;;
 enter)
@@ -25,7 +25,7 @@ mount -t overlay overlay -o "lowerdir=$image,upperdir=upper,workdir=work" root
 cd root
 echo "$name" >etc/hostname
 
-# No devices but these, and of the kernel's settings only those of its own network.
+# Expose only these devices, and make all sysctls read-only except the network ones.
 mount -t proc proc proc
 mount --bind proc/sys proc/sys
 mount --bind proc/sys/net proc/sys/net
@@ -43,7 +43,7 @@ pivot_root . mnt
 cd /
 umount -l mnt
 mount --make-rshared /
-# Only now: whoever enters this process must not find the files of the real machine.
+# Publish the PID last, so that a process that enters the namespaces cannot see the host's files.
 echo "$pid" >&3
 exec env -i container=lab setpriv \
     --bounding-set -sys_time,-sys_module,-sys_boot,-sys_rawio,-syslog /lib/systemd/systemd 3>&-

@@ -1,4 +1,4 @@
-"""A real Chromium, with the few verbs that the tests of the console need."""
+"""Drives a real Chromium for the console tests."""
 
 import base64
 import os
@@ -56,7 +56,7 @@ class Browser(webdriver.Chrome):
         super().__init__(service=service, options=options)
 
     def replace_tab(self):
-        """A new tab has no session."""
+        """Replaces the current tab with a new one, which has no session."""
         old = self.current_window_handle
         self.switch_to.new_window("tab")
         self.execute_cdp_cmd("Target.closeTarget", {"targetId": old})
@@ -111,7 +111,7 @@ class Browser(webdriver.Chrome):
         return self.execute_script(FIND_FAINT_TEXTS)
 
     def script_errors(self):
-        """Returns the exceptions and the breaches of the security policy since the last call."""
+        """Returns the exceptions and security policy violations since the last call."""
         log = self.get_log("browser")
         return [e["message"] for e in log if e["level"] == "SEVERE" and e["source"] != "network"]
 

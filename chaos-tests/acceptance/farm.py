@@ -8,7 +8,7 @@ from lab import Lab, wait_for
 
 VIP = "10.1.0.100"
 
-# serv1 is in two pools, and `echo` is at two addresses: neither may double a series.
+# serv1 is in two pools and `echo` is on two VIPs. Neither may duplicate a metric series.
 CONF = f"""
 Services
   Service echo tcp:7 connect sticky

@@ -29,7 +29,7 @@ CLONE_NEWNET = 0x40000000
 
 
 def wait_for(what, condition, seconds=60, ignoring=()):
-    """Returns the first true result of `condition`. Exceptions in `ignoring` count as not yet."""
+    """Polls `condition` until it returns a true value. Retries on exceptions in `ignoring`."""
     deadline = time.monotonic() + seconds
     while True:
         try:
@@ -111,7 +111,7 @@ class Lab:
         return self.hosts[host]["address"]
 
     def run(self, host, *argv, **options):
-        """Runs a command on a host, as `run` does. Our programs need no path."""
+        """Runs a command on a host, like `run`. The ATM programs are on the PATH."""
         return run(*self._command("exec", host, "--", *argv), **options)
 
     def start(self, host, *argv, **options):
@@ -130,11 +130,11 @@ class Lab:
         run(*self._command("fault", fault, host))
 
     def atmctl(self, host, *argv):
-        """Returns what atmctl prints on a host."""
+        """Runs atmctl on a host and returns its output."""
         return self.run(host, "atmctl", *argv).stdout
 
     def status(self, host="atm1"):
-        """Returns the JSON of `atmctl status`, whether the cluster is well or not."""
+        """Returns the JSON of `atmctl status`, even if the cluster is degraded."""
         done = self.run(host, "atmctl", "--output", "json", "status", check=False)
         status = json.loads(done.stdout or "{}")
         if "atms" not in status:

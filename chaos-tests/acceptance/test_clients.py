@@ -19,7 +19,7 @@ def open_channel(lab, atm):
 class Proxy(grpc.GenericRpcHandler):
     """Passes each call to the next ATM in turn.
 
-    `before` and `after` hold what else happens at a call, by its method and its number from 1.
+    `before` and `after` hold extra actions, keyed by method and call number (from 1).
     """
 
     def __init__(self, channels):
@@ -51,7 +51,7 @@ def lose(context):
 
 
 class Client:
-    """The tests of each client. The name of the class is its heading on the page."""
+    """Tests shared by all clients. Each subclass is named after its heading in API.md."""
 
     @classmethod
     def setUpClass(cls):

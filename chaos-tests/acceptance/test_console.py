@@ -60,7 +60,7 @@ FLOWING = r"^[1-9][\d.K]*/s"
 
 
 class MailServer(socketserver.ThreadingTCPServer):
-    """Speaks as much SMTP as the check needs. Another greeting makes the check fail."""
+    """A minimal SMTP server for the health check. Changing the greeting fails the check."""
 
     daemon_threads = True
     greeting = "220 ready"
@@ -139,7 +139,7 @@ class Console(unittest.TestCase):
         return re.search(r"https://\S+", printed)[0]
 
     def sign_in(self, role, view="Overview"):
-        """Opens the console of a backup, and waits until the cluster is well."""
+        """Opens the console of a backup and waits until the cluster is healthy."""
         self.page.get(self.make_link(role))
         self.page.expect("#summary", r"(?s)is active.*3 of 3.*3 of 3")
         self.go_to(view)
@@ -171,7 +171,7 @@ class Console(unittest.TestCase):
         self.lab.run(self.backup, "atmctl", "config", "apply", "-", input=text)
 
     def offer(self, name):
-        """Returns what atmctl says about the service of a server."""
+        """Returns the status of a server's service, as reported by atmctl."""
         servers = self.lab.status(self.backup)["servers"]
         return next(server["services"][0] for server in servers if server["name"] == name)
 
@@ -189,7 +189,7 @@ class Console(unittest.TestCase):
         self.lab.active(asking=atm)
 
     def post(self, method, request):
-        """Makes a call with the page's token, past its buttons. Returns the HTTP status."""
+        """Calls the API directly with the page's token. Returns the HTTP status."""
         return self.page.execute_script("""
             const headers = { "Content-Type": "application/json",
                               Authorization: `Bearer ${JSON.parse(sessionStorage.session).token}` };
@@ -373,7 +373,7 @@ class Console(unittest.TestCase):
     def test_draft_outlives_other_views_and_the_session(self):
         """https://github.com/hashicorp/consul/issues/3071"""
         page = self.sign_in("admin", "Configuration")
-        # WebDriver answers the browser's own question before a test can see it.
+        # WebDriver dismisses the browser's confirmation dialog before a test can see it.
         may_leave = "return dispatchEvent(new Event('beforeunload', { cancelable: true }))"
         self.assertTrue(page.execute_script(may_leave))
         self.edit("smtp/2", "smtp/3")

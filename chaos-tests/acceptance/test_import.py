@@ -1,8 +1,8 @@
 """`atmctl config import`: keepalived's own samples, and an imported file in a lab.
 
 The samples are under the GPL, so they come from Debian 12's package, which is only unpacked.
-import_samples.txt has the results as they were judged by hand, with line numbers in place of
-quotations. RENEW=yes writes it anew; judge the difference before you commit it.
+import_samples.txt holds the manually reviewed results, with line numbers in place of
+quotations. RENEW=yes regenerates it. Review the diff before you commit it.
 """
 
 import collections
@@ -68,7 +68,7 @@ def find_errors(source):
 
 
 def fill_gaps(source):
-    """Does what the comments ask of the operator."""
+    """Makes the manual edits that the comments in an imported file ask for."""
     numbers = itertools.count(1)
     source = re.sub(r"(IPv6 gateway.*\n.*)<address>", r"\1fd00::1", source)
     source = re.sub("<address>", lambda _: f"192.0.2.{next(numbers)}", source)

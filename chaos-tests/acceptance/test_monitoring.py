@@ -1,7 +1,7 @@
 """Metrics, probes, alert rules and the dashboard. Run with `make test-monitoring`.
 
-Each test makes a scene in a lab, and scrapes all ATMs in real time. promtool judges the rules by
-these series alone.
+Each test runs a scenario in a lab and scrapes all ATMs in real time. promtool evaluates the
+rules against the scraped series.
 """
 
 import http.client
@@ -34,7 +34,7 @@ FIRING = 'ALERTS{alertstate="firing"}'
 
 
 def parse(text):
-    """Returns each series of an answer with its value."""
+    """Parses a metrics response into pairs of series and value."""
     return [line.rsplit(" ", 1) for line in text.splitlines() if not line.startswith("#")]
 
 
@@ -43,7 +43,7 @@ class Scene(unittest.TestCase):
     maxDiff = None
 
     def setUp(self):
-        # The lab gets a disk of its own: a scene fills it, and this machine's may be full already.
+        # Give the lab its own disk: one test fills it, and the host's may already be full.
         self.disk = Path(self.enterContext(tempfile.TemporaryDirectory()))
         run("mount", "-t", "tmpfs", "-o", "size=256m,mode=755", "atm", self.disk)
         self.addCleanup(run, "umount", "--lazy", self.disk)
@@ -70,7 +70,7 @@ class Scene(unittest.TestCase):
         return {name: float(value) for name, value in parse(text) if name.startswith(prefix)}
 
     def scrape(self, atm):
-        """Adds what Prometheus adds: `up`, `job` and `instance`."""
+        """Scrapes an ATM and adds `up`, `job` and `instance`, as Prometheus does."""
         try:
             status, text = self.get(atm, "/metrics")
         except (OSError, http.client.HTTPException):
@@ -112,7 +112,7 @@ class Scene(unittest.TestCase):
             return run("promtool", "test", "rules", file.name, timeout=600)
 
     def expect(self, *alerts, meanwhile=lambda: None):
-        """Waits until exactly these fire, each as `NAME LABEL=VALUE...`, and none is pending."""
+        """Waits until exactly these alerts (`NAME LABEL=VALUE...`) fire and none is pending."""
         wanted = ["{%s}" % re.sub(r"=(\S+)", r'="\1",', f"alertname={a}") for a in alerts]
 
         def is_so():
@@ -126,7 +126,7 @@ class Scene(unittest.TestCase):
         wait_for(alerts or "no alert", is_so, seconds=150)
 
     def make_keys(self):
-        """Gives all ATMs an authority, and each server a key of it."""
+        """Gives all ATMs a certificate authority, and each server a certificate from it."""
         authority = self.lab.scratch / "cluster.key"
         run(PROGRAMS / "atmctl", "pki", "init", authority)
         for atm in self.lab.atms:
@@ -166,7 +166,7 @@ class Faults(Scene):
         self.lab.fault("stop", second)
         down = [f"AtmDown instance={first}", f"AtmDown instance={second}", "AtmNoneActive"]
         self.expect(*down, f"AtmNotReady instance={last}")
-        # A probe had members without a quorum restarted again and again:
+        # In etcd, a liveness probe kept restarting members that had no quorum:
         # https://github.com/etcd-io/etcd/issues/13340
         self.assertEqual(self.get(last, "/livez"), (200, "ok\n"))
         self.assertEqual(self.get(last, "/readyz")[0], 503)
@@ -209,7 +209,7 @@ class Faults(Scene):
         self.lab.run("client", "ip", "address", "add", VIP, "dev", "eth0")
         stranger = self.lab.open_socket("client", socket.SOCK_DGRAM)
         stranger.bind((VIP, 0))
-        # Its kernel asks for this neighbour in the name of the VIP.
+        # This makes the host's kernel send an ARP request with the VIP as its source.
         stranger.sendto(b"x", ("10.1.0.99", 9))
         self.expect("AtmVipConflict")
 
@@ -285,7 +285,7 @@ class Limits(Scene):
                 raw.sendto(struct.pack("!4H", 1024 + number, 9, 8, 0), (VIP, 0))
             return sum(self.read(atm, "atm_connections{").values()) >= numbers.stop
 
-        # The second round makes flows of what would end as single questions.
+        # The second round turns the single datagrams into established flows.
         for first in 2 * list(range(0, flows, batch)):
             wait_for(f"flows from {first} on", lambda: send(range(first, first + batch)))
         self.expect_warning("source-ports", "source=")
@@ -314,7 +314,7 @@ class Output(Scene):
             series = [name for name, _ in parse(text)]
             # https://github.com/prometheus/haproxy_exporter/issues/148
             self.assertCountEqual(series, set(series))
-            # A description was copied: https://github.com/loxilb-io/loxilb/issues/1052
+            # Catch copied descriptions: https://github.com/loxilb-io/loxilb/issues/1052
             descriptions = set(re.findall(r"^# HELP \S+ (.+)", text, re.M))
             self.assertEqual(len(descriptions), text.count("# TYPE "))
             exported.update(re.sub(r'="[^"]*"', "", name) for name in series)
@@ -333,7 +333,7 @@ class Output(Scene):
                 query = target["expr"].replace("$job", "atm").replace("$__rate_interval", "1m")
                 queries.append(query)
                 for label in re.findall(r"{{(\w+)}}", target.get("legendFormat", "")):
-                    # Leaves the series that have this label.
+                    # Keep only the series that have this label.
                     queries.append(f"({query}) unless on ({label}) vector(1)")
         self.judge({f"group({query})": ["{}"] for query in queries})
 

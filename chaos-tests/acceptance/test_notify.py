@@ -70,7 +70,7 @@ class Notify(unittest.TestCase):
             self.write_script(name, f'ATM_NOTIFY_SETTINGS={name}.conf exec notify/{name} "$@"')
 
     def write_script(self, name, text):
-        """Returns its Notify line."""
+        """Writes a notify script and returns its Notify line."""
         (self.dir / name).write_text(f"#!/bin/sh\ncd {self.dir}\n{text}\n")
         (self.dir / name).chmod(0o755)
         return f"Notify {self.dir / name}\n"
@@ -95,7 +95,7 @@ class Notify(unittest.TestCase):
         _, lines = read_blocks(PAGE, "Notify")
         lines = lines.replace("/usr/share/atm/notify", str(self.dir))
         lab.apply(lines.replace("atm-script", "nobody") + CONF)
-        # A program that a reload added learned nothing until the next failover:
+        # In keepalived, a script added by a reload was not called until the next failover:
         # https://github.com/acassen/keepalived/issues/1850
         self.expect_states(first, "MASTER")
         wait_for("a mail from each ATM", lambda: len(self.relay.mails) == 3)
@@ -119,7 +119,7 @@ class Notify(unittest.TestCase):
         lab, atm = self.lab, self.lab.active()
         lab.apply(f"Notify {self.dir}/mail\n{CONF}")
         wait_for("a mail from each ATM", lambda: len(self.relay.mails) == 3)
-        # A start replays these entries of the log under the version with `mail`.
+        # A restart replays these log entries, which come from the version with `mail`.
         for _ in range(300):
             lab.connect().close()
         lab.apply(f"Notify {self.dir}/webhook events=ordered\n{CONF}")
@@ -134,13 +134,13 @@ class Notify(unittest.TestCase):
         for pid in run("ip", "netns", "pids", lab.hosts[atm]["namespace"]).stdout.split():
             if os.path.realpath(f"/proc/{pid}/exe").endswith("/atmd"):
                 os.kill(int(pid), signal.SIGTERM)
-        # Two calls at a start: https://github.com/acassen/keepalived/issues/157
-        # None at a stop: https://github.com/acassen/keepalived/issues/2239
+        # Called twice at startup: https://github.com/acassen/keepalived/issues/157
+        # Not called at shutdown: https://github.com/acassen/keepalived/issues/2239
         self.expect_states(atm, "MASTER", "BACKUP", "STOP")
         self.assertEqual([post for post in self.hook.posts[posts:] if post["event"]], [])
         self.assertEqual(len(self.relay.mails), 3, "a program ran after its line was removed")
 
-    # A slow script for MASTER ended after the one for BACKUP:
+    # In keepalived, a slow MASTER script could finish after the BACKUP script:
     # https://github.com/acassen/keepalived/issues/1055
     def test_a_slow_program_keeps_its_order_and_delays_nobody(self):
         lab, atm = self.lab, self.lab.active()

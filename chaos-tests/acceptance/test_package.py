@@ -88,7 +88,7 @@ def setUpModule():
 
 
 def download_debian():
-    """The hosts have no way out. So apt's cache gets what they install, and nothing installs it."""
+    """Builds the Debian image. The hosts are offline, so apt's cache is filled in advance."""
     new = IMAGE.with_suffix(".new")
     shutil.rmtree(new, ignore_errors=True)
     mirror = run("apt-get", "indextargets", "--format", "$(REPO_URI)", "Label: Debian").stdout
@@ -105,7 +105,7 @@ def download_debian():
 
 
 class Machine:
-    """A host of a lab with a disk of its own, on which the package lies in /root."""
+    """A lab host with its own disk and a copy of the package in /root."""
 
     def __init__(self, lab, name):
         self.lab, self.name, self.disk = lab, name, lab.scratch / name
@@ -322,7 +322,7 @@ class Container(unittest.TestCase):
             "atmd.toml": 'interface = "eth0"',
             "storage.conf": f'[storage]\ndriver = "vfs"\ngraphroot = "{lab.scratch}/images"\n'
                             f'runroot = "{lab.scratch}/run"',
-            # podman's own limits are above those of some machines.
+            # podman's default ulimits exceed the hard limits of some machines.
             "podman.conf": '[containers]\ndefault_ulimits = ["nofile=4096", "nproc=4096"]\n'
                            '[engine]\nruntime = "runc"\ncgroup_manager = "cgroupfs"',
         }.items():
@@ -346,7 +346,7 @@ class Container(unittest.TestCase):
 
 
 class Receiver(http.server.BaseHTTPRequestHandler):
-    """Keeps what a webhook or Prometheus posts."""
+    """Records the requests that a webhook or Prometheus posts."""
 
     def do_POST(self):
         body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
@@ -389,7 +389,7 @@ class WebFarm(unittest.TestCase):
         return [self.hosts[name] for name in (self.hosts if names == "all" else names.split(","))]
 
     def play(self, tags, text, next_tags, next_text):
-        """Does what a block says. Returns what the first host printed."""
+        """Executes a tutorial block and returns the first host's output."""
         hosts = self.find_hosts(tags["host"])
         if "file" in tags:
             text = f"cat > {tags['file']} <<'END'\n{text}END"
@@ -485,7 +485,7 @@ class WebFarm(unittest.TestCase):
         (successor,) = wait_for("the notification", lambda: masters() - {dead})
         notified = time.monotonic()
         self.assertEqual(self.hosts[successor].status()["active"], successor)
-        # It was a unit of its own that got this JSON on its standard input.
+        # The webhook ran as a separate unit and got this JSON on its standard input.
         self.hosts[successor].sh("journalctl | grep 'Started run-.*notify/webhook.* MASTER'")
         subject = f"[ATMs] {successor} is active"
         wait_for("the mail", lambda: any(subject in mail["Subject"] for mail in self.relay.mails))

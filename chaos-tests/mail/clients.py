@@ -1,4 +1,4 @@
-"""The clients of Python's library through the VIP: smtplib, poplib and imaplib. Prints who served; an exception is a failure.
+"""Uses smtplib, poplib or imaplib through the VIP and prints the server's name.
 
     clients.py HOST send SENDER RECIPIENT SUBJECT
     clients.py HOST pop3|imap USER SUBJECT     exit code 1: no such mail

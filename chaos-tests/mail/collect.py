@@ -1,4 +1,4 @@
-"""Reads mailboxes by IMAP through the VIP: a line of JSON for each mail.
+"""Reads mailboxes by IMAP through the VIP and prints one line of JSON per mail.
 
     collect.py HOST USER...
 """
@@ -8,7 +8,7 @@ import json
 import re
 import sys
 
-# Who accepted a mail, and the name it had in the queue there.
+# Matches the server that accepted a mail, and the mail's queue ID there.
 RECEIVED = re.compile(r"\bby (\S+) \(Postfix\) with \S+ id (\w+)")
 
 for user in sys.argv[2:]:

@@ -1,4 +1,4 @@
-"""IMAP sessions that wait in IDLE (RFC 2177) until SIGTERM; then each says NOOP. Events are lines of JSON.
+"""Keeps IMAP sessions in IDLE (RFC 2177) until SIGTERM, then sends NOOP. Prints JSON events.
 
     idle.py HOST USER SESSIONS
 """
@@ -10,7 +10,7 @@ import threading
 
 HOST, USER, SESSIONS = sys.argv[1], sys.argv[2], int(sys.argv[3])
 printing = threading.Lock()
-# Of all threads, so that the first one can wait for it.
+# Block SIGTERM in all threads, so that the main thread can wait for it.
 signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
 
 
@@ -39,7 +39,7 @@ def wait(number, session):
 
 
 sessions, threads = [], []
-# One after the other, so that they are shared out to the servers by turns.
+# Open the sessions one at a time, so that round robin spreads them over the servers.
 for number in range(SESSIONS):
     session = imaplib.IMAP4(HOST, 143, timeout=30)
     server = session.welcome.decode().split("] ")[-1].split()[0]
@@ -57,6 +57,6 @@ for session in sessions:
     try:
         session.send(b"DONE\r\n")
     except OSError:
-        pass  # Its thread has said so.
+        pass  # The session's thread has already reported the error.
 for thread in threads:
     thread.join(10)

@@ -2,9 +2,9 @@
 
     senders.py HOST CLIENTS PAUSE_MS TIMEOUT_S
 
-Client N sends to uN@mail.my.org. A mail is sent again until a server says 250 after its DATA. Each accepted mail is a line of
-JSON: its subject, who accepted it, how often its fate was unknown (everything was sent and no answer came), how often it
-was refused or not begun.
+Client N sends to uN@mail.my.org, and retries each mail until a server replies 250 to its DATA.
+Each accepted mail prints a line of JSON: its subject, the server, the number of attempts with an
+unknown outcome (sent completely, but no reply), and the number that were refused or never began.
 """
 import json
 import signal
@@ -14,22 +14,22 @@ import threading
 import time
 
 HOST, CLIENTS, PAUSE, TIMEOUT = sys.argv[1], int(sys.argv[2]), int(sys.argv[3]) / 1000, int(sys.argv[4])
-# More than a run is long; a client that nobody stops ends by itself.
+# More than any run needs. The limit ends a client that is never stopped.
 MAILS_MAX = 500
 GIVE_UP = 12 * TIMEOUT
 
 stop = threading.Event()
 printing = threading.Lock()
-# Of all threads, so that the first one can wait for it.
+# Block SIGTERM in all threads, so that the main thread can wait for it.
 signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
 
 
 class Unknown(Exception):
-    """Everything was sent, and no answer came."""
+    """The mail was sent completely, but no reply arrived."""
 
 
 def attempt(recipient, subject):
-    """Returns the server that said 250."""
+    """Sends one mail and returns the name of the server that accepted it."""
     smtp = smtplib.SMTP(timeout=TIMEOUT, local_hostname="client.my.org")
     try:
         code, greeting = smtp.connect(HOST, 25)
@@ -54,7 +54,7 @@ def attempt(recipient, subject):
             raise smtplib.SMTPResponseException(code, said)
         return server
     finally:
-        # The answer has been seen, or there will be none: the manners of QUIT must not make it a failure.
+        # Close without QUIT, whose failure must not count against a mail that was accepted.
         smtp.close()
 
 

@@ -1,4 +1,4 @@
-# Makes a machine of the lab a mail server: NAME, and what dovecot serves there. Its daemons do not run yet.
+# Configures a lab machine as a mail server, without starting it. Arguments: NAME PROTOCOLS.
 # The tutorial explains each line of the files (docs/tutorial/clustered-mail-server.md).
 name=$1 protocols=$2
 mkdir -p /etc/postfix /etc/dovecot
@@ -86,5 +86,5 @@ namespace inbox {
 END
 
 [ -e /etc/postfix/master.cf ] || cp /usr/share/postfix/master.cf.dist /etc/postfix/master.cf
-# postfix waits for two seconds if a file is as young as that.
+# Backdate the files, or postfix waits two seconds for them to settle.
 touch -d '1 hour ago' /etc/postfix/*

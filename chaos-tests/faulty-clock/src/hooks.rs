@@ -40,7 +40,7 @@ fn map(path: &[u8]) -> Option<&'static Page> {
             0,
         )
     };
-    // SAFETY: the descriptor was opened above and nobody else knows it.
+    // SAFETY: the descriptor was opened above and is not shared.
     unsafe { libc::syscall(libc::SYS_close, file) };
     if base == libc::MAP_FAILED {
         return None;
@@ -87,16 +87,15 @@ fn read(id: clockid_t, out: *mut timespec, fakes: impl Fn(Clock) -> bool) -> c_i
     0
 }
 
-/// clock_gettime(2) of the C library: every clock.
-// SAFETY: the name is the C library's, and so are the arguments' types: callers get what they
-// expect.
+/// Replaces the C library's clock_gettime(2) for all clocks.
+// SAFETY: the name and the signature match the C library's function.
 #[unsafe(no_mangle)]
 pub(crate) extern "C" fn clock_gettime(id: clockid_t, out: *mut timespec) -> c_int {
     read(id, out, |_| true)
 }
 
-/// `__vdso_clock_gettime`: CLOCK_REALTIME is the machine's. It returns the errno, negative, and
-/// leaves errno alone.
+/// Replaces `__vdso_clock_gettime`, leaving CLOCK_REALTIME unchanged. Returns a negative errno on
+/// failure and does not modify `errno`.
 extern "C" fn vdso_clock_gettime(id: clockid_t, out: *mut timespec) -> c_int {
     // SAFETY: the C library gives each thread an errno of its own, valid as long as the thread.
     let errno = unsafe { libc::__errno_location() };
@@ -127,11 +126,11 @@ extern "C" fn at_start() {
     page[REPLACED].store(if done { 1 } else { 2 }, Ordering::Release);
 }
 
-/// The kernel's code in every process.
+/// Patches the vDSO, the code that the kernel maps into every process.
 mod vdso {
     use super::*;
 
-    /// Symbols looked at, at most: the vDSO has about a dozen.
+    /// Most symbols to search. The vDSO has about a dozen.
     const SYMBOLS_MAX: usize = 64;
 
     /// A jump to a 64-bit address, at the entry of a function.

@@ -19,10 +19,10 @@ use crate::undo;
 /// Poll interval of a blocked operation.
 const LOOK_NANOS: u64 = 1_000_000;
 
-/// Longest path that is looked at; the kernel's own limit.
+/// Longest supported path, equal to the kernel's limit.
 const PATH_MAX: usize = 4096;
 
-/// Buffers of one call that are looked at: the kernel's own limit.
+/// Most buffers in one vectored write, equal to the kernel's limit.
 const BUFFERS_MAX: usize = 1024;
 
 /// The settings from the environment, read at the first operation.
@@ -151,8 +151,8 @@ fn synced(file: c_int, real: impl FnOnce() -> c_long) -> c_int {
     result
 }
 
-/// A write of these buffers at `at`, or where the file stands. `real` is given as many of them as
-/// are to be written.
+/// Handles a write at offset `at`, or at the current file position. `real` receives the part of the
+/// buffers that should actually be written.
 fn written(
     file: c_int,
     buffers: &[iovec],
@@ -201,7 +201,7 @@ fn written(
             keep(len);
             wide(real(buffers))
         }
-        // The file stands where it would, but nothing was written.
+        // Advance the file position without writing anything.
         Some(Instead::Success) => {
             if at.is_none() {
                 sys::advance(file, len);
@@ -231,8 +231,7 @@ macro_rules! replaced {
     ($($(#[$doc:meta])* fn $name:ident($($argument:ident: $type:ty),*) -> $result:ty $body:block)*) => {
         $(
             $(#[$doc])*
-            // SAFETY: the name is the C library's, and so are the arguments' types: callers get
-            // what they expect.
+            // SAFETY: the name and the signature match the C library's function.
             #[unsafe(no_mangle)]
             pub(crate) extern "C" fn $name($($argument: $type),*) -> $result $body
         )*
@@ -339,15 +338,14 @@ fn opened(path: *const c_char, flags: c_int, real: impl FnOnce() -> c_long) -> c
     }
 }
 
-/// System calls with arguments that are sound.
+/// Wrappers around raw system calls.
 pub(crate) mod sys {
     use super::*;
 
     /// A system call that takes up to four words.
     pub(super) fn call(number: c_long, [a, b, c, d]: [c_long; 4]) -> c_long {
-        // SAFETY: the words are those the process handed to the C library's function of the same
-        // call; what the kernel makes of a bad one is the process's own affair, as it would be
-        // without this library.
+        // SAFETY: the arguments are those that the process passed to the matching C library
+        // function, so invalid ones have the same effect as without this library.
         unsafe { libc::syscall(number, a, b, c, d, 0, 0) }
     }
 
@@ -355,7 +353,7 @@ pub(crate) mod sys {
         pointer.expose_provenance() as c_long
     }
 
-    /// An offset; a negative one, which the kernel will refuse, is 0.
+    /// Converts an offset. A negative one, which the kernel will reject, becomes 0.
     pub(super) fn unsigned(offset: off_t) -> u64 {
         u64::try_from(offset).unwrap_or(0)
     }
@@ -380,7 +378,7 @@ pub(crate) mod sys {
         }
     }
 
-    /// The caller's buffers; `None` where the kernel would refuse their number.
+    /// Returns the caller's buffers, or `None` if the kernel would reject their number.
     pub(super) fn buffers<'a>(buffers: *const iovec, count: c_int) -> Option<&'a [iovec]> {
         let count = usize::try_from(count).ok().filter(|n| *n <= BUFFERS_MAX)?;
         if count == 0 || buffers.is_null() {
@@ -441,7 +439,7 @@ pub(crate) mod sys {
         buffer.get(..usize::try_from(len).ok()?)
     }
 
-    /// Leaves the process's errno as it was.
+    /// Runs `work` and then restores `errno`.
     fn quietly<T>(work: impl FnOnce() -> T) -> T {
         // SAFETY: as in `fail`.
         let errno = unsafe { *libc::__errno_location() };

@@ -1,15 +1,14 @@
-//! Preloaded (`LD_PRELOAD`) into one process, it stands between that process and its disk: syncs
-//! that are slow, hang, fail or lie, writes that fail, are torn or lost, a full or read-only file
-//! system, and a power cut that loses what was not synced.
+//! An `LD_PRELOAD` library that injects disk faults into one process: slow, hanging, failing or
+//! fake syncs, failed, torn or lost writes, a full or read-only file system, and power cuts that
+//! lose unsynced data.
 //!
-//! [`control`] is the page by which a test steers it, `rules` decides about each operation, `undo`
-//! keeps what unsynced writes have replaced, and `hooks` is what the process calls instead of the C
-//! library. Concerned are regular files below one directory, whoever opened them; everything else
-//! passes untouched.
+//! A test configures it through the [`control`] page. `rules` decides each operation's fate, `undo`
+//! saves the data that unsynced writes replace, and `hooks` replaces the C library's functions.
+//! Only regular files under one directory are affected.
 //!
-//! What it does not see: memory-mapped writes, `sendfile`, `copy_file_range`, io_uring, `pwritev2`,
-//! and system calls that do not go through the C library. Creating, renaming and removing files is
-//! durable at once: only contents can be unsynced.
+//! The library does not intercept memory-mapped writes, `sendfile`, `copy_file_range`, io_uring,
+//! `pwritev2`, or system calls that bypass the C library. It treats creating, renaming and removing
+//! a file as immediately durable.
 
 pub mod control;
 mod hooks;
