@@ -122,7 +122,7 @@ class Notify(unittest.TestCase):
         # A restart replays these log entries, which come from the version with `mail`.
         for _ in range(300):
             lab.connect().close()
-        lab.apply(f"Notify {self.dir}/webhook events=ordered\n{CONF}")
+        lab.apply(f"Notify {self.dir}/webhook events=admin-state-set\n{CONF}")
         lab.atmctl(atm, "server", "drain", "serv1")
         wait_for("the event", lambda: any(post["event"] for post in self.hook.posts))
 

@@ -60,7 +60,7 @@ fn an_unconfirmed_version_is_reverted_although_its_atm_has_died() {
         &cluster,
         &active,
         "atmctl config confirm",
-        "version 2 stays",
+        "version 2 is confirmed",
     );
     assert_eq!(apply("# mistake", "4s"), Some(0));
     let successor = cluster.fail_over(Fault::KILL).unwrap().after;
@@ -81,7 +81,7 @@ fn a_notify_program_hears_of_roles_and_events_while_another_one_hangs() {
     write_program(&tell, b"#!/bin/sh\necho \"$1 $3 $4 $(cat)\" >>$0.log\n").unwrap();
     write_program(&hang, b"#!/bin/sh\nsleep 50\n").unwrap();
     let lines = format!(
-        "Notify {}\nNotify {} events=ordered\n",
+        "Notify {}\nNotify {} events=admin-state-set\n",
         hang.display(),
         tell.display()
     );
