@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_blocks_everybody_by_mistake() {
+    fn wide_blocks_need_confirmation() {
         const HOUR: u64 = 3_600_000;
         for (clients, for_ms, wide, expected) in [
             ("203.0.113.0/24", HOUR, false, Ok(Some(HOUR + 5))),

@@ -393,7 +393,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_short_name_is_whole_where_one_alone_is_meant() {
+    fn only_unambiguous_short_names_are_expanded() {
         let known = [
             "atm1.my.org",
             "atm2.my.org",

@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn so_many_follow_and_no_more() {
+    fn event_followers_are_limited() {
         let followers = EventFollowers::new();
         let mut permits: Vec<_> = (0..EVENT_FOLLOWERS_MAX)
             .map(|_| followers.permit().unwrap())

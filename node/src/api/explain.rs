@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_is_wrong_is_to_blame() {
+    fn the_conclusion_names_every_obstacle() {
         let (there, mac) = (
             ServerRoute::Via([10, 1, 0, 11].into()),
             Some(MacAddr([2; 6])),

@@ -16,7 +16,7 @@ use crate::host::{self, Host};
 use crate::timing::Timing;
 
 /// The latest usage of each bounded resource.
-pub(super) type Limits = watch::Sender<Vec<v1::Limit>>;
+pub(super) type LimitUsage = watch::Sender<Vec<v1::Limit>>;
 
 const INTERVAL: Duration = Duration::from_secs(2);
 const WARN_PERCENT: u64 = 80;
@@ -39,7 +39,7 @@ fn needs_restart(node: &Node) -> Option<String> {
 pub(crate) async fn watch_limits(
     node: Arc<Node>,
     dataplane: Arc<Dataplane>,
-    published: Limits,
+    published: LimitUsage,
     host: Arc<dyn Host>,
     data: PathBuf,
 ) {

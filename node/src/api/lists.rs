@@ -24,14 +24,14 @@ const PAGE: usize = 1000;
 /// The response stream of a list request.
 pub(super) type Pages<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-struct ListFilter {
+struct EntryFilter {
     service: String,
     server: String,
     clients: Option<Prefix>,
     limit: usize,
 }
 
-impl ListFilter {
+impl EntryFilter {
     fn new(
         state: &State,
         (service, server): (String, &str),
@@ -73,7 +73,7 @@ pub(super) fn list_connections(
 ) -> Result<Pages<v1::ListConnectionsResponse>, Status> {
     let (state, _) = node.state_machine.state();
     let (service, server) = (request.service, &request.server);
-    let wanted = ListFilter::new(&state, (service, server), &request.client, request.limit)?;
+    let wanted = EntryFilter::new(&state, (service, server), &request.client, request.limit)?;
     let all = state.connections().iter();
     let found = all.filter(|(key, binding)| {
         let clients = wanted.clients;
@@ -136,7 +136,7 @@ pub(super) fn list_sticky_clients(
 ) -> Result<Pages<v1::ListStickyClientsResponse>, Status> {
     let (state, _) = node.state_machine.state();
     let (service, server) = (request.service, &request.server);
-    let wanted = ListFilter::new(&state, (service, server), &request.client, request.limit)?;
+    let wanted = EntryFilter::new(&state, (service, server), &request.client, request.limit)?;
     let all = state.sticky().iter().filter_map(|(key, server)| {
         let network = state.sticky_rules().get(key.service)?.network(key.client);
         let is_wanted = wanted.clients.is_none_or(|clients| {

@@ -10,7 +10,7 @@ use openraft::async_runtime::WatchReceiver;
 use proto::admin::v1;
 
 use super::confirmed_commit::unconfirmed;
-use super::limits::Limits;
+use super::limits::LimitUsage;
 use super::{clients, convert};
 use crate::cluster::Node;
 use crate::cluster::peer::local_node::HelloPurpose;
@@ -30,7 +30,7 @@ pub(crate) struct StatusSources {
     pub(crate) health: HealthView,
     pub(crate) servers: Arc<Servers>,
     pub(crate) timeline: Arc<Mutex<Timeline>>,
-    pub(crate) limits: Limits,
+    pub(crate) limits: LimitUsage,
 }
 
 impl StatusSources {

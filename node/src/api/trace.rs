@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_filter_has_the_numbers_of_its_names() {
+    fn a_filter_resolves_service_names_to_ids() {
         let state = state();
         let all = filter(&state, &request("10.9.0.100", "192.0.2.0/24", "")).unwrap();
         assert_eq!((all.services.len(), all.only_services), (2, false));

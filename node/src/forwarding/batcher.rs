@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn a_busy_one_needs_few_entries() {
+    fn a_busy_cluster_needs_few_entries() {
         for rate in [1000, 5000, 9000] {
             assert!(steady(rate).1 < 250, "{rate}: {:?}", steady(rate));
         }

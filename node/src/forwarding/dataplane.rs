@@ -560,7 +560,7 @@ mod tests {
     }
 
     #[test]
-    fn servers_behind_nat_are_known_by_what_they_answer_from() {
+    fn nat_servers_are_identified_by_their_reply_address() {
         let mut state = State::default();
         apply(&mut state, &config("tunnel"));
         assert_eq!(nat_servers(&state), []);

@@ -38,8 +38,8 @@ const RECREATE_AFTER: Duration = Duration::from_secs(60);
 /// The resources that all checks of this ATM share.
 #[derive(Clone)]
 pub(super) struct Checks {
-    own: Slots,
-    programs: Slots,
+    own: CheckSlots,
+    programs: CheckSlots,
     pinger: Pinger,
     /// This host's own addresses.
     addresses: Vec<IpAddr>,
@@ -66,12 +66,12 @@ pub(super) type OpenPath = Arc<dyn Fn() -> io::Result<ProbePath> + Send + Sync>;
 /// Concurrency limits. Targets whose last check timed out use a separate pool, so thousands of dead
 /// services never delay the check of a live one.
 #[derive(Clone)]
-struct Slots {
+struct CheckSlots {
     prompt: Arc<Semaphore>,
     slow: Arc<Semaphore>,
 }
 
-impl Slots {
+impl CheckSlots {
     fn new(turns: usize) -> Self {
         Self {
             prompt: Arc::new(Semaphore::new(turns)),
@@ -120,8 +120,8 @@ impl Checks {
     pub(super) fn new(addresses: Vec<IpAddr>, open_path: OpenPath) -> Self {
         let descriptors = host::descriptors_max() / DESCRIPTORS_PART;
         Self {
-            own: Slots::new(descriptors.clamp(1, CHECKS_MAX)),
-            programs: Slots::new(PROGRAMS_MAX),
+            own: CheckSlots::new(descriptors.clamp(1, CHECKS_MAX)),
+            programs: CheckSlots::new(PROGRAMS_MAX),
             pinger: Pinger::default(),
             addresses,
             open_path,
@@ -450,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn agents_are_told_what_the_service_says() {
+    fn agents_get_the_options_of_the_service() {
         let mut check = agent_check(Agent::Http, None, 443, None);
         if let Check::Agent { options, .. } = &mut check {
             options.path = Some("/health".to_owned());
@@ -546,8 +546,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn slow_ones_wait_for_one_another_only() {
-        let room = Slots::new(1);
+    async fn slow_checks_do_not_delay_fast_ones() {
+        let room = CheckSlots::new(1);
         let time = Duration::from_millis(1);
         let (mut dead, mut living) = (false, false);
         room.within(time, &mut dead, tokio::time::sleep(2 * time))
@@ -577,7 +577,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn without_a_way_to_vips_a_server_is_asked_at_its_own_address() {
+    async fn without_a_probe_path_a_server_is_checked_at_its_own_address() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         let vip = Some([10, 1, 0, 100].into());

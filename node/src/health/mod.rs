@@ -39,7 +39,7 @@ use crate::real_server::plans::Servers;
 use error::Reason;
 use prober::Prober;
 use reports::{PeerReport, from_wire};
-use scripts::{Next, Ownership, Scripts};
+use scripts::{ActivePeriod, Next, Scripts};
 use throttle::Throttle;
 
 /// The capacity of the queue of incoming reports: two from each ATM.
@@ -125,7 +125,7 @@ impl HealthView {
 enum ProposalKey {
     CheckTarget(CheckTarget),
     Run(u64),
-    Ownership(Epoch),
+    ActivePeriod(Epoch),
     Blocks,
 }
 
@@ -150,7 +150,7 @@ struct HealthTask {
     /// True if the script runs need to be examined again.
     scripts_are_due: bool,
     /// Present while this ATM holds the lease.
-    judging: Option<(Ownership, Judge)>,
+    judging: Option<(ActivePeriod, Judge)>,
     announced: Option<Epoch>,
     /// Verdicts from the last judgement that wait for a free proposal slot.
     unproposed: BTreeMap<CheckTarget, Majority>,
@@ -288,7 +288,7 @@ impl HealthTask {
                 kind: EventKind::Active,
                 text: self.describe_ownership(epoch),
             };
-            self.propose(ProposalKey::Ownership(epoch), announcement);
+            self.propose(ProposalKey::ActivePeriod(epoch), announcement);
         }
         if std::mem::replace(&mut self.scripts_are_due, false) {
             self.run_scripts(ownership);
@@ -380,7 +380,7 @@ impl HealthTask {
     }
 
     /// Proposes queued verdicts while there are free slots.
-    fn propose_verdicts(&mut self, ownership: Ownership) {
+    fn propose_verdicts(&mut self, ownership: ActivePeriod) {
         while self.proposals.len() < PROPOSALS_MAX
             && let Some((target, majority)) = self.unproposed.pop_first()
         {
@@ -397,7 +397,7 @@ impl HealthTask {
     }
 
     /// Proposes the start and the end of script runs.
-    fn run_scripts(&mut self, ownership: Ownership) {
+    fn run_scripts(&mut self, ownership: ActivePeriod) {
         let (scripts, now) = (&mut self.scripts, self.node.clock.now());
         let found = self.node.read(|state| {
             scripts.next(
@@ -446,7 +446,7 @@ impl HealthTask {
         }
         self.judging = epoch.map(|epoch| {
             let (me, since) = (self.node.id, now);
-            (Ownership { me, epoch, since }, Judge::new(now))
+            (ActivePeriod { me, epoch, since }, Judge::new(now))
         });
         self.scripts.begin_ownership();
         self.scripts_are_due = true;
@@ -544,7 +544,7 @@ impl HealthTask {
     /// Handles the outcome of a proposal.
     fn finish_proposal(&mut self, key: ProposalKey, command: &Command, response: Option<Response>) {
         self.proposed.remove(&key);
-        if let (ProposalKey::Ownership(epoch), Some(_)) = (&key, &response) {
+        if let (ProposalKey::ActivePeriod(epoch), Some(_)) = (&key, &response) {
             self.announced = Some(*epoch);
         }
         self.scripts_are_due = true;

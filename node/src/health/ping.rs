@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn two_pings_of_one_address_are_two() {
+    async fn concurrent_pings_of_one_address_do_not_collide() {
         let (pinger, timeout) = (Pinger::default(), Duration::from_secs(5));
         let ping = || pinger.ping(Ipv4Addr::LOCALHOST.into(), timeout);
         let (one, other) = tokio::join!(ping(), ping());

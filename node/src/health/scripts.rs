@@ -54,7 +54,7 @@ pub(super) enum Next {
 
 /// This ATM's current period as the active ATM.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Ownership {
+pub(super) struct ActivePeriod {
     pub(super) me: NodeId,
     pub(super) epoch: Epoch,
     /// The time at which this ATM started judging in this epoch.
@@ -96,7 +96,7 @@ impl Scripts {
         &mut self,
         runs: &BTreeMap<u64, ScriptRun>,
         is_obsolete: impl Fn(&ScriptRun) -> bool,
-        ownership: Ownership,
+        ownership: ActivePeriod,
         now: Instant,
     ) -> Vec<(u64, Next)> {
         self.forget_all_but(&runs.keys().copied().collect());
@@ -129,7 +129,7 @@ impl Scripts {
         &self,
         number: u64,
         run: &ScriptRun,
-        ownership: Ownership,
+        ownership: ActivePeriod,
         now: Instant,
     ) -> Option<Next> {
         let told = |ended: &Option<String>| ended.clone().map(Next::End);
@@ -203,7 +203,7 @@ mod tests {
 
     use super::*;
 
-    const HERE: Ownership = Ownership {
+    const HERE: ActivePeriod = ActivePeriod {
         me: NodeId(1),
         epoch: Epoch(5),
         since: Instant::from_nanos(1_000_000_000),
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_began_is_dropped_when_its_service_is_back() {
+    fn a_pending_run_is_dropped_when_its_service_recovers() {
         let mut scripts = Scripts::default();
         let runs = [
             (1, run("back", None)),
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_began_is_begun_one_after_the_other() {
+    fn runs_of_one_service_start_in_order() {
         let mut scripts = Scripts::default();
         let runs = [
             (1, run("a", None)),
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_whose_task_fails_has_ended_too() {
+    async fn a_run_ends_if_its_task_panics() {
         let mut scripts = Scripts::default();
         let runs = [(1, run("a", Some((5, 1)))), (2, run("a", None))];
         scripts.spawn(1, async { panic!("on purpose") });
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn who_began_a_run_is_asked_what_became_of_it() {
+    fn the_atm_that_started_a_run_reports_its_outcome() {
         let begun = [(7, run("a", Some((4, 2))))];
         let status = |ended: Option<&str>| {
             vec![ScriptStatus {

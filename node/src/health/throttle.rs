@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn many_calls_are_answered_at_once_and_then_once_for_all() {
+    async fn the_first_request_runs_at_once_and_later_ones_are_coalesced() {
         let mut throttle = Throttle::new(Instant::now());
         assert!(!throttle.try_start(Instant::now()), "nobody has called");
         throttle.request();

@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn the_log_hears_of_each_conflict_once_and_of_its_end() {
+    fn the_start_and_end_of_a_conflict_are_logged_once() {
         let conflicts = Conflicts::new(Arc::new(SystemClock));
         assert_eq!(conflicts.update(vec![]), []);
         let a = conflict(1, 10, 10);
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn ages_are_told_and_no_instants() {
+    fn conflicts_are_reported_with_ages() {
         let now = Instant::BOOT + Duration::from_secs(50);
         let wire = convert(&conflict(1, 10, 40), now, "atm2");
         assert_eq!((wire.first_ms_ago, wire.last_ms_ago), (40_000, 10_000));

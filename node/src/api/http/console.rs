@@ -53,7 +53,7 @@ const CONFIG_BYTES_MAX: usize = 2 << 20;
 type Certified<'a> = Option<(&'a Caller, &'a Arc<Keys>)>;
 
 #[derive(Deserialize)]
-struct Login {
+struct LoginRequest {
     ticket: Option<String>,
 }
 
@@ -122,7 +122,7 @@ impl Web {
         certified: Certified<'_>,
     ) -> Result<String, Status> {
         let is_for_us = self.is_own_host(&request);
-        let Login { ticket } = parse(&body(request, BODY_BYTES_MAX).await?)?.into_inner();
+        let LoginRequest { ticket } = parse(&body(request, BODY_BYTES_MAX).await?)?.into_inner();
         // The certificate authority may have been replaced since the TLS handshake.
         let are_current = |keys| {
             self.sessions

@@ -440,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_old_does_not_count() {
+    fn stale_results_are_ignored() {
         let mut judge = Judge::new(at(0));
         judge.receive(NodeId(1), reports("--+", Duration::ZERO), at(1));
         judge.receive(NodeId(2), reports("+++", Duration::from_secs(8)), at(1));
@@ -456,7 +456,7 @@ mod tests {
     /// If results expired sooner, the last ATM to report would decide alone, even with a broken
     /// link.
     #[test]
-    fn a_word_outlasts_a_lost_report_however_often_servers_are_checked() {
+    fn a_result_outlasts_one_lost_report() {
         let fresh_for = Duration::from_millis(300);
         let targets = (1..=2).map(|number| (target(number), fresh_for)).collect();
         let (mut judge, next) = (Judge::new(at(0)), at(1) + 2 * REPORT_INTERVAL);
@@ -473,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_has_a_word_about_is_named() {
+    fn targets_without_results_are_unchecked() {
         let mut judge = Judge::new(at(0));
         let targets = (1..=3).map(|number| (target(number), FRESH)).collect();
         for (seconds, unchecked) in [(2, vec![]), (10, vec![target(2)])] {
@@ -486,7 +486,7 @@ mod tests {
     }
 
     #[test]
-    fn the_reason_of_those_who_say_down_is_told() {
+    fn a_down_verdict_carries_the_reason_and_the_votes() {
         let mut judge = Judge::new(at(0));
         for atm in [1, 2] {
             judge.receive(NodeId(atm), reports("-+.", Duration::ZERO), at(1));
