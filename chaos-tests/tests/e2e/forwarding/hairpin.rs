@@ -105,13 +105,21 @@ fn every_host_uses_every_service(at: fn(Ipv4Addr) -> IpAddr) {
     if at(VIP).is_ipv6() && !has_ipv6() {
         return skipped("this kernel has no IPv6");
     }
-    let cluster = Cluster::start_with(Lab::builder().conf(configuration(at))).unwrap();
-    let hosts = cluster.lab().hosts();
+    // The services start before the daemons, or the first health check could mark them down.
     let mut http = Vec::new();
-    for (address, _, port) in SERVERS {
+    let cluster = Cluster::start_prepared(Lab::builder().conf(configuration(at)), |lab| {
+        let hosts = lab.hosts();
+        for (address, _, port) in SERVERS {
+            let host = hosts.iter().find(|host| host.address() == address).unwrap();
+            let (listen, name) = (on_every_address(port), address.to_string());
+            http.push(on(host, || HttpServer::start(listen, &name)));
+        }
+        Ok(())
+    });
+    let cluster = cluster.unwrap();
+    let hosts = cluster.lab().hosts();
+    for (address, _, _) in SERVERS {
         let host = hosts.iter().find(|host| host.address() == address).unwrap();
-        let (listen, name) = (on_every_address(port), address.to_string());
-        http.push(on(host, || HttpServer::start(listen, &name)));
         // A server that replies directly needs a route to the client. ATMs already have an address
         // on that network.
         if !host.is_atm() && address != SERVERS[4].0 {
