@@ -8,7 +8,7 @@ use super::error::ClusterError;
 /// Shortest pause between polls, well below any interval under test.
 const PAUSE: Duration = Duration::from_millis(5);
 /// Longest pause between polls.
-const PAUSE_MAX: Duration = Duration::from_millis(100);
+const PAUSE_MAX: Duration = Duration::from_millis(300);
 
 /// Calls `look` until it returns `Ok`, for at most `limit`. Its last `Err` goes into the timeout
 /// error.
@@ -17,20 +17,24 @@ pub fn wait_until<T>(
     limit: Duration,
     mut look: impl FnMut() -> Result<T, String>,
 ) -> Result<T, ClusterError> {
-    let by = Instant::now() + limit;
+    let started = Instant::now();
     loop {
         let begun = Instant::now();
         match look() {
             Ok(value) => return Ok(value),
-            Err(last) if Instant::now() >= by => {
+            Err(last) if started.elapsed() >= limit => {
                 return Err(ClusterError::Late {
                     what: what.to_owned(),
                     limit,
                     last,
                 });
             }
-            // Pause in proportion to a poll's cost, which leaves the CPU to the daemons.
-            Err(_) => thread::sleep((3 * begun.elapsed()).clamp(PAUSE, PAUSE_MAX)),
+            // A poll often starts half a dozen processes. Backing off with its cost, and with the
+            // length of the wait, leaves the CPU to the daemons.
+            Err(_) => {
+                let pause = (3 * begun.elapsed()).max(started.elapsed() / 8);
+                thread::sleep(pause.clamp(PAUSE, PAUSE_MAX));
+            }
         }
     }
 }
