@@ -1,5 +1,4 @@
-//! A rolling upgrade: two versions of atmd in one group, of which the newer reads one more format
-//! level.
+//! P4: ATMs at the same log index have the same state, also during a rolling upgrade.
 
 use crate::planted;
 
@@ -7,6 +6,7 @@ use std::fs;
 
 use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration, wait_until};
 use chaos_tests::lab::{Signal, program, ready};
+use chaos_tests::nemesis::Fault;
 use serde_json::Value;
 
 /// Starts `daemon` on `host` as soon as the previous daemon has exited.
@@ -72,6 +72,25 @@ fn digests_agree(cluster: &Cluster) {
     .unwrap();
 }
 
+#[test]
+fn all_atms_have_the_same_state_after_traffic_a_failover_and_a_new_version() {
+    if !ready() {
+        return;
+    }
+    let cluster = Cluster::start().unwrap();
+    let lines = cluster.lines(20).unwrap();
+    let churn = cluster.churn(50, 2).unwrap();
+    let injected = cluster.fail_over(Fault::KILL).unwrap();
+    let second = format!("# second\n{}", steady_configuration(3, 3).unwrap());
+    let applied = cluster.apply(&injected.after, &second, &[]).unwrap();
+    assert_eq!(applied.json::<Value>().unwrap()["version"], 2);
+    cluster.heal(&injected).unwrap();
+    drop(churn);
+    cluster.wait_until_all_flow(&lines, SETTLE_MAX).unwrap();
+    digests_agree(&cluster);
+}
+
+/// The newer of the two versions of atmd reads one more format level.
 #[test]
 fn the_group_writes_a_new_format_once_its_last_atm_reads_it() {
     if !ready() {
