@@ -13,6 +13,7 @@ use chaos_tests::lab::{Identity, Record, Signal, ready, registered, skipped};
 const END_MAX: Duration = Duration::from_secs(10);
 
 #[test]
+#[ignore = "slow: make test-full"]
 fn three_computers_that_are_atm_and_server_at_once_lose_nothing() {
     if !ready() {
         return;

@@ -26,21 +26,25 @@ fn survives(wanted: impl Fn(&Scenario) -> bool) {
 }
 
 #[test]
+#[ignore = "slow: make test-full"]
 fn nothing_open_is_lost_by_tunnel() {
     survives(|row| row.servers == [Method::Tunnel, Method::Tunnel]);
 }
 
 #[test]
+#[ignore = "slow: make test-full"]
 fn nothing_open_is_lost_by_direct() {
     survives(|row| row.servers == [Method::Direct, Method::Direct]);
 }
 
 #[test]
+#[ignore = "slow: make test-full"]
 fn nothing_open_is_lost_by_nat() {
     survives(|row| row.servers == [Method::Nat, Method::Nat]);
 }
 
 #[test]
+#[ignore = "slow: make test-full"]
 fn nothing_open_is_lost_by_full_nat() {
     survives(|row| row.servers == [Method::NatSource, Method::NatSource]);
 }

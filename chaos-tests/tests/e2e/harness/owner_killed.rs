@@ -18,6 +18,7 @@ const GONE_WAIT: Duration = Duration::from_secs(10);
 const VICTIM: &str = "ATM_LAB_TEST_VICTIM";
 
 #[test]
+#[ignore = "slow: make test-full"]
 fn nothing_is_left_after_the_owner_is_killed() {
     if !ready() {
         return;

@@ -36,6 +36,7 @@ const PHASES: [&str; 6] = [
 ];
 
 #[test]
+#[ignore = "slow: make test-full"]
 fn a_failover_after_kill_takes_at_most_600_ms_at_the_median() {
     if !ready() {
         return;
@@ -94,6 +95,7 @@ fn a_failover_after_kill_takes_at_most_600_ms_at_the_median() {
 }
 
 #[test]
+#[ignore = "slow: make test-full"]
 fn a_connect_takes_at_most_5_ms_at_the_median() {
     if !ready() {
         return;

@@ -42,6 +42,7 @@ fn ten_seconds_of_mixed_faults() {
 }
 
 #[test]
+#[ignore = "slow: make test-full"]
 fn ten_seconds_of_kills_and_stops() {
     survives(2, "process");
 }

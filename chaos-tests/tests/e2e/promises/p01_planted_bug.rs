@@ -56,11 +56,13 @@ fn split_brain_under(fault: Fault) {
 }
 
 #[test]
+#[ignore = "slow: make test-full"]
 fn without_the_lease_a_partition_causes_split_brain() {
     split_brain_under(Fault::CUT_PEERS);
 }
 
 #[test]
+#[ignore = "slow: make test-full"]
 fn without_the_lease_a_resumed_atm_causes_split_brain() {
     split_brain_under(Fault::STOP);
 }

@@ -134,7 +134,7 @@ fn idle_connections_survive_a_full_table() {
 }
 
 #[test]
-#[ignore = "a million connections take nine minutes"]
+#[ignore = "slow: make test-full"]
 fn idle_connections_survive_a_million_short_ones() {
     crowd(10_000, 1_000, 1_000_000, 2_000, 1_000);
 }

@@ -88,6 +88,7 @@ fn from_fresh_machines_to_a_cluster_that_survives() {
 }
 
 #[test]
+#[ignore = "slow: make test-full"]
 fn an_atm_becomes_a_server_as_well() {
     play_mail(Some("combined"));
 }
