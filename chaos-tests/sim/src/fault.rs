@@ -1,6 +1,6 @@
 //! The fault schedule, which is generated from the seed before a run starts.
 
-use model::planted::{self, Bug};
+use model::planted::Bug;
 use rand::prelude::*;
 use rand_pcg::Pcg64;
 use serde::{Deserialize, Serialize};
@@ -64,14 +64,20 @@ pub(crate) struct Schedule(pub(crate) Vec<Step>);
 
 impl Schedule {
     /// Generates faults that start between `from_ms` and `until_ms`, for a cluster of `atms` ATMs.
-    pub(crate) fn draw(seed: u64, atms: usize, from_ms: u64, until_ms: u64) -> Self {
+    pub(crate) fn draw(
+        seed: u64,
+        atms: usize,
+        from_ms: u64,
+        until_ms: u64,
+        target: Option<Bug>,
+    ) -> Self {
         let mut rng = Pcg64::seed_from_u64(seed ^ 0xfa17);
         let mut steps = Vec::new();
         let mut at_ms = from_ms;
         // Half of the runs favour one kind of fault. Otherwise, two faults of a kind would rarely
         // overlap.
         let drawn = THEMES.choose(&mut rng).copied().filter(|_| rng.random());
-        let theme = planted_theme().or(drawn);
+        let theme = target.and_then(theme_for).or(drawn);
         let pause_ms = if theme.is_some() { 900 } else { 1500 };
         loop {
             at_ms += rng.random_range(50..=pause_ms);
@@ -132,17 +138,16 @@ const KINDS: u64 = 24;
 /// are listed twice, because their races are rare.
 const THEMES: [u64; 10] = [0, 7, 10, 13, 15, 16, 16, 18, 20, 23];
 
-/// Returns the fault kind that exposes the planted bug, if it needs a particular one.
-fn planted_theme() -> Option<u64> {
-    if planted::is(Bug::WitnessClaims) {
-        Some(16)
-    } else if planted::is(Bug::PromotedTooEarly) {
-        Some(20)
-    } else if planted::is(Bug::LateStamp) {
-        Some(23)
-    } else {
-        None
-    }
+/// Returns the fault kind that exposes `bug`, if it needs a particular one.
+fn theme_for(bug: Bug) -> Option<u64> {
+    let themes = [
+        (Bug::WitnessClaims, 16),
+        (Bug::PromotedTooEarly, 20),
+        (Bug::LateStamp, 23),
+    ];
+    themes
+        .into_iter()
+        .find_map(|(known, kind)| (known == bug).then_some(kind))
 }
 
 fn draw(rng: &mut Pcg64, atms: usize, longest: u64, theme: Option<u64>) -> Fault {

@@ -43,9 +43,12 @@ enum Args {
         seeds: u64,
         #[command(flatten)]
         options: Options,
-        /// Plant this bug first
+        /// Plant this bug, and favour the faults that expose it
         #[arg(long)]
         bug: Option<Bug>,
+        /// Repeat the run of `--bug` without planting the bug
+        #[arg(long, requires = "bug", conflicts_with = "seeds")]
+        control: bool,
         /// Print the seed's fault schedule as JSON and exit
         #[arg(long)]
         print_schedule: bool,
@@ -85,15 +88,17 @@ fn main() -> ExitCode {
     let passed = match Args::parse() {
         Args::Run {
             options,
+            bug,
             print_schedule: true,
             ..
-        } => print_schedule(&options),
+        } => print_schedule(&options, bug),
         Args::Run {
             seeds: 1,
+            control,
             options,
             bug,
             ..
-        } => run_seed(&options, bug),
+        } => run_seed(&options, bug, control),
         Args::Run {
             seeds,
             options,
@@ -116,20 +121,21 @@ fn main() -> ExitCode {
     }
 }
 
-fn print_schedule(options: &Options) -> Result<bool> {
-    let schedule = run::schedule(options.seed, options.ms);
+fn print_schedule(options: &Options, bug: Option<Bug>) -> Result<bool> {
+    let schedule = run::schedule(options.seed, options.ms, bug);
     println!("{}", serde_json::to_string_pretty(&schedule)?);
     Ok(true)
 }
 
 /// Runs one seed in this process and prints its summary as JSON. Returns whether it passed.
-fn run_seed(options: &Options, bug: Option<Bug>) -> Result<bool> {
-    if let Some(bug) = bug {
+fn run_seed(options: &Options, bug: Option<Bug>, control: bool) -> Result<bool> {
+    if let Some(bug) = bug.filter(|_| !control) {
         plant(bug)?;
     }
     let plan = Plan {
         seed: options.seed,
         faults_ms: options.ms,
+        target: bug,
         schedule: options.schedule.as_deref().map(read_schedule).transpose()?,
         verbose: options.verbose,
     };
@@ -176,7 +182,8 @@ fn test_bugs(options: &Options, seeds: u64, mut bugs: Vec<Bug>) -> Result<bool> 
     Ok(all_detected)
 }
 
-/// Runs seeds with `bug` planted, and describes the first violation.
+/// Runs seeds with `bug` planted, and describes the first violation. Fails if that seed violates a
+/// promise without the bug, too.
 fn first_violation(options: &Options, seeds: u64, bug: Bug) -> Result<Option<String>> {
     for seed in options.seed..options.seed.saturating_add(seeds) {
         let output = seed_command(options, seed, Some(bug))?
@@ -186,6 +193,13 @@ fn first_violation(options: &Options, seeds: u64, bug: Bug) -> Result<Option<Str
             .map_err(|_| format!("seed {seed} printed no summary ({})", output.status))?;
         let violation = &summary["violations"][0];
         if let Some(checker) = violation["checker"].as_str() {
+            let control = seed_command(options, seed, Some(bug))?
+                .arg("--control")
+                .output()?;
+            if !control.status.success() {
+                let command = format!("sim run --seed {seed} --bug {bug} --control");
+                return Err(format!("a run fails without any planted bug: {command}").into());
+            }
             let message = violation["message"].as_str().unwrap_or_default();
             return Ok(Some(format!("seed {seed}: {checker}: {message}")));
         }

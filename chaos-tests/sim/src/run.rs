@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use dataplane_core::Interface;
 use model::lease::Lease;
-use model::planted::{self, Bug};
+use model::planted::Bug;
 use node::Role;
 use rand::prelude::*;
 use rand_pcg::Pcg64;
@@ -47,6 +47,8 @@ pub(crate) struct Plan {
     pub(crate) seed: u64,
     /// The length of the fault phase, in milliseconds of simulated time.
     pub(crate) faults_ms: u64,
+    /// The bug that the cluster and the faults are chosen to expose. It need not be planted.
+    pub(crate) target: Option<Bug>,
     /// Replaces the faults that the seed would generate.
     pub(crate) schedule: Option<Schedule>,
     /// Whether to log faults, leases and restarts to stderr.
@@ -79,17 +81,18 @@ pub(crate) fn run(plan: &Plan) -> io::Result<Summary> {
         .tempdir_in("/dev/shm")?;
     let mut rng = Pcg64::seed_from_u64(plan.seed);
     let atms = atms(&mut rng);
-    let drawn = || schedule(plan.seed, plan.faults_ms);
+    let drawn = || schedule(plan.seed, plan.faults_ms, plan.target);
     let schedule = plan.schedule.clone().unwrap_or_else(drawn);
-    let quiet = rng.random_ratio(1, 2);
+    // A new voter can only lag far behind in a long log.
+    let quiet = rng.random_ratio(1, 2) && plan.target != Some(Bug::PromotedTooEarly);
     let world = World::new(plan, &mut rng, atms, quiet, directory.path())?;
     Ok(world.run(&schedule))
 }
 
 /// Returns the fault schedule that `seed` generates.
-pub(crate) fn schedule(seed: u64, faults_ms: u64) -> Schedule {
+pub(crate) fn schedule(seed: u64, faults_ms: u64, target: Option<Bug>) -> Schedule {
     let atms = atms(&mut Pcg64::seed_from_u64(seed));
-    Schedule::draw(seed, atms, FORMING_MS, FORMING_MS + faults_ms)
+    Schedule::draw(seed, atms, FORMING_MS, FORMING_MS + faults_ms, target)
 }
 
 fn atms(rng: &mut Pcg64) -> usize {
@@ -156,7 +159,7 @@ impl<'a> World<'a> {
             .build();
         let pool = Pool {
             atms: count,
-            has_witness: rng.random_ratio(1, 2) || planted::is(Bug::WitnessClaims),
+            has_witness: rng.random_ratio(1, 2) || plan.target == Some(Bug::WitnessClaims),
             out: Rc::default(),
         };
         let mut atms = Vec::new();
