@@ -77,7 +77,7 @@ struct Options {
     /// Read the faults from this file, in the format of `--print-schedule`
     #[arg(long)]
     schedule: Option<PathBuf>,
-    /// Log faults, leases and restarts to stderr
+    /// Print faults, leases, restarts and the ATMs' logs to stderr
     #[arg(long)]
     verbose: bool,
 }
@@ -139,6 +139,14 @@ fn run_seed(options: &Options, bug: Option<Bug>, control: bool) -> Result<bool> 
         schedule: options.schedule.as_deref().map(read_schedule).transpose()?,
         verbose: options.verbose,
     };
+    if plan.verbose {
+        tracing_subscriber::fmt()
+            .with_env_filter("info,openraft=error")
+            .without_time()
+            .with_ansi(false)
+            .with_writer(std::io::stderr)
+            .init();
+    }
     report_panics(plan.seed);
     let summary = entropy::seeded(plan.seed, || run::run(&plan))?;
     println!("{}", serde_json::to_string(&summary)?);
