@@ -54,7 +54,6 @@ pub enum EventKind {
 }
 
 impl EventKind {
-    /// Every kind.
     pub const ALL: [Self; 23] = [
         Self::ServerDown,
         Self::ServerUp,

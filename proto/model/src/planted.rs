@@ -113,7 +113,7 @@ impl FromStr for Bug {
     }
 }
 
-/// Returns `false`, because this build has no planted bugs.
+/// Returns `false`, because this build has no planted bugs (they exist for mutation tests).
 #[cfg(not(feature = "planted"))]
 #[inline]
 #[must_use]
