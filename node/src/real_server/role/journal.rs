@@ -38,7 +38,7 @@ pub(super) struct Journal {
     /// Whether the nftables table was created.
     pub(super) table: bool,
     /// Whether the hairpin routes were installed. Older journals lack this field.
-    #[serde(default)]
+    #[serde(default, rename = "detour")]
     pub(super) hairpin_routes: bool,
 }
 
