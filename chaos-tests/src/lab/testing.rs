@@ -6,6 +6,7 @@ use std::fmt::Display;
 use std::io::{self, Write as _};
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
 
 use super::privileges::{Privileges, available, left_out, user_namespace_command};
@@ -34,6 +35,13 @@ pub fn ready() -> bool {
             false
         }
     }
+}
+
+/// Waits until no other test holds this lock. Take it in a test whose workload needs most of a CPU:
+/// several of them at once would overload the machine, and their clients would time out.
+pub fn heavy_load_lock() -> MutexGuard<'static, ()> {
+    static LOCK: Mutex<()> = Mutex::new(());
+    LOCK.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Makes an executable file with this content, which can be run at once.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use chaos_tests::checkers::{Checker, Outcome};
-use chaos_tests::lab::ready;
+use chaos_tests::lab::{heavy_load_lock, ready};
 use chaos_tests::run::{Faults, Interrupt, Options, SERVERS, run};
 
 /// Duration of the fault phase.
@@ -14,6 +14,7 @@ fn survives(seed: u64, faults: &str) {
     if !ready() {
         return;
     }
+    let _lock = heavy_load_lock();
     let faults: Faults = faults.parse().unwrap();
     let schedule = faults.schedule(seed, 3, SERVERS, TIME).unwrap();
     let report = tempfile::tempdir().unwrap();

@@ -3,7 +3,7 @@
 
 use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration, wait_until};
 use chaos_tests::injectors::Injectors;
-use chaos_tests::lab::{ATMD, Lab, program, ready};
+use chaos_tests::lab::{ATMD, Lab, heavy_load_lock, program, ready};
 use chaos_tests::lines::Churn;
 use chaos_tests::nemesis::{DiskFault, Fault, Nemesis, Target};
 
@@ -13,6 +13,7 @@ const LINES: u64 = 4;
 
 /// Runs `fault` while connections open and close. Its second argument waits for more connections.
 fn nothing_is_lost(configuration: String, fault: impl FnOnce(&Cluster, &dyn Fn())) {
+    let _lock = heavy_load_lock();
     let injectors = Injectors {
         faulty_disk: true,
         ..Injectors::default()

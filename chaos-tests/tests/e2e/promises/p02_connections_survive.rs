@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use chaos_tests::cluster::{Cluster, SETTLE_MAX, wait_until};
-use chaos_tests::lab::ready;
+use chaos_tests::lab::{heavy_load_lock, ready};
 use chaos_tests::lines::Churn;
 use chaos_tests::nemesis::Fault;
 
@@ -22,6 +22,7 @@ fn nothing_is_lost_under(fault: Fault) {
     if !ready() {
         return;
     }
+    let _lock = heavy_load_lock();
     let cluster = Cluster::start().unwrap();
     let lines = cluster.lines(CONNECTIONS).unwrap();
     let (active, _) = cluster.active().unwrap();

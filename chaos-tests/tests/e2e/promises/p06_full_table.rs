@@ -12,7 +12,7 @@ use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
 use chaos_tests::cluster::{Cluster, OPEN_MAX, SETTLE_MAX, on_every_address, steady_configuration};
-use chaos_tests::lab::{LINES_PORT, Lab, connector, read_configuration, ready};
+use chaos_tests::lab::{LINES_PORT, Lab, connector, heavy_load_lock, read_configuration, ready};
 use chaos_tests::lines::{Client, Options};
 use chaos_tests::nemesis::Fault;
 use dataplane_core::testing::{Packet, SYN};
@@ -174,6 +174,7 @@ fn new_clients_connect_during_a_flood_of_syns() {
     if !ready() {
         return;
     }
+    let _lock = heavy_load_lock();
     let cluster = cluster(100_000);
     let to = SocketAddr::from((cluster.target(), LINES_PORT));
     let (stop, sent) = (AtomicBool::new(false), AtomicU64::new(0));

@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use chaos_tests::cluster::{Cluster, SETTLE_MAX, Status, wait_until};
 use chaos_tests::flood::Flood;
-use chaos_tests::lab::{ATMD, Condition, Lab, PEER_PORT, ready};
+use chaos_tests::lab::{ATMD, Condition, Lab, PEER_PORT, heavy_load_lock, ready};
 use chaos_tests::nemesis::Fault;
 use futures_util::stream;
 use hyper_util::rt::TokioIo;
@@ -317,6 +317,7 @@ fn a_cluster_gets_a_new_authority_and_outlives_the_key_of_its_server() {
 
 #[test]
 fn floods_stop_neither_clients_nor_a_failover() {
+    let _lock = heavy_load_lock();
     let Some((cluster, authority)) = start() else {
         return;
     };
