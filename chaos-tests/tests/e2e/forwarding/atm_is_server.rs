@@ -311,11 +311,13 @@ fn roles_swap_by_tunnel() {
 
 /// For a server on an ATM, both the active ATM and the server role treat `direct` as `tunnel`.
 #[test]
+#[ignore = "slow: make test-full"]
 fn roles_swap_where_the_file_says_direct() {
     roles_swap(&DIRECT);
 }
 
 #[test]
+#[ignore = "slow: make test-full"]
 fn roles_swap_with_both_versions_inside_of_ipv4() {
     roles_swap(&BOTH_IN_V4);
 }

@@ -174,6 +174,7 @@ fn every_host_uses_every_service_by_ipv4() {
 }
 
 #[test]
+#[ignore = "slow: make test-full"]
 fn every_host_uses_every_service_by_ipv6() {
     every_host_uses_every_service(|address| twin(address).into());
 }

@@ -32,11 +32,13 @@ fn nat_learns_the_path_mtu_of_clients() {
 }
 
 #[test]
+#[ignore = "slow: make test-full"]
 fn full_nat_learns_the_path_mtu_of_clients() {
     client_behind_router(Method::NatSource);
 }
 
 #[test]
+#[ignore = "slow: make test-full"]
 fn clients_learn_the_path_mtu_of_full_nat_servers_behind_a_router() {
     servers_behind_router(Method::NatSource);
 }

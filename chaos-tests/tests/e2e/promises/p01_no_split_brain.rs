@@ -78,11 +78,13 @@ fn single_owner_when_the_active_atm_is_cut_off_from_the_others_and_sees_the_clie
 }
 
 #[test]
+#[ignore = "slow: make test-full"]
 fn single_owner_when_the_active_atm_is_cut_off_from_everybody() {
     single_owner_under(Fault::CUT);
 }
 
 #[test]
+#[ignore = "slow: make test-full"]
 fn single_owner_at_a_planned_switchover() {
     single_owner_under(Fault::SWITCHOVER);
 }

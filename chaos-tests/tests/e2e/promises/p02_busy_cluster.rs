@@ -44,6 +44,7 @@ fn wait_for_more(churn: &Churn) {
 }
 
 #[test]
+#[ignore = "slow: make test-full"]
 fn either_backup_may_stop_or_slow_down() {
     if !ready() {
         return;
@@ -75,6 +76,7 @@ fn either_backup_may_stop_or_slow_down() {
 }
 
 #[test]
+#[ignore = "slow: make test-full"]
 fn either_backup_takes_over() {
     if !ready() {
         return;

@@ -82,6 +82,7 @@ fn nothing_acknowledged_is_lost_when_the_active_atm_is_killed_and_returns() {
 }
 
 #[test]
+#[ignore = "slow: make test-full"]
 fn nothing_acknowledged_is_lost_when_the_active_atm_is_stopped_and_continued() {
     nothing_is_lost_under(Fault::STOP);
 }
@@ -92,11 +93,13 @@ fn nothing_acknowledged_is_lost_when_the_active_atm_is_cut_off_from_the_others()
 }
 
 #[test]
+#[ignore = "slow: make test-full"]
 fn nothing_acknowledged_is_lost_when_the_active_atm_is_cut_off_from_everybody() {
     nothing_is_lost_under(Fault::CUT);
 }
 
 #[test]
+#[ignore = "slow: make test-full"]
 fn nothing_acknowledged_is_lost_at_a_planned_switchover() {
     nothing_is_lost_under(Fault::SWITCHOVER);
 }

@@ -97,6 +97,7 @@ fn the_catch_up_barrier_holds_when_the_active_atm_is_killed() {
 }
 
 #[test]
+#[ignore = "slow: make test-full"]
 fn the_catch_up_barrier_holds_when_the_active_atm_is_stopped() {
     barrier_holds_under(Fault::STOP);
 }
@@ -107,6 +108,7 @@ fn the_catch_up_barrier_holds_when_the_active_atm_is_cut_off_from_the_others() {
 }
 
 #[test]
+#[ignore = "slow: make test-full"]
 fn the_catch_up_barrier_holds_when_the_active_atm_is_cut_off_from_everybody() {
     barrier_holds_under(Fault::CUT);
 }

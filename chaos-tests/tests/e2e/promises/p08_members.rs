@@ -62,6 +62,7 @@ fn become_these(cluster: &Cluster, atms: &[&str]) -> Status {
 }
 
 #[test]
+#[ignore = "slow: make test-full"]
 fn the_group_grows_shrinks_and_is_replaced_without_a_lost_line() {
     if !ready() {
         return;
