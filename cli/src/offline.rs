@@ -16,7 +16,7 @@ use crate::error::CliError;
 use crate::output::printable;
 
 /// A configuration file and its diagnostics.
-pub(crate) struct CheckedFile {
+pub(crate) struct ConfigFile {
     /// The file name to show in diagnostics.
     pub(crate) name: String,
     /// The file's contents. Invalid UTF-8 is replaced, and is also reported as an error.
@@ -27,7 +27,7 @@ pub(crate) struct CheckedFile {
 }
 
 /// Reads and checks `path`; `-` is stdin.
-pub(crate) fn check(path: &Path) -> Result<CheckedFile, CliError> {
+pub(crate) fn check(path: &Path) -> Result<ConfigFile, CliError> {
     Ok(check_by_itself(path)?.0)
 }
 
@@ -36,7 +36,7 @@ pub(crate) fn check(path: &Path) -> Result<CheckedFile, CliError> {
 pub(crate) fn check_with_hosts(
     path: &Path,
     hosts: &BTreeMap<String, IpAddr>,
-) -> Result<(CheckedFile, BTreeMap<String, IpAddr>), CliError> {
+) -> Result<(ConfigFile, BTreeMap<String, IpAddr>), CliError> {
     let (mut file, checked) = check_by_itself(path)?;
     let needed = checked.config.as_ref().map(|config| {
         let names = config.host_names().into_iter();
@@ -50,7 +50,7 @@ pub(crate) fn check_with_hosts(
     Ok((file, needed))
 }
 
-fn check_by_itself(path: &Path) -> Result<(CheckedFile, conf::CheckedFile), CliError> {
+fn check_by_itself(path: &Path) -> Result<(ConfigFile, conf::CheckedFile), CliError> {
     let bytes = read(path).map_err(|source| CliError::File {
         path: path.to_owned(),
         source,
@@ -61,7 +61,7 @@ fn check_by_itself(path: &Path) -> Result<(CheckedFile, conf::CheckedFile), CliE
         printable(&path.to_string_lossy()).into_owned()
     };
     let checked = conf::check_bytes(&name, &bytes);
-    let file = CheckedFile {
+    let file = ConfigFile {
         diagnostics: checked.diagnostics.clone(),
         config: checked.config.clone(),
         source: String::from_utf8_lossy(&bytes).into_owned(),
@@ -87,7 +87,7 @@ fn read(path: &Path) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-impl CheckedFile {
+impl ConfigFile {
     pub(crate) fn has_errors(&self) -> bool {
         let mut severities = self.diagnostics.iter().map(|found| found.severity);
         severities.any(|severity| severity == Severity::Error)

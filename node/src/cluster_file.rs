@@ -149,7 +149,7 @@ impl ClusterFile {
     }
 
     /// Returns the resolved address of a host in the configuration.
-    pub(crate) fn address(&self, host: &conf::Host) -> Option<IpAddr> {
+    pub(crate) fn address(&self, host: &conf::HostAddr) -> Option<IpAddr> {
         self.resolved().address(host)
     }
 
@@ -181,7 +181,7 @@ impl ClusterFile {
     /// also gets the other role if that entry uses any of its addresses.
     pub(crate) fn part(&self, own: &Names) -> Part {
         let atms = || self.config.atm_pool.atms.iter().map(|atm| &atm.host);
-        let has = |host: &conf::Host| {
+        let has = |host: &conf::HostAddr| {
             let address = self.address(host);
             address.is_some_and(|address| own.addresses.contains(&address))
         };
@@ -275,8 +275,8 @@ fn choose(
     for atm in &config.atm_pool.atms {
         let named = found.iter().find(|(name, _)| atm.host.name() == Some(name));
         let addresses = match &atm.host {
-            conf::Host::Address(address) => std::slice::from_ref(address),
-            conf::Host::Name(_) => named.map_or(&[][..], |(_, addresses)| addresses),
+            conf::HostAddr::Address(address) => std::slice::from_ref(address),
+            conf::HostAddr::Name(_) => named.map_or(&[][..], |(_, addresses)| addresses),
         };
         let reachable = addresses.iter().filter(|address| is_reachable(**address));
         near.extend(reachable.map(|address| (atm.host.name(), network(address))));

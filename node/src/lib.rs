@@ -22,13 +22,13 @@ mod timing;
 mod vip;
 
 pub use app::{
-    App, AtmView, Failure, GroupMember, Hangup, Role, hangup, run_as_first_process, run_process,
-    stop_signals,
+    App, AtmView, Failure, GroupMember, Hangup, RaftRole, hangup, run_as_first_process,
+    run_process, stop_signals,
 };
 pub use host::realtime::runtime;
 pub use host::{
-    Caller, Change, Connection, ConnectionInfo, Host, HostFirewall, IfaceView, Keyring, Linux,
-    Listener, LogDisk, LogRoom, Records, Routes, Space, StaticNetwork, View,
+    Caller, Change, ConnectionInfo, Host, HostFirewall, IfaceView, Keyring, Linux, Listener,
+    LogDisk, LogRoom, Records, Routes, RpcConnection, Space, StaticNetwork, View,
 };
 pub use rules::{BadRule, Rule, Rules};
 pub use settings::{DEFAULT_PATH, Settings, SettingsError};

@@ -35,7 +35,7 @@ pub struct Settings {
     pub data_dir: PathBuf,
     /// The backend for receiving and sending packets.
     #[serde(default)]
-    pub port: PortKind,
+    pub port: PortSetting,
     /// Whether established flows are offloaded to the BPF fast path.
     #[serde(default, with = "OffloadModeDef")]
     pub offload: OffloadMode,
@@ -77,7 +77,7 @@ pub struct Settings {
 /// The backend for packet IO.
 #[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Eq)]
 #[serde(rename_all = "lowercase")]
-pub enum PortKind {
+pub enum PortSetting {
     /// Uses a TPACKET ring, sendmmsg and the virtio-net header.
     #[default]
     Ring,
@@ -306,7 +306,7 @@ mod tests {
     fn one_line_is_enough() {
         let settings = load("interface = \"eth0\"").unwrap();
         assert_eq!(settings.interfaces, ["eth0"]);
-        assert_eq!(settings.port, PortKind::Ring);
+        assert_eq!(settings.port, PortSetting::Ring);
         assert_eq!(settings.peer_listen.to_string(), "0.0.0.0:7410");
         assert_eq!((settings.realtime, settings.lock_memory), (None, false));
     }

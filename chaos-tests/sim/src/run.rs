@@ -14,7 +14,7 @@ use std::time::Duration;
 use dataplane_core::Interface;
 use model::lease::Lease;
 use model::planted::Bug;
-use node::Role;
+use node::RaftRole;
 use rand::prelude::*;
 use rand_pcg::Pcg64;
 use serde::Serialize;
@@ -112,7 +112,7 @@ struct Atm {
 }
 
 impl Atm {
-    fn role(&self) -> Option<Role> {
+    fn role(&self) -> Option<RaftRole> {
         self.machine.atm()?.role()
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use conf::{
-    AddAtm, AddServer, Agent, Config, ForwardingMethod, Host, Nat, Offer, Protocol, Server,
+    AddAtm, AddServer, Agent, Config, ForwardingMethod, HostAddr, Nat, Offer, Protocol, Server,
     Service, print,
 };
 
@@ -55,7 +55,7 @@ pub fn default_configuration(
     set_servers(&mut config, servers);
     if networks > 1 {
         for (n, server) in (11..).zip(&mut config.servers) {
-            server.host = Host::Address([172, 16, 0, n].into());
+            server.host = HostAddr::Address([172, 16, 0, n].into());
             server.method = ForwardingMethod::Nat;
         }
         config.nat = Some(Nat {
@@ -70,7 +70,7 @@ pub fn default_configuration(
         .take(atms)
         .map(|n| AddAtm {
             host: match networks {
-                3.. => Host::Address([10, 3, 0, n].into()),
+                3.. => HostAddr::Address([10, 3, 0, n].into()),
                 _ => address(n),
             },
             witness: false,
@@ -150,8 +150,8 @@ fn set_servers(config: &mut Config, servers: usize) {
     }
 }
 
-fn address(host: u8) -> Host {
-    Host::Address(Ipv4Addr::new(10, 1, 0, host).into())
+fn address(host: u8) -> HostAddr {
+    HostAddr::Address(Ipv4Addr::new(10, 1, 0, host).into())
 }
 
 #[cfg(test)]

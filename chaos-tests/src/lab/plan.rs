@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::net::{IpAddr, Ipv4Addr};
 
-use conf::{Config, Host};
+use conf::{Config, HostAddr};
 
 use super::error::PlanError;
 use super::place::{Network, PATH_MTU_MAX, PATH_MTU_MIN, Place, Route, Segment};
@@ -134,7 +134,7 @@ impl Plan {
         };
 
         for virtual_host in &config.virtual_hosts {
-            if let (Host::Address(IpAddr::V6(vip)), true) =
+            if let (HostAddr::Address(IpAddr::V6(vip)), true) =
                 (&virtual_host.host, virtual_host.addresses.is_empty())
             {
                 plan.virtual_addresses.push((*vip).into());
@@ -148,7 +148,7 @@ impl Plan {
                 plan.vips
                     .extend(virtual_host.addresses.iter().filter_map(ipv4));
                 plan.virtual_addresses.extend(&virtual_host.addresses);
-                if let (Host::Name(name), Some(vip)) = (
+                if let (HostAddr::Name(name), Some(vip)) = (
                     &virtual_host.host,
                     virtual_host.addresses.iter().find_map(ipv4),
                 ) {
@@ -324,7 +324,7 @@ impl Plan {
         &mut self,
         name: String,
         address: Ipv4Addr,
-        host: Option<&Host>,
+        host: Option<&HostAddr>,
         atm: bool,
     ) -> Result<(), PlanError> {
         if self.vips.contains(&address) {

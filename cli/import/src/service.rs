@@ -23,14 +23,14 @@ pub(crate) struct Farm {
     pub(crate) services: String,
     pub(crate) pools: String,
     /// Servers by address and forwarding method.
-    pub(crate) servers: BTreeMap<(IpAddr, &'static str), RealServer>,
+    pub(crate) servers: BTreeMap<(IpAddr, &'static str), ImportedServer>,
     /// The names of each virtual host's server pools.
     pub(crate) hosts: BTreeMap<VirtualHostKey, Vec<String>>,
     names: BTreeMap<String, usize>,
     offers: usize,
 }
 
-pub(crate) struct RealServer {
+pub(crate) struct ImportedServer {
     pub(crate) name: String,
     pub(crate) ping: bool,
 }
@@ -171,14 +171,14 @@ impl Farm {
         )))
     }
 
-    fn add_server(&mut self, address: IpAddr, method: &'static str) -> &mut RealServer {
+    fn add_server(&mut self, address: IpAddr, method: &'static str) -> &mut ImportedServer {
         let name = match self.servers.get(&(address, method)) {
             Some(known) => known.name.clone(),
             None => self.make_unique(format!("rs-{address}").replace(':', "_")),
         };
         self.servers
             .entry((address, method))
-            .or_insert(RealServer { name, ping: false })
+            .or_insert(ImportedServer { name, ping: false })
     }
 
     fn make_unique(&mut self, name: String) -> String {

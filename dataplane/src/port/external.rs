@@ -16,22 +16,22 @@ pub trait Port: Send + Sync {
     fn send(&self, frame: &[u8]);
 }
 
-pub(crate) struct Receiver {
+pub(crate) struct ExternalReceiver {
     port: Arc<dyn Port>,
     batch: Vec<(Vec<u8>, Duration)>,
 }
 
-pub(crate) struct Sender(Arc<dyn Port>);
+pub(crate) struct ExternalSender(Arc<dyn Port>);
 
-pub(crate) fn open(port: &Arc<dyn Port>) -> (Receiver, Sender) {
-    let receiver = Receiver {
+pub(crate) fn open(port: &Arc<dyn Port>) -> (ExternalReceiver, ExternalSender) {
+    let receiver = ExternalReceiver {
         port: Arc::clone(port),
         batch: Vec::new(),
     };
-    (receiver, Sender(Arc::clone(port)))
+    (receiver, ExternalSender(Arc::clone(port)))
 }
 
-impl Receiver {
+impl ExternalReceiver {
     pub(crate) fn fill(&mut self) -> usize {
         self.batch.clear();
         let arrived = std::iter::from_fn(|| self.port.receive());
@@ -46,7 +46,7 @@ impl Receiver {
     }
 }
 
-impl Sender {
+impl ExternalSender {
     /// Sends all frames starting at slot `from`.
     pub(crate) fn send(&mut self, outbox: &Outbox, from: usize) -> io::Result<usize> {
         for slot in from..outbox.len() {

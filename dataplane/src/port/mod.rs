@@ -103,16 +103,16 @@ impl ReceiveCounters {
 /// The receiving half of a port. For each batch, call `fill`, then `frame` with each index below
 /// its result, and then `release`.
 pub(crate) enum Receiver {
-    Ring(ring::Receiver),
-    Pnet(pnet::Receiver),
-    External(external::Receiver),
+    Ring(ring::RingReceiver),
+    Pnet(pnet::PnetReceiver),
+    External(external::ExternalReceiver),
 }
 
 /// The sending half of a port.
 pub(crate) enum Sender {
-    Ring(ring::Sender),
-    Pnet(pnet::Sender),
-    External(external::Sender),
+    Ring(ring::RingSender),
+    Pnet(pnet::PnetSender),
+    External(external::ExternalSender),
 }
 
 /// Opens a port on an interface that [`find`] has returned.

@@ -22,7 +22,7 @@ use crate::network::Link;
 /// throughput.
 const RECEIVE_BUFFER_BYTES: usize = 1 << 20;
 
-pub(crate) struct Receiver {
+pub(crate) struct PnetReceiver {
     channel: Box<dyn DataLinkReceiver>,
     socket: Arc<OwnedFd>,
     /// A copy of the current frame with its virtio-net header. pnet lends frames read-only.
@@ -33,12 +33,12 @@ pub(crate) struct Receiver {
     counters: ReceiveCounters,
 }
 
-pub(crate) struct Sender {
+pub(crate) struct PnetSender {
     channel: Box<dyn DataLinkSender>,
     socket: Arc<OwnedFd>,
 }
 
-pub(crate) fn open(link: &Link) -> io::Result<(Receiver, Sender)> {
+pub(crate) fn open(link: &Link) -> io::Result<(PnetReceiver, PnetSender)> {
     let socket = socket::open(RECEIVE_BUFFER_BYTES)?;
     socket::set_option(&socket, libc::PACKET_VNET_HDR, &1_i32)?;
     vlan::cut_tagged(&socket)?;
@@ -64,7 +64,7 @@ pub(crate) fn open(link: &Link) -> io::Result<(Receiver, Sender)> {
         return Err(io::Error::other("pnet opened a channel of an unknown kind"));
     };
     let socket = Arc::new(socket);
-    let receiver = Receiver {
+    let receiver = PnetReceiver {
         channel: receiver,
         socket: Arc::clone(&socket),
         frame: vec![0; VNET_HDR_LEN + FRAME_LEN_MAX].into_boxed_slice(),
@@ -76,10 +76,10 @@ pub(crate) fn open(link: &Link) -> io::Result<(Receiver, Sender)> {
     // The first request turns timestamps on, so that the first frame already has one.
     let _none_yet = socket::last_stamp(&receiver.fd());
     let channel = sender;
-    Ok((receiver, Sender { channel, socket }))
+    Ok((receiver, PnetSender { channel, socket }))
 }
 
-impl Receiver {
+impl PnetReceiver {
     /// Receives one frame if there is one, without blocking.
     pub(crate) fn fill(&mut self) -> io::Result<usize> {
         self.len = 0;
@@ -146,7 +146,7 @@ impl Receiver {
     }
 }
 
-impl Sender {
+impl PnetSender {
     pub(crate) fn fd(&self) -> BorrowedFd<'_> {
         self.socket.as_fd()
     }

@@ -42,7 +42,7 @@ const SLOT_HEADERS: usize = 128;
 const SEND_FRAMES_MAX: usize = BATCH_FRAMES_MAX;
 
 #[derive(Debug)]
-pub(crate) struct Receiver {
+pub(crate) struct RingReceiver {
     socket: Arc<OwnedFd>,
     ring: Mapping,
     slot_len: usize,
@@ -59,12 +59,12 @@ pub(crate) struct Receiver {
 }
 
 #[derive(Debug)]
-pub(crate) struct Sender {
+pub(crate) struct RingSender {
     socket: Arc<OwnedFd>,
 }
 
 /// Opens both halves on one socket.
-pub(crate) fn open(interface_index: u32, mtu: u16) -> io::Result<(Receiver, Sender)> {
+pub(crate) fn open(interface_index: u32, mtu: u16) -> io::Result<(RingReceiver, RingSender)> {
     let fd = socket::open(LONG_FRAMES_BYTES)?;
     let version = tpacket_version()?;
     socket::set_option(&fd, libc::PACKET_VERSION, &version)?;
@@ -84,7 +84,7 @@ pub(crate) fn open(interface_index: u32, mtu: u16) -> io::Result<(Receiver, Send
     let ring = Mapping::new(&fd)?;
     socket::bind(&fd, interface_index)?;
     let socket = Arc::new(fd);
-    let receiver = Receiver {
+    let receiver = RingReceiver {
         socket: Arc::clone(&socket),
         ring,
         slot_len,
@@ -95,14 +95,14 @@ pub(crate) fn open(interface_index: u32, mtu: u16) -> io::Result<(Receiver, Send
         long: vec![0; VNET_HDR_LEN + FRAME_LEN_MAX].into_boxed_slice(),
         counters: ReceiveCounters::default(),
     };
-    Ok((receiver, Sender { socket }))
+    Ok((receiver, RingSender { socket }))
 }
 
 fn tpacket_version() -> io::Result<i32> {
     i32::try_from(libc::tpacket_versions::TPACKET_V2 as u32).map_err(io::Error::other)
 }
 
-impl Receiver {
+impl RingReceiver {
     /// Receives up to [`BATCH_FRAMES_MAX`] frames without blocking.
     pub(crate) fn fill(&mut self) -> usize {
         self.ready = 0;
@@ -249,7 +249,7 @@ impl Receiver {
     }
 }
 
-impl Sender {
+impl RingSender {
     pub(crate) fn fd(&self) -> BorrowedFd<'_> {
         self.socket.as_fd()
     }
@@ -318,7 +318,7 @@ impl Mapping {
 impl Drop for Mapping {
     fn drop(&mut self) {
         // SAFETY: the range was mapped in `new` with this length, and nothing borrows from it any
-        // more: every borrow is of the `Receiver`.
+        // more: every borrow is of the `RingReceiver`.
         let _still_mapped = unsafe { munmap(self.base.as_ptr().cast(), RING_BYTES) };
     }
 }

@@ -181,7 +181,7 @@ impl<B: DerefMut<Target = [u8]>> Ipv4<B> {
 
 /// The fields for building a header without options.
 #[derive(Clone, Copy, Debug)]
-pub struct Header {
+pub struct Ipv4Header {
     pub tos: u8,
     pub total_len: u16,
     pub identification: u16,
@@ -192,7 +192,7 @@ pub struct Header {
     pub destination: Ipv4Addr,
 }
 
-impl Header {
+impl Ipv4Header {
     /// Encodes the header, including its checksum.
     pub fn bytes(self) -> [u8; MIN_HEADER_LEN] {
         let mut bytes = [0; MIN_HEADER_LEN];

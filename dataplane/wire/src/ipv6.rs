@@ -283,7 +283,7 @@ impl<B: DerefMut<Target = [u8]>> Ipv6<B> {
 
 /// The fields for building a fixed header.
 #[derive(Clone, Copy, Debug)]
-pub struct Header {
+pub struct Ipv6Header {
     pub traffic_class: u8,
     pub payload_len: u16,
     pub next_header: u8,
@@ -292,7 +292,7 @@ pub struct Header {
     pub destination: Ipv6Addr,
 }
 
-impl Header {
+impl Ipv6Header {
     /// Encodes the header with a flow label of zero, which means "unlabelled" (RFC 6437 §2).
     pub fn bytes(self) -> [u8; HEADER_LEN] {
         let mut bytes = [0; HEADER_LEN];

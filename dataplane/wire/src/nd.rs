@@ -5,7 +5,7 @@ use std::ops::Deref;
 
 use crate::checksum::Sum;
 use crate::ethernet::{self, Ethernet};
-use crate::ipv6::{self, Header, Ipv6};
+use crate::ipv6::{self, Ipv6, Ipv6Header};
 use crate::{MacAddr, Malformed};
 
 const SOLICITATION: u8 = 135;
@@ -191,7 +191,7 @@ fn frame(
     const IP_AT: usize = ethernet::HEADER_LEN;
     const MESSAGE_AT: usize = IP_AT + ipv6::HEADER_LEN;
     const OPTION_AT: usize = MESSAGE_AT + MESSAGE_LEN;
-    let header = Header {
+    let header = Ipv6Header {
         traffic_class: 0,
         payload_len: MESSAGE_AND_OPTION_LEN,
         next_header: ipv6::ICMPV6,

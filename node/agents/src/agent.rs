@@ -7,7 +7,7 @@ use std::path::Path;
 
 /// A built-in health check, named after its protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Agent {
+pub enum BuiltInAgent {
     /// HTTP/1.1: `http` and `httpAgent`.
     Http,
     /// Opens a TCP connection and sends nothing: `connect`.
@@ -28,7 +28,7 @@ pub enum Agent {
     Ldap,
 }
 
-impl Agent {
+impl BuiltInAgent {
     /// The program name of each agent.
     pub const PROGRAMS: [(&'static str, Self); 8] = [
         ("smtpAgent", Self::Smtp),
@@ -147,10 +147,10 @@ mod tests {
 
     #[test]
     fn a_program_is_known_by_the_name_of_its_file() {
-        for (program, agent) in Agent::PROGRAMS {
-            assert_eq!(Agent::by_program(program), Some(agent));
+        for (program, agent) in BuiltInAgent::PROGRAMS {
+            assert_eq!(BuiltInAgent::by_program(program), Some(agent));
             assert_eq!(
-                Agent::by_program(Path::new("/usr/local/bin").join(program)),
+                BuiltInAgent::by_program(Path::new("/usr/local/bin").join(program)),
                 Some(agent)
             );
             assert_eq!(agent.program(), Some(program));
@@ -162,9 +162,9 @@ mod tests {
             "/usr/bin/smtpAgent2",
             "/usr/bin/smtpAgent/..",
         ] {
-            assert_eq!(Agent::by_program(other), None, "{other:?}");
+            assert_eq!(BuiltInAgent::by_program(other), None, "{other:?}");
         }
-        assert_eq!(Agent::Connect.program(), None);
+        assert_eq!(BuiltInAgent::Connect.program(), None);
     }
 
     #[test]

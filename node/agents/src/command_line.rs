@@ -14,7 +14,7 @@ use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser};
 
-use crate::agent::{Agent, Target, Transport};
+use crate::agent::{BuiltInAgent, Target, Transport};
 use crate::login::Login;
 use crate::options::{Options, Statuses, Tls};
 use crate::protocol::{checked_name, checked_path};
@@ -81,11 +81,11 @@ struct AgentArgs {
 }
 
 /// Returns true if `agent` supports the named option.
-fn supports_option(agent: Agent, option: &str) -> bool {
+fn supports_option(agent: BuiltInAgent, option: &str) -> bool {
     match option {
-        "path" | "expect" => agent == Agent::Http,
-        "query" => agent == Agent::Dns,
-        "login" => agent != Agent::Dns,
+        "path" | "expect" => agent == BuiltInAgent::Http,
+        "query" => agent == BuiltInAgent::Dns,
+        "login" => agent != BuiltInAgent::Dns,
         "starttls" => agent.has_starttls(),
         _ => true,
     }
@@ -96,11 +96,11 @@ fn supports_option(agent: Agent, option: &str) -> bool {
 #[must_use]
 pub fn run(argv: Vec<OsString>) -> ExitCode {
     for (at, word) in argv.iter().enumerate().take(2) {
-        if let Some(agent) = Agent::by_program(word) {
+        if let Some(agent) = BuiltInAgent::by_program(word) {
             return run_agent(agent, &argv[at..]);
         }
     }
-    let names = Agent::PROGRAMS.map(|(name, _)| name).join(" ");
+    let names = BuiltInAgent::PROGRAMS.map(|(name, _)| name).join(" ");
     let usage = format!(
         "Usage: atm-agent <AGENT> [OPTIONS] <SERVER-IP> <PORT> <SOCKTYPE>\n\nAgents: {names}\n"
     );
@@ -113,7 +113,7 @@ pub fn run(argv: Vec<OsString>) -> ExitCode {
 }
 
 /// Parses the command line, runs the check, and prints the reason if it fails.
-fn run_agent(agent: Agent, argv: &[OsString]) -> ExitCode {
+fn run_agent(agent: BuiltInAgent, argv: &[OsString]) -> ExitCode {
     let name = agent.program().unwrap_or("agent");
     let args = match parse(agent, name, argv) {
         Ok(args) => args,
@@ -163,7 +163,11 @@ fn print_error(text: fmt::Arguments<'_>) {
     let _ignored = io::stderr().lock().write_fmt(text);
 }
 
-fn parse(agent: Agent, name: &'static str, argv: &[OsString]) -> Result<AgentArgs, clap::Error> {
+fn parse(
+    agent: BuiltInAgent,
+    name: &'static str,
+    argv: &[OsString],
+) -> Result<AgentArgs, clap::Error> {
     let ids: Vec<String> = AgentArgs::command()
         .get_arguments()
         .map(|argument| argument.get_id().to_string())
@@ -191,7 +195,7 @@ impl AgentArgs {
         }
     }
 
-    fn options(&self, agent: Agent) -> Options {
+    fn options(&self, agent: BuiltInAgent) -> Options {
         let tls = match (self.tls, self.starttls, self.plain) {
             (true, _, _) => Tls::Implicit,
             (_, true, _) => Tls::StartTls,

@@ -1,6 +1,6 @@
 //! Application Stability Agents: health checks that run one real transaction against a service.
 //!
-//! [`check`] runs a built-in [`Agent`] against a [`Target`]. [`program::run`] runs an external
+//! [`check`] runs a built-in [`BuiltInAgent`] against a [`Target`]. [`program::run`] runs an external
 //! agent with the original product's calling convention, `<program> <ip> <port> <socktype>`.
 //! [`command_line`] implements the programs `smtpAgent`, `popAgent` and so on.
 //!
@@ -54,7 +54,7 @@ mod tls;
 
 use std::time::{Duration, Instant};
 
-pub use agent::{Agent, Target, Transport};
+pub use agent::{BuiltInAgent, Target, Transport};
 pub use connection::{BYTES_MAX, LINE_BYTES_MAX, LINES_MAX};
 pub use failure::{Cause, CheckFailure, Step, is_local_error};
 pub use login::{BadLogin, Login};
@@ -74,7 +74,11 @@ const QUIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// # Errors
 ///
 /// Returns the step that failed and the server's response.
-pub async fn check(agent: Agent, target: &Target, options: &Options) -> Result<(), CheckFailure> {
+pub async fn check(
+    agent: BuiltInAgent,
+    target: &Target,
+    options: &Options,
+) -> Result<(), CheckFailure> {
     let progress = CurrentStep::default();
     let finished = protocol::run_check(agent, target, options, &progress).await;
     finished.close(QUIT_TIMEOUT).await
@@ -86,7 +90,7 @@ pub async fn check(agent: Agent, target: &Target, options: &Options) -> Result<(
 ///
 /// Returns the errors of [`check`], or [`Cause::TimedOut`] on timeout.
 pub async fn check_within(
-    agent: Agent,
+    agent: BuiltInAgent,
     target: &Target,
     options: &Options,
     limit: Duration,
@@ -118,8 +122,13 @@ mod tests {
         };
         let options = Options::default();
         let limits = program::ProgramLimits::within(QUIT_TIMEOUT);
-        wanders(check(Agent::Smtp, &target, &options));
-        wanders(check_within(Agent::Dns, &target, &options, QUIT_TIMEOUT));
+        wanders(check(BuiltInAgent::Smtp, &target, &options));
+        wanders(check_within(
+            BuiltInAgent::Dns,
+            &target,
+            &options,
+            QUIT_TIMEOUT,
+        ));
         let rights = program::Privileges::Restricted("nobody".to_owned());
         let program = std::path::Path::new("/");
         wanders(program::run(program, &rights, &target, &limits));

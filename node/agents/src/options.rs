@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
-use crate::agent::{Agent, Transport};
+use crate::agent::{BuiltInAgent, Transport};
 use crate::login::Login;
 
 /// Options of a health check. The defaults match the original product's agents, which take no
@@ -56,7 +56,7 @@ impl Options {
     /// The original configuration format has no agent options, so `tcp:993 imapAgent` could never
     /// pass without this default.
     #[must_use]
-    pub fn usual(agent: Agent, transport: Transport, port: u16) -> Self {
+    pub fn usual(agent: BuiltInAgent, transport: Transport, port: u16) -> Self {
         Self {
             tls: Tls::usual(agent, transport, port),
             ..Self::default()
@@ -81,19 +81,19 @@ impl Tls {
     /// Returns [`Tls::Implicit`] if `port` is the TCP port that IANA assigns to the protocol over
     /// TLS, such as 443 or 993, and [`Tls::None`] otherwise.
     #[must_use]
-    pub fn usual(agent: Agent, transport: Transport, port: u16) -> Self {
+    pub fn usual(agent: BuiltInAgent, transport: Transport, port: u16) -> Self {
         if transport == Transport::Udp {
             return Self::None;
         }
         match (agent, port) {
-            (Agent::Smtp, 465)
-            | (Agent::Pop, 995)
-            | (Agent::Imap, 993)
-            | (Agent::Ftp, 990)
-            | (Agent::Nntp, 563)
-            | (Agent::Http, 443)
-            | (Agent::Ldap, 636)
-            | (Agent::Dns, 853) => Self::Implicit,
+            (BuiltInAgent::Smtp, 465)
+            | (BuiltInAgent::Pop, 995)
+            | (BuiltInAgent::Imap, 993)
+            | (BuiltInAgent::Ftp, 990)
+            | (BuiltInAgent::Nntp, 563)
+            | (BuiltInAgent::Http, 443)
+            | (BuiltInAgent::Ldap, 636)
+            | (BuiltInAgent::Dns, 853) => Self::Implicit,
             _ => Self::None,
         }
     }
@@ -227,13 +227,19 @@ mod tests {
     #[test]
     fn ports_of_tls_mean_tls_to_their_own_protocol_only() {
         use Transport::{Tcp, Udp};
-        assert_eq!(Tls::usual(Agent::Imap, Tcp, 993), Tls::Implicit);
-        assert_eq!(Tls::usual(Agent::Imap, Tcp, 143), Tls::None);
-        assert_eq!(Tls::usual(Agent::Imap, Tcp, 465), Tls::None);
-        assert_eq!(Tls::usual(Agent::Connect, Tcp, 443), Tls::None);
-        assert_eq!(Tls::usual(Agent::Dns, Tcp, 853), Tls::Implicit);
-        assert_eq!(Tls::usual(Agent::Dns, Udp, 853), Tls::None);
-        assert_eq!(Options::usual(Agent::Http, Tcp, 443).tls, Tls::Implicit);
-        assert_eq!(Options::usual(Agent::Http, Tcp, 80), Options::default());
+        assert_eq!(Tls::usual(BuiltInAgent::Imap, Tcp, 993), Tls::Implicit);
+        assert_eq!(Tls::usual(BuiltInAgent::Imap, Tcp, 143), Tls::None);
+        assert_eq!(Tls::usual(BuiltInAgent::Imap, Tcp, 465), Tls::None);
+        assert_eq!(Tls::usual(BuiltInAgent::Connect, Tcp, 443), Tls::None);
+        assert_eq!(Tls::usual(BuiltInAgent::Dns, Tcp, 853), Tls::Implicit);
+        assert_eq!(Tls::usual(BuiltInAgent::Dns, Udp, 853), Tls::None);
+        assert_eq!(
+            Options::usual(BuiltInAgent::Http, Tcp, 443).tls,
+            Tls::Implicit
+        );
+        assert_eq!(
+            Options::usual(BuiltInAgent::Http, Tcp, 80),
+            Options::default()
+        );
     }
 }

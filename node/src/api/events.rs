@@ -4,7 +4,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use futures_util::{Stream, StreamExt, stream};
-use model::health::Event;
+use model::health::ClusterEvent;
 use proto::admin::v1;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
@@ -95,7 +95,7 @@ impl EventReader {
     }
 }
 
-pub(crate) fn event(event: &Event) -> v1::Event {
+pub(crate) fn event(event: &ClusterEvent) -> v1::Event {
     v1::Event {
         number: event.number,
         at_unix_ms: event.at_ms,

@@ -25,7 +25,7 @@ use crate::forwarding::dataplane::Dataplane;
 use crate::host::Keyring;
 use crate::host::witness::WitnessHost;
 use crate::host::{Host, Listener};
-use crate::settings::{PortKind, Settings};
+use crate::settings::{PortSetting, Settings};
 use crate::vip::conflicts::Conflicts;
 use crate::vip::failover::{SwitchoverError, SwitchoverRequest};
 
@@ -114,8 +114,8 @@ impl Prepared {
                 })
                 .collect(),
             port: match settings.port {
-                PortKind::Ring => dataplane::PortKind::Ring,
-                PortKind::Pnet => dataplane::PortKind::Pnet,
+                PortSetting::Ring => dataplane::PortKind::Ring,
+                PortSetting::Pnet => dataplane::PortKind::Pnet,
             },
             offload: settings.offload,
             limits,

@@ -32,7 +32,7 @@ use failure::ExitReason;
 pub use failure::Failure;
 pub use init::run_as_first_process;
 pub use process::{Hangup, hangup, run_process, stop_signals};
-pub use view::{AtmView, GroupMember, Role};
+pub use view::{AtmView, GroupMember, RaftRole};
 
 /// The running daemon.
 pub struct App {

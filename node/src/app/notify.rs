@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use agents::program::{self, Call, Privileges, ProgramExit, ProgramLimits};
 use conf::Config;
-use model::health::Event;
+use model::health::ClusterEvent;
 use model::ids::Epoch;
 use serde_json::json;
 use tokio::task::JoinSet;
@@ -108,7 +108,7 @@ impl Notifier {
     fn dispatch(&mut self, (state, text): (&'static str, String)) {
         let (events, config) = (self.new_events(), Arc::clone(&self.config));
         let (atm, epoch) = (&self.node.local.name, self.epoch.0);
-        let call = |state, text: String, event: Option<&Event>| {
+        let call = |state, text: String, event: Option<&ClusterEvent>| {
             let arguments = ["INSTANCE", &config.atm_pool.name, state, "100"]
                 .map(str::to_owned)
                 .into();
@@ -169,7 +169,7 @@ impl Notifier {
     }
 
     /// Catches up with the state, and returns the new events that this ATM must report.
-    fn new_events(&mut self) -> Vec<Event> {
+    fn new_events(&mut self) -> Vec<ClusterEvent> {
         // A stale configuration may name a program that must no longer run.
         if !self.node.has_caught_up() {
             return Vec::new();

@@ -23,7 +23,7 @@ pub struct AtmView {
 
 /// An ATM's role in Raft. The leader is not necessarily active, because the lease decides that.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Role {
+pub struct RaftRole {
     pub term: u64,
     pub leads: bool,
     /// The index of the last applied log entry.
@@ -67,11 +67,11 @@ impl AtmView {
     }
 
     /// Returns the Raft role, or `None` before Raft has started.
-    pub fn role(&self) -> Option<Role> {
+    pub fn role(&self) -> Option<RaftRole> {
         let (raft, _) = self.consensus.get()?;
         let metrics = raft.metrics();
         let metrics = metrics.borrow_watched();
-        Some(Role {
+        Some(RaftRole {
             term: metrics.current_term,
             leads: metrics.state == ServerState::Leader,
             applied: metrics.last_applied.as_ref().map_or(0, |id| id.index()),

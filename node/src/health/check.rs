@@ -112,7 +112,7 @@ pub(super) struct History {
 
 /// The implementation of a check.
 enum Runner<'t> {
-    Agent(agents::Agent, Options),
+    Agent(agents::BuiltInAgent, Options),
     Program(&'t Program),
 }
 
@@ -382,15 +382,15 @@ fn runner(check: &Check) -> Runner<'_> {
     } = check
     else {
         // Callers handle pings themselves. A plain connect is a harmless default.
-        return Runner::Agent(agents::Agent::Connect, Options::default());
+        return Runner::Agent(agents::BuiltInAgent::Connect, Options::default());
     };
     let ours = match agent {
-        Agent::Http => Some(agents::Agent::Http),
-        Agent::Connect | Agent::None => Some(agents::Agent::Connect),
+        Agent::Http => Some(agents::BuiltInAgent::Http),
+        Agent::Connect | Agent::None => Some(agents::BuiltInAgent::Connect),
         Agent::User(name) => match program {
-            None => agents::Agent::by_program(name),
+            None => agents::BuiltInAgent::by_program(name),
             Some(Program { path, .. }) => {
-                agents::Agent::by_program(path).filter(|_| is_built_in_program(path))
+                agents::BuiltInAgent::by_program(path).filter(|_| is_built_in_program(path))
             }
         },
     };
@@ -415,7 +415,7 @@ fn runner(check: &Check) -> Runner<'_> {
         }
         (None, Some(program)) => Runner::Program(program),
         // Unreachable in practice, because validation rejects unknown agent names.
-        (None, None) => Runner::Agent(agents::Agent::Connect, Options::default()),
+        (None, None) => Runner::Agent(agents::BuiltInAgent::Connect, Options::default()),
     }
 }
 
@@ -469,7 +469,7 @@ mod tests {
 
     #[test]
     fn our_agents_are_known_by_name_and_by_path() {
-        use agents::Agent::{Connect, Http, Imap, Smtp};
+        use agents::BuiltInAgent::{Connect, Http, Imap, Smtp};
         let user = |name: &str| Agent::User(name.to_owned());
         for (check, expected) in [
             (agent_check(Agent::Http, None, 80, None), (Http, Tls::None)),
@@ -517,12 +517,12 @@ mod tests {
     /// The configuration validator has its own list of the built-in agents, which must match.
     #[test]
     fn the_model_knows_our_agents() {
-        let programs = agents::Agent::PROGRAMS;
+        let programs = agents::BuiltInAgent::PROGRAMS;
         assert_eq!(programs.map(|(name, _)| name), Agent::KNOWN_PROGRAMS);
         let programs = programs.map(|(name, ours)| (Agent::User(name.to_owned()), ours));
         let built_in = [
-            (Agent::Http, agents::Agent::Http),
-            (Agent::Connect, agents::Agent::Connect),
+            (Agent::Http, agents::BuiltInAgent::Http),
+            (Agent::Connect, agents::BuiltInAgent::Connect),
         ];
         for (told, ours) in programs.into_iter().chain(built_in) {
             assert_eq!(told.has_starttls(), ours.has_starttls(), "{told:?}");
@@ -538,7 +538,9 @@ mod tests {
                 *protocol = over;
             }
             match runner(&check) {
-                Runner::Agent(agents::Agent::Dns, options) => assert_eq!(options.tls, expected),
+                Runner::Agent(agents::BuiltInAgent::Dns, options) => {
+                    assert_eq!(options.tls, expected)
+                }
                 Runner::Agent(agent, _) => panic!("{agent:?}"),
                 Runner::Program(program) => panic!("{program:?}"),
             }

@@ -21,7 +21,7 @@ use super::{Caller, ConnectionInfo};
 pub(super) type End = Pin<Box<dyn Future<Output = ()> + Send + Sync>>;
 
 /// A connection and the identity of its remote end.
-pub struct Connection<S> {
+pub struct RpcConnection<S> {
     stream: S,
     info: ConnectionInfo,
     /// While on probation: a future that completes on admission, and the number of bytes that may
@@ -34,7 +34,7 @@ pub struct Connection<S> {
     _slot: Box<dyn Any + Send + Sync>,
 }
 
-impl<S> Connection<S> {
+impl<S> RpcConnection<S> {
     /// Wraps a stream opened by `caller`. `slot` is held until the connection is dropped.
     pub fn new(stream: S, caller: Caller, slot: impl Any + Send + Sync) -> Self {
         Self {
@@ -80,7 +80,7 @@ impl<S> Connection<S> {
     }
 }
 
-impl<S> Connected for Connection<S> {
+impl<S> Connected for RpcConnection<S> {
     type ConnectInfo = ConnectionInfo;
 
     fn connect_info(&self) -> ConnectionInfo {
@@ -88,7 +88,7 @@ impl<S> Connected for Connection<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Connection<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for RpcConnection<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -123,7 +123,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Connection<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Connection<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for RpcConnection<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

@@ -8,7 +8,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpSocket;
 use tonic::transport::{Channel, Endpoint, Uri};
 
-use crate::host::{Caller, Connection, Keyring};
+use crate::host::{Caller, Keyring, RpcConnection};
 
 /// A byte stream, with or without TLS.
 pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -49,7 +49,9 @@ async fn open(uri: &Uri, from: Option<IpAddr>, keyring: &Keyring) -> io::Result<
         Ok((issued, stream)) => {
             // Stop replicating to an ATM as soon as its certificate is revoked.
             let revoked = keyring.revocation(&issued.serial).cancelled_owned();
-            Ok(Box::new(Connection::new(stream, other, ()).until(revoked)))
+            Ok(Box::new(
+                RpcConnection::new(stream, other, ()).until(revoked),
+            ))
         }
         // While TLS is being rolled out, the peer may not have keys yet. Retry without TLS.
         Err(error) if has_ended(&error) && !keyring.requires_tls() => Ok(Box::new(plain().await?)),

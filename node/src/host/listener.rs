@@ -28,7 +28,7 @@ use tracing::warn;
 use trust::Role;
 
 use super::Listener;
-use super::connection::{Connection, End};
+use super::connection::{End, RpcConnection};
 use super::connector::Stream;
 use super::rate_limit::{self, RateLimiter};
 use super::{Caller, Keyring};
@@ -78,7 +78,7 @@ pub(crate) fn count_refusal() {
     REFUSED.fetch_add(1, Ordering::Relaxed);
 }
 
-type PeerConnection = Connection<Box<dyn Stream>>;
+type AcceptedConnection = RpcConnection<Box<dyn Stream>>;
 
 /// A TCP listener that enforces the access rules and connection limits.
 pub(super) struct PeerListener {
@@ -88,7 +88,7 @@ pub(super) struct PeerListener {
     keyring: Keyring,
     slots: Arc<Slots>,
     /// Handshakes in progress. Each one holds a slot.
-    handshakes: JoinSet<Result<PeerConnection, String>>,
+    handshakes: JoinSet<Result<AcceptedConnection, String>>,
     /// Tasks that hold the slot of an unknown client until its probation ends.
     probations: JoinSet<()>,
     /// The admission and eviction tokens of each known host's connections on probation, oldest
@@ -146,7 +146,7 @@ impl PeerListener {
     }
 
     /// Returns the next connection whose caller has been identified.
-    async fn next(&mut self) -> PeerConnection {
+    async fn next(&mut self) -> AcceptedConnection {
         loop {
             tokio::select! {
                 accepted = self.listener.accept() => match accepted {
@@ -177,7 +177,7 @@ impl PeerListener {
             self.warn_throttled(format_args!("{address} was refused by the access list"));
             return;
         }
-        let Some(slot) = Slot::take(&self.slots, address) else {
+        let Some(slot) = ConnectionSlot::take(&self.slots, address) else {
             count_refusal();
             self.warn_throttled(format_args!(
                 "too many connections: one from {address} was refused"
@@ -221,7 +221,7 @@ impl PeerListener {
                 probation.cancel();
             }
             let rate_limit = Arc::clone(&slot.rate_limit);
-            let connection = Connection::new(stream, caller, slot)
+            let connection = RpcConnection::new(stream, caller, slot)
                 .rate_limited(rate_limit)
                 .until(async move {
                     if let Some(Ok(())) = eviction.run_until_cancelled(admitted).await {
@@ -326,14 +326,14 @@ impl Slots {
 }
 
 /// A connection slot, released on drop.
-struct Slot {
+struct ConnectionSlot {
     slots: Arc<Slots>,
     address: IpAddr,
     kind: ClientClass,
     rate_limit: Arc<RateLimiter>,
 }
 
-impl Slot {
+impl ConnectionSlot {
     fn take(slots: &Arc<Slots>, address: IpAddr) -> Option<Self> {
         let mut taken = slots.taken();
         let kind = if slots.atms.contains(&address) {
@@ -377,7 +377,7 @@ impl Slot {
     }
 }
 
-impl Drop for Slot {
+impl Drop for ConnectionSlot {
     fn drop(&mut self) {
         let mut taken = self.slots.taken();
         taken
@@ -404,15 +404,17 @@ mod tests {
     fn one_address_never_has_all_places_and_an_atm_always_has_some() {
         let one = |n: u8| IpAddr::from([192, 0, 2, n]);
         let slots = Arc::new(Slots::new(4, &[one(9)]));
-        let mut taken: Vec<_> = (0..3).map(|_| Slot::take(&slots, one(1))).collect();
-        let there = |taken: &[Option<Slot>]| taken.iter().flatten().count();
+        let mut taken: Vec<_> = (0..3)
+            .map(|_| ConnectionSlot::take(&slots, one(1)))
+            .collect();
+        let there = |taken: &[Option<ConnectionSlot>]| taken.iter().flatten().count();
         assert_eq!(there(&taken), 2);
-        taken.extend([2, 3, 4].map(|n| Slot::take(&slots, one(n))));
+        taken.extend([2, 3, 4].map(|n| ConnectionSlot::take(&slots, one(n))));
         assert_eq!(there(&taken), 4);
-        taken.extend([one(9), one(9), one(9)].map(|atm| Slot::take(&slots, atm)));
+        taken.extend([one(9), one(9), one(9)].map(|atm| ConnectionSlot::take(&slots, atm)));
         assert_eq!(there(&taken), 6);
         slots.remember(one(4));
-        assert!(Slot::take(&slots, one(4)).is_some());
+        assert!(ConnectionSlot::take(&slots, one(4)).is_some());
         taken.clear();
         assert!(slots.taken().by_address.is_empty());
     }

@@ -40,7 +40,7 @@ use tonic::transport::{Channel, Endpoint};
 use crate::rules::Rules;
 
 pub use caller::{Caller, ConnectionInfo};
-pub use connection::Connection;
+pub use connection::RpcConnection;
 pub use keyring::Keyring;
 pub use linux::Linux;
 pub use log_disk::{Change, LogDisk, Records, Space};
@@ -70,7 +70,7 @@ pub trait Host: Send + Sync {
     /// the source address, which defaults to the kernel's choice.
     fn connect(&self, endpoint: &Endpoint, from: Option<IpAddr>, keyring: &Keyring) -> Channel;
 
-    /// Listens on a TCP address for clients that `rules` allow. Connection slots are reserved for
+    /// Listens on a TCP address for clients that `rules` allow. RpcConnection slots are reserved for
     /// `known`, which lists the ATMs and then the servers.
     fn listen<'a>(
         &'a self,

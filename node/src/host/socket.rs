@@ -16,7 +16,7 @@ use tonic::transport::server::Router;
 
 use super::Caller;
 use super::Listener;
-use super::connection::Connection;
+use super::connection::RpcConnection;
 
 /// Members of this group, if it exists, may use the socket in addition to root.
 const GROUP: &str = "atm";
@@ -77,7 +77,7 @@ impl Listener for Socket {
                     Err(_) => tokio::time::sleep(PAUSE).await,
                 }
             };
-            let connection = Connection::new(stream, Caller::User(user), slot);
+            let connection = RpcConnection::new(stream, Caller::User(user), slot);
             Some((Ok::<_, io::Error>(connection), (listener, slots)))
         });
         Box::pin(services.serve_with_incoming(incoming))

@@ -23,7 +23,7 @@ use super::lex::{FILE_BYTES_MAX, Token, span_of};
 use super::parse::{self, ParsedBlock, ParsedStatement, Tree};
 use super::places::{ConfigPath, SourceMap};
 use super::print::print;
-use super::types::{AtmPool, Config, Host};
+use super::types::{AtmPool, Config, HostAddr};
 use super::values::{self, ValueError};
 use super::{references, resolve};
 
@@ -165,8 +165,8 @@ fn empty() -> Config {
 }
 
 /// Returns the placeholder for an invalid host. No valid host has an empty name.
-fn no_host() -> Host {
-    Host::Name(String::new())
+fn no_host() -> HostAddr {
+    HostAddr::Name(String::new())
 }
 
 /// The kinds of named items. Each kind has its own namespace.
@@ -389,7 +389,7 @@ impl<'a> Checker<'a> {
         }
     }
 
-    fn host(&mut self, word: Option<Token<'a>>) -> Host {
+    fn host(&mut self, word: Option<Token<'a>>) -> HostAddr {
         word.and_then(|word| self.accept(word, values::host(word.text)))
             .unwrap_or_else(no_host)
     }

@@ -11,10 +11,10 @@ use super::per_packet;
 use super::places::ConfigPath;
 use super::types::{AddServer, Agent, CheckTls, Config, ForwardingMethod, Protocol, Service};
 
-type ProblemSink<'r> = dyn FnMut(Finding<ConfigPath>) + 'r;
+type FindingSink<'r> = dyn FnMut(Finding<ConfigPath>) + 'r;
 
 /// Reports undefined names, unused declarations, and settings that conflict with each other.
-pub(super) fn check(config: &Config, report: &mut ProblemSink<'_>) {
+pub(super) fn check(config: &Config, report: &mut FindingSink<'_>) {
     let names = DeclaredNames {
         suggestions_left: Cell::new(SUGGESTIONS_MAX),
         agents: config
@@ -72,7 +72,7 @@ impl DeclaredNames<'_> {
     }
 }
 
-fn agents(config: &Config, names: &DeclaredNames<'_>, report: &mut ProblemSink<'_>) {
+fn agents(config: &Config, names: &DeclaredNames<'_>, report: &mut FindingSink<'_>) {
     let mut used = BTreeSet::new();
     for (i, service) in config.services.iter().enumerate() {
         if !names.agents.contains(service.agent.name()) {
@@ -122,7 +122,7 @@ fn agents(config: &Config, names: &DeclaredNames<'_>, report: &mut ProblemSink<'
 ///
 /// These are not errors, because TurboLinux files and versions that were already committed must
 /// stay valid.
-fn check_built_in_agent(i: usize, service: &Service, report: &mut ProblemSink<'_>) {
+fn check_built_in_agent(i: usize, service: &Service, report: &mut FindingSink<'_>) {
     let agent = &service.agent;
     if service.protocol == Protocol::Udp && agent.is_tcp_only() {
         let message = format!(
@@ -161,7 +161,7 @@ fn check_built_in_agent(i: usize, service: &Service, report: &mut ProblemSink<'_
     }
 }
 
-fn server_pools(config: &Config, names: &DeclaredNames<'_>, report: &mut ProblemSink<'_>) {
+fn server_pools(config: &Config, names: &DeclaredNames<'_>, report: &mut FindingSink<'_>) {
     let mut offered = BTreeSet::new();
     let mut added = BTreeSet::new();
     for (p, pool) in config.server_pools.iter().enumerate() {
@@ -233,7 +233,7 @@ fn fallbacks<'c>(
     config: &'c Config,
     names: &DeclaredNames<'_>,
     used: &mut BTreeSet<&'c str>,
-    report: &mut ProblemSink<'_>,
+    report: &mut FindingSink<'_>,
 ) {
     for (i, service) in config.services.iter().enumerate() {
         let Some(fallback) = service.fallback.as_deref() else {
@@ -267,7 +267,7 @@ fn fallbacks<'c>(
     }
 }
 
-fn virtual_hosts(config: &Config, names: &DeclaredNames<'_>, report: &mut ProblemSink<'_>) {
+fn virtual_hosts(config: &Config, names: &DeclaredNames<'_>, report: &mut FindingSink<'_>) {
     let mut used = BTreeSet::new();
     let atm_pool = config.atm_pool.name.as_str();
     for (h, host) in config.virtual_hosts.iter().enumerate() {
@@ -328,7 +328,7 @@ fn virtual_hosts(config: &Config, names: &DeclaredNames<'_>, report: &mut Proble
 
 /// Checks that the servers on `Outbound` lines exist, and that each has at most one outbound
 /// address per IP version.
-fn outbound(config: &Config, names: &DeclaredNames<'_>, report: &mut ProblemSink<'_>) {
+fn outbound(config: &Config, names: &DeclaredNames<'_>, report: &mut FindingSink<'_>) {
     let lines = config.nat.iter().flat_map(|nat| &nat.outbound).enumerate();
     let mut given = BTreeMap::new();
     for (i, line) in lines {
@@ -354,7 +354,7 @@ fn outbound(config: &Config, names: &DeclaredNames<'_>, report: &mut ProblemSink
     }
 }
 
-fn nat(config: &Config, report: &mut ProblemSink<'_>) {
+fn nat(config: &Config, report: &mut FindingSink<'_>) {
     for (i, server) in config.servers.iter().enumerate() {
         if server.source.is_some() && server.method != ForwardingMethod::Nat {
             let method = server.method.as_str();
@@ -397,7 +397,7 @@ fn nat(config: &Config, report: &mut ProblemSink<'_>) {
     }
 }
 
-fn sizes(config: &Config, report: &mut ProblemSink<'_>) {
+fn sizes(config: &Config, report: &mut FindingSink<'_>) {
     let pool = &config.atm_pool;
     let within =
         |limit: u32, have: usize| usize::try_from(limit).map_or(true, |limit| have <= limit);

@@ -15,7 +15,7 @@ use super::code::Code;
 use super::diagnostic::{Diagnostic, Finding};
 use super::places::ConfigPath;
 use super::print::print;
-use super::types::{Config, ForwardingMethod, Host, Protocol};
+use super::types::{Config, ForwardingMethod, HostAddr, Protocol};
 use super::values;
 use view::{HostKey, Offered, ResolvedView};
 
@@ -80,7 +80,7 @@ pub(super) fn check_addresses(config: &Config, hosts: &Hosts, report: &mut Probl
     }
 }
 
-fn hosts_of(config: &Config) -> impl Iterator<Item = (&Host, ConfigPath)> {
+fn hosts_of(config: &Config) -> impl Iterator<Item = (&HostAddr, ConfigPath)> {
     let atms = config
         .atm_pool
         .atms

@@ -44,7 +44,7 @@ impl Config {
             .map(|host| &host.host);
         atms.chain(servers)
             .chain(virtual_hosts)
-            .filter_map(Host::name)
+            .filter_map(HostAddr::name)
             .collect()
     }
 }
@@ -81,13 +81,13 @@ impl fmt::Display for PrefixLength {
 /// A host as written in the file: an IP address or a name. The ATM that proposes a version resolves
 /// the names once.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Host {
+pub enum HostAddr {
     Address(IpAddr),
     /// A lower-case DNS name of at most 253 bytes.
     Name(String),
 }
 
-impl Host {
+impl HostAddr {
     /// Returns the host name, or `None` for a literal address.
     #[must_use]
     pub fn name(&self) -> Option<&str> {
@@ -107,7 +107,7 @@ impl Host {
     }
 }
 
-impl fmt::Display for Host {
+impl fmt::Display for HostAddr {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Address(address) => address.fmt(f),
@@ -532,7 +532,7 @@ impl ForwardingMethod {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Server {
     pub name: String,
-    pub host: Host,
+    pub host: HostAddr,
     pub method: ForwardingMethod,
     /// `source=`: the address that replaces the client's in packets to the server (full NAT). Valid
     /// only with `nat`.
@@ -599,7 +599,7 @@ impl ServerPool {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AddAtm {
     /// The ATM's host. Its text also serves as the ATM's name.
-    pub host: Host,
+    pub host: HostAddr,
     /// Whether the ATM only votes and never forwards traffic.
     pub witness: bool,
 }
@@ -649,7 +649,7 @@ impl AtmPool {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VirtualHost {
     /// The block's argument. Its address is the VIP unless the block has `Address` lines.
-    pub host: Host,
+    pub host: HostAddr,
     /// `reject=silent`: drop rejected packets without sending a reply, on all ports of this virtual
     /// host.
     pub silent: bool,
@@ -665,9 +665,9 @@ pub struct VirtualHost {
 
 impl VirtualHost {
     /// Returns the VIPs: the `Address` lines if there are any, and otherwise the host itself.
-    pub fn virtual_addresses(&self) -> impl Iterator<Item = Host> {
+    pub fn virtual_addresses(&self) -> impl Iterator<Item = HostAddr> {
         let host = self.addresses.is_empty().then(|| self.host.clone());
         host.into_iter()
-            .chain(self.addresses.iter().copied().map(Host::Address))
+            .chain(self.addresses.iter().copied().map(HostAddr::Address))
     }
 }

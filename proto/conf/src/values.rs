@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::bounds::PORT_RANGES_MAX;
 use super::code::Code;
 use super::ports::Ports;
-use super::types::{Host, PrefixLength};
+use super::types::{HostAddr, PrefixLength};
 use crate::EventKind;
 
 /// Maximum length of a name in bytes. Longer names would not fit in tables, metrics and log lines.
@@ -312,10 +312,10 @@ pub(super) fn source_address(word: &str) -> Result<IpAddr, ValueError> {
 
 /// Parses an IP address or a host name (RFC 1123 §2.1). Underscores are allowed, because resolvers
 /// accept them.
-pub(super) fn host(word: &str) -> Result<Host, ValueError> {
+pub(super) fn host(word: &str) -> Result<HostAddr, ValueError> {
     let unrooted = word.strip_suffix('.').unwrap_or(word);
     if word.contains(':') || looks_like_ipv4(unrooted) {
-        return address(unrooted).map(Host::Address);
+        return address(unrooted).map(HostAddr::Address);
     }
     let error = |message| {
         let help =
@@ -345,7 +345,7 @@ pub(super) fn host(word: &str) -> Result<Host, ValueError> {
             )));
         }
     }
-    Ok(Host::Name(name))
+    Ok(HostAddr::Name(name))
 }
 
 /// Maximum length of a host name. The 255 octets on the wire are 253 characters of text (RFC 1035

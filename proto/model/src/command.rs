@@ -15,7 +15,7 @@ use crate::ids::{ConfigNumber, Epoch, NodeId};
 use crate::level::{Level, UnknownLevel};
 use crate::revoked::{REVOKED_MAX, RevokedKey};
 use crate::state::{ConfigVersion, MemberEntry};
-use crate::stored::{Malformed, Stored};
+use crate::stored::{MalformedRecord, Stored};
 use conf::Config;
 
 /// Maximum number of changes in one log entry. That is 56 KiB of records, small enough that an
@@ -288,7 +288,7 @@ pub enum BadCommand {
     #[error(transparent)]
     Record(#[from] BadRecord),
     #[error("a command in the log cannot be read: {0}")]
-    Malformed(#[from] Malformed),
+    Malformed(#[from] MalformedRecord),
 }
 
 impl Command {

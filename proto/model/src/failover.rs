@@ -22,7 +22,7 @@ use crate::lease::Term;
 use crate::planted::{self, Bug};
 use claim::{Claim, ClaimStep, CommittedEpoch, RETRY_DELAY, YIELD_DELAY};
 pub use switchover::{CATCH_UP_TIMEOUT, SuccessorCandidate, SwitchedOver, SwitchoverError};
-use switchover::{Progress, SwitchoverState, SwitchoverStep};
+use switchover::{StepProgress, SwitchoverState, SwitchoverStep};
 
 /// Timestamps of the phases of this ATM's latest attempt to become active, by its boot-time clock.
 /// A phase that has not been reached is `Instant::BOOT`.
@@ -158,7 +158,7 @@ enum Stage {
     Claiming(Claim),
     Active(OwnedEpoch),
     /// The disk stalled while this ATM was active, so it is stopping or has stopped forwarding.
-    Stalled(OwnedEpoch, Progress),
+    Stalled(OwnedEpoch, StepProgress),
     SwitchingOver(SwitchoverState),
     /// A switchover has finished and its result must be reported. If it failed before forwarding
     /// stopped, the given epoch then continues.
@@ -249,13 +249,13 @@ impl Failover {
             },
             Stage::Claiming(_) => self.claim(observed, now),
             Stage::Active(owned) if observed.disk_stalled => {
-                self.stage = Stage::Stalled(*owned, Progress::InFlight);
+                self.stage = Stage::Stalled(*owned, StepProgress::InFlight);
                 Action::StopForwarding(StopReason::DiskStalled)
             }
             Stage::Active(_) => Action::Idle,
             Stage::Stalled(_, progress) => match progress {
-                Progress::Finished => Action::FindSuccessor,
-                Progress::NotStarted | Progress::InFlight => Action::Idle,
+                StepProgress::Finished => Action::FindSuccessor,
+                StepProgress::NotStarted | StepProgress::InFlight => Action::Idle,
             },
             Stage::SwitchingOver(switchover) => switchover.next(),
             Stage::Responding(outcome, resumable) => {
@@ -275,7 +275,7 @@ impl Failover {
                     self.stage = Stage::GaveUp;
                 }
             }
-            Stage::Stalled(_, progress) => *progress = Progress::Finished,
+            Stage::Stalled(_, progress) => *progress = StepProgress::Finished,
             Stage::SwitchingOver(switchover) => {
                 if let Some(outcome) = switchover.complete(result, now, &self.name) {
                     self.stage = Stage::Responding(outcome, switchover.resumable());
@@ -327,7 +327,7 @@ impl Failover {
                     requested_at: now,
                     stopped_at: now,
                     step,
-                    progress: Progress::NotStarted,
+                    progress: StepProgress::NotStarted,
                 });
                 Ok(())
             }

@@ -11,7 +11,7 @@ use crate::invariants::Violation;
 use crate::level::{Level, UnknownLevel};
 use crate::planted::{self, Bug};
 use crate::state::State;
-use crate::stored::{Malformed, Stored};
+use crate::stored::{MalformedRecord, Stored};
 
 /// An error from decoding a snapshot.
 #[derive(Debug, thiserror::Error)]
@@ -24,7 +24,7 @@ pub enum BadSnapshot {
     Level(#[from] UnknownLevel),
     /// The protobuf head is malformed.
     #[error("the snapshot cannot be read: {0}")]
-    Head(#[from] Malformed),
+    Head(#[from] MalformedRecord),
     /// A connection or sticky client record is malformed.
     #[error(transparent)]
     Record(#[from] BadRecord),
@@ -72,7 +72,7 @@ impl State {
         let (head, records) = rest.split_at_checked(len).ok_or_else(truncated)?;
         let mut state = Self::from_bytes(head)?;
         if state.level != level {
-            return Err(Malformed::Field("format_level").into());
+            return Err(MalformedRecord::Field("format_level").into());
         }
         let (records, odd) = records.as_chunks::<CHANGE_LEN>();
         state.load_records(records.iter().map(SnapshotRecord::decode))?;

@@ -22,7 +22,7 @@ use crate::revoked::RevokedKey;
 use crate::source_ports::SourcePorts;
 use crate::sticky::{StickyKey, StickyRule, StickyRules, StickyTable};
 use crate::version::{offers, wanted_servers, wanted_services};
-use conf::{Config, ForwardingMethod, Host, Ports, Protocol, Service};
+use conf::{Config, ForwardingMethod, HostAddr, Ports, Protocol, Service};
 
 /// Number of configuration versions kept for `config show --version`. At a few KiB each, they add
 /// little to a snapshot.
@@ -127,7 +127,7 @@ pub struct Current {
 
 impl Current {
     /// Returns the address of `host` in this version.
-    pub fn address(&self, host: &Host) -> Option<IpAddr> {
+    pub fn address(&self, host: &HostAddr) -> Option<IpAddr> {
         host.address(&self.hosts)
     }
 

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use futures_util::future::BoxFuture;
 use futures_util::stream;
 use hyper_util::rt::TokioIo;
-use node::{Caller, Connection, Listener};
+use node::{Caller, Listener, RpcConnection};
 use tonic::transport::server::Router;
 use tonic::transport::{Channel, Endpoint, Uri};
 
@@ -54,7 +54,7 @@ impl Listener for SimListener {
         let incoming = stream::unfold(*self, |listener| async move {
             let accepted = listener.0.accept().await;
             let accepted =
-                accepted.map(|(stream, from)| Connection::new(stream, listener.1(from), ()));
+                accepted.map(|(stream, from)| RpcConnection::new(stream, listener.1(from), ()));
             Some((accepted, listener))
         });
         Box::pin(services.serve_with_incoming(incoming))

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
-use conf::{Config, Host, Nat};
+use conf::{Config, HostAddr, Nat};
 
 use super::super::error::PlanError;
 use super::super::place::{Network, twin_of};
@@ -53,7 +53,7 @@ impl Addresses {
         let mut vips = Vec::new();
         for virtual_host in &config.virtual_hosts {
             vips.extend(virtual_host.addresses.iter().filter_map(ipv4));
-            if let (Host::Address(IpAddr::V4(v4)), true) =
+            if let (HostAddr::Address(IpAddr::V4(v4)), true) =
                 (&virtual_host.host, virtual_host.addresses.is_empty())
             {
                 vips.push(*v4);
@@ -131,13 +131,13 @@ impl Addresses {
     /// free one from `first`.
     pub(super) fn resolve(
         &mut self,
-        host: &Host,
+        host: &HostAddr,
         first: u8,
         names: &mut BTreeMap<String, Ipv4Addr>,
     ) -> Result<Ipv4Addr, PlanError> {
         match host {
-            Host::Address(address) => lab_address(*address),
-            Host::Name(name) => {
+            HostAddr::Address(address) => lab_address(*address),
+            HostAddr::Name(name) => {
                 if let Some(&known) = names.get(name) {
                     return Ok(known);
                 }
@@ -158,10 +158,10 @@ impl Addresses {
 }
 
 /// Returns the IPv4 address of a host that is written as a literal of either IP version.
-fn literal(host: &Host) -> Result<Option<Ipv4Addr>, PlanError> {
+fn literal(host: &HostAddr) -> Result<Option<Ipv4Addr>, PlanError> {
     match host {
-        Host::Address(address) => lab_address(*address).map(Some),
-        Host::Name(_) => Ok(None),
+        HostAddr::Address(address) => lab_address(*address).map(Some),
+        HostAddr::Name(_) => Ok(None),
     }
 }
 

@@ -146,7 +146,7 @@ impl ReplyHead {
         match packet {
             Ip::V4(packet) => {
                 let total_len = ipv4::MIN_HEADER_LEN + fields.payload_len;
-                let ip = ipv4::Header {
+                let ip = ipv4::Ipv4Header {
                     tos: fields.tos,
                     total_len: u16::try_from(total_len).unwrap_or(u16::MAX),
                     identification: ipv4::next_identification(identification),
@@ -180,8 +180,11 @@ impl ReplyHead {
     }
 }
 
-fn header6<B: Deref<Target = [u8]>>(packet: &ipv6::Ipv6<B>, fields: ReplyHeader) -> ipv6::Header {
-    ipv6::Header {
+fn header6<B: Deref<Target = [u8]>>(
+    packet: &ipv6::Ipv6<B>,
+    fields: ReplyHeader,
+) -> ipv6::Ipv6Header {
+    ipv6::Ipv6Header {
         traffic_class: fields.tos,
         payload_len: u16::try_from(fields.payload_len).unwrap_or(u16::MAX),
         next_header: fields.protocol,

@@ -31,12 +31,12 @@ const TIME_WAIT: Duration = Duration::from_secs(60);
 
 /// The port allocator for full NAT and SNAT.
 #[derive(Debug, Default)]
-pub(crate) struct Nat {
+pub(crate) struct NatState {
     /// The port that was tried last.
     pub(crate) next_port: u16,
 }
 
-impl Nat {
+impl NatState {
     /// Picks the starting port for a new epoch. It avoids the ports that the previous active ATM
     /// allocated last, which may still be open on the servers.
     pub(crate) fn seed_ports(&mut self, epoch: u64) {

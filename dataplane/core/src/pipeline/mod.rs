@@ -44,7 +44,7 @@ use crate::fragments::part::FragmentInfo;
 use crate::frame::{FrameInfo, is_stale};
 use crate::gate::{Gate, TxPermit};
 use crate::icmp::IcmpResponder;
-use crate::nat::Nat;
+use crate::nat::NatState;
 use crate::neighbour::ifaces::Nic;
 use crate::rewrite::{self, PlanError};
 use crate::routing::{Path, Routing};
@@ -75,7 +75,7 @@ pub struct Forwarder {
     gate: Gate,
     routing: Routing,
     flows: FlowTracker,
-    nat: Nat,
+    nat: NatState,
     announcer: Announcer,
     icmp: IcmpResponder,
     relay: Relay,
@@ -92,7 +92,7 @@ impl Forwarder {
             gate: Gate::default(),
             routing: Routing::new(interface),
             flows: FlowTracker::new(&limits),
-            nat: Nat::default(),
+            nat: NatState::default(),
             announcer: Announcer::default(),
             icmp: IcmpResponder::new(),
             relay: Relay::new(),

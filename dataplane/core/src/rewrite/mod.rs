@@ -368,7 +368,7 @@ impl<const MAX: usize> FrameHead<MAX> {
                 source,
                 destination,
             }) => {
-                let outer = ipv4::Header {
+                let outer = ipv4::Ipv4Header {
                     tos: packet.tos(),
                     total_len: len(ipv4::MIN_HEADER_LEN),
                     identification: ipv4::next_identification(identification),
@@ -384,7 +384,7 @@ impl<const MAX: usize> FrameHead<MAX> {
                 source,
                 destination,
             }) => {
-                let outer = ipv6::Header {
+                let outer = ipv6::Ipv6Header {
                     traffic_class: packet.tos(),
                     payload_len: len(0),
                     next_header: packet.as_payload(),

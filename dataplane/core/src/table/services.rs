@@ -35,20 +35,20 @@ pub(crate) struct ServiceTable {
     /// The source addresses of server packets that pass through the ATM.
     behind_nat: FxHashSet<AddressKey>,
     /// The service ports of each NAT server, by address and protocol.
-    nat_ports: FxHashMap<Endpoint, Ports>,
+    nat_ports: FxHashMap<ServiceKey, Ports>,
     has_snat_servers: bool,
     /// The addresses of all ATMs.
     atms: FxHashSet<AddressKey>,
     /// The SNAT servers and their outbound services, by server address and protocol.
-    outbound: FxHashMap<Endpoint, (ServerId, VirtualServiceId)>,
+    outbound: FxHashMap<ServiceKey, (ServerId, VirtualServiceId)>,
     /// The addresses of tunnel servers.
     tunnel_ends: FxHashSet<AddressKey>,
     services: Vec<CompiledService>,
-    by_port: FxHashMap<Endpoint, usize>,
+    by_port: FxHashMap<ServiceKey, usize>,
     /// The longer port ranges as first port, last port and service index. Sorted and disjoint.
-    by_range: Vec<(Endpoint, Endpoint, usize)>,
+    by_range: Vec<(ServiceKey, ServiceKey, usize)>,
     /// The ports that services had in earlier versions, by VIP and protocol.
-    former: FxHashMap<Endpoint, Vec<(Ports, VirtualServiceId)>>,
+    former: FxHashMap<ServiceKey, Vec<(Ports, VirtualServiceId)>>,
     servers: Vec<CompiledServer>,
     servers_at: IdIndex,
 }
@@ -147,9 +147,9 @@ impl ServiceTable {
             .collect();
         let mut by_port = FxHashMap::default();
         let mut by_range = Vec::new();
-        let mut former: FxHashMap<Endpoint, Vec<_>> = FxHashMap::default();
+        let mut former: FxHashMap<ServiceKey, Vec<_>> = FxHashMap::default();
         for (at, service) in table.services.iter().enumerate() {
-            let end = |port| Endpoint::new(service.vip, service.protocol, port);
+            let end = |port| ServiceKey::new(service.vip, service.protocol, port);
             // The replicated state never gives one port to two services.
             for range in service.ports.ranges() {
                 if range.len() <= FEW_PORTS {
@@ -179,7 +179,7 @@ impl ServiceTable {
                 let server = table.servers.iter().find(|server| server.id == *id);
                 let here = server.filter(|it| it.address.is_ipv4() == service.vip.is_ipv4());
                 if let Some(RealServer { address, .. }) = here {
-                    let end = Endpoint::new(*address, service.protocol, 0);
+                    let end = ServiceKey::new(*address, service.protocol, 0);
                     outbound.insert(end, (*id, service.id));
                 }
             }
@@ -193,7 +193,7 @@ impl ServiceTable {
             for server in places.map(|at| &table.servers[at]) {
                 if server.method == ForwardingMethod::Nat {
                     let ports = nat_ports
-                        .entry(Endpoint::new(server.address, service.protocol, 0))
+                        .entry(ServiceKey::new(server.address, service.protocol, 0))
                         .or_default();
                     *ports = ports.with(&service.ports);
                 }
@@ -343,7 +343,7 @@ impl ServiceTable {
         protocol: Protocol,
         port: u16,
     ) -> Result<usize, DropReason> {
-        let end = Endpoint::new(vip, protocol, port);
+        let end = ServiceKey::new(vip, protocol, port);
         let found = self.by_port.get(&end).copied();
         found
             .or_else(|| self.in_range(end))
@@ -351,7 +351,7 @@ impl ServiceTable {
     }
 
     /// Returns the index of the service that has this port in one of its ranges.
-    fn in_range(&self, end: Endpoint) -> Option<usize> {
+    fn in_range(&self, end: ServiceKey) -> Option<usize> {
         let after = self.by_range.partition_point(|(first, ..)| *first <= end);
         let (_, last, at) = self.by_range.get(after.checked_sub(1)?)?;
         (end <= *last).then_some(*at)
@@ -369,7 +369,7 @@ impl ServiceTable {
         protocol: Protocol,
         port: u16,
     ) -> impl Iterator<Item = VirtualServiceId> {
-        let services = self.former.get(&Endpoint::new(vip, protocol, 0));
+        let services = self.former.get(&ServiceKey::new(vip, protocol, 0));
         let services = services.into_iter().flatten();
         services
             .filter(move |(ports, _)| ports.contains(port))
@@ -401,7 +401,7 @@ impl ServiceTable {
 
     /// Returns whether a NAT server offers a service on this port.
     pub(crate) fn serves_port(&self, server: IpAddr, protocol: Protocol, port: u16) -> bool {
-        let ports = self.nat_ports.get(&Endpoint::new(server, protocol, 0));
+        let ports = self.nat_ports.get(&ServiceKey::new(server, protocol, 0));
         ports.is_some_and(|ports| ports.contains(port))
     }
 
@@ -418,7 +418,7 @@ impl ServiceTable {
         if self.outbound.is_empty() {
             return None;
         }
-        let end = Endpoint::new(server, protocol, 0);
+        let end = ServiceKey::new(server, protocol, 0);
         self.outbound.get(&end).copied()
     }
 
@@ -540,9 +540,9 @@ impl Hash for AddressKey {
 
 /// An address, with the protocol and the port packed into one word.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-struct Endpoint(AddressKey, u32);
+struct ServiceKey(AddressKey, u32);
 
-impl Endpoint {
+impl ServiceKey {
     fn new(address: IpAddr, protocol: Protocol, port: u16) -> Self {
         Self(
             address.into(),

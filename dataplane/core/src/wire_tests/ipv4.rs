@@ -4,7 +4,7 @@ use dataplane_wire::Malformed;
 use dataplane_wire::ipv4::*;
 
 fn packet() -> Vec<u8> {
-    let header = Header {
+    let header = Ipv4Header {
         tos: 0,
         total_len: 24,
         identification: 7,

@@ -2,7 +2,7 @@ use dataplane_wire::Malformed;
 use dataplane_wire::ipv6::*;
 
 fn packet(next_header: u8, payload: &[u8]) -> Vec<u8> {
-    let header = Header {
+    let header = Ipv6Header {
         traffic_class: 0xb8,
         payload_len: u16::try_from(payload.len()).unwrap(),
         next_header,

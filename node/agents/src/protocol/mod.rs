@@ -17,7 +17,7 @@ pub(crate) use http::checked_path;
 
 use std::time::Duration;
 
-use crate::agent::{Agent, Target, Transport};
+use crate::agent::{BuiltInAgent, Target, Transport};
 use crate::connection::{CheckSession, QuitCommand};
 use crate::failure::{Cause, CheckFailure, CurrentStep, Step};
 use crate::options::{Options, Tls};
@@ -38,7 +38,7 @@ const QUIT: QuitCommand = QuitCommand {
 
 /// Connects to the target and runs the check, up to but not including the quit command.
 pub(crate) async fn run_check<'p>(
-    agent: Agent,
+    agent: BuiltInAgent,
     target: &Target,
     options: &Options,
     progress: &'p CurrentStep,
@@ -57,10 +57,10 @@ pub(crate) async fn run_check<'p>(
     };
     let outcome = run_check_over(agent, &mut connection, target, options).await;
     let quit = match agent {
-        Agent::Http | Agent::Connect | Agent::Dns => &CLOSE,
-        Agent::Smtp | Agent::Pop | Agent::Ftp | Agent::Nntp => &QUIT,
-        Agent::Imap => &imap::QUIT_COMMAND,
-        Agent::Ldap => &ldap::QUIT_COMMAND,
+        BuiltInAgent::Http | BuiltInAgent::Connect | BuiltInAgent::Dns => &CLOSE,
+        BuiltInAgent::Smtp | BuiltInAgent::Pop | BuiltInAgent::Ftp | BuiltInAgent::Nntp => &QUIT,
+        BuiltInAgent::Imap => &imap::QUIT_COMMAND,
+        BuiltInAgent::Ldap => &ldap::QUIT_COMMAND,
     };
     Finished {
         outcome,
@@ -95,43 +95,43 @@ impl Finished<'_> {
 
 /// Runs the check on an open connection, up to but not including the quit command.
 async fn run_check_over(
-    agent: Agent,
+    agent: BuiltInAgent,
     connection: &mut CheckSession<'_>,
     target: &Target,
     options: &Options,
 ) -> Result<(), CheckFailure> {
     match agent {
-        Agent::Http => http::run_check(connection, target, options).await,
-        Agent::Connect => Ok(()),
-        Agent::Smtp => smtp::run_check(connection, target, options).await,
-        Agent::Pop => pop::run_check(connection, target, options).await,
-        Agent::Imap => imap::run_check(connection, target, options).await,
-        Agent::Ftp => ftp::run_check(connection, target, options).await,
-        Agent::Nntp => nntp::run_check(connection, target, options).await,
-        Agent::Dns => dns::over_tcp(connection, options).await,
-        Agent::Ldap => ldap::run_check(connection, target, options).await,
+        BuiltInAgent::Http => http::run_check(connection, target, options).await,
+        BuiltInAgent::Connect => Ok(()),
+        BuiltInAgent::Smtp => smtp::run_check(connection, target, options).await,
+        BuiltInAgent::Pop => pop::run_check(connection, target, options).await,
+        BuiltInAgent::Imap => imap::run_check(connection, target, options).await,
+        BuiltInAgent::Ftp => ftp::run_check(connection, target, options).await,
+        BuiltInAgent::Nntp => nntp::run_check(connection, target, options).await,
+        BuiltInAgent::Dns => dns::over_tcp(connection, options).await,
+        BuiltInAgent::Ldap => ldap::run_check(connection, target, options).await,
     }
 }
 
 async fn over_udp(
-    agent: Agent,
+    agent: BuiltInAgent,
     target: &Target,
     options: &Options,
     progress: &CurrentStep,
 ) -> Result<(), CheckFailure> {
     let why = match agent {
-        Agent::Dns if options.tls == Tls::None => {
+        BuiltInAgent::Dns if options.tls == Tls::None => {
             return dns::over_udp(target, options, progress).await;
         }
-        Agent::Dns => "there is no TLS over UDP here: use tcp",
-        Agent::Http
-        | Agent::Connect
-        | Agent::Smtp
-        | Agent::Pop
-        | Agent::Imap
-        | Agent::Ftp
-        | Agent::Nntp
-        | Agent::Ldap => "this agent supports only TCP, but the service uses UDP",
+        BuiltInAgent::Dns => "there is no TLS over UDP here: use tcp",
+        BuiltInAgent::Http
+        | BuiltInAgent::Connect
+        | BuiltInAgent::Smtp
+        | BuiltInAgent::Pop
+        | BuiltInAgent::Imap
+        | BuiltInAgent::Ftp
+        | BuiltInAgent::Nntp
+        | BuiltInAgent::Ldap => "this agent supports only TCP, but the service uses UDP",
     };
     Err(TRANSPORT.failed(Cause::Local(why.to_owned())))
 }

@@ -8,15 +8,15 @@ use tokio::io::AsyncWriteExt as _;
 
 use super::*;
 
-const AGENTS: [Agent; 8] = [
-    Agent::Http,
-    Agent::Smtp,
-    Agent::Pop,
-    Agent::Imap,
-    Agent::Ftp,
-    Agent::Nntp,
-    Agent::Dns,
-    Agent::Ldap,
+const AGENTS: [BuiltInAgent; 8] = [
+    BuiltInAgent::Http,
+    BuiltInAgent::Smtp,
+    BuiltInAgent::Pop,
+    BuiltInAgent::Imap,
+    BuiltInAgent::Ftp,
+    BuiltInAgent::Nntp,
+    BuiltInAgent::Dns,
+    BuiltInAgent::Ldap,
 ];
 
 /// Fragments of real responses, so that random input sometimes gets past the greeting.
@@ -61,7 +61,7 @@ fn said() -> impl Strategy<Value = Vec<u8>> {
 
 /// Runs a check against a server that ignores requests, sends `bytes` in chunks of `piece` bytes,
 /// and closes.
-fn run_against(agent: Agent, bytes: &[u8], piece: usize) -> Result<(), CheckFailure> {
+fn run_against(agent: BuiltInAgent, bytes: &[u8], piece: usize) -> Result<(), CheckFailure> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .build()
@@ -116,7 +116,7 @@ proptest! {
     #[test]
     fn pieces_make_no_difference(agent in 0..AGENTS.len(), bytes in said(), piece in 1_usize..64) {
         // Skip DNS, whose query ID differs between runs.
-        prop_assume!(AGENTS[agent] != Agent::Dns);
+        prop_assume!(AGENTS[agent] != BuiltInAgent::Dns);
         let whole = run_against(AGENTS[agent], &bytes, usize::MAX);
         let pieces = run_against(AGENTS[agent], &bytes, piece);
         prop_assert_eq!(whole.is_ok(), pieces.is_ok());
@@ -127,17 +127,26 @@ proptest! {
 #[test]
 fn the_fragments_reach_the_end() {
     for (agent, said) in [
-        (Agent::Smtp, "220 x\r\n250-\r\n250 x\r\n"),
-        (Agent::Pop, "+OK\r\n+OK\r\n.\r\n"),
-        (Agent::Pop, "+OK\r\n-ERR\r\n+OK\r\n"),
-        (Agent::Imap, "* OK x\r\n* CAPABILITY IMAP4rev1\r\na2 OK\r\n"),
-        (Agent::Ftp, "220-x\r\n.\r\n220 x\r\n500 x\r\n200 x\r\n"),
-        (Agent::Nntp, "200 x\r\n101 x\r\n.\r\n"),
-        (Agent::Http, "HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\n"),
+        (BuiltInAgent::Smtp, "220 x\r\n250-\r\n250 x\r\n"),
+        (BuiltInAgent::Pop, "+OK\r\n+OK\r\n.\r\n"),
+        (BuiltInAgent::Pop, "+OK\r\n-ERR\r\n+OK\r\n"),
+        (
+            BuiltInAgent::Imap,
+            "* OK x\r\n* CAPABILITY IMAP4rev1\r\na2 OK\r\n",
+        ),
+        (
+            BuiltInAgent::Ftp,
+            "220-x\r\n.\r\n220 x\r\n500 x\r\n200 x\r\n",
+        ),
+        (BuiltInAgent::Nntp, "200 x\r\n101 x\r\n.\r\n"),
+        (
+            BuiltInAgent::Http,
+            "HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\n",
+        ),
     ] {
         for piece in [1, 7, 1000] {
             run_against(agent, said.as_bytes(), piece).unwrap();
         }
     }
-    run_against(Agent::Ldap, FRAGMENTS[21], 1).unwrap();
+    run_against(BuiltInAgent::Ldap, FRAGMENTS[21], 1).unwrap();
 }

@@ -9,7 +9,7 @@ use std::process::{Command, Output, Stdio};
 use std::sync::Arc;
 use std::thread;
 
-use agents::Agent;
+use agents::BuiltInAgent;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio_rustls::TlsAcceptor;
@@ -184,7 +184,7 @@ fn options_reach_the_transaction() {
 
 #[test]
 fn wrong_usage_is_2_with_a_usage_line() {
-    for (name, _) in Agent::PROGRAMS {
+    for (name, _) in BuiltInAgent::PROGRAMS {
         for arguments in [
             &[][..],
             &["127.0.0.1"],
@@ -232,7 +232,7 @@ fn the_exit_status_is_told_where_nobody_reads_why() {
 
 #[test]
 fn each_agent_has_the_options_of_its_protocol() {
-    for (name, _) in Agent::PROGRAMS {
+    for (name, _) in BuiltInAgent::PROGRAMS {
         let help = String::from_utf8(run(name, &["--help"]).stdout).unwrap();
         for (option, value, owners) in [
             ("--path", "/", &["httpAgent"][..]),

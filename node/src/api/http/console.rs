@@ -23,7 +23,7 @@ use tracing::info;
 use trust::{Keys, Role};
 
 use super::Web;
-use super::server::{self, READ_MAX, Request, Response};
+use super::server::{self, HttpResponse, READ_MAX, Request};
 use crate::cluster::rpc::access::Session;
 use crate::host::{Caller, listener};
 
@@ -82,7 +82,12 @@ impl Web {
         .await;
     }
 
-    async fn answer(&self, request: Request, from: IpAddr, certified: Certified<'_>) -> Response {
+    async fn answer(
+        &self,
+        request: Request,
+        from: IpAddr,
+        certified: Certified<'_>,
+    ) -> HttpResponse {
         let path = request.uri().path().to_owned();
         if let Some((_, kind, text)) = FILES.iter().find(|(name, ..)| *name == path) {
             return server::response(StatusCode::OK, kind, *text);

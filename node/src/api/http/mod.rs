@@ -24,7 +24,7 @@ use crate::cluster::rpc::access::{Access, Sessions};
 use crate::host::Host;
 use crate::rules::Rules;
 use crate::settings::Settings;
-use server::{Request, Response};
+use server::{HttpResponse, Request};
 
 const METRICS_PORT: u16 = 9410;
 /// The port that the console of TurboLinux Cluster Server used.
@@ -130,7 +130,7 @@ impl Web {
         }
     }
 
-    async fn probe(&self, request: Request) -> Response {
+    async fn probe(&self, request: Request) -> HttpResponse {
         let ok = |()| "ok\n".to_owned();
         let (kind, answer) = match request.uri().path() {
             "/metrics" => (

@@ -50,7 +50,7 @@ const POLICY: &str =
     "default-src 'self'; img-src 'self' data:; frame-ancestors 'none'; base-uri 'none'";
 
 pub(super) type Request = hyper::Request<Incoming>;
-pub(super) type Response = hyper::Response<Full<Bytes>>;
+pub(super) type HttpResponse = hyper::Response<Full<Bytes>>;
 
 /// Runs `serve_connection` for each connection that `rules` and the connection limits allow.
 pub(super) async fn accept<F>(
@@ -87,7 +87,7 @@ where
 }
 
 /// Serves the requests of one connection.
-pub(super) async fn serve<F: Future<Output = Response>>(
+pub(super) async fn serve<F: Future<Output = HttpResponse>>(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     answer: impl Fn(Request) -> F,
 ) {
@@ -123,8 +123,12 @@ pub(super) async fn serialize<T>(
     done
 }
 
-pub(super) fn response(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> Response {
-    let mut answer = Response::new(Full::new(body.into()));
+pub(super) fn response(
+    status: StatusCode,
+    kind: &'static str,
+    body: impl Into<Bytes>,
+) -> HttpResponse {
+    let mut answer = HttpResponse::new(Full::new(body.into()));
     *answer.status_mut() = status;
     let headers = [
         (header::CONTENT_TYPE, kind),

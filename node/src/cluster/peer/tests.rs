@@ -33,7 +33,7 @@ use crate::cluster::raft::{
 };
 use crate::cluster::rpc::channels::{self, Channels};
 use crate::host::{Caller, Keyring};
-use crate::host::{Connection, Host, Linux};
+use crate::host::{Host, Linux, RpcConnection};
 use crate::timing::Timing;
 
 const GROUP: &[u8] = b"a group";
@@ -647,7 +647,7 @@ impl Member {
             let accepted = listener.accept().await;
             let accepted = accepted.map(|(stream, from)| {
                 let caller = Caller::Host(from.ip());
-                Connection::new(stream, caller, ())
+                RpcConnection::new(stream, caller, ())
             });
             Some((accepted, listener))
         });

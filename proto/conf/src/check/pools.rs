@@ -16,7 +16,7 @@ use super::super::keywords::{ATM_OPTIONS, Directive, POOL_OPTIONS, VIRTUAL_HOST_
 use super::super::lex::Token;
 use super::super::parse::{ParsedBlock, ParsedStatement};
 use super::super::places::{AddServerSpans, PoolSpans, VirtualHostSpans};
-use super::super::types::{AddAtm, AddServer, AtmPool, Host, Offer, ServerPool, VirtualHost};
+use super::super::types::{AddAtm, AddServer, AtmPool, HostAddr, Offer, ServerPool, VirtualHost};
 use super::super::values::{self, ValueError, print_duration};
 use super::{Checker, NameKind, Singles};
 
@@ -249,7 +249,7 @@ impl<'a> Checker<'a> {
 
     fn add_atms(&mut self, block: &ParsedBlock<'a>, pool: &mut AtmPool) -> Vec<Range<usize>> {
         let mut places: Vec<Range<usize>> = Vec::new();
-        let mut seen: BTreeMap<Host, Range<usize>> = BTreeMap::new();
+        let mut seen: BTreeMap<HostAddr, Range<usize>> = BTreeMap::new();
         let lines = block
             .statements
             .iter()
@@ -344,7 +344,7 @@ impl<'a> Checker<'a> {
         let options = self.options("VirtualHost", VIRTUAL_HOST_OPTIONS, options);
         let at = host_word.map_or(block.span(), Token::span);
         let host = self.host(host_word);
-        if let (Some(word), Host::Address(address)) = (host_word, &host) {
+        if let (Some(word), HostAddr::Address(address)) = (host_word, &host) {
             self.accept(word, values::virtual_address(*address));
         }
         let singles = self.singles(&block.statements);

@@ -5,7 +5,7 @@ use std::fmt;
 use std::net::IpAddr;
 
 use super::super::places::ConfigPath;
-use super::super::types::{Config, ForwardingMethod, Host, Service};
+use super::super::types::{Config, ForwardingMethod, HostAddr, Service};
 use super::Hosts;
 
 /// Identifies a host by its address, or by its name if that is unresolved.
@@ -58,11 +58,11 @@ pub(super) struct Offered {
 
 impl<'c> ResolvedView<'c> {
     pub(super) fn new(config: &'c Config, hosts: &Hosts) -> Self {
-        let place = |host: &'c Host| match host {
-            Host::Address(address) => Some(HostKey::Address(*address)),
+        let place = |host: &'c HostAddr| match host {
+            HostAddr::Address(address) => Some(HostKey::Address(*address)),
             // An empty name is the placeholder for an invalid host.
-            Host::Name(name) if name.is_empty() => None,
-            Host::Name(name) => Some(
+            HostAddr::Name(name) if name.is_empty() => None,
+            HostAddr::Name(name) => Some(
                 hosts
                     .get(name)
                     .map_or(HostKey::Name(name), |address| HostKey::Address(*address)),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crate::{Agent, CheckedFile, Code, Config, ForwardingMethod, Host, Severity, check, print};
+use crate::{Agent, CheckedFile, Code, Config, ForwardingMethod, HostAddr, Severity, check, print};
 
 const TUTORIAL: &str = include_str!("data/tutorial.conf");
 const TUTORIAL_EXAMPLE: &str = include_str!("../../../../docs/examples/tutorial.conf");
@@ -127,15 +127,15 @@ fn three_atms_with_addresses_need_no_names() {
     let (config, _) = valid_with_telnet_warning("three-atms.conf", THREE_ATMS);
     assert_eq!(config.host_names().len(), 0);
     assert_eq!(config.problems(&BTreeMap::new()), []);
-    let address = |text: &str| Host::Address(text.parse().unwrap());
-    let atms: Vec<Host> = config
+    let address = |text: &str| HostAddr::Address(text.parse().unwrap());
+    let atms: Vec<HostAddr> = config
         .atm_pool
         .atms
         .iter()
         .map(|atm| atm.host.clone())
         .collect();
     assert_eq!(atms, ["10.1.0.1", "10.1.0.2", "10.1.0.3"].map(address));
-    let servers: Vec<Host> = config
+    let servers: Vec<HostAddr> = config
         .servers
         .iter()
         .map(|server| server.host.clone())
@@ -146,7 +146,7 @@ fn three_atms_with_addresses_need_no_names() {
     );
     assert_eq!(
         config.virtual_hosts[0].host,
-        Host::Name("mail.my.org".to_owned())
+        HostAddr::Name("mail.my.org".to_owned())
     );
     assert_eq!(
         config.virtual_hosts[0]

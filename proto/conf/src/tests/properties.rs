@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::{
     AddAtm, AddServer, Agent, AgentOptions, AtmPool, CheckTls, CheckedFile, Code, Config,
-    ForwardingMethod, Host, Nat, Network6, Offer, OnDown, Outbound, PrefixLength, Program,
+    ForwardingMethod, HostAddr, Nat, Network6, Offer, OnDown, Outbound, PrefixLength, Program,
     Protocol, Replication, Scheduler, Server, ServerPool, Service, Severity, UserCheck,
     VirtualHost, check, check_bytes, print, render,
 };
@@ -22,15 +22,17 @@ fn numbered(stem: &str, number: usize) -> String {
     format!("{stem}{number}{}", endings[number % endings.len()])
 }
 
-fn host(prefix: [u8; 2], number: usize, named: bool, v6: bool) -> Host {
+fn host(prefix: [u8; 2], number: usize, named: bool, v6: bool) -> HostAddr {
     let number = u16::try_from(number + 1).expect("a small number");
     let [high, low] = number.to_be_bytes();
     match (named, v6) {
-        (true, _) => Host::Name(format!("h{number}.net{}.my.org", prefix[1])),
-        (false, false) => Host::Address(IpAddr::V4(Ipv4Addr::new(prefix[0], prefix[1], high, low))),
+        (true, _) => HostAddr::Name(format!("h{number}.net{}.my.org", prefix[1])),
+        (false, false) => {
+            HostAddr::Address(IpAddr::V4(Ipv4Addr::new(prefix[0], prefix[1], high, low)))
+        }
         (false, true) => {
             let net = u16::from(prefix[1]);
-            Host::Address(IpAddr::V6(Ipv6Addr::new(
+            HostAddr::Address(IpAddr::V6(Ipv6Addr::new(
                 0x2001, 0xdb8, net, 0, 0, 0, 0, number,
             )))
         }
@@ -229,8 +231,8 @@ prop_compose! {
             server_pools.sort();
             server_pools.dedup();
             let addresses = (0..addresses).filter_map(|a| match host([10, 5], h * 3 + a, false, v6) {
-                Host::Address(address) => Some(address),
-                Host::Name(_) => None,
+                HostAddr::Address(address) => Some(address),
+                HostAddr::Name(_) => None,
             });
             let addresses: Vec<_> = addresses.collect();
             let device = addresses.first().filter(|_| named);
@@ -259,8 +261,8 @@ prop_compose! {
         let mut nat = nat;
         let vips = virtual_hosts.iter().flat_map(VirtualHost::virtual_addresses);
         let from = vips.filter_map(|vip| match vip {
-            Host::Address(address) => Some(address),
-            Host::Name(_) => None,
+            HostAddr::Address(address) => Some(address),
+            HostAddr::Name(_) => None,
         }).next();
         // Give the first server an `Outbound` line if there is a suitable VIP and gateway.
         if let (Some(nat), Some(server)) = (&mut nat, servers.first())

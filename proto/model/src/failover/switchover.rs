@@ -76,7 +76,7 @@ pub struct SuccessorCandidate {
 
 /// The progress of the current stage's action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Progress {
+pub(super) enum StepProgress {
     NotStarted,
     InFlight,
     Finished,
@@ -94,7 +94,7 @@ pub(super) struct SwitchoverState {
     /// Time at which the dataplane stopped forwarding.
     pub(super) stopped_at: Instant,
     pub(super) step: SwitchoverStep,
-    pub(super) progress: Progress,
+    pub(super) progress: StepProgress,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -109,10 +109,10 @@ pub(super) enum SwitchoverStep {
 
 impl SwitchoverState {
     pub(super) fn next(&mut self) -> Action {
-        if self.progress != Progress::NotStarted {
+        if self.progress != StepProgress::NotStarted {
             return Action::Idle;
         }
-        self.progress = Progress::InFlight;
+        self.progress = StepProgress::InFlight;
         let epoch = self.owned.epoch;
         match self.step {
             SwitchoverStep::CatchUp => {
@@ -144,7 +144,7 @@ impl SwitchoverState {
         now: Instant,
         from: &str,
     ) -> Option<Result<SwitchedOver, SwitchoverError>> {
-        self.progress = Progress::NotStarted;
+        self.progress = StepProgress::NotStarted;
         let not_committed = |what: String| Some(Err(SwitchoverError::NotCommitted(what)));
         self.step = match (self.step, result) {
             (SwitchoverStep::CatchUp, ActionResult::CaughtUp(true)) => SwitchoverStep::Stop,
@@ -186,7 +186,7 @@ impl SwitchoverState {
             }
             (step, _) => {
                 // Ignore a result that belongs to another action, and keep waiting.
-                self.progress = Progress::InFlight;
+                self.progress = StepProgress::InFlight;
                 step
             }
         };

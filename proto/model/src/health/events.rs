@@ -12,7 +12,7 @@ pub const TEXT_BYTES_MAX: usize = 240;
 
 /// An entry in the event log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Event {
+pub struct ClusterEvent {
     /// The sequence number, which starts at 1 and has no gaps.
     pub number: u64,
     /// Milliseconds since 1970 on the proposing ATM's wall clock, or 0 if unknown.
@@ -32,7 +32,7 @@ pub struct Event {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Events {
     last: u64,
-    kept: VecDeque<Event>,
+    kept: VecDeque<ClusterEvent>,
 }
 
 impl Events {
@@ -43,7 +43,7 @@ impl Events {
     }
 
     /// Returns the retained events whose number is greater than `after`, oldest first.
-    pub fn since(&self, after: u64) -> impl Iterator<Item = &Event> {
+    pub fn since(&self, after: u64) -> impl Iterator<Item = &ClusterEvent> {
         self.kept.iter().filter(move |event| event.number > after)
     }
 
@@ -72,7 +72,7 @@ impl Events {
     }
 
     /// Rebuilds the log from a snapshot.
-    pub(crate) fn restored(last: u64, kept: Vec<Event>) -> Self {
+    pub(crate) fn restored(last: u64, kept: Vec<ClusterEvent>) -> Self {
         let kept = kept.into();
         Self { last, kept }
     }
@@ -85,7 +85,7 @@ impl Events {
         text: impl Into<String>,
     ) {
         self.last += 1;
-        self.kept.push_back(Event {
+        self.kept.push_back(ClusterEvent {
             number: self.last,
             at_ms,
             kind,

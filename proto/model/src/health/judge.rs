@@ -114,7 +114,7 @@ pub struct CheckReport {
 }
 
 #[derive(Clone, Debug)]
-struct Observation {
+struct CheckObservation {
     down: Option<DownReason>,
     /// The time of the last check.
     at: Instant,
@@ -122,7 +122,7 @@ struct Observation {
     since: Instant,
 }
 
-impl Observation {
+impl CheckObservation {
     const fn is_up(&self) -> bool {
         self.down.is_none()
     }
@@ -132,7 +132,7 @@ impl Observation {
 #[derive(Clone, Debug)]
 pub struct Judge {
     began: Instant,
-    atms: BTreeMap<NodeId, BTreeMap<CheckTarget, Observation>>,
+    atms: BTreeMap<NodeId, BTreeMap<CheckTarget, CheckObservation>>,
 }
 
 /// The conclusions that [`Judge::judge`] draws from the reports.
@@ -173,7 +173,7 @@ impl Judge {
                 .get(&target)
                 .filter(|before| before.is_up() == down.is_none());
             let since = same.map_or(at, |before| before.since);
-            let check = Observation { down, at, since };
+            let check = CheckObservation { down, at, since };
             (target, check)
         });
         self.atms.insert(atm, check.collect());
@@ -192,7 +192,7 @@ impl Judge {
         if self.atms.len() * 2 <= atms && now < self.began + GRACE {
             return Judgement::default();
         }
-        let fresh: BTreeMap<NodeId, BTreeMap<&CheckTarget, &Observation>> = self
+        let fresh: BTreeMap<NodeId, BTreeMap<&CheckTarget, &CheckObservation>> = self
             .atms
             .iter()
             .map(|(atm, reports)| {
@@ -219,7 +219,7 @@ impl Judge {
                 }
                 continue;
             }
-            let votes: Vec<&Observation> = fresh
+            let votes: Vec<&CheckObservation> = fresh
                 .iter()
                 .filter(|(atm, _)| !suspected.contains(atm))
                 .filter_map(|(_, reports)| reports.get(target).copied())
@@ -254,7 +254,7 @@ impl Judge {
 /// Finds the ATMs that see every target down while another ATM sees one of those targets up.
 /// Targets that no ATM reaches prove nothing, and may be all that a new ATM has checked so far.
 fn find_suspects(
-    fresh: &BTreeMap<NodeId, BTreeMap<&CheckTarget, &Observation>>,
+    fresh: &BTreeMap<NodeId, BTreeMap<&CheckTarget, &CheckObservation>>,
 ) -> BTreeSet<NodeId> {
     let reporting = fresh.iter().filter(|(_, reports)| !reports.is_empty());
     let (all_down, some_up): (Vec<_>, Vec<_>) =
@@ -275,7 +275,10 @@ fn find_suspects(
 }
 
 /// Returns true if `atm` failed a check that another ATM passed both earlier and later.
-fn is_cut_off(fresh: &BTreeMap<NodeId, BTreeMap<&CheckTarget, &Observation>>, atm: NodeId) -> bool {
+fn is_cut_off(
+    fresh: &BTreeMap<NodeId, BTreeMap<&CheckTarget, &CheckObservation>>,
+    atm: NodeId,
+) -> bool {
     let failed = |target: &CheckTarget| {
         let check = fresh.get(&atm)?.get(target)?;
         (!check.is_up()).then_some(check.at)

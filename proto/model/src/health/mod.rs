@@ -15,7 +15,7 @@ mod verdicts;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-pub use events::{EVENTS_MAX, Event, EventKind, Events, TEXT_BYTES_MAX};
+pub use events::{ClusterEvent, EVENTS_MAX, EventKind, Events, TEXT_BYTES_MAX};
 pub use overrides::{AdminState, Mode, Override, OverrideKey};
 pub use scripts::{Begun, RUNS_MAX, ScriptRun, ScriptStep};
 pub use targets::{Check, CheckSpec};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use conf::{Config, Host, Server};
+use conf::{Config, HostAddr, Server};
 
 /// A validated configuration together with the addresses of its host names.
 #[derive(Clone, Copy, Debug)]
@@ -15,7 +15,7 @@ pub struct Resolved<'c> {
 impl Resolved<'_> {
     /// Returns the address of `host`, or `None` if its name is unresolved.
     #[must_use]
-    pub fn address(&self, host: &Host) -> Option<IpAddr> {
+    pub fn address(&self, host: &HostAddr) -> Option<IpAddr> {
         host.address(self.hosts)
     }
 
@@ -55,7 +55,7 @@ impl Names {
     /// Returns true if the configuration entry `host`, which resolves to `address`, refers to this
     /// host.
     #[must_use]
-    pub fn matches(&self, host: &Host, address: Option<IpAddr>) -> bool {
+    pub fn matches(&self, host: &HostAddr, address: Option<IpAddr>) -> bool {
         let written = host.to_string();
         match &self.given {
             Some(given) => {

@@ -10,7 +10,7 @@ use super::{Method, Names, Resolved};
 use crate::ids::VirtualServiceId;
 use crate::state::State;
 use crate::version::offers;
-use conf::{Config, ForwardingMethod, Host, Server, VirtualHost};
+use conf::{Config, ForwardingMethod, HostAddr, Server, VirtualHost};
 
 /// The setup that a configuration requires of a server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -156,7 +156,7 @@ impl ServerPart {
             None => draining.iter().find(|(address, draining)| {
                 let mut lines = draining.names.iter();
                 lines.any(|line| names.given.as_ref() == Some(line))
-                    || names.matches(&Host::Address(**address), Some(**address))
+                    || names.matches(&HostAddr::Address(**address), Some(**address))
             }),
         }
         .map_or((None, None), |(address, found)| {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use store::command::Change;
 use store::set_admin_state::Action as AdminStateForm;
 
-use super::{Malformed, Named, Stored, nanos, narrow, required};
+use super::{MalformedRecord, Named, Stored, nanos, narrow, required};
 use crate::Prefix;
 use crate::blocks::Block;
 use crate::command::Control;
@@ -141,11 +141,11 @@ impl Stored for Control {
         }
     }
 
-    fn from_form(mut form: store::Command) -> Result<Self, Malformed> {
+    fn from_form(mut form: store::Command) -> Result<Self, MalformedRecord> {
         if let Some(revision) = form.expected_revision.take() {
             return Ok(Self::AtRevision(revision, Box::new(Self::from_form(form)?)));
         }
-        Ok(match form.change.ok_or(Malformed::Field("change"))? {
+        Ok(match form.change.ok_or(MalformedRecord::Field("change"))? {
             Change::ApplyConfig(apply) => version_from(apply)?,
             Change::TryConfig(confirmed_commit) => {
                 version_from(confirmed_commit.apply.unwrap_or_default())?
@@ -184,7 +184,7 @@ impl Stored for Control {
             },
             Change::SetAdminState(given) => Self::SetAdminState {
                 key: required::<OverrideKey>(given.target, "target")?,
-                action: match given.action.ok_or(Malformed::Field("action"))? {
+                action: match given.action.ok_or(MalformedRecord::Field("action"))? {
                     AdminStateForm::Enable(true) => AdminState::Enable,
                     AdminStateForm::Drain(sticky) => AdminState::Drain { sticky },
                     AdminStateForm::Disable(true) => AdminState::Disable,
@@ -195,7 +195,7 @@ impl Stored for Control {
                     AdminStateForm::Enable(false)
                     | AdminStateForm::Disable(false)
                     | AdminStateForm::WeightOfFile(false) => {
-                        return Err(Malformed::Field("action"));
+                        return Err(MalformedRecord::Field("action"));
                     }
                 },
                 by: given.by,
@@ -242,7 +242,7 @@ fn stored_version(
     }
 }
 
-fn version_from(apply: store::ApplyConfig) -> Result<Control, Malformed> {
+fn version_from(apply: store::ApplyConfig) -> Result<Control, MalformedRecord> {
     Ok(Control::ApplyConfig {
         version: required(apply.version, "version")?,
         config: Arc::new(required::<Config>(apply.config, "config")?),
@@ -259,7 +259,7 @@ pub(super) fn stored_block((clients, block): (&Prefix, &Block)) -> store::Block 
     }
 }
 
-pub(super) fn block_from(form: store::Block) -> Result<(Prefix, Block), Malformed> {
+pub(super) fn block_from(form: store::Block) -> Result<(Prefix, Block), MalformedRecord> {
     let block = Block {
         until_ms: form.until_ms,
         by: form.by,
@@ -278,7 +278,9 @@ pub(super) fn stored_revoked((serial, key): (&String, &RevokedKey)) -> store::Re
     }
 }
 
-pub(super) fn revoked_from(form: store::RevokedKey) -> Result<(String, RevokedKey), Malformed> {
+pub(super) fn revoked_from(
+    form: store::RevokedKey,
+) -> Result<(String, RevokedKey), MalformedRecord> {
     let key = RevokedKey {
         holder: form.holder,
         until_ms: form.until_ms,
@@ -298,7 +300,7 @@ impl Stored for Prefix {
         }
     }
 
-    fn from_form(form: store::Network) -> Result<Self, Malformed> {
+    fn from_form(form: store::Network) -> Result<Self, MalformedRecord> {
         let address = super::address(&form.address)?;
         Ok(Self::new(address, narrow(form.length, "length")?))
     }
@@ -320,10 +322,10 @@ impl Stored for ConfigVersion {
         }
     }
 
-    fn from_form(form: store::Version) -> Result<Self, Malformed> {
+    fn from_form(form: store::Version) -> Result<Self, MalformedRecord> {
         let hosts = form.hosts.into_iter();
         let hosts =
-            hosts.map(|host| Ok::<_, Malformed>((host.name, super::address(&host.address)?)));
+            hosts.map(|host| Ok::<_, MalformedRecord>((host.name, super::address(&host.address)?)));
         Ok(Self {
             source: form.source,
             hosts: hosts.collect::<Result<_, _>>()?,
@@ -344,7 +346,7 @@ impl Stored for CheckTarget {
         }
     }
 
-    fn from_form(form: store::CheckTarget) -> Result<Self, Malformed> {
+    fn from_form(form: store::CheckTarget) -> Result<Self, MalformedRecord> {
         Ok(Self {
             server: ServerId(narrow(form.server, "server")?),
             service: form.service,
@@ -361,7 +363,7 @@ impl Stored for OverrideKey {
         store::Target { server, service }
     }
 
-    fn from_form(form: store::Target) -> Result<Self, Malformed> {
+    fn from_form(form: store::Target) -> Result<Self, MalformedRecord> {
         let store::Target { server, service } = form;
         Ok(Self { server, service })
     }

@@ -4,12 +4,12 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::{
-    Malformed, Named, Stored, address, address4, address6, forms, from_forms, millis, narrow,
+    MalformedRecord, Named, Stored, address, address4, address6, forms, from_forms, millis, narrow,
     port_ranges, ports, required, to_bytes,
 };
 use conf::{
-    AddAtm, AddServer, Agent, AgentOptions, AtmPool, Config, Host, Nat, Network6, Notify, Offer,
-    Outbound, PrefixLength, Program, Server, ServerPool, Service, UserCheck, VirtualHost,
+    AddAtm, AddServer, Agent, AgentOptions, AtmPool, Config, HostAddr, Nat, Network6, Notify,
+    Offer, Outbound, PrefixLength, Program, Server, ServerPool, Service, UserCheck, VirtualHost,
 };
 
 impl Stored for Config {
@@ -40,7 +40,7 @@ impl Stored for Config {
         }
     }
 
-    fn from_form(form: store::Config) -> Result<Self, Malformed> {
+    fn from_form(form: store::Config) -> Result<Self, MalformedRecord> {
         Ok(Self {
             network_mask: form
                 .network_mask
@@ -59,12 +59,12 @@ impl Stored for Config {
     }
 }
 
-fn prefix(length: u32, most: u8) -> Result<u8, Malformed> {
+fn prefix(length: u32, most: u8) -> Result<u8, MalformedRecord> {
     narrow(length, "prefix length").and_then(|length| {
         if length <= most {
             Ok(length)
         } else {
-            Err(Malformed::Field("prefix length"))
+            Err(MalformedRecord::Field("prefix length"))
         }
     })
 }
@@ -101,15 +101,15 @@ impl Stored for Nat {
         }
     }
 
-    fn from_form(form: store::Nat) -> Result<Self, Malformed> {
+    fn from_form(form: store::Nat) -> Result<Self, MalformedRecord> {
         let subnet = form.subnet.map(|network| {
-            Ok::<_, Malformed>((
+            Ok::<_, MalformedRecord>((
                 address4(&network.address)?,
                 PrefixLength(prefix(network.length, 32)?),
             ))
         });
         let subnet6 = form.subnet6.map(|network| {
-            Ok::<_, Malformed>(Network6::new(
+            Ok::<_, MalformedRecord>(Network6::new(
                 address6(&network.address)?,
                 prefix(network.length, 128)?,
             ))
@@ -128,7 +128,7 @@ impl Stored for Nat {
                         servers: line.servers,
                     })
                 })
-                .collect::<Result<_, Malformed>>()?,
+                .collect::<Result<_, MalformedRecord>>()?,
         })
     }
 }
@@ -151,7 +151,7 @@ impl Stored for UserCheck {
         }
     }
 
-    fn from_form(form: store::UserCheck) -> Result<Self, Malformed> {
+    fn from_form(form: store::UserCheck) -> Result<Self, MalformedRecord> {
         Ok(Self {
             name: form.name,
             check: required(form.check, "check")?,
@@ -171,7 +171,7 @@ impl Stored for Notify {
         }
     }
 
-    fn from_form(form: store::Notify) -> Result<Self, Malformed> {
+    fn from_form(form: store::Notify) -> Result<Self, MalformedRecord> {
         Ok(Self {
             program: required(form.program, "program")?,
             events: form.events,
@@ -187,7 +187,7 @@ impl Stored for Program {
         store::Program { path, user }
     }
 
-    fn from_form(form: store::Program) -> Result<Self, Malformed> {
+    fn from_form(form: store::Program) -> Result<Self, MalformedRecord> {
         let store::Program { path, user } = form;
         Ok(Self { path, user })
     }
@@ -210,14 +210,14 @@ impl Stored for Agent {
         }
     }
 
-    fn from_form(form: store::Agent) -> Result<Self, Malformed> {
+    fn from_form(form: store::Agent) -> Result<Self, MalformedRecord> {
         use store::agent::Kind;
         match form.kind() {
             Kind::Http => Ok(Self::Http),
             Kind::Connect => Ok(Self::Connect),
             Kind::None => Ok(Self::None),
             Kind::Program => Ok(Self::User(form.program)),
-            Kind::Unspecified => Err(Malformed::Field("agent")),
+            Kind::Unspecified => Err(MalformedRecord::Field("agent")),
         }
     }
 }
@@ -270,7 +270,7 @@ impl Stored for Service {
         }
     }
 
-    fn from_form(form: store::ServiceLine) -> Result<Self, Malformed> {
+    fn from_form(form: store::ServiceLine) -> Result<Self, MalformedRecord> {
         Ok(Self {
             name: form.name,
             protocol: Named::from_number(form.protocol)?,
@@ -302,7 +302,7 @@ impl Stored for Service {
     }
 }
 
-impl Stored for Host {
+impl Stored for HostAddr {
     type Form = store::Host;
 
     fn to_form(&self) -> store::Host {
@@ -315,12 +315,12 @@ impl Stored for Host {
         }
     }
 
-    fn from_form(form: store::Host) -> Result<Self, Malformed> {
+    fn from_form(form: store::Host) -> Result<Self, MalformedRecord> {
         use store::host::Host as Form;
         match form.host {
             Some(Form::Address(bytes)) => Ok(Self::Address(address(&bytes)?)),
             Some(Form::Name(name)) => Ok(Self::Name(name)),
-            None => Err(Malformed::Field("host")),
+            None => Err(MalformedRecord::Field("host")),
         }
     }
 }
@@ -345,7 +345,7 @@ impl Stored for Server {
         }
     }
 
-    fn from_form(form: store::ServerLine) -> Result<Self, Malformed> {
+    fn from_form(form: store::ServerLine) -> Result<Self, MalformedRecord> {
         Ok(Self {
             name: form.name,
             host: required(form.host, "host")?,
@@ -370,7 +370,7 @@ impl Stored for AddServer {
         }
     }
 
-    fn from_form(form: store::AddServer) -> Result<Self, Malformed> {
+    fn from_form(form: store::AddServer) -> Result<Self, MalformedRecord> {
         let offers = form.offers.into_iter().map(|offer| {
             Ok(Offer {
                 service: offer.service,
@@ -379,7 +379,7 @@ impl Stored for AddServer {
         });
         Ok(Self {
             server: form.server,
-            offers: offers.collect::<Result<_, Malformed>>()?,
+            offers: offers.collect::<Result<_, MalformedRecord>>()?,
         })
     }
 }
@@ -410,7 +410,7 @@ impl Stored for ServerPool {
         }
     }
 
-    fn from_form(form: store::ServerPool) -> Result<Self, Malformed> {
+    fn from_form(form: store::ServerPool) -> Result<Self, MalformedRecord> {
         Ok(Self {
             name: form.name,
             servers: from_forms(form.servers)?,
@@ -434,7 +434,7 @@ impl Stored for AddAtm {
         }
     }
 
-    fn from_form(form: store::AddAtm) -> Result<Self, Malformed> {
+    fn from_form(form: store::AddAtm) -> Result<Self, MalformedRecord> {
         Ok(Self {
             host: required(form.host, "host")?,
             witness: form.witness,
@@ -470,7 +470,7 @@ impl Stored for AtmPool {
         }
     }
 
-    fn from_form(form: store::AtmPool) -> Result<Self, Malformed> {
+    fn from_form(form: store::AtmPool) -> Result<Self, MalformedRecord> {
         Ok(Self {
             name: form.name,
             atms: from_forms(form.atms)?,
@@ -511,7 +511,7 @@ impl Stored for VirtualHost {
         }
     }
 
-    fn from_form(form: store::VirtualHost) -> Result<Self, Malformed> {
+    fn from_form(form: store::VirtualHost) -> Result<Self, MalformedRecord> {
         let addresses = form.addresses.iter().map(|bytes| address(bytes));
         Ok(Self {
             host: required(form.host, "host")?,
@@ -520,7 +520,7 @@ impl Stored for VirtualHost {
                 .devices
                 .into_iter()
                 .map(|device| Ok((address(&device.address)?, device.interface)))
-                .collect::<Result<_, Malformed>>()?,
+                .collect::<Result<_, MalformedRecord>>()?,
             addresses: addresses.collect::<Result<Vec<IpAddr>, _>>()?,
             atm_pool: form.atm_pool,
             server_pools: form.server_pools,

@@ -16,7 +16,7 @@ use conf::{CheckTls, ForwardingMethod, OnDown, Ports, Protocol, Replication, Sch
 
 /// An error from decoding a stored message.
 #[derive(Debug, thiserror::Error)]
-pub enum Malformed {
+pub enum MalformedRecord {
     #[error("not a valid protobuf message of the expected type")]
     Buffer(#[from] prost::DecodeError),
     /// Re-encoding the decoded value does not reproduce the input.
@@ -31,7 +31,7 @@ pub enum Malformed {
 pub(crate) trait Stored: Sized {
     type Form: Message + Default;
     fn to_form(&self) -> Self::Form;
-    fn from_form(form: Self::Form) -> Result<Self, Malformed>;
+    fn from_form(form: Self::Form) -> Result<Self, MalformedRecord>;
 
     fn to_bytes(&self) -> Vec<u8> {
         self.to_form().encode_to_vec()
@@ -40,12 +40,12 @@ pub(crate) trait Stored: Sized {
     /// Decodes a value, and accepts it only if [`to_bytes`](Self::to_bytes) reproduces the input.
     /// Otherwise an unknown field would be dropped silently, and ATMs on different versions would
     /// diverge (P4).
-    fn from_bytes(bytes: &[u8]) -> Result<Self, Malformed> {
+    fn from_bytes(bytes: &[u8]) -> Result<Self, MalformedRecord> {
         let value = Self::from_form(Self::Form::decode(bytes)?)?;
         if value.to_bytes() == bytes {
             Ok(value)
         } else {
-            Err(Malformed::Other)
+            Err(MalformedRecord::Other)
         }
     }
 }
@@ -54,18 +54,18 @@ fn forms<T: Stored>(all: &[T]) -> Vec<T::Form> {
     all.iter().map(T::to_form).collect()
 }
 
-fn from_forms<T: Stored>(forms: Vec<T::Form>) -> Result<Vec<T>, Malformed> {
+fn from_forms<T: Stored>(forms: Vec<T::Form>) -> Result<Vec<T>, MalformedRecord> {
     forms.into_iter().map(T::from_form).collect()
 }
 
 /// Converts a required submessage, and fails if it is missing.
-fn required<T: Stored>(form: Option<T::Form>, field: &'static str) -> Result<T, Malformed> {
-    T::from_form(form.ok_or(Malformed::Field(field))?)
+fn required<T: Stored>(form: Option<T::Form>, field: &'static str) -> Result<T, MalformedRecord> {
+    T::from_form(form.ok_or(MalformedRecord::Field(field))?)
 }
 
 /// Converts a stored `u32` to a narrower integer type, and fails if it is out of range.
-fn narrow<T: TryFrom<u32>>(value: u32, field: &'static str) -> Result<T, Malformed> {
-    T::try_from(value).map_err(|_| Malformed::Field(field))
+fn narrow<T: TryFrom<u32>>(value: u32, field: &'static str) -> Result<T, MalformedRecord> {
+    T::try_from(value).map_err(|_| MalformedRecord::Field(field))
 }
 
 fn port_ranges(ports: &Ports) -> Vec<store::PortRange> {
@@ -76,7 +76,7 @@ fn port_ranges(ports: &Ports) -> Vec<store::PortRange> {
     ports.ranges().map(range).collect()
 }
 
-fn ports(ranges: Vec<store::PortRange>) -> Result<Ports, Malformed> {
+fn ports(ranges: Vec<store::PortRange>) -> Result<Ports, MalformedRecord> {
     let range = |range: store::PortRange| {
         Ok(narrow(range.first, "first port")?..=narrow(range.last, "last port")?)
     };
@@ -90,22 +90,22 @@ fn to_bytes(address: IpAddr) -> Vec<u8> {
     }
 }
 
-fn address(bytes: &[u8]) -> Result<IpAddr, Malformed> {
+fn address(bytes: &[u8]) -> Result<IpAddr, MalformedRecord> {
     address4(bytes)
         .map(IpAddr::V4)
         .or_else(|_| address6(bytes).map(IpAddr::V6))
 }
 
-fn address4(bytes: &[u8]) -> Result<Ipv4Addr, Malformed> {
+fn address4(bytes: &[u8]) -> Result<Ipv4Addr, MalformedRecord> {
     <[u8; 4]>::try_from(bytes)
         .map(Ipv4Addr::from)
-        .map_err(|_| Malformed::Field("address"))
+        .map_err(|_| MalformedRecord::Field("address"))
 }
 
-fn address6(bytes: &[u8]) -> Result<Ipv6Addr, Malformed> {
+fn address6(bytes: &[u8]) -> Result<Ipv6Addr, MalformedRecord> {
     <[u8; 16]>::try_from(bytes)
         .map(Ipv6Addr::from)
-        .map_err(|_| Malformed::Field("address"))
+        .map_err(|_| MalformedRecord::Field("address"))
 }
 
 /// Converts a duration to milliseconds. Durations in a configuration are whole milliseconds, so no
@@ -121,7 +121,7 @@ fn nanos(duration: Duration) -> u64 {
 /// An enum whose variants have the same names in the model and in the stored form.
 trait Named: Sized {
     fn to_number(self) -> i32;
-    fn from_number(number: i32) -> Result<Self, Malformed>;
+    fn from_number(number: i32) -> Result<Self, MalformedRecord>;
 }
 
 macro_rules! named {
@@ -133,10 +133,10 @@ macro_rules! named {
                 }
             }
 
-            fn from_number(number: i32) -> Result<Self, Malformed> {
+            fn from_number(number: i32) -> Result<Self, MalformedRecord> {
                 match store::$model::try_from(number) {
                     $(Ok(store::$model::$name) => Ok(Self::$name),)*
-                    Ok(store::$model::Unspecified) | Err(_) => Err(Malformed::Field(stringify!($model))),
+                    Ok(store::$model::Unspecified) | Err(_) => Err(MalformedRecord::Field(stringify!($model))),
                 }
             }
         })*

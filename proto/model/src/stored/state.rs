@@ -9,12 +9,13 @@ use store::r#override::Mode as ModeForm;
 
 use super::command::{block_from, revoked_from, stored_block, stored_revoked};
 use super::{
-    Malformed, Named, Stored, address, forms, from_forms, nanos, narrow, port_ranges, ports,
+    MalformedRecord, Named, Stored, address, forms, from_forms, nanos, narrow, port_ranges, ports,
     required, to_bytes,
 };
 use crate::confirmed_commit::ConfirmedCommit;
 use crate::health::{
-    Begun, CheckTarget, Event, Events, Health, Mode, Outage, Override, OverrideKey, ScriptRun,
+    Begun, CheckTarget, ClusterEvent, Events, Health, Mode, Outage, Override, OverrideKey,
+    ScriptRun,
 };
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::level::Level;
@@ -86,12 +87,12 @@ impl Stored for State {
         }
     }
 
-    fn from_form(form: store::State) -> Result<Self, Malformed> {
+    fn from_form(form: store::State) -> Result<Self, MalformedRecord> {
         let versions = form.versions.into_iter().map(|numbered| {
             let version = required::<ConfigVersion>(numbered.version, "version")?;
             Ok((ConfigNumber(numbered.number), version))
         });
-        let versions: BTreeMap<_, _> = versions.collect::<Result<_, Malformed>>()?;
+        let versions: BTreeMap<_, _> = versions.collect::<Result<_, MalformedRecord>>()?;
         let current = match (versions.last_key_value(), form.config) {
             (None, None) => None,
             (Some((number, version)), Some(config)) => Some(Current {
@@ -99,7 +100,7 @@ impl Stored for State {
                 config: Arc::new(Config::from_form(config)?),
                 hosts: Arc::new(version.hosts.clone()),
             }),
-            (Some(_), None) | (None, Some(_)) => return Err(Malformed::Field("config")),
+            (Some(_), None) | (None, Some(_)) => return Err(MalformedRecord::Field("config")),
         };
         let members = form.members.into_iter().map(|numbered| {
             let member = required::<MemberEntry>(numbered.member, "member")?;
@@ -122,7 +123,7 @@ impl Stored for State {
                 .confirmed_commit
                 .map(ConfirmedCommit::from_form)
                 .transpose()?,
-            members: members.collect::<Result<_, Malformed>>()?,
+            members: members.collect::<Result<_, MalformedRecord>>()?,
             disabled_atms: form
                 .disabled_atms
                 .into_iter()
@@ -132,7 +133,7 @@ impl Stored for State {
             services: all(form.services, service_from)?,
             down: from_forms::<CheckTarget>(form.down)?.into_iter().collect(),
             health: Health {
-                outages: outages.collect::<Result<_, Malformed>>()?,
+                outages: outages.collect::<Result<_, MalformedRecord>>()?,
                 overrides: all(form.overrides, override_from_form)?,
                 events: Events::restored(form.last_event, from_forms(form.events)?),
                 runs: all(form.runs, run_from)?,
@@ -150,8 +151,8 @@ impl Stored for State {
 /// Converts a stored list into a map.
 fn all<F, K: Ord, V>(
     forms: Vec<F>,
-    from: impl Fn(F) -> Result<(K, V), Malformed>,
-) -> Result<BTreeMap<K, V>, Malformed> {
+    from: impl Fn(F) -> Result<(K, V), MalformedRecord>,
+) -> Result<BTreeMap<K, V>, MalformedRecord> {
     forms.into_iter().map(from).collect()
 }
 
@@ -167,7 +168,7 @@ impl Stored for ConfirmedCommit {
         }
     }
 
-    fn from_form(form: store::ConfirmedCommit) -> Result<Self, Malformed> {
+    fn from_form(form: store::ConfirmedCommit) -> Result<Self, MalformedRecord> {
         let config = Arc::new(required(form.config, "config")?);
         Ok(Self {
             until_ms: form.until_ms,
@@ -191,7 +192,7 @@ impl Stored for MemberEntry {
         }
     }
 
-    fn from_form(form: store::Member) -> Result<Self, Malformed> {
+    fn from_form(form: store::Member) -> Result<Self, MalformedRecord> {
         Ok(Self {
             starts: form.starts,
             start: form.start,
@@ -213,7 +214,7 @@ impl Stored for IfaceEntry {
         }
     }
 
-    fn from_form(form: store::Iface) -> Result<Self, Malformed> {
+    fn from_form(form: store::Iface) -> Result<Self, MalformedRecord> {
         let addresses = form.addresses.iter().map(|bytes| address(bytes));
         Ok(Self {
             interface: form.interface,
@@ -237,7 +238,7 @@ impl Stored for Ownership {
         }
     }
 
-    fn from_form(form: store::Ownership) -> Result<Self, Malformed> {
+    fn from_form(form: store::Ownership) -> Result<Self, MalformedRecord> {
         Ok(Self {
             epoch: Epoch(form.epoch),
             node: NodeId(form.node),
@@ -261,7 +262,7 @@ fn server((id, entry): (&ServerId, &ServerEntry)) -> store::Server {
     }
 }
 
-fn server_from(form: store::Server) -> Result<(ServerId, ServerEntry), Malformed> {
+fn server_from(form: store::Server) -> Result<(ServerId, ServerEntry), MalformedRecord> {
     let entry = ServerEntry {
         name: form.name,
         address: address(&form.address)?,
@@ -285,7 +286,7 @@ fn service((id, entry): (&VirtualServiceId, &ServiceEntry)) -> store::Service {
     }
 }
 
-fn service_from(form: store::Service) -> Result<(VirtualServiceId, ServiceEntry), Malformed> {
+fn service_from(form: store::Service) -> Result<(VirtualServiceId, ServiceEntry), MalformedRecord> {
     let entry = ServiceEntry {
         vip: address(&form.vip)?,
         protocol: Named::from_number(form.protocol)?,
@@ -312,12 +313,12 @@ fn override_to_form((key, order): (&OverrideKey, &Override)) -> store::Override 
     }
 }
 
-fn override_from_form(form: store::Override) -> Result<(OverrideKey, Override), Malformed> {
+fn override_from_form(form: store::Override) -> Result<(OverrideKey, Override), MalformedRecord> {
     let mode = form.mode.map(|mode| match mode {
         ModeForm::Enabled(true) => Ok(Mode::Enabled),
         ModeForm::Draining(sticky) => Ok(Mode::Draining { sticky }),
         ModeForm::Disabled(true) => Ok(Mode::Disabled),
-        ModeForm::Enabled(false) | ModeForm::Disabled(false) => Err(Malformed::Field("mode")),
+        ModeForm::Enabled(false) | ModeForm::Disabled(false) => Err(MalformedRecord::Field("mode")),
     });
     let order = Override {
         mode: mode.transpose()?,
@@ -331,7 +332,7 @@ fn override_from_form(form: store::Override) -> Result<(OverrideKey, Override), 
     Ok((required(form.target, "target")?, order))
 }
 
-impl Stored for Event {
+impl Stored for ClusterEvent {
     type Form = store::Event;
 
     fn to_form(&self) -> store::Event {
@@ -345,7 +346,7 @@ impl Stored for Event {
         }
     }
 
-    fn from_form(form: store::Event) -> Result<Self, Malformed> {
+    fn from_form(form: store::Event) -> Result<Self, MalformedRecord> {
         Ok(Self {
             number: form.number,
             at_ms: form.at_ms,
@@ -374,7 +375,7 @@ fn run((number, run): (&u64, &ScriptRun)) -> store::ScriptRun {
     }
 }
 
-fn run_from(form: store::ScriptRun) -> Result<(u64, ScriptRun), Malformed> {
+fn run_from(form: store::ScriptRun) -> Result<(u64, ScriptRun), MalformedRecord> {
     let run = ScriptRun {
         program: required(form.program, "program")?,
         up: form.up,

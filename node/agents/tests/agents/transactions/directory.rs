@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use agents::{Agent, Options, Target, Tls, Transport, check_within};
+use agents::{BuiltInAgent, Options, Target, Tls, Transport, check_within};
 use tokio::net::UdpSocket;
 
 use super::server::{Act, SILENCE, Scripted, failing, healthy, play_all, send};
@@ -49,7 +49,7 @@ async fn ldap() {
     let notice = message(0, 0x78, &result(52, "going down"));
     let whole = message(2, 0x65, &result(0, ""));
     play_all(
-        Agent::Ldap,
+        BuiltInAgent::Ldap,
         // The unbind request, which the scripted server records as a line.
         "0\u{5}\u{2}\u{1}\u{3}B\0",
         [
@@ -153,7 +153,7 @@ async fn over_udp(address: SocketAddr, answer: Answer, limit: Duration) -> Resul
         }
     };
     tokio::select! {
-        outcome = check_within(Agent::Dns, &target, &options, limit) => outcome.map_err(|failure| failure.to_string()),
+        outcome = check_within(BuiltInAgent::Dns, &target, &options, limit) => outcome.map_err(|failure| failure.to_string()),
         () = answering => unreachable!("the server goes on"),
     }
 }
@@ -203,7 +203,10 @@ async fn a_lost_question_is_asked_again() {
             server.send_to(&datagram, client).await.unwrap();
         }
     };
-    let (outcome, ()) = tokio::join!(agents::check(Agent::Dns, &target, &options), answering);
+    let (outcome, ()) = tokio::join!(
+        agents::check(BuiltInAgent::Dns, &target, &options),
+        answering
+    );
     outcome.unwrap();
 }
 
@@ -219,7 +222,7 @@ async fn a_closed_udp_port_is_known_at_once() {
         port,
         transport: Transport::Udp,
     };
-    let failure = agents::check(Agent::Dns, &target, &Options::default())
+    let failure = agents::check(BuiltInAgent::Dns, &target, &Options::default())
         .await
         .unwrap_err();
     assert!(
@@ -232,7 +235,7 @@ async fn a_closed_udp_port_is_known_at_once() {
         tls: Tls::Implicit,
         ..Options::default()
     };
-    let failure = agents::check(Agent::Dns, &target, &options)
+    let failure = agents::check(BuiltInAgent::Dns, &target, &options)
         .await
         .unwrap_err();
     assert!(failure.to_string().contains("use tcp"), "{failure}");
@@ -267,7 +270,7 @@ async fn dns_over_tcp() {
             assert!(stream.read_u8().await.is_err(), "one question");
         };
         let options = Options::default();
-        let transaction = check_within(Agent::Dns, &target, &options, limit(failure));
+        let transaction = check_within(BuiltInAgent::Dns, &target, &options, limit(failure));
         let (outcome, ()) = tokio::join!(transaction, answering);
         judge(
             answer,
@@ -280,7 +283,7 @@ async fn dns_over_tcp() {
 #[tokio::test]
 async fn dns_over_tcp_with_half_a_length() {
     play_all(
-        Agent::Dns,
+        BuiltInAgent::Dns,
         "",
         [
             failing(
@@ -309,7 +312,7 @@ async fn start_tls_is_refused_before_the_search() {
         tls: Tls::StartTls,
         ..Options::default()
     };
-    let failure = agents::check(Agent::Ldap, &server.target, &options)
+    let failure = agents::check(BuiltInAgent::Ldap, &server.target, &options)
         .await
         .unwrap_err();
     assert_eq!(

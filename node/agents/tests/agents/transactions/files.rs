@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
-use agents::{Agent, Options, Target, Transport, check_within};
+use agents::{BuiltInAgent, Options, Target, Transport, check_within};
 use tokio::net::TcpListener;
 
 use super::server::{Act, SILENCE, Scripted, failing, healthy, play_all, recv, send};
@@ -11,7 +11,7 @@ use super::server::{Act, SILENCE, Scripted, failing, healthy, play_all, recv, se
 #[tokio::test]
 async fn ftp() {
     play_all(
-        Agent::Ftp,
+        BuiltInAgent::Ftp,
         "QUIT",
         [
             healthy(
@@ -110,7 +110,7 @@ async fn ftp() {
 #[tokio::test]
 async fn nntp() {
     play_all(
-        Agent::Nntp,
+        BuiltInAgent::Nntp,
         "QUIT",
         [
             healthy(
@@ -184,7 +184,7 @@ async fn nntp() {
 #[tokio::test]
 async fn a_connection_is_enough_for_connect() {
     play_all(
-        Agent::Connect,
+        BuiltInAgent::Connect,
         "",
         [
             healthy("silence", []),
@@ -205,7 +205,12 @@ async fn nobody_there() {
         transport: Transport::Tcp,
     };
     drop(listener);
-    for agent in [Agent::Connect, Agent::Smtp, Agent::Ldap, Agent::Http] {
+    for agent in [
+        BuiltInAgent::Connect,
+        BuiltInAgent::Smtp,
+        BuiltInAgent::Ldap,
+        BuiltInAgent::Http,
+    ] {
         let failure = check_within(agent, &target, &Options::default(), Duration::from_secs(10))
             .await
             .unwrap_err();
@@ -226,7 +231,7 @@ async fn ipv6() {
         send("221\r\n"),
     ];
     let server = Scripted::start_at(IpAddr::V6(Ipv6Addr::LOCALHOST), acts).await;
-    agents::check(Agent::Smtp, &server.target, &Options::default())
+    agents::check(BuiltInAgent::Smtp, &server.target, &Options::default())
         .await
         .unwrap();
     assert_eq!(server.received().await, ["EHLO [IPv6:::1]", "QUIT"]);
@@ -235,14 +240,14 @@ async fn ipv6() {
 #[tokio::test]
 async fn protocols_of_tcp_say_so() {
     for agent in [
-        Agent::Http,
-        Agent::Connect,
-        Agent::Smtp,
-        Agent::Pop,
-        Agent::Imap,
-        Agent::Ftp,
-        Agent::Nntp,
-        Agent::Ldap,
+        BuiltInAgent::Http,
+        BuiltInAgent::Connect,
+        BuiltInAgent::Smtp,
+        BuiltInAgent::Pop,
+        BuiltInAgent::Imap,
+        BuiltInAgent::Ftp,
+        BuiltInAgent::Nntp,
+        BuiltInAgent::Ldap,
     ] {
         let target = Target {
             address: Ipv6Addr::LOCALHOST.into(),
@@ -264,7 +269,7 @@ async fn protocols_of_tcp_say_so() {
 async fn a_transaction_that_is_dropped_closes_its_connection() {
     let server = Scripted::start(vec![send("220\r\n"), recv("EHLO")]).await;
     let options = Options::default();
-    let transaction = agents::check(Agent::Smtp, &server.target, &options);
+    let transaction = agents::check(BuiltInAgent::Smtp, &server.target, &options);
     let dropped = tokio::time::timeout(Duration::from_secs(1), transaction).await;
     assert!(dropped.is_err(), "{dropped:?}");
     assert_eq!(server.received().await, ["EHLO [127.0.0.1]"]);

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
-use agents::{Agent, Login, Options, check_within};
+use agents::{BuiltInAgent, Login, Options, check_within};
 
 use super::server::{Act, Scripted, recv, send};
 
@@ -50,14 +50,14 @@ async fn agents_log_in_with_the_words_of_their_protocol() {
         lines.into_iter().chain(rest).collect()
     };
     for (agent, acts, expected) in [
-        (Agent::Smtp, smtp("235 2.7.0 welcome\r\n"), ""),
+        (BuiltInAgent::Smtp, smtp("235 2.7.0 welcome\r\n"), ""),
         (
-            Agent::Smtp,
+            BuiltInAgent::Smtp,
             smtp("535 5.7.8 no\r\n"),
             r#"AUTH: expected 235: the answer was "535 5.7.8 no""#,
         ),
         (
-            Agent::Imap,
+            BuiltInAgent::Imap,
             vec![
                 send("* OK\r\n"),
                 recv("a2 CAPABILITY"),
@@ -69,7 +69,7 @@ async fn agents_log_in_with_the_words_of_their_protocol() {
             "",
         ),
         (
-            Agent::Pop,
+            BuiltInAgent::Pop,
             vec![
                 send("+OK\r\n"),
                 recv("USER check"),
@@ -80,7 +80,7 @@ async fn agents_log_in_with_the_words_of_their_protocol() {
             r#"PASS: expected +OK: the answer was "-ERR [AUTH] no""#,
         ),
         (
-            Agent::Ftp,
+            BuiltInAgent::Ftp,
             vec![
                 send("220\r\n"),
                 recv("USER check"),
@@ -94,7 +94,7 @@ async fn agents_log_in_with_the_words_of_their_protocol() {
             "",
         ),
         (
-            Agent::Nntp,
+            BuiltInAgent::Nntp,
             vec![
                 send("200\r\n"),
                 recv("AUTHINFO USER check"),
@@ -107,11 +107,15 @@ async fn agents_log_in_with_the_words_of_their_protocol() {
             ],
             "",
         ),
-        (Agent::Http, get("HTTP/1.1 200 OK\r\n\r\n"), ""),
+        (BuiltInAgent::Http, get("HTTP/1.1 200 OK\r\n\r\n"), ""),
         // The bind request is 25 bytes long.
-        (Agent::Ldap, vec![Act::RecvBytes(25), send(bound)], ""),
         (
-            Agent::Ldap,
+            BuiltInAgent::Ldap,
+            vec![Act::RecvBytes(25), send(bound)],
+            "",
+        ),
+        (
+            BuiltInAgent::Ldap,
             vec![Act::RecvBytes(25), send(refused)],
             r#"bind: expected resultCode 0: the answer was resultCode 49 """#,
         ),

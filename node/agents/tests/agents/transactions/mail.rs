@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use agents::{Agent, Options, Tls, check_within};
+use agents::{BuiltInAgent, Options, Tls, check_within};
 
 use super::server::{Act, Case, SILENCE, Scripted, failing, healthy, play_all, recv, send};
 
@@ -10,7 +10,7 @@ use super::server::{Act, Case, SILENCE, Scripted, failing, healthy, play_all, re
 async fn smtp() {
     let long = format!("220 {}", "x".repeat(9000));
     play_all(
-        Agent::Smtp,
+        BuiltInAgent::Smtp,
         "QUIT",
         [
             healthy(
@@ -143,7 +143,7 @@ async fn smtp() {
 #[tokio::test]
 async fn pop() {
     play_all(
-        Agent::Pop,
+        BuiltInAgent::Pop,
         "QUIT",
         [
             healthy(
@@ -213,7 +213,7 @@ async fn pop() {
 #[tokio::test]
 async fn imap() {
     play_all(
-        Agent::Imap,
+        BuiltInAgent::Imap,
         "a9 LOGOUT",
         [
             healthy(
@@ -272,7 +272,7 @@ async fn imap() {
 async fn starttls_without_tls_behind_it() {
     let starttls = |case: Case| case.with(|options| options.tls = Tls::StartTls);
     play_all(
-        Agent::Smtp,
+        BuiltInAgent::Smtp,
         "QUIT",
         [
             failing(
@@ -324,8 +324,13 @@ async fn silence_after_the_goodbye_decides_nothing() {
     let acts = vec![send("220\r\n"), recv("EHLO"), send("250\r\n")];
     let server = Scripted::start(acts).await;
     let limit = Duration::from_secs(1);
-    check_within(Agent::Smtp, &server.target, &Options::default(), limit)
-        .await
-        .unwrap();
+    check_within(
+        BuiltInAgent::Smtp,
+        &server.target,
+        &Options::default(),
+        limit,
+    )
+    .await
+    .unwrap();
     assert_eq!(server.received().await, ["EHLO [127.0.0.1]", "QUIT"]);
 }

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use agents::{Agent, CheckFailure, Options, Target, Transport, check_within};
+use agents::{BuiltInAgent, CheckFailure, Options, Target, Transport, check_within};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
@@ -221,7 +221,11 @@ const TIME_LIMIT: Duration = Duration::from_secs(1);
 /// The error text for a server that stops responding.
 pub(crate) const SILENCE: &str = "timed out after 1s";
 
-pub(crate) async fn play_all(agent: Agent, goodbye: &str, cases: impl IntoIterator<Item = Case>) {
+pub(crate) async fn play_all(
+    agent: BuiltInAgent,
+    goodbye: &str,
+    cases: impl IntoIterator<Item = Case>,
+) {
     for case in cases {
         let server = Scripted::start(case.acts.clone()).await;
         let silent = case.failure.is_some_and(|why| why.contains(SILENCE));

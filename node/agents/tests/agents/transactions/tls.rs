@@ -4,15 +4,15 @@ use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use agents::{Agent, Options, Target, Tls, Transport, check_within};
+use agents::{BuiltInAgent, Options, Target, Tls, Transport, check_within};
 
 use super::server::{Act, Scripted, recv, send};
 
 /// Returns a server's script in four parts, so that a test can start TLS implicitly or with
 /// STARTTLS.
-fn parts(agent: Agent) -> (Vec<Act>, Vec<Act>, Vec<Act>, Vec<Act>) {
+fn parts(agent: BuiltInAgent) -> (Vec<Act>, Vec<Act>, Vec<Act>, Vec<Act>) {
     match agent {
-        Agent::Smtp => (
+        BuiltInAgent::Smtp => (
             vec![send("220\r\n")],
             vec![
                 recv("EHLO"),
@@ -23,31 +23,31 @@ fn parts(agent: Agent) -> (Vec<Act>, Vec<Act>, Vec<Act>, Vec<Act>) {
             vec![recv("EHLO"), send("250\r\n")],
             vec![recv("QUIT"), send("221\r\n")],
         ),
-        Agent::Pop => (
+        BuiltInAgent::Pop => (
             vec![send("+OK\r\n")],
             vec![recv("STLS"), send("+OK\r\n")],
             vec![recv("CAPA"), send("+OK\r\n.\r\n")],
             vec![recv("QUIT"), send("+OK\r\n")],
         ),
-        Agent::Imap => (
+        BuiltInAgent::Imap => (
             vec![send("* OK\r\n")],
             vec![recv("a1 STARTTLS"), send("a1 OK\r\n")],
             vec![recv("a2 CAPABILITY"), send("* CAPABILITY X\r\na2 OK\r\n")],
             vec![recv("a9 LOGOUT"), send("* BYE\r\na9 OK\r\n")],
         ),
-        Agent::Ftp => (
+        BuiltInAgent::Ftp => (
             vec![send("220\r\n")],
             vec![recv("AUTH TLS"), send("234\r\n")],
             vec![recv("FEAT"), send("211\r\n")],
             vec![recv("QUIT"), send("221\r\n")],
         ),
-        Agent::Nntp => (
+        BuiltInAgent::Nntp => (
             vec![send("200\r\n")],
             vec![recv("STARTTLS"), send("382\r\n")],
             vec![recv("CAPABILITIES"), send("101\r\n.\r\n")],
             vec![recv("QUIT"), send("205\r\n")],
         ),
-        Agent::Ldap => (
+        BuiltInAgent::Ldap => (
             vec![],
             vec![
                 Act::RecvBytes(31),
@@ -65,7 +65,7 @@ fn parts(agent: Agent) -> (Vec<Act>, Vec<Act>, Vec<Act>, Vec<Act>) {
             ],
             vec![Act::RecvBytes(7)],
         ),
-        Agent::Http => (
+        BuiltInAgent::Http => (
             vec![],
             vec![],
             [
@@ -75,11 +75,15 @@ fn parts(agent: Agent) -> (Vec<Act>, Vec<Act>, Vec<Act>, Vec<Act>) {
             .concat(),
             vec![],
         ),
-        Agent::Connect | Agent::Dns => (vec![], vec![], vec![], vec![]),
+        BuiltInAgent::Connect | BuiltInAgent::Dns => (vec![], vec![], vec![], vec![]),
     }
 }
 
-async fn check(agent: Agent, acts: Vec<Act>, options: &Options) -> Result<Vec<String>, String> {
+async fn check(
+    agent: BuiltInAgent,
+    acts: Vec<Act>,
+    options: &Options,
+) -> Result<Vec<String>, String> {
     let server = Scripted::start(acts).await;
     let limit = Duration::from_secs(10);
     let outcome = check_within(agent, &server.target, options, limit).await;
@@ -96,14 +100,14 @@ async fn from_the_first_byte() {
         ..Options::default()
     };
     for agent in [
-        Agent::Smtp,
-        Agent::Pop,
-        Agent::Imap,
-        Agent::Ftp,
-        Agent::Nntp,
-        Agent::Ldap,
-        Agent::Http,
-        Agent::Connect,
+        BuiltInAgent::Smtp,
+        BuiltInAgent::Pop,
+        BuiltInAgent::Imap,
+        BuiltInAgent::Ftp,
+        BuiltInAgent::Nntp,
+        BuiltInAgent::Ldap,
+        BuiltInAgent::Http,
+        BuiltInAgent::Connect,
     ] {
         let (greeting, _, transaction, goodbye) = parts(agent);
         let acts = [vec![Act::Tls], greeting, transaction, goodbye].concat();
@@ -120,19 +124,19 @@ async fn by_the_protocols_own_request() {
         ..Options::default()
     };
     for agent in [
-        Agent::Smtp,
-        Agent::Pop,
-        Agent::Imap,
-        Agent::Ftp,
-        Agent::Nntp,
-        Agent::Ldap,
+        BuiltInAgent::Smtp,
+        BuiltInAgent::Pop,
+        BuiltInAgent::Imap,
+        BuiltInAgent::Ftp,
+        BuiltInAgent::Nntp,
+        BuiltInAgent::Ldap,
     ] {
         let (greeting, request, transaction, goodbye) = parts(agent);
         let acts = [greeting, request, vec![Act::Tls], transaction, goodbye].concat();
         let received = check(agent, acts, &options).await;
         assert!(received.is_ok(), "{agent:?}: {received:?}");
     }
-    for agent in [Agent::Http, Agent::Connect, Agent::Dns] {
+    for agent in [BuiltInAgent::Http, BuiltInAgent::Connect, BuiltInAgent::Dns] {
         let server = Scripted::start(Vec::new()).await;
         let failure = agents::check(agent, &server.target, &options)
             .await
@@ -157,7 +161,7 @@ async fn a_certificate_is_checked_only_if_it_is_asked_for() {
             server_name: server_name.map(str::to_owned),
             ..Options::default()
         };
-        match check(Agent::Connect, vec![Act::Tls], &options).await {
+        match check(BuiltInAgent::Connect, vec![Act::Tls], &options).await {
             Ok(_) => assert!(!verify),
             Err(sentence) => {
                 assert!(verify, "{sentence}");
@@ -216,7 +220,7 @@ async fn a_server_has_what_key_it_likes() {
             ..Options::default()
         };
         let limit = Duration::from_secs(10);
-        let outcome = check_within(Agent::Connect, &target, &options, limit).await;
+        let outcome = check_within(BuiltInAgent::Connect, &target, &options, limit).await;
         running.kill().unwrap();
         running.wait().unwrap();
         assert!(outcome.is_ok(), "{key}: {outcome:?}");
@@ -230,7 +234,7 @@ async fn no_tls_there() {
         ..Options::default()
     };
     let acts = vec![send("220 ready\r\n"), Act::RecvBytes(1), Act::Close];
-    let sentence = check(Agent::Smtp, acts, &options).await.unwrap_err();
+    let sentence = check(BuiltInAgent::Smtp, acts, &options).await.unwrap_err();
     assert!(
         sentence.starts_with("TLS handshake: expected a TLS session: "),
         "{sentence}"
@@ -238,7 +242,7 @@ async fn no_tls_there() {
 
     let server = Scripted::start(Vec::new()).await;
     let limit = Duration::from_millis(200);
-    let failure = check_within(Agent::Smtp, &server.target, &options, limit)
+    let failure = check_within(BuiltInAgent::Smtp, &server.target, &options, limit)
         .await
         .unwrap_err();
     assert_eq!(

@@ -1,6 +1,6 @@
 //! Tests the HTTP agent.
 
-use agents::{Agent, Options};
+use agents::{BuiltInAgent, Options};
 
 use super::server::{Act, SILENCE, Scripted, failing, healthy, play_all, recv, send};
 
@@ -26,7 +26,7 @@ async fn http() {
     let many = format!("HTTP/1.1 200 OK\r\n{}\r\n", "X: y\r\n".repeat(150));
     let large = format!("HTTP/1.1 200 OK\r\nX: {}\r\n\r\n", "y".repeat(70_000));
     play_all(
-        Agent::Http,
+        BuiltInAgent::Http,
         "",
         [
             healthy(
@@ -116,7 +116,7 @@ async fn path_and_name_stand_in_the_request() {
         server_name: Some("www.example".to_owned()),
         ..Options::default()
     };
-    agents::check(Agent::Http, &server.target, &options)
+    agents::check(BuiltInAgent::Http, &server.target, &options)
         .await
         .unwrap();
     let received = server.received().await;
@@ -144,7 +144,7 @@ async fn nothing_is_slipped_into_a_request() {
             server_name: name.map(str::to_owned),
             ..Options::default()
         };
-        let failure = agents::check(Agent::Http, &server.target, &options)
+        let failure = agents::check(BuiltInAgent::Http, &server.target, &options)
             .await
             .unwrap_err();
         assert!(failure.to_string().contains(" is not a "), "{failure}");
