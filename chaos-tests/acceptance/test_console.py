@@ -177,10 +177,10 @@ class Console(unittest.TestCase):
 
     def break_server(self, name, greeting="421 mail queue is full"):
         self.servers[name].greeting = greeting
-        self.addCleanup(self.mend_server, name)
+        self.addCleanup(self.heal_server, name)
         self.page.expect(f"#to-{name}.bad", greeting)
 
-    def mend_server(self, name):
+    def heal_server(self, name):
         self.servers[name].greeting = MailServer.greeting
         wait_for(f"{name} to be up", lambda: self.offer(name)["healthy"])
 
@@ -275,7 +275,7 @@ class Console(unittest.TestCase):
         page.find("#filter").send_keys("SERV2")
         page.expect("#event-list li:first-child", f"(?s)service-down.*{MARKUP}")
         self.assertEqual([row for row in page.texts("#event-list li") if "serv2" not in row], [])
-        self.mend_server("serv2")
+        self.heal_server("serv2")
         page.expect("#event-list li:first-child", "service-up")
         page.refresh()
         self.go_to("Servers")

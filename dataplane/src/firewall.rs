@@ -147,7 +147,7 @@ fn set<T: Ord>(elements: impl Iterator<Item = T>, word: impl Fn(&T) -> String) -
 mod tests {
     use super::*;
 
-    fn guarded(vips: &[&str]) -> FirewallSpec {
+    fn spec(vips: &[&str]) -> FirewallSpec {
         FirewallSpec {
             vips: vips.iter().map(|vip| vip.parse().unwrap()).collect(),
             ..FirewallSpec::default()
@@ -155,9 +155,8 @@ mod tests {
     }
 
     /// Returns the chain's rules without their counters and verdicts.
-    fn rules(guarded: &FirewallSpec) -> Vec<String> {
-        guarded
-            .ruleset("e0")
+    fn rules(spec: &FirewallSpec) -> Vec<String> {
+        spec.ruleset("e0")
             .lines()
             .filter_map(|line| line.trim().strip_suffix(" counter drop"))
             .map(str::to_owned)
@@ -166,7 +165,7 @@ mod tests {
 
     #[test]
     fn the_ruleset_replaces_itself() {
-        let text = guarded(&["10.0.0.2", "10.0.0.1", "10.0.0.2"]).ruleset("e-0");
+        let text = spec(&["10.0.0.2", "10.0.0.1", "10.0.0.2"]).ruleset("e-0");
         assert!(
             text.starts_with(
                 "table netdev atm_guard_e_2d0 {}\ndelete table netdev atm_guard_e_2d0\n"
@@ -184,16 +183,16 @@ mod tests {
     #[test]
     fn each_family_has_a_rule_of_its_own() {
         assert_eq!(
-            rules(&guarded(&["2001:db8::1", "10.0.0.1", "2001:db8::"])),
+            rules(&spec(&["2001:db8::1", "10.0.0.1", "2001:db8::"])),
             [
                 "ip daddr { 10.0.0.1 }",
                 "ip6 daddr { 2001:db8::, 2001:db8::1 }"
             ]
         );
-        assert_eq!(rules(&guarded(&["::1:2"])), ["ip6 daddr { ::1:2 }"]);
+        assert_eq!(rules(&spec(&["::1:2"])), ["ip6 daddr { ::1:2 }"]);
         let probing = FirewallSpec {
             probes: true,
-            ..guarded(&["10.0.0.1"])
+            ..spec(&["10.0.0.1"])
         };
         assert_eq!(
             rules(&probing)[1],
@@ -204,13 +203,13 @@ mod tests {
     #[test]
     fn outbound_packets_are_dropped_unless_they_are_for_this_host() {
         let addresses = |all: &[&str]| all.iter().map(|one| one.parse().unwrap()).collect();
-        let guarded = FirewallSpec {
+        let spec = FirewallSpec {
             outbound: addresses(&["172.16.0.11", "fd00::11"]),
             own: addresses(&["10.0.0.1", "172.16.0.240"]),
             ..FirewallSpec::default()
         };
         assert_eq!(
-            rules(&guarded),
+            rules(&spec),
             [
                 "ip saddr { 172.16.0.11 } ip daddr != { 10.0.0.1, 172.16.0.240 } meta l4proto { tcp, udp }",
                 "ip saddr { 172.16.0.11 } ip daddr != { 10.0.0.1, 172.16.0.240 } icmp type echo-request",
@@ -222,7 +221,7 @@ mod tests {
 
     #[test]
     fn replies_of_nat_servers_are_dropped_except_for_health_checks() {
-        let mut guarded = guarded(&["10.0.0.1"]);
+        let mut spec = spec(&["10.0.0.1"]);
         let server = |address: &str, protocol, port: u16, from: Option<&str>| NatServer {
             address: address.parse().unwrap(),
             protocol,
@@ -230,7 +229,7 @@ mod tests {
             checked_from: from.map(|own| own.parse().unwrap()),
         };
         let (near, far) = (Some("10.0.0.2"), Some("10.1.0.2"));
-        guarded.nat_servers = vec![
+        spec.nat_servers = vec![
             server("10.0.0.9", Protocol::Tcp, 80, near),
             server("10.0.0.10", Protocol::Tcp, 80, near),
             server("10.0.0.9", Protocol::Tcp, 25, near),
@@ -240,7 +239,7 @@ mod tests {
             server("fd00::9", Protocol::Tcp, 80, None),
         ];
         assert_eq!(
-            rules(&guarded),
+            rules(&spec),
             [
                 "ip daddr { 10.0.0.1 }",
                 "ip saddr . tcp sport { 10.0.0.9 . 25, 10.0.0.9 . 80, 10.0.0.10 . 80 } ip daddr != 10.0.0.2",

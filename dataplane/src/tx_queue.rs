@@ -8,7 +8,7 @@ use std::io;
 use std::sync::Arc;
 
 use dataplane_bpf::{Kernel, TX_MARK};
-use dataplane_core::{FlowKey, IfaceId, Lease, MacAddr, Sink, Uncut};
+use dataplane_core::{FlowKey, IfaceId, Lease, MacAddr, Sink, TsoParams};
 use model::Instant;
 use model::connections::{Binding, ConnectionKey};
 use model::ids::Epoch;
@@ -322,7 +322,7 @@ impl Sink for TxQueue {
         }
     }
 
-    fn transmit_uncut(&mut self, iface: IfaceId, head: &[u8], body: &[u8], uncut: Uncut) -> bool {
+    fn transmit_tso(&mut self, iface: IfaceId, head: &[u8], body: &[u8], tso: TsoParams) -> bool {
         let at = usize::from(iface.0);
         let has_device = |port: &TxPort| {
             matches!(port.sender, Some(Sender::Ring(_) | Sender::Pnet(_)))
@@ -331,10 +331,10 @@ impl Sink for TxQueue {
         if !self.ports.get(at).is_some_and(has_device) {
             return false;
         }
-        let mut push = self.ports[at].outbox.push_uncut(head, body, uncut);
+        let mut push = self.ports[at].outbox.push_tso(head, body, tso);
         if push == Push::Full {
             self.flush();
-            push = self.ports[at].outbox.push_uncut(head, body, uncut);
+            push = self.ports[at].outbox.push_tso(head, body, tso);
         }
         self.staged.note(head, body);
         push == Push::Stored

@@ -69,7 +69,7 @@ pub fn init(settings: &Settings) {
 }
 
 /// Writes a line to stderr, bypassing the log filter. Works before [`init`].
-pub(crate) fn say(text: fmt::Arguments<'_>) {
+pub(crate) fn print_line(text: fmt::Arguments<'_>) {
     queue(format!("{text}\n").into_bytes());
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use conf::AtmPool;
 
-use crate::host::LogRoom;
+use crate::host::LogLimits;
 
 /// The cap on the grace period for a late heartbeat. A backup waits MaxLostHeartbeats x
 /// HeartBeatDelay, plus a fifth of a heartbeat up to this cap, before it suspects the leader.
@@ -71,7 +71,7 @@ impl Timing {
     }
 
     /// Builds the openraft configuration.
-    pub(crate) fn raft_config(&self, log: LogRoom) -> openraft::Config {
+    pub(crate) fn raft_config(&self, log: LogLimits) -> openraft::Config {
         let millis = |duration: Duration| {
             u64::try_from(duration.as_millis())
                 .unwrap_or(u64::MAX)
@@ -139,7 +139,7 @@ mod tests {
                 "{timing:?}"
             );
             assert!(
-                timing.raft_config(LogRoom::default()).validate().is_ok(),
+                timing.raft_config(LogLimits::default()).validate().is_ok(),
                 "{timing:?}"
             );
         }

@@ -44,7 +44,7 @@ pub(super) fn run(global: &Global, arguments: &ExplainArgs) -> Result<(), CliErr
             }
         };
         // Summarise the frame first, because the core may rewrite it.
-        let summary = Summary::of(&bytes);
+        let summary = Summary::from_frame(&bytes);
         printer.note_destination(&atm, iface, &summary);
         sent.begin(&captures)?;
         let explained = atm

@@ -336,7 +336,7 @@ fn time_passes_between_the_frames() {
 }
 
 #[test]
-fn names_and_ethernet_addresses_are_given() {
+fn names_and_mac_addresses_are_given() {
     let conf = CONF
         .replace("Server serv1 10.0.0.11", "Server serv1 Mail.example")
         .replace("AddAtm 10.0.0.1", "AddAtm atm1")
@@ -418,7 +418,7 @@ FRAMES  VERDICT
 }
 
 #[test]
-fn a_capture_of_another_ethernet_address_is_noticed() {
+fn a_capture_of_another_mac_address_is_noticed() {
     let syn = tcp(40_000, 25, SYN, &[]).frame(ROUTER_MAC, MacAddr([0x52, 0x54, 0, 0, 0, 0x99]));
     let outcome = run_files(CONF, &pcap(&at_once([syn])), &[]).done();
     assert!(outcome.stdout.contains(" host "), "{outcome:?}");
@@ -728,7 +728,7 @@ fn connections_pass_from_one_interface_to_another() {
 }
 
 #[test]
-fn an_unknown_ethernet_address_is_noticed_on_each_interface() {
+fn an_unknown_mac_address_is_noticed_on_each_interface() {
     let answer = Packet::tcp((SERVER_BEHIND, 25), (CLIENT, 40_000), SYN | ACK, &[]);
     let answer = answer.frame(mac(SERVER_BEHIND), MacAddr([0x52, 0x54, 0, 0, 0, 0x99]));
     let private = pcap(&at_once([answer]));

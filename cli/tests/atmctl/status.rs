@@ -440,8 +440,8 @@ fn well() -> v1::GetStatusResponse {
 
 #[test]
 fn a_monitor_gets_one_line_and_its_exit_code() {
-    let mut unfit = well();
-    unfit.atms[1].fault = "no carrier".into();
+    let mut not_ready = well();
+    not_ready.atms[1].fault = "no carrier".into();
     let mut dead = well();
     dead.servers[0].services[0].healthy = false;
     dead.virtual_hosts[0].services[0].servers_up = 0;
@@ -453,7 +453,7 @@ fn a_monitor_gets_one_line_and_its_exit_code() {
     for (status, code, line) in [
         (well(), 0, format!("OK: {atm1}\n")),
         (
-            unfit,
+            not_ready,
             1,
             format!("WARNING: atm2 cannot serve clients: no carrier; {atm1}\n"),
         ),

@@ -62,7 +62,7 @@ pub enum Gso {
 
 /// A request to the device for TCP segmentation offload (VIRTIO 1.2 §5.1.6.2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Uncut {
+pub struct TsoParams {
     /// The offset of the TCP header in the frame. Its checksum field holds the pseudo-header sum.
     pub start: u16,
     /// The payload size of each segment, in bytes.

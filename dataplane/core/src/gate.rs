@@ -19,7 +19,7 @@ use model::planted::{self, Bug};
 use model::sticky::StickyKey;
 
 use crate::neighbour::ifaces::L2Hop;
-use crate::{DropReason, FlowKey, IfaceId, Interface, MacAddr, Sink, Uncut};
+use crate::{DropReason, FlowKey, IfaceId, Interface, MacAddr, Sink, TsoParams};
 
 /// The effect of setting the lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -99,14 +99,14 @@ impl<S: Sink> TxPermit<'_, S> {
     }
 
     #[must_use]
-    pub(crate) fn transmit_uncut(
+    pub(crate) fn transmit_tso(
         &mut self,
         iface: IfaceId,
         head: &[u8],
         body: &[u8],
-        uncut: Uncut,
+        tso: TsoParams,
     ) -> bool {
-        self.out.transmit_uncut(iface, head, body, uncut)
+        self.out.transmit_tso(iface, head, body, tso)
     }
 
     pub(crate) fn last_use(&self, key: &FlowKey) -> Option<Instant> {
@@ -174,7 +174,7 @@ pub(crate) fn relay<S: Sink, T>(
     out: &mut S,
     send: impl FnOnce(&mut TxPermit<'_, ToAtm<'_, S>>) -> T,
 ) -> T {
-    let link = ethernet_addresses(to, ours);
+    let link = mac_addresses(to, ours);
     let mut to_atm = ToAtm { iface, link, out };
     send(&mut TxPermit { out: &mut to_atm })
 }
@@ -218,7 +218,7 @@ impl<S: Sink> Sink for ToAtm<'_, S> {
     }
 }
 
-fn ethernet_addresses(destination: MacAddr, source: MacAddr) -> [u8; 12] {
+fn mac_addresses(destination: MacAddr, source: MacAddr) -> [u8; 12] {
     let mut addresses = [0; 12];
     addresses[..6].copy_from_slice(&destination.0);
     addresses[6..].copy_from_slice(&source.0);

@@ -37,7 +37,7 @@ pub use counters::services::ServiceCount;
 pub use counters::{Counters, Event};
 pub use dataplane_wire::{MacAddr, Malformed};
 pub use fast_path::{FastPath, FlowEntry, FlowKey};
-pub use frame::{Checksum, FRAME_AGE_MAX, Frame, Gso, Offload, Uncut};
+pub use frame::{Checksum, FRAME_AGE_MAX, Frame, Gso, Offload, TsoParams};
 pub use model::lease::Lease;
 pub use nat::five_tuple::{FiveTuple, readdress};
 pub use neighbour::atms::{Claimant, OtherAtms};

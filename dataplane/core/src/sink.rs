@@ -4,7 +4,7 @@ use model::Instant;
 use model::connections::{Binding, ConnectionKey};
 use model::sticky::StickyKey;
 
-use crate::{FlowKey, IfaceId, Uncut};
+use crate::{FlowKey, IfaceId, TsoParams};
 
 /// Receives the forwarder's frames and sync records. The engine implements it with the packet port
 /// and the replicator.
@@ -15,12 +15,12 @@ pub trait Sink {
 
     /// Sends a large TCP frame, and leaves segmentation and checksums to the device. Returns
     /// `false`, and sends nothing, if the port does not support that.
-    fn transmit_uncut(
+    fn transmit_tso(
         &mut self,
         _iface: IfaceId,
         _head: &[u8],
         _body: &[u8],
-        _uncut: Uncut,
+        _uncut: TsoParams,
     ) -> bool {
         false
     }

@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_local_address_is_made_of_the_ethernet_address() {
+    fn a_link_local_address_is_made_of_the_mac_address() {
         let mac = MacAddr([0x02, 0x00, 0x0a, 0x00, 0x00, 0x01]);
         assert_eq!(link_local(mac).to_string(), "fe80::aff:fe00:1");
     }

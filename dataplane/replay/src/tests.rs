@@ -50,7 +50,7 @@ fn run(file: &[u8]) -> Run {
     };
     let mut bytes = Vec::new();
     while let Ok(Some(captured)) = capture.next(&mut bytes) {
-        let _ = Summary::of(&bytes);
+        let _ = Summary::from_frame(&bytes);
         let before = sent.len();
         let explained = atm
             .frame(IfaceId::FIRST, captured, &mut bytes, &mut |time, frame| {

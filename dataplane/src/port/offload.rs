@@ -1,6 +1,6 @@
 //! Converts between virtio-net headers and the core's description of offloads.
 
-use dataplane_core::{Checksum, Gso, Offload, Uncut};
+use dataplane_core::{Checksum, Gso, Offload, TsoParams};
 use dataplane_wire::tcp;
 
 use super::outbox::VNET_HDR_LEN;
@@ -38,14 +38,14 @@ pub(super) fn from_vnet_header(header: &[u8; VNET_HDR_LEN]) -> Offload {
 }
 
 /// Builds the virtio-net header for a frame that the device must segment.
-pub(super) fn to_vnet_header(uncut: Uncut) -> [u8; VNET_HDR_LEN] {
-    let kind = if uncut.is_ipv6 { GSO_TCPV6 } else { GSO_TCPV4 };
+pub(super) fn to_vnet_header(tso: TsoParams) -> [u8; VNET_HDR_LEN] {
+    let kind = if tso.is_ipv6 { GSO_TCPV6 } else { GSO_TCPV4 };
     #[expect(clippy::cast_possible_truncation, reason = "they are 20 and 16")]
     let (headers, field) = (
-        uncut.start + tcp::MIN_HEADER_LEN as u16,
+        tso.start + tcp::MIN_HEADER_LEN as u16,
         tcp::CHECKSUM_AT as u16,
     );
-    let words = [headers, uncut.segment, uncut.start, field];
+    let words = [headers, tso.segment, tso.start, field];
     let [[a, b], [c, d], [e, f], [g, h]] = words.map(u16::to_ne_bytes);
     [NEEDS_CSUM, kind, a, b, c, d, e, f, g, h]
 }

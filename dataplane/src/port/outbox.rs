@@ -1,6 +1,6 @@
 //! A preallocated buffer for outgoing frames, which the core fills and the port sends as a batch.
 
-use dataplane_core::Uncut;
+use dataplane_core::TsoParams;
 
 use super::{FRAME_LEN_MAX, offload};
 
@@ -49,8 +49,8 @@ impl Outbox {
     }
 
     /// Stores a frame that the device must segment. An empty outbox has room for any such frame.
-    pub(crate) fn push_uncut(&mut self, head: &[u8], body: &[u8], uncut: Uncut) -> Push {
-        self.store([&offload::to_vnet_header(uncut), head, body])
+    pub(crate) fn push_tso(&mut self, head: &[u8], body: &[u8], tso: TsoParams) -> Push {
+        self.store([&offload::to_vnet_header(tso), head, body])
     }
 
     fn store(&mut self, parts: [&[u8]; 3]) -> Push {

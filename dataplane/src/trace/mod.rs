@@ -217,7 +217,7 @@ impl Drop for Trace {
 impl Decision {
     /// Describes the frame as it was received.
     pub fn summary(&self) -> Summary {
-        Summary::of(self.head.kept())
+        Summary::from_frame(self.head.kept())
     }
 
     /// Returns the frame's length in bytes, including its Ethernet header.

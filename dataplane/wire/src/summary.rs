@@ -27,7 +27,7 @@ pub struct Summary {
 }
 
 impl Summary {
-    pub fn of(frame: &[u8]) -> Self {
+    pub fn from_frame(frame: &[u8]) -> Self {
         let mut summary = Self {
             link_destination: frame.first_chunk().map(|mac| MacAddr(*mac)),
             ..Self::default()

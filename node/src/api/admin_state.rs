@@ -34,7 +34,7 @@ pub(super) async fn set_server_state(
         "no quorum committed the change in time; it may still be committed: see atmctl status";
     let (outcome, index) =
         commit(node, change.at_revision(request.expected_revision), late).await?;
-    let Outcome::Health(changed) = outcome else {
+    let Outcome::Changed(changed) = outcome else {
         return Err(refusal_status(outcome));
     };
     let snapshot = dataplane.engine().snapshot().await;

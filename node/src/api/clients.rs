@@ -42,7 +42,7 @@ pub(super) async fn block_clients(
     };
     let (outcome, index) =
         commit(node, change.at_revision(request.expected_revision), LATE).await?;
-    let Outcome::Health(changed) = outcome else {
+    let Outcome::Changed(changed) = outcome else {
         return Err(refusal_status(outcome));
     };
     Ok(v1::BlockClientsResponse {

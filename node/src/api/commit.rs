@@ -97,7 +97,7 @@ pub(super) fn refusal_status(outcome: Outcome) -> Status {
         | Outcome::EpochBegun { .. }
         | Outcome::EpochEnded
         | Outcome::Registered
-        | Outcome::Health(_)
+        | Outcome::Changed(_)
         | Outcome::Noted(_)
         | Outcome::Connections { .. } => Status::internal(UNEXPECTED_RESPONSE),
     }

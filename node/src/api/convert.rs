@@ -39,22 +39,22 @@ pub(super) fn general_warning(code: &str, message: String) -> v1::Warning {
 }
 
 /// Converts an address conflict from its form in the Peer service.
-pub(super) fn conflict(told: peer::Conflict) -> v1::Conflict {
+pub(super) fn conflict(reported: peer::Conflict) -> v1::Conflict {
     use peer::conflict::Claimant;
-    let claimant = match told.claimant() {
+    let claimant = match reported.claimant() {
         Claimant::Unspecified => v1::conflict::Claimant::Unspecified,
         Claimant::Foreign => v1::conflict::Claimant::Foreign,
         Claimant::Atm => v1::conflict::Claimant::Atm,
     };
     v1::Conflict {
-        vip: told.vip,
-        mac: told.mac,
+        vip: reported.vip,
+        mac: reported.mac,
         claimant: claimant.into(),
-        atm: told.atm,
-        first_ms_ago: told.first_ms_ago,
-        last_ms_ago: told.last_ms_ago,
-        claims: told.claims,
-        reported_by: told.reported_by,
+        atm: reported.atm,
+        first_ms_ago: reported.first_ms_ago,
+        last_ms_ago: reported.last_ms_ago,
+        claims: reported.claims,
+        reported_by: reported.reported_by,
     }
 }
 
@@ -279,7 +279,7 @@ pub(super) fn servers(
             if weight.is_none() && load == Load::default() && !fallback {
                 continue;
             }
-            let (mode, ordered) = state.admin_state(&entry.name, &service.name);
+            let (mode, set_weight) = state.admin_state(&entry.name, &service.name);
             let configured = weight.unwrap_or(u16::from(fallback));
             match services.iter_mut().find(|known| known.name == service.name) {
                 Some(known) => {
@@ -289,11 +289,11 @@ pub(super) fn servers(
                 None => services.push(v1::ServerServiceStatus {
                     name: service.name.clone(),
                     healthy: state.is_healthy(*id, &service.name),
-                    weight: ordered.unwrap_or(configured).into(),
+                    weight: set_weight.unwrap_or(configured).into(),
                     connections,
                     idle_connections,
                     down: finding(state, health, *id, &service.name),
-                    admin_state: order(state, &entry.name, &service.name),
+                    admin_state: admin_state(state, &entry.name, &service.name),
                     mode: mode_name(mode).into(),
                     weight_configured: configured.into(),
                     fallback,
@@ -307,7 +307,7 @@ pub(super) fn servers(
             method: method(entry.method).into(),
             services,
             down: finding(state, health, *id, HOST),
-            admin_state: order(state, &entry.name, HOST),
+            admin_state: admin_state(state, &entry.name, HOST),
             report: None,
         }
     };
@@ -333,7 +333,7 @@ fn finding(
 }
 
 /// Returns the admin state that is set for exactly this server and service, without inheritance.
-fn order(state: &State, server: &str, service: &str) -> Option<v1::AdminState> {
+fn admin_state(state: &State, server: &str, service: &str) -> Option<v1::AdminState> {
     let key = OverrideKey {
         server: server.to_owned(),
         service: service.to_owned(),

@@ -148,9 +148,9 @@ fn is_checked(state: &State, name: &str) -> bool {
 }
 
 /// Describes an admin state that restricts new connections. Returns `None` for any other.
-fn admin_state_fact(service: &str, order: Option<&v1::AdminState>) -> Option<v1::ServerFact> {
-    let order = order?;
-    let (effect, what) = match order.mode.as_str() {
+fn admin_state_fact(service: &str, admin_state: Option<&v1::AdminState>) -> Option<v1::ServerFact> {
+    let admin_state = admin_state?;
+    let (effect, what) = match admin_state.mode.as_str() {
         "disabled" | "draining-all" => (Effect::Blocks, "no new connections"),
         "draining" => (
             Effect::Blocks,
@@ -158,7 +158,7 @@ fn admin_state_fact(service: &str, order: Option<&v1::AdminState>) -> Option<v1:
         ),
         _ => return None,
     };
-    let text = format!("{what}, set by {}", order.by);
+    let text = format!("{what}, set by {}", admin_state.by);
     Some(fact(service, "admin-state", effect, text))
 }
 
@@ -236,8 +236,8 @@ fn service_facts(
     frames: &FrameCounts,
 ) -> Vec<v1::ServerFact> {
     let name = &offer.name;
-    let order = admin_state_fact(name, offer.admin_state.as_ref());
-    let mut facts: Vec<_> = order.into_iter().collect();
+    let admin_state = admin_state_fact(name, offer.admin_state.as_ref());
+    let mut facts: Vec<_> = admin_state.into_iter().collect();
     let (effect, text) = match (offer.weight, offer.fallback) {
         (_, true) => (
             Effect::Limits,

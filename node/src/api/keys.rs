@@ -35,7 +35,7 @@ pub(super) async fn revoke_key(
         LATE,
     )
     .await?;
-    let Outcome::Health(changed) = outcome else {
+    let Outcome::Changed(changed) = outcome else {
         return Err(refusal_status(outcome));
     };
     Ok(v1::RevokeKeyResponse { changed, index })

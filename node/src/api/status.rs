@@ -70,11 +70,13 @@ impl StatusSources {
         };
         let suspected = self.health.suspected();
         let announced = self.dataplane.announced().await;
-        let told = peers.iter().filter_map(|(_, _, hello)| hello.as_ref());
-        let told = told.flat_map(|hello| hello.notices.iter().cloned());
+        let reported = peers.iter().filter_map(|(_, _, hello)| hello.as_ref());
+        let reported = reported.flat_map(|hello| hello.notices.iter().cloned());
         // Use a set, because several ATMs may report the same notice.
-        let told: BTreeSet<String> = told.chain(self.node.local.readiness.notices()).collect();
-        let mut notices: Vec<String> = told.into_iter().collect();
+        let reported: BTreeSet<String> = reported
+            .chain(self.node.local.readiness.notices())
+            .collect();
+        let mut notices: Vec<String> = reported.into_iter().collect();
         notices.extend(held_back(&state, &members));
         let are_as_wanted = members.len() == wanted.len()
             && members.iter().all(|(id, atm)| {
@@ -83,9 +85,9 @@ impl StatusSources {
         let membership_change = if are_as_wanted {
             String::new()
         } else {
-            let told = self.node.local.readiness.notices_about("members");
-            let told = told.into_iter().next();
-            told.unwrap_or_else(|| "the next step is under way".to_owned())
+            let reported = self.node.local.readiness.notices_about("members");
+            let reported = reported.into_iter().next();
+            reported.unwrap_or_else(|| "the next step is under way".to_owned())
         };
         let known: BTreeSet<&String> = members.iter().map(|(_, atm)| &atm.incarnation).collect();
         let waiting = self.node.local.waiting().into_iter();
@@ -170,9 +172,10 @@ impl StatusSources {
             }
         });
         let atms: Vec<_> = atms.chain(waiting).collect();
-        let unfit = atms.iter().filter(|atm| !atm.fault.is_empty());
-        notices
-            .extend(unfit.map(|atm| format!("{} cannot serve clients: {}", atm.name, atm.fault)));
+        let not_ready = atms.iter().filter(|atm| !atm.fault.is_empty());
+        notices.extend(
+            not_ready.map(|atm| format!("{} cannot serve clients: {}", atm.name, atm.fault)),
+        );
         let silent = peers.iter().filter(|(_, _, hello)| hello.is_none());
         match super::relay::no_majority(&self.node, silent.map(|(name, _, _)| name.as_str())) {
             Some(why) => notices.push(why),

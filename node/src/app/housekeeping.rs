@@ -12,7 +12,7 @@ use tracing::{info, warn};
 
 use crate::cluster::Node;
 use crate::cluster::peer::identity::{self, DataDir};
-use crate::host::{self, Host, LogRoom};
+use crate::host::{self, Host, LogLimits};
 
 /// The log limit grows with the connection table, because large snapshots are slow to write.
 const LOG_BYTES_PER_CONNECTION: u64 = 8;
@@ -28,14 +28,14 @@ pub(crate) async fn run_housekeeping(
     host: Arc<dyn Host>,
 ) {
     let mut state_watches = node.state_machine.watch();
-    let log_room = host.log_room();
+    let log_limits = host.log_limits();
     let mut saved = None;
     let mut tick = tokio::time::interval(Duration::from_secs(1));
     loop {
         tokio::select! {
             () = node.stop.cancelled() => return,
             changed = state_watches.changed() => if changed.is_err() { return },
-            _ = tick.tick() => trim_log(&node, log_room).await,
+            _ = tick.tick() => trim_log(&node, log_limits).await,
         }
         let state_watch = state_watches.borrow_and_update().clone();
         let number = state_watch.config;
@@ -57,7 +57,7 @@ pub(crate) async fn run_housekeeping(
 }
 
 /// Limits the size of the log in bytes. Only entries that a snapshot covers can be purged.
-async fn trim_log(node: &Node, room: LogRoom) {
+async fn trim_log(node: &Node, room: LogLimits) {
     let connections = node.read(|state| state.connections().len() as u64);
     let limit = room.bytes.max(connections * LOG_BYTES_PER_CONNECTION);
     let metrics = node.raft.metrics().borrow_watched().clone();

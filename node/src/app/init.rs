@@ -11,7 +11,7 @@ use std::process::Command;
 use rustix::process::{Pid, Signal as Number, WaitOptions, WaitStatus, kill_process, wait};
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::telemetry::{flush, say};
+use crate::telemetry::{flush, print_line};
 
 /// `EX_OSERR` in sysexits.h.
 const OS_ERROR: u8 = 71;
@@ -29,7 +29,7 @@ pub fn run_as_first_process() -> u8 {
         .build();
     let ended = runtime.and_then(|runtime| runtime.block_on(supervise_child()));
     ended.unwrap_or_else(|error| {
-        say(format_args!("atmd: as the first process: {error}"));
+        print_line(format_args!("atmd: as the first process: {error}"));
         flush();
         OS_ERROR
     })

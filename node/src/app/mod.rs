@@ -132,13 +132,13 @@ impl App {
             true if settings.interfaces.is_empty() => return Err(ExitReason::NoInterface.into()),
             true => {
                 // A witness has no firewall for the VIPs, so its host is an ordinary server.
-                let guard = shared.filter(|atm| !atm.file.has_witness(&atm.name));
-                let guard = guard.map(|atm| Arc::clone(&atm.dataplane));
+                let atm_dataplane = shared.filter(|atm| !atm.file.has_witness(&atm.name));
+                let atm_dataplane = atm_dataplane.map(|atm| Arc::clone(&atm.dataplane));
                 let name = part.server.as_deref();
                 let called = name.map_or_else(|| host.name(), str::to_owned);
                 let keyring = atm_role::keyring(&settings, trust::Role::Server, &called)?;
                 let file = file.as_ref();
-                Some(ServerAgent::start(&settings, file, name, guard, host, keyring).await?)
+                Some(ServerAgent::start(&settings, file, name, atm_dataplane, host, keyring).await?)
             }
             false => None,
         };

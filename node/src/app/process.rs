@@ -11,7 +11,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::app::Failure;
 use crate::host::raise_descriptors_max;
-use crate::telemetry::{flush, say};
+use crate::telemetry::{flush, print_line};
 
 /// `EX_SOFTWARE` in sysexits.h.
 const SOFTWARE: i32 = 70;
@@ -27,7 +27,7 @@ pub fn run_process(main: impl FnOnce() -> Result<(), Failure>) -> u8 {
     crate::host::capabilities::drop_capabilities();
     let outcome = main();
     if let Err(failure) = &outcome {
-        say(format_args!("atmd: {failure}"));
+        print_line(format_args!("atmd: {failure}"));
     }
     flush();
     if outcome.as_ref().is_err_and(Failure::needs_restart) {
@@ -38,7 +38,7 @@ pub fn run_process(main: impl FnOnce() -> Result<(), Failure>) -> u8 {
             .arg0(name)
             .args(arguments)
             .exec();
-        say(format_args!("atmd: cannot restart itself: {failed}"));
+        print_line(format_args!("atmd: cannot restart itself: {failed}"));
         flush();
     }
     outcome.map_or_else(|failure| failure.exit_code(), |()| 0)
@@ -74,10 +74,10 @@ pub fn stop_signals() -> Result<impl Future<Output = ()>, Failure> {
 fn end_by_panic(panic: &PanicHookInfo<'_>) {
     let thread = thread::current();
     let name = thread.name().unwrap_or("without a name");
-    say(format_args!("atmd: thread {name} {panic}"));
+    print_line(format_args!("atmd: thread {name} {panic}"));
     let backtrace = Backtrace::capture();
     if backtrace.status() == BacktraceStatus::Captured {
-        say(format_args!("{backtrace}"));
+        print_line(format_args!("{backtrace}"));
     }
     flush();
     std::process::exit(SOFTWARE);

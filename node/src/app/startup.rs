@@ -280,7 +280,7 @@ impl Startup {
         );
         let pause = network.pause();
         let ended = |error: &dyn fmt::Display| ExitReason::ConsensusEnded(error.to_string());
-        let config = timing.raft_config(host.log_room()).validate();
+        let config = timing.raft_config(host.log_limits()).validate();
         let config = Arc::new(config.map_err(|error| ended(&error))?);
         let raft = Raft::new(id.0, config, network, store.clone(), state_machine.clone());
         let raft = seeded(host.random(), raft).await;

@@ -256,7 +256,7 @@ impl Dataplane {
 
     /// Adds the server role's VIPs to the firewall, whether or not the table has them. Call this
     /// before adding a VIP to the host and after removing one.
-    pub(crate) async fn guard_served(&self, vips: &[IpAddr]) {
+    pub(crate) async fn firewall_served_vips(&self, vips: &[IpAddr]) {
         self.firewall(|firewall_inputs| firewall_inputs.served = vips.to_vec())
             .await;
     }

@@ -376,7 +376,7 @@ fn runner(check: &Check) -> Runner<'_> {
         agent,
         program,
         tls,
-        options: told,
+        options: configured,
         protocol,
         port,
     } = check
@@ -404,11 +404,15 @@ fn runner(check: &Check) -> Runner<'_> {
                     CheckTls::StartTls => Tls::StartTls,
                 };
             }
-            options.server_name.clone_from(&told.server_name);
-            if let Some(path) = &told.path {
+            options.server_name.clone_from(&configured.server_name);
+            if let Some(path) = &configured.path {
                 options.path.clone_from(path);
             }
-            if let Some(expect) = told.expect.as_ref().and_then(|expect| expect.parse().ok()) {
+            if let Some(expect) = configured
+                .expect
+                .as_ref()
+                .and_then(|expect| expect.parse().ok())
+            {
                 options.expect = expect;
             }
             Runner::Agent(agent, options)
@@ -524,9 +528,17 @@ mod tests {
             (Agent::Http, agents::BuiltInAgent::Http),
             (Agent::Connect, agents::BuiltInAgent::Connect),
         ];
-        for (told, ours) in programs.into_iter().chain(built_in) {
-            assert_eq!(told.has_starttls(), ours.has_starttls(), "{told:?}");
-            assert_eq!(told.is_tcp_only(), ours.is_tcp_only(), "{told:?}");
+        for (configured, ours) in programs.into_iter().chain(built_in) {
+            assert_eq!(
+                configured.has_starttls(),
+                ours.has_starttls(),
+                "{configured:?}"
+            );
+            assert_eq!(
+                configured.is_tcp_only(),
+                ours.is_tcp_only(),
+                "{configured:?}"
+            );
         }
     }
 

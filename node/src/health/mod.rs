@@ -563,7 +563,7 @@ impl HealthTask {
                     reason,
                     ..
                 },
-                Some(Response::Health(true)),
+                Some(Response::Changed(true)),
             ) => {
                 let name = self.node.read(|state| {
                     let known = state.servers().get(&target.server);

@@ -35,7 +35,7 @@ struct SelfCheck {
     switchovers: mpsc::Sender<SwitchoverRequest>,
 }
 
-/// Checks this ATM until shutdown, and requests a switchover if it is active but unfit.
+/// Checks this ATM until shutdown, and requests a switchover if it is active but not ready.
 pub(crate) async fn run(
     node: Arc<Node>,
     dataplane: Arc<Dataplane>,

@@ -8,7 +8,7 @@ use rustix::thread::{
     set_capabilities,
 };
 
-use crate::telemetry::say;
+use crate::telemetry::print_line;
 
 /// The capabilities that `atmd` keeps for its whole life, because it may reinitialize at any time.
 /// Must match the list in `packaging/atmd.service`.
@@ -38,7 +38,7 @@ pub(crate) fn drop_capabilities() {
     // Programs run as root get the whole bounding set. Shrink it only if scripts run in their own
     // units, since they may need any capability to restart services.
     if let Err(error) = drop_others(scripts_have_units()) {
-        say(format_args!(
+        print_line(format_args!(
             "atmd: cannot drop unneeded capabilities: {error}"
         ));
     }

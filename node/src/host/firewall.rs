@@ -56,12 +56,12 @@ impl KernelFirewall {
 }
 
 impl FirewallIface {
-    async fn put(&self, guarded: &FirewallSpec) {
-        self.join_groups(&guarded.vips);
+    async fn put(&self, spec: &FirewallSpec) {
+        self.join_groups(&spec.vips);
         // The kernel silently drops an interface's rules when the interface is deleted. Including
         // the index in the script forces a rewrite when it is recreated.
         let index = interface_index(&self.interface).unwrap_or(0);
-        let rules = guarded.ruleset(&self.interface);
+        let rules = spec.ruleset(&self.interface);
         let _logged = self.table.put(format!("# {index}\n{rules}")).await;
     }
 
@@ -84,15 +84,15 @@ impl FirewallIface {
 }
 
 impl HostFirewall for KernelFirewall {
-    fn put(&self, mut guarded: FirewallSpec) -> BoxFuture<'_, ()> {
+    fn put(&self, mut spec: FirewallSpec) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             // Find the source address of health checks to each NAT server. Replies to this host's
             // other addresses belong to connections that go through the engine.
-            for server in &mut guarded.nat_servers {
+            for server in &mut spec.nat_servers {
                 server.checked_from = source_towards(server.address).ok();
             }
-            self.hairpin_routes.put(guarded.vips.clone()).await;
-            join_all(self.ifaces.iter().map(|iface| iface.put(&guarded))).await;
+            self.hairpin_routes.put(spec.vips.clone()).await;
+            join_all(self.ifaces.iter().map(|iface| iface.put(&spec))).await;
         })
     }
 

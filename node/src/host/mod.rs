@@ -100,8 +100,8 @@ pub trait Host: Send + Sync {
     fn run_writer(&self, writer: BoxFuture<'static, ()>) -> io::Result<()>;
 
     /// Returns the size limits of the Raft log.
-    fn log_room(&self) -> LogRoom {
-        LogRoom::default()
+    fn log_limits(&self) -> LogLimits {
+        LogLimits::default()
     }
 
     /// Starts monitoring these interfaces, their routes and this host's addresses. `preferred6` is
@@ -159,7 +159,7 @@ pub trait Routes: Send {
 /// active ATM. The rules stay installed after this value is dropped.
 pub trait HostFirewall: Send + Sync {
     /// Replaces the installed rules. Failures are logged.
-    fn put(&self, guarded: FirewallSpec) -> BoxFuture<'_, ()>;
+    fn put(&self, spec: FirewallSpec) -> BoxFuture<'_, ()>;
 
     /// Restores the rules whenever another process changes them. Never returns.
     fn keep(&self) -> BoxFuture<'_, ()>;
@@ -170,7 +170,7 @@ pub trait HostFirewall: Send + Sync {
 
 /// Limits on how much of the Raft log is kept in addition to the snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LogRoom {
+pub struct LogLimits {
     /// The log size in bytes that triggers a snapshot.
     pub bytes: u64,
     /// The number of entries kept after a snapshot, within `bytes`, so that a lagging ATM can catch
@@ -178,7 +178,7 @@ pub struct LogRoom {
     pub entries: u64,
 }
 
-impl Default for LogRoom {
+impl Default for LogLimits {
     /// The default holds about one second of a very busy cluster's log.
     fn default() -> Self {
         Self {

@@ -16,7 +16,7 @@ use super::Keyring;
 use crate::rules::Rules;
 
 use super::{
-    Host, HostFirewall, IfaceView, Listener, LogDisk, LogRoom, Routes, StaticNetwork, View,
+    Host, HostFirewall, IfaceView, Listener, LogDisk, LogLimits, Routes, StaticNetwork, View,
 };
 
 /// The engine's polling interval. On a witness it only applies table updates.
@@ -99,8 +99,8 @@ impl Host for WitnessHost {
         self.0.run_writer(writer)
     }
 
-    fn log_room(&self) -> LogRoom {
-        self.0.log_room()
+    fn log_limits(&self) -> LogLimits {
+        self.0.log_limits()
     }
 
     fn routes(&self, _: &[String], _: Option<Ipv6Addr>) -> io::Result<Box<dyn Routes>> {

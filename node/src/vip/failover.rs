@@ -199,7 +199,7 @@ impl FailoverDriver {
                 info!(term, "elected");
                 info!(why, "reason for the election");
                 self.node.why_elected.set(why);
-                self.step_down_if_unfit(term).await;
+                self.step_down_if_not_ready(term).await;
                 None
             }
             Action::Deposed(epoch) => {
@@ -339,7 +339,7 @@ impl FailoverDriver {
 
     /// Transfers leadership if this ATM cannot serve clients, so that it does not claim VIPs that
     /// would be unreachable. If no other ATM takes over in time, this one claims them anyway.
-    async fn step_down_if_unfit(&self, term: u64) {
+    async fn step_down_if_not_ready(&self, term: u64) {
         if let Some(why) = self.node.local.readiness.fault() {
             self.transfer_leadership(term, &why).await;
         }

@@ -44,7 +44,7 @@ impl State {
         if changed {
             self.add_event(at_ms, EventKind::ClientsBlocked, text);
         }
-        Ok(Response::Health(changed))
+        Ok(Response::Changed(changed))
     }
 
     /// Unblocks a network and all blocked networks inside it. Fails if a wider network is blocked.
@@ -63,7 +63,7 @@ impl State {
             let text = format!("by {by}: {}", ended.join(" "));
             self.add_event(at_ms, EventKind::ClientsUnblocked, text);
         }
-        Ok(Response::Health(!ended.is_empty()))
+        Ok(Response::Changed(!ended.is_empty()))
     }
 
     /// Removes the blocks that have expired by `at_ms`.
@@ -73,7 +73,7 @@ impl State {
             let text = format!("the time is over: {}", ended.join(" "));
             self.add_event(at_ms, EventKind::ClientsUnblocked, text);
         }
-        Response::Health(!ended.is_empty())
+        Response::Changed(!ended.is_empty())
     }
 
     fn end_blocks(&mut self, ends: impl Fn(Prefix, &Block) -> bool) -> Vec<String> {
@@ -105,8 +105,8 @@ mod tests {
         state.block(network(clients), block)
     }
 
-    const CHANGED: Response = Response::Health(true);
-    const UNCHANGED: Response = Response::Health(false);
+    const CHANGED: Response = Response::Changed(true);
+    const UNCHANGED: Response = Response::Changed(false);
 
     #[test]
     fn the_latest_block_of_a_network_wins_and_expires() {

@@ -176,7 +176,7 @@ pub enum Response {
     EpochEnded,
     Registered,
     /// A verdict, admin state, block or revocation was applied. Holds `true` if the state changed.
-    Health(bool),
+    Changed(bool),
     /// An event, script step, confirmation or ATM admin state was recorded. Holds `true` if the
     /// state changed.
     Noted(bool),

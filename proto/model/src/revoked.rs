@@ -33,7 +33,7 @@ impl State {
     /// so that a clock that is ahead does not make them valid again.
     pub(crate) fn revoke(&mut self, serial: String, key: RevokedKey) -> Result<Response, Refusal> {
         if self.revoked.contains_key(&serial) {
-            return Ok(Response::Health(false));
+            return Ok(Response::Changed(false));
         }
         if self.revoked.len() >= REVOKED_MAX {
             self.revoked.retain(|_, old| old.until_ms > key.at_ms);
@@ -45,7 +45,7 @@ impl State {
         let events = &mut self.health.events;
         events.add(key.at_ms, EventKind::KeyRevoked, ("", ""), text);
         self.revoked.insert(serial, key);
-        Ok(Response::Health(true))
+        Ok(Response::Changed(true))
     }
 }
 
@@ -65,13 +65,13 @@ mod tests {
             };
             state.revoke(serial.to_owned(), key)
         };
-        assert_eq!(revoke("a", 1, 10), Ok(Response::Health(true)));
-        assert_eq!(revoke("a", 99, 100), Ok(Response::Health(false)));
+        assert_eq!(revoke("a", 1, 10), Ok(Response::Changed(true)));
+        assert_eq!(revoke("a", 99, 100), Ok(Response::Changed(false)));
         for serial in 1..REVOKED_MAX {
             revoke(&serial.to_string(), 1, 20).unwrap();
         }
         assert_eq!(revoke("b", 9, 20), Err(Refusal::TooManyRevoked));
-        assert_eq!(revoke("b", 10, 20), Ok(Response::Health(true)));
+        assert_eq!(revoke("b", 10, 20), Ok(Response::Changed(true)));
         assert!(!state.revoked.contains_key("a"));
     }
 }

@@ -17,7 +17,7 @@ use dataplane::{EngineConfig, Handle, LeaseCell, Port, StartError, SyncEvents};
 use dataplane_core::Interface;
 use futures_util::future::BoxFuture;
 use node::{
-    App, AtmView, Host, HostFirewall, IfaceView, Keyring, Listener, LogDisk, LogRoom, Routes,
+    App, AtmView, Host, HostFirewall, IfaceView, Keyring, Listener, LogDisk, LogLimits, Routes,
     Rules, Settings, StaticNetwork, View,
 };
 use rand::prelude::*;
@@ -208,8 +208,8 @@ impl Host for Machine {
     }
 
     /// Keeps the log short, so that followers need snapshots even in a brief run.
-    fn log_room(&self) -> LogRoom {
-        LogRoom {
+    fn log_limits(&self) -> LogLimits {
+        LogLimits {
             bytes: 16 * 1024,
             entries: 20,
         }

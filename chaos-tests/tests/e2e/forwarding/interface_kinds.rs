@@ -93,7 +93,7 @@ impl Kind {
 }
 
 /// Returns the reason why `atm` cannot serve, as reported by the active ATM.
-fn unfit(cluster: &Cluster, atm: &str) -> Option<String> {
+fn not_ready(cluster: &Cluster, atm: &str) -> Option<String> {
     let (_, status) = cluster.active().unwrap();
     let name = cluster.name_of(atm).unwrap();
     Some(status.atm(&name).unwrap().fault.clone()).filter(|fault| !fault.is_empty())
@@ -149,18 +149,18 @@ fn an_interface_of_any_kind_can_be_deleted_and_recreated() {
         host.said(["ip", "link", "del", kind.name]).unwrap();
         wait_until("another active ATM", SETTLE_MAX, || {
             let (active, _) = cluster.active().unwrap();
-            let why = unfit(&cluster, atm).unwrap_or_default();
+            let why = not_ready(&cluster, atm).unwrap_or_default();
             if active != *atm && why.contains(kind.name) {
                 return Ok(());
             }
-            Err(format!("{active} is active; {atm} is unfit: {why:?}"))
+            Err(format!("{active} is active; {atm} is not ready: {why:?}"))
         })
         .unwrap();
         flow();
         kind.make(lab, atm).unwrap();
     }
     for (atm, kind) in &interfaces {
-        let fit = || unfit(&cluster, atm).map_or(Ok(()), Err);
+        let fit = || not_ready(&cluster, atm).map_or(Ok(()), Err);
         wait_until("a fit ATM", SETTLE_MAX, fit).unwrap();
         cluster.switchover(atm).unwrap();
         flow();

@@ -198,7 +198,7 @@ fn an_interface_may_change_under_a_running_atm() {
         &format!("link set dev eth1 address {mac}"),
     );
     wait_until(
-        "the gateway at its new Ethernet address",
+        "the gateway at its new MAC address",
         SETTLE_MAX,
         || match gateway_of(&cluster, "serv1") {
             known if known == mac => Ok(()),

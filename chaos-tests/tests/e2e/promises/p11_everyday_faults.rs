@@ -46,7 +46,7 @@ fn an_atm_that_cannot_reach_clients_switches_over() {
     let second = others.iter().find(|other| **other != active).unwrap();
     cluster.lab().inject(Fault::CUT_CLIENTS, second).unwrap();
     cluster
-        .wait_for("two are unfit", &others, SETTLE_MAX, |status| {
+        .wait_for("two are not ready", &others, SETTLE_MAX, |status| {
             status
                 .atms
                 .iter()
@@ -61,19 +61,19 @@ fn an_atm_that_cannot_reach_clients_switches_over() {
         assert!(!log.contains(r#"service="" healthy=false"#), "{log}");
     }
 
-    // If all ATMs are equally unfit, the active one stays active.
+    // If all ATMs are equally faulty, the active one stays active.
     for other in &others {
         cluster.lab().inject(Fault::CUT_CLIENTS, other).unwrap();
     }
-    let all_are_unfit = || {
-        cluster.wait_for("all are unfit", &others, SETTLE_MAX, |status| {
+    let none_is_ready = || {
+        cluster.wait_for("all are not ready", &others, SETTLE_MAX, |status| {
             status.active.is_some() && status.atms.iter().all(|atm| !atm.fault.is_empty())
         })
     };
-    let epoch = all_are_unfit().unwrap().epoch;
+    let epoch = none_is_ready().unwrap().epoch;
     let until = Instant::now() + Duration::from_secs(3);
     while Instant::now() < until {
-        assert_eq!(all_are_unfit().unwrap().epoch, epoch);
+        assert_eq!(none_is_ready().unwrap().epoch, epoch);
     }
     cluster.lab().heal_network().unwrap();
     cluster

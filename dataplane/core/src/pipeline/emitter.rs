@@ -61,7 +61,7 @@ impl Emitter {
             translate::translate(packet, translation, ports, offload.checksum);
         }
         if let SendPlan::Segments(size) = plan {
-            if rewrite::send_uncut(packet, size, offload.checksum, &path.egress, permit) {
+            if rewrite::send_tso(packet, size, offload.checksum, &path.egress, permit) {
                 return Ok(());
             }
         } else {

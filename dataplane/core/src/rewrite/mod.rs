@@ -17,7 +17,7 @@ use dataplane_wire::ip::Ip;
 use dataplane_wire::tcp::{self, Tcp};
 use dataplane_wire::{ipv4, ipv6, udp};
 
-use crate::frame::{Checksum, Gso, Offload, Uncut};
+use crate::frame::{Checksum, Gso, Offload, TsoParams};
 use crate::gate::TxPermit;
 use crate::{DropReason, IfaceId, MacAddr, Malformed, Sink, Verdict};
 
@@ -289,7 +289,7 @@ pub(crate) fn send<B: Deref<Target = [u8]>, S: Sink>(
 
 /// Sends a TCP GSO frame with segmentation offload. Returns `false` if that is not possible.
 #[inline(never)]
-pub(crate) fn send_uncut<B: Deref<Target = [u8]>, S: Sink>(
+pub(crate) fn send_tso<B: Deref<Target = [u8]>, S: Sink>(
     packet: &Ip<B>,
     size: usize,
     checksum: Checksum,
@@ -311,12 +311,12 @@ pub(crate) fn send_uncut<B: Deref<Target = [u8]>, S: Sink>(
     }
     let mut head = FrameHead::<{ ethernet::HEADER_LEN }>::EMPTY;
     head.begin(egress, packet, packet.len(), true, &mut 0);
-    let uncut = Uncut {
+    let tso = TsoParams {
         start,
         segment,
         is_ipv6: matches!(packet, Ip::V6(_)),
     };
-    permit.transmit_uncut(egress.iface, head.bytes(), packet.bytes(), uncut)
+    permit.transmit_tso(egress.iface, head.bytes(), packet.bytes(), tso)
 }
 
 /// A buffer for the headers in front of a frame's body.

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use dataplane_wire::summary::{Summary, ends};
 
 fn ip(ethertype: [u8; 2], packet: &[u8]) -> String {
-    Summary::of(&[&[0xaa; 12][..], &ethertype, packet].concat()).text
+    Summary::from_frame(&[&[0xaa; 12][..], &ethertype, packet].concat()).text
 }
 
 fn v4_packet(protocol: u8, fragment: u16, data: &[u8]) -> Vec<u8> {
@@ -109,7 +109,7 @@ fn frames_of_every_kind() {
             "192.0.2.7:40000 > 10.0.0.100:80 tcp [SYN,ACK] len 1002",
         ),
         (ip([0x88, 0xcc], &[]), "ethertype 0x88cc"),
-        (Summary::of(&[1; 13]).text, "13 bytes"),
+        (Summary::from_frame(&[1; 13]).text, "13 bytes"),
     ] {
         assert_eq!(text, expected);
     }
@@ -119,7 +119,7 @@ fn frames_of_every_kind() {
 fn what_the_line_is_made_of_and_between_whom_it_is() {
     let packet = v4_packet(6, 0x4000, &SEGMENT);
     let tagged = [&[0xaa; 12][..], &[0x81, 0, 0, 5, 8, 0], &packet].concat();
-    let summary = Summary::of(&tagged);
+    let summary = Summary::from_frame(&tagged);
     let (client, vip) = (IpAddr::from([192, 0, 2, 7]), IpAddr::from([10, 0, 0, 100]));
     assert_eq!(
         (summary.source, summary.destination, summary.ports),
@@ -149,11 +149,11 @@ fn what_the_line_is_made_of_and_between_whom_it_is() {
 #[test]
 fn no_bytes_make_it_panic() {
     bolero::check!().for_each(|frame: &[u8]| {
-        assert!(!Summary::of(frame).text.is_empty());
+        assert!(!Summary::from_frame(frame).text.is_empty());
         let _any = ends(frame);
         for (ethertype, packet) in [([8, 0], 0x45), ([0x86, 0xdd], 0x60), ([8, 6], 0)] {
             let frame = [&[0; 12][..], &ethertype, &[packet], frame].concat();
-            assert!(!Summary::of(&frame).text.is_empty());
+            assert!(!Summary::from_frame(&frame).text.is_empty());
         }
     });
 }

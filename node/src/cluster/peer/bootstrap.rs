@@ -343,9 +343,9 @@ fn is_unknown(
 ) -> bool {
     let nodes = replies.iter().filter_map(|(_, reply)| reply.as_ref().ok());
     let nodes = nodes.map(|reply| reply.caller_node);
-    let strangers = 1 + nodes.clone().filter(|node| *node != member.node).count();
+    let unaware = 1 + nodes.clone().filter(|node| *node != member.node).count();
     let is_known = nodes.clone().any(|node| node == member.node);
-    !is_known && strangers > replies.len().div_ceil(2)
+    !is_known && unaware > replies.len().div_ceil(2)
 }
 
 /// Initializes Raft once a majority of all ATMs has joined the new group, which two groups cannot

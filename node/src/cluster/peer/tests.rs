@@ -621,7 +621,7 @@ impl Member {
             channels.clone(),
             &host,
         );
-        let config = Arc::new(timing.raft_config(host.log_room()).validate().unwrap());
+        let config = Arc::new(timing.raft_config(host.log_limits()).validate().unwrap());
         let raft = Raft::new(id, config, network, store.clone(), state_machine.clone());
         let raft = seeded(id, raft).await.unwrap();
         let start = Start {

@@ -322,7 +322,7 @@ impl StateMachine {
             // A registration may change a member's interface addresses, which the table contains.
             let ifaces = matches!(response, Response::Registered) && core.state.current().is_some();
             let changed =
-                ifaces || matches!(response, Response::Applied(_) | Response::Health(true));
+                ifaces || matches!(response, Response::Applied(_) | Response::Changed(true));
             let table = changed.then(|| core.state.clone());
             (response, table)
         };

@@ -66,13 +66,13 @@ impl ServerAgent {
     /// Applies the cached plan, or else the entry for server `name` in `file`, and connects to the
     /// ATMs.
     ///
-    /// Pass `guard` if this host is also an ATM. Its host firewall must then cover the VIPs that
+    /// Pass `atm_dataplane` if this host is also an ATM. Its host firewall must then cover the VIPs that
     /// this server serves.
     pub(crate) async fn start(
         settings: &Settings,
         file: Option<&ClusterFile>,
         name: Option<&str>,
-        guard: Option<Arc<Dataplane>>,
+        atm_dataplane: Option<Arc<Dataplane>>,
         host: Arc<dyn Host>,
         keyring: Keyring,
     ) -> Result<Self, ServerError> {
@@ -102,11 +102,11 @@ impl ServerAgent {
             state_dir: settings.data_dir.clone(),
             port: settings.peer_listen.port(),
             // A host's ATM name may differ from its server name.
-            given: match (&settings.name, &guard) {
+            given: match (&settings.name, &atm_dataplane) {
                 (Some(_), Some(_)) if name.is_some() => name.map(str::to_owned),
                 (given, _) => given.clone(),
             },
-            guard,
+            atm_dataplane,
             cache,
             selector: PlanSelector::new(last.or(file_plan).ok_or(ServerError::NoPart)?),
             file_atms,
@@ -184,7 +184,7 @@ struct AgentTask {
     state_dir: PathBuf,
     port: u16,
     given: Option<String>,
-    guard: Option<Arc<Dataplane>>,
+    atm_dataplane: Option<Arc<Dataplane>>,
     cache: PlanCache,
     selector: PlanSelector,
     /// The ATMs in the local file. The agent also connects to these, because all ATMs of the cached
@@ -335,7 +335,7 @@ impl AgentTask {
                 // are removed.
                 self.update_firewall(&[&standing[..], &plan.vips].concat())
                     .await;
-                if self.guard.is_some() && plan.method != Method::Tunnel {
+                if self.atm_dataplane.is_some() && plan.method != Method::Tunnel {
                     warn!(
                         server = part.name, address = %plan.address,
                         "this host is an ATM, and AtmPool does not have the address of its server: while this ATM is \
@@ -366,8 +366,8 @@ impl AgentTask {
 
     /// If this host is also an ATM, adds `vips` to the addresses that its host firewall covers.
     async fn update_firewall(&self, vips: &[IpAddr]) {
-        if let Some(guard) = &self.guard {
-            guard.guard_served(vips).await;
+        if let Some(atm_dataplane) = &self.atm_dataplane {
+            atm_dataplane.firewall_served_vips(vips).await;
         }
     }
 

@@ -153,7 +153,7 @@ impl State {
                 .events
                 .add(at_ms, EventKind::AdminStateSet, about, text);
         }
-        Ok(Response::Health(changed))
+        Ok(Response::Changed(changed))
     }
 
     /// Removes the admin states of servers and services that have left the configuration.

@@ -251,7 +251,7 @@ impl State {
         };
         let before = health(self);
         if !self.set_down(target.clone(), !healthy) {
-            return Ok(Response::Health(false));
+            return Ok(Response::Changed(false));
         }
         let reason = bounded(reason);
         let kind = match (service.as_str(), healthy) {
@@ -278,7 +278,7 @@ impl State {
                 self.want_script(server, &name, is, at_ms);
             }
         }
-        Ok(Response::Health(true))
+        Ok(Response::Changed(true))
     }
 
     fn set_down(&mut self, target: CheckTarget, down: bool) -> bool {

@@ -80,16 +80,16 @@ pub fn ruleset(rules: &ServerRules<'_>) -> String {
         text += &clamp("ip6 saddr @vips6", mss);
     }
     text += "  }\n";
-    if let Some(guard) = rules.kernel_tunnel {
-        let (carried, ip) = guard.devices.carriers();
+    if let Some(tunnel) = rules.kernel_tunnel {
+        let (carried, ip) = tunnel.devices.carriers();
         text += "  counter inner_destination { }\n  counter outer_source { }\n";
         text += &set(
             "atms",
             if ip == "ip" { "ipv4_addr" } else { "ipv6_addr" },
-            guard.atms,
+            tunnel.atms,
         );
         text += "  chain tunnel {\n    type filter hook prerouting priority raw; policy accept;\n";
-        if !guard.atms.is_empty() {
+        if !tunnel.atms.is_empty() {
             text += &format!("    {carried} {ip} saddr != @atms counter name outer_source drop\n");
         }
         for inside in ["ip daddr != @vips", "ip6 daddr != @vips6"] {

@@ -299,17 +299,17 @@ fn service_from(form: store::Service) -> Result<(VirtualServiceId, ServiceEntry)
     Ok((VirtualServiceId(narrow(form.id, "id")?), entry))
 }
 
-fn override_to_form((key, order): (&OverrideKey, &Override)) -> store::Override {
+fn override_to_form((key, entry): (&OverrideKey, &Override)) -> store::Override {
     store::Override {
         target: Some(key.to_form()),
-        mode: order.mode.map(|mode| match mode {
+        mode: entry.mode.map(|mode| match mode {
             Mode::Enabled => ModeForm::Enabled(true),
             Mode::Draining { sticky } => ModeForm::Draining(sticky),
             Mode::Disabled => ModeForm::Disabled(true),
         }),
-        weight: order.weight.map(Into::into),
-        by: order.by.clone(),
-        at_ms: order.at_ms,
+        weight: entry.weight.map(Into::into),
+        by: entry.by.clone(),
+        at_ms: entry.at_ms,
     }
 }
 
@@ -320,7 +320,7 @@ fn override_from_form(form: store::Override) -> Result<(OverrideKey, Override), 
         ModeForm::Disabled(true) => Ok(Mode::Disabled),
         ModeForm::Enabled(false) | ModeForm::Disabled(false) => Err(MalformedRecord::Field("mode")),
     });
-    let order = Override {
+    let entry = Override {
         mode: mode.transpose()?,
         weight: form
             .weight
@@ -329,7 +329,7 @@ fn override_from_form(form: store::Override) -> Result<(OverrideKey, Override), 
         by: form.by,
         at_ms: form.at_ms,
     };
-    Ok((required(form.target, "target")?, order))
+    Ok((required(form.target, "target")?, entry))
 }
 
 impl Stored for ClusterEvent {

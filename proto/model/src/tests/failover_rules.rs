@@ -118,12 +118,12 @@ fn from_election_to_forwarding() {
     assert_eq!(failover.step(leading(TERM), ms(10)), Action::Wait(ms(100)));
     assert_eq!(failover.step(leading(TERM), ms(99)), Action::Wait(ms(100)));
     assert_eq!(failover.active(), None);
-    let speaks = Action::Begin {
+    let begins = Action::Begin {
         term: TERM,
         epoch: Epoch(1),
         length: LEASE,
     };
-    assert_eq!(failover.step(leading(TERM), ms(100)), speaks);
+    assert_eq!(failover.step(leading(TERM), ms(100)), begins);
     assert_eq!(failover.active(), Some(Epoch(1)));
     assert_eq!(failover.step(leading(TERM), ms(101)), Action::Idle);
     let timeline = failover.timeline();

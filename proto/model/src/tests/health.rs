@@ -123,11 +123,11 @@ fn a_verdict_takes_out_of_rotation_and_back() {
     assert_eq!(state.share(SMTP), [(S1, 2), (S2, 1)]);
     assert_eq!(
         verdict(&mut state, S1, "smtp", false),
-        Response::Health(true)
+        Response::Changed(true)
     );
     assert_eq!(
         verdict(&mut state, S1, "smtp", false),
-        Response::Health(false)
+        Response::Changed(false)
     );
     assert_eq!(state.share(SMTP), [(S2, 1)]);
     assert_eq!(state.share(IMAP), [(S1, 1)], "another service of it");
@@ -135,7 +135,7 @@ fn a_verdict_takes_out_of_rotation_and_back() {
     assert_eq!((found.since_ms, found.reason.as_str()), (1_000, "said so"));
     assert_eq!(
         verdict(&mut state, S1, "smtp", true),
-        Response::Health(true)
+        Response::Changed(true)
     );
     assert_eq!(state.share(SMTP), [(S1, 2), (S2, 1)]);
     assert_eq!(
@@ -147,7 +147,10 @@ fn a_verdict_takes_out_of_rotation_and_back() {
 #[test]
 fn a_server_that_answers_no_ping_is_down_with_all_its_services() {
     let mut state = example();
-    assert_eq!(verdict(&mut state, S1, HOST, false), Response::Health(true));
+    assert_eq!(
+        verdict(&mut state, S1, HOST, false),
+        Response::Changed(true)
+    );
     assert_eq!(state.share(SMTP), [(S2, 1)]);
     assert_eq!(state.share(IMAP), []);
     assert_eq!(state.reset(SMTP), [S1], "on-down=reset");
@@ -259,7 +262,7 @@ fn the_fallback_serves_when_no_other_server_does() {
     assert_eq!(state.share(SMTP), [(SORRY, 1)]);
     assert_eq!(
         verdict(&mut state, SORRY, "smtp", false),
-        Response::Health(true)
+        Response::Changed(true)
     );
     assert_eq!(state.share(SMTP), []);
     verdict(&mut state, S1, "smtp", true);
@@ -287,10 +290,13 @@ fn a_draining_server_keeps_its_connections() {
 fn the_admin_state_of_a_service_overrides_that_of_its_server() {
     let mut state = example();
     let drain = AdminState::Drain { sticky: true };
-    assert_eq!(order(&mut state, "s1", HOST, drain), Response::Health(true));
     assert_eq!(
         order(&mut state, "s1", HOST, drain),
-        Response::Health(false)
+        Response::Changed(true)
+    );
+    assert_eq!(
+        order(&mut state, "s1", HOST, drain),
+        Response::Changed(false)
     );
     assert_eq!(state.share(SMTP), [(S1, 0), (S2, 1)]);
     order(&mut state, "s1", "imap", AdminState::Enable);
@@ -324,11 +330,11 @@ fn the_admin_state_of_an_unknown_server_is_refused() {
     }
     assert_eq!(
         order(&mut state, "sorry", "smtp", AdminState::Disable),
-        Response::Health(true)
+        Response::Changed(true)
     );
     assert_eq!(
         order(&mut state, "s2", "smtp", AdminState::Disable),
-        Response::Health(true)
+        Response::Changed(true)
     );
     config(&mut state, &FILE.replace(" fallback=sorry", ""));
     assert_eq!(state.overrides().len(), 1);

@@ -59,7 +59,7 @@ fn the_deadline_is_the_first_instant_of_silence() {
 
 #[cfg(feature = "planted")]
 #[test]
-fn the_planted_fault_speaks_after_the_deadline() {
+fn the_planted_fault_forwards_after_the_deadline() {
     let _planted = model::planted::on_this_thread(model::planted::Bug::LeaseOff);
     for frame in for_the_vip() {
         let mut rig = Rig::active();

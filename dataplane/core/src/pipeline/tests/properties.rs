@@ -246,7 +246,7 @@ fn run(steps: Vec<Step>) -> Result<(), TestCaseError> {
                 }
                 let verdict = rig.frame(&bytes, offload, Duration::from_millis(waited_ms));
                 received += 1;
-                let spoke = matches!(
+                let forwarded = matches!(
                     verdict,
                     Verdict::Transmit
                         | Verdict::Replied
@@ -261,7 +261,7 @@ fn run(steps: Vec<Step>) -> Result<(), TestCaseError> {
                     )
                 );
                 prop_assert!(
-                    refused || spoke != rig.out.frames.is_empty(),
+                    refused || forwarded != rig.out.frames.is_empty(),
                     "{:?}",
                     verdict
                 );
