@@ -212,7 +212,7 @@ mod tests {
             ),
             ("there and back", "A0! A5> B1000! B1001> A1100! A1101>"),
             (
-                "handed over while frames are relayed",
+                "switched over while frames are relayed",
                 "A0! A5> B10! B11> A12= B13> A14=",
             ),
             (
@@ -239,7 +239,7 @@ mod tests {
                 vec![(5000, Sent(Kind::ArpReply))],
             ),
             (
-                "speaks before it claims",
+                "forwards before it claims",
                 "A0! A5> B10> B11!",
                 vec![(10, Sent(Kind::Tunnelled))],
             ),

@@ -473,7 +473,7 @@ impl Founding for Founder {
             None
         })?;
         Some(format!(
-            "the host at {mac} answers for {vip}: if it is an ATM, apply this file there, and this one is let in; if it is not, take \
+            "the host at {mac} answers for {vip}: if it is an ATM, apply this file there, and this one joins; if it is not, take \
              {vip} away from it"
         ))
     }

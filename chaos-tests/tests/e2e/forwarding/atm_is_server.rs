@@ -424,7 +424,7 @@ fn a_backups_kernel_does_not_answer_stale_arp_frames() {
         "{before}"
     );
     on_backup(&["nft", "flush", "ruleset"]);
-    wait_until("the guard is put back", SETTLE_MAX, || {
+    wait_until("the host firewall is restored", SETTLE_MAX, || {
         let now = without_counts(&tables());
         if now == before { Ok(()) } else { Err(now) }
     })

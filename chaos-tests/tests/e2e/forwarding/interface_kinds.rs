@@ -165,7 +165,7 @@ fn an_interface_of_any_kind_can_be_deleted_and_recreated() {
         cluster.switchover(atm).unwrap();
         flow();
         let guarded = || is_guarded(&cluster, atm, kind.name);
-        wait_until("a guard on the new interface", SETTLE_MAX, guarded).unwrap();
+        wait_until("a host firewall on the new interface", SETTLE_MAX, guarded).unwrap();
     }
     let report = lines.finish(SETTLE_MAX);
     assert!(report.is_unbroken(), "{report:#?}");

@@ -395,7 +395,7 @@ fn a_server_whose_daemon_is_gone_gets_no_new_connections_until_it_is_back() {
     let lab = cluster.lab();
     until_vip(&cluster, host, &cluster.vip().to_string(), true);
     if !cluster.log(host).unwrap().contains("decapsulation=Process") {
-        skipped("this kernel unpacks the tunnel itself");
+        skipped("this kernel decapsulates the tunnel itself");
         return;
     }
     // An ATM only notices a lost server agent if that agent has connected before.

@@ -245,7 +245,9 @@ fn removed_atms_serve_until_replaced_and_never_bootstrap_a_second_cluster() {
             .iter()
             .map(|host| cluster.log(host).unwrap())
             .collect();
-        let wait = logs.iter().all(|log| log.contains("waiting to be let in"));
+        let wait = logs
+            .iter()
+            .all(|log| log.contains("waiting to join the group"));
         wait.then_some(()).ok_or(logs.concat())
     })
     .unwrap();

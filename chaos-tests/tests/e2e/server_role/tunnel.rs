@@ -199,7 +199,7 @@ fn packets_that_do_not_belong_are_counted_by_name_and_not_delivered() {
                 return;
             };
             if role.decapsulation() == Decapsulation::Kernel {
-                skipped("the kernel unpacks, and nftables counts");
+                skipped("the kernel decapsulates, and nftables counts");
                 return role.stop().await.unwrap();
             }
             let (to_server4, to_server6) = (packet(CLIENT, SERVER), packet(CLIENT6, SERVER6));

@@ -248,7 +248,7 @@ impl LocalNode {
             let is_news = missing != logged || logged_at.is_none_or(|at| at.elapsed() > PROGRESS);
             if is_news && !missing.is_empty() {
                 if has_group {
-                    info!(missing, "waiting to be let in");
+                    info!(missing, "waiting to join the group");
                 } else if data.joins_only() {
                     info!(
                         missing,

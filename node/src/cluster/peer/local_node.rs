@@ -362,7 +362,7 @@ impl Participation {
                  {name}`"
             );
         }
-        "it is about to be let in".to_owned()
+        "it is about to join".to_owned()
     }
 }
 

@@ -202,7 +202,7 @@ fn check_output(rig: &mut Rig, held: bool) -> Result<(), TestCaseError> {
     for frame in &out.frames {
         prop_assert!(
             held || is_own_arp_request(frame),
-            "spoke without the lease: {frame:02x?}"
+            "forwarded without the lease: {frame:02x?}"
         );
         prop_assert_eq!(&frame[6..12], &ATM.0);
         if frame[12..14] == [8, 0] {
