@@ -254,7 +254,7 @@ fn is_elapsed(error: &(dyn Error + 'static)) -> bool {
     })
 }
 
-/// What a gRPC error implies about the outcome of the call.
+/// The outcome of a call, as far as its gRPC error reveals it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum StatusClass {
     /// The cluster received the request and rejected it.

@@ -74,7 +74,7 @@ fn load(atm: &AtmView, rate: u32, clients: &mut impl Iterator<Item = Ipv4Addr>) 
         }
         let client = client.into();
         let key = ConnectionKey { client, ..like };
-        // What finds no room is lost, and missing from the rate.
+        // Items that do not fit are dropped, which lowers the measured rate.
         if events.send(SyncEvent::Open(key, binding)) {
             (asked, last) = (asked + 1, key);
         }

@@ -1,5 +1,6 @@
-//! The daemon with one known bug, named by the environment variable `ATM_PLANTED` (`model::planted` has the names), or as the
-//! version after this one (`next-version`), which reads one more format level: for tests, and for nothing else.
+//! The daemon with one known bug, named by the environment variable `ATM_PLANTED` (`model::planted`
+//! has the names), or as the version after this one (`next-version`), which reads one more format
+//! level: for tests, and for nothing else.
 //!
 //! An example, so that it is never installed; it exists only with the feature `planted`.
 

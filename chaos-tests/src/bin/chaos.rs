@@ -1,4 +1,5 @@
-//! `chaos`: tries to break the cluster's promises, in a lab of network namespaces, and judges what it saw.
+//! `chaos`: tries to break the cluster's promises, in a lab of network namespaces, and judges what
+//! it saw.
 
 #[path = "chaos/bugs.rs"]
 mod bugs;

@@ -1,4 +1,5 @@
-//! For tests: namespaces here, in a user namespace, or a word that the test was skipped; and programs of a test's own.
+//! For tests: namespaces here, in a user namespace, or a word that the test was skipped; and
+//! programs of a test's own.
 
 use std::env;
 use std::ffi::OsString;
@@ -11,15 +12,17 @@ use std::thread;
 
 use super::privileges::{Privileges, available, left_out, user_namespace_command};
 
-/// Says that something is not tested here, past the test harness: a test that passes shows it as well.
+/// Says that something is not tested here, past the test harness: a test that passes shows it as
+/// well.
 pub fn skipped(reason: impl Display) {
     let _ = writeln!(io::stderr(), "skipped: {reason}");
 }
 
 /// Whether the calling test can build a lab right here.
 ///
-/// Without root it runs the test once more inside a user namespace and returns `false` after that has passed. Where there
-/// are no namespaces it prints `skipped: no namespaces: <reason>` and returns `false`.
+/// Without root it runs the test once more inside a user namespace and returns `false` after that
+/// has passed. Where there are no namespaces it prints `skipped: no namespaces: <reason>` and
+/// returns `false`.
 ///
 /// # Panics
 /// If the run inside the user namespace failed: the test has failed.
@@ -46,8 +49,9 @@ pub fn heavy_load_lock() -> MutexGuard<'static, ()> {
 
 /// Makes an executable file with this content, which can be run at once.
 ///
-/// Another process writes it. Whatever this one has open for writing is open in a child, too, that another thread has just forked,
-/// until that child runs its own program; and a file that somebody has open for writing cannot be run (ETXTBSY, execve(2)).
+/// Another process writes it. Whatever this one has open for writing is open in a child, too, that
+/// another thread has just forked, until that child runs its own program; and a file that somebody
+/// has open for writing cannot be run (ETXTBSY, execve(2)).
 pub fn write_program(path: &Path, content: &[u8]) -> io::Result<()> {
     let mut install = Command::new("install")
         .args(["--mode=755", "/dev/stdin"])
@@ -69,7 +73,8 @@ pub fn write_program(path: &Path, content: &[u8]) -> io::Result<()> {
 }
 
 fn run_inside() {
-    // libtest names the thread of a test after it; with --test-threads=1 it is the main thread and the name is lost.
+    // libtest names the thread of a test after it; with --test-threads=1 it is the main thread and
+    // the name is lost.
     let current = thread::current();
     let Some(name) = current.name().filter(|n| *n != "main") else {
         skipped("without root the tests need more than one test thread");

@@ -1,8 +1,9 @@
 //! Application Stability Agents: health checks that run one real transaction against a service.
 //!
-//! [`check`] runs a built-in [`BuiltInAgent`] against a [`Target`]. [`program::run`] runs an external
-//! agent with the original product's calling convention, `<program> <ip> <port> <socktype>`.
-//! [`command_line`] implements the programs `smtpAgent`, `popAgent` and so on.
+//! [`check`] runs a built-in [`BuiltInAgent`] against a [`Target`]. [`program::run`] runs an
+//! external agent with the original product's calling convention,
+//! `<program> <ip> <port> <socktype>`. [`command_line`] implements the programs `smtpAgent`,
+//! `popAgent` and so on.
 //!
 //! A check does only what an anonymous client may do: it reads the greeting, asks for capabilities,
 //! and ends the session as the protocol requires. It logs in only if given a [`Login`], and never

@@ -70,8 +70,8 @@ pub trait Host: Send + Sync {
     /// the source address, which defaults to the kernel's choice.
     fn connect(&self, endpoint: &Endpoint, from: Option<IpAddr>, keyring: &Keyring) -> Channel;
 
-    /// Listens on a TCP address for clients that `rules` allow. RpcConnection slots are reserved for
-    /// `known`, which lists the ATMs and then the servers.
+    /// Listens on a TCP address for clients that `rules` allow. RpcConnection slots are reserved
+    /// for `known`, which lists the ATMs and then the servers.
     fn listen<'a>(
         &'a self,
         address: SocketAddr,

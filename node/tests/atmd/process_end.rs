@@ -88,7 +88,8 @@ fn a_refused_start_has_its_exit_code_without_a_log() {
     }
 }
 
-/// This program once more, as the process that [`child_process`]. It is killed after a minute, so nobody waits for ever.
+/// This program once more, as the process that [`child_process`]. It is killed after a minute, so
+/// nobody waits for ever.
 struct Process {
     child: Child,
     answers: io::Lines<BufReader<ChildStdout>>,

@@ -2,54 +2,54 @@
 
 use std::fmt;
 
-/// What kind of thing happened.
+/// The kind of a cluster event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum EventKind {
-    /// A server answers no ping any more.
+    /// A server stopped replying to pings.
     ServerDown,
-    /// It answers again.
+    /// A server replies to pings again.
     ServerUp,
-    /// A service of a server fails its checks.
+    /// A service failed its health checks.
     ServiceDown,
-    /// It passes them again.
+    /// A service passes its health checks again.
     ServiceUp,
-    /// An operator's order about a server or service.
+    /// An operator set the admin state of a server or service.
     AdminStateSet,
-    /// An order ended by itself: the configuration has its server or service no more.
+    /// An admin state was cleared because its server or service left the configuration.
     AdminStateCleared,
-    /// A script begins to run.
+    /// A script started.
     ScriptStarted,
-    /// It ended.
+    /// A script ended.
     ScriptEnded,
-    /// Nobody can know whether it ran before the failover: it runs again.
+    /// A script runs again because it is unknown whether it ran before the failover.
     ScriptRestarted,
-    /// It does not run: too many others wait.
+    /// A script was not run because too many others are queued.
     ScriptRefused,
     /// An ATM became active.
     Active,
-    /// An operator keeps clients out.
+    /// An operator blocked clients.
     ClientsBlocked,
-    /// They may come in again: an operator said so, or their time is over.
+    /// An operator lifted a client block, or it expired.
     ClientsUnblocked,
-    /// A version of the configuration came into force.
+    /// A configuration version took effect.
     ConfigApplied,
-    /// The active ATM hands over.
+    /// The active ATM switches over to another.
     Switchover,
     /// The data directory of an ATM was given up.
     AtmForgotten,
-    /// An ATM votes from now on.
+    /// An ATM became a voter.
     AtmJoined,
-    /// An ATM belongs to the group no more.
+    /// An ATM left the group.
     AtmLeft,
-    /// An operator lets an ATM become active, or does not.
+    /// An operator enabled or disabled an ATM.
     AtmStateSet,
     /// An administrator revoked a key.
     KeyRevoked,
-    /// An operator untied sticky clients from their servers.
+    /// An operator removed the bindings of sticky clients.
     ClientsForgotten,
     /// An administrator confirmed a version in time.
     ConfigConfirmed,
-    /// Nobody did.
+    /// A version was reverted because it was not confirmed in time.
     ConfigReverted,
 }
 
@@ -80,7 +80,7 @@ impl EventKind {
         Self::ConfigReverted,
     ];
 
-    /// Its stable name, in kebab-case: scripts may depend on it.
+    /// Returns the kind's name in kebab-case. Names are stable, so scripts may depend on them.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {

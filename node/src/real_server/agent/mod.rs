@@ -66,8 +66,8 @@ impl ServerAgent {
     /// Applies the cached plan, or else the entry for server `name` in `file`, and connects to the
     /// ATMs.
     ///
-    /// Pass `atm_dataplane` if this host is also an ATM. Its host firewall must then cover the VIPs that
-    /// this server serves.
+    /// Pass `atm_dataplane` if this host is also an ATM. Its host firewall must then cover the VIPs
+    /// that this server serves.
     pub(crate) async fn start(
         settings: &Settings,
         file: Option<&ClusterFile>,
