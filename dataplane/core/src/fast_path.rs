@@ -1,9 +1,10 @@
 //! The flow entries with which the kernel's BPF program forwards established connections
 //! (ADR-0022).
 //!
-//! An entry repeats what the forwarder did with one packet. Invariant: an entry of the current
-//! generation does what the forwarder would do now. A change to one connection withdraws its
-//! entries, and a change that may affect many starts a new generation.
+//! An entry tells the kernel to handle a flow the way the forwarder handled one of its packets.
+//! Invariant: an entry of the current generation does what the forwarder would do now. A change to
+//! one connection withdraws its entries, and a change that may affect many connections starts a new
+//! generation.
 
 use std::net::{IpAddr, SocketAddr};
 use std::num::{NonZeroU16, NonZeroU32};
@@ -32,12 +33,13 @@ pub type FlowEntry = [u8; 96];
 pub struct FastPath {
     enabled: bool,
     generation: u32,
-    /// The id of each entry's shape, by direction and connection. Pages are allocated on first use.
+    /// The interned shape ID of each flow entry, indexed by direction and connection ID. Pages are
+    /// allocated on first use.
     installed: [Vec<Vec<Option<NonZeroU32>>>; 2],
     shapes: Interner<EntryShape>,
     /// The updates that the kernel has not received yet, in order.
     changes: Vec<(FlowKey, Option<FlowEntry>)>,
-    /// The meaning of each kernel counter, and its value at the last read.
+    /// The key of each kernel counter, and the counter's value when it was last read.
     counters: Vec<(CounterKey, u64)>,
     counter_of: FxHashMap<CounterKey, u32>,
 }
@@ -50,14 +52,14 @@ const PAGE: usize = 1024;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct EntryShape {
     protocol: Protocol,
-    /// The source and the destination. `None` is the client's address, and a port is an index into
-    /// [`ports`].
+    /// The source and destination endpoints. An address of `None` stands for the client, and each
+    /// port is stored as an index into [`ports`].
     tuple: [(Option<IpAddr>, usize); 2],
     generation: u32,
 }
 
-/// The connection data that turns a shape back into a key. A connection's entries must be removed
-/// before its binding changes.
+/// The connection data needed to rebuild a flow key from an `EntryShape`. A connection's flow
+/// entries must be removed before its binding changes.
 pub(crate) type EntryOwner = (Flow, Binding);
 
 fn ports((flow, binding): EntryOwner) -> [u16; 3] {
@@ -90,10 +92,11 @@ impl EntryShape {
     }
 }
 
-/// Generations are even. This bit marks a flow that must not be offloaded in its generation.
+/// The low bit of a generation number, which is otherwise always even. It marks a flow that must
+/// not be offloaded during that generation.
 const NO_OFFLOAD: u32 = 1;
 
-/// The labels, ingress interface and egress interface of the frames that a kernel counter counts.
+/// Identifies a kernel counter by flow labels, ingress interface and egress interface.
 type CounterKey = (FlowLabels, IfaceId, IfaceId);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -106,7 +109,8 @@ pub(crate) enum Direction {
 pub(crate) struct FlowSpec {
     pub(crate) epoch: Epoch,
     pub(crate) labels: FlowLabels,
-    /// The five-tuple as received. `iface` and `ours` are the frame's interface and destination.
+    /// The five-tuple of the received packet. `iface` is the ingress interface, and `ours` is the
+    /// frame's destination MAC address.
     pub(crate) tuple: FiveTuple,
     pub(crate) iface: IfaceId,
     pub(crate) ours: MacAddr,
@@ -123,12 +127,13 @@ impl FastPath {
     /// The number of kernel counters: enough for 1,000 servers with 8 services, in both directions.
     pub const COUNTERS_MAX: u32 = 16_384;
 
-    /// Starts creating flow entries. The caller must then take the changes after each batch.
+    /// Enables offloading. From then on, the caller must call `take_changes` after each batch of
+    /// frames.
     pub const fn enable(&mut self) {
         self.enabled = true;
     }
 
-    /// Returns the current generation. The kernel ignores entries of any other.
+    /// Returns the current generation. The kernel ignores flow entries from other generations.
     pub const fn generation(&self) -> u32 {
         self.generation
     }
@@ -138,8 +143,8 @@ impl FastPath {
         self.changes.drain(..)
     }
 
-    /// Returns the numbers of frames that the kernel had forwarded at the last count, with their
-    /// ingress and egress interfaces.
+    /// Returns the ingress interface, egress interface and frame count for each kernel counter, as
+    /// of the last time that it was read.
     pub fn between_ifaces(&self) -> impl Iterator<Item = (IfaceId, IfaceId, u64)> {
         let counters = self.counters.iter();
         counters.map(|((_, from, to), frames)| (*from, *to, *frames))
@@ -154,7 +159,7 @@ impl FastPath {
         self.generation = self.generation.wrapping_add(2);
     }
 
-    /// Creates a connection's entry for one direction, unless it has a current one.
+    /// Creates a connection's flow entry for one direction, unless an up-to-date entry exists.
     pub(crate) fn add(
         &mut self,
         id: u32,
@@ -184,8 +189,8 @@ impl FastPath {
         Some(())
     }
 
-    /// Sends a connection's next packets to user space. Entries of older generations are left in
-    /// the kernel, so that a failover does not wait for a million system calls.
+    /// Withdraws a connection's flow entries, so that its packets go to user space again. Entries
+    /// from older generations stay in the kernel, to avoid a million system calls at a failover.
     #[cold]
     pub(crate) fn withdraw(&mut self, id: u32, owner: EntryOwner) {
         if self
@@ -221,7 +226,7 @@ impl FastPath {
             .max()
     }
 
-    /// Adds what the kernel has forwarded since the last call to the forwarder's counters.
+    /// Adds the frames that the kernel has forwarded since the last call to `counters`.
     pub(crate) fn count(&mut self, read: impl Fn(u32) -> u64, counters: &mut Counters) {
         for (counter, ((labels, ..), frames)) in (0..).zip(&mut self.counters) {
             let more = read(counter).saturating_sub(*frames);
@@ -240,7 +245,8 @@ impl FastPath {
             .map(|number| self.shapes.get(number))
     }
 
-    /// Returns the kernel counter for an entry. The last 256 are reserved for unlabelled counts.
+    /// Returns the index of the kernel counter for a flow, allocating one if needed. The last 256
+    /// counters are reserved for counts without labels.
     fn counter(&mut self, flow_spec: &FlowSpec) -> Option<u32> {
         let next = u32::try_from(self.counters.len()).ok()?;
         for (labels, spared) in [(flow_spec.labels, 256), (FlowLabels::default(), 0)] {
@@ -297,7 +303,8 @@ impl FlowSpec {
                 _,
             ) => (3, [(source.into(), 0), (destination.into(), 0)]),
         };
-        // Only user space fragments tunnel packets.
+        // The BPF program cannot fragment tunnel packets, so limit it to packets that fit the outer
+        // MTU.
         let unbroken = egress
             .outer_mtu
             .saturating_sub(egress.tunnel.map_or(0, Tunnel::overhead));
@@ -314,7 +321,7 @@ impl FlowSpec {
             &encode(tuple),
             &[action, self.sender.is_some().into()],
         ]);
-        // The seal lets the BPF program detect a torn entry; see `is_sealed` there.
+        // Add a checksum so that the BPF program's `is_sealed` can detect a partly written entry.
         let sealed: [u8; 120] = join(&[&key(&self.tuple), &contents]);
         let seal = sealed.as_chunks().0.iter().fold(0_u64, |seal, word| {
             (seal.rotate_left(23) ^ u64::from_le_bytes(*word)).wrapping_mul(0x2545_f491)

@@ -1,4 +1,4 @@
-//! A received Ethernet frame, and the work that its sender left to the network device.
+//! A received Ethernet frame and its checksum and segmentation offload metadata.
 
 use std::time::Duration;
 
@@ -11,14 +11,14 @@ use crate::neighbour::ifaces::L2Peer;
 /// A frame for a VIP is dropped if it waited longer than this in the socket.
 ///
 /// A running engine reads a frame within milliseconds, so a wait of 100 ms means that the process
-/// was paused. TCP retransmits after 200 ms or more, perhaps through a new active ATM, whose
-/// decisions old packets must not contradict.
+/// was paused. TCP retransmits after 200 ms or more, possibly through a new active ATM, and
+/// forwarding the old packets could conflict with that ATM's decisions.
 pub const FRAME_AGE_MAX: Duration = Duration::from_millis(100);
 
 /// A frame as the port received it, starting at the Ethernet header and including any VLAN tag.
 #[derive(Debug)]
 pub struct Frame<'a> {
-    /// Up to 64 KiB plus headers if `offload` asks for GSO.
+    /// The frame's contents: up to 64 KiB plus headers if `offload` requests GSO.
     pub bytes: &'a mut [u8],
     /// The offload requests from the virtio-net header (VIRTIO 1.2 §5.1.6).
     pub offload: Offload,

@@ -1,4 +1,4 @@
-//! Enforces the lease on all output (P1).
+//! Blocks the forwarder's output unless this ATM holds a valid lease (P1).
 //!
 //! Invariant: only this file calls [`Sink::transmit`], [`Sink::deliver`], [`Sink::relay`],
 //! [`Sink::open`], [`Sink::close`] and [`Sink::unstick`]. Sending on behalf of a VIP needs a

@@ -3,8 +3,8 @@
 //! The crate uses no socket, thread, clock or task. Time is an argument ([`model::Instant`]), and
 //! output goes to a [`Sink`]. Start reading at [`Forwarder`].
 
-// Printing blocks if the reader has stopped. In the daemon only the logger writes to stderr, and it
-// never blocks.
+// Forbid printing, which blocks if nothing reads the pipe. In the daemon, only the non-blocking
+// logger writes to stderr.
 #![warn(clippy::print_stderr, clippy::print_stdout)]
 
 mod announce;

@@ -25,7 +25,7 @@ pub enum Verdict {
     Reset,
     /// This ATM is a backup, and passed the frame to the active ATM.
     Relayed,
-    /// Not for the cluster, and left to the host's kernel.
+    /// The frame is not for the cluster, and is left to the host's kernel.
     Host,
     Drop(DropReason),
 }
@@ -57,7 +57,7 @@ pub enum DropReason {
     ClientFull,
     /// The replicator's queue is full.
     ReplicatorFull,
-    /// The connection is pending, and already holds as many packets as it may.
+    /// The connection is pending, and has reached its limit of held packets.
     AlreadyHeld,
     /// The frame was held, but its sync record was not committed in time.
     HoldExpired,
@@ -67,8 +67,8 @@ pub enum DropReason {
     NoNeighbour,
     /// The tunnel runs over IPv6, but this ATM has no IPv6 address.
     NoOwnAddress,
-    /// The server is this host, under an address that is not configured as an ATM's, and its method
-    /// is not `tunnel`. Local delivery needs a tunnel.
+    /// The server is this host, which requires the `tunnel` method. This happens if it has another
+    /// method and an address that is not configured as an ATM's.
     NotByTunnel,
     /// The connection's server is not in the forwarding table.
     UnknownServer,
@@ -180,7 +180,7 @@ impl DropReason {
     }
 }
 
-/// Generates the list, the indexes and the names of all verdicts from one row each.
+/// Generates `Verdict::ALL`, `index` and `name` from a table with one row per verdict.
 macro_rules! verdicts {
     (
         $($verdict:ident $name:literal)+;

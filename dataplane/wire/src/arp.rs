@@ -11,7 +11,7 @@ const PACKET_LEN: usize = 28;
 /// The size of an ARP frame without padding.
 pub const FRAME_LEN: usize = ethernet::HEADER_LEN + PACKET_LEN;
 
-/// `ares_op$REQUEST` and `ares_op$REPLY` (RFC 826).
+/// The ARP opcode: `ares_op$REQUEST` or `ares_op$REPLY` in RFC 826.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Operation {
     Request,
@@ -63,7 +63,7 @@ impl Arp {
         })
     }
 
-    /// Builds the frame from the packet's sender to `destination`.
+    /// Encodes the packet as an Ethernet frame from `sender_mac` to `destination`.
     pub fn frame(&self, destination: MacAddr) -> [u8; FRAME_LEN] {
         let mut frame = [0; FRAME_LEN];
         let link = Ethernet {

@@ -2,8 +2,8 @@
 
 /// A running one's complement sum.
 ///
-/// It adds 32-bit words and folds only at the end (RFC 1071 §2 (C)). The 64 bits hold 2^32 such
-/// words, far more than any packet has.
+/// The sum adds 32-bit words and folds only at the end (RFC 1071 §2 (C)). Its 64-bit accumulator
+/// can take 2^32 words without overflow, far more than any packet has.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Sum(u64);
 

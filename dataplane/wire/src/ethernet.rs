@@ -48,7 +48,7 @@ impl Ethernet {
         Some((header, frame.get_mut(HEADER_LEN..)?))
     }
 
-    /// Like [`Self::split`], for a frame that is only read.
+    /// Splits a read-only frame into its header and payload. Returns `None` if it is too short.
     #[inline]
     pub fn parse(frame: &[u8]) -> Option<(Self, &[u8])> {
         let (header, rest) = frame.split_first_chunk::<HEADER_LEN>()?;
@@ -83,7 +83,7 @@ pub const OUTER_VLAN: u16 = 0x88a8;
 /// Selects the VLAN identifier in a tag. Identifier 0 means that the tag only carries a priority.
 pub const VLAN_ID_MASK: u16 = 0x0fff;
 
-/// Splits a VLAN tag off the payload of a frame of this EtherType. Returns the VLAN identifier,
+/// Strips one VLAN tag from a frame's payload, given the frame's EtherType. Returns the VLAN ID,
 /// the inner EtherType and the inner payload, or `None` if there is no complete tag.
 pub fn split_vlan(ethertype: u16, payload: &[u8]) -> Option<(u16, u16, &[u8])> {
     let (tag, rest) = payload.split_first_chunk::<4>()?;

@@ -59,9 +59,9 @@ pub struct TooBig {
     pub quote: Quote,
 }
 
-/// Common MTUs, from which one is guessed if a router reports none (RFC 1191 §7.1).
+/// Common MTU values, used to estimate the path MTU if a router reports none (RFC 1191 §7.1).
 const PLATEAUS: [u16; 9] = [32_000, 17_914, 8166, 4352, 2002, 1492, 1006, 508, 296];
-/// The Don't Fragment bit in the IPv4 word of flags and offset.
+/// The Don't Fragment bit in the IPv4 flags and fragment offset field.
 const DONT_FRAGMENT: u16 = 0x4000;
 
 impl TooBig {
@@ -87,7 +87,7 @@ impl TooBig {
                 let ip = quoted.first_chunk::<{ ipv6::HEADER_LEN }>()?;
                 let len = ipv6::HEADER_LEN + usize::from(word(ip, 4));
                 let sum = packet.pseudo_header(u16::try_from(packet.payload().len()).ok()?);
-                // An MTU above 65,535 exceeds every packet that the ATM sends.
+                // Ignore an MTU above 65,535, because the ATM never sends a packet that large.
                 let mtu = (word(header, 4) == 0).then_some(word(header, 6))?;
                 (sum, usize::from(mtu), len)
             }
@@ -98,7 +98,8 @@ impl TooBig {
         }
         let guessed = || PLATEAUS.into_iter().find(|size| usize::from(*size) < len);
         let mtu = match (packet, u16::try_from(mtu).ok()?) {
-            // Old IPv4 routers report no MTU (RFC 1191 §5). IPv6 routers must (RFC 4443 §3.2).
+            // Old IPv4 routers report an MTU of 0 (RFC 1191 §5). IPv6 routers must report the real
+            // value (RFC 4443 §3.2).
             (Ip::V4(_), 0) => guessed().unwrap_or(0),
             (_, told) => told,
         };
@@ -131,8 +132,8 @@ pub const fn echo_reply<B>(packet: &Ip<B>) -> u8 {
 }
 
 impl Icmp {
-    /// Parses the payload of an ICMP or ICMPv6 packet. Fails if an error quotes too little to
-    /// include the ports.
+    /// Parses the payload of an ICMP or ICMPv6 packet. Fails if the message is truncated, or if the
+    /// packet quoted in an error is invalid or too short to include the ports.
     pub fn parse<B: Deref<Target = [u8]>>(packet: &Ip<B>) -> Result<Self, Malformed> {
         let (header, rest) = packet
             .payload()
@@ -150,8 +151,8 @@ impl Icmp {
 }
 
 impl Quote {
-    /// Ignores the total length and the checksum, because the quote is truncated and routers modify
-    /// it.
+    /// Parses a quoted IPv4 packet. Its total length and checksum are not checked, because the
+    /// quote is truncated and routers may have modified it.
     fn v4(quote: &[u8]) -> Result<Self, Malformed> {
         let header = quote
             .first_chunk::<{ ipv4::MIN_HEADER_LEN }>()
@@ -207,7 +208,7 @@ impl Quote {
     }
 }
 
-/// Builds the header of fragmentation-needed (RFC 1191 §4), with a checksum that covers `quote`.
+/// Builds an ICMP fragmentation-needed header (RFC 1191 §4). Its checksum covers `quote`.
 pub fn fragmentation_needed(next_hop_mtu: u16, quote: &[u8]) -> [u8; HEADER_LEN] {
     let [high, low] = next_hop_mtu.to_be_bytes();
     let header = [
@@ -223,7 +224,7 @@ pub fn fragmentation_needed(next_hop_mtu: u16, quote: &[u8]) -> [u8; HEADER_LEN]
     sealed(header, Sum::default().bytes(quote))
 }
 
-/// Builds the header of packet-too-big (RFC 4443 §3.2). Its checksum covers `quote` and the
+/// Builds an ICMPv6 packet-too-big header (RFC 4443 §3.2). Its checksum covers `quote` and the
 /// `pseudo_header` of the enclosing packet.
 pub fn packet_too_big(mtu: u16, quote: &[u8], pseudo_header: Sum) -> [u8; HEADER_LEN] {
     let [high, low] = mtu.to_be_bytes();
@@ -231,20 +232,20 @@ pub fn packet_too_big(mtu: u16, quote: &[u8], pseudo_header: Sum) -> [u8; HEADER
     sealed(header, pseudo_header.bytes(quote))
 }
 
-/// Builds the header of time-exceeded (RFC 792), with a checksum that covers `quote`.
+/// Builds an ICMP time-exceeded header (RFC 792). Its checksum covers `quote`.
 pub fn time_exceeded(quote: &[u8]) -> [u8; HEADER_LEN] {
     let header = [TIME_EXCEEDED, 0, 0, 0, 0, 0, 0, 0];
     sealed(header, Sum::default().bytes(quote))
 }
 
-/// Builds the header of port-unreachable (RFC 792), with a checksum that covers `quote`.
+/// Builds an ICMP port-unreachable header (RFC 792). Its checksum covers `quote`.
 pub fn port_unreachable(quote: &[u8]) -> [u8; HEADER_LEN] {
     let header = [DESTINATION_UNREACHABLE, PORT_UNREACHABLE, 0, 0, 0, 0, 0, 0];
     sealed(header, Sum::default().bytes(quote))
 }
 
-/// Builds the header of ICMPv6 port-unreachable (RFC 4443 §3.1). Its checksum covers `quote` and
-/// the `pseudo_header` of the enclosing packet.
+/// Builds an ICMPv6 port-unreachable header (RFC 4443 §3.1). Its checksum covers `quote` and the
+/// `pseudo_header` of the enclosing packet.
 pub fn port_unreachable6(quote: &[u8], pseudo_header: Sum) -> [u8; HEADER_LEN] {
     let header = [
         V6_DESTINATION_UNREACHABLE,
@@ -259,7 +260,7 @@ pub fn port_unreachable6(quote: &[u8], pseudo_header: Sum) -> [u8; HEADER_LEN] {
     sealed(header, pseudo_header.bytes(quote))
 }
 
-/// Builds the header of ICMPv6 time-exceeded (RFC 4443 §3.3). Its checksum covers `quote` and the
+/// Builds an ICMPv6 time-exceeded header (RFC 4443 §3.3). Its checksum covers `quote` and the
 /// `pseudo_header` of the enclosing packet.
 pub fn hop_limit_exceeded(quote: &[u8], pseudo_header: Sum) -> [u8; HEADER_LEN] {
     let header = [V6_TIME_EXCEEDED, 0, 0, 0, 0, 0, 0, 0];

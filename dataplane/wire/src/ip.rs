@@ -16,7 +16,7 @@ pub enum Ip<B> {
 }
 
 impl<'a> Ip<&'a mut [u8]> {
-    /// Parses and validates a packet of either version, for modifying it.
+    /// Parses and validates an IPv4 or IPv6 packet, and returns a mutable view.
     pub fn parse_mut(bytes: &'a mut [u8]) -> Result<Self, Malformed> {
         match version(bytes)? {
             4 => Ipv4::parse_mut(bytes).map(Self::V4),
@@ -45,7 +45,7 @@ fn version(bytes: &[u8]) -> Result<u8, Malformed> {
 }
 
 impl<B: Deref<Target = [u8]>> Ip<B> {
-    /// Returns the whole packet, without any padding of the frame.
+    /// Returns the whole packet, excluding any Ethernet padding.
     pub fn bytes(&self) -> &[u8] {
         match self {
             Self::V4(packet) => packet.bytes(),
@@ -93,7 +93,7 @@ impl<B: Deref<Target = [u8]>> Ip<B> {
         }
     }
 
-    /// Returns the number of the transport protocol.
+    /// Returns the IP protocol number of the payload.
     pub fn protocol(&self) -> u8 {
         match self {
             Self::V4(packet) => packet.protocol(),
@@ -109,7 +109,7 @@ impl<B: Deref<Target = [u8]>> Ip<B> {
         }
     }
 
-    /// Returns whether routers must not fragment the packet, as is always so in IPv6 (RFC 8200
+    /// Returns whether routers must not fragment the packet. This is always true for IPv6 (RFC 8200
     /// §4.5).
     pub fn dont_fragment(&self) -> bool {
         match self {

@@ -9,11 +9,11 @@ use crate::word;
 
 /// The size of a header without options (RFC 791 §3.1).
 pub const MIN_HEADER_LEN: usize = 20;
-/// The largest size that the header length field can express.
+/// The maximum header size in bytes, including options.
 pub const MAX_HEADER_LEN: usize = 60;
-/// The Don't Fragment bit in the word of flags and fragment offset.
+/// The Don't Fragment bit in the flags and fragment offset field.
 const DONT_FRAGMENT: u16 = 0x4000;
-/// The More Fragments bit in the word of flags and fragment offset.
+/// The More Fragments bit in the flags and fragment offset field.
 pub const MORE_FRAGMENTS: u16 = 0x2000;
 const OFFSET_MASK: u16 = 0x1fff;
 
@@ -99,7 +99,7 @@ impl<B: Deref<Target = [u8]>> Ipv4<B> {
             .expect("the constructor proved 20 bytes")
     }
 
-    /// Returns the whole packet, without any padding of the frame.
+    /// Returns the whole packet, excluding any Ethernet padding.
     pub fn bytes(&self) -> &[u8] {
         &self.bytes
     }

@@ -26,7 +26,7 @@ pub const IPV6: u8 = 41;
 
 /// The size of a fragment header (RFC 8200 §4.5).
 pub const FRAGMENT_LEN: usize = 8;
-/// The More Fragments bit in the word of offset and flags (RFC 8200 §4.5).
+/// The More Fragments bit in the fragment header's offset and flags field (RFC 8200 §4.5).
 const MORE_FRAGMENTS: u16 = 1;
 const OFFSET_MASK: u16 = 0xfff8;
 
@@ -137,7 +137,8 @@ pub fn fragment_header(
     bytes
 }
 
-/// Follows the chain of headers of a packet that `fixed` begins, as far as `bytes` go.
+/// Parses the extension headers that follow the fixed header `fixed`. `bytes` starts at the fixed
+/// header. Fails if the chain is truncated, too long, or has two fragment headers.
 pub(crate) fn walk(fixed: &[u8; HEADER_LEN], bytes: &[u8]) -> Result<Headers, Malformed> {
     let mut found = Headers {
         header_len: HEADER_LEN,
@@ -209,7 +210,7 @@ impl<B: Deref<Target = [u8]>> Ipv6<B> {
             .expect("the constructor proved 40 bytes")
     }
 
-    /// Returns the whole packet, without any padding of the frame.
+    /// Returns the whole packet, excluding any Ethernet padding.
     pub fn bytes(&self) -> &[u8] {
         &self.bytes
     }

@@ -35,7 +35,7 @@ pub enum Malformed {
     Arp,
     /// A neighbour solicitation or advertisement fails the validation of RFC 4861.
     NeighbourDiscovery,
-    /// The checksum offload points outside the frame.
+    /// The checksum offload offsets point outside the IP payload.
     Offload,
 }
 

@@ -18,7 +18,8 @@ const TARGET_LINK: u8 = 2;
 /// The size of an option that holds a MAC address.
 const LINK_OPTION_LEN: usize = 8;
 const MESSAGE_AND_OPTION_LEN: u16 = 32;
-/// A message with any other hop limit has passed a router, and is invalid (RFC 4861 §7.1.1).
+/// The required hop limit. A lower value means that the message passed through a router and is
+/// invalid (RFC 4861 §7.1.1).
 const HOP_LIMIT: u8 = 255;
 const ROUTER: u8 = 0x80;
 const SOLICITED: u8 = 0x40;
@@ -33,7 +34,7 @@ pub const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 /// The type of a neighbour discovery message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Asks for the MAC address of `target`.
+    /// Requests the MAC address of `target`.
     Solicitation,
     /// Announces the MAC address of `target`.
     Advertisement,
@@ -46,7 +47,8 @@ pub struct Neighbour {
     /// The IPv6 source, which is unspecified during duplicate address detection (RFC 4862 §5.4).
     pub source: Ipv6Addr,
     pub target: Ipv6Addr,
-    /// The source link-layer address of a solicitation, or the target one of an advertisement.
+    /// The link-layer address option: the source's MAC address in a solicitation, or the target's
+    /// in an advertisement.
     pub link: Option<MacAddr>,
 }
 
@@ -129,8 +131,8 @@ pub const fn group_mac(group: Ipv6Addr) -> MacAddr {
     MacAddr([0x33, 0x33, a, b, c, d])
 }
 
-/// Builds a solicitation for `target` (RFC 4861 §7.2.2). With `to`, it is a unicast probe of that
-/// neighbour (§7.3.1).
+/// Builds a neighbour solicitation for `target` (RFC 4861 §7.2.2). If `to` is given, the message is
+/// a unicast probe to that MAC address (§7.3.1).
 pub fn solicitation(
     mac: MacAddr,
     source: Ipv6Addr,
@@ -152,8 +154,8 @@ pub fn solicitation(
     )
 }
 
-/// Builds an advertisement that `target` is at `mac`, with the override flag (RFC 4861 §7.2.4,
-/// §7.2.6). It goes to `to`, or to all nodes.
+/// Builds a neighbour advertisement that maps `target` to `mac`, with the override flag (RFC 4861
+/// §7.2.4, §7.2.6). It is addressed to `to` if given, and otherwise to all nodes.
 ///
 /// Set `router` if `target` is a gateway, or hosts will stop using it as one (§7.2.5).
 pub fn advertisement(

@@ -18,9 +18,9 @@ pub struct Summary {
     pub destination: Option<IpAddr>,
     /// The TCP or UDP source and destination ports.
     pub ports: Option<(u16, u16)>,
-    /// `arp`, or the protocol in the IP packet: `tcp`, `udp`, `icmp`.
+    /// The protocol name, such as `arp`, `tcp`, `udp` or `icmp`.
     pub protocol: Option<String>,
-    /// The flags of a TCP segment: `SYN,ACK`.
+    /// The flags of a TCP segment, such as `SYN,ACK`.
     pub flags: Option<String>,
     /// The description, such as `192.0.2.7:40000 > 10.0.0.100:80 tcp [SYN] len 0`.
     pub text: String,

@@ -5,7 +5,7 @@ use crate::word;
 
 /// The size of a header without options.
 pub const MIN_HEADER_LEN: usize = 20;
-/// The largest size that the data offset field can express.
+/// The maximum header size in bytes, including options.
 pub const MAX_HEADER_LEN: usize = 60;
 /// The offset of the sequence number in the header.
 pub const SEQUENCE_AT: usize = 4;

@@ -18,8 +18,8 @@ pub struct Udp {
 }
 
 impl Udp {
-    /// Parses the header. Set `whole` unless this is a first fragment; the length field is then
-    /// checked too.
+    /// Parses the header. If `whole` is set, the length field is validated too, so pass `false` for
+    /// a first fragment. Fails if the header is truncated or the length is invalid.
     #[inline]
     pub fn parse(datagram: &[u8], whole: bool) -> Result<Self, Malformed> {
         let header = datagram

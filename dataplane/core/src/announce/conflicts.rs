@@ -10,7 +10,8 @@ use model::Instant;
 use crate::MacAddr;
 use crate::neighbour::atms::Claimant;
 
-/// The size of the table. Only forged MAC addresses can fill it, and 64 are evidence enough.
+/// The maximum number of recorded conflicts. Only forged MAC addresses can fill the table, and 64
+/// entries are enough to diagnose the problem.
 const CONFLICTS_MAX: usize = 64;
 /// A conflict ends after this long without a claim. A host that uses an address broadcasts ARP
 /// requests from it about every 30 s.
@@ -22,7 +23,7 @@ pub struct Conflict {
     pub vip: IpAddr,
     /// The MAC address of the claiming host.
     pub mac: MacAddr,
-    /// The owner of that MAC address, as far as it was known at the last claim.
+    /// The kind of host that owns `mac`, as known at the time of the last claim.
     pub claimant: Claimant,
     pub first: Instant,
     pub last: Instant,
@@ -69,7 +70,7 @@ impl ConflictTable {
         room
     }
 
-    /// Removes the conflicts of a MAC address that was unknown and has turned out to be an ATM's.
+    /// Removes the conflicts recorded for a previously unknown MAC address that belongs to an ATM.
     pub(crate) fn forget(&mut self, mac: MacAddr) {
         self.all
             .retain(|conflict| conflict.mac != mac || conflict.claimant != Claimant::Unknown);
@@ -84,7 +85,7 @@ impl ConflictTable {
         self.all.iter().map(|conflict| conflict.last + QUIET).min()
     }
 
-    /// Removes the conflicts that have been quiet for [`QUIET`].
+    /// Removes the conflicts that have had no new claim for [`QUIET`].
     pub(crate) fn expire(&mut self, now: Instant) {
         self.all.retain(|conflict| now < conflict.last + QUIET);
     }

@@ -1,4 +1,4 @@
-//! Attracts the VIPs' traffic on the local network, by ARP and neighbour discovery.
+//! Directs traffic for the VIPs to this ATM, using ARP and neighbour discovery.
 //!
 //! Every ATM learns neighbours and watches for address conflicts. Only the lease holder replies
 //! for a VIP, announces it and defends it.
@@ -61,7 +61,7 @@ impl Announcer {
         self.speaker.begin(now);
     }
 
-    /// Restarts the burst, unless this ATM has never been active.
+    /// Restarts the burst of announcements, unless this ATM has never been active.
     pub(crate) fn vips_changed(&mut self, now: Instant) {
         self.speaker.vips_changed(now);
     }
@@ -76,7 +76,8 @@ impl Announcer {
         self.conflicts.all()
     }
 
-    /// Returns when a conflict next expires, or an announcement is due within `lease`.
+    /// Returns the time of the next conflict expiry or announcement. Announcements that fall after
+    /// the end of `lease` are ignored.
     pub(crate) fn poll_timeout(&self, lease: Option<Lease>) -> Option<Instant> {
         let due = lease.and_then(|lease| self.speaker.due().filter(|&due| due < lease.until));
         due.into_iter().chain(self.conflicts.poll_timeout()).min()
@@ -266,10 +267,11 @@ impl Announcer {
         Err(DropReason::ForeignClaim)
     }
 
-    /// Records a claim of `vip`, or a probe for it, if it is a conflict.
+    /// Records another host's claim of `vip`, or its probe for `vip`, if that is an address
+    /// conflict.
     ///
-    /// On the active ATM, every claim is. A backup ignores claims by other ATMs, because an
-    /// announcement can arrive before Raft reports the failover.
+    /// The active ATM treats every claim as a conflict. A backup ignores claims by other ATMs,
+    /// because an announcement can arrive before Raft reports the failover.
     fn watch_claim(
         &mut self,
         cx: &mut Context<'_>,

@@ -17,8 +17,8 @@ use crate::neighbour::ifaces::{Ifaces, L2Peer};
 use crate::table::services::ServiceTable;
 use crate::{MacAddr, Sink};
 
-/// The times of the announcements after a failover: at once, again while the switch is still
-/// learning, and twice more in case packets were lost.
+/// The delays of the VIP announcements after a failover. The first is immediate, the second goes
+/// out while the switch is still learning, and the last two guard against packet loss.
 const BURST: [Duration; 4] = [
     Duration::ZERO,
     Duration::from_millis(20),
@@ -47,7 +47,7 @@ pub(crate) struct Speaker {
 }
 
 impl Speaker {
-    /// Starts a burst, after a failover or a change of the VIPs.
+    /// Starts a burst of announcements, after a failover or a change to the VIPs.
     pub(crate) fn begin(&mut self, now: Instant) {
         *self = Self {
             due: Some(now),
@@ -56,7 +56,7 @@ impl Speaker {
         };
     }
 
-    /// Restarts the burst, unless this ATM has never been active.
+    /// Restarts the burst of announcements, unless this ATM has never been active.
     pub(crate) fn vips_changed(&mut self, now: Instant) {
         if self.due.is_some() {
             self.begin(now);
@@ -68,7 +68,7 @@ impl Speaker {
         self.due.is_some() && self.step == 0
     }
 
-    /// Brings the next announcement forward, at most once per [`DEFEND_INTERVAL`].
+    /// Defends the VIPs by announcing them immediately, at most once per [`DEFEND_INTERVAL`].
     pub(crate) fn defend(&mut self, now: Instant) {
         if self
             .defended

@@ -1,7 +1,8 @@
 //! Counts the live connections of each client, for services with `max-per-client=`.
 //!
-//! Invariant: the counts match the live entries of the connection table. A service that has just
-//! got a limit is counted in slices, and its clients may exceed the limit until that is done.
+//! Invariant: the counts match the live entries of the connection table. When a service first gets
+//! a limit, its existing connections are counted incrementally, and clients may exceed the limit
+//! until that scan is complete.
 
 use std::collections::{BTreeMap, btree_map};
 
@@ -9,24 +10,25 @@ use model::ids::VirtualServiceId;
 
 use super::{Connection, Flow};
 
-/// The number of entries per slice, which takes about 100 µs.
+/// The number of entries counted in one scan step, which takes about 100 µs.
 const SLICE: u32 = 256;
 
 /// The connection counts by service and client. Clients without a connection are not stored.
 #[derive(Debug, Default)]
 pub(super) struct Clients {
     services: BTreeMap<VirtualServiceId, Counts>,
-    /// The id at which the next slice begins.
+    /// The entry ID at which the next scan step begins.
     next: Option<u32>,
-    /// The counts of services that lost their limit. They are freed in slices too.
+    /// The counts for services that no longer have a limit. They are freed incrementally.
     unused: Vec<btree_map::IntoIter<Flow, u32>>,
 }
 
 #[derive(Debug, Default)]
 struct Counts {
-    /// Entries with a lower id have been counted.
+    /// The scan's progress: all connections with an ID below this value have been counted.
     end: u32,
-    /// Not a hash table, which would stall forwarding whenever it grows.
+    /// The connection count per client. This is a B-tree, because resizing a hash table would stall
+    /// forwarding.
     by_client: BTreeMap<Flow, u32>,
 }
 
@@ -49,7 +51,7 @@ impl Clients {
         self.next.is_some() || !self.unused.is_empty()
     }
 
-    /// Counts the next slice of the table.
+    /// Counts the connections in the next slice of the connection table.
     pub(super) fn scan_some(&mut self, entries: &[Connection]) {
         self.unused
             .pop_if(|counts| counts.nth(SLICE as usize).is_none());

@@ -14,17 +14,17 @@ use crate::conntrack::packed::Packed;
 use crate::fast_path::EntryOwner;
 use crate::neighbour::ifaces::L2Peer;
 
-/// The time for which first packets wait for their sync record. After 1 s the client retransmits
-/// its SYN (RFC 6298 §2.1), which starts over.
+/// How long a connection's first packets may wait for its sync record. After 1 s the client
+/// retransmits its SYN (RFC 6298 §2.1), which starts a new attempt.
 pub(super) const HOLD_MAX: Duration = Duration::from_secs(1);
-/// UDP datagrams within this time of the first form one request and reply, like the A and AAAA
-/// queries of a DNS lookup. A flow that lasts longer is established.
+/// The longest UDP flow that is treated as a single request and reply, such as the A and AAAA
+/// queries of a DNS lookup. A flow that lasts longer is considered established.
 const EXCHANGE_MAX: Duration = Duration::from_secs(2);
-/// Data that ends within this many bytes before a FIN is a retransmission. A forged FIN falls into
-/// this window once in 4096 tries, unless the server accepts it too.
+/// TCP data that ends within this many bytes before a FIN is treated as a retransmission. A forged
+/// FIN with a random sequence number has a 1 in 4096 chance of matching this window.
 const REPEATED_MAX: u32 = 1 << 20;
-/// Longer than packets stay in flight, and shorter than the 1 s after which a client retransmits a
-/// SYN (RFC 6298 §2.1).
+/// How long a connection is considered busy after a packet. This is longer than packets stay in
+/// flight, and shorter than the 1 s SYN retransmission timeout (RFC 6298 §2.1).
 const MOMENT: Duration = Duration::from_millis(500);
 /// A closed connection cannot be evicted for this long after its last packet, so that the final ACK
 /// and a retransmitted FIN get through.
@@ -112,10 +112,10 @@ pub(crate) enum FlowState {
     HalfOpen,
     /// A single UDP request and reply. `seen` is the time of the first datagram.
     Exchange,
-    /// Active within `ConnectionTimeout`, and therefore safe from eviction.
+    /// The connection has had traffic within `ConnectionTimeout`, and cannot be evicted.
     Established,
-    /// Taken over at a failover, with no packet since. It may have closed under the previous ATM,
-    /// so it adds to no load, but it is as safe from eviction as an established one.
+    /// The connection was taken over at a failover and has had no packet since. It may already have
+    /// closed, so it does not count towards its server's load, but it cannot be evicted.
     Inherited,
     /// Idle for longer than `ConnectionTimeout`. It may be evicted when room is needed.
     Idle,
@@ -123,7 +123,7 @@ pub(crate) enum FlowState {
     Closing,
     /// An RST was seen.
     Reset,
-    /// The close record is in flight. `seen` is the time at which it was requested.
+    /// The close record is being replicated. `seen` is the time at which it was requested.
     Leaving,
 }
 
@@ -144,7 +144,7 @@ impl FlowState {
         }
     }
 
-    /// Returns whether the connection adds to its server's load.
+    /// Returns whether the connection counts towards its server's load.
     pub(super) const fn is_live(self) -> bool {
         matches!(
             self,
@@ -179,12 +179,12 @@ impl FlowState {
     }
 }
 
-/// How far a connection has been replicated.
+/// The replication status of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SyncState {
     /// The connection is not replicated.
     Local,
-    /// The open record is in flight.
+    /// The connection's open record has been requested but is not committed yet.
     Requested,
     Committed,
 }
@@ -211,7 +211,7 @@ pub(crate) struct Connection {
     pub(crate) binding: Binding,
     /// The five-tuple of the server's packets, if they pass through the ATM.
     pub(super) reverse_key: Option<Packed>,
-    /// The source of the client's last frame in this epoch. Set only with `reverse_key`.
+    /// The previous hop of the client's last frame in this epoch. Set only if `reverse_key` is set.
     pub(super) client_hop: Option<L2Peer>,
     pub(super) protocol: Protocol,
     pub(super) state: FlowState,
@@ -242,12 +242,13 @@ impl Connection {
         self.state == FlowState::Pending
     }
 
-    /// Packets of an established connection only refresh `seen`, unless they close it.
+    /// Returns whether the connection is established.
     pub(crate) fn is_established(&self) -> bool {
         self.state == FlowState::Established
     }
 
-    /// Held packets remain for a moment after the sync record is committed.
+    /// Returns whether the connection has held packets. It may still have some just after its sync
+    /// record is committed.
     pub(crate) const fn has_held(&self) -> bool {
         self.held.is_some()
     }
@@ -256,8 +257,8 @@ impl Connection {
         self.state == FlowState::Leaving
     }
 
-    /// Returns whether a packet passed just now. If so, a SYN may be a delayed duplicate, or a
-    /// SYN-ACK may be in flight.
+    /// Returns whether the connection had a packet within the last 500 ms. If so, a new SYN may be
+    /// a delayed duplicate, or a SYN-ACK may still be in flight.
     pub(crate) fn is_busy(&self, now: Instant) -> bool {
         use FlowState::{Established, HalfOpen, Inherited};
         let is_active = matches!(self.state, HalfOpen | Established | Inherited);

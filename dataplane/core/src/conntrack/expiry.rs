@@ -13,13 +13,14 @@ use crate::FlowKey;
 /// that, the oldest are evicted. With 100,000 entries, a flood of 20,000 SYNs a second leaves each
 /// handshake 1.2 s.
 const PART: usize = 4;
-/// Closed connections may fill 1/`PART_OVER` of the table. They are kept few because, after a
-/// failover, they look like idle ones and would be evicted together with those.
+/// Closed connections may fill 1/`PART_OVER` of the table. The limit is low because, after a
+/// failover, closed connections look like idle ones and would be evicted together with them.
 const PART_OVER: usize = 8;
 /// A half-open connection is protected for this long in case its final ACK was lost. The server
 /// retransmits the SYN-ACK after 1 s and 3 s (RFC 6298 §5.5).
 const HANDSHAKE: Duration = Duration::from_secs(4);
-/// The minimum time between two sweeps. Expiring in batches needs only one Raft log entry.
+/// The minimum time between two expiry sweeps, so that a batch of expired connections can share one
+/// Raft log entry.
 const SWEEP: Duration = Duration::from_secs(1);
 /// The number of entries examined per timeout call, which takes about 100 µs.
 const EXPIRE_BATCH: usize = 512;
@@ -29,7 +30,7 @@ const EXPIRE_BATCH: usize = 512;
 pub(crate) enum Expiry {
     /// The sync record was not committed in time.
     HoldExpired,
-    /// No packet has come since its FIN or RST.
+    /// The connection has had no packet since its FIN or RST.
     Over,
     /// The idle timeout has passed.
     Idle,
@@ -40,9 +41,9 @@ pub(crate) enum Expiry {
 impl Connections {
     /// Returns the connection to evict for a new one, or `None` if there is room or no candidate.
     ///
-    /// Room is needed when the table is full, and also when more than half of it is evictable.
-    /// After a failover every connection is protected again, so only free entries can take new
-    /// ones.
+    /// Room is needed when the table is full, and also when more than half of it is evictable. The
+    /// second rule keeps entries free for a failover, after which no existing connection can be
+    /// evicted at first.
     pub(crate) fn next_victim(&self, now: Instant) -> Option<u32> {
         if self.scan.is_inheriting() {
             return None;
@@ -79,8 +80,8 @@ impl Connections {
         if let Some(id) = short.into_iter().find_map(first_of) {
             return Some(id);
         }
-        // A flood fills up to half of the table with short-lived entries. Idle connections survive
-        // it as long as a quarter of the table is free.
+        // A flood can fill up to half of the table with short-lived entries. Keep idle connections
+        // during a flood as long as a quarter of the table is free.
         if len * 4 >= max * 3 || sum(&idle) * 2 > max {
             let longest = idle.into_iter().filter_map(first_of);
             let longest = longest.max_by_key(|id| self.evictable_idle(*id, now));
@@ -108,7 +109,7 @@ impl Connections {
         (silence >= grace).then_some(silence)
     }
 
-    /// Returns when a scan or `next_due` may next have work.
+    /// Returns the earliest time at which a table scan or an expiry check may be due.
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
         if self.scan.is_running() || self.clients.is_scanning() || self.sticky.is_scanning() {
             return Some(self.latest);
@@ -164,7 +165,8 @@ impl Connections {
             } else if !self.active {
                 return Some((id, Expiry::Idle));
             } else if !stays {
-                // Retry until the close record has been requested.
+                // Check this connection again later, in case the caller cannot queue its close
+                // record now.
                 self.wheel.schedule(id, now + SWEEP);
                 return Some((id, if over { Expiry::Over } else { Expiry::Idle }));
             } else {

@@ -5,8 +5,8 @@ use std::num::NonZeroU32;
 
 use crate::{DropReason, Offload};
 
-/// The limit on held packets per connection. A client's initial window is at most ten (RFC 6928 §2,
-/// RFC 9002 §7.2).
+/// The maximum number of held packets per connection. A client's initial congestion window is at
+/// most ten packets (RFC 6928 §2, RFC 9002 §7.2).
 const PACKETS_MAX: u8 = 16;
 /// The limit on held bytes per connection. One GSO frame can be this large.
 const BYTES_MAX: usize = 65_536;
@@ -27,7 +27,7 @@ impl SlotId {
     }
 }
 
-/// Holds at most `max` packets and `max` × [`BYTES_EACH`] bytes.
+/// The pool of held packets, limited to `max` packets and `max` × [`BYTES_EACH`] bytes.
 #[derive(Debug)]
 pub(crate) struct HeldPackets {
     slots: Vec<Slot>,
@@ -106,8 +106,8 @@ impl HeldPackets {
         Ok(first.unwrap_or(new))
     }
 
-    /// Moves the packet in slot `at` into `packet`. Returns its offload and the next slot of the
-    /// list.
+    /// Moves the packet in slot `at` into `packet`. Returns its offload metadata and the next slot
+    /// in the list.
     pub(crate) fn take(&mut self, at: SlotId, packet: &mut Vec<u8>) -> (Offload, Option<SlotId>) {
         let slot = &mut self.slots[at.slot()];
         std::mem::swap(packet, &mut slot.packet);
@@ -120,8 +120,8 @@ impl HeldPackets {
         (slot.offload, slot.next)
     }
 
-    /// Returns the owner of the first used slot at or after `from`, and the slot at which to
-    /// resume.
+    /// Finds the first used slot at or after index `from`. Returns the ID of its connection and the
+    /// index at which to continue the search.
     pub(crate) fn owner_from(&self, from: usize) -> Option<(u32, usize)> {
         let rest = self.slots.get(from..)?;
         rest.iter()

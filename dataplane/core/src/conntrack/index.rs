@@ -11,7 +11,7 @@ use hashbrown::HashTable;
 
 use super::{Connection, Flow};
 
-/// Invariant: no two ids in the index belong to entries with the same flow.
+/// A hash table of connection IDs. No two of its connections have the same flow key.
 #[derive(Debug)]
 pub(super) struct Index(HashTable<u32>);
 
@@ -41,7 +41,7 @@ impl Index {
             .insert(id);
     }
 
-    /// Returns whether `id` was in the index.
+    /// Removes `id` from the index, and returns whether it was present.
     pub(super) fn remove(&mut self, flow: Flow, id: u32) -> bool {
         match self.0.find_entry(hash(flow), |&known| known == id) {
             Ok(known) => {
@@ -53,8 +53,8 @@ impl Index {
     }
 }
 
-/// Returns a hash table with spare capacity. In a fuller one, tombstones would accumulate until a
-/// rehash stalls forwarding.
+/// Returns a hash table with 50% spare capacity. Without the margin, tombstones would accumulate
+/// and trigger a rehash, which stalls forwarding.
 pub(super) fn table_for(connections: usize) -> HashTable<u32> {
     HashTable::with_capacity(connections + connections / 2)
 }
@@ -63,7 +63,8 @@ fn flow_of(id: u32, entries: &[Connection]) -> Option<Flow> {
     entries.get(id as usize).map(|entry| entry.flow)
 }
 
-/// Uses foldhash, because FxHash collides on consecutive client addresses, especially in IPv6.
+/// Hashes a flow key with foldhash. FxHash collides on consecutive client addresses, especially in
+/// IPv6.
 fn hash(flow: Flow) -> u64 {
     FixedState::with_seed(0).hash_one(flow)
 }

@@ -12,14 +12,15 @@ use super::entry::FlowState;
 /// The number of connections that one server has for one virtual service.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Load {
-    /// Active connections. The `wlc` scheduler uses this, and a server is drained when it is zero.
+    /// The number of active connections, as used by the `wlc` scheduler. A server is fully drained
+    /// when this reaches zero.
     pub live: u32,
     /// Connections that are closed, idle for longer than `ConnectionTimeout`, or inherited at a
     /// failover with no packet since.
     pub idle: u32,
 }
 
-/// The counts by service and server. Pairs without a connection are not stored.
+/// The connection counts by service and server. Counts of zero are not stored.
 #[derive(Debug, Default)]
 pub(super) struct LoadTable(FxHashMap<(VirtualServiceId, ServerId), Load>);
 

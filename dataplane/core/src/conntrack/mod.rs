@@ -44,8 +44,8 @@ use scan::TableScan;
 pub(crate) use sticky::Sticky;
 use wheel::{ExpiryQueue, Wheel};
 
-/// Committed records are stored up to this multiple of the admission limit. The replicated state
-/// has the same limit, and unreplicated connections come on top of it.
+/// The table accepts committed connections up to this multiple of its admission limit. The
+/// replicated state has the same admission limit, but does not count unreplicated connections.
 const COMMITTED_FACTOR: usize = 2;
 
 /// The state and age of a connection, as the active ATM sees them.
@@ -60,7 +60,7 @@ pub struct Progress {
     pub age: Duration,
 }
 
-/// The unit of a connection's age. 32 bits of it last for 13 years.
+/// The resolution of a connection's age. A 32-bit tick count wraps after 13 years.
 const TICK: Duration = Duration::from_millis(100);
 
 #[expect(clippy::cast_possible_truncation, reason = "only differences count")]
@@ -68,19 +68,20 @@ const fn ticks(now: Instant) -> u32 {
     (now.as_nanos() / TICK.as_nanos() as u64) as u32
 }
 
-/// The pairs of a virtual service and a server that offers it.
+/// The set of (virtual service, server) pairs in which the server offers the service.
 type Offers = FxHashSet<(VirtualServiceId, ServerId)>;
 
 /// The connection table. An entry's index in `entries` is its id.
 #[derive(Debug)]
 pub(crate) struct Connections {
     entries: Vec<Connection>,
-    /// The creation time of each entry, in [`ticks`]. It is stored apart because forwarding never
-    /// reads it.
+    /// The creation time of each entry, in [`ticks`]. It is stored separately because forwarding
+    /// never reads it.
     begun: Vec<u32>,
     free: Vec<u32>,
     by_flow: Index,
-    /// Used only on the active ATM, because a backup cannot tell which connections are idle.
+    /// The expiry timers. Only the active ATM uses them, because a backup cannot tell which
+    /// connections are idle.
     wheel: Wheel,
     held: HeldPackets,
     pending: usize,
@@ -89,7 +90,7 @@ pub(crate) struct Connections {
     by_reverse_key: ReverseIndex,
     pub(crate) sticky: Sticky,
     pub(crate) fast_path: FastPath,
-    /// The latest `now` passed to any method.
+    /// The most recent timestamp that a caller has passed in.
     latest: Instant,
     /// The allocated capacity. Admission stops at the lower of this and `configured_max`, which is
     /// `NumConnections`.
@@ -196,8 +197,8 @@ impl Connections {
         self.active = false;
     }
 
-    /// Returns a pending connection with a packet at or after slot `from`, and the slot at which to
-    /// resume.
+    /// Finds a pending connection with a held packet at or after slot `from`. Returns its ID and
+    /// the slot at which to continue the search.
     pub(crate) fn pending_from(&self, from: usize) -> Option<(u32, usize)> {
         self.held.owner_from(from)
     }
@@ -205,7 +206,8 @@ impl Connections {
     /// Checks that there is room for a new connection and, if `hold` is set, for its first packet.
     pub(crate) fn admit(&self, hold: bool) -> Result<(), DropReason> {
         let max = self.max.min(self.configured_max);
-        // Closing connections do not count: their records precede the new one in the log.
+        // Exclude connections that are being closed, because their close records precede the new
+        // open record in the log.
         if self.len() >= max + self.wheel.len(ExpiryQueue::Leaving)
             || self.len() >= self.max.saturating_mul(COMMITTED_FACTOR)
         {
@@ -273,7 +275,7 @@ impl Connections {
         Ok(())
     }
 
-    /// Moves a connection's oldest held packet into `packet`, and returns its offload.
+    /// Moves a connection's oldest held packet into `packet`, and returns its offload metadata.
     pub(crate) fn next_held(&mut self, id: u32, packet: &mut Vec<u8>) -> Option<Offload> {
         let entry = self.entries.get_mut(id as usize)?;
         let (offload, next) = self.held.take(entry.held?, packet);
@@ -283,8 +285,8 @@ impl Connections {
 
     /// Adds a connection from a committed record. Returns `None` if the table is full.
     ///
-    /// `first_hand` is set on the active ATM, which knows that only a first packet has passed. A
-    /// backup assumes that the connection is established.
+    /// `first_hand` is set on the active ATM, which knows that the connection has seen only its
+    /// first packet. A backup assumes that the connection is established.
     pub(crate) fn adopt(
         &mut self,
         flow: Flow,
@@ -470,13 +472,13 @@ impl Connections {
         }
     }
 
-    /// Notes that the close record has been requested.
+    /// Marks a connection as waiting for its close record to be committed.
     pub(crate) fn leave(&mut self, id: u32, now: Instant) {
         self.set_state(id, FlowState::Leaving, now);
     }
 
-    /// Notes that the open record has been requested again, for a connection that outlived its
-    /// close record.
+    /// Marks a connection as waiting for a new open record, because it was still in use when its
+    /// close record was committed.
     pub(crate) fn reopened(&mut self, id: u32) {
         if let Some(entry) = self.entries.get_mut(id as usize) {
             entry.record = SyncState::Requested;
@@ -502,7 +504,7 @@ impl Connections {
         self.free.push(id);
     }
 
-    /// Gives a connection the binding that a snapshot has for it.
+    /// Sets a connection's binding from a snapshot, and marks the connection as committed.
     pub(crate) fn assign(&mut self, id: u32, binding: Binding, now: Instant) {
         self.confirm(id, binding, now);
         self.set_binding(id, binding);
@@ -624,7 +626,7 @@ impl Connections {
         }
     }
 
-    /// Only the active ATM expires connections.
+    /// Returns whether expiry timers run, which is only the case on the active ATM.
     fn has_timers(&self) -> bool {
         self.active || planted::is(Bug::ExpiryByLocalClock)
     }

@@ -12,7 +12,7 @@ use rustc_hash::FxHashMap;
 
 use crate::FiveTuple;
 
-/// The two ports, and the id of an interned [`Pattern`].
+/// A compact five-tuple: the two ports and the ID of an interned [`Pattern`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Packed {
     pattern: NonZeroU32,
@@ -22,7 +22,7 @@ pub(crate) struct Packed {
 /// The protocol and the source and destination addresses. `None` stands for the client.
 type Pattern = (Protocol, [Option<IpAddr>; 2]);
 
-/// Interns the patterns that are in use.
+/// Packs and unpacks five-tuples, and stores the address patterns that they share.
 #[derive(Debug, Default)]
 pub(crate) struct Packer(Interner<Pattern>);
 

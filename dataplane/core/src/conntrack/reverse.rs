@@ -1,4 +1,4 @@
-//! The index from the five-tuple of a NAT server's packets to their connection.
+//! An index that finds a connection by the five-tuple of its NAT server's packets.
 //!
 //! Invariant: each five-tuple belongs to at most one connection.
 

@@ -1,9 +1,9 @@
 //! Updates every connection after a failover or a table change. A million connections take about 30
 //! ms, so the scan runs in slices between packets.
 //!
-//! Invariant: state from an earlier epoch never affects a decision. A packet or a sync record
-//! inherits its connection at once, and a connection that is not yet inherited cannot expire or be
-//! evicted.
+//! Invariant: state from an earlier epoch never affects a decision. When a packet or a sync record
+//! arrives, its connection is moved into the current epoch ("inherited") immediately. A connection
+//! that is not yet inherited cannot expire or be evicted.
 
 use std::ops::Range;
 
@@ -13,16 +13,18 @@ use super::entry::{Flow, FlowState, SyncState};
 use super::wheel::ExpiryQueue;
 use super::{Connections, Offers};
 
-/// The number of entries per slice, which takes about 100 µs.
+/// The number of entries visited in one scan step, which takes about 100 µs.
 const SLICE: u32 = 1024;
-/// The smaller slice for scans that may remove each entry and its fast-path entries.
+/// The number of entries per step for scans that remove connections, which is slower because their
+/// fast-path entries must be removed too.
 const FORGET_SLICE: u32 = 128;
 
 /// The progress of the current scan.
 #[derive(Debug)]
 pub(super) struct TableScan {
     left: Range<u32>,
-    /// One bit for each entry that this epoch has yet to inherit. Empty when no scan is running.
+    /// A bitmap of the entries that still belong to an earlier epoch. Empty when no scan is
+    /// running.
     stale: Vec<u64>,
     ownership_began: Instant,
     /// Set if the scan removes unreplicated connections.
@@ -60,12 +62,13 @@ impl TableScan {
 }
 
 impl Connections {
-    /// Starts a new epoch. Every connection gets a full timeout again, and adds to its server's
-    /// load from its next packet on. The caller must have removed all pending connections.
+    /// Starts a new epoch. Each connection's timeout restarts, and it counts towards its server's
+    /// load again after its next packet. The caller must have removed all pending connections.
     pub(crate) fn begin_ownership(&mut self, now: Instant) {
         if std::mem::take(&mut self.scan.forgets) {
-            // Another ATM was active for less than one scan. Finish it, so that the connections
-            // which died meanwhile do not come back.
+            // This ATM became active again before it finished removing its unreplicated
+            // connections. Finish now, because those connections were lost while another ATM was
+            // active.
             for id in self.scan.left.clone() {
                 self.forget_if_unrecorded(id);
             }
@@ -86,7 +89,7 @@ impl Connections {
         self.begin_scan();
     }
 
-    /// Returns whether the connection was removed.
+    /// Removes a connection that is neither committed nor pending. Returns whether it was removed.
     #[cold]
     fn forget_if_unrecorded(&mut self, id: u32) -> bool {
         let entry = &self.entries[id as usize];
@@ -161,7 +164,7 @@ impl Connections {
         ids
     }
 
-    /// Takes a connection over into the current epoch, unless that has already happened.
+    /// Moves a connection into the current epoch, if it still belongs to an earlier one.
     #[inline(always)]
     pub(crate) fn inherit(&mut self, id: u32) {
         if self.scan.is_inheriting() {

@@ -1,5 +1,5 @@
-//! The server of each sticky client: the replicated assignments and, on the active ATM, those that
-//! are not committed yet.
+//! Maps each sticky client to its server. The table holds the replicated assignments and, on the
+//! active ATM, those that are not committed yet.
 //!
 //! Idle times are not replicated, so only the active ATM decides when a client expires.
 
@@ -12,7 +12,7 @@ use model::sticky::{StickyKey, StickyRules};
 
 use super::Flow;
 
-/// The time before an unstick record is requested again. It covers several elections.
+/// The delay before an unstick record is requested again, long enough for several Raft elections.
 const RETRY: Duration = Duration::from_secs(5);
 
 /// The number of clients checked against new rules per slice, which takes about 100 µs.
@@ -24,12 +24,13 @@ pub(crate) struct Sticky {
     rules: StickyRules,
     /// Incremented whenever the rules change.
     revision: u32,
-    /// The revision that last invalidated a service's assignments to one server, or to all
-    /// (`None`). Older assignments are ignored until the scan removes them.
+    /// For each service and server, the rules revision that last invalidated its assignments.
+    /// `None` stands for all servers. Older assignments are ignored until the scan removes them.
     ended: BTreeMap<(VirtualServiceId, Option<ServerId>), u32>,
     /// The client at which the scan resumes.
     next: Option<StickyKey>,
-    /// Only first packets look this up, so a B-tree is fast enough.
+    /// The sticky clients. A B-tree is fast enough, because only a connection's first packet needs
+    /// a lookup.
     clients: BTreeMap<StickyKey, StickyClient>,
     /// The time of each client's next expiry check.
     deadlines: BTreeSet<(Instant, StickyKey)>,
@@ -47,7 +48,7 @@ struct StickyClient {
     revision: u32,
     /// The number of the client's open connections.
     live: u32,
-    /// The last time at which one of its connections opened or closed.
+    /// The time at which the client last opened or closed a connection.
     since: Instant,
     /// Whether the assignment is in the replicated state.
     recorded: bool,
@@ -78,8 +79,8 @@ impl Sticky {
         }
     }
 
-    /// Installs new rules. Assignments that they invalidate are forgotten, just as the replicated
-    /// state forgets them.
+    /// Installs new stickiness rules and discards the assignments that they invalidate, as the
+    /// replicated state does.
     pub(crate) fn set_rules(&mut self, rules: &StickyRules) {
         if self.rules == *rules {
             return;
@@ -141,18 +142,18 @@ impl Sticky {
             .server
     }
 
-    /// Counts a newly opened connection of a client.
+    /// Increments the client's count of open connections.
     pub(super) fn add_connection(&mut self, flow: Flow, now: Instant) {
         self.count(flow, now, |live| live + 1);
     }
 
-    /// Counts the end of a client's connection.
+    /// Decrements the client's count of open connections.
     pub(super) fn remove_connection(&mut self, flow: Flow, now: Instant) {
         self.count(flow, now, |live| live.saturating_sub(1));
     }
 
-    /// Assigns this flow's client to `server`. `in_table` tells whether the flow itself is an open
-    /// connection, which a new client starts out with.
+    /// Assigns this flow's client to `server`. Set `in_table` if the flow is an open connection, so
+    /// that a new client starts with a connection count of one.
     pub(crate) fn set(
         &mut self,
         flow: Flow,
@@ -175,8 +176,8 @@ impl Sticky {
         }
     }
 
-    /// Applies a committed unstick record. A client that expired, but has since opened new
-    /// connections here, keeps its server.
+    /// Applies a committed unstick record. An expired client keeps its server if it has opened new
+    /// connections since the record was requested.
     pub(crate) fn unstick(&mut self, key: StickyKey) {
         match self.clients.get_mut(&key) {
             Some(client) if client.live > 0 => {
@@ -249,8 +250,8 @@ impl Sticky {
             let busy = client.live > 0;
             let recorded = client.recorded;
             if busy || end > now {
-                // A client with connections cannot expire sooner than a full persistence time from
-                // now.
+                // A client with open connections cannot expire for at least one full persistence
+                // period.
                 let persist = self.persist(key);
                 self.schedule(key, if busy { now + persist } else { end });
                 continue;
@@ -264,7 +265,7 @@ impl Sticky {
         None
     }
 
-    /// Removes a client locally.
+    /// Removes a client from this ATM's table, without replicating the removal.
     pub(crate) fn forget(&mut self, key: StickyKey) {
         if let Some(client) = self.clients.remove(&key) {
             self.deadlines.remove(&(client.deadline, key));

@@ -1,16 +1,16 @@
 //! A timer wheel with a few FIFO queues. Inserting, cancelling and finding a due entry all take
 //! O(1). An entry is in the wheel, in one queue, or nowhere.
 //!
-//! An entry leaves the wheel early only if its deadline lies beyond the wheel's span. The caller
-//! must know the true deadline, and schedule it again. All entries of a queue have the same
-//! timeout, so the first expires first.
+//! An entry is returned early only if its deadline lies beyond the wheel's span. The caller must
+//! then reschedule it for its real deadline. All entries in a queue have the same timeout, so they
+//! expire in FIFO order.
 
 use model::Instant;
 
-/// The resolution of 100 ms is enough, because the shortest timeout is 1 s.
+/// The length of one tick. 100 ms is precise enough, because the shortest timeout is 1 s.
 const TICK_NANOS: u64 = 100_000_000;
-/// The number of ticks in the wheel, a multiple of 64. Entries with a timeout above this span of
-/// 102 s are examined once per turn.
+/// The number of slots in the wheel, a multiple of 64. They span 102 s, and an entry with a longer
+/// timeout is examined once per revolution.
 const SLOTS: usize = 1024;
 /// Marks the end of a list.
 const NIL: u32 = u32::MAX;
@@ -51,12 +51,12 @@ const EMPTY: QueueEnds = QueueEnds {
     len: 0,
 };
 
-/// The timer wheel and the queues. The caller numbers the entries densely from 0.
+/// The timer wheel and the expiry queues. Entry IDs must be small integers, starting at 0.
 #[derive(Debug)]
 pub(crate) struct Wheel {
     heads: Box<[u32]>,
     queues: [QueueEnds; ExpiryQueue::ALL.len()],
-    /// One bit for each slot that is not empty.
+    /// A bitmap of the non-empty slots.
     occupied: [u64; SLOTS / 64],
     links: Vec<WheelLink>,
     /// The first tick that has not passed. Every scheduled entry is in `current..current + SLOTS`.
@@ -95,7 +95,7 @@ impl Wheel {
         }
     }
 
-    /// Schedules `id` for `at`, removing it from wherever it was.
+    /// Schedules `id` to expire at `at`, first removing it from any slot or queue.
     pub(crate) fn schedule(&mut self, id: u32, at: Instant) {
         self.cancel(id);
         let tick = at
@@ -204,8 +204,8 @@ impl Wheel {
     /// Removes and returns one entry that is due.
     pub(crate) fn pop(&mut self, now: Instant) -> Option<u32> {
         let now = now.as_nanos() / TICK_NANOS;
-        // After a pause longer than the wheel's span, every entry is due. Skip all but the last
-        // turn.
+        // After a pause longer than the wheel's span, every entry is due, so only the last
+        // revolution needs to be processed.
         self.current = self.current.max(now.saturating_sub(SLOTS as u64 - 1));
         if self.current > now {
             return None;
@@ -234,8 +234,8 @@ impl Wheel {
     fn next_tick(&self) -> Option<u64> {
         let start = usize::from(slot_of(self.current));
         let words = self.occupied.len();
-        // The word that contains `start` is visited twice: first its high bits, and last its low
-        // bits.
+        // Visit the bitmap word that contains `start` twice: its high bits in the first step, and
+        // its low bits in the last.
         (0..=words).find_map(|step| {
             let at = (start / 64 + step) % words;
             let earlier = (1_u64 << (start % 64)) - 1;

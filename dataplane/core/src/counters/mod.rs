@@ -5,7 +5,8 @@ pub(crate) mod services;
 use crate::counters::services::{ServiceCount, ServiceCounters};
 use crate::{DropReason, FlowLabels, ForwardingTable, Verdict};
 
-/// Counts since the forwarder was created. They are never reset, and 64 bits do not overflow.
+/// Totals since the forwarder was created. They are never reset, and at 64 bits they do not
+/// overflow in practice.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Counters {
     verdicts: [u64; Verdict::COUNT],
@@ -49,14 +50,14 @@ pub enum Event {
     ConnectionMoved,
     /// A connection carried traffic while its close record was in flight, and was replicated again.
     ConnectionReopened,
-    /// Two committed connections look the same to their NAT server. Its replies go to the older
-    /// one.
+    /// Two committed connections have the same five-tuple at their NAT server, whose replies go to
+    /// the older connection.
     NatCollision,
     /// A sticky client's assignment was removed.
     ClientForgotten,
     /// A committed sync record did not fit into the connection table.
     RecordIgnored,
-    /// A claim of a VIP did not fit into the list of conflicts.
+    /// An address conflict was not recorded because the conflict table was full.
     ConflictIgnored,
 }
 
@@ -141,7 +142,7 @@ impl Counters {
         self.held_dropped[Verdict::Drop(reason).index()]
     }
 
-    /// Returns the numbers of [`Held`](Verdict::Held) frames that were later dropped, by
+    /// Returns the counts of [`Held`](Verdict::Held) frames that were later dropped, indexed by
     /// [`Verdict::index`].
     pub const fn all_held_dropped(&self) -> &[u64; Verdict::COUNT] {
         &self.held_dropped

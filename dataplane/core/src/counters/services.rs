@@ -1,7 +1,7 @@
 //! Counts verdicts, and the later outcomes of held frames, by virtual service and server.
 //!
-//! These counts add up to less than the totals. They omit frames without labels, and frames of
-//! services and servers that have left the table.
+//! These counts can add up to less than the totals. They omit frames that matched no service or
+//! server, and frames for services and servers that have been removed from the table.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -12,12 +12,12 @@ use rustc_hash::FxHashMap;
 use crate::{Event, FlowLabels, ForwardingTable, Verdict};
 
 /// The maximum number of 16-byte rows: enough for 1,000 servers with 8 services and 8 verdicts
-/// each. Frames that need a further row count only in the totals.
+/// each. Once the limit is reached, frames without a row are counted only in the totals.
 const ROWS_MAX: usize = 65_536;
 
 /// Frame counts by virtual service, server and verdict.
 ///
-/// Only the first frame of a row allocates. A row is removed with its service or server.
+/// A row is allocated for its first frame, and removed together with its service or server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ServiceCounters {
     rows: FxHashMap<Row, u64>,
@@ -30,7 +30,7 @@ pub struct ServiceCount {
     pub verdict: Verdict,
     /// Set if the frames were held first. `verdict` is then their later outcome.
     pub held: bool,
-    /// The count since the service and the server entered the table.
+    /// The number of frames since the service and the server were added to the forwarding table.
     pub frames: u64,
 }
 

@@ -1,4 +1,4 @@
-//! Makes later IP fragments follow the first, which is the only one with ports.
+//! Routes later IP fragments the same way as the first fragment, which is the only one with ports.
 //!
 //! The ATM does not reassemble. It remembers the decision for each first fragment, and briefly
 //! holds fragments that overtake it. Overlapping data is left to the server's reassembly (RFC 8200
@@ -27,11 +27,11 @@ use model::Instant;
 /// The time for which a decision is remembered after the first fragment.
 ///
 /// Reassembly timeouts are 15 s (RFC 791 §3.2), 60 to 120 s (RFC 1122 §3.3.2) or 60 s (RFC 8200
-/// §4.5). The shortest is enough for 64 KiB at 35 kbit/s. A longer time would mix up datagrams with
-/// the same identification, which wraps every second at 1 Gbit/s (RFC 4963 §2).
+/// §4.5). 15 s is enough for 64 KiB at 35 kbit/s. A longer time would confuse datagrams with the
+/// same identification field, which wraps every second at 1 Gbit/s (RFC 4963 §2).
 const DECISION_LIFE: Duration = Duration::from_secs(15);
-/// The time for which a datagram's fragments wait for the first one. Reordering takes milliseconds,
-/// so after this the first fragment is lost.
+/// How long later fragments wait for the first fragment. Reordering takes only milliseconds, so
+/// after this time the first fragment is presumed lost.
 const HOLD_LIFE: Duration = Duration::from_secs(1);
 /// The number of datagrams that one call of `expire` examines, in well under 1 ms.
 const EXPIRE_BATCH: usize = 512;
@@ -48,7 +48,7 @@ pub(crate) struct DatagramKey {
 }
 
 impl DatagramKey {
-    /// Builds the BUFID of RFC 791 §3.2.
+    /// Builds the key of an IPv4 datagram, which RFC 791 §3.2 calls the BUFID.
     pub(crate) fn ipv4(
         source: Ipv4Addr,
         destination: Ipv4Addr,
@@ -63,7 +63,8 @@ impl DatagramKey {
         }
     }
 
-    /// The IPv6 key omits the protocol, which may differ between fragments (RFC 8200 §4.5).
+    /// Builds the key of an IPv6 datagram. It omits the protocol, which may differ between
+    /// fragments (RFC 8200 §4.5).
     pub(crate) fn ipv6(source: Ipv6Addr, destination: Ipv6Addr, identification: u32) -> Self {
         Self {
             source: source.into(),
@@ -77,20 +78,22 @@ impl DatagramKey {
 /// The limits of the fragment table. Each count must be at least 1.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Bounds {
-    /// The limit on datagrams whose first fragment has been decided.
+    /// The maximum number of datagrams with a forwarding decision.
     pub(crate) decided_max: usize,
     /// The limit on datagrams whose first fragment has not arrived.
     pub(crate) undecided_max: usize,
     /// The limit on held fragments per datagram.
     pub(crate) held_max: usize,
-    /// The limit on held bytes. It applies separately to undecided and to waiting datagrams.
+    /// The maximum number of held bytes. Datagrams that wait for their first fragment and those
+    /// that wait for a sync record each have this budget.
     pub(crate) held_bytes_max: usize,
 }
 
 impl Default for Bounds {
     fn default() -> Self {
         Self {
-            // This takes 2 MiB. At 100,000 fragmented datagrams a second, a decision lasts 160 ms.
+            // These entries take 2 MiB. At 100,000 fragmented datagrams a second, each is evicted
+            // after 160 ms.
             decided_max: 16_384,
             // Under a flood of 100,000 bogus fragments a second, an early fragment is held for 10
             // ms.
@@ -106,7 +109,7 @@ impl Default for Bounds {
 /// The outcome for a fragment other than the first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LaterFragment<D> {
-    /// Forward it according to the first fragment's decision.
+    /// Forward the fragment in the same way as the datagram's first fragment.
     Follow(D),
     /// A copy is held until the first fragment arrives or is released.
     Held,
@@ -132,13 +135,14 @@ pub(crate) struct Dropped {
     pub(crate) displaced: u64,
 }
 
-/// The fragment table. `D` is the decision for a first fragment. It must stay valid over time, so
-/// it should hold a connection's key rather than its id.
+/// The fragment table. `D` is the forwarding decision made for a first fragment. A decision must
+/// stay valid over time, so it should hold a connection's key rather than its ID.
 #[derive(Debug)]
 pub(crate) struct Fragments<D> {
     bounds: Bounds,
     datagrams: BTreeMap<DatagramKey, Datagram<D>>,
-    /// The keys of undecided datagrams and, in `decided`, of all others, from oldest to newest.
+    /// The keys of undecided datagrams, oldest first. `decided` lists all other datagrams in the
+    /// same way.
     undecided: BTreeMap<u64, DatagramKey>,
     decided: BTreeMap<u64, DatagramKey>,
     /// The keys of the datagrams in the state `Waiting`.
@@ -200,8 +204,8 @@ impl<D: Copy> Fragments<D> {
         }
     }
 
-    /// Records the decision for a first fragment, and returns the fragments that overtook it. The
-    /// caller sends these after it.
+    /// Records the decision for a first fragment, and returns any fragments that arrived before it.
+    /// The caller must send those after the first fragment.
     ///
     /// If `waits` is set, the first fragment is held, so all others are held until
     /// [`release`](Self::release). A repeated first fragment may start a new datagram with the same
@@ -270,7 +274,7 @@ impl<D: Copy> Fragments<D> {
         LaterFragment::Held
     }
 
-    /// Returns the decision for a datagram, without holding anything if there is none.
+    /// Returns the forwarding decision for a datagram, if there is one. Never holds a fragment.
     pub(crate) fn decision(&mut self, key: DatagramKey, now: Instant) -> Option<D> {
         self.forget_old(key, now);
         match self.datagrams.get(&key)?.state {
@@ -279,8 +283,8 @@ impl<D: Copy> Fragments<D> {
         }
     }
 
-    /// Returns the held fragments of all waiting datagrams whose decision `is_released` accepts,
-    /// each datagram's in arrival order. Their further fragments are forwarded at once.
+    /// Releases the waiting datagrams whose decision satisfies `is_released`, and returns their
+    /// held fragments in arrival order per datagram. Any further fragments are forwarded at once.
     ///
     /// This visits every waiting datagram. There are no more of them than pending connections.
     pub(crate) fn release(&mut self, is_released: impl Fn(&D) -> bool) -> Vec<Box<[u8]>> {
@@ -316,7 +320,7 @@ impl<D: Copy> Fragments<D> {
         held
     }
 
-    /// Returns when [`expire`](Self::expire) next has work. This may be in the past.
+    /// Returns when the next datagram expires, which may be in the past.
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
         [&self.undecided, &self.decided]
             .into_iter()
@@ -337,7 +341,7 @@ impl<D: Copy> Fragments<D> {
         }
     }
 
-    /// Returns and resets the drop counts. Any other method may add to them.
+    /// Returns the counts of dropped fragments and resets them to zero.
     pub(crate) const fn take_dropped(&mut self) -> Dropped {
         let dropped = self.dropped;
         self.dropped = Dropped {

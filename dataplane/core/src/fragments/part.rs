@@ -99,7 +99,7 @@ impl FragmentInfo {
     /// Classifies the fragment, or returns why it must be dropped.
     ///
     /// Forwarding depends on the first 8 bytes of UDP and ICMP, and the first 20 of TCP, so a first
-    /// fragment must contain them (RFC 1858 §3.2.1 asks for 16). Then only another first fragment
+    /// fragment must contain them (RFC 1858 §3.2.1 requires 16). Then only another first fragment
     /// can overwrite the ports, and it gets its own decision.
     ///
     /// A TCP fragment at offset 1 could overwrite the flags, and no legitimate sender makes one

@@ -1,4 +1,4 @@
-//! The packets that the ATM sends back itself: echo replies, ICMP errors and TCP resets.
+//! Generates the ATM's own replies: ICMP echo replies, ICMP errors and TCP resets.
 
 mod reply;
 mod reset;
@@ -33,7 +33,7 @@ const REFUSAL_BURST: u32 = 1000;
 pub(crate) struct IcmpResponder {
     icmp_limit: Limiter,
     refusal_limit: Limiter,
-    /// The last IP identification of an ICMP message or TCP reset.
+    /// The IP identification used for the most recent ICMP message or TCP reset.
     identification: u32,
 }
 
@@ -136,7 +136,7 @@ impl IcmpResponder {
         }
     }
 
-    /// Reports that a NAT packet's TTL or hop limit ran out here.
+    /// Sends an ICMP time-exceeded error for a NAT packet whose TTL or hop limit has expired.
     pub(crate) fn send_time_exceeded<B: Deref<Target = [u8]>, S: Sink>(
         &mut self,
         routing: &mut Routing,
@@ -157,9 +157,9 @@ impl IcmpResponder {
 
     /// Sends an ICMP error to the sender of `packet`.
     ///
-    /// Its source is the packet's destination if that is a VIP or a full NAT address, and otherwise
-    /// the servers' gateway, as from a router (RFC 1812 §4.3.2.4). Returns `false` if there is no
-    /// such gateway, or if the next hop to the sender is unresolved.
+    /// The error's source address is the packet's destination, if that is a VIP or a full NAT
+    /// address. Otherwise it is the servers' gateway address, as for a router (RFC 1812 §4.3.2.4).
+    /// Returns `false` if there is no gateway, or if the next hop to the sender is unresolved.
     fn send_error<B: Deref<Target = [u8]>, S: Sink>(
         &mut self,
         routing: &mut Routing,

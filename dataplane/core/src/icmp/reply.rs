@@ -108,12 +108,13 @@ pub(crate) fn error<B: Deref<Target = [u8]>, S: Sink>(
 /// The fields of a reply's IP header. Its destination is the sender of the original packet.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReplyHeader {
-    /// If this has the wrong IP version, the original packet's destination is used instead.
+    /// The reply's source address. If its address family is wrong, the original packet's
+    /// destination is used instead.
     pub(crate) source: IpAddr,
     pub(crate) protocol: u8,
     pub(crate) payload_len: usize,
     pub(crate) tos: u8,
-    /// Ignored for IPv6.
+    /// The IPv4 Don't Fragment flag. Ignored for IPv6.
     pub(crate) dont_fragment: bool,
 }
 

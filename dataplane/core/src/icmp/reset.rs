@@ -1,4 +1,4 @@
-//! Builds the TCP reset that a client gets from its VIP (RFC 9293 §3.10.7.1).
+//! Builds the TCP resets that are sent to clients from a VIP (RFC 9293 §3.10.7.1).
 //!
 //! The ATM does not track sequence numbers. The reset takes them from the segment that triggers it,
 //! so they are exactly what the client expects (RFC 5961 §3.2).
@@ -66,7 +66,7 @@ fn reset_header(segment: &Tcp, bytes: &[u8]) -> [u8; tcp::MIN_HEADER_LEN] {
     header[tcp::SEQUENCE_AT..tcp::SEQUENCE_AT + 4].copy_from_slice(&sequence.to_be_bytes());
     header[ACKNOWLEDGEMENT_AT..ACKNOWLEDGEMENT_AT + 4]
         .copy_from_slice(&acknowledgement.to_be_bytes());
-    // The data offset is five words: no options.
+    // Set the data offset to five 32-bit words, because the header has no options.
     header[12] = 5 << 4;
     header[tcp::FLAGS_AT] = flags;
     header

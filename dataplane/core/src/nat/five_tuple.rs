@@ -1,4 +1,5 @@
-//! Rewrites the five-tuple of a packet, for health checks that go to a VIP and back.
+//! Rewrites a packet's five-tuple. Health checks use this for probes sent to a VIP and their
+//! replies.
 
 use std::net::SocketAddr;
 
@@ -20,8 +21,8 @@ pub struct FiveTuple {
 /// Rewrites the addresses and ports of the packet at the start of `bytes` to those that `change`
 /// returns, and recomputes its transport checksum, which may have been partial.
 ///
-/// Returns the packet's length. Returns `None` and changes nothing if `change` does so, or if this
-/// is not an unfragmented TCP or UDP packet.
+/// Returns the packet's length. Returns `None` and leaves the packet unchanged if `change` returns
+/// `None`, or if this is not an unfragmented TCP or UDP packet.
 pub fn readdress(
     bytes: &mut [u8],
     change: impl FnOnce(FiveTuple) -> Option<FiveTuple>,

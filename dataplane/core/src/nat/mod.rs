@@ -20,10 +20,10 @@ use crate::table::services::ServiceTable;
 use crate::transport::protocol;
 use translate::Translation;
 
-/// The lowest port that is allocated. Those below are system ports (RFC 6335 §6).
+/// The lowest port that NAT allocates. Lower ports are system ports (RFC 6335 §6).
 const PORT_MIN: u16 = 1024;
-/// The number of ports tried per connection. With a quarter of all ports free, one search in 10^16
-/// fails.
+/// The maximum number of ports tried per connection. If a quarter of all ports are free, the search
+/// fails with a probability of 10^-16.
 const PORT_TRIES_MAX: u16 = 128;
 /// The time for which a server may remember the ports of a closed connection (`TCP_TIMEWAIT_LEN` in
 /// Linux).
@@ -171,7 +171,8 @@ pub(crate) fn find_quoted(connections: &Connections, quote: &Quote) -> Option<u3
     })
 }
 
-/// Returns whether `server` has a live connection that it could not tell from this new one.
+/// Returns whether a new connection for `flow` would collide with a live connection on `server`,
+/// because both would have the same five-tuple after NAT.
 pub(crate) fn is_taken(
     table: &ServiceTable,
     connections: &Connections,
@@ -184,7 +185,7 @@ pub(crate) fn is_taken(
         .is_some_and(|id| connections.evictable_idle(id, now).is_none())
 }
 
-/// Finds the connection that has the reverse key which `flow` would get with `binding`.
+/// Finds an existing connection whose reverse key equals the one for `flow` and `binding`.
 fn find_collision(
     table: &ServiceTable,
     connections: &Connections,
@@ -230,8 +231,8 @@ pub(crate) fn reverse_key(
     })
 }
 
-/// Returns the port `step` places after `port`, wrapping around to [`PORT_MIN`]. Callers increase
-/// the step to escape a run of used ports.
+/// Returns `port + step`, wrapping around to [`PORT_MIN`]. Callers increase the step to skip over
+/// runs of used ports.
 fn port_after(port: u16, step: u16) -> u16 {
     let ports = u32::from(u16::MAX - PORT_MIN) + 1;
     let place = (u32::from(port - PORT_MIN) + u32::from(step)) % ports;

@@ -1,6 +1,6 @@
 //! Rewrites addresses and ports (RFC 3022), and updates the checksums incrementally.
 //!
-//! No length ever changes.
+//! Translation never changes the length of a packet.
 
 use std::net::IpAddr;
 
@@ -19,7 +19,8 @@ pub(crate) struct Translation {
 }
 
 impl Translation {
-    /// Swaps both sides, for the packet quoted in an ICMP error, which travelled the other way.
+    /// Swaps source and destination. This is needed for the packet quoted in an ICMP error, which
+    /// travelled in the opposite direction.
     pub(crate) const fn reversed(self) -> Self {
         Self {
             source: self.destination,
@@ -107,8 +108,8 @@ pub(crate) fn decrement_ttl(packet: &mut Ip<&mut [u8]>) -> bool {
     true
 }
 
-/// Lowers the MSS option of a SYN to `max` (RFC 9293 §3.7.1). With NAT both directions pass here,
-/// so both endpoints learn the limit. A missing or smaller option is left alone.
+/// Lowers the MSS option of a SYN to `max` (RFC 9293 §3.7.1). With NAT, both directions pass
+/// through the ATM, so both endpoints learn the limit. A missing or smaller MSS is left unchanged.
 pub(crate) fn clamp_mss(packet: &mut Ip<&mut [u8]>, max: u16, checksum: Checksum) {
     const KIND: u8 = 2;
     const LEN: usize = 4;
@@ -153,7 +154,7 @@ pub(crate) fn clamp_mss(packet: &mut Ip<&mut [u8]>, max: u16, checksum: Checksum
     }
 }
 
-/// Rewrites the addresses, and returns the change to every checksum that covers them.
+/// Rewrites the IP addresses, and returns the delta to apply to any checksum that covers them.
 fn set_addresses(packet: &mut Ip<&mut [u8]>, to: Translation) -> Sum {
     match packet {
         Ip::V4(v4) => {
@@ -167,7 +168,7 @@ fn set_addresses(packet: &mut Ip<&mut [u8]>, to: Translation) -> Sum {
 }
 
 /// Rewrites the source address at offset `at` and the destination after it, each `len` bytes long.
-/// An address of the other IP version is ignored; a valid configuration has none.
+/// Addresses of the wrong family are ignored, but cannot occur in a valid configuration.
 fn addresses(bytes: &mut [u8], at: usize, len: usize, to: Translation) -> Sum {
     let mut change = Sum::default();
     for (at, end) in [(at, to.source), (at + len, to.destination)] {
@@ -180,8 +181,8 @@ fn addresses(bytes: &mut [u8], at: usize, len: usize, to: Translation) -> Sum {
     change
 }
 
-/// Rewrites the ports and updates the checksum, including the change `addresses`. `transport` must
-/// hold at least the first eight bytes of the header.
+/// Rewrites the ports and updates the transport checksum. `addresses` is the checksum delta from
+/// rewriting the IP addresses. `transport` must hold at least the first 8 bytes of the header.
 fn set_ports(
     transport: &mut [u8],
     protocol: u8,
@@ -239,7 +240,7 @@ fn adjust(bytes: &mut [u8], at: usize, change: Sum, sum: bool, is_udp: bool) {
     field.copy_from_slice(&new.to_be_bytes());
 }
 
-/// Cuts off an odd last byte, which translation never changes.
+/// Truncates `bytes` to an even length. Translation never changes a trailing odd byte.
 fn even(bytes: &[u8]) -> &[u8] {
     &bytes[..bytes.len() & !1]
 }

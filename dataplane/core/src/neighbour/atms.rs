@@ -1,7 +1,8 @@
 //! The other ATMs on one interface: their IP and MAC addresses, and which of them is active.
 //!
-//! Invariant: a MAC address is considered foreign only once those of all other ATMs are known. An
-//! ATM's MAC address is kept when it stops replying, because its frames may still be in flight.
+//! Invariant: a MAC address is considered foreign only after the MAC addresses of all other ATMs
+//! are known. An ATM's MAC address is kept when it stops replying, because its frames may still be
+//! in flight.
 
 use std::net::IpAddr;
 
@@ -19,7 +20,7 @@ pub struct OtherAtms {
     pub here: Vec<IpAddr>,
     /// Set if some ATM has no known address on this network, so its MAC address cannot be resolved.
     pub elsewhere: bool,
-    /// The address of the active ATM, if that is one of those in `here`.
+    /// The address of the active ATM, if it is listed in `here`.
     pub active: Option<IpAddr>,
 }
 
@@ -37,7 +38,7 @@ pub enum Claimant {
 /// The other ATMs on one interface, with their MAC addresses.
 #[derive(Debug, Default)]
 pub(crate) struct AtmNeighbours {
-    /// `None` until the first replicated state arrives.
+    /// The list of other ATMs, or `None` until the first replicated state arrives.
     config: Option<OtherAtms>,
     /// The last known MAC address of each ATM in `config.here`, in the same order.
     macs: Vec<Option<MacAddr>>,
@@ -45,7 +46,7 @@ pub(crate) struct AtmNeighbours {
 }
 
 impl OtherAtms {
-    /// Lists the ATMs in `state`, except the one with an address that `ours` accepts.
+    /// Lists the other ATMs in `state`. `ours` returns `true` for this ATM's own addresses.
     ///
     /// `is_here` tells whether an address is on the interface's network. A witness on another
     /// network is left out, because it carries no traffic. `ownership` may be newer than `state`.
@@ -113,7 +114,7 @@ impl AtmNeighbours {
         last_mac.is_some_and(|last_mac| last_mac.replace(mac) != Some(mac))
     }
 
-    /// See [`Neighbours::confirm`].
+    /// Refreshes an ATM's neighbour entry if `mac` is its known MAC address.
     pub(crate) fn confirm(&mut self, address: IpAddr, mac: MacAddr, now: Instant) {
         self.neighbours.confirm(address, mac, now);
     }
@@ -133,7 +134,8 @@ impl AtmNeighbours {
         Claimant::Foreign
     }
 
-    /// Returns whether a frame from `mac` came from its sender or a router, and was not relayed.
+    /// Returns whether a frame from `mac` came directly from a host or router, rather than through
+    /// another ATM.
     pub(crate) fn is_direct(&self, mac: MacAddr) -> bool {
         self.config.is_none()
             || match self.owner(mac) {
@@ -151,7 +153,8 @@ impl AtmNeighbours {
         !self.has_remote_atms() && unresolved.all(|(atm, _)| self.neighbours.is_absent(*atm))
     }
 
-    /// Returns whether an ATM may be outside this network. A claim of a VIP cannot be judged then.
+    /// Returns whether some ATM may have no known address on this network. In that case, a VIP
+    /// claim from an unknown MAC address could come from an ATM.
     pub(crate) fn has_remote_atms(&self) -> bool {
         self.config.as_ref().is_none_or(|config| config.elsewhere)
     }
@@ -164,7 +167,8 @@ impl AtmNeighbours {
         (self.owner(from) == Claimant::Foreign).then_some(mac)
     }
 
-    /// Schedules a request to each ATM. Returns `false` if there is none.
+    /// Schedules an ARP request or neighbour solicitation for every other ATM. Returns `false` if
+    /// there are none.
     pub(crate) fn solicit_all_soon(&mut self) -> bool {
         (0..self.macs.len()).for_each(|position| self.neighbours.solicit_soon(position));
         !self.macs.is_empty()

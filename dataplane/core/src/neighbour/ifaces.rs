@@ -20,7 +20,7 @@ impl IfaceId {
 pub struct Hop {
     /// The egress interface.
     pub iface: IfaceId,
-    /// The destination itself if it is on-link, and otherwise a router.
+    /// The next hop's IP address: the destination itself if it is on-link, and otherwise a router.
     pub address: IpAddr,
 }
 
@@ -98,7 +98,7 @@ impl Ifaces {
         self.iter().nth(1).is_some()
     }
 
-    /// Returns an interface by id. An unknown id, which no caller passes, yields the first.
+    /// Returns the interface with this ID, or the first interface if the ID is unknown.
     pub(crate) fn get(&self, iface: IfaceId) -> &Nic {
         match usize::from(iface.0).checked_sub(1) {
             None => &self.first,
@@ -152,7 +152,7 @@ impl Ifaces {
         having.next().map(|(iface, _)| iface)
     }
 
-    /// Returns the hop for sending a frame to a neighbour.
+    /// Returns the interface and MAC addresses to use for a frame to this neighbour.
     pub(crate) fn hop(&self, L2Peer { mac, iface }: L2Peer) -> L2Hop {
         L2Hop {
             iface,

@@ -1,5 +1,5 @@
-//! Resolves the MAC addresses of next hops by ARP (RFC 826) and neighbour discovery (RFC 4861).
-//! Backups do so too, so that a failover finds them all resolved.
+//! Resolves the MAC addresses of next hops with ARP (RFC 826) and neighbour discovery (RFC 4861).
+//! Backups resolve them too, so that they can forward immediately after a failover.
 //!
 //! Every next hop towards a server has an entry. Next hops towards clients, which NAT replies need,
 //! are resolved on demand, up to [`ON_DEMAND_MAX`].
@@ -22,27 +22,27 @@ use crate::{IfaceId, Interface, MacAddr, Sink, gate};
 const RETRY: Duration = Duration::from_secs(1);
 /// The shorter retry interval while packets are waiting for an unresolved next hop.
 const RETRY_WANTED: Duration = Duration::from_millis(100);
-/// The age at which an entry is verified by unicast (RFC 1122 §2.3.2.1). Common stacks consider an
-/// entry stale after twice this time.
+/// The age at which an entry is verified with a unicast request (RFC 1122 §2.3.2.1). Common network
+/// stacks consider an entry stale after twice this time.
 const REFRESH: Duration = Duration::from_secs(30);
-/// The retry interval for a known MAC address while another claims to replace it. Packets may be
-/// getting lost, so the three tries take only 300 ms.
+/// The retry interval for verifying a known MAC address after a different one has claimed the same
+/// IP address. Traffic may be lost meanwhile, so the three tries take only 300 ms.
 const RETRY_DOUBTED: Duration = Duration::from_millis(100);
-/// The number of unanswered requests after which a MAC address is forgotten. RFC 1122 §2.3.2.1 asks
-/// for at least two.
+/// The number of unanswered requests after which a MAC address is forgotten. RFC 1122 §2.3.2.1
+/// suggests at least two.
 const TRIES_MAX: u8 = 3;
 /// Requests are sent in batches, 6,400 a second. That resolves 1,000 servers (the default
 /// `NumServers`) within 160 ms without flooding the switch.
 const BATCH: usize = 64;
 const BATCH_PAUSE: Duration = Duration::from_millis(10);
 
-/// The maximum number of on-demand entries. Routers are few, and an on-link client that finds no
-/// room is tried again with its next packet.
+/// The maximum number of on-demand entries. There are few routers, and if the table is full, an
+/// on-link client is resolved when a later packet needs it.
 const ON_DEMAND_MAX: usize = 1024;
 /// An on-demand entry is removed after being unused for this long.
 const ON_DEMAND_IDLE: Duration = Duration::from_secs(60);
 
-/// The neighbour table of one interface. Positions are stable until the next `install`.
+/// The neighbour table of one interface. Entry indexes are stable until the next `install`.
 #[derive(Debug, Default)]
 pub(crate) struct Neighbours {
     all: Vec<NeighbourEntry>,
@@ -56,8 +56,8 @@ pub(crate) struct Neighbours {
 struct NeighbourEntry {
     address: IpAddr,
     mac: Option<MacAddr>,
-    /// A different MAC address that has claimed this IP address. ARP is easy to spoof, so it takes
-    /// over only if the known one stops replying.
+    /// A different MAC address that has claimed this IP address. ARP is easy to spoof, so the new
+    /// address is used only if the known one stops replying.
     claimed: Option<MacAddr>,
     /// The number of requests since the last reply.
     unanswered: u8,
@@ -66,7 +66,8 @@ struct NeighbourEntry {
 }
 
 impl Neighbours {
-    /// Sets the next hops of a new table. Known entries are kept, and new ones are due at once.
+    /// Sets the next hops for a new forwarding table. Existing entries are kept, and new ones are
+    /// scheduled for immediate resolution.
     pub(crate) fn install(&mut self, next_hops: impl Iterator<Item = IpAddr>, now: Instant) {
         let mut old = std::mem::take(self);
         self.on_demand = std::mem::take(&mut old.on_demand);
@@ -132,23 +133,24 @@ impl Neighbours {
         all.chain(on_demand).min()
     }
 
-    /// Returns the position of a next hop of the installed table.
+    /// Returns the index of the entry for `address`, ignoring on-demand entries.
     pub(crate) fn position(&self, address: IpAddr) -> Option<usize> {
         self.by_address.get(&address).copied()
     }
 
-    /// Returns the MAC address of the next hop at `position`, if it is resolved.
+    /// Returns the MAC address of the entry at index `position`, if it is resolved.
     pub(crate) fn mac(&self, position: usize) -> Option<MacAddr> {
         self.all.get(position)?.mac
     }
 
-    /// Returns whether a next hop of the table has ignored [`TRIES_MAX`] requests.
+    /// Returns whether the next hop at `address` has left [`TRIES_MAX`] requests unanswered.
+    /// On-demand entries are ignored.
     pub(crate) fn is_absent(&self, address: IpAddr) -> bool {
         let neighbour = self.position(address).and_then(|at| self.all.get(at));
         neighbour.is_some_and(|neighbour| neighbour.unanswered >= TRIES_MAX)
     }
 
-    /// Brings forward the next request for the entry at `position`, because a packet needs it.
+    /// Schedules an early request for the entry at index `position`, because a packet needs it.
     pub(crate) fn solicit_soon(&mut self, position: usize) {
         if let Some(neighbour) = self.all.get_mut(position) {
             neighbour.due = neighbour.due.min(neighbour.asked + RETRY_WANTED);
@@ -193,13 +195,13 @@ impl Neighbours {
         }
     }
 
-    /// Returns when `solicit` next has work. The instant may be too early, which is harmless.
+    /// Returns when the next request is due. The result may be too early, which is harmless.
     pub(crate) const fn poll_timeout(&self) -> Option<Instant> {
         self.next
     }
 
-    /// Sends up to [`BATCH`] due requests. Returns whether a next hop of the table lost or changed
-    /// its MAC address.
+    /// Sends up to [`BATCH`] requests that are due. Returns whether any entry, other than an
+    /// on-demand one, lost or changed its MAC address.
     pub(crate) fn solicit<S: Sink>(
         &mut self,
         iface: IfaceId,

@@ -76,8 +76,8 @@ impl Forwarder {
         self.fast_path().invalidate_all();
     }
 
-    /// Schedules new announcements of the VIPs, because switches may have learned a stale port for
-    /// this ATM.
+    /// Announces the VIPs again after a link change, because switches may still associate this ATM
+    /// with its old port.
     pub fn links_changed(&mut self, now: Instant) {
         self.announcer.vips_changed(now);
     }
@@ -200,8 +200,8 @@ impl Forwarder {
         }
     }
 
-    /// Returns when [`handle_timeout`](Self::handle_timeout) next has work, if ever. An instant in
-    /// the past means that work is pending.
+    /// Returns when [`handle_timeout`](Self::handle_timeout) should next be called, or `None` if no
+    /// timer is running. A time in the past means that it should be called immediately.
     pub fn poll_timeout(&self) -> Option<Instant> {
         let nics = self.routing.ifaces.iter().map(|(_, nic)| nic);
         let solicitations =

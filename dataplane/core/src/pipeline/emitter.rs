@@ -27,8 +27,9 @@ pub(super) enum Piece {
 /// Sends packets along a [`Path`].
 #[derive(Debug, Default)]
 pub(super) struct Emitter {
-    /// The last identification of a tunnel packet. An IPv6 fragment header takes all 32 bits, an
-    /// IPv4 header the low 16 (RFC 791 §3.1), which is unique enough (RFC 6864 §4.1).
+    /// The IP identification used for the most recent tunnel packet. An IPv6 fragment header uses
+    /// all 32 bits. An IPv4 header uses the low 16 (RFC 791 §3.1), which is sufficient (RFC 6864
+    /// §4.1).
     identification: u32,
 }
 
@@ -71,8 +72,8 @@ impl Emitter {
         Ok(())
     }
 
-    /// Forwards an ICMP error, which itself never triggers one (RFC 1812 §4.3.2.7). `translation`
-    /// holds the rewrites for the outer header and for the quoted packet.
+    /// Forwards an ICMP error, never generating another error in response (RFC 1812 §4.3.2.7).
+    /// `translation` holds the rewrites for the outer header and for the quoted packet.
     pub(super) fn send_error<S: Sink>(
         &mut self,
         quote: &Quote,
@@ -94,8 +95,8 @@ impl Emitter {
         Ok(egress.verdict())
     }
 
-    /// Sends a packet that was held. It is planned again, because an older sync record may have
-    /// been committed first and named another server.
+    /// Sends a packet that was held. Its `SendPlan` is recomputed, because an older sync record may
+    /// have been committed first and assigned a different server.
     pub(super) fn send_held<S: Sink>(
         &mut self,
         bytes: &mut [u8],
@@ -116,7 +117,7 @@ impl Emitter {
         permit: &mut TxPermit<'_, S>,
     ) -> Result<Verdict, DropReason> {
         let offload = Offload::default();
-        // If this is too big, so was the first fragment, and its sender already got an ICMP error.
+        // Send no ICMP error if this fragment is too big: the first fragment already triggered one.
         let plan = rewrite::plan(packet, offload, &path.egress).map_err(PlanError::reason)?;
         self.send(packet, plan, offload, path, Piece::Later, permit)?;
         Ok(path.egress.verdict())

@@ -1,4 +1,5 @@
-//! The life cycle of connections: ties the connection table to replication and the counters.
+//! Manages the life cycle of connections, and keeps replication and the counters in step with the
+//! connection table.
 
 use std::net::IpAddr;
 
@@ -17,7 +18,7 @@ use crate::routing::{Path, Routing};
 use crate::table::services::ServiceTable;
 use crate::{Counters, DropReason, Event, Limits, Sink};
 
-/// The connection table, with the packets and fragments that wait for its entries.
+/// The connection table, together with the packets and fragments held for its connections.
 #[derive(Debug)]
 pub(super) struct FlowTracker {
     pub(super) connections: Connections,
@@ -35,8 +36,8 @@ impl FlowTracker {
         }
     }
 
-    /// Looks for the connection under services that used to have this port. A connection stays with
-    /// the service that it was opened on.
+    /// Looks for the connection under the services that previously used this port, because a
+    /// connection stays with the service on which it was opened.
     #[cold]
     pub(super) fn former_flow(
         &self,
@@ -162,9 +163,9 @@ impl FlowTracker {
         while let Some(expired) = self.connections.sticky.next_due(now, &mut budget) {
             let key = expired.key;
             match gate.permit(now, out) {
-                // The client was never replicated.
+                // The assignment was never replicated, so it can be removed locally.
                 _ if !expired.recorded => self.connections.sticky.forget(key),
-                // The client is removed when the record is committed.
+                // The client is removed later, when the unstick record is committed.
                 Ok(mut permit) => {
                     let _no_room_yet = !permit.unstick(key);
                 }
@@ -186,12 +187,13 @@ impl FlowTracker {
                 }
                 Expiry::Over => Some(Event::ConnectionClosed),
                 Expiry::Idle => Some(Event::ConnectionExpired),
-                // Already counted when the close was first requested.
+                // This connection was already counted when its close record was first requested.
                 Expiry::Leaving => None,
             };
             let ended = match gate.permit(now, out) {
                 Ok(mut permit) => self.end(id, now, &mut permit),
-                // Only the active ATM sees traffic, so only it may expire connections.
+                // This deliberate bug for mutation tests lets a backup expire connections, although
+                // only the active ATM sees their traffic.
                 Err(_) if planted::is(Bug::ExpiryByLocalClock) => {
                     self.connections.remove(id);
                     true

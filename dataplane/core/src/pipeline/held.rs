@@ -64,7 +64,8 @@ impl FlowTracker {
         }
     }
 
-    /// Returns the path of a connection's held packets, away from the side that opened it.
+    /// Returns the path for a connection's held packets: to the remote host for an outbound
+    /// connection, and otherwise to the server.
     fn held_path(
         &self,
         routing: &mut Routing,
@@ -83,8 +84,8 @@ impl FlowTracker {
     /// Drops the held packets of an outbound connection if the committed record has another
     /// binding.
     ///
-    /// Such a record belongs to an earlier connection that was abandoned and committed late. The
-    /// server retransmits and then gets a port of its own.
+    /// Such a record belongs to an earlier connection that was abandoned but committed late. The
+    /// server will retransmit, and the new connection is then allocated a different port.
     pub(super) fn drop_if_rebound(
         &mut self,
         table: &ServiceTable,

@@ -1,13 +1,14 @@
-//! The packet pipeline: classify a frame, look up its connection, schedule it if it is new, emit
-//! it.
+//! The packet pipeline: classifies each frame, looks up its connection, picks a server if the
+//! connection is new, and sends the frame.
 //!
 //! [`Forwarder::receive`] is the entry point for frames. `control` handles input from the
 //! replicated state and from the clock.
 //!
 //! On the hot path, values larger than a word are borrowed from their `Result`, or the function
-//! that builds them is inlined. Copying such a value loads it in other chunks than it was just
-//! stored in, which defeats the CPU's store forwarding (Intel 64 and IA-32 Optimization Reference
-//! Manual §3.6.4; AMD behaves alike). A dozen such copies cost a third of the time per packet.
+//! that builds them is inlined. Copying such a value reads it in different chunk sizes than it was
+//! just written in, which defeats the CPU's store forwarding (Intel 64 and IA-32 Optimization
+//! Reference Manual §3.6.4; AMD is similar). A dozen such copies cost a third of the time per
+//! packet.
 
 mod control;
 mod emitter;
@@ -58,7 +59,7 @@ use relay::Relay;
 
 pub use replacement::Replacement;
 
-/// The virtual service and the server that a frame concerned, as far as they were determined.
+/// The virtual service and the server associated with a frame, if known.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct FlowLabels {
     pub service: Option<VirtualServiceId>,
@@ -86,7 +87,7 @@ pub struct Forwarder {
 
 impl Forwarder {
     /// Creates a forwarder with one interface, an empty table and no lease. Until a table is
-    /// installed, it leaves every frame to the host.
+    /// installed, every frame is left to the host's kernel.
     pub fn new(interface: Interface, limits: Limits) -> Self {
         Self {
             gate: Gate::default(),
@@ -329,7 +330,7 @@ impl Forwarder {
             .send_error(quote, packet, frame, path.egress, translation, permit)
     }
 
-    /// Tells the sender of a dropped packet that it was rejected, unless `reject=silent` applies.
+    /// Rejects a dropped packet with a TCP reset or an ICMP error, unless `reject=silent` applies.
     #[cold]
     fn refuse_sender<B: Deref<Target = [u8]>, S: Sink>(
         &mut self,

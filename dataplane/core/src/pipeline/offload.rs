@@ -48,7 +48,8 @@ impl Forwarder {
             .table
             .find_service(service.vip, service.protocol, flow.vip_port());
         let owner = owner.and_then(|at| self.routing.table.service(at)).ok()?;
-        // A next hop that comes from the routing table is only refreshed while user space uses it.
+        // Do not offload flows that use the routing table, because their next hop is refreshed only
+        // while user space forwards to it.
         let client_hop = self.flows.connections.client_hop(id);
         let follows_routes =
             service.outbound || (direction == Direction::ToClient && client_hop.is_none());

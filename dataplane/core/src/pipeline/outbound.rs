@@ -1,8 +1,9 @@
 //! SNAT: connections that servers open to the outside through the gateway, with a VIP as source.
 //!
-//! The rest of the crate sees a connection to an outbound service, with the remote host as its
-//! client. The key holds the allocated VIP port, and the binding holds the server's own port. So no
-//! two connections use the same port towards one remote endpoint, on any ATM.
+//! The rest of the crate treats each one as a connection to an outbound service, with the remote
+//! host as its client. The key holds the allocated VIP port, and the binding holds the server's own
+//! port. This ensures that no two connections in the cluster use the same port towards the same
+//! remote endpoint.
 
 use std::num::NonZeroU16;
 
@@ -20,8 +21,8 @@ use crate::transport::Segment;
 use crate::{DropReason, Event, Sink, Verdict};
 
 impl Forwarder {
-    /// Handles a server's packet that matches no connection. Returns `None` if the packet is not
-    /// for the outside, or if its server may not use SNAT.
+    /// Tries to open an outbound connection for a server's packet that matches no existing one.
+    /// Returns `None` if the packet is not for an external host, or if the server may not use SNAT.
     pub(super) fn try_outbound<S: Sink>(
         &mut self,
         frame: FrameInfo,

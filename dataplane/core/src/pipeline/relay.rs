@@ -1,4 +1,5 @@
-//! Relays stale-ARP frames from a backup to the active ATM, on the interface where they arrived.
+//! Relays frames that reach a backup because of a stale ARP entry. They are sent to the active ATM
+//! on the interface where they arrived.
 //!
 //! A host that missed a failover keeps sending to the old ATM's MAC address. This affects packets
 //! for a VIP and replies from servers behind NAT.
@@ -38,8 +39,8 @@ impl Relay {
         }
     }
 
-    /// Relays a frame for a VIP. If that is impossible, the frame is dropped for the reason
-    /// `fenced`.
+    /// Relays a frame for a VIP to the active ATM. If it cannot be relayed, `fenced` is returned as
+    /// the drop reason.
     pub(super) fn relay_vip_frame<S: Sink>(
         &mut self,
         ifaces: &Ifaces,
@@ -62,8 +63,8 @@ impl Relay {
         self.relay_packet(ifaces, frame, &mut packet, fenced, now, out)
     }
 
-    /// Relays a server's packet if `result` shows that this ATM is fenced. The server's ARP entry
-    /// for its gateway is stale then.
+    /// Relays a server's packet if `result` shows that this ATM has no valid lease, which means
+    /// that the server has a stale ARP entry for its gateway.
     pub(super) fn relay_if_fenced<S: Sink>(
         &mut self,
         ifaces: &Ifaces,
@@ -74,7 +75,7 @@ impl Relay {
         out: &mut S,
     ) -> Result<Verdict, DropReason> {
         match result {
-            // Without a permit, the packet has not been rewritten.
+            // The lease check failed before any rewriting, so the packet is still unmodified.
             Err(fenced @ (DropReason::NotActive | DropReason::LeaseExpired)) => {
                 self.relay_packet(ifaces, frame, packet, fenced, now, out)
             }
@@ -121,7 +122,8 @@ impl Relay {
                 translation: None,
             };
             let piece = Piece::WithHeader;
-            // Only a tunnel header takes an identification, so this needs no state.
+            // A new `Emitter` is enough, because its IP identification counter is used only for
+            // tunnels.
             Emitter::default().send(packet, plan, frame.offload, &path, piece, permit)
         })?;
         Ok(Verdict::Relayed)

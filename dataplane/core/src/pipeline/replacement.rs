@@ -26,7 +26,8 @@ pub struct Replacement {
 
 #[derive(Clone, Copy)]
 enum ReplaceStep {
-    /// Runs first, so that the table never holds both the old and the new connections.
+    /// Removes connections that are missing from the snapshot. This step runs first, so that the
+    /// table never holds both the old and the new connections.
     Sweep,
     Connections,
     ForgetClients,
@@ -43,7 +44,7 @@ const STEPS: [ReplaceStep; 5] = [
 ];
 
 impl Replacement {
-    /// Wraps both tables of a snapshot. They are read lazily, slice by slice.
+    /// Prepares to load a snapshot's connections and sticky clients. They are read incrementally.
     pub fn new(
         table: ConnectionTable,
         clients: impl IntoIterator<Item = (StickyKey, ServerId), IntoIter: Send + 'static>,
@@ -59,12 +60,13 @@ impl Replacement {
 }
 
 impl Forwarder {
-    /// Loads the next slice of a snapshot, and returns whether loading is complete. Until then, the
-    /// caller may pass frames and timeouts, but no sync records or tables.
+    /// Loads the next slice of a snapshot, and returns whether loading is complete. Until it is,
+    /// the caller may process frames and timeouts, but must not apply sync records or install
+    /// tables.
     ///
     /// Connections missing from the snapshot are removed, unless they are unreplicated or their
-    /// record is still in flight. The others get the server that the snapshot names, and lose their
-    /// held packets: only an ATM that lags behind the log gets a snapshot, and it must not send.
+    /// record is still in flight. The others are assigned the server given in the snapshot. Their
+    /// held packets are dropped, because an ATM that needs a snapshot is behind and must not send.
     pub fn replace_some(&mut self, with: &mut Replacement, now: Instant) -> bool {
         while let Some(step) = STEPS.get(with.step) {
             if self
@@ -73,8 +75,8 @@ impl Forwarder {
             {
                 (with.step, with.next) = (with.step + 1, 0);
             } else if self.gate.check_lease(now).is_err() {
-                // Yield only without a lease. With one, frames would change the table between
-                // slices.
+                // Pause between slices only if this ATM has no lease. Otherwise forwarded frames
+                // would modify the half-loaded table.
                 return false;
             }
         }

@@ -154,8 +154,8 @@ impl Forwarder {
         })
     }
 
-    /// Holds a fragment that overtook the first of its datagram, unless it can only be meant for
-    /// the host. The host's kernel has a copy either way.
+    /// Holds a fragment that arrived before the first fragment of its datagram, unless it is
+    /// clearly meant for this host. The host's kernel receives a copy in either case.
     fn hold_early_fragment(
         &mut self,
         key: DatagramKey,

@@ -1,4 +1,4 @@
-//! Chooses the server of a new connection, by stickiness first and by the scheduler otherwise.
+//! Chooses the server for a new connection, using the client's sticky assignment or the scheduler.
 
 use conf::ForwardingMethod;
 use model::Instant;
@@ -36,10 +36,10 @@ pub(super) fn pick_server(
     Ok(another.unwrap_or(picked))
 }
 
-/// Returns whether a SYN on an existing connection goes to that connection's server.
+/// Returns whether a SYN that matches an existing connection should go to the same server.
 ///
-/// For a live connection it does, because the SYN may be forged (RFC 5961 §4). After a closed one,
-/// the new connection is scheduled again if that server takes no new connections.
+/// An open connection keeps its server while that is healthy, because the SYN may be forged (RFC
+/// 5961 §4). A closed one keeps it only if the server also accepts new connections.
 #[cold]
 pub(super) fn reuses_server(
     connections: &Connections,
@@ -66,7 +66,7 @@ pub(super) fn is_client_full(
     Ok(limit.is_some_and(|limit| connections.client_count(flow) >= limit))
 }
 
-/// Returns the server that a client's SYN-ACK is for, which is the client's sticky server.
+/// Returns the server that should receive a client's SYN-ACK: the client's sticky server.
 ///
 /// Servers may connect to a client from the VIP, as in active-mode FTP. A server behind NAT
 /// connects from its own address instead, so a SYN-ACK for the VIP is never meant for it.

@@ -78,11 +78,11 @@ impl Forwarder {
         if moves && let Some(moved) = self.reschedule(id, frame, packet, flow, now, permit) {
             return moved;
         }
-        // The client is alive, even if this packet ends up dropped.
+        // Refresh the connection even if this packet is later dropped, because the client is alive.
         self.flows.connections.touch(id, segment.kind, now);
         if resets && !segment.resets() {
-            // Treat it as a reset by the server. Further segments get an RST until the entry
-            // expires.
+            // The server is down, so mark the connection as reset. Further segments get an RST
+            // until the entry expires.
             self.flows.connections.touch(id, SegmentKind::Reset, now);
             return self
                 .icmp
@@ -124,7 +124,8 @@ impl Forwarder {
             return Some(self.forward_datagram(frame, packet, flow, now, permit));
         }
         let entry = self.flows.connections.get(id)?;
-        // Wait for the record in flight, or the log could end up with the old server after the new.
+        // Do not reschedule while a sync record is in flight, or the record for the old server
+        // could be logged after the record for the new one.
         if entry.record == SyncState::Requested {
             return None;
         }
@@ -315,7 +316,7 @@ impl Forwarder {
     }
 
     /// Returns the flow key for a client and a VIP port, and labels the frame with its service.
-    /// `opens` is set if the packet asks for a new connection.
+    /// `opens` is set if the packet requests a new connection.
     // Inlined to avoid store-forwarding stalls; see `pipeline`.
     #[inline(always)]
     pub(super) fn lookup_flow(

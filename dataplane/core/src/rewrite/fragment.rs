@@ -14,7 +14,7 @@ const UNIT: usize = 8;
 /// The two single-byte options: end of option list, and no operation (RFC 791 §3.1).
 const END: u8 = 0;
 const NO_OPERATION: u8 = 1;
-/// The bit of an option's type that puts the option into every fragment.
+/// The "copied" flag in an IPv4 option type. Such options are repeated in every fragment.
 const COPIED: u8 = 0x80;
 
 /// Returns the payload size of all fragments but the last, or `None` if not even 8 bytes fit.

@@ -23,8 +23,8 @@ use crate::{DropReason, IfaceId, MacAddr, Malformed, Sink, Verdict};
 
 /// The TTL of the outer header, which is the default of RFC 1700.
 const TTL: u8 = 64;
-/// Smaller segments are refused. Linux never makes them (`TCP_MIN_SND_MSS`), and this limits one
-/// frame to 1,364 segments.
+/// The smallest accepted GSO segment size, in bytes. Linux never uses a smaller one
+/// (`TCP_MIN_SND_MSS`), and the minimum limits a frame to 1,364 segments.
 const SEGMENT_MIN: usize = 48;
 /// The longest headers of a frame: Ethernet, outer IP, and inner IP and TCP with all options.
 const HEAD_MAX: usize = ethernet::HEADER_LEN
@@ -33,8 +33,8 @@ const HEAD_MAX: usize = ethernet::HEADER_LEN
     + ipv6::EXTENSIONS_LEN_MAX
     + tcp::MAX_HEADER_LEN;
 
-/// The longest headers in front of an unsplit packet: Ethernet and outer IP. The smaller buffer is
-/// faster to initialise.
+/// The maximum size of the Ethernet and outer IP headers in front of an unsplit packet. A buffer of
+/// this size is faster to initialise than one of `HEAD_MAX` bytes.
 const WHOLE_MAX: usize = ethernet::HEADER_LEN + ipv6::HEADER_LEN;
 
 /// The interface, next hop, tunnel and MTU with which a packet is sent.
@@ -42,7 +42,8 @@ const WHOLE_MAX: usize = ethernet::HEADER_LEN + ipv6::HEADER_LEN;
 pub(crate) struct Egress {
     pub(crate) iface: IfaceId,
     pub(crate) source: MacAddr,
-    /// `None` delivers to the local stack, without an Ethernet header.
+    /// The destination MAC address, or `None` to deliver to the local stack without an Ethernet
+    /// header.
     pub(crate) next_hop: Option<MacAddr>,
     /// The outer header, if the packet is encapsulated.
     pub(crate) tunnel: Option<Tunnel>,
@@ -133,7 +134,7 @@ pub(crate) enum PlanError {
 }
 
 impl PlanError {
-    /// Returns the reason to drop a packet whose sender cannot get an ICMP error.
+    /// Returns the drop reason to use when no ICMP error can be sent.
     pub(crate) const fn reason(self) -> DropReason {
         match self {
             Self::TooBig => DropReason::PathTooNarrow,
@@ -333,9 +334,9 @@ impl<const MAX: usize> FrameHead<MAX> {
 
     /// Writes the Ethernet header and any outer header, for an inner packet of `inner_len` bytes.
     ///
-    /// The outer header copies TOS and DF (RFC 2003 §3.1, RFC 2473 §6). Around an IPv6 packet DF
-    /// stays clear: the tunnel's MTU is static (RFC 4213 §3.2.1), so routers must be free to
-    /// fragment.
+    /// The outer header copies TOS and DF from the inner packet (RFC 2003 §3.1, RFC 2473 §6). DF is
+    /// never set for an inner IPv6 packet, because that tunnel's MTU is static (RFC 4213 §3.2.1)
+    /// and routers must be allowed to fragment.
     fn begin<B: Deref<Target = [u8]>>(
         &mut self,
         egress: &Egress,

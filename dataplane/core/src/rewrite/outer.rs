@@ -1,5 +1,5 @@
-//! Fragments a tunnel packet that is too big for its path, when the client cannot be told to send
-//! less (RFC 791 §3.2, RFC 8200 §4.5). The server's kernel reassembles it before decapsulating.
+//! Fragments a tunnel packet that exceeds the path MTU when the client cannot use smaller packets
+//! (RFC 791 §3.2, RFC 8200 §4.5). The server's kernel reassembles it before decapsulating.
 
 use dataplane_wire::{ethernet, ipv4, ipv6};
 
@@ -70,7 +70,7 @@ pub(super) fn send<S: Sink>(
     }
 }
 
-/// Converts a length within an IP packet, which always fits into 16 bits.
+/// Converts a length within an IP packet to `u16`. Such a length always fits.
 fn word(len: usize) -> u16 {
     u16::try_from(len).unwrap_or(u16::MAX)
 }

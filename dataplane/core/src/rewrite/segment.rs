@@ -108,7 +108,7 @@ fn change_tcp(header: &mut [u8], tcp: &Tcp, before: u32, first: bool, last: bool
     header[tcp::FLAGS_AT] = flags;
 }
 
-/// Converts a length within an IP packet, which always fits into 16 bits.
+/// Converts a length within an IP packet to `u16`. Such a length always fits.
 fn length(len: usize) -> u16 {
     u16::try_from(len).unwrap_or(u16::MAX)
 }

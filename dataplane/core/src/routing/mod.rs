@@ -89,8 +89,8 @@ impl Routing {
         let source = nic.interface.mac;
         let tunnel = tunnel(server, &nic.interface)?;
         let (next_hop, (mtu, outer_mtu)) = if server.here {
-            // Local delivery has room for the largest packet of any interface, plus the outer
-            // header.
+            // For local delivery, allow the largest MTU of any interface, as long as the outer
+            // header still fits in an IP packet.
             let overhead = tunnel.ok_or(DropReason::NotByTunnel)?.overhead();
             (
                 None,
@@ -179,8 +179,8 @@ impl Routing {
         })
     }
 
-    /// Returns the egress towards a client: by `client_hop` if it is known, and otherwise by the
-    /// kernel's routing table.
+    /// Returns the egress towards a client. Uses `client_hop` if it is known, and otherwise looks
+    /// the client up in the kernel's routing table.
     pub(crate) fn egress_to_client(
         &mut self,
         client: IpAddr,
@@ -206,8 +206,8 @@ impl Routing {
         })
     }
 
-    /// Returns the next hop to an address by the kernel's routing table. Returns `None` if there is
-    /// no route, or while the next hop is being resolved.
+    /// Looks up the next hop for an address in the kernel's routing table. Returns `None` if there
+    /// is no route, or while the next hop is being resolved.
     fn next_l2_peer(&mut self, to: IpAddr, now: Instant) -> Option<L2Peer> {
         let Hop { iface, address } = self.table.next_hop.lookup(to)?;
         let neighbours = &mut self.ifaces.get_mut(iface).neighbours;
@@ -215,8 +215,9 @@ impl Routing {
         Some(L2Peer { mac, iface })
     }
 
-    /// Returns the hop for a reply to `sender`: back to the frame's source, or by the routing table
-    /// if an ATM relayed the frame. Returns `None` if that next hop is unresolved.
+    /// Returns the next hop for a reply to `sender`. This is the frame's source, unless an ATM
+    /// relayed the frame, in which case the routing table is used. Returns `None` if the hop is
+    /// unresolved.
     pub(crate) fn reply_hop(
         &mut self,
         sender: IpAddr,
@@ -234,17 +235,18 @@ impl Routing {
         })
     }
 
-    /// Returns whether a frame came from its sender or a router, and was not relayed by an ATM.
+    /// Returns whether a frame came directly from a host or router, rather than through another
+    /// ATM.
     pub(crate) fn came_directly(&self, frame: FrameInfo) -> bool {
         let atms = &self.ifaces.get(frame.iface).atms;
         atms.is_direct(frame.link.source)
     }
 
-    /// Returns whether a frame arrived on the server's interface. Elsewhere its source may be
-    /// spoofed.
+    /// Returns whether a frame arrived on the server's interface. On any other interface, its
+    /// source address may be spoofed.
     pub(crate) fn came_from_server(&self, server: ServerId, frame: FrameInfo) -> bool {
         let server = self.table.server(server);
-        // With full NAT, the server chooses the reverse path itself.
+        // With full NAT, the server's own routes determine the interface, so accept any.
         server.is_ok_and(|server| {
             let is_there = server.neighbour.is_some() && server.iface == frame.iface;
             is_there || server.source.is_some()
@@ -266,8 +268,8 @@ impl Routing {
         hop.is_some_and(|hop| hop.iface != frame.iface && hop.address == source)
     }
 
-    /// Returns whether `to` is the servers' gateway address on another interface than `iface`. It
-    /// must not respond there.
+    /// Returns whether `to` is a gateway address that belongs to an interface other than `iface`.
+    /// The ATM must not reply from that address on `iface`.
     pub(crate) fn is_foreign_gateway(&self, to: IpAddr, iface: IfaceId) -> bool {
         self.table.is_gateway(to) && self.table.iface_of(to) != Some(iface)
     }
@@ -277,15 +279,15 @@ impl Routing {
         self.ifaces.find_by_address(address).is_some() || self.table.is_atm(address)
     }
 
-    /// Returns `false` if an address of this ATM is also a VIP, because an ARP request from it
-    /// would claim that VIP.
+    /// Returns whether this ATM may send neighbour requests. It may not if one of its own addresses
+    /// is also a VIP, because an ARP request from that address would claim the VIP.
     pub(crate) fn may_solicit(&self) -> bool {
         let mut ours = self.ifaces.iter().map(|(_, nic)| nic.interface.address);
         !ours.any(|address| self.table.is_vip(address.into()))
     }
 
-    /// Learns a tunnel's path MTU if `packet` is an ICMP too-big error about one (RFC 2003 §5.1,
-    /// RFC 2473 §7.1). Returns whether the caller must invalidate the fast path.
+    /// Updates a tunnel's path MTU if `packet` is an ICMP too-big error for that tunnel (RFC 2003
+    /// §5.1, RFC 2473 §7.1). Returns whether the caller must invalidate the fast path.
     ///
     /// The packet is only inspected, and the host's kernel receives it too.
     pub(crate) fn learn_path_mtu(
@@ -321,7 +323,8 @@ impl Routing {
             counters.count_event(Event::PathMtuLearned);
             self.has_stale_mtu = true;
         }
-        // If the limit applies now, a later error retries: the router keeps sending them.
+        // Invalidating the fast path is rate-limited. If it is skipped now, the router keeps
+        // sending ICMP errors, and a later one triggers it.
         let invalidate = is_outer && self.has_stale_mtu && self.narrowing_limit.take(now);
         self.has_stale_mtu &= !invalidate;
         invalidate

@@ -9,8 +9,8 @@ use dataplane_wire::ipv6;
 use model::Instant;
 use rustc_hash::FxHashMap;
 
-/// The lifetime of a learned MTU. After it, larger packets are tried again (RFC 1191 §6.3, RFC 8201
-/// §4).
+/// How long a learned path MTU is kept before larger packets are tried again (RFC 1191 §6.3, RFC
+/// 8201 §4).
 const LIFETIME: Duration = Duration::from_secs(600);
 /// The lowest IPv4 path MTU that is accepted, because reports can be forged. Every IPv4 host
 /// accepts packets of this size (RFC 791 §3.1).
@@ -45,7 +45,7 @@ impl PathMtus {
     pub(crate) fn learn(&mut self, server: IpAddr, reported: u16, link: u16, now: Instant) -> bool {
         let mtu = match server {
             IpAddr::V4(_) => reported.max(V4_MIN),
-            // Such a report is invalid (RFC 8201 §4).
+            // An IPv6 path MTU below 1280 is invalid (RFC 8201 §4).
             IpAddr::V6(_) if reported < ipv6::MTU_MIN => return false,
             IpAddr::V6(_) => reported,
         };
@@ -63,7 +63,7 @@ impl PathMtus {
         self.by_server.retain(|server, _| is_server(*server));
     }
 
-    /// Returns when `expire` may next have work.
+    /// Returns the earliest time at which an entry may expire.
     pub(crate) const fn poll_timeout(&self) -> Option<Instant> {
         self.next
     }

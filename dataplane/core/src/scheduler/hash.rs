@@ -1,7 +1,8 @@
 //! The hash function for clients and servers.
 //!
-//! It must never change, because ATMs of different versions must pick the same servers. It has no
-//! key, so a client can choose ports that map to one server, as it could by trial and error.
+//! The function must never change, because ATMs of different versions must pick the same servers.
+//! It is unkeyed, so a client can choose ports that map to a particular server, but trial and error
+//! would allow that anyway.
 
 use std::net::IpAddr;
 

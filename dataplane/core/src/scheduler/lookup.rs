@@ -15,8 +15,8 @@ use rustc_hash::FxHashMap;
 
 use super::hash;
 
-/// The number of slots, which is the smaller prime of the paper (§5.3). Shares are exact to
-/// 1/65537, and even 65,536 servers get one slot each.
+/// The number of slots: the smaller of the two primes in the Maglev paper (§5.3). Shares are
+/// accurate to 1/65537, and even 65,536 servers get one slot each.
 const PLACES: u32 = 65_537;
 
 /// The hash streams for a permutation's start, its step, and the seed of both.
@@ -31,7 +31,7 @@ type Share = [(u64, ServerId, u16)];
 #[derive(Clone, Debug)]
 pub(crate) struct Lookup {
     share: Arc<Share>,
-    /// Has `PLACES` elements, or none if there is no server.
+    /// The server for each of the `PLACES` slots. Empty if there are no servers.
     places: Arc<[ServerId]>,
 }
 
@@ -43,7 +43,7 @@ impl Lookup {
         }
     }
 
-    /// Returns the server for a hash, or `None` if no server has a weight.
+    /// Returns the server for a hash, or `None` if no server has a non-zero weight.
     pub(super) fn pick(&self, hash: u64) -> Option<ServerId> {
         self.places.get(hash::below(hash, PLACES) as usize).copied()
     }
@@ -71,13 +71,14 @@ impl LookupTables {
         self.all.insert(Arc::clone(&lookup.share), lookup.clone());
     }
 
-    /// Derives each server's seed from its address. A server without one is seeded by its id.
+    /// Derives each server's hash seed from its IP address. Servers not listed here use their ID.
     pub(crate) fn set_addresses(&mut self, servers: impl Iterator<Item = (ServerId, IpAddr)>) {
         let seeds = servers.map(|(id, address)| (id, hash::client(SEED, address, None)));
         self.seeds = seeds.collect();
     }
 
-    /// Returns the table for the servers in `share` that have a weight, and fills it if it is new.
+    /// Returns the lookup table for the servers in `share` with a non-zero weight, building it if
+    /// it is not cached.
     pub(super) fn get(&mut self, share: &[(ServerId, u16)]) -> Lookup {
         let seed = |id: ServerId| self.seeds.get(&id).copied().unwrap_or(id.0.into());
         let weighted = share.iter().filter(|(_, weight)| *weight > 0);
@@ -97,11 +98,11 @@ impl LookupTables {
 /// (the paper's "Pseudocode 1").
 ///
 /// Weights use the Webster/Sainte-Laguë method: once every server has a slot, the next turn goes to
-/// the highest weight / (slots + 1/2). So no server's number of slots drops when another leaves.
+/// the highest weight / (slots + 1/2). Removing a server thus never reduces another's slot count.
 ///
-/// At worst each server visits every slot; on average all visit `PLACES × ln PLACES`, or 730,000. A
-/// release build takes 1 ms for 3 servers, 2 ms for 10, 3 ms for 100, 4 ms for 1,000 and 6 ms for
-/// 10,000.
+/// In the worst case each server probes every slot. On average there are `PLACES × ln PLACES`
+/// probes in total, or 730,000. A release build takes 1 ms for 3 servers, 2 ms for 10, 3 ms for
+/// 100, 4 ms for 1,000 and 6 ms for 10,000.
 fn fill(share: &Share) -> Arc<[ServerId]> {
     let mut turns: BinaryHeap<Permutation> = share.iter().copied().map(Permutation::new).collect();
     let mut places = vec![ServerId(0); PLACES as usize];
@@ -121,7 +122,8 @@ fn fill(share: &Share) -> Arc<[ServerId]> {
     places.into()
 }
 
-/// A server's order of preference for slots. The greatest one has the next turn.
+/// The order in which a server tries the slots. `Ord` ranks permutations by priority, so that a
+/// max-heap yields the server that claims the next slot.
 #[derive(Debug)]
 struct Permutation {
     seed: u64,

@@ -1,7 +1,7 @@
 //! The schedulers, which pick the server for a new connection.
 //!
-//! Only the connection table remembers a pick, so no change here can move a connection. This module
-//! knows nothing of packets or of the connection table.
+//! A connection's server is stored in the connection table, so changing a scheduler never moves an
+//! existing connection. This module does not depend on packets or on the connection table.
 
 mod hash;
 mod lookup;
@@ -21,7 +21,7 @@ pub(crate) use lookup::LookupTables;
 use wlc::Wlc;
 use wrr::Wrr;
 
-/// The hash stream for clients, which differs from the streams for servers.
+/// Selects the hash function for clients, which is independent of those used for servers.
 const CLIENT: u64 = 0;
 
 /// The scheduler of one virtual service, with its state.

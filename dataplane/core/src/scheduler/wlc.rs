@@ -9,22 +9,23 @@ use model::ids::ServerId;
 
 use super::wrr::Wrr;
 
-/// The scheduler's only state is the round robin that breaks ties.
+/// The weighted least-connections scheduler. Its only state is a round robin that breaks ties.
 #[derive(Debug)]
 pub(crate) struct Wlc {
     pub(super) turns: Wrr,
 }
 
 impl Wlc {
-    /// Creates a scheduler for the servers with a weight, and carries over the state of `previous`.
+    /// Creates a scheduler for the servers with a non-zero weight, and carries over the round-robin
+    /// state of `previous`.
     pub(super) fn new(share: &[(ServerId, u16)], previous: Option<&Self>) -> Self {
         Self {
             turns: Wrr::new(share, previous.map(|wlc| &wlc.turns)),
         }
     }
 
-    /// Returns the least loaded server, or `None` if none has a weight. `load` returns a server's
-    /// live connections.
+    /// Returns the least loaded server, or `None` if all weights are zero. `load` returns a
+    /// server's number of live connections.
     pub(super) fn pick(&mut self, load: impl Fn(ServerId) -> u32) -> Option<ServerId> {
         let load = |server, weight| WeightedLoad {
             connections: i64::from(load(server)),
@@ -43,7 +44,7 @@ impl Wlc {
 #[derive(Clone, Copy, Debug)]
 struct WeightedLoad {
     connections: i64,
-    /// In the range 1..=65535.
+    /// The server's weight, in the range 1..=65535.
     weight: i64,
 }
 

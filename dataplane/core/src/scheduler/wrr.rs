@@ -12,7 +12,7 @@ pub(crate) struct Wrr {
 #[derive(Debug)]
 struct WrrServer {
     server: ServerId,
-    /// In the range 1..=65535.
+    /// The server's weight, in the range 1..=65535.
     weight: i64,
     /// The server's credit. Its magnitude stays below the sum of the weights while all servers are
     /// candidates.
@@ -20,13 +20,14 @@ struct WrrServer {
 }
 
 impl Wrr {
-    /// Creates a scheduler for the servers with a weight. Servers in `previous` keep their credit.
+    /// Creates a scheduler for the servers with a non-zero weight. Servers that are also in
+    /// `previous` keep their credit.
     pub(super) fn new(share: &[(ServerId, u16)], previous: Option<&Self>) -> Self {
         let total: i64 = share.iter().map(|&(_, weight)| i64::from(weight)).sum();
         let place = |server| {
             let turn = previous?.turns.iter().find(|turn| turn.server == server)?;
-            // Clamp to the new total, so that a heavy server which has left does not distort later
-            // cycles.
+            // Clamp the credit to the new total weight, so that removing a high-weight server does
+            // not distort later cycles.
             Some(turn.current.clamp(-total, total))
         };
         let turns = share
@@ -46,7 +47,7 @@ impl Wrr {
         self.turns.iter().map(|turn| (turn.server, turn.weight))
     }
 
-    /// Returns the next server, or `None` if none has a weight.
+    /// Returns the next server, or `None` if all weights are zero.
     pub(super) fn pick(&mut self) -> Option<ServerId> {
         self.pick_among(|_, _| true)
     }

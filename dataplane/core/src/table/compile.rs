@@ -72,8 +72,8 @@ impl ForwardingTable {
             RealServer {
                 id: *id,
                 address: entry.address,
-                // Never resolve an own address: that ARP request would be an announcement (RFC 5227
-                // §1.1).
+                // Never resolve one of this host's own addresses, because that ARP request would be
+                // an ARP announcement (RFC 5227 §1.1).
                 next_hop: next_hop.lookup(entry.address).filter(|_| !here),
                 here,
                 method: current.reached_by(entry.method, entry.address),
@@ -96,7 +96,8 @@ impl ForwardingTable {
             let by_nat = server.method == ForwardingMethod::Nat && server.source.is_none();
             by_nat || snat_servers.contains(&server.id)
         };
-        // Announce a gateway on its servers' interface, because a link-local address fits any.
+        // Announce each gateway on its servers' interface. The gateway's address may be link-local,
+        // which does not identify an interface.
         let gateways: BTreeMap<IpAddr, Option<IfaceId>> = match &current.config.nat {
             Some(nat) => servers
                 .iter()

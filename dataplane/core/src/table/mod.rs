@@ -71,14 +71,15 @@ pub struct Limits {
 /// One version of the forwarding table.
 #[derive(Clone, Debug, Default)]
 pub struct ForwardingTable {
-    /// The Raft index of the state that this was compiled from. Tables are installed in this order.
+    /// The Raft log index from which this table was compiled. A table with a lower index than the
+    /// installed one is ignored.
     pub applied_index: u64,
     /// The addresses that the lease holder owns: the VIPs, the `Gateway` of NAT servers, and the
     /// source addresses of full NAT. A removed VIP stays while it has connections. Frames for other
     /// addresses are left to the host.
     pub vips: Vec<IpAddr>,
-    /// The interface on whose network each address in `vips` lies. Any other is announced on the
-    /// first interface.
+    /// Maps addresses in `vips` to the interface on their network. Addresses not listed here are
+    /// announced on the first interface.
     pub vip_ifaces: Vec<(IpAddr, IfaceId)>,
     /// The VIPs that drop packets for unknown ports without a reply (`reject=silent`).
     pub silent_vips: Vec<IpAddr>,
@@ -145,18 +146,18 @@ pub struct VirtualService {
     pub id: VirtualServiceId,
     pub vip: IpAddr,
     pub protocol: Protocol,
-    /// Empty if the service is no longer configured.
+    /// The ports that the service listens on. Empty if it is no longer configured.
     pub ports: Ports,
     /// Ports that the service had in earlier versions. Its connections continue on them, even if
     /// another service has taken the port.
     pub former_ports: Ports,
-    /// Set for the SNAT service, whose connections the `offering` servers open to the outside from
-    /// the VIP. Its `share` is empty.
+    /// Set for the SNAT service, through which the servers in `offering` connect to external hosts
+    /// with the VIP as their source address. Its `share` is empty.
     pub outbound: bool,
     /// Set if each datagram is scheduled separately. Not allowed with `nat` servers.
     pub per_packet: bool,
     pub scheduler: Scheduler,
-    /// Whether connections are replicated, and whether their first packet waits for that.
+    /// Whether connections are replicated, and whether the first packet waits for the commit.
     pub replication: Replication,
     /// Set if packets for unknown connections are dropped without a reply (`reject=silent`).
     pub silent: bool,
@@ -165,7 +166,7 @@ pub struct VirtualService {
     /// The healthy servers in rotation with their weights, in configuration order. A server of
     /// weight 0 takes only its sticky clients.
     pub share: Vec<(ServerId, u16)>,
-    /// The servers configured for this service. Connections to any other end after
+    /// The servers configured for this service. Connections to other servers end after
     /// `connection_timeout` without traffic.
     pub offering: Vec<ServerId>,
     /// The healthy servers in `offering`, regardless of their admin state.
@@ -180,7 +181,8 @@ pub struct RealServer {
     /// The id that sync records use for this server.
     pub id: ServerId,
     pub address: IpAddr,
-    /// The server itself if it is on-link, and otherwise a router. `None` if there is no route.
+    /// The next hop: the server itself if it is on-link, and otherwise a router. `None` if there is
+    /// no route.
     pub next_hop: Option<Hop>,
     /// Set if the server is this host. Its packets go to the local stack (ADR-0012).
     pub here: bool,

@@ -59,8 +59,8 @@ pub(crate) struct CompiledService {
     pub(crate) id: VirtualServiceId,
     pub(crate) vip: IpAddr,
     pub(crate) protocol: Protocol,
-    /// The healthy servers in rotation with their weights, sorted by id. Weight 0 takes only sticky
-    /// clients.
+    /// The healthy servers in rotation with their weights, sorted by ID. A server with weight 0
+    /// accepts only its sticky clients.
     share: Vec<(ServerId, u16)>,
     /// The healthy servers regardless of admin state, sorted.
     serving: Vec<ServerId>,
@@ -77,7 +77,7 @@ pub(crate) struct CompiledService {
     pub(crate) picker: Picker,
 }
 
-/// A [`RealServer`] with the position of its next hop in the neighbour table.
+/// A [`RealServer`] with the index of its next hop in the neighbour table.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CompiledServer {
     pub(crate) address: IpAddr,
@@ -86,7 +86,7 @@ pub(crate) struct CompiledServer {
     pub(crate) source: Option<IpAddr>,
     /// The interface of the server's next hop.
     pub(crate) iface: IfaceId,
-    /// The next hop's position among the neighbours of `iface`. `None` if there is no next hop.
+    /// The next hop's index in the neighbour table of `iface`, or `None` if there is no next hop.
     pub(crate) neighbour: Option<usize>,
     /// Set if the server is this host.
     pub(crate) here: bool,
@@ -273,8 +273,8 @@ impl ServiceTable {
         self.iface_of(address) == Some(iface)
     }
 
-    /// Returns whether no client can have this source address (RFC 1812 §5.3.7, RFC 4291 §2.5,
-    /// §2.7). That includes the VIPs.
+    /// Returns whether `source` is invalid as a client address (RFC 1812 §5.3.7, RFC 4291 §2.5,
+    /// §2.7). VIPs are invalid too.
     pub(crate) fn is_martian(&self, source: IpAddr) -> bool {
         let never = match source {
             IpAddr::V4(v4) => v4.octets()[0] == 0 || v4.is_loopback() || v4.octets()[0] >= 224,
@@ -324,13 +324,13 @@ impl ServiceTable {
         self.silent_vips.contains(&vip)
     }
 
-    /// Returns whether servers use this address as their router. There is at most one per IP
-    /// version.
+    /// Returns whether servers use this address as their gateway. There is at most one gateway per
+    /// address family.
     pub(crate) fn is_gateway(&self, vip: IpAddr) -> bool {
         self.gateways.contains(&vip)
     }
 
-    /// Returns the servers' gateway that has the same IP version as `address`.
+    /// Returns the servers' gateway in the same address family as `address`.
     pub(crate) fn gateway_of(&self, address: IpAddr) -> Option<IpAddr> {
         let mut gateways = self.gateways.iter().copied();
         gateways.find(|gateway| gateway.is_ipv4() == address.is_ipv4())
@@ -431,8 +431,9 @@ impl ServiceTable {
         !self.behind_nat.is_empty()
     }
 
-    /// Returns whether every connection has the same reverse key under `other`. If not, the whole
-    /// connection table must be scanned. Most tables differ only in health and weights.
+    /// Returns whether every connection has the same reverse key in this table and in `other`. If
+    /// not, the whole connection table must be scanned. Most updates change only health and
+    /// weights.
     pub(crate) fn has_reverse_keys_of(&self, other: &Self) -> bool {
         if !self.has_nat() && !other.has_nat() {
             return true;
@@ -474,8 +475,8 @@ impl ServiceTable {
     }
 }
 
-/// Maps an id to its position in a list. Each packet needs this several times, and an array is
-/// faster than a hash table. It has up to 65,536 elements.
+/// Maps an ID to its index in a list, using an array of up to 65,536 elements. Each packet needs
+/// several lookups, and an array is faster than a hash table.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct IdIndex(Vec<u32>);
 
@@ -483,7 +484,7 @@ impl IdIndex {
     /// Marks an unused id.
     const NONE: u32 = u32::MAX;
 
-    /// Indexes a list with these distinct ids.
+    /// Builds the mapping from a list's IDs, which must be distinct.
     fn new(ids: impl Iterator<Item = u16>) -> Self {
         let mut places = Vec::new();
         for (at, id) in (0..).zip(ids) {
@@ -531,7 +532,7 @@ impl From<IpAddr> for AddressKey {
 }
 
 impl Hash for AddressKey {
-    /// Skips the address family, which `eq` still compares.
+    /// Hashes only the address bits. The address family is left to the equality check.
     fn hash<H: Hasher>(&self, state: &mut H) {
         state.write_u64(self.high);
         state.write_u64(self.low);
@@ -557,8 +558,8 @@ impl CompiledService {
         self.reset.binary_search(&server).is_ok()
     }
 
-    /// Returns whether the server is in rotation with any weight. Sticky and UDP clients stay on it
-    /// then.
+    /// Returns whether the server is in rotation, even with weight 0. Sticky clients and UDP flows
+    /// stay on such a server.
     pub(crate) fn is_healthy(&self, server: ServerId) -> bool {
         self.weight(server).is_some()
     }
