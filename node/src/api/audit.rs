@@ -11,8 +11,8 @@ use crate::cluster::rpc::access;
 /// The maximum length of the request or the result in a line, in characters.
 const TEXT_MAX: usize = 500;
 
-/// A request in progress. The line is written on drop, so a caller cannot avoid it by
-/// disconnecting.
+/// A request in progress. Dropping it writes the audit line, so a caller cannot avoid the audit log
+/// by disconnecting.
 pub(super) struct Audit {
     /// The caller. `None` if another ATM relayed the request, because that ATM writes the line.
     who: Option<String>,

@@ -117,7 +117,7 @@ pub(super) fn network(field: &str, text: &str) -> Result<Prefix, Status> {
     network.map_err(|error| errors::invalid_field(field, &format!("{error}")))
 }
 
-/// Validates a block request and returns its end in milliseconds since 1970, or `None` to unblock.
+/// Validates a block request. Returns the expiry time in Unix milliseconds, or `None` to unblock.
 fn end(
     request: &v1::BlockClientsRequest,
     clients: Prefix,

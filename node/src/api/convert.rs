@@ -138,8 +138,8 @@ impl NameTable {
     }
 }
 
-/// Falls back to the number, because the dataplane may briefly use an id that the state has
-/// dropped.
+/// Looks up the name for an ID. Falls back to the numeric ID, because the dataplane may briefly use
+/// one that has been removed from the state.
 fn name<'a, I: Copy + Display>(id: Option<I>, known: impl Fn(I) -> Option<&'a String>) -> String {
     id.map_or_else(String::new, |id| {
         known(id).map_or_else(|| format!("number {id}"), Clone::clone)

@@ -6,7 +6,7 @@ use conf::{Code as Kind, Diagnostic, Severity};
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, FieldViolation, StatusExt};
 
-/// Long enough for a quorum of ATMs to elect a new leader.
+/// The suggested retry delay, long enough for a quorum of ATMs to elect a new leader.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// Details are sent in a header, where base64 adds a third. Many clients reject headers over 8 KiB.

@@ -84,8 +84,8 @@ impl EventReader {
         let events: Vec<v1::Event> = self
             .node
             .read(|state| state.events().since(after).map(event).collect());
-        // A client that asked for the whole log has not missed the events that were already
-        // discarded.
+        // If the client requested the whole log, events that were already discarded are not
+        // reported as missed.
         let missed = match events.first() {
             Some(oldest) if after > 0 => oldest.number - after - 1,
             Some(_) | None => 0,

@@ -14,7 +14,8 @@ use crate::cluster::raft::Atm;
 use crate::cluster::rpc::channels;
 use crate::telemetry;
 
-/// Generous, because the other ATM first waits for any peers that it cannot reach.
+/// The timeout for another ATM's response. It is long because that ATM first waits for any peers
+/// that it cannot reach.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
 
 pub(super) async fn own_report(api: &Api) -> v1::AtmReport {

@@ -153,7 +153,7 @@ impl Web {
         }
     }
 
-    /// Fails only if a restart would help. Losing the other ATMs therefore does not fail it.
+    /// The liveness probe. It fails only if a restart would help, so not when other ATMs are lost.
     async fn liveness(&self) -> Result<(), String> {
         let Ok(api) = self.admin.api() else {
             return Ok(());

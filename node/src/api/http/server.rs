@@ -28,8 +28,8 @@ const PER_ADDRESS_MAX: usize = 24;
 
 /// The pause after each accepted connection.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
-/// Refusing is cheap, so pause only once per this many refusals. Otherwise they delay other
-/// clients.
+/// The number of refused connections between pauses. Refusing is cheap, and pausing after every
+/// refusal would delay other clients.
 const REFUSALS_AT_ONCE: u64 = 128;
 /// The pause before each response on a connection.
 const RESPONSE_PAUSE: Duration = Duration::from_millis(50);
